@@ -1,6 +1,9 @@
 //! Compiles the `.proto` files with protox, so that no protoc is needed.
 
-use std::path::Path;
+use std::{
+    fmt::Write as _,
+    path::{Path, PathBuf},
+};
 
 /// Messages that implement `serde::Serialize`, because `dfsctl --json` prints them as they are.
 /// The listed fields are omitted: they hold bytes or codes, which dfsctl converts to text.
@@ -26,13 +29,31 @@ const SERIALIZED: &[(&str, &[&str])] = &[
     ("TrashEntry", &["path", "parent", "reason", "mtime"]),
 ];
 
+/// Messages that contain secrets. `convert::security` implements `Debug` for them.
+const SECRET: &[&str] = &[
+    ".dfs.v1.CertificateAuthority",
+    ".dfs.v1.CapabilityKey",
+    ".dfs.v1.JoinToken",
+    ".dfs.v1.JoinRequest",
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("../proto");
     println!("cargo:rerun-if-changed=../proto");
-    let files = ["common", "metadata", "storage", "raft", "admin", "log"]
-        .map(|name| root.join(format!("dfs/v1/{name}.proto")));
+    let files = [
+        "common", "metadata", "storage", "raft", "admin", "security", "log",
+    ]
+    .map(|name| root.join(format!("dfs/v1/{name}.proto")));
     let descriptors = protox::compile(files, [root])?;
-    let mut builder = tonic_prost_build::configure();
+    let mut methods = String::from("&[");
+    for service in descriptors.file.iter().flat_map(|file| &file.service) {
+        for method in &service.method {
+            write!(methods, "\"/dfs.v1.{}/{}\",", service.name(), method.name())?;
+        }
+    }
+    let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out_dir.join("methods.rs"), methods + "]")?;
+    let mut builder = tonic_prost_build::configure().skip_debug(SECRET);
     for (message, omitted) in SERIALIZED {
         let path = format!(".dfs.v1.{message}");
         builder = builder.message_attribute(&path, "#[derive(serde::Serialize)]");

@@ -29,7 +29,7 @@ python3 -m venv "$dir/venv"
 "$BIN/dfsctl" dev up --dir "$dir/cluster" --mount "$dir/rw" >/dev/null
 mkdir "$dir/ro"
 # shellcheck source=/dev/null # written by the cluster
-"$BIN/mount.dfs" "$(. "$dir/cluster/env" && printf %s "$DFS_META_ADDRS")" "$dir/ro" -o ro
+(. "$dir/cluster/env" && "$BIN/mount.dfs" "$dir/ro" -o ro)
 begun=$SECONDS
 "$dir/venv/bin/python" - "$dir/rw" "$dir/ro" <<'PYTHON'
 import os

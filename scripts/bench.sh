@@ -2,23 +2,26 @@
 # The benchmark: dfs with three replicas, the local file system and optionally a peer, in one run, because only
 # ratios within one run are meaningful. A second table compares dfs with async_close to the peer's default settings.
 #
-#   scripts/bench.sh [--peer moosefs] [--ram] [--smoke]
+#   scripts/bench.sh [--peer moosefs] [--ram] [--cleartext] [--smoke]
 #
 #   --peer moosefs   also MooseFS with three replicas, durable at close like dfs (needs root and Debian's packages)
 #   --ram            on a 14 GiB RAM disk, to measure the systems and not the disk: three replicas soon saturate the
 #                    single disk of a test machine
+#   --cleartext      also dfs with --data-encryption off
 #   --smoke          a short run that checks the script; does not update docs/benchmarks.md
 . "$(dirname "$0")/lib.sh"
 
 peer=
 smoke=
+cleartext=
 place=disk
 while [ $# -gt 0 ]; do
     case $1 in
     --peer) peer=${2:?--peer needs a name} && shift ;;
     --ram) place=ram ;;
+    --cleartext) cleartext=1 ;;
     --smoke) smoke=--smoke ;;
-    -h | --help) sed -n '2,10s/^# \{0,1\}//p' "$0" && exit ;;
+    -h | --help) sed -n '2,11s/^# \{0,1\}//p' "$0" && exit ;;
     *) die "unknown option $1; see $0 --help" ;;
     esac
     shift
@@ -57,12 +60,13 @@ measure() {
     "$BIN/dfs-bench" run --name "$name" $smoke "$@" | tee "$base/$name.json"
 }
 
-# measure_dfs NAME MOUNT_OPTIONS [OPTION...]: the remaining options are for dfs-bench.
+# measure_dfs NAME DATA_ENCRYPTION MOUNT_OPTIONS [OPTION...]: the remaining options are for dfs-bench.
 measure_dfs() {
-    local name=$1 options=$2 ctl=$BIN/dfsctl
-    shift 2
+    local name=$1 encryption=$2 options=$3 ctl=$BIN/dfsctl
+    shift 3
     fresh
-    "$ctl" dev up -m 1 -s 3 --dir "$base/fs/dfs" --mount "$base/fs/mnt" --mount-opt "$options" >/dev/null
+    "$ctl" dev up -m 1 -s 3 --dir "$base/fs/dfs" --mount "$base/fs/mnt" --mount-opt "$options" \
+        --data-encryption "$encryption" >/dev/null
     measure "$name" --dir "$base/fs/mnt" --procs dfs-meta,dfs-storage,mount.dfs \
         --remount "'$ctl' dev stop mount --dir '$base/fs/dfs' && '$ctl' dev start mount --dir '$base/fs/dfs'" "$@"
     "$ctl" dev down --dir "$base/fs/dfs" >/dev/null
@@ -79,10 +83,15 @@ measure_peer() {
     scripts/peers/moosefs.sh stop "$base/fs/peer"
 }
 
-measure_dfs dfs rw
-measure_dfs dfs-async-close async_close --tree-only
+measure_dfs dfs on rw
+measure_dfs dfs-async-close on async_close --tree-only
 durable=("$base/dfs.json")
 relaxed=("$base/dfs-async-close.json" "$base/dfs.json")
+
+if [ -n "$cleartext" ]; then
+    measure_dfs dfs-cleartext off rw
+    durable+=("$base/dfs-cleartext.json")
+fi
 
 if [ -n "$peer" ]; then
     measure_peer moosefs yes
@@ -107,7 +116,7 @@ if [ -z "$smoke" ]; then
     {
         # shellcheck disable=SC2016 # backquotes of Markdown
         printf '%s, kernel %s, %s cores; one run of `scripts/bench.sh%s`, medians of three, MB = 10^6 bytes.\n\n' \
-            "$(date -u +%Y-%m-%d)" "$(uname -r)" "$(nproc)" "${peer:+ --peer $peer}$([ "$place" = disk ] || echo " --ram")"
+            "$(date -u +%Y-%m-%d)" "$(uname -r)" "$(nproc)" "${peer:+ --peer $peer}${cleartext:+ --cleartext}$([ "$place" = disk ] || echo " --ram")"
         cat "$base/table.md"
     } >"$base/section.md"
     awk -v section="$base/section.md" -v place="$place" '

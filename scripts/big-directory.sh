@@ -29,7 +29,8 @@ trap leave EXIT
 "$ctl" dev up -m 1 -s 3 --dir "$data/c" --mount "$places/mnt" >/dev/null
 mkdir "$places/mnt/big"
 # shellcheck source=/dev/null # written by the cluster
-meta=$(. "$data/c/env" && printf %s "$DFS_META_ADDRS")
+. "$data/c/env"
+meta=$DFS_META_ADDRS
 say "Filling it with $entries entries"
 # On each mount, the kernel creates only one entry of a directory at a time.
 begun=$SECONDS

@@ -40,12 +40,12 @@ resident() { awk '/^VmRSS/ { print $2 * 1024 }' "/proc/$1/status"; }
 "$BIN/examples/memory" "$files" "$base/backup"
 
 address=127.0.0.1:$(python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
-me=(--name meta-1 --advertise "$address" --data-dir "$base/meta")
+me=(--name meta-1 --advertise "$address" --data-dir "$base/meta" --credentials "$base/meta.pem")
 "$BIN/dfs-meta" restore --from "$base/backup" "${me[@]}" >/dev/null
 begun=$EPOCHREALTIME
 "$BIN/dfs-meta" "${me[@]}" --listen "$address" >"$base/log" 2>&1 &
 node=$!
-until "$BIN/dfsctl" --meta "$address" --deadline 1s ls / >/dev/null 2>&1; do
+until "$BIN/dfsctl" --meta "$address" --credentials "$base/backup.pem" --deadline 1s ls / >/dev/null 2>&1; do
     kill -0 "$node" 2>/dev/null || die "the node exited: $(tail -n 3 "$base/log")"
     [ $((EPOCHSECONDS - ${begun%[.,]*})) -lt 600 ] || die "the node does not serve: $(tail -n 3 "$base/log")"
 done

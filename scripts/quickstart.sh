@@ -57,7 +57,7 @@ size=$(du -sh --apparent-size "$tree" | cut -f1)
 note "$count files, $size, copied in and out, and verified"
 note "SHA-256 of README.md: $(getfattr --only-values -n user.dfs.sha256 "$tree/README.md" 2>/dev/null || sha256sum <"$tree/README.md" | cut -d' ' -f1)"
 
-"$BIN/dfsctl" wait replicated --timeout 30s --meta "$(. "$dir/env" && printf %s "$DFS_META_ADDRS")"
+(. "$dir/env" && "$BIN/dfsctl" wait replicated --timeout 30s)
 
 say "Your cluster is running"
 cat <<TEXT

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A cluster in containers, from the programs built here.
+# A cluster in containers, from the programs built here, set up with `dfsctl init` and `dfsctl join`.
 #
 #   scripts/run-cluster.sh [-m METAS] [-s STORAGES] [-c] up [-d] [--build]
 #   scripts/run-cluster.sh down [-v] | logs [-f] [NAME...] | status
@@ -12,6 +12,7 @@
 # The base image is debian or ubuntu of this machine's release, so that the programs find the C library that they were built
 # with: a local image if there is one, else a pulled one, else one created with debootstrap.
 . "$(dirname "$0")/lib.sh"
+. scripts/base-image.sh
 
 usage() { sed -n '2,15s/^# \{0,1\}//p' "$0"; }
 
@@ -54,56 +55,12 @@ meta_addresses() {
     printf %s "${list#,}"
 }
 
-peers() {
-    local i list=
-    for i in $(seq "$metas"); do list+=,meta-$i=dfs-meta-$i:4001; done
-    printf %s "${list#,}"
-}
-
-# ---- the base image
-
-release() { (. /etc/os-release && printf '%s %s' "$ID" "${VERSION_CODENAME:-}"); }
-
-find_base() {
-    local id codename name
-    read -r id codename <<<"$(release)"
-    case $id in
-    debian | ubuntu) [ -n "$codename" ] || die "/etc/os-release names no release" ;;
-    *) die "this machine runs $id: images are made on Debian or Ubuntu only, whose C library the image then has" ;;
+# credentials ROLE: the file that `dfsctl init` or `dfsctl join` writes last into a container's volume.
+credentials() {
+    case $1 in
+    meta | storage) printf /data/var/lib/dfs/%s.pem "$1" ;;
+    *) printf /data/etc/dfs/%s.pem "$1" ;;
     esac
-    for name in "$id:$codename-slim" "$id:$codename" "dfs-base:$codename"; do
-        ! docker image inspect "$name" >/dev/null 2>&1 || { base=$name && return; }
-    done
-    for name in "$id:$codename-slim" "$id:$codename"; do
-        ! timeout 90 docker pull -q "$name" >/dev/null 2>&1 || { base=$name && return; }
-    done
-    base=dfs-base:$codename
-    make_base "$codename"
-}
-
-# Prints the mirror that apt uses on this machine for the main archive of this release.
-# shellcheck disable=SC2016 # the dollars are for apt-get
-mirror() {
-    apt-get indextargets --format '$(SITE) $(CODENAME) $(COMPONENT)' 'Created-By: Packages' 2>/dev/null |
-        awk -v codename="$1" '$2 == codename && $3 == "main" { print $1; exit }'
-}
-
-make_base() {
-    local codename=$1 tarball=$TARGET/cache/base-$1.tar root url
-    say "Cannot find or pull a $codename image: creating one with debootstrap (once)"
-    if [ ! -s "$tarball" ]; then
-        need_pkg debootstrap debootstrap
-        url=$(mirror "$codename")
-        mkdir -p "$(dirname "$tarball")"
-        root=$(mktemp -d)
-        as_root debootstrap --variant=minbase "$codename" "$root" ${url:+"$url"} >"$work/debootstrap.log" 2>&1 ||
-            die "debootstrap failed: $(tail -n 3 "$work/debootstrap.log")"
-        as_root rm -rf "$root/var/cache/apt" "$root/var/lib/apt/lists" "$root/usr/share/doc" "$root/usr/share/man"
-        as_root tar -C "$root" -c . >"$tarball.new"
-        mv "$tarball.new" "$tarball"
-        as_root rm -rf "$root"
-    fi
-    docker import "$tarball" "$base" >/dev/null
 }
 
 # ---- the image of the programs
@@ -125,6 +82,8 @@ make_image() {
     cat >"$context/Dockerfile" <<DOCKERFILE
 FROM $base
 COPY bin/ /usr/local/bin/
+WORKDIR $mount_in_client
+WORKDIR /
 DOCKERFILE
     docker build --quiet --tag "$image" "$context" >"$work/build.log" 2>&1 || die "docker build failed: $(tail -n 5 "$work/build.log")"
     docker run --rm --network none "$image" dfsctl --version >/dev/null ||
@@ -146,31 +105,32 @@ service() {
 YAML
 }
 
+# once_joined ROLE COMMAND: prints the command of a container that waits until it has joined the cluster.
+once_joined() {
+    printf '    command: [sh, -c, "until [ -e %s ]; do sleep 0.1; done; exec %s"]\n' "$(credentials "$1")" "$2"
+}
+
 write_compose() {
     local i
     {
         printf 'services:\n'
         for i in $(seq "$metas"); do
             service "dfs-meta-$i"
-            cat <<YAML
-    command: [dfs-meta, --name, meta-$i, --listen, "0.0.0.0:4001", --advertise, "dfs-meta-$i:4001",
-              --data-dir, /data, --peers, "$(peers)", --replication, "$replication"]
-    volumes: ["meta-$i:/data"]
-YAML
+            once_joined meta "dfs-meta --config /data/etc/dfs/meta.toml --replication $replication"
+            printf '    volumes: ["meta-%s:/data"]\n' "$i"
+            [ "$i" != 1 ] || printf '    environment: {DFS_CREDENTIALS: %s}\n' "$(credentials admin)"
         done
         for i in $(seq "$storages"); do
             service "dfs-storage-$i"
-            cat <<YAML
-    command: [dfs-storage, --name, storage-$i, --listen, "0.0.0.0:4000", --advertise, "dfs-storage-$i:4000",
-              --data-dir, /data, --meta, "$(meta_addresses)", --rack, rack-$i]
-    volumes: ["storage-$i:/data"]
-YAML
+            once_joined storage "dfs-storage --config /data/etc/dfs/storage.toml"
+            printf '    volumes: ["storage-%s:/data"]\n' "$i"
         done
         if [ -n "$client" ]; then
             service dfs-client
+            once_joined client "mount.dfs $mount_in_client -f -o allow_other"
             cat <<YAML
-    command: [sh, -c, "mkdir -p $mount_in_client && exec mount.dfs $(meta_addresses) $mount_in_client -f -o allow_other"]
-    environment: {DFS_META_ADDRS: "$(meta_addresses)"}
+    volumes: ["client:/data"]
+    environment: {DFS_CREDENTIALS: $(credentials client)}
     devices: ["/dev/fuse:/dev/fuse"]
     cap_add: [SYS_ADMIN]
     security_opt: ["apparmor:unconfined"]
@@ -179,6 +139,7 @@ YAML
         printf 'networks:\n  dfs: {}\nvolumes:\n'
         for i in $(seq "$metas"); do printf '  meta-%s: {}\n' "$i"; done
         for i in $(seq "$storages"); do printf '  storage-%s: {}\n' "$i"; done
+        printf '  client: {}\n'
     } >"$work/docker-compose.yml"
 }
 
@@ -202,8 +163,35 @@ wait_for() {
     done
 }
 
+all_voters() { [ "$(in_cluster status --json 2>/dev/null | grep -oE '"role": ?"(leader|follower)"' | wc -l)" -ge "$1" ]; }
 all_alive() { [ "$(alive)" -ge "$storages" ]; }
 mount_responds() { docker exec dfs-client timeout 5 sh -c "mountpoint -q $mount_in_client && ls $mount_in_client" >/dev/null 2>&1; }
+
+# ---- init and join
+
+has_joined() { docker exec "$1" test -e "$(credentials "$2")"; }
+
+# join CONTAINER ROLE [OPTION...]: the token travels through a pipe, so that `ps` does not show it.
+join() {
+    local container=$1 role=$2
+    shift 2
+    ! has_joined "$container" "$role" || return 0
+    in_cluster token create --role "$role" --ttl 5m 2>/dev/null |
+        docker exec -i "$container" dfsctl join - --root /data --name "${container#dfs-}" "$@" >/dev/null ||
+        die "$container cannot join the cluster; see scripts/run-cluster.sh logs"
+}
+
+join_all() {
+    local i
+    has_joined dfs-meta-1 meta || docker exec dfs-meta-1 dfsctl init --root /data --name meta-1 --advertise dfs-meta-1 >/dev/null
+    for i in $(seq "$metas"); do
+        join "dfs-meta-$i" meta --advertise "dfs-meta-$i"
+        # The other containers learn the addresses of the voters when they join.
+        wait_for 60 "$i metadata nodes are voters" all_voters "$i"
+    done
+    for i in $(seq "$storages"); do join "dfs-storage-$i" storage --advertise "dfs-storage-$i" --rack "rack-$i"; done
+    [ -z "$client" ] || join dfs-client client
+}
 
 up() {
     local detach='' make=''
@@ -222,6 +210,7 @@ up() {
     ((replication == 3)) || note "$storages storage nodes cannot hold 3 replicas: replication is $replication"
     say "Starting $metas metadata and $storages storage containers${client:+ and a client}"
     compose up -d --remove-orphans
+    join_all
     wait_for 60 "$storages storage nodes are alive" all_alive
     in_cluster wait replicated --timeout 60s
     [ -z "$client" ] || wait_for 30 "the client's mount responds" mount_responds
@@ -229,7 +218,7 @@ up() {
     in_cluster status || [ $? = 9 ]
     say "The cluster is running"
     [ -z "$client" ] || note "files              docker exec -it dfs-client ls $mount_in_client"
-    note "health             docker exec dfs-meta-1 dfsctl --meta $(meta_addresses) status"
+    note "health             docker exec dfs-meta-1 dfsctl status"
     note "stop               scripts/run-cluster.sh down"
     [ -n "$detach" ] || exec "${COMPOSE[@]}" --project-name "$project" --file "$work/docker-compose.yml" logs -f
 }
@@ -248,6 +237,6 @@ down | logs)
         note "all containers are removed; their empty network goes when Docker is restarted"
     fi
     ;;
-status) docker exec dfs-meta-1 dfsctl --meta dfs-meta-1:4001 status "$@" ;;
+status) docker exec dfs-meta-1 dfsctl status "$@" ;;
 *) usage >&2 && exit 2 ;;
 esac

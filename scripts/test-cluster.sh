@@ -16,7 +16,8 @@ fi
 trap 'scripts/run-cluster.sh down -v >/dev/null 2>&1 || true' EXIT
 
 client() { docker exec dfs-client "$@"; }
-meta() { docker exec dfs-client dfsctl "$@"; }
+# Only this container has the administrator's credentials.
+meta() { docker exec dfs-meta-1 dfsctl "$@"; }
 
 scripts/run-cluster.sh -m 3 -s 4 -c up -d --build
 
@@ -24,6 +25,10 @@ say "Writing and reading through the client's mount"
 client sh -c 'head -c 20000000 /dev/urandom >/tmp/in && cp /tmp/in /mnt/dfs/random && cmp /tmp/in /mnt/dfs/random'
 client sh -c 'cp -a /usr/bin /mnt/dfs/bin && diff -r --no-dereference /usr/bin /mnt/dfs/bin'
 client sh -c 'test "$(sha256sum </tmp/in)" = "$(dfsctl cat /random | sha256sum)"'
+
+say "Checking that the client's credential is not an administrator's"
+denied=$(client dfsctl node list 2>&1) && die "a client may list the storage nodes"
+[[ $denied == *"role admin"* ]] || die "the denial does not name the role: $denied"
 
 say "Restarting a storage container while files are written and read"
 client sh -c 'i=0; while [ $i -lt 1000 ]; do cp /tmp/in /mnt/dfs/busy && cmp /tmp/in /mnt/dfs/busy || exit 1; i=$((i+1)); [ ! -e /tmp/enough ] || exit 0; done' &

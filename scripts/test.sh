@@ -56,6 +56,8 @@ step_test() {
     have diff || need_pkg diff diffutils
     need_pkg rsync rsync
     need_pkg setfacl acl
+    need_pkg openssl openssl
+    PATH=$PATH:/usr/sbin need_pkg tcpdump tcpdump
     PATH=$PATH:/usr/sbin:/sbin need_pkg setcap libcap2-bin
     # Everyday programs that some tests run on a mount. On a developer's machine they may be missing; the tests then
     # print a message.

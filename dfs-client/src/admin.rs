@@ -1,21 +1,27 @@
-//! Administrative API: cluster status, membership, repair, scrub, trash and backups.
+//! Administrative API: cluster status, membership, repair, scrub, trash, backups and credentials.
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{Attr, ChunkId, ErrorCode, InodeId, disk_report::ScrubAction};
+use dfs_common::{
+    Attr, ChunkId, CredentialId, ErrorCode, InodeId, SessionId,
+    credential::{AccessScope, Role},
+    disk_report::ScrubAction,
+};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{self, mutate_request::Op, storage_service_client::StorageServiceClient},
 };
-use dfs_rpc::leader::admin_service;
 use dfs_rpc::{
+    join::TokenSecret,
+    leader::{admin_service, security_service},
+    security::Dialer,
     transport::{self, Channel},
     with_timeout,
 };
 use tonic::{Response, Status};
 
-use crate::{Error, LocalFileError, meta_client::MetaClient, types::required_attr};
+use crate::{Credentials, Error, LocalFileError, meta_client::MetaClient, types::required_attr};
 
 /// Delay before a membership change is retried while there is no leader.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -56,7 +62,7 @@ impl AdminClient {
     /// # Errors
     /// The node is unreachable or the RPC timed out.
     pub async fn meta_status(&self, address: &str) -> Result<v1::MetaStatusResponse, Error> {
-        self.call_once("metadata node", address, |c| async move {
+        self.call_once("metadata node", Dialer::to_meta, address, |c| async move {
             admin_service(c).meta_status(v1::MetaStatusRequest {}).await
         })
         .await
@@ -550,41 +556,188 @@ impl AdminClient {
         Ok(response.restored.filter(|_| response.was_restored))
     }
 
+    /// Records a join token that grants `role` and `scope` for `ttl`, rounded down to seconds. Only
+    /// the hash of `secret` is sent.
+    ///
+    /// # Errors
+    /// `InvalidArgument` if a role other than client is restricted, or the deadline expired.
+    pub async fn create_token(
+        &self,
+        secret: &TokenSecret,
+        role: Role,
+        scope: &AccessScope,
+        ttl: Duration,
+    ) -> Result<v1::CreateTokenResponse, Error> {
+        let request = v1::CreateTokenRequest {
+            secret_sha256: secret.sha256().to_vec().into(),
+            role: convert::security::role_to_wire(role),
+            scope: Some(scope.into()),
+            ttl_s: ttl.as_secs(),
+        };
+        self.meta
+            .call("create a token", request, |c, q| async move {
+                security_service(c).create_token(q).await
+            })
+            .await
+    }
+
+    /// Lists the join tokens.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn list_tokens(&self) -> Result<v1::ListTokensResponse, Error> {
+        self.meta
+            .call(
+                "list the tokens",
+                v1::ListTokensRequest {},
+                |c, q| async move { security_service(c).list_tokens(q).await },
+            )
+            .await
+    }
+
+    /// Revokes the join token that has this [`v1::TokenRecord::secret_sha256`].
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown token, or the deadline expired.
+    pub async fn revoke_token(&self, secret_sha256: bytes::Bytes) -> Result<(), Error> {
+        let request = v1::RevokeTokenRequest { secret_sha256 };
+        self.meta
+            .call("revoke the token", request, |c, q| async move {
+                security_service(c).revoke_token(q).await
+            })
+            .await
+            .map(drop)
+    }
+
+    /// Lists the credentials that the cluster has issued or seen.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn list_credentials(&self) -> Result<v1::ListCredentialsResponse, Error> {
+        self.meta
+            .call(
+                "list the credentials",
+                v1::ListCredentialsRequest {},
+                |c, q| async move { security_service(c).list_credentials(q).await },
+            )
+            .await
+    }
+
+    /// Revokes a credential and ends its sessions.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown credential, or the deadline expired.
+    pub async fn revoke_credential(&self, id: CredentialId) -> Result<(), Error> {
+        let request = v1::RevokeCredentialRequest {
+            id: convert::id_bytes(id.as_bytes()),
+        };
+        self.meta
+            .call("revoke the credential", request, |c, q| async move {
+                security_service(c).revoke_credential(q).await
+            })
+            .await
+            .map(drop)
+    }
+
+    /// Lists the trusted certificate authorities, oldest first.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn list_authorities(&self) -> Result<Vec<v1::AuthorityStatus>, Error> {
+        let request = v1::ListAuthoritiesRequest {};
+        self.meta
+            .call("list the authorities", request, |c, q| async move {
+                security_service(c).list_authorities(q).await
+            })
+            .await
+            .map(|response| response.authorities)
+    }
+
+    /// Starts the rotation to `authority`, which must include its private key.
+    ///
+    /// # Errors
+    /// The authority is unusable, another rotation is in progress, or the deadline expired.
+    pub async fn add_authority(&self, authority: v1::CertificateAuthority) -> Result<(), Error> {
+        let request = v1::AddAuthorityRequest {
+            authority: Some(authority),
+        };
+        self.meta
+            .call("add the authority", request, |c, q| async move {
+                security_service(c).add_authority(q).await
+            })
+            .await
+            .map(drop)
+    }
+
+    /// Ends a rotation, so that only the newest authority is trusted.
+    ///
+    /// # Errors
+    /// A credential still needs the old authority, or the deadline expired.
+    pub async fn retire_authorities(
+        &self,
+        request: v1::RetireAuthoritiesRequest,
+    ) -> Result<(), Error> {
+        self.meta
+            .call("retire the old authority", request, |c, q| async move {
+                security_service(c).retire_authorities(q).await
+            })
+            .await
+            .map(drop)
+    }
+
+    /// Lists the client sessions.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn list_clients(&self) -> Result<v1::ListClientsResponse, Error> {
+        self.meta
+            .call(
+                "list the clients",
+                v1::ListClientsRequest {},
+                |c, q| async move { security_service(c).list_clients(q).await },
+            )
+            .await
+    }
+
+    /// Ends a session. Its client can open a new one.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn evict_client(&self, session: SessionId) -> Result<(), Error> {
+        let request = v1::EvictClientRequest {
+            session_id: session.0,
+        };
+        self.meta
+            .call("evict the client", request, |c, q| async move {
+                security_service(c).evict_client(q).await
+            })
+            .await
+            .map(drop)
+    }
+
     /// Returns the status of the storage node at `address`. The request is sent directly to that
     /// node and is not retried.
     ///
     /// # Errors
     /// The node is unreachable or the RPC timed out.
     pub async fn node_status(&self, address: &str) -> Result<v1::NodeStatusResponse, Error> {
-        self.call_once("storage node", address, |c| async move {
-            StorageServiceClient::new(c)
-                .node_status(v1::NodeStatusRequest {})
-                .await
-        })
+        self.call_once(
+            "storage node",
+            Dialer::to_storage,
+            address,
+            |c| async move {
+                StorageServiceClient::new(c)
+                    .node_status(v1::NodeStatusRequest {})
+                    .await
+            },
+        )
         .await
-    }
-
-    /// Returns, for each chunk, whether the storage node at `address` has a replica. Not retried.
-    ///
-    /// # Errors
-    /// The node is unreachable or the RPC timed out.
-    pub(crate) async fn stat_chunks(
-        &self,
-        address: &str,
-        chunk_ids: Vec<bytes::Bytes>,
-    ) -> Result<Vec<bool>, Error> {
-        let request = v1::StatChunksRequest { chunk_ids };
-        Ok(self
-            .call_once("storage node", address, |c| async move {
-                StorageServiceClient::new(c).stat_chunks(request).await
-            })
-            .await?
-            .present)
     }
 
     async fn call_once<R, Fut>(
         &self,
         role: &str,
+        dialer: fn(&Credentials) -> Dialer,
         address: &str,
         rpc: impl FnOnce(Channel) -> Fut,
     ) -> Result<R, Error>
@@ -592,7 +745,11 @@ impl AdminClient {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let options = &self.meta.options;
-        let channel = transport::connect(address, options.connect_timeout)?;
+        let channel = transport::connect(
+            address,
+            &dialer(&options.credentials),
+            options.connect_timeout,
+        )?;
         let response = with_timeout(options.rpc_timeout, rpc(channel)).await;
         response.map_err(|error| Error::Rpc {
             operation: format!("query {role} {address}"),

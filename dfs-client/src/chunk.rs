@@ -1,14 +1,19 @@
-//! The `PutChunk` and `GetChunk` RPCs. Retries are up to the callers in `write` and `read`.
+//! The `PutChunk`, `GetChunk` and `StatChunks` RPCs. Retries are up to the callers.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ClusterId, ErrorCode, FileId, NodeId};
-use dfs_proto::{convert, status::RpcError, v1};
+use dfs_common::{ChunkId, ChunkRef, ClusterId, ErrorCode, FileId, NodeId, credential::Capability};
+use dfs_proto::{
+    convert,
+    status::RpcError,
+    v1::{self, storage_service_client::StorageServiceClient},
+};
 use dfs_rpc::stream::{self, StreamItem};
 
 use crate::{
     hash::ChunkChecksums,
+    placement::Placement,
     storage_pool::{StorageNode, StoragePool},
 };
 
@@ -16,14 +21,26 @@ use crate::{
 /// timeout.
 const MIN_BYTES_PER_S: u64 = 1 << 20;
 
+/// The inputs of a new chunk's id.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ChunkIdParts {
+    pub(crate) file_id: FileId,
+    pub(crate) index: u64,
+    pub(crate) attempt: u64,
+}
+
+impl ChunkIdParts {
+    pub(crate) fn chunk_id(self) -> ChunkId {
+        ChunkId::derive(self.file_id, self.index, self.attempt)
+    }
+}
+
 /// A chunk to store.
 pub(crate) struct PutRequest<'a> {
     pub(crate) cluster_id: ClusterId,
-    pub(crate) file_id: FileId,
-    pub(crate) chunk_id: ChunkId,
+    pub(crate) id: ChunkIdParts,
     pub(crate) data: Bytes,
     pub(crate) checksums: &'a ChunkChecksums,
-    pub(crate) write_quorum: u32,
 }
 
 /// Per-replica outcome of a `PutChunk` RPC.
@@ -33,6 +50,8 @@ pub(crate) struct PutOutcome {
     pub(crate) nodes: Vec<NodeId>,
     /// Nodes that failed to store the chunk.
     pub(crate) failed: Vec<(NodeId, RpcError)>,
+    /// The capability for the chunk, if the write quorum was reached.
+    pub(crate) receipt: Capability,
 }
 
 /// Unverified chunk data, in the buffers in which it arrived.
@@ -48,38 +67,36 @@ pub(crate) fn transfer_timeout(rpc_timeout: Duration, bytes: u64) -> Duration {
     rpc_timeout + Duration::from_millis(bytes * 1000 / MIN_BYTES_PER_S)
 }
 
-/// Sends a chunk to `primary`, which forwards it to `others`.
+/// Sends a chunk to `primary`, which forwards it to the other nodes of `placement`.
 ///
 /// # Errors
 /// The primary or the connection to it failed.
 pub(crate) async fn put(
     nodes: &StoragePool,
     primary: &Arc<StorageNode>,
-    others: &[NodeId],
+    placement: &Placement,
     timeout: Duration,
     put: PutRequest<'_>,
 ) -> Result<PutOutcome, RpcError> {
     let connection = nodes.connection(primary)?;
     let length = u32::try_from(put.data.len()).expect("chunks are shorter than 4 GiB");
+    let mut forward = placement.targets.clone();
+    let position = forward.iter().position(|to| to.node_id == primary.id.0);
+    let target = forward.remove(position.expect("the primary is part of the placement"));
     let header = v1::PutChunkHeader {
         cluster_id: convert::id_bytes(put.cluster_id.as_bytes()),
-        chunk_id: convert::id_bytes(put.chunk_id.as_bytes()),
-        file_id: convert::id_bytes(put.file_id.as_bytes()),
+        chunk_id: convert::id_bytes(put.id.chunk_id().as_bytes()),
+        file_id: convert::id_bytes(put.id.file_id.as_bytes()),
         length,
         sha256: convert::id_bytes(&put.checksums.sha256),
         block_crc32c: put.checksums.block_crcs.clone(),
-        forward: others
-            .iter()
-            .filter_map(|id: &NodeId| {
-                nodes.address(*id).map(|address| v1::ForwardTo {
-                    node_id: id.0,
-                    address: address.to_string(),
-                })
-            })
-            .collect(),
-        write_quorum: put.write_quorum,
-        capability: Bytes::new(),
-        node_id: primary.id.0,
+        forward,
+        write_quorum: placement.write_quorum,
+        capability: target.capability,
+        node_id: target.node_id,
+        address: target.address,
+        index: put.id.index,
+        attempt: put.id.attempt,
     };
     let in_flight = primary.start_request();
     let body = stream::buffered_body(&header, put.data, &connection.traffic);
@@ -98,7 +115,7 @@ pub(crate) async fn put(
         .call_with_timeout(timeout, primary, &connection, call)
         .await?;
     // The duration of a failed attempt reflects the failed replicas, not the primary.
-    if response.stored.len() >= put.write_quorum as usize {
+    if response.stored.len() >= placement.write_quorum as usize {
         nodes.record_upload_time(in_flight.record_success());
     }
     Ok(PutOutcome {
@@ -111,7 +128,41 @@ pub(crate) async fn put(
                 (NodeId(f.node_id), RpcError::new(code, f.message))
             })
             .collect(),
+        receipt: Capability::from_wire(&response.capability),
     })
+}
+
+/// Returns a `StatChunks` request for `chunks`.
+pub(crate) fn stat_request(chunks: &[&ChunkRef]) -> v1::StatChunksRequest {
+    let ids = chunks
+        .iter()
+        .map(|chunk| convert::id_bytes(chunk.id.as_bytes()));
+    let capabilities = chunks
+        .iter()
+        .map(|chunk| convert::capability_to_wire(chunk.capability));
+    v1::StatChunksRequest {
+        chunk_ids: ids.collect(),
+        capabilities: capabilities.collect(),
+    }
+}
+
+/// Returns, for each of `chunks`, whether `node` has a replica.
+///
+/// # Errors
+/// The node or the connection failed, or the node rejected a capability.
+pub(crate) async fn stat(
+    nodes: &StoragePool,
+    node: &StorageNode,
+    chunks: &[&ChunkRef],
+    timeout: Duration,
+) -> Result<Vec<bool>, RpcError> {
+    let connection = nodes.connection(node)?;
+    let mut client = StorageServiceClient::new(connection.channel.clone());
+    let request = stat_request(chunks);
+    let call = async move { Ok(client.stat_chunks(request).await?.into_inner().present) };
+    nodes
+        .call_with_timeout(timeout, node, &connection, call)
+        .await
 }
 
 /// Fetches `length` unverified bytes of a chunk from `offset`. The range must be aligned to 4 KiB
@@ -123,16 +174,16 @@ pub(crate) async fn get(
     nodes: &StoragePool,
     node: &Arc<StorageNode>,
     cluster_id: ClusterId,
-    chunk_id: ChunkId,
+    chunk: &ChunkRef,
     (offset, length): (u32, u32),
     rpc_timeout: Duration,
 ) -> Result<(ChunkData, Duration), RpcError> {
     let connection = nodes.connection(node)?;
     let request = v1::GetChunkRequest {
-        chunk_id: convert::id_bytes(chunk_id.as_bytes()),
+        chunk_id: convert::id_bytes(chunk.id.as_bytes()),
         offset,
         length,
-        capability: Bytes::new(),
+        capability: convert::capability_to_wire(chunk.capability),
         node_id: node.id.0,
         cluster_id: convert::id_bytes(cluster_id.as_bytes()),
     };

@@ -19,7 +19,7 @@ use dfs_proto::{
     convert::{self, NodeAddress},
     v1::{self, mutate_request::Op},
 };
-use dfs_rpc::{leader::metadata_service, stall_timeout::StallTimeout};
+use dfs_rpc::{leader::metadata_service, security::Dialer, stall_timeout::StallTimeout};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -142,6 +142,7 @@ impl Client {
     fn new(options: Options, saved: Option<SavedSession>) -> Result<Self, Error> {
         let meta = MetaClient::new(options.clone(), saved)?;
         let storage = Arc::new(StoragePool::new(
+            Dialer::to_storage(&options.credentials),
             options.connect_timeout,
             options.local_host.clone(),
         ));
@@ -168,7 +169,23 @@ impl Client {
             Arc::downgrade(&inner),
             inner.meta.stop.clone(),
         ));
+        let refresh = inner.meta.clone().keep_credentials_fresh();
+        inner.meta.tasks.spawn(refresh);
         Ok(Self { inner })
+    }
+
+    /// Renews the credentials if that is due, and writes them back to their file. The client does
+    /// this in the background too, but a short-lived program may exit before it has finished.
+    ///
+    /// # Errors
+    /// No leader responds within `timeout`, or it does not accept the credentials.
+    pub async fn refresh_credentials(&self, timeout: Duration) -> Result<(), Error> {
+        let meta = &self.inner.meta;
+        let refreshed = dfs_rpc::refresh::refresh(&meta.options.credentials, &meta.leader, timeout);
+        refreshed.await.map_err(|source| Error::Rpc {
+            operation: "refresh the credentials".to_owned(),
+            source,
+        })
     }
 
     /// Closes the session and stops all background tasks. Uncommitted writes are lost. Takes at
@@ -488,7 +505,10 @@ impl Client {
     ///
     /// # Errors
     /// The deadline expired.
-    pub async fn create_unnamed(&self, file: NewFile) -> Result<ClusterFile, Error> {
+    pub async fn create_unnamed(&self, mut file: NewFile) -> Result<ClusterFile, Error> {
+        // The leader maps the owner too, but this file has no reservation to learn that from.
+        let identity = self.options().credentials.credential().scope.identity;
+        (file.uid, file.gid) = identity.map(file.uid, file.gid);
         let (session, ino) = self.inner.meta.allocate_inode().await?;
         Ok(ClusterFile::new_uncreated(
             &self.inner,

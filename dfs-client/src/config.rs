@@ -1,19 +1,30 @@
 //! Client options as command-line flags, environment variables and configuration file keys.
 
+use std::{env, path::PathBuf};
+
 use clap::Args;
 use dfs_common::units::{ByteSize, HumanDuration};
 use dfs_rpc::backoff::BackoffPolicy;
 
-use crate::Options;
+use crate::{Credentials, CredentialsError, Options};
+
+/// The machine's credentials files, which `dfsctl init` and `dfsctl join` write.
+const ADMIN_CREDENTIALS: &str = "/etc/dfs/admin.pem";
+const CLIENT_CREDENTIALS: &str = "/etc/dfs/client.pem";
 
 /// Flags shared by all client programs, for use with `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Client")]
 pub struct ClientArgs {
-    /// Metadata node addresses, as comma-separated host:port
+    /// Metadata node addresses, as comma-separated host:port [default: those in the credentials
+    /// file]
     #[arg(long, env = "DFS_META_ADDRS", value_name = "HOST:PORT,...", value_delimiter = ',', global = true,
           value_parser = parse_address)]
     pub meta: Vec<String>,
+    /// Credentials file [default: the first that exists of ~/.config/dfs/credentials.pem,
+    /// /etc/dfs/admin.pem and /etc/dfs/client.pem]
+    #[arg(long, env = "DFS_CREDENTIALS", value_name = "FILE", global = true)]
+    pub credentials: Option<PathBuf>,
     /// Deadline for one operation, including retries
     #[arg(
         long,
@@ -99,11 +110,35 @@ pub struct ClientArgs {
 }
 
 impl ClientArgs {
-    /// Converts the flags to [`Options`]. `description` identifies this client to administrators.
+    /// Returns the credentials file: that of `--credentials`, or else the first existing default.
+    /// If none exists, it is `/etc/dfs/client.pem`.
     #[must_use]
-    pub fn options(&self, description: impl Into<String>) -> Options {
-        Options {
-            meta: self.meta.clone(),
+    pub fn credentials_path(&self) -> PathBuf {
+        if let Some(path) = &self.credentials {
+            return path.clone();
+        }
+        user_credentials_path()
+            .into_iter()
+            .chain([ADMIN_CREDENTIALS.into()])
+            .find(|path| path.exists())
+            .unwrap_or_else(|| CLIENT_CREDENTIALS.into())
+    }
+
+    /// Reads the credentials file and converts the flags to [`Options`]. `description` identifies
+    /// this client to administrators. Blocks.
+    ///
+    /// # Errors
+    /// The credentials file is missing, unreadable or damaged.
+    pub fn options(&self, description: impl Into<String>) -> Result<Options, CredentialsError> {
+        let credentials = Credentials::load(&self.credentials_path())?;
+        let meta = if self.meta.is_empty() {
+            credentials.meta_addresses()
+        } else {
+            self.meta.clone()
+        };
+        Ok(Options {
+            meta,
+            credentials,
             description: description.into(),
             deadline: self.deadline.0,
             hard: false,
@@ -120,8 +155,19 @@ impl ClientArgs {
             frame_bytes: usize::try_from(self.frame_size.0).unwrap_or(1 << 20),
             read_ahead_max_bytes: self.read_ahead.0,
             local_host: self.local_host.clone(),
-        }
+        })
     }
+}
+
+/// Returns `$XDG_CONFIG_HOME/dfs/credentials.pem`, by default under `~/.config`, or `None` if the
+/// user has no home directory.
+#[must_use]
+pub fn user_credentials_path() -> Option<PathBuf> {
+    let config_home = env::var_os("XDG_CONFIG_HOME")
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute())
+        .or_else(|| Some(env::home_dir()?.join(".config")))?;
+    Some(config_home.join("dfs/credentials.pem"))
 }
 
 fn parse_address(text: &str) -> Result<String, String> {
@@ -158,6 +204,8 @@ mod tests {
     use std::time::Duration;
 
     use clap::Parser;
+    use dfs_common::credential::{AccessScope, Role};
+    use dfs_rpc::security::CertificateIssuer;
 
     use super::*;
 
@@ -167,22 +215,36 @@ mod tests {
         client: ClientArgs,
     }
 
-    fn parse(args: &[&str]) -> Result<Options, clap::Error> {
-        Ok(
-            Program::try_parse_from(std::iter::once("x").chain(args.iter().copied()))?
-                .client
-                .options("test"),
-        )
+    fn parse(args: &[&str]) -> Result<ClientArgs, clap::Error> {
+        let args = std::iter::once("x").chain(args.iter().copied());
+        Ok(Program::try_parse_from(args)?.client)
     }
 
     #[test]
-    fn flag_defaults_match_options() {
-        let parsed = parse(&["--meta", "a:1,b:2"]).expect("parses");
+    fn flag_defaults_match_options_and_addresses_default_to_the_credentials() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("client.pem");
+        let file = path.to_str().expect("UTF-8");
+        let without_meta = ClientArgs {
+            meta: Vec::new(),
+            ..parse(&["--credentials", file]).expect("parses")
+        };
+        let error = without_meta.options("test").expect_err("there is no file");
+        assert!(error.to_string().contains(file), "{error}");
+
+        let issuer = CertificateIssuer::generate(Duration::from_secs(60)).expect("generated");
+        let addresses = vec!["c:3".to_owned()];
+        let issued = issuer.issue("test", Role::Client, AccessScope::default(), addresses);
+        issued.expect("issued").save(&path).expect("saved");
+        assert_eq!(without_meta.options("test").expect("loads").meta, ["c:3"]);
+
+        let args = parse(&["--credentials", file, "--meta", "a:1,b:2"]).expect("parses");
+        let parsed = args.options("test").expect("loads");
         let expected = Options {
             description: "test".into(),
-            ..Options::new(vec!["a:1".into(), "b:2".into()])
+            ..Options::new(vec!["a:1".into(), "b:2".into()], parsed.credentials.clone())
         };
-        assert_eq!(parsed, expected);
+        assert_eq!(format!("{parsed:?}"), format!("{expected:?}"));
     }
 
     #[test]
@@ -197,7 +259,7 @@ mod tests {
             assert!(error.contains(value), "{error}");
         }
         assert_eq!(
-            parse(&["--deadline", "5s"]).expect("parses").deadline,
+            parse(&["--deadline", "5s"]).expect("parses").deadline.0,
             Duration::from_secs(5)
         );
     }

@@ -110,6 +110,14 @@ pub enum Error {
         /// The error of each replica.
         tried: AttemptLog,
     },
+    /// The capability for a chunk is not accepted. The file's layout provides a new one.
+    #[error("cannot read chunk {chunk}: its capability is not accepted{tried}")]
+    CapabilityRejected {
+        /// Id of the chunk.
+        chunk: ChunkId,
+        /// The error of each server.
+        tried: AttemptLog,
+    },
 
     /// No storage nodes could be allocated for a chunk.
     #[error("cannot store chunk {index}: {source}{tried}")]
@@ -237,6 +245,7 @@ impl Error {
             Self::WrongCluster { .. } => ErrorCode::WrongCluster,
             Self::UnsupportedChunkSize { .. } => ErrorCode::Incompatible,
             Self::ChunkUnavailable { .. } => ErrorCode::Unavailable,
+            Self::CapabilityRejected { .. } => ErrorCode::CapabilityExpired,
             Self::FileTooLarge { .. } => ErrorCode::TooLarge,
             Self::MissingField { .. } | Self::Task(_) | Self::Internal(_) => ErrorCode::Internal,
         }

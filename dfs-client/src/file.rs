@@ -501,7 +501,8 @@ impl ClusterFile {
         }
     }
 
-    /// Fetches the layout of `range` again, because a chunk in it no longer exists.
+    /// Fetches the layout of `range` again, because a chunk in it no longer exists or its
+    /// capability has expired.
     pub(crate) async fn reload(&self, range: Range<u64>) -> Result<(), Error> {
         if self.is_created() {
             self.reload_committed(range.clone()).await?;

@@ -31,6 +31,7 @@ use dfs_common::{
 use dfs_proto::{convert, status::RpcError, v1, v1::storage_service_client::StorageServiceClient};
 use dfs_rpc::leader::metadata_service;
 use dfs_rpc::{
+    security::Dialer,
     transport::{self, Channel},
     with_timeout,
 };
@@ -180,6 +181,7 @@ impl NodeList {
             fetched_at: Instant::now(),
         };
 
+        let dialer = Dialer::to_storage(&dfs.options().credentials);
         for node in &status.nodes {
             let id = NodeId(node.node_id);
             let state = convert::state(node.state)?;
@@ -190,7 +192,8 @@ impl NodeList {
                 list.replaced.push(id);
                 continue;
             }
-            let channel = transport::connect(&node.address, dfs.options().connect_timeout)?;
+            let channel =
+                transport::connect(&node.address, &dialer, dfs.options().connect_timeout)?;
             let known_probe =
                 previous.and_then(|previous| previous.nodes.iter().find(|probe| probe.id == id));
             let liveness = known_probe
@@ -323,7 +326,7 @@ struct StatResults {
 
 impl Fsck {
     /// Prepares a check. With `verify`, nodes read and checksum every replica; otherwise they only
-    /// report which replicas exist.
+    /// report which replicas exist. Requires the admin role.
     ///
     /// # Errors
     /// The leader does not respond before the deadline.
@@ -431,7 +434,7 @@ impl Fsck {
                 let timeout = self.dfs.options().rpc_timeout;
                 let started = Instant::now();
                 let result =
-                    chunk::get(&shared.storage, &node, cluster_id, chunk.id, range, timeout).await;
+                    chunk::get(&shared.storage, &node, cluster_id, chunk, range, timeout).await;
                 latency = started.elapsed();
                 if let Err(error) = result {
                     // Bad replicas are reported by the check itself.
@@ -610,7 +613,7 @@ impl Fsck {
         file_chunks.retain_mut(|file_chunk| {
             let chunk = current.get(&file_chunk.chunk.id);
             chunk
-                .map(|chunk| file_chunk.chunk.clone_from(chunk))
+                .map(|chunk| file_chunk.chunk.replicas.clone_from(&chunk.replicas))
                 .is_some()
         });
         Ok(file_chunks)
@@ -646,6 +649,7 @@ impl Fsck {
             let ids = batch.iter().map(|file_chunk| file_chunk.chunk.id);
             let request = v1::GetChunkLocationsRequest {
                 chunk_ids: ids.map(|id| convert::id_bytes(id.as_bytes())).collect(),
+                ..v1::GetChunkLocationsRequest::default()
             };
             let response = self
                 .dfs
@@ -664,9 +668,9 @@ impl Fsck {
     }
 
     async fn query_nodes(&self, list: &NodeList, window: &[FileChunk]) -> StatResults {
-        let chunks: BTreeMap<ChunkId, [u8; 32]> = window
+        let chunks: BTreeMap<ChunkId, &ChunkRef> = window
             .iter()
-            .map(|file_chunk| (file_chunk.chunk.id, file_chunk.chunk.sha256))
+            .map(|file_chunk| (file_chunk.chunk.id, &file_chunk.chunk))
             .collect();
         let responses =
             future::join_all(list.nodes.iter().map(|node| self.query_node(node, &chunks))).await;
@@ -703,25 +707,25 @@ impl Fsck {
     async fn query_node(
         &self,
         node: &NodeProbe,
-        chunks: &BTreeMap<ChunkId, [u8; 32]>,
+        chunks: &BTreeMap<ChunkId, &ChunkRef>,
     ) -> Option<Vec<(ChunkId, bool)>> {
         let mut present_ids = Vec::new();
-        let ids: Vec<ChunkId> = chunks.keys().copied().collect();
-        for batch in ids.chunks(STAT_BATCH_MAX) {
+        let sorted: Vec<&ChunkRef> = chunks.values().copied().collect();
+        for batch in sorted.chunks(STAT_BATCH_MAX) {
             let present = self.stat(node, batch).await?;
             present_ids.extend(
                 batch
                     .iter()
                     .zip(present)
                     .filter(|(_, present)| *present)
-                    .map(|(id, _)| *id),
+                    .map(|(chunk, _)| chunk.id),
             );
         }
         if !self.verify {
             return Some(present_ids.into_iter().map(|id| (id, true)).collect());
         }
         let verdicts: Vec<_> = stream::iter(present_ids)
-            .map(async |id| (id, self.verify_chunk(node, id, chunks[&id]).await))
+            .map(async |id| (id, self.verify_chunk(node, id, chunks[&id].sha256).await))
             .buffer_unordered(VERIFY_PARALLEL)
             .collect()
             .await;
@@ -736,17 +740,13 @@ impl Fsck {
         Some(replicas)
     }
 
-    async fn stat(&self, node: &NodeProbe, ids: &[ChunkId]) -> Option<Vec<bool>> {
+    async fn stat(&self, node: &NodeProbe, chunks: &[&ChunkRef]) -> Option<Vec<bool>> {
         while !node.is_skipped() {
-            let chunk_ids = ids
-                .iter()
-                .map(|id| convert::id_bytes(id.as_bytes()))
-                .collect();
             let mut client = StorageServiceClient::new(node.channel.clone());
             let started = Instant::now();
-            let call = client.stat_chunks(v1::StatChunksRequest { chunk_ids });
+            let call = client.stat_chunks(chunk::stat_request(chunks));
             match with_timeout(self.dfs.options().rpc_timeout, call).await {
-                Ok(response) if response.present.len() == ids.len() => {
+                Ok(response) if response.present.len() == chunks.len() => {
                     node.liveness().record_success(Instant::now());
                     node.liveness().latency = Some(started.elapsed());
                     node.record_verified(&response);
@@ -832,6 +832,8 @@ impl Fsck {
                     node_id: node.0,
                     reason: reason.to_owned(),
                     missing,
+                    // The admin role needs none.
+                    capability: Bytes::new(),
                 };
                 self.dfs
                     .inner
@@ -933,6 +935,8 @@ enum VerifyOutcome {
 
 #[cfg(test)]
 mod tests {
+    use dfs_common::credential::Capability;
+
     use super::*;
 
     fn file_chunk(replicas: &[u32]) -> FileChunk {
@@ -945,6 +949,7 @@ mod tests {
                 length: 1,
                 sha256: [0; 32],
                 replicas,
+                capability: Capability::NONE,
             },
         }
     }

@@ -6,11 +6,12 @@
 //! [`Client::locks`] provides file locks and [`Client::admin`] the administrative API.
 //!
 //! ```no_run
-//! use dfs_client::{Client, CommitMode, CreateOutcome, NewFile, Options};
+//! use dfs_client::{Client, CommitMode, CreateOutcome, Credentials, NewFile, Options};
 //! use dfs_common::InodeId;
 //!
-//! # async fn example() -> Result<(), dfs_client::Error> {
-//! let client = Client::connect(Options::new(vec!["127.0.0.1:4001".into()])).await?;
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let credentials = Credentials::load("/etc/dfs/client.pem".as_ref())?;
+//! let client = Client::connect(Options::new(credentials.meta_addresses(), credentials)).await?;
 //! let new = NewFile { mode: 0o644, ..NewFile::default() };
 //! let file = match client.create_file(InodeId::ROOT, b"hello.txt", new).await? {
 //!     CreateOutcome::Created(file) | CreateOutcome::Joined(file) => file,
@@ -58,7 +59,10 @@ mod write;
 pub use admin::AdminClient;
 pub use client::Client;
 pub use clock::ClusterClock;
-pub use dfs_rpc::stall_timeout::StallTimeout;
+pub use dfs_rpc::{
+    security::{Credentials, CredentialsError},
+    stall_timeout::StallTimeout,
+};
 pub use error::{Error, LocalFileError, TransferError};
 pub use file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, Seek};
 pub use locks::{LockClient, LockGrant, LockOutcome, LockRequest};

@@ -36,6 +36,7 @@ use dfs_rpc::{
     backoff::BackoffPolicy,
     leader::{LeaderClient, LeaderOptions, metadata_service},
     request_id,
+    security::Dialer,
     transport::Channel,
 };
 use futures::future::BoxFuture;
@@ -177,8 +178,9 @@ impl MetaClient {
             probe_interval: Some(PROBE_INTERVAL),
             shutdown: stop.clone(),
         };
+        let dialer = Dialer::to_meta(&options.credentials);
         Ok(Arc::new(Self {
-            leader: LeaderClient::new(&options.meta, leader_options)?,
+            leader: LeaderClient::new(&options.meta, dialer, leader_options)?,
             sessions: SessionState::with_locks(locks),
             checkpoint,
             clock: Arc::default(),
@@ -188,6 +190,12 @@ impl MetaClient {
             mutation_permits: Semaphore::new(MUTATIONS_MAX),
             last_retried: Mutex::default(),
         }))
+    }
+
+    /// Keeps the credentials current until the client is closed.
+    pub(crate) async fn keep_credentials_fresh(self: Arc<Self>) {
+        let refresh = dfs_rpc::refresh::keep_fresh(&self.options.credentials, &self.leader);
+        self.stop.run_until_cancelled(refresh).await;
     }
 
     /// Calls `method` on the leader, retrying until the configured deadline. `operation` is a

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use dfs_common::layout::CHUNK_SIZE_DEFAULT;
-use dfs_rpc::backoff::BackoffPolicy;
+use dfs_rpc::{backoff::BackoffPolicy, security::Credentials};
 
 /// Options of one client.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct Options {
     /// Addresses (`host:port`) of metadata nodes. One reachable node is enough.
     pub meta: Vec<String>,
+    /// Authenticate this client. It renews them, and writes them back to their file.
+    pub credentials: Credentials,
     /// Identifies this client to administrators, for example by host, pid and mount point.
     pub description: String,
     /// Deadline for one operation, including retries.
@@ -42,9 +44,10 @@ pub struct Options {
 impl Options {
     /// Default options for a cluster with these metadata nodes.
     #[must_use]
-    pub fn new(meta: Vec<String>) -> Self {
+    pub fn new(meta: Vec<String>, credentials: Credentials) -> Self {
         Self {
             meta,
+            credentials,
             description: format!("pid {}", std::process::id()),
             deadline: Duration::from_secs(30),
             hard: false,

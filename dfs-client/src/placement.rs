@@ -1,7 +1,7 @@
 //! Placements for new chunks, prefetched in batches so that a small file needs no allocation RPC.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ErrorCode, NodeId, layout::Replicas};
+use dfs_common::{ErrorCode, NodeId};
 use dfs_proto::{convert, v1};
 use dfs_rpc::leader::metadata_service;
 use parking_lot::{Mutex, MutexGuard};
@@ -40,10 +40,16 @@ struct PlacementQueue {
 /// Where a new chunk is stored.
 #[derive(Debug)]
 pub(crate) struct Placement {
-    /// Target nodes, primary first.
-    pub(crate) nodes: Replicas,
+    /// Target nodes with their write capabilities, the preferred primary first. Not empty.
+    pub(crate) targets: Vec<v1::ForwardTo>,
     /// Number of these nodes on which the chunk must be durable.
     pub(crate) write_quorum: u32,
+}
+
+impl Placement {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.targets.iter().map(|target| NodeId(target.node_id))
+    }
 }
 
 #[derive(Debug)]
@@ -63,11 +69,7 @@ impl PlacementQueue {
             self.batch_size = (self.batch_size / 2).max(BATCH_MIN);
         }
         let index = self.ready.iter().position(|ready: &CachedPlacement| {
-            !ready
-                .placement
-                .nodes
-                .iter()
-                .any(|node| avoid.contains(node))
+            !ready.placement.nodes().any(|node| avoid.contains(&node))
         })?;
         self.ready.remove(index).map(|ready| ready.placement)
     }
@@ -184,6 +186,19 @@ impl PlacementCache {
         if attempts.into_inner() > 1 {
             self.nodes.clear_failures();
         }
+        let targets: HashMap<u32, v1::ForwardTo> = response
+            .nodes
+            .iter()
+            .zip(response.capabilities)
+            .map(|(node, capability)| {
+                let target = v1::ForwardTo {
+                    node_id: node.node_id,
+                    address: node.address.clone(),
+                    capability,
+                };
+                (node.node_id, target)
+            })
+            .collect();
         let addresses = response
             .nodes
             .into_iter()
@@ -191,20 +206,16 @@ impl PlacementCache {
             .collect::<Result<_, _>>()?;
         self.nodes.update_nodes(addresses);
         let expires_at = Instant::now() + MAX_AGE.min(Duration::from_millis(response.valid_ms));
-        let placements = response
-            .placements
-            .iter()
-            .filter(|placement| !placement.nodes.is_empty());
-        let write_quorum = response.write_quorum;
-        let ready = placements.map(|placement| {
-            let nodes = convert::replicas(&placement.nodes);
-            CachedPlacement {
-                placement: Placement {
-                    nodes,
-                    write_quorum,
-                },
+        let ready = response.placements.iter().filter_map(|placement| {
+            let known = placement.nodes.iter().filter_map(|node| targets.get(node));
+            let placement = Placement {
+                targets: known.cloned().collect(),
+                write_quorum: response.write_quorum,
+            };
+            (!placement.targets.is_empty()).then_some(CachedPlacement {
+                placement,
                 expires_at,
-            }
+            })
         });
         self.pool().ready.extend(ready);
         Ok(())
@@ -216,10 +227,13 @@ mod tests {
     use super::*;
 
     fn ready(nodes: &[u32], valid: Duration) -> CachedPlacement {
-        let nodes = nodes.iter().copied().map(NodeId).collect();
+        let targets = nodes.iter().map(|node| v1::ForwardTo {
+            node_id: *node,
+            ..v1::ForwardTo::default()
+        });
         CachedPlacement {
             placement: Placement {
-                nodes,
+                targets: targets.collect(),
                 write_quorum: 1,
             },
             expires_at: Instant::now() + valid,
@@ -241,8 +255,8 @@ mod tests {
         assert_eq!(
             pool.take(&[NodeId(3)])
                 .expect("one placement avoids node 3")
-                .nodes
-                .as_slice(),
+                .nodes()
+                .collect::<Vec<_>>(),
             [NodeId(1), NodeId(4)]
         );
         assert_eq!(pool.batch_size, BATCH_MAX / 2, "one placement expired");

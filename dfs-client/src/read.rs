@@ -14,7 +14,7 @@ mod ranges;
 mod read_ahead;
 mod window;
 
-use std::{fmt, ops::Range, sync::Arc};
+use std::{fmt, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
@@ -30,6 +30,10 @@ use crate::{
     file::{Span, SpanData},
 };
 use ranges::FetchedRanges;
+
+/// Delay before a read is retried whose new capability was rejected too. A storage node may not
+/// have received the current keys yet.
+const CAPABILITY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Reads a [`ClusterFile`], including its uncommitted changes, with read-ahead.
 pub struct FileReader {
@@ -69,6 +73,7 @@ impl FileReader {
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Error> {
         let mut spans = self.file.resolve(range.clone()).await?;
+        let mut first_rejected_at = None;
         loop {
             let error = match self.read_spans(&spans).await {
                 Ok(data) => return Ok(data),
@@ -76,6 +81,13 @@ impl FileReader {
             };
             let lost_chunk = match &error {
                 Error::ChunkLost { chunk, .. } => Some(*chunk),
+                Error::CapabilityRejected { .. } => {
+                    if !self.pause_after_rejection(&mut first_rejected_at).await {
+                        return Err(error);
+                    }
+                    Box::pin(self.file.reload(range.clone())).await?;
+                    None
+                }
                 _ if error.code() == ErrorCode::Unavailable
                     && self.file.shared().meta.waits_past_deadline() =>
                 {
@@ -92,6 +104,21 @@ impl FileReader {
                 return Err(error);
             }
         }
+    }
+
+    /// Returns whether a read whose capability was rejected may be retried. Waits first, unless this
+    /// is the read's first rejection.
+    async fn pause_after_rejection(&self, first_rejected_at: &mut Option<Instant>) -> bool {
+        let Some(since) = *first_rejected_at else {
+            *first_rejected_at = Some(Instant::now());
+            return true;
+        };
+        let shared = self.file.shared();
+        if since.elapsed() >= shared.options.deadline && !shared.meta.waits_past_deadline() {
+            return false;
+        }
+        let pause = tokio::time::sleep(CAPABILITY_RETRY_DELAY);
+        shared.meta.stop.run_until_cancelled(pause).await.is_some()
     }
 
     async fn read_spans(&self, spans: &[Span]) -> Result<Vec<Bytes>, Error> {

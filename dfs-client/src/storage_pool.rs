@@ -12,6 +12,7 @@ use std::{
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_proto::{convert::NodeAddress, status::RpcError};
 use dfs_rpc::{
+    security::Dialer,
     stall_timeout::{StallTimeout, TimeoutError, TrafficCounter},
     transport::{self, Channel},
 };
@@ -102,6 +103,7 @@ pub(crate) struct ReadScore {
 #[derive(Debug)]
 pub(crate) struct StoragePool {
     map: RwLock<HashMap<NodeId, Arc<StorageNode>>>,
+    dialer: Dialer,
     connect_timeout: Duration,
     local_host: Option<String>,
     /// Traffic of all connections to all nodes.
@@ -112,9 +114,14 @@ pub(crate) struct StoragePool {
 }
 
 impl StoragePool {
-    pub(crate) fn new(connect_timeout: Duration, local_host: Option<String>) -> Self {
+    pub(crate) fn new(
+        dialer: Dialer,
+        connect_timeout: Duration,
+        local_host: Option<String>,
+    ) -> Self {
         Self {
             map: RwLock::default(),
+            dialer,
             connect_timeout,
             local_host,
             traffic: TrafficCounter::default(),
@@ -182,10 +189,6 @@ impl StoragePool {
         self.map.read().get(&id).cloned()
     }
 
-    pub(crate) fn address(&self, id: NodeId) -> Option<Arc<str>> {
-        self.get(id).map(|node| node.address())
-    }
-
     /// Returns the nodes that failed recently.
     pub(crate) fn recently_failed(&self) -> Vec<NodeId> {
         let map = self.map.read();
@@ -238,11 +241,15 @@ impl StoragePool {
         if inner.connections.is_none() {
             let connect = || {
                 let traffic = node.traffic.child();
-                let channel =
-                    transport::connect_for_chunks(&inner.address, self.connect_timeout, &traffic)
-                        .map_err(|error| {
-                        RpcError::new(ErrorCode::Unavailable, format!("node {}: {error}", node.id))
-                    })?;
+                let channel = transport::connect_for_chunks(
+                    &inner.address,
+                    &self.dialer,
+                    self.connect_timeout,
+                    &traffic,
+                )
+                .map_err(|error| {
+                    RpcError::new(ErrorCode::Unavailable, format!("node {}: {error}", node.id))
+                })?;
                 Ok::<_, RpcError>(Connection { channel, traffic })
             };
             inner.connections = Some([connect()?, connect()?]);
@@ -401,7 +408,14 @@ impl Drop for InflightGuard {
 
 #[cfg(test)]
 mod tests {
+    use dfs_common::credential::Role;
+
     use super::*;
+
+    fn pool(local_host: Option<String>) -> StoragePool {
+        let dialer = Dialer::anonymous([0; 32], Role::Storage);
+        StoragePool::new(dialer, Duration::from_secs(1), local_host)
+    }
 
     fn address(id: u32, host: &str, state: NodeState) -> NodeAddress {
         NodeAddress {
@@ -414,7 +428,7 @@ mod tests {
 
     #[test]
     fn local_first_then_least_loaded_and_suspects_last() {
-        let nodes = StoragePool::new(Duration::from_secs(1), Some("here".into()));
+        let nodes = pool(Some("here".into()));
         nodes.update_nodes(vec![
             address(1, "there", NodeState::Suspect),
             address(2, "there", NodeState::Alive),
@@ -436,7 +450,7 @@ mod tests {
 
     #[test]
     fn local_node_is_preferred_unless_much_slower() {
-        let nodes = StoragePool::new(Duration::from_secs(1), Some("here".into()));
+        let nodes = pool(Some("here".into()));
         nodes.update_nodes(vec![
             address(1, "here", NodeState::Alive),
             address(2, "there", NodeState::Alive),
@@ -459,7 +473,7 @@ mod tests {
 
     #[test]
     fn slow_node_is_retried_after_latency_decays() {
-        let nodes = StoragePool::new(Duration::from_secs(1), None);
+        let nodes = pool(None);
         nodes.update_nodes(vec![
             address(1, "there", NodeState::Alive),
             address(2, "yonder", NodeState::Alive),

@@ -8,7 +8,14 @@
 //! The mode is authoritative: readers of a stored access ACL apply [`PosixAcl::with_mode`], so a
 //! mode change never has to rewrite the ACL.
 
-use crate::ErrorCode;
+use crate::{ErrorCode, credential::IdentityMapping};
+
+/// The permission to read a file or list a directory.
+pub const MAY_READ: u16 = 4;
+/// The permission to write a file or change the entries of a directory.
+pub const MAY_WRITE: u16 = 2;
+/// The permission to look up names in a directory.
+pub const MAY_SEARCH: u16 = 1;
 
 /// Name of the extended attribute that holds the access ACL of an inode.
 pub const ACCESS_ACL_XATTR: &[u8] = b"system.posix_acl_access";
@@ -98,6 +105,48 @@ impl PosixAcl {
             return Err(ErrorCode::InvalidArgument);
         }
         Ok(acl)
+    }
+
+    /// Returns the minimal ACL that is equivalent to `mode`.
+    #[must_use]
+    pub fn from_mode(mode: u32) -> Self {
+        let entries = [AclTag::Owner, AclTag::OwningGroup, AclTag::Other].map(|tag| AclEntry {
+            tag,
+            permissions: 0,
+            id: UNDEFINED_ID,
+        });
+        let entries = entries.to_vec();
+        Self { entries }.with_mode(mode)
+    }
+
+    /// Returns whether this access ACL grants all of `wanted` ([`MAY_READ`] and so on) to some user
+    /// as which `identity` may act, other than the owner. `owning_gid` is the group of the inode.
+    /// Implements the access check algorithm of acl(5).
+    #[must_use]
+    pub fn grants(&self, identity: IdentityMapping, owning_gid: u32, wanted: u16) -> bool {
+        let mask = self.permissions(AclTag::Mask).unwrap_or(0o7);
+        let is_sufficient = |entry: &AclEntry| entry.permissions & mask & wanted == wanted;
+        let entries = self.entries.iter();
+        let mut users = entries
+            .clone()
+            .filter(|entry| entry.tag == AclTag::User && identity.allows_user(entry.id));
+        let mut groups = entries
+            .filter(|entry| match entry.tag {
+                AclTag::OwningGroup => identity.allows_group(owning_gid),
+                AclTag::Group => identity.allows_group(entry.id),
+                AclTag::Owner | AclTag::User | AclTag::Mask | AclTag::Other => false,
+            })
+            .peekable();
+        let grants_others = self.permissions(AclTag::Other).unwrap_or(0) & wanted == wanted;
+        match identity {
+            IdentityMapping::Trusted => true,
+            IdentityMapping::RootSquash => grants_others || users.chain(groups).any(is_sufficient),
+            IdentityMapping::Fixed { .. } => match users.next() {
+                Some(user) => is_sufficient(user),
+                None if groups.peek().is_some() => groups.any(is_sufficient),
+                None => grants_others,
+            },
+        }
     }
 
     /// Encodes the ACL as the value of an extended attribute.
@@ -260,6 +309,29 @@ mod tests {
         let acl = extended().with_mode(0o610);
         assert_eq!(acl.apply_to_mode(0), 0o610);
         assert_eq!(acl.permissions(OwningGroup), Some(4));
+    }
+
+    #[test]
+    fn first_matching_class_decides_for_a_fixed_identity() {
+        let grants = |acl: &PosixAcl, uid, gid, wanted| {
+            acl.grants(IdentityMapping::Fixed { uid, gid }, 5, wanted)
+        };
+        let acl = extended();
+        assert!(grants(&acl, 7, 1, MAY_READ | MAY_WRITE));
+        assert!(grants(&acl, 8, 9, MAY_WRITE) && !grants(&acl, 8, 9, MAY_READ));
+        assert!(grants(&acl, 8, 5, MAY_READ) && !grants(&acl, 8, 5, MAY_WRITE));
+        assert!(grants(&acl, 8, 1, MAY_READ) && !grants(&acl, 8, 1, MAY_WRITE));
+        assert!(!grants(&acl.with_mode(0o746), 7, 1, MAY_WRITE), "masked");
+    }
+
+    #[test]
+    fn root_squash_gets_every_entry_except_those_of_root() {
+        let squash = IdentityMapping::RootSquash;
+        assert!(PosixAcl::from_mode(0o640).grants(squash, 5, MAY_READ));
+        assert!(!PosixAcl::from_mode(0o640).grants(squash, 0, MAY_READ));
+        assert!(PosixAcl::from_mode(0o604).grants(squash, 0, MAY_READ));
+        assert!(extended().grants(squash, 0, MAY_WRITE));
+        assert!(!extended().grants(squash, 0, MAY_SEARCH));
     }
 
     #[test]

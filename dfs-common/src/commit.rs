@@ -52,9 +52,9 @@ impl FileCommit {
 pub struct NewInode {
     /// How the file is linked into the directory.
     pub link: NewLink,
-    /// Directory; unused with [`NewLink::None`].
+    /// Directory. With [`NewLink::None`], the directory in which the file last had a name.
     pub parent: InodeId,
-    /// Name in the directory; unused with [`NewLink::None`].
+    /// Name in the directory. With [`NewLink::None`], empty if the file never had a name.
     pub name: Vec<u8>,
     /// Permission bits.
     pub mode: u32,

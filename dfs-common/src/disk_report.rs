@@ -13,6 +13,8 @@ pub struct DiskReport {
     pub path: String,
     /// Why the disk is offline; `None` while it is online.
     pub failure: Option<String>,
+    /// Whether the disk is online and serves reads, but cannot store or delete chunks.
+    pub read_only: bool,
     /// Capacity for chunks in bytes.
     pub capacity_bytes: u64,
     /// Bytes of chunk files.

@@ -107,6 +107,12 @@ pub enum ErrorCode {
     /// The storage node is not in the state that the command requires.
     #[error("node state conflict")]
     NodeStateConflict = 60,
+    /// A certificate or join token is missing, expired, revoked or from another cluster.
+    #[error("not authenticated")]
+    Unauthenticated = 61,
+    /// A capability has expired. The request succeeds with a new one from the leader.
+    #[error("capability expired")]
+    CapabilityExpired = 62,
 }
 
 impl ErrorCode {
@@ -153,6 +159,8 @@ impl ErrorCode {
             | Self::SessionExpired
             | Self::AlreadyAcknowledged
             | Self::NodeStateConflict
+            | Self::Unauthenticated
+            | Self::CapabilityExpired
             | Self::Corrupt
             | Self::ChunkMissing
             | Self::WrongNode
@@ -175,7 +183,7 @@ impl ErrorCode {
             Self::NameTooLong => libc::ENAMETOOLONG,
             Self::InvalidArgument => libc::EINVAL,
             Self::NotPermitted => libc::EPERM,
-            Self::PermissionDenied => libc::EACCES,
+            Self::PermissionDenied | Self::Unauthenticated => libc::EACCES,
             Self::NoAttribute => libc::ENODATA,
             Self::TooManyLinks => libc::EMLINK,
             Self::TooLarge => libc::EFBIG,
@@ -190,6 +198,7 @@ impl ErrorCode {
             | Self::Overloaded
             | Self::NotEnoughNodes
             | Self::SessionExpired
+            | Self::CapabilityExpired
             | Self::Corrupt
             | Self::ChunkMissing
             | Self::WrongNode

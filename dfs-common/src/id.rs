@@ -104,6 +104,10 @@ bytes_id!(
     /// One chunk: SHA-256 of (file id, index, attempt).
     ChunkId, 32
 );
+bytes_id!(
+    /// Identifies a credential: the first 16 bytes of the SHA-256 of its public key.
+    CredentialId, 16
+);
 number_id!(
     /// Inode number, stable for the life of the file and never reused. The upper 16 bits are the
     /// metadata group, currently 0.
@@ -137,6 +141,21 @@ impl ClusterId {
     #[must_use]
     pub fn random() -> Self {
         Self(rand::random())
+    }
+}
+
+impl CredentialId {
+    /// The id of the credential that has this SubjectPublicKeyInfo (DER).
+    #[must_use]
+    pub fn of_public_key(public_key: &[u8]) -> Self {
+        let hash = sha256(public_key);
+        Self(*hash.first_chunk().expect("a hash has 32 bytes"))
+    }
+
+    /// The first 12 hexadecimal digits, as shown to administrators.
+    #[must_use]
+    pub fn short(&self) -> String {
+        hex::encode(&self.0[..6])
     }
 }
 

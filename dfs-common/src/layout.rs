@@ -2,7 +2,10 @@
 
 use smallvec::SmallVec;
 
-use crate::id::{ChunkId, NodeId};
+use crate::{
+    credential::Capability,
+    id::{ChunkId, NodeId},
+};
 
 /// Default chunk size in bytes: 4 MiB amortizes one metadata entry and one RPC over about 2 ms of
 /// disk time.
@@ -29,6 +32,9 @@ pub struct ChunkRef {
     pub sha256: [u8; 32],
     /// Nodes that have a replica.
     pub replicas: Replicas,
+    /// Allows one client to read the chunk and to refer to it in a commit. It is
+    /// [`Capability::NONE`] in the state machine and between servers.
+    pub capability: Capability,
 }
 
 /// A byte range of a chunk.

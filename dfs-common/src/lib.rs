@@ -7,6 +7,7 @@ pub mod acl;
 pub mod attr;
 pub mod checksum;
 pub mod commit;
+pub mod credential;
 pub mod disk_report;
 pub mod error;
 pub mod id;
@@ -21,6 +22,6 @@ pub mod units;
 
 pub use attr::{Attr, FileKind, SetAttr, SetTime, XattrPresence};
 pub use error::ErrorCode;
-pub use id::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, Uuid};
+pub use id::{ChunkId, ClusterId, CredentialId, FileId, InodeId, NodeId, SessionId, Uuid};
 pub use layout::{ChunkRef, ChunkSlice, Extent, Layout};
 pub use time::Timestamp;

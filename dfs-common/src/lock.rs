@@ -76,6 +76,8 @@ pub struct LockTable {
     files: BTreeMap<InodeId, Vec<Lock>>,
     /// Total number of locks.
     count: usize,
+    /// Number of locks of each session that has any.
+    session_counts: BTreeMap<SessionId, usize>,
 }
 
 impl LockTable {
@@ -110,6 +112,10 @@ impl LockTable {
         );
         self.files.entry(ino).or_default().push(request);
         self.count += 1;
+        *self
+            .session_counts
+            .entry(request.owner.session)
+            .or_default() += 1;
         Ok(())
     }
 
@@ -144,6 +150,12 @@ impl LockTable {
             }
         }
         self.count = self.count - held.len() + remaining.len();
+        if let Some(count) = self.session_counts.get_mut(&owner.session) {
+            *count = *count + remaining.len() - held.len();
+            if *count == 0 {
+                self.session_counts.remove(&owner.session);
+            }
+        }
         *held = remaining;
         if held.is_empty() {
             self.files.remove(&ino);
@@ -160,6 +172,7 @@ impl LockTable {
             .for_each(|held| held.retain(|lock| keep(lock.owner.session)));
         self.files.retain(|_, held| !held.is_empty());
         self.count = self.files.values().map(Vec::len).sum();
+        self.session_counts.retain(|session, _| keep(*session));
         self.count != old_count
     }
 
@@ -174,6 +187,12 @@ impl LockTable {
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
+    }
+
+    /// Number of locks of one session.
+    #[must_use]
+    pub fn len_of(&self, session: SessionId) -> usize {
+        self.session_counts.get(&session).copied().unwrap_or(0)
     }
 
     /// Whether there are no locks.

@@ -102,6 +102,12 @@ pub fn is_full(error: &io::Error) -> bool {
     )
 }
 
+/// Whether `error` means that the file system is read-only (EROFS).
+#[must_use]
+pub fn is_read_only(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::ReadOnlyFilesystem
+}
+
 /// Free space in bytes on the file system of `dir`. Some quotas are not taken into account.
 ///
 /// # Errors
@@ -185,6 +191,15 @@ pub fn tmp_sibling(path: &Path) -> PathBuf {
 #[derive(Debug)]
 pub struct DirLock {
     _file: Arc<File>,
+    is_read_only: bool,
+}
+
+impl DirLock {
+    /// Returns whether the file system was read-only when the lock was taken.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.is_read_only
+    }
 }
 
 /// The lock files held by this process, by directory.
@@ -194,17 +209,23 @@ fn locks() -> MutexGuard<'static, Vec<(PathBuf, Weak<File>)>> {
     LOCKS.lock()
 }
 
-/// Locks `dir` through its `LOCK` file. Returns `None` if another process holds the lock.
+/// Locks `dir` through its `LOCK` file. Returns `None` if another process holds the lock. An
+/// existing lock file also works on a read-only file system.
 ///
 /// # Errors
 /// Fails if the lock file cannot be created.
 pub fn lock_dir(dir: &Path) -> io::Result<Option<DirLock>> {
-    let file = OpenOptions::new()
+    let path = dir.join("LOCK");
+    let opened = OpenOptions::new()
         .create(true)
         .truncate(false)
         .read(true)
         .write(true)
-        .open(dir.join("LOCK"))?;
+        .open(&path);
+    let (file, is_read_only) = match opened {
+        Err(error) if is_read_only(&error) && path.exists() => (File::open(&path)?, true),
+        opened => (opened?, false),
+    };
     if !file.try_lock_exclusive()? {
         return Ok(None);
     }
@@ -212,7 +233,10 @@ pub fn lock_dir(dir: &Path) -> io::Result<Option<DirLock>> {
     let mut locks = locks();
     locks.retain(|(_, file)| file.strong_count() > 0);
     locks.push((dir.into(), Arc::downgrade(&file)));
-    Ok(Some(DirLock { _file: file }))
+    Ok(Some(DirLock {
+        _file: file,
+        is_read_only,
+    }))
 }
 
 /// Releases this process's lock on `dir`, even though its [`DirLock`] still exists. Call this just

@@ -39,6 +39,10 @@ pub struct DaemonOptions {
     /// Address at which clients and other nodes reach this node [default: the listen address]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
+    /// File with this node's key and certificate, written by `dfsctl init` or `dfsctl join`; its
+    /// directory must be writable, because the node renews the certificate
+    #[arg(long, value_name = "FILE")]
+    pub credentials: PathBuf,
     /// Threads for network and protocol work; raise this only if one thread is saturated
     #[arg(long, default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=1024))]
@@ -95,7 +99,8 @@ impl DaemonOptions {
 #[derive(Clone, Copy, Debug)]
 pub struct Daemon {
     /// Program name, such as `dfs-meta`. It also determines the environment variables: the option
-    /// `--data-dir` of `dfs-meta` is read from `DFS_META_DATA_DIR`.
+    /// `--data-dir` of `dfs-meta` is read from `DFS_META_DATA_DIR`. The default of `--credentials`
+    /// is `/var/lib/dfs/meta.pem` for `dfs-meta`.
     pub name: &'static str,
     /// Default port of `--listen`.
     pub default_port: u16,
@@ -117,15 +122,19 @@ enum StartError {
 
 impl Daemon {
     /// Returns the command line of `C`, which must flatten [`DaemonOptions`], with an environment
-    /// variable for every option and the default for `--listen`.
+    /// variable for every option and the defaults for `--listen` and `--credentials`.
     #[must_use]
     pub fn command<C: CommandFactory>(&self) -> Command {
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, self.default_port));
+        let role = self.name.trim_start_matches("dfs-");
         C::command().mut_args(|arg| {
             let variable = format!("{}_{}", self.name, arg.get_id());
             let arg = arg.env(variable.replace('-', "_").to_uppercase());
             if arg.get_id() == "listen" {
                 arg.required(false).default_value(listen.to_string())
+            } else if arg.get_id() == "credentials" {
+                arg.required(false)
+                    .default_value(format!("/var/lib/dfs/{role}.pem"))
             } else {
                 arg
             }
@@ -303,6 +312,10 @@ mod tests {
         }
         let config = load(&[]).expect("defaults are valid");
         assert_eq!(config.daemon.advertised(), "127.0.0.1:4321");
+        assert_eq!(
+            config.daemon.credentials,
+            PathBuf::from("/var/lib/dfs/example.pem")
+        );
     }
 
     #[test]

@@ -133,7 +133,7 @@ impl DataDirError {
 #[derive(Debug)]
 pub struct DataDir<I> {
     path: PathBuf,
-    _lock: DirLock,
+    lock: DirLock,
     _identity: PhantomData<fn() -> I>,
 }
 
@@ -164,7 +164,7 @@ impl<I: Identity> DataDir<I> {
         let identity = read_identity(path)?;
         let dir = Self {
             path: path.to_owned(),
-            _lock: lock,
+            lock,
             _identity: PhantomData,
         };
         Ok((dir, identity))
@@ -174,6 +174,12 @@ impl<I: Identity> DataDir<I> {
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns whether the file system was read-only when the directory was opened.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.lock.is_read_only()
     }
 
     /// Replaces the identity file atomically and durably.

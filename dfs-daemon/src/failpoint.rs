@@ -201,6 +201,10 @@ pub enum Failpoint {
     UploadCommitted,
     /// `dfsctl meta backup`: the backup is complete under its temporary name.
     BackupWritten,
+    /// `dfsctl init`: all files are written, but the node's credentials have their staging name.
+    InitStaged,
+    /// `dfsctl join`: the configuration is written, but the credentials are not.
+    JoinConfigured,
 }
 
 impl Failpoint {

@@ -9,6 +9,7 @@ pub mod daemon;
 pub mod data_dir;
 pub mod failpoint;
 pub mod logging;
+pub mod manual;
 pub mod metrics;
 pub mod mount_table;
 pub mod record_file;

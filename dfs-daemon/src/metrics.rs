@@ -92,13 +92,14 @@ async fn serve_on(
 ) -> Result<(), tonic::transport::Error> {
     let registry = Arc::new(Mutex::new(registry));
     let route = axum::routing::get(move || scrape(Arc::clone(&registry)));
-    transport::server()
+    tonic::transport::Server::builder()
         .accept_http1(true)
         .max_concurrent_streams(STREAMS_MAX)
-        .max_connection_age(CONNECTION_AGE_MAX)
-        .max_connection_age_grace(Duration::ZERO)
         .add_routes(Routes::from(axum::Router::new().route("/metrics", route)))
-        .serve_with_incoming_shutdown(transport::incoming(listener), stop)
+        .serve_with_incoming_shutdown(
+            transport::incoming_plain(listener, CONNECTION_AGE_MAX),
+            stop,
+        )
         .await
 }
 

@@ -35,6 +35,7 @@ pub fn check(state: &MetaState) -> Result<(), Vec<String>> {
     check.counters();
     check.sessions_and_nodes();
     check.violations.extend(state.events.violations());
+    check.violations.extend(state.security.violations());
     if check.violations.is_empty() {
         Ok(())
     } else {
@@ -189,7 +190,9 @@ impl Checker<'_> {
             || "the trash indexes are wrong".to_owned(),
         );
         let garbage = state.garbage.iter();
-        let by_age: OrdSet<(i64, InodeId)> = garbage.map(|(ino, at_ns)| (*at_ns, *ino)).collect();
+        let by_age: OrdSet<(i64, InodeId)> = garbage
+            .map(|(ino, entry)| (entry.unlinked_ns, *ino))
+            .collect();
         self.require(by_age == state.garbage_by_age, || {
             "the garbage index is wrong".to_owned()
         });
@@ -379,7 +382,9 @@ impl Checker<'_> {
             self.require(session.outcomes.len() <= OUTCOMES_MAX, || {
                 format!("session {id} keeps too many outcomes")
             });
-            let found = state.sessions_by_client.get(&session.client_id);
+            let found = state
+                .sessions_by_client
+                .get(&(session.credential.id, session.client_id));
             self.require(found == Some(&id), || {
                 format!("session {id}: its client has {found:?}")
             });

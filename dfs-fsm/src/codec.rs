@@ -6,6 +6,7 @@
 
 pub(crate) mod event;
 mod op;
+mod security;
 #[cfg(test)]
 mod tests;
 
@@ -24,8 +25,9 @@ use prost::{Message as _, bytes::Bytes};
 
 use crate::{
     AdminAction, ClusterSettings, Command, CommandBatch, EventKind, FileExtent, RebalanceChange,
-    RepairLimits,
+    RepairLimits, SecurityChange,
 };
+pub use security::sha256_digest;
 
 /// A log entry is not a command batch that this release understands.
 #[derive(Debug, thiserror::Error)]
@@ -91,10 +93,11 @@ impl From<&Command> for v1::LogCommand {
             Command::OpenSession {
                 client_id,
                 description,
-            } => Kind::OpenSession(v1::OpenSessionRequest {
+                credential,
+            } => Kind::OpenSession(v1::LogOpenSession {
                 client_id: id_bytes(client_id.as_bytes()),
                 description: description.clone(),
-                pins: None,
+                credential: Some(credential.into()),
             }),
             Command::CloseSession { session } => Kind::CloseSession(session.0),
             Command::ExpireSessions { sessions } => Kind::ExpireSessions(v1::LogIds {
@@ -202,6 +205,7 @@ impl From<&Command> for v1::LogCommand {
                 replication: *replication,
                 write_quorum: *write_quorum,
             }),
+            Command::Security(change) => change.into(),
         };
         Self { kind: Some(kind) }
     }
@@ -228,6 +232,10 @@ impl TryFrom<v1::LogCommand> for Command {
             Kind::OpenSession(open) => Self::OpenSession {
                 client_id: uuid(&open.client_id)?,
                 description: open.description,
+                credential: open
+                    .credential
+                    .ok_or_else(|| invalid("session without a credential"))?
+                    .try_into()?,
             },
             Kind::CloseSession(session) => Self::CloseSession {
                 session: SessionId(session),
@@ -323,6 +331,35 @@ impl TryFrom<v1::LogCommand> for Command {
                 replication: settings.replication,
                 write_quorum: settings.write_quorum,
             },
+            Kind::SeedSecurity(bundle) => Self::Security(bundle.try_into()?),
+            Kind::CreateToken(token) => {
+                Self::Security(SecurityChange::CreateToken(token.try_into()?))
+            }
+            Kind::RevokeToken(hash) => {
+                Self::Security(SecurityChange::RevokeToken(sha256_digest(&hash)?))
+            }
+            Kind::RecordCredential(record) => {
+                Self::Security(SecurityChange::RecordCredential(record.try_into()?))
+            }
+            Kind::RevokeCredential(id) => {
+                let id = convert::security::credential_id(&id)?;
+                Self::Security(SecurityChange::RevokeCredential(id))
+            }
+            Kind::AddAuthority(authority) => {
+                Self::Security(SecurityChange::AddAuthority(authority.into()))
+            }
+            Kind::RetireAuthorities(newest) => {
+                Self::Security(SecurityChange::RetireAuthorities(sha256_digest(&newest)?))
+            }
+            Kind::AddCapabilityKey(key) => {
+                Self::Security(SecurityChange::AddCapabilityKey(key.into()))
+            }
+            Kind::SetCertificateLifetimeS(seconds) => {
+                Self::Security(SecurityChange::SetCertificateLifetime(seconds))
+            }
+            Kind::PruneExpiredBeforeNs(before_ns) => {
+                Self::Security(SecurityChange::PruneExpired { before_ns })
+            }
         })
     }
 }

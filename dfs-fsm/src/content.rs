@@ -5,4 +5,5 @@ pub(crate) mod commit;
 pub(crate) mod compact;
 pub(crate) mod editor;
 pub(crate) mod extent_map;
+pub(crate) mod inode_lease;
 pub(crate) mod trash;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX, ClusterSettings, RefcountUnderflow, RepairLimits,
+    SecurityError,
     cluster::{admin::MAINTENANCE_HOURS_MAX, node::TEXT_MAX, session::OUTCOMES_MAX},
 };
 
@@ -171,14 +172,57 @@ pub enum ApplyError {
     NotRestored,
     #[error("garbage collection is stopped: {source}")]
     GcHalted { source: RefcountUnderflow },
+
+    #[error(
+        "cannot open a session: the credential already has {limit}; close some, or join with \
+         another credential"
+    )]
+    TooManySessions { limit: u64 },
+    #[error("cannot lease inode numbers: the credential has leased too many recently")]
+    LeaseRateExceeded,
+    /// The inode is outside of the credential's subtree. To the client, this looks exactly like the
+    /// error for an inode that does not exist.
+    #[error("inode {ino}: {}", ErrorCode::NotFound)]
+    HiddenInode { ino: InodeId },
+    #[error("permission denied: the credential is restricted to {path}")]
+    OutsideSubtree { path: String },
+    #[error("cannot change anything: the credential is read-only")]
+    ReadOnlyCredential,
+    /// A POSIX permission check has failed for a credential with an identity mapping.
+    #[error("inode {ino}: {code} for the user that the credential maps to")]
+    DeniedToIdentity {
+        ino: InodeId,
+        #[serde(with = "code_number")]
+        code: ErrorCode,
+    },
+    #[error("{source}")]
+    Security { source: SecurityError },
 }
 
 impl ApplyError {
+    /// Returns whether the scope of a credential has caused the error.
+    #[must_use]
+    pub fn is_denial(&self) -> bool {
+        matches!(
+            self,
+            Self::HiddenInode { .. }
+                | Self::OutsideSubtree { .. }
+                | Self::ReadOnlyCredential
+                | Self::DeniedToIdentity { .. }
+        )
+    }
+
     /// Returns the code that the client receives.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
-            Self::Inode { code, .. } | Self::Entry { code, .. } => *code,
+            Self::Inode { code, .. }
+            | Self::Entry { code, .. }
+            | Self::DeniedToIdentity { code, .. } => *code,
+            Self::HiddenInode { .. } => ErrorCode::NotFound,
+            Self::OutsideSubtree { .. } => ErrorCode::PermissionDenied,
+            Self::ReadOnlyCredential => ErrorCode::ReadOnly,
+            Self::TooManySessions { .. } | Self::LeaseRateExceeded => ErrorCode::Overloaded,
             Self::NotInTrash { .. } | Self::UnknownNode { .. } | Self::NotRestored => {
                 ErrorCode::NotFound
             }
@@ -212,6 +256,7 @@ impl ApplyError {
             | Self::DrainIncomplete { .. }
             | Self::MaintenanceExtended { .. } => ErrorCode::NodeStateConflict,
             Self::TooManyUnacknowledged { .. } | Self::Reclassifying => ErrorCode::Overloaded,
+            Self::Security { source } => source.code(),
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::AlreadyAcknowledged { .. } => ErrorCode::AlreadyAcknowledged,
         }

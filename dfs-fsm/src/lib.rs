@@ -11,10 +11,10 @@
 //!           trash  garbage
 //! ```
 //!
-//! - `namespace`: directories, names, links and attributes.
+//! - `namespace`: directories, names, links, attributes and access control.
 //! - `content`: extent maps, commits, compaction, the trash and garbage.
 //! - `chunks`: reference counts, replica locations and redundancy statistics.
-//! - `cluster`: storage nodes, sessions, administrative operations and the event log.
+//! - `cluster`: storage nodes, sessions, credentials, administrative operations and the event log.
 //! - [`command`]: the log commands, and the rules for changing them.
 //! - [`codec`]: their protobuf encoding.
 //! - [`snapshot`]: the snapshot format.
@@ -23,7 +23,10 @@
 //! # Examples
 //!
 //! ```
-//! use dfs_common::Uuid;
+//! use dfs_common::{
+//!     CredentialId, Uuid,
+//!     credential::{AccessScope, Credential},
+//! };
 //! use dfs_fsm::{Command, CommandBatch, MetaState};
 //!
 //! let mut state = MetaState::default();
@@ -32,6 +35,7 @@
 //!     commands: vec![Command::OpenSession {
 //!         client_id: Uuid([1; 16]),
 //!         description: "example".into(),
+//!         credential: Credential::client(CredentialId([1; 16]), AccessScope::default()),
 //!     }],
 //! });
 //! assert!(results[0].is_ok());
@@ -66,6 +70,10 @@ pub use cluster::{
     event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventField, EventKind, Severity},
     rebalance::{RebalanceChange, RebalanceState},
     restore::RestoreInfo,
+    security::{
+        CapabilityKey, CertificateAuthority, ClusterKeys, CredentialRecord, SecretBytes,
+        SecurityChange, SecurityError, SecurityState, Sha256Digest, TokenRecord,
+    },
 };
 pub use command::{
     ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FEATURE_VERSION_MAX,
@@ -77,7 +85,7 @@ pub use content::{
     trash::TrashCursor,
 };
 pub use error::{ApplyError, InvalidChunk, InvalidEdit};
-pub use namespace::{dentry::EntryName, invalidation::Invalidation};
+pub use namespace::{access::AccessChecker, dentry::EntryName, invalidation::Invalidation};
 pub use query::{DirEntry, DirPage, FileLayout, LAYOUT_EXTENTS_MAX, READDIR_MAX};
 pub use record::{
     AdminState, ChunkRecord, ClusterCounters, FileState, PendingDeleteStats, ReplicaClass,

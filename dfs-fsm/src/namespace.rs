@@ -1,5 +1,6 @@
 //! The namespace: directories, names, links and attributes.
 
+pub(crate) mod access;
 pub(crate) mod attr;
 pub(crate) mod dentry;
 pub(crate) mod entries;

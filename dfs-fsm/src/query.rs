@@ -6,6 +6,7 @@ use dfs_common::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, ErrorCode, Extent, InodeId, Layout, NodeId,
     SessionId,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
+    credential::Capability,
     layout::Replicas,
 };
 
@@ -318,6 +319,7 @@ impl MetaState {
             length: chunk.length,
             sha256: chunk.sha256,
             replicas,
+            capability: Capability::NONE,
         })
     }
 
@@ -367,8 +369,17 @@ impl MetaState {
 
     /// Returns the pending deletes of a node, sorted, each with its length in bytes (0 if unknown).
     pub fn pending_deletes(&self, node: NodeId) -> impl Iterator<Item = (ChunkId, u32)> + '_ {
+        self.pending_deletes_from(node, ChunkId([0; 32]))
+    }
+
+    /// Like [`Self::pending_deletes`], but omits the chunks below `first`.
+    pub fn pending_deletes_from(
+        &self,
+        node: NodeId,
+        first: ChunkId,
+    ) -> impl Iterator<Item = (ChunkId, u32)> + '_ {
         self.pending_deletes
-            .range((node, ChunkId([0; 32]))..)
+            .range((node, first)..)
             .take_while(move |((holder, _), _)| *holder == node)
             .map(|((_, chunk), length)| (*chunk, *length))
     }

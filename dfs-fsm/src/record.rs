@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
-    Attr, FileKind, InodeId, NodeId, SessionId, SetAttr, Timestamp, Uuid, XattrPresence,
+    Attr, CredentialId, FileKind, InodeId, NodeId, SessionId, SetAttr, Timestamp, Uuid,
+    XattrPresence,
+    credential::Credential,
     node::{NodeLiveness, NodeState},
 };
 use imbl::OrdMap;
@@ -248,6 +250,23 @@ pub struct TrashEntry {
     pub at_ns: i64,
 }
 
+/// An unlinked file that is not in the trash.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct GarbageEntry {
+    /// When it lost its name, in nanoseconds.
+    pub(crate) unlinked_ns: i64,
+    pub(crate) origin: GarbageOrigin,
+}
+
+/// Determines which restricted credentials can still use an unlinked file.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum GarbageOrigin {
+    /// The directory and the path of its last name.
+    Unlinked { parent: InodeId, path: Arc<[u8]> },
+    /// It never had a name.
+    CreatedBy(CredentialId),
+}
+
 /// Totals of the pending deletes of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PendingDeleteStats {
@@ -394,7 +413,7 @@ pub struct StorageNode {
     pub rack: String,
     /// Bytes it may use, as reported when it registered.
     pub capacity_bytes: u64,
-    /// Random number that identifies the run of its process.
+    /// Identifies the run of its process, together with the credential that has registered it.
     pub incarnation: u64,
     /// Its health according to the failure detector.
     pub health: NodeLiveness,
@@ -508,6 +527,8 @@ pub struct SessionRecord {
     pub client_id: Uuid,
     /// Host, pid, mount point.
     pub description: String,
+    /// The credential that opened it. No other credential can use it.
+    pub credential: Credential,
     /// When it was opened, nanoseconds.
     pub opened_ns: i64,
     /// The client has received all responses up to this sequence number and will not retry them.

@@ -20,16 +20,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     RefcountUnderflow,
-    cluster::{event::Event, rebalance::RebalanceState, restore::RestoreInfo},
+    cluster::{
+        event::Event, rebalance::RebalanceState, restore::RestoreInfo, security::SecurityRecord,
+    },
     command::{ApplyResult, ClusterSettings, FEATURE_VERSION_MAX, FileExtent, RepairLimits},
+    content::inode_lease::InodePool,
     namespace::dentry::EntryName,
-    record::{AdminState, Inode, ReplicaClass, Shared, StorageNode, TrashEntry},
+    record::{AdminState, GarbageEntry, Inode, ReplicaClass, Shared, StorageNode, TrashEntry},
     state::MetaState,
 };
 
 /// Version of the format. Members of two releases read each other's snapshots, so records change
 /// with the feature version and not with this number.
-const FORMAT: u32 = 6;
+const FORMAT: u32 = 7;
 /// Longest record in bytes. The longest ones are the cached results of commits with the maximum
 /// number of files; long lists are split.
 const RECORD_MAX: usize = 2 << 20;
@@ -98,6 +101,7 @@ pub(crate) enum SnapshotRecord {
         id: SessionId,
         client_id: Uuid,
         description: String,
+        credential: dfs_common::credential::Credential,
         opened_ns: i64,
         acked: u64,
         has_leased_inodes: bool,
@@ -139,7 +143,7 @@ pub(crate) enum SnapshotRecord {
     },
     Garbage {
         ino: InodeId,
-        unlinked_ns: i64,
+        entry: GarbageEntry,
     },
     RepairLimits(RepairLimits),
     /// Number of the newest event. The events follow in order.
@@ -173,6 +177,11 @@ pub(crate) enum SnapshotRecord {
         ranges: Vec<(u32, u32)>,
     },
     GcHalt(RefcountUnderflow),
+    InodePool {
+        credential: dfs_common::CredentialId,
+        pool: InodePool,
+    },
+    Security(SecurityRecord),
 }
 
 struct RecordWriter<W: Write> {
@@ -257,6 +266,9 @@ impl MetaState {
                 ranges: reclassification.ranges().to_vec(),
             })?;
         }
+        for record in self.security.records() {
+            out.put(&SnapshotRecord::Security(record))?;
+        }
         self.write_sessions(&mut out)?;
         self.write_chunks(&mut out)?;
         self.write_tree(&mut out)?;
@@ -290,11 +302,18 @@ impl MetaState {
     }
 
     fn write_sessions(&self, out: &mut RecordWriter<impl Write>) -> io::Result<()> {
+        for (credential, pool) in &self.inode_pools {
+            out.put(&SnapshotRecord::InodePool {
+                credential: *credential,
+                pool: pool.clone(),
+            })?;
+        }
         for (id, session) in &self.sessions {
             out.put(&SnapshotRecord::Session {
                 id: *id,
                 client_id: session.client_id,
                 description: session.description.clone(),
+                credential: session.credential.clone(),
                 opened_ns: session.opened_ns,
                 acked: session.acked,
                 has_leased_inodes: session.has_leased_inodes,
@@ -318,10 +337,10 @@ impl MetaState {
                 entry: Arc::clone(entry),
             })?;
         }
-        for (ino, unlinked_ns) in &self.garbage {
+        for (ino, entry) in &self.garbage {
             out.put(&SnapshotRecord::Garbage {
                 ino: *ino,
-                unlinked_ns: *unlinked_ns,
+                entry: entry.clone(),
             })?;
         }
         for (ino, inode) in &self.inodes {

@@ -22,11 +22,12 @@ use crate::{
         node::Registration,
         rebalance::RebalanceState,
         restore::RestoreInfo,
+        security::SecurityState,
     },
     command::{
         ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FsOp, RepairLimits,
     },
-    content::trash::TrashCursor,
+    content::{inode_lease::InodePool, trash::TrashCursor},
     error::ApplyError,
     namespace::{
         attr::XattrMode,
@@ -36,8 +37,8 @@ use crate::{
         rename::{DentryKey, RenameMode},
     },
     record::{
-        ChunkRecord, ClusterCounters, FileContent, Inode, InodeKind, PendingDeleteStats,
-        SessionRecord, Shared, StorageNode, TrashEntry,
+        ChunkRecord, ClusterCounters, FileContent, GarbageEntry, Inode, InodeKind,
+        PendingDeleteStats, SessionRecord, Shared, StorageNode, TrashEntry,
     },
 };
 
@@ -82,8 +83,8 @@ pub struct MetaState {
     pub(crate) trash_by_path: OrdSet<TrashCursor>,
     /// Time of the last backup, seconds since the Unix epoch.
     pub(crate) backup_s: Option<u32>,
-    /// The other unlinked files, with the time when each lost its name.
-    pub(crate) garbage: OrdMap<InodeId, i64>,
+    /// The other unlinked files.
+    pub(crate) garbage: OrdMap<InodeId, GarbageEntry>,
     /// Index of `garbage` by age.
     pub(crate) garbage_by_age: OrdSet<(i64, InodeId)>,
     /// The cluster time after each clock jump, and the length of the jump: see `clock_jump`.
@@ -110,7 +111,9 @@ pub struct MetaState {
 
     pub(crate) sessions: OrdMap<SessionId, Arc<SessionRecord>>,
     /// Index of `sessions`.
-    pub(crate) sessions_by_client: OrdMap<Uuid, SessionId>,
+    pub(crate) sessions_by_client: OrdMap<(dfs_common::CredentialId, Uuid), SessionId>,
+    /// The inode numbers of the restricted credentials: see `inode_lease`.
+    pub(crate) inode_pools: OrdMap<dfs_common::CredentialId, InodePool>,
 
     /// Index of the chunks with one or two live replicas: what the loss of each node would cost.
     pub(crate) risks: OrdMap<NodeId, NodeRisk>,
@@ -126,6 +129,8 @@ pub struct MetaState {
     pub(crate) reclassifications: OrdMap<NodeId, Reclassification>,
     /// The effective replication factors while chunks are being reclassified: see `replication`.
     pub(crate) replication_change: Option<Reclassification<u32>>,
+
+    pub(crate) security: SecurityState,
 
     pub(crate) events: EventLog,
 
@@ -197,11 +202,13 @@ impl MetaState {
             nodes_by_uuid: OrdMap::new(),
             sessions: OrdMap::new(),
             sessions_by_client: OrdMap::new(),
+            inode_pools: OrdMap::new(),
             risks: OrdMap::new(),
             drain_remaining: OrdMap::new(),
             dependencies: OrdMap::new(),
             reclassifications: OrdMap::new(),
             replication_change: None,
+            security: SecurityState::default(),
             events: EventLog::default(),
             rebalance: RebalanceState::default(),
             restored: None,
@@ -272,7 +279,8 @@ impl MetaState {
             Command::OpenSession {
                 client_id,
                 description,
-            } => self.open_session(now_ns, *client_id, description),
+                credential,
+            } => self.open_session(now_ns, *client_id, description, credential),
             Command::CloseSession { session } => {
                 self.end_session(*session);
                 Ok(CommandReply::Done)
@@ -346,6 +354,7 @@ impl MetaState {
                 replication,
                 write_quorum,
             } => self.set_replication(now_ns, *replication, *write_quorum),
+            Command::Security(change) => self.change_security(now_ns, change),
         }
     }
 
@@ -353,7 +362,7 @@ impl MetaState {
     /// changed anything.
     pub(crate) fn run(&mut self, now_ns: i64, session: SessionId, op: &FsOp) -> ApplyResult {
         match op {
-            FsOp::LeaseInodes { count } => self.lease_inodes(session, *count),
+            FsOp::LeaseInodes { count } => self.lease_inodes(now_ns, session, *count),
             FsOp::Commit { files } => self.commit_files(now_ns, session, files),
             FsOp::Mkdir {
                 parent,

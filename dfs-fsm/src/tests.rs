@@ -1,6 +1,7 @@
 //! Tests of the state machine. Most files test individual rules; `properties` and `content_model`
 //! compare random histories with reference models.
 
+mod access;
 mod acls;
 mod admin;
 mod chunks;
@@ -18,6 +19,7 @@ mod reclassify;
 mod recorded;
 mod refcounts;
 mod replication;
+pub(crate) mod security;
 mod sessions;
 mod snapshots;
 mod trash;

@@ -24,8 +24,8 @@ use tracing_subscriber::{EnvFilter, filter};
     after_help = AFTER_HELP
 )]
 pub(crate) struct Args {
-    /// Metadata nodes (host:port,...; optional with --meta), optionally followed by :/path to mount
-    /// a subdirectory; then the mount point
+    /// Metadata nodes (host:port,...) and optionally :/path to mount a subdirectory, or dfs:/path
+    /// for the nodes in the credentials file; then the mount point
     #[arg(required = true, num_args = 1..=2, value_names = ["META[:/PATH]", "MOUNTPOINT"])]
     positionals: Vec<String>,
     /// Mount options, separated by commas
@@ -147,17 +147,21 @@ pub(crate) struct Args {
     pub(crate) subtree: Vec<String>,
 }
 
-const USAGE: &str = "mount.dfs META[,META...][:/PATH] MOUNTPOINT [-o OPTION[=VALUE],...] [-f]";
+const USAGE: &str = "mount.dfs [META[,META...][:/PATH]] MOUNTPOINT [-o OPTION[=VALUE],...] [-f]";
+
+/// In a source, stands for the metadata nodes in the credentials file.
+const DEFAULT_CLUSTER: &str = "dfs";
 
 /// The output of `--help`, after the usage line.
 const HELP: &str = "\
-Mounts the cluster whose metadata nodes are META (host:port), or only its directory PATH.
+Mounts a cluster, or its directory PATH. META is host:port, or dfs for the cluster in the credentials.
 
 Examples:
-  mount.dfs meta1:4001,meta2:4001,meta3:4001 /mnt/dfs
-  mount -t dfs meta1:4001:/projects/moon /mnt/moon -o ro,attr_timeout=60
+  mount.dfs /mnt/dfs
+  mount -t dfs dfs:/projects/moon /mnt/moon -o ro,attr_timeout=60
 
 Mount options (-o):
+  credentials=FILE      Credentials from `dfsctl join`, if not in /etc/dfs or ~/.config/dfs
   ro                    Mount read-only
   write_once            Allow new files, but no changes to committed files
   allow_other           Allow access by other users (the default for root)
@@ -188,7 +192,7 @@ Mount options (-o):
   Ignored: defaults, _netdev, nofail, [no]auto, user, x-* and other options meant for mount(8).
 
 Example for /etc/fstab:
-  meta1:4001,meta2:4001:/ /mnt/dfs dfs _netdev,noauto,x-systemd.automount 0 0";
+  dfs:/ /mnt/dfs dfs _netdev,noauto,x-systemd.automount 0 0";
 
 /// The flag that `-o ro` translates to.
 const READ_ONLY: &str = "--read-only";
@@ -278,12 +282,6 @@ pub(crate) enum UsageError {
     /// A mount option with a missing or unexpected value.
     #[error("mount option {0:?} {1}")]
     BadOption(String, &'static str),
-    /// No metadata node was given.
-    #[error(
-        "no metadata node given: put host:port,... before the mount point, or set \
-         DFS_META_ADDRS"
-    )]
-    NoCluster,
     /// `write_once` was combined with `visibility=live`.
     #[error(
         "cannot combine write_once with visibility=live: a write-once file is committed only when \
@@ -328,8 +326,7 @@ impl Args {
         if let [source, _] = parsed.positionals.as_slice() {
             let (meta, path) = split_source(source);
             parsed.subtree = path_components(path)?;
-            // `:/path` takes the metadata nodes from --meta or the environment.
-            if !meta.is_empty() {
+            if names_addresses(meta) {
                 parsed.client.meta = meta
                     .split(',')
                     .map(|address| address.trim().to_owned())
@@ -342,11 +339,7 @@ impl Args {
         if parsed.write_once && parsed.visibility == Visibility::Live {
             return Err(UsageError::LiveWriteOnce);
         }
-        if parsed.client.meta.is_empty() {
-            Err(UsageError::NoCluster)
-        } else {
-            Ok(parsed)
-        }
+        Ok(parsed)
     }
 
     /// The mount point as given on the command line.
@@ -357,13 +350,11 @@ impl Args {
             .expect("clap requires one")
     }
 
-    /// The source shown in the mount table. It matches fstab, so that mount(8) recognizes an
-    /// existing mount.
-    pub(crate) fn source(&self) -> String {
+    /// The source on the command line, if it contains the addresses of the metadata nodes.
+    pub(crate) fn explicit_source(&self) -> Option<&str> {
         match self.positionals.as_slice() {
-            [source, _] if !source.starts_with(':') => source.clone(),
-            [path, _] => format!("{}{path}", self.client.meta.join(",")),
-            _ => self.client.meta.join(","),
+            [source, _] if names_addresses(split_source(source).0) => Some(source),
+            _ => None,
         }
     }
 
@@ -392,6 +383,12 @@ fn split_source(source: &str) -> (&str, &str) {
     source
         .find(":/")
         .map_or((source, "/"), |at| (&source[..at], &source[at + 1..]))
+}
+
+/// Whether the part of a source before its path lists addresses. Otherwise they come from `--meta`
+/// or from the credentials file.
+fn names_addresses(meta: &str) -> bool {
+    !meta.is_empty() && meta != DEFAULT_CLUSTER
 }
 
 fn path_components(path: &str) -> Result<Vec<String>, UsageError> {
@@ -684,25 +681,36 @@ mod tests {
     #[test]
     fn subtree_follows_addresses() {
         for (line, source, meta, subtree) in [
-            ("a:1,b:2:/ /m", "a:1,b:2:/", &["a:1", "b:2"][..], &[][..]),
+            (
+                "a:1,b:2:/ /m",
+                Some("a:1,b:2:/"),
+                &["a:1", "b:2"][..],
+                &[][..],
+            ),
             (
                 "a:1:/x//y/./z/ /m",
-                "a:1:/x//y/./z/",
+                Some("a:1:/x//y/./z/"),
                 &["a:1"],
                 &["x", "y", "z"],
             ),
-            ("[::1]:4001:/x /m", "[::1]:4001:/x", &["[::1]:4001"], &["x"]),
-            ("--meta a:1 :/x /m", "a:1:/x", &["a:1"], &["x"]),
-            ("--meta a:1 /m", "a:1", &["a:1"], &[]),
+            (
+                "[::1]:4001:/x /m",
+                Some("[::1]:4001:/x"),
+                &["[::1]:4001"],
+                &["x"],
+            ),
+            ("dfs:1:/x /m", Some("dfs:1:/x"), &["dfs:1"], &["x"]),
+            ("--meta a:1 :/x /m", None, &["a:1"], &["x"]),
+            ("--meta a:1 dfs:/x /m", None, &["a:1"], &["x"]),
+            ("--meta a:1 /m", None, &["a:1"], &[]),
         ] {
             let args = parse(line).expect(line);
-            assert_eq!(args.source(), source);
+            assert_eq!(args.explicit_source(), source);
             assert_eq!(args.client.meta, meta, "{line}");
             assert_eq!(args.subtree, subtree, "{line}");
         }
         assert!(message("a:1:/x/../y /m").contains("/x/../y"));
         assert!(message("a:1:x /m").contains("a:1:x"));
-        assert!(message(":/x /m").contains("no metadata node"));
     }
 
     #[test]
@@ -743,7 +751,6 @@ mod tests {
         assert!(message("a:1 /m -o attr_timeout=soon").contains("soon"));
         assert!(message("a:1 /m -o log=dfs_client=loud").contains("dfs_client=loud"));
         assert!(message("nonsense /m").contains("nonsense"));
-        assert!(message("/m").contains("no metadata node"));
     }
 
     #[test]

@@ -121,11 +121,12 @@ fn with_absolute_paths(all_args: Vec<OsString>, args: &Args) -> io::Result<Vec<O
     // The last occurrence of a flag wins, so these override the originals. A log file that is
     // already absolute gets no flag, so that the configuration file can change it at the next
     // upgrade. The run directory is always fixed, because `dfsctl mount upgrade` waits for the new
-    // server there.
+    // server there. So are the credentials, because the session belongs to them.
     let log_file = args.log_file.as_deref().filter(|path| path.is_relative());
     let paths = [
         ("--run-dir=", args.run_dir.as_deref()),
         ("--log-file=", log_file),
+        ("--credentials=", args.client.credentials.as_deref()),
     ];
     let (mut all_args, mut options) = config::split_options(all_args);
     let mut added = Vec::new();
@@ -293,9 +294,9 @@ mod tests {
     fn relative_paths_resolve_against_launch_directory() {
         let launch_dir = env::current_dir().expect("directory");
         for line in [
-            "-o ro,log_file=m.log,run_dir=run a:1 /m",
-            "-o ro a:1 -o log-file=m.log --run-dir run -- /m",
-            "--run-dir x --log-file x a:1 /m -orun_dir=run,log_file=m.log,ro",
+            "-o ro,log_file=m.log,run_dir=run,credentials=c a:1 /m",
+            "-o ro a:1 -o log-file=m.log --run-dir run --credentials c -- /m",
+            "--run-dir x --log-file x a:1 /m -orun_dir=run,log_file=m.log,ro,credentials=c",
         ] {
             let parse = |args: &[OsString]| {
                 Args::parse_from_args([&["mount.dfs".into()][..], args].concat())
@@ -306,6 +307,7 @@ mod tests {
                 parse(&with_absolute_paths(line.clone(), &parse(&line)).expect("absolute paths"));
             assert_eq!(next.log_file, Some(launch_dir.join("m.log")), "{line:?}");
             assert_eq!(next.run_dir, Some(launch_dir.join("run")), "{line:?}");
+            assert_eq!(next.client.credentials, Some(launch_dir.join("c")));
             assert!(
                 next.read_only && next.mountpoint() == Path::new("/m"),
                 "{line:?}"

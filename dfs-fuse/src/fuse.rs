@@ -312,7 +312,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
             RequestContext::new(Operation::Statx, ino, req),
-            async move { fs.getattr(fs.inode(ino.0)).await },
+            async move { fs.statx(fs.inode(ino.0)).await },
             |outcome| match outcome {
                 Ok(found) => reply.statx(&found.ttl, &convert::statx_attr(&found.attr)),
                 Err(errno) => reply.error(stale_if_missing(errno)),

@@ -1,7 +1,8 @@
 //! `mount.dfs`: mounts a dfs cluster through FUSE.
 //!
 //! The file system itself is the `dfs-vfs` crate. This program adds the FUSE adapter (`fuse`),
-//! mounting and takeover (`mount`, `daemon`), the status socket and the metrics endpoint.
+//! mounting and takeover (`mount`, `daemon`), the status socket, the metrics endpoint and the
+//! helper of umount(8).
 //!
 //! Exit codes follow mount(8): 0 once mounted (in the background) or unmounted (in the foreground),
 //! 1 for a usage error, 32 if mounting failed.
@@ -12,15 +13,24 @@ mod fuse;
 mod metrics;
 mod mount;
 mod status;
+mod umount;
 
-use std::{fs::OpenOptions, io, os::fd::AsFd as _, path::Path, process::ExitCode, sync::Arc};
+use std::{
+    fs::OpenOptions,
+    io,
+    os::{fd::AsFd as _, unix::fs::OpenOptionsExt as _},
+    path::Path,
+    process::ExitCode,
+    sync::Arc,
+};
 
 use anyhow::Context as _;
-use clap::error::ErrorKind;
+use clap::{CommandFactory as _, error::ErrorKind};
 use dfs_daemon::{
     config::ParseError,
     failpoint,
     logging::{self, LogOutput},
+    manual::{self, ManSection},
 };
 
 use config::{Args, UsageError};
@@ -31,7 +41,16 @@ const EXIT_USAGE: u8 = 1;
 const EXIT_FAILED: u8 = 32;
 
 fn main() -> ExitCode {
-    let args = match Args::parse_from_args(std::env::args_os()) {
+    let command_line: Vec<_> = std::env::args_os().collect();
+    if let Some(exit) =
+        manual::generate_if_requested(&command_line, ManSection::Administration, Args::command)
+    {
+        return exit;
+    }
+    if let Some(exit) = umount::run_if_requested(&command_line) {
+        return exit;
+    }
+    let args = match Args::parse_from_args(command_line) {
         Ok(args) => args,
         Err(usage_error) => {
             if matches!(ProcessRole::from_env(), ProcessRole::Server(_)) {
@@ -111,6 +130,17 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
     if args.mount_flags.remount {
         return mount::change_flags(args, &mountpoint);
     }
+    let mut args = args.clone();
+    let target = mount::target::select_credentials(&mut args, &mountpoint)?;
+    let args = &args;
+    if !args.foreground && target.is_mounted_under_other_source(args, &mountpoint)? {
+        eprintln!("mount.dfs: {} is already mounted", mountpoint.display());
+        return Ok(());
+    }
+    // An explicit `rw` is not an error, because mount(8) always passes it.
+    if target.read_only && !args.read_only {
+        eprintln!("mount.dfs: warning: the credential is read-only; mounting read-only");
+    }
     if args.foreground {
         start_log(args, true)?;
         if let Some(armed) = armed {
@@ -182,6 +212,8 @@ fn start_log(args: &Args, to_terminal: bool) -> anyhow::Result<()> {
             OpenOptions::new()
                 .create(true)
                 .append(true)
+                // The log contains the names of files that other users may not list.
+                .mode(0o640)
                 .open(path)
                 .with_context(|| format!("cannot write the log file {}", path.display()))?,
         ),

@@ -6,6 +6,7 @@ mod fusermount;
 mod server;
 mod sessions;
 mod supervisor;
+pub(crate) mod target;
 
 use std::{
     mem::MaybeUninit,
@@ -269,16 +270,18 @@ pub(crate) fn change_flags(args: &Args, mountpoint: &Path) -> anyhow::Result<()>
     let mounted_device = mount_control::device_at(mountpoint)
         .with_context(|| format!("cannot determine what is mounted on {display_path}"))?;
     if mounted_device.is_some() {
+        // A remount ignores the source, and therefore needs no credentials.
         device::change_flags(&request(args, mountpoint))
     } else {
         bail!("{display_path} is not a dfs mount; drop `remount` to mount it")
     }
 }
 
+/// The parameters of mount(2) according to the command line alone.
 fn request(args: &Args, mountpoint: &Path) -> device::MountRequest {
     device::MountRequest {
         mountpoint: mountpoint.to_owned(),
-        source: args.source(),
+        source: args.explicit_source().unwrap_or_default().to_owned(),
         read_only: args.read_only,
         allow_other: args.allows_other_users(device::is_root()),
         default_permissions: args.checks_permissions(device::is_root()),
@@ -330,7 +333,7 @@ async fn connect(
         std::process::id(),
         mountpoint.display()
     );
-    let mut options = args.client.options(description);
+    let mut options = args.client.options(description)?;
     options.hard = args.outage_policy() == OutagePolicy::Hard;
     let deadline = options.deadline;
     let cluster = options.meta.join(", ");
@@ -355,6 +358,15 @@ async fn connect(
     .replace(", ", ",");
     match outcome {
         Ok(Ok(())) => Ok(dfs),
+        // These messages name the cause and the remedy.
+        Ok(Err(error))
+            if matches!(
+                error.code(),
+                ErrorCode::Unauthenticated | ErrorCode::PermissionDenied
+            ) =>
+        {
+            Err(anyhow!("{error}"))
+        }
         Ok(Err(error)) => Err(anyhow!("{error}").context(hint)),
         Err(_) => Err(anyhow!("no response within {deadline:?}").context(hint)),
     }

@@ -2,16 +2,20 @@
 //! saturated.
 //!
 //! A dedicated thread serves connections one at a time. An upgrade gets its own thread, because it
-//! may take minutes and the mount must not look dead meanwhile. Only the mounting user may connect.
+//! may take minutes and the mount must not look dead meanwhile. Only the mounting user and root may
+//! connect.
 
 use std::{
     ffi::OsStr,
     fs,
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
-    os::unix::{
-        ffi::OsStrExt as _,
-        fs::{MetadataExt as _, PermissionsExt as _},
-        net::{UnixListener, UnixStream},
+    os::{
+        fd::AsRawFd as _,
+        unix::{
+            ffi::OsStrExt as _,
+            fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
+            net::{UnixListener, UnixStream},
+        },
     },
     path::{Path, PathBuf},
     process,
@@ -24,7 +28,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use dfs_client::{
     Client,
     mount_control::{
@@ -87,8 +91,7 @@ impl StatusSocket {
         device: u32,
         is_mounted: impl FnOnce() -> bool,
     ) -> anyhow::Result<Option<(Self, UnixListener)>> {
-        fs::create_dir_all(run_dir)
-            .with_context(|| format!("cannot create {}", run_dir.display()))?;
+        prepare_run_dir(run_dir)?;
         let path = mount_control::socket(run_dir, device);
         // Bind under a temporary name and rename, so that a socket exists throughout a takeover.
         let temporary_path = run_dir.join(format!("{device}.{}", process::id()));
@@ -129,6 +132,57 @@ impl Drop for StatusSocket {
     }
 }
 
+/// Creates the run directory, and checks that no other user can replace a socket in it. The default
+/// directory may be in `/tmp`, where anyone can create it first.
+fn prepare_run_dir(run_dir: &Path) -> anyhow::Result<()> {
+    let shown = run_dir.display();
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o755)
+        .create(run_dir)
+        .with_context(|| format!("cannot create {shown}"))?;
+    let link = fs::symlink_metadata(run_dir).with_context(|| format!("cannot stat {shown}"))?;
+    let dir = fs::metadata(run_dir).with_context(|| format!("cannot stat {shown}"))?;
+    let is_shared = dir.mode() & libc::S_IWOTH != 0 && dir.mode() & libc::S_ISVTX == 0;
+    ensure!(
+        is_trusted(link.uid()) && is_trusted(dir.uid()) && !is_shared,
+        "cannot use {shown}: another user can modify it; name another directory with -o run_dir=DIR"
+    );
+    Ok(())
+}
+
+/// Whether `uid` is root or the mounting user.
+fn is_trusted(uid: u32) -> bool {
+    // SAFETY: geteuid(2) only returns a number and never fails.
+    uid == 0 || uid == unsafe { libc::geteuid() }
+}
+
+/// Returns the effective uid with which the peer has connected. rustix cannot represent a peer in
+/// another pid namespace, whose pid is 0.
+fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
+    let mut peer = libc::ucred {
+        pid: 0,
+        uid: u32::MAX,
+        gid: u32::MAX,
+    };
+    let mut length = size_of::<libc::ucred>() as libc::socklen_t;
+    // SAFETY: the pointers are to a `ucred` and its size, which live across the call.
+    let result = unsafe {
+        libc::getsockopt(
+            stream.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_PEERCRED,
+            (&raw mut peer).cast(),
+            &raw mut length,
+        )
+    };
+    if result == 0 {
+        Ok(peer.uid)
+    } else {
+        Err(io::Error::last_os_error())
+    }
+}
+
 /// Opens the socket of the mount on `device` and serves requests on it. Returns `None` if the mount
 /// no longer exists.
 ///
@@ -164,6 +218,10 @@ fn handle_connection(
     runtime: &Handle,
     source: &StatusSource,
 ) -> io::Result<()> {
+    // The socket gets its mode only after bind(2), so a permissive umask leaves it open briefly.
+    if !is_trusted(peer_uid(&caller)?) {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
     caller.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
     caller.set_write_timeout(Some(CONNECTION_TIMEOUT))?;
     let mut request = String::new();
@@ -366,6 +424,15 @@ fn probe(runtime: &Handle, dfs: &Client) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn world_writable_run_directory_is_rejected() {
+        let dir = tempfile::tempdir().expect("tmp");
+        for (mode, is_accepted) in [(0o755, true), (0o1777, true), (0o777, false)] {
+            fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).expect("chmod");
+            assert_eq!(prepare_run_dir(dir.path()).is_ok(), is_accepted, "{mode:o}");
+        }
+    }
 
     #[test]
     fn dropping_old_socket_keeps_socket_of_new_mount() {

@@ -3,7 +3,8 @@
 //! Creates single-chunk files through the real state machine, 1,000 per directory, and prints the
 //! memory per file, the command throughput, and the time to write and read a snapshot. The snapshot
 //! is read in a child process, so that its memory usage is that of a freshly started node. With a
-//! second argument, the state is also saved to that path as a backup.
+//! second argument, the state is also saved to that path as a backup, and an administrator's
+//! credentials for it to the same path with the extension `pem`.
 
 use std::{
     fs::File,
@@ -18,10 +19,12 @@ use dfs_common::{
     ChunkId, ChunkRef, ChunkSlice, ClusterId, FileId, InodeId, NodeId, SessionId, Timestamp, Uuid,
     checksum::sha256,
     commit::{Edit, FileCommit, NewInode, NewLink},
+    credential::{AccessScope, Capability, Role},
     node::NodeLiveness,
 };
 use dfs_daemon::backup;
 use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
+use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 
 const PER_DIRECTORY: u64 = 1000;
 /// Typical number of commands per log entry under load.
@@ -76,12 +79,15 @@ struct Driver {
     seq: u64,
     commands: Vec<Command>,
     applied: u64,
+    admin: Credentials,
 }
 
 impl Driver {
     fn new() -> Result<Self> {
         let now_ns = 1_700_000_000_000_000_000;
+        let issuer = CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT)?;
         let mut driver = Self {
+            admin: issuer.issue("admin", Role::Admin, AccessScope::default(), Vec::new())?,
             state: MetaState::default(),
             now_ns,
             seq: 0,
@@ -92,6 +98,7 @@ impl Driver {
             cluster_id: ClusterId([1; 16]),
             settings: ClusterSettings::default(),
         })?;
+        driver.push(Command::Security(issuer.bundle().clone().try_into()?))?;
         for n in 1..=NODES {
             driver.push(Command::RegisterNode {
                 uuid: Uuid([u8::try_from(n)?; 16]),
@@ -105,6 +112,7 @@ impl Driver {
         driver.push(Command::OpenSession {
             client_id: Uuid([9; 16]),
             description: "measurement".into(),
+            credential: driver.admin.credential(),
         })?;
         driver.flush()?;
         Ok(driver)
@@ -200,6 +208,7 @@ impl Driver {
             length: 4096,
             sha256: sha256(&number.to_be_bytes()),
             replicas: (0..3).map(|i| NodeId((first + i) % NODES + 1)).collect(),
+            capability: Capability::NONE,
         };
         let data = ChunkSlice {
             chunk: 0,
@@ -386,7 +395,8 @@ fn backup(driver: &Driver, path: &Path) -> Result<()> {
     };
     let mut file = BufWriter::with_capacity(1 << 20, File::create(path)?);
     backup::write(&mut file, &head, |out| driver.state.write_snapshot(out))?;
-    Ok(file.flush()?)
+    file.flush()?;
+    Ok(driver.admin.save(&path.with_extension("pem"))?)
 }
 
 fn load(path: &Path, files: u64) -> Result<()> {

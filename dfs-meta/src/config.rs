@@ -23,6 +23,8 @@ use crate::{
 const LOG_FILE_SIZE_MIN: u64 = 64 << 10;
 /// Maximum size of a log file in bytes. A whole file is read into memory at startup.
 const LOG_FILE_SIZE_MAX: u64 = 1 << 30;
+/// Shorter certificates could expire between two refreshes.
+const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(5);
 
 /// One entry of `--peers`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -76,6 +78,14 @@ pub struct Config {
         conflicts_with = "peers"
     )]
     pub join: Vec<String>,
+    /// With --join: ask the leader to add this node, so that `dfsctl meta add` is not needed; a
+    /// node that was removed does not add itself back
+    #[arg(long)]
+    pub auto_add: bool,
+    /// Lifetime of the cluster's certificates, at least 5s, applied while this node leads; they are
+    /// renewed after a third of it [default: unchanged, initially 30d]
+    #[arg(long, value_name = "TIME")]
+    pub certificate_lifetime: Option<HumanDuration>,
     /// Initial replication factor; change it later with `dfsctl replication set`
     #[arg(long, default_value_t = 3, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..=16))]
@@ -241,6 +251,7 @@ impl Config {
             trim_grace: self.trim_grace.0,
             orphan_grace: self.orphan_grace.0,
             full_report_delay: self.chunk_report_delay.0,
+            certificate_lifetime: self.certificate_lifetime.map(|lifetime| lifetime.0),
             ..leader::LeaderSettings::default()
         };
         settings.with_session_lease(self.session_lease.0)
@@ -251,6 +262,16 @@ impl Config {
         self.check_peers()?;
         for address in &self.join {
             check_address(address).map_err(|error| format!("--join: {error}"))?;
+        }
+        if self.auto_add && self.join.is_empty() {
+            return Err("--auto-add needs --join".into());
+        }
+        if let Some(lifetime) = self.certificate_lifetime
+            && lifetime.0 < CERTIFICATE_LIFETIME_MIN
+        {
+            return Err(format!(
+                "--certificate-lifetime {lifetime} must be at least 5s"
+            ));
         }
         if let Some(quorum) = self
             .write_quorum
@@ -425,6 +446,8 @@ mod tests {
                 &["--join", "h:1", "--peers", "meta-1=127.0.0.1:4001"],
                 "--join",
             ),
+            (&["--auto-add"], "--auto-add needs --join"),
+            (&["--certificate-lifetime", "1s"], "--certificate-lifetime"),
             (&["--replication", "0"], "--replication"),
             (
                 &["--replication", "2", "--write-quorum", "3"],

@@ -24,6 +24,7 @@
 //! | `rebalance` | moves, placement audit | plans moves |
 //! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
 //! | `events` | unproposed events | proposes them |
+//! | `security` | certificate issuer, last refreshes, session addresses | rotates capability keys, prunes expired tokens |
 //! | `stats` | cached risk scan | |
 //!
 //! `heartbeat`, `registration`, `reports`, `node_admin`, `replication` and `reclassify` have no
@@ -67,6 +68,7 @@ pub mod replication;
 pub mod reports;
 pub mod reservations;
 pub(crate) mod scan_budget;
+mod security;
 pub mod sessions;
 pub mod settings;
 pub mod stats;
@@ -100,6 +102,7 @@ use self::{
     rebalance::driver::RebalanceDriver,
     repair::RepairScheduler,
     reservations::ReservationManager,
+    security::SecurityManager,
     sessions::SessionManager,
     stats::RiskCache,
     tasks::TaskSet,
@@ -137,6 +140,7 @@ pub(crate) struct Leader {
     rebalance: RebalanceDriver,
     lost_replicas: LostReplicaTracker,
     risks: Arc<RiskCache>,
+    security: SecurityManager,
 }
 
 impl Leader {
@@ -189,6 +193,7 @@ impl Leader {
             verify_queue: VerifyQueue::default(),
             pending_replicas: PendingReplicas::new(&term),
             risks: RiskCache::new(),
+            security: SecurityManager::new(&term),
             term,
             events,
             volumes,
@@ -237,6 +242,7 @@ impl Leader {
         });
         tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
         tasks.periodic("orphans", |leader| Box::pin(leader.collect_orphans()));
+        tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
         tasks.continuous("reservations", |leader| {
             Box::pin(leader.reservations.resolve_proposals())
         });
@@ -322,6 +328,10 @@ impl Leader {
 
     pub(crate) fn risks(&self) -> &Arc<RiskCache> {
         &self.risks
+    }
+
+    pub(crate) fn security(&self) -> &SecurityManager {
+        &self.security
     }
 
     /// Ends the term, as the loss of the quorum does.

@@ -6,6 +6,7 @@
 //!   collection.
 //! - [`service`] implements the gRPC services for clients, storage nodes and administrators.
 //! - [`offline`] restores or rescues a data directory.
+//! - `refresh` keeps this node's credentials current.
 //! - `metrics` exports Prometheus metrics.
 //! - [`server`] assembles the process from the settings in [`config`].
 
@@ -16,6 +17,7 @@ pub mod leader;
 mod metrics;
 pub mod offline;
 pub mod raft;
+mod refresh;
 pub mod server;
 pub mod service;
 mod store;
@@ -23,3 +25,6 @@ mod store;
 mod test_support;
 
 mod wal;
+
+#[cfg(fuzzing)]
+pub use wal::fuzz::fuzz_wal;

@@ -2,15 +2,24 @@
 
 use std::process::ExitCode;
 
-use dfs_daemon::daemon::ShutdownSignal;
+use clap::CommandFactory as _;
+use dfs_common::credential::Role;
+use dfs_daemon::{
+    daemon::ShutdownSignal,
+    manual::{self, ManSection},
+};
 use dfs_meta::{
     config::{Config, DAEMON},
     offline,
     server::MetaServer,
 };
+use dfs_rpc::security::Credentials;
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
+    if let Some(exit) = manual::generate_if_requested(&args, ManSection::Administration, command) {
+        return exit;
+    }
     if offline::is_offline_command(&args) {
         return DAEMON.run_offline(|| offline::run(&args));
     }
@@ -18,9 +27,16 @@ fn main() -> ExitCode {
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
 }
 
+/// The options of the server together with the offline commands, for the manual.
+fn command() -> clap::Command {
+    let offline = offline::Offline::command();
+    dfs_meta::config::command().subcommands(offline.get_subcommands().cloned())
+}
+
 async fn serve(config: &Config, mut shutdown: ShutdownSignal) -> anyhow::Result<()> {
+    let credentials = Credentials::load_for(Role::Meta, &config.daemon.credentials)?;
     let mut server = tokio::select! {
-        server = MetaServer::start(config) => server?,
+        server = MetaServer::start(config, credentials) => server?,
         () = shutdown.recv() => return Ok(()),
     };
     let result = tokio::select! {

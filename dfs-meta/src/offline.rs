@@ -50,6 +50,10 @@ enum OfflineCommand {
         /// from a wrong clock
         #[arg(long, value_name = "N", value_parser = epoch_parser())]
         epoch_above: Option<u64>,
+        /// Write new credentials for the node to FILE, from the certificate authority in the
+        /// backup; not needed if the node still has its credentials file
+        #[arg(long, value_name = "FILE")]
+        credentials: Option<PathBuf>,
         /// Print JSON: `{data_dir, epoch, backup: {..}}`
         #[arg(long)]
         json: bool,
@@ -104,6 +108,7 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
             name,
             advertise,
             epoch_above,
+            credentials,
             json,
         } => {
             check_name(&name).map_err(|error| anyhow::anyhow!("--name: {error}"))?;
@@ -113,8 +118,10 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
                 name,
                 address: advertise,
             };
-            let restored = runtime.block_on(restore(&from, &data_dir, &me, epoch_above))?;
-            print_restored(restored, &data_dir, &me, json);
+            let credentials = credentials.as_deref();
+            let restored =
+                runtime.block_on(restore(&from, &data_dir, &me, epoch_above, credentials))?;
+            print_restored(restored, &data_dir, &me, credentials, json);
             Ok(())
         }
         OfflineCommand::Rescue {
@@ -137,7 +144,13 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
     }
 }
 
-fn print_restored((header, epoch): (BackupHeader, u64), data_dir: &Path, me: &Member, json: bool) {
+fn print_restored(
+    (header, epoch): (BackupHeader, u64),
+    data_dir: &Path,
+    me: &Member,
+    credentials: Option<&Path>,
+    json: bool,
+) {
     if json {
         let document = serde_json::json!({ "data_dir": data_dir.display().to_string(), "epoch": epoch, "backup": header });
         println!("{document}");
@@ -171,12 +184,17 @@ fn print_restored((header, epoch): (BackupHeader, u64), data_dir: &Path, me: &Me
         "kept: chunks written since then stay on the storage nodes until `dfsctl meta \
          restore-finish`."
     );
+    println!(
+        "check: tokens and credentials that were revoked since then are valid again; see `dfsctl \
+         token list` and `dfsctl credential list`."
+    );
     println!("next: make sure that no metadata node of the old cluster is running, then run");
     println!(
-        "  dfs-meta --name {} --listen 0.0.0.0:PORT --advertise {} --data-dir {} ...",
+        "  dfs-meta --name {} --listen 0.0.0.0:PORT --advertise {} --data-dir {} --credentials {} ...",
         me.name,
         me.address,
-        data_dir.display()
+        data_dir.display(),
+        credentials.unwrap_or(Path::new("FILE")).display()
     );
     println!(
         "  storage nodes find it through their --meta option; add more metadata nodes with `dfsctl meta add`"

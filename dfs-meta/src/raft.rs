@@ -13,6 +13,7 @@
 //! loss, and identity checks. Only this module, `wal` and `store` depend on openraft.
 
 mod append_stream;
+mod auto_add;
 mod bootstrap;
 mod error;
 mod latency;

@@ -4,7 +4,12 @@
 use std::time::Duration;
 
 use dfs_daemon::metrics::{self, RpcMetricsLayer};
-use dfs_rpc::transport;
+use dfs_rpc::{
+    leader::EndpointError,
+    refresh::renew_locally,
+    security::{Credentials, DataEncryption},
+    transport,
+};
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -13,7 +18,7 @@ use crate::{
     config::Config,
     leader,
     raft::{self, RaftNode, RaftNodeError},
-    service,
+    refresh, service,
 };
 
 /// Time that in-flight requests get to finish during shutdown.
@@ -35,6 +40,9 @@ pub enum ServerError {
         /// The operating system error.
         source: std::io::Error,
     },
+    /// The address of a metadata node is malformed.
+    #[error(transparent)]
+    Address(#[from] EndpointError),
     /// The Raft node cannot start.
     #[error(transparent)]
     Start(#[from] RaftNodeError),
@@ -57,12 +65,15 @@ pub struct MetaServer {
 // The futures are boxed so that they are monomorphized once, here. Otherwise every crate that
 // awaits them would compile all of Raft again.
 impl MetaServer {
-    /// Starts the server.
+    /// Starts the server. `credentials` must have the role `meta`; the server renews them.
     ///
     /// # Errors
     /// The settings are invalid, or the data directory or the listen address is unusable.
-    pub fn start(config: &Config) -> BoxFuture<'_, Result<Self, ServerError>> {
-        Self::start_with(config, config.leader_settings())
+    pub fn start(
+        config: &Config,
+        credentials: Credentials,
+    ) -> BoxFuture<'_, Result<Self, ServerError>> {
+        Self::start_with(config, credentials, config.leader_settings())
     }
 
     /// Like [`MetaServer::start`], but overrides the settings of the leader's background tasks.
@@ -71,13 +82,15 @@ impl MetaServer {
     /// See [`MetaServer::start`].
     pub fn start_with(
         config: &Config,
+        credentials: Credentials,
         leader_settings: leader::LeaderSettings,
     ) -> BoxFuture<'_, Result<Self, ServerError>> {
-        Box::pin(Self::start_inner(config, leader_settings))
+        Box::pin(Self::start_inner(config, credentials, leader_settings))
     }
 
     async fn start_inner(
         config: &Config,
+        credentials: Credentials,
         leader_settings: leader::LeaderSettings,
     ) -> Result<Self, ServerError> {
         let address = config.daemon.listen;
@@ -88,7 +101,10 @@ impl MetaServer {
                 address: address.to_string(),
                 source,
             })?;
-        let node = RaftNode::start(config.raft()).await?;
+        let leader_client = refresh::leader_client(config, &credentials)?;
+        // The certificates may have expired while the whole cluster was off.
+        renew_locally(&credentials).await;
+        let node = RaftNode::start(config.raft(), credentials.clone()).await?;
         let cancel = CancellationToken::new();
         let control = leader::Controller::new(node.handle(), leader_settings);
         let mut registry = metrics::registry();
@@ -105,11 +121,17 @@ impl MetaServer {
             &mut transport::server().layer(rpc_metrics),
             node.handle(),
             control.clone(),
+            credentials.clone(),
         )
         .add_service(node.service(cancel.clone()));
         let stop = cancel.clone().cancelled_owned();
-        let grpc_task =
-            tokio::spawn(router.serve_with_incoming_shutdown(transport::incoming(listener), stop));
+        let incoming = transport::incoming(listener, &credentials, DataEncryption::On);
+        let grpc_task = tokio::spawn(router.serve_with_incoming_shutdown(incoming, stop));
+        let refreshing = refresh::run(node.handle(), leader_client);
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(refreshing));
+        if config.auto_add {
+            node.request_membership();
+        }
         let control = tokio::spawn(leader::run(control, cancel.clone()));
         tracing::info!(name = config.name, %address, version = env!("CARGO_PKG_VERSION"), "dfs-meta serves");
         Ok(Self {

@@ -1,5 +1,5 @@
-//! The metadata and admin gRPC services. Handlers validate requests (here or in
-//! `dfs_proto::convert`) and translate them into state reads, Raft commands and calls to the
+//! The metadata, admin, credential and security gRPC services. Handlers validate requests (here or
+//! in `dfs_proto::convert`) and translate them into state reads, Raft commands and calls to the
 //! leader's components.
 //!
 //! [`MetaService`] only dispatches: each RPC is a `handle_*` function in the module of its topic.
@@ -7,8 +7,12 @@
 //! Only the leader serves requests, except for `MetaStatus`. Followers respond with `NotLeader` and
 //! the leader's address.
 
+mod access;
 mod admin;
+mod audit_trail;
 mod backup;
+mod capabilities;
+mod credentials;
 mod drain;
 mod events;
 mod files;
@@ -22,6 +26,7 @@ mod repair;
 mod replication;
 mod reservations;
 mod scrub;
+mod security;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -29,15 +34,21 @@ mod trash;
 mod watch;
 
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
-use dfs_fsm::MetaState;
+use dfs_fsm::{MetaState, SecurityState};
 use dfs_proto::{
     convert::NodeAddress,
     status::RpcError,
     v1::{
         self,
         admin_service_server::{AdminService, AdminServiceServer},
+        credential_service_server::{CredentialService, CredentialServiceServer},
         metadata_service_server::{MetadataService, MetadataServiceServer},
+        security_service_server::{SecurityService, SecurityServiceServer},
     },
+};
+use dfs_rpc::{
+    security::{Caller, Credentials, audit},
+    transport::SourceAddress,
 };
 use tonic::{
     Request, Response, Status,
@@ -48,17 +59,47 @@ use crate::{leader, raft};
 
 /// Maximum request size in bytes. The largest requests are commits, and renewals with many pins.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
+/// Maximum request size of the credential and security services in bytes. `Join` is anonymous.
+const SECURITY_REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Implements the metadata and admin services.
+/// Implements the gRPC services.
 #[derive(Clone)]
 pub struct MetaService {
     raft: raft::RaftHandle,
     controller: leader::Controller,
+    credentials: Credentials,
 }
 
 impl MetaService {
-    fn new(raft: raft::RaftHandle, controller: leader::Controller) -> Self {
-        Self { raft, controller }
+    fn new(
+        raft: raft::RaftHandle,
+        controller: leader::Controller,
+        credentials: Credentials,
+    ) -> Self {
+        Self {
+            raft,
+            controller,
+            credentials,
+        }
+    }
+
+    /// Returns the caller of a request. The transport learns of a revocation only with this node's
+    /// next refresh, so the replicated state is checked too.
+    fn authenticate<T>(&self, request: &Request<T>, method: &str) -> Result<Caller, RpcError> {
+        let caller = Caller::of(request.extensions())?;
+        self.raft
+            .read_local(|state| {
+                credentials::check_not_revoked(state.security(), caller.credential())
+            })
+            .inspect_err(|error| audit::denial(&caller, method, error))?;
+        Ok(caller)
+    }
+
+    /// Reads the security state linearizably.
+    async fn security(&self) -> Result<SecurityState, RpcError> {
+        self.raft
+            .read_linearizable(|state| state.security().clone())
+            .await
     }
 }
 
@@ -84,9 +125,11 @@ macro_rules! dispatch {
                 Self: 'future,
             {
                 Box::pin(async move {
-                    match $handler(self, request.into_inner()).await {
+                    let method = stringify!($request).trim_end_matches("Request");
+                    let caller = self.authenticate(&request, method)?;
+                    match $handler(self, &caller, request.into_inner()).await {
                         Ok(response) => Ok(Response::new(response)),
-                        Err(error) => Err(error.into()),
+                        Err(error) => Err(reject(&caller, method, error)),
                     }
                 })
             }
@@ -160,8 +203,8 @@ impl AdminService for MetaService {
         Self: 'future,
     {
         Box::pin(async move {
-            let responses =
-                members::handle_add_meta_node(self, request.into_inner()).map_err(Status::from)?;
+            let caller = self.authenticate(&request, "AddMetaNode")?;
+            let responses = members::handle_add_meta_node(self, caller, request.into_inner())?;
             Ok(Response::new(Box::pin(responses) as Self::AddMetaNodeStream))
         })
     }
@@ -175,28 +218,79 @@ impl AdminService for MetaService {
         Self: 'future,
     {
         Box::pin(async move {
-            let responses = backup::handle_backup(self, request.into_inner())
-                .await
-                .map_err(Status::from)?;
+            let caller = self.authenticate(&request, "Backup")?;
+            let responses = backup::handle_backup(self, &caller, request.into_inner()).await?;
             Ok(Response::new(Box::pin(responses) as Self::BackupStream))
         })
     }
 }
 
-/// Adds the metadata and admin services to `server`.
+#[tonic::async_trait]
+impl CredentialService for MetaService {
+    dispatch! {
+        refresh(RefreshRequest) -> RefreshResponse => credentials::handle_refresh;
+    }
+
+    async fn join(
+        &self,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
+        let source = request.extensions().get::<SourceAddress>();
+        let source = source.and_then(|source| Some(source.0?.ip()));
+        let response = credentials::handle_join(self, source, request.into_inner()).await?;
+        Ok(Response::new(response))
+    }
+}
+
+impl SecurityService for MetaService {
+    dispatch! {
+        create_token(CreateTokenRequest) -> CreateTokenResponse => security::handle_create_token;
+        list_tokens(ListTokensRequest) -> ListTokensResponse => security::handle_list_tokens;
+        revoke_token(RevokeTokenRequest) -> RevokeTokenResponse => security::handle_revoke_token;
+        list_credentials(ListCredentialsRequest) -> ListCredentialsResponse => security::handle_list_credentials;
+        revoke_credential(RevokeCredentialRequest) -> RevokeCredentialResponse => security::handle_revoke_credential;
+        list_authorities(ListAuthoritiesRequest) -> ListAuthoritiesResponse => security::handle_list_authorities;
+        add_authority(AddAuthorityRequest) -> AddAuthorityResponse => security::handle_add_authority;
+        retire_authorities(RetireAuthoritiesRequest) -> RetireAuthoritiesResponse => security::handle_retire_authorities;
+        list_clients(ListClientsRequest) -> ListClientsResponse => security::handle_list_clients;
+        evict_client(EvictClientRequest) -> EvictClientResponse => security::handle_evict_client;
+    }
+}
+
+/// Adds all services except Raft's to `server`.
 #[must_use]
 pub fn add_services<L: Clone>(
     server: &mut Server<L>,
     raft: raft::RaftHandle,
     controller: leader::Controller,
+    credentials: Credentials,
 ) -> Router<L> {
-    let service = MetaService::new(raft, controller);
+    let service = MetaService::new(raft, controller, credentials);
     server
         .add_service(
             MetadataServiceServer::new(service.clone())
                 .max_decoding_message_size(REQUEST_BYTES_MAX),
         )
+        .add_service(
+            CredentialServiceServer::new(service.clone())
+                .max_decoding_message_size(SECURITY_REQUEST_BYTES_MAX),
+        )
+        .add_service(
+            SecurityServiceServer::new(service.clone())
+                .max_decoding_message_size(SECURITY_REQUEST_BYTES_MAX),
+        )
         .add_service(AdminServiceServer::new(service))
+}
+
+/// Converts the error of a handler, and records it in the audit log if it is a denial.
+fn reject(caller: &Caller, method: &str, error: RpcError) -> Status {
+    if matches!(
+        error.code,
+        ErrorCode::PermissionDenied | ErrorCode::ReadOnly
+    ) {
+        audit::denial(caller, method, &error);
+    }
+    error.into()
 }
 
 fn invalid(message: impl Into<String>) -> RpcError {

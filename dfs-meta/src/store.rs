@@ -158,6 +158,29 @@ impl StoreError {
         let path = path.into();
         move |source| Self::Io { path, source }
     }
+
+    /// Whether a part of the log is corrupt, missing or on a bad sector.
+    pub(crate) fn is_log_damage(&self) -> bool {
+        match self {
+            Self::Corrupt { .. } | Self::Lost { .. } | Self::Open { .. } => true,
+            Self::Io { source, .. } => source.raw_os_error() == Some(libc::EIO),
+            _ => false,
+        }
+    }
+
+    /// Describes a corrupt or unreadable part of the log, without the next step. Returns `None` for
+    /// all other errors.
+    pub(crate) fn describe_damage(&self) -> Option<String> {
+        match self {
+            Self::Corrupt {
+                path,
+                record,
+                reason,
+            } => Some(format!("{} at {record}: {reason}", path.display())),
+            Self::Io { path, source } => Some(format!("{}: {source}", path.display())),
+            _ => None,
+        }
+    }
 }
 
 impl From<StoreError> for io::Error {

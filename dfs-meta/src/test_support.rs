@@ -1,12 +1,21 @@
-//! Builders of commands that the tests of several modules share.
+//! Builders of commands and credentials that the tests of several modules share.
+
+use std::sync::LazyLock;
 
 use dfs_common::{
-    ChunkId, ChunkRef, ChunkSlice, InodeId, NodeId, Timestamp,
+    ChunkId, ChunkRef, ChunkSlice, CredentialId, InodeId, NodeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
+    credential::{AccessScope, Capability, Credential, Role},
 };
+use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 
 /// Length in bytes of every chunk that [`append_chunks`] lists.
 pub(crate) const CHUNK_LENGTH: u32 = 100;
+
+/// Returns an unrestricted credential, for sessions that are opened without an RPC.
+pub(crate) fn unrestricted() -> Credential {
+    Credential::client(CredentialId([0xc1; 16]), AccessScope::default())
+}
 
 /// Returns the first commit of an empty file.
 pub(crate) fn new_file(ino: InodeId, parent: InodeId, name: &[u8], link: NewLink) -> FileCommit {
@@ -44,7 +53,23 @@ pub(crate) fn append_chunks(
             length: CHUNK_LENGTH,
             sha256: [1; 32],
             replicas: replicas.iter().copied().map(NodeId).collect(),
+            capability: Capability::NONE,
         });
     }
     commit
+}
+
+/// Returns the certificate authority of all clusters in this process.
+pub(crate) fn issuer() -> &'static CertificateIssuer {
+    static ISSUER: LazyLock<CertificateIssuer> = LazyLock::new(|| {
+        CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT).expect("authority is generated")
+    });
+    &ISSUER
+}
+
+/// Issues a new unrestricted credential.
+pub(crate) fn issue(name: &str, role: Role) -> Credentials {
+    issuer()
+        .issue(name, role, AccessScope::default(), Vec::new())
+        .expect("name is valid")
 }

@@ -16,13 +16,17 @@
 //! In a sealed segment, a checksum mismatch is corruption and the log is rejected. In the active
 //! segment it marks the end of the log, because a crash may have torn the last write. The torn tail
 //! is truncated before the first new write, but only after the durable watermark has shown that it
-//! was never acknowledged.
+//! was never acknowledged. The module `repair` rewrites a rejected log if the snapshot covers the
+//! damage.
 //!
 //! Only the writer thread modifies the log. Any thread may read.
 
 pub(crate) mod codec;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod log_store;
 mod record;
+mod repair;
 mod salvage;
 mod watermark;
 mod writer;
@@ -55,9 +59,13 @@ pub(crate) const SEGMENT_BYTES: u64 = 16 << 20;
 /// Number of bytes zero-filled at a time. This makes about one in a few thousand flushes slow.
 const FILL_BYTES: usize = 512 << 10;
 
+/// Largest valid log index. No cluster reaches it, and arithmetic on smaller ones cannot overflow.
+pub(crate) const INDEX_MAX: u64 = 1 << 62;
+
 const PREFIX: &str = "journal-";
 
 pub(crate) use log_store::LogStore;
+pub(crate) use repair::repair;
 pub(crate) use salvage::SalvagedLog;
 
 pub(crate) struct Wal {
@@ -83,11 +91,22 @@ struct RecordLocation {
     segment: u64,
     offset: u64,
     length: u32,
+    /// The salt of the segment.
+    salt: u32,
+}
+
+/// A flushed entry cannot be read back.
+#[derive(Debug, thiserror::Error)]
+#[error("{source}")]
+pub(crate) struct UnreadableEntry {
+    pub(crate) index: u64,
+    pub(crate) source: StoreError,
 }
 
 /// The active segment, used by the writer.
 struct ActiveSegment {
     number: u64,
+    salt: u32,
     file: Arc<File>,
     /// End of the last record in the file.
     end: u64,
@@ -136,7 +155,8 @@ impl Wal {
         let mut segment_numbers = segment_numbers(root)?;
         if segment_numbers.is_empty() {
             let path = path_of(root, 1);
-            atomic_file::write_file(&path, &segment_header(1)).map_err(map_io_error)?;
+            atomic_file::write_file(&path, &segment_header(1, rand::random()))
+                .map_err(map_io_error)?;
             segment_numbers.push(1);
         }
         // A killed process may have renamed or removed a file without syncing the directory.
@@ -177,7 +197,7 @@ impl Wal {
     }
 
     /// Returns flushed entries with an index in `from..to`. Missing ones are left out.
-    pub(crate) fn read(&self, from: u64, to: u64) -> Result<Vec<Entry>, StoreError> {
+    pub(crate) fn read(&self, from: u64, to: u64) -> Result<Vec<Entry>, UnreadableEntry> {
         let extents: Vec<(u64, RecordLocation, Arc<File>)> = {
             let index = self.index();
             let file = |number| {
@@ -195,7 +215,10 @@ impl Wal {
         };
         extents
             .into_iter()
-            .map(|(index, location, file)| read_entry(&self.root, index, location, &file))
+            .map(|(index, location, file)| {
+                read_entry(&self.root, index, location, &file)
+                    .map_err(|source| UnreadableEntry { index, source })
+            })
             .collect()
     }
 
@@ -208,7 +231,7 @@ impl Wal {
             let at = tail.end + (tail.unwritten.len() + RECORD_HEADER_BYTES) as u64;
             push(
                 &mut tail.unwritten,
-                tail.number,
+                tail.salt,
                 RecordKind::Entry,
                 *entry,
                 value,
@@ -219,6 +242,7 @@ impl Wal {
                     segment: tail.number,
                     offset: at,
                     length,
+                    salt: tail.salt,
                 },
             );
         }
@@ -231,7 +255,7 @@ impl Wal {
         let tail = &mut *self.tail();
         push(
             &mut tail.unwritten,
-            tail.number,
+            tail.salt,
             RecordKind::Truncated,
             since,
             &[],
@@ -244,7 +268,7 @@ impl Wal {
         let tail = &mut *self.tail();
         push(
             &mut tail.unwritten,
-            tail.number,
+            tail.salt,
             RecordKind::Purged,
             upto,
             &record,
@@ -258,13 +282,7 @@ impl Wal {
     /// Sets the vote.
     pub(crate) fn put_vote(&self, record: Vec<u8>) {
         let tail = &mut *self.tail();
-        push(
-            &mut tail.unwritten,
-            tail.number,
-            RecordKind::Vote,
-            0,
-            &record,
-        );
+        push(&mut tail.unwritten, tail.salt, RecordKind::Vote, 0, &record);
         tail.hard_state.vote = Some(record);
     }
 
@@ -273,7 +291,7 @@ impl Wal {
         let tail = &mut *self.tail();
         push(
             &mut tail.unwritten,
-            tail.number,
+            tail.salt,
             RecordKind::Committed,
             0,
             &record,
@@ -308,7 +326,8 @@ impl Wal {
         failpoint::hit(Failpoint::LogSealed);
         let number = tail.number + 1;
         let path = path_of(&self.root, number);
-        let bytes = tail.hard_state.segment_prefix(number);
+        let salt = rand::random();
+        let bytes = tail.hard_state.segment_prefix(number, salt);
         let create_result = atomic_file::write_tmp(&path, &bytes)
             .and_then(|tmp| atomic_file::rename_with_failpoint(Failpoint::LogRenamed, &tmp, &path));
         match create_result {
@@ -326,6 +345,7 @@ impl Wal {
         index.sealed_bytes.insert(tail.number, tail.end);
         index.files.insert(number, file.clone());
         tail.number = number;
+        tail.salt = salt;
         tail.file = file;
         tail.end = bytes.len() as u64;
         tail.file_len = bytes.len() as u64;
@@ -415,12 +435,12 @@ impl ActiveSegment {
 
 impl HardState {
     /// Encodes the header of segment `number`, followed by the hard state.
-    fn segment_prefix(&self, number: u64) -> Vec<u8> {
-        let mut bytes = segment_header(number).to_vec();
+    fn segment_prefix(&self, number: u64, salt: u32) -> Vec<u8> {
+        let mut bytes = segment_header(number, salt).to_vec();
         let mut put = |kind, index, record: Option<&Vec<u8>>| {
             record
                 .into_iter()
-                .for_each(|record| push(&mut bytes, number, kind, index, record));
+                .for_each(|record| push(&mut bytes, salt, kind, index, record));
         };
         put(RecordKind::Vote, 0, self.vote.as_ref());
         put(RecordKind::Committed, 0, self.committed.as_ref());
@@ -445,7 +465,7 @@ fn read_entry(
         .map_err(StoreError::io(&path))?;
     let (stored_header, value) = bytes.split_at(RECORD_HEADER_BYTES);
     if head(
-        location.segment,
+        location.salt,
         RecordKind::Entry,
         index,
         location.length,
@@ -479,13 +499,13 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Replays one segment. Returns its bytes and the end of the last record. After an error, the
-    /// records before the corruption remain in the index.
+    /// Replays one segment. Returns its bytes, the end of the last record and its salt. After an
+    /// error, the records before the corruption remain in the index.
     fn replay_records(
         &mut self,
         number: u64,
         is_last: bool,
-    ) -> Result<(Vec<u8>, usize), StoreError> {
+    ) -> Result<(Vec<u8>, usize, u32), StoreError> {
         let path = path_of(self.root, number);
         let mut file = OpenOptions::new()
             .read(true)
@@ -506,7 +526,12 @@ impl<'a> Replay<'a> {
                 None => corrupt(&path, "its header", &"it does not belong to this segment"),
             });
         };
+        let salt = records.salt;
         for record in &mut records {
+            if record.index > INDEX_MAX {
+                let what = format!("index {}", record.index);
+                return Err(corrupt(&path, &what, &"it is out of range"));
+            }
             match record.kind {
                 RecordKind::Entry => {
                     let what = format!("entry {}", record.index);
@@ -525,6 +550,7 @@ impl<'a> Replay<'a> {
                         segment: number,
                         offset: record.offset as u64,
                         length,
+                        salt,
                     };
                     self.index.entries.insert(record.index, location);
                     self.ids.insert(record.index, id);
@@ -552,12 +578,12 @@ impl<'a> Replay<'a> {
                 &"the record there is invalid",
             ));
         }
-        Ok((bytes, end))
+        Ok((bytes, end, salt))
     }
 
     /// Replays one segment and returns it as the tail of the log.
     fn replay_segment(&mut self, number: u64, is_last: bool) -> Result<ActiveSegment, StoreError> {
-        let (bytes, end) = self.replay_records(number, is_last)?;
+        let (bytes, end, salt) = self.replay_records(number, is_last)?;
         let path = path_of(self.root, number);
         let file = self.index.files[&number].clone();
         let length = bytes.len() as u64;
@@ -577,6 +603,7 @@ impl<'a> Replay<'a> {
         }
         Ok(ActiveSegment {
             number,
+            salt,
             file,
             end: end as u64,
             file_len: length,
@@ -592,7 +619,12 @@ impl<'a> Replay<'a> {
     fn contents(&self) -> Result<WalContents, StoreError> {
         let root = self.root;
         let hard_state = &self.hard_state;
-        let purged = hard_state.purged.as_ref().map(|(_, record)| record);
+        let record = hard_state.purged.as_ref().map(|(_, record)| record);
+        let purged: Option<LogId> = decode_optional(root, "the purged log id", record)?;
+        if purged.map(|id| id.index) != hard_state.purged.as_ref().map(|(upto, _)| *upto) {
+            let reason = "it does not match the index of its record";
+            return Err(corrupt(root, "the purged log id", &reason));
+        }
         let sizes = self
             .index
             .entries
@@ -605,7 +637,7 @@ impl<'a> Replay<'a> {
                 "the committed log id",
                 hard_state.committed.as_ref(),
             )?,
-            purged: decode_optional(root, "the purged log id", purged)?,
+            purged,
             entries: sizes.collect(),
         })
     }

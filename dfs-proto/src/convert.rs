@@ -3,11 +3,13 @@
 
 pub mod commit;
 pub mod disk;
+pub mod security;
 
 use bytes::Bytes;
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, FileKind, InodeId, Layout,
     NodeId, SessionId, SetAttr, SetTime, Timestamp, XattrPresence,
+    credential::Capability,
     id::Pin,
     layout::Replicas,
     lock::{Lock, LockClass, LockMode, LockOwner},
@@ -321,6 +323,12 @@ pub fn replicas(wire: &[u32]) -> Replicas {
     wire.iter().copied().map(NodeId).collect()
 }
 
+/// Converts a capability to the wire, where [`Capability::NONE`] is empty.
+#[must_use]
+pub fn capability_to_wire(capability: Capability) -> Bytes {
+    Bytes::copy_from_slice(capability.as_wire())
+}
+
 impl From<&ChunkRef> for v1::ChunkRef {
     fn from(chunk: &ChunkRef) -> Self {
         Self {
@@ -328,6 +336,7 @@ impl From<&ChunkRef> for v1::ChunkRef {
             length: chunk.length,
             sha256: id_bytes(&chunk.sha256),
             replicas: replicas_to_wire(&chunk.replicas),
+            capability: capability_to_wire(chunk.capability),
         }
     }
 }
@@ -341,6 +350,7 @@ impl TryFrom<v1::ChunkRef> for ChunkRef {
             length: wire.length,
             sha256: sha256(&wire.sha256)?,
             replicas: replicas(&wire.replicas),
+            capability: Capability::from_wire(&wire.capability),
         })
     }
 }

@@ -21,6 +21,9 @@ pub mod v1 {
     tonic::include_proto!("dfs.v1");
 }
 
+/// The HTTP path of every RPC in the proto descriptors, such as `/dfs.v1.MetadataService/Lookup`.
+pub const METHODS: &[&str] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+
 /// Version of the protocol between dfs processes. Processes whose versions differ by at most one
 /// are compatible.
 pub const WIRE_VERSION: u32 = 2;

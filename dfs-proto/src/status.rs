@@ -70,6 +70,10 @@ impl From<Status> for RpcError {
         let mut message = status.message().to_owned();
         let mut source = std::error::Error::source(&status);
         while let Some(error) = source {
+            // The connector has rejected the server's certificate.
+            if let Some(rejection) = error.downcast_ref::<Self>() {
+                return rejection.clone();
+            }
             let text = error.to_string();
             if !message.contains(&text) {
                 message = format!("{message}: {text}");
@@ -103,6 +107,7 @@ fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::WrongNode
         | ErrorCode::WrongCluster
         | ErrorCode::Incompatible => Code::FailedPrecondition,
+        ErrorCode::Unauthenticated | ErrorCode::CapabilityExpired => Code::Unauthenticated,
         ErrorCode::TooLarge => Code::OutOfRange,
         ErrorCode::NoSpace
         | ErrorCode::NoSpaceYet

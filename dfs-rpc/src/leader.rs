@@ -8,6 +8,7 @@
 //! | `NotLeader`, unreachable, timed out          | the next known one  | `failover_backoff`    |
 //! | no response, and a probe finds a new leader  | the new leader      | `failover_backoff`    |
 //! | `Overloaded`, `NotEnoughNodes`, `NoSpaceYet` | the same one        | `overload_backoff`    |
+//! | `Unauthenticated`, once per known endpoint   | the next known one  | none                  |
 //!
 //! Any other error is final. Requests must be idempotent, because an attempt that fails may still
 //! have been applied.
@@ -25,6 +26,7 @@ use dfs_proto::{
     v1::{
         GetAttrRequest, admin_service_client::AdminServiceClient,
         metadata_service_client::MetadataServiceClient,
+        security_service_client::SecurityServiceClient,
     },
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
@@ -38,6 +40,7 @@ use tonic::{Response, Status};
 use crate::{
     AttemptLog,
     backoff::{Backoff, BackoffPolicy},
+    security::Dialer,
     transport::{AddressError, Channel, ChannelPool},
     with_timeout,
 };
@@ -64,6 +67,12 @@ pub fn metadata_service(channel: Channel) -> MetadataServiceClient<Channel> {
 #[must_use]
 pub fn admin_service(channel: Channel) -> AdminServiceClient<Channel> {
     AdminServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+/// Returns a security service client for `channel` that accepts large responses.
+#[must_use]
+pub fn security_service(channel: Channel) -> SecurityServiceClient<Channel> {
+    SecurityServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// Timeouts and retry policy of a [`LeaderClient`].
@@ -187,10 +196,14 @@ impl LeaderClient {
     ///
     /// # Errors
     /// `seeds` is empty or contains a malformed address.
-    pub fn new(seeds: &[String], options: LeaderOptions) -> Result<Self, EndpointError> {
+    pub fn new(
+        seeds: &[String],
+        dialer: Dialer,
+        options: LeaderOptions,
+    ) -> Result<Self, EndpointError> {
         Ok(Self {
             endpoints: EndpointList::new(seeds)?,
-            channels: ChannelPool::new(CHANNELS_MAX, options.connect_timeout),
+            channels: ChannelPool::new(CHANNELS_MAX, dialer, options.connect_timeout),
             probe_permit: Semaphore::new(1),
             options,
         })
@@ -282,6 +295,14 @@ impl LeaderClient {
         endpoint: &CurrentEndpoint,
         error: RpcError,
     ) -> Result<(), LeaderError> {
+        if error.code == ErrorCode::Unauthenticated {
+            // The address may have been reused by another cluster, or that node may be outdated.
+            self.endpoints.rotate(endpoint);
+            retry.rejections += 1;
+            if retry.rejections < self.endpoints.known().len() {
+                return Ok(());
+            }
+        }
         let is_redirect = self.endpoints.record_failure(endpoint, &error);
         let Some(delay) = retry.next_delay(&endpoint.address, &error, is_redirect) else {
             return Err(retry.fail(error));
@@ -360,6 +381,8 @@ struct RetryState {
     failover_backoff: Backoff,
     overload_backoff: Backoff,
     redirects: u32,
+    /// Attempts that have failed with `Unauthenticated`.
+    rejections: usize,
     tried: AttemptLog,
     is_ambiguous: bool,
 }
@@ -372,6 +395,7 @@ impl RetryState {
             failover_backoff: Backoff::new(options.failover_backoff),
             overload_backoff: Backoff::new(options.overload_backoff),
             redirects: 0,
+            rejections: 0,
             tried: AttemptLog::default(),
             is_ambiguous: false,
         }
@@ -416,6 +440,7 @@ impl RetryState {
 mod tests {
     use std::collections::VecDeque;
 
+    use dfs_common::credential::Role;
     use parking_lot::Mutex;
 
     use super::*;
@@ -431,7 +456,8 @@ mod tests {
             ..LeaderOptions::new(Duration::from_secs(60), backoff)
         };
         let seeds = ["127.0.0.1:1", "127.0.0.1:2"].map(String::from);
-        let client = LeaderClient::new(&seeds, options).expect("valid addresses");
+        let client = LeaderClient::new(&seeds, Dialer::anonymous([0; 32], Role::Meta), options)
+            .expect("valid addresses");
         let codes = Mutex::new(VecDeque::from(codes.to_vec()));
         let deadline = Instant::now() + Duration::from_secs(60);
         let result = client.call(deadline, |_| {

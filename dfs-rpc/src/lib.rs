@@ -1,11 +1,14 @@
-//! The RPC layer: channels and listeners, zero-copy chunk streams, timeouts, retry backoff, request
-//! ids, and the client of the metadata leader.
+//! The RPC layer: channels and listeners, mutual TLS and credentials, zero-copy chunk streams,
+//! timeouts, retry backoff, request ids, and the client of the metadata leader.
 
 mod attempts;
 pub mod backoff;
+pub mod join;
 pub mod leader;
 pub mod memory_budget;
+pub mod refresh;
 pub mod request_id;
+pub mod security;
 pub mod sim_hooks;
 pub mod stall_timeout;
 pub mod stream;

@@ -138,6 +138,7 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for RpcSpanService<S> {
 mod tests {
     use std::{convert::Infallible, pin::Pin, time::Duration};
 
+    use dfs_common::credential::{AccessScope, Role};
     use dfs_proto::v1;
     use http::Response;
     use tokio::sync::mpsc;
@@ -145,6 +146,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        security::{CertificateIssuer, Credentials, DataEncryption, Dialer},
         stream,
         transport::{self, Channel},
     };
@@ -157,7 +159,7 @@ mod tests {
     }
 
     impl NamedService for Relay {
-        const NAME: &'static str = "test.Relay";
+        const NAME: &'static str = "dfs.v1.RaftService";
     }
 
     impl Service<Request<Body>> for Relay {
@@ -182,32 +184,47 @@ mod tests {
     }
 
     async fn send(mut channel: Channel) {
-        let request = stream::request("/test.Relay/Send", Body::empty());
+        let request = stream::request("/dfs.v1.RaftService/Heartbeat", Body::empty());
         stream::call(&mut channel, request).await.expect("response");
     }
 
-    async fn start(relay: Relay) -> Channel {
+    async fn start(credentials: &Credentials, relay: Relay) -> Channel {
         let listener = transport::listen(([127, 0, 0, 1], 0).into())
             .await
             .expect("free port");
         let address = listener.local_addr().expect("bound").to_string();
         let router = transport::server().add_service(relay);
-        tokio::spawn(router.serve_with_incoming(transport::incoming(listener)));
-        transport::connect(&address, Duration::from_secs(30)).expect("valid address")
+        let incoming = transport::incoming(listener, credentials, DataEncryption::On);
+        tokio::spawn(router.serve_with_incoming(incoming));
+        transport::connect(
+            &address,
+            &Dialer::to_meta(credentials),
+            Duration::from_secs(30),
+        )
+        .expect("valid address")
     }
 
     #[tokio::test]
     async fn id_crosses_two_connections() {
+        let credentials = CertificateIssuer::generate(Duration::from_secs(3600))
+            .and_then(|issuer| issuer.issue("relay", Role::Meta, AccessScope::default(), vec![]))
+            .expect("issued");
         let (seen, mut ids) = mpsc::unbounded_channel();
-        let secondary = start(Relay {
-            seen: seen.clone(),
-            next: None,
-        })
+        let secondary = start(
+            &credentials,
+            Relay {
+                seen: seen.clone(),
+                next: None,
+            },
+        )
         .await;
-        let primary = start(Relay {
-            seen,
-            next: Some(secondary),
-        })
+        let primary = start(
+            &credentials,
+            Relay {
+                seen,
+                next: Some(secondary),
+            },
+        )
         .await;
 
         let id = RequestId::random();

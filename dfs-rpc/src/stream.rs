@@ -250,8 +250,14 @@ pub fn buffered_body<H: Message>(header: &H, mut data: Bytes, traffic: &TrafficC
 /// Builds a request body with one ordinary message.
 #[must_use]
 pub fn message_body<M: Message>(message: &M) -> Body {
+    raw_body(encode_message(message))
+}
+
+/// Builds a request body from messages that already have their gRPC prefixes.
+#[must_use]
+pub fn raw_body(messages: Bytes) -> Body {
     Body::new(BufferedBody {
-        frames: [Frame::data(encode_message(message))].into(),
+        frames: [Frame::data(messages)].into(),
         transfer: None,
     })
 }

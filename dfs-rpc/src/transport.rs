@@ -1,39 +1,56 @@
-//! Channels and listeners. They are created only here, so that encryption and authentication can be
-//! added in one place.
+//! Channels and listeners. They are created only here, so every connection is authenticated and
+//! every request passes the role table.
+
+mod admission;
+mod authorization;
+mod connection;
+#[cfg(test)]
+mod tests;
 
 use std::{
+    future::poll_fn,
     io,
     net::SocketAddr,
     num::NonZeroUsize,
     pin::Pin,
-    task::{Context, Poll, ready},
+    sync::Arc,
+    task::{Context, Poll},
     time::Duration,
 };
 
 use dfs_common::{ErrorCode, error::is_resource_exhausted};
+use dfs_proto::status::RpcError;
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use lru::LruCache;
 use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpSocket, TcpStream},
-    time::{Instant, Sleep},
+    net::{TcpListener, TcpSocket},
+    task::JoinSet,
+    time::{Instant, timeout},
 };
 use tokio_stream::{StreamExt as _, wrappers::TcpListenerStream};
 use tonic::{
     body::Body,
-    transport::{Endpoint, Server, channel::ResponseFuture, server::Connected},
+    transport::{Endpoint, Server, channel::ResponseFuture},
 };
 use tower::layer::util::{Identity, Stack};
 use tower_service::Service;
 
 use crate::{
     request_id::{RequestId, RpcSpanLayer},
-    sim_hooks::{self, SimConnection, SimIncoming},
+    security::{
+        Caller, ConnectionCutoff, Credentials, DataEncryption, Dialer,
+        tls::{self, HandshakeError, SecuredStream, Socket},
+    },
+    sim_hooks::{self, SimIncoming},
     stall_timeout::TrafficCounter,
 };
-use dfs_proto::status::RpcError;
+use admission::{ConnectionLimits, ConnectionSlot, ConnectionTable};
+use authorization::ConnectionPeer;
+pub use authorization::{AuthorizationLayer, AuthorizationService, ConnectionInfo, SourceAddress};
+pub use connection::Connection;
+use connection::Probation;
 
 /// Maximum HTTP/2 frame size in bytes. The protocol's default of 16 KiB costs a third of the
 /// throughput. However, pings queue behind a whole frame, so on a slow link larger frames would
@@ -54,17 +71,20 @@ pub(crate) const IDLE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_add(KEEP
 /// How often an active connection is pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Writes up to this size are control traffic such as pings and requests, not chunk data.
-const REQUEST_BYTES_MAX: usize = 4 << 10;
 /// `TCP_NOTSENT_LOWAT`: unsent bytes that the kernel buffers per connection. With a buffer of
 /// megabytes, a slow link would appear stalled while it drains, and pings and small requests would
 /// queue behind it.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
-/// Length of the HTTP/2 client connection preface.
-const PREFACE_BYTES: usize = 24;
-/// Timeout for receiving the preface. Keepalive pings only start after it.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of the TLS handshake: a frozen peer is detected as quickly as on an open connection.
+const HANDSHAKE_TIMEOUT: Duration = IDLE_TIMEOUT;
+/// How long a connection without a valid certificate may stay open: enough to join the cluster or
+/// to receive an error.
+const UNAUTHENTICATED_AGE_MAX: Duration = Duration::from_secs(5);
+/// Connections to a listener without TLS.
+const PLAIN_CONNECTIONS_MAX: usize = 16;
+/// Concurrent requests per connection.
+const STREAMS_MAX: u32 = 4096;
 
 /// Delay after an accept fails for lack of descriptors or memory. The connection stays in the
 /// backlog, so an immediate retry would busy-loop.
@@ -114,18 +134,23 @@ impl Service<http::Request<Body>> for Channel {
 }
 
 /// Creates a channel to `address` (`host:port`) that connects lazily and reconnects after a
-/// failure.
+/// failure. Requests fail with `Unauthenticated` if either side does not accept the other.
 ///
 /// # Errors
 /// Fails if the address is malformed.
-pub fn connect(address: &str, connect_timeout: Duration) -> Result<Channel, AddressError> {
-    let endpoint = endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT);
-    Ok(Channel(lazy_channel(
-        &endpoint,
-        address,
+pub fn connect(
+    address: &str,
+    dialer: &Dialer,
+    connect_timeout: Duration,
+) -> Result<Channel, AddressError> {
+    let endpoint = endpoint(address)?.keep_alive_timeout(KEEPALIVE_TIMEOUT);
+    let connector = Connector {
+        address: address.to_owned(),
+        dialer: dialer.clone(),
         connect_timeout,
-        &TrafficCounter::default(),
-    )))
+        traffic: TrafficCounter::default(),
+    };
+    Ok(connector.into_channel(&endpoint))
 }
 
 /// Like [`connect`], for a channel that carries chunks and counts its bytes in `traffic`. The
@@ -136,67 +161,91 @@ pub fn connect(address: &str, connect_timeout: Duration) -> Result<Channel, Addr
 /// Fails if the address is malformed.
 pub fn connect_for_chunks(
     address: &str,
+    dialer: &Dialer,
     connect_timeout: Duration,
     traffic: &TrafficCounter,
 ) -> Result<Channel, AddressError> {
-    let endpoint =
-        endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS);
-    Ok(Channel(lazy_channel(
-        &endpoint,
-        address,
+    let endpoint = endpoint(address)?.keep_alive_timeout(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS);
+    let connector = Connector {
+        address: address.to_owned(),
+        dialer: dialer.clone(),
         connect_timeout,
-        traffic,
-    )))
+        traffic: traffic.clone(),
+    };
+    Ok(connector.into_channel(&endpoint))
 }
 
-fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint, AddressError> {
+fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     check_address(address)?;
+    // The scheme keeps tonic from using its own TLS, which cannot renew certificates.
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     Ok(endpoint
         .map_err(|_| AddressError::Malformed(address.to_owned()))?
-        .connect_timeout(connect_timeout)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL))
 }
 
-fn lazy_channel(
-    endpoint: &Endpoint,
-    address: &str,
+/// Makes the connections of one channel.
+struct Connector {
+    address: String,
+    dialer: Dialer,
     connect_timeout: Duration,
-    traffic: &TrafficCounter,
-) -> tonic::transport::Channel {
-    let traffic = traffic.clone();
-    let Some(hooks) = sim_hooks::installed() else {
+    traffic: TrafficCounter,
+}
+
+impl Connector {
+    fn into_channel(self, endpoint: &Endpoint) -> Channel {
+        let connector = Arc::new(self);
+        Channel(
+            endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
+                let connector = connector.clone();
+                async move { connector.connect(uri).await.map(TokioIo::new) }
+            })),
+        )
+    }
+
+    async fn connect(&self, uri: http::Uri) -> Result<Connection, ConnectError> {
+        let socket = timeout(self.connect_timeout, self.open_socket(uri))
+            .await
+            .map_err(|_| timed_out("the connection attempt timed out"))??;
+        let cutoff = Arc::new(ConnectionCutoff::default());
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.dialer.handshake(socket, &cutoff))
+            .await
+            .map_err(|_| timed_out("the TLS handshake timed out"))?;
+        match handshake {
+            Ok(stream) => Ok(Connection::connected(stream, cutoff, self.traffic.clone())),
+            Err(HandshakeError::Io(error)) => Err(error.into()),
+            Err(HandshakeError::Rejected(mut error)) => {
+                error.message = format!("{}: {}", self.address, error.message);
+                Err(error.into())
+            }
+        }
+    }
+
+    async fn open_socket(&self, uri: http::Uri) -> Result<Socket, ConnectError> {
+        if let Some(hooks) = sim_hooks::installed() {
+            return Ok(hooks.connect(&self.address).await?);
+        }
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(connect_timeout));
-        return endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
-            let connecting = connector.call(uri);
-            let traffic = traffic.clone();
-            async move {
-                let stream = connecting.await?.into_inner();
-                SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-                let stream = Stream::Tcp(stream);
-                Ok::<_, ConnectError>(TokioIo::new(Connection::connected(stream, traffic)))
-            }
-        }));
-    };
-    let address = address.to_owned();
-    endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
-        let connecting = hooks.connect(&address);
-        let traffic = traffic.clone();
-        async move {
-            let stream = Stream::Simulated(connecting.await?);
-            Ok::<_, io::Error>(TokioIo::new(Connection::connected(stream, traffic)))
-        }
-    }))
+        // Divided among the addresses of the host name.
+        connector.set_connect_timeout(Some(self.connect_timeout));
+        let stream = connector.call(uri).await?.into_inner();
+        SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+        Ok(Box::new(stream))
+    }
+}
+
+fn timed_out(message: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
 /// An LRU cache of channels, with one shared channel per address.
 #[derive(Debug)]
 pub struct ChannelPool {
+    dialer: Dialer,
     connect_timeout: Duration,
     channels: Mutex<LruCache<String, Channel>>,
 }
@@ -204,8 +253,9 @@ pub struct ChannelPool {
 impl ChannelPool {
     /// Creates a pool of at most `max` channels.
     #[must_use]
-    pub fn new(max: NonZeroUsize, connect_timeout: Duration) -> Self {
+    pub fn new(max: NonZeroUsize, dialer: Dialer, connect_timeout: Duration) -> Self {
         Self {
+            dialer,
             connect_timeout,
             channels: Mutex::new(LruCache::new(max)),
         }
@@ -220,7 +270,7 @@ impl ChannelPool {
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = connect(address, self.connect_timeout)
+        let channel = connect(address, &self.dialer, self.connect_timeout)
             .map_err(|error| RpcError::new(ErrorCode::InvalidArgument, error.to_string()))?;
         channels.put(address.to_owned(), channel.clone());
         Ok(channel)
@@ -260,17 +310,19 @@ pub fn check_advertised(address: &str) -> Result<(), AddressError> {
     Ok(())
 }
 
-/// Returns a gRPC server builder tuned for chunk streams, which runs each RPC in a tracing span.
+/// Returns a gRPC server builder tuned for chunk streams, which applies the role table and runs each
+/// RPC in a tracing span. It must be served with [`incoming`].
 #[must_use]
-pub fn server() -> Server<Stack<RpcSpanLayer, Identity>> {
+pub fn server() -> Server<Stack<RpcSpanLayer, Stack<AuthorizationLayer, Identity>>> {
     Server::builder()
         .tcp_nodelay(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
-        .max_concurrent_streams(4096)
+        .max_concurrent_streams(STREAMS_MAX)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS))
+        .layer(AuthorizationLayer)
         .layer(RpcSpanLayer)
 }
 
@@ -360,24 +412,147 @@ impl From<TcpListener> for Listener {
     }
 }
 
-/// Returns the incoming connections of a listener, for [`Server::serve_with_incoming_shutdown`].
-/// Each request has the [`TrafficCounter`] of its connection in its extensions. `TCP_NODELAY` is
-/// set here, because tonic only sets it on its own listeners.
+/// A stream of accepted connections, for [`Server::serve_with_incoming_shutdown`]. Dropping it
+/// closes the listener.
+pub type Incoming = Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Connection>> + Send>>;
+
+/// Returns the connections of a listener that have completed the TLS handshake. Each request that
+/// [`server`] accepts on them has its [`Caller`] and the connection's [`TrafficCounter`] in its
+/// extensions.
 pub fn incoming(
     listener: impl Into<Listener>,
-) -> Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Connection>> + Send>> {
-    let connection = |stream| Connection::accepted(stream, PREFACE_TIMEOUT);
-    match listener.into() {
-        Listener::Tcp(listener) => Box::pin(
-            throttle_on_exhaustion(TcpListenerStream::new(listener)).map(move |stream| {
+    credentials: &Credentials,
+    encryption: DataEncryption,
+) -> Incoming {
+    let credentials = credentials.clone();
+    let mut sockets = accept_sockets(listener.into(), ConnectionLimits::from_rlimit());
+    let mut handshakes = JoinSet::new();
+    Box::pin(futures::stream::poll_fn(move |cx| {
+        loop {
+            while let Poll::Ready(Some(finished)) = handshakes.poll_join_next(cx) {
+                if let Ok(Some(connection)) = finished {
+                    return Poll::Ready(Some(Ok(connection)));
+                }
+            }
+            let accepted = match std::task::ready!(sockets.as_mut().poll_next(cx)) {
+                Some(Ok(accepted)) => accepted,
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                None => return Poll::Ready(None),
+            };
+            handshakes.spawn(accepted.handshake(credentials.clone(), encryption));
+        }
+    }))
+}
+
+/// Returns the connections of a listener without TLS, for an HTTP server that has no secrets. Each is
+/// closed after `age_max`, or earlier if there are too many.
+pub fn incoming_plain(listener: impl Into<Listener>, age_max: Duration) -> Incoming {
+    let limits = ConnectionLimits {
+        unauthenticated: PLAIN_CONNECTIONS_MAX,
+        ..ConnectionLimits::from_rlimit()
+    };
+    Box::pin(
+        accept_sockets(listener.into(), limits).map(move |accepted| {
+            let accepted = accepted?;
+            let peer = ConnectionPeer::Unauthenticated {
+                address: accepted.address,
+                reason: ErrorCode::Unauthenticated.into(),
+            };
+            Ok(Connection::accepted(
+                SecuredStream::Cleartext(accepted.socket),
+                accepted.cutoff,
+                accepted.slot,
+                peer,
+                Probation::unauthenticated(age_max),
+            ))
+        }),
+    )
+}
+
+/// An incoming connection before its handshake.
+struct AcceptedSocket {
+    socket: Socket,
+    address: Option<SocketAddr>,
+    cutoff: Arc<ConnectionCutoff>,
+    slot: ConnectionSlot,
+}
+
+impl AcceptedSocket {
+    /// Returns `None` if the handshake fails or the connection is evicted.
+    async fn handshake(
+        mut self,
+        credentials: Credentials,
+        encryption: DataEncryption,
+    ) -> Option<Connection> {
+        let handshake = tls::accept(self.socket, &credentials, encryption, &self.cutoff);
+        let result = tokio::select! {
+            biased;
+            () = poll_fn(|cx| self.cutoff.poll_cut(cx)) => return None,
+            result = timeout(HANDSHAKE_TIMEOUT, handshake) => result.ok()?,
+        };
+        let (stream, client) = result
+            .inspect_err(|error| tracing::debug!(%error, "the TLS handshake failed"))
+            .ok()?;
+        let authenticated = client.map_err(RpcError::from).and_then(|client| {
+            Ok(ConnectionPeer::Authenticated {
+                request_bytes: self.slot.authenticate(&client.credential)?,
+                caller: Caller::new(client, self.address),
+            })
+        });
+        let (peer, probation) = match authenticated {
+            Ok(peer) => (peer, Probation::until_preface()),
+            Err(reason) => {
+                let address = self.address;
+                let probation = Probation::unauthenticated(UNAUTHENTICATED_AGE_MAX);
+                (
+                    ConnectionPeer::Unauthenticated { address, reason },
+                    probation,
+                )
+            }
+        };
+        Some(Connection::accepted(
+            stream,
+            self.cutoff,
+            self.slot,
+            peer,
+            probation,
+        ))
+    }
+}
+
+/// Accepts sockets within `limits`. `TCP_NODELAY` is set here, because tonic only sets it on its own
+/// listeners.
+fn accept_sockets(
+    listener: Listener,
+    limits: ConnectionLimits,
+) -> Pin<Box<dyn tokio_stream::Stream<Item = io::Result<AcceptedSocket>> + Send>> {
+    let table = ConnectionTable::new(limits);
+    let admit = move |socket, address: Option<SocketAddr>| {
+        let cutoff = Arc::new(ConnectionCutoff::default());
+        let slot = table.admit(address.map(|address| address.ip()), cutoff.clone());
+        AcceptedSocket {
+            socket,
+            address,
+            cutoff,
+            slot,
+        }
+    };
+    match listener {
+        Listener::Tcp(listener) => {
+            let streams = throttle_on_exhaustion(TcpListenerStream::new(listener));
+            let sockets = streams.map(move |stream| {
                 let stream = stream?;
                 stream.set_nodelay(true)?;
-                Ok(connection(Stream::Tcp(stream)))
-            }),
-        ),
-        Listener::Simulated(_, links) => {
-            Box::pin(links.map(move |link| link.map(Stream::Simulated).map(connection)))
+                let address = stream.peer_addr()?;
+                Ok(admit(Box::new(stream), Some(address)))
+            });
+            // An evicted connection releases its descriptor only when its task runs.
+            Box::pin(sockets.then(async |accepted| {
+                tokio::task::yield_now().await;
+                accepted
+            }))
         }
+        Listener::Simulated(_, links) => Box::pin(links.map(move |link| Ok(admit(link?, None)))),
     }
 }
 
@@ -408,260 +583,4 @@ fn throttle_on_exhaustion<T>(
             accepted
         }
     })
-}
-
-/// A connection whose bytes are counted.
-pub struct Connection {
-    stream: Stream,
-    traffic: TrafficCounter,
-    /// Set until an accepted connection has received the HTTP/2 preface.
-    preface: Option<Preface>,
-    next_write: NextWrite,
-}
-
-/// Whether a small write first yields to other tasks.
-///
-/// The task that sends a request body runs only after the connection has opened the stream, and by
-/// then the connection is already flushing the headers. Yielding once lets the body join that write,
-/// which saves a system call on both sides and a wake-up of the server.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum NextWrite {
-    /// An accepted connection: a response is complete when its headers are flushed.
-    NeverYields,
-    Yields,
-    HasYielded,
-}
-
-struct Preface {
-    missing_bytes: usize,
-    timeout: Pin<Box<Sleep>>,
-}
-
-enum Stream {
-    /// On the real network.
-    Tcp(TcpStream),
-    /// On a simulated network.
-    Simulated(Box<dyn SimConnection>),
-}
-
-impl Connected for Connection {
-    type ConnectInfo = TrafficCounter;
-
-    fn connect_info(&self) -> TrafficCounter {
-        self.traffic.clone()
-    }
-}
-
-impl Connection {
-    /// Wraps an accepted connection, which fails if the preface does not arrive within
-    /// `preface_timeout`.
-    fn accepted(stream: Stream, preface_timeout: Duration) -> Self {
-        let timeout = Box::pin(tokio::time::sleep(preface_timeout));
-        let preface = Some(Preface {
-            missing_bytes: PREFACE_BYTES,
-            timeout,
-        });
-        Self {
-            stream,
-            traffic: TrafficCounter::default(),
-            preface,
-            next_write: NextWrite::NeverYields,
-        }
-    }
-
-    /// Wraps an outgoing connection.
-    fn connected(stream: Stream, traffic: TrafficCounter) -> Self {
-        Self {
-            stream,
-            traffic,
-            preface: None,
-            next_write: NextWrite::Yields,
-        }
-    }
-
-    /// Returns whether a write of `bytes` may proceed; see [`NextWrite`].
-    fn poll_write_turn(&mut self, cx: &Context<'_>, bytes: usize) -> Poll<()> {
-        match self.next_write {
-            NextWrite::Yields if bytes <= REQUEST_BYTES_MAX => {
-                self.next_write = NextWrite::HasYielded;
-                cx.waker().wake_by_ref();
-                Poll::Pending
-            }
-            NextWrite::NeverYields | NextWrite::Yields | NextWrite::HasYielded => Poll::Ready(()),
-        }
-    }
-
-    /// Counts only large writes: sending a ping or a request does not prove that the peer is alive.
-    fn count_written(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if written.is_ready() && self.next_write == NextWrite::HasYielded {
-            self.next_write = NextWrite::Yields;
-        }
-        if let Poll::Ready(Ok(bytes)) = written
-            && bytes > REQUEST_BYTES_MAX
-        {
-            self.traffic.add(bytes);
-        }
-        written
-    }
-}
-
-impl AsyncRead for Connection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let read = match &mut self.stream {
-            Stream::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
-            Stream::Simulated(link) => Pin::new(link).poll_read(cx, buf),
-        };
-        let bytes = buf.filled().len() - before;
-        self.traffic.add(bytes);
-        if let Some(preface) = &mut self.preface {
-            preface.missing_bytes = preface.missing_bytes.saturating_sub(bytes);
-            if preface.missing_bytes == 0 {
-                self.preface = None;
-            } else if read.is_pending() && preface.timeout.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-            }
-        }
-        read
-    }
-}
-
-impl AsyncWrite for Connection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_write_turn(cx, buf.len()));
-        let written = match &mut self.stream {
-            Stream::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
-            Stream::Simulated(link) => Pin::new(link).poll_write(cx, buf),
-        };
-        self.count_written(written)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_write_turn(cx, bufs.iter().map(|buf| buf.len()).sum()));
-        let written = match &mut self.stream {
-            Stream::Tcp(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            Stream::Simulated(link) => Pin::new(link).poll_write_vectored(cx, bufs),
-        };
-        self.count_written(written)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match &self.stream {
-            Stream::Tcp(stream) => stream.is_write_vectored(),
-            Stream::Simulated(link) => link.is_write_vectored(),
-        }
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.stream {
-            Stream::Tcp(stream) => Pin::new(stream).poll_flush(cx),
-            Stream::Simulated(link) => Pin::new(link).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.stream {
-            Stream::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
-            Stream::Simulated(link) => Pin::new(link).poll_shutdown(cx),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::task::Waker;
-
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio_stream::Stream as _;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn accept_pauses_when_out_of_descriptors() {
-        let fails = |errno| Err(io::Error::from_raw_os_error(errno));
-        let accepted = [fails(libc::ECONNABORTED), fails(libc::EMFILE), Ok(7)];
-        let mut accepted = Box::pin(throttle_on_exhaustion(tokio_stream::iter(accepted)));
-        let mut next = || {
-            accepted
-                .as_mut()
-                .poll_next(&mut Context::from_waker(Waker::noop()))
-        };
-        assert!(next().is_ready(), "only that connection failed");
-        assert!(next().is_pending(), "the next attempt would fail too");
-        accepted
-            .next()
-            .await
-            .expect("accept is retried")
-            .expect_err("accept fails");
-        assert_eq!(
-            accepted
-                .next()
-                .await
-                .expect("accept is retried")
-                .expect("accepted"),
-            7
-        );
-    }
-
-    #[tokio::test]
-    async fn connection_without_preface_times_out() {
-        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-        for sent in [0, 1, preface.len() - 1, preface.len()] {
-            let (ours, mut theirs) = tokio::io::duplex(preface.len());
-            let mut connection =
-                Connection::accepted(Stream::Simulated(Box::new(ours)), Duration::ZERO);
-            theirs
-                .write_all(&preface[..sent])
-                .await
-                .expect("the buffer is large enough");
-            let mut read = vec![0; sent];
-            connection
-                .read_exact(&mut read)
-                .await
-                .expect("the bytes were sent");
-            assert_eq!(
-                connection.preface.is_none(),
-                sent == preface.len(),
-                "{sent} bytes"
-            );
-            if sent < preface.len() {
-                let error = connection
-                    .read_u8()
-                    .await
-                    .expect_err("no more bytes are sent");
-                assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{sent} bytes");
-            }
-        }
-    }
-
-    #[test]
-    fn addresses_are_checked() {
-        for good in ["127.0.0.1:4001", "meta-1:1", "[::1]:4001"] {
-            assert!(check_address(good).is_ok(), "{good}");
-        }
-        for bad in [
-            "",
-            "host",
-            "host:",
-            "host:0",
-            ":1",
-            "host:99999",
-            "http://h:1",
-            "a b:1",
-        ] {
-            assert!(check_address(bad).is_err(), "{bad}");
-        }
-    }
 }

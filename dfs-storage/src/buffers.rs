@@ -10,6 +10,8 @@ use dfs_rpc::memory_budget::MemoryPermit;
 use dfs_rpc::stream::MESSAGE_BYTES;
 use parking_lot::Mutex;
 
+use crate::service::access::RequestSlot;
+
 /// A pool of read buffers that retains at most `free_max` idle ones.
 #[derive(Debug)]
 pub struct BufferPool {
@@ -31,8 +33,9 @@ pub struct ReadBuffer {
 pub struct BufferGuard {
     /// Memory charged to a budget; `None` if the caller bounds its memory in another way.
     pub permit: Option<MemoryPermit>,
-    /// Shared by all buffers of a stream, so its refcount is the number of buffers in flight.
-    pub stream: Arc<()>,
+    /// Shared by all buffers of a stream, so its refcount is the number of buffers in flight. The
+    /// request counts as in progress until the transport has dropped the last one.
+    pub stream: Arc<RequestSlot>,
 }
 
 impl BufferPool {

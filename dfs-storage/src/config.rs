@@ -8,7 +8,7 @@ use dfs_daemon::{
     config::ParseError,
     daemon::{Daemon, DaemonOptions},
 };
-use dfs_rpc::transport::check_address;
+use dfs_rpc::{security::DataEncryption, transport::check_address};
 
 /// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;
@@ -68,6 +68,10 @@ pub struct Config {
     /// Maximum delay between retries of a metadata request
     #[arg(long, default_value = "2s", value_name = "TIME")]
     pub backoff_max: HumanDuration,
+    /// Encrypt the connections to this node; with off, peers are still authenticated, but chunks
+    /// travel in clear text
+    #[arg(long, default_value = "on", value_name = "on|off", value_parser = parse_encryption)]
+    pub data_encryption: DataEncryption,
     /// Verify block checksums before sending data (clients always verify them)
     #[arg(long)]
     pub verify_reads: bool,
@@ -101,6 +105,10 @@ pub const DAEMON: Daemon = Daemon {
     // disk would starve the other disks.
     max_blocking_threads: None,
 };
+
+fn parse_encryption(text: &str) -> Result<DataEncryption, &'static str> {
+    text.parse().map_err(|_| "expected on or off")
+}
 
 /// Returns the clap command, for generating and testing documentation.
 #[must_use]
@@ -190,6 +198,7 @@ mod tests {
             (&["--advertise", "[::]:4000"], "--advertise"),
             (&["--advertise", "h:0"], "--advertise"),
             (&["--memory", "1M"], "--memory"),
+            (&["--data-encryption", "maybe"], "--data-encryption"),
             (&["--capacity", "lots"], "--capacity"),
             (&["--worker-threads", "0"], "--worker-threads"),
             (&["--data-dir", "/e,"], "--data-dir"),

@@ -332,6 +332,12 @@ pub enum EngineError {
         /// The reason that the volume is offline.
         reason: String,
     },
+    /// The volume cannot store or delete chunks.
+    #[error("disk {path} is read-only")]
+    VolumeReadOnly {
+        /// The data directory.
+        path: PathBuf,
+    },
     /// All volumes are offline.
     #[error("every disk of this node has failed")]
     AllVolumesOffline,
@@ -386,6 +392,15 @@ impl EngineError {
         matches!(self, Self::Io { source, .. } if listing::is_file_error(source))
     }
 
+    /// Returns whether a change was rejected because the disk is read-only.
+    pub(crate) fn is_read_only(&self) -> bool {
+        match self {
+            Self::VolumeReadOnly { .. } => true,
+            Self::Io { source, .. } => atomic_file::is_read_only(source),
+            _ => false,
+        }
+    }
+
     /// Returns whether the error means that one replica is corrupt or unreadable.
     pub(crate) fn is_replica_damage(&self) -> bool {
         matches!(self, Self::Corrupt { .. }) || self.is_file_error()
@@ -413,7 +428,7 @@ impl EngineError {
             Self::NoSpace { .. } => ErrorCode::NoSpace,
             Self::VolumeOffline { .. } | Self::AllVolumesOffline => ErrorCode::Unavailable,
             Self::Pool(error) => error.code(),
-            Self::Io { .. } => ErrorCode::Io,
+            Self::VolumeReadOnly { .. } | Self::Io { .. } => ErrorCode::Io,
         }
     }
 }

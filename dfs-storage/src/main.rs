@@ -2,14 +2,23 @@
 
 use std::process::ExitCode;
 
-use dfs_daemon::daemon::ShutdownSignal;
+use dfs_common::credential::Role;
+use dfs_daemon::{
+    daemon::ShutdownSignal,
+    manual::{self, ManSection},
+};
+use dfs_rpc::security::Credentials;
 use dfs_storage::{
-    config::{Config, DAEMON},
+    config::{Config, DAEMON, command},
     server::{self, ServerError, StorageServer},
 };
 
 fn main() -> ExitCode {
-    let config = Config::load(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let args: Vec<_> = std::env::args_os().collect();
+    if let Some(exit) = manual::generate_if_requested(&args, ManSection::Administration, command) {
+        return exit;
+    }
+    let config = Config::load(args).unwrap_or_else(|error| error.exit());
     keep_large_buffers();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
 }
@@ -30,8 +39,9 @@ fn keep_large_buffers() {
 }
 
 async fn serve(config: &Config, mut shutdown: ShutdownSignal) -> Result<(), ServerError> {
+    let credentials = Credentials::load_for(Role::Storage, &config.daemon.credentials)?;
     let started = tokio::select! {
-        server = StorageServer::start(config) => Some(server?),
+        server = StorageServer::start(config, credentials) => Some(server?),
         () = shutdown.recv() => None,
     };
     let Some(mut server) = started else {

@@ -57,6 +57,11 @@ fn write_disk_metrics(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) 
         );
     };
     write_gauge(
+        "dfs_disk_read_only",
+        "1 if the data directory only serves reads",
+        |report| report.read_only.into(),
+    );
+    write_gauge(
         "dfs_disk_used_bytes",
         "Bytes of chunks in the data directory",
         |report| report.used_bytes,

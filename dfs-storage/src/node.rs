@@ -12,7 +12,10 @@ use std::{
 use dfs_common::{ChunkId, ErrorCode, disk_report::DiskReport};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
-use dfs_rpc::transport::ChannelPool;
+use dfs_rpc::{
+    security::{Credentials, Dialer},
+    transport::ChannelPool,
+};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
@@ -25,7 +28,7 @@ use crate::{
         chunk_report::{ChangeTracker, CorruptReplica},
         outbox::Outbox,
     },
-    service::{group_commit::CommitQueue, inflight_writes::InflightWrites},
+    service::{access::RequestLimiter, group_commit::CommitQueue, inflight_writes::InflightWrites},
     stats::TransferStats,
     task_group::TaskGroup,
     tasks::{scrub::Scrubber, verify::VerifyQueue},
@@ -67,6 +70,7 @@ impl Default for TransferLimits {
 #[derive(Debug)]
 pub struct StorageNode {
     name: String,
+    credentials: Credentials,
     /// Set at startup from the identity files, or at the first registration.
     membership: OnceLock<NodeMembership>,
     incarnation: AtomicU64,
@@ -76,6 +80,7 @@ pub struct StorageNode {
     quarantined: Notify,
     pool: IoPool,
     budgets: NodeBudgets,
+    request_limiter: RequestLimiter,
     buffers: Arc<BufferPool>,
     peers: ChannelPool,
     changes: ChangeTracker,
@@ -93,6 +98,7 @@ impl StorageNode {
     #[must_use]
     pub fn new(
         name: String,
+        credentials: Credentials,
         scrubbers: Vec<Arc<Scrubber>>,
         pool: IoPool,
         memory: u64,
@@ -105,8 +111,10 @@ impl StorageNode {
                 .map(|scrubber| scrubber.volume().clone())
                 .collect(),
         ));
+        let dialer = Dialer::to_storage(&credentials);
         Self {
             name,
+            credentials,
             membership: OnceLock::new(),
             incarnation: AtomicU64::new(0),
             volumes,
@@ -115,8 +123,9 @@ impl StorageNode {
             quarantined: Notify::new(),
             pool,
             budgets: NodeBudgets::new(memory),
+            request_limiter: RequestLimiter::default(),
             buffers: BufferPool::new(IDLE_BUFFERS_MAX),
-            peers: ChannelPool::new(PEERS_MAX, CONNECT_TIMEOUT),
+            peers: ChannelPool::new(PEERS_MAX, dialer, CONNECT_TIMEOUT),
             changes: ChangeTracker::new(),
             last_heartbeat: Mutex::default(),
             outbox,
@@ -132,6 +141,12 @@ impl StorageNode {
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the node's credentials, which include the capability keys.
+    #[must_use]
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
     }
 
     /// Returns the volumes, which store all chunks of the node.
@@ -174,6 +189,10 @@ impl StorageNode {
 
     pub(crate) fn budgets(&self) -> &NodeBudgets {
         &self.budgets
+    }
+
+    pub(crate) fn request_limiter(&self) -> &RequestLimiter {
+        &self.request_limiter
     }
 
     pub(crate) fn buffers(&self) -> &Arc<BufferPool> {
@@ -374,8 +393,13 @@ impl StorageNode {
         );
         let pool = IoPool::new(1);
         let outbox = Outbox::new().0;
+        let role = dfs_common::credential::Role::Storage;
+        let credentials = dfs_rpc::security::CertificateIssuer::generate(Duration::from_secs(3600))
+            .and_then(|issuer| issuer.issue(name, role, Default::default(), Vec::new()))
+            .expect("issued");
         Arc::new(Self::new(
             name.into(),
+            credentials,
             vec![Arc::new(scrubber)],
             pool,
             1 << 20,

@@ -13,6 +13,8 @@ use dfs_proto::v1::DeregisterNodeRequest;
 use dfs_rpc::leader::{EndpointError, LeaderClient, LeaderOptions};
 use dfs_rpc::{
     backoff::BackoffPolicy,
+    refresh,
+    security::{Credentials, CredentialsError, DataEncryption, Dialer},
     transport::{self, Listener},
 };
 use tokio::{
@@ -61,6 +63,9 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// An error that prevents a node from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
+    /// The credentials file cannot be used.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
     /// A data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] VolumeDirError),
@@ -130,23 +135,25 @@ pub struct StorageServer {
 
 impl StorageServer {
     /// Starts a node: binds its address, opens its volumes, counts its chunks (which may take
-    /// minutes), listens, and starts registering with the metadata leader.
+    /// minutes), listens, and starts registering with the metadata leader. The node keeps
+    /// `credentials`, which must have the storage role, current.
     ///
     /// # Errors
     /// See [`ServerError`].
-    pub async fn start(config: &Config) -> Result<Self, ServerError> {
-        Self::start_with(config)
+    pub async fn start(config: &Config, credentials: Credentials) -> Result<Self, ServerError> {
+        Self::start_with(config, credentials)
             .await
             .map_err(ServerError::blame_zombie)
     }
 
-    async fn start_with(config: &Config) -> Result<Self, ServerError> {
+    async fn start_with(config: &Config, credentials: Credentials) -> Result<Self, ServerError> {
         let backoff = BackoffPolicy {
             initial: config.backoff_initial.0,
             max: config.backoff_max.0,
         };
         let meta = LeaderClient::new(
             &config.meta,
+            Dialer::to_meta(&credentials),
             LeaderOptions::new(config.rpc_timeout.0, backoff),
         )
         .map_err(ServerError::Meta)?;
@@ -192,6 +199,7 @@ impl StorageServer {
 
         let node = Arc::new(StorageNode::new(
             config.name.clone(),
+            credentials.clone(),
             scrubbers,
             pool,
             config.memory.0,
@@ -213,6 +221,10 @@ impl StorageServer {
             ));
         }
         let meta = Arc::new(meta);
+        let leader = meta.clone();
+        node.tasks().spawn_until_stop(async move {
+            match refresh::keep_fresh(&credentials, &leader).await {}
+        });
         queues.run(&node, &meta);
         let registration = Registration {
             address: advertised_address(config, address),
@@ -241,7 +253,7 @@ impl StorageServer {
         );
         tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
-            serve_task: serve(&node, listener, rpc_metrics),
+            serve_task: serve(&node, listener, config.data_encryption, rpc_metrics),
             heartbeat: spawn_heartbeat(&node, heartbeat),
             node,
             meta,
@@ -437,6 +449,7 @@ fn advertised_address(config: &Config, address: SocketAddr) -> String {
 fn serve(
     node: &Arc<StorageNode>,
     listener: Listener,
+    encryption: DataEncryption,
     rpc_metrics: RpcMetricsLayer,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let stop = node.tasks().stop_token();
@@ -444,9 +457,8 @@ fn serve(
         .layer(rpc_metrics)
         .add_service(service::StorageRouter::new(node.clone()))
         .add_service(service::ReplicationRouter::new(node.clone()));
-    tokio::spawn(
-        server.serve_with_incoming_shutdown(transport::incoming(listener), stop.cancelled_owned()),
-    )
+    let incoming = transport::incoming(listener, node.credentials(), encryption);
+    tokio::spawn(server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()))
 }
 
 fn spawn_heartbeat(

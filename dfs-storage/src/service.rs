@@ -4,6 +4,7 @@
 //! server would copy the data. All other RPCs go to the generated server. The wire protocol is the
 //! same.
 
+pub mod access;
 mod control;
 pub(crate) mod get;
 pub mod group_commit;
@@ -23,12 +24,16 @@ use std::{
 };
 
 use dfs_proto::v1::storage_service_server::StorageServiceServer;
-use dfs_rpc::stall_timeout::TrafficCounter;
+use dfs_rpc::{stall_timeout::TrafficCounter, stream};
 use http::{Request, Response};
 use tonic::{body::Body, server::NamedService};
 use tower_service::Service;
 
 use crate::node::StorageNode;
+use access::Requester;
+
+/// Maximum size of a unary request in bytes: twice that of the largest `StatChunks`.
+const UNARY_REQUEST_BYTES_MAX: usize = 512 << 10;
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
@@ -43,7 +48,8 @@ impl StorageRouter {
     /// Creates the service for `node`.
     #[must_use]
     pub fn new(node: Arc<StorageNode>) -> Self {
-        let control = StorageServiceServer::new(control::ControlService::new(node.clone()));
+        let control = StorageServiceServer::new(control::ControlService::new(node.clone()))
+            .max_decoding_message_size(UNARY_REQUEST_BYTES_MAX);
         Self { node, control }
     }
 }
@@ -63,15 +69,21 @@ impl Service<Request<Body>> for StorageRouter {
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         let node = self.node.clone();
+        let requester = match Requester::of(request.extensions()) {
+            Ok(requester) => requester,
+            Err(error) => return Box::pin(async { Ok(stream::error_response(error)) }),
+        };
         match request.uri().path() {
             "/dfs.v1.StorageService/PutChunk" => {
                 let traffic = traffic(&request);
-                Box::pin(
-                    async move { Ok(put::put_chunk(node, request.into_body(), traffic).await) },
-                )
+                Box::pin(async move {
+                    Ok(put::put_chunk(node, requester, request.into_body(), traffic).await)
+                })
             }
             "/dfs.v1.StorageService/GetChunk" => {
-                Box::pin(async move { Ok(get::get_chunk(node, request.into_body()).await) })
+                Box::pin(
+                    async move { Ok(get::get_chunk(node, requester, request.into_body()).await) },
+                )
             }
             _ => Box::pin(self.control.call(request)),
         }

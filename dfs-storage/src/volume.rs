@@ -3,6 +3,9 @@
 //! A [`Volume`] is either online or offline. I/O errors and periodic probes move it between the two
 //! states, and an offline volume never blocks I/O on the others. [`VolumeSet`] presents the online
 //! volumes as one chunk store.
+//!
+//! An online volume becomes read-only when its file system does. It then serves reads, and rejects
+//! writes and deletions until it is opened again.
 
 pub mod dir;
 mod health;
@@ -14,12 +17,15 @@ mod set;
 
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
-use dfs_common::Uuid;
+use dfs_common::{ChunkId, Uuid};
 use dfs_daemon::{
     data_dir::{self, DataDirError},
     metrics::{self, Histogram},
@@ -33,12 +39,16 @@ pub use self::{
     probe::{ProbeError, ProbeKind, Severity},
     set::{SharedPlacement, VolumeSet},
 };
-use self::{health::VolumeHealth, probe::probe_dir, recent_syncs::RecentSyncs};
+use self::{
+    health::VolumeHealth,
+    probe::{DiskAccess, probe_dir},
+    recent_syncs::RecentSyncs,
+};
 pub use crate::engine::VolumeLimits;
 use crate::{
     engine::{
         ChunkEngine as _, ChunkInfo, ChunkWriter, EngineError, IoCounters, PackOutcome,
-        StoredChunk, VolumeEngine, WholeChunk, WriteOutcome,
+        StoredChunk, VolumeEngine, WholeChunk, WriteOutcome, file_per_chunk::evict_page_cache,
     },
     io_pool::IoSlot,
     volume::dir::{LockedDir, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity},
@@ -111,6 +121,24 @@ struct VolumeState {
 struct OnlineVolume {
     dir: Mutex<VolumeDir>,
     engine: VolumeEngine,
+    /// Never reset: the engine may have skipped a sync on which later writes would depend.
+    is_read_only: AtomicBool,
+}
+
+impl OnlineVolume {
+    fn is_read_only(&self) -> bool {
+        self.is_read_only.load(Ordering::Relaxed)
+    }
+
+    fn set_read_only(&self, path: &Path) {
+        if !self.is_read_only.swap(true, Ordering::Relaxed) {
+            tracing::error!(
+                disk = %path.display(),
+                "a disk is read-only and only serves reads; repair its file system and restart \
+                 the node"
+            );
+        }
+    }
 }
 
 impl Volume {
@@ -124,10 +152,16 @@ impl Volume {
         counters: &Arc<IoCounters>,
     ) -> Result<OnlineVolume, VolumeError> {
         let engine = VolumeEngine::open(dir.path(), limits, counters.clone())?;
-        Ok(OnlineVolume {
+        let read_only_path = dir.is_read_only().then(|| dir.path().to_owned());
+        let online = OnlineVolume {
             dir: Mutex::new(dir),
             engine,
-        })
+            is_read_only: AtomicBool::new(false),
+        };
+        if let Some(path) = read_only_path {
+            online.set_read_only(&path);
+        }
+        Ok(online)
     }
 
     /// Opens the volume at `path`. If `dir` is an error or its chunks cannot be read, the volume
@@ -225,7 +259,7 @@ impl Volume {
     ) -> Result<T, EngineError> {
         let _call = self.enter();
         self.check_online(online)?;
-        let result = self.record_result(work());
+        let result = self.record_result(online, work());
         self.check_online(online)?;
         result
     }
@@ -273,6 +307,31 @@ impl Volume {
         self.state().online.as_ref().err().cloned()
     }
 
+    /// Returns whether the volume is online, but cannot store or delete chunks.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.online().is_ok_and(|online| online.is_read_only())
+    }
+
+    /// Returns whether the volume is online and not read-only.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
+        self.online().is_ok_and(|online| !online.is_read_only())
+    }
+
+    /// Rejects a change of a read-only volume.
+    ///
+    /// # Errors
+    /// [`EngineError::VolumeReadOnly`].
+    pub fn check_not_read_only(&self) -> Result<(), EngineError> {
+        if self.is_read_only() {
+            return Err(EngineError::VolumeReadOnly {
+                path: self.path.clone(),
+            });
+        }
+        Ok(())
+    }
+
     /// Returns the number of chunks that the volume had when it went offline.
     #[must_use]
     pub fn lost_chunks(&self) -> u64 {
@@ -291,11 +350,20 @@ impl Volume {
         self.call(&online, || work(&online.engine))
     }
 
-    /// Counts an I/O error in `result` against the volume's health.
-    fn record_result<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
-        if result.as_ref().is_err_and(EngineError::is_disk_error) {
-            self.health().record_error(Instant::now());
-            self.io_error.notify_one();
+    /// Counts an I/O error in `result` against the volume's health, except for EROFS, which makes
+    /// the volume read-only.
+    fn record_result<T>(
+        &self,
+        online: &OnlineVolume,
+        result: Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        match &result {
+            Err(error) if error.is_read_only() => online.set_read_only(&self.path),
+            Err(error) if error.is_disk_error() => {
+                self.health().record_error(Instant::now());
+                self.io_error.notify_one();
+            }
+            Ok(_) | Err(_) => {}
         }
         result
     }
@@ -314,6 +382,7 @@ impl Volume {
     /// # Errors
     /// See [`VolumeEngine::pack`].
     pub(super) fn pack(&self, chunks: &[&WholeChunk]) -> Result<Vec<PackOutcome>, EngineError> {
+        self.check_not_read_only()?;
         let started = Instant::now();
         let outcomes = self.with_engine(|engine| engine.pack(chunks))?;
         let latency = started.elapsed();
@@ -333,9 +402,23 @@ impl Volume {
         self: &Arc<Self>,
         info: ChunkInfo,
     ) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        self.check_not_read_only()?;
         let online = self.online()?;
         let inner = self.call(&online, || online.engine.begin(info))?;
         Ok(Box::new(MonitoredHandle::new(inner, self, online)))
+    }
+
+    /// Deletes a chunk and returns whether it existed.
+    ///
+    /// # Errors
+    /// An I/O error, or [`EngineError::VolumeReadOnly`] if a read-only volume has the chunk.
+    pub(super) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
+        // The engine would drop a packed chunk from its index, although the record stays on disk.
+        if let Err(error) = self.check_not_read_only() {
+            let exists = self.with_engine(|engine| engine.contains(id))?;
+            return if exists { Err(error) } else { Ok(false) };
+        }
+        self.with_engine(|engine| engine.delete(id))
     }
 
     /// Opens a chunk.
@@ -344,7 +427,7 @@ impl Volume {
     /// See [`crate::engine::ChunkEngine::open`].
     pub(super) fn open_chunk(
         self: &Arc<Self>,
-        id: dfs_common::ChunkId,
+        id: ChunkId,
     ) -> Result<Arc<dyn StoredChunk>, EngineError> {
         let online = self.online()?;
         let inner = self.call(&online, || online.engine.open(id))?;
@@ -365,17 +448,30 @@ impl Volume {
                         cause: cause.to_owned(),
                     });
                 }
+                let kind = if online.is_read_only() {
+                    // A file system also becomes read-only when its device dies. Without a write
+                    // test, only a read that misses the page cache detects that.
+                    evict_page_cache(&self.path.join(data_dir::IDENTITY_FILE));
+                    ProbeKind::Read
+                } else {
+                    kind
+                };
                 // Avoid the `dir` mutex: a probe of a hung disk would hold it indefinitely.
-                probe_dir(&self.path, self.id(), kind)?;
+                if probe_dir(&self.path, self.id(), kind)? == DiskAccess::ReadOnly {
+                    online.set_read_only(&self.path);
+                }
                 if !online.engine.is_root_unchanged()? {
                     return Err(ProbeError::ChunkDirReplaced);
                 }
                 Ok(())
             }
             // Verify the identity of an offline volume before writing to it. The write test must
-            // pass too, because bringing the volume online writes, and each failed attempt delays
-            // the next.
-            Err(_) => probe_dir(&self.path, self.check_identity(node)?, kind),
+            // not fail either, because bringing a writable volume online writes, and each failed
+            // attempt delays the next.
+            Err(_) => {
+                evict_page_cache(&self.path.join(data_dir::IDENTITY_FILE));
+                probe_dir(&self.path, self.check_identity(node)?, kind).map(drop)
+            }
         }
     }
 
@@ -410,7 +506,7 @@ impl Volume {
         self.online()?;
         match probe_dir(&self.path, self.id(), ProbeKind::Read) {
             Err(error) if error.is_disk_failure() => Err(self.offline_error(&error.to_string())),
-            Ok(()) | Err(_) => Ok(()),
+            Ok(_) | Err(_) => Ok(()),
         }
     }
 
@@ -499,14 +595,14 @@ impl Volume {
         saved
     }
 
-    /// Saves the addresses of the metadata nodes, if the volume is online. Blocks.
+    /// Saves the addresses of the metadata nodes, if the volume is writable. Blocks.
     ///
     /// # Errors
     /// The file cannot be written.
     pub fn save_meta_addresses(&self, addresses: &[String]) -> Result<(), DataDirError> {
         let _call = self.enter();
         // The addresses are only a hint, and the volume monitor handles missing disks.
-        if self.check_mounted().is_err() {
+        if self.is_read_only() || self.check_mounted().is_err() {
             return Ok(());
         }
         dir::save_meta_addresses(&self.path, addresses)
@@ -590,8 +686,6 @@ impl StoredChunk for MonitoredHandle<Arc<dyn StoredChunk>> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-
-    use dfs_common::ChunkId;
 
     use super::*;
     use crate::{io_pool::IoPool, volume::node_dirs::NodeDirs};
@@ -763,7 +857,7 @@ mod tests {
                 ..VolumeLimits::default()
             },
         );
-        volume.take_offline("read-only");
+        volume.take_offline("EIO");
         volume.probe(uuid, ProbeKind::Write).expect("healthy");
         // A directory at the path of the probe file makes the write test fail.
         let probe = dir.path().join("PROBE");

@@ -22,6 +22,10 @@
 //! After every change the kernel requests the attributes of the inode and its directory again. The
 //! response to the change already contains them, so they are cached here with the same TTL.
 //! Responses can be reordered, but the one with the highest generation includes all changes.
+//!
+//! A directory entry cannot carry a birth time. At the first statx(2) that requests one, the kernel
+//! therefore sends a request although its other attributes are valid. A copy of each entry's
+//! attributes answers that one request, and is invalidated together with the kernel's.
 
 use std::{
     collections::VecDeque,
@@ -49,6 +53,9 @@ const REINVALIDATE_DELAY: Duration = Duration::from_millis(500);
 /// Number of inodes whose last change is tracked. After an eviction, older replies are treated as
 /// stale.
 const RECENT_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
+/// Number of entries whose attributes are kept for statx(2), each about 250 bytes. That call usually
+/// follows the lookup immediately.
+const ENTRY_ATTRS_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
 /// How long an operation may still take effect after its caller got an error; longer than any
 /// deadline, including the servers'.
 const UNKNOWN_OUTCOME_WINDOW: Duration = Duration::from_secs(300);
@@ -105,6 +112,13 @@ struct LastChange {
     attr: Option<Box<(Attr, Instant)>>,
 }
 
+/// The reply to a lookup or READDIRPLUS, as the kernel has cached it.
+struct EntryAttr {
+    reply: AttrReply,
+    requested_at: ChangeSeq,
+    replied_at: Instant,
+}
+
 struct ChangeTracker {
     /// The current change sequence number.
     seq: u64,
@@ -125,6 +139,7 @@ struct ChangeTracker {
     /// Sequence number of the last remote change of each name, and the highest number evicted.
     names: LruCache<Dentry, u64>,
     names_evicted_seq: u64,
+    entry_attrs: LruCache<InodeId, EntryAttr>,
 }
 
 /// A directory and a name in it.
@@ -157,6 +172,7 @@ impl CacheLease {
             repeat_entries: VecDeque::new(),
             names: LruCache::new(RECENT_MAX),
             names_evicted_seq: 0,
+            entry_attrs: LruCache::sparse(ENTRY_ATTRS_MAX),
         };
         let as_of = watch::Sender::new(None);
         let poll_now = Notify::new();
@@ -286,6 +302,32 @@ impl CacheLease {
             last.attr
                 .take_if(|cached| cached.0.generation < attr.generation);
         }
+        let entry = state.entry_attrs.peek(&attr.ino);
+        if entry.is_some_and(|entry| entry.reply.attr.generation < attr.generation) {
+            state.entry_attrs.pop(&attr.ino);
+        }
+    }
+
+    /// Keeps the attributes that the kernel receives with a directory entry, which were requested
+    /// at `seq`, for [`Self::take_entry_attr`].
+    pub(crate) fn record_entry_attr(&self, seq: ChangeSeq, reply: &AttrReply) {
+        let entry = EntryAttr {
+            reply: reply.clone(),
+            requested_at: seq,
+            replied_at: Instant::now(),
+        };
+        self.state.lock().entry_attrs.put(reply.attr.ino, entry);
+    }
+
+    /// Removes the attributes of a directory entry. Returns them with the rest of their TTL if the
+    /// kernel's copy is still valid.
+    pub(crate) fn take_entry_attr(&self, ino: InodeId) -> Option<AttrReply> {
+        let mut state = self.state.lock();
+        let entry = state.entry_attrs.pop(&ino)?;
+        let full_ttl = entry.reply.ttl.min(self.ttl_in(&state));
+        let ttl = full_ttl.saturating_sub(entry.replied_at.elapsed());
+        let is_valid = !ttl.is_zero() && !state.has_changed(entry.requested_at, &[ino]);
+        is_valid.then_some(AttrReply { ttl, ..entry.reply })
     }
 
     /// Cached attributes of an inode, unless something else has changed it since.
@@ -404,6 +446,11 @@ impl CacheLease {
     }
 
     fn invalidate_attrs(&self, inodes: &[InodeId]) {
+        let mut state = self.state.lock();
+        for ino in inodes {
+            state.entry_attrs.pop(ino);
+        }
+        drop(state);
         if let Some(kernel) = self.kernel.get() {
             inodes.iter().for_each(|ino| kernel.invalidate_attr(*ino));
         }
@@ -727,6 +774,41 @@ mod tests {
             ["attr 10"],
             "local changes need no invalidation"
         );
+    }
+
+    #[test]
+    fn entry_attrs_are_used_once_and_only_while_valid() {
+        let attr = crate::dir::placeholder_attr(A);
+        let record = |cache: &CacheLease, ttl| {
+            let attr = attr.clone();
+            cache.record_entry_attr(cache.change_seq(), &AttrReply { attr, ttl });
+        };
+        let (cache, _) = leased();
+        record(&cache, LEASED_TTL);
+        cache.attrs_changed(&[B]);
+        let taken = cache.take_entry_attr(A).expect("unchanged");
+        assert!(taken.attr == attr && taken.ttl <= LEASED_TTL);
+        assert_eq!(cache.take_entry_attr(A), None);
+        record(&cache, Duration::ZERO);
+        assert_eq!(cache.take_entry_attr(A), None);
+
+        let invalidations: [fn(&CacheLease); 5] = [
+            |cache| cache.attrs_changed(&[A]),
+            |cache| cache.record_local_change(A),
+            |cache| cache.invalidate_attr(A),
+            |cache| assert!(cache.expire(&OpenInodeSet::default())),
+            |cache| {
+                let mut newer = crate::dir::placeholder_attr(A);
+                newer.generation += 1;
+                cache.evict_older_attr(&newer);
+            },
+        ];
+        for (case, invalidate) in invalidations.into_iter().enumerate() {
+            let (cache, _) = leased();
+            record(&cache, LEASED_TTL);
+            invalidate(&cache);
+            assert_eq!(cache.take_entry_attr(A), None, "case {case}");
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::{
 };
 
 use dfs_client::Client;
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_common::{Attr, FileKind, InodeId, credential::AccessScope};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +32,8 @@ const REFRESHES_MAX: usize = 32;
 pub(crate) struct MountContext {
     pub(crate) client: Client,
     pub(crate) options: MountOptions,
+    /// The restrictions of the client's credential.
+    pub(crate) scope: AccessScope,
     pub(crate) cache: CacheLease,
     pub(crate) checkpoint_log: CheckpointLog,
     pub(crate) pages: PageCacheTracker,
@@ -49,6 +51,7 @@ pub(crate) struct MountContext {
 impl MountContext {
     pub(crate) fn new(client: Client, options: MountOptions, log: CheckpointLog) -> Self {
         Self {
+            scope: client.options().credentials.credential().scope,
             client,
             options,
             cache: CacheLease::new(options.attr_timeout),
@@ -142,6 +145,13 @@ impl MountContext {
             }
         }
         self.pages.replace_attr(&reply.attr);
+        reply
+    }
+
+    /// Like [`Self::attr_reply`], for the result of a lookup.
+    pub(crate) fn lookup_reply(&self, seq: ChangeSeq, attr: Attr) -> AttrReply {
+        let reply = self.attr_reply(seq, attr);
+        self.cache.record_entry_attr(seq, &reply);
         reply
     }
 

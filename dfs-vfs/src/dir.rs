@@ -371,6 +371,7 @@ impl OpenDirs {
     fn entry_reply(&self, seq: ChangeSeq, dir: InodeId, attr: Attr) -> AttrReply {
         let mut found = self.mount.attr_reply(seq, attr);
         found.ttl = found.ttl.min(self.mount.cache.ttl(seq, &[dir]));
+        self.mount.cache.record_entry_attr(seq, &found);
         found
     }
 

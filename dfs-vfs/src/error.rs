@@ -49,6 +49,9 @@ pub enum Error {
     /// EACCES: the mode of a file that another mount is creating denies the access.
     #[error("another mount is creating this file with a mode that denies the access")]
     AccessDenied,
+    /// EROFS, EACCES or EPERM: the leader would reject the commit because of the credential's scope.
+    #[error("the credential of the mount does not allow this: {0}")]
+    DeniedByScope(ErrorCode),
     /// EEXIST: this mount is creating a file with the same name.
     #[error("the name exists")]
     AlreadyExists,
@@ -107,6 +110,7 @@ impl Error {
     pub fn errno(&self) -> i32 {
         match self {
             Self::Cluster(error) => error.errno(),
+            Self::DeniedByScope(code) => code.errno(),
             Self::Cancelled => libc::ETIMEDOUT,
             Self::Interrupted => libc::EINTR,
             Self::InvalidArgument(_) => libc::EINVAL,

@@ -177,7 +177,7 @@ impl FileSystem {
     /// `name`, at most once.
     pub fn take_cached_entry(&self, parent: InodeId, name: &[u8]) -> Option<AttrReply> {
         let (attr, seq) = self.mount.readdir_cache.take(self.cache(), parent, name)?;
-        Some(self.mount.attr_reply(seq, attr))
+        Some(self.mount.lookup_reply(seq, attr))
     }
 
     /// Looks up `name` in the directory `parent`. To resolve file handles, `name` may also be `..`,
@@ -213,7 +213,7 @@ impl FileSystem {
         }
         let seq = self.cache().change_seq();
         let attr = self.mount.client.lookup(parent, name).boxed().await?;
-        Ok(self.mount.attr_reply(seq, attr))
+        Ok(self.mount.lookup_reply(seq, attr))
     }
 
     /// Returns the file that this mount has created under `name` and not committed yet.
@@ -299,6 +299,15 @@ impl FileSystem {
             found.ttl = Duration::ZERO;
         }
         Ok(found)
+    }
+
+    /// Like [`Self::getattr`], but the first call after a lookup or listing needs no RPC. The kernel
+    /// makes that call only to learn the birth time.
+    pub async fn statx(&self, ino: InodeId) -> Result<AttrReply, Error> {
+        match self.cache().take_entry_attr(ino) {
+            Some(found) if self.mount.open_inode(ino).is_none() => Ok(found),
+            Some(_) | None => self.getattr(ino).await,
+        }
     }
 
     async fn current_attr(&self, ino: InodeId) -> Result<AttrReply, Error> {
@@ -421,6 +430,13 @@ impl FileSystem {
 
     async fn change_attr(&self, ino: InodeId, mut change: SetAttr) -> Result<AttrReply, Error> {
         if let Some(inode) = self.mount.open_inode(ino) {
+            if let Some(attr) = inode.known_attr() {
+                permissions::check_identity_allows_change(
+                    self.mount.scope.identity,
+                    &attr,
+                    &change,
+                )?;
+            }
             // Other mounts can open the old content, so permissions cannot wait for the commit.
             if inode.is_being_rewritten() && (change.mode.is_some() || change.changes_owner()) {
                 let permissions = SetAttr {
@@ -477,7 +493,9 @@ impl FileSystem {
             None => {
                 self.check_write_once(ino)?;
                 let inode = self.fetch_inode(ino).await?;
-                self.check_reachable(&inode.file().await?.attr())?;
+                let attr = inode.file().await?.attr();
+                self.check_reachable(&attr)?;
+                permissions::check_scope_allows_write(&self.mount.scope, &attr)?;
                 cancellation::check()?;
                 inode
             }
@@ -615,6 +633,9 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<(), Error> {
         xattr::check_writable(name)?;
+        if !self.mount.scope.identity.allows_xattr(name) {
+            return Err(Error::DeniedByScope(dfs_common::ErrorCode::NotPermitted));
+        }
         let mode = mode.try_into()?;
         if name == ACCESS_ACL_XATTR {
             return Box::pin(self.set_access_acl(ino, value, caller)).await;
@@ -1142,6 +1163,9 @@ impl FileSystem {
         mut origin: Origin,
         caller: Caller,
     ) -> Result<OpenReply, Error> {
+        if mode.modifies() && !self.mount.scope.is_unrestricted() {
+            permissions::check_scope_allows_write(&self.mount.scope, &inode.file().await?.attr())?;
+        }
         // For `O_RDONLY | O_TRUNC`, the kernel checks for a running program only after this call.
         if mode.truncates() && !mode.writes() && self.is_executing(inode.ino()) {
             return Err(Error::TextBusy);

@@ -2,10 +2,19 @@
 //!
 //! A request does not carry the caller's supplementary groups. Where they would matter, these rules
 //! choose the more restrictive result, except when an ACL is set.
+//!
+//! The leader enforces the scope of the mount's credential. The scope is also checked here for
+//! changes that reach the leader only with a commit, so that the system call that makes the change
+//! fails, and not a later `close`.
 
-use dfs_common::{Attr, FileKind};
+use dfs_common::{
+    Attr, ErrorCode, FileKind, SetAttr,
+    acl::{MAY_WRITE, PosixAcl},
+    credential::{AccessScope, IdentityMapping},
+};
 
 use crate::{
+    error::Error,
     procfs,
     types::{Caller, OpenMode},
 };
@@ -48,4 +57,46 @@ pub(crate) fn mode_without_set_id(attr: &Attr, caller: Caller) -> Option<u32> {
         mode &= !libc::S_ISGID;
     }
     (attr.kind != FileKind::Directory && mode != attr.mode).then_some(mode)
+}
+
+/// Fails if `scope` does not allow writing to a file. The leader alone decides if it has an ACL.
+pub(crate) fn check_scope_allows_write(scope: &AccessScope, attr: &Attr) -> Result<(), Error> {
+    if scope.read_only {
+        return Err(Error::DeniedByScope(ErrorCode::ReadOnly));
+    }
+    let is_allowed = scope.identity.allows_user(attr.uid)
+        || attr.xattrs.has_access_acl
+        || PosixAcl::from_mode(attr.mode).grants(scope.identity, attr.gid, MAY_WRITE);
+    if is_allowed {
+        Ok(())
+    } else {
+        Err(Error::DeniedByScope(ErrorCode::PermissionDenied))
+    }
+}
+
+/// Fails if `identity` does not allow a change of the owner, group or mode of a file.
+pub(crate) fn check_identity_allows_change(
+    identity: IdentityMapping,
+    attr: &Attr,
+    change: &SetAttr,
+) -> Result<(), Error> {
+    let is_allowed = if identity == IdentityMapping::Trusted {
+        true
+    } else if identity.allows_user(attr.uid) {
+        change.uid.is_none_or(|uid| uid == attr.uid)
+            && change
+                .gid
+                .is_none_or(|gid| gid == attr.gid || identity.allows_group(gid))
+    } else {
+        let kept = attr.mode & !(libc::S_ISUID | libc::S_ISGID);
+        !change.changes_owner()
+            && change
+                .mode
+                .is_none_or(|mode| mode & kept == kept && mode & !attr.mode == 0)
+    };
+    if is_allowed {
+        Ok(())
+    } else {
+        Err(Error::DeniedByScope(ErrorCode::NotPermitted))
+    }
 }

@@ -5,13 +5,14 @@ use std::{ffi::OsString, path::PathBuf, str::FromStr};
 use clap::{Args, Parser, Subcommand};
 use dfs_client::config::ClientArgs;
 use dfs_common::ChunkId;
-use dfs_daemon::logging::LogFormat;
+use dfs_daemon::{logging::LogFormat, manual::Shell};
 
 use crate::{
     cmd::{
-        clone, cluster, dev, events, explain, fs, fsck, meta, mount, namespace, node, rebalance,
+        ca, clients, clone, cluster, credential, dev, events, explain, fs, fsck, meta, mount,
+        namespace, node, rebalance,
         repair::{self, RepairCommand},
-        replication, scrub, transfer,
+        replication, scrub, setup, token, transfer,
         trash::{self, TrashCommand},
         wait,
     },
@@ -236,6 +237,36 @@ pub enum Command {
     /// Show or change the replication factor
     #[command(after_help = examples!["dfsctl replication", "dfsctl replication set 3"])]
     Replication(replication::ReplicationArgs),
+    /// Create a cluster, with this machine as its first metadata node
+    ///
+    /// Creates the certificate authority, the node's configuration and credentials, and
+    /// /etc/dfs/admin.pem. Starts dfs-meta if systemd has its unit, and prints the commands that
+    /// add the other machines.
+    #[command(after_help = examples!["dfsctl init", "dfsctl init --advertise meta1.example.net"])]
+    Init(setup::InitArgs),
+    /// Join a cluster with a token
+    ///
+    /// Writes credentials for the token's role. For a server, also writes its configuration and
+    /// starts it; a server that has data keeps its configuration, so joining again recovers from an
+    /// expired or revoked credential. With --credentials FILE, only that file is written.
+    #[command(after_help = examples![
+        "dfsctl join TOKEN",
+        "dfsctl join TOKEN --data-dir /disk1 --data-dir /disk2 --rack rack-7",
+        "dfsctl join TOKEN --credentials team.pem",
+    ])]
+    Join(setup::JoinArgs),
+    /// Create, list and revoke join tokens
+    #[command(after_help = examples!["dfsctl token create --role storage", "dfsctl token list"])]
+    Token(token::TokenArgs),
+    /// List, revoke and issue credentials
+    #[command(after_help = examples!["dfsctl credential list", "dfsctl credential revoke web-1"])]
+    Credential(credential::CredentialArgs),
+    /// Show who has what mounted, or evict a client
+    #[command(after_help = examples!["dfsctl clients", "dfsctl clients evict 42"])]
+    Clients(clients::ClientsArgs),
+    /// Show or rotate the certificate authority
+    #[command(after_help = examples!["dfsctl ca show", "dfsctl ca rotate"])]
+    Ca(ca::CaArgs),
     /// Run a development cluster on this machine
     #[command(after_help = examples![
         "dfsctl dev up --mount /tmp/dfs",
@@ -243,6 +274,15 @@ pub enum Command {
         "dfsctl dev down",
     ])]
     Dev(dev::DevArgs),
+    /// Print the completion script for a shell
+    ///
+    /// The packages install the scripts for bash, zsh and fish. Otherwise, source the output in the
+    /// shell's startup file.
+    #[command(after_help = examples!["dfsctl completion bash"])]
+    Completion {
+        /// The shell to generate the script for
+        shell: Shell,
+    },
     /// Show the help of a command or a topic
     #[command(after_help = examples!["dfsctl help node drain", "dfsctl help options"])]
     Help(HelpArgs),
@@ -319,7 +359,14 @@ impl Command {
             | Self::Node(_)
             | Self::Rebalance(_)
             | Self::Replication(_)
+            | Self::Init(_)
+            | Self::Join(_)
+            | Self::Token(_)
+            | Self::Credential(_)
+            | Self::Clients(_)
+            | Self::Ca(_)
             | Self::Dev(_)
+            | Self::Completion { .. }
             | Self::Help(_) => vec![],
         }
     }

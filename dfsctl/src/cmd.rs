@@ -1,7 +1,10 @@
 //! The commands, one module for each group.
 
+pub mod ca;
+pub mod clients;
 pub mod clone;
 pub mod cluster;
+pub mod credential;
 pub mod dev;
 pub mod events;
 pub mod explain;
@@ -15,9 +18,13 @@ pub mod rebalance;
 pub mod repair;
 pub mod replication;
 pub mod scrub;
+pub mod setup;
+pub mod token;
 pub mod transfer;
 pub mod trash;
 pub mod wait;
+
+use dfs_daemon::manual::completion_script;
 
 use crate::{
     cli::{Cli, Command},
@@ -60,7 +67,16 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Rebalance(args) => rebalance::run(&context, &args),
         Command::Replication(args) => replication::run(&context, &args),
         Command::Node(args) => node::run(&context, &args),
+        Command::Init(args) => setup::init(&context, &args),
+        Command::Join(args) => setup::join(&context, &args),
+        Command::Token(args) => token::run(&context, &args),
+        Command::Credential(args) => credential::run(&context, &args),
+        Command::Clients(args) => clients::run(&context, &args),
+        Command::Ca(args) => ca::run(&context, &args),
         Command::Dev(args) => dev::run(&context, args),
+        Command::Completion { shell } => {
+            context.out.line(completion_script(crate::command(), shell))
+        }
         Command::Help(args) => context.out.line(help::render(&args.topic)?),
     }
 }

@@ -4,13 +4,14 @@
 use std::{ffi::CStr, mem::MaybeUninit, pin::Pin, time::Duration};
 
 use dfs_client::{Client, Options};
-use dfs_common::ErrorCode;
+use dfs_common::{ClusterId, ErrorCode, credential::Role};
 use dfs_daemon::logging::{self, LogOutput};
 use tokio::runtime::Runtime;
 
 use crate::{
     cli::{Command, GlobalArgs},
     error::CliError,
+    exit::{self, ExitStatus},
     format::escape,
     output::Output,
     path::{MountedCluster, PathTranslator},
@@ -18,6 +19,8 @@ use crate::{
 
 /// Timeout for closing the session. A session that is not closed expires with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for renewing the credentials at the end of a command. The next command tries again.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options and runtime of one command.
 pub(crate) struct Context {
@@ -90,22 +93,12 @@ impl Context {
     /// reserved names are released immediately.
     ///
     /// # Errors
-    /// No metadata address is known, `work` failed, or the user interrupted.
+    /// There are no credentials or no metadata addresses, `work` failed, or the user interrupted.
     pub(crate) fn with_client<T>(
         &self,
         work: impl AsyncFnOnce(&Client) -> Result<T, CliError>,
     ) -> Result<T, CliError> {
-        if self.global.client.meta.is_empty() {
-            return Err(CliError::usage("no metadata address was given").hint(
-                "specify --meta HOST:PORT,... or set DFS_META_ADDRS; after `dfsctl dev up`, \
-                 run `. .dfs/env`",
-            ));
-        }
-        let options = self.global.client.options(format!(
-            "dfsctl on {}, pid {}",
-            host_name(),
-            std::process::id()
-        ));
+        let options = self.client_options()?;
         // Boxed, so that the runtime's loop is instantiated once per result type instead of once
         // per command.
         let session: Pin<Box<dyn Future<Output = Result<T, CliError>> + '_>> = Box::pin(async {
@@ -113,8 +106,10 @@ impl Context {
             let result = tokio::select! {
                 result = async {
                     self.check_mounts(&dfs).await?;
-                    work(&dfs).await
-                } => result,
+                    let value = work(&dfs).await?;
+                    self.renew_credentials(&dfs).await;
+                    Ok(value)
+                } => result.map_err(|error| explain_denial(error, dfs.options())),
                 error = interrupted() => Err(error),
             };
             // The result is already known, so a failure to close the session does not matter.
@@ -124,21 +119,57 @@ impl Context {
         self.runtime().block_on(session)
     }
 
+    fn client_options(&self) -> Result<Options, CliError> {
+        let args = &self.global.client;
+        let description = format!("dfsctl on {}, pid {}", host_name(), std::process::id());
+        let options = args.options(description).map_err(|error| {
+            let error = CliError::usage(error);
+            match args.credentials {
+                Some(_) => error,
+                None => error.hint("after `dfsctl dev up`, run `. .dfs/env`"),
+            }
+        })?;
+        if options.meta.is_empty() {
+            return Err(CliError::usage(
+                "no metadata address was given, and the credentials have none",
+            )
+            .hint("specify --meta HOST:PORT,... or set DFS_META_ADDRS"));
+        }
+        Ok(options)
+    }
+
+    /// Lets the credentials file renew by use: most commands end before the client's background
+    /// refresh does.
+    async fn renew_credentials(&self, dfs: &Client) {
+        // The command has succeeded, even if there is no leader now.
+        drop(dfs.refresh_credentials(REFRESH_TIMEOUT).await);
+        if let Err(error) = dfs.options().credentials.write_back() {
+            self.out.warn(format!("{error}; it is not renewed"));
+        }
+    }
+
     /// Checks that every path argument is on a mount of the cluster that `dfs` is connected to.
     /// Otherwise a command would act on an unrelated file with the same path.
     async fn check_mounts(&self, dfs: &Client) -> Result<(), CliError> {
-        let addresses_given = &self.global.client.meta;
+        let addresses_given = &dfs.options().meta;
         for mount in &self.mounts {
             if mount.addresses == *addresses_given {
                 continue;
             }
+            let expected = cluster_id(dfs).await?;
             // The addresses may be another spelling or another subset of the same nodes.
             let mounted = Client::connect_lazy(Options {
                 meta: mount.addresses.clone(),
                 ..dfs.options().clone()
             })
             .await?;
-            if cluster_id(&mounted).await? != cluster_id(dfs).await? {
+            let found = cluster_id(&mounted).await;
+            mounted.close().await;
+            let is_same_cluster = match found {
+                Err(error) if error.code() == ErrorCode::Unauthenticated => false,
+                found => found? == expected,
+            };
+            if !is_same_cluster {
                 let message = format!(
                     "cannot use a path below {}: it is a mount of another cluster than {}",
                     mount.mount_point.display(),
@@ -163,8 +194,31 @@ impl Drop for Context {
     }
 }
 
-async fn cluster_id(dfs: &Client) -> Result<Vec<u8>, CliError> {
-    Ok(dfs.admin().cluster_status().await?.cluster_id.to_vec())
+/// Opens a session, because only administrators may request the cluster status.
+async fn cluster_id(dfs: &Client) -> Result<ClusterId, dfs_client::Error> {
+    dfs.open_session().await?;
+    Ok(dfs.cluster_id())
+}
+
+/// Names the credentials that the cluster has rejected, because they may come from a default path.
+fn explain_denial(error: CliError, options: &Options) -> CliError {
+    let Some(path) = options.credentials.path() else {
+        return error;
+    };
+    if error.exit != ExitStatus::Denied {
+        return error;
+    }
+    let credential = options.credentials.credential();
+    let mut hint = format!("{} holds {credential}", path.display());
+    if !credential.scope.is_unrestricted() {
+        hint += &format!(", restricted to {}", credential.scope);
+    }
+    hint += "; --credentials selects another file";
+    if credential.role == Role::Admin && error.code == exit::code_name(ErrorCode::Unauthenticated) {
+        hint += ", and `dfsctl credential issue --role admin --out FILE` on a metadata node \
+                 creates one";
+    }
+    error.hint(hint)
 }
 
 async fn interrupted() -> CliError {
@@ -204,14 +258,21 @@ fn ignores_sighup() -> bool {
 
 impl From<dfs_client::Error> for CliError {
     fn from(error: dfs_client::Error) -> Self {
-        let is_local = matches!(error, dfs_client::Error::LocalFile(_));
-        let mut error = Self::from_code(error.code(), error);
-        if is_local {
-            // The hints refer to objects in the cluster and do not apply to local files.
-            error.hint = None;
-        }
-        error
+        client_error(&error, error.to_string())
     }
+}
+
+/// Reports an error of the client library with `message`.
+fn client_error(source: &dfs_client::Error, message: String) -> CliError {
+    let mut error = CliError::from_code(source.code(), message);
+    if matches!(source, dfs_client::Error::LocalFile(_)) {
+        // Hints and credentials concern objects in the cluster and do not apply to local files.
+        error.hint = None;
+        if error.exit == ExitStatus::Denied {
+            error.exit = ExitStatus::Failed;
+        }
+    }
+    error
 }
 
 /// Adds the action and the path to an error, because the client library reports only inodes.
@@ -235,13 +296,13 @@ impl<T> PathContext<T> for Result<T, dfs_client::Error> {
                 | ErrorCode::NotEmpty => error.code().to_string(),
                 _ => error.to_string(),
             };
-            CliError::from_code(error.code(), format!("{action} /{}: {cause}", escape(path)))
+            client_error(&error, format!("{action} /{}: {cause}", escape(path)))
         })
     }
 }
 
 /// The name of this machine.
-fn host_name() -> String {
+pub(crate) fn host_name() -> String {
     let mut buffer = [0u8; 256];
     // SAFETY: the kernel writes at most the given length; the last byte remains 0.
     let result = unsafe { libc::gethostname(buffer.as_mut_ptr().cast(), buffer.len() - 1) };
@@ -277,7 +338,8 @@ pub(crate) fn apply_umask(mode: u32) -> u32 {
 /// # Errors
 /// The filter is malformed.
 pub(crate) fn init_logging(global: &GlobalArgs) -> Result<(), CliError> {
-    let filter = logging::parse_filter(&global.log, &[])
+    // The command itself reports rejected or unwritable credentials.
+    let filter = logging::parse_filter(&global.log, &["dfs_rpc::refresh"])
         .map_err(|error| CliError::usage(error.to_string()))?;
     logging::init(filter, global.log_format, LogOutput::Stderr);
     Ok(())
@@ -286,7 +348,6 @@ pub(crate) fn init_logging(global: &GlobalArgs) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::ExitStatus;
 
     #[tokio::test]
     async fn sighup_interrupts_unless_ignored() {

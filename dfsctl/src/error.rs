@@ -53,6 +53,11 @@ impl CliError {
         Self::new(ExitStatus::NotFound, "not_found", message)
     }
 
+    /// The object to create exists.
+    pub fn already_exists(message: impl fmt::Display) -> Self {
+        Self::from_code(ErrorCode::AlreadyExists, message)
+    }
+
     /// The cluster responded but is not healthy.
     pub fn unhealthy(message: impl fmt::Display) -> Self {
         Self::new(ExitStatus::Unhealthy, "unhealthy", message)

@@ -29,21 +29,24 @@ pub enum ExitStatus {
     Incomplete = 8,
     /// The health level is `WARN`.
     HealthWarning = 9,
+    /// The credential or token is not accepted, or does not allow the operation.
+    Denied = 10,
 }
 
 /// The text of `dfsctl help exit-codes`.
 pub const HELP: &str = r#"Exit codes:
   0  Success. For `status`: health is OK.
   1  The operation failed.
-  2  The command line, the environment or the configuration file is invalid.
+  2  The command line, the environment, or the configuration or credentials file is invalid.
   3  The object was not found.
   4  The object already exists.
-  5  Health is ERR (status), the state was not reached (wait), or a file (fsck, explain) or
-     a process (dev, mount) is not healthy.
+  5  Health is ERR (status), the state was not reached (wait, ca), or a file (fsck, explain)
+     or a process (dev, mount) is not healthy.
   6  The cluster is unreachable or did not respond in time.
   7  Some chunks have no good replica (fsck, explain).
   8  Nothing wrong was found, but some storage nodes were unreachable (fsck, explain, scrub).
   9  Health is WARN (status).
+  10 The credential or token is unknown, expired or revoked, or does not allow the operation.
 
 Errors are written to standard error. With --json they have this form:
   {"error":{"code":"not_found","message":"...","hint":"..."}}"#;
@@ -54,6 +57,7 @@ impl From<ErrorCode> for ExitStatus {
             ErrorCode::NotFound | ErrorCode::NoAttribute => Self::NotFound,
             ErrorCode::AlreadyExists => Self::AlreadyExists,
             ErrorCode::NameTooLong | ErrorCode::InvalidArgument => Self::Usage,
+            ErrorCode::Unauthenticated | ErrorCode::PermissionDenied => Self::Denied,
             ErrorCode::NotLeader
             | ErrorCode::Unavailable
             | ErrorCode::Indeterminate
@@ -65,7 +69,6 @@ impl From<ErrorCode> for ExitStatus {
             | ErrorCode::IsDirectory
             | ErrorCode::NotEmpty
             | ErrorCode::NotPermitted
-            | ErrorCode::PermissionDenied
             | ErrorCode::TooManyLinks
             | ErrorCode::TooLarge
             | ErrorCode::NoSpace
@@ -74,6 +77,7 @@ impl From<ErrorCode> for ExitStatus {
             | ErrorCode::SessionExpired
             | ErrorCode::AlreadyAcknowledged
             | ErrorCode::NodeStateConflict
+            | ErrorCode::CapabilityExpired
             | ErrorCode::Corrupt
             | ErrorCode::ChunkMissing
             | ErrorCode::WrongNode
@@ -114,6 +118,8 @@ pub fn code_name(code: ErrorCode) -> &'static str {
         ErrorCode::SessionExpired => "session_expired",
         ErrorCode::AlreadyAcknowledged => "already_acknowledged",
         ErrorCode::NodeStateConflict => "node_state_conflict",
+        ErrorCode::Unauthenticated => "unauthenticated",
+        ErrorCode::CapabilityExpired => "capability_expired",
         ErrorCode::Corrupt => "corrupt",
         ErrorCode::ChunkMissing => "chunk_missing",
         ErrorCode::WrongNode => "wrong_node",
@@ -149,7 +155,8 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
         }
         ErrorCode::SessionExpired
         | ErrorCode::AlreadyAcknowledged
-        | ErrorCode::NodeStateConflict => Some("run the command again"),
+        | ErrorCode::NodeStateConflict
+        | ErrorCode::CapabilityExpired => Some("run the command again"),
         ErrorCode::Incompatible => Some(
             "check that --meta or DFS_META_ADDRS names metadata nodes (port 4001), not \
              storage nodes (4000); if it does, install the dfsctl version that matches the \
@@ -165,6 +172,7 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
         | ErrorCode::InvalidArgument
         | ErrorCode::NotPermitted
         | ErrorCode::PermissionDenied
+        | ErrorCode::Unauthenticated
         | ErrorCode::NoAttribute
         | ErrorCode::TooManyLinks
         | ErrorCode::TooLarge
@@ -228,8 +236,9 @@ mod tests {
             ExitStatus::Damaged,
             ExitStatus::Incomplete,
             ExitStatus::HealthWarning,
+            ExitStatus::Denied,
         ] {
-            assert!(HELP.contains(&format!("\n  {}  ", exit as u8)), "{exit:?}");
+            assert!(HELP.contains(&format!("\n  {:<3}", exit as u8)), "{exit:?}");
         }
     }
 }

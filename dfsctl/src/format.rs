@@ -3,9 +3,13 @@
 //! Names can be any bytes. They are escaped as by `ls -b`, so that a name cannot move the cursor
 //! or end a line.
 
+use std::path::Path;
+
 use comfy_table::presets;
 use dfs_common::Timestamp;
 use jiff::{civil::DateTime, tz::TimeZone};
+
+use crate::cmd::dev::shell_quote;
 
 pub(crate) use comfy_table::CellAlignment as Align;
 pub(crate) use dfs_common::{
@@ -39,6 +43,19 @@ pub(crate) fn escape(name: &[u8]) -> String {
             .for_each(|b| out.push_str(&format!("\\{b:03o}")));
     }
     out
+}
+
+/// Formats `path` as one word of a shell command.
+#[must_use]
+pub(crate) fn quote_path(path: &Path) -> String {
+    shell_quote(path.as_os_str()).to_string_lossy().into_owned()
+}
+
+/// Formats the time from `at_ns` to `now_ns`, as in `3.0 s ago`.
+#[must_use]
+pub(crate) fn format_age(now_ns: i64, at_ns: i64) -> String {
+    let age_ms = now_ns.saturating_sub(at_ns).max(0).unsigned_abs() / 1_000_000;
+    format!("{} ago", format_duration_ms(age_ms))
 }
 
 /// Lower-case hexadecimal digits, two for each byte.

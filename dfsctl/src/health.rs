@@ -9,7 +9,7 @@ mod tests;
 
 use std::{cmp::Reverse, fmt};
 
-use dfs_common::disk_report::FileSystemUsage;
+use dfs_common::{credential::Credential, disk_report::FileSystemUsage};
 use dfs_proto::v1::{
     AdminState, ClusterStatusResponse, DiskReport, MetaStatusResponse, NodeState, NodeStatus,
     ScrubState,
@@ -37,6 +37,8 @@ const SLOW_SYNC_MS: u64 = 2_000;
 const OUTLIER_SYNC_MS: u64 = 250;
 /// Ratio to the sync latency of the other disks from which a disk is an outlier.
 const OUTLIER_FACTOR: u64 = 10;
+/// Time before the expiry of the certificate authority from which it should be rotated: 30 days.
+const AUTHORITY_NOTICE_NS: i64 = 30 * 24 * 60 * 60 * 1_000_000_000;
 
 /// The `object` of checks that concern no single node or disk.
 const CLUSTER: &str = "cluster";
@@ -109,6 +111,8 @@ pub enum CheckCode {
     RescanPending,
     /// A disk of a storage node is offline.
     DiskFailed,
+    /// A disk of a storage node serves reads, but cannot store or delete chunks.
+    DiskReadOnly,
     /// A disk of a storage node has little free space.
     DiskSpaceLow,
     /// A disk of a storage node has few free inodes.
@@ -119,6 +123,10 @@ pub enum CheckCode {
     ScrubPaused,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
+    /// The certificate of a node or of a client with a session is not being renewed.
+    CertificateExpiring,
+    /// The certificate authority is about to expire.
+    AuthorityExpiring,
 }
 
 impl CheckCode {
@@ -151,11 +159,14 @@ impl CheckCode {
             | Self::StorageNodeInMaintenance
             | Self::RescanPending
             | Self::DiskFailed
+            | Self::DiskReadOnly
             | Self::DiskSpaceLow
             | Self::DiskInodesLow
             | Self::DiskSlow
             | Self::ScrubPaused
-            | Self::RestoreUnfinished => HealthLevel::Warn,
+            | Self::RestoreUnfinished
+            | Self::CertificateExpiring
+            | Self::AuthorityExpiring => HealthLevel::Warn,
         }
     }
 }
@@ -167,7 +178,7 @@ pub struct HealthCheck {
     pub code: CheckCode,
     /// `WARN` or `ERR`, as determined by `code`.
     pub level: HealthLevel,
-    /// `cluster`, the name of a node, or `NODE:PATH` for a disk of a storage node.
+    /// `cluster`, the name of a node or credential, or `NODE:PATH` for a disk of a storage node.
     pub object: String,
     /// Human-readable description, which names the object.
     pub message: String,
@@ -226,6 +237,7 @@ pub fn evaluate(
             check_chunks(&mut checks, status);
             check_writes(&mut checks, status);
             check_garbage_collection(&mut checks, status);
+            check_certificates(&mut checks, status);
             for node in &status.nodes {
                 check_storage_node(&mut checks, status, node);
                 check_admin_state(&mut checks, status, node);
@@ -479,7 +491,8 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
             add_nodes,
         );
     }
-    if !status.out_of_space.is_empty() {
+    // The leader also finds no space on nodes without a writable disk, which has another remedy.
+    if !status.out_of_space.is_empty() && writable >= settings.write_quorum {
         let has_emptier_node = status.nodes.iter().any(|node| {
             node.state() == NodeState::Alive && node.used_bytes < node.capacity_bytes / 5 * 4
         });
@@ -520,6 +533,54 @@ fn check_garbage_collection(checks: &mut CheckList, status: &ClusterStatusRespon
             "check the files, then run `dfsctl meta restore-finish`",
         );
     }
+}
+
+fn check_certificates(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    for expiring in &status.expiring_credentials {
+        let Some(Ok(credential)) = expiring.credential.clone().map(Credential::try_from) else {
+            continue;
+        };
+        let Credential { name, role, .. } = &credential;
+        let next_step = if expiring.expires_ns < status.now_ns {
+            format!(
+                "get a token with `dfsctl token create --role {role}` and run `dfsctl join TOKEN` \
+                 on {name}"
+            )
+        } else {
+            format!("start {name}, or check its log; a running process renews its certificate")
+        };
+        checks.add(
+            CheckCode::CertificateExpiring,
+            name,
+            format!(
+                "the certificate of {credential} {}",
+                describe_expiry(expiring.expires_ns, status.now_ns)
+            ),
+            next_step,
+        );
+    }
+    let expires_ns = status.authority_expires_ns;
+    // 0 means that the leader has not recorded an authority yet.
+    if expires_ns != 0 && expires_ns.saturating_sub(status.now_ns) < AUTHORITY_NOTICE_NS {
+        checks.add(
+            CheckCode::AuthorityExpiring,
+            CLUSTER,
+            format!(
+                "the certificate authority {}",
+                describe_expiry(expires_ns, status.now_ns)
+            ),
+            "run `dfsctl ca rotate`",
+        );
+    }
+}
+
+fn describe_expiry(expires_ns: i64, now_ns: i64) -> String {
+    let verb = if expires_ns < now_ns {
+        "expired"
+    } else {
+        "expires"
+    };
+    format!("{verb} at {} UTC", format_utc(expires_ns))
 }
 
 fn check_storage_node(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {
@@ -653,8 +714,19 @@ fn check_disks(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 );
                 continue;
             }
-            // A node that is being drained gets no new chunks.
-            if !matches!(node.admin(), AdminState::Draining | AdminState::Drained) {
+            if disk.read_only {
+                let name = &node.name;
+                checks.add(
+                    CheckCode::DiskReadOnly,
+                    &object,
+                    format!("disk {object} is read-only: it serves reads, but gets no new chunks"),
+                    format!(
+                        "stop {name}, repair and remount the file system, and start {name}; to \
+                         copy its chunks to other nodes first, run `dfsctl node drain {name}`"
+                    ),
+                );
+            } else if !matches!(node.admin(), AdminState::Draining | AdminState::Drained) {
+                // A node that is being drained gets no new chunks.
                 check_disk_space(checks, &object, disk, reclaimable_per_mille);
             }
             let latency_ms = disk.sync_latency_ms;
@@ -773,10 +845,14 @@ fn under_replicated_count(status: &ClusterStatusResponse) -> u64 {
 pub(crate) fn writable_node_count(status: &ClusterStatusResponse) -> u32 {
     let nodes = status.nodes.iter().filter(|node| {
         // The list of disks is empty until the first heartbeat.
-        let has_disk = node.disks.is_empty() || node.disks.iter().any(|disk| !disk.failed);
+        let has_disk = node.disks.is_empty() || node.disks.iter().any(is_writable);
         node.state() == NodeState::Alive && has_disk
     });
     u32::try_from(nodes.count()).unwrap_or(u32::MAX)
+}
+
+fn is_writable(disk: &DiskReport) -> bool {
+    !disk.failed && !disk.read_only
 }
 
 /// Returns whether the replicas on `node` count as live.

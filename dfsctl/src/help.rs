@@ -19,13 +19,14 @@ pub(crate) use examples;
 /// Help text is wrapped at this many columns, or at the terminal width if that is less.
 const WIDTH_MAX: usize = 100;
 
-/// The sections of the top-level help.
-const GROUPS: [(&str, &[&str]); 5] = [
+/// The sections of the top-level help, and their rows. A row has one command or several, which are
+/// separated by commas and described in [`SHARED_SUMMARIES`].
+const GROUPS: [(&str, &[&str]); 6] = [
     (
         "Files",
-        &["ls", "stat", "cat", "mkdir", "rm", "mv", "clone", "trash"],
+        &["ls", "stat, cat", "mkdir, rm, mv", "clone", "trash"],
     ),
-    ("Transfer", &["upload", "download", "list", "delete"]),
+    ("Transfer", &["upload, download", "list, delete"]),
     (
         "Monitoring",
         &["status", "df", "events", "explain", "fsck", "wait"],
@@ -41,7 +42,27 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "scrub",
         ],
     ),
-    ("This machine", &["mount", "dev"]),
+    ("Security", &["token, credential", "clients", "ca"]),
+    (
+        "This machine",
+        &["init, join", "mount", "dev", "completion"],
+    ),
+];
+
+/// Summaries of the commands that share a row, so that the top-level help fits on one screen.
+const SHARED_SUMMARIES: [(&str, &str); 6] = [
+    ("stat, cat", "Show the attributes or the content of a file"),
+    ("mkdir, rm, mv", "Create directories, remove and rename"),
+    (
+        "upload, download",
+        "Copy a file or tree to or from the cluster",
+    ),
+    (
+        "list, delete",
+        "List files by prefix, delete them by name or id",
+    ),
+    ("token, credential", "Manage join tokens and credentials"),
+    ("init, join", "Create a cluster, or join one with a token"),
 ];
 
 const OVERVIEW_FOOTER: &str = "\
@@ -63,7 +84,8 @@ are not followed, and `..` is allowed only at the start of a relative path. A pa
 mount cannot be modified. Output always shows paths in the cluster.
 
 Without --meta or DFS_META_ADDRS, dfsctl connects to the cluster of the mount that contains the
-path or the working directory. A path on a mount of another cluster is rejected.";
+path or the working directory, or else to the one in its credentials file. A path on a mount of
+another cluster is rejected.";
 
 /// `dfsctl help`.
 #[derive(Args, Debug)]
@@ -119,12 +141,15 @@ fn overview(root: &Command) -> String {
     for (group, names) in GROUPS {
         for (index, name) in names.iter().enumerate() {
             let label = if index == 0 { group } else { "" };
-            let about = root
-                .find_subcommand(name)
-                .and_then(Command::get_about)
-                .cloned()
-                .unwrap_or_default();
-            text += &format!("{label:<16}{name:<13}{about}\n");
+            let about = match SHARED_SUMMARIES.iter().find(|(row, _)| row == name) {
+                Some((_, summary)) => (*summary).into(),
+                None => root
+                    .find_subcommand(name)
+                    .and_then(Command::get_about)
+                    .cloned()
+                    .unwrap_or_default(),
+            };
+            text += &format!("{label:<16}{name:<19}{about}\n");
         }
     }
     text + "\n" + OVERVIEW_FOOTER
@@ -246,8 +271,8 @@ mod tests {
     fn every_command_is_in_exactly_one_group() {
         let mut grouped: Vec<&str> = GROUPS
             .iter()
-            .flat_map(|(_, names)| *names)
-            .copied()
+            .flat_map(|(_, rows)| *rows)
+            .flat_map(|row| row.split(", "))
             .collect();
         grouped.push("help");
         grouped.sort_unstable();

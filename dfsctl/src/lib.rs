@@ -3,7 +3,7 @@
 //!
 //! `cli` and `help` define the command line, and `cmd` has one module for each group of commands.
 //! `context` owns the connection, `path` translates path arguments, `output`, `format` and `json`
-//! print results, and `exit` and `error` report errors.
+//! print results, `exit` and `error` report errors, and `secret` hides join tokens.
 //!
 //! # JSON
 //!
@@ -25,13 +25,19 @@ mod format;
 mod json;
 mod output;
 mod path;
+mod secret;
 
 use std::{ffi::OsString, process::ExitCode};
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
 use dfs_daemon::{config::ParseError, failpoint};
 
-use crate::{cli::Cli, error::CliError, exit::ExitStatus};
+use crate::{
+    cli::{Cli, Command},
+    error::CliError,
+    exit::ExitStatus,
+    output::print_stderr,
+};
 
 /// Definition of the whole command line.
 #[must_use]
@@ -42,6 +48,14 @@ pub fn command() -> clap::Command {
 /// Runs a command line, which includes the program's name, and returns the exit code.
 #[must_use]
 pub fn run(args: Vec<OsString>) -> ExitCode {
+    let has_token = args
+        .iter()
+        .any(|arg| secret::contains_token(&arg.to_string_lossy()));
+    if has_token && let Err(error) = secret::mask_command_line() {
+        print_stderr(format!(
+            "dfsctl: warning: cannot hide the token from `ps`: {error}; pass it in DFS_JOIN_TOKEN"
+        ));
+    }
     let json_wanted = args.iter().any(|arg| arg == "--json");
     match failpoint::arm() {
         Ok(None) => {}
@@ -49,7 +63,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         Err(error) => return CliError::usage(error).report(json_wanted),
     }
     let cli = match dfs_daemon::config::parse(command(), args) {
-        Ok(matches) => Cli::from_arg_matches(&matches).map_err(ParseError::Clap),
+        Ok(matches) => from_matches(&matches).map_err(ParseError::Clap),
         Err(error) => Err(error),
     };
     match cli {
@@ -64,9 +78,24 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     }
 }
 
+fn from_matches(matches: &ArgMatches) -> Result<Cli, clap::Error> {
+    let mut cli = Cli::from_arg_matches(matches)?;
+    // These commands write the file. DFS_CREDENTIALS names the one in use, which they must keep.
+    if matches!(cli.command, Command::Init(_) | Command::Join(_))
+        && matches.value_source("credentials") != Some(ValueSource::CommandLine)
+    {
+        cli.global.client.credentials = None;
+    }
+    Ok(cli)
+}
+
 /// Prints the help, the version, or an error of the command line.
 fn report_parse_error(error: ParseError, json: bool) -> ExitCode {
     match error {
+        ParseError::Clap(error) if !json && secret::contains_token(&error.to_string()) => {
+            print_stderr(error.to_string().trim_end());
+            ExitCode::from(ExitStatus::Usage as u8)
+        }
         ParseError::Clap(error) if !error.use_stderr() || !json => {
             // If even the help text cannot be printed, nothing else can be done.
             drop(error.print());
@@ -91,11 +120,10 @@ fn report_parse_error(error: ParseError, json: bool) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Command;
 
     fn parse(line: &[&str]) -> Result<Cli, clap::Error> {
         let args = std::iter::once("dfsctl").chain(line.iter().copied());
-        Cli::from_arg_matches(&command().try_get_matches_from(args)?)
+        from_matches(&command().try_get_matches_from(args)?)
     }
 
     #[test]
@@ -178,6 +206,12 @@ mod tests {
             "scrub resume storage-3",
             "dev up -m 3 -s 4 --dir D --mount M --replication 3 --heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s --capacity 1G",
             "dev up --meta-arg --raft-heartbeat=50ms --storage-arg --rack=r --mount-opt allow_other",
+            "dev up --data-encryption off --certificate-lifetime 1m",
+            "init --advertise h --ca-cert C --ca-key K --certificate-lifetime 7d --no-start",
+            "join - --data-dir /a --data-dir /b --rack r --credentials F",
+            "token create --role client --path /a --ro --uid 1 --gid 2 --ttl 1h",
+            "credential revoke web-1",
+            "clients evict 7",
             "dev status --json",
             "dev down --dir D",
             "dev kill storage-2",
@@ -197,6 +231,14 @@ mod tests {
             "upload -r --resume --file D --name N",
             "wait healthy --timeout 10",
             "dev up -s 0",
+            "dev up --data-encryption maybe",
+            "init --ca-cert C",
+            "init --certificate-lifetime 1s",
+            "token create",
+            "token create --role root",
+            "token create --role client --path a",
+            "token create --role client --gid 2",
+            "token create --role client --uid 1 --root-squash",
             "dev kill storage-0",
             "dev kill nobody",
             "mv /a",
@@ -210,6 +252,19 @@ mod tests {
                 "{line}"
             );
         }
+    }
+
+    #[test]
+    fn join_writes_the_file_of_the_flag_but_not_a_default() {
+        let written = |line: &str| {
+            let command = command().mut_arg("credentials", |arg| arg.default_value("in-use"));
+            let matches = command.try_get_matches_from(line.split(' '));
+            let cli = from_matches(&matches.expect("parses")).expect("fits");
+            cli.global.client.credentials
+        };
+        assert_eq!(written("dfsctl join T"), None);
+        assert_eq!(written("dfsctl join T --credentials F"), Some("F".into()));
+        assert_eq!(written("dfsctl --credentials F join T"), Some("F".into()));
     }
 
     #[test]

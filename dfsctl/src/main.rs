@@ -2,6 +2,10 @@
 
 use std::process::ExitCode;
 
+use dfs_daemon::manual::{self, ManSection};
+
 fn main() -> ExitCode {
-    dfsctl::run(std::env::args_os().collect())
+    let args: Vec<_> = std::env::args_os().collect();
+    manual::generate_if_requested(&args, ManSection::User, dfsctl::command)
+        .unwrap_or_else(|| dfsctl::run(args))
 }

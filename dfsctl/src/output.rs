@@ -9,12 +9,12 @@ use std::{
 
 use serde::Serialize;
 
-use crate::error::CliError;
+use crate::{error::CliError, secret};
 
-/// Writes a line to standard error. Errors are ignored: there is no other place to report them, and
-/// the work must continue.
+/// Writes a line to standard error, without any join token that it repeats. Errors are ignored:
+/// there is no other place to report them, and the work must continue.
 pub(crate) fn print_stderr(text: impl Display) {
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = writeln!(io::stderr(), "{}", secret::redact(&text.to_string()));
 }
 
 /// How to print results and messages.

@@ -60,7 +60,7 @@ impl DaemonMount {
             all = format!("{all},{options}");
         }
         let args = [&cluster.meta_addresses(), text(&path)?, "-o", &all];
-        let mut command = process::command(program);
+        let mut command = cluster.command(program, "client");
         command.args(args).env(VARIABLE, point);
         let output = program::output(&mut command)?;
         ensure!(output.code == 0, "mount.dfs {args:?}: {output:?}");

@@ -4,9 +4,14 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    process::Command,
+    sync::Arc,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use dfs_common::credential::{AccessScope, Role};
+use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -15,8 +20,8 @@ use crate::{
     disk::Disk,
     logs::{self, ExpectedLogs},
     network::{self, Network, Site},
-    process::Process,
-    program::run_on,
+    process::{self, Process},
+    program::{self, CREDENTIALS_VARIABLE},
     proxy::DelayProxy,
     replicas::{self, ReplicaKind, ReplicaLocation},
     wait,
@@ -37,6 +42,9 @@ pub struct Builder {
     /// interface.
     network_namespaces_for_mounts: Option<usize>,
     delay_proxies: bool,
+    certificate_lifetime: Duration,
+    /// `None` if the cluster gets an authority of its own.
+    issuer: Option<Arc<CertificateIssuer>>,
 }
 
 impl Builder {
@@ -112,6 +120,21 @@ impl Builder {
         self
     }
 
+    /// Sets the lifetime of all certificates (30 days by default).
+    #[must_use]
+    pub fn certificate_lifetime(mut self, lifetime: Duration) -> Self {
+        self.certificate_lifetime = lifetime;
+        self
+    }
+
+    /// Uses the certificate authority of `other`, so that each cluster accepts the credentials of
+    /// the other and only the cluster id distinguishes them.
+    #[must_use]
+    pub fn authority_of(mut self, other: &Cluster) -> Self {
+        self.issuer = Some(other.issuer.clone());
+        self
+    }
+
     /// Starts the cluster and waits until all storage nodes are alive.
     ///
     /// # Errors
@@ -132,7 +155,12 @@ impl Builder {
             None => Site::new(),
             Some(mounts) => Site::Network(Network::new(&self.names(mounts))?),
         };
+        let issuer = match &self.issuer {
+            Some(issuer) => issuer.clone(),
+            None => Arc::new(CertificateIssuer::generate(self.certificate_lifetime)?),
+        };
         let mut cluster = Cluster {
+            issuer,
             metas: (1..=self.metas)
                 .map(|i| site.address(&format!("meta-{i}"), 4100 + i))
                 .collect(),
@@ -150,6 +178,9 @@ impl Builder {
             dir,
         };
         fs::create_dir_all(cluster.dir().join("log"))?;
+        fs::create_dir_all(cluster.dir().join("credentials"))?;
+        cluster.issue("admin", Role::Admin, AccessScope::default())?;
+        cluster.issue("client", Role::Client, AccessScope::default())?;
         for i in 1..=self.metas {
             let mut flags = self.meta_flags.clone();
             if self.delay_proxies {
@@ -190,6 +221,7 @@ fn set(flags: &mut Vec<(String, String)>, flag: &str, value: &str) {
 /// A cluster. End it with [`Cluster::finish`].
 #[derive(Debug)]
 pub struct Cluster {
+    issuer: Arc<CertificateIssuer>,
     metas: Vec<String>,
     storages: Vec<String>,
     processes: Vec<Process>,
@@ -216,6 +248,8 @@ impl Cluster {
             expected: ExpectedLogs::default(),
             network_namespaces_for_mounts: None,
             delay_proxies: false,
+            certificate_lifetime: CERTIFICATE_LIFETIME_DEFAULT,
+            issuer: None,
         }
     }
 
@@ -239,6 +273,52 @@ impl Cluster {
     #[must_use]
     pub fn meta_addresses(&self) -> String {
         self.metas.join(",")
+    }
+
+    /// Addresses of the storage nodes, starting with that of `storage-1`.
+    #[must_use]
+    pub fn storage_addresses(&self) -> &[String] {
+        &self.storages
+    }
+
+    /// The cluster's certificate authority, as of the start of the cluster.
+    #[must_use]
+    pub fn issuer(&self) -> &CertificateIssuer {
+        &self.issuer
+    }
+
+    /// The credentials file of `admin`, of the unrestricted `client`, of a node such as `meta-1`,
+    /// or of a name that was passed to [`Cluster::issue`].
+    #[must_use]
+    pub fn credentials_file(&self, name: &str) -> PathBuf {
+        self.dir().join("credentials").join(format!("{name}.pem"))
+    }
+
+    /// Issues a new credential offline, and returns its [file](Cluster::credentials_file), which
+    /// replaces any earlier one.
+    ///
+    /// # Errors
+    /// The name is invalid, or the file cannot be written.
+    pub fn issue(&self, name: &str, role: Role, scope: AccessScope) -> Result<PathBuf> {
+        let path = self.credentials_file(name);
+        let credentials = self.issuer.issue(name, role, scope, self.metas.clone())?;
+        credentials.save(&path)?;
+        Ok(path)
+    }
+
+    /// A command for `dfsctl` or `mount.dfs` whose environment names the credentials file of
+    /// `credential`.
+    #[must_use]
+    pub fn command(&self, program: &Path, credential: &str) -> Command {
+        let mut command = process::command(program);
+        command.env(CREDENTIALS_VARIABLE, self.credentials_file(credential));
+        command
+    }
+
+    /// The option `--credentials=FILE` for the credentials file of `name`.
+    #[must_use]
+    pub fn credentials_option(&self, name: &str) -> String {
+        format!("--credentials={}", self.credentials_file(name).display())
     }
 
     /// Data directory of a node such as `storage-1`.
@@ -325,7 +405,7 @@ impl Cluster {
 
     /// Sets the round-trip time of all connections to the metadata nodes. Requires
     /// [`Builder::delay_proxies`].
-    pub fn set_meta_round_trip(&self, round_trip: std::time::Duration) {
+    pub fn set_meta_round_trip(&self, round_trip: Duration) {
         assert!(!self.proxies.is_empty(), "the cluster has no delay proxies");
         for proxy in &self.proxies {
             proxy.set_round_trip(round_trip);
@@ -342,7 +422,7 @@ impl Cluster {
             .collect();
         let address = &self.metas[i - 1];
         let role_flags = [("--peers", peers.join(","))];
-        self.node_process("dfs-meta", &name, address, &role_flags, flags)
+        self.node_process(Role::Meta, &name, address, &role_flags, flags)
     }
 
     fn storage_process(&self, i: usize, flags: &[(String, String)]) -> Result<Process> {
@@ -351,7 +431,7 @@ impl Cluster {
             ("--rack", format!("rack-{i}")),
         ];
         self.node_process(
-            "dfs-storage",
+            Role::Storage,
             &format!("storage-{i}"),
             &self.storages[i - 1],
             &role_flags,
@@ -361,14 +441,17 @@ impl Cluster {
 
     fn node_process(
         &self,
-        program: &str,
+        role: Role,
         name: &str,
         address: &str,
         role_flags: &[(&str, String)],
         flags: &[(String, String)],
     ) -> Result<Process> {
         let data = self.data_dir(name).display().to_string();
+        let credentials = self.issue(name, role, AccessScope::default())?;
+        let credentials = credentials.display().to_string();
         let common = [
+            ("--credentials", credentials.as_str()),
             ("--name", name),
             ("--listen", address),
             ("--advertise", address),
@@ -392,7 +475,8 @@ impl Cluster {
                 .flat_map(|(flag, value)| [flag.clone(), value.clone()])
                 .filter(|arg| !arg.is_empty()),
         );
-        let process = Process::new(name, bins::path(program)?, args, Vec::new(), self.log(name));
+        let program = bins::path(&format!("dfs-{role}"))?;
+        let process = Process::new(name, program, args, Vec::new(), self.log(name));
         Ok(process.on(self.site.namespace(name)))
     }
 
@@ -406,7 +490,7 @@ impl Cluster {
         let address = self.meta_address(i);
         let role_flags = [("--join", self.meta_addresses())];
         let process =
-            self.node_process("dfs-meta", &name, &address, &role_flags, &self.meta_flags)?;
+            self.node_process(Role::Meta, &name, &address, &role_flags, &self.meta_flags)?;
         self.processes.insert(0, process);
         self.start(&name)?;
         Ok(address)
@@ -609,18 +693,16 @@ impl Cluster {
         })
     }
 
-    /// Runs `dfsctl` against this cluster.
+    /// Runs `dfsctl` against this cluster, as `admin` unless `args` contain `--credentials`.
     ///
     /// # Errors
     /// The program cannot be started.
     pub fn dfsctl(&self, args: &[&str]) -> Result<Output> {
-        let meta = self.meta_addresses();
-        let args = [&["--meta", meta.as_str()], args].concat();
-        run_on(
-            self.site.namespace(network::HUB).as_deref(),
-            &bins::path("dfsctl")?,
-            &args,
-        )
+        let mut command = self.command(&bins::path("dfsctl")?, "admin");
+        if let Some(namespace) = self.site.namespace(network::HUB) {
+            network::enter(&mut command, &namespace)?;
+        }
+        program::output(command.args(["--meta", &self.meta_addresses()]).args(args))
     }
 
     /// Runs `dfsctl` and requires exit code 0.
@@ -664,6 +746,7 @@ impl Cluster {
         let path = self.dir().join(&name);
         let log = self.log(&name);
         Mount::start_on(
+            self,
             self.site.namespace(&name),
             &self.meta_addresses(),
             &path,
@@ -736,6 +819,19 @@ impl Drop for Cluster {
             eprintln!("kept {}", self.dir().display());
         }
     }
+}
+
+/// Writes credentials that belong to no cluster to `dir`, for a program that never reaches one.
+/// Returns the option `--credentials=FILE`.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn unrelated_credentials_option(dir: &Path, role: Role) -> Result<String> {
+    let issuer = CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT)?;
+    let path = dir.join(format!("{role}.pem"));
+    let credentials = issuer.issue("unrelated", role, AccessScope::default(), Vec::new())?;
+    credentials.save(&path)?;
+    Ok(format!("--credentials={}", path.display()))
 }
 
 /// Number of storage nodes that are alive according to a status document.

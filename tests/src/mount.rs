@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use crate::{bins, process::Process, wait};
+use crate::{Cluster, bins, process::Process, program::CREDENTIALS_VARIABLE, wait};
 
 /// A `mount.dfs` process and its mount point. Dropping it kills the process and detaches the mount
 /// point.
@@ -19,25 +19,37 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Mounts at `path` with `-o options`, which may be empty, and waits until the mount responds.
+    /// Mounts `source` at `path` with `-o options`, which may be empty, and waits until the mount
+    /// responds. Uses the cluster's credential `client`, unless the options name another.
     ///
     /// # Errors
     /// The mount does not come up in time.
-    pub fn start(meta: &str, path: &Path, options: &str, log: PathBuf) -> Result<Self> {
-        Self::start_on(None, meta, path, options, &[], log)
+    pub fn start(
+        cluster: &Cluster,
+        source: &str,
+        path: &Path,
+        options: &str,
+        log: PathBuf,
+    ) -> Result<Self> {
+        Self::start_on(cluster, None, source, path, options, &[], log)
     }
 
     /// As [`Mount::start`], with additional arguments and on the machine of `namespace`.
     pub(crate) fn start_on(
+        cluster: &Cluster,
         namespace: Option<PathBuf>,
-        meta: &str,
+        source: &str,
         path: &Path,
         options: &str,
         extra_args: &[&str],
         log: PathBuf,
     ) -> Result<Self> {
         fs::create_dir_all(path)?;
-        let mut args = vec![meta.to_owned(), path.display().to_string(), "-f".to_owned()];
+        let mut args = vec![
+            source.to_owned(),
+            path.display().to_string(),
+            "-f".to_owned(),
+        ];
         if !options.is_empty() {
             args.extend(["-o".to_owned(), options.to_owned()]);
         }
@@ -46,8 +58,9 @@ impl Mount {
             || "mount".into(),
             |name| name.to_string_lossy().into_owned(),
         );
-        let process =
-            Process::new(&name, bins::path("mount.dfs")?, args, Vec::new(), log).on(namespace);
+        let credentials = cluster.credentials_file("client").display().to_string();
+        let env = vec![(CREDENTIALS_VARIABLE.to_owned(), credentials)];
+        let process = Process::new(&name, bins::path("mount.dfs")?, args, env, log).on(namespace);
         let mut mount = Self {
             process,
             path: path.to_owned(),

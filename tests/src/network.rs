@@ -293,21 +293,27 @@ pub enum Site {
     Network(Network),
 }
 
+/// Returns a loopback address that no other test uses.
+#[must_use]
+pub fn unique_loopback_address() -> String {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    // 4 million process ids, with a few clusters each, are spread over the 16 million addresses
+    // of 127.0.0.0/8.
+    let number = std::process::id().wrapping_mul(4).wrapping_add(count) % 0x00ff_0000;
+    format!(
+        "127.{}.{}.{}",
+        1 + (number >> 16) % 254,
+        (number >> 8) % 256,
+        number % 256
+    )
+}
+
 impl Site {
     /// A loopback address that no other cluster uses.
     #[must_use]
     pub(crate) fn new() -> Self {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        // 4 million process ids, with a few clusters each, are spread over the 16 million addresses
-        // of 127.0.0.0/8.
-        let number = std::process::id().wrapping_mul(4).wrapping_add(count) % 0x00ff_0000;
-        Self::Loopback(format!(
-            "127.{}.{}.{}",
-            1 + (number >> 16) % 254,
-            (number >> 8) % 256,
-            number % 256
-        ))
+        Self::Loopback(unique_loopback_address())
     }
 
     /// Address on which the process `name` listens on `port`.

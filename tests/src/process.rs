@@ -2,13 +2,14 @@
 
 use std::{
     fs::{self, OpenOptions},
-    os::unix::process::ExitStatusExt,
+    os::unix::process::{CommandExt as _, ExitStatusExt},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::{network, wait};
 
@@ -24,6 +25,7 @@ pub struct Process {
     env: Vec<(String, String)>,
     log: PathBuf,
     namespace: Option<PathBuf>,
+    open_files_max: Option<u64>,
     child: Option<Child>,
 }
 
@@ -44,6 +46,7 @@ impl Process {
             env,
             log,
             namespace: None,
+            open_files_max: None,
             child: None,
         }
     }
@@ -88,6 +91,11 @@ impl Process {
             .extend(value.map(|value| (key.to_owned(), value.to_owned())));
     }
 
+    /// Sets the hard limit on open files for the next starts.
+    pub fn limit_open_files(&mut self, count: u64) {
+        self.open_files_max = Some(count);
+    }
+
     /// Starts the process.
     ///
     /// # Errors
@@ -101,6 +109,14 @@ impl Process {
         let mut command = command(&self.program);
         if let Some(namespace) = &self.namespace {
             network::enter(&mut command, namespace)?;
+        }
+        if let Some(count) = self.open_files_max {
+            let limit = Rlimit {
+                current: Some(count),
+                maximum: Some(count),
+            };
+            // SAFETY: the closure makes one system call and does not allocate.
+            unsafe { command.pre_exec(move || Ok(setrlimit(Resource::Nofile, limit)?)) };
         }
         let child = command
             .args(&self.args)

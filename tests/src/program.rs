@@ -7,7 +7,10 @@ use std::{
 
 use anyhow::Result;
 
-use crate::{bins, network, process};
+use crate::{bins, process};
+
+/// The environment variable that names the credentials file of `dfsctl` and `mount.dfs`.
+pub const CREDENTIALS_VARIABLE: &str = "DFS_CREDENTIALS";
 
 /// Output and exit code of a program.
 #[derive(Debug)]
@@ -33,16 +36,7 @@ pub fn dfsctl(args: &[&str]) -> Result<Output> {
 /// # Errors
 /// The program cannot be started.
 pub fn run(program: &Path, args: &[&str]) -> Result<Output> {
-    run_on(None, program, args)
-}
-
-/// As [`run`], on the machine of `namespace`.
-pub(crate) fn run_on(namespace: Option<&Path>, program: &Path, args: &[&str]) -> Result<Output> {
-    let mut command = process::command(program);
-    if let Some(namespace) = namespace {
-        network::enter(&mut command, namespace)?;
-    }
-    output(command.args(args))
+    output(process::command(program).args(args))
 }
 
 /// Runs a command to completion.

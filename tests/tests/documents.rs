@@ -437,7 +437,9 @@ fn mount_examples_parse() -> Result<()> {
         ensure!(fields.len() == 6 && fields[2] == "dfs", "{line}");
         let args = check_mount(fields[0], fields[1], fields[3])?;
         ensure!(
-            args.source() == fields[0] && args.mountpoint() == std::path::Path::new(fields[1]),
+            args.explicit_source()
+                .is_none_or(|source| source == fields[0])
+                && args.mountpoint() == std::path::Path::new(fields[1]),
             "{line}"
         );
     }
@@ -475,5 +477,47 @@ fn mount_examples_parse() -> Result<()> {
         "/dfs/moon",
         options,
     )?;
+    Ok(())
+}
+
+#[test]
+fn packaged_configuration_examples_parse() -> Result<()> {
+    let command_line = |name: &str| {
+        let path = bins::repository().join("packaging/examples").join(name);
+        ["server".into(), "--config".into(), path.into_os_string()]
+    };
+    dfs_meta::config::Config::load(command_line("meta.toml"))?;
+    dfs_storage::config::Config::load(command_line("storage.toml"))?;
+    Ok(())
+}
+
+#[test]
+fn programs_generate_man_pages_and_completion_scripts() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    for (program, page, word) in [
+        ("dfsctl", "man1/dfsctl-node-drain.1", "drain"),
+        ("dfs-meta", "man8/dfs-meta-restore.8", "advertise"),
+        ("dfs-storage", "man8/dfs-storage.8", "rack"),
+        ("mount.dfs", "man8/mount.dfs.8", "foreground"),
+    ] {
+        let status = std::process::Command::new(bins::path(program)?)
+            .arg("--generate-manual")
+            .arg(dir.path())
+            .status()?;
+        ensure!(status.success(), "{program}: {status}");
+        for file in [
+            format!("man/{page}"),
+            format!("bash-completion/completions/{program}"),
+            format!("zsh/vendor-completions/_{program}"),
+            format!("fish/vendor_completions.d/{program}.fish"),
+        ] {
+            let text = fs::read_to_string(dir.path().join(&file)).context(file.clone())?;
+            ensure!(text.contains(word), "{file} does not mention {word}");
+        }
+    }
+    let output = std::process::Command::new(bins::path("dfsctl")?)
+        .args(["completion", "zsh"])
+        .output()?;
+    ensure!(output.stdout.starts_with(b"#compdef dfsctl"), "{output:?}");
     Ok(())
 }

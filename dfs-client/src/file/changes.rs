@@ -463,6 +463,7 @@ impl Changes {
 #[cfg(test)]
 mod tests {
     use dfs_common::ChunkId;
+    use dfs_common::credential::Capability;
     use proptest::prelude::*;
 
     use super::*;
@@ -514,6 +515,7 @@ mod tests {
                     length: self.chunks[index as usize].len() as u32,
                     sha256: [0; 32],
                     replicas: Default::default(),
+                    capability: Capability::NONE,
                 };
                 self.changes.chunk_uploaded(index, chunk);
             }

@@ -147,7 +147,7 @@ impl Drop for LayoutCache {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, Extent};
+    use dfs_common::{ChunkId, Extent, credential::Capability};
 
     use super::*;
 
@@ -171,6 +171,7 @@ mod tests {
                 length: 1,
                 sha256: [0; 32],
                 replicas: Default::default(),
+                capability: Capability::NONE,
             }],
         }
     }

@@ -4,6 +4,7 @@
 //!   best replica ──slow──► hedge to the next one ──► the first verified response wins
 //!        │ failed ──► try the next one immediately
 //!        │ corrupt, missing ──► report it, exclude it, try the next one immediately
+//!        │ capability rejected ──► try the next one; then the reader fetches the layout again
 //!   none left ──► refresh locations ──► try new replicas now, unreachable ones until the deadline
 //! ```
 
@@ -11,7 +12,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
-    ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId,
+    ChunkRef, ClusterId, ErrorCode, NodeId,
     checksum::{self, BlockVerifier},
     layout::Replicas,
 };
@@ -42,6 +43,8 @@ struct ChunkFetch<'a> {
     replicas: Vec<NodeId>,
     /// Nodes whose replica is corrupt or missing.
     bad_nodes: Vec<NodeId>,
+    /// Whether a server has rejected the chunk's capability.
+    is_capability_rejected: bool,
     /// Requests that are awaiting a response.
     pending: Vec<PendingRead>,
     tried: AttemptLog,
@@ -82,8 +85,8 @@ impl PendingRead {
 ///
 /// # Errors
 /// [`Error::ChunkLost`] if the chunk was deleted or every replica is corrupt or missing,
-/// or `Unavailable` if no replica was reachable before
-/// the deadline.
+/// [`Error::CapabilityRejected`], `Unauthenticated` if the leader rejects the credentials, or
+/// `Unavailable` if no replica was reachable before the deadline.
 pub(crate) async fn fetch(
     shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
@@ -101,6 +104,7 @@ pub(crate) async fn fetch(
         len,
         replicas,
         bad_nodes: Vec::new(),
+        is_capability_rejected: false,
         pending: Vec::new(),
         tried: AttemptLog::default(),
     };
@@ -113,7 +117,7 @@ pub(crate) async fn fetch(
             .is_none_or(|node| node.failed_recently())
     });
     if all_failed {
-        // On timeout, use the old locations.
+        // On timeout or error, use the old locations.
         let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh_locations()).await;
     }
     let backoff_policy = BackoffPolicy {
@@ -133,7 +137,13 @@ pub(crate) async fn fetch(
         let refreshed = stall_timeout
             .wait(fetch.refresh_locations())
             .await
-            .unwrap_or(false);
+            .unwrap_or(Ok(false))?;
+        if fetch.is_capability_rejected {
+            return Err(Error::CapabilityRejected {
+                chunk: chunk.id,
+                tried: fetch.tried,
+            });
+        }
         let has_candidates = fetch
             .replicas
             .iter()
@@ -238,6 +248,7 @@ impl ChunkFetch<'_> {
                 self.bad_nodes.push(node.id);
                 spawn_bad_replica_report(self.shared, self.chunk, node.id, error);
             }
+            code if rejects_capability(code) => self.is_capability_rejected = true,
             _ => {
                 self.shared.storage.record_failure(node.id);
                 tracing::debug!(node = %node.id, %error, chunk = %self.chunk.id, "cannot read a replica");
@@ -245,20 +256,25 @@ impl ChunkFetch<'_> {
         }
     }
 
-    /// Refreshes the replica locations. Returns whether the leader responded.
-    async fn refresh_locations(&mut self) -> bool {
-        let current_replicas = match locate(self.shared, self.chunk.id).await {
+    /// Refreshes the replica locations. Returns whether the leader responded with them.
+    ///
+    /// # Errors
+    /// The leader does not accept the credentials, so further attempts are pointless.
+    async fn refresh_locations(&mut self) -> Result<bool, Error> {
+        let current_replicas = match locate(self.shared, self.chunk).await {
             Ok(current_replicas) => current_replicas,
             Err(error) if error.code() == ErrorCode::NotFound => Replicas::new(),
+            Err(error) if error.code() == ErrorCode::Unauthenticated => return Err(error),
             Err(error) => {
+                self.is_capability_rejected |= rejects_capability(error.code());
                 self.tried.record("metadata leader", error);
-                return false;
+                return Ok(false);
             }
         };
         if current_replicas.is_empty() && !self.bad_nodes.is_empty() {
             // The chunk is being deleted, so do not wait for its unreachable replicas.
             self.replicas.clear();
-            return true;
+            return Ok(true);
         }
         // The leader does not know the replicas of an uncommitted chunk, so keep the known ones.
         for node in current_replicas
@@ -269,7 +285,7 @@ impl ChunkFetch<'_> {
                 self.replicas.push(node);
             }
         }
-        true
+        Ok(true)
     }
 
     fn into_unavailable(mut self) -> Error {
@@ -303,6 +319,15 @@ impl<'a> ChunkFetch<'a> {
     }
 }
 
+/// Returns whether a request for a chunk that failed with `code` needs a new capability. The
+/// capabilities of a former credential are denied, after `dfsctl join` has replaced it.
+fn rejects_capability(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::CapabilityExpired | ErrorCode::PermissionDenied
+    )
+}
+
 async fn read_replica(
     shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
@@ -317,7 +342,7 @@ async fn read_replica(
     );
     let timeout = shared.options.rpc_timeout;
     let (data, latency) =
-        chunk::get(&shared.storage, node, cluster_id, chunk.id, range, timeout).await?;
+        chunk::get(&shared.storage, node, cluster_id, chunk, range, timeout).await?;
     let corrupt = |message: String| RpcError::new(ErrorCode::Corrupt, message);
     if data.header.chunk_length != chunk.length || *data.header.sha256 != chunk.sha256 {
         return Err(corrupt(format!(
@@ -364,9 +389,10 @@ fn spawn_bad_replica_report(
     reported.put(key, Instant::now());
     drop(reported);
     let shared = shared.clone();
+    let chunk = chunk.clone();
     let error = error.clone();
     shared.meta.tasks.clone().spawn(async move {
-        if let Err(error) = report_bad_replica(&shared, key.0, node, error).await {
+        if let Err(error) = report_bad_replica(&shared, &chunk, node, error).await {
             // A later read may report it again.
             tracing::debug!(%error, "cannot report a bad replica");
             shared.reported_replicas.lock().pop(&key);
@@ -376,21 +402,22 @@ fn spawn_bad_replica_report(
 
 async fn report_bad_replica(
     shared: &Arc<ClientInner>,
-    chunk: ChunkId,
+    chunk: &ChunkRef,
     node: NodeId,
     error: RpcError,
 ) -> Result<(), Error> {
     let missing = error.code == ErrorCode::ChunkMissing;
     if missing && !locate(shared, chunk).await?.contains(&node) {
-        tracing::debug!(%chunk, %node, "the chunk was deleted or has moved to other nodes");
+        tracing::debug!(chunk = %chunk.id, %node, "the chunk was deleted or has moved to other nodes");
         return Ok(());
     }
-    tracing::warn!(%chunk, %node, %error, "found a bad replica; reading another one");
+    tracing::warn!(chunk = %chunk.id, %node, %error, "found a bad replica; reading another one");
     let request = v1::ReportCorruptionRequest {
-        chunk_id: convert::id_bytes(chunk.as_bytes()),
+        chunk_id: convert::id_bytes(chunk.id.as_bytes()),
         node_id: node.0,
         reason: error.message,
         missing,
+        capability: convert::capability_to_wire(chunk.capability),
     };
     shared
         .meta

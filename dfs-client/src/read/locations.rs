@@ -52,14 +52,16 @@ impl LocationCache {
 ///
 /// # Errors
 /// `NotFound` if the chunk has been deleted, or the deadline expired.
-pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: ChunkId) -> Result<Replicas, Error> {
+pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: &ChunkRef) -> Result<Replicas, Error> {
     let request = v1::GetChunkLocationsRequest {
-        chunk_ids: vec![convert::id_bytes(chunk.as_bytes())],
+        chunk_ids: vec![convert::id_bytes(chunk.id.as_bytes())],
+        capabilities: vec![convert::capability_to_wire(chunk.capability)],
+        node_ids: Vec::new(),
     };
     let response = shared
         .meta
         .call(
-            &format!("locate chunk {chunk}"),
+            &format!("locate chunk {}", chunk.id),
             request,
             |c, q| async move { metadata_service(c).get_chunk_locations(q).await },
         )
@@ -74,12 +76,12 @@ pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: ChunkId) -> Result<
     let found = response
         .chunks
         .iter()
-        .find(|found| *found.chunk_id == *chunk.as_bytes());
+        .find(|found| *found.chunk_id == *chunk.id.as_bytes());
     let replicas = found
         .map(|found| convert::replicas(&found.replicas))
         .unwrap_or_default();
     if !replicas.is_empty() {
-        shared.locations.0.lock().put(chunk, replicas.clone());
+        shared.locations.0.lock().put(chunk.id, replicas.clone());
     }
     Ok(replicas)
 }
@@ -87,6 +89,7 @@ pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: ChunkId) -> Result<
 #[cfg(test)]
 mod tests {
     use dfs_common::NodeId;
+    use dfs_common::credential::Capability;
 
     use super::*;
 
@@ -97,6 +100,7 @@ mod tests {
             length: 1,
             replicas: std::iter::once(NodeId(node)).collect(),
             sha256: [0; 32],
+            capability: Capability::NONE,
         });
         let layout = |chunk: &ChunkRef| Layout {
             start: 0,

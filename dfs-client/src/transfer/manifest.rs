@@ -5,6 +5,8 @@
 //! torn last line is ignored. (Rewriting a single JSON document after each chunk would write more
 //! than the uploaded file itself.)
 //!
+//! Only its owner may read a manifest, because an upload id allows deleting the uncommitted chunks.
+//!
 //! The manifest is only needed to resume, so an upload continues if it cannot be written: the
 //! upload may be what frees a full disk.
 
@@ -12,10 +14,14 @@ use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
-use dfs_common::{ChunkId, ChunkRef, FileId, NodeId, Timestamp, checksum};
+use dfs_common::{
+    ChunkId, ChunkRef, CredentialId, FileId, NodeId, Timestamp, checksum, credential::Capability,
+};
+use dfs_daemon::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -25,7 +31,7 @@ use super::{
 use crate::{Error, TransferError};
 
 /// Version of the format. A manifest of another version is not resumed.
-const FORMAT_VERSION: u32 = 2;
+const FORMAT_VERSION: u32 = 3;
 /// Maximum number of bytes read from a manifest: about four million chunks. Chunks listed
 /// beyond it are uploaded again.
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
@@ -46,6 +52,8 @@ pub(super) struct ManifestHeader {
     /// Path in the cluster, with non-ASCII bytes escaped.
     remote: String,
     cluster_id: String,
+    /// The only credential that can use the capabilities of the chunks.
+    credential: String,
     chunk_size: u32,
 }
 
@@ -59,6 +67,7 @@ struct ManifestEntry {
     length: u32,
     sha256: String,
     replicas: Vec<u32>,
+    capability: String,
 }
 
 /// An open manifest.
@@ -90,6 +99,7 @@ impl ManifestHeader {
         source: &SourceFile,
         remote: &[u8],
         cluster_id: String,
+        credential: CredentialId,
         chunk_size: u32,
     ) -> Self {
         use std::os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _};
@@ -108,6 +118,7 @@ impl ManifestHeader {
             inode: metadata.ino(),
             remote: remote.escape_ascii().to_string(),
             cluster_id,
+            credential: credential.to_string(),
             chunk_size,
         }
     }
@@ -199,14 +210,23 @@ impl UploadManifest {
 /// appending.
 fn rewrite(path: &Path, header: &ManifestHeader, previous: &ResumeState) -> io::Result<File> {
     if let Some(dir) = path.parent() {
-        dfs_daemon::atomic_file::create_dir_all(dir)?;
+        atomic_file::create_dir_all(dir)?;
     }
     let mut text = serde_json::to_vec(header)?;
     text.push(b'\n');
     for (index, (upload_id, chunk)) in &previous.stored {
         append(&mut text, *index, *upload_id, chunk)?;
     }
-    dfs_daemon::atomic_file::write_file(path, &text)?;
+    let tmp = atomic_file::tmp_sibling(path);
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&tmp)?;
+    file.write_all(&text)?;
+    file.sync_all()?;
+    atomic_file::rename(&tmp, path)?;
     OpenOptions::new().append(true).open(path)
 }
 
@@ -224,6 +244,7 @@ fn append(text: &mut Vec<u8>, index: u64, upload_id: FileId, chunk: &ChunkRef) -
         length: chunk.length,
         sha256: ChunkId(chunk.sha256).to_string(),
         replicas: chunk.replicas.iter().map(|node| node.0).collect(),
+        capability: hex::encode(chunk.capability.0),
     };
     serde_json::to_writer(&mut *text, &line)?;
     text.push(b'\n');
@@ -295,6 +316,11 @@ fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
         }
         .into());
     }
+    if saved_header.credential != header.credential {
+        return restart(format!(
+            "the manifest {display_path} was written with another credential"
+        ));
+    }
     if saved_header.chunk_size != header.chunk_size
         || (&saved_header.local_text, &saved_header.remote) != (&header.local_text, &header.remote)
     {
@@ -322,6 +348,7 @@ fn parse(line: &str) -> Option<(u64, (FileId, ChunkRef))> {
         length: line.length,
         sha256: line.sha256.parse::<ChunkId>().ok()?.0,
         replicas: line.replicas.into_iter().map(NodeId).collect(),
+        capability: Capability::from_wire(&hex::decode(line.capability).ok()?),
     };
     Some((line.index, (line.upload_id.parse().ok()?, chunk)))
 }
@@ -336,6 +363,7 @@ mod tests {
             length,
             sha256: [n; 32],
             replicas: [NodeId(1), NodeId(7)].into_iter().collect(),
+            capability: Capability([n; 24]),
         }
     }
 
@@ -354,6 +382,7 @@ mod tests {
             &SourceFile::open(&source).expect("exists"),
             b"a b\xff",
             "c".into(),
+            CredentialId([1; 16]),
             100,
         );
         let path = path(&dir.path().join("m"), &source, b"a b\xff");
@@ -370,6 +399,7 @@ mod tests {
             &SourceFile::open(&source).expect("exists"),
             b"a",
             "c".into(),
+            CredentialId([1; 16]),
             100,
         );
         let path = path(&dir.path().join("m"), &source, b"a");
@@ -499,6 +529,25 @@ mod tests {
                 .len(),
             1
         );
+    }
+
+    #[test]
+    fn manifest_is_private_and_is_ignored_by_another_credential() {
+        use std::os::unix::fs::MetadataExt as _;
+        let (_dir, path, header) = setup();
+        let (mut manifest, _) =
+            UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
+        manifest.add(0, FileId([1; 16]), &chunk(1, 100));
+        assert_eq!(fs::metadata(&path).expect("exists").mode() & 0o777, 0o600);
+        let rejoined = ManifestHeader {
+            credential: CredentialId([2; 16]).to_string(),
+            ..header
+        };
+        let (_, previous) =
+            UploadManifest::open(&path, &rejoined, UploadMode::Resume).expect("opens");
+        assert!(previous.stored.is_empty());
+        let notice = previous.notice.expect("has a notice");
+        assert!(notice.contains("another credential"), "{notice}");
     }
 
     #[test]

@@ -14,14 +14,17 @@ use std::{
 };
 
 use dfs_common::{
-    Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, InodeId, SetAttr, SetTime, checksum,
+    Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, InodeId, NodeId, SetAttr, SetTime,
+    checksum,
     commit::{Edit, FileCommit},
     id::Pin,
+    layout::Replicas,
     name,
     text::pluralize,
 };
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_proto::{convert, v1};
+use dfs_proto::v1;
+use dfs_rpc::leader::metadata_service;
 use futures::{TryStreamExt as _, future, stream};
 use parking_lot::Mutex;
 
@@ -32,7 +35,7 @@ use super::{
     run_blocking,
     source::{SourceFile, SourceWindow, mtime},
 };
-use crate::{Client, Error, TransferError, meta_client::Session, write};
+use crate::{Client, Error, TransferError, chunk, meta_client::Session, write};
 
 /// Maximum number of chunks per RPC.
 const CHUNKS_PER_RPC_MAX: usize = 1024;
@@ -103,7 +106,13 @@ pub async fn upload(
     }
 
     let chunk_size = dfs.settings().chunk_size;
-    let header = ManifestHeader::new(&source, remote, dfs.cluster_id().to_string(), chunk_size);
+    let header = ManifestHeader::new(
+        &source,
+        remote,
+        dfs.cluster_id().to_string(),
+        dfs.options().credentials.credential().id,
+        chunk_size,
+    );
     let path = manifest::path(manifest_dir, source.path(), remote);
     let (manifest, previous) =
         run_blocking(move || UploadManifest::open(&path, &header, mode)).await?;
@@ -385,58 +394,68 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         if chunks.is_empty() {
             return Ok(chunks);
         }
-        let status = self.dfs.admin().cluster_status().await?;
-        let queries = status
-            .nodes
-            .iter()
-            .map(|node| self.present_on(node, &chunks));
+        let nodes: BTreeSet<NodeId> = chunks
+            .values()
+            .flat_map(|chunk| chunk.replicas.iter().copied())
+            .collect();
+        let quorum = self.locate_nodes(&nodes).await?;
+        let queries = nodes.iter().map(|node| self.present_on(*node, &chunks));
         let responses = future::join_all(queries).await;
-        let mut nodes_by_index: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
-        for (node, indices) in status.nodes.iter().zip(responses) {
+        let mut nodes_by_index: BTreeMap<u64, Replicas> = BTreeMap::new();
+        for (node, indices) in nodes.iter().zip(responses) {
             for index in indices {
-                nodes_by_index.entry(index).or_default().push(node.node_id);
+                nodes_by_index.entry(index).or_default().push(*node);
             }
         }
-        // The write quorum may have changed since the session was opened.
-        let quorum = status
-            .detector
-            .map_or(self.dfs.settings().write_quorum, |settings| {
-                settings.write_quorum
-            });
         chunks.retain(|index, chunk| {
-            chunk.replicas = convert::replicas(&nodes_by_index.remove(index).unwrap_or_default());
+            chunk.replicas = nodes_by_index.remove(index).unwrap_or_default();
             chunk.replicas.len() >= quorum as usize
         });
         Ok(chunks)
     }
 
-    /// Returns the indices of the chunks that `node` has. An unresponsive node has none.
-    async fn present_on(
-        &self,
-        node: &v1::NodeStatus,
-        chunks: &BTreeMap<u64, ChunkRef>,
-    ) -> Vec<u64> {
+    /// Fetches the addresses of `nodes`. Returns the write quorum, which may have changed since the
+    /// session was opened.
+    async fn locate_nodes(&self, nodes: &BTreeSet<NodeId>) -> Result<u32, Error> {
+        let shared = &self.dfs.inner;
+        let request = v1::GetChunkLocationsRequest {
+            node_ids: nodes.iter().map(|node| node.0).collect(),
+            ..v1::GetChunkLocationsRequest::default()
+        };
+        let response = shared
+            .meta
+            .call("locate storage nodes", request, |c, q| async move {
+                metadata_service(c).get_chunk_locations(q).await
+            })
+            .await?;
+        let addresses = response.nodes.into_iter().map(TryInto::try_into);
+        shared
+            .storage
+            .update_nodes(addresses.collect::<Result<_, _>>()?);
+        Ok(response.write_quorum)
+    }
+
+    /// Returns the indices of the chunks that node `id` has. A node that is unknown or unresponsive,
+    /// or that no longer accepts the capabilities, has none.
+    async fn present_on(&self, id: NodeId, chunks: &BTreeMap<u64, ChunkRef>) -> Vec<u64> {
+        let pool = &self.dfs.inner.storage;
+        let Some(node) = pool.get(id) else {
+            return Vec::new();
+        };
         let expected: Vec<(&u64, &ChunkRef)> = chunks
             .iter()
-            .filter(|(_, chunk)| chunk.replicas.iter().any(|id| id.0 == node.node_id))
+            .filter(|(_, chunk)| chunk.replicas.contains(&id))
             .collect();
         let mut indices = Vec::new();
         for batch in expected.chunks(CHUNKS_PER_RPC_MAX) {
-            let ids = batch
-                .iter()
-                .map(|(_, chunk)| convert::id_bytes(chunk.id.as_bytes()));
-            match self
-                .dfs
-                .admin()
-                .stat_chunks(&node.address, ids.collect())
-                .await
-            {
+            let queried: Vec<&ChunkRef> = batch.iter().map(|(_, chunk)| *chunk).collect();
+            match chunk::stat(pool, &node, &queried, self.dfs.options().rpc_timeout).await {
                 Ok(present) => {
                     let found = batch.iter().zip(present).filter(|(_, present)| *present);
                     indices.extend(found.map(|((index, _), _)| **index));
                 }
                 Err(error) => {
-                    tracing::debug!(node = node.name, %error, "cannot check for stored chunks");
+                    tracing::debug!(node = %id, %error, "cannot check for stored chunks");
                     break;
                 }
             }

@@ -10,14 +10,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, FileId, NodeId};
+use dfs_common::{ChunkRef, ErrorCode, FileId, NodeId};
 use dfs_proto::status::RpcError;
 use dfs_rpc::AttemptLog;
 use dfs_rpc::{backoff::Backoff, stall_timeout::StallTimeout};
 
 use crate::{
-    Error, chunk, client::ClientInner, error::is_permanent_upload_error, hash::ChunkChecksums,
-    meta_client::Retry, placement::Placement,
+    Error,
+    chunk::{self, ChunkIdParts, PutOutcome},
+    client::ClientInner,
+    error::is_permanent_upload_error,
+    hash::ChunkChecksums,
+    meta_client::Retry,
 };
 
 /// Time added to the timeout of an attempt, so that a primary whose secondary hangs can time out
@@ -103,18 +107,21 @@ async fn store_until_deadline(
         no_space: false,
     };
     loop {
-        let chunk_id = ChunkId::derive(file_id, index, attempts.fetch_add(1, Ordering::Relaxed));
-        let attempt = stall_timeout
-            .wait(state.attempt(index, file_id, chunk_id, data, sums))
-            .await;
+        let id = ChunkIdParts {
+            file_id,
+            index,
+            attempt: attempts.fetch_add(1, Ordering::Relaxed),
+        };
+        let attempt = stall_timeout.wait(state.attempt(id, data, sums)).await;
         let error = match attempt.unwrap_or_else(|late| Ok(Err(late.into())))? {
-            Ok(replicas) => {
+            Ok(stored) => {
                 let length = u32::try_from(data.len()).expect("chunks are shorter than 4 GiB");
                 return Ok(ChunkRef {
-                    id: chunk_id,
+                    id: id.chunk_id(),
                     length,
                     sha256: sums.sha256,
-                    replicas: replicas.into(),
+                    replicas: stored.nodes.into(),
+                    capability: stored.receipt,
                 });
             }
             Err(error) => error,
@@ -127,22 +134,17 @@ impl ChunkUpload<'_> {
     /// The outer error is final; the inner one allows another attempt.
     async fn attempt(
         &mut self,
-        index: u64,
-        file_id: FileId,
-        chunk_id: ChunkId,
+        id: ChunkIdParts,
         data: &Bytes,
         sums: &ChunkChecksums,
-    ) -> Result<Result<Vec<NodeId>, RpcError>, Error> {
-        let Placement {
-            nodes: mut placement,
-            write_quorum,
-        } = self
+    ) -> Result<Result<PutOutcome, RpcError>, Error> {
+        let placement = self
             .shared
             .placements
             .take()
             .await
             .map_err(|error| Error::Placement {
-                index,
+                index: id.index,
                 source: Box::new(error),
                 tried: std::mem::take(&mut self.tried),
             })?;
@@ -154,16 +156,14 @@ impl ChunkUpload<'_> {
                 .get(*id)
                 .is_some_and(|node| node.failed_quorum_recently())
         };
-        if let Some(lead) = placement.iter().position(|id| !failed_quorum(id)) {
-            placement[..=lead].rotate_right(1);
-        }
-        let Some((primary, others)) = placement.split_first() else {
+        let preferred = placement.nodes().find(|id| !failed_quorum(id));
+        let Some(primary) = preferred.or_else(|| placement.nodes().next()) else {
             return Ok(Err(RpcError::new(
                 ErrorCode::NotEnoughNodes,
                 "a placement without nodes",
             )));
         };
-        let Some(primary) = nodes.get(*primary) else {
+        let Some(primary) = nodes.get(primary) else {
             return Ok(Err(RpcError::new(
                 ErrorCode::Internal,
                 format!("node {primary} has no address"),
@@ -171,22 +171,20 @@ impl ChunkUpload<'_> {
         };
         let put = chunk::PutRequest {
             cluster_id,
-            file_id,
-            chunk_id,
+            id,
             data: data.clone(),
             checksums: sums,
-            write_quorum,
         };
-        let outcome = chunk::put(nodes, &primary, others, self.once, put).await;
-        Ok(self.evaluate(&primary, write_quorum, outcome))
+        let outcome = chunk::put(nodes, &primary, &placement, self.once, put).await;
+        Ok(self.evaluate(&primary, placement.write_quorum, outcome))
     }
 
     fn evaluate(
         &mut self,
         primary: &crate::storage_pool::StorageNode,
         quorum: u32,
-        outcome: Result<chunk::PutOutcome, RpcError>,
-    ) -> Result<Vec<NodeId>, RpcError> {
+        outcome: Result<PutOutcome, RpcError>,
+    ) -> Result<PutOutcome, RpcError> {
         let nodes = &self.shared.storage;
         match outcome {
             Ok(stored) => {
@@ -206,7 +204,7 @@ impl ChunkUpload<'_> {
                     );
                 }
                 if stored.nodes.len() >= quorum as usize {
-                    return Ok(stored.nodes);
+                    return Ok(stored);
                 }
                 primary.record_quorum_failure();
                 let is_full = |(_, error): &(NodeId, RpcError)| error.code == ErrorCode::NoSpace;

@@ -38,7 +38,7 @@ async fn check(
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_deleted_during_the_check_are_not_findings() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = cluster.connect().await;
+    let dfs = cluster.connect_admin().await;
     let file = put(&dfs, "f", &pattern(3 * CHUNK, 1)).await;
     eventually("all replicas exist", || cluster.replica_count() == 9).await;
     let fsck = Fsck::new(&dfs, true).await.expect("begins");
@@ -55,7 +55,7 @@ async fn chunks_deleted_during_the_check_are_not_findings() {
 #[tokio::test]
 async fn corrupt_replica_is_found_beyond_the_first_layout_page() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = cluster.connect().await;
+    let dfs = cluster.connect_admin().await;
     let file = create(&dfs, "f").await;
     for extent in 0..5000 {
         file.write_at(2 * extent, b"x").await.expect("written");
@@ -89,7 +89,7 @@ async fn corrupt_replica_is_found_beyond_the_first_layout_page() {
 #[tokio::test]
 async fn fsck_finds_replicas_on_node_that_joins_during_check() {
     let mut cluster = Cluster::start(1, 2).await;
-    let dfs = cluster.connect().await;
+    let dfs = cluster.connect_admin().await;
     let check = Fsck::new(&dfs, false).await.expect("begins");
     cluster.nodes.add_storage().await;
     let ino = put(&dfs, "f", &pattern(8 * CHUNK, 1)).await.ino();

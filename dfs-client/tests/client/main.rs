@@ -15,7 +15,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_client::{Client, ClusterFile, CommitMode, CommitOutcome, CreateOutcome, NewFile, Options};
+use dfs_client::{
+    Client, ClusterFile, CommitMode, CommitOutcome, CreateOutcome, Credentials, NewFile, Options,
+};
 use dfs_common::{ChunkId, InodeId};
 use dfs_fsm::{Command, MetaState};
 use dfs_local_cluster::{ClusterOptions, LocalCluster};
@@ -75,7 +77,18 @@ impl Cluster {
     }
 
     pub(crate) fn options(&self) -> Options {
-        Options::new(self.metas.iter().map(|meta| meta.address.clone()).collect())
+        self.options_as(self.nodes.client())
+    }
+
+    pub(crate) fn options_as(&self, credentials: Credentials) -> Options {
+        proxy::register_caller(&credentials);
+        let addresses = self.metas.iter().map(|meta| meta.address.clone());
+        Options::new(addresses.collect(), credentials)
+    }
+
+    pub(crate) async fn connect_admin(&self) -> Client {
+        let options = self.options_as(self.nodes.admin());
+        Client::connect(options).await.expect("connects")
     }
 
     pub(crate) async fn connect(&self) -> Client {

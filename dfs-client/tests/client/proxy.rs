@@ -1,4 +1,7 @@
 //! A gRPC proxy in front of each node, which records requests and injects network faults.
+//!
+//! It terminates TLS with the credentials of its node, and forwards each request with those of the
+//! caller.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,11 +14,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
-use dfs_proto::status::RpcError;
-use dfs_rpc::transport::{self, Channel};
+use dfs_common::{ChunkId, CredentialId, ErrorCode, credential::Role};
+use dfs_proto::{convert::capability_to_wire, status::RpcError, v1};
+use dfs_rpc::{
+    security::{Caller, Credentials, DataEncryption, Dialer, Grant},
+    stream,
+    transport::{self, Channel},
+};
 use http_body::{Body as _, Frame};
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::watch;
 use tonic::{Status, body::Body};
 use tower::ServiceExt as _;
@@ -25,6 +33,14 @@ pub(crate) const ANY_METHOD: &str = "*";
 
 /// All proxies of the process, by the address of their node.
 static PROXIES: Mutex<BTreeMap<String, Arc<Proxy>>> = Mutex::new(BTreeMap::new());
+/// The credentials of all nodes and clients of the process.
+static CALLERS: Mutex<BTreeMap<CredentialId, Credentials>> = Mutex::new(BTreeMap::new());
+
+/// Allows the proxies to forward requests that are made with `credentials`.
+pub(crate) fn register_caller(credentials: &Credentials) {
+    let id = credentials.credential().id;
+    CALLERS.lock().insert(id, credentials.clone());
+}
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
@@ -38,6 +54,8 @@ pub(crate) enum Fault {
     HoldResponse,
     /// Flips the last bit of the response.
     CorruptResponse,
+    /// Replaces the capabilities in a layout with genuine ones that have expired.
+    ExpireCapabilities,
 }
 
 struct Rule {
@@ -48,7 +66,10 @@ struct Rule {
 
 pub(crate) struct Proxy {
     pub(crate) address: String,
-    node: Channel,
+    node_address: String,
+    node_credentials: Credentials,
+    /// Connections to the node, by caller.
+    channels: Mutex<BTreeMap<CredentialId, Channel>>,
     rules: Mutex<Vec<Rule>>,
     healed: watch::Sender<()>,
     held_responses: Mutex<usize>,
@@ -58,11 +79,12 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     /// Returns the address of the proxy for the node at `listen`, starting it if necessary.
-    pub(crate) fn advertise(listen: &str) -> String {
+    pub(crate) fn advertise(listen: &str, credentials: &Credentials) -> String {
+        register_caller(credentials);
         let mut proxies = PROXIES.lock();
         let proxy = proxies
             .entry(listen.to_owned())
-            .or_insert_with(|| Self::start(listen));
+            .or_insert_with(|| Self::start(listen, credentials));
         proxy.address.clone()
     }
 
@@ -70,14 +92,16 @@ impl Proxy {
         PROXIES.lock()[listen].clone()
     }
 
-    fn start(listen: &str) -> Arc<Self> {
+    fn start(listen: &str, credentials: &Credentials) -> Arc<Self> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback");
         listener
             .set_nonblocking(true)
             .expect("a socket can be non-blocking");
         let proxy = Arc::new(Self {
             address: listener.local_addr().expect("bound").to_string(),
-            node: transport::connect(listen, Duration::from_secs(5)).expect("a valid address"),
+            node_address: listen.to_owned(),
+            node_credentials: credentials.clone(),
+            channels: Mutex::default(),
             rules: Mutex::default(),
             healed: watch::Sender::new(()),
             held_responses: Mutex::default(),
@@ -91,9 +115,8 @@ impl Proxy {
                 Ok::<_, Infallible>(proxy.serve(request).await.unwrap_or_else(Status::into_http))
             }
         });
-        tokio::spawn(
-            transport::server().serve_with_incoming(service, transport::incoming(listener)),
-        );
+        let incoming = transport::incoming(listener, credentials, DataEncryption::On);
+        tokio::spawn(transport::server().serve_with_incoming(service, incoming));
         proxy
     }
 
@@ -150,6 +173,7 @@ impl Proxy {
         let Some(method) = method.map(str::to_owned) else {
             return self.forward(request).await;
         };
+        let caller = Caller::of(request.extensions())?.credential().id;
         let (head, body) = request.into_parts();
         let (data, _) = collect(body).await?;
         let length = u32::from_be_bytes(data[1..5].try_into().expect("a gRPC frame header"));
@@ -179,13 +203,46 @@ impl Proxy {
                 }
                 return Ok(http::Response::from_parts(head, buffered(data, trailers)));
             }
+            Some(Fault::ExpireCapabilities) => {
+                let (data, _) = collect(response.into_body()).await?;
+                return Ok(stream::unary_response(&self.expire(caller, &data[5..])));
+            }
             _ => {}
         }
         Ok(response)
     }
 
+    fn expire(&self, caller: CredentialId, message: &[u8]) -> v1::GetLayoutResponse {
+        let mut response = v1::GetLayoutResponse::decode(message).expect("a valid response");
+        let keys = self.node_credentials.capability_keys();
+        for chunk in response
+            .layout
+            .iter_mut()
+            .flat_map(|layout| &mut layout.chunks)
+        {
+            let id = ChunkId::from_slice(&chunk.chunk_id).expect("an id");
+            chunk.capability = capability_to_wire(keys.issue(caller, Grant::Chunk(id), 0));
+        }
+        response
+    }
+
+    fn channel(&self, caller: CredentialId) -> Channel {
+        let mut channels = self.channels.lock();
+        let channel = channels.entry(caller).or_insert_with(|| {
+            let credentials = CALLERS.lock()[&caller].clone();
+            let dialer = match self.node_credentials.credential().role {
+                Role::Meta => Dialer::to_meta(&credentials),
+                _ => Dialer::to_storage(&credentials),
+            };
+            transport::connect(&self.node_address, &dialer, Duration::from_secs(5))
+                .expect("a valid address")
+        });
+        channel.clone()
+    }
+
     async fn forward(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
-        let response = self.node.clone().oneshot(request).await;
+        let caller = Caller::of(request.extensions())?.credential().id;
+        let response = self.channel(caller).oneshot(request).await;
         response.map_err(|error| Status::unavailable(error.to_string()))
     }
 }

@@ -1,6 +1,6 @@
 //! The read path: access patterns, replica failures, corruption and memory use.
 
-use dfs_client::{Client, FileReader, Options};
+use dfs_client::{Client, CommitMode, FileReader, Options};
 use dfs_common::ErrorCode;
 use dfs_proto::v1;
 use tokio::time::timeout;
@@ -272,6 +272,54 @@ async fn replica_that_the_layout_lacks_is_found_through_the_leader() {
         node.inject("GetChunk", Fault::Reject(ErrorCode::Unavailable), ALWAYS);
     }
     assert_eq!(read_all(&file).await, b"moved");
+}
+
+#[tokio::test]
+async fn expired_capabilities_are_renewed_without_blaming_a_node() {
+    let cluster = Cluster::start(1, 3).await;
+    let data = pattern(2 * CHUNK, 12);
+    let ino = put(&cluster.connect().await, "f", &data).await.ino();
+    let dfs = cluster.connect_impatient().await;
+    cluster
+        .meta()
+        .inject("GetLayout", Fault::ExpireCapabilities, 1);
+    assert!(content(&dfs, ino).await == data);
+    assert_eq!(cluster.meta().calls("GetLayout"), 2);
+    assert_eq!(dfs.avoided_nodes(), 0);
+
+    // A new client, whose block cache is empty, never gets a valid capability.
+    let dfs = cluster.connect_impatient().await;
+    cluster
+        .meta()
+        .inject("GetLayout", Fault::ExpireCapabilities, ALWAYS);
+    let reader = dfs.open_file(ino).await.expect("opens").reader();
+    let read = timeout(TEST_TIMEOUT, reader.read_at(0, 1)).await;
+    let error = read.expect("ends at the deadline").expect_err("expired");
+    assert_eq!(error.code(), ErrorCode::CapabilityExpired, "{error}");
+}
+
+#[tokio::test]
+async fn rejection_by_a_storage_node_is_survived_and_by_the_leader_is_reported() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let rejection = Fault::Reject(ErrorCode::Unauthenticated);
+    cluster.storage[0].inject(ANY_METHOD, rejection, ALWAYS);
+    let data = pattern(8 * CHUNK, 13);
+    let file = put(&dfs, "f", &data).await;
+    assert!(read_all(&file).await == data);
+
+    let unread = put(&dfs, "g", b"unread").await;
+    file.write_at(0, b"dirty").await.expect("buffered");
+    cluster.inject_storage(ANY_METHOD, rejection);
+    cluster.meta().inject(ANY_METHOD, rejection, ALWAYS);
+    let error = unread.reader().read_at(0, 1).await.expect_err("rejected");
+    assert_eq!(error.code(), ErrorCode::Unauthenticated, "{error}");
+    let error = file
+        .commit(CommitMode::Foreground)
+        .await
+        .expect_err("rejected");
+    assert_eq!(error.code(), ErrorCode::Unauthenticated, "{error}");
+    assert!(file.failure().is_some(), "the error is kept for close");
 }
 
 #[tokio::test]

@@ -122,7 +122,7 @@ async fn frozen_leader_is_abandoned_and_the_new_one_learns_reservations() {
     let options = Options {
         deadline: LONG_TIMEOUT,
         rpc_timeout: LONG_TIMEOUT,
-        ..cluster.options()
+        ..cluster.options_as(cluster.nodes.admin())
     };
     let owner = Client::connect(options.clone()).await.expect("connects");
     let other = Client::connect(options).await.expect("connects");
@@ -294,7 +294,7 @@ fn next_process_resumes_the_session_without_its_leftovers() {
     };
     let (first, reserved, open) = killed_runtime.block_on(async {
         let saved = SavedSession::new(Arc::clone(&record_file), &mut Vec::new());
-        let dfs = Client::resume(cluster.options(), saved)
+        let dfs = Client::resume(cluster.options_as(cluster.nodes.admin()), saved)
             .await
             .expect("valid options");
         let open = put(&dfs, "open", b"").await;
@@ -339,7 +339,7 @@ fn next_process_resumes_the_session_without_its_leftovers() {
         let (inherited, mut records) = reopen_records();
         inherited.take_over();
         let saved = SavedSession::new(inherited, &mut records);
-        let dfs = Client::resume(cluster.options(), saved)
+        let dfs = Client::resume(cluster.options_as(cluster.nodes.admin()), saved)
             .await
             .expect("valid options");
         dfs.locks().resume_unlocks();

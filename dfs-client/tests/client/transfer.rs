@@ -223,7 +223,10 @@ async fn upload_resumes_after_its_commit() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     // Without a trash, replacing the content releases its chunks at once.
-    dfs.admin()
+    cluster
+        .connect_admin()
+        .await
+        .admin()
         .trash_retention(Some(Duration::ZERO))
         .await
         .expect("set");

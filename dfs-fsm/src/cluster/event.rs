@@ -272,6 +272,10 @@ event_kinds! {
     ReplicasReclassified "replicas-reclassified" { endangered: u64, missing: u64 }
     /// A reference count underflowed, and garbage collection was halted to protect the data.
     GcHalted "gc-halted" { reason: String }
+    /// A data directory of a storage node only serves reads. Each leader records this once.
+    DiskReadOnly "disk-read-only" { node: NodeId, disk: String }
+    /// An administrator changed something, or a machine joined.
+    Audit "audit" { caller: String, action: String }
 }
 
 /// An entry of the log.

@@ -50,6 +50,7 @@ impl MetaState {
         }
         self.sessions.clear();
         self.sessions_by_client.clear();
+        self.inode_pools.clear();
         self.next_ino += generation * NUMBERS_SKIPPED;
         self.next_session += generation * NUMBERS_SKIPPED;
         self.next_node = self.next_node.saturating_add(NODES_SKIPPED);
@@ -75,7 +76,10 @@ impl MetaState {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, ClusterId, ErrorCode, Uuid};
+    use dfs_common::{
+        ChunkId, ClusterId, CredentialId, ErrorCode, Uuid,
+        credential::{AccessScope, Credential},
+    };
 
     use super::*;
     use crate::{ClusterSettings, Command, CommandBatch, check};
@@ -113,6 +117,7 @@ mod tests {
                 Command::OpenSession {
                     client_id,
                     description: "c".into(),
+                    credential: Credential::client(CredentialId([n; 16]), AccessScope::default()),
                 },
             )
             .unwrap();

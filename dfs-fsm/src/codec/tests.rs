@@ -3,6 +3,7 @@ use std::collections::HashSet;
 use dfs_common::{
     ChunkRef, ClusterId, FileKind, SetAttr, SetTime, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
+    credential::Capability,
 };
 use strum::VariantNames as _;
 
@@ -23,6 +24,7 @@ fn chunk_ref() -> ChunkRef {
         length: 2,
         sha256: [3; 32],
         replicas: [NodeId(5), NodeId(4)].into_iter().collect(),
+        capability: Capability::NONE,
     }
 }
 
@@ -193,6 +195,14 @@ fn commands() -> Vec<Command> {
         Command::OpenSession {
             client_id: Uuid([2; 16]),
             description: "client".into(),
+            credential: dfs_common::credential::Credential::client(
+                dfs_common::CredentialId([3; 16]),
+                dfs_common::credential::AccessScope {
+                    path: "/a/b".parse().unwrap(),
+                    read_only: true,
+                    identity: dfs_common::credential::IdentityMapping::Fixed { uid: 4, gid: 5 },
+                },
+            ),
         },
         Command::CloseSession {
             session: SessionId(0),
@@ -270,6 +280,8 @@ fn commands() -> Vec<Command> {
         AdminAction::Remove { force: false },
         AdminAction::Remove { force: true },
     ];
+    let changes = crate::tests::security::every_change();
+    commands.extend(changes.into_iter().map(Command::Security));
     commands.extend(actions.map(|action| Command::Administer { node: NODE, action }));
     commands.extend(operations().into_iter().map(|op| Command::Mutate {
         session: SessionId(1),

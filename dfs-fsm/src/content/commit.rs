@@ -3,12 +3,12 @@
 //! A commit has two phases. Validation reads the state and applies the edits to a copy of the
 //! content; only this phase can fail. Installation then records the chunks and the new content.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use dfs_common::{
-    Attr, ChunkRef, ChunkSlice, InodeId, SessionId, SetAttr, Timestamp,
+    Attr, ChunkRef, ChunkSlice, CredentialId, InodeId, SessionId, SetAttr, Timestamp,
     attr::CAPABILITY_XATTR,
-    commit::{Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
+    commit::{Edit, FileCommit, NewInode, NewLink},
 };
 
 use crate::{
@@ -17,10 +17,11 @@ use crate::{
     content::{editor::ContentEditor, trash::seconds},
     error::{ApplyError, InvalidChunk, InvalidEdit},
     namespace::{
+        access::{AccessChecker, ReachCache},
         attr::{initial_xattrs, observed_ctime},
         dentry::EntryName,
     },
-    record::{FileContent, Inode, InodeKind, Shared, TrashReason},
+    record::{FileContent, GarbageOrigin, Inode, InodeKind, Shared, TrashReason},
     state::MetaState,
 };
 
@@ -48,15 +49,6 @@ struct CommitLimits {
 }
 
 impl MetaState {
-    pub(crate) fn lease_inodes(&mut self, session: SessionId, count: u32) -> ApplyResult {
-        if !(1..=INODE_LEASE_MAX).contains(&count) {
-            return Err(ApplyError::InvalidLeaseCount { count });
-        }
-        self.session_mut(session)?.has_leased_inodes = true;
-        let first = self.allocate_inodes(count);
-        Ok(CommandReply::InodesLeased { first })
-    }
-
     pub(crate) fn commit_files(
         &mut self,
         now_ns: i64,
@@ -71,9 +63,23 @@ impl MetaState {
             write_quorum: self.write_quorum_of(session),
             copy_budget: self.limits.commit_copy_extents,
         };
+        let record = self.sessions.get(&session).cloned();
+        let record = record.ok_or(ApplyError::SessionExpired { session })?;
+        let credential = &record.credential;
+        // Commits neither move nor unlink an existing inode, and change no directory's permissions.
+        let mut cache = ReachCache::default();
         let files = files.iter().map(|commit| {
-            let validated = self.validate_commit(now_ns, commit, &mut limits)?;
-            self.install_commit(now_ns, commit, validated)
+            let commit = if credential.scope.is_unrestricted() {
+                Cow::Borrowed(commit)
+            } else {
+                let checker =
+                    AccessChecker::with_cache(self, credential, std::mem::take(&mut cache));
+                let authorized = checker.authorize_file(commit);
+                cache = checker.into_cache();
+                authorized?
+            };
+            let validated = self.validate_commit(now_ns, &commit, &mut limits)?;
+            self.install_commit(now_ns, credential.id, &commit, validated)
         });
         Ok(CommandReply::Committed {
             files: files.collect(),
@@ -218,6 +224,7 @@ impl MetaState {
     fn install_commit(
         &mut self,
         now_ns: i64,
+        creator: CredentialId,
         commit: &FileCommit,
         validated: ValidatedCommit<'_>,
     ) -> Result<Attr, ApplyError> {
@@ -226,7 +233,7 @@ impl MetaState {
         let is_new = validated.new_file.is_some();
         if let Some((inode, new)) = validated.new_file {
             self.inodes.insert(ino, Shared::new(inode));
-            self.link_new_file(now_ns, ino, new);
+            self.link_new_file(now_ns, creator, ino, new);
         } else if commit.replace {
             self.trash_replaced_content(now_ns, ino);
             content.created_s = seconds(now_ns);
@@ -262,9 +269,19 @@ impl MetaState {
     }
 
     /// Gives a new, empty file its name, or makes it a trash entry or garbage.
-    fn link_new_file(&mut self, now_ns: i64, ino: InodeId, new: &NewInode) {
+    fn link_new_file(&mut self, now_ns: i64, creator: CredentialId, ino: InodeId, new: &NewInode) {
         let reason = match new.link {
-            NewLink::None => return self.retire_file(now_ns, ino, None),
+            NewLink::None => {
+                // Other credentials may share the reservation of a name that the file had.
+                let origin = match self.check_entry(new.parent, &new.name) {
+                    Ok(()) => GarbageOrigin::Unlinked {
+                        parent: new.parent,
+                        path: self.path_of_entry(new.parent, &new.name),
+                    },
+                    Err(_) => GarbageOrigin::CreatedBy(creator),
+                };
+                return self.discard_file(now_ns, ino, origin);
+            }
             NewLink::Trash => TrashReason::Removed,
             NewLink::Shared if self.dentry(new.parent, &new.name).is_some() => {
                 TrashReason::Replaced
@@ -283,8 +300,7 @@ impl MetaState {
                 return;
             }
         };
-        let entry = self.new_trash_entry(now_ns, ino, new.parent, &new.name, reason);
-        self.retire_file(now_ns, ino, entry);
+        self.retire_file(now_ns, ino, new.parent, &new.name, reason);
     }
 
     /// Stores edited content in its inode, records the uploaded `chunks` and updates the reference

@@ -26,7 +26,9 @@ use crate::{
     command::{ApplyResult, CommandReply},
     error::ApplyError,
     namespace::dentry::EntryName,
-    record::{FileState, Inode, InodeKind, Shared, TrashEntry, TrashReason},
+    record::{
+        FileState, GarbageEntry, GarbageOrigin, Inode, InodeKind, Shared, TrashEntry, TrashReason,
+    },
     state::MetaState,
 };
 
@@ -74,7 +76,7 @@ pub(crate) fn seconds(ns: i64) -> u32 {
 /// Changes.
 impl MetaState {
     /// The trash entry for the content that `ino` has under a name; `None` if it is not to be kept.
-    pub(crate) fn new_trash_entry(
+    fn new_trash_entry(
         &self,
         now_ns: i64,
         ino: InodeId,
@@ -113,19 +115,32 @@ impl MetaState {
             .is_some()
     }
 
-    /// Moves a file that has lost its last name to the trash, or makes it garbage without `entry`.
-    pub(crate) fn retire_file(&mut self, now_ns: i64, ino: InodeId, entry: Option<TrashEntry>) {
-        let state = match entry {
-            Some(entry) => {
-                self.insert_trash(ino, Arc::new(entry));
-                FileState::Trashed
-            }
-            None => {
-                self.insert_garbage(ino, now_ns);
-                FileState::Garbage
-            }
+    /// Moves a file that has lost its last name to the trash, or makes it garbage if it is not to be
+    /// kept.
+    pub(crate) fn retire_file(
+        &mut self,
+        now_ns: i64,
+        ino: InodeId,
+        parent: InodeId,
+        name: &[u8],
+        reason: TrashReason,
+    ) {
+        let Some(entry) = self.new_trash_entry(now_ns, ino, parent, name, reason) else {
+            let path = self.path_of_entry(parent, name);
+            return self.discard_file(now_ns, ino, GarbageOrigin::Unlinked { parent, path });
         };
-        self.move_references(ino, Some(FileState::Linked), Some(state));
+        self.insert_trash(ino, Arc::new(entry));
+        self.move_references(ino, Some(FileState::Linked), Some(FileState::Trashed));
+    }
+
+    /// Makes a file without a name garbage.
+    pub(crate) fn discard_file(&mut self, now_ns: i64, ino: InodeId, origin: GarbageOrigin) {
+        let entry = GarbageEntry {
+            unlinked_ns: now_ns,
+            origin,
+        };
+        self.insert_garbage(ino, entry);
+        self.move_references(ino, Some(FileState::Linked), Some(FileState::Garbage));
     }
 
     /// Copies a file whose content is about to be replaced to a new inode in the trash, unless the
@@ -183,9 +198,9 @@ impl MetaState {
     }
 
     /// Marks a file as garbage. The caller updates the references to its chunks.
-    pub(crate) fn insert_garbage(&mut self, ino: InodeId, unlinked_ns: i64) {
-        self.garbage.insert(ino, unlinked_ns);
-        self.garbage_by_age.insert((unlinked_ns, ino));
+    pub(crate) fn insert_garbage(&mut self, ino: InodeId, entry: GarbageEntry) {
+        self.garbage_by_age.insert((entry.unlinked_ns, ino));
+        self.garbage.insert(ino, entry);
     }
 
     /// Turns trash entries into garbage, and skips other ids.
@@ -198,7 +213,14 @@ impl MetaState {
             };
             files += 1;
             bytes = bytes.saturating_add(self.attr(id).map_or(0, |attr| attr.allocated_bytes));
-            self.insert_garbage(id, entry.at_ns);
+            let garbage = GarbageEntry {
+                unlinked_ns: entry.at_ns,
+                origin: GarbageOrigin::Unlinked {
+                    parent: entry.parent,
+                    path: Arc::clone(&entry.path),
+                },
+            };
+            self.insert_garbage(id, garbage);
             self.move_references(id, Some(FileState::Trashed), Some(FileState::Garbage));
         }
         CommandReply::TrashDropped { files, bytes }
@@ -208,10 +230,10 @@ impl MetaState {
     pub(crate) fn release_inodes(&mut self, inodes: &[InodeId]) -> ApplyResult {
         self.check_gc_running()?;
         for &ino in inodes {
-            let Some(unlinked_ns) = self.garbage.remove(&ino) else {
+            let Some(entry) = self.garbage.remove(&ino) else {
                 continue;
             };
-            self.garbage_by_age.remove(&(unlinked_ns, ino));
+            self.garbage_by_age.remove(&(entry.unlinked_ns, ino));
             self.move_references(ino, Some(FileState::Garbage), None);
             self.inodes.remove(&ino);
         }

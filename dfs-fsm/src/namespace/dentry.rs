@@ -113,7 +113,7 @@ impl Comparable<Entry> for EntryRef<'_> {
 impl MetaState {
     /// Adds a name, which must be free.
     pub(crate) fn insert_dentry(&mut self, parent: InodeId, name: EntryName, ino: InodeId) {
-        self.entry_changed(parent, &name);
+        self.entry_changed(parent, &name, ino);
         let before = self.dentries.insert((parent, name.clone()), ino);
         assert!(
             before.is_none(),
@@ -135,7 +135,7 @@ impl MetaState {
     /// Removes a name, and returns its inode.
     pub(crate) fn remove_dentry(&mut self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
         let ((_, name), ino) = self.dentries.remove_with_key(&EntryRef(parent, name))?;
-        self.entry_changed(parent, &name);
+        self.entry_changed(parent, &name, ino);
         if self
             .inodes
             .get(&ino)

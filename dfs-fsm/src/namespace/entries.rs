@@ -22,7 +22,7 @@ use crate::{
 /// Maximum number of names of one inode, as on ext4.
 const LINK_MAX: u32 = 65_000;
 /// The set-group-id permission bit.
-const S_ISGID: u32 = 0o2000;
+pub(crate) const S_ISGID: u32 = 0o2000;
 
 /// The name, mode and owner of a new inode.
 pub(crate) struct NewEntry<'a> {
@@ -259,8 +259,7 @@ impl MetaState {
         if attr.nlink == 0 && attr.kind != FileKind::File {
             self.inodes.remove(&ino);
         } else if attr.nlink == 0 && decremented.is_some() {
-            let entry = self.new_trash_entry(now_ns, ino, parent, name, reason);
-            self.retire_file(now_ns, ino, entry);
+            self.retire_file(now_ns, ino, parent, name, reason);
         }
         Ok(attr)
     }

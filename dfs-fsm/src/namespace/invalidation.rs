@@ -14,6 +14,8 @@ pub enum Invalidation {
         parent: InodeId,
         /// The name in it.
         name: EntryName,
+        /// The inode that got or lost the name.
+        ino: InodeId,
     },
     /// The attributes or the content of an inode changed, or it was deleted with its last name.
     /// Releasing an unlinked file is not reported, because no client has it open.
@@ -21,10 +23,11 @@ pub enum Invalidation {
 }
 
 impl MetaState {
-    pub(crate) fn entry_changed(&mut self, parent: InodeId, name: &EntryName) {
+    pub(crate) fn entry_changed(&mut self, parent: InodeId, name: &EntryName, ino: InodeId) {
         self.changes.push(Invalidation::Entry {
             parent,
             name: name.clone(),
+            ino,
         });
     }
 

@@ -169,16 +169,19 @@ impl SnapshotLoader {
                 id,
                 client_id,
                 description,
+                credential,
                 opened_ns,
                 acked,
                 has_leased_inodes,
                 earlier_write_quorum,
             } => {
                 ensure(id.0 < state.next_session, "session id was never assigned")?;
+                let client = (credential.id, client_id);
                 let session = SessionRecord {
                     id,
                     client_id,
                     description,
+                    credential,
                     opened_ns,
                     acked,
                     has_leased_inodes,
@@ -187,7 +190,7 @@ impl SnapshotLoader {
                 };
                 state.sessions.insert(id, Arc::new(session));
                 ensure(
-                    state.sessions_by_client.insert(client_id, id).is_none(),
+                    state.sessions_by_client.insert(client, id).is_none(),
                     "two sessions have the same client id",
                 )
             }
@@ -290,6 +293,7 @@ impl SnapshotLoader {
                 Ok(())
             }
             SnapshotRecord::Event(event) => state.events.restore(event),
+            SnapshotRecord::Security(record) => state.security.restore(record),
             SnapshotRecord::Restored(restored) => {
                 state.restored = Some(restored);
                 Ok(())
@@ -306,15 +310,20 @@ impl SnapshotLoader {
                 by_ns > 0 && state.clock_jumps.insert(to_ns, by_ns).is_none(),
                 "invalid clock jump",
             ),
+            SnapshotRecord::InodePool { credential, pool } => ensure(
+                pool.is_below(state.next_ino)
+                    && state.inode_pools.insert(credential, pool).is_none(),
+                "invalid pool of inode numbers",
+            ),
             SnapshotRecord::End { .. } => Ok(()),
             SnapshotRecord::Trashed { id, entry } => {
                 ensure(!state.trash.contains_key(&id), "duplicate trash entry")?;
                 state.insert_trash(id, entry);
                 ensure(state.inodes.is_empty(), "trash entry after the inodes")
             }
-            SnapshotRecord::Garbage { ino, unlinked_ns } => {
+            SnapshotRecord::Garbage { ino, entry } => {
                 ensure(!state.garbage.contains_key(&ino), "duplicate garbage")?;
-                state.insert_garbage(ino, unlinked_ns);
+                state.insert_garbage(ino, entry);
                 Ok(())
             }
         }
@@ -463,6 +472,7 @@ impl SnapshotLoader {
             "a trash entry or garbage is not an unlinked file",
         )?;
         state.rebuild_chunk_stats();
+        state.security.update_bundle_version();
         Ok(state)
     }
 }

@@ -1,9 +1,11 @@
 //! A state with short helpers for commands. After every command, all invariants are checked.
 
 use dfs_common::{
-    Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, ErrorCode, Extent, InodeId, NodeId, SessionId,
-    Timestamp, Uuid,
+    Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, CredentialId, ErrorCode, Extent, InodeId,
+    NodeId, SessionId, Timestamp, Uuid,
     commit::{Edit, FileCommit, NewInode, NewLink},
+    credential::Capability,
+    credential::{AccessScope, Credential},
     layout::Replicas,
     node::NodeLiveness,
 };
@@ -19,6 +21,10 @@ pub(super) const ROOT: InodeId = InodeId::ROOT;
 /// The birth time of new files.
 pub(super) const BTIME: Timestamp = Timestamp::from_ns(500);
 
+pub(super) fn unrestricted() -> Credential {
+    Credential::client(CredentialId([0xc1; 16]), AccessScope::default())
+}
+
 pub(super) fn chunk_id(n: u8) -> ChunkId {
     ChunkId([n; 32])
 }
@@ -30,6 +36,7 @@ pub(super) fn stored(n: u8, nodes: &[u32]) -> ChunkRef {
         length: CHUNK_SIZE,
         sha256: [n; 32],
         replicas: replicas(nodes),
+        capability: Capability::NONE,
     }
 }
 
@@ -277,9 +284,14 @@ impl Fixture {
     }
 
     pub(super) fn session(&mut self, n: u8) -> SessionId {
+        self.session_of(&unrestricted(), n)
+    }
+
+    pub(super) fn session_of(&mut self, credential: &Credential, n: u8) -> SessionId {
         match self.must(Command::OpenSession {
             client_id: Uuid([n; 16]),
             description: "test".into(),
+            credential: credential.clone(),
         }) {
             CommandReply::Session { session } => session,
             other => panic!("{other:?}"),

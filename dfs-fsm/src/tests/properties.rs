@@ -332,6 +332,7 @@ impl History {
         let command = Command::OpenSession {
             client_id: dfs_common::Uuid([u8::try_from(n).expect("few") + 1; 16]),
             description: "test".into(),
+            credential: unrestricted(),
         };
         self.history.push(CommandBatch {
             now_ns: self.fixture.now_ns,

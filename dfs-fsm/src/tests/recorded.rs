@@ -18,9 +18,10 @@ use std::{
 };
 
 use dfs_common::{
-    FileKind, NodeId, SetAttr, SetTime, Timestamp,
+    CredentialId, FileKind, NodeId, SetAttr, SetTime, Timestamp,
     checksum::crc32c,
     commit::{Edit, NewLink},
+    credential::{AccessScope, Credential, IdentityMapping},
     node::NodeLiveness,
 };
 use serde::{
@@ -30,10 +31,10 @@ use serde::{
 };
 use strum::VariantNames as _;
 
-use super::{fixture::*, nodes::register};
+use super::{fixture::*, nodes::register, security::every_change};
 use crate::{
     AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, EventKind, FEATURE_VERSION_MAX, FsOp,
-    MetaState, RebalanceChange, RepairLimits, RestoreInfo,
+    MetaState, RebalanceChange, RepairLimits, RestoreInfo, SecurityChange,
     cluster::event::EVENTS_MAX,
     codec::{decode_batch, encode_batch},
     snapshot::SnapshotRecord,
@@ -155,6 +156,10 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         Command::Rebalance { change } => Some(change),
         _ => None,
     });
+    let security_changes = commands.iter().filter_map(|command| match command {
+        Command::Security(change) => Some(change),
+        _ => None,
+    });
     let recorded_events = commands.iter().filter_map(|command| match command {
         Command::RecordEvents { events } => Some(events),
         _ => None,
@@ -164,6 +169,7 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         missing(FsOp::VARIANTS, ops),
         missing(AdminAction::VARIANTS, actions),
         missing(RebalanceChange::VARIANTS, rebalances),
+        missing(SecurityChange::VARIANTS, security_changes),
         missing(variants::<EventKind>(), recorded_events.flatten()),
         (0..)
             .zip(variants::<SnapshotRecord>())
@@ -451,7 +457,14 @@ fn script() -> Vec<CommandBatch> {
         },
     });
 
-    let c = fixture.session(3);
+    let scope = AccessScope {
+        path: "/dir".parse().expect("valid"),
+        read_only: false,
+        identity: IdentityMapping::RootSquash,
+    };
+    let c = fixture.session_of(&Credential::client(CredentialId([3; 16]), scope), 3);
+    fixture.publish(c, dir, "restricted", &[]);
+    fixture.code(c, mkdir(ROOT, "outside"));
     fixture.must(Command::CloseSession { session: b });
     fixture.must(Command::ExpireSessions { sessions: vec![c] });
     fixture.batches.push(CommandBatch {
@@ -503,6 +516,9 @@ fn script() -> Vec<CommandBatch> {
         while fixture.state.is_reclassifying() {
             fixture.must(Command::Reclassify);
         }
+    }
+    for change in every_change() {
+        fixture.must(Command::Security(change));
     }
     fixture.batches
 }

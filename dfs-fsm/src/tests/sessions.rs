@@ -85,6 +85,7 @@ fn one_client_has_one_session_until_it_ends() {
     fixture.must(Command::OpenSession {
         client_id: Uuid([7; 16]),
         description,
+        credential: unrestricted(),
     });
     assert!(
         fixture

@@ -329,7 +329,11 @@ impl Dispatcher {
 
 #[cfg(test)]
 mod tests {
-    use dfs_rpc::RequestId;
+    use dfs_common::credential::{AccessScope, Role};
+    use dfs_rpc::{
+        RequestId,
+        security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer},
+    };
     use dfs_vfs::{CheckpointLog, MountOptions};
     use fuser::INodeNo;
     use tokio::{sync::oneshot, time::timeout};
@@ -339,8 +343,12 @@ mod tests {
     const DEADLINE: Duration = Duration::from_millis(10);
 
     async fn dispatcher(outage: OutagePolicy) -> Arc<Dispatcher> {
-        // Nothing is sent to the cluster.
-        let options = dfs_client::Options::new(vec!["127.0.0.1:1".to_owned()]);
+        // No request needs the cluster.
+        let issuer = CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT).expect("generated");
+        let credentials = issuer
+            .issue("test", Role::Client, AccessScope::default(), Vec::new())
+            .expect("issued");
+        let options = dfs_client::Options::new(vec!["127.0.0.1:1".to_owned()], credentials);
         let dfs = Client::connect_lazy(options).await.expect("valid options");
         let fs = FileSystem::new(
             dfs.clone(),

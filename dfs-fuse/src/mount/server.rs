@@ -12,6 +12,7 @@ use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 use super::{
     channel::{FORMAT, MountInfo, ServerEvent, SupervisorChannel, TakeoverState},
     detach, device, device_of, find_root, open_socket, request, sessions, set_read_ahead,
+    target::MountTarget,
 };
 use crate::{
     config::{Args, Visibility},
@@ -57,9 +58,12 @@ impl MountContext<'_> {
         &self,
         checkpoint: Option<Arc<RecordFile>>,
     ) -> anyhow::Result<RunningMount> {
+        let options = self.dfs.options();
+        let scope = options.credentials.credential().scope;
+        let target = MountTarget::new(self.args, &options.meta, &scope)?;
         // Even a hard mount must not hang before it exists.
         let limit = self.args.client.deadline.0 * 2;
-        let root = timeout(limit, find_root(self.dfs, &self.args.subtree))
+        let root = timeout(limit, find_root(self.dfs, &target.subtree))
             .await
             .context("cannot read the directory to be mounted")??;
         let fs = self.file_system(root, checkpoint.clone());
@@ -67,7 +71,11 @@ impl MountContext<'_> {
         let dispatcher = self.dispatcher(&fs, ReplayPolicy::IdempotentOnly);
         let adapter = self.adapter(&fs, &dispatcher);
         let mut status = self.status_source(&fs, &dispatcher, 0);
-        let request = request(self.args, self.mountpoint);
+        let request = device::MountRequest {
+            source: target.source,
+            read_only: target.read_only,
+            ..request(self.args, self.mountpoint)
+        };
         let mount = move || -> anyhow::Result<_> {
             let connection = device::attach(&request)?;
             let init = sessions::read_init(&connection).context("cannot read FUSE_INIT")?;

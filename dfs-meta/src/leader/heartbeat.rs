@@ -203,6 +203,10 @@ fn record_status(leader: &Leader, heartbeat: &Heartbeat) {
     if is_first && heartbeat.chunk_count < recorded_chunks {
         leader.chunk_reports.rescan(node);
     }
+    for disk in leader.volumes.newly_read_only(node, &heartbeat.disks) {
+        tracing::warn!(%node, disk, "a volume of a storage node is read-only");
+        leader.events.record(EventKind::DiskReadOnly { node, disk });
+    }
     // The failure event itself may have gone to the previous leader.
     if leader.volumes.update(
         node,
@@ -525,6 +529,13 @@ fn collect_commands(
     leader.term.ensure_active()?;
 
     let delete_max = leader.term.settings().delete_page;
+    // Deletions on a read-only volume stay pending. If every page began with them, they would
+    // starve the deletions on the node's other volumes.
+    let first = if leader.volumes.has_read_only(node) {
+        ChunkId(rand::random())
+    } else {
+        ChunkId([0; 32])
+    };
     let mut delete: Vec<ChunkId> = leader.term.read_local(|metadata| {
         // After a restore an older backup may still be needed, and it may reference these chunks.
         // After a refcount underflow, a file may still reference them.
@@ -533,8 +544,12 @@ fn collect_commands(
         } else {
             0
         };
-        metadata
+        let below_first = metadata
             .pending_deletes(node)
+            .take_while(|(chunk, _)| *chunk < first);
+        metadata
+            .pending_deletes_from(node, first)
+            .chain(below_first)
             .take(limit)
             .map(|(chunk, _)| chunk)
             .collect()

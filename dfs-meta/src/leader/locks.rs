@@ -5,12 +5,18 @@
 //! client may already hold the lock. Unlocks during that time are kept and replayed, because the
 //! session's report may predate them.
 
-use std::{collections::HashSet, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use dfs_common::{
     InodeId, SessionId,
     lock::{Lock, LockClass, LockTable},
 };
+use dfs_fsm::AccessChecker;
 use dfs_proto::status::RpcError;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, futures::Notified};
@@ -19,6 +25,9 @@ use super::{LeaderError, term::LeaderTerm};
 
 /// Maximum number of locks over all sessions. A lock takes about 100 bytes.
 const LOCKS_MAX: usize = 1 << 20;
+/// Maximum number of locks over all sessions of a restricted credential. Unlocks that split a lock
+/// may exceed it by as many again.
+const RESTRICTED_LOCKS_MAX: usize = 1 << 14;
 /// Number of wait queues; far more than the number of files that are contended at one time.
 const WAIT_QUEUES: usize = 256;
 
@@ -117,6 +126,15 @@ impl LockManager {
         }
     }
 
+    /// Returns the number of locks of each session that holds any.
+    pub(crate) fn counts(&self) -> HashMap<SessionId, u64> {
+        let mut counts = HashMap::new();
+        for (_, lock) in self.state.lock().table.iter() {
+            *counts.entry(lock.owner.session).or_default() += 1;
+        }
+        counts
+    }
+
     /// Acquires a lock, waiting up to `timeout`. Returns the conflicting lock if that fails.
     pub(crate) async fn lock(
         &self,
@@ -141,7 +159,9 @@ impl LockManager {
 
     fn try_lock(&self, ino: InodeId, request: Lock) -> Result<Option<Lock>, LeaderError> {
         let mut state = self.recovered_state()?;
-        if state.table.len() >= LOCKS_MAX {
+        if state.table.len() >= LOCKS_MAX
+            || self.restricted_count(&state, request.owner.session) >= RESTRICTED_LOCKS_MAX
+        {
             return Err(LeaderError::TooManyLocks);
         }
         // flock(2) releases the owner's existing lock before it converts it.
@@ -164,9 +184,29 @@ impl LockManager {
     /// Releases what the owner of `lock` holds in its range.
     pub(crate) async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<(), RpcError> {
         self.term.read_linearizable(|_| ()).await?;
-        self.state.lock().unlock(ino, lock);
+        let mut state = self.state.lock();
+        let may_split = lock.start > 0 && lock.end < u64::MAX;
+        if may_split
+            && self.restricted_count(&state, lock.owner.session) >= 2 * RESTRICTED_LOCKS_MAX
+        {
+            return Err(LeaderError::TooManyLocks.into());
+        }
+        state.unlock(ino, lock);
+        drop(state);
         self.waiters.wake(ino);
         Ok(())
+    }
+
+    /// Returns the number of locks of the session's credential if that is restricted, and else 0.
+    fn restricted_count(&self, state: &LockState, session: SessionId) -> usize {
+        self.term.read_local(|metadata| {
+            metadata
+                .restricted_credential(session)
+                .map_or(0, |credential| {
+                    let sessions = metadata.sessions_of(credential.id);
+                    sessions.map(|session| state.table.len_of(session)).sum()
+                })
+        })
     }
 
     /// Locks the state, provided that the locks of all sessions are known.
@@ -187,8 +227,24 @@ impl LockManager {
     }
 
     /// Restores the locks that `session` held under the previous leader.
-    pub(super) fn recover(&self, session: SessionId, locks: Vec<(InodeId, Lock)>) {
-        let conflicts = self.state.lock().recover(session, locks);
+    pub(super) fn recover(&self, session: SessionId, mut locks: Vec<(InodeId, Lock)>) {
+        let mut state = self.state.lock();
+        if state.recovered.contains(&session) {
+            return;
+        }
+        let room = RESTRICTED_LOCKS_MAX.saturating_sub(self.restricted_count(&state, session));
+        self.term
+            .read_local(|metadata| match metadata.session(session) {
+                Some(record) if record.credential.scope.is_unrestricted() => {}
+                Some(record) => {
+                    let checker = AccessChecker::new(metadata, &record.credential);
+                    locks.truncate(room);
+                    locks.retain(|(ino, lock)| checker.check_lock(*ino, lock.kind).is_ok());
+                }
+                None => locks.clear(),
+            });
+        let conflicts = state.recover(session, locks);
+        drop(state);
         for (ino, lock) in conflicts {
             tracing::warn!(
                 %session,

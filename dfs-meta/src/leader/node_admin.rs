@@ -556,6 +556,7 @@ mod tests {
         commands.push(Command::OpenSession {
             client_id: Uuid([1; 16]),
             description: String::new(),
+            credential: crate::test_support::unrestricted(),
         });
         let file = new_file(InodeId(2), InodeId::ROOT, b"f\xfc", NewLink::Exclusive);
         let files = vec![append_chunks(file, &[ChunkId([9; 32])], &[1, 2, 3])];

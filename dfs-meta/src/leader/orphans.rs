@@ -114,7 +114,13 @@ impl OrphanCollector {
     /// Reports that `session` will never commit `upload`, so that its orphans can be deleted
     /// without a grace period. Never waits for a planner.
     pub(crate) fn notify_abandoned(&self, session: SessionId, upload: FileId) {
-        let ownership = if self.sessions.unpin_upload(session, upload) {
+        let was_pinned = self.sessions.unpin_upload(session, upload);
+        // A hostile client could pin another client's upload before that client does.
+        let is_trusted = self.term.read_local(|metadata| {
+            let record = metadata.session(session);
+            record.is_some_and(|record| record.credential.scope.is_unrestricted())
+        });
+        let ownership = if was_pinned && is_trusted {
             UploadOwnership::Verified
         } else {
             UploadOwnership::Unverified

@@ -81,6 +81,11 @@ impl ReservationManager {
         }
     }
 
+    /// Returns whether `session` has a share in a reservation for `ino`.
+    pub(crate) fn holds(&self, session: SessionId, ino: InodeId) -> bool {
+        self.table.lock().holds(session, ino)
+    }
+
     /// Ends the share of `session` in all reservations. A renewal can restore them.
     pub(super) fn abandon_all(&self, session: SessionId) {
         self.table.lock().abandon_all(session);

@@ -5,11 +5,11 @@ pub mod table;
 use std::{sync::Arc, time::Instant};
 
 use dfs_common::{FileId, InodeId, SessionId, commit::NameReservation, id::Pin, lock::Lock};
-use dfs_fsm::{Command, MetaState};
+use dfs_fsm::{AccessChecker, Command, MetaState};
 use dfs_proto::status::RpcError;
 use parking_lot::{Mutex, MutexGuard};
 
-use self::table::{FileUser, PinReport, PinSnapshot, SessionTable};
+use self::table::{FileUser, PINS_MAX, PinReport, PinSnapshot, SessionTable};
 use super::{
     LeaderError, locks::LockManager, pause::PauseDetector, reservations::ReservationManager,
     term::LeaderTerm,
@@ -61,8 +61,14 @@ impl SessionManager {
 
     /// Adds a new session with its initial pins. It holds no locks.
     pub(crate) fn opened(&self, session: SessionId, pins: Vec<Pin>) -> Result<(), LeaderError> {
+        let mut report = PinReport {
+            full: true,
+            pins,
+            ..PinReport::default()
+        };
+        self.apply_scope(session, &mut report)?;
         let (mut state, now) = self.lock();
-        state.table.opened(session, pins, now)?;
+        state.table.opened(session, report.pins, now)?;
         drop(state);
         self.locks.recover(session, Vec::new());
         Ok(())
@@ -89,11 +95,12 @@ impl SessionManager {
     pub(crate) async fn renew(
         &self,
         session: SessionId,
-        report: PinReport,
+        mut report: PinReport,
         locks: Vec<(InodeId, Lock)>,
         reservations: &[NameReservation],
     ) -> Result<bool, RpcError> {
         self.term.check_session(session).await?;
+        self.apply_scope(session, &mut report)?;
         let is_full = report.full;
         let (mut state, now) = self.lock();
         let captured = report.captured(now);
@@ -107,6 +114,42 @@ impl SessionManager {
         Ok(need_full || is_awaited)
     }
 
+    /// Keeps the report of a restricted credential from affecting other clients. Garbage collection
+    /// and the recovery of locks wait for complete and recent reports of all sessions.
+    fn apply_scope(&self, session: SessionId, report: &mut PinReport) -> Result<(), LeaderError> {
+        let snapshot = self.term.read_local(|metadata| {
+            let credential = metadata.restricted_credential(session)?;
+            Some((credential.clone(), metadata.clone()))
+        });
+        let Some((credential, metadata)) = snapshot else {
+            return Ok(());
+        };
+        let lease = self.term.settings().session_lease;
+        {
+            let table = &self.state.lock().table;
+            if !report.full
+                && !table.has_full_pins(session)
+                && self.term.started().elapsed() > lease
+            {
+                return Err(LeaderError::SessionExpired { session });
+            }
+            let others = metadata
+                .sessions_of(credential.id)
+                .filter(|other| *other != session || !report.full);
+            let retained: usize = others.map(|other| table.pin_count(other)).sum();
+            if retained + report.pins.len() > PINS_MAX {
+                return Err(LeaderError::TooManyPins { limit: PINS_MAX });
+            }
+        }
+        report.age = report.age.min(lease);
+        let checker = AccessChecker::new(&metadata, &credential);
+        report.pins.retain(|pin| match pin {
+            Pin::Inode(ino) => !checker.is_outside(*ino),
+            Pin::Upload(upload) => !checker.is_outside(upload.ino()),
+        });
+        Ok(())
+    }
+
     /// Removes the pin of `session` on an upload. Returns whether the session had the pin.
     pub(super) fn unpin_upload(&self, session: SessionId, upload: FileId) -> bool {
         self.state.lock().table.unpin(session, Pin::Upload(upload))
@@ -115,6 +158,11 @@ impl SessionManager {
     /// Returns the sessions that have the file `ino` open, sorted by id.
     pub(crate) fn users(&self, ino: InodeId) -> Vec<FileUser> {
         self.state.lock().table.users(ino)
+    }
+
+    /// Returns the number of files that `session` has open, as of its last renewal.
+    pub(crate) fn open_files(&self, session: SessionId) -> u64 {
+        self.state.lock().table.open_files(session) as u64
     }
 
     /// Returns the number of files with uncommitted uploads, as of the last renewals.

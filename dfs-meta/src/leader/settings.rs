@@ -52,6 +52,8 @@ pub struct LeaderSettings {
     /// How long the nodes of a chunk must have been in their current state before an excess replica
     /// is deleted, because a node that has returned may fail again.
     pub trim_grace: Duration,
+    /// If set, the leader makes this the lifetime of the cluster's certificates.
+    pub certificate_lifetime: Option<Duration>,
     /// Limits of repair.
     pub repair: RepairSettings,
     /// Thresholds and limits of compaction.
@@ -134,6 +136,7 @@ impl Default for LeaderSettings {
             placement_ttl: Duration::from_secs(10),
             reserve_bytes: 0,
             trim_grace: Duration::from_secs(60),
+            certificate_lifetime: None,
             repair: RepairSettings::default(),
             compaction: CompactionSettings::default(),
         }

@@ -87,7 +87,10 @@ impl VolumeTable {
             });
         entry.reports = reports;
         entry.executed_command = executed_command;
-        self.last_command = self.last_command.max(executed_command);
+        // No leader issues larger ids, and adopting one would make the next id overflow.
+        if i64::try_from(executed_command).is_ok() {
+            self.last_command = self.last_command.max(executed_command);
+        }
         if entry
             .command
             .is_some_and(|command| command.seq == executed_command)
@@ -127,11 +130,29 @@ impl VolumeTable {
         new_events
     }
 
-    /// Returns whether no volume of `node` has recovered within `grace`. A flapping volume must not
-    /// cause replicas elsewhere to be trimmed.
+    /// Returns the volumes of `node` that were read-only in its last heartbeat.
+    fn read_only(&self, node: NodeId) -> impl Iterator<Item = &DiskReport> {
+        let entry = self.nodes.get(&node).into_iter();
+        entry
+            .flat_map(|entry| &entry.reports)
+            .filter(|disk| disk.read_only)
+    }
+
+    /// Returns the paths of the volumes that are read-only in `reports`, but were not before.
+    fn newly_read_only(&self, node: NodeId, reports: &[DiskReport]) -> Vec<String> {
+        reports
+            .iter()
+            .filter(|disk| disk.read_only && self.read_only(node).all(|old| old.id != disk.id))
+            .map(|disk| disk.path.clone())
+            .collect()
+    }
+
+    /// Returns whether no volume of `node` is read-only or has recovered within `grace`. Neither
+    /// kind may cause replicas elsewhere to be trimmed, and a read-only one cannot delete its own.
     fn is_stable(&self, node: NodeId, grace: Duration, now: Instant) -> bool {
         let recovered = self.nodes.get(&node).and_then(|entry| entry.recovered_at);
         recovered.is_none_or(|at| now.saturating_duration_since(at) >= grace)
+            && self.read_only(node).next().is_none()
     }
 
     /// Returns the scrub command that `node` has not executed yet.
@@ -178,7 +199,17 @@ impl VolumeMonitor {
         events
     }
 
-    /// Returns whether no volume of `node` has recovered within `grace`.
+    /// Returns the paths of the volumes that have become read-only since the previous heartbeat to
+    /// this leader. Call this before [`Self::update`].
+    pub(super) fn newly_read_only(&self, node: NodeId, reports: &[DiskReport]) -> Vec<String> {
+        self.table.lock().newly_read_only(node, reports)
+    }
+
+    pub(super) fn has_read_only(&self, node: NodeId) -> bool {
+        self.table.lock().read_only(node).next().is_some()
+    }
+
+    /// Returns whether no volume of `node` is read-only or has recovered within `grace`.
     pub(super) fn is_stable(&self, node: NodeId, grace: Duration) -> bool {
         self.table.lock().is_stable(node, grace, Instant::now())
     }
@@ -241,7 +272,10 @@ impl VolumeMonitor {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{Uuid, disk_report::ScrubPass};
+    use dfs_common::{
+        Uuid,
+        disk_report::{ScrubPass, ScrubReport},
+    };
 
     use super::*;
 
@@ -294,6 +328,35 @@ mod tests {
     }
 
     #[test]
+    fn read_only_volume_is_announced_once_and_prevents_trims() {
+        let mut disks = VolumeTable::default();
+        let node = NodeId(1);
+        let mut heartbeat = |read_only| {
+            let reports = vec![DiskReport {
+                id: Uuid([1; 16]),
+                path: "/d".into(),
+                failure: None,
+                read_only,
+                capacity_bytes: 0,
+                used_bytes: 0,
+                chunk_count: 0,
+                quarantined: (0, 0),
+                scrub: ScrubReport::default(),
+                file_system: None,
+                sync_latency_ms: 0,
+            }];
+            let announced = disks.newly_read_only(node, &reports).len();
+            assert!(!disks.update(node, reports, 0), "no replica is lost");
+            let is_stable = disks.is_stable(node, Duration::ZERO, Instant::now());
+            (announced, is_stable)
+        };
+        assert_eq!(
+            [false, true, true, false, true].map(&mut heartbeat),
+            [(0, true), (1, false), (0, false), (0, true), (1, false)]
+        );
+    }
+
+    #[test]
     fn scrub_command_is_repeated_until_executed() {
         let mut disks = VolumeTable::new(6);
         let node = NodeId(1);
@@ -309,5 +372,7 @@ mod tests {
         // The node has executed a command of an earlier leader whose clock was ahead.
         disks.update(node, vec![], 20);
         assert_eq!(disks.issue_command(ScrubAction::Resume, &[node]), 21);
+        disks.update(node, vec![], u64::MAX);
+        assert_eq!(disks.issue_command(ScrubAction::Pause, &[node]), 22);
     }
 }

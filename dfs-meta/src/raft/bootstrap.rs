@@ -37,7 +37,7 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_common::ClusterId;
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_fsm::Command;
+use dfs_fsm::{Command, SecurityChange};
 use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 use dfs_rpc::transport::check_address;
 use futures::future::join_all;
@@ -500,13 +500,16 @@ async fn init_cluster(core: Arc<RaftNodeState>) {
         {
             let retention_ns =
                 i64::try_from(core.settings.trash_retention.as_nanos()).unwrap_or(i64::MAX);
-            let commands = vec![
+            let mut commands = vec![
                 Command::InitCluster {
                     cluster_id: ClusterId::random(),
                     settings: core.settings.cluster,
                 },
                 Command::SetTrashRetention { retention_ns },
             ];
+            // The leader's `security` task reports a malformed bundle.
+            let seed = SecurityChange::try_from(core.credentials.trust_bundle());
+            commands.extend(seed.map(Command::Security));
             let result = tokio::select! {
                 () = core.cancel.cancelled() => return,
                 result = proposer::init_cluster(&core, raft, commands) => result,

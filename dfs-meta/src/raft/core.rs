@@ -11,6 +11,7 @@ use std::{
 
 use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_rpc::security::{Credentials, Dialer};
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use parking_lot::Mutex;
 use tokio::{
@@ -48,6 +49,7 @@ pub(crate) enum Phase {
 /// The components of the local Raft node, and the signals between its tasks.
 pub(crate) struct RaftNodeState {
     pub(super) settings: RaftSettings,
+    pub(super) credentials: Credentials,
     /// Random id that distinguishes this process from others that claim to be the same node.
     pub(super) incarnation: u64,
     pub(super) dir: Arc<DataDir>,
@@ -88,6 +90,7 @@ pub(crate) struct RaftNodeState {
 impl RaftNodeState {
     pub(super) fn new(
         settings: RaftSettings,
+        credentials: Credentials,
         dir: DataDir,
         log: LogStore,
         state_machine: StateMachine,
@@ -97,7 +100,8 @@ impl RaftNodeState {
         let cluster = Arc::new(ClusterIdentity::new(dir.cluster(), dir.epoch()));
         Self {
             incarnation: rand::random(),
-            peers: Peers::new(cluster.clone(), &settings),
+            peers: Peers::new(cluster.clone(), &settings, Dialer::to_meta(&credentials)),
+            credentials,
             dir: Arc::new(dir),
             cluster,
             log,

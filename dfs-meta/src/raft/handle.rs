@@ -2,10 +2,12 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use dfs_common::{ClusterId, ErrorCode, SessionId, disk_report::FileSystemUsage};
+use dfs_common::{ClusterId, CredentialId, ErrorCode, SessionId, disk_report::FileSystemUsage};
 use dfs_daemon::atomic_file;
 use dfs_fsm::{ApplyResult, Command, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_rpc::security::Credentials;
+use futures::future::join_all;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::{mpsc, watch};
 
@@ -330,6 +332,29 @@ impl RaftHandle {
             }
         };
         membership.nodes().map(describe).collect()
+    }
+
+    /// Returns the credentials of this node.
+    #[must_use]
+    pub fn credentials(&self) -> &Credentials {
+        &self.core.credentials
+    }
+
+    /// Asks every member for the id of its credential. Returns the members' names, each with `None`
+    /// if it does not respond within a second.
+    pub async fn member_credentials(&self) -> Vec<(String, Option<CredentialId>)> {
+        let core = &self.core;
+        let membership = core.membership();
+        let probes = membership.nodes().map(|(id, node)| async move {
+            let credential = if *id == core.settings.me.raft_id {
+                Some(core.credentials.credential().id)
+            } else {
+                let response = members::probe(core, *id, node).await;
+                response.and_then(|response| CredentialId::from_slice(&response.credential_id))
+            };
+            (node.name.clone(), credential)
+        });
+        join_all(probes).await
     }
 
     /// Triggers a snapshot, and returns the index of the last applied entry.

@@ -25,11 +25,11 @@ const INODES_PER_ENTRY: u64 = 100;
 /// default). Loading a snapshot of a hundred million files takes minutes.
 const CATCH_UP_LOG_FACTOR: u64 = 16;
 
-/// How to compact a log that has grown too long. A few entries can be too large, because the commit
-/// of a large file takes megabytes.
+/// How to compact a log that has grown too long or has an unreadable entry. A few entries can be
+/// too large, because the commit of a large file takes megabytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Compaction {
-    /// Write a snapshot, because most of the log is newer than the last one.
+    /// Write a snapshot, because the last one does not cover the entries to be purged.
     Snapshot,
     /// Purge the entries that the snapshot covers but that were retained for lagging followers.
     Purge,
@@ -40,6 +40,17 @@ impl Compaction {
     /// snapshot.
     pub(super) fn due(core: &RaftNodeState, applied: u64, snapshot: u64) -> Option<Self> {
         let log = &core.log;
+        if let Some(unreadable) = log.unreadable_index()
+            && log.purged_index() < Some(unreadable)
+            && applied >= unreadable
+        {
+            // Index 0 also stands for the absence of a snapshot.
+            return Some(if snapshot >= unreadable.max(1) {
+                Self::Purge
+            } else {
+                Self::Snapshot
+            });
+        }
         let bytes_max = core.settings.log_bytes_max;
         // A member that installs a snapshot needs the entries after it next. Without them it would
         // need another snapshot, and under load might never catch up.
@@ -108,6 +119,7 @@ impl ServingState {
 pub(crate) async fn run(core: Arc<RaftNodeState>, raft: Raft) {
     let mut metrics = raft.metrics();
     let mut confirmed = core.confirmed.subscribe();
+    let mut unreadable = core.log.watch_unreadable();
     let mut last = ServingState::default();
     // The last request, with the snapshot index and log length at that time. It is repeated when
     // these change, because openraft ignores requests while it writes a snapshot.
@@ -152,6 +164,7 @@ pub(crate) async fn run(core: Arc<RaftNodeState>, raft: Raft) {
             () = core.cancel.cancelled() => return,
             changed = metrics.changed() => changed.is_ok(),
             changed = confirmed.changed() => changed.is_ok(),
+            changed = unreadable.changed() => changed.is_ok(),
             () = core.snapshot_unreadable.notified() => {
                 core.state_machine.mark_snapshot_unreadable();
                 // This fails only when the node is stopping.

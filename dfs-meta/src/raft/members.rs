@@ -131,8 +131,8 @@ impl CurrentMembership {
                 return Some(*id);
             }
             let response = probe(core, *id, self.nodes.get(id)?).await?;
-            let is_near =
-                response.last_log_index + LAG_ENTRIES_MAX >= core.log.last_index().unwrap_or(0);
+            let is_near = response.last_log_index.saturating_add(LAG_ENTRIES_MAX)
+                >= core.log.last_index().unwrap_or(0);
             (response.ready && is_near).then_some(*id)
         });
         let up: BTreeSet<RaftId> = join_all(asked).await.into_iter().flatten().collect();

@@ -12,7 +12,7 @@ use dfs_fsm::decode_exact;
 use dfs_proto::status::RpcError;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
 use openraft::{
-    RaftNetworkFactory, RaftNetworkV2,
+    LogIdOptionExt as _, RaftNetworkFactory, RaftNetworkV2,
     errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{Backoff, RPCOption, stream_append_sequential},
     raft::{
@@ -29,7 +29,7 @@ use super::{
     snapshot_transfer::{self, SendError},
     types::{MetaNode, RaftId, Snapshot, TypeConfig, Vote},
 };
-use crate::store::SnapshotFile;
+use crate::{store::SnapshotFile, wal::LogStore};
 
 /// Delay after a failed call. It is constant so that a restarted follower catches up promptly.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -146,6 +146,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let Some(first) = input.next().await else {
                     return Ok(futures::stream::empty().boxed());
                 };
+                // openraft neither purges entries that a stream still needs nor switches to a
+                // snapshot until the stream fails. An open stream is ended, and fails when reopened.
+                let log = self.core.log.clone();
+                if needs_unreadable_entry(&log, &first) {
+                    let message = "the peer needs a log entry that cannot be read";
+                    return Err(unreachable(RpcError::new(ErrorCode::Corrupt, message)));
+                }
+                let input = input
+                    .take_while(move |request| {
+                        std::future::ready(!needs_unreadable_entry(&log, request))
+                    })
+                    .boxed();
                 let timeout = self.core.settings.append_timeout();
                 let stream = AppendStream::open(self.peer(), &first, input, timeout)
                     .await
@@ -210,6 +222,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(std::iter::repeat(BACKOFF)))
     }
+}
+
+/// Whether `request` is empty because the log cannot provide the entries that follow it.
+fn needs_unreadable_entry(log: &LogStore, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    request.entries.is_empty() && log.unreadable_index() >= Some(request.prev_log_id.next_index())
 }
 
 fn unreachable(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {

@@ -1,13 +1,14 @@
 //! Startup and shutdown of the local Raft node.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use dfs_proto::v1::raft_service_server::RaftServiceServer;
+use dfs_rpc::security::Credentials;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    RaftHandle, RaftNodeError,
+    RaftHandle, RaftNodeError, auto_add,
     bootstrap::{self, StartupState},
     core::RaftNodeState,
     data_dir::DataDir,
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{
     store::{SnapshotDir, StateMachine, StoreError},
-    wal::LogStore,
+    wal::{self, LogStore},
 };
 
 /// Shutdown timeout, out of the process's total of five seconds. The last write to a slow disk may
@@ -34,11 +35,14 @@ pub struct RaftNode {
 impl RaftNode {
     /// Opens the data directory and starts the node. An established member is running when this
     /// returns. Any other node forms or joins a cluster in the background, which requires
-    /// [`RaftNode::service`] to be served.
+    /// [`RaftNode::service`] to be served. A new cluster adopts the trust bundle of `credentials`.
     ///
     /// # Errors
     /// The settings or the data directory are unusable.
-    pub async fn start(settings: RaftSettings) -> Result<Self, RaftNodeError> {
+    pub async fn start(
+        settings: RaftSettings,
+        credentials: Credentials,
+    ) -> Result<Self, RaftNodeError> {
         settings.check()?;
         let opening = settings.clone();
         let opened = dfs_rpc::sim_hooks::spawn_blocking(move || open(&opening)).await;
@@ -58,6 +62,7 @@ impl RaftNode {
         };
         let core = Arc::new(RaftNodeState::new(
             settings,
+            credentials,
             dir,
             log,
             state_machine,
@@ -80,6 +85,15 @@ impl RaftNode {
                 .spawn(bootstrap::form_or_join(node.core.clone(), startup));
         }
         Ok(node)
+    }
+
+    /// Asks the leader in the background to add this node to the cluster, unless it is a voter or
+    /// was removed.
+    pub fn request_membership(&self) {
+        let core = self.core.clone();
+        self.core.tasks.spawn(async move {
+            core.cancel.run_until_cancelled(auto_add::run(&core)).await;
+        });
     }
 
     /// Returns a handle for the rest of the process.
@@ -141,11 +155,33 @@ struct OpenedStorage {
     startup: StartupState,
 }
 
+/// Opens the log, after repairing damage that the newest readable snapshot covers.
+fn open_log(
+    root: &Path,
+    snapshots: &SnapshotDir,
+    settings: &RaftSettings,
+) -> Result<LogStore, StoreError> {
+    let error = match LogStore::open_with(root, settings.log_segment_bytes) {
+        Err(error) if error.is_log_damage() => error,
+        opened => return opened,
+    };
+    // Load the whole snapshot, because it must be intact before entries are discarded.
+    let snapshot = snapshots
+        .load_newest()?
+        .and_then(|(header, _)| header.meta.last_log_id);
+    match snapshot {
+        Some(snapshot) if wal::repair(root, snapshot)? => {
+            LogStore::open_with(root, settings.log_segment_bytes)
+        }
+        _ => Err(error),
+    }
+}
+
 fn open(settings: &RaftSettings) -> Result<OpenedStorage, RaftNodeError> {
     let dir = DataDir::open(&settings.data_dir, &settings.me)?;
-    let log = LogStore::open_with(&dir.path().join("raft"), settings.log_segment_bytes)?;
     let path = dir.path().join("snapshots");
     let snapshots = Arc::new(SnapshotDir::open(&path)?);
+    let log = open_log(&dir.path().join("raft"), &snapshots, settings)?;
     let has_snapshots = !snapshots.is_empty()?;
     if dir.is_complete() && has_snapshots && log.is_blank() {
         // The vote and the entries after the snapshot are gone, and a quorum may depend on them.

@@ -22,7 +22,10 @@ use dfs_proto::{
         raft_service_client::RaftServiceClient,
     },
 };
-use dfs_rpc::transport::{self, Channel};
+use dfs_rpc::{
+    security::Dialer,
+    transport::{self, Channel},
+};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_stream::Stream;
 use tonic::{Response, Status, Streaming};
@@ -37,7 +40,7 @@ use super::{
 /// unless a single entry is larger; entries are bounded by the client message size.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 96 << 20;
 /// Timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cluster id, which is unknown until the cluster is formed, and the cluster epoch. The epoch
 /// is set before the id.
@@ -96,6 +99,7 @@ pub(crate) enum UnaryRpc {
 #[derive(Debug)]
 pub(crate) struct Peers {
     cluster: SharedClusterIdentity,
+    dialer: Dialer,
     configured: HashMap<RaftId, Member>,
     round_trip_limit: Duration,
     snapshot_catch_up_time: Duration,
@@ -119,7 +123,11 @@ struct AddressChange {
 
 impl Peers {
     /// Creates the registry with the peers from the configuration.
-    pub(crate) fn new(cluster: SharedClusterIdentity, settings: &RaftSettings) -> Self {
+    pub(crate) fn new(
+        cluster: SharedClusterIdentity,
+        settings: &RaftSettings,
+        dialer: Dialer,
+    ) -> Self {
         let configured = settings
             .peers
             .iter()
@@ -127,6 +135,7 @@ impl Peers {
             .collect();
         Self {
             cluster,
+            dialer,
             configured,
             round_trip_limit: settings.round_trip_limit(),
             snapshot_catch_up_time: settings.snapshot_catch_up_time,
@@ -168,6 +177,7 @@ impl Peers {
             Some(_) | None => {
                 let peer = Arc::new(Peer::new(
                     member,
+                    &self.dialer,
                     self.cluster.clone(),
                     self.round_trip_limit,
                 ));
@@ -190,6 +200,7 @@ impl Peers {
         };
         let peer = Arc::new(Peer::new(
             member,
+            &self.dialer,
             self.cluster.clone(),
             self.round_trip_limit,
         ));
@@ -309,8 +320,13 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    fn new(member: Member, cluster: SharedClusterIdentity, round_trip_limit: Duration) -> Self {
-        let client = match transport::connect(&member.address, CONNECT_TIMEOUT) {
+    fn new(
+        member: Member,
+        dialer: &Dialer,
+        cluster: SharedClusterIdentity,
+        round_trip_limit: Duration,
+    ) -> Self {
+        let client = match transport::connect(&member.address, dialer, CONNECT_TIMEOUT) {
             Ok(channel) => Some(
                 RaftServiceClient::new(channel)
                     .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -21,13 +21,18 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ClusterId, units::format_utc};
+use dfs_common::{
+    ClusterId,
+    credential::{AccessScope, CREDENTIAL_NAME_MAX, Role},
+    units::format_utc,
+};
 use dfs_daemon::{
     backup::{self, BackupError},
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
 use dfs_fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, SnapshotError};
+use dfs_rpc::security::{AuthorityError, CertificateIssuer, CredentialsError};
 use openraft::{
     Membership,
     storage::{RaftLogStorage as _, RaftStateMachine as _},
@@ -100,6 +105,12 @@ pub enum RecoveryError {
         /// The data directory.
         path: PathBuf,
     },
+    /// The authority in the backup is unusable.
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    /// The new credentials cannot be saved.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
     /// The directory or its contents cannot be used.
     #[error(transparent)]
     Start(#[from] RaftNodeError),
@@ -148,16 +159,18 @@ struct RecoveredState {
 const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
 
 /// Creates the data directory of `me` from the backup at `from`. Returns the backup header and the
-/// new epoch, which is greater than `epoch_above`.
+/// new epoch, which is greater than `epoch_above`. If `credentials` is set, that file is replaced by
+/// new credentials for `me` from the backup's authority.
 ///
 /// # Errors
-/// The backup is corrupt, the directory has data, or the backup is from the future and
-/// `epoch_above` is not set.
+/// The backup is corrupt, the directory has data, a file cannot be written, or the backup is from
+/// the future and `epoch_above` is not set.
 pub async fn restore(
     from: &Path,
     data_dir: &Path,
     me: &Member,
     epoch_above: Option<u64>,
+    credentials: Option<&Path>,
 ) -> Result<(backup::BackupHeader, u64), RecoveryError> {
     let bad = |source: BackupError| RecoveryError::Backup {
         path: from.to_owned(),
@@ -194,6 +207,9 @@ pub async fn restore(
         });
     }
     dir.set_unfinished("restore")?;
+    if let Some(path) = credentials {
+        write_credentials(&state, me, path)?;
+    }
     for part in ["raft", "snapshots"].map(|part| data_dir.join(part)) {
         if part.exists() {
             fs::remove_dir_all(&part).map_err(io(&part))?;
@@ -228,6 +244,14 @@ pub async fn restore(
     };
     let epoch = bootstrap_single_node(&dir, me, origin, restored).await?;
     Ok((head, epoch))
+}
+
+fn write_credentials(state: &MetaState, me: &Member, path: &Path) -> Result<(), RecoveryError> {
+    let issuer = CertificateIssuer::from_bundle(state.security().trust_bundle())?;
+    let name: String = me.name.chars().take(CREDENTIAL_NAME_MAX).collect();
+    let addresses = vec![me.address.clone()];
+    let credentials = issuer.issue(&name, Role::Meta, AccessScope::default(), addresses)?;
+    Ok(credentials.save(path)?)
 }
 
 /// The recoverable state in a data directory.
@@ -540,11 +564,11 @@ mod tests {
         let now_ns = unix_now_ns();
         back_up(&from, now_ns, now_ns);
         let seen = u64::try_from((now_ns + YEAR_NS) / 1_000_000).expect("positive");
-        let (_, epoch) = restore(&from, &tmp.path().join("a"), &me(), None)
+        let (_, epoch) = restore(&from, &tmp.path().join("a"), &me(), None, None)
             .await
             .expect("restored");
         assert!((8..seen).contains(&epoch));
-        let (_, epoch) = restore(&from, &tmp.path().join("b"), &me(), Some(seen))
+        let (_, epoch) = restore(&from, &tmp.path().join("b"), &me(), Some(seen), None)
             .await
             .expect("restored");
         assert_eq!(epoch, seen + 1);
@@ -563,7 +587,7 @@ mod tests {
         let data_dir = tmp.path().join("a");
         let now_ns = unix_now_ns();
         back_up(&from, now_ns, now_ns + YEAR_NS);
-        restore(&from, &data_dir, &me(), None)
+        restore(&from, &data_dir, &me(), None, None)
             .await
             .expect("restored");
         let inspect = inspect(&data_dir).await.expect("it has a snapshot");
@@ -587,6 +611,7 @@ mod tests {
         let open = Command::OpenSession {
             client_id: Uuid([9; 16]),
             description: String::new(),
+            credential: crate::test_support::unrestricted(),
         };
         let CommandReply::Session { session } =
             apply(&mut state, removed_ns, vec![init, keep, open])
@@ -619,7 +644,7 @@ mod tests {
             changes.chain([Command::NoteBackup]).collect(),
         );
         write(&from, removed_ns, &state);
-        restore(&from, &data_dir, &me(), None)
+        restore(&from, &data_dir, &me(), None, None)
             .await
             .expect("restored");
         let (inspect, restored) = replay(&lock_data_dir(&data_dir).expect("a node"))
@@ -645,12 +670,12 @@ mod tests {
         let from = tmp.path().join("backup");
         let now_ns = unix_now_ns();
         back_up(&from, now_ns + YEAR_NS, now_ns);
-        let error = restore(&from, &tmp.path().join("a"), &me(), None)
+        let error = restore(&from, &tmp.path().join("a"), &me(), None, None)
             .await
             .expect_err("the clock is wrong");
         assert!(error.to_string().ends_with("--epoch-above 7"), "{error}");
         assert!(!tmp.path().join("a").exists());
-        restore(&from, &tmp.path().join("a"), &me(), Some(7))
+        restore(&from, &tmp.path().join("a"), &me(), Some(7), None)
             .await
             .expect("the clock is right");
     }

@@ -23,6 +23,7 @@ use dfs_proto::{
 use dfs_rpc::transport::check_address;
 use futures::{StreamExt as _, stream::BoxStream};
 use openraft::{
+    EntryPayload, LogIdOptionExt as _, Membership,
     async_runtime::WatchReceiver as _,
     raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest},
 };
@@ -39,8 +40,9 @@ use super::{
     network::{decode, encode},
     peers::MESSAGE_BYTES_MAX,
     snapshot_transfer::{SnapshotReceiver, TransferHeader},
-    types::{Raft, TypeConfig, Vote},
+    types::{LogId, MetaNode, Raft, RaftId, TypeConfig, Vote},
 };
+use crate::wal::INDEX_MAX;
 
 /// Largest accepted difference between the term of a message and the local term. A century of
 /// elections stays below it, and it takes 2^32 hostile messages to overflow the term.
@@ -123,6 +125,7 @@ impl RaftRpcService {
         let raft = self.check_envelope(request)?;
         let append: AppendEntriesRequest<TypeConfig> = decode(&request.payload)?;
         check_leader_vote(raft, &append.vote)?;
+        check_entries(&append)?;
         Ok((raft, append))
     }
 
@@ -187,6 +190,7 @@ impl RaftRpcService {
             recorded_address: recorded_address(core),
             feature_version: core.state_machine.read_local(MetaState::feature_version),
             feature_version_max: core.settings.feature_version_max,
+            credential_id: Bytes::copy_from_slice(core.credentials.credential().id.as_bytes()),
             ..HandshakeResponse::default()
         };
         let Some(raft) = core.raft.get() else {
@@ -267,6 +271,49 @@ fn check_leader_vote(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
     check_term(raft, vote)?;
     if !vote.committed {
         let message = format!("cannot accept vote {vote}: its sender was not elected");
+        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+    }
+    Ok(())
+}
+
+/// Checks what openraft assumes about the entries of a request. It would panic otherwise, or write
+/// a log that cannot be opened again.
+fn check_entries(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), RpcError> {
+    check_log_id(append.leader_commit, &append.vote)?;
+    check_log_id(append.prev_log_id, &append.vote)?;
+    let mut previous = append.prev_log_id;
+    for entry in &append.entries {
+        let id = entry.log_id;
+        check_log_id(Some(id), &append.vote)?;
+        if id.index != previous.next_index() || Some(id) <= previous {
+            let message = format!("cannot accept entry {id}: it does not follow its predecessor");
+            return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+        }
+        if let EntryPayload::Membership(membership) = &entry.payload {
+            check_membership(membership)?;
+        }
+        previous = Some(id);
+    }
+    Ok(())
+}
+
+/// Checks that the leader with `vote` can have an entry with this id.
+fn check_log_id(id: Option<LogId>, vote: &Vote) -> Result<(), RpcError> {
+    match id {
+        Some(id) if id.index > INDEX_MAX || id.leader_id > vote.leader_id => {
+            let message = format!("cannot accept log id {id}: leader {vote} cannot have it");
+            Err(RpcError::new(ErrorCode::InvalidArgument, message))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn check_membership(membership: &Membership<RaftId, MetaNode>) -> Result<(), RpcError> {
+    let is_valid = membership.get_joint_config().iter().all(|voters| {
+        !voters.is_empty() && voters.iter().all(|id| membership.get_node(id).is_some())
+    });
+    if !is_valid {
+        let message = "cannot accept a membership without voters or with an unknown voter";
         return Err(RpcError::new(ErrorCode::InvalidArgument, message));
     }
     Ok(())
@@ -391,6 +438,8 @@ impl RaftService for RaftRpcService {
         let header: TransferHeader = decode(&envelope.payload)?;
         let vote = header.vote;
         check_leader_vote(raft, &vote)?;
+        check_log_id(header.meta.last_log_id, &vote)?;
+        check_membership(header.meta.last_membership.membership())?;
         let received = self.receiver.receive(header, parts).await?;
         let response = raft
             .install_full_snapshot(vote, received.snapshot)

@@ -1,5 +1,6 @@
 //! Tests of whole Raft groups in one process, over real connections.
 
+mod damaged_log;
 mod feature_version;
 mod group;
 mod validation;
@@ -14,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, Uuid};
+use dfs_common::{ErrorCode, Uuid, credential::Role};
 use dfs_daemon::{clock::boot_now_ns, metrics};
 use dfs_fsm::Command;
 use dfs_proto::v1::{HandshakeRequest, SnapshotPart};
@@ -34,6 +35,7 @@ use super::{
     types::{LeaderId, LogId, MetaNode, RaftMetrics, SnapshotMeta, Vote},
 };
 use crate::leader;
+use crate::test_support::issue;
 
 fn sessions(group: &Group, at: usize) -> usize {
     group
@@ -546,15 +548,6 @@ async fn rescue_of_corrupt_log_reports_lost_entries() {
         fs::write(path, bytes).unwrap();
     };
     flip(&first);
-    let error = group::start(settings.clone())
-        .await
-        .err()
-        .expect("rejected")
-        .to_string();
-    assert!(
-        error.contains("journal-0000000001") && error.contains("`dfs-meta rescue`"),
-        "{error}"
-    );
     let found = inspect(&group.path(0))
         .await
         .expect("the snapshot covers it");
@@ -567,6 +560,15 @@ async fn rescue_of_corrupt_log_reports_lost_entries() {
     // Repeat on a copy with corruption after the snapshot.
     let worse = copy(&settings, "worse");
     flip(&worse.data_dir.join("raft/journal-0000000004"));
+    let error = group::start(worse.clone())
+        .await
+        .err()
+        .expect("rejected")
+        .to_string();
+    assert!(
+        error.contains("journal-0000000001") && error.contains("`dfs-meta rescue`"),
+        "{error}"
+    );
     let found = inspect(&worse.data_dir).await.expect("something is left");
     let end = found.last_index;
     assert!(
@@ -673,7 +675,7 @@ async fn replaced_machine_cannot_rejoin() {
             "{message}"
         );
         back.stop().await;
-        let again = RaftNode::start(copy_of(&kept, "first"))
+        let again = RaftNode::start(copy_of(&kept, "first"), issue("meta", Role::Meta))
             .await
             .err()
             .expect("the directory is marked as removed");
@@ -1025,7 +1027,11 @@ async fn node_stops_when_peers_are_in_another_cluster() {
         data_dir: groups[0].path(2),
         ..settings
     };
-    let node = Arc::new(RaftNode::start(mixed).await.unwrap());
+    let node = Arc::new(
+        RaftNode::start(mixed, issue("meta-3", Role::Meta))
+            .await
+            .unwrap(),
+    );
     let message = timeout(TIMEOUT, node.failed())
         .await
         .expect("notices")

@@ -34,7 +34,7 @@ impl fmt::Display for MetaNode {
 ///
 /// The WAL and the replication streams treat it as opaque bytes, so they preserve what this release
 /// does not understand. Every node, including the leader, decodes it only to apply it.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct SharedBatch(Arc<[u8]>);
 
 impl SharedBatch {
@@ -60,6 +60,13 @@ impl Serialize for SharedBatch {
 impl<'de> Deserialize<'de> for SharedBatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         <&[u8]>::deserialize(deserializer).map(|bytes| Self(bytes.into()))
+    }
+}
+
+/// Omits the content, because commands may contain private keys and openraft logs entries.
+impl fmt::Debug for SharedBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SharedBatch({} bytes)", self.0.len())
     }
 }
 

@@ -15,10 +15,11 @@ use dfs_proto::{
     status::RpcError,
     v1,
 };
+use dfs_rpc::security::Caller;
 
 use super::{
-    MetaService, drain::misplaced_to_wire, repair::repair_progress_to_wire, session::millis,
-    trash::retention_ms,
+    MetaService, audit_trail, drain::misplaced_to_wire, repair::repair_progress_to_wire, security,
+    session::millis, trash::retention_ms,
 };
 use crate::{
     leader::{
@@ -36,6 +37,7 @@ const FOOTER_BYTES: u64 = 512;
 
 pub(super) async fn handle_cluster_status(
     service: &MetaService,
+    _caller: &Caller,
     _: v1::ClusterStatusRequest,
 ) -> Result<v1::ClusterStatusResponse, RpcError> {
     let (cluster_id, settings, counters, nodes, state, pending_deletes, retention_ms) = service
@@ -60,6 +62,8 @@ pub(super) async fn handle_cluster_status(
         .await?;
     let leader = service.controller.try_leader()?;
     let gc_halted = state.gc_halt().map(|cause| cause.to_string());
+    let expiring_credentials = security::expiring_credentials(service, &leader, &state);
+    let authority_expires_ns = security::authority_expires_ns(state.security())?;
     let replicating = leader.pending_replicas().count(&state);
     let ClusterRisks {
         by_node,
@@ -142,11 +146,14 @@ pub(super) async fn handle_cluster_status(
         replica_histogram: replica_histogram(&counters),
         now_ns: service.raft.now_ns(),
         gc_halted: gc_halted.unwrap_or_default(),
+        expiring_credentials,
+        authority_expires_ns,
     })
 }
 
 pub(super) async fn handle_meta_status(
     service: &MetaService,
+    _caller: &Caller,
     _: v1::MetaStatusRequest,
 ) -> Result<v1::MetaStatusResponse, RpcError> {
     let status = service.raft.status();
@@ -192,6 +199,7 @@ pub(super) async fn handle_meta_status(
 
 pub(super) async fn handle_file_users(
     service: &MetaService,
+    _caller: &Caller,
     request: v1::FileUsersRequest,
 ) -> Result<v1::FileUsersResponse, RpcError> {
     let leader = service.controller.leader().await?;
@@ -231,6 +239,7 @@ fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {
 
 pub(super) async fn handle_finish_restore(
     service: &MetaService,
+    caller: &Caller,
     request: v1::FinishRestoreRequest,
 ) -> Result<v1::FinishRestoreResponse, RpcError> {
     service.raft.read_linearizable(|_| ()).await?;
@@ -244,6 +253,7 @@ pub(super) async fn handle_finish_restore(
     match service.controller.apply(Command::FinishRestore).await {
         Ok(_) => {
             tracing::info!("restore finished: orphan chunks can be deleted again");
+            audit_trail::record(service, caller, "finished the restore").await;
             Ok(v1::FinishRestoreResponse {
                 was_restored: true,
                 restored,
@@ -256,6 +266,7 @@ pub(super) async fn handle_finish_restore(
 
 pub(super) async fn handle_trigger_snapshot(
     service: &MetaService,
+    _caller: &Caller,
     _: v1::TriggerSnapshotRequest,
 ) -> Result<v1::TriggerSnapshotResponse, RpcError> {
     service.raft.read_linearizable(|_| ()).await?;

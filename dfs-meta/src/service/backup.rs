@@ -9,11 +9,12 @@ use bytes::{Bytes, BytesMut};
 use dfs_daemon::{backup, clock::unix_now_ns};
 use dfs_fsm::{Command, EventKind, MetaState};
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
-use super::MetaService;
+use super::{MetaService, audit_trail};
 
 /// Size of one message, in bytes.
 const PART_BYTES: usize = 1 << 20;
@@ -27,10 +28,14 @@ type Part = Result<v1::BackupPart, Status>;
 
 pub(super) async fn handle_backup(
     service: &MetaService,
+    caller: &Caller,
     _: v1::BackupRequest,
 ) -> Result<impl Stream<Item = Part> + Send + use<>, RpcError> {
     let (state, last_index, last_term) = freeze_for_backup(service).await?;
     let backup_header = backup_header(service, &state, last_index, last_term);
+    // Recorded before the transfer, because even a partial backup contains the cluster's keys.
+    let action = format!("started a backup of log index {last_index}");
+    audit_trail::record(service, caller, action).await;
     let (parts, stream) = mpsc::channel::<Part>(QUEUE_PARTS);
     let runtime = Handle::current();
     let controller = service.controller.clone();

@@ -3,13 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::NodeId;
+use dfs_common::{NodeId, units::HumanDuration};
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
 
 use super::{
     MetaService,
     admin::{node_to_wire, totals_to_wire},
-    invalid,
+    audit_trail, invalid,
 };
 use crate::leader::{
     node_admin::{self, NodeChange, NodeChangePreview},
@@ -19,6 +20,7 @@ use crate::leader::{
 
 pub(super) async fn handle_change_node(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ChangeNodeRequest,
 ) -> Result<v1::ChangeNodeResponse, RpcError> {
     let action = match request.action() {
@@ -37,6 +39,9 @@ pub(super) async fn handle_change_node(
     };
     let leader = service.controller.leader().await?;
     let preview = node_admin::change_node(&leader, &request.node, action, request.dry_run).await?;
+    if preview.done {
+        audit_trail::record(service, caller, describe_change(action, &preview.node.name)).await;
+    }
     let id = preview.node.id;
     let (updated_node, risk) = service
         .raft
@@ -63,8 +68,25 @@ pub(super) async fn handle_change_node(
     })
 }
 
+fn describe_change(change: NodeChange, node: &str) -> String {
+    match change {
+        NodeChange::Drain => format!("started to drain {node}"),
+        NodeChange::Undrain => format!("cancelled the drain of {node}"),
+        NodeChange::Maintenance(duration) => {
+            format!(
+                "put {node} into maintenance for {}",
+                HumanDuration(duration)
+            )
+        }
+        NodeChange::EndMaintenance => format!("ended the maintenance of {node}"),
+        NodeChange::Remove { force: false } => format!("removed the storage node {node}"),
+        NodeChange::Remove { force: true } => format!("removed the storage node {node} by force"),
+    }
+}
+
 pub(super) async fn handle_rebalance(
     service: &MetaService,
+    caller: &Caller,
     request: v1::RebalanceRequest,
 ) -> Result<v1::RebalanceResponse, RpcError> {
     let leader = service.controller.leader().await?;
@@ -73,8 +95,14 @@ pub(super) async fn handle_rebalance(
             return Err(invalid("the rebalance action is not specified"));
         }
         v1::RebalanceAction::Status => {}
-        v1::RebalanceAction::Start => leader.rebalance().start().await?,
-        v1::RebalanceAction::Stop => leader.rebalance().stop().await?,
+        v1::RebalanceAction::Start => {
+            leader.rebalance().start().await?;
+            audit_trail::record(service, caller, "started a rebalance").await;
+        }
+        v1::RebalanceAction::Stop => {
+            leader.rebalance().stop().await?;
+            audit_trail::record(service, caller, "stopped the rebalance").await;
+        }
     }
     let RebalanceStatus {
         rebalance,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dfs_fsm::{Event, EventField, EventKind, MetaState, Severity};
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
 
 use super::{MetaService, invalid};
 
@@ -14,6 +15,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn handle_list_events(
     service: &MetaService,
+    _caller: &Caller,
     request: v1::ListEventsRequest,
 ) -> Result<v1::ListEventsResponse, RpcError> {
     if let Some(unknown) = request

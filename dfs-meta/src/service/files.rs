@@ -1,31 +1,42 @@
 //! File layouts, chunk placement, replica locations and corruption reports.
 
+use bytes::Bytes;
 use dfs_common::{
-    ChunkRef, ErrorCode, FileKind, InodeId, NodeId, SessionId,
+    Attr, ChunkRef, ErrorCode, FileKind, InodeId, Layout, NodeId, SessionId,
     layout::{FILE_SIZE_MAX, Replicas},
     node::NodeState,
 };
 use dfs_fsm::{FileLayout, LAYOUT_EXTENTS_MAX, MetaState};
 use dfs_proto::{
-    convert::{self, layout_to_wire, replicas_to_wire},
+    convert::{self, NodeAddress, capability_to_wire, layout_to_wire, replicas_to_wire},
     status::RpcError,
     v1,
 };
+use dfs_rpc::security::Caller;
 
-use super::{MetaService, addresses, invalid, namespace::inode_error, session::millis};
+use super::{
+    MetaService,
+    access::{check_not_read_only, check_readable, verify_session},
+    addresses,
+    capabilities::CallerCapabilities,
+    invalid,
+    namespace::inode_error,
+    session::millis,
+};
 use crate::leader::reports::{self, BadReplicaReport};
 
 /// Maximum number of placements per request.
 const PLACEMENTS_MAX: u32 = 256;
 /// Maximum length of the `avoid` list.
 const AVOID_MAX: usize = 256;
-/// Maximum number of chunks per `GetChunkLocations` request.
+/// Maximum number of chunks, and of nodes, per `GetChunkLocations` request.
 const LOCATIONS_MAX: usize = 4096;
 /// The reason in a corruption report is truncated to this many characters.
 const REASON_MAX: usize = 512;
 
 pub(super) async fn handle_get_layout(
     service: &MetaService,
+    caller: &Caller,
     request: v1::GetLayoutRequest,
 ) -> Result<v1::GetLayoutResponse, RpcError> {
     let ino = InodeId(request.ino);
@@ -35,25 +46,42 @@ pub(super) async fn handle_get_layout(
             request.offset
         )));
     }
-    service
+    let (attr, page) = service
         .raft
-        .read_linearizable(|state| read_layout(state, &request))
-        .await?
-        .map_err(|code| inode_error(code, ino))
+        .read_linearizable(|state| {
+            check_readable(state, caller, ino)?;
+            read_layout(state, &request).map_err(|code| inode_error(code, ino))
+        })
+        .await??;
+    let layout = page.map(|LayoutPage { mut layout, nodes }| {
+        let capabilities = CallerCapabilities::new(service, caller);
+        for chunk in &mut layout.chunks {
+            chunk.capability = capabilities.issue_read(chunk.id);
+        }
+        layout_to_wire(&layout, &nodes)
+    });
+    Ok(v1::GetLayoutResponse {
+        attr: Some((&attr).into()),
+        layout,
+    })
 }
 
+/// A page of a layout, and the nodes that store its chunks.
+struct LayoutPage {
+    layout: Layout,
+    nodes: Vec<NodeAddress>,
+}
+
+/// Returns no page if the file has the data version that the request excludes.
 fn read_layout(
     state: &MetaState,
     request: &v1::GetLayoutRequest,
-) -> Result<v1::GetLayoutResponse, ErrorCode> {
+) -> Result<(Attr, Option<LayoutPage>), ErrorCode> {
     let ino = InodeId(request.ino);
     if let Some(cached_version) = request.unless_data_version {
         let attr = state.getattr(ino)?;
         if attr.kind == FileKind::File && attr.data_version == cached_version {
-            return Ok(v1::GetLayoutResponse {
-                attr: Some((&attr).into()),
-                layout: None,
-            });
+            return Ok((attr, None));
         }
     }
     let limit = match request.limit as usize {
@@ -68,14 +96,13 @@ fn read_layout(
         .chunks
         .iter()
         .flat_map(|chunk| chunk.replicas.iter().copied());
-    Ok(v1::GetLayoutResponse {
-        attr: Some((&attr).into()),
-        layout: Some(layout_to_wire(&layout, &addresses(state, holders))),
-    })
+    let nodes = addresses(state, holders);
+    Ok((attr, Some(LayoutPage { layout, nodes })))
 }
 
 pub(super) async fn handle_allocate_chunks(
     service: &MetaService,
+    caller: &Caller,
     request: v1::AllocateChunksRequest,
 ) -> Result<v1::AllocateChunksResponse, RpcError> {
     if request.count > PLACEMENTS_MAX || request.avoid.len() > AVOID_MAX {
@@ -85,7 +112,9 @@ pub(super) async fn handle_allocate_chunks(
         )));
     }
     let avoid = convert::replicas(&request.avoid);
+    check_not_read_only(caller)?;
     let session = SessionId(request.session_id);
+    verify_session(service, caller, session).await?;
     let allocated = service
         .controller
         .leader()
@@ -97,6 +126,7 @@ pub(super) async fn handle_allocate_chunks(
     let nodes = service
         .raft
         .read_local(|state| addresses(state, placements.iter().flatten().copied()));
+    let capabilities = CallerCapabilities::new(service, caller);
     Ok(v1::AllocateChunksResponse {
         placements: placements
             .iter()
@@ -107,16 +137,21 @@ pub(super) async fn handle_allocate_chunks(
         nodes: nodes.iter().map(Into::into).collect(),
         valid_ms: millis(service.controller.settings().placement_ttl),
         write_quorum,
+        capabilities: nodes
+            .iter()
+            .map(|node| capability_to_wire(capabilities.issue_write(node)))
+            .collect(),
     })
 }
 
 pub(super) async fn handle_get_chunk_locations(
     service: &MetaService,
+    caller: &Caller,
     request: v1::GetChunkLocationsRequest,
 ) -> Result<v1::GetChunkLocationsResponse, RpcError> {
-    if request.chunk_ids.len() > LOCATIONS_MAX {
+    if request.chunk_ids.len() > LOCATIONS_MAX || request.node_ids.len() > LOCATIONS_MAX {
         return Err(invalid(format!(
-            "cannot locate more than {LOCATIONS_MAX} chunks per request"
+            "cannot locate more than {LOCATIONS_MAX} chunks or nodes per request"
         )));
     }
     let ids = request
@@ -124,6 +159,14 @@ pub(super) async fn handle_get_chunk_locations(
         .iter()
         .map(|id| convert::chunk_id(id))
         .collect::<Result<Vec<_>, _>>()?;
+    let capabilities = CallerCapabilities::new(service, caller);
+    for (index, id) in ids.iter().enumerate() {
+        let capability = request
+            .capabilities
+            .get(index)
+            .map_or(&[][..], Bytes::as_ref);
+        capabilities.check_inquiry("locate", *id, capability)?;
+    }
     service
         .raft
         .read_linearizable(|state| {
@@ -139,11 +182,13 @@ pub(super) async fn handle_get_chunk_locations(
                 state,
                 chunks
                     .iter()
-                    .flat_map(|chunk| chunk.replicas.iter().copied()),
+                    .flat_map(|chunk| chunk.replicas.iter().copied())
+                    .chain(request.node_ids.iter().copied().map(NodeId)),
             );
             v1::GetChunkLocationsResponse {
                 chunks: chunks.iter().map(Into::into).collect(),
                 nodes: nodes.iter().map(Into::into).collect(),
+                write_quorum: state.settings().write_quorum,
             }
         })
         .await
@@ -151,9 +196,11 @@ pub(super) async fn handle_get_chunk_locations(
 
 pub(super) async fn handle_report_corruption(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ReportCorruptionRequest,
 ) -> Result<v1::ReportCorruptionResponse, RpcError> {
     let chunk = convert::chunk_id(&request.chunk_id)?;
+    CallerCapabilities::new(service, caller).check_inquiry("report", chunk, &request.capability)?;
     let reason = request
         .reason
         .chars()

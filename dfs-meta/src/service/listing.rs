@@ -10,11 +10,13 @@
 
 use std::collections::VecDeque;
 
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, name::PATH_MAX};
-use dfs_fsm::MetaState;
+use dfs_common::{Attr, ErrorCode, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX};
+use dfs_fsm::{AccessChecker, ApplyError, MetaState};
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
 
 use super::{MetaService, files::path_error, invalid};
+use crate::leader::LeaderError;
 
 /// Maximum number of files per response.
 const LIST_MAX: usize = 4096;
@@ -27,12 +29,14 @@ const DEPTH_MAX: usize = 2048;
 
 pub(super) async fn handle_list_files(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ListFilesRequest,
 ) -> Result<v1::ListFilesResponse, RpcError> {
     let prefix = to_absolute(&request.prefix);
     if prefix.len() > PATH_MAX {
         return Err(path_error(ErrorCode::NameTooLong, &prefix));
     }
+    let prefix = limit_to_subtree(prefix, &caller.credential().scope.path)?;
     let limit = match request.limit as usize {
         0 => LIST_MAX,
         limit => limit.min(LIST_MAX),
@@ -48,7 +52,10 @@ pub(super) async fn handle_list_files(
     loop {
         let page = service
             .raft
-            .read_linearizable(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ))
+            .read_linearizable(|state| {
+                let checker = AccessChecker::new(state, caller.credential());
+                list(state, &checker, &prefix, &after, limit, ENTRIES_PER_READ)
+            })
             .await?;
         let page = page.map_err(|code| path_error(code, &prefix))?;
         match page.resume {
@@ -71,6 +78,20 @@ pub(super) async fn handle_list_files(
 fn to_absolute(path: &[u8]) -> Vec<u8> {
     let slash: &[u8] = if path.starts_with(b"/") { b"" } else { b"/" };
     [slash, path].concat()
+}
+
+/// Returns the prefix of those paths that start with `prefix` and lie below `subtree`.
+fn limit_to_subtree(prefix: Vec<u8>, subtree: &SubtreePath) -> Result<Vec<u8>, LeaderError> {
+    let path = subtree.as_str();
+    let root = format!("{}/", path.trim_end_matches('/')).into_bytes();
+    if prefix.starts_with(&root) {
+        Ok(prefix)
+    } else if root.starts_with(&prefix) {
+        Ok(root)
+    } else {
+        let path = path.to_owned();
+        Err(LeaderError::Rejected(ApplyError::OutsideSubtree { path }))
+    }
 }
 
 /// One page of the listing.
@@ -105,9 +126,11 @@ struct DirScan {
     deferred: Vec<(Vec<u8>, InodeId)>,
 }
 
-/// Lists at most `limit` files after `after`, visiting about `budget` entries at most.
+/// Lists at most `limit` files after `after`, visiting about `budget` entries at most. Omits
+/// the directories that `checker` does not allow to be listed.
 fn list(
     state: &MetaState,
+    checker: &AccessChecker<'_>,
     prefix: &[u8],
     after: &[u8],
     limit: usize,
@@ -134,6 +157,10 @@ fn list(
     let mut page = ListPage::default();
     let mut remaining_budget = budget;
     while let Some(frame) = frames.last_mut() {
+        if checker.check_listable(frame.ino).is_err() {
+            frames.pop();
+            continue;
+        }
         match frame.next() {
             ScanStep::File(name, attr) => {
                 page.files

@@ -2,10 +2,15 @@
 
 use std::time::Duration;
 
-use dfs_common::{InodeId, SessionId, lock::Lock};
+use dfs_common::{
+    ErrorCode, InodeId, SessionId,
+    lock::{Lock, LockMode},
+};
+use dfs_fsm::AccessChecker;
 use dfs_proto::{convert, status::RpcError, v1};
+use dfs_rpc::security::Caller;
 
-use super::{MetaService, invalid};
+use super::{MetaService, access, invalid};
 
 /// Maximum time that a lock request blocks before the client must retry. Shorter than the timeout
 /// after which a client looks for another leader.
@@ -13,6 +18,7 @@ const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 
 pub(super) async fn handle_lock(
     service: &MetaService,
+    caller: &Caller,
     request: v1::LockRequest,
 ) -> Result<v1::LockResponse, RpcError> {
     let wire = request
@@ -22,30 +28,71 @@ pub(super) async fn handle_lock(
     let (ino, lock) = convert::lock(session, &wire)?;
     let leader = service.controller.leader().await?;
     let locks = leader.locks();
-    let timeout = match convert::lock_action(request.action)? {
+    let action = convert::lock_action(request.action)?;
+    match access::verify_session(service, caller, session).await {
+        // A session that has ended holds no locks.
+        Err(error)
+            if error.code == ErrorCode::SessionExpired
+                && matches!(action, convert::LockAction::Unlock) =>
+        {
+            return Ok(not_granted(ino, None));
+        }
+        result => result?,
+    }
+    let timeout = match action {
         convert::LockAction::TryLock => Duration::ZERO,
         convert::LockAction::Wait => LOCK_WAIT_MAX,
-        convert::LockAction::Test => return Ok(not_granted(ino, locks.test(ino, lock).await?)),
+        convert::LockAction::Test => {
+            check_lock(service, caller, session, ino, LockMode::Shared).await?;
+            return Ok(not_granted(ino, locks.test(ino, lock).await?));
+        }
         convert::LockAction::Unlock => {
             locks.unlock(ino, lock).await?;
             return Ok(not_granted(ino, None));
         }
     };
+    check_lock(service, caller, session, ino, lock.kind).await?;
     if let Some(conflict) = locks.lock(ino, lock, timeout).await? {
         return Ok(not_granted(ino, Some(conflict)));
     }
     // The new holder must see all earlier changes. If it already does, this saves it two requests.
     let granted = service.raft.read_linearizable(|state| {
         let changes_end = service.raft.changes_end_for(session);
+        let attr = AccessChecker::new(state, caller.credential()).getattr(ino);
         v1::LockResponse {
             conflict: None,
-            attr: state.getattr(ino).ok().map(|attr| (&attr).into()),
+            attr: attr.ok().map(|attr| (&attr).into()),
             // The epoch as `Watch` reports it.
             changes_epoch: changes_end.epoch ^ leader.incarnation(),
             changes_seq: changes_end.number,
         }
     });
     granted.await
+}
+
+async fn check_lock(
+    service: &MetaService,
+    caller: &Caller,
+    session: SessionId,
+    ino: InodeId,
+    mode: LockMode,
+) -> Result<(), RpcError> {
+    if caller.credential().scope.is_unrestricted() {
+        return Ok(());
+    }
+    // The number of an uncommitted file is another client's if the reservation is shared.
+    let is_reserved = service
+        .controller
+        .try_leader()?
+        .reservations()
+        .holds(session, ino);
+    access::read(service, caller, "Lock", |state, checker| {
+        if is_reserved && state.file_state(ino).is_none() {
+            return Ok(());
+        }
+        checker.check_lock(ino, mode)
+    })
+    .await
 }
 
 fn not_granted(ino: InodeId, conflict: Option<Lock>) -> v1::LockResponse {

@@ -5,11 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 use dfs_common::ErrorCode;
 use dfs_fsm::EventKind;
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
 use dfs_rpc::transport::check_address;
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 
-use super::{MetaService, invalid};
+use super::{MetaService, audit_trail, invalid};
 use crate::{
     config::{check_name, raft_id},
     leader,
@@ -84,6 +85,7 @@ fn removal_delay(
 /// already being promoted to voter.
 pub(super) fn handle_add_meta_node(
     service: &MetaService,
+    caller: Caller,
     request: v1::AddMetaNodeRequest,
 ) -> Result<
     impl Stream<Item = Result<v1::MembershipProgress, tonic::Status>> + Send + use<>,
@@ -100,6 +102,7 @@ pub(super) fn handle_add_meta_node(
     let (responses, stream) = mpsc::channel(STEPS_MAX);
     let raft = service.raft.clone();
     let controller = service.controller.clone();
+    let service = service.clone();
     tokio::spawn(async move {
         let leaves = find_member(&raft, &request.replaces);
         let added_member = new.clone();
@@ -158,6 +161,11 @@ pub(super) fn handle_add_meta_node(
                 name,
                 address,
             } = added_member;
+            let mut action = format!("added the metadata node {name} at {address}");
+            if let Some(replaced) = replaces {
+                action = format!("{action} in place of {replaced}");
+            }
+            audit_trail::record(&service, caller, action).await;
             controller.record_event(EventKind::MemberAdded {
                 raft_id,
                 name,
@@ -189,6 +197,7 @@ pub(super) fn handle_add_meta_node(
 
 pub(super) async fn handle_remove_meta_node(
     service: &MetaService,
+    caller: &Caller,
     request: v1::RemoveMetaNodeRequest,
 ) -> Result<v1::RemoveMetaNodeResponse, RpcError> {
     let leaving_member = find_member(&service.raft, &request.name);
@@ -210,13 +219,23 @@ pub(super) async fn handle_remove_meta_node(
             .controller
             .record_event(member_removed_event(member))
     });
+    let action = format!("removed the metadata node {}", request.name);
+    audit_trail::record(service, caller, action).await;
     Ok(v1::RemoveMetaNodeResponse { voters })
 }
 
 pub(super) async fn handle_transfer_leader(
     service: &MetaService,
+    caller: &Caller,
     request: v1::TransferLeaderRequest,
 ) -> Result<v1::TransferLeaderResponse, RpcError> {
+    // Recorded first, because this node can record nothing once it has stepped down.
+    service.raft.read_linearizable(|_| ()).await?;
+    let action = match find_member(&service.raft, &request.to) {
+        Some(target) => format!("requested a leader transfer to {}", target.name),
+        None => "requested a leader transfer".to_owned(),
+    };
+    audit_trail::record(service, caller, action).await;
     // Spawned so that it survives cancellation: an interrupted transfer leaves a leader without
     // a lease.
     let raft = service.raft.clone();

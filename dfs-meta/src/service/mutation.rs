@@ -8,13 +8,16 @@ use dfs_common::{
     node::NodeState,
 };
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_fsm::{ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, FsOp, MetaState};
+use dfs_fsm::{
+    AccessChecker, ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, FsOp, MetaState,
+};
 use dfs_proto::{
     status::RpcError,
     v1::{self, commit_result, mutate_request},
 };
+use dfs_rpc::security::Caller;
 
-use super::{MetaService, invalid};
+use super::{MetaService, access, capabilities::authorize_commit, invalid};
 use crate::leader::{
     Leader, LeaderError,
     reservations::table::{MutationId, is_refusal},
@@ -31,6 +34,7 @@ const INLINE_CHUNKS_MAX: usize = 1000;
 
 pub(super) async fn handle_mutate(
     service: &MetaService,
+    caller: &Caller,
     request: v1::MutateRequest,
 ) -> Result<v1::MutateResponse, RpcError> {
     if request.seq == 0 {
@@ -42,15 +46,18 @@ pub(super) async fn handle_mutate(
     if let mutate_request::Op::Commit(commit) = &wire {
         check_commit_size(commit)?;
     }
-    let op = FsOp::try_from(wire)?;
+    let mut op = FsOp::try_from(wire)?;
     let id = MutationId {
         session: SessionId(request.session_id),
         seq: request.seq,
     };
     let leader = service.controller.leader().await?;
+    access::verify_session(service, caller, id.session).await?;
+    access::check_not_read_only(caller)?;
     let mut incomplete_chunks = Vec::new();
     let mut written = Vec::new();
-    if let FsOp::Commit { files } = &op {
+    if let FsOp::Commit { files } = &mut op {
+        authorize_commit(service, caller, id, files).await?;
         check_replicas_live(service, &leader, id, files).await?;
         incomplete_chunks = find_incomplete_chunks(service, files);
         let edited = files.iter().filter(|file| !file.edits.is_empty());
@@ -65,7 +72,15 @@ pub(super) async fn handle_mutate(
         _ => None,
     };
     let reservations = leader.reservations();
-    let reply = reservations.mutate(id, request.acked, op).await?;
+    let is_audited =
+        !caller.credential().scope.is_unrestricted() && !matches!(op, FsOp::Commit { .. });
+    let audited_op = is_audited.then(|| op.clone());
+    let result = reservations.mutate(id, request.acked, op).await;
+    let reply = result.inspect_err(|error| {
+        if let Some(op) = &audited_op {
+            audit_rejection(service, caller, op, error.code);
+        }
+    })?;
     applied_failpoint.into_iter().for_each(failpoint::hit);
 
     let leased_dirs = dirs
@@ -76,7 +91,10 @@ pub(super) async fn handle_mutate(
 
     // A local read suffices, because this node has just applied the mutation.
     let dirs = service.raft.read_local(|state| {
+        // A commit can fail for some of its files, and a retry can name other directories.
+        let checker = AccessChecker::new(state, caller.credential());
         dirs.into_iter()
+            .filter(|dir| checker.check_reachable(*dir).is_ok())
             .filter_map(|dir| state.getattr(dir).ok())
             .map(|attr| (&attr).into())
             .collect()
@@ -103,6 +121,9 @@ pub(super) async fn handle_mutate(
                 .map(|(_, chunk)| chunk);
             leader.orphans().notify_committed(committed.collect());
             leader.compactor().notify_written(&written);
+            for error in files.iter().filter_map(|result| result.as_ref().err()) {
+                access::audit_if_denial(caller, "Mutate", error);
+            }
             response.commits = files
                 .iter()
                 .map(|result| v1::CommitResult {
@@ -125,6 +146,20 @@ pub(super) async fn handle_mutate(
         }
     }
     Ok(response)
+}
+
+/// Logs a mutation that has failed with `code` because of the caller's scope, unless the dispatcher
+/// recognizes that code as a denial.
+fn audit_rejection(service: &MetaService, caller: &Caller, op: &FsOp, code: ErrorCode) {
+    if !matches!(code, ErrorCode::NotFound | ErrorCode::NotPermitted) {
+        return;
+    }
+    let checked = service
+        .raft
+        .read_local(|state| AccessChecker::new(state, caller.credential()).authorize(op));
+    if let Err(error) = checked {
+        access::audit_if_denial(caller, "Mutate", &error);
+    }
 }
 
 fn check_commit_size(commit: &v1::Commit) -> Result<(), RpcError> {

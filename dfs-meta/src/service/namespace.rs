@@ -1,27 +1,22 @@
 //! Namespace reads.
 
 use dfs_common::{ErrorCode, InodeId};
-use dfs_fsm::{READDIR_MAX, ReplicaClass, StorageNode};
+use dfs_fsm::{ApplyError, READDIR_MAX, ReplicaClass, StorageNode};
 use dfs_proto::{convert, status::RpcError, v1};
+use dfs_rpc::security::Caller;
 
-use super::MetaService;
+use super::{MetaService, access};
 
 pub(super) async fn handle_lookup(
     service: &MetaService,
+    caller: &Caller,
     request: v1::LookupRequest,
 ) -> Result<v1::AttrResponse, RpcError> {
     let parent = InodeId(request.parent);
-    let name = request.name;
-    let found = service
-        .raft
-        .read_linearizable(|state| state.lookup(parent, &name))
-        .await?;
-    let attr = found.map_err(|code| {
-        RpcError::new(
-            code,
-            format!("\"{}\" in directory {parent}: {code}", name.escape_ascii()),
-        )
-    })?;
+    let attr = access::read(service, caller, "Lookup", |_, checker| {
+        checker.lookup(parent, &request.name)
+    })
+    .await?;
     Ok(v1::AttrResponse {
         attr: Some((&attr).into()),
     })
@@ -29,14 +24,14 @@ pub(super) async fn handle_lookup(
 
 pub(super) async fn handle_get_attr(
     service: &MetaService,
+    caller: &Caller,
     request: v1::GetAttrRequest,
 ) -> Result<v1::AttrResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let found = service
-        .raft
-        .read_linearizable(|state| state.getattr(ino))
-        .await?;
-    let attr = found.map_err(|code| inode_error(code, ino))?;
+    let attr = access::read(service, caller, "GetAttr", |_, checker| {
+        checker.getattr(ino)
+    })
+    .await?;
     Ok(v1::AttrResponse {
         attr: Some((&attr).into()),
     })
@@ -44,6 +39,7 @@ pub(super) async fn handle_get_attr(
 
 pub(super) async fn handle_read_dir(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ReadDirRequest,
 ) -> Result<v1::ReadDirResponse, RpcError> {
     let ino = InodeId(request.ino);
@@ -51,11 +47,12 @@ pub(super) async fn handle_read_dir(
         0 => READDIR_MAX,
         limit => limit.min(READDIR_MAX),
     };
-    let page = service
-        .raft
-        .read_linearizable(|state| state.readdir(ino, &request.after, limit))
-        .await?;
-    let page = page.map_err(|code| inode_error(code, ino))?;
+    let page = access::read(service, caller, "ReadDir", |state, checker| {
+        checker.check_listable(ino)?;
+        let page = state.readdir(ino, &request.after, limit);
+        page.map_err(|code| ApplyError::Inode { ino, code })
+    })
+    .await?;
     let entries = page
         .entries
         .into_iter()
@@ -75,14 +72,16 @@ pub(super) async fn handle_read_dir(
 
 pub(super) async fn handle_read_link(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ReadLinkRequest,
 ) -> Result<v1::ReadLinkResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let target = service
-        .raft
-        .read_linearizable(|state| state.readlink(ino))
-        .await?
-        .map_err(|code| inode_error(code, ino))?;
+    let target = access::read(service, caller, "ReadLink", |state, checker| {
+        checker.check_reachable(ino)?;
+        let target = state.readlink(ino);
+        target.map_err(|code| ApplyError::Inode { ino, code })
+    })
+    .await?;
     Ok(v1::ReadLinkResponse {
         target: target.into(),
     })
@@ -90,28 +89,29 @@ pub(super) async fn handle_read_link(
 
 pub(super) async fn handle_get_xattr(
     service: &MetaService,
+    caller: &Caller,
     request: v1::GetXattrRequest,
 ) -> Result<v1::GetXattrResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let value = service
-        .raft
-        .read_linearizable(|state| state.getxattr(ino, &request.name))
-        .await?;
+    let value = access::read(service, caller, "GetXattr", |_, checker| {
+        checker.getxattr(ino, &request.name)
+    })
+    .await?;
     Ok(v1::GetXattrResponse {
-        value: value.map_err(|code| inode_error(code, ino))?.into(),
+        value: value.into(),
     })
 }
 
 pub(super) async fn handle_list_xattr(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ListXattrRequest,
 ) -> Result<v1::ListXattrResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let names = service
-        .raft
-        .read_linearizable(|state| state.listxattr(ino))
-        .await?
-        .map_err(|code| inode_error(code, ino))?;
+    let names = access::read(service, caller, "ListXattr", |_, checker| {
+        checker.listxattr(ino)
+    })
+    .await?;
     Ok(v1::ListXattrResponse {
         names: names.into_iter().map(Into::into).collect(),
     })
@@ -121,6 +121,7 @@ pub(super) async fn handle_list_xattr(
 /// the trash counts as available, because the trash is evicted on demand.
 pub(super) async fn handle_stat_fs(
     service: &MetaService,
+    _caller: &Caller,
     _: v1::StatFsRequest,
 ) -> Result<v1::StatFsResponse, RpcError> {
     let (nodes, counters, replication) = service

@@ -1,13 +1,19 @@
 //! RPCs from storage nodes: registration, heartbeats and repair results.
+//!
+//! A node's record belongs to the credential that has registered it: see [`bound_incarnation`].
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, NodeId, Uuid, disk_report::DiskReport};
+use dfs_common::{
+    ChunkId, ChunkRef, CredentialId, ErrorCode, NodeId, Uuid, checksum::sha256,
+    disk_report::DiskReport,
+};
 use dfs_proto::{
     WIRE_VERSION,
     convert::{self, disk::sanitize, id_bytes},
     status::RpcError,
     v1::{self, compaction_result::Outcome},
 };
+use dfs_rpc::security::Caller;
 use dfs_rpc::transport::check_address;
 
 use super::{MetaService, invalid, session::millis};
@@ -32,6 +38,7 @@ const OUTCOMES_MAX: usize = 4096;
 
 pub(super) async fn handle_register_node(
     service: &MetaService,
+    caller: &Caller,
     request: v1::RegisterNodeRequest,
 ) -> Result<v1::RegisterNodeResponse, RpcError> {
     let cluster_id = super::session::cluster_id(service).await?;
@@ -56,7 +63,7 @@ pub(super) async fn handle_register_node(
             ),
         ));
     }
-    let request = registration(request)?;
+    let request = registration(caller, request)?;
     let leader = service.controller.leader().await?;
     let node = registration::register(&leader, request).await?;
     Ok(v1::RegisterNodeResponse {
@@ -70,15 +77,18 @@ pub(super) async fn handle_register_node(
 
 pub(super) async fn handle_deregister_node(
     service: &MetaService,
+    caller: &Caller,
     request: v1::DeregisterNodeRequest,
 ) -> Result<v1::DeregisterNodeResponse, RpcError> {
     let leader = service.controller.leader().await?;
-    registration::deregister(&leader, NodeId(request.node_id), request.incarnation).await?;
+    let incarnation = bound_incarnation(caller.credential().id, request.incarnation);
+    registration::deregister(&leader, NodeId(request.node_id), incarnation).await?;
     Ok(v1::DeregisterNodeResponse {})
 }
 
 pub(super) async fn handle_node_starting(
     service: &MetaService,
+    _caller: &Caller,
     request: v1::NodeStartingRequest,
 ) -> Result<v1::NodeStartingResponse, RpcError> {
     let uuid = node_uuid(&request.uuid)?;
@@ -89,9 +99,10 @@ pub(super) async fn handle_node_starting(
 
 pub(super) async fn handle_heartbeat(
     service: &MetaService,
+    caller: &Caller,
     request: v1::HeartbeatRequest,
 ) -> Result<v1::HeartbeatResponse, RpcError> {
-    let request = heartbeat(request)?;
+    let request = heartbeat(caller, request)?;
     let leader = service.controller.leader().await?;
     let commands = heartbeat::handle(&leader, request).await?;
     Ok(commands_to_wire(service, commands))
@@ -99,6 +110,7 @@ pub(super) async fn handle_heartbeat(
 
 pub(super) async fn handle_report_repair_result(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ReportRepairResultRequest,
 ) -> Result<v1::ReportRepairResultResponse, RpcError> {
     if request.outcomes.len() > OUTCOMES_MAX {
@@ -113,8 +125,32 @@ pub(super) async fn handle_report_repair_result(
         .map(repair_result_from_wire)
         .collect::<Result<_, _>>()?;
     let leader = service.controller.leader().await?;
-    reports::record_repair_results(&leader, NodeId(request.node_id), results).await?;
+    let node = NodeId(request.node_id);
+    let incarnation = bound_incarnation(caller.credential().id, request.incarnation);
+    let is_registered = service
+        .raft
+        .read_linearizable(|state| {
+            state
+                .node(node)
+                .is_some_and(|record| record.incarnation == incarnation && record.is_member())
+        })
+        .await?;
+    if !is_registered {
+        let message = format!(
+            "cannot accept repair results from node {node}: the caller is not its registered process"
+        );
+        return Err(RpcError::new(ErrorCode::PermissionDenied, message));
+    }
+    reports::record_repair_results(&leader, node, results).await?;
     Ok(v1::ReportRepairResultResponse {})
+}
+
+/// Returns the incarnation as the metadata records it: a hash of the caller's credential and the
+/// number that the node has sent. A request with another credential therefore never matches the
+/// record, and a machine that has joined again must register again.
+pub(super) fn bound_incarnation(credential: CredentialId, incarnation: u64) -> u64 {
+    let hash = sha256(&[&credential.0[..], &incarnation.to_be_bytes()].concat());
+    u64::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes"))
 }
 
 fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::HeartbeatResponse {
@@ -193,7 +229,10 @@ fn node_uuid(bytes: &[u8]) -> Result<Uuid, RpcError> {
     uuid.ok_or_else(|| invalid("the node uuid must have 16 bytes and be nonzero"))
 }
 
-fn registration(request: v1::RegisterNodeRequest) -> Result<NodeRegistration, RpcError> {
+fn registration(
+    caller: &Caller,
+    request: v1::RegisterNodeRequest,
+) -> Result<NodeRegistration, RpcError> {
     let uuid = node_uuid(&request.node_uuid)?;
     check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
     let is_text = |text: &str| text.len() <= TEXT_MAX && !text.chars().any(char::is_control);
@@ -215,11 +254,11 @@ fn registration(request: v1::RegisterNodeRequest) -> Result<NodeRegistration, Rp
         capacity_bytes: request.capacity_bytes,
         used_bytes: request.used_bytes,
         chunk_count: request.chunk_count,
-        incarnation: request.incarnation,
+        incarnation: bound_incarnation(caller.credential().id, request.incarnation),
     })
 }
 
-fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
+fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
     let page = request
         .full_report
         .map(|page| {
@@ -232,7 +271,7 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
         .transpose()?;
     Ok(Heartbeat {
         node: NodeId(request.node_id),
-        incarnation: request.incarnation,
+        incarnation: bound_incarnation(caller.credential().id, request.incarnation),
         capacity_bytes: request.capacity_bytes,
         used_bytes: request.used_bytes,
         chunk_count: request.chunk_count,

@@ -9,8 +9,9 @@ use dfs_proto::{
     status::RpcError,
     v1,
 };
+use dfs_rpc::security::Caller;
 
-use super::{MetaService, admin::chunks_to_wire, invalid, session::millis};
+use super::{MetaService, admin::chunks_to_wire, audit_trail, invalid, session::millis};
 use crate::leader::{
     repair::{
         admin::{self, ChunkRepairStatus, LimitChange, NodeRepairLoad, RepairStats},
@@ -26,6 +27,7 @@ const QUEUE_MAX: usize = 4096;
 
 pub(super) async fn handle_repair_status(
     service: &MetaService,
+    _caller: &Caller,
     request: v1::RepairStatusRequest,
 ) -> Result<v1::RepairStatusResponse, RpcError> {
     let (limits, counters, nodes) = service
@@ -55,6 +57,7 @@ pub(super) async fn handle_repair_status(
 
 pub(super) async fn handle_repair_queue(
     service: &MetaService,
+    _caller: &Caller,
     request: v1::RepairQueueRequest,
 ) -> Result<v1::RepairQueueResponse, RpcError> {
     let after = match &request.after[..] {
@@ -107,6 +110,7 @@ pub(super) async fn handle_repair_queue(
 
 pub(super) async fn handle_repair_now(
     service: &MetaService,
+    caller: &Caller,
     request: v1::RepairNowRequest,
 ) -> Result<v1::RepairNowResponse, RpcError> {
     if request.chunk_ids.len() > QUEUE_MAX {
@@ -122,6 +126,7 @@ pub(super) async fn handle_repair_now(
         .collect::<Result<_, _>>()?;
     let leader = service.controller.leader().await?;
     let result = admin::repair_now(&leader, &chunks).await?;
+    audit_trail::record(service, caller, "requested an immediate repair").await;
     let counters = service
         .raft
         .read_linearizable(|state| state.counters())
@@ -137,6 +142,7 @@ pub(super) async fn handle_repair_now(
 
 pub(super) async fn handle_set_repair_limits(
     service: &MetaService,
+    caller: &Caller,
     request: v1::SetRepairLimitsRequest,
 ) -> Result<v1::SetRepairLimitsResponse, RpcError> {
     let v1::SetRepairLimitsRequest {
@@ -151,6 +157,14 @@ pub(super) async fn handle_set_repair_limits(
     };
     let leader = service.controller.leader().await?;
     let limits = admin::change_limits(&leader, change).await?;
+    // A request without values only reads the limits.
+    if streams_per_node.is_some() || streams_total.is_some() || bytes_per_s.is_some() {
+        let action = format!(
+            "set the repair limits to {} streams per node, {} in total and {} bytes/s",
+            limits.streams_per_node, limits.streams_total, limits.bytes_per_s
+        );
+        audit_trail::record(service, caller, action).await;
+    }
     Ok(v1::SetRepairLimitsResponse {
         limits: Some(limits_to_wire(limits)),
     })

@@ -2,12 +2,14 @@
 
 use dfs_fsm::ClusterSettings;
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
 
-use super::MetaService;
+use super::{MetaService, audit_trail};
 use crate::leader::{self, replication::ReplicationPreview};
 
 pub(super) async fn handle_set_replication(
     service: &MetaService,
+    caller: &Caller,
     request: v1::SetReplicationRequest,
 ) -> Result<v1::SetReplicationResponse, RpcError> {
     let v1::SetReplicationRequest {
@@ -23,6 +25,10 @@ pub(super) async fn handle_set_replication(
         dry_run,
     )
     .await?;
+    if !dry_run {
+        let action = format!("set replication {replication} with write quorum {write_quorum}");
+        audit_trail::record(service, caller, action).await;
+    }
     let ClusterSettings {
         replication,
         write_quorum,

@@ -7,8 +7,9 @@ use dfs_proto::{
     status::RpcError,
     v1::{self, reserve_name_response},
 };
+use dfs_rpc::security::Caller;
 
-use super::{MetaService, invalid};
+use super::{MetaService, access, invalid};
 use crate::leader::reservations::table::{CreateMode, ReserveOutcome};
 
 /// Maximum number of reservations and uploads in one `Abandon` request.
@@ -16,6 +17,7 @@ const ABANDONED_MAX: usize = 1 << 16;
 
 pub(super) async fn handle_reserve_name(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ReserveNameRequest,
 ) -> Result<v1::ReserveNameResponse, RpcError> {
     let reservation: NameReservation = request
@@ -29,6 +31,14 @@ pub(super) async fn handle_reserve_name(
     };
     let leader = service.controller.leader().await?;
     let session = SessionId(request.session_id);
+    access::verify_session(service, caller, session).await?;
+    if !caller.credential().scope.is_unrestricted() {
+        // Only for the audit log: the table checks again when it decides.
+        access::read(service, caller, "ReserveName", |_, checker| {
+            checker.check_writable_directory(reservation.parent)
+        })
+        .await?;
+    }
     let reservations = leader.reservations();
     let outcome = reservations.reserve(session, &reservation, mode).await?;
     let result = match &outcome {
@@ -47,6 +57,7 @@ pub(super) async fn handle_reserve_name(
 
 pub(super) async fn handle_abandon(
     service: &MetaService,
+    caller: &Caller,
     request: v1::AbandonRequest,
 ) -> Result<v1::AbandonResponse, RpcError> {
     if request.reservations.len() + request.uploads.len() > ABANDONED_MAX {
@@ -61,6 +72,7 @@ pub(super) async fn handle_abandon(
         .collect::<Result<Vec<_>, _>>()?;
     let session = SessionId(request.session_id);
     let leader = service.controller.leader().await?;
+    access::verify_session(service, caller, session).await?;
     leader.check_session(session).await?;
     let inodes = request.reservations.into_iter().map(InodeId);
     leader.reservations().abandon(session, inodes);

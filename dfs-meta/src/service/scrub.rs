@@ -1,6 +1,6 @@
 //! Scrub status and control.
 
-use dfs_common::NodeId;
+use dfs_common::{NodeId, disk_report::ScrubAction, text::pluralize};
 use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::StorageNode;
 use dfs_proto::{
@@ -8,12 +8,14 @@ use dfs_proto::{
     status::RpcError,
     v1,
 };
+use dfs_rpc::security::Caller;
 
-use super::MetaService;
+use super::{MetaService, audit_trail};
 use crate::leader::volumes::NodeScrubStatus;
 
 pub(super) async fn handle_scrub_status(
     service: &MetaService,
+    _caller: &Caller,
     _: v1::ScrubStatusRequest,
 ) -> Result<v1::ScrubStatusResponse, RpcError> {
     let nodes: Vec<StorageNode> = service
@@ -36,12 +38,20 @@ pub(super) async fn handle_scrub_status(
 
 pub(super) async fn handle_control_scrub(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ControlScrubRequest,
 ) -> Result<v1::ControlScrubResponse, RpcError> {
     let action = scrub_action(request.action)?;
     let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
     let leader = service.controller.leader().await?;
     let (seq, notified) = leader.volumes().control_scrub(action, &nodes).await?;
+    let verb = match action {
+        ScrubAction::Start => "started",
+        ScrubAction::Pause => "paused",
+        ScrubAction::Resume => "resumed",
+    };
+    let targets = pluralize(notified.len() as u64, "storage node");
+    audit_trail::record(service, caller, format!("{verb} the scrub on {targets}")).await;
     Ok(v1::ControlScrubResponse {
         seq,
         node_ids: notified.into_iter().map(|node| node.0).collect(),

@@ -7,8 +7,9 @@ use dfs_proto::{
     status::RpcError,
     v1,
 };
+use dfs_rpc::security::Caller;
 
-use super::{MetaService, invalid};
+use super::{MetaService, access, invalid};
 use crate::leader::sessions::table::PinReport;
 
 /// Maximum length of a client description in bytes.
@@ -16,6 +17,7 @@ const DESCRIPTION_MAX: usize = 1024;
 
 pub(super) async fn handle_open_session(
     service: &MetaService,
+    caller: &Caller,
     request: v1::OpenSessionRequest,
 ) -> Result<v1::OpenSessionResponse, RpcError> {
     let client_id = Uuid::from_slice(&request.client_id)
@@ -34,6 +36,7 @@ pub(super) async fn handle_open_session(
         .apply(Command::OpenSession {
             client_id,
             description: request.description,
+            credential: caller.credential().clone(),
         })
         .await?;
     let CommandReply::Session { session } = reply else {
@@ -48,15 +51,13 @@ pub(super) async fn handle_open_session(
             state.settings(),
         )
     });
+    let leader = service.controller.try_leader()?;
+    leader.security().record_session_address(session, caller);
     // An existing session may have pins that this leader does not know.
     if opened_ns.is_some_and(|opened| opened >= requested_ns) {
-        service
-            .controller
-            .try_leader()?
-            .sessions()
-            .opened(session, pins)?;
+        leader.sessions().opened(session, pins)?;
     } else {
-        service.controller.try_leader()?.sessions().resumed(session);
+        leader.sessions().resumed(session);
     }
     Ok(v1::OpenSessionResponse {
         session_id: session.0,
@@ -70,6 +71,7 @@ pub(super) async fn handle_open_session(
 
 pub(super) async fn handle_renew_session(
     service: &MetaService,
+    caller: &Caller,
     request: v1::RenewSessionRequest,
 ) -> Result<v1::RenewSessionResponse, RpcError> {
     let renewal = PinReport {
@@ -85,6 +87,8 @@ pub(super) async fn handle_renew_session(
         .map(|wire| convert::lock(session, wire))
         .collect::<Result<_, _>>()?;
     let leader = service.controller.leader().await?;
+    access::verify_session(service, caller, session).await?;
+    leader.security().record_session_address(session, caller);
     let reservations: Vec<_> = request.reservations.into_iter().map(Into::into).collect();
     let need_full = leader
         .sessions()
@@ -101,9 +105,17 @@ pub(super) async fn handle_renew_session(
 
 pub(super) async fn handle_close_session(
     service: &MetaService,
+    caller: &Caller,
     request: v1::CloseSessionRequest,
 ) -> Result<v1::CloseSessionResponse, RpcError> {
     let session = SessionId(request.session_id);
+    match access::verify_session(service, caller, session).await {
+        // Closing is idempotent, and another credential's session appears to have ended.
+        Err(error) if error.code == ErrorCode::SessionExpired => {
+            return Ok(v1::CloseSessionResponse {});
+        }
+        result => result?,
+    }
     service
         .controller
         .apply(Command::CloseSession { session })

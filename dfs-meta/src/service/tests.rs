@@ -1,6 +1,8 @@
 //! Tests the services over loopback, with a real single-node Raft group and fake storage nodes.
 
+mod access;
 mod backups;
+mod capabilities;
 mod cluster;
 mod compaction;
 mod files;
@@ -10,5 +12,7 @@ mod members;
 mod nodes;
 mod reclassify;
 mod reservations;
+mod security;
+mod servers;
 mod sessions;
 mod trash;

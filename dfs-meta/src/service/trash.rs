@@ -2,11 +2,17 @@
 //!
 //! Each read of the state is bounded by the entries visited, not by the entries found.
 
-use dfs_common::{Attr, InodeId, name::PATH_MAX};
-use dfs_fsm::{Command, CommandReply, EventKind, MetaState, TrashCursor, TrashEntry, TrashReason};
+use dfs_common::{
+    Attr, InodeId, credential::SubtreePath, name::PATH_MAX, text::pluralize, units::HumanDuration,
+};
+use dfs_fsm::{
+    AccessChecker, Command, CommandReply, EventKind, MetaState, TrashCursor, TrashEntry,
+    TrashReason,
+};
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
 
-use super::{MetaService, invalid, session::millis};
+use super::{MetaService, audit_trail, invalid, session::millis};
 
 /// Maximum number of entries per response and per `DropTrash` command.
 const PAGE_MAX: usize = 1024;
@@ -19,35 +25,56 @@ const CURSOR_PATH_MAX: usize = 8 * PATH_MAX;
 
 pub(super) async fn handle_list_trash(
     service: &MetaService,
+    caller: &Caller,
     request: v1::ListTrashRequest,
 ) -> Result<v1::ListTrashResponse, RpcError> {
-    let filter = TrashFilter::new(request.filter)?;
-    let after = cursor(request.after)?;
+    let scope = &caller.credential().scope;
+    let mut filter = TrashFilter::new(request.filter)?;
+    filter.narrow(&scope.path);
+    let mut after = cursor(request.after)?;
     let limit = match request.limit as usize {
         0 => PAGE_MAX,
         limit => limit.min(PAGE_MAX),
     };
-    service
-        .raft
-        .read_linearizable(|state| {
-            let page = filter.page(state, after, limit);
-            let entries = page.ids.iter().filter_map(|id| {
-                let (entry, attr) = state.trashed(*id)?;
-                let effective_retention_ns = state
-                    .trash_retention_ns()
-                    .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
-                Some(entry_to_wire(entry, &attr, effective_retention_ns))
-            });
-            v1::ListTrashResponse {
-                entries: entries.collect(),
-                next: page.next.map(cursor_to_wire),
+    loop {
+        let (entries, next) = service
+            .raft
+            .read_linearizable(|state| {
+                let checker = AccessChecker::new(state, caller.credential());
+                let page = filter.page(state, after.take(), limit);
+                let visible = page.ids.iter().filter(|id| checker.may_restore(**id));
+                let entries = visible.filter_map(|id| {
+                    let (entry, attr) = state.trashed(*id)?;
+                    let effective_retention_ns = state
+                        .trash_retention_ns()
+                        .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
+                    Some(entry_to_wire(entry, &attr, effective_retention_ns))
+                });
+                (entries.collect::<Vec<_>>(), page.next)
+            })
+            .await?;
+        let next = match (next, entries.last()) {
+            (None, _) => None,
+            (Some(next), _) if scope.is_unrestricted() => Some(cursor_to_wire(next)),
+            // A cursor contains a path, so it must be that of an entry that the caller may see.
+            (Some(_), Some(last)) => Some(v1::TrashCursor {
+                path: last.path.clone(),
+                at_ns: last.at_ns,
+                id: last.id,
+            }),
+            (Some(next), None) => {
+                after = Some(next);
+                tokio::task::yield_now().await;
+                continue;
             }
-        })
-        .await
+        };
+        return Ok(v1::ListTrashResponse { entries, next });
+    }
 }
 
 pub(super) async fn handle_empty_trash(
     service: &MetaService,
+    caller: &Caller,
     request: v1::EmptyTrashRequest,
 ) -> Result<v1::EmptyTrashResponse, RpcError> {
     let filter = TrashFilter::new(request.filter)?;
@@ -80,6 +107,8 @@ pub(super) async fn handle_empty_trash(
             service
                 .controller
                 .record_event(EventKind::TrashEmptied { files, bytes });
+            let action = format!("deleted {} from the trash", pluralize(files, "file"));
+            audit_trail::record(service, caller, action).await;
             Ok(v1::EmptyTrashResponse { files, bytes, next })
         }
         other => Err(RpcError::new(
@@ -91,6 +120,7 @@ pub(super) async fn handle_empty_trash(
 
 pub(super) async fn handle_trash_retention(
     service: &MetaService,
+    caller: &Caller,
     request: v1::TrashRetentionRequest,
 ) -> Result<v1::TrashRetentionResponse, RpcError> {
     if request.set {
@@ -114,6 +144,9 @@ pub(super) async fn handle_trash_retention(
             retention_ms = request.retention_ms,
             "trash retention changed"
         );
+        let retention = HumanDuration(std::time::Duration::from_millis(request.retention_ms));
+        let action = format!("set the trash retention to {retention}");
+        audit_trail::record(service, caller, action).await;
     }
     service
         .raft
@@ -176,6 +209,20 @@ impl TrashFilter {
             id,
             ino: Some(InodeId(ino)).filter(|ino| ino.0 != 0),
         })
+    }
+
+    /// Avoids scanning the entries outside of `subtree`, if the filter includes all of `subtree`.
+    fn narrow(&mut self, subtree: &SubtreePath) {
+        let root = subtree.as_str().as_bytes();
+        let is_at_boundary = |rest: &[u8]| !self.subtree || matches!(rest, [] | [b'/', ..]);
+        if !subtree.is_root()
+            && root
+                .strip_prefix(&self.path[..])
+                .is_some_and(is_at_boundary)
+        {
+            self.path = root.to_vec();
+            self.subtree = true;
+        }
     }
 
     fn matches(&self, state: &MetaState, position: &TrashCursor) -> bool {
@@ -308,6 +355,7 @@ mod tests {
             Command::OpenSession {
                 client_id: Uuid([1; 16]),
                 description: String::new(),
+                credential: crate::test_support::unrestricted(),
             },
             mutate(file("f")),
             mutate(FsOp::Link {

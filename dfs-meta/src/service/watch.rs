@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_common::SessionId;
-use dfs_fsm::Invalidation;
+use dfs_fsm::{AccessChecker, Invalidation, MetaState};
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
 use tokio::time::{Instant, sleep_until};
 
-use super::MetaService;
+use super::{MetaService, access};
 use crate::raft::{ChangeBatch, FeedPosition};
 
 /// Maximum number of changes per response, which keeps it below 1 MiB.
@@ -31,6 +32,7 @@ fn batch_delay(watchers: usize) -> Duration {
 
 pub(super) async fn handle_watch(
     service: &MetaService,
+    caller: &Caller,
     request: v1::WatchRequest,
 ) -> Result<v1::WatchResponse, RpcError> {
     let started = Instant::now();
@@ -49,13 +51,17 @@ pub(super) async fn handle_watch(
         let as_of = started.elapsed();
         let batch = service
             .raft
-            .read_linearizable(|_| service.raft.changes_since(position, session, CHANGES_MAX))
+            .read_linearizable(|state| read_changes(service, state, caller, session, position))
             .await?;
         if batch.is_reset || !batch.changes.is_empty() || Instant::now() >= deadline {
             return Ok(to_wire(batch, incarnation, as_of));
         }
-        // Skips the session's own changes.
+        // Skips the session's own changes, and those that the caller may not see.
         position = batch.position;
+        if !batch.is_complete {
+            tokio::task::yield_now().await;
+            continue;
+        }
         tokio::select! {
             // Never past the deadline, or the client's cache lease would expire.
             _ = newest.changed() => {
@@ -64,6 +70,28 @@ pub(super) async fn handle_watch(
             // Read again: only a current leader may assert that nothing has changed.
             () = sleep_until(deadline) => {}
         }
+    }
+}
+
+/// Returns the changes after `position` that the caller may see.
+fn read_changes(
+    service: &MetaService,
+    state: &MetaState,
+    caller: &Caller,
+    session: SessionId,
+    position: FeedPosition,
+) -> ChangeBatch {
+    // Omitting the changes of another credential's session would reveal who made them.
+    let is_own = state
+        .session(session)
+        .is_some_and(|record| access::owns(caller, record));
+    let omitted = if is_own { session } else { SessionId(0) };
+    let batch = service.raft.changes_since(position, omitted, CHANGES_MAX);
+    let visible = AccessChecker::new(state, caller.credential()).filter_changes(batch.changes);
+    ChangeBatch {
+        is_reset: batch.is_reset || visible.is_none(),
+        changes: visible.unwrap_or_default(),
+        ..batch
     }
 }
 
@@ -85,7 +113,7 @@ fn to_wire(batch: ChangeBatch, incarnation: u64, as_of: Duration) -> v1::WatchRe
     for change in changes {
         match change {
             Invalidation::Inode(ino) => response.inodes.push(ino.0),
-            Invalidation::Entry { parent, name } => {
+            Invalidation::Entry { parent, name, .. } => {
                 response.entries.push(v1::ChangedEntry {
                     parent: parent.0,
                     name: Bytes::copy_from_slice(&name),

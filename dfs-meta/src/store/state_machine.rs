@@ -563,6 +563,7 @@ mod tests {
             Command::OpenSession {
                 client_id: Uuid([9; 16]),
                 description: String::new(),
+                credential: crate::test_support::unrestricted(),
             },
             mutate(1, FsOp::LeaseInodes { count: 1 }),
             mutate(2, FsOp::Commit { files }),
@@ -624,6 +625,7 @@ mod tests {
         let session = || Command::OpenSession {
             client_id: Uuid([9; 16]),
             description: String::new(),
+            credential: crate::test_support::unrestricted(),
         };
         state_machine
             .apply_entries(vec![entry(

@@ -70,6 +70,7 @@ fn session(index: u64, bytes: usize) -> Entry {
     let command = Command::OpenSession {
         client_id: dfs_common::Uuid::random(),
         description,
+        credential: crate::test_support::unrestricted(),
     };
     let batch = CommandBatch {
         now_ns: i64::try_from(index).unwrap(),
@@ -298,7 +299,7 @@ fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
     }
     // Payloads are decoded lazily.
     let (_dir, wal) = put(encoded(&(at(1), 99_u32)))?;
-    check(wal.read(0, 2).expect_err("payload type is unknown"));
+    check(wal.read(0, 2).expect_err("payload type is unknown").source);
     Ok(())
 }
 
@@ -432,6 +433,35 @@ async fn corrupt_acknowledged_tail_is_rejected_and_preserved() -> Outcome {
     drop(log);
     let mut log = LogStore::open(dir.path())?;
     assert_eq!(log.try_get_log_entries(9..10).await?, [blank(9)]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn unreadable_entry_fails_replication_only_if_it_is_uncommitted() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let mut log = LogStore::open(dir.path())?;
+    log.blocking_append([blank(0), session(1, 100), blank(2)])
+        .await?;
+    log.close().await?;
+    drop(log);
+    let mut log = LogStore::open(dir.path())?;
+    let path = dir.path().join("journal-0000000001");
+    let mut bytes = fs::read(&path)?;
+    let offset = bytes.windows(8).position(|bytes| bytes == b"xxxxxxxx");
+    bytes[offset.ok_or("entry 1 is missing")?] ^= 1;
+    fs::write(&path, &bytes)?;
+
+    log.save_committed(Some(at(0))).await?;
+    let uncommitted = log.limited_get_log_entries(0, 3).await;
+    uncommitted.expect_err("no snapshot can cover the entry");
+    assert_eq!(log.unreadable_index(), None);
+
+    log.save_committed(Some(at(1))).await?;
+    assert!(log.limited_get_log_entries(0, 3).await?.is_empty());
+    assert_eq!(log.unreadable_index(), Some(1));
+    assert_eq!(log.limited_get_log_entries(2, 3).await?, [blank(2)]);
+    let applied = log.try_get_log_entries(0..3).await;
+    applied.expect_err("the state machine must not skip an entry");
     Ok(())
 }
 

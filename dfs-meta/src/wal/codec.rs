@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// The current format.
 const FORMAT: u8 = 2;
 /// Bytes before the payload.
-const HEADER_BYTES: usize = 5;
+pub(super) const HEADER_BYTES: usize = 5;
 
 /// Why a record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -28,10 +28,15 @@ pub(crate) enum CodecError {
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     let mut bytes = postcard::to_extend(value, vec![0; HEADER_BYTES])?;
+    write_header(&mut bytes);
+    Ok(bytes)
+}
+
+/// Fills in the first [`HEADER_BYTES`] of `bytes` for the payload that follows them.
+pub(super) fn write_header(bytes: &mut [u8]) {
     let crc = crc32c(&bytes[HEADER_BYTES..]);
     bytes[0] = FORMAT;
     bytes[1..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
-    Ok(bytes)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {

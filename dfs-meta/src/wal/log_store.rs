@@ -4,6 +4,11 @@
 //! refcount. The cache holds all unflushed entries, and flushed ones up to [`TAIL_BYTES_MAX`]. The
 //! ids and sizes of all entries are also in memory, which is affordable because the log is purged
 //! regularly.
+//!
+//! openraft stops the node after any storage error. A committed entry that cannot be read for
+//! replication is therefore not reported as an error: the read returns nothing, the network layer
+//! fails the replication stream, and log compaction purges the entry, after which openraft sends a
+//! snapshot instead. See [`LogStore::unreadable_index`].
 
 use std::{
     collections::BTreeMap,
@@ -21,10 +26,10 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::{
-    SEGMENT_BYTES, StoreError, Wal, codec,
+    SEGMENT_BYTES, StoreError, UnreadableEntry, Wal, codec,
     watermark::{DurableWatermark, WatermarkFile},
     writer::{Done, WalWriter, WriteRequest, WriterProgress},
 };
@@ -48,6 +53,8 @@ struct LogStoreInner {
     progress: Arc<WriterProgress>,
     view: Mutex<LogView>,
     writer: WalWriter,
+    /// See [`LogStore::unreadable_index`].
+    unreadable: watch::Sender<Option<u64>>,
 }
 
 /// The log as openraft sees it. Appended entries appear here before they are flushed.
@@ -135,6 +142,7 @@ impl LogStore {
                 progress,
                 view: Mutex::new(view),
                 writer,
+                unreadable: watch::Sender::new(None),
             }),
         })
     }
@@ -153,6 +161,17 @@ impl LogStore {
     /// Index up to which the log was purged.
     pub(crate) fn purged_index(&self) -> Option<u64> {
         self.view().purged.map(|id| id.index)
+    }
+
+    /// The highest index of a committed entry that could not be read from disk. Entries up to it
+    /// are no longer replicated, so they must be purged.
+    pub(crate) fn unreadable_index(&self) -> Option<u64> {
+        *self.shared.unreadable.borrow()
+    }
+
+    /// Subscribes to changes of [`LogStore::unreadable_index`].
+    pub(crate) fn watch_unreadable(&self) -> watch::Receiver<Option<u64>> {
+        self.shared.unreadable.subscribe()
     }
 
     /// Encoded bytes of all entries.
@@ -196,7 +215,9 @@ impl LogStore {
     /// that is ahead of the log or conflicts with it, and openraft refuses to start on the latter.
     pub(crate) async fn align_with_snapshot(&mut self, snapshot: LogId) -> io::Result<()> {
         let is_aligned = {
-            let view = self.view();
+            let mut view = self.view();
+            // The recorded committed log id may be older than the snapshot.
+            view.committed = view.committed.max(Some(snapshot));
             view.purged >= Some(snapshot)
                 || view
                     .entries
@@ -245,8 +266,34 @@ impl LogStore {
             .unwrap_or_else(|_| Err(io::Error::other("the log is closed")))
     }
 
-    /// Entries with an index in `from..to`.
-    async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+    /// Records that an entry is unreadable.
+    ///
+    /// # Errors
+    /// No snapshot can replace the entry, because it is not committed, or the entry is intact but
+    /// was written by another version.
+    fn mark_unreadable(&self, entry: UnreadableEntry) -> Result<(), StoreError> {
+        let index = entry.index;
+        let is_committed = self.view().committed.is_some_and(|id| index <= id.index);
+        let Some(damage) = entry.source.describe_damage().filter(|_| is_committed) else {
+            return Err(entry.source);
+        };
+        let is_new = self.shared.unreadable.send_if_modified(|highest| {
+            let is_new = *highest < Some(index);
+            *highest = (*highest).max(Some(index));
+            is_new
+        });
+        if is_new {
+            tracing::warn!(
+                index,
+                damage,
+                "cannot read an old log entry; check the disk. Lagging nodes get a snapshot instead"
+            );
+        }
+        Ok(())
+    }
+
+    /// Entries with an index in `from..to`. The outer error means that the read was not executed.
+    async fn read(&self, from: u64, to: u64) -> io::Result<Result<Vec<Entry>, UnreadableEntry>> {
         let (cached_from, mut cached_entries) = {
             let view = self.view();
             let split = view.tail_from.clamp(from, to.max(from));
@@ -259,12 +306,16 @@ impl LogStore {
             )
         };
         if from >= cached_from {
-            return Ok(cached_entries);
+            return Ok(Ok(cached_entries));
         }
         let wal = self.shared.wal.clone();
         let disk_entries = dfs_rpc::sim_hooks::spawn_blocking(move || wal.read(from, cached_from))
             .await
-            .map_err(io::Error::other)??;
+            .map_err(io::Error::other)?;
+        let disk_entries = match disk_entries {
+            Ok(entries) => entries,
+            Err(unreadable) => return Ok(Err(unreadable)),
+        };
         // Purged entries may still be on disk.
         let purged = self.purged_index();
         let mut entries: Vec<Entry> = disk_entries
@@ -272,7 +323,7 @@ impl LogStore {
             .filter(|entry| Some(entry.log_id.index) > purged)
             .collect();
         entries.append(&mut cached_entries);
-        Ok(entries)
+        Ok(Ok(entries))
     }
 }
 
@@ -367,14 +418,18 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(from, to).await
+        Ok(self.read(from, to).await?.map_err(|entry| entry.source)?)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
         Ok(self.view().vote)
     }
 
+    /// Only replication calls this.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        if self.unreadable_index() >= Some(start) {
+            return Ok(Vec::new());
+        }
         let end = {
             let view = self.view();
             let mut spans = view.entries.range(start..end);
@@ -385,7 +440,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 .find(|(_, span)| span.end > end_offset_max)
                 .map_or(end, |(index, _)| *index)
         };
-        let mut entries = self.read(start, end).await?;
+        let mut entries = match self.read(start, end).await? {
+            Ok(entries) => entries,
+            Err(unreadable) => {
+                self.mark_unreadable(unreadable)?;
+                Vec::new()
+            }
+        };
         // A cancelled replication stream may race with a purge. It must not send a log with a gap.
         if entries
             .first()

@@ -1,18 +1,21 @@
 //! The format of WAL segments.
 //!
-//! A segment begins with [`MAGIC`], its number (u64) and the CRC32C of both (u32). A record
-//! consists of its kind (u8), an index (u64), the length of its value (u32), a CRC32C (u32), and
-//! the value. The CRC32C covers the segment number, the preceding fields and the value. All
-//! integers are little-endian. The last record is followed by zeros, which are not a valid kind, or
-//! by the end of the file.
+//! A segment begins with [`MAGIC`], its number (u64), the CRC32C of both (u32), a random salt (u32)
+//! and the CRC32C of the salt (u32). A record consists of its kind (u8), an index (u64), the length
+//! of its value (u32), a CRC32C (u32), and the value. The CRC32C covers the salt, the preceding
+//! fields and the value, so that neither a record of another segment nor bytes that a client chose
+//! can pass for a record. All integers are little-endian. The last record is followed by zeros,
+//! which are not a valid kind, or by the end of the file.
 
 use dfs_common::checksum::crc32c_of;
 
-/// First bytes of each segment; the last byte is the format version. The header layout is the same
-/// in all versions.
-const MAGIC: [u8; 8] = *b"dfsraft\x01";
+/// First bytes of each segment; the last byte is the format version. The layout up to the salt is
+/// the same in all versions.
+const MAGIC: [u8; 8] = *b"dfsraft\x02";
+/// Offset of the salt in the segment header.
+const SALT_OFFSET: usize = 20;
 /// Bytes before the first record.
-pub(super) const SEGMENT_HEADER_BYTES: usize = 20;
+pub(super) const SEGMENT_HEADER_BYTES: usize = 28;
 /// Bytes before a value.
 pub(super) const RECORD_HEADER_BYTES: usize = 17;
 
@@ -56,33 +59,36 @@ pub(super) struct Record<'a> {
 }
 
 /// Encodes the header of segment `number`.
-pub(super) fn segment_header(number: u64) -> [u8; SEGMENT_HEADER_BYTES] {
+pub(super) fn segment_header(number: u64, salt: u32) -> [u8; SEGMENT_HEADER_BYTES] {
     let mut head = [0; SEGMENT_HEADER_BYTES];
     head[..8].copy_from_slice(&MAGIC);
     head[8..16].copy_from_slice(&number.to_le_bytes());
     let crc = crc32c_of(&[&head[..16]]);
-    head[16..].copy_from_slice(&crc.to_le_bytes());
+    head[16..SALT_OFFSET].copy_from_slice(&crc.to_le_bytes());
+    let salt = salt.to_le_bytes();
+    head[SALT_OFFSET..24].copy_from_slice(&salt);
+    head[24..].copy_from_slice(&crc32c_of(&[&salt]).to_le_bytes());
     head
 }
 
 /// Returns the format version if `bytes` starts with an intact header of another version.
 pub(super) fn other_version(bytes: &[u8]) -> Option<u8> {
-    let (head, crc) = bytes.get(..SEGMENT_HEADER_BYTES)?.split_at(16);
+    let (head, crc) = bytes.get(..SALT_OFFSET)?.split_at(16);
     let is_intact = head.starts_with(&MAGIC[..7]) && crc == crc32c_of(&[head]).to_le_bytes();
     Some(head[7]).filter(|version| is_intact && *version != MAGIC[7])
 }
 
-/// Appends a record of segment `number` to `bytes`. Values are bounded by the RPC message size, far
-/// below 4 GiB.
-pub(super) fn push(bytes: &mut Vec<u8>, number: u64, kind: RecordKind, index: u64, value: &[u8]) {
+/// Appends a record to `bytes`, given the salt of its segment. Values are bounded by the RPC message
+/// size, far below 4 GiB.
+pub(super) fn push(bytes: &mut Vec<u8>, salt: u32, kind: RecordKind, index: u64, value: &[u8]) {
     let length = u32::try_from(value.len()).expect("a value is shorter than 4 GiB");
-    bytes.extend_from_slice(&head(number, kind, index, length, value));
+    bytes.extend_from_slice(&head(salt, kind, index, length, value));
     bytes.extend_from_slice(value);
 }
 
 /// Encodes a record header.
 pub(super) fn head(
-    number: u64,
+    salt: u32,
     kind: RecordKind,
     index: u64,
     length: u32,
@@ -92,7 +98,7 @@ pub(super) fn head(
     head[0] = kind as u8;
     head[1..9].copy_from_slice(&index.to_le_bytes());
     head[9..13].copy_from_slice(&length.to_le_bytes());
-    let crc = crc32c_of(&[&number.to_le_bytes(), &head[..13], value]);
+    let crc = crc32c_of(&[&salt.to_le_bytes(), &head[..13], value]);
     head[13..].copy_from_slice(&crc.to_le_bytes());
     head
 }
@@ -100,7 +106,7 @@ pub(super) fn head(
 /// The records of a file, up to the first invalid one.
 pub(super) struct Records<'a> {
     bytes: &'a [u8],
-    number: u64,
+    pub(super) salt: u32,
     /// End of the last record that was returned.
     pub(super) end: usize,
 }
@@ -108,10 +114,37 @@ pub(super) struct Records<'a> {
 impl<'a> Records<'a> {
     /// Returns `None` if `bytes` does not start with the header of segment `number`.
     pub(super) fn new(bytes: &'a [u8], number: u64) -> Option<Self> {
-        (bytes.get(..SEGMENT_HEADER_BYTES)? == segment_header(number)).then_some(Self {
+        let header = bytes.get(..SEGMENT_HEADER_BYTES)?;
+        let salt = u32::from_le_bytes(*header[SALT_OFFSET..].first_chunk()?);
+        (header == segment_header(number, salt)).then_some(Self {
             bytes,
-            number,
+            salt,
             end: SEGMENT_HEADER_BYTES,
+        })
+    }
+
+    /// Skips invalid bytes, so that iteration continues with the next valid record. Returns `false`
+    /// if there is none.
+    pub(super) fn skip_damage(&mut self) -> bool {
+        let next = (self.end..self.bytes.len()).find(|start| self.record_at(*start).is_some());
+        self.end = next.unwrap_or(self.end);
+        next.is_some()
+    }
+
+    fn record_at(&self, start: usize) -> Option<Record<'a>> {
+        let stored_header: &[u8; RECORD_HEADER_BYTES] = self.bytes.get(start..)?.first_chunk()?;
+        let kind = RecordKind::from_byte(stored_header[0])?;
+        let index = u64::from_le_bytes(*stored_header[1..].first_chunk()?);
+        let length = u32::from_le_bytes(*stored_header[9..].first_chunk()?);
+        let offset = start + RECORD_HEADER_BYTES;
+        let value = self
+            .bytes
+            .get(offset..offset.checked_add(usize::try_from(length).ok()?)?)?;
+        (head(self.salt, kind, index, length, value) == *stored_header).then_some(Record {
+            kind,
+            index,
+            offset,
+            value,
         })
     }
 }
@@ -120,25 +153,9 @@ impl<'a> Iterator for Records<'a> {
     type Item = Record<'a>;
 
     fn next(&mut self) -> Option<Record<'a>> {
-        let stored_header: &[u8; RECORD_HEADER_BYTES] =
-            self.bytes.get(self.end..)?.first_chunk()?;
-        let kind = RecordKind::from_byte(stored_header[0])?;
-        let index = u64::from_le_bytes(*stored_header[1..].first_chunk()?);
-        let length = u32::from_le_bytes(*stored_header[9..].first_chunk()?);
-        let at = self.end + RECORD_HEADER_BYTES;
-        let value = self
-            .bytes
-            .get(at..at.checked_add(usize::try_from(length).ok()?)?)?;
-        if head(self.number, kind, index, length, value) != *stored_header {
-            return None;
-        }
-        self.end = at + value.len();
-        Some(Record {
-            kind,
-            index,
-            offset: at,
-            value,
-        })
+        let record = self.record_at(self.end)?;
+        self.end = record.offset + record.value.len();
+        Some(record)
     }
 }
 
@@ -146,9 +163,11 @@ impl<'a> Iterator for Records<'a> {
 mod tests {
     use super::*;
 
+    const SALT: u32 = 0x1234_5678;
+
     #[test]
     fn bit_flip_or_truncation_ends_iteration() {
-        let mut bytes = segment_header(7).to_vec();
+        let mut bytes = segment_header(7, SALT).to_vec();
         let mut ends = vec![bytes.len()];
         for (kind, index, value) in [
             (RecordKind::Entry, 1, &b"one"[..]),
@@ -156,7 +175,7 @@ mod tests {
             (RecordKind::Vote, 0, b"vote"),
             (RecordKind::Entry, 9, b""),
         ] {
-            push(&mut bytes, 7, kind, index, value);
+            push(&mut bytes, SALT, kind, index, value);
             ends.push(bytes.len());
         }
         let count = |bytes: &[u8]| Records::new(bytes, 7).map(Iterator::count);
@@ -180,20 +199,36 @@ mod tests {
 
     #[test]
     fn intact_header_of_other_version_is_detected() {
-        let mut bytes = segment_header(7);
+        let mut bytes = segment_header(7, SALT);
         assert_eq!(other_version(&bytes), None);
-        bytes[7] = 2;
+        bytes[7] = 9;
         assert_eq!(other_version(&bytes), None, "its checksum does not match");
         let crc = crc32c_of(&[&bytes[..16]]);
-        bytes[16..].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(other_version(&bytes), Some(2));
+        bytes[16..SALT_OFFSET].copy_from_slice(&crc.to_le_bytes());
+        assert_eq!(other_version(&bytes), Some(9));
         assert!(Records::new(&bytes, 7).is_none());
     }
 
     #[test]
+    fn skipping_damage_ignores_a_record_inside_a_value() {
+        let mut forged = Vec::new();
+        push(&mut forged, 0, RecordKind::Vote, 0, b"forged");
+        let mut bytes = segment_header(7, SALT).to_vec();
+        push(&mut bytes, SALT, RecordKind::Entry, 1, &forged);
+        push(&mut bytes, SALT, RecordKind::Entry, 2, b"two");
+        bytes.extend_from_slice(&[0; 100]);
+        bytes[SEGMENT_HEADER_BYTES..][..RECORD_HEADER_BYTES].fill(0);
+        let mut records = Records::new(&bytes, 7).unwrap();
+        assert_eq!(records.next(), None);
+        assert!(records.skip_damage());
+        assert_eq!(records.next().map(|record| record.index), Some(2));
+        assert!(!records.skip_damage());
+    }
+
+    #[test]
     fn record_of_other_segment_is_invalid() {
-        let mut bytes = segment_header(7).to_vec();
-        push(&mut bytes, 6, RecordKind::Entry, 1, b"left over");
+        let mut bytes = segment_header(7, SALT).to_vec();
+        push(&mut bytes, SALT + 1, RecordKind::Entry, 1, b"left over");
         assert_eq!(Records::new(&bytes, 7).map(Iterator::count), Some(0));
     }
 }

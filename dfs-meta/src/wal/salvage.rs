@@ -63,15 +63,7 @@ impl SalvagedLog {
             }
             expected = Some(number + 1);
             if let Err(error) = replay.replay_records(*number, files.last() == Some(number)) {
-                damage.push(match error {
-                    StoreError::Corrupt {
-                        path,
-                        record,
-                        reason,
-                    } => format!("{} at {record}: {reason}", path.display()),
-                    StoreError::Io { path, source } => format!("{}: {source}", path.display()),
-                    other => return Err(other),
-                });
+                damage.push(error.describe_damage().ok_or(error)?);
                 runs.push(std::mem::take(&mut replay.index.entries));
             }
         }
@@ -179,6 +171,7 @@ mod tests {
                             segment: 1,
                             offset: 0,
                             length: 0,
+                            salt: 0,
                         },
                     )
                 })

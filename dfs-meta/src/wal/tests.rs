@@ -410,3 +410,108 @@ fn salvage_loses_nothing_if_snapshot_covers_corruption() -> Outcome {
     assert_eq!(salvaged(second - 1)?, (vec![], Some((second - 1, 99)), 0));
     Ok(())
 }
+
+/// The files of a log, by name.
+type Files = BTreeMap<String, Vec<u8>>;
+
+fn read_files(dir: &Path) -> Outcome<Files> {
+    let read = |name: String| Ok((name.clone(), fs::read(dir.join(name))?));
+    names(dir)?.into_iter().map(read).collect()
+}
+
+fn write_files(files: &Files) -> Outcome<tempfile::TempDir> {
+    let dir = tempfile::tempdir()?;
+    for (name, bytes) in files {
+        fs::write(dir.path().join(name), bytes)?;
+    }
+    Ok(dir)
+}
+
+/// Returns a log of three segments with entries 0 to 179, in which entry `damaged` is overwritten.
+/// The vote is in the active segment, before entry 170.
+fn damaged_log(damaged: u64) -> Outcome<Files> {
+    let dir = tempfile::tempdir()?;
+    let wal = open(dir.path())?;
+    let vote = Vote::new(1, 1);
+    for first in (0..180).step_by(10) {
+        if first == 170 {
+            wal.put_vote(record(&vote));
+        }
+        let entries: Vec<_> = (first..first + 10).map(|index| entry(1, index)).collect();
+        wal.put_entries(&entries)?;
+        wal.flush()?;
+    }
+    assert_eq!(wal.index().entries[&160].segment, wal.tail().number);
+    watermark::WatermarkFile::open(dir.path())?.set(watermark::DurableWatermark {
+        next: 180,
+        vote: Some(vote),
+    })?;
+    let location = wal.index().entries[&damaged];
+    let header_offset = location.offset - RECORD_HEADER_BYTES as u64;
+    wal.index().files[&location.segment].write_all_at(&[0; 20], header_offset)?;
+    read_files(dir.path())
+}
+
+fn assert_repaired(files: &Files, snapshot: u64) -> Outcome<Files> {
+    let dir = write_files(files)?;
+    let error = LogStore::open(dir.path()).err().expect("it is damaged");
+    assert!(error.is_log_damage(), "{error}");
+    assert!(repair(dir.path(), id(1, snapshot))?);
+    drop(LogStore::open(dir.path())?);
+    let (entries, vote, _, purged) = summary(dir.path())?;
+    let expected: Vec<_> = (snapshot + 1..180).map(|index| (1, index)).collect();
+    assert_eq!(entries, expected);
+    assert_eq!(vote, Some(Vote::new(1, 1)));
+    assert_eq!(purged, Some(id(1, snapshot)));
+    read_files(dir.path())
+}
+
+fn assert_not_repaired(files: &Files, snapshot: LogId) -> Outcome {
+    let dir = write_files(files)?;
+    assert!(!repair(dir.path(), snapshot)?, "snapshot {snapshot}");
+    assert!(read_files(dir.path())? == *files, "nothing may be changed");
+    Ok(())
+}
+
+#[test]
+fn damage_before_the_snapshot_is_repaired() -> Outcome {
+    // In a sealed segment and in the active one.
+    for (damaged, snapshot) in [(0, 1), (5, 100), (161, 162), (175, 179)] {
+        assert_repaired(&damaged_log(damaged)?, snapshot)?;
+    }
+    let mut files = damaged_log(5)?;
+    files.remove("journal-0000000002");
+    assert_repaired(&files, 165)?;
+    Ok(())
+}
+
+#[test]
+fn repair_loses_no_entry_or_vote() -> Outcome {
+    for (damaged, snapshot) in [(5, 4), (5, 5), (100, 5), (175, 100), (179, 100)] {
+        assert_not_repaired(&damaged_log(damaged)?, id(1, snapshot))?;
+    }
+    // The snapshot has replaced the history of this log.
+    assert_not_repaired(&damaged_log(5)?, id(2, 100))?;
+
+    let mut files = damaged_log(5)?;
+    let active = files.values_mut().next_back().ok_or("no segment")?;
+    let vote = Records::new(active, 3)
+        .and_then(|mut records| records.find(|record| record.kind == RecordKind::Vote));
+    let offset = vote.ok_or("the vote is not in segment 3")?.offset;
+    active[offset] ^= 1;
+    assert_not_repaired(&files, id(1, 175))
+}
+
+#[test]
+fn interrupted_repair_is_repeated() -> Outcome {
+    for snapshot in [162, 179] {
+        let mut files = damaged_log(161)?;
+        files.extend(assert_repaired(&files, snapshot)?);
+        // The crash happens before each deletion of an old segment.
+        for number in 1..=3 {
+            assert_repaired(&files, snapshot)?;
+            files.remove(&format!("{PREFIX}{number:010}"));
+        }
+    }
+    Ok(())
+}

@@ -487,7 +487,7 @@ fn remove_files(dir: &Path) -> io::Result<()> {
 
 /// Evicts a file from the page cache. Best effort: dirty pages stay cached, but their content is
 /// correct.
-fn evict_page_cache(path: &Path) {
+pub(crate) fn evict_page_cache(path: &Path) {
     if let Ok(file) = File::open(path) {
         drop_pages(&file);
     }

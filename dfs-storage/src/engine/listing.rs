@@ -8,6 +8,7 @@ use std::{
 };
 
 use dfs_common::ChunkId;
+use dfs_daemon::atomic_file;
 
 use super::{ChunkEntry, ChunkPage, EngineError, file_per_chunk, shard, shard::ShardTree};
 use crate::io_pool::IoSlot;
@@ -59,7 +60,12 @@ pub(super) struct ScanTotals {
 /// Counts all chunks by name and size; footers are not read.
 pub(super) fn count(shards: &ShardTree) -> Result<ScanTotals, EngineError> {
     let root = shards.root();
-    shard::sync_file_system(root).map_err(|e| EngineError::io("sync", root, e))?;
+    // A read-only volume acknowledges no write, so nothing depends on the sync.
+    if let Err(error) = shard::sync_file_system(root)
+        && !atomic_file::is_read_only(&error)
+    {
+        return Err(EngineError::io("sync", root, error));
+    }
     let tops = shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))?;
     let next = AtomicUsize::new(0);
     let lister = DirLister::new(LIST_RETRY_DELAY);

@@ -78,6 +78,9 @@ pub enum FatalError {
          the node"
     )]
     Renumbered(dfs_common::NodeId),
+    /// The node's credentials are expired, revoked or from another cluster when it starts.
+    #[error("cannot register with the metadata leader: {}", .0.message)]
+    Unauthenticated(RpcError),
     /// The leader rejected the registration permanently.
     #[error("the metadata leader rejected this node: {0}")]
     Rejected(RpcError),
@@ -117,6 +120,10 @@ pub struct HeartbeatTask {
     requested_page: Option<(u64, Option<ChunkId>)>,
     page: Option<ListedPage>,
     failing: bool,
+    /// Whether this process has registered at least once.
+    has_registered: bool,
+    /// The message of the last `Unauthenticated` error that was logged.
+    authentication_error: String,
     /// Serializes writes of the metadata addresses, so that the latest ones are written last.
     save_addresses_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -157,6 +164,8 @@ impl HeartbeatTask {
             requested_page: None,
             page: None,
             failing: false,
+            has_registered: false,
+            authentication_error: String::new(),
             save_addresses_lock: Arc::default(),
         }
     }
@@ -220,6 +229,10 @@ impl HeartbeatTask {
                     joined => return joined,
                 },
                 Err(error) if is_permanent(error.code) => return Err(FatalError::Rejected(error)),
+                // Later, the node keeps running until `dfsctl join` has replaced its credentials.
+                Err(error) if error.code == ErrorCode::Unauthenticated && !self.has_registered => {
+                    return Err(FatalError::Unauthenticated(error));
+                }
                 Err(error) => {
                     // Unlike a missing leader, this may require an administrator.
                     if error.code == ErrorCode::AlreadyExists && error.message != last_rejection {
@@ -270,6 +283,7 @@ impl HeartbeatTask {
         self.interval = Duration::from_millis(response.heartbeat_ms)
             .clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1);
         self.failing = false;
+        self.has_registered = true;
         self.page = None;
         self.requested_page = None;
         let node = membership.node;
@@ -604,9 +618,16 @@ impl HeartbeatTask {
     }
 
     /// Logs the first of consecutive failures at info level and the rest at debug level. Leader
-    /// changes are normal, and the leader reports unresponsive nodes.
+    /// changes are normal, and the leader reports unresponsive nodes. Rejected credentials need an
+    /// administrator, so they are an error.
     fn log_failure(&mut self, what: &str, error: &RpcError) {
-        if self.failing {
+        if error.code == ErrorCode::Unauthenticated && error.message != self.authentication_error {
+            tracing::error!(
+                "cannot report to the metadata leader: {}; this node keeps its data and retries",
+                error.message
+            );
+            self.authentication_error.clone_from(&error.message);
+        } else if self.failing {
             tracing::debug!(%error, "{what}");
         } else {
             tracing::info!(%error, "{what}");

@@ -114,6 +114,7 @@ fn disk_report(scrubber: &Scrubber) -> DiskReport {
         id: volume.id(),
         path: volume.path().display().to_string(),
         failure: volume.offline_reason(),
+        read_only: volume.is_read_only(),
         capacity_bytes: usage.capacity_bytes,
         used_bytes: usage.used_bytes,
         chunk_count: usage.chunks,

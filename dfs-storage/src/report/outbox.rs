@@ -73,6 +73,7 @@ async fn send_repair_results(
         let request = v1::ReportRepairResultRequest {
             node_id: member.node.0,
             outcomes,
+            incarnation: node.incarnation(),
         };
         let sent = meta
             .call_metadata(RETRY_TIMEOUT, |mut client| {

@@ -12,7 +12,7 @@ use dfs_proto::{
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::validate;
+use super::{access::Requester, validate};
 use crate::{
     engine::{Corruption, EngineError},
     node::StorageNode,
@@ -74,6 +74,7 @@ impl ControlService {
 
     async fn stat(
         &self,
+        requester: &Requester,
         request: v1::StatChunksRequest,
     ) -> Result<v1::StatChunksResponse, RpcError> {
         if request.chunk_ids.len() > STAT_MAX {
@@ -87,6 +88,13 @@ impl ControlService {
             .iter()
             .map(|id| convert::chunk_id(id))
             .collect::<Result<Vec<_>, _>>()?;
+        for (index, id) in ids.iter().enumerate() {
+            let capability = request
+                .capabilities
+                .get(index)
+                .map_or(&[][..], Bytes::as_ref);
+            requester.check_read(&self.node, "StatChunks", *id, capability)?;
+        }
         let node = self.node.clone();
 
         let found = self
@@ -186,7 +194,8 @@ impl StorageService for ControlService {
         &self,
         request: Request<v1::StatChunksRequest>,
     ) -> Result<Response<v1::StatChunksResponse>, Status> {
-        to_response(self.stat(request.into_inner()).await)
+        let requester = Requester::of(request.extensions())?;
+        to_response(self.stat(&requester, request.into_inner()).await)
     }
 
     async fn node_status(

@@ -21,7 +21,10 @@ use http::Response;
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
-use super::validate;
+use super::{
+    access::{RequestSlot, Requester},
+    validate,
+};
 use crate::{
     budget::WAIT_LIMIT,
     buffers::BufferGuard,
@@ -42,14 +45,23 @@ const RESERVED_BYTES: u32 = 64 << 10;
 /// buffer.
 const MEMORY_WAIT: Duration = Duration::from_millis(20);
 
-pub(super) async fn get_chunk(node: Arc<StorageNode>, body: Body) -> Response<Body> {
-    match handle(&node, body).await {
+pub(super) async fn get_chunk(
+    node: Arc<StorageNode>,
+    requester: Requester,
+    body: Body,
+) -> Response<Body> {
+    match handle(&node, &requester, body).await {
         Ok(body) => stream::response(body),
         Err(error) => stream::error_response(error),
     }
 }
 
-pub(crate) async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
+pub(crate) async fn handle(
+    node: &Arc<StorageNode>,
+    requester: &Requester,
+    body: Body,
+) -> Result<Body, RpcError> {
+    let slot = Arc::new(requester.admit(node)?);
     let mut reader = MessageReader::new(body);
     let request = timeout(
         node.limits().stall,
@@ -65,10 +77,12 @@ pub(crate) async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, 
     .ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "the request is empty"))?;
     validate::destination(node, &request.cluster_id, request.node_id)?;
     let id = validate::chunk_id(&request.chunk_id)?;
+    requester.check_read(node, "GetChunk", id, &request.capability)?;
     let opened = {
         let io_node = node.clone();
+        let slot = slot.clone();
         node.pool()
-            .run(move || open_and_read_small(&io_node, id, request.offset, request.length))
+            .run(move || open_and_read_small(&io_node, slot, id, request.offset, request.length))
             .await?
     };
     let (mut sender, body) = stream::body(FRAMES);
@@ -89,7 +103,7 @@ pub(crate) async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, 
     let task_node = node.clone();
     node.tasks().spawn(request_id::propagate(async move {
         let _guard = task_node.stats().stream_guard();
-        if let Err(error) = send_range(&task_node, chunk, range, header, &mut sender).await {
+        if let Err(error) = send_range(&task_node, slot, chunk, range, header, &mut sender).await {
             match error {
                 SendError::Closed => {}
                 SendError::Failed(error) => {
@@ -164,6 +178,7 @@ enum OpenedChunk {
 /// Opens a chunk, and reads the range immediately if it is small and memory is available.
 fn open_and_read_small(
     node: &StorageNode,
+    slot: Arc<RequestSlot>,
     id: ChunkId,
     offset: u32,
     length: u32,
@@ -178,7 +193,7 @@ fn open_and_read_small(
     };
     let guard = BufferGuard {
         permit: Some(permit),
-        stream: Arc::default(),
+        stream: slot,
     };
     let mut buffer = node.buffers().acquire(range.length as usize, guard);
     read(
@@ -215,13 +230,14 @@ enum SendError {
 
 async fn send_range(
     node: &Arc<StorageNode>,
+    slot: Arc<RequestSlot>,
     chunk: Arc<dyn StoredChunk>,
     range: BlockRange,
     header: GetChunkHeader,
     sender: &mut BodySender,
 ) -> Result<(), SendError> {
     let mut header = Some(header);
-    let mut memory = StreamMemory::new(&node.budgets().reads);
+    let mut memory = StreamMemory::new(&node.budgets().reads, slot);
     let stall = node.limits().stall * READER_STALL_FACTOR;
     let mut offset = range.offset;
     let end = range.offset + range.length;
@@ -272,16 +288,16 @@ struct StreamMemory<'a> {
     /// stream eventually returns to full-size messages.
     waiting: Option<Pin<Box<dyn Future<Output = MemoryPermit> + Send + 'a>>>,
     /// Cloned into every message in flight.
-    in_flight: Arc<()>,
+    in_flight: Arc<RequestSlot>,
 }
 
 impl<'a> StreamMemory<'a> {
-    fn new(shared: &'a MemoryBudget) -> Self {
+    fn new(shared: &'a MemoryBudget, slot: Arc<RequestSlot>) -> Self {
         Self {
             shared,
             reserved: MemoryBudget::new(RESERVED_BYTES.into()),
             waiting: None,
-            in_flight: Arc::default(),
+            in_flight: slot,
         }
     }
 
@@ -355,21 +371,21 @@ mod tests {
         const ALL: u32 = MESSAGE_BYTES as u32;
         let budget = MemoryBudget::new(MESSAGE_BYTES as u64);
         let stall = Duration::from_secs(60);
-        let mut other = StreamMemory::new(&budget);
-        let mut stream = StreamMemory::new(&budget);
+        let mut other = StreamMemory::new(&budget, Arc::default());
+        let mut stream = StreamMemory::new(&budget, Arc::default());
         let (length, stalled) = other.acquire(ALL, stall).await.expect("free");
         assert_eq!(length, ALL);
         for _ in 0..3 {
             let (length, _guard) = stream.acquire(ALL, stall).await.expect("reserved block");
             assert_eq!(length, RESERVED_BYTES);
         }
-        let mut third = StreamMemory::new(&budget);
+        let mut third = StreamMemory::new(&budget, Arc::default());
         let _block = third.acquire(ALL, stall).await.expect("reserved block");
         assert!(
             third.acquire(ALL, Duration::from_millis(1)).await.is_err(),
             "only one block is reserved"
         );
-        let mut later = StreamMemory::new(&budget);
+        let mut later = StreamMemory::new(&budget, Arc::default());
         drop(later.acquire(ALL, stall).await.expect("reserved block"));
         drop(stalled);
         assert_eq!(

@@ -56,6 +56,9 @@ const BATCH_WAIT_MAX: Duration = Duration::from_millis(500);
 const SLOW_SENDER_TIME: Duration = Duration::from_secs(2);
 /// Memory that a slow sender keeps once the budget is contended.
 const SLOW_SENDER_BYTES: u64 = 1 << 20;
+/// Time that one batch may take while the budget is contended, as a multiple of the stall timeout.
+/// Otherwise a sender could keep its memory forever by sending a byte before each stall timeout.
+const CONTENDED_BATCH_FACTOR: u32 = 6;
 
 /// Maximum bytes of other chunks that may arrive on the connection between two pieces of a chunk.
 const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;
@@ -196,14 +199,15 @@ impl<'a> ChunkReceiver<'a> {
 /// Receives a small chunk in full and verifies it.
 ///
 /// # Errors
-/// See [`ChunkReceiver::next`] and [`WholeChunk::new`].
+/// See [`SlowSenderLimiter::next`] and [`WholeChunk::new`].
 pub async fn receive_whole(
     node: &StorageNode,
     mut receiver: ChunkReceiver<'_>,
     info: ChunkInfo,
+    mut limiter: SlowSenderLimiter<'_>,
 ) -> Result<WholeChunk, RpcError> {
     let mut pieces = Vec::new();
-    while let Some(batch) = receiver.next().await? {
+    while let Some(batch) = limiter.next(&mut receiver, &[]).await? {
         pieces.extend(batch);
     }
     let data = match <[Bytes; 1]>::try_from(pieces) {
@@ -213,7 +217,8 @@ pub async fn receive_whole(
     WholeChunk::new(info, data).map_err(|error| node.to_rpc_error(error))
 }
 
-/// Shrinks the memory permit of a slow sender when the budget is contended.
+/// Shrinks the memory permit of a slow sender when the budget is contended, and aborts a sender
+/// that makes almost no progress.
 ///
 /// The permit covers the whole chunk, so a few clients on slow links would otherwise hold the
 /// budget for minutes while using almost none of it.
@@ -221,17 +226,19 @@ pub struct SlowSenderLimiter<'a> {
     budget: &'a MemoryBudget,
     permit: WeakPermit,
     started_at: Instant,
+    batch_time_max: Duration,
     shrunk: bool,
 }
 
 impl<'a> SlowSenderLimiter<'a> {
     /// Creates a limiter for a chunk that starts now, with its `permit` from `budget`.
     #[must_use]
-    pub fn new(budget: &'a MemoryBudget, permit: WeakPermit) -> Self {
+    pub fn new(node: &StorageNode, budget: &'a MemoryBudget, permit: WeakPermit) -> Self {
         Self {
             budget,
             permit,
             started_at: Instant::now(),
+            batch_time_max: node.limits().stall * CONTENDED_BATCH_FACTOR,
             shrunk: false,
         }
     }
@@ -240,7 +247,8 @@ impl<'a> SlowSenderLimiter<'a> {
     /// `queues`.
     ///
     /// # Errors
-    /// See [`ChunkReceiver::next`].
+    /// See [`ChunkReceiver::next`]. The batch also times out if it takes far too long while the
+    /// budget is contended.
     pub async fn next(
         &mut self,
         receiver: &mut ChunkReceiver<'_>,
@@ -249,10 +257,15 @@ impl<'a> SlowSenderLimiter<'a> {
         if receiver.remaining > 0 {
             self.shrink_if_contended(queues).await;
         }
+        let deadline = Instant::now() + self.batch_time_max;
         let mut next = pin!(receiver.next());
         loop {
             match timeout(BATCH_WAIT_MAX, &mut next).await {
                 Ok(batch) => return batch,
+                Err(_) if Instant::now() >= deadline && self.budget.is_contended() => {
+                    let message = "the sender is too slow, and other uploads need its memory";
+                    return Err(RpcError::new(ErrorCode::TimedOut, message));
+                }
                 // A request that is waiting for memory may be blocking the next batch, because both
                 // share a connection.
                 Err(_) => self.shrink_if_contended(queues).await,

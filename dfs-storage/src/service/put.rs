@@ -5,7 +5,8 @@
 //! 2. Collect: wait until a write quorum is durable, then briefly for the remaining replicas. If
 //!    the quorum becomes unreachable or times out, the local replica is deleted and the response
 //!    lists every failed node.
-//! 3. Respond. A replica that becomes durable later is reported in its own node's heartbeat.
+//! 3. Respond, with a capability for the chunk as the receipt. A replica that becomes durable later
+//!    is reported in its own node's heartbeat.
 //!
 //! A small chunk is received whole and verified first. It then goes to the local group commit, and
 //! to each other replica as one message.
@@ -20,6 +21,7 @@ use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
+    convert::capability_to_wire,
     status::RpcError,
     v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaFailure},
 };
@@ -38,7 +40,7 @@ use tokio::{
 };
 use tonic::body::Body;
 
-use super::validate;
+use super::{access::Requester, validate};
 use crate::{
     budget::WAIT_LIMIT,
     engine::{ChunkInfo, PACKED_BYTES_LIMIT, WholeChunk},
@@ -60,10 +62,11 @@ const STRAGGLER_MAX: Duration = Duration::from_millis(20);
 
 pub(super) async fn put_chunk(
     node: Arc<StorageNode>,
+    requester: Requester,
     body: Body,
     traffic: TrafficCounter,
 ) -> Response<Body> {
-    match handle(&node, body, &traffic).await {
+    match handle(&node, &requester, body, &traffic).await {
         Ok(response) => stream::unary_response(&response),
         Err(error) => {
             tracing::debug!(%error, "upload failed");
@@ -74,13 +77,16 @@ pub(super) async fn put_chunk(
 
 pub(crate) async fn handle(
     node: &Arc<StorageNode>,
+    requester: &Requester,
     body: Body,
     traffic: &TrafficCounter,
 ) -> Result<PutChunkResponse, RpcError> {
+    let _slot = requester.admit(node)?;
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
     let header = ingest::with_stall_timeout(traffic, node.limits().stall, reader.header()).await?;
     let info = validate::put_header(node, &header)?;
     let quorum = validate::forwards(node.member()?.node, &header)?;
+    requester.check_write(node, &header, &info)?;
     let channels = header
         .forward
         .iter()
@@ -91,22 +97,29 @@ pub(crate) async fn handle(
         .uploads
         .acquire_within(info.length.into(), WAIT_LIMIT)
         .await?;
-    let limiter = SlowSenderLimiter::new(&node.budgets().uploads, permit.downgrade());
+    let limiter = SlowSenderLimiter::new(node, &node.budgets().uploads, permit.downgrade());
     let resources = UploadPermit {
         memory: Arc::new(permit),
         stream: Arc::new(node.stats().stream_guard()),
     };
     let receiver = ChunkReceiver::new(&mut reader, traffic, info.length, node.limits().stall);
-    if info.length < PACKED_BYTES_LIMIT {
-        let chunk = ingest::receive_whole(node, receiver, info.clone()).await?;
+    let id = info.id;
+    let upload = if info.length < PACKED_BYTES_LIMIT {
+        let chunk = ingest::receive_whole(node, receiver, info.clone(), limiter).await?;
         let mut upload = PrimaryUpload::new(node, info, quorum, channels.len())?;
         upload.start_small(chunk, header, channels, resources)?;
-        return upload.finish().await;
+        upload
+    } else {
+        let mut upload = PrimaryUpload::new(node, info, quorum, channels.len())?;
+        let queues = upload.start_large(header, channels, resources)?;
+        upload.receive(receiver, queues, limiter).await?;
+        upload
+    };
+    let mut response = upload.finish().await?;
+    if response.stored.len() >= quorum {
+        response.capability = capability_to_wire(requester.receipt(node, id));
     }
-    let mut upload = PrimaryUpload::new(node, info, quorum, channels.len())?;
-    let queues = upload.start_large(header, channels, resources)?;
-    upload.receive(receiver, queues, limiter).await?;
-    upload.finish().await
+    Ok(response)
 }
 
 /// Resources that an upload holds until its last consumer finishes. The memory is released earlier,
@@ -241,6 +254,7 @@ impl PrimaryUpload {
             let header = PutChunkHeader {
                 write_quorum: 1,
                 node_id: to.node_id,
+                capability: Bytes::new(),
                 ..header.clone()
             };
             let memory = resources.memory.clone();
@@ -393,6 +407,7 @@ impl PrimaryUpload {
                 })
                 .collect(),
             pending: self.pending.iter().map(|node| node.0).collect(),
+            capability: Bytes::new(),
         }
     }
 

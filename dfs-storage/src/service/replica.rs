@@ -131,7 +131,8 @@ async fn receive_small(
     permit: MemoryPermit,
 ) -> Result<Response<Body>, RpcError> {
     let length = info.length;
-    let chunk = ingest::receive_whole(node, receiver, info).await?;
+    let limiter = SlowSenderLimiter::new(node, &node.budgets().replicas, permit.downgrade());
+    let chunk = ingest::receive_whole(node, receiver, info, limiter).await?;
     let guard = Arc::new(WriteGuard::begin(node, chunk.info().id)?);
     // Keep the replica even if the sender disconnects during the write. It may be the only one left.
     guard.mark_acknowledged();
@@ -167,7 +168,7 @@ async fn receive_large(
 ) -> Result<(), RpcError> {
     let stall = sender_stall(node);
     let length = info.length;
-    let limiter = SlowSenderLimiter::new(&node.budgets().replicas, permit.downgrade());
+    let limiter = SlowSenderLimiter::new(node, &node.budgets().replicas, permit.downgrade());
     let guard = WriteGuard::begin(node, info.id)?;
     let (queue, incoming) = mpsc::channel(QUEUED_BATCHES_MAX);
     let write = ingest::write_local(node, info, incoming, &guard, Arc::new(permit));

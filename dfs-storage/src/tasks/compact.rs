@@ -14,6 +14,7 @@ use bytes::Bytes;
 use dfs_common::{
     ChunkId, ChunkRef, ChunkSlice, ErrorCode, FileId, NodeId,
     checksum::{self, BLOCK_BYTES, BlockVerifier},
+    credential::Capability,
     layout::CHUNK_SIZE_MAX,
 };
 use dfs_daemon::failpoint::{self, Failpoint};
@@ -34,7 +35,7 @@ use tokio::time::timeout;
 use crate::{
     budget::WAIT_LIMIT,
     node::StorageNode,
-    service::{get, put},
+    service::{access::Requester, get, put},
 };
 
 /// Maximum number of running jobs and unreported results. The leader assigns fewer.
@@ -321,7 +322,7 @@ impl CompactionTask {
             cluster_id: id_bytes(member.cluster.as_bytes()),
         });
         let response = if replica == member.node {
-            get::handle(node, request).await?
+            get::handle(node, &Requester::StorageNode, request).await?
         } else {
             let mut channel = node.peers().get(self.address(replica)?)?;
             stream::call(&mut channel, stream::request(GET_CHUNK_PATH, request)).await?
@@ -368,6 +369,7 @@ impl CompactionTask {
                 forward.push(v1::ForwardTo {
                     node_id: target.0,
                     address: self.address(*target)?.to_owned(),
+                    capability: Bytes::new(),
                 });
             }
         }
@@ -380,12 +382,12 @@ impl CompactionTask {
             block_crc32c,
             forward,
             write_quorum: self.write_quorum,
-            capability: Bytes::new(),
             node_id: member.node.0,
+            ..v1::PutChunkHeader::default()
         };
         let traffic = TrafficCounter::default();
         let body = stream::buffered_body(&header, data, &traffic);
-        let response = put::handle(node, body, &traffic).await?;
+        let response = put::handle(node, &Requester::StorageNode, body, &traffic).await?;
         if response.stored.len() < self.write_quorum as usize {
             let failures: Vec<String> = response
                 .failed
@@ -400,6 +402,7 @@ impl CompactionTask {
             length,
             sha256,
             replicas: convert::replicas(&response.stored),
+            capability: Capability::NONE,
         })
     }
 }

@@ -122,7 +122,10 @@ impl DeleteQueue {
             {
                 Ok((deleted, failed)) => {
                     failpoint::hit(Failpoint::ChunksDeleted);
-                    node.changes().record_deleted(&deleted);
+                    // An immediate heartbeat after only failures would fetch more of them.
+                    if !deleted.is_empty() {
+                        node.changes().record_deleted(&deleted);
+                    }
                     let until = Instant::now() + RETRY_DELAY;
                     self.queued()
                         .retry_after
@@ -161,6 +164,8 @@ fn delete_all(
             Err(error) if stop.is_cancelled() => {
                 tracing::debug!(chunk = %id, %error, "chunk deletion was interrupted by shutdown");
             }
+            // The volume has logged its state, which affects every deletion.
+            Err(error) if error.is_read_only() => failed.push(id),
             Err(error) => {
                 tracing::warn!(chunk = %id, %error, "cannot delete a chunk; retrying in {RETRY_DELAY:?}");
                 failed.push(id);

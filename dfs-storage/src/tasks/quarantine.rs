@@ -69,11 +69,7 @@ async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: Quarantine
     let mut retained = HashSet::new();
     let mut failed_reads = HashMap::new();
     loop {
-        for volume in node
-            .volumes()
-            .iter()
-            .filter(|volume| volume.offline_reason().is_none())
-        {
+        for volume in node.volumes().iter().filter(|volume| volume.is_writable()) {
             if let Err(error) = restore(&node, &meta, volume, &mut failed_reads).await {
                 tracing::info!(disk = %volume.path().display(), %error, "cannot check the quarantine for restorable replicas");
             }
@@ -254,6 +250,7 @@ async fn locate(
 ) -> Result<ChunkLocations, RpcError> {
     let request = v1::GetChunkLocationsRequest {
         chunk_ids: ids.map(|id| id_bytes(id.as_bytes())).collect(),
+        ..v1::GetChunkLocationsRequest::default()
     };
     let response = meta
         .call_metadata(REQUEST_TIMEOUT, |mut client| {

@@ -39,7 +39,10 @@ use crate::{
     buffers::BufferGuard,
     engine::{ChunkInfo, EngineError, StoredChunk},
     node::StorageNode,
-    service::replicate::{self, StallPolicy},
+    service::{
+        access::RequestSlot,
+        replicate::{self, StallPolicy},
+    },
 };
 
 /// Maximum number of running and queued jobs. The leader assigns at most 512 normal and 512 urgent
@@ -370,7 +373,7 @@ impl RepairRunner {
     ) -> Result<(), RpcError> {
         let length = chunk.info().length;
         let mut offset = 0;
-        let stream = Arc::new(());
+        let stream = Arc::new(RequestSlot::default());
         while offset < length {
             let read_bytes = (length - offset).min(MESSAGE_BYTES as u32);
             let mut buffer = self.node.buffers().acquire(
@@ -411,8 +414,8 @@ fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> PutChunkHeader
         block_crc32c: info.block_crcs.clone(),
         forward: vec![],
         write_quorum: 1,
-        capability: Bytes::new(),
         node_id: target.0,
+        ..PutChunkHeader::default()
     }
 }
 

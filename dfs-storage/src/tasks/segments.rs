@@ -24,7 +24,9 @@ pub fn start(node: &Arc<StorageNode>) {
 async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
     loop {
         sleep(ROUND_INTERVAL).await;
-        // An offline volume needs no maintenance.
+        if !volume.is_writable() {
+            continue;
+        }
         let Ok(tasks) = volume.with_engine(|engine| Ok(engine.plan_maintenance())) else {
             continue;
         };
@@ -37,7 +39,7 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
                         node.verify_queue().suspect(id);
                     }
                 }
-                Err(_) if volume.offline_reason().is_some() => break,
+                Err(_) if !volume.is_writable() => break,
                 Err(error) => {
                     tracing::warn!(disk = %volume.path().display(), ?task, %error, "segment maintenance failed; it will be retried");
                 }
@@ -46,12 +48,12 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
     }
 }
 
-/// Seals the segments of all online volumes at shutdown. Segments that stay unsealed are scanned at
+/// Seals the segments of all writable volumes at shutdown. Segments that stay unsealed are scanned at
 /// the next start.
 pub async fn seal_all(node: &StorageNode) {
     let mut jobs = tokio::task::JoinSet::new();
     for volume in node.volumes().iter() {
-        if volume.offline_reason().is_some() {
+        if !volume.is_writable() {
             continue;
         }
         let volume = volume.clone();

@@ -207,7 +207,7 @@ fn start_dedup(node: &Arc<StorageNode>, recovered_volume: Option<Uuid>) {
     }
 }
 
-/// Deletes all but one replica of each chunk that is on several local volumes.
+/// Deletes all but one replica of each chunk that is on several writable volumes.
 ///
 /// Duplicates arise when repair recreates the chunks of an offline volume on the same node. The
 /// newest replica that is not on `recovered_volume` is verified and kept.
@@ -270,10 +270,7 @@ fn delete_duplicate(
     id: ChunkId,
 ) -> Result<bool, EngineError> {
     let mut replicas = Vec::new();
-    for volume in volumes
-        .iter()
-        .filter(|volume| volume.offline_reason().is_none())
-    {
+    for volume in volumes.iter().filter(|volume| volume.is_writable()) {
         if volume.with_engine(|engine| engine.contains(id))? {
             replicas.push(volume);
         }

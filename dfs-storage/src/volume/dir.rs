@@ -296,7 +296,7 @@ impl LockedDir {
         if old != Some(&identity)
             && let Err(error) = write_identity(&self.dir, &identity)
         {
-            // A full volume must remain usable for reads and deletes, so tolerate the failure if
+            // A full or read-only volume must remain usable, so tolerate the failure if
             // only the name or the mount points changed.
             let is_optional = old.is_some_and(|old| {
                 old.node_uuid == identity.node_uuid && old.membership == identity.membership
@@ -339,6 +339,12 @@ impl VolumeDir {
     #[must_use]
     pub fn path(&self) -> &Path {
         self.dir.path()
+    }
+
+    /// Returns whether the file system was read-only when the directory was opened.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.dir.is_read_only()
     }
 
     /// Returns the uuid of the node.

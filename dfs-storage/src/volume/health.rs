@@ -1,7 +1,7 @@
 //! The health state machine of a volume. Pure: the caller passes the time.
 //!
 //! ```text
-//!            missing, replaced or read-only in two consecutive probes
+//!            missing or replaced in two consecutive probes
 //!   Online ──every probe fails for TOLERANCE ─────────────────────────► Offline
 //!     ▲      errors in BAD_WINDOWS windows although probes succeed        │
 //!     └───────── probes succeed for STEADY, after the hold-down ──────────┘
@@ -176,7 +176,7 @@ mod tests {
     }
 
     fn permanent() -> Result<(), ProbeError> {
-        Err(ProbeError::ReadOnly)
+        Err(ProbeError::Replaced)
     }
 
     #[test]
@@ -224,7 +224,7 @@ mod tests {
         assert_eq!(
             health.evaluate_probe(permanent(), start + SECOND),
             Some(HealthAction::TakeOffline(
-                "the file system is read-only".into()
+                "a different disk is mounted in its place".into()
             ))
         );
         let mut health = VolumeHealth::new(true, start);

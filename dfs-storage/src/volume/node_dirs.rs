@@ -3,7 +3,7 @@
 //! Every identity file contains the uuid of the node and the uuid of its volume. A new directory is
 //! added to the node. Startup fails if a directory belongs to another node or cluster, is a copy of
 //! another directory, or is locked, because data would be mixed up. A directory that is corrupt,
-//! hung, unreadable, unwritable or not mounted only takes its own volume offline, provided that
+//! hung, unreadable, inaccessible or not mounted only takes its own volume offline, provided that
 //! another directory identifies the node.
 //!
 //! An empty mount point must not be mistaken for a new disk, so every identity file records the

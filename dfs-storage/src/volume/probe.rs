@@ -30,9 +30,6 @@ pub enum ProbeKind {
 /// The reason that a probe failed. The message completes "disk PATH has failed: ".
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
-    /// The file system is mounted read-only.
-    #[error("the file system is read-only")]
-    ReadOnly,
     /// The identity file of an online volume has disappeared.
     #[error("{path} no longer exists")]
     IdentityMissing {
@@ -65,7 +62,7 @@ pub enum ProbeError {
     TimedOut(Duration),
     /// An I/O error.
     #[error(transparent)]
-    Io(io::Error),
+    Io(#[from] io::Error),
 }
 
 /// What a failed probe says about the disk.
@@ -105,17 +102,19 @@ impl ProbeError {
     }
 }
 
-impl From<io::Error> for ProbeError {
-    fn from(error: io::Error) -> Self {
-        match error.raw_os_error() {
-            Some(libc::EROFS) => Self::ReadOnly,
-            _ => Self::Io(error),
-        }
-    }
+/// Whether a probe found the file system writable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum DiskAccess {
+    ReadWrite,
+    ReadOnly,
 }
 
-/// Checks that `dir` still contains the volume `volume_id` and is writable. Blocks.
-pub(super) fn probe_dir(dir: &Path, volume_id: Uuid, kind: ProbeKind) -> Result<(), ProbeError> {
+/// Checks that `dir` still contains the volume `volume_id`, and whether it is writable. Blocks.
+pub(super) fn probe_dir(
+    dir: &Path,
+    volume_id: Uuid,
+    kind: ProbeKind,
+) -> Result<DiskAccess, ProbeError> {
     match data_dir::read_identity::<VolumeIdentity>(dir) {
         Ok(Some(identity)) if identity.volume_id() == volume_id => {}
         Ok(Some(_)) => return Err(ProbeError::Replaced),
@@ -127,14 +126,23 @@ pub(super) fn probe_dir(dir: &Path, volume_id: Uuid, kind: ProbeKind) -> Result<
         Err(error) => return Err(ProbeError::InvalidIdentity(error)),
     }
     if atomic_file::statvfs(dir)?.f_flag & libc::ST_RDONLY != 0 {
-        return Err(ProbeError::ReadOnly);
+        return Ok(DiskAccess::ReadOnly);
     }
-    if kind == ProbeKind::Write {
-        // Write and sync through one descriptor, because another thread may delete the file to
-        // free space.
-        let mut file = fs::File::create(dir.join(PROBE_FILE))?;
-        file.write_all(volume_id.to_string().as_bytes())?;
-        file.sync_all()?;
+    if kind == ProbeKind::Read {
+        return Ok(DiskAccess::ReadWrite);
     }
-    Ok(())
+    match write_probe_file(dir, volume_id) {
+        Ok(()) => Ok(DiskAccess::ReadWrite),
+        // After an error, ext4 may reject writes without setting the mount flag (`emergency_ro`).
+        Err(error) if atomic_file::is_read_only(&error) => Ok(DiskAccess::ReadOnly),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn write_probe_file(dir: &Path, volume_id: Uuid) -> io::Result<()> {
+    // Write and sync through one descriptor, because another thread may delete the file to free
+    // space.
+    let mut file = fs::File::create(dir.join(PROBE_FILE))?;
+    file.write_all(volume_id.to_string().as_bytes())?;
+    file.sync_all()
 }

@@ -3,7 +3,8 @@
 //! A new chunk is written to the volume with the highest fraction of free space. There is no index
 //! from chunks to volumes: a lookup costs at most one system call per volume.
 //!
-//! All operations, including listings, cover only the volumes that are online.
+//! All operations, including listings, cover only the volumes that are online. Read-only volumes
+//! receive no chunks.
 
 use std::{
     cmp::Reverse,
@@ -210,6 +211,8 @@ impl VolumeSet {
         for (position, chunk) in chunks.iter().enumerate() {
             // Reuse the volume that already has the chunk, to avoid a duplicate replica.
             match self.locate(chunk.info().id) {
+                // An error must fail only this chunk, so it is left to the write of the file.
+                Ok(Some(volume)) if volume.is_read_only() => {}
                 Ok(Some(volume)) => outcomes[position] = volume.pack(&[chunk])?[0],
                 Ok(None) => new.push(position),
                 Err(error) => {
@@ -255,7 +258,7 @@ impl VolumeSet {
     ) -> Result<T, EngineError> {
         let mut ranked: Vec<(u64, &Arc<Volume>)> = Vec::with_capacity(self.volumes.len());
         let mut failure = None;
-        for volume in self.online() {
+        for volume in self.volumes.iter().filter(|volume| volume.is_writable()) {
             match volume.with_engine(ChunkEngine::usage) {
                 Ok(usage) => ranked.push((free_ppm(usage), volume)),
                 Err(error) => failure = Some(error),
@@ -273,7 +276,12 @@ impl VolumeSet {
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        Err(failure.unwrap_or(EngineError::AllVolumesOffline))
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        self.online()
+            .try_for_each(|volume| volume.check_not_read_only())?;
+        Err(EngineError::AllVolumesOffline)
     }
 }
 
@@ -303,7 +311,7 @@ impl ChunkEngine for VolumeSet {
         // The chunk may be on two volumes if one of them failed during concurrent writes, so try
         // all of them. An unreadable directory on one volume must not block deletion on another.
         for volume in self.online() {
-            match volume.with_engine(|engine| engine.delete(id)) {
+            match volume.delete(id) {
                 Ok(found) => existed |= found,
                 Err(error) => failure = Some(error),
             }
@@ -326,7 +334,15 @@ impl ChunkEngine for VolumeSet {
     fn usage(&self) -> Result<SpaceUsage, EngineError> {
         self.online()
             .try_fold(SpaceUsage::default(), |sum, volume| {
-                let usage = volume.with_engine(ChunkEngine::usage)?;
+                let mut usage = volume.with_engine(ChunkEngine::usage)?;
+                // Reporting the volume as full instead would make the leader evict trash, which
+                // frees no space here.
+                if volume.is_read_only() {
+                    usage = SpaceUsage {
+                        chunks: usage.chunks,
+                        ..SpaceUsage::default()
+                    };
+                }
                 Ok(SpaceUsage {
                     capacity_bytes: sum.capacity_bytes + usage.capacity_bytes,
                     used_bytes: sum.used_bytes + usage.used_bytes,
@@ -399,6 +415,7 @@ mod tests {
                 dir,
                 VolumeLimits {
                     share: 2,
+                    packed_records: 16,
                     ..VolumeLimits::default()
                 },
             ))
@@ -428,6 +445,64 @@ mod tests {
             std::fs::remove_dir_all(both.iter().nth(good).expect("two").path().join("chunks/07"))
                 .expect("removes");
         }
+    }
+
+    fn write_file_chunk(volumes: &VolumeSet, id: ChunkId) -> Result<(), EngineError> {
+        let mut writer = volumes.begin(ChunkInfo::of(id, b"x"))?;
+        writer.append(&[bytes::Bytes::from_static(b"x")])?;
+        writer.finish().map(drop)
+    }
+
+    fn small_chunk(id: ChunkId) -> WholeChunk {
+        WholeChunk::new(ChunkInfo::of(id, b"x"), bytes::Bytes::from_static(b"x")).expect("valid")
+    }
+
+    fn fail_with_erofs(volume: &Volume) {
+        let source = std::io::Error::from_raw_os_error(libc::EROFS);
+        volume
+            .with_engine(|_| Err::<(), _>(EngineError::io("write", volume.path(), source)))
+            .expect_err("the error is passed on");
+    }
+
+    #[test]
+    fn read_only_volume_serves_reads_and_rejects_changes() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let volumes = two_volumes(dir.path());
+        let [first, second] = [0, 1].map(|at| volumes.volumes[at].clone());
+        let [file, packed, new_file, new_packed, rejected] =
+            [1, 2, 3, 4, 5].map(|n| ChunkId([n; 32]));
+        let only_first = VolumeSet::new(vec![first.clone()]);
+        write_file_chunk(&only_first, file).expect("written");
+        only_first.pack(&[small_chunk(packed)]).expect("packed");
+        assert_eq!(first.with_engine(|e| Ok(e.packed_chunks())).ok(), Some(1));
+
+        fail_with_erofs(&first);
+        assert!(first.is_read_only() && second.is_writable());
+        for id in [file, packed] {
+            let error = volumes.delete(id).expect_err("the chunk stays on disk");
+            assert!(error.is_read_only(), "{error}");
+            volumes.verify(id).expect("still served");
+        }
+
+        write_file_chunk(&volumes, new_file).expect("written to the second volume");
+        let outcomes = volumes
+            .pack(&[small_chunk(packed), small_chunk(new_packed)])
+            .expect("a chunk of the read-only volume does not fail the batch");
+        assert!(matches!(
+            outcomes[..],
+            [PackOutcome::NeedsFile, PackOutcome::Packed(_)]
+        ));
+        let usage = volumes.usage().expect("usage");
+        let writable = second.with_engine(ChunkEngine::usage).expect("usage");
+        assert_eq!((usage.chunks, writable.chunks), (4, 2));
+        assert_eq!(usage.used_bytes, writable.used_bytes);
+        assert!(volumes.delete(new_file).expect("deleted"));
+
+        fail_with_erofs(&second);
+        let error = write_file_chunk(&volumes, rejected).expect_err("no volume is writable");
+        assert!(error.is_read_only(), "{error}");
+        assert_eq!(volumes.usage().expect("usage").capacity_bytes, 0);
+        assert_eq!(volumes.list(None, 10).expect("lists").chunks.len(), 3);
     }
 
     #[test]

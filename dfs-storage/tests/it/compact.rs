@@ -113,6 +113,7 @@ fn source(number: u64, data: &Bytes, replicas: &[u32]) -> v1::ChunkRef {
         length: data.len() as u32,
         sha256: id_bytes(&sha256(data)),
         replicas: replicas.to_vec(),
+        capability: Bytes::new(),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 
-use dfs_common::ErrorCode;
+use dfs_common::{CredentialId, ErrorCode, credential::Role};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -11,11 +11,14 @@ use dfs_proto::{
         metadata_service_server::MetadataServiceServer,
     },
 };
-use dfs_rpc::transport;
+use dfs_rpc::{
+    security::{Caller, DataEncryption},
+    transport,
+};
 use parking_lot::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status};
 
-use crate::harness::CLUSTER;
+use crate::harness::{CLUSTER, issue};
 
 #[derive(Default)]
 pub(crate) struct MetaState {
@@ -37,6 +40,8 @@ pub(crate) struct MetaState {
     /// Address of the leader, if it is another node.
     pub(crate) leader: Option<String>,
     pub(crate) heartbeat_ms: u64,
+    /// The credential whose registrations and heartbeats are rejected.
+    pub(crate) revoked: Option<CredentialId>,
 }
 
 #[derive(Clone, Default)]
@@ -45,6 +50,16 @@ pub(crate) struct FakeMeta {
 }
 
 impl MetaState {
+    fn authenticate<T>(&self, request: &Request<T>) -> Result<(), RpcError> {
+        if self.revoked == Some(Caller::of(request.extensions())?.credential().id) {
+            return Err(RpcError::new(
+                ErrorCode::Unauthenticated,
+                "the credential is revoked",
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns whether a heartbeat reported a quarantined replica of this chunk.
     pub(crate) fn has_quarantine_report(&self, id: &[u8]) -> bool {
         self.heartbeats
@@ -62,7 +77,8 @@ impl FakeMeta {
             .expect("bind");
         let address = listener.local_addr().expect("address");
         let server = transport::server().add_service(MetadataServiceServer::new(meta.clone()));
-        tokio::spawn(server.serve_with_incoming(transport::incoming(listener)));
+        let incoming = transport::incoming(listener, &issue(Role::Meta), DataEncryption::On);
+        tokio::spawn(server.serve_with_incoming(incoming));
         (meta, address)
     }
 
@@ -97,6 +113,7 @@ macro_rules! unused {
                 request: Request<v1::RegisterNodeRequest>,
             ) -> Result<Response<v1::RegisterNodeResponse>, Status> {
                 let mut state = self.as_leader()?;
+                state.authenticate(&request)?;
                 let request = request.into_inner();
                 let cluster = state.cluster.unwrap_or(CLUSTER.0);
                 if !request.cluster_id.is_empty() && request.cluster_id != cluster[..] {
@@ -116,6 +133,7 @@ macro_rules! unused {
                 request: Request<v1::HeartbeatRequest>,
             ) -> Result<Response<v1::HeartbeatResponse>, Status> {
                 let mut state = self.as_leader()?;
+                state.authenticate(&request)?;
                 let request = request.into_inner();
                 let acked_seq = request.report_seq;
                 let received = request.full_report.as_ref().map(|page| page.after.clone());
@@ -162,7 +180,7 @@ macro_rules! unused {
                 let state = self.as_leader()?;
                 let lost = request.into_inner().chunk_ids.into_iter().filter(|id| state.lost.contains(id));
                 let chunks = lost.map(|chunk_id| v1::ChunkRef { chunk_id, ..Default::default() }).collect();
-                Ok(Response::new(v1::GetChunkLocationsResponse { chunks, nodes: vec![] }))
+                Ok(Response::new(v1::GetChunkLocationsResponse { chunks, ..Default::default() }))
             }
         }
     };

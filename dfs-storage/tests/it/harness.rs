@@ -4,7 +4,10 @@ use std::{
     net::SocketAddr,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        LazyLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -13,17 +16,22 @@ use clap::FromArgMatches as _;
 use dfs_common::{
     ChunkId, ClusterId, FileId, NodeId,
     checksum::{block_crcs, sha256},
+    credential::{AccessScope, Role},
     disk_report::{ScrubAction, ScrubCommand},
 };
 use dfs_proto::{
-    convert::id_bytes,
+    convert::{capability_to_wire, id_bytes},
     status::RpcError,
     v1::{
         ForwardTo, GetChunkHeader, GetChunkRequest, PutChunkHeader, PutChunkResponse,
-        storage_service_client::StorageServiceClient,
+        StatChunksRequest, storage_service_client::StorageServiceClient,
     },
 };
 use dfs_rpc::{
+    security::{
+        CERTIFICATE_LIFETIME_DEFAULT, CapabilityKeys, CertificateIssuer, Credentials,
+        DataEncryption, Dialer, Grant,
+    },
     stall_timeout::TrafficCounter,
     stream::{self, ChunkStreamReader, MessageReader, StreamItem},
     transport::{self, Channel},
@@ -38,6 +46,7 @@ use dfs_storage::{
     tasks::scrub::Scrubber,
     volume::dir::{NodeMembership, VolumeDir},
 };
+use futures::StreamExt as _;
 use tempfile::TempDir;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -48,6 +57,52 @@ pub(crate) struct TestNode {
     pub(crate) id: u32,
     pub(crate) server: StorageServer,
     pub(crate) dir: TempDir,
+}
+
+/// The certificate authority of all nodes in this process.
+static ISSUER: LazyLock<CertificateIssuer> =
+    LazyLock::new(|| CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT).expect("generated"));
+/// The default caller. An administrator may call every RPC of a client, with the same capabilities.
+pub(crate) static ADMIN: LazyLock<Credentials> = LazyLock::new(|| issue(Role::Admin));
+
+pub(crate) fn issue(role: Role) -> Credentials {
+    let issued = ISSUER.issue(&role.to_string(), role, AccessScope::default(), Vec::new());
+    issued.expect("issued")
+}
+
+pub(crate) fn node_credentials() -> Credentials {
+    issue(Role::Storage)
+}
+
+/// Issues a capability, as the metadata leader does.
+pub(crate) fn capability_of(holder: &Credentials, grant: Grant<'_>, expires_ns: i64) -> Bytes {
+    let keys = CapabilityKeys::new(&ISSUER.bundle().capability_keys);
+    capability_to_wire(keys.issue(holder.credential().id, grant, expires_ns))
+}
+
+/// Returns the default caller's capability for a chunk.
+pub(crate) fn chunk_capability(id: ChunkId) -> Bytes {
+    capability_of(&ADMIN, Grant::Chunk(id), i64::MAX)
+}
+
+/// Returns a node to which the default caller may write.
+pub(crate) fn target(node_id: u32, address: &str) -> ForwardTo {
+    let grant = Grant::Write {
+        node: NodeId(node_id),
+        address,
+    };
+    ForwardTo {
+        node_id,
+        address: address.to_owned(),
+        capability: capability_of(&ADMIN, grant, i64::MAX),
+    }
+}
+
+pub(crate) fn stat_request(ids: &[ChunkId]) -> StatChunksRequest {
+    StatChunksRequest {
+        chunk_ids: ids.iter().map(|id| id_bytes(id.as_bytes())).collect(),
+        capabilities: ids.iter().copied().map(chunk_capability).collect(),
+    }
 }
 
 /// Returns pseudo-random data.
@@ -110,9 +165,12 @@ impl TestNode {
             })
             .expect("saved");
         drop(data_dir);
-        let server = StorageServer::start(&config(dir.path(), id, NOWHERE, extra_args))
-            .await
-            .expect("starts");
+        let server = StorageServer::start(
+            &config(dir.path(), id, NOWHERE, extra_args),
+            node_credentials(),
+        )
+        .await
+        .expect("starts");
         Self { id, server, dir }
     }
 
@@ -121,10 +179,7 @@ impl TestNode {
     }
 
     pub(crate) fn forward(&self) -> ForwardTo {
-        ForwardTo {
-            node_id: self.id,
-            address: self.address().to_string(),
-        }
+        target(self.id, &self.address().to_string())
     }
 
     /// Returns whether the data directory has a replica of the chunk.
@@ -144,7 +199,13 @@ impl TestNode {
     }
 
     pub(crate) fn channel(&self) -> Channel {
-        transport::connect(&self.address().to_string(), Duration::from_secs(2)).expect("address")
+        self.channel_as(&ADMIN)
+    }
+
+    pub(crate) fn channel_as(&self, caller: &Credentials) -> Channel {
+        let dialer = Dialer::to_storage(caller);
+        transport::connect(&self.address().to_string(), &dialer, Duration::from_secs(2))
+            .expect("address")
     }
 
     pub(crate) fn control(&self) -> StorageServiceClient<Channel> {
@@ -172,6 +233,8 @@ impl TestNode {
         quorum: u32,
     ) -> PutChunkHeader {
         let info = info(id, data);
+        let own = self.forward();
+        let index = (0..1_000_000).find(|n| chunk_id(*n) == id);
         PutChunkHeader {
             cluster_id: id_bytes(CLUSTER.as_bytes()),
             chunk_id: id_bytes(id.as_bytes()),
@@ -181,8 +244,11 @@ impl TestNode {
             block_crc32c: info.block_crcs,
             forward: forward.to_vec(),
             write_quorum: quorum,
-            capability: Bytes::new(),
+            capability: own.capability,
             node_id: self.id,
+            address: own.address,
+            index: index.expect("the id comes from `chunk_id`"),
+            attempt: 0,
         }
     }
 
@@ -213,7 +279,7 @@ impl TestNode {
                 chunk_id: id_bytes(id.as_bytes()),
                 offset,
                 length,
-                capability: Bytes::new(),
+                capability: chunk_capability(id),
                 node_id: self.id,
                 cluster_id: id_bytes(CLUSTER.as_bytes()),
             },
@@ -301,7 +367,8 @@ pub(crate) async fn stuck_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHan
     let address = listener.local_addr().expect("address").to_string();
     let task = tokio::spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
-        while let Ok((stream, _)) = listener.accept().await {
+        let mut incoming = transport::incoming(listener, &node_credentials(), DataEncryption::On);
+        while let Some(Ok(stream)) = incoming.next().await {
             connections.spawn(async move {
                 let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
                 let mut requests = vec![];
@@ -311,7 +378,7 @@ pub(crate) async fn stuck_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHan
             });
         }
     });
-    (ForwardTo { node_id, address }, task)
+    (target(node_id, &address), task)
 }
 
 /// Starts a peer that accepts TCP connections but never sends anything.
@@ -326,7 +393,7 @@ pub(crate) async fn hung_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHand
             streams.push(stream);
         }
     });
-    (ForwardTo { node_id, address }, task)
+    (target(node_id, &address), task)
 }
 
 /// Applies a scrub command, with a sequence number above those that tests use explicitly.

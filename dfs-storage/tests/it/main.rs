@@ -1,5 +1,6 @@
 //! Integration tests with real sockets and disks, in one binary to save link time.
 
+mod access;
 mod compact;
 mod engine;
 mod fake_meta;

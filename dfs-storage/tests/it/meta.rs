@@ -12,6 +12,7 @@ use dfs_proto::{
 use dfs_rpc::{
     backoff::BackoffPolicy,
     leader::{LeaderClient, LeaderOptions},
+    security::{Credentials, Dialer},
 };
 use dfs_storage::{
     report::startup_ping,
@@ -21,7 +22,7 @@ use dfs_storage::{
 
 use crate::{
     fake_meta::FakeMeta,
-    harness::{TestNode, chunk_id, config, content, eventually},
+    harness::{TestNode, chunk_id, config, content, eventually, node_credentials},
 };
 
 /// Starts a node that registers with `meta` as node 1.
@@ -31,12 +32,10 @@ pub(crate) async fn start_registered_node(
 ) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = StorageServer::start(&config(
-        dir.path(),
-        1,
-        &address.to_string(),
-        &["--rack", "r7"],
-    ))
+    let server = StorageServer::start(
+        &config(dir.path(), 1, &address.to_string(), &["--rack", "r7"]),
+        node_credentials(),
+    )
     .await
     .expect("starts");
     let node = TestNode { id: 1, server, dir };
@@ -80,9 +79,12 @@ async fn new_node_registers_and_keeps_identity_after_restart() {
     assert_eq!(first.address, node.address().to_string());
     let TestNode { server, dir, .. } = node;
     // The directory is locked, so a second server fails to start.
-    let error = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &[]))
-        .await
-        .expect_err("locked");
+    let error = StorageServer::start(
+        &config(dir.path(), 1, &address.to_string(), &[]),
+        node_credentials(),
+    )
+    .await
+    .expect_err("locked");
     assert!(
         matches!(
             error,
@@ -110,6 +112,41 @@ async fn new_node_registers_and_keeps_identity_after_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_node_exits_at_startup_but_later_waits_for_new_credentials() {
+    let (meta, address) = FakeMeta::start().await;
+    let dir = tempfile::tempdir().expect("tmp");
+    let config = config(&dir.path().join("data"), 1, &address.to_string(), &[]);
+    let path = dir.path().join("storage.pem");
+    node_credentials().save(&path).expect("saved");
+    let credentials = Credentials::load(&path).expect("loaded");
+    let id = credentials.credential().id;
+    meta.with(|state| state.revoked = Some(id));
+    let mut server = StorageServer::start(&config, credentials.clone())
+        .await
+        .expect("starts");
+    let error = server.failed().await.to_string();
+    assert!(error.contains("revoked"), "{error}");
+    server.stop().await;
+
+    meta.with(|state| {
+        state.revoked = None;
+        state.heartbeat_ms = 50;
+    });
+    let server = StorageServer::start(&config, credentials)
+        .await
+        .expect("starts");
+    let has_heartbeat = || meta.with(|state| !state.heartbeats.is_empty());
+    eventually("a heartbeat arrives", has_heartbeat).await;
+    meta.with(|state| {
+        state.revoked = Some(id);
+        state.heartbeats.clear();
+    });
+    node_credentials().save(&path).expect("saved");
+    eventually("a heartbeat has the new credential", has_heartbeat).await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn registered_node_pings_during_startup_scan() {
     let (meta, address) = FakeMeta::start().await;
     let policy = BackoffPolicy {
@@ -118,6 +155,7 @@ async fn registered_node_pings_during_startup_scan() {
     };
     let client = LeaderClient::new(
         &[address.to_string()],
+        Dialer::to_meta(&node_credentials()),
         LeaderOptions::new(Duration::from_secs(5), policy),
     )
     .expect("the address is valid");
@@ -151,9 +189,12 @@ async fn restart_server(
     dir: &std::path::Path,
 ) -> StorageServer {
     let before = meta.with(|state| state.registrations.len());
-    let server = StorageServer::start(&config(dir, 1, &address.to_string(), &[]))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(dir, 1, &address.to_string(), &[]),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     eventually("registers again", || {
         meta.with(|state| state.registrations.len() > before)
     })
@@ -168,9 +209,12 @@ async fn wrong_cluster_stops_the_node() {
     let TestNode { server, dir, .. } = node;
     server.stop().await;
     meta.with(|state| state.cluster = Some([66; 16]));
-    let mut server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &[]))
-        .await
-        .expect("starts");
+    let mut server = StorageServer::start(
+        &config(dir.path(), 1, &address.to_string(), &[]),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     let error = tokio::time::timeout(Duration::from_secs(10), server.failed())
         .await
         .expect("the node fails before the timeout");
@@ -528,9 +572,12 @@ async fn node_follows_leader_changes() {
     old.with(|state| (state.leader, state.heartbeat_ms) = (Some(new_address.to_string()), 50));
     new.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = StorageServer::start(&config(dir.path(), 1, &old_address.to_string(), &[]))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(dir.path(), 1, &old_address.to_string(), &[]),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     eventually("redirected", || {
         new.with(|state| state.heartbeats.len() > 2)
     })

@@ -5,7 +5,9 @@ use dfs_common::{ErrorCode, checksum::BlockVerifier};
 use dfs_proto::{convert::id_bytes, v1::GetChunkRequest};
 use dfs_rpc::stream;
 
-use crate::harness::{CLUSTER, TestNode, chunk_id, content, eventually, flip_byte, get_raw};
+use crate::harness::{
+    CLUSTER, TestNode, chunk_capability, chunk_id, content, eventually, flip_byte, get_raw,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_are_whole_blocks_that_verify() {
@@ -162,6 +164,7 @@ async fn stalled_readers_do_not_block_others() {
     node.put(id, &data, &[], 1).await.expect("stored");
     let request = GetChunkRequest {
         chunk_id: id_bytes(id.as_bytes()),
+        capability: chunk_capability(id),
         node_id: 1,
         cluster_id: id_bytes(CLUSTER.as_bytes()),
         ..GetChunkRequest::default()

@@ -10,7 +10,7 @@ use dfs_storage::{
 
 use crate::{
     fake_meta::FakeMeta,
-    harness::{self, TestNode, chunk_id, config, content, eventually, flip_byte},
+    harness::{self, TestNode, chunk_id, config, content, eventually, flip_byte, node_credentials},
 };
 
 const CHUNKS: u64 = 40;
@@ -28,9 +28,12 @@ async fn start_with_chunks(
 ) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), extra_args))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(dir.path(), 1, &address.to_string(), extra_args),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
@@ -126,10 +129,9 @@ async fn requested_pass_reports_every_corrupt_replica() {
     // An intact replica can replace a corrupt replica immediately. No pass has verified the new
     // replica yet.
     node.put_local(3, &chunk_content(3)).await;
-    let ids = [1, 3, 8].map(|n| id_bytes(chunk_id(n).as_bytes())).to_vec();
     let stat = node
         .control()
-        .stat_chunks(v1::StatChunksRequest { chunk_ids: ids })
+        .stat_chunks(harness::stat_request(&[1, 3, 8].map(chunk_id)))
         .await
         .expect("stat")
         .into_inner();
@@ -156,9 +158,12 @@ async fn scheduled_pass_starts_and_pause_survives_restart() {
     .await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
-    let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &extra_args))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(dir.path(), 1, &address.to_string(), &extra_args),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     let scrubber = server.node().scrubbers()[0].clone();
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(scrubber.report().state, ScrubState::Paused);

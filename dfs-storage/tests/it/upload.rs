@@ -7,10 +7,7 @@ use dfs_common::{ErrorCode, checksum::sha256};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
-    v1::{
-        DeleteChunkRequest, ForwardTo, PutChunkHeader, PutChunkResponse, StatChunksRequest,
-        VerifyChunkRequest,
-    },
+    v1::{DeleteChunkRequest, PutChunkHeader, PutChunkResponse, VerifyChunkRequest},
 };
 use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
@@ -22,8 +19,8 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::harness::{
-    CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer, put_raw,
-    stuck_peer,
+    CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer,
+    node_credentials, put_raw, stat_request, stuck_peer, target,
 };
 
 async fn start_three_nodes() -> [TestNode; 3] {
@@ -91,14 +88,11 @@ async fn three_replicas_are_stored_and_verified() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_tolerates_a_dead_replica() {
     let [a, b, c] = start_three_nodes().await;
-    let dead = ForwardTo {
-        node_id: 3,
-        address: NOWHERE.into(),
-    };
+    let dead = target(3, NOWHERE);
     let id = chunk_id(1);
     let data = content(4 << 20, 1);
     let response = a
-        .put(id, &data, &[b.forward(), dead.clone()], 2)
+        .put(id, &data, &[b.forward(), dead], 2)
         .await
         .expect("two of three replicas form a quorum");
     assert_eq!(response.stored.len(), 2);
@@ -108,7 +102,7 @@ async fn quorum_tolerates_a_dead_replica() {
     .await;
     // With a quorum of three, the upload fails and the local replica is deleted.
     let id = chunk_id(2);
-    let dead = ForwardTo { node_id: 4, ..dead };
+    let dead = target(4, NOWHERE);
     let response = a
         .put(id, &data, &[c.forward(), dead], 3)
         .await
@@ -375,6 +369,39 @@ async fn slow_senders_release_memory(memory: &str) {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn trickling_sender_loses_its_memory_to_other_uploads() {
+    // A batch may take 4.5 s under contention. The upload budget is 6 MiB.
+    let a = TestNode::start(1, &["--memory", "16M", "--stall-timeout", "750ms"]).await;
+    let data = content(6 << 20, 1);
+    let header = a.header(chunk_id(1), &data, &[], 1);
+    let (mut sender, body) = stream::body(8);
+    let mut channel = a.channel();
+    let first = data.slice(..1);
+    let trickle = tokio::spawn(async move {
+        let mut header = Some(header);
+        while sender
+            .send(header.take().as_ref(), first.clone())
+            .await
+            .is_ok()
+        {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+    let call = tokio::spawn(async move {
+        let request = stream::request("/dfs.v1.StorageService/PutChunk", body);
+        stream::call(&mut channel, request).await
+    });
+    eventually("the slow upload has its memory", || {
+        a.server.node().stats().active_streams() == 1
+    })
+    .await;
+    a.put(chunk_id(2), &data, &[], 1).await.expect("stored");
+    let error = call.await.expect("no panic").expect_err("aborted");
+    assert_eq!(error.code, ErrorCode::TimedOut, "{error}");
+    trickle.abort();
+}
+
 /// The stall timeout also applies to small pieces, because it runs whenever the connection applies
 /// backpressure.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -549,10 +576,7 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
         ErrorCode::InvalidArgument
     );
     // A different node at a reused address rejects the replica, and the others continue.
-    let wrong_node = ForwardTo {
-        node_id: 5,
-        ..b.forward()
-    };
+    let wrong_node = target(5, &b.address().to_string());
     let response = a
         .put(id, &data, &[wrong_node], 1)
         .await
@@ -596,10 +620,7 @@ async fn upload_is_idempotent_and_different_content_is_rejected(length: usize) {
         .expect_err("different content");
     assert_eq!(error.code, ErrorCode::AlreadyExists);
     // A failed retry must not delete a replica that was acknowledged earlier.
-    let dead = ForwardTo {
-        node_id: 9,
-        address: NOWHERE.into(),
-    };
+    let dead = target(9, NOWHERE);
     assert_eq!(
         failed(&a.put(id, &data, &[dead], 2).await.expect("a response")),
         [9],
@@ -627,7 +648,7 @@ async fn complete_replica_is_kept_when_sender_dies() {
             .send(Some(&a.header(id, &data, &[], 1)), data)
             .await
             .expect("open");
-        let mut channel = a.channel();
+        let mut channel = a.channel_as(&node_credentials());
         let request = stream::request("/dfs.v1.ReplicationService/ReplicateChunk", body);
         let response = stream::call(&mut channel, request)
             .await
@@ -652,9 +673,8 @@ async fn unary_rpcs() {
     let data = content(1000, 1);
     a.put(id, &data, &[], 1).await.expect("stored");
     let mut control = a.control();
-    let ids = vec![id_bytes(id.as_bytes()), id_bytes(chunk_id(2).as_bytes())];
     let stat = control
-        .stat_chunks(StatChunksRequest { chunk_ids: ids })
+        .stat_chunks(stat_request(&[id, chunk_id(2)]))
         .await
         .expect("stat")
         .into_inner();
@@ -698,7 +718,11 @@ async fn malformed_requests_are_rejected() {
             length: 7,
             ..PutChunkHeader::default()
         };
-        let mut channel = a.channel();
+        let mut channel = if path.contains("Replication") {
+            a.channel_as(&node_credentials())
+        } else {
+            a.channel()
+        };
         let request = stream::request(path, stream::message_body(&garbage));
         let result = match stream::call(&mut channel, request).await {
             Ok(body) => stream::read_message::<PutChunkHeader>(&mut MessageReader::new(body)).await,

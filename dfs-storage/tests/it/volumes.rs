@@ -25,7 +25,9 @@ use dfs_storage::{
 
 use crate::{
     fake_meta::{FakeMeta, MetaState},
-    harness::{TestNode, apply_scrub_action, chunk_id, config, content, eventually},
+    harness::{
+        TestNode, apply_scrub_action, chunk_id, config, content, eventually, node_credentials,
+    },
 };
 
 const CHUNKS: u64 = 12;
@@ -53,7 +55,9 @@ async fn start_with_two_volumes() -> (TestNode, Config, [PathBuf; 2]) {
     let [one, two] = ["one", "two"].map(|name| dir.path().join(name));
     let extra_args = ["--data-dir", two.to_str().expect("UTF-8")];
     let config = config(&one, 1, &address.to_string(), &extra_args);
-    let server = StorageServer::start(&config).await.expect("starts");
+    let server = StorageServer::start(&config, node_credentials())
+        .await
+        .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
@@ -99,9 +103,12 @@ async fn start_with_fast_heartbeat() -> (FakeMeta, TestNode, [PathBuf; 3]) {
         "--capacity",
         "100M",
     ];
-    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &extra_args))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(&one, 1, &address.to_string(), &extra_args),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
@@ -277,7 +284,9 @@ async fn startup_keeps_only_the_newer_duplicate() {
         fs::create_dir_all(replica.parent().expect("a directory")).expect("mkdir");
         fs::copy(source, replica).expect("copied");
     }
-    let server = StorageServer::start(&config).await.expect("starts");
+    let server = StorageServer::start(&config, node_credentials())
+        .await
+        .expect("starts");
     eventually("one replica of each chunk is left", || {
         stored_chunks(&one).is_empty()
     })
@@ -294,9 +303,12 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
     let dir = tempfile::tempdir().expect("tmp");
     let one = dir.path().join("one");
     let away = dir.path().join("away");
-    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &[]))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(&one, 1, &address.to_string(), &[]),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
@@ -351,9 +363,12 @@ async fn scrub_paused_while_volume_is_offline_stays_paused() {
     let dir = tempfile::tempdir().expect("tmp");
     let one = dir.path().join("one");
     let away = dir.path().join("away");
-    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &[]))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(&one, 1, &address.to_string(), &[]),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     let scrubber = server.node().scrubbers()[0].clone();
     eventually("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
@@ -448,9 +463,12 @@ async fn volume_catches_up_on_scrub_commands_after_restart() {
         "--data-dir",
         third.to_str().expect("UTF-8"),
     ];
-    let server = StorageServer::start(&config(&one, 1, crate::harness::NOWHERE, &extra_args))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(&one, 1, crate::harness::NOWHERE, &extra_args),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     eventually("the commands are persisted on each volume", || {
         checkpoint(&one) == Some((true, true, 8)) && checkpoint(&third) == Some((true, false, 8))
     })
@@ -463,9 +481,12 @@ async fn startup_fails_without_a_usable_directory() {
     let dir = tempfile::tempdir().expect("tmp");
     let file = dir.path().join("file");
     fs::write(&file, b"no directory").expect("write");
-    let error = StorageServer::start(&config(&file.join("x"), 1, crate::harness::NOWHERE, &[]))
-        .await
-        .expect_err("rejected");
+    let error = StorageServer::start(
+        &config(&file.join("x"), 1, crate::harness::NOWHERE, &[]),
+        node_credentials(),
+    )
+    .await
+    .expect_err("rejected");
     assert!(
         matches!(error, ServerError::DataDir(_)) && error.to_string().contains("file/x"),
         "{error}"
@@ -484,9 +505,12 @@ async fn intact_duplicate_is_reported_after_quarantine() {
         "--scrub-tranquility",
         "0",
     ];
-    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &extra_args))
-        .await
-        .expect("starts");
+    let server = StorageServer::start(
+        &config(&one, 1, &address.to_string(), &extra_args),
+        node_credentials(),
+    )
+    .await
+    .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
@@ -558,10 +582,10 @@ async fn node_with_hung_disk_can_restart() {
         node.get(chunk_id(blocked_chunk), 0, 0),
     )
     .await;
-    let start_while_running = StorageServer::start(&config).await;
+    let start_while_running = StorageServer::start(&config, node_credentials()).await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
-    let restart = StorageServer::start(&config).await;
+    let restart = StorageServer::start(&config, node_credentials()).await;
     // Unblock the hung call. Nothing may panic before this, because the test would wait for its
     // thread.
     let released = fs::OpenOptions::new()

@@ -73,7 +73,7 @@ impl KernelCache for RecordingKernel {
 }
 
 pub(crate) async fn connect(cluster: &LocalCluster, deadline: Duration) -> Client {
-    let mut options = Options::new(cluster.meta_addresses());
+    let mut options = Options::new(cluster.meta_addresses(), cluster.client());
     options.deadline = deadline;
     Box::pin(Client::connect(options)).await.unwrap()
 }

@@ -44,7 +44,7 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
     let (status, error) = context.with_client(async |dfs| match query_leader(dfs).await {
         Ok(wire) => Ok((complete_status(dfs, wire).await, None)),
         Err(error) if error.exit == ExitStatus::Unreachable => Ok((
-            status_without_leader(dfs, &context.global.client.meta).await,
+            status_without_leader(dfs, &dfs.options().meta).await,
             Some(error),
         )),
         Err(error) => Err(error),
@@ -205,11 +205,9 @@ pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
     let mut lines = node_lines(&status.nodes);
     // Omit the disk table if every node has a single working disk, because it would repeat the node
     // table.
-    if status
-        .nodes
-        .iter()
-        .any(|node| node.disks.len() > 1 || node.disks.iter().any(|disk| disk.failed))
-    {
+    if status.nodes.iter().any(|node| {
+        node.disks.len() > 1 || node.disks.iter().any(|disk| disk.failed || disk.read_only)
+    }) {
         lines.push(String::new());
         lines.extend(disk_lines(&status.nodes));
     }
@@ -238,6 +236,8 @@ fn disk_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
                 disk.chunk_count.to_string(),
                 if disk.failed {
                     format!("FAILED: {reason}")
+                } else if disk.read_only {
+                    "READ-ONLY".into()
                 } else {
                     "ok".into()
                 },

@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/cluster.json      names, ports and options of the processes
 //! DIR/env               environment variables, to be sourced by a shell
+//! DIR/credentials/      NAME.pem for each process, and admin.pem; mode 0700
 //! DIR/data/NAME/        data directory of each process
 //! DIR/log/NAME.log      its standard output and error, appended
 //! DIR/run/NAME.pid      its pid
@@ -18,6 +19,7 @@
 //! log}]}`, where `state` is `running`, `paused` or `dead`. `start`, `stop`, `kill`, `pause` and
 //! `resume` print one element of `processes`.
 
+mod credentials;
 mod down;
 mod launch;
 mod layout;
@@ -31,6 +33,7 @@ mod status;
 mod up;
 
 pub(in crate::cmd) use process::find_program;
+pub(crate) use process::shell_quote;
 
 use std::path::PathBuf;
 
@@ -38,6 +41,7 @@ use clap::{Args, Subcommand};
 use dfs_common::units::{ByteSize, HumanDuration};
 
 pub use self::spec::{ParseNameError, ProcessName};
+use super::ca::parse_certificate_lifetime;
 use crate::{context::Context, error::CliError, help::examples};
 
 /// `dfsctl dev`.
@@ -137,6 +141,12 @@ pub struct UpArgs {
     /// Capacity of each storage node
     #[arg(long, value_name = "SIZE")]
     pub capacity: Option<ByteSize>,
+    /// Encrypt chunk data in transit [default: on]
+    #[arg(long, value_name = "on|off", value_parser = ["on", "off"], hide_possible_values = true)]
+    pub data_encryption: Option<String>,
+    /// Lifetime of certificates [default: 30d]
+    #[arg(long, value_name = "TIME", value_parser = parse_certificate_lifetime)]
+    pub certificate_lifetime: Option<HumanDuration>,
     /// Extra argument for each dfs-meta; may be repeated
     #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
     pub meta_arg: Vec<String>,

@@ -458,7 +458,9 @@ fn mode_text(attr: &Attr) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, Timestamp};
+    use dfs_common::{
+        ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, Timestamp, credential::Capability,
+    };
 
     use serde_json::json;
 
@@ -505,6 +507,7 @@ mod tests {
             length: 1,
             sha256: [0; 32],
             replicas: replicas.iter().copied().map(NodeId).collect(),
+            capability: Capability::NONE,
         };
         let extent = |chunk: u32| Extent {
             offset: u64::from(chunk) * 2,

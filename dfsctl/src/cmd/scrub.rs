@@ -413,6 +413,7 @@ mod tests {
             id: Uuid([1; 16]),
             path: "/d\n".into(),
             failure: failure.map(Into::into),
+            read_only: false,
             capacity_bytes: 0,
             used_bytes: 0,
             chunk_count: 0,

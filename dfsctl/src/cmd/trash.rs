@@ -142,7 +142,9 @@ pub(super) fn run(context: &Context, args: &TrashArgs) -> Result<(), CliError> {
 /// The time `ago` before now, in nanoseconds since the Unix epoch. Uses cluster time, like the
 /// timestamps of trash entries and events, because the local clock may be wrong.
 pub(super) async fn before_now(dfs: &Client, ago: Duration) -> Result<i64, CliError> {
-    Ok(before(dfs.admin().cluster_status().await?.now_ns, ago))
+    // Unlike the cluster status, a refresh is open to every role.
+    dfs.refresh_credentials(dfs.options().deadline).await?;
+    Ok(before(dfs.options().credentials.cluster_time_ns(), ago))
 }
 
 /// The time `ago` before `now_ns`. At least 1, because 0 means no limit.

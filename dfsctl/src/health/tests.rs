@@ -49,6 +49,7 @@ impl Responses {
         Self {
             status: ClusterStatusResponse {
                 leader: "meta-1".into(),
+                authority_expires_ns: AUTHORITY_NOTICE_NS,
                 members: members.collect(),
                 nodes: nodes.collect(),
                 detector: Some(v1::DetectorSettings {
@@ -179,6 +180,7 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
             r.node().rescan_pending = true
         }),
         (Code::DiskFailed, disk, |r| r.disk().failed = true),
+        (Code::DiskReadOnly, disk, |r| r.disk().read_only = true),
         (Code::DiskSpaceLow, disk, |r| r.disk().used_bytes = 19 * GIB),
         (Code::DiskSpaceLow, disk, |r| {
             r.file_system().free_bytes = GIB
@@ -200,6 +202,21 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         }),
         (Code::RestoreUnfinished, CLUSTER, |r| {
             r.status.restored = Some(v1::RestoreInfo::default())
+        }),
+        (Code::CertificateExpiring, "web-1", |r| {
+            let credential = Credential {
+                id: dfs_common::CredentialId([1; 16]),
+                name: "web-1".into(),
+                role: dfs_common::credential::Role::Client,
+                scope: Default::default(),
+            };
+            r.status.expiring_credentials = vec![v1::CredentialStatus {
+                credential: Some((&credential).into()),
+                ..Default::default()
+            }]
+        }),
+        (Code::AuthorityExpiring, CLUSTER, |r| {
+            r.status.authority_expires_ns = AUTHORITY_NOTICE_NS - 1
         }),
     ];
     for (code, object, change) in cases {

@@ -59,6 +59,8 @@ pub struct DiskStatus {
     pub failed: bool,
     /// Why the disk was taken out of service; empty if it has not failed.
     pub reason: String,
+    /// Whether the disk serves reads, but cannot store or delete chunks.
+    pub read_only: bool,
     /// Capacity in bytes.
     pub capacity_bytes: u64,
     /// Bytes used.
@@ -85,6 +87,7 @@ impl From<v1::DiskReport> for DiskStatus {
             path: wire.path,
             failed: wire.failed,
             reason: wire.reason,
+            read_only: wire.read_only,
             capacity_bytes: wire.capacity_bytes,
             used_bytes: wire.used_bytes,
             chunk_count: wire.chunk_count,

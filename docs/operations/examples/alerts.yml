@@ -69,6 +69,12 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.disk }} on {{ $labels.instance }} is offline"
+      - alert: DfsDiskReadOnly
+        expr: dfs_disk_read_only == 1
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.disk }} on {{ $labels.instance }} is read-only"
       - alert: DfsCorruptReplicas
         expr: dfs_disk_scrub_corrupt_replicas > 0
         labels:

@@ -6,14 +6,20 @@
 //! All functions panic on failure, as befits a test.
 
 use std::{
+    collections::BTreeMap,
     ffi::OsString,
     net::Ipv4Addr,
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
     thread::{self, JoinHandle},
     time::Duration,
 };
 
+use dfs_common::credential::{AccessScope, Role};
 use dfs_meta::{raft::RaftHandle, server::MetaServer};
+use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 use dfs_storage::server::StorageServer;
 use tempfile::TempDir;
 use tokio::{
@@ -39,8 +45,9 @@ pub struct ClusterOptions {
     pub meta_flags: Vec<(&'static str, &'static str)>,
     /// Flags of `dfs-storage` with their values. They replace the defaults of this crate.
     pub storage_flags: Vec<(&'static str, &'static str)>,
-    /// Maps the listen address of a node to the address that it advertises, such as that of a proxy.
-    pub advertise: fn(&str) -> String,
+    /// Maps the listen address and the credentials of a node to the address that it advertises, such
+    /// as that of a proxy.
+    pub advertise: fn(&str, &Credentials) -> String,
 }
 
 impl Default for ClusterOptions {
@@ -50,7 +57,7 @@ impl Default for ClusterOptions {
             storages: 3,
             meta_flags: Vec::new(),
             storage_flags: Vec::new(),
-            advertise: str::to_owned,
+            advertise: |listen, _| listen.to_owned(),
         }
     }
 }
@@ -59,6 +66,9 @@ impl Default for ClusterOptions {
 pub struct LocalCluster {
     options: ClusterOptions,
     host: Ipv4Addr,
+    issuer: CertificateIssuer,
+    /// By name, so that a restarted node keeps its credential.
+    credentials: Mutex<BTreeMap<String, Credentials>>,
     storages: Vec<Option<NodeThread>>,
     metas: Vec<Option<(NodeThread, RaftHandle)>>,
     dir: TempDir,
@@ -77,6 +87,9 @@ impl LocalCluster {
         let [.., high, low] = std::process::id().to_be_bytes();
         let mut cluster = Self {
             host: Ipv4Addr::new(127, 128 + number as u8, high, low),
+            issuer: CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT)
+                .expect("an authority can be generated"),
+            credentials: Mutex::default(),
             storages: (0..options.storages).map(|_| None).collect(),
             metas: (0..options.metas).map(|_| None).collect(),
             dir: TempDir::new().expect("a temporary directory can be created"),
@@ -97,6 +110,41 @@ impl LocalCluster {
         (0..self.options.metas)
             .map(|index| format!("{}:{}", self.host, 4100 + index))
             .collect()
+    }
+
+    /// The cluster's certificate authority, as of the start of the cluster.
+    pub fn issuer(&self) -> &CertificateIssuer {
+        &self.issuer
+    }
+
+    /// Issues a new credential, which exists only in memory.
+    pub fn issue(&self, name: &str, role: Role, scope: AccessScope) -> Credentials {
+        self.issuer
+            .issue(name, role, scope, self.meta_addresses())
+            .expect("the name is valid")
+    }
+
+    /// The credentials of the administrator; the same for every call.
+    pub fn admin(&self) -> Credentials {
+        self.credentials("admin", Role::Admin)
+    }
+
+    /// The credentials of an unrestricted client; the same for every call.
+    pub fn client(&self) -> Credentials {
+        self.credentials("client", Role::Client)
+    }
+
+    /// The credentials of a storage node.
+    pub fn storage_credentials(&self, index: usize) -> Credentials {
+        self.credentials(&format!("storage-{index}"), Role::Storage)
+    }
+
+    fn credentials(&self, name: &str, role: Role) -> Credentials {
+        let mut issued = self.credentials.lock().expect("no thread has panicked");
+        issued
+            .entry(name.to_owned())
+            .or_insert_with(|| self.issue(name, role, AccessScope::default()))
+            .clone()
     }
 
     /// The metadata node that is the leader, if any.
@@ -128,16 +176,19 @@ impl LocalCluster {
     /// Starts a stopped metadata node with its old data.
     pub async fn start_meta(&mut self, index: usize) {
         let addresses = self.meta_addresses();
-        let advertise = self.options.advertise;
-        let peers: Vec<String> = (addresses.iter().enumerate())
-            .map(|(index, address)| format!("meta-{}={}", index + 1, advertise(address)))
+        let advertise = |index: usize| {
+            let credentials = self.credentials(&format!("meta-{}", index + 1), Role::Meta);
+            (self.options.advertise)(&addresses[index], &credentials)
+        };
+        let peers: Vec<String> = (0..addresses.len())
+            .map(|index| format!("meta-{}={}", index + 1, advertise(index)))
             .collect();
         let name = format!("meta-{}", index + 1);
         let data_dir = self.dir.path().join(&name);
         let defaults = [
             ("--name", name.as_str()),
             ("--listen", &addresses[index]),
-            ("--advertise", &advertise(&addresses[index])),
+            ("--advertise", &advertise(index)),
             ("--peers", &peers.join(",")),
             ("--data-dir", &data_dir.to_string_lossy()),
             ("--chunk-size", &CHUNK_SIZE.to_string()),
@@ -145,9 +196,10 @@ impl LocalCluster {
         ];
         let args = command_line("dfs-meta", &defaults, &self.options.meta_flags);
         let config = dfs_meta::config::Config::load(args).expect("valid flags");
+        let credentials = self.credentials(&name, Role::Meta);
         let (started, raft) = oneshot::channel();
         let node = NodeThread::spawn(name.clone(), async move |stop| {
-            let server = MetaServer::start(&config)
+            let server = MetaServer::start(&config, credentials)
                 .await
                 .expect("the metadata node starts");
             if started.send(server.raft()).is_ok() && stop.await.is_ok() {
@@ -166,7 +218,10 @@ impl LocalCluster {
         let defaults = [
             ("--name", name.as_str()),
             ("--listen", &address),
-            ("--advertise", &(self.options.advertise)(&address)),
+            (
+                "--advertise",
+                &(self.options.advertise)(&address, &self.storage_credentials(index)),
+            ),
             ("--meta", &self.meta_addresses().join(",")),
             ("--data-dir", &data_dir.to_string_lossy()),
             ("--rack", &name),
@@ -176,9 +231,10 @@ impl LocalCluster {
         ];
         let args = command_line("dfs-storage", &defaults, &self.options.storage_flags);
         let config = dfs_storage::config::Config::load(args).expect("valid flags");
+        let credentials = self.storage_credentials(index);
         let (started, registered) = oneshot::channel();
         let node = NodeThread::spawn(name.clone(), async move |stop| {
-            let server = StorageServer::start(&config)
+            let server = StorageServer::start(&config, credentials)
                 .await
                 .expect("the storage node starts");
             wait_until("the storage node has registered", || {

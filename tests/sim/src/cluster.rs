@@ -8,15 +8,23 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ChunkRef, units::ByteSize};
+use dfs_common::{
+    ChunkRef,
+    credential::{self, AccessScope, Capability},
+    units::ByteSize,
+};
 use dfs_fsm::{Command, FileExtent, MetaState};
 use dfs_meta::{leader, raft};
-use dfs_rpc::sim_hooks::{SimConnecting, SimHooks, SimIncoming};
+use dfs_rpc::{
+    security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials},
+    sim_hooks::{SimConnecting, SimHooks, SimIncoming},
+};
 use dfs_storage::engine::inspect::{self, ReplicaLocation};
 use dfs_tests::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
+    admin::{self, Administrator, ClusterLayout},
     net,
     oracle::ranges::CELL_BYTES,
     run::Defect,
@@ -27,6 +35,11 @@ use crate::{
 /// WAL segment size of metadata nodes. Below the configurable minimum, so that even a short run
 /// creates and deletes several segments.
 const LOG_FILE_SIZE: ByteSize = ByteSize(8 << 10);
+
+/// The certificate lifetime of seeds with [`has_short_certificates`]. A certificate is renewed while
+/// two thirds of it remain, which must exceed the longest outage plus 480 s: the issuer's clock may
+/// be 120 s behind, and a verifier's estimate of the leader's clock 360 s ahead after a jump.
+const SHORT_LIFETIME: Duration = Duration::from_secs(900);
 
 /// Forwards all requests to the world that controls the calling thread.
 #[derive(Debug)]
@@ -52,6 +65,7 @@ pub(crate) enum Role {
     Meta,
     Storage,
     Client,
+    Admin,
 }
 
 /// State of a process that the run can inspect.
@@ -69,6 +83,8 @@ pub(crate) struct Process {
     pub(crate) name: String,
     number: u32,
     pub(crate) starts: u64,
+    /// They outlive the process and its disk, like a file on the machine's system disk.
+    pub(crate) credentials: Credentials,
     probe: Arc<Mutex<ProcessProbe>>,
 }
 
@@ -86,6 +102,13 @@ pub(crate) struct SimCluster {
     seed: u64,
     defect: Option<Defect>,
     metas: u32,
+    pub(crate) admin: Option<Arc<Administrator>>,
+}
+
+fn addresses(role: Role, count: u32) -> Vec<String> {
+    (1..=count)
+        .map(|number| address(role, number).to_string())
+        .collect()
 }
 
 fn address(role: Role, number: u32) -> SocketAddr {
@@ -93,6 +116,7 @@ fn address(role: Role, number: u32) -> SocketAddr {
         Role::Meta => (1, 4001),
         Role::Storage => (2, 4000),
         Role::Client => (3, 1),
+        Role::Admin => (4, 1),
     };
     SocketAddr::from(([10, 0, net, number as u8], port))
 }
@@ -107,17 +131,31 @@ impl SimCluster {
     ) -> Self {
         let mut rng = Rng::new(seed, 10);
         let mut processes = Vec::new();
-        for (role, count) in [Role::Meta, Role::Storage, Role::Client]
-            .into_iter()
-            .zip(counts)
-        {
+        let [metas, storages, clients] = counts;
+        let meta_addresses = addresses(Role::Meta, metas);
+        // A run is shorter than a third of any safe lifetime, so the first certificates are nearly
+        // due for renewal.
+        let first_lifetime = if has_short_certificates(seed) {
+            SHORT_LIFETIME * 2 / 3 + Duration::from_secs(rng.range(5, 15))
+        } else {
+            CERTIFICATE_LIFETIME_DEFAULT
+        };
+        let issuer =
+            CertificateIssuer::generate(first_lifetime).expect("the world provides random numbers");
+        // A defect must be detected by the workload.
+        let has_admin = seed % 13 < 4 && defect.is_none();
+        for (role, credential_role, count) in [
+            (Role::Meta, credential::Role::Meta, metas),
+            (Role::Storage, credential::Role::Storage, storages),
+            (Role::Client, credential::Role::Client, clients),
+            (Role::Admin, credential::Role::Admin, has_admin.into()),
+        ] {
             for number in 1..=count {
-                let prefix = match role {
-                    Role::Meta => "meta",
-                    Role::Storage => "storage",
-                    Role::Client => "client",
-                };
-                let name = format!("{prefix}-{number}");
+                let name = format!("{credential_role}-{number}");
+                let scope = AccessScope::default();
+                let credentials = issuer
+                    .issue(&name, credential_role, scope, meta_addresses.clone())
+                    .expect("the name is valid");
                 // Quartz clocks deviate by tens of ppm. The leases tolerate much more than the
                 // deviations used here.
                 let drift = rng.below(2001) as i64 - 1000;
@@ -130,25 +168,32 @@ impl SimCluster {
                     name,
                     number,
                     starts: 0,
+                    credentials,
                     probe: Arc::default(),
                 });
             }
         }
         let shared = Arc::default();
+        let layout = ClusterLayout {
+            metas: meta_addresses,
+            storages: addresses(Role::Storage, storages),
+            credentials: processes.len(),
+        };
         Self {
             processes,
             root: root.to_owned(),
             shared,
             seed,
             defect,
-            metas: counts[0],
+            metas,
+            admin: has_admin.then(|| Arc::new(Administrator::new(layout))),
         }
     }
 
-    pub(crate) fn meta_addresses(&self) -> Vec<String> {
-        (1..=self.metas)
-            .map(|number| address(Role::Meta, number).to_string())
-            .collect()
+    /// The credentials of the first client, on whose machine the files are prepared and audited.
+    pub(crate) fn first_client_credentials(&self) -> Credentials {
+        let first = self.with_role(Role::Client)[0];
+        self.processes[first].credentials.clone()
     }
 
     pub(crate) fn disk(&self, index: usize) -> PathBuf {
@@ -174,7 +219,7 @@ impl SimCluster {
     pub(crate) fn start(&mut self, world: &World, index: usize) {
         let wakers = world.net().power_on(world, self.processes[index].node);
         wakers.into_iter().for_each(std::task::Waker::wake);
-        let meta = self.meta_addresses();
+        let meta = addresses(Role::Meta, self.metas);
         let seed = self.seed;
         let disk = self.disk(index);
         let quorum = if self.defect == Some(Defect::QuorumOfOne) {
@@ -187,22 +232,38 @@ impl SimCluster {
         process.probe = Arc::default();
         let probe = process.probe.clone();
         let name = process.name.clone();
+        let credentials = process.credentials.clone();
         world.trace_line(&format!("{name} starts"));
         match process.role {
             Role::Meta => {
                 let args = meta_args(&name, process.number, &meta, &disk, quorum, seed);
                 let shared = self.shared.clone();
-                world.boot(process.node, meta_process(args, self.defect, shared, probe));
+                world.boot(
+                    process.node,
+                    meta_process(args, credentials, self.defect, shared, probe),
+                );
             }
             Role::Storage => {
                 let args = storage_args(&name, process.number, &meta, &disk, seed);
-                world.boot(process.node, storage_process(args, probe));
+                world.boot(process.node, storage_process(args, credentials, probe));
             }
             Role::Client => {
                 let seed = seed ^ (u64::from(process.number) << 32) ^ (process.starts << 40);
+                let shared = self.shared.clone();
+                let workload =
+                    workload::client(credentials.clone(), name, seed, self.defect, shared);
+                world.boot(process.node, async move {
+                    workload.await;
+                    // A rotation ends only after every client has received the new authority.
+                    admin::stay_fresh(meta, credentials).await;
+                });
+            }
+            Role::Admin => {
+                let seed = seed ^ (process.starts << 40);
+                let admin = self.admin.clone().expect("the seed has an administrator");
                 world.boot(
                     process.node,
-                    workload::client(meta, name, seed, self.defect, self.shared.clone()),
+                    admin.run(credentials, seed, self.shared.clone()),
                 );
             }
         }
@@ -229,6 +290,11 @@ impl SimCluster {
 /// applies. Other seeds double the timeouts, so that more events occur between heartbeats.
 pub(crate) fn has_default_elections(seed: u64) -> bool {
     !seed.is_multiple_of(2)
+}
+
+/// Whether certificates are renewed during the faults.
+fn has_short_certificates(seed: u64) -> bool {
+    (3..7).contains(&(seed % 13))
 }
 
 fn meta_args(
@@ -293,6 +359,9 @@ fn meta_args(
             "1600ms",
         ];
         args.extend(elections.map(OsString::from));
+    }
+    if has_short_certificates(seed) {
+        args.push(format!("--certificate-lifetime={}s", SHORT_LIFETIME.as_secs()).into());
     }
     // The other seeds keep their files fragmented.
     if !seed.is_multiple_of(7) {
@@ -387,6 +456,7 @@ fn record_exit(probe: &Mutex<ProcessProbe>, name: &str, reason: String) {
 
 async fn meta_process(
     args: Vec<OsString>,
+    credentials: Credentials,
     defect: Option<Defect>,
     shared: Arc<WorkloadState>,
     probe: Arc<Mutex<ProcessProbe>>,
@@ -395,6 +465,7 @@ async fn meta_process(
     config.log_file_size = LOG_FILE_SIZE;
     let started = dfs_meta::server::MetaServer::start_with(
         &config,
+        credentials,
         tunables(config.leader_settings(), defect),
     )
     .await;
@@ -443,6 +514,7 @@ fn unchecked_compaction(state: &MetaState, cell: CellCopy) -> Option<Command> {
             length: record.length,
             sha256: record.sha256,
             replicas: record.replicas.iter().copied().collect(),
+            capability: Capability::NONE,
         },
         sources: extents
             .take_while(|extent| extent.offset < end)
@@ -459,9 +531,13 @@ fn unchecked_compaction(state: &MetaState, cell: CellCopy) -> Option<Command> {
     })
 }
 
-async fn storage_process(args: Vec<OsString>, probe: Arc<Mutex<ProcessProbe>>) {
+async fn storage_process(
+    args: Vec<OsString>,
+    credentials: Credentials,
+    probe: Arc<Mutex<ProcessProbe>>,
+) {
     let config = dfs_storage::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
-    match dfs_storage::server::StorageServer::start(&config).await {
+    match dfs_storage::server::StorageServer::start(&config, credentials).await {
         Ok(mut server) => {
             let reason = server.failed().await.to_string();
             server.stop().await;

@@ -4,6 +4,7 @@
 //!
 //! See `docs/testing.md` for what is simulated and what is not.
 
+mod admin;
 mod cluster;
 mod disk;
 mod faults;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_client::{Client, Options};
+use dfs_client::{Client, Credentials, Options};
 use dfs_common::InodeId;
 use dfs_rpc::backoff::BackoffPolicy;
 use dfs_vfs::{Caller, CheckpointLog, Error, FileSystem, MountOptions, OpenMode, WriteOffset};
@@ -33,8 +33,8 @@ pub(crate) struct Mount {
 }
 
 impl Mount {
-    /// Connects to the cluster, with timeouts that suit the simulation.
-    pub(crate) async fn connect(meta: &[String], name: &str) -> Result<Self, Error> {
+    /// Connects to the cluster in `credentials`, with timeouts that suit the simulation.
+    pub(crate) async fn connect(credentials: &Credentials, name: &str) -> Result<Self, Error> {
         let options = Options {
             description: name.to_owned(),
             deadline: Duration::from_secs(8),
@@ -45,7 +45,7 @@ impl Mount {
                 max: Duration::from_secs(1),
             },
             memory_bytes: 16 << 20,
-            ..Options::new(meta.to_vec())
+            ..Options::new(credentials.meta_addresses(), credentials.clone())
         };
         let client = Client::connect(options).await?;
         let options = MountOptions {

@@ -344,17 +344,17 @@ impl Run {
             .iter()
             .map(|at| self.cluster.processes[*at].name.clone())
             .collect();
-        let meta = self.cluster.meta_addresses();
+        let credentials = self.cluster.first_client_credentials();
         let shared = self.cluster.shared.clone();
         let prepared = self.on_client(world, STARTUP_TIMEOUT, async move {
-            workload::prepare(&meta, &shared, &names).await
+            workload::prepare(&credentials, &shared, &names).await
         });
         if let Err(error) = prepared {
             self.violations
                 .push(format!("cannot create the initial files: {error}"));
             return false;
         }
-        for at in clients {
+        for at in [clients, self.cluster.with_role(Role::Admin)].concat() {
             self.cluster.start(world, at);
         }
         true
@@ -418,11 +418,11 @@ impl Run {
         for at in self.cluster.with_role(Role::Client) {
             world.kill(self.cluster.processes[at].node, false);
         }
-        let meta = self.cluster.meta_addresses();
+        let credentials = self.cluster.first_client_credentials();
         let shared = self.cluster.shared.clone();
         let seed = self.settings.seed;
         let audited = self.on_client(world, AUDIT_TIMEOUT, async move {
-            workload::audit(&meta, seed, &shared).await
+            workload::audit(&credentials, seed, &shared).await
         });
         if let Err(error) = audited {
             self.violations
@@ -492,7 +492,20 @@ impl Run {
             pending_delete
                 .map(|(node, chunk)| format!("chunk {chunk} is to be deleted on node {node}"))
         });
-        reason.or_else(|| leader.read_local(|state| self.find_disk_mismatch(state)))
+        reason
+            .or_else(|| self.find_unfinished_administration())
+            .or_else(|| leader.read_local(|state| self.find_disk_mismatch(state)))
+    }
+
+    /// Checks that the administrator has finished, and that every process has the new authority.
+    fn find_unfinished_administration(&self) -> Option<String> {
+        let admin = self.cluster.admin.as_ref()?;
+        admin.unfinished_reason().or_else(|| {
+            let mut processes = self.cluster.processes.iter();
+            processes
+                .find(|process| !admin.has_completed_rotation(&process.credentials))
+                .map(|process| format!("{} still trusts the old authority", process.name))
+        })
     }
 
     /// Compares the chunks on the disks with those recorded in the metadata.

@@ -114,6 +114,10 @@ extern "C" fn nanosleep(request: *const timespec, remaining: *mut timespec) -> c
 
 #[unsafe(no_mangle)]
 extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t {
+    // Libraries test for the system call with an empty buffer, which may be null.
+    if length == 0 {
+        return 0;
+    }
     let filled = World::with(|world| {
         // SAFETY: the caller provides space for `length` bytes.
         let bytes = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };

@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{MknodOptions, RenameFlags};
-use dfs_common::{FileKind, InodeId, SetAttr};
+use dfs_client::{Credentials, MknodOptions, RenameFlags};
+use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_tests::{
     history::{self, Call, Object, Operation, Outcome, Verdict},
     rng::Rng,
@@ -250,11 +250,11 @@ fn cell_offset(index: usize) -> u64 {
 
 /// Creates the files and directories that the clients use. No faults occur yet.
 pub(crate) async fn prepare(
-    meta: &[String],
+    credentials: &Credentials,
     shared: &WorkloadState,
     clients: &[String],
 ) -> Result<(), Error> {
-    let mount = Mount::connect(meta, "first").await?;
+    let mount = Mount::connect(credentials, "first").await?;
     for index in 0..DIRECTORIES {
         let ino = make_dir(&mount, format!("dir{index}")).await?;
         shared.lock().directories.push(ino);
@@ -298,14 +298,14 @@ async fn make_file(mount: &Mount, name: String) -> Result<InodeId, Error> {
 
 /// Runs a client process.
 pub(crate) async fn client(
-    meta: Vec<String>,
+    credentials: Credentials,
     name: String,
     seed: u64,
     defect: Option<Defect>,
     shared: Arc<WorkloadState>,
 ) {
     let mount = loop {
-        match Mount::connect(&meta, &name).await {
+        match Mount::connect(&credentials, &name).await {
             Ok(mount) => break mount,
             Err(_) if shared.stopped() => return,
             Err(_) => sleep(Duration::from_millis(500)).await,
@@ -471,6 +471,15 @@ impl WorkloadClient {
     }
 
     fn record_failure(&self, operation: &str, error: &Error) {
+        // No fault, renewal or rotation may make a server reject a valid credential.
+        if let Error::Cluster(error) = error
+            && matches!(
+                error.code(),
+                ErrorCode::Unauthenticated | ErrorCode::PermissionDenied
+            )
+        {
+            self.record_violation(&format!("{operation} is denied: {error}"));
+        }
         let kind = format!("{operation}: errno {}", error.errno());
         *self.shared.lock().failures.entry(kind).or_default() += 1;
         if World::with(World::keeps_trace_text) == Some(true) {
@@ -1088,12 +1097,12 @@ impl WorkloadClient {
 
 /// Reads everything once more after the recovery. Any failure counts.
 pub(crate) async fn audit(
-    meta: &[String],
+    credentials: &Credentials,
     seed: u64,
     shared: &Arc<WorkloadState>,
 ) -> Result<(), Error> {
     let mut client = WorkloadClient {
-        mount: Mount::connect(meta, "auditor").await?,
+        mount: Mount::connect(credentials, "auditor").await?,
         locks: Arc::default(),
         name: "auditor".into(),
         staging_dir: InodeId::ROOT,

@@ -33,7 +33,7 @@ fn is_leased(mount: &Mount) -> bool {
     report(mount).is_ok_and(|report| report["cache"] == "leased")
 }
 
-fn wait_leased(mount: &Mount) -> Result<()> {
+pub(crate) fn wait_leased(mount: &Mount) -> Result<()> {
     wait::within("the cache lease is valid", wait::SEEN_WITHIN, || {
         is_leased(mount)
     })

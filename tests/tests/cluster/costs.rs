@@ -12,7 +12,10 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{Builder, Cluster, Mount, files, rng::Rng, wait};
 
-use crate::metrics::{MetricsPage, start_with_metrics};
+use crate::{
+    coherence::wait_leased,
+    metrics::{MetricsPage, start_with_metrics},
+};
 
 const STORAGE_NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 const DISK_WRITTEN: &str = "dfs_storage_disk_written_bytes_total";
@@ -123,6 +126,47 @@ fn small_file_costs_one_log_entry_and_one_sync_per_replica() -> Result<()> {
     );
     ensure!((1..=count).contains(&data_syncs), "{data_syncs} syncs");
     ensure!(metadata_syncs <= count / 100, "{metadata_syncs} syncs");
+    case.finish()
+}
+
+#[test]
+fn statx_after_listing_needs_no_request_per_entry() -> Result<()> {
+    const FILES: u64 = 300;
+    let mut case = MeteredCluster::start(Cluster::builder())?;
+    let dir = case.mount.join("d");
+    fs::create_dir(&dir)?;
+    for number in 0..FILES {
+        files::write(&dir.join(number.to_string()), b"")?;
+    }
+    let address = case.metrics_addresses["meta-1"].clone();
+    let requests = || -> Result<u64> {
+        let page = MetricsPage::fetch(&address)?;
+        let counts = ["GetAttr", "Lookup", "GetXattr"]
+            .map(|method| page.sum("dfs_rpc_requests_total", method) as u64);
+        Ok(counts.iter().sum())
+    };
+    // The kernel uses READDIRPLUS if the two calls alternate, and READDIR and LOOKUP otherwise.
+    for lists_first in [false, true] {
+        case.mount.remount()?;
+        wait_leased(&case.mount)?;
+        let before = requests()?;
+        let mut entries: Box<dyn Iterator<Item = _>> = Box::new(fs::read_dir(&dir)?);
+        if lists_first {
+            entries = Box::new(entries.collect::<Vec<_>>().into_iter());
+        }
+        let mut count = 0;
+        for entry in entries {
+            entry?.metadata()?.created()?;
+            count += 1;
+        }
+        ensure!(count == FILES, "{count} entries");
+        // The directory itself needs a lookup.
+        let sent = requests()? - before;
+        ensure!(
+            (1..FILES / 10).contains(&sent),
+            "{sent} requests; lists first: {lists_first}"
+        );
+    }
     case.finish()
 }
 

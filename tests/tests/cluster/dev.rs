@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -216,7 +217,15 @@ fn up_keeps_data_after_interrupted_first_up() -> Result<()> {
         dev.run_ok("start", &[name])?;
     }
     dev.run_ok("down", &[])?;
-    dev.up(1, 3)?;
+    // Missing credentials are issued again, and the security options reach the servers.
+    let credentials = dev.root().join("credentials");
+    fs::remove_file(credentials.join("admin.pem"))?;
+    fs::remove_file(credentials.join("mount.pem"))?;
+    dev.run_ok(
+        "up",
+        &["--data-encryption", "off", "--certificate-lifetime", "1h"],
+    )?;
+    ensure!(fs::metadata(&credentials)?.permissions().mode() & 0o777 == 0o700);
     ensure!(fs::read(dev.mount().join("f"))? == b"x");
     dev.run_ok("down", &[])?;
     ensure_no_logged_errors(&dev.root())

@@ -1,13 +1,9 @@
 //! The command line: transfers, subcommands, JSON and exit codes.
 
-use std::{
-    fs,
-    os::unix::fs::FileTypeExt as _,
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{fs, os::unix::fs::FileTypeExt as _, path::Path, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
+use dfs_common::credential::{AccessScope, Role};
 use dfs_tests::{
     Cluster, Mount, Output, bins, cluster,
     files::{self, CHUNK},
@@ -204,7 +200,8 @@ fn download_cleans_up_on_sighup() -> Result<()> {
     }
     let meta = cluster.meta_addresses();
     let out = dir.join("out").display().to_string();
-    let mut download = process::command(&bins::path("dfsctl")?)
+    let mut download = cluster
+        .command(&bins::path("dfsctl")?, "admin")
         .args(["--meta", &meta, "download", "--name", "/f", "--out", &out])
         .stderr(Stdio::null())
         .spawn()?;
@@ -264,7 +261,8 @@ fn a_resumed_upload_completes() -> Result<()> {
         "--meta", &meta, "upload", "--file", &file, "--name", "/big", "--resume",
     ];
     let program = dfs_tests::bins::path("dfsctl")?;
-    let mut first = dfs_tests::process::command(&program)
+    let mut first = cluster
+        .command(&program, "admin")
         .args(args)
         .env("DFS_MANIFEST_DIR", &manifests)
         .stdout(std::process::Stdio::null())
@@ -283,7 +281,8 @@ fn a_resumed_upload_completes() -> Result<()> {
     })?;
     let _ = first.kill();
     first.wait()?;
-    let second = dfs_tests::process::command(&program)
+    let second = cluster
+        .command(&program, "admin")
         .args(args)
         .env("DFS_MANIFEST_DIR", &manifests)
         .output()?;
@@ -417,9 +416,10 @@ fn status_shows_leader_and_chunks() -> Result<()> {
         );
     }
     let storage = nodes[0]["address"].as_str().context("an address")?;
-    let wrong = cluster::dfsctl(&["--meta", storage, "--deadline", "5s", "status"])?;
+    let admin = cluster.credentials_option("admin");
+    let wrong = cluster::dfsctl(&["--meta", storage, &admin, "--deadline", "5s", "status"])?;
     ensure!(
-        wrong.code != 0 && wrong.stderr.contains("names metadata nodes (port 4001)"),
+        wrong.code != 0 && wrong.stderr.contains("it is storage storage-"),
         "{wrong:?}"
     );
     let chunks = &status["chunks"];
@@ -547,7 +547,16 @@ fn errors_have_exit_codes_and_hints() -> Result<()> {
         );
     }
     // No process listens on this port.
-    let unreachable = cluster::dfsctl(&["--meta", "127.0.0.1:9", "--deadline", "2s", "status"])?;
+    let dir = tempfile::tempdir()?;
+    let admin = cluster::unrelated_credentials_option(dir.path(), Role::Admin)?;
+    let unreachable = cluster::dfsctl(&[
+        "--meta",
+        "127.0.0.1:9",
+        &admin,
+        "--deadline",
+        "2s",
+        "status",
+    ])?;
     ensure!(
         unreachable.code == 6 && unreachable.stderr.contains("127.0.0.1:9"),
         "{unreachable:?}"
@@ -556,12 +565,19 @@ fn errors_have_exit_codes_and_hints() -> Result<()> {
 }
 
 /// Runs `dfsctl` in `working_dir` without a metadata address, and requires exit code 0.
-fn run_in(working_dir: &Path, args: &[&str]) -> Result<String> {
-    let mut command = Command::new(bins::path("dfsctl")?);
-    command
-        .args(args)
-        .current_dir(working_dir)
-        .env_remove("DFS_META_ADDRS");
+fn run_in(cluster: &Cluster, working_dir: &Path, args: &[&str]) -> Result<String> {
+    // A new file, because a refresh adds the addresses to it.
+    let issuer = cluster.issuer();
+    issuer
+        .issue(
+            "no-address",
+            Role::Admin,
+            AccessScope::default(),
+            Vec::new(),
+        )?
+        .save(&cluster.credentials_file("no-address"))?;
+    let mut command = cluster.command(&bins::path("dfsctl")?, "no-address");
+    command.args(args).current_dir(working_dir);
     let output = program::output(&mut command)?;
     ensure!(output.code == 0, "dfsctl {args:?}: {output:?}");
     Ok(output.stdout)
@@ -575,7 +591,13 @@ fn paths_below_a_mount_point_are_accepted() -> Result<()> {
     files::write(&mount.join("a/b/f"), b"content")?;
     let source = format!("{}:/a/b", cluster.meta_addresses());
     let subtree_point = cluster.dir().join("subtree");
-    let subtree = Mount::start(&source, &subtree_point, "", cluster.log("subtree"))?;
+    let subtree = Mount::start(
+        &cluster,
+        &source,
+        &subtree_point,
+        "",
+        cluster.log("subtree"),
+    )?;
     let file = mount.join("a/b/f").display().to_string();
     let subtree_file = subtree.join("f").display().to_string();
 
@@ -588,7 +610,10 @@ fn paths_below_a_mount_point_are_accepted() -> Result<()> {
         (&mount.join("a/b"), "../b/f"),
         (subtree.path(), "/a/b/f"),
     ] {
-        ensure!(run_in(working_dir, &["cat", path])? == "content", "{path}");
+        ensure!(
+            run_in(&cluster, working_dir, &["cat", path])? == "content",
+            "{path}"
+        );
     }
     let stat = json(&run_expecting_code(
         &cluster,
@@ -599,9 +624,9 @@ fn paths_below_a_mount_point_are_accepted() -> Result<()> {
     // Two leading slashes turn the translation off.
     run_expecting_code(&cluster, 3, &["stat", &format!("/{file}")])?;
 
-    run_in(subtree.path(), &["clone", "f", "g"])?;
-    run_in(subtree.path(), &["mv", "g", "/a/b-sibling"])?;
-    let listed = run_in(subtree.path(), &["list", "--prefix", "."])?;
+    run_in(&cluster, subtree.path(), &["clone", "f", "g"])?;
+    run_in(&cluster, subtree.path(), &["mv", "g", "/a/b-sibling"])?;
+    let listed = run_in(&cluster, subtree.path(), &["list", "--prefix", "."])?;
     ensure!(
         listed.contains("/a/b/f") && !listed.contains("sibling"),
         "{listed}"
@@ -611,7 +636,7 @@ fn paths_below_a_mount_point_are_accepted() -> Result<()> {
     let chunk = explained["layout"][0]["chunk"]
         .as_str()
         .context("a chunk id")?;
-    ensure!(run_in(subtree.path(), &["explain", chunk])?.contains(chunk));
+    ensure!(run_in(&cluster, subtree.path(), &["explain", chunk])?.contains(chunk));
     cluster.finish([subtree, mount])
 }
 
@@ -630,7 +655,7 @@ fn path_on_a_read_only_mount_is_not_modified() -> Result<()> {
 #[test]
 fn path_on_a_mount_of_another_cluster_is_rejected() -> Result<()> {
     let mut mounted = Cluster::builder().start()?;
-    let other = Cluster::builder().start()?;
+    let other = Cluster::builder().authority_of(&mounted).start()?;
     let mount = mounted.mount()?;
     fs::create_dir(mount.join("d"))?;
     other.dfsctl_ok(&["mkdir", "/d"])?;
@@ -643,7 +668,11 @@ fn path_on_a_mount_of_another_cluster_is_rejected() -> Result<()> {
 
     // A different address list for the same cluster is accepted.
     let addresses = format!("{},127.0.0.1:9", mounted.meta_addresses());
-    run_in(Path::new("/"), &["--meta", &addresses, "rm", "-r", &path])?;
+    run_in(
+        &mounted,
+        Path::new("/"),
+        &["--meta", &addresses, "rm", "-r", &path],
+    )?;
     ensure!(mounted.dfsctl_ok(&["ls", "/"])?.is_empty());
     other.finish([])?;
     mounted.finish([mount])

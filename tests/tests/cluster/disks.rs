@@ -195,57 +195,139 @@ fn externally_deleted_chunks_are_detected_and_repaired() -> Result<()> {
 }
 
 #[test]
-fn read_only_disk_fails_alone_and_is_repaired() -> Result<()> {
-    let (mut cluster, disks) = cluster(
-        Cluster::builder().storage_flag("--reserve", "0"),
-        ["300M", "300M"],
-    )?;
+fn read_only_disk_serves_reads_and_defers_deletions_until_repaired() -> Result<()> {
+    let builder = Cluster::builder()
+        .storage_flag("--reserve", "0")
+        .meta_flag("--trash-retention", "0s")
+        .meta_flag("--gc-grace", "1s")
+        .meta_flag("--session-lease", "12s");
+    let (mut cluster, disks) = cluster(builder, ["300M", "300M"])?;
     let mut mount = cluster.mount()?;
-    let written = write_files(mount.path(), "f", 12)?;
+    let written = write_files(mount.path(), "f", 6)?;
     cluster.wait_healthy()?;
     let first = count_chunks(&disks[0])?;
     let second = count_chunks(&disks[1])?;
     ensure!(
-        first + second == 12 && first >= 4 && second >= 4,
+        first + second == 6 && first >= 1 && second >= 1,
         "{first} and {second}: not spread"
     );
-    let shown = node_status(&cluster)?["disks"]
-        .as_array()
-        .context("disks")?
-        .len();
-    ensure!(shown == 2, "{shown} disks are shown");
+
     disks[1].fail_writes()?;
-    // The next write to this disk fails, but only within the node: it has another disk, and the
-    // cluster has other nodes.
-    let more = write_files(mount.path(), "g", 6)?;
+    // The next write to this disk fails, but only within the node, which has another disk.
+    let more = write_files(mount.path(), "g", 4)?;
     let path = disks[1].mount_point.display().to_string();
-    wait::until("the disk is marked as failed", || {
-        failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
-    })?;
-    let failure_event = wait::until_some("the failure is reported", || {
-        events(&cluster, "disk-failed").ok()?.pop()
+    let status = cluster.wait_for_check("DISK_READ_ONLY", &format!("{NODE}:{path}"))?;
+    ensure!(status["health"] == "WARN", "{status}");
+    let event = wait::until_some("the event is recorded", || {
+        events(&cluster, "disk-read-only").ok()?.pop()
     })?;
     ensure!(
-        failure_event["fields"]["node"] == NODE && failure_event["fields"]["disk"] == path,
-        "{failure_event}"
+        event["fields"]["node"] == NODE && event["fields"]["disk"] == path,
+        "{event}"
     );
-    ensure!(
-        failure_event["fields"]["reason"]
-            .as_str()
-            .is_some_and(|reason| reason.contains("read-only")),
-        "{failure_event}"
-    );
-    ensure!(cluster.dfsctl_ok(&["node", "list"])?.contains("FAILED"));
-    // The next full chunk report shows that the replicas on the failed disk are missing.
-    wait::until("all replicas are on the healthy disk", || {
-        count_chunks(&disks[0]).is_ok_and(|count| count == 18)
+    ensure!(cluster.dfsctl_ok(&["node", "list"])?.contains("READ-ONLY"));
+    cluster.wait_healthy()?;
+    ensure!(failed_disks(&cluster)?.is_empty());
+    ensure!(count_chunks(&disks[0])? == first + 4, "nothing is repaired");
+    cluster.dfsctl_ok(&["fsck", "/", "--verify"])?;
+
+    for (path, _) in &written {
+        fs::remove_file(path)?;
+    }
+    wait::until("the writable disk has deleted its replicas", || {
+        count_chunks(&disks[0]).is_ok_and(|count| count == 4)
+    })?;
+    ensure!(count_chunks(&disks[1])? == second);
+
+    cluster.stop(NODE)?;
+    disks[1].unmount()?;
+    disks[1].mount()?;
+    cluster.start(NODE)?;
+    // If the deletions had been confirmed, these chunks would stay for the orphan grace period,
+    // which is longer than this wait.
+    wait::until("the pending deletions are executed", || {
+        count_chunks(&disks[1]).is_ok_and(|count| count == 0)
+    })?;
+    wait::until("the disk is reported as writable", || {
+        node_status(&cluster).is_ok_and(|node| node["disks"][1]["read_only"] == false)
     })?;
     cluster.wait_healthy()?;
     mount.remount()?;
-    verify_checksums(&written)?;
     verify_checksums(&more)?;
-    cluster.dfsctl_ok(&["fsck", "/", "--verify"])?;
     cluster.finish([mount])
+}
+
+#[test]
+fn files_on_only_read_only_disks_survive_restart_and_can_be_drained() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .storages(4)
+        .storage_flag("--reserve", "0")
+        .faults()
+        .expect_log("disk")
+        .build()?;
+    let mut disks = Vec::new();
+    for node in NODES {
+        let disk = LoopDisk::create(&cluster.data_dir(node), "d", "100M")?;
+        let path = disk.mount_point.display().to_string();
+        cluster.node(node).set_flag("--data-dir", &path);
+        disks.push(disk);
+    }
+    // The fourth node starts later, so that it has no replicas.
+    cluster.start("meta-1")?;
+    for node in NODES {
+        cluster.start(node)?;
+    }
+    cluster.wait_alive(3)?;
+    let mut mount = cluster.mount()?;
+    let mut written = write_files(mount.path(), "f", 2)?;
+    let packed = mount.join("packed");
+    written.push((packed.clone(), files::write_noise(&packed, 9, 1000)?));
+    cluster.wait_healthy()?;
+    let wait_until_read_only = |cluster: &Cluster| -> Result<()> {
+        for (node, disk) in NODES.iter().zip(&disks) {
+            let object = format!("{node}:{}", disk.mount_point.display());
+            cluster.wait_for_check("DISK_READ_ONLY", &object)?;
+        }
+        Ok(())
+    };
+
+    for disk in &disks {
+        disk.fail_writes()?;
+    }
+    // The nodes try to save this command, so they notice the state before their next write probe.
+    cluster.dfsctl_ok(&["scrub", "start"])?;
+    wait_until_read_only(&cluster)?;
+    cluster.wait_for_check("NO_WRITE_QUORUM", "cluster")?;
+    mount.remount()?;
+    verify_checksums(&written)?;
+
+    for node in NODES {
+        cluster.stop(node)?;
+        cluster.start(node)?;
+    }
+    cluster.start("storage-4")?;
+    cluster.wait_alive(4)?;
+    wait_until_read_only(&cluster)?;
+    mount.remount()?;
+    verify_checksums(&written)?;
+    ensure!(files::errno(files::write(&mount.join("new"), b"x")) == libc::ENOSPC);
+
+    // Every possible source of these copies is read-only.
+    cluster.dfsctl_ok(&["node", "drain", NODE])?;
+    cluster.wait_for_check("STORAGE_NODE_DRAINED", NODE)?;
+    ensure!(cluster.replicas("storage-4")?.len() == written.len());
+    for kind in ["disk-failed", "replicas-lost"] {
+        let found = events(&cluster, kind)?;
+        ensure!(found.is_empty(), "{found:?}");
+    }
+
+    // The cluster's directory can be removed only after the disks are unmounted.
+    mount.stop()?;
+    for node in NODES {
+        cluster.stop(node)?;
+    }
+    drop(disks);
+    cluster.finish([])
 }
 
 #[test]
@@ -283,7 +365,7 @@ fn unreadable_disk_does_not_mask_second_disk_failure() -> Result<()> {
             dir.display()
         );
     }
-    disks[1].fail_writes()?;
+    fs::remove_file(disks[1].mount_point.join("IDENTITY"))?;
     wait::until("both disks are marked as failed", || {
         failed_disks(&cluster).is_ok_and(|failed| failed.len() == 2)
     })?;

@@ -314,6 +314,7 @@ fn restore_with_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
         &data,
         "--advertise",
         &address,
+        &cluster.credentials_option("meta-1"),
     ];
     let restored = cluster::run(&bins::path("dfs-meta")?, &args)?;
     ensure!(restored.code == 0, "{restored:?}");

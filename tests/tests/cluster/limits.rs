@@ -3,19 +3,21 @@
 use std::fs;
 
 use anyhow::{Context as _, Result};
-use dfs_tests::{bins, process::Process, wait};
+use dfs_common::credential::Role;
+use dfs_tests::{bins, cluster, process::Process, wait};
 
 #[test]
 fn servers_raise_open_file_limit() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let limited = "ulimit -Sn 256 && ulimit -Hn 4096 && exec \"$0\" \"$@\"";
     // The peer addresses are unreachable.
-    for (program, others) in [
+    for (program, role, others) in [
         (
             "dfs-meta",
+            Role::Meta,
             "--peers meta-1=127.0.0.1:9,meta-2=127.0.0.1:8,meta-3=127.0.0.1:7",
         ),
-        ("dfs-storage", "--meta 127.0.0.1:9"),
+        ("dfs-storage", Role::Storage, "--meta 127.0.0.1:9"),
     ] {
         let data = dir.path().join(program).display().to_string();
         let flags = format!(
@@ -25,6 +27,7 @@ fn servers_raise_open_file_limit() -> Result<()> {
             "-c".into(),
             limited.into(),
             bins::path(program)?.display().to_string(),
+            cluster::unrelated_credentials_option(dir.path(), role)?,
         ];
         args.extend(flags.split(' ').map(str::to_owned).chain([data]));
         let mut server = Process::new(

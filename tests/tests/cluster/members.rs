@@ -266,15 +266,17 @@ fn interrupted_change_completes_or_rolls_back() -> Result<()> {
     // dies.
     let leader = cluster.leader()?;
     let addresses = cluster.meta_addresses();
+    let admin = cluster.credentials_option("admin");
     let add = thread::scope(|scope| -> Result<cluster::Output> {
         let adding = scope.spawn(|| {
             cluster::dfsctl(&[
-                "--meta", &addresses, "meta", "add", "meta-4", &address, "--json",
+                "--meta", &addresses, &admin, "meta", "add", "meta-4", &address, "--json",
             ])
         });
         cluster.node("meta-4").signal(libc::SIGSTOP)?;
         wait::until("meta-4 is a learner or a voter", || {
-            let statuses = cluster::dfsctl(&["--meta", &addresses, "meta", "status", "--json"]);
+            let statuses =
+                cluster::dfsctl(&["--meta", &addresses, &admin, "meta", "status", "--json"]);
             statuses.is_ok_and(|output| output.stdout.contains("\"meta-4\""))
                 || adding.is_finished()
         })?;
@@ -394,9 +396,11 @@ fn paused_leader_causes_no_client_errors() -> Result<()> {
                 .map(|i| cluster.meta_address(i))
                 .filter(|address| *address != paused)
                 .collect();
+            let admin = cluster.credentials_option("admin");
             let next = wait::until_some("a new leader is elected", || {
                 let status =
-                    cluster::dfsctl(&["--meta", &others.join(","), "status", "--json"]).ok()?;
+                    cluster::dfsctl(&["--meta", &others.join(","), &admin, "status", "--json"])
+                        .ok()?;
                 let status: Value = serde_json::from_str(&status.stdout).ok()?;
                 status["meta"]["leader"]
                     .as_str()
@@ -438,8 +442,9 @@ fn partitioned_leader_serves_neither_reads_nor_writes() -> Result<()> {
         cluster.node(name).signal(libc::SIGSTOP)?;
     }
     let address = cluster.meta_address(leader.trim_start_matches("meta-").parse()?);
+    let admin = cluster.credentials_option("admin");
     wait::until("the lease has ended", || {
-        let listed = cluster::dfsctl(&["--meta", &address, "--deadline", "1s", "ls", "/"]);
+        let listed = cluster::dfsctl(&["--meta", &address, &admin, "--deadline", "1s", "ls", "/"]);
         listed.is_ok_and(|output| output.code == 6)
     })?;
     ensure!(
@@ -594,6 +599,9 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     fs::write(&damaged, bytes)?;
     let data = cluster.data_dir("meta-1").display().to_string();
     let address = cluster.meta_address(1);
+    // The restore replaces the lost credentials with new ones from the backup's authority.
+    fs::remove_file(cluster.credentials_file("meta-1"))?;
+    let credentials = cluster.credentials_option("meta-1");
     let restore = |from: &str| {
         dfs_meta(&[
             "restore",
@@ -603,6 +611,7 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
             &data,
             "--advertise",
             &address,
+            &credentials,
         ])
     };
     let output = restore(&damaged)?;
@@ -621,6 +630,7 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
         &data,
         "--advertise",
         &address,
+        &credentials,
         "--json",
     ];
     let output = cluster::dfsctl(&[&["meta", "restore"], &from[..]].concat())?;

@@ -9,11 +9,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use dfs_common::credential::{AccessScope, Role};
+use dfs_rpc::security::CertificateIssuer;
 use dfs_tests::{
     Cluster, Mount, bins, cluster,
     files::{self, errno},
     mount::is_mounted,
-    wait,
+    program, wait,
 };
 
 /// Where mount(8) looks for the helper program. The first path is used to mount the type dfs, the
@@ -37,6 +39,20 @@ fn open_to_all(cluster: &Cluster) -> Result<()> {
         cluster.dir(),
         fs::Permissions::from_mode(0o755),
     )?)
+}
+
+/// Issues client credentials that belong to user `id`, and returns the option that names them.
+fn credentials_of_user(cluster: &Cluster, id: u32) -> Result<String> {
+    let issued = cluster.issue("user", Role::Client, AccessScope::default())?;
+    // A renewal replaces the file, so the user needs a writable directory.
+    let home = cluster.dir().join("home");
+    let file = home.join("credentials.pem");
+    fs::create_dir(&home)?;
+    fs::rename(issued, &file)?;
+    for path in [&home, &file] {
+        std::os::unix::fs::chown(path, Some(id), Some(id))?;
+    }
+    Ok(format!("--credentials={}", file.display()))
 }
 
 fn chmod(path: &Path, mode: u32) -> Result<()> {
@@ -236,6 +252,7 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
         &[
             &path_variable,
             text(&program),
+            &credentials_of_user(&cluster, 1)?,
             &cluster.meta_addresses(),
             text(&mount_point),
         ],
@@ -353,6 +370,7 @@ fn subtree_can_be_mounted() -> Result<()> {
     files::write(&root_mount.join("a/file"), b"x")?;
     let source = format!("{}:/a/b", cluster.meta_addresses());
     let subtree = Mount::start(
+        &cluster,
         &source,
         &cluster.dir().join("part"),
         "",
@@ -393,10 +411,8 @@ fn subtree_can_be_mounted() -> Result<()> {
         ("/a/../a", ".."),
     ] {
         let source = format!("{}:{path}", cluster.meta_addresses());
-        let rejected = cluster::run(
-            &bins::path("mount.dfs")?,
-            &[&source, text(&cluster.scratch()?)],
-        )?;
+        let mut mount_dfs = cluster.command(&bins::path("mount.dfs")?, "client");
+        let rejected = program::output(mount_dfs.arg(&source).arg(cluster.scratch()?))?;
         ensure!(
             rejected.code != 0 && rejected.stderr.contains(word),
             "{path}: {rejected:?}"
@@ -447,6 +463,10 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
     let source = format!("{}:/", cluster.meta_addresses());
     fs::create_dir(&mount_point)?;
     let _unmount = UnmountGuard(mount_point.clone());
+    let credentials = format!(
+        "credentials={}",
+        cluster.credentials_file("client").display()
+    );
     files::run(
         "mount",
         &[
@@ -455,7 +475,7 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
             &source,
             text(&mount_point),
             "-o",
-            "rw,noatime,nofail,_netdev,x-systemd.automount",
+            &format!("rw,noatime,nofail,_netdev,x-systemd.automount,{credentials}"),
         ],
     )?;
     files::write(&mount_point.join("f"), b"x")?;
@@ -477,12 +497,15 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
     let escaped_path = text(&mount_point).replace(' ', "\\040");
     fs::write(
         &fstab,
-        format!("{source} {escaped_path} dfs {options} 0 0\n"),
+        format!("dfs:/ {escaped_path} dfs {options},{credentials} 0 0\n"),
     )?;
     files::run("mount", &["-T", text(&fstab), text(&mount_point)])?;
     ensure!(fs::read(mount_point.join("g"))? == b"y");
     ensure!(mount_options(&mount_point)?.contains("noexec"));
+    // The source in the mount table differs from that in fstab.
+    files::run("mount", &["-T", text(&fstab), "-a"])?;
     files::run("umount", &[text(&mount_point)])?;
+    ensure!(!is_mounted(&mount_point), "`mount -a` has mounted again");
     let unknown = cluster::run(
         Path::new("mount"),
         &["-t", "dfs", &source, text(&mount_point), "-o", "colour=red"],
@@ -504,9 +527,11 @@ fn missing_prerequisites_are_reported() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let program = bins::path("mount.dfs")?;
     let mount_point = text(dir.path());
+    let cluster = Cluster::builder().start()?;
+    let client = cluster.credentials_option("client");
     let unreachable = cluster::run(
         &program,
-        &["127.0.0.1:1:/x", mount_point, "-o", "timeout=2s"],
+        &["127.0.0.1:1:/x", mount_point, &client, "-o", "timeout=2s"],
     )?;
     ensure!(
         unreachable.code == 32
@@ -515,10 +540,9 @@ fn missing_prerequisites_are_reported() -> Result<()> {
         "{unreachable:?}"
     );
     // Without the device, in a mount namespace with an empty /dev.
-    let cluster = Cluster::builder().start()?;
     let empty_dev = "mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3";
     let without_device = format!(
-        "{empty_dev} && exec {} {} {mount_point}",
+        "{empty_dev} && exec {} {client} {} {mount_point}",
         text(&program),
         cluster.meta_addresses()
     );
@@ -534,11 +558,173 @@ fn missing_prerequisites_are_reported() -> Result<()> {
     let mine = cluster.dir().join("mine");
     fs::create_dir(&mine)?;
     std::os::unix::fs::chown(&mine, Some(1), Some(1))?;
-    let args = [text(&copy), &cluster.meta_addresses(), text(&mine)];
+    let credentials = credentials_of_user(&cluster, 1)?;
+    let args = [
+        text(&copy),
+        &credentials,
+        &cluster.meta_addresses(),
+        text(&mine),
+    ];
     let output = as_user(1, 1, "env", &[&["PATH=/nowhere"][..], &args].concat())?;
     ensure!(
         output.code == 32 && output.stderr.contains("install the package fuse3"),
         "{output:?}"
     );
+    cluster.finish([])
+}
+
+#[test]
+fn credentials_determine_the_cluster_the_subtree_and_the_access() -> Result<()> {
+    // The rejected requests may be logged as warnings.
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mount = cluster.mount()?;
+    fs::create_dir(mount.join("a"))?;
+    files::write(&mount.join("a/f"), b"x")?;
+    let scope = AccessScope {
+        path: "/a".parse()?,
+        read_only: true,
+        ..AccessScope::default()
+    };
+    let reader = cluster.issue("reader", Role::Client, scope)?;
+    let mount_point = cluster.scratch()?;
+    let _unmount = UnmountGuard(mount_point.clone());
+    let mount_dfs = |args: &[&str]| {
+        let mut command = dfs_tests::process::command(&bins::path("mount.dfs")?);
+        command.current_dir(cluster.dir().join("credentials"));
+        program::output(command.args(args).arg(&mount_point))
+    };
+
+    let mounted = mount_dfs(&["-o", "rw,credentials=reader.pem"])?;
+    ensure!(
+        mounted.code == 0 && mounted.stderr.contains("mounting read-only"),
+        "{mounted:?}"
+    );
+    let line = mount_options(&mount_point)?;
+    let source = format!("{}:/a ", cluster.meta_addresses());
+    ensure!(line.contains(&source) && line.contains(" ro,"), "{line}");
+    ensure!(errno(File::create(mount_point.join("g"))) == libc::EROFS);
+    // The next server runs in another directory, and must find the same file.
+    let upgraded = program::dfsctl(&["mount", "upgrade", text(&mount_point)])?;
+    ensure!(upgraded.code == 0, "{upgraded:?}");
+    ensure!(fs::read(mount_point.join("f"))? == b"x");
+    files::run("umount", &[text(&mount_point)])?;
+
+    let expired = cluster.credentials_file("expired");
+    let mut bundle = cluster.issuer().bundle().clone();
+    bundle.certificate_lifetime_s = 0;
+    CertificateIssuer::from_bundle(bundle)?
+        .issue("expired", Role::Client, AccessScope::default(), Vec::new())?
+        .save(&expired)?;
+    let meta = cluster.meta_addresses();
+    fs::copy(&reader, mount_point.join("hidden.pem"))?;
+    for (args, cause) in [
+        (&["-o", "credentials=none.pem"][..], "dfsctl join"),
+        (
+            &["-o", "credentials=reader.pem", "dfs:/b"],
+            "restricted to /a",
+        ),
+        (&["-o", "credentials=expired.pem"], "names no metadata node"),
+        (&["-o", "credentials=expired.pem", &meta], "expired at"),
+        (&["-o", "credentials=storage-1.pem"], "role client"),
+        (
+            &["-o", "credentials=../scratch/hidden.pem"],
+            "would hide it",
+        ),
+    ] {
+        let rejected = mount_dfs(args)?;
+        ensure!(
+            rejected.code == 32
+                && rejected.stderr.contains(cause)
+                && !rejected.stderr.contains("cannot reach"),
+            "{args:?}: {rejected:?}"
+        );
+    }
+    cluster.finish([mount])
+}
+
+#[test]
+fn other_users_cannot_control_a_mount_or_read_its_log() -> Result<()> {
+    let cluster = Cluster::builder().start()?;
+    open_to_all(&cluster)?;
+    let run_dir = cluster.dir().join("run");
+    let mount_point = cluster.scratch()?;
+    let _unmount = UnmountGuard(mount_point.clone());
+    let log = cluster.log("private");
+    let options = format!("run_dir={},log_file={}", text(&run_dir), text(&log));
+    let mut mount_dfs = cluster.command(&bins::path("mount.dfs")?, "client");
+    let mounted = program::output(mount_dfs.args([text(&mount_point), "-o", &options]))?;
+    ensure!(mounted.code == 0, "{mounted:?}");
+    ensure!(as_user(1, 1, "cat", &[text(&log)])?.code != 0);
+
+    let socket = fs::read_dir(&run_dir)?.next().context("a socket")??.path();
+    ensure!(fs::metadata(&socket)?.mode() & 0o777 == 0o600);
+    // The server checks the caller even if the mode admits it.
+    chmod(&socket, 0o666)?;
+    let dfsctl = cluster.dir().join("dfsctl");
+    fs::copy(bins::path("dfsctl")?, &dfsctl)?;
+    let args = [
+        "mount",
+        "--run-dir",
+        text(&run_dir),
+        "abort",
+        text(&mount_point),
+    ];
+    let denied = as_user(1, 1, text(&dfsctl), &args)?;
+    ensure!(denied.code != 0, "{denied:?}");
+    let status = [
+        "mount",
+        "--run-dir",
+        text(&run_dir),
+        "status",
+        text(&mount_point),
+    ];
+    let allowed = program::dfsctl(&status)?;
+    ensure!(allowed.code == 0, "{allowed:?}");
+    files::run("umount", &[text(&mount_point)])?;
+    cluster.finish([])
+}
+
+#[test]
+fn umount_helper_waits_for_closed_files_and_reports_failures() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .faults()
+        .expect_log("cannot commit all written data")
+        .start()?;
+    let helpers = cluster.scratch()?;
+    let helper = helpers.join("umount.dfs");
+    symlink(bins::path("mount.dfs")?, &helper)?;
+
+    // umount(8) finds the helper under this name. It sees a private /sbin, and unmounts only the
+    // copy of the mount in its own namespace.
+    let wrapper = helpers.join("umount.fuse.dfs");
+    let script = "#!/bin/sh\necho helper\nexec /sbin/umount.dfs \"$@\"\n";
+    files::sh(&format!("printf %s '{script}' >\"$1\""), &[&wrapper])?;
+    chmod(&wrapper, 0o755)?;
+    let mut mount = cluster.mount_with("async_close,timeout=2s")?;
+    files::write(&mount.join("f"), b"committed")?;
+    let umount = "mount --bind \"$1\" /sbin && umount \"$2\" && test ! -e \"$2/f\"";
+    let args = [
+        "-m",
+        "sh",
+        "-c",
+        umount,
+        "sh",
+        text(&helpers),
+        text(mount.path()),
+    ];
+    ensure!(files::run("unshare", &args)?.trim() == "helper");
+    ensure!(cluster.dfsctl_ok(&["cat", "/f"])? == "committed");
+
+    for i in 1..=3 {
+        cluster.kill(&format!("storage-{i}"))?;
+    }
+    files::write(&mount.join("g"), b"lost")?;
+    let failed = cluster::run(&helper, &[text(mount.path())])?;
+    ensure!(
+        failed.code == 32 && failed.stderr.contains("cannot commit all closed files"),
+        "{failed:?}"
+    );
+    ensure!(!is_mounted(mount.path()));
+    mount.kill()?;
     cluster.finish([])
 }

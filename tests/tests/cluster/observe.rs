@@ -572,7 +572,8 @@ fn explain_maps_between_files_and_chunks() -> Result<()> {
 fn events_survive_failover_and_can_be_followed() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let log = cluster.dir().join("followed");
-    let mut follow = process::command(&bins::path("dfsctl")?)
+    let mut follow = cluster
+        .command(&bins::path("dfsctl")?, "admin")
         .args([
             "--meta",
             &cluster.meta_addresses(),

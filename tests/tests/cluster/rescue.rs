@@ -118,6 +118,7 @@ fn restore_survives_each_crash_point() -> Result<()> {
         &data,
         "--advertise",
         &address,
+        &cluster.credentials_option("meta-1"),
     ];
     for step in STEPS {
         run_until_crash_at(&args, step)?;

@@ -1,8 +1,8 @@
 //! Restarts, snapshots, and nodes that lost their disks.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, os::unix::fs::FileExt as _};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{Cluster, Mount, files, wait};
 
 fn fill(mount: &Mount, round: usize, count: usize) -> Result<()> {
@@ -117,6 +117,61 @@ fn a_wiped_metadata_node_rejoins_and_can_lead() -> Result<()> {
     check(&mount, 2, 300)?;
     cluster.start(&leader)?;
     wait_followers_caught_up(&cluster)?;
+    cluster.finish([mount])
+}
+
+#[test]
+fn damaged_old_log_entry_is_replaced_by_a_snapshot() -> Result<()> {
+    const MARKER: &str = "the-damaged-entry";
+    const SURVIVORS: [&str; 2] = ["meta-1", "meta-2"];
+    let mut cluster = Cluster::builder().metas(3).faults().start()?;
+    let mut mount = cluster.mount()?;
+    wait_followers_caught_up(&cluster)?;
+    cluster.stop("meta-3")?;
+    fs::create_dir(mount.join(MARKER))?;
+    fs::remove_dir(mount.join(MARKER))?;
+    // The leader first probes the middle of its log, which must be after the damage.
+    fill(&mount, 0, 100)?;
+    // A restart empties the cache of recent entries.
+    for name in SURVIVORS {
+        cluster.stop(name)?;
+    }
+    for name in SURVIVORS {
+        cluster.start(name)?;
+    }
+    cluster.leader()?;
+    for name in SURVIVORS {
+        let path = cluster.data_dir(name).join("raft/journal-0000000001");
+        let offset = fs::read(&path)?
+            .windows(MARKER.len())
+            .position(|bytes| bytes == MARKER.as_bytes())
+            .context("the entry is not in the log")?;
+        let file = fs::File::options().write(true).open(&path)?;
+        file.write_all_at(b"!", offset as u64)?;
+    }
+
+    cluster.start("meta-3")?;
+    wait_followers_caught_up(&cluster)?;
+    let has_logged = |cluster: &Cluster, name: &str, text: &str| {
+        fs::read_to_string(cluster.log(name)).is_ok_and(|log| {
+            log.lines()
+                .any(|line| line.contains(text) && line.contains("journal-0000000001"))
+        })
+    };
+    let healed = SURVIVORS
+        .into_iter()
+        .find(|name| has_logged(&cluster, name, "cannot read an old log entry"))
+        .context("no warning names the file")?;
+
+    // The damaged bytes are still on disk at the next start. The first repair is interrupted.
+    cluster.arm(healed, "log-renamed")?;
+    cluster.await_crash(healed, "log-renamed")?;
+    wait::until("the log is repaired", || {
+        has_logged(&cluster, healed, "repaired a damaged log")
+    })?;
+    wait_followers_caught_up(&cluster)?;
+    mount.remount()?;
+    check(&mount, 1, 100)?;
     cluster.finish([mount])
 }
 

@@ -45,6 +45,7 @@ impl UploadFixture {
         let words = [
             "--meta".to_owned(),
             cluster.meta_addresses(),
+            cluster.credentials_option("admin"),
             "--json".to_owned(),
             "--parallel-uploads=1".to_owned(),
             format!("--manifest-dir={}", self.manifests.display()),

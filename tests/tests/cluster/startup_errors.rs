@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
+use dfs_common::credential::Role;
 use dfs_tests::{Cluster, Output, bins, cluster};
 
 fn run(program: &str, args: &[&str]) -> Result<Output> {
@@ -136,7 +137,7 @@ fn ensure_contains_any(text: &str, words: &[&str]) -> Result<()> {
 #[test]
 fn data_directory_of_another_cluster_is_rejected() -> Result<()> {
     let mut one = Cluster::builder().faults().expect_log("cluster").start()?;
-    let other = Cluster::builder().start()?;
+    let other = Cluster::builder().authority_of(&one).start()?;
     one.stop("storage-1")?;
     one.node("storage-1")
         .set_flag("--meta", &other.meta_addresses());
@@ -173,7 +174,14 @@ fn locked_data_directory_is_rejected() -> Result<()> {
         };
         let data = cluster.data_dir(taken).display().to_string();
         let meta = cluster.meta_addresses();
-        let listen = ["--listen", "127.0.0.1:0", "--advertise", &meta];
+        let credentials = cluster.credentials_option(name);
+        let listen = [
+            "--listen",
+            "127.0.0.1:0",
+            "--advertise",
+            &meta,
+            &credentials,
+        ];
         let storage = ["--name", "second", "--data-dir", &data, "--meta", &meta];
         let peers = format!("meta-1={meta}");
         let metadata = ["--name", "meta-1", "--data-dir", &data, "--peers", &peers];
@@ -196,9 +204,14 @@ fn a_port_in_use_leaves_no_data_directory_behind() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let address = taken.local_addr()?.to_string();
     let data = dir.path().join("data").display().to_string();
+    let storage = cluster::unrelated_credentials_option(dir.path(), Role::Storage)?;
+    let meta = cluster::unrelated_credentials_option(dir.path(), Role::Meta)?;
     for (program, flags) in [
-        ("dfs-storage", &["--name", "s", "--meta", "127.0.0.1:9"][..]),
-        ("dfs-meta", &["--name", "meta-1"]),
+        (
+            "dfs-storage",
+            &["--name", "s", "--meta", "127.0.0.1:9", &storage][..],
+        ),
+        ("dfs-meta", &["--name", "meta-1", &meta]),
     ] {
         let output = run(
             program,
@@ -249,6 +262,7 @@ fn data_directory_of_other_role_is_rejected() -> Result<()> {
     let as_meta = [
         "--name",
         "meta-1",
+        &cluster.credentials_option("meta-1"),
         "--data-dir",
         &text(&storage_dir),
         "--peers",
@@ -261,6 +275,7 @@ fn data_directory_of_other_role_is_rejected() -> Result<()> {
     let as_storage = [
         "--name",
         "s",
+        &cluster.credentials_option("storage-1"),
         "--data-dir",
         &text(&meta_dir),
         "--meta",

@@ -69,7 +69,9 @@ impl EventKind {
                     Severity::Info
                 }
             }
-            Self::DiskFailed { .. } | Self::GcHalted { .. } => Severity::Error,
+            Self::DiskFailed { .. } | Self::DiskReadOnly { .. } | Self::GcHalted { .. } => {
+                Severity::Error
+            }
             Self::NodeWiped { .. }
             | Self::NodeFlapping { .. }
             | Self::ReplicaQuarantined { .. }
@@ -102,6 +104,7 @@ impl EventKind {
             | Self::MemberRemoved { .. }
             | Self::BackupCreated { .. }
             | Self::BackupRestored { .. }
+            | Self::Audit { .. }
             | Self::SpaceRecovered { .. } => Severity::Info,
         }
     }
@@ -180,6 +183,10 @@ impl EventKind {
                     name(node),
                     copies(lost)
                 )
+            }
+            Self::Audit { caller, action } => format!("{caller}: {action}"),
+            Self::DiskReadOnly { node, disk } => {
+                format!("volume {disk} of {} is read-only", name(node))
             }
             Self::DiskReturned { node, disk } => {
                 format!("volume {disk} of {} is in service", name(node))

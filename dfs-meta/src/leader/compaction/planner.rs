@@ -14,7 +14,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, ChunkRef, FileId, InodeId, NodeId, layout::Replicas};
+use dfs_common::{
+    ChunkId, ChunkRef, FileId, InodeId, NodeId, credential::Capability, layout::Replicas,
+};
 use dfs_fsm::{FileExtent, FileState, MetaState, codec::index_chunks};
 
 use super::policy::{self, WindowExtent};
@@ -417,6 +419,7 @@ fn source_chunks(metadata: &MetaState, sources: &[FileExtent]) -> Vec<ChunkRef> 
             length: record.length,
             sha256: record.sha256,
             replicas: record.replicas.iter().copied().collect(),
+            capability: Capability::NONE,
         }
     });
     chunks.collect()

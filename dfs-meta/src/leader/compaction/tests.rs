@@ -6,6 +6,7 @@ use dfs_common::{
     ChunkId, ChunkRef, ChunkSlice, ClusterId, Extent, FileId, FileKind, InodeId, NodeId, SessionId,
     Uuid,
     commit::{Edit, FileCommit},
+    credential::Capability,
     layout::Replicas,
 };
 use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
@@ -57,6 +58,7 @@ impl Cluster {
         let CommandReply::Session { session } = cluster.apply(Command::OpenSession {
             client_id: Uuid([9; 16]),
             description: String::new(),
+            credential: crate::test_support::unrestricted(),
         }) else {
             panic!("no session");
         };
@@ -110,6 +112,7 @@ impl Cluster {
             length,
             sha256: [1; 32],
             replicas: NODES.into(),
+            capability: Capability::NONE,
         }
     }
 

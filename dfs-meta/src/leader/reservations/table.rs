@@ -20,11 +20,18 @@
 //! Every renewal lists the reservations of its session. The table restores those that it lacks, and
 //! drops those that are no longer listed. A new leader blocks all decisions until each session that
 //! may hold reservations has sent a list that it captured in this term, or until a deadline.
+//!
+//! # Restricted credentials
+//!
+//! Their requests are authorized before the table is consulted, so that they neither reveal nor lock
+//! names that the credential cannot reach. They can reserve and create only inode numbers that are
+//! leased to the credential, or that belong to a reservation that it may share.
 
 #[cfg(test)]
 mod tests;
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet, VecDeque},
     num::NonZeroUsize,
     time::{Duration, Instant},
@@ -34,13 +41,14 @@ use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SessionId,
     acl::InitialPermissions,
     commit::{FileCommit, NameReservation, NewLink},
+    credential::Credential,
 };
-use dfs_fsm::{ApplyError, FsOp, MetaState};
+use dfs_fsm::{AccessChecker, ApplyError, FsOp, MetaState};
 use lru::LruCache;
 
 use crate::leader::{LeaderError, LeaderSettings};
 
-/// Maximum number of reservations per session.
+/// Maximum number of reservations per session, and over all sessions of a restricted credential.
 const SESSION_RESERVATIONS_MAX: usize = 1 << 16;
 /// Maximum number of reservations over all sessions. One takes about 400 bytes.
 const RESERVATIONS_MAX: usize = 1 << 18;
@@ -205,6 +213,11 @@ impl ReservationTable {
         mode: CreateMode,
         now: Instant,
     ) -> Attempt<Result<ReserveOutcome, LeaderError>> {
+        let request = match self.authorize(metadata, session, request) {
+            Ok(request) => request,
+            Err(error) => return Attempt::Done(Err(LeaderError::Rejected(error))),
+        };
+        let request = request.as_ref();
         let parent = match check_request(metadata, session, request) {
             Ok(parent) => parent,
             Err(error) => return Attempt::Done(Err(error)),
@@ -238,14 +251,69 @@ impl ReservationTable {
             if mode == CreateMode::Exclusive && earlier.ino != request.ino {
                 return Attempt::Done(Err(name_taken(request)));
             }
+            if let Some(credential) = metadata.restricted_credential(session)
+                && !may_share(credential, earlier)
+            {
+                let code = ErrorCode::PermissionDenied;
+                let error = entry_error(request.parent, &request.name, code);
+                return Attempt::Done(Err(LeaderError::Rejected(error)));
+            }
             reservation = earlier.clone();
         }
-        if self.hold(session, reservation.ino).is_none() && !self.has_room(session) {
+        if self.hold(session, reservation.ino).is_none() && !self.has_room(metadata, session) {
             return Attempt::Done(Err(LeaderError::TooManyReservations));
         }
         self.ended.pop(&(session, reservation.ino));
         self.add_hold(session, &reservation, now);
         Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)))
+    }
+
+    /// Applies the scope of the session's credential to a reservation.
+    fn authorize<'r>(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        request: &'r NameReservation,
+    ) -> Result<Cow<'r, NameReservation>, ApplyError> {
+        let Some(credential) = metadata.restricted_credential(session) else {
+            return Ok(Cow::Borrowed(request));
+        };
+        let checker = AccessChecker::new(metadata, credential);
+        let request = checker.authorize_reservation(request)?;
+        let ino = request.ino;
+        // A session that shares the reservation may have committed the file.
+        if self.may_create(metadata, session, ino, &entry_of(&request))
+            || checker.check_reachable(ino).is_ok()
+        {
+            Ok(Cow::Owned(request))
+        } else {
+            Err(ApplyError::InodeNotLeased { ino })
+        }
+    }
+
+    /// Returns whether `session` may use the number `ino` for a new file at `entry`, in a directory
+    /// in which it may create files.
+    fn may_create(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        ino: InodeId,
+        entry: &EntryKey,
+    ) -> bool {
+        let Some(credential) = metadata.restricted_credential(session) else {
+            return true;
+        };
+        metadata.is_leased_to(credential.id, ino)
+            || self.holds(session, ino)
+            || self
+                .live_reservation(metadata, entry)
+                .is_some_and(|shared| shared.ino == ino && may_share(credential, shared))
+    }
+
+    /// Returns whether `session` has a share in a reservation for `ino`.
+    #[must_use]
+    pub fn holds(&self, session: SessionId, ino: InodeId) -> bool {
+        self.hold(session, ino).is_some()
     }
 
     /// Ends the share of `session` in the reservation for `ino`. The name stays reserved while
@@ -295,7 +363,20 @@ impl ReservationTable {
             return Attempt::Done(Err(LeaderError::Rejected(error.clone())));
         }
 
-        let effects = NameEffects::of(metadata, op);
+        let checker = metadata
+            .restricted_credential(id.session)
+            .map(|credential| AccessChecker::new(metadata, credential));
+        let is_writable = |dir| {
+            let checker = checker.as_ref();
+            checker.is_none_or(|checker| checker.check_writable_directory(dir).is_ok())
+        };
+        let mut effects = NameEffects::of(metadata, op);
+        effects.targets.retain(|target| match target {
+            LockTarget::Entry((dir, _)) => is_writable(*dir),
+            LockTarget::Directory(dir) => checker
+                .as_ref()
+                .is_none_or(|checker| !checker.is_outside(*dir)),
+        });
         if effects
             .targets
             .iter()
@@ -308,14 +389,33 @@ impl ReservationTable {
         if needs_recovery && self.is_recovering(now) {
             return Attempt::Blocked;
         }
-        if let Some(error) = self.conflict(metadata, &effects) {
+        let denial = checker
+            .as_ref()
+            .and_then(|checker| checker.authorize(op).err());
+        if let Some(error) = denial.or_else(|| self.conflict(metadata, &effects)) {
             self.refused.put(id, error.clone());
             return Attempt::Done(Err(LeaderError::Rejected(error)));
         }
         if let FsOp::Commit { files } = op {
-            for file in files.iter_mut().filter(|file| file.create.is_some()) {
+            for file in files {
+                let Some(new) = &file.create else {
+                    continue;
+                };
+                let is_writable = is_writable(new.parent);
+                if checker.is_some() && metadata.getattr(file.ino).is_err() {
+                    // No reservation has the parent 0, so only the session's own numbers remain.
+                    let parent = if is_writable { new.parent } else { InodeId(0) };
+                    let entry = (parent, new.name.clone());
+                    if !self.may_create(metadata, id.session, file.ino, &entry) {
+                        // The commit now fails like that of a file that the session cannot reach.
+                        file.create = None;
+                        continue;
+                    }
+                }
                 locks.created.push(file.ino);
-                self.divert_if_reserved(metadata, file);
+                if is_writable {
+                    self.divert_if_reserved(metadata, file);
+                }
             }
         }
         self.locked.extend(effects.targets.iter().cloned());
@@ -434,8 +534,11 @@ impl ReservationTable {
             }
         }
         for reservation in listed {
-            if self.may_restore(metadata, session, reservation) {
-                self.add_hold(session, reservation, captured);
+            if !self.holds(session, reservation.ino)
+                && let Ok(reservation) = self.authorize(metadata, session, reservation)
+                && self.may_restore(metadata, session, &reservation)
+            {
+                self.add_hold(session, &reservation, captured);
             }
         }
     }
@@ -447,11 +550,11 @@ impl ReservationTable {
         reservation: &NameReservation,
     ) -> bool {
         let ino = reservation.ino;
-        if self.hold(session, ino).is_some() || self.ended.contains(&(session, ino)) {
+        if self.ended.contains(&(session, ino)) {
             return false;
         }
         let entry = entry_of(reservation);
-        self.has_room(session)
+        self.has_room(metadata, session)
             && check_request(metadata, session, reservation).is_ok()
             && is_live(metadata, reservation)
             && metadata.lookup(entry.0, &entry.1).is_err()
@@ -519,9 +622,16 @@ impl ReservationTable {
         self.holds.get(&session)?.get(&ino)
     }
 
-    fn has_room(&self, session: SessionId) -> bool {
-        self.hold_count < RESERVATIONS_MAX
-            && self.holds.get(&session).map_or(0, BTreeMap::len) < SESSION_RESERVATIONS_MAX
+    fn has_room(&self, metadata: &MetaState, session: SessionId) -> bool {
+        if self.hold_count < SESSION_RESERVATIONS_MAX {
+            return true;
+        }
+        let count = |session| self.holds.get(&session).map_or(0, BTreeMap::len);
+        let held = match metadata.restricted_credential(session) {
+            Some(credential) => metadata.sessions_of(credential.id).map(count).sum(),
+            None => count(session),
+        };
+        self.hold_count < RESERVATIONS_MAX && held < SESSION_RESERVATIONS_MAX
     }
 
     /// Adds or refreshes a hold. The name must not have a live reservation for another inode.
@@ -717,6 +827,12 @@ fn check_request(
             _ => Err(ErrorCode::NotDirectory),
         })
         .map_err(|code| LeaderError::Rejected(entry_error(request.parent, &request.name, code)))
+}
+
+/// Returns whether `credential` may open the uncommitted file of another session. A reservation
+/// lacks later changes of the mode, so only the owner may.
+fn may_share(credential: &Credential, reservation: &NameReservation) -> bool {
+    credential.scope.identity.allows_user(reservation.uid)
 }
 
 fn is_live(metadata: &MetaState, reservation: &NameReservation) -> bool {

@@ -13,8 +13,9 @@ use dfs_common::{FileId, InodeId, SessionId, id::Pin};
 
 use crate::leader::LeaderError;
 
-/// Maximum number of pins per session. A mount has about one per open file.
-const PINS_MAX: usize = 1 << 20;
+/// Maximum number of pins per session, and over all sessions of a restricted credential. A mount
+/// has about one per open file.
+pub(super) const PINS_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
 struct SessionEntry {
@@ -264,6 +265,14 @@ impl SessionTable {
             .is_some_and(|entry| entry.has_full_pins)
     }
 
+    /// Returns the number of pins of a session.
+    #[must_use]
+    pub fn pin_count(&self, session: SessionId) -> usize {
+        self.sessions
+            .get(&session)
+            .map_or(0, |entry| entry.pins.len())
+    }
+
     /// Whether any session has `pin`.
     #[must_use]
     pub fn is_pinned(&self, pin: Pin) -> bool {
@@ -285,6 +294,15 @@ impl SessionTable {
         }
         users.sort_unstable_by_key(|user| user.session);
         users
+    }
+
+    /// Returns the number of files that `session` has open.
+    #[must_use]
+    pub fn open_files(&self, session: SessionId) -> usize {
+        self.sessions.get(&session).map_or(0, |entry| {
+            let pins = entry.pins.iter();
+            pins.filter(|pin| matches!(pin, Pin::Inode(_))).count()
+        })
     }
 
     /// Returns the number of files that have pinned uploads.

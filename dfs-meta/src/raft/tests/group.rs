@@ -2,10 +2,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use dfs_common::{ErrorCode, SessionId, Uuid};
+use dfs_common::{ErrorCode, SessionId, Uuid, credential::Role};
 use dfs_fsm::{Command, CommandReply};
 use dfs_proto::status::RpcError;
-use dfs_rpc::transport;
+use dfs_rpc::{security::DataEncryption, transport};
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -13,6 +13,7 @@ use crate::raft::{
     DataDirError, LOG_BYTES_MAX, Member, RaftHandle, RaftNode, RaftNodeError, RaftSettings,
     StoreError, core::Phase,
 };
+use crate::test_support::issue;
 
 /// Timeout for every wait in these tests.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -246,7 +247,7 @@ impl RunningNode {
 pub(super) async fn start(settings: RaftSettings) -> Result<RaftNode, RaftNodeError> {
     let node = timeout(TIMEOUT, async {
         loop {
-            match RaftNode::start(settings.clone()).await {
+            match RaftNode::start(settings.clone(), issue(&settings.me.name, Role::Meta)).await {
                 // Tasks of the stopped node may still hold the directory lock.
                 Err(
                     RaftNodeError::DataDir(DataDirError::Dir(
@@ -276,10 +277,11 @@ fn serve(node: RaftNode, listener: TcpListener) -> RunningNode {
     let cancel = CancellationToken::new();
     let router = transport::server().add_service(node.service(cancel.clone()));
     let stop = cancel.clone().cancelled_owned();
+    let incoming = transport::incoming(listener, node.handle().credentials(), DataEncryption::On);
     let serving = tokio::spawn(async move {
         // Connections would outlive a server that is merely dropped.
         router
-            .serve_with_incoming_shutdown(transport::incoming(listener), stop)
+            .serve_with_incoming_shutdown(incoming, stop)
             .await
             .unwrap();
     });
@@ -319,6 +321,7 @@ pub(super) async fn open_session(
         .propose(Command::OpenSession {
             client_id,
             description: description.into(),
+            credential: crate::test_support::unrestricted(),
         })
         .await?;
     match outcome {

@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
-use dfs_common::ErrorCode;
+use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::{
     WIRE_VERSION,
     status::RpcError,
     v1::{RaftRequest, SnapshotPart, raft_service_client::RaftServiceClient},
 };
-use dfs_rpc::transport::{self, Channel};
+use dfs_rpc::{
+    security::Dialer,
+    transport::{self, Channel},
+};
 use openraft::{
+    entry::RaftEntry as _,
     raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest},
     storage::RaftLogStorage as _,
 };
@@ -21,8 +25,9 @@ use crate::{
         network::encode,
         rescue,
         snapshot_transfer::TransferHeader,
-        types::{SnapshotMeta, TypeConfig, Vote},
+        types::{Entry, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote},
     },
+    test_support::issue,
     wal::LogStore,
 };
 
@@ -47,7 +52,8 @@ const ALL_RPCS: [Rpc; 6] = [
 
 fn connect(group: &Group, at: usize) -> RaftServiceClient<Channel> {
     let address = group.settings(at).me.address;
-    RaftServiceClient::new(transport::connect(&address, Duration::from_secs(1)).unwrap())
+    let dialer = Dialer::to_meta(&issue("forger", Role::Meta));
+    RaftServiceClient::new(transport::connect(&address, &dialer, Duration::from_secs(1)).unwrap())
 }
 
 /// Builds a well-formed request to node `at` that carries `vote`.
@@ -143,6 +149,53 @@ async fn invalid_envelopes_are_rejected() {
         }
     }
     assert_eq!(group.handle(0).status().term, term);
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn impossible_log_ids_are_rejected() {
+    let group = Group::start(1).await;
+    group.open_session().await;
+    let term = group.handle(0).status().term;
+    let vote = Vote::new_committed(term + 1, 99);
+    let id = |term, index| LogId::new(LeaderId { term, node_id: 99 }, index);
+    let append = |prev_log_id, ids: &[LogId]| {
+        let payload = encode(&AppendEntriesRequest::<TypeConfig> {
+            vote,
+            prev_log_id,
+            entries: ids.iter().copied().map(Entry::new_blank).collect(),
+            leader_commit: None,
+        });
+        (Rpc::AppendEntries, payload)
+    };
+    let snapshot = |last| {
+        let meta = SnapshotMeta {
+            last_log_id: Some(last),
+            ..SnapshotMeta::default()
+        };
+        let header = TransferHeader {
+            vote,
+            meta,
+            file_id: 1,
+        };
+        (Rpc::InstallSnapshot, encode(&header))
+    };
+    for (rpc, payload) in [
+        append(Some(id(term, u64::MAX)), &[]),
+        append(None, &[id(term, u64::MAX)]),
+        append(None, &[id(term, 1000)]),
+        append(None, &[id(term + 1, 0), id(term, 1)]),
+        append(None, &[id(term + 2, 0)]),
+        snapshot(id(term, u64::MAX)),
+        snapshot(id(term + 2, 1000)),
+    ] {
+        let mut request = request(&group, 0, rpc, vote);
+        request.payload = payload.unwrap();
+        let error = rejection(&group, 0, rpc, request).await;
+        assert_eq!(error.code, ErrorCode::InvalidArgument, "{rpc:?}: {error}");
+    }
+    assert_eq!(group.handle(0).status().term, term);
+    group.open_session().await;
     group.end().await;
 }
 

@@ -8,6 +8,19 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// Calls [`list`] for an unrestricted credential.
+fn list_all(
+    state: &MetaState,
+    prefix: &[u8],
+    after: &[u8],
+    limit: usize,
+    budget: usize,
+) -> Result<ListPage, ErrorCode> {
+    let credential = crate::test_support::unrestricted();
+    let checker = AccessChecker::new(state, &credential);
+    list(state, &checker, prefix, after, limit, budget)
+}
+
 struct Tree {
     state: MetaState,
     session: SessionId,
@@ -20,6 +33,7 @@ impl Tree {
         let open = Command::OpenSession {
             client_id: Uuid([1; 16]),
             description: String::new(),
+            credential: crate::test_support::unrestricted(),
         };
         let outcome = state
             .apply(&CommandBatch {
@@ -101,7 +115,7 @@ fn list_all_pages(state: &MetaState, prefix: &[u8], limit: usize, budget: usize)
     let mut after = Vec::new();
     let mut found: Vec<Vec<u8>> = Vec::new();
     for _ in 0..10_000 {
-        let page = list(state, prefix, &after, limit, budget).expect("lists");
+        let page = list_all(state, prefix, &after, limit, budget).expect("lists");
         found.extend(page.files.into_iter().map(|(path, _)| path));
         match page.resume {
             Some(resume) => after = resume,
@@ -170,7 +184,7 @@ fn empty_directories_are_walked_within_the_budget() {
         tree.run(op).expect("free");
     }
     assert!(tree.create_file(b"/zzz"));
-    let first = list(&tree.state, b"/", b"", 10, 50).expect("lists");
+    let first = list_all(&tree.state, b"/", b"", 10, 50).expect("lists");
     assert!(first.files.is_empty() && first.resume.is_some());
     assert_eq!(
         list_all_pages(&tree.state, b"/", 10, 50),

@@ -8,20 +8,25 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkId, ErrorCode, FileId, InodeId, Uuid,
+    ChunkId, CredentialId, ErrorCode, FileId, InodeId, Uuid,
     commit::{FileCommit, NewLink},
+    credential::{AccessScope, Role},
     id::Pin,
 };
 use dfs_fsm::Command;
 use dfs_proto::{
-    convert::{id_bytes, pins_to_wire},
+    convert::{capability_to_wire, chunk_id, id_bytes, pins_to_wire},
     status::RpcError,
     v1::{
         self, admin_service_client::AdminServiceClient, commit_result,
         metadata_service_client::MetadataServiceClient, mutate_request, reserve_name_response,
     },
 };
-use dfs_rpc::transport::{self, Channel};
+use dfs_rpc::{
+    security::{CapabilityKeys, Credentials, DataEncryption, Dialer, Grant},
+    transport::{self, Channel},
+};
+use parking_lot::Mutex;
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
@@ -29,7 +34,8 @@ use tonic::{Response, Status};
 use crate::{
     leader::{self, LeaderSettings, RepairSettings},
     raft::{self, Member, RaftNode},
-    test_support::{append_chunks, new_file},
+    service::nodes::bound_incarnation,
+    test_support::{append_chunks, issue, issuer, new_file},
 };
 
 pub(super) const CHUNK_SIZE: u32 = 64 << 10;
@@ -71,6 +77,10 @@ pub(super) struct TestCluster {
     controller: leader::Controller,
     node: RaftNode,
     address: SocketAddr,
+    meta_credentials: Credentials,
+    admin_credentials: Credentials,
+    /// By the number of the fake storage node.
+    storage_credentials: Mutex<BTreeMap<u8, Credentials>>,
     cancel: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
     dir: PathBuf,
@@ -96,11 +106,11 @@ impl TestCluster {
             address: address.to_string(),
         };
         if let Some(backup) = backup {
-            raft::restore(backup, &dir, &me, None)
+            raft::restore(backup, &dir, &me, None, None)
                 .await
                 .expect("backup is restored");
         }
-        let node = RaftNode::start(raft::RaftSettings {
+        let raft_settings = raft::RaftSettings {
             me: me.clone(),
             peers: vec![me],
             join: Vec::new(),
@@ -120,16 +130,22 @@ impl TestCluster {
                 replication: 3,
                 write_quorum: 2,
             },
-        })
-        .await
-        .expect("starts");
+        };
+        let credentials = issue("meta-1", Role::Meta);
+        let node = RaftNode::start(raft_settings, credentials.clone())
+            .await
+            .expect("starts");
         let cancel = CancellationToken::new();
         let controller = leader::Controller::new(node.handle(), settings);
-        let router =
-            super::super::add_services(&mut transport::server(), node.handle(), controller.clone());
+        let router = super::super::add_services(
+            &mut transport::server(),
+            node.handle(),
+            controller.clone(),
+            credentials.clone(),
+        );
+        let incoming = transport::incoming(listener, &credentials, DataEncryption::On);
         let stop = cancel.clone();
         let serve = tokio::spawn(async move {
-            let incoming = transport::incoming(listener);
             router
                 .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
                 .await
@@ -143,6 +159,9 @@ impl TestCluster {
             controller,
             node,
             address,
+            meta_credentials: credentials,
+            admin_credentials: issue("admin", Role::Admin),
+            storage_credentials: Mutex::default(),
             cancel,
             tasks,
             dir,
@@ -179,7 +198,7 @@ impl TestCluster {
                 address: format!("host-{n}:1"),
                 rack: String::new(),
                 capacity_bytes: 1 << 30,
-                incarnation: 1,
+                incarnation: bound_incarnation(self.storage_credentials(n).credential().id, 1),
             };
             self.raft()
                 .propose(register)
@@ -189,9 +208,74 @@ impl TestCluster {
         }
     }
 
-    pub(super) fn channel(&self) -> Channel {
-        transport::connect(&self.address.to_string(), Duration::from_secs(1))
+    pub(super) fn address(&self) -> String {
+        self.address.to_string()
+    }
+
+    /// Returns the credentials of the metadata node. Nothing refreshes them.
+    pub(super) fn meta_credentials(&self) -> &Credentials {
+        &self.meta_credentials
+    }
+
+    /// Returns the credentials that [`Self::channel`], [`Self::meta`] and [`Self::admin`] use.
+    pub(super) fn admin_credentials(&self) -> &Credentials {
+        &self.admin_credentials
+    }
+
+    /// Issues a new client credential.
+    pub(super) fn client_credentials(&self, scope: AccessScope) -> Credentials {
+        issuer()
+            .issue("client", Role::Client, scope, vec![self.address()])
+            .expect("name is valid")
+    }
+
+    /// Returns the credentials of the fake storage node `storage-{n}`; always the same ones.
+    pub(super) fn storage_credentials(&self, n: u8) -> Credentials {
+        let mut issued = self.storage_credentials.lock();
+        let credentials = issued
+            .entry(n)
+            .or_insert_with(|| issue(&format!("storage-{n}"), Role::Storage));
+        credentials.clone()
+    }
+
+    pub(super) fn channel_as(&self, credentials: &Credentials) -> Channel {
+        let dialer = Dialer::to_meta(credentials);
+        transport::connect(&self.address(), &dialer, Duration::from_secs(1))
             .expect("address is valid")
+    }
+
+    /// Serves this node's state with another controller on another port. Returns a channel to it.
+    pub(super) async fn serve_again(
+        &self,
+        controller: leader::Controller,
+        caller: &Credentials,
+    ) -> Channel {
+        let listener = TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("listener binds");
+        let address = listener.local_addr().expect("bound").to_string();
+        let credentials = self.meta_credentials.clone();
+        let incoming = transport::incoming(listener, &credentials, DataEncryption::On);
+        let mut server = transport::server();
+        let router = super::super::add_services(&mut server, self.raft(), controller, credentials);
+        let stop = self.cancel.clone().cancelled_owned();
+        tokio::spawn(router.serve_with_incoming_shutdown(incoming, stop));
+        transport::connect(&address, &Dialer::to_meta(caller), Duration::from_secs(1))
+            .expect("address is valid")
+    }
+
+    pub(super) fn meta_as(&self, credentials: &Credentials) -> MetadataServiceClient<Channel> {
+        MetadataServiceClient::new(self.channel_as(credentials))
+    }
+
+    /// Returns a client with the credentials of the fake storage node `storage-{n}`.
+    pub(super) fn storage(&self, n: u8) -> MetadataServiceClient<Channel> {
+        self.meta_as(&self.storage_credentials(n))
+    }
+
+    /// Returns a channel with the administrator's credentials.
+    pub(super) fn channel(&self) -> Channel {
+        self.channel_as(&self.admin_credentials)
     }
 
     pub(super) fn meta(&self) -> MetadataServiceClient<Channel> {
@@ -275,6 +359,7 @@ pub(super) fn code<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -> E
 pub(super) struct TestClient {
     pub(super) meta: MetadataServiceClient<Channel>,
     pub(super) session: u64,
+    credential: CredentialId,
     seq: u64,
     /// Unused inode numbers of its lease.
     inodes: std::ops::Range<u64>,
@@ -289,7 +374,21 @@ impl TestClient {
 
     /// Opens a session with `pins` carried over from an earlier session.
     pub(super) async fn open_with(cluster: &TestCluster, id: u8, pins: &[Pin]) -> Self {
-        let mut meta = cluster.meta();
+        Self::open_on(cluster, cluster.admin_credentials(), id, pins).await
+    }
+
+    /// Opens a session with other credentials than the administrator's.
+    pub(super) async fn open_as(cluster: &TestCluster, credentials: &Credentials, id: u8) -> Self {
+        Self::open_on(cluster, credentials, id, &[]).await
+    }
+
+    async fn open_on(
+        cluster: &TestCluster,
+        credentials: &Credentials,
+        id: u8,
+        pins: &[Pin],
+    ) -> Self {
+        let mut meta = cluster.meta_as(credentials);
         let request = v1::OpenSessionRequest {
             client_id: vec![id; 16].into(),
             description: format!("test {id}"),
@@ -304,17 +403,27 @@ impl TestClient {
         Self {
             meta,
             session,
+            credential: credentials.credential().id,
             seq: 0,
             inodes: 0..0,
             reservations: BTreeMap::new(),
         }
     }
 
+    /// Sends a mutation. Chunks without a capability get the receipt that a storage node would issue.
     pub(super) async fn send(
         &mut self,
         seq: u64,
-        op: mutate_request::Op,
+        mut op: mutate_request::Op,
     ) -> Result<v1::MutateResponse, RpcError> {
+        if let mutate_request::Op::Commit(commit) = &mut op {
+            let keys = CapabilityKeys::new(&issuer().bundle().capability_keys);
+            let chunks = commit.files.iter_mut().flat_map(|file| &mut file.chunks);
+            for chunk in chunks.filter(|chunk| chunk.capability.is_empty()) {
+                let grant = Grant::Chunk(chunk_id(&chunk.chunk_id).expect("valid"));
+                chunk.capability = capability_to_wire(keys.issue(self.credential, grant, i64::MAX));
+            }
+        }
         let request = v1::MutateRequest {
             session_id: self.session,
             seq,

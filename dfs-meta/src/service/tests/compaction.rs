@@ -8,6 +8,7 @@ use std::{
 use dfs_common::{
     ChunkId, ChunkRef, InodeId, NodeId,
     commit::{Edit, FileCommit},
+    credential::Capability,
 };
 use dfs_fsm::FileExtent;
 use dfs_proto::{
@@ -46,7 +47,7 @@ async fn heartbeat(
         capacity_bytes: 1 << 30,
         ..request
     };
-    let response = cluster.meta().heartbeat(request).await;
+    let response = cluster.storage(node_id as u8).heartbeat(request).await;
     response.expect("responds").into_inner()
 }
 
@@ -99,6 +100,7 @@ impl Scenario {
             length: 3 * SOURCE_BYTES,
             sha256: [1; 32],
             replicas: [1, 2, 3].map(NodeId).into(),
+            capability: Capability::NONE,
         };
         for node in 1..=3 {
             let request = v1::HeartbeatRequest {

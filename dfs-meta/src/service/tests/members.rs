@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use dfs_common::ErrorCode;
+use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::v1::{
     self, HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse, SnapshotPart,
     raft_service_server::{RaftService, RaftServiceServer},
 };
-use dfs_rpc::transport;
+use dfs_rpc::{security::DataEncryption, transport};
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::cluster::{TestCluster, code};
-use crate::leader::LeaderSettings;
+use crate::{leader::LeaderSettings, test_support::issue};
 
 /// A metadata node that waits to be added but rejects all log entries.
 struct StuckPeer;
@@ -75,7 +75,8 @@ async fn learner_can_be_removed_after_cancelled_add() {
         .expect("listener binds");
     let address = listener.local_addr().expect("bound").to_string();
     let router = transport::server().add_service(RaftServiceServer::new(StuckPeer));
-    let stuck = tokio::spawn(router.serve_with_incoming(transport::incoming(listener)));
+    let incoming = transport::incoming(listener, &issue("meta-4", Role::Meta), DataEncryption::On);
+    let stuck = tokio::spawn(router.serve_with_incoming(incoming));
 
     let add = v1::AddMetaNodeRequest {
         name: "meta-4".into(),

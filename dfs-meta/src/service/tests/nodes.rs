@@ -62,7 +62,7 @@ struct FakeStorageNode {
 impl FakeStorageNode {
     fn new(cluster: &TestCluster, number: u8) -> Self {
         Self {
-            meta: cluster.meta(),
+            meta: cluster.storage(number),
             number,
             id: 0,
             incarnation: 1,
@@ -265,6 +265,7 @@ impl FakeStorageNodes {
                 self.node(job.target).stored.insert(chunk);
                 let result = v1::ReportRepairResultRequest {
                     node_id: source,
+                    incarnation: self.0[i].incarnation,
                     outcomes: vec![v1::RepairOutcome {
                         job_id: job.job_id,
                         chunk_id: job.chunk_id,
@@ -722,6 +723,7 @@ fn corruption(chunk: ChunkId, node_id: u32, missing: bool) -> v1::ReportCorrupti
         node_id,
         reason: "test\n".into(),
         missing,
+        ..Default::default()
     }
 }
 
@@ -734,6 +736,7 @@ async fn corruption_report_needs_verification_by_node() {
     let ids: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     let locate = v1::GetChunkLocationsRequest {
         chunk_ids: vec![id_bytes(chunk.as_bytes())],
+        ..Default::default()
     };
     // False reports (a hostile client, a bad cable) have no effect.
     for id in &ids {
@@ -845,6 +848,7 @@ async fn fully_corrupt_chunk_is_missing_but_keeps_its_record() {
         .await;
     let locate = v1::GetChunkLocationsRequest {
         chunk_ids: vec![id_bytes(chunk.as_bytes())],
+        ..Default::default()
     };
     let found = client
         .meta
@@ -1105,14 +1109,18 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
         ..Default::default()
     };
     assert_eq!(
-        code(client.meta.register_node(request.clone()).await),
+        code(cluster.storage(77).register_node(request.clone()).await),
         ErrorCode::AlreadyExists
     );
     for _ in 0..5 {
         nodes.heartbeat_round(&[]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(
-            client.meta.register_node(request.clone()).await.is_err(),
+            cluster
+                .storage(77)
+                .register_node(request.clone())
+                .await
+                .is_err(),
             "a live node cannot be replaced"
         );
     }
@@ -1124,8 +1132,8 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
                 .any(|n| n.state == v1::NodeState::Suspect as i32)
         })
         .await;
-    let id = client
-        .meta
+    let id = cluster
+        .storage(77)
         .register_node(request)
         .await
         .expect("the first node is unresponsive")
@@ -1278,9 +1286,10 @@ async fn repair_admin_rpcs_report_and_control_repair() {
     };
     let report = v1::ReportRepairResultRequest {
         node_id: source.id,
+        incarnation: source.incarnation,
         outcomes: vec![outcome],
     };
-    client
+    source
         .meta
         .report_repair_result(report)
         .await

@@ -230,6 +230,7 @@ async fn malformed_requests_are_rejected() {
     assert_eq!(a.reserve("a/b").await, Err(ErrorCode::InvalidArgument));
     let unknown = v1::GetChunkLocationsRequest {
         chunk_ids: vec![id_bytes(ChunkId([1; 32]).as_bytes())],
+        ..Default::default()
     };
     assert!(
         meta.get_chunk_locations(unknown)
@@ -263,7 +264,7 @@ async fn malformed_requests_are_rejected() {
         ..Default::default()
     };
     assert_eq!(
-        code(meta.register_node(invalid_request).await),
+        code(cluster.storage(1).register_node(invalid_request).await),
         ErrorCode::InvalidArgument
     );
     let long = a

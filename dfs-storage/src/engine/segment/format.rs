@@ -352,7 +352,13 @@ pub(super) fn decode_footer(footer: &[u8], offset: u64) -> Option<Vec<RecordEntr
     let is_in_range = records
         .iter()
         .all(|record| is_valid_length(record.length) && record.offset < SEGMENT_BYTES);
-    (is_in_range && u64::from(records.last()?.end()) == offset).then_some(records)
+    // The sizes of overlapping records could add up to more than a `u32`.
+    let is_valid = is_in_range
+        && records
+            .windows(2)
+            .all(|pair| pair[0].end() <= pair[1].offset)
+        && u64::from(records.last()?.end()) == offset;
+    is_valid.then_some(records)
 }
 
 #[cfg(test)]
@@ -437,6 +443,14 @@ mod tests {
                 prop_assert!(decode_footer(&footer, offset).is_none_or(|found| found == records));
             }
         }
+    }
+
+    #[test]
+    fn footer_with_overlapping_records_is_invalid() {
+        let mut segment = Vec::new();
+        let record = append(&mut segment, &[&[1; 100]])[0];
+        let footer = encode_footer(SALT, &[record, record]);
+        assert_eq!(decode_footer(&footer, segment.len() as u64), None);
     }
 
     #[test]

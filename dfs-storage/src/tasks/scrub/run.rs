@@ -89,7 +89,8 @@ pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
 }
 
 /// Saves the checkpoint, unless the volume is offline: a different disk may be mounted in its
-/// place.
+/// place. A read-only volume is still scrubbed and acknowledges commands, but keeps its checkpoint
+/// only in memory.
 ///
 /// # Errors
 /// The checkpoint cannot be written. It stays marked as unsaved.
@@ -107,12 +108,16 @@ pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result
     node.pool()
         .try_run(move || {
             volume.check_mounted()?;
-            volume.with_engine(|_| {
+            let saved = volume.with_engine(|_| {
                 let path = volume.path();
                 checkpoint
                     .save(path)
                     .map_err(|error| EngineError::io("write the checkpoint in", path, error))
-            })
+            });
+            match saved {
+                Err(error) if error.is_read_only() => Ok(()),
+                saved => saved,
+            }
         })
         .await
         .inspect_err(|_| scrubber.state().unsaved = true)?;

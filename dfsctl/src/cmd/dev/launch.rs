@@ -10,6 +10,7 @@ use std::{
 use dfs_daemon::mount_table::Mount;
 
 use super::{
+    credentials,
     layout::{ClusterDir, Executables},
     mounts,
     ports::{self, ReservedPort},
@@ -88,6 +89,7 @@ impl<'a> Launcher<'a> {
         if name == ProcessName::Mount {
             clear_mount_point(spec, self.out())?;
         }
+        credentials::ensure_for_process(self.layout, spec, name)?;
         let program = spec.program(name, self.layout, self.programs.executable(name)?);
         let log = self.layout.log(name);
         let pid_file = self.layout.pid_file(name);

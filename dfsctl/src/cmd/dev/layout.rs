@@ -2,7 +2,9 @@
 
 use std::{
     ffi::OsString,
-    fs, io,
+    fs::{self, DirBuilder, Permissions},
+    io,
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -11,6 +13,7 @@ use std::{
 use dfs_daemon::atomic_file::{self, DirLock};
 
 use super::{
+    credentials::ADMIN,
     process::{find_program, shell_quote},
     spec::{ClusterSpec, ProcessName},
 };
@@ -18,6 +21,9 @@ use crate::{error::CliError, output::Output};
 
 /// How long to wait for another dfsctl; longer than any start or stop takes.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The subdirectory with the credentials files.
+const CREDENTIALS_DIR: &str = "credentials";
 
 /// A command line to execute.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,13 +92,20 @@ impl ClusterDir {
         atomic_file::create_dir_all(dir)
             .map_err(|error| CliError::io(format!("cannot create {display_path}"), &error))?;
         let layout = Self::open(dir)?;
-        for sub in ["data", "log", "run"] {
+        for sub in [CREDENTIALS_DIR, "data", "log", "run"] {
             let path = layout.dir.join(sub);
             let result = atomic_file::create_dir_all(&path);
             result.map_err(|error| {
                 CliError::io(format!("cannot create {}", path.display()), &error)
             })?;
         }
+        let private = layout.credentials_dir();
+        fs::set_permissions(&private, Permissions::from_mode(0o700)).map_err(|error| {
+            CliError::io(
+                format!("cannot set mode 0700 on {}", private.display()),
+                &error,
+            )
+        })?;
         Ok(layout)
     }
 
@@ -159,6 +172,15 @@ impl ClusterDir {
         self.dir.join("env")
     }
 
+    pub(super) fn credentials_dir(&self) -> PathBuf {
+        self.dir.join(CREDENTIALS_DIR)
+    }
+
+    /// Credentials of a process, or of the administrator.
+    pub(super) fn credentials_file(&self, name: &str) -> PathBuf {
+        credentials_file(&self.dir, name)
+    }
+
     /// Data directory of a process.
     pub(super) fn data(&self, name: ProcessName) -> PathBuf {
         self.dir.join("data").join(name.to_string())
@@ -184,17 +206,25 @@ impl ClusterDir {
         written.map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
     }
 
-    /// Removes the data of a cluster that never served, so that a new one can be created.
+    /// Removes the data and credentials of a cluster that never served, so that a new one can be
+    /// created.
     pub(super) fn clear_data(&self) -> Result<(), CliError> {
-        let data = self.dir.join("data");
-        let cleared = fs::remove_dir_all(&data).and_then(|()| fs::create_dir(&data));
-        cleared.map_err(|error| CliError::io(format!("cannot clear {}", data.display()), &error))
+        for dir in [self.dir.join("data"), self.credentials_dir()] {
+            fs::remove_dir_all(&dir)
+                .and_then(|()| DirBuilder::new().mode(0o700).create(&dir))
+                .map_err(|error| CliError::io(format!("cannot clear {}", dir.display()), &error))?;
+        }
+        Ok(())
     }
 
     /// Whether any process has a data directory.
     pub(super) fn has_data(&self) -> bool {
         fs::read_dir(self.dir.join("data")).is_ok_and(|mut entries| entries.next().is_some())
     }
+}
+
+fn credentials_file(dir: &Path, name: &str) -> PathBuf {
+    dir.join(CREDENTIALS_DIR).join(format!("{name}.pem"))
 }
 
 fn no_cluster(dir: &Path) -> CliError {
@@ -209,6 +239,8 @@ fn env_text(spec: &ClusterSpec, dir: &Path, programs: Option<&Path>) -> Vec<u8> 
     let mut text =
         OsString::from("# Written by dfsctl dev up. Use: . ./env\nexport DFS_META_ADDRS=");
     text.push(quoted(&spec.meta_addresses().join(",")));
+    text.push("\nexport DFS_CREDENTIALS=");
+    text.push(shell_quote(credentials_file(dir, ADMIN).as_os_str()));
     text.push("\nexport DFS_DEV_DIR=");
     text.push(shell_quote(dir.as_os_str()));
     match &spec.mount {
@@ -261,6 +293,10 @@ mod tests {
         assert_eq!(
             run_with_env_file(&spec, programs, "printf %s \"$DFS_META_ADDRS\""),
             "127.0.0.1:11001,127.0.0.1:11002"
+        );
+        assert_eq!(
+            run_with_env_file(&spec, programs, "printenv DFS_CREDENTIALS"),
+            "/cluster/credentials/admin.pem\n"
         );
         assert_eq!(
             run_with_env_file(&spec, programs, "printf %s \"$DFS_MOUNT\""),

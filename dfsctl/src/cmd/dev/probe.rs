@@ -6,7 +6,7 @@ use std::time::Duration;
 use dfs_client::{Client, Options};
 use dfs_proto::v1;
 
-use super::spec::ClusterSpec;
+use super::{credentials, layout::ClusterDir, spec::ClusterSpec};
 use dfs_proto::v1::NodeState;
 
 use crate::{context::Context, error::CliError, status::ClusterStatus};
@@ -22,14 +22,18 @@ pub(super) struct Probe<'a> {
 
 impl<'a> Probe<'a> {
     /// # Errors
-    /// The addresses are invalid.
-    pub(super) fn new(context: &'a Context, spec: &ClusterSpec) -> Result<Self, CliError> {
+    /// The addresses are invalid, or there are no admin credentials and none can be issued.
+    pub(super) fn new(
+        context: &'a Context,
+        layout: &ClusterDir,
+        spec: &ClusterSpec,
+    ) -> Result<Self, CliError> {
         let options = Options {
             deadline: PROBE_TIMEOUT,
             rpc_timeout: PROBE_TIMEOUT,
             connect_timeout: Duration::from_millis(300),
             description: "dfsctl dev".into(),
-            ..Options::new(spec.meta_addresses())
+            ..Options::new(spec.meta_addresses(), credentials::admin(layout, spec)?)
         };
         let dfs = context.block_on(Client::connect_lazy(options))?;
         Ok(Self { context, dfs })

@@ -240,6 +240,7 @@ pub(super) fn start(
     // of the options of dfs-meta.
     command
         .env_remove("DFS_META_ADDRS")
+        .env_remove("DFS_CREDENTIALS")
         .env_remove("DFS_MOUNT")
         .env_remove("DFS_CONFIG");
     command.env_remove(dfs_daemon::failpoint::VARIABLE);
@@ -351,7 +352,7 @@ fn is_executable(path: &Path) -> bool {
 
 /// Quotes `word` for a shell, if necessary.
 #[must_use]
-pub(super) fn shell_quote(word: &OsStr) -> OsString {
+pub(crate) fn shell_quote(word: &OsStr) -> OsString {
     let bytes = word.as_encoded_bytes();
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"/._-:,=+@%".contains(b);
     if !bytes.is_empty() && bytes.iter().all(plain) {

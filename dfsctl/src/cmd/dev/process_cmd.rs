@@ -126,7 +126,7 @@ fn start_and_wait(
     name: ProcessName,
 ) -> Result<(), CliError> {
     launch.ensure_running(spec, name)?;
-    let probe = Probe::new(context, spec)?;
+    let probe = Probe::new(context, layout, spec)?;
     match name {
         ProcessName::Meta(_) => {
             let running_count = spec

@@ -10,6 +10,7 @@ use std::{
 
 use dfs_common::units::HumanDuration;
 use dfs_daemon::atomic_file;
+use dfs_rpc::security::CERTIFICATE_LIFETIME_DEFAULT;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -21,7 +22,7 @@ use super::{
 use crate::{error::CliError, format::pluralize, output::Output};
 
 /// Version of the file format. Other versions are rejected.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// A process of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -98,6 +99,8 @@ pub(super) struct ProcessOptions {
     suspect: Option<String>,
     dead: Option<String>,
     capacity: Option<String>,
+    data_encryption: Option<String>,
+    certificate_lifetime: Option<String>,
     meta_args: Vec<String>,
     storage_args: Vec<String>,
     mount_options: Vec<String>,
@@ -132,6 +135,11 @@ impl ProcessOptions {
         set(
             &mut self.capacity,
             args.capacity.map(|size| size.to_string()),
+        );
+        set(&mut self.data_encryption, args.data_encryption.clone());
+        set(
+            &mut self.certificate_lifetime,
+            args.certificate_lifetime.map(|time| time.to_string()),
         );
         list(&mut self.meta_args, &args.meta_arg);
         list(&mut self.storage_args, &args.storage_arg);
@@ -289,6 +297,17 @@ impl ClusterSpec {
         Ok(changed)
     }
 
+    /// The lifetime of the certificates of a new cluster.
+    pub(super) fn certificate_lifetime(&self) -> Result<Duration, CliError> {
+        let Some(text) = &self.options.certificate_lifetime else {
+            return Ok(CERTIFICATE_LIFETIME_DEFAULT);
+        };
+        let lifetime: HumanDuration = text.parse().map_err(|error| {
+            CliError::local(format!("cluster.json has an invalid time: {error}"))
+        })?;
+        Ok(lifetime.0)
+    }
+
     /// All processes in start order.
     pub(super) fn names(&self) -> Vec<ProcessName> {
         let mount = self.mount.iter().map(|_| ProcessName::Mount);
@@ -398,6 +417,7 @@ impl ClusterSpec {
                     ("--heartbeat-interval", &options.heartbeat),
                     ("--suspect-timeout", &options.suspect),
                     ("--dead-timeout", &options.dead),
+                    ("--certificate-lifetime", &options.certificate_lifetime),
                 ];
                 for (key, time) in times {
                     if let Some(time) = time {
@@ -412,9 +432,21 @@ impl ClusterSpec {
                 if let Some(capacity) = &options.capacity {
                     push_flag("--capacity", capacity.into());
                 }
+                if let Some(encryption) = &options.data_encryption {
+                    push_flag("--data-encryption", encryption.into());
+                }
                 words.extend(options.storage_args.iter().map(Into::into));
             }
             ProcessName::Mount => {
+                let has_own_credentials = options
+                    .mount_options
+                    .iter()
+                    .flat_map(|list| list.split(','))
+                    .any(|option| option.starts_with("credentials="));
+                if !has_own_credentials {
+                    let file = layout.credentials_file(&name.to_string());
+                    push_flag("--credentials", file.into());
+                }
                 words.extend(self.mount_arguments());
                 if !options.mount_options.is_empty() {
                     words.extend(["-o".into(), options.mount_options.join(",").into()]);
@@ -438,6 +470,10 @@ impl ClusterSpec {
         push_flag("--name", name.to_string().into());
         push_flag("--listen", address.clone().into());
         push_flag("--advertise", address.into());
+        push_flag(
+            "--credentials",
+            layout.credentials_file(&name.to_string()).into(),
+        );
         push_flag("--data-dir", self.data_dirs(name, layout));
     }
 }

@@ -98,7 +98,7 @@ impl DevStatus {
             .iter()
             .any(|name| is_running(&name.to_string()));
         let leader = if any_meta {
-            Probe::new(context, spec)?
+            Probe::new(context, layout, spec)?
                 .cluster()
                 .and_then(|status| status.meta.leader)
         } else {

@@ -110,6 +110,7 @@ fn spec(
 /// Rejects a mount point that would hide the cluster's own files.
 fn check_mount_point(point: &Path, layout: &ClusterDir) -> Result<(), CliError> {
     let cluster_dirs = [
+        layout.credentials_dir(),
         layout.dir().join("data"),
         layout.dir().join("run"),
         layout.dir().join("log"),
@@ -134,7 +135,7 @@ fn bring_up(
     for name in &metas {
         launch.ensure_running(spec, *name)?;
     }
-    let probe = Probe::new(context, spec)?;
+    let probe = Probe::new(context, layout, spec)?;
     launch.wait_for_leader(spec, &probe, &metas)?;
     // Record this before the nodes can store anything. They keep running if this process is killed,
     // and their data must then be preserved.
@@ -174,7 +175,7 @@ fn summary_lines(
     lines.push("next steps:".into());
     let dir = show(layout.dir());
     lines.push(format!(
-        "  . {}    # addresses, mount point and programs for this shell",
+        "  . {}    # credentials, mount point and programs for this shell",
         show(&layout.env_file())
     ));
     match &spec.mount {

@@ -58,7 +58,7 @@ pub(super) fn add(
          address to fstab, storage.toml and the meta.toml of the other nodes",
     );
     out.note(
-        "if one metadata node formed the cluster alone, replace `peers` with `join` in its \
+        "if one metadata node formed the cluster alone, set `join` instead of `peers` in its \
          meta.toml",
     );
     Ok(())

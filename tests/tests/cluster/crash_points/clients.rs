@@ -109,10 +109,11 @@ fn trash_restore_is_idempotent_after_lost_response() -> Result<()> {
     case.cluster.arm("meta-1", "restore-applied")?;
     case.cluster.wait_alive(3)?;
     let addresses = case.cluster.meta_addresses();
+    let admin = case.cluster.credentials_option("admin");
     let path = format!("/{}", name(number));
     let response = thread::scope(|scope| -> Result<Output> {
-        let restoring =
-            scope.spawn(|| cluster::dfsctl(&["--meta", &addresses, "trash", "restore", &path]));
+        let restoring = scope
+            .spawn(|| cluster::dfsctl(&["--meta", &addresses, &admin, "trash", "restore", &path]));
         case.cluster.await_crash("meta-1", "restore-applied")?;
         restoring.join().expect("does not panic")
     })?;
@@ -142,6 +143,7 @@ impl Upload {
     fn args(&self, cluster: &Cluster) -> Vec<String> {
         let words = [
             format!("--meta={}", cluster.meta_addresses()),
+            cluster.credentials_option("admin"),
             "--json".to_owned(),
             "--parallel-uploads=1".to_owned(),
             format!("--manifest-dir={}", self.manifests.display()),
@@ -263,6 +265,7 @@ fn backup_file_is_atomic() -> Result<()> {
     let args = [
         "--meta",
         &case.cluster.meta_addresses(),
+        &case.cluster.credentials_option("admin"),
         "meta",
         "backup",
         &backup_path,

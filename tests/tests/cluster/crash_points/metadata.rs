@@ -186,7 +186,12 @@ fn change_membership_and_crash(
     change: &[&str],
 ) -> Result<Output> {
     let addresses = cluster.meta_addresses();
-    let args = [&["--meta", &addresses, "--deadline", "5s", "meta"], change].concat();
+    let admin = cluster.credentials_option("admin");
+    let args = [
+        &["--meta", &addresses, &admin, "--deadline", "5s", "meta"],
+        change,
+    ]
+    .concat();
     thread::scope(|scope| {
         let dfsctl_thread = scope.spawn(|| cluster::dfsctl(&args));
         cluster.await_crash(node, point)?;

@@ -65,6 +65,7 @@ fn sigterm_does_not_unmount_a_later_mount() -> Result<()> {
     files::run("umount", &["-l", &first.path().display().to_string()])?;
     let meta = cluster.meta_addresses();
     let second = Mount::start(
+        &cluster,
         &meta,
         first.path(),
         "",

@@ -45,6 +45,7 @@ impl Fixture {
             let open = Command::OpenSession {
                 client_id: Uuid([n; 16]),
                 description: String::new(),
+                credential: crate::test_support::unrestricted(),
             };
             fixture.apply(open).expect("opens");
             let lease = FsOp::LeaseInodes { count: 1 << 16 };

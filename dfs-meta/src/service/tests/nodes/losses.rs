@@ -1,7 +1,7 @@
 //! Replicas that are lost with a volume or before their file is committed.
 
 use super::*;
-use crate::{leader, service::MetaService};
+use crate::leader;
 
 fn disk_failure_event() -> v1::DiskEvent {
     let failure = v1::DiskFailure {
@@ -294,18 +294,11 @@ async fn leader_incarnation_changes_on_restart_within_term() {
     let again = node.heartbeat().await;
     assert_eq!(before.leader_incarnation, again.leader_incarnation);
     // A new controller in the same term has no soft state, as after a restart.
-    let restarted = MetaService::new(
-        cluster.raft(),
-        leader::Controller::new(cluster.raft(), fast_settings()),
-    );
-    let heartbeat_request = v1::HeartbeatRequest {
-        node_id: node.id,
-        incarnation: node.incarnation,
-        ..Default::default()
-    };
-    let after = crate::service::nodes::handle_heartbeat(&restarted, heartbeat_request)
-        .await
-        .expect("responds");
+    let restarted = leader::Controller::new(cluster.raft(), fast_settings());
+    let credentials = cluster.storage_credentials(1);
+    let channel = cluster.serve_again(restarted, &credentials).await;
+    node.meta = dfs_rpc::leader::metadata_service(channel);
+    let after = node.heartbeat().await;
     assert_eq!(after.leader_term, before.leader_term);
     assert_ne!(after.leader_incarnation, before.leader_incarnation);
     cluster.stop().await;

@@ -246,6 +246,7 @@ async fn repair_of_an_overwritten_chunk_fails_quietly() {
     let job = &source.jobs[0];
     let report = v1::ReportRepairResultRequest {
         node_id: source.id,
+        incarnation: source.incarnation,
         outcomes: vec![v1::RepairOutcome {
             job_id: job.job_id,
             chunk_id: job.chunk_id.clone(),
@@ -254,7 +255,8 @@ async fn repair_of_an_overwritten_chunk_fails_quietly() {
             message: "deleted".into(),
         }],
     };
-    let reported = client.meta.report_repair_result(report);
+    let mut meta = source.meta.clone();
+    let reported = meta.report_repair_result(report);
     reported.await.expect("accepted");
     let request = v1::RepairStatusRequest { failures_limit: 9 };
     let status = cluster.admin().repair_status(request).await;

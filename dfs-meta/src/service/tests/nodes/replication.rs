@@ -90,7 +90,7 @@ async fn excess_replicas_are_kept_until_restore_finishes() {
     let cluster = TestCluster::start_from(Some(&backup), fast_settings()).await;
     for node in &mut nodes.0 {
         node.stored.insert(chunk);
-        node.meta = cluster.meta();
+        node.meta = cluster.storage(node.number);
         node.register().await;
     }
     let over_replicated_is = |count| {

@@ -174,7 +174,7 @@ fn command_lines() {
     let mut spec = spec();
     spec.mount = Some("/mnt/x".into());
     spec.merge_args(
-        &up("--heartbeat-interval 1s --capacity 1G --meta-arg --raft-heartbeat=50ms --mount-opt ro --mount-opt attr_timeout=1"),
+        &up("--heartbeat-interval 1s --capacity 1G --data-encryption off --certificate-lifetime 1m --meta-arg --raft-heartbeat=50ms --mount-opt ro --mount-opt attr_timeout=1"),
         layout.dir(),
     )
     .expect("agrees");
@@ -182,7 +182,7 @@ fn command_lines() {
     let meta = line(ProcessName::Meta(2));
     assert!(
         meta.starts_with(
-            "--name meta-2 --listen 127.0.0.1:11002 --advertise 127.0.0.1:11002 --data-dir /"
+            "--name meta-2 --listen 127.0.0.1:11002 --advertise 127.0.0.1:11002 --credentials /"
         ),
         "{meta}"
     );
@@ -192,13 +192,15 @@ fn command_lines() {
     );
     assert!(
         meta.ends_with(
-            "--replication 3 --write-quorum 2 --heartbeat-interval 1s --raft-heartbeat=50ms"
+            "--replication 3 --write-quorum 2 --heartbeat-interval 1s --certificate-lifetime 1m \
+             --raft-heartbeat=50ms"
         ),
         "{meta}"
     );
     let storage = line(ProcessName::Storage(3));
     assert!(
-        storage.contains("--meta 127.0.0.1:11001,127.0.0.1:11002 --capacity 1G"),
+        storage
+            .contains("--meta 127.0.0.1:11001,127.0.0.1:11002 --capacity 1G --data-encryption off"),
         "{storage}"
     );
     spec.disks = 2;
@@ -210,7 +212,11 @@ fn command_lines() {
     let line = |name| words(&spec.program(name, &layout, "/bin/x".into()));
     assert_eq!(
         line(ProcessName::Mount),
-        "127.0.0.1:11001,127.0.0.1:11002 /mnt/x -o ro,attr_timeout=1 -f --supervise"
+        format!(
+            "--credentials {} 127.0.0.1:11001,127.0.0.1:11002 /mnt/x -o ro,attr_timeout=1 -f \
+             --supervise",
+            layout.credentials_file("mount").display()
+        )
     );
 }
 

@@ -1,0 +1,514 @@
+//! The replicated security state: certificate authorities, capability keys, join tokens, the
+//! registry of credentials, and revocations.
+//!
+//! Certificates are self-contained, so the registry grants nothing: it serves listings and the
+//! checks before an authority is retired. The state machine does not parse keys or certificates;
+//! the leader validates them before it proposes a change.
+//!
+//! Tokens and certificates expire by the leader's wall clock and not in cluster time, which can stay
+//! ahead for long after a clock error. Their times are therefore part of the commands.
+
+use std::{fmt, sync::Arc};
+
+use dfs_common::{
+    CredentialId, ErrorCode, SessionId,
+    checksum::sha256,
+    credential::{AccessScope, Credential, Role},
+};
+use dfs_proto::{convert::id_bytes, v1};
+use imbl::{OrdMap, OrdSet};
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    command::{ApplyResult, CommandReply},
+    error::ApplyError,
+    state::MetaState,
+};
+
+/// Minimum age of the newest capability key before another is added, in nanoseconds.
+const CAPABILITY_KEY_INTERVAL_NS: i64 = 24 * 3600 * 1_000_000_000;
+/// Number of capability keys that are kept, so each lasts for at least 30 days. Keys are dropped by
+/// count and not by age, so that a clock jump cannot drop a key that is in use.
+pub(crate) const CAPABILITY_KEYS_MAX: usize = 30;
+/// There are two authorities during a rotation.
+const AUTHORITIES_MAX: usize = 2;
+
+/// A SHA-256 digest: the fingerprint of an authority, or the hash of a token's secret.
+pub type Sha256Digest = [u8; 32];
+
+/// Key material, which `Debug` omits.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretBytes(pub(crate) Vec<u8>);
+
+impl fmt::Debug for SecretBytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SecretBytes(..)")
+    }
+}
+
+/// A certificate authority with its key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CertificateAuthority {
+    /// X.509, DER.
+    pub certificate: Vec<u8>,
+    /// PKCS #8, DER.
+    pub private_key: SecretBytes,
+}
+
+impl CertificateAuthority {
+    /// Returns the SHA-256 of the certificate.
+    #[must_use]
+    pub fn fingerprint(&self) -> Sha256Digest {
+        sha256(&self.certificate)
+    }
+}
+
+/// A key that signs chunk capabilities.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CapabilityKey {
+    /// Identifies the key in a capability.
+    pub id: u32,
+    /// The HMAC key.
+    pub secret: SecretBytes,
+    /// Cluster time, in nanoseconds since the Unix epoch.
+    pub created_ns: i64,
+}
+
+/// The keys of a cluster, and the lifetime of the certificates that they sign.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ClusterKeys {
+    /// Oldest first.
+    pub authorities: Vec<CertificateAuthority>,
+    /// Oldest first.
+    pub capability_keys: Vec<CapabilityKey>,
+    /// In seconds.
+    pub certificate_lifetime_s: u64,
+}
+
+impl ClusterKeys {
+    pub(crate) fn is_valid(&self) -> bool {
+        (1..=AUTHORITIES_MAX).contains(&self.authorities.len())
+            && (1..=CAPABILITY_KEYS_MAX).contains(&self.capability_keys.len())
+    }
+}
+
+/// A join token. Times are nanoseconds since the Unix epoch.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TokenRecord {
+    /// Identifies the token. The secret itself is never stored.
+    pub secret_sha256: Sha256Digest,
+    /// The role that the token grants.
+    pub role: Role,
+    /// The scope that the token grants.
+    pub scope: AccessScope,
+    /// When it was created.
+    pub created_ns: i64,
+    /// The end of its validity.
+    pub expires_ns: i64,
+    /// Whether an administrator has revoked it.
+    pub revoked: bool,
+}
+
+/// A credential that has joined or refreshed. Times are nanoseconds since the Unix epoch.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CredentialRecord {
+    /// The subject of its certificates.
+    pub credential: Credential,
+    /// When the cluster first saw it.
+    pub created_ns: i64,
+    /// Expiry of its newest certificate.
+    pub expires_ns: i64,
+    /// The newest authority from which the holder is known to have a certificate.
+    pub confirmed_authority: Option<Sha256Digest>,
+}
+
+/// A change of the security state. Every change is idempotent.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::VariantNames))]
+pub enum SecurityChange {
+    /// Initializes the state from the leader's trust bundle. Only the first one has an effect.
+    Seed {
+        /// At least one authority and one capability key.
+        keys: ClusterKeys,
+        /// Tokens that were created before the cluster existed.
+        tokens: Vec<TokenRecord>,
+        /// Revoked credentials.
+        revoked: Vec<CredentialId>,
+    },
+    /// Adds a token, unless one with the same secret exists.
+    CreateToken(TokenRecord),
+    /// Revokes the token with this secret. Credentials that it has granted stay valid.
+    RevokeToken(Sha256Digest),
+    /// Adds or updates a credential that is not revoked. An existing record keeps its creation
+    /// time, and its confirmed authority unless the new record has one.
+    RecordCredential(CredentialRecord),
+    /// Revokes a credential permanently, and ends its sessions.
+    RevokeCredential(CredentialId),
+    /// Starts a rotation. Rejected during another one.
+    AddAuthority(CertificateAuthority),
+    /// Drops all authorities except the one with this fingerprint, which must be the newest.
+    RetireAuthorities(Sha256Digest),
+    /// Adds a key if [`SecurityState::is_capability_key_due`], and drops the oldest if there are too
+    /// many.
+    AddCapabilityKey(CapabilityKey),
+    /// Sets the lifetime of new certificates, in seconds.
+    SetCertificateLifetime(u64),
+    /// Drops the tokens and the records of unrevoked credentials that expired before this time.
+    PruneExpired {
+        /// Nanoseconds since the Unix epoch.
+        before_ns: i64,
+    },
+}
+
+/// Why a [`SecurityChange`] was rejected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum SecurityError {
+    #[error("the cluster has no certificate authority yet")]
+    NotSeeded,
+    #[error(
+        "cannot initialize the cluster's keys: the trust bundle lacks an authority or a capability \
+         key, or has too many"
+    )]
+    InvalidSeed,
+    #[error("cannot find the token; `dfsctl token list` shows the tokens")]
+    UnknownToken,
+    #[error(
+        "credential {} has been revoked, and its key cannot be used again; run `dfsctl join TOKEN`, \
+         which generates a new key",
+        id.short()
+    )]
+    CredentialRevoked { id: CredentialId },
+    #[error(
+        "cannot add a certificate authority: another rotation is in progress; finish it with \
+         `dfsctl ca retire`"
+    )]
+    RotationInProgress,
+    #[error("cannot retire the certificate authorities: another rotation has started")]
+    AuthorityChanged,
+}
+
+impl SecurityError {
+    pub(crate) fn code(self) -> ErrorCode {
+        match self {
+            Self::NotSeeded => ErrorCode::Unavailable,
+            Self::InvalidSeed => ErrorCode::InvalidArgument,
+            Self::UnknownToken => ErrorCode::NotFound,
+            Self::CredentialRevoked { .. } => ErrorCode::Unauthenticated,
+            Self::RotationInProgress | Self::AuthorityChanged => ErrorCode::NotPermitted,
+        }
+    }
+}
+
+/// The security state. Cloning is O(1).
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SecurityState {
+    /// Empty until the state is seeded.
+    keys: Arc<ClusterKeys>,
+    tokens: OrdMap<Sha256Digest, Arc<TokenRecord>>,
+    credentials: OrdMap<CredentialId, Arc<CredentialRecord>>,
+    /// Never pruned, because a revoked metadata node could renew its own certificate.
+    revoked: OrdSet<CredentialId>,
+    /// Derived from `keys` and `revoked`.
+    bundle_version: u64,
+}
+
+impl SecurityState {
+    /// Returns whether the cluster has an authority.
+    #[must_use]
+    pub fn is_seeded(&self) -> bool {
+        !self.keys.authorities.is_empty()
+    }
+
+    /// Returns the authorities, the capability keys and the certificate lifetime.
+    #[must_use]
+    pub fn keys(&self) -> &ClusterKeys {
+        &self.keys
+    }
+
+    /// Returns the version of [`Self::trust_bundle`], which is 0 only before seeding. It is a hash
+    /// of the content, because a counter would repeat its values after a restore.
+    #[must_use]
+    pub fn bundle_version(&self) -> u64 {
+        self.bundle_version
+    }
+
+    /// Builds the complete trust bundle, including the private keys.
+    #[must_use]
+    pub fn trust_bundle(&self) -> v1::TrustBundle {
+        let revoked = self.revoked.iter().map(|id| id_bytes(id.as_bytes()));
+        v1::TrustBundle {
+            version: self.bundle_version,
+            revoked: revoked.collect(),
+            ..self.keys().into()
+        }
+    }
+
+    /// Returns the token whose secret has this hash.
+    #[must_use]
+    pub fn token(&self, secret_sha256: &Sha256Digest) -> Option<&TokenRecord> {
+        self.tokens.get(secret_sha256).map(Arc::as_ref)
+    }
+
+    /// Returns all tokens, sorted by the hash of their secret.
+    pub fn tokens(&self) -> impl Iterator<Item = &TokenRecord> {
+        self.tokens.values().map(Arc::as_ref)
+    }
+
+    /// Returns the record of a credential.
+    #[must_use]
+    pub fn credential(&self, id: CredentialId) -> Option<&CredentialRecord> {
+        self.credentials.get(&id).map(Arc::as_ref)
+    }
+
+    /// Returns all recorded credentials, including revoked ones, sorted by id.
+    pub fn credentials(&self) -> impl Iterator<Item = &CredentialRecord> {
+        self.credentials.values().map(Arc::as_ref)
+    }
+
+    /// Returns whether a credential has been revoked.
+    #[must_use]
+    pub fn is_revoked(&self, id: CredentialId) -> bool {
+        self.revoked.contains(&id)
+    }
+
+    pub(crate) fn revoked(&self) -> impl Iterator<Item = CredentialId> {
+        self.revoked.iter().copied()
+    }
+
+    /// Returns whether the newest capability key is a day old at the cluster time `now_ns`.
+    #[must_use]
+    pub fn is_capability_key_due(&self, now_ns: i64) -> bool {
+        let newest = self.keys.capability_keys.last();
+        newest
+            .is_some_and(|key| now_ns.saturating_sub(key.created_ns) >= CAPABILITY_KEY_INTERVAL_NS)
+    }
+
+    /// Returns whether [`SecurityChange::PruneExpired`] would drop anything.
+    #[must_use]
+    pub fn has_expired_before(&self, before_ns: i64) -> bool {
+        self.expired_tokens(before_ns).next().is_some()
+            || self.expired_credentials(before_ns).next().is_some()
+    }
+
+    fn expired_tokens(&self, before_ns: i64) -> impl Iterator<Item = Sha256Digest> {
+        self.tokens()
+            .filter(move |token| token.expires_ns < before_ns)
+            .map(|token| token.secret_sha256)
+    }
+
+    fn expired_credentials(&self, before_ns: i64) -> impl Iterator<Item = CredentialId> {
+        self.credentials()
+            .filter(move |record| record.expires_ns < before_ns)
+            .map(|record| record.credential.id)
+            .filter(|id| !self.is_revoked(*id))
+    }
+
+    fn apply(&mut self, now_ns: i64, change: &SecurityChange) -> Result<(), SecurityError> {
+        match change {
+            SecurityChange::Seed { .. } if self.is_seeded() => {}
+            SecurityChange::Seed {
+                keys,
+                tokens,
+                revoked,
+            } => {
+                if !keys.is_valid() {
+                    return Err(SecurityError::InvalidSeed);
+                }
+                tokens.iter().for_each(|token| self.insert_token(token));
+                self.revoked = revoked.iter().copied().collect();
+                self.change_keys(|seeded| {
+                    *seeded = keys.clone();
+                    // A key from a machine whose clock was ahead must not delay the rotation.
+                    for key in &mut seeded.capability_keys {
+                        key.created_ns = key.created_ns.min(now_ns);
+                    }
+                });
+            }
+            _ if !self.is_seeded() => return Err(SecurityError::NotSeeded),
+            SecurityChange::CreateToken(token) => self.insert_token(token),
+            SecurityChange::RevokeToken(secret_sha256) => {
+                let token = self.tokens.get_mut(secret_sha256);
+                Arc::make_mut(token.ok_or(SecurityError::UnknownToken)?).revoked = true;
+            }
+            SecurityChange::RecordCredential(record) => self.record_credential(record)?,
+            SecurityChange::RevokeCredential(id) => {
+                self.revoked.insert(*id);
+                self.update_bundle_version();
+            }
+            SecurityChange::AddAuthority(authority) => self.add_authority(authority)?,
+            SecurityChange::RetireAuthorities(fingerprint) => {
+                let newest = self.keys.authorities.last();
+                let newest = newest.filter(|newest| newest.fingerprint() == *fingerprint);
+                let newest = newest.ok_or(SecurityError::AuthorityChanged)?.clone();
+                self.change_keys(|keys| keys.authorities = vec![newest]);
+            }
+            SecurityChange::AddCapabilityKey(key) => self.add_capability_key(now_ns, key),
+            SecurityChange::SetCertificateLifetime(seconds) => {
+                self.change_keys(|keys| keys.certificate_lifetime_s = *seconds);
+            }
+            SecurityChange::PruneExpired { before_ns } => {
+                let before = self.clone();
+                for secret_sha256 in before.expired_tokens(*before_ns) {
+                    self.tokens.remove(&secret_sha256);
+                }
+                for id in before.expired_credentials(*before_ns) {
+                    self.credentials.remove(&id);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn insert_token(&mut self, token: &TokenRecord) {
+        self.tokens
+            .entry(token.secret_sha256)
+            .or_insert_with(|| Arc::new(token.clone()));
+    }
+
+    fn record_credential(&mut self, record: &CredentialRecord) -> Result<(), SecurityError> {
+        let id = record.credential.id;
+        if self.is_revoked(id) {
+            return Err(SecurityError::CredentialRevoked { id });
+        }
+        let mut record = record.clone();
+        if let Some(existing) = self.credential(id) {
+            record.created_ns = existing.created_ns;
+            record.confirmed_authority =
+                record.confirmed_authority.or(existing.confirmed_authority);
+        }
+        self.credentials.insert(id, Arc::new(record));
+        Ok(())
+    }
+
+    fn add_authority(&mut self, authority: &CertificateAuthority) -> Result<(), SecurityError> {
+        let authorities = &self.keys.authorities;
+        let newest = authorities.last();
+        if newest.is_some_and(|newest| newest.certificate == authority.certificate) {
+            return Ok(());
+        }
+        if authorities.len() >= AUTHORITIES_MAX {
+            return Err(SecurityError::RotationInProgress);
+        }
+        self.change_keys(|keys| keys.authorities.push(authority.clone()));
+        Ok(())
+    }
+
+    fn add_capability_key(&mut self, now_ns: i64, key: &CapabilityKey) {
+        let is_id_taken = self.keys.capability_keys.iter().any(|old| old.id == key.id);
+        if is_id_taken || !self.is_capability_key_due(now_ns) {
+            return;
+        }
+        self.change_keys(|keys| {
+            if keys.capability_keys.len() == CAPABILITY_KEYS_MAX {
+                keys.capability_keys.remove(0);
+            }
+            keys.capability_keys.push(CapabilityKey {
+                created_ns: now_ns,
+                ..key.clone()
+            });
+        });
+    }
+
+    fn change_keys(&mut self, change: impl FnOnce(&mut ClusterKeys)) {
+        change(Arc::make_mut(&mut self.keys));
+        self.update_bundle_version();
+    }
+
+    pub(crate) fn update_bundle_version(&mut self) {
+        self.bundle_version = self.compute_bundle_version();
+    }
+
+    fn compute_bundle_version(&self) -> u64 {
+        if !self.is_seeded() {
+            return 0;
+        }
+        let unversioned = v1::TrustBundle {
+            version: 0,
+            ..self.trust_bundle()
+        };
+        let hash = sha256(&unversioned.encode_to_vec());
+        u64::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes")).max(1)
+    }
+
+    /// Adds a record of a snapshot. [`Self::update_bundle_version`] must follow the last one.
+    pub(crate) fn restore(&mut self, record: SecurityRecord) -> Result<(), &'static str> {
+        let is_duplicate = match record {
+            SecurityRecord::Keys(keys) if !keys.is_valid() => return Err("invalid cluster keys"),
+            SecurityRecord::Keys(keys) => {
+                let was_seeded = self.is_seeded();
+                self.keys = keys;
+                was_seeded
+            }
+            _ if !self.is_seeded() => return Err("security record before the cluster keys"),
+            SecurityRecord::Token(token) => {
+                self.tokens.insert(token.secret_sha256, token).is_some()
+            }
+            SecurityRecord::Credential(record) => {
+                let id = record.credential.id;
+                self.credentials.insert(id, record).is_some()
+            }
+            SecurityRecord::Revoked(id) => self.revoked.insert(id).is_some(),
+        };
+        if is_duplicate {
+            return Err("duplicate security record");
+        }
+        Ok(())
+    }
+
+    /// Returns the records of a snapshot.
+    pub(crate) fn records(&self) -> impl Iterator<Item = SecurityRecord> {
+        let keys = self.is_seeded().then(|| Arc::clone(&self.keys));
+        let tokens = self.tokens.values().cloned();
+        let credentials = self.credentials.values().cloned();
+        keys.into_iter()
+            .map(SecurityRecord::Keys)
+            .chain(tokens.map(SecurityRecord::Token))
+            .chain(credentials.map(SecurityRecord::Credential))
+            .chain(self.revoked().map(SecurityRecord::Revoked))
+    }
+
+    /// Returns the violated invariants.
+    pub(crate) fn violations(&self) -> Vec<String> {
+        let mut violations = Vec::new();
+        if !self.keys.is_valid() && *self != Self::default() {
+            violations.push("the security state lacks keys or has too many".to_owned());
+        }
+        if self.bundle_version != self.compute_bundle_version() {
+            violations.push("the version of the trust bundle is stale".to_owned());
+        }
+        violations
+    }
+}
+
+/// The security state in a snapshot. Variants may only be appended.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum SecurityRecord {
+    /// Comes first.
+    Keys(Arc<ClusterKeys>),
+    Token(Arc<TokenRecord>),
+    Credential(Arc<CredentialRecord>),
+    Revoked(CredentialId),
+}
+
+impl MetaState {
+    /// Returns the security state.
+    #[must_use]
+    pub fn security(&self) -> &SecurityState {
+        &self.security
+    }
+
+    pub(crate) fn change_security(&mut self, now_ns: i64, change: &SecurityChange) -> ApplyResult {
+        self.security
+            .apply(now_ns, change)
+            .map_err(|source| ApplyError::Security { source })?;
+        if let SecurityChange::RevokeCredential(id) = change {
+            let sessions: Vec<SessionId> = self.sessions_of(*id).collect();
+            for session in sessions {
+                self.end_session(session);
+            }
+        }
+        Ok(CommandReply::Done)
+    }
+}

@@ -1,0 +1,253 @@
+//! Keys, tokens, credentials and revocations.
+
+use dfs_common::{
+    CredentialId, ErrorCode,
+    credential::{AccessScope, Credential, IdentityMapping, Role},
+};
+
+use super::fixture::{Fixture, bytes_of, read};
+use crate::{
+    CapabilityKey, CertificateAuthority, ClusterKeys, Command, CredentialRecord, SecretBytes,
+    SecurityChange, TokenRecord, cluster::security::CAPABILITY_KEYS_MAX,
+};
+
+const DAY_NS: i64 = 24 * 3600 * 1_000_000_000;
+/// Every byte of every secret.
+const SECRET_BYTE: u8 = 173;
+
+fn authority(n: u8) -> CertificateAuthority {
+    CertificateAuthority {
+        certificate: vec![n; 8],
+        private_key: SecretBytes(vec![SECRET_BYTE; 8]),
+    }
+}
+
+fn capability_key(id: u32) -> CapabilityKey {
+    CapabilityKey {
+        id,
+        secret: SecretBytes(vec![SECRET_BYTE; 32]),
+        created_ns: 5,
+    }
+}
+
+fn scope() -> AccessScope {
+    AccessScope {
+        path: "/a".parse().expect("valid"),
+        read_only: true,
+        identity: IdentityMapping::Fixed { uid: 1, gid: 2 },
+    }
+}
+
+fn token(n: u8, expires_ns: i64) -> TokenRecord {
+    TokenRecord {
+        secret_sha256: [n; 32],
+        role: Role::Client,
+        scope: scope(),
+        created_ns: 1,
+        expires_ns,
+        revoked: false,
+    }
+}
+
+fn record(n: u8, expires_ns: i64) -> CredentialRecord {
+    CredentialRecord {
+        credential: Credential {
+            id: CredentialId([n; 16]),
+            name: format!("web-{n}"),
+            role: Role::Client,
+            scope: scope(),
+        },
+        created_ns: 2,
+        expires_ns,
+        confirmed_authority: Some(authority(1).fingerprint()),
+    }
+}
+
+fn seed(n: u8) -> SecurityChange {
+    SecurityChange::Seed {
+        keys: ClusterKeys {
+            authorities: vec![authority(n)],
+            capability_keys: vec![capability_key(1)],
+            certificate_lifetime_s: 60,
+        },
+        tokens: vec![token(1, 100)],
+        revoked: vec![CredentialId([200; 16])],
+    }
+}
+
+/// Returns one change of each kind, in an order in which all succeed.
+pub(crate) fn every_change() -> Vec<SecurityChange> {
+    vec![
+        seed(1),
+        SecurityChange::CreateToken(token(2, 300)),
+        SecurityChange::RevokeToken([2; 32]),
+        SecurityChange::RecordCredential(record(201, 400)),
+        SecurityChange::RevokeCredential(CredentialId([201; 16])),
+        SecurityChange::AddAuthority(authority(2)),
+        SecurityChange::RetireAuthorities(authority(2).fingerprint()),
+        SecurityChange::AddCapabilityKey(capability_key(2)),
+        SecurityChange::SetCertificateLifetime(90),
+        SecurityChange::PruneExpired { before_ns: 200 },
+    ]
+}
+
+fn seeded() -> Fixture {
+    let mut fixture = Fixture::new();
+    must(&mut fixture, seed(1));
+    fixture
+}
+
+fn must(fixture: &mut Fixture, change: SecurityChange) {
+    fixture.must(Command::Security(change));
+}
+
+fn rejection(fixture: &mut Fixture, change: SecurityChange) -> ErrorCode {
+    let before = fixture.state.clone();
+    let error = fixture.apply(Command::Security(change));
+    assert_eq!(fixture.state, before);
+    error.expect_err("rejected").code()
+}
+
+#[test]
+fn only_the_first_seed_counts() {
+    let mut fixture = Fixture::new();
+    let early = SecurityChange::CreateToken(token(2, 1));
+    assert_eq!(rejection(&mut fixture, early), ErrorCode::Unavailable);
+    must(&mut fixture, seed(1));
+    must(&mut fixture, seed(2));
+    let security = fixture.state.security();
+    assert_eq!(security.keys().authorities, [authority(1)]);
+    assert_eq!(security.token(&[1; 32]), Some(&token(1, 100)));
+    assert!(security.is_revoked(CredentialId([200; 16])));
+}
+
+#[test]
+fn every_change_is_idempotent_and_survives_a_snapshot() {
+    let mut fixture = Fixture::new();
+    for change in every_change() {
+        must(&mut fixture, change.clone());
+        let once = fixture.state.clone();
+        must(&mut fixture, change);
+        assert_eq!(fixture.state, once);
+        assert_eq!(read(&bytes_of(&once)).expect("valid"), once);
+    }
+}
+
+#[test]
+fn debug_output_has_no_secret() {
+    let text = format!("{:?} {:?}", every_change(), seeded().state.security());
+    assert!(!text.contains(&format!("{SECRET_BYTE}, {SECRET_BYTE}")));
+}
+
+#[test]
+fn bundle_version_changes_only_with_the_bundle() {
+    let mut fixture = Fixture::new();
+    for change in every_change() {
+        fixture.now_ns += DAY_NS;
+        let before = fixture.state.security().trust_bundle();
+        must(&mut fixture, change);
+        let mut after = fixture.state.security().trust_bundle();
+        let has_same_version = after.version == before.version;
+        after.version = before.version;
+        assert_eq!(has_same_version, after == before);
+    }
+}
+
+#[test]
+fn revocation_ends_sessions_and_is_permanent() {
+    let mut fixture = seeded();
+    let session = fixture.session(1);
+    let owner = fixture.state.session(session).expect("open");
+    let owner = CredentialRecord {
+        credential: owner.credential.clone(),
+        ..record(1, 100)
+    };
+    let id = owner.credential.id;
+    must(
+        &mut fixture,
+        SecurityChange::RecordCredential(owner.clone()),
+    );
+    let other = CredentialId([201; 16]);
+    must(&mut fixture, SecurityChange::RevokeCredential(other));
+    assert!(fixture.state.session(session).is_some());
+    must(&mut fixture, SecurityChange::RevokeCredential(id));
+    assert!(fixture.state.session(session).is_none());
+
+    let prune = SecurityChange::PruneExpired {
+        before_ns: i64::MAX,
+    };
+    must(&mut fixture, prune);
+    assert_eq!(fixture.state.security().credential(id), Some(&owner));
+    let again = SecurityChange::RecordCredential(owner);
+    assert_eq!(rejection(&mut fixture, again), ErrorCode::Unauthenticated);
+}
+
+#[test]
+fn retried_creation_does_not_reinstate_a_revoked_token() {
+    let mut fixture = seeded();
+    must(&mut fixture, SecurityChange::RevokeToken([1; 32]));
+    must(&mut fixture, SecurityChange::CreateToken(token(1, 100)));
+    let security = fixture.state.security();
+    assert!(security.token(&[1; 32]).expect("kept").revoked);
+    let unknown = SecurityChange::RevokeToken([9; 32]);
+    assert_eq!(rejection(&mut fixture, unknown), ErrorCode::NotFound);
+}
+
+#[test]
+fn pruning_drops_only_expired_records() {
+    let mut fixture = seeded();
+    must(&mut fixture, SecurityChange::CreateToken(token(2, 300)));
+    must(
+        &mut fixture,
+        SecurityChange::RecordCredential(record(1, 100)),
+    );
+    must(
+        &mut fixture,
+        SecurityChange::RecordCredential(record(2, 300)),
+    );
+    assert!(fixture.state.security().has_expired_before(200));
+    must(
+        &mut fixture,
+        SecurityChange::PruneExpired { before_ns: 200 },
+    );
+    let security = fixture.state.security();
+    assert!(!security.has_expired_before(200));
+    assert!(security.tokens().eq([&token(2, 300)]));
+    assert!(security.credentials().eq([&record(2, 300)]));
+}
+
+#[test]
+fn one_rotation_runs_at_a_time() {
+    let mut fixture = seeded();
+    must(&mut fixture, SecurityChange::AddAuthority(authority(2)));
+    let third = SecurityChange::AddAuthority(authority(3));
+    assert_eq!(rejection(&mut fixture, third), ErrorCode::NotPermitted);
+    let stale = SecurityChange::RetireAuthorities(authority(1).fingerprint());
+    assert_eq!(rejection(&mut fixture, stale), ErrorCode::NotPermitted);
+    let retire = SecurityChange::RetireAuthorities(authority(2).fingerprint());
+    must(&mut fixture, retire);
+    assert_eq!(fixture.state.security().keys().authorities, [authority(2)]);
+}
+
+#[test]
+fn capability_keys_rotate_daily_and_survive_clock_jumps() {
+    let mut fixture = seeded();
+    let mut add_after = |elapsed_ns, id| {
+        fixture.now_ns += elapsed_ns;
+        must(
+            &mut fixture,
+            SecurityChange::AddCapabilityKey(capability_key(id)),
+        );
+        let keys = &fixture.state.security().keys().capability_keys;
+        keys.iter().map(|key| key.id).collect::<Vec<_>>()
+    };
+    assert_eq!(add_after(DAY_NS / 2, 2), [1]);
+    assert_eq!(add_after(DAY_NS / 2, 2), [1, 2]);
+    assert_eq!(add_after(365 * DAY_NS, 3), [1, 2, 3]);
+    for id in 4..40 {
+        add_after(DAY_NS, id);
+    }
+    let ids = add_after(DAY_NS, 40);
+    assert_eq!(ids.len(), CAPABILITY_KEYS_MAX);
+    assert_eq!(ids.last(), Some(&40));
+}

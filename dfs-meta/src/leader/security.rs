@@ -1,0 +1,145 @@
+//! Maintains the replicated security state, and remembers from where credentials and sessions were
+//! last seen.
+
+use std::{
+    collections::HashMap,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{CredentialId, ErrorCode, SessionId};
+use dfs_fsm::{Command, SecurityChange, SecurityError, SecurityState};
+use dfs_proto::status::RpcError;
+use dfs_rpc::security::{Caller, CertificateIssuer, generate_capability_key, wall_clock_ns};
+use parking_lot::Mutex;
+
+use super::{nanos, term::LeaderTerm};
+
+/// How long expired tokens and credentials are kept, so that errors and listings can name them.
+const EXPIRED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A running process refreshes several times within this period.
+const REFRESH_GAP_MAX: Duration = Duration::from_secs(10);
+
+/// The last `Refresh` of a credential.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LastRefresh {
+    /// Wall-clock time, in nanoseconds since the Unix epoch.
+    pub(crate) at_ns: i64,
+    pub(crate) address: Option<SocketAddr>,
+    at: Instant,
+}
+
+/// The leader's unreplicated view of credentials. No two of its locks are held together.
+pub(crate) struct SecurityManager {
+    term: Arc<LeaderTerm>,
+    /// Cached because parsing the keys is too slow for every `Refresh`.
+    issuer: Mutex<Option<Arc<CertificateIssuer>>>,
+    refreshes: Mutex<HashMap<CredentialId, LastRefresh>>,
+    session_addresses: Mutex<HashMap<SessionId, SocketAddr>>,
+}
+
+impl SecurityManager {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        Self {
+            term: Arc::clone(term),
+            issuer: Mutex::default(),
+            refreshes: Mutex::default(),
+            session_addresses: Mutex::default(),
+        }
+    }
+
+    /// Returns the issuer for the trust bundle of `security`.
+    pub(crate) fn issuer(
+        &self,
+        security: &SecurityState,
+    ) -> Result<Arc<CertificateIssuer>, RpcError> {
+        if !security.is_seeded() {
+            let message = SecurityError::NotSeeded.to_string();
+            return Err(RpcError::new(ErrorCode::Unavailable, message));
+        }
+        let mut cached = self.issuer.lock();
+        if let Some(issuer) = &*cached
+            && issuer.bundle().version == security.bundle_version()
+        {
+            return Ok(Arc::clone(issuer));
+        }
+        let issuer = CertificateIssuer::from_bundle(security.trust_bundle())
+            .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
+        Ok(Arc::clone(cached.insert(Arc::new(issuer))))
+    }
+
+    pub(crate) fn record_refresh(&self, caller: &Caller, now_ns: i64) {
+        let refresh = LastRefresh {
+            at_ns: now_ns,
+            address: caller.address(),
+            at: Instant::now(),
+        };
+        let id = caller.credential().id;
+        self.refreshes.lock().insert(id, refresh);
+    }
+
+    pub(crate) fn last_refresh(&self, id: CredentialId) -> Option<LastRefresh> {
+        self.refreshes.lock().get(&id).copied()
+    }
+
+    /// Returns whether a process with this credential may be running: it has refreshed recently, or
+    /// the term is too young to tell.
+    pub(crate) fn may_be_running(&self, id: CredentialId) -> bool {
+        let last_refresh = self.last_refresh(id);
+        let since = last_refresh.map_or(self.term.started(), |refresh| refresh.at);
+        since.elapsed() < REFRESH_GAP_MAX
+    }
+
+    pub(crate) fn record_session_address(&self, session: SessionId, caller: &Caller) {
+        if let Some(address) = caller.address() {
+            self.session_addresses.lock().insert(session, address);
+        }
+    }
+
+    pub(crate) fn session_address(&self, session: SessionId) -> Option<SocketAddr> {
+        self.session_addresses.lock().get(&session).copied()
+    }
+
+    /// Proposes the changes that are due, and forgets ended sessions and pruned credentials.
+    pub(super) async fn tick(&self) -> Result<(), RpcError> {
+        self.forget_ended_sessions();
+        let security = self.term.read_local(|state| state.security().clone());
+        self.refreshes.lock().retain(|id, refresh| {
+            security.credential(*id).is_some() || refresh.at.elapsed() < REFRESH_GAP_MAX
+        });
+        if !security.is_seeded() {
+            let bundle = self.term.raft().credentials().trust_bundle();
+            return self.apply(bundle.try_into()?).await;
+        }
+        if let Some(lifetime) = self.term.settings().certificate_lifetime
+            && lifetime.as_secs() != security.keys().certificate_lifetime_s
+        {
+            let change = SecurityChange::SetCertificateLifetime(lifetime.as_secs());
+            self.apply(change).await?;
+            tracing::info!(?lifetime, "changed the lifetime of certificates");
+        }
+        let now_ns = self.term.now_ns();
+        if security.is_capability_key_due(now_ns) {
+            let key = generate_capability_key(now_ns).into();
+            self.apply(SecurityChange::AddCapabilityKey(key)).await?;
+        }
+        let before_ns = wall_clock_ns().saturating_sub(nanos(EXPIRED_RETENTION));
+        if security.has_expired_before(before_ns) {
+            let change = SecurityChange::PruneExpired { before_ns };
+            self.apply(change).await?;
+        }
+        Ok(())
+    }
+
+    fn forget_ended_sessions(&self) {
+        let mut addresses = self.session_addresses.lock();
+        // Read under the lock, so that a session that was just opened is included.
+        let state = self.term.snapshot();
+        addresses.retain(|session, _| state.session(*session).is_some());
+    }
+
+    async fn apply(&self, change: SecurityChange) -> Result<(), RpcError> {
+        self.term.apply(Command::Security(change)).await.map(drop)
+    }
+}

@@ -1,0 +1,145 @@
+//! `--auto-add`: a new node asks the leader to add it, as `dfsctl meta add` would.
+//!
+//! The request is repeated until the node is a voter, so nodes that start together are added one
+//! after the other, and a learner resumes after a crash. A data directory records its cluster only
+//! once the node is a member. A non-member with such a record was therefore removed, and does not
+//! add itself back.
+
+use std::time::Duration;
+
+use dfs_common::ErrorCode;
+use dfs_proto::{
+    status::RpcError,
+    v1::{AddMetaNodeRequest, HandshakeResponse},
+};
+use dfs_rpc::{leader::admin_service, security::Dialer, transport};
+
+use super::{Member, bootstrap::handshake_all, core::RaftNodeState, peers::CONNECT_TIMEOUT};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Completes when this node is a voter or was removed.
+pub(super) async fn run(core: &RaftNodeState) {
+    let me = core.settings.me.raft_id;
+    if core.membership().voter_ids().any(|voter| voter == me) {
+        return;
+    }
+    let mut last_error = None;
+    while let Err(error) = try_add(core).await {
+        if last_error.as_ref() != Some(&error) {
+            let message = &error.message;
+            if matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable) {
+                tracing::info!("waiting to be added to the cluster: {message}");
+            } else {
+                tracing::warn!("cannot add this node to the cluster: {message}");
+            }
+        }
+        last_error = Some(error);
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn try_add(core: &RaftNodeState) -> Result<(), RpcError> {
+    let responses = handshake_all(core).await;
+    let (address, leader) = responses
+        .iter()
+        .find(|(_, response)| response.leading)
+        .ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "no leader responds"))?;
+    check_conflict(&core.settings.me, leader)?;
+    if leader.requester_is_voter {
+        return Ok(());
+    }
+    if !leader.requester_is_member && core.dir.cluster().is_some() {
+        tracing::warn!(
+            "this node was removed from the cluster and does not add itself back; to add it \
+             again, empty its data directory and restart it"
+        );
+        return Ok(());
+    }
+    request_addition(core, address).await?;
+    tracing::info!("this node was added to the cluster");
+    Ok(())
+}
+
+/// Fails if the Raft id of `me` belongs to another machine. Replacing a voter is left to an
+/// administrator, because two machines may have the same name by accident.
+fn check_conflict(me: &Member, leader: &HandshakeResponse) -> Result<(), RpcError> {
+    let mut members = leader.members.iter();
+    let Some(member) = members.find(|member| member.raft_id == me.raft_id) else {
+        return Ok(());
+    };
+    let Member { name, address, .. } = me;
+    let message = if member.name != *name {
+        format!(
+            "{name} and the member {} have the same Raft id, {}, which is derived from the name; \
+             empty this node's data directory and restart it with another --name",
+            member.name, member.raft_id
+        )
+    } else if member.voter && member.address != *address {
+        format!(
+            "the member at {} is also named {name}; if this machine replaces it, run `dfsctl meta \
+             add {name} {address}`, otherwise empty this node's data directory and restart it \
+             with another --name",
+            member.address
+        )
+    } else {
+        return Ok(());
+    };
+    Err(RpcError::new(ErrorCode::AlreadyExists, message))
+}
+
+/// Needs no timeout: the leader aborts an addition that stalls, and the connection detects a dead
+/// leader.
+async fn request_addition(core: &RaftNodeState, leader_address: &str) -> Result<(), RpcError> {
+    let dialer = Dialer::to_meta(&core.credentials);
+    let channel = transport::connect(leader_address, &dialer, CONNECT_TIMEOUT)
+        .map_err(|error| RpcError::new(ErrorCode::InvalidArgument, error.to_string()))?;
+    let request = AddMetaNodeRequest {
+        name: core.settings.me.name.clone(),
+        address: core.settings.me.address.clone(),
+        replaces: String::new(),
+    };
+    let response = admin_service(channel).add_meta_node(request).await?;
+    let mut steps = response.into_inner();
+    while let Some(step) = steps.message().await? {
+        if step.done {
+            return Ok(());
+        }
+    }
+    let message = "the leader did not complete the change";
+    Err(RpcError::new(ErrorCode::Unavailable, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::v1::HandshakeMember;
+
+    use super::*;
+
+    #[test]
+    fn conflicting_name_or_raft_id_is_explained() {
+        let leader = HandshakeResponse {
+            members: vec![HandshakeMember {
+                raft_id: 2,
+                name: "east-2".into(),
+                address: "a:1".into(),
+                voter: true,
+            }],
+            ..HandshakeResponse::default()
+        };
+        let check = |raft_id, name: &str, address: &str| {
+            let me = Member {
+                raft_id,
+                name: name.into(),
+                address: address.into(),
+            };
+            check_conflict(&me, &leader).map_err(|error| error.message)
+        };
+        assert_eq!(check(3, "east-3", "b:1"), Ok(()));
+        assert_eq!(check(2, "east-2", "a:1"), Ok(()));
+        let same_id = check(2, "west-2", "b:1").expect_err("conflict");
+        assert!(same_id.contains("the same Raft id"), "{same_id}");
+        let same_name = check(2, "east-2", "b:1").expect_err("conflict");
+        assert!(same_name.contains("meta add east-2 b:1"), "{same_name}");
+    }
+}

@@ -1,0 +1,99 @@
+//! Session ownership, and the conversion of the errors of [`AccessChecker`], which has the rules.
+
+use dfs_common::{ErrorCode, InodeId, SessionId};
+use dfs_fsm::{AccessChecker, ApplyError, MetaState, SessionRecord};
+use dfs_proto::status::RpcError;
+use dfs_rpc::security::{Caller, audit};
+
+use super::MetaService;
+use crate::leader::LeaderError;
+
+/// Returns whether the caller's credential has opened `session`.
+pub(super) fn owns(caller: &Caller, session: &SessionRecord) -> bool {
+    session.credential.id == caller.credential().id
+}
+
+/// Checks that `session` exists and belongs to the caller. Another credential's session is
+/// indistinguishable from one that has expired.
+pub(super) fn check_session(
+    state: &MetaState,
+    caller: &Caller,
+    session: SessionId,
+) -> Result<(), RpcError> {
+    match state.session(session) {
+        Some(record) if owns(caller, record) => Ok(()),
+        Some(_) | None => Err(LeaderError::SessionExpired { session }.into()),
+    }
+}
+
+/// Like [`check_session`], on the current state. The owner of a session never changes, so only a
+/// failure needs a linearizable read. The session may have ended by the time this returns.
+pub(super) async fn verify_session(
+    service: &MetaService,
+    caller: &Caller,
+    session: SessionId,
+) -> Result<(), RpcError> {
+    let check = |state: &MetaState| check_session(state, caller, session);
+    if service.raft.read_local(check).is_ok() {
+        return Ok(());
+    }
+    service.raft.read_linearizable(check).await?
+}
+
+/// Checks that the caller may read the content of the file `ino`. For an unrestricted caller, this
+/// does not check that the file exists.
+pub(super) fn check_readable(
+    state: &MetaState,
+    caller: &Caller,
+    ino: InodeId,
+) -> Result<(), RpcError> {
+    AccessChecker::new(state, caller.credential())
+        .check_readable(ino)
+        .map_err(|error| reject(caller, "GetLayout", &error))
+}
+
+/// Fails if the caller's credential is read-only.
+pub(super) fn check_not_read_only(caller: &Caller) -> Result<(), RpcError> {
+    if caller.credential().scope.read_only {
+        return Err(LeaderError::Rejected(ApplyError::ReadOnlyCredential).into());
+    }
+    Ok(())
+}
+
+/// Runs `f` in a linearizable read, with the caller's checker. `method` names the RPC in the audit
+/// log.
+pub(super) async fn read<R>(
+    service: &MetaService,
+    caller: &Caller,
+    method: &str,
+    f: impl FnOnce(&MetaState, &AccessChecker<'_>) -> Result<R, ApplyError>,
+) -> Result<R, RpcError> {
+    service
+        .raft
+        .read_linearizable(|state| f(state, &AccessChecker::new(state, caller.credential())))
+        .await?
+        .map_err(|error| reject(caller, method, &error))
+}
+
+/// Converts an error for a response, and logs it if it is a denial that the dispatcher cannot
+/// recognize by its code.
+fn reject(caller: &Caller, method: &str, error: &ApplyError) -> RpcError {
+    let code = error.code();
+    if !matches!(code, ErrorCode::PermissionDenied | ErrorCode::ReadOnly) {
+        audit_if_denial(caller, method, error);
+    }
+    RpcError::new(code, error.to_string())
+}
+
+/// Writes `error` to the audit log if the caller's scope has caused it.
+pub(super) fn audit_if_denial(caller: &Caller, method: &str, error: &ApplyError) {
+    let reason = match error {
+        ApplyError::HiddenInode { ino } => {
+            let path = &caller.credential().scope.path;
+            format!("inode {ino} is outside of {path}")
+        }
+        error if error.is_denial() => error.to_string(),
+        _ => return,
+    };
+    audit::denial(caller, method, &RpcError::new(error.code(), reason));
+}

@@ -1,0 +1,141 @@
+//! Issues and verifies the capabilities with which clients use chunks.
+//!
+//! A client gets the capability for a chunk from a layout that it may read, or from the storage
+//! node that has stored the chunk for it. Capabilities never enter the Raft log.
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_common::{
+    ChunkId, ChunkRef, CredentialId,
+    commit::FileCommit,
+    credential::{Capability, Role},
+};
+use dfs_proto::{convert::NodeAddress, status::RpcError};
+use dfs_rpc::security::{Caller, CapabilityKeys, Grant};
+
+use super::MetaService;
+use crate::leader::reservations::table::MutationId;
+
+/// Lifetime of the capabilities in a layout. An open file stays readable for this long without the
+/// leader, and also after its permissions have changed.
+const READ_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+/// Lifetime of a write capability. Placements expire within seconds; the rest allows for slow links
+/// and clock steps.
+const WRITE_LIFETIME: Duration = Duration::from_secs(3600);
+/// Maximum number of chunks that are verified without yielding (about 1 ms), because Raft shares
+/// the runtime threads.
+const INLINE_CHUNKS_MAX: usize = 1000;
+
+/// Issues and verifies capabilities for the caller of one request.
+pub(super) struct CallerCapabilities {
+    keys: Arc<CapabilityKeys>,
+    holder: CredentialId,
+    role: Role,
+    now_ns: i64,
+}
+
+impl CallerCapabilities {
+    pub(super) fn new(service: &MetaService, caller: &Caller) -> Self {
+        Self {
+            keys: service.credentials.capability_keys(),
+            holder: caller.credential().id,
+            role: caller.credential().role,
+            now_ns: service.credentials.cluster_time_ns(),
+        }
+    }
+
+    /// Allows the caller to read `chunk` and to refer to it in a commit.
+    pub(super) fn issue_read(&self, chunk: ChunkId) -> Capability {
+        self.issue(Grant::Chunk(chunk), READ_LIFETIME)
+    }
+
+    /// Allows the caller to store chunks on `node`.
+    pub(super) fn issue_write(&self, node: &NodeAddress) -> Capability {
+        let grant = Grant::Write {
+            node: node.id,
+            address: &node.address,
+        };
+        self.issue(grant, WRITE_LIFETIME)
+    }
+
+    fn issue(&self, grant: Grant<'_>, lifetime: Duration) -> Capability {
+        let expires_ns = self.now_ns.saturating_add(lifetime.as_nanos() as i64);
+        self.keys.issue(self.holder, grant, expires_ns)
+    }
+
+    /// Checks that the caller may locate `chunk` or report one of its replicas. Storage nodes and
+    /// administrators may do so for any chunk.
+    pub(super) fn check_inquiry(
+        &self,
+        verb: &str,
+        chunk: ChunkId,
+        capability: &[u8],
+    ) -> Result<(), RpcError> {
+        if matches!(self.role, Role::Storage | Role::Admin) {
+            return Ok(());
+        }
+        self.verify(verb, chunk, Capability::from_wire(capability))
+    }
+
+    fn verify(&self, verb: &str, chunk: ChunkId, capability: Capability) -> Result<(), RpcError> {
+        self.keys
+            .verify(capability, self.holder, Grant::Chunk(chunk), self.now_ns)
+            .map_err(|error| error.into_rpc_error(&format!("{verb} chunk {chunk}")))
+    }
+}
+
+/// Checks that the caller wrote or may read every chunk of a commit, and removes the capabilities.
+pub(super) async fn authorize_commit(
+    service: &MetaService,
+    caller: &Caller,
+    id: MutationId,
+    files: &mut [FileCommit],
+) -> Result<(), RpcError> {
+    let Err(error) = verify_chunks(service, caller, files).await else {
+        return Ok(());
+    };
+    let is_applied = service
+        .raft
+        .read_linearizable(|state| {
+            let session = state.session(id.session);
+            session.is_some_and(|session| session.has_outcome(id.seq))
+        })
+        .await?;
+    if !is_applied {
+        return Err(error);
+    }
+    // A retry of an applied mutation must get the cached result, for which it needs no chunks.
+    files.iter_mut().for_each(|file| file.chunks.clear());
+    Ok(())
+}
+
+async fn verify_chunks(
+    service: &MetaService,
+    caller: &Caller,
+    files: &mut [FileCommit],
+) -> Result<(), RpcError> {
+    let capabilities = CallerCapabilities::new(service, caller);
+    let mut chunks: Vec<&mut ChunkRef> = Vec::new();
+    for file in files {
+        chunks.extend(&mut file.chunks);
+    }
+    for (batch_index, batch) in chunks.chunks_mut(INLINE_CHUNKS_MAX).enumerate() {
+        if batch_index > 0 {
+            tokio::task::yield_now().await;
+        }
+        for chunk in batch.iter_mut() {
+            let capability = std::mem::take(&mut chunk.capability);
+            capabilities.verify("commit", chunk.id, capability)?;
+        }
+        // A reader must not add false replicas to a chunk of another file: the real ones would then
+        // be deleted as excess.
+        service.raft.read_local(|state| {
+            for chunk in batch {
+                if state.chunk(chunk.id).is_some() {
+                    chunk.replicas.clear();
+                }
+            }
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,173 @@
+//! Join tokens, and their exchange for credentials.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use dfs_common::{ErrorCode, checksum::sha256, credential::Role};
+use dfs_proto::{
+    convert::security::{role, role_to_wire},
+    status::RpcError,
+    v1::{self, credential_service_client::CredentialServiceClient},
+};
+use prost::Message as _;
+use rcgen::{KeyPair, PublicKeyData as _};
+use tokio::time::Instant;
+
+use crate::{
+    backoff::BackoffPolicy,
+    leader::{LeaderClient, LeaderOptions},
+    security::{Credentials, Dialer, Fingerprint},
+    transport::check_address,
+};
+
+/// The start of every token, which makes a leaked one easy to search for.
+pub const TOKEN_PREFIX: &str = "dfs1-";
+/// Length of the checksum that detects a token that was copied incompletely.
+const CHECKSUM_BYTES: usize = 4;
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
+const BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(100),
+    max: Duration::from_secs(1),
+};
+
+/// The text is not a join token. The message does not repeat it, because most of it may be valid.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "cannot use the token: it is incomplete or mistyped; copy the whole line that `dfsctl token \
+     create` prints, starting with {TOKEN_PREFIX}"
+)]
+pub struct MalformedToken;
+
+/// The secret of a join token. The cluster stores only its hash.
+#[derive(Clone, PartialEq, Eq)]
+pub struct TokenSecret([u8; 16]);
+
+impl TokenSecret {
+    /// Generates a secret.
+    #[must_use]
+    pub fn random() -> Self {
+        Self(rand::random())
+    }
+
+    /// Returns the value of [`v1::TokenRecord::secret_sha256`].
+    #[must_use]
+    pub fn sha256(&self) -> [u8; 32] {
+        sha256(&self.0)
+    }
+}
+
+impl fmt::Debug for TokenSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenSecret(..)")
+    }
+}
+
+/// Everything that a machine needs to join a cluster, as one line of text.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct JoinToken {
+    /// `host:port` of the metadata nodes.
+    pub meta_addresses: Vec<String>,
+    /// The authority that must have certified these nodes.
+    pub authority: Fingerprint,
+    /// Proves to the cluster that an administrator has authorized the join.
+    pub secret: TokenSecret,
+    /// The role that the token grants. The cluster goes by its own record.
+    pub role: Role,
+}
+
+impl JoinToken {
+    /// Returns the text of the token. This is not `Display`, so that it is not logged by accident.
+    #[must_use]
+    pub fn reveal(&self) -> String {
+        let wire = v1::JoinToken {
+            meta_addresses: self.meta_addresses.clone(),
+            authority_fingerprint: Bytes::copy_from_slice(&self.authority),
+            secret: Bytes::copy_from_slice(&self.secret.0),
+            role: role_to_wire(self.role),
+        };
+        let mut bytes = wire.encode_to_vec();
+        let checksum = sha256(&bytes);
+        bytes.extend_from_slice(&checksum[..CHECKSUM_BYTES]);
+        format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    /// Generates a key and has the cluster certify it under `name`. The result is not saved yet.
+    ///
+    /// # Errors
+    /// `Unauthenticated` if the token is unknown, expired, revoked or from another cluster;
+    /// otherwise no leader responded within `timeout`.
+    pub async fn join(&self, name: &str, timeout: Duration) -> Result<Credentials, RpcError> {
+        let key = KeyPair::generate().map_err(|error| {
+            RpcError::new(ErrorCode::Io, format!("cannot generate a key: {error}"))
+        })?;
+        let request = v1::JoinRequest {
+            token_secret: Bytes::copy_from_slice(&self.secret.0),
+            public_key: key.subject_public_key_info().into(),
+            name: name.to_owned(),
+        };
+        let leader = LeaderClient::new(
+            &self.meta_addresses,
+            Dialer::anonymous(self.authority, Role::Meta),
+            LeaderOptions::new(RPC_TIMEOUT, BACKOFF),
+        )
+        .map_err(|error| RpcError::new(ErrorCode::InvalidArgument, error.to_string()))?;
+        let response = leader
+            .call(Instant::now() + timeout, |channel| {
+                let request = request.clone();
+                async move { CredentialServiceClient::new(channel).join(request).await }
+            })
+            .await?;
+        Credentials::from_join(key.serialize_der(), response)
+            .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))
+    }
+}
+
+impl FromStr for JoinToken {
+    type Err = MalformedToken;
+
+    fn from_str(text: &str) -> Result<Self, MalformedToken> {
+        let encoded = text.trim().strip_prefix(TOKEN_PREFIX);
+        let bytes = encoded
+            .and_then(|encoded| URL_SAFE_NO_PAD.decode(encoded).ok())
+            .ok_or(MalformedToken)?;
+        let (message, checksum) = bytes
+            .split_last_chunk::<CHECKSUM_BYTES>()
+            .ok_or(MalformedToken)?;
+        if !sha256(message).starts_with(checksum) {
+            return Err(MalformedToken);
+        }
+        let wire = v1::JoinToken::decode(message).map_err(|_| MalformedToken)?;
+        for address in &wire.meta_addresses {
+            check_address(address).map_err(|_| MalformedToken)?;
+        }
+        Ok(Self {
+            authority: wire.authority_fingerprint[..]
+                .try_into()
+                .map_err(|_| MalformedToken)?,
+            secret: TokenSecret(wire.secret[..].try_into().map_err(|_| MalformedToken)?),
+            role: role(wire.role).map_err(|_| MalformedToken)?,
+            meta_addresses: wire.meta_addresses,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_round_trips_and_damage_is_detected() {
+        let token = JoinToken {
+            meta_addresses: vec!["meta-1:4001".to_owned()],
+            authority: [7; 32],
+            secret: TokenSecret::random(),
+            role: Role::Storage,
+        };
+        let text = token.reveal();
+        assert_eq!(format!(" {text}\n").parse(), Ok(token));
+        for length in 0..text.len() {
+            assert_eq!(text[..length].parse::<JoinToken>(), Err(MalformedToken));
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Keeps the credentials of a process current by polling the metadata leader.
+//!
+//! The leader decides when certificates are renewed. The same response carries revocations, new
+//! authorities and new capability keys, so every process, including each metadata node, learns of
+//! them in the same way.
+
+use std::{convert::Infallible, time::Duration};
+
+use dfs_common::ErrorCode;
+use dfs_proto::{status::RpcError, v1::credential_service_client::CredentialServiceClient};
+use tokio::time::{Instant, sleep};
+
+use crate::{leader::LeaderClient, security::Credentials, sim_hooks::spawn_blocking};
+
+/// Interval between polls. Together with [`REFRESH_TIMEOUT`], it bounds the time until a revocation
+/// takes effect.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Polls the leader once, and applies and saves any change.
+///
+/// # Errors
+/// No leader responded within `timeout`, or it does not accept the credentials. A failure to save
+/// is only logged, because the process can continue with the credentials in its memory.
+pub async fn refresh(
+    credentials: &Credentials,
+    leader: &LeaderClient,
+    timeout: Duration,
+) -> Result<(), RpcError> {
+    let request = credentials.refresh_request();
+    let response = leader
+        .call(Instant::now() + timeout, |channel| {
+            let request = request.clone();
+            async move { CredentialServiceClient::new(channel).refresh(request).await }
+        })
+        .await?;
+    let has_changed = credentials
+        .apply(response)
+        .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
+    if has_changed {
+        write_back(credentials).await;
+    }
+    Ok(())
+}
+
+/// Renews the certificates of a metadata node if they have expired or are about to. It needs no
+/// leader, and does nothing for other roles.
+pub async fn renew_locally(credentials: &Credentials) {
+    match credentials.renew_locally() {
+        Ok(true) => write_back(credentials).await,
+        Ok(false) => {}
+        Err(error) => tracing::warn!(%error, "cannot renew the certificate"),
+    }
+}
+
+/// Calls [`refresh`] at once and then periodically, until the future is dropped. While the leader
+/// does not accept the credentials, it watches their file for the result of `dfsctl join`.
+pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Infallible {
+    let mut last_error = None;
+    loop {
+        renew_locally(credentials).await;
+        match refresh(credentials, leader, REFRESH_TIMEOUT).await {
+            Ok(()) => last_error = None,
+            // Outages are reported by the requests that they affect.
+            Err(error) if error.code.is_retryable() => {
+                tracing::debug!(%error, "cannot refresh the credentials");
+            }
+            Err(error) => {
+                if last_error.as_ref() != Some(&error) {
+                    tracing::warn!("cannot refresh the credentials: {}", error.message);
+                }
+                last_error = Some(error);
+                reload(credentials).await;
+            }
+        }
+        sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+async fn write_back(credentials: &Credentials) {
+    if credentials.path().is_none() {
+        return;
+    }
+    let credentials = credentials.clone();
+    if let Ok(Err(error)) = spawn_blocking(move || credentials.write_back()).await {
+        tracing::warn!("{error}; the renewal is lost when this process exits");
+    }
+}
+
+async fn reload(credentials: &Credentials) {
+    if credentials.path().is_none() {
+        return;
+    }
+    let reloading = credentials.clone();
+    match spawn_blocking(move || reloading.reload()).await {
+        Ok(Ok(true)) => tracing::info!("now using the credential {}", credentials.credential()),
+        Ok(Err(error)) => tracing::debug!(%error, "cannot reload the credentials"),
+        Ok(Ok(false)) | Err(_) => {}
+    }
+}

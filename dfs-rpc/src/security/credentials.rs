@@ -1,0 +1,451 @@
+//! The credentials of this process, which change while it runs.
+
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicI64, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use dfs_common::credential::{Credential, Role};
+use dfs_proto::v1;
+use parking_lot::{Mutex, RwLock};
+use rustls::{
+    pki_types::{CertificateDer, PrivatePkcs8KeyDer},
+    sign::CertifiedKey,
+};
+
+use super::{
+    AuthorityError, CapabilityKeys, CertificateIssuer, ConnectionCutoff, PeerIdentity,
+    credentials_file::{CredentialsError, CredentialsFile},
+    tls,
+    trust::{AuthenticationError, TrustStore},
+    wall_clock_ns,
+};
+
+/// A private key, its certificates and the trust bundle. Clones share the state, so a renewal
+/// applies to all connections that are made afterwards.
+#[derive(Clone)]
+pub struct Credentials {
+    shared: Arc<SharedCredentials>,
+}
+
+struct SharedCredentials {
+    /// `None` if the credentials exist only in memory.
+    path: Option<PathBuf>,
+    current: RwLock<Arc<VerifiedCredentials>>,
+    /// The leader's clock minus the local one, as of the last refresh.
+    clock_offset_ns: AtomicI64,
+    /// Established connections, which are closed when their peer is no longer trusted.
+    connections: Mutex<Vec<(Arc<PeerIdentity>, Weak<ConnectionCutoff>)>>,
+}
+
+/// A credentials file whose parts are known to belong together.
+struct VerifiedCredentials {
+    file: CredentialsFile,
+    identity: PeerIdentity,
+    certified_key: Arc<CertifiedKey>,
+    trust: TrustStore,
+    capability_keys: Arc<CapabilityKeys>,
+}
+
+impl VerifiedCredentials {
+    fn new(file: CredentialsFile) -> Result<Self, &'static str> {
+        let authorities = file.bundle.authorities.iter();
+        let trust = TrustStore::new(
+            authorities.map(|authority| &authority.certificate[..]),
+            &file.bundle.revoked,
+        )
+        .map_err(|_| "the certificate of an authority is damaged")?;
+        let chain = file.certificate_chain();
+        let identity = trust
+            .identify(&chain)
+            .map_err(|_| "it has no certificate from a trusted authority")?;
+        let key = PrivatePkcs8KeyDer::from(file.private_key.clone());
+        let certified_key = CertifiedKey::from_der(chain, key.into(), tls::provider())
+            .map_err(|_| "the private key does not belong to the certificate")?;
+        Ok(Self {
+            capability_keys: Arc::new(CapabilityKeys::new(&file.bundle.capability_keys)),
+            certified_key: Arc::new(certified_key),
+            file,
+            identity,
+            trust,
+        })
+    }
+
+    fn read(path: &Path) -> Result<Self, CredentialsError> {
+        Self::new(CredentialsFile::read(path)?).map_err(|reason| CredentialsError::Malformed {
+            path: path.to_owned(),
+            reason,
+        })
+    }
+}
+
+impl Credentials {
+    /// Reads a credentials file, to which renewals are written back. Blocks.
+    ///
+    /// Expired credentials are accepted here, because the file may be replaced while the process
+    /// runs.
+    ///
+    /// # Errors
+    /// The file is unreadable or damaged.
+    pub fn load(path: &Path) -> Result<Self, CredentialsError> {
+        // A daemon changes its working directory.
+        let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        Ok(Self::new(Some(absolute), VerifiedCredentials::read(path)?))
+    }
+
+    /// Like [`Credentials::load`], for a server that needs a particular role.
+    ///
+    /// # Errors
+    /// The file is unreadable or damaged, or has another role.
+    pub fn load_for(role: Role, path: &Path) -> Result<Self, CredentialsError> {
+        let credentials = Self::load(path)?;
+        let found = credentials.credential().role;
+        if found != role {
+            return Err(CredentialsError::WrongRole {
+                path: path.to_owned(),
+                found,
+                needed: role,
+            });
+        }
+        Ok(credentials)
+    }
+
+    pub(super) fn in_memory(file: CredentialsFile) -> Result<Self, CredentialsError> {
+        let verified = VerifiedCredentials::new(file).map_err(CredentialsError::Inconsistent)?;
+        Ok(Self::new(None, verified))
+    }
+
+    /// Combines a private key (PKCS #8) with the response to its `Join` request.
+    pub(crate) fn from_join(
+        private_key: Vec<u8>,
+        response: v1::JoinResponse,
+    ) -> Result<Self, CredentialsError> {
+        Self::in_memory(CredentialsFile {
+            private_key,
+            certificates: response.certificates,
+            bundle: response.bundle.unwrap_or_default(),
+            meta_addresses: response.meta_addresses,
+        })
+    }
+
+    fn new(path: Option<PathBuf>, verified: VerifiedCredentials) -> Self {
+        Self {
+            shared: Arc::new(SharedCredentials {
+                path,
+                current: RwLock::new(Arc::new(verified)),
+                clock_offset_ns: AtomicI64::new(0),
+                connections: Mutex::default(),
+            }),
+        }
+    }
+
+    /// Writes the credentials to `path` atomically and durably. A new file gets mode 0600, and an
+    /// existing one keeps its owner. Blocks.
+    ///
+    /// # Errors
+    /// The directory does not exist or is not writable.
+    pub fn save(&self, path: &Path) -> Result<(), CredentialsError> {
+        self.current().file.write(path)
+    }
+
+    /// Returns the file that the credentials were loaded from.
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
+        self.shared.path.as_deref()
+    }
+
+    /// Returns the subject of the certificates. Its id changes if the machine joins again.
+    #[must_use]
+    pub fn credential(&self) -> Credential {
+        self.current().identity.credential.clone()
+    }
+
+    /// Returns the expiry of the certificates, in nanoseconds since the Unix epoch.
+    #[must_use]
+    pub fn expires_ns(&self) -> i64 {
+        self.current().identity.expires_ns
+    }
+
+    /// Returns the addresses of the metadata nodes as of the last refresh; possibly none.
+    #[must_use]
+    pub fn meta_addresses(&self) -> Vec<String> {
+        self.current().file.meta_addresses.clone()
+    }
+
+    /// Returns the trust bundle. That of a metadata node contains the keys of the authorities.
+    #[must_use]
+    pub fn trust_bundle(&self) -> v1::TrustBundle {
+        self.current().file.bundle.clone()
+    }
+
+    /// Returns the current capability keys. Only metadata and storage nodes have any.
+    #[must_use]
+    pub fn capability_keys(&self) -> Arc<CapabilityKeys> {
+        self.current().capability_keys.clone()
+    }
+
+    /// Estimates the leader's clock, in nanoseconds since the Unix epoch. Certificates and
+    /// capabilities expire in this time, so the skew of the local clock does not matter.
+    #[must_use]
+    pub fn cluster_time_ns(&self) -> i64 {
+        wall_clock_ns().saturating_add(self.shared.clock_offset_ns.load(Ordering::Relaxed))
+    }
+
+    fn current(&self) -> Arc<VerifiedCredentials> {
+        self.shared.current.read().clone()
+    }
+
+    pub(super) fn certified_key(&self) -> Arc<CertifiedKey> {
+        self.current().certified_key.clone()
+    }
+
+    pub(super) fn authenticate(
+        &self,
+        presented: &[CertificateDer<'_>],
+    ) -> Result<PeerIdentity, AuthenticationError> {
+        let current = self.current();
+        current
+            .trust
+            .authenticate(presented, self.cluster_time_ns())
+    }
+
+    /// Closes a connection as soon as `peer` is revoked or its authority is retired.
+    pub(super) fn supervise(&self, peer: Arc<PeerIdentity>, cutoff: &Arc<ConnectionCutoff>) {
+        let mut connections = self.shared.connections.lock();
+        // The bundle may have changed since the peer was authenticated.
+        if !self.current().trust.still_trusts(&peer) {
+            cutoff.cut();
+            return;
+        }
+        // Pruning only before the vector grows takes amortized constant time.
+        if connections.len() == connections.capacity() {
+            connections.retain(|(_, cutoff)| cutoff.strong_count() > 0);
+        }
+        connections.push((peer, Arc::downgrade(cutoff)));
+    }
+
+    fn install(&self, verified: VerifiedCredentials) {
+        let verified = Arc::new(verified);
+        let connections = self.shared.connections.lock();
+        *self.shared.current.write() = verified.clone();
+        for (peer, cutoff) in connections.iter() {
+            if !verified.trust.still_trusts(peer)
+                && let Some(cutoff) = cutoff.upgrade()
+            {
+                cutoff.cut();
+            }
+        }
+    }
+
+    /// Describes the current state to the leader.
+    pub(crate) fn refresh_request(&self) -> v1::RefreshRequest {
+        let current = self.current();
+        let signed_by = current.identity.signed_by.iter();
+        v1::RefreshRequest {
+            bundle_version: current.file.bundle.version,
+            expires_ns: current.identity.expires_ns,
+            signed_by: signed_by.map(|id| Bytes::copy_from_slice(id)).collect(),
+        }
+    }
+
+    /// Applies the leader's response, and returns whether the file must be rewritten.
+    pub(crate) fn apply(&self, response: v1::RefreshResponse) -> Result<bool, CredentialsError> {
+        let offset_ns = response.now_ns.saturating_sub(wall_clock_ns());
+        self.shared
+            .clock_offset_ns
+            .store(offset_ns, Ordering::Relaxed);
+        let current = self.current();
+        let mut file = current.file.clone();
+        if !response.certificates.is_empty() {
+            file.certificates = response.certificates;
+        }
+        if let Some(bundle) = response.bundle {
+            file.bundle = bundle;
+        }
+        if !response.meta_addresses.is_empty() {
+            file.meta_addresses = response.meta_addresses;
+        }
+        if file == current.file {
+            return Ok(false);
+        }
+        self.install(VerifiedCredentials::new(file).map_err(CredentialsError::Inconsistent)?);
+        Ok(true)
+    }
+
+    /// Renews a metadata node's certificates with its own copy of the authority if the leader has
+    /// not done so in time. Otherwise a cluster that was off for too long could never elect a leader.
+    /// Returns whether the file must be rewritten.
+    pub(crate) fn renew_locally(&self) -> Result<bool, AuthorityError> {
+        let current = self.current();
+        let identity = &current.identity;
+        let now_ns = self.cluster_time_ns();
+        let remaining_s = identity.expires_ns.saturating_sub(now_ns) / 1_000_000_000;
+        let is_due =
+            remaining_s.max(0).unsigned_abs() <= current.file.bundle.certificate_lifetime_s / 3;
+        if identity.credential.role != Role::Meta || !is_due {
+            return Ok(false);
+        }
+        let issuer = CertificateIssuer::from_bundle(current.file.bundle.clone())?;
+        let file = CredentialsFile {
+            certificates: issuer.sign(&identity.credential, &identity.public_key, now_ns)?,
+            ..current.file.clone()
+        };
+        let verified = VerifiedCredentials::new(file).map_err(CredentialsError::Inconsistent);
+        self.install(verified.map_err(Box::new)?);
+        Ok(true)
+    }
+
+    /// Writes a renewal back, unless `dfsctl join` has put another credential into the file. Blocks.
+    ///
+    /// # Errors
+    /// The file cannot be read or replaced.
+    pub fn write_back(&self) -> Result<(), CredentialsError> {
+        let Some(path) = self.path() else {
+            return Ok(());
+        };
+        let current = self.current();
+        let stored = CredentialsFile::read(path)?;
+        if stored.private_key != current.file.private_key || stored == current.file {
+            return Ok(());
+        }
+        current.file.write(path)
+    }
+
+    /// Adopts the content of the file if it is a later renewal, or a new credential with the same
+    /// role and scope. Returns whether it did. Blocks.
+    pub(crate) fn reload(&self) -> Result<bool, CredentialsError> {
+        let Some(path) = self.path() else {
+            return Ok(false);
+        };
+        let stored = VerifiedCredentials::read(path)?;
+        let current = self.current();
+        let old = &current.identity.credential;
+        let new = &stored.identity.credential;
+        let is_newer = new.id != old.id || stored.identity.expires_ns > current.identity.expires_ns;
+        if !is_newer || new.role != old.role || new.scope != old.scope {
+            return Ok(false);
+        }
+        let is_other_credential = new.id != old.id;
+        self.install(stored);
+        if is_other_credential {
+            // Their peers would keep attributing requests to the former credential.
+            let connections = self.shared.connections.lock();
+            let open = connections
+                .iter()
+                .filter_map(|(_, cutoff)| cutoff.upgrade());
+            open.for_each(|cutoff| cutoff.cut());
+        }
+        Ok(true)
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials")
+            .field("credential", &self.current().identity.credential)
+            .field("path", &self.shared.path)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
+
+    use dfs_common::credential::AccessScope;
+
+    use super::*;
+
+    fn issue(issuer: &CertificateIssuer, role: Role) -> Credentials {
+        let addresses = vec!["a:1".to_owned(), "b:2".to_owned()];
+        issuer
+            .issue("node", role, AccessScope::default(), addresses)
+            .expect("issued")
+    }
+
+    fn issuer(lifetime_s: u64) -> CertificateIssuer {
+        CertificateIssuer::generate(Duration::from_secs(lifetime_s)).expect("generated")
+    }
+
+    #[test]
+    fn file_round_trips_and_is_private() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("credentials.pem");
+        let issued = issue(&issuer(60), Role::Storage);
+        issued.save(&path).expect("saved");
+        let mode = fs::metadata(&path).expect("exists").permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        let loaded = Credentials::load_for(Role::Storage, &path).expect("loaded");
+        assert!(loaded.current().file == issued.current().file);
+        let error = Credentials::load_for(Role::Meta, &path).expect_err("another role");
+        assert!(error.to_string().contains("--role meta"), "{error}");
+    }
+
+    #[test]
+    fn renewal_does_not_overwrite_a_new_credential() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("credentials.pem");
+        let issuer = issuer(60);
+        issue(&issuer, Role::Client).save(&path).expect("saved");
+        let running = Credentials::load(&path).expect("loaded");
+        let joined = issue(&issuer, Role::Client);
+        joined.save(&path).expect("saved");
+
+        running.write_back().expect("nothing to write");
+        assert!(running.reload().expect("readable"));
+        assert_eq!(running.credential(), joined.credential());
+
+        issue(&issuer, Role::Admin).save(&path).expect("saved");
+        assert!(!running.reload().expect("readable"), "the role differs");
+    }
+
+    #[test]
+    fn only_a_metadata_node_renews_by_itself() {
+        let issuer = issuer(60);
+        for (role, renews) in [(Role::Meta, true), (Role::Storage, false)] {
+            let credentials = issue(&issuer, role);
+            assert!(!credentials.renew_locally().expect("not due"));
+            let much_later = v1::RefreshResponse {
+                now_ns: wall_clock_ns() + 3_600_000_000_000,
+                ..v1::RefreshResponse::default()
+            };
+            credentials.apply(much_later).expect("applied");
+            assert_eq!(credentials.renew_locally().expect("signed"), renews);
+            let is_valid = credentials.expires_ns() > credentials.cluster_time_ns();
+            assert_eq!(is_valid, renews);
+        }
+    }
+
+    #[test]
+    fn forged_first_certificate_does_not_borrow_a_real_one() {
+        let ours = issuer(60);
+        let client = issue(&ours, Role::Client);
+        let real = client.current().file.certificate_chain();
+        assert!(client.authenticate(&real).is_ok());
+
+        // The real certificate of another key follows a certificate for the attacker's key.
+        let forger = issuer(60);
+        let mut presented = issue(&forger, Role::Client)
+            .current()
+            .file
+            .certificate_chain();
+        presented.extend(real.clone());
+        assert!(client.authenticate(&presented).is_err());
+
+        // The attacker's own real certificate follows one that claims a higher role.
+        let promoted = Credential {
+            role: Role::Admin,
+            ..client.credential()
+        };
+        let public_key = &client.current().identity.public_key;
+        let forged = forger.sign(&promoted, public_key, wall_clock_ns());
+        let mut presented = vec![CertificateDer::from(forged.expect("signed")[0].to_vec())];
+        presented.extend(real);
+        assert!(client.authenticate(&presented).is_err());
+    }
+}

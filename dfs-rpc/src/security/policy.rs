@@ -1,0 +1,89 @@
+//! The role table: which roles may call which RPC. An RPC that is not listed is denied.
+//!
+//! The table is the first of two checks. The handlers then apply the caller's
+//! [`AccessScope`](dfs_common::credential::AccessScope) and capabilities.
+
+use dfs_common::credential::Role::{self, Admin, Client, Meta, Storage};
+
+/// The callers that an RPC accepts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Access {
+    /// Anyone, even without a certificate.
+    Anonymous,
+    /// Credentials with one of these roles.
+    Roles(&'static [Role]),
+}
+
+const FILE_USERS: Access = Access::Roles(&[Client, Admin]);
+const ADMINS: Access = Access::Roles(&[Admin]);
+const META_NODES: Access = Access::Roles(&[Meta]);
+const STORAGE_NODES: Access = Access::Roles(&[Storage]);
+
+/// Returns who may call the RPC with the HTTP path `path`, or `None` if nobody may.
+#[must_use]
+pub fn access(path: &str) -> Option<Access> {
+    let (service, method) = path.strip_prefix("/dfs.v1.")?.split_once('/')?;
+    Some(match (service, method) {
+        ("CredentialService", "Join") => Access::Anonymous,
+        ("CredentialService", "Refresh") => Access::Roles(Role::ALL),
+
+        (
+            "MetadataService",
+            "OpenSession" | "RenewSession" | "CloseSession" | "Lookup" | "GetAttr" | "ReadDir"
+            | "ReadLink" | "GetXattr" | "ListXattr" | "StatFs" | "Watch" | "Mutate" | "Lock"
+            | "ReserveName" | "Abandon" | "GetLayout" | "AllocateChunks" | "ListFiles",
+        )
+        | ("AdminService", "ListTrash") => FILE_USERS,
+        ("MetadataService", "GetChunkLocations" | "ReportCorruption") => {
+            Access::Roles(&[Client, Admin, Storage])
+        }
+        (
+            "MetadataService",
+            "RegisterNode" | "DeregisterNode" | "NodeStarting" | "Heartbeat" | "ReportRepairResult",
+        ) => STORAGE_NODES,
+
+        // A metadata node that has joined adds itself to the Raft group.
+        ("AdminService", "AddMetaNode") => Access::Roles(&[Admin, Meta]),
+        (
+            "AdminService",
+            "ClusterStatus" | "MetaStatus" | "TriggerSnapshot" | "EmptyTrash" | "TrashRetention"
+            | "RepairStatus" | "RepairQueue" | "RepairNow" | "SetRepairLimits" | "SetReplication"
+            | "FileUsers" | "ListEvents" | "RemoveMetaNode" | "TransferLeader" | "Backup"
+            | "ScrubStatus" | "ControlScrub" | "FinishRestore" | "ChangeNode" | "Rebalance",
+        )
+        | (
+            "SecurityService",
+            "CreateToken" | "ListTokens" | "RevokeToken" | "ListCredentials" | "RevokeCredential"
+            | "ListAuthorities" | "AddAuthority" | "RetireAuthorities" | "ListClients"
+            | "EvictClient",
+        ) => ADMINS,
+
+        (
+            "RaftService",
+            "AppendEntries" | "Heartbeat" | "PreVote" | "Vote" | "TransferLeader"
+            | "InstallSnapshot" | "Handshake",
+        ) => META_NODES,
+
+        ("StorageService", "PutChunk" | "StatChunks") => FILE_USERS,
+        ("StorageService", "GetChunk") => Access::Roles(&[Client, Admin, Storage]),
+        ("StorageService", "VerifyChunk") => Access::Roles(&[Admin, Storage]),
+        ("StorageService", "DeleteChunk" | "NodeStatus") => ADMINS,
+        ("ReplicationService", "ReplicateChunk") => STORAGE_NODES,
+
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_rpc_is_listed_and_only_join_is_anonymous() {
+        for path in dfs_proto::METHODS {
+            let access = access(path).unwrap_or_else(|| panic!("{path} is not in the role table"));
+            assert_eq!(access == Access::Anonymous, path.ends_with("/Join"));
+        }
+        assert_eq!(access("/dfs.v1.AdminService/Unknown"), None);
+    }
+}

@@ -1,0 +1,221 @@
+//! The server layer that applies the role table and bounds the memory of a client's requests.
+
+use std::{
+    future::{Ready, ready},
+    net::SocketAddr,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use dfs_common::{ErrorCode, credential::Role};
+use dfs_proto::status::RpcError;
+use futures::{
+    TryFutureExt as _,
+    future::{Either, MapOk},
+};
+use http::{Request, Response};
+use http_body::Frame;
+use tonic::{Status, body::Body};
+use tower::{Layer, Service};
+
+use crate::{
+    security::{
+        Caller, audit,
+        policy::{self, Access},
+    },
+    stall_timeout::TrafficCounter,
+    stream::error_response,
+};
+
+/// Bytes of incompletely received messages per client credential. Chunk uploads do not count,
+/// because a storage node has its own budget for them.
+const REQUEST_BYTES_PER_CLIENT: usize = 256 << 20;
+const PUT_CHUNK: &str = "/dfs.v1.StorageService/PutChunk";
+/// Longer method names are truncated in the audit log.
+const METHOD_CHARS_MAX: usize = 80;
+
+/// The facts about an accepted connection that its requests need.
+#[derive(Clone, Debug)]
+pub struct ConnectionInfo {
+    pub(super) traffic: TrafficCounter,
+    pub(super) peer: Arc<ConnectionPeer>,
+}
+
+#[derive(Debug)]
+pub(super) enum ConnectionPeer {
+    Authenticated {
+        caller: Caller,
+        /// Shared by all connections of the credential.
+        request_bytes: Arc<AtomicUsize>,
+    },
+    Unauthenticated {
+        address: Option<SocketAddr>,
+        reason: RpcError,
+    },
+}
+
+/// The source address of a `Join` request, which has no [`Caller`]; in its extensions.
+#[derive(Clone, Copy, Debug)]
+pub struct SourceAddress(pub Option<SocketAddr>);
+
+/// A server layer that rejects requests unless the [role table](policy) allows them. It adds the
+/// [`Caller`] and the connection's [`TrafficCounter`] to the extensions of the others.
+#[derive(Clone, Copy, Debug)]
+pub struct AuthorizationLayer;
+
+impl<S> Layer<S> for AuthorizationLayer {
+    type Service = AuthorizationService<S>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        AuthorizationService { inner }
+    }
+}
+
+/// The service created by [`AuthorizationLayer`].
+#[derive(Clone, Debug)]
+pub struct AuthorizationService<S> {
+    inner: S,
+}
+
+type BoxBodyFn<B> = fn(Response<B>) -> Response<Body>;
+
+impl<S, B> Service<Request<Body>> for AuthorizationService<S>
+where
+    S: Service<Request<Body>, Response = Response<B>>,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Either<MapOk<S::Future, BoxBodyFn<B>>, Ready<Result<Response<Body>, S::Error>>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        match authorize(request) {
+            Ok(request) => {
+                let box_body: BoxBodyFn<B> = |response| response.map(Body::new);
+                Either::Left(self.inner.call(request).map_ok(box_body))
+            }
+            Err(error) => Either::Right(ready(Ok(error_response(error)))),
+        }
+    }
+}
+
+fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
+    let Some(connection) = request.extensions_mut().remove::<ConnectionInfo>() else {
+        return Err(ErrorCode::Unauthenticated.into());
+    };
+    let path = request.uri().path();
+    let access = policy::access(path);
+    let (caller, request_bytes) = match &*connection.peer {
+        ConnectionPeer::Authenticated {
+            caller,
+            request_bytes,
+        } => (caller, request_bytes),
+        ConnectionPeer::Unauthenticated { address, .. } if access == Some(Access::Anonymous) => {
+            request.extensions_mut().insert(SourceAddress(*address));
+            return Ok(request);
+        }
+        ConnectionPeer::Unauthenticated { address, reason } => {
+            let address = address.map(|address| address.ip());
+            audit::anonymous_denial(address, &method_name(path), reason);
+            return Err(reason.clone());
+        }
+    };
+    let role = caller.credential().role;
+    if let Err(error) = check_role(caller, path, access) {
+        audit::denial(caller, &method_name(path), &error);
+        return Err(error);
+    }
+    let is_metered = role == Role::Client && path != PUT_CHUNK;
+    let extensions = request.extensions_mut();
+    if access == Some(Access::Anonymous) {
+        extensions.insert(SourceAddress(caller.address()));
+    }
+    extensions.insert(caller.clone());
+    extensions.insert(connection.traffic);
+    if !is_metered {
+        return Ok(request);
+    }
+    Ok(request.map(|inner| {
+        Body::new(MeteredBody {
+            inner,
+            total: request_bytes.clone(),
+            charged: 0,
+        })
+    }))
+}
+
+fn check_role(caller: &Caller, path: &str, access: Option<Access>) -> Result<(), RpcError> {
+    let credential = caller.credential();
+    match access {
+        Some(Access::Anonymous) => Ok(()),
+        Some(Access::Roles(roles)) if roles.contains(&credential.role) => Ok(()),
+        Some(Access::Roles(roles)) => {
+            let roles: Vec<String> = roles.iter().map(Role::to_string).collect();
+            let message = format!(
+                "{credential} may not call {}; use --credentials with the role {}",
+                method_name(path),
+                roles.join(" or ")
+            );
+            Err(RpcError::new(ErrorCode::PermissionDenied, message))
+        }
+        None => {
+            let message = format!("the server does not implement {}", method_name(path));
+            Err(RpcError::new(ErrorCode::Incompatible, message))
+        }
+    }
+}
+
+fn method_name(path: &str) -> String {
+    let name = path.strip_prefix("/dfs.v1.").unwrap_or(path);
+    name.chars().take(METHOD_CHARS_MAX).collect()
+}
+
+/// A request body whose bytes count against [`REQUEST_BYTES_PER_CLIENT`] until it is dropped.
+struct MeteredBody {
+    inner: Body,
+    total: Arc<AtomicUsize>,
+    charged: usize,
+}
+
+impl http_body::Body for MeteredBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = std::task::ready!(Pin::new(&mut self.inner).poll_frame(cx));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+        {
+            self.charged += data.len();
+            if self.total.fetch_add(data.len(), Ordering::Relaxed) > REQUEST_BYTES_PER_CLIENT {
+                let message = "the credential has too many large requests in progress";
+                let error = RpcError::new(ErrorCode::Overloaded, message);
+                return Poll::Ready(Some(Err(error.into())));
+            }
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+}
+
+impl Drop for MeteredBody {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.charged, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,243 @@
+use std::task::Waker;
+
+use dfs_common::credential::{AccessScope, Credential, Role};
+use dfs_proto::v1::{
+    self,
+    credential_service_client::CredentialServiceClient,
+    credential_service_server::{CredentialService, CredentialServiceServer},
+};
+use tokio_stream::Stream as _;
+use tonic::{Request, Response, Status};
+
+use super::*;
+use crate::{
+    security::{CertificateIssuer, bundle_for, generate_authority, wall_clock_ns},
+    with_timeout,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+const LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Responds to `Refresh` with the caller's name and key.
+struct EchoService;
+
+#[tonic::async_trait]
+impl CredentialService for EchoService {
+    async fn join(
+        &self,
+        _: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
+        Ok(Response::new(v1::JoinResponse::default()))
+    }
+
+    async fn refresh(
+        &self,
+        request: Request<v1::RefreshRequest>,
+    ) -> Result<Response<v1::RefreshResponse>, Status> {
+        let caller = Caller::of(request.extensions())?;
+        Ok(Response::new(v1::RefreshResponse {
+            meta_addresses: vec![caller.credential().name.clone()],
+            certificates: vec![caller.public_key().to_vec().into()],
+            ..v1::RefreshResponse::default()
+        }))
+    }
+}
+
+fn issuer() -> CertificateIssuer {
+    CertificateIssuer::generate(LIFETIME).expect("generated")
+}
+
+fn issue(issuer: &CertificateIssuer, role: Role) -> Credentials {
+    let issued = issuer.issue(&role.to_string(), role, AccessScope::default(), Vec::new());
+    issued.expect("issued")
+}
+
+async fn serve(credentials: &Credentials, encryption: DataEncryption) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let router = server().add_service(CredentialServiceServer::new(EchoService));
+    tokio::spawn(router.serve_with_incoming(incoming(listener, credentials, encryption)));
+    address
+}
+
+fn dial(address: &str, dialer: &Dialer) -> CredentialServiceClient<Channel> {
+    CredentialServiceClient::new(connect(address, dialer, TIMEOUT).expect("a valid address"))
+}
+
+/// Calls the server. Like every real client, it retries on a connection that was closed.
+async fn echo(
+    client: &mut CredentialServiceClient<Channel>,
+) -> Result<v1::RefreshResponse, RpcError> {
+    for _ in 0..3 {
+        match with_timeout(TIMEOUT, client.refresh(v1::RefreshRequest::default())).await {
+            Err(error) if error.code.is_retryable() => {}
+            result => return result,
+        }
+    }
+    panic!("the server is unreachable");
+}
+
+async fn rejection(client: &mut CredentialServiceClient<Channel>) -> String {
+    let error = echo(client).await.expect_err("rejected");
+    assert_eq!(error.code, ErrorCode::Unauthenticated, "{error}");
+    error.message
+}
+
+/// Gives `credentials` what the leader would: the issuer's bundle, and `certificates` if any.
+fn update(credentials: &Credentials, issuer: &CertificateIssuer, certificates: Vec<bytes::Bytes>) {
+    let response = v1::RefreshResponse {
+        certificates,
+        bundle: Some(bundle_for(credentials.credential().role, issuer.bundle())),
+        meta_addresses: Vec::new(),
+        now_ns: wall_clock_ns(),
+    };
+    credentials.apply(response).expect("consistent");
+}
+
+/// Renews `credentials` as of `now_ns`.
+async fn renew(credentials: &Credentials, issuer: &CertificateIssuer, now_ns: i64) {
+    let address = serve(&issue(issuer, Role::Meta), DataEncryption::On).await;
+    let response = echo(&mut dial(&address, &Dialer::to_meta(credentials))).await;
+    let public_key = &response.expect("authenticated").certificates[0];
+    let credential: Credential = credentials.credential();
+    let certificates = issuer.sign(&credential, public_key, now_ns);
+    update(credentials, issuer, certificates.expect("signed"));
+}
+
+#[tokio::test]
+async fn caller_is_identified_with_and_without_encryption() {
+    let issuer = issuer();
+    for encryption in [DataEncryption::On, DataEncryption::Off] {
+        let address = serve(&issue(&issuer, Role::Storage), encryption).await;
+        let dialer = Dialer::to_storage(&issue(&issuer, Role::Client));
+        let response = echo(&mut dial(&address, &dialer)).await.expect("accepted");
+        assert_eq!(response.meta_addresses, ["client"]);
+    }
+}
+
+#[tokio::test]
+async fn server_of_another_cluster_or_role_is_rejected() {
+    let ours = issuer();
+    let dialer = Dialer::to_meta(&issue(&ours, Role::Client));
+    let foreign = serve(&issue(&issuer(), Role::Meta), DataEncryption::On).await;
+    let message = rejection(&mut dial(&foreign, &dialer)).await;
+    assert!(message.contains("another cluster"), "{message}");
+    let impostor = serve(&issue(&ours, Role::Client), DataEncryption::On).await;
+    let message = rejection(&mut dial(&impostor, &dialer)).await;
+    assert!(message.contains("it is client"), "{message}");
+}
+
+#[tokio::test]
+async fn anonymous_client_can_only_join_the_pinned_cluster() {
+    let issuer = issuer();
+    let address = serve(&issue(&issuer, Role::Meta), DataEncryption::On).await;
+    let pinned = Dialer::anonymous(issuer.fingerprints()[0], Role::Meta);
+    let mut client = dial(&address, &pinned);
+    client.join(v1::JoinRequest::default()).await.expect("open");
+    assert!(rejection(&mut client).await.contains("no certificate"));
+    let mut misled = dial(&address, &Dialer::anonymous([0; 32], Role::Meta));
+    assert!(rejection(&mut misled).await.contains("another cluster"));
+}
+
+#[tokio::test]
+async fn expired_certificate_is_named_in_the_error() {
+    let issuer = issuer();
+    let client = issue(&issuer, Role::Client);
+    renew(&client, &issuer, wall_clock_ns() / 2).await;
+    let address = serve(&issue(&issuer, Role::Meta), DataEncryption::On).await;
+    let message = rejection(&mut dial(&address, &Dialer::to_meta(&client))).await;
+    assert!(message.contains("expired at"), "{message}");
+    assert!(message.contains("dfsctl join"), "{message}");
+}
+
+#[tokio::test]
+async fn revocation_closes_an_established_connection() {
+    let issuer = issuer();
+    let server = issue(&issuer, Role::Meta);
+    let victim = issue(&issuer, Role::Client);
+    let address = serve(&server, DataEncryption::On).await;
+    let mut client = dial(&address, &Dialer::to_meta(&victim));
+    echo(&mut client).await.expect("accepted");
+
+    let mut bundle = issuer.bundle().clone();
+    bundle.revoked = vec![victim.credential().id.as_bytes().to_vec().into()];
+    let issuer = CertificateIssuer::from_bundle(bundle).expect("complete");
+    update(&server, &issuer, Vec::new());
+    assert!(rejection(&mut client).await.contains("revoked"));
+}
+
+#[tokio::test]
+async fn rotation_locks_out_only_peers_that_missed_it() {
+    let old = issuer();
+    let server = issue(&old, Role::Meta);
+    let renewed = issue(&old, Role::Client);
+    let outdated = issue(&old, Role::Client);
+    let address = serve(&server, DataEncryption::On).await;
+
+    let mut bundle = old.bundle().clone();
+    let authority = generate_authority().expect("generated");
+    bundle.authorities.push(authority);
+    let both = CertificateIssuer::from_bundle(bundle.clone()).expect("complete");
+    renew(&renewed, &both, wall_clock_ns()).await;
+    let mut renewed_client = dial(&address, &Dialer::to_meta(&renewed));
+    echo(&mut renewed_client)
+        .await
+        .expect("the server is behind");
+    renew(&server, &both, wall_clock_ns()).await;
+    let mut outdated_client = dial(&address, &Dialer::to_meta(&outdated));
+    echo(&mut outdated_client)
+        .await
+        .expect("the client is behind");
+
+    bundle.authorities.remove(0);
+    let new = CertificateIssuer::from_bundle(bundle).expect("complete");
+    renew(&server, &new, wall_clock_ns()).await;
+    echo(&mut renewed_client).await.expect("it has both");
+    assert!(rejection(&mut outdated_client).await.contains("retired"));
+}
+
+#[tokio::test]
+async fn accept_pauses_when_out_of_descriptors() {
+    let fails = |errno| Err(io::Error::from_raw_os_error(errno));
+    let accepted = [fails(libc::ECONNABORTED), fails(libc::EMFILE), Ok(7)];
+    let mut accepted = Box::pin(throttle_on_exhaustion(tokio_stream::iter(accepted)));
+    let mut next = || {
+        accepted
+            .as_mut()
+            .poll_next(&mut Context::from_waker(Waker::noop()))
+    };
+    assert!(next().is_ready(), "only that connection failed");
+    assert!(next().is_pending(), "the next attempt would fail too");
+    accepted
+        .next()
+        .await
+        .expect("accept is retried")
+        .expect_err("accept fails");
+    assert_eq!(
+        accepted
+            .next()
+            .await
+            .expect("accept is retried")
+            .expect("accepted"),
+        7
+    );
+}
+
+#[test]
+fn addresses_are_checked() {
+    for good in ["127.0.0.1:4001", "meta-1:1", "[::1]:4001"] {
+        assert!(check_address(good).is_ok(), "{good}");
+    }
+    for bad in [
+        "",
+        "host",
+        "host:",
+        "host:0",
+        ":1",
+        "host:99999",
+        "http://h:1",
+        "a b:1",
+    ] {
+        assert!(check_address(bad).is_err(), "{bad}");
+    }
+}

@@ -1,0 +1,197 @@
+//! Authorization of chunk requests, and the limit on one credential's concurrent requests.
+//!
+//! The role table has already admitted the caller. Clients and administrators must also present
+//! [capabilities](dfs_rpc::security::CapabilityKeys), which this node verifies without asking the
+//! leader.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
+
+use dfs_common::{
+    ChunkId, CredentialId, ErrorCode, NodeId,
+    credential::{Capability, Role},
+};
+use dfs_proto::{status::RpcError, v1::PutChunkHeader};
+use dfs_rpc::security::{Caller, CapabilityError, Grant, audit};
+use parking_lot::Mutex;
+
+use crate::{engine::ChunkInfo, node::StorageNode};
+
+/// Maximum number of concurrent uploads and reads per credential. Outside the memory budgets, each
+/// may hold a header, a 64 KiB buffer and a file descriptor.
+const REQUESTS_PER_CREDENTIAL: usize = 1024;
+
+/// The sender of a chunk request.
+#[derive(Debug)]
+pub(crate) enum Requester {
+    /// This node or another storage node, which needs no capability.
+    StorageNode,
+    /// A client or an administrator.
+    User(Caller),
+}
+
+impl Requester {
+    /// Returns the sender of the request that has these extensions.
+    pub(super) fn of(extensions: &http::Extensions) -> Result<Self, RpcError> {
+        let caller = Caller::of(extensions)?;
+        Ok(match caller.credential().role {
+            Role::Storage => Self::StorageNode,
+            Role::Meta | Role::Client | Role::Admin => Self::User(caller),
+        })
+    }
+
+    /// Counts a new request against the limit of the sender's credential.
+    pub(super) fn admit(&self, node: &StorageNode) -> Result<RequestSlot, RpcError> {
+        match self {
+            Self::StorageNode => Ok(RequestSlot::default()),
+            Self::User(caller) => node.request_limiter().admit(caller.credential().id),
+        }
+    }
+
+    /// Checks that the sender of the RPC `method` may read `chunk`.
+    pub(super) fn check_read(
+        &self,
+        node: &StorageNode,
+        method: &str,
+        chunk: ChunkId,
+        capability: &[u8],
+    ) -> Result<(), RpcError> {
+        let Self::User(caller) = self else {
+            return Ok(());
+        };
+        verify(node, caller, capability, Grant::Chunk(chunk)).map_err(|error| {
+            let error = error.into_rpc_error(&format!("read chunk {chunk}"));
+            audited(caller, method, error)
+        })
+    }
+
+    /// Checks that the sender may store a chunk under its id, on this node and on every forwarding
+    /// target.
+    pub(super) fn check_write(
+        &self,
+        node: &StorageNode,
+        header: &PutChunkHeader,
+        info: &ChunkInfo,
+    ) -> Result<(), RpcError> {
+        let Self::User(caller) = self else {
+            return Ok(());
+        };
+        let forwards = header
+            .forward
+            .iter()
+            .map(|to| (to.node_id, &to.address, &to.capability));
+        let targets = std::iter::once((header.node_id, &header.address, &header.capability));
+        for (id, address, capability) in targets.chain(forwards) {
+            let grant = Grant::Write {
+                node: NodeId(id),
+                address,
+            };
+            verify(node, caller, capability, grant).map_err(|error| {
+                let error = error.into_rpc_error(&format!("store a chunk on node {id}"));
+                audited(caller, "PutChunk", error)
+            })?;
+        }
+        // The receipt allows reading the chunk, so knowing a chunk id must not suffice to write it.
+        if info.id != ChunkId::derive(info.file_id, header.index, header.attempt) {
+            let message = format!(
+                "cannot store chunk {}: its id is not derived from its file id",
+                info.id
+            );
+            let error = RpcError::new(ErrorCode::PermissionDenied, message);
+            return Err(audited(caller, "PutChunk", error));
+        }
+        Ok(())
+    }
+
+    /// Returns the capability for a chunk that the sender has stored. It has no expiry, because a
+    /// commit may follow much later and the leader cannot renew it before then.
+    pub(super) fn receipt(&self, node: &StorageNode, chunk: ChunkId) -> Capability {
+        let Self::User(caller) = self else {
+            return Capability::NONE;
+        };
+        let keys = node.credentials().capability_keys();
+        keys.issue(caller.credential().id, Grant::Chunk(chunk), i64::MAX)
+    }
+}
+
+fn verify(
+    node: &StorageNode,
+    caller: &Caller,
+    capability: &[u8],
+    grant: Grant<'_>,
+) -> Result<(), CapabilityError> {
+    let credentials = node.credentials();
+    credentials.capability_keys().verify(
+        Capability::from_wire(capability),
+        caller.credential().id,
+        grant,
+        credentials.cluster_time_ns(),
+    )
+}
+
+/// Writes `error` to the audit log unless it is a routine expiry.
+fn audited(caller: &Caller, method: &str, error: RpcError) -> RpcError {
+    if error.code == ErrorCode::PermissionDenied {
+        audit::denial(caller, method, &error);
+    }
+    error
+}
+
+/// Limits the concurrent requests of each credential.
+#[derive(Debug, Default)]
+pub(crate) struct RequestLimiter {
+    /// The strong count is the number of requests in progress.
+    credentials: Mutex<HashMap<CredentialId, Weak<()>>>,
+}
+
+/// Counts a request as in progress until dropped. The default counts against no limit.
+#[derive(Debug, Default)]
+pub struct RequestSlot {
+    _requests: Option<Arc<()>>,
+}
+
+impl RequestLimiter {
+    fn admit(&self, credential: CredentialId) -> Result<RequestSlot, RpcError> {
+        let mut credentials = self.credentials.lock();
+        // Pruning only before the table grows takes amortized constant time.
+        if credentials.len() == credentials.capacity() {
+            credentials.retain(|_, requests| requests.strong_count() > 0);
+        }
+        let entry = credentials.entry(credential).or_default();
+        if entry.strong_count() >= REQUESTS_PER_CREDENTIAL {
+            let message = format!(
+                "cannot accept the request: its credential has {REQUESTS_PER_CREDENTIAL} others in \
+                 progress"
+            );
+            return Err(RpcError::new(ErrorCode::Overloaded, message));
+        }
+        let requests = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&requests);
+        Ok(RequestSlot {
+            _requests: Some(requests),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credential_at_its_limit_does_not_affect_others() {
+        let limiter = RequestLimiter::default();
+        let greedy = CredentialId([1; 16]);
+        let mut slots: Vec<_> = (0..REQUESTS_PER_CREDENTIAL)
+            .map(|_| limiter.admit(greedy).expect("below the limit"))
+            .collect();
+        let error = limiter.admit(greedy).expect_err("at the limit");
+        assert_eq!(error.code, ErrorCode::Overloaded);
+        limiter
+            .admit(CredentialId([2; 16]))
+            .expect("has its own limit");
+        slots.pop();
+        limiter.admit(greedy).expect("a request has finished");
+    }
+}

@@ -1,0 +1,315 @@
+//! The certificate authority: `ca show`, `ca rotate` and `ca retire`.
+//!
+//! JSON: `show` prints an array of `{fingerprint, subject, expires_ns, pem}`, oldest first. `rotate`
+//! and `retire` print `{authority, retired, pending}`: the fingerprint of the newest authority,
+//! whether it is now the only one, and the credentials that have no certificate from it, as in
+//! `credential list`.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::{Args, Subcommand};
+use dfs_client::Client;
+use dfs_common::units::HumanDuration;
+use dfs_proto::v1;
+use dfs_rpc::security::{AuthorityInfo, generate_authority, import_authority};
+use pem::{EncodeConfig, LineEnding, Pem};
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use super::credential::CredentialInfo;
+use crate::{
+    context::Context,
+    error::CliError,
+    format::{Align, Table, escape, format_utc, hex, pluralize},
+    help::examples,
+    output::Output,
+};
+
+/// Interval between checks whether the credentials have been renewed.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum lifetime of a certificate. Processes poll for renewals every few seconds.
+const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(5);
+
+/// `dfsctl ca`.
+#[derive(Args, Debug)]
+pub struct CaArgs {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: CaCommand,
+}
+
+/// Subcommands of `dfsctl ca`.
+#[derive(Subcommand, Debug)]
+pub enum CaCommand {
+    /// Show the trusted authorities; there are two during a rotation
+    #[command(after_help = examples!["dfsctl ca show", "dfsctl ca show --pem"])]
+    Show(ShowArgs),
+    /// Replace the authority without interrupting the cluster
+    ///
+    /// Adds a new authority, waits until all credentials have a certificate from it, and retires
+    /// the old one. Running processes renew within seconds, and others when they are next used.
+    ///
+    /// Exits with 5 and lists the credentials that are not ready in time. Both authorities then
+    /// remain trusted until `dfsctl ca retire`.
+    #[command(after_help = examples![
+        "dfsctl ca rotate",
+        "dfsctl ca rotate --ca-cert ca.pem --ca-key ca.key",
+    ])]
+    Rotate(RotateArgs),
+    /// Finish a rotation: stop trusting the old authority
+    ///
+    /// Exits with 5 and lists the credentials that have no certificate from the new authority.
+    #[command(after_help = examples!["dfsctl ca retire", "dfsctl ca retire --force"])]
+    Retire(RetireArgs),
+}
+
+/// An authority that the operator provides.
+#[derive(Args, Debug)]
+pub struct AuthorityArgs {
+    /// Certificate of your own CA, in PEM format
+    #[arg(long, value_name = "FILE", requires = "ca_key")]
+    pub ca_cert: Option<PathBuf>,
+    /// Its private key: unencrypted PKCS #8, in PEM format
+    #[arg(long, value_name = "FILE", requires = "ca_cert")]
+    pub ca_key: Option<PathBuf>,
+}
+
+impl AuthorityArgs {
+    /// Imports the given authority, or generates one if none was given.
+    ///
+    /// # Errors
+    /// A file is unreadable or unusable.
+    pub(super) fn load_or_generate(&self) -> Result<v1::CertificateAuthority, CliError> {
+        match (&self.ca_cert, &self.ca_key) {
+            (Some(certificate), Some(key)) => {
+                import_authority(&read_text(certificate)?, &read_text(key)?)
+                    .map_err(CliError::usage)
+            }
+            _ => generate_authority().map_err(CliError::local),
+        }
+    }
+}
+
+fn read_text(path: &Path) -> Result<String, CliError> {
+    fs::read_to_string(path)
+        .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))
+}
+
+pub(super) fn parse_certificate_lifetime(text: &str) -> Result<HumanDuration, String> {
+    let lifetime = text
+        .parse::<HumanDuration>()
+        .map_err(|error| error.to_string())?;
+    if lifetime.0 < CERTIFICATE_LIFETIME_MIN {
+        let minimum = HumanDuration(CERTIFICATE_LIFETIME_MIN);
+        return Err(format!("it must be at least {minimum}"));
+    }
+    Ok(lifetime)
+}
+
+/// `dfsctl ca show`.
+#[derive(Args, Debug)]
+pub struct ShowArgs {
+    /// Print the certificates in PEM format
+    #[arg(long)]
+    pub pem: bool,
+}
+
+/// `dfsctl ca rotate`.
+#[derive(Args, Debug)]
+pub struct RotateArgs {
+    /// The new authority; by default, one is generated.
+    #[command(flatten)]
+    pub authority: AuthorityArgs,
+    /// How long to wait for the renewals
+    #[arg(long, value_name = "TIME", default_value = "15s")]
+    pub timeout: HumanDuration,
+}
+
+/// `dfsctl ca retire`.
+#[derive(Args, Debug)]
+pub struct RetireArgs {
+    /// Proceed although credentials are not ready; their machines must join again
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Serialize)]
+struct TrustedAuthority {
+    fingerprint: String,
+    subject: String,
+    expires_ns: i64,
+    pem: String,
+}
+
+impl TrustedAuthority {
+    /// Returns the authorities, oldest first.
+    async fn fetch_all(dfs: &Client) -> Result<Vec<Self>, CliError> {
+        let authorities = dfs.admin().list_authorities().await?;
+        authorities
+            .iter()
+            .map(|authority| Self::parse(&authority.certificate))
+            .collect()
+    }
+
+    fn parse(der: &[u8]) -> Result<Self, CliError> {
+        let info = AuthorityInfo::parse(der).map_err(CliError::local)?;
+        let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+        Ok(Self {
+            fingerprint: hex(&info.fingerprint),
+            subject: info.subject,
+            expires_ns: info.expires_ns,
+            pem: pem::encode_config(&Pem::new("CERTIFICATE", der), config),
+        })
+    }
+}
+
+/// The state of a rotation at the end of a command.
+#[derive(Serialize)]
+struct RotationStatus {
+    authority: String,
+    retired: bool,
+    pending: Vec<CredentialInfo>,
+}
+
+/// What to do about credentials that have no certificate from the new authority.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PendingPolicy {
+    /// Wait this long, and keep the old authority if any remains.
+    Wait(Duration),
+    /// Retire the old authority anyway.
+    CutOff,
+}
+
+pub(super) fn run(context: &Context, args: &CaArgs) -> Result<(), CliError> {
+    match &args.command {
+        CaCommand::Show(args) => show(context, args),
+        CaCommand::Rotate(args) => rotate(context, args),
+        CaCommand::Retire(args) => {
+            let policy = if args.force {
+                PendingPolicy::CutOff
+            } else {
+                PendingPolicy::Wait(Duration::ZERO)
+            };
+            let status = context.with_client(async |dfs| finish_rotation(dfs, policy).await)?;
+            report(context.out, &status)
+        }
+    }
+}
+
+fn show(context: &Context, args: &ShowArgs) -> Result<(), CliError> {
+    let authorities = context.with_client(async |dfs| TrustedAuthority::fetch_all(dfs).await)?;
+    if context.out.json {
+        return context.out.print_json(&authorities);
+    }
+    if args.pem {
+        return authorities
+            .iter()
+            .try_for_each(|authority| context.out.line(authority.pem.trim_end()));
+    }
+    let headers = ["STATE", "SUBJECT", "EXPIRES (UTC)", "SHA-256 FINGERPRINT"];
+    let mut table = Table::new(&headers.map(|header| (header, Align::Left)));
+    for (index, authority) in authorities.iter().enumerate() {
+        let is_newest = index + 1 == authorities.len();
+        table.row(vec![
+            if is_newest { "current" } else { "retiring" }.to_owned(),
+            escape(authority.subject.as_bytes()),
+            format_utc(authority.expires_ns),
+            authority.fingerprint.clone(),
+        ]);
+    }
+    context.out.lines(&table.lines())
+}
+
+fn rotate(context: &Context, args: &RotateArgs) -> Result<(), CliError> {
+    let authority = args.authority.load_or_generate()?;
+    let status = context.with_client(async |dfs| {
+        let is_rotating = dfs.admin().list_authorities().await?.len() > 1;
+        if is_rotating && args.authority.ca_cert.is_none() {
+            context.out.note("continuing the rotation in progress");
+        } else {
+            dfs.admin().add_authority(authority).await?;
+            context
+                .out
+                .note("added the new authority; waiting for the renewals ...");
+        }
+        finish_rotation(dfs, PendingPolicy::Wait(args.timeout.0)).await
+    })?;
+    report(context.out, &status)
+}
+
+async fn finish_rotation(dfs: &Client, policy: PendingPolicy) -> Result<RotationStatus, CliError> {
+    let mut authorities = TrustedAuthority::fetch_all(dfs).await?;
+    let newest = authorities.pop().ok_or(dfs_client::Error::MissingField {
+        field: "authorities",
+    })?;
+    let mut status = RotationStatus {
+        authority: newest.fingerprint,
+        retired: authorities.is_empty(),
+        pending: Vec::new(),
+    };
+    if status.retired {
+        return Ok(status);
+    }
+    let started = Instant::now();
+    loop {
+        // Repeated, because the leader learns from the next refresh that a renewal has arrived.
+        dfs.refresh_credentials(dfs.options().deadline).await?;
+        status.pending = CredentialInfo::fetch_all(dfs).await?;
+        status.pending.retain(CredentialInfo::needs_old_authority);
+        match policy {
+            _ if status.pending.is_empty() => break,
+            PendingPolicy::CutOff => break,
+            PendingPolicy::Wait(limit) if started.elapsed() >= limit => return Ok(status),
+            PendingPolicy::Wait(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+    // With --force, the loop may have ended before the caller confirmed its renewal.
+    dfs.refresh_credentials(dfs.options().deadline).await?;
+    // An administrator whose renewal is not saved would be locked out.
+    dfs.options().credentials.write_back().map_err(|error| {
+        CliError::local(format!("cannot retire the old authority: {error}"))
+            .hint("make the file and its directory writable, then run `dfsctl ca retire`")
+    })?;
+    let force = policy == PendingPolicy::CutOff;
+    dfs.admin()
+        .retire_authorities(v1::RetireAuthoritiesRequest { force })
+        .await?;
+    status.retired = true;
+    Ok(status)
+}
+
+fn report(out: Output, status: &RotationStatus) -> Result<(), CliError> {
+    let pending = pluralize(status.pending.len() as u64, "credential");
+    if out.json {
+        out.print_json(status)?;
+    } else {
+        if !status.pending.is_empty() {
+            out.lines(&CredentialInfo::table(&status.pending))?;
+        }
+        if status.retired {
+            out.line(format!(
+                "the only trusted authority is {}",
+                status.authority
+            ))?;
+        }
+    }
+    if !status.retired {
+        return Err(CliError::unhealthy(format!(
+            "cannot retire the old authority yet: it is needed by {pending}"
+        ))
+        .hint(
+            "start, use or revoke them, then run `dfsctl ca retire`; with --force, their machines \
+             must join again",
+        ));
+    }
+    if !status.pending.is_empty() {
+        out.warn(format!(
+            "cut off {pending}; run `dfsctl join --force TOKEN` on each of these machines"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,503 @@
+//! Credentials: `credential list`, `credential revoke` and `credential issue`.
+//!
+//! JSON: a credential is `{id, name, role, scope: {path, read_only, root_squash, uid, gid}}`, where
+//! `uid` and `gid` are `null` unless they are fixed. `list` prints an array of credentials with the
+//! additional fields `{state, created_ns, expires_ns, has_newest_authority, last_seen_ns,
+//! last_address}`, where `state` is `valid`, `expired` or `revoked`, and the last two are `null` if
+//! the current leader has not seen the credential. `issue` prints one credential, and `revoke`
+//! prints `{revoked: ID}`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use dfs_client::Client;
+use dfs_common::credential::{AccessScope, Credential, IdentityMapping, Role, SubtreePath};
+use dfs_proto::v1;
+use dfs_rpc::security::{CertificateIssuer, Credentials};
+use serde::Serialize;
+use serde_json::json;
+
+use super::setup::{check_replaceable, default_name};
+use crate::{
+    context::Context,
+    error::CliError,
+    format::{Align, Table, escape, format_age, format_utc},
+    help::examples,
+};
+
+/// Number of digits from which the start of an id selects a credential.
+const ID_PREFIX_MIN: usize = 12;
+
+/// `dfsctl credential`.
+#[derive(Args, Debug)]
+pub struct CredentialArgs {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: CredentialCommand,
+}
+
+/// Subcommands of `dfsctl credential`.
+#[derive(Subcommand, Debug)]
+pub enum CredentialCommand {
+    /// List the credentials of all machines and users
+    #[command(after_help = examples!["dfsctl credential list"])]
+    List,
+    /// Revoke a credential
+    ///
+    /// Its connections are closed within 10 seconds, and its sessions end. The machine can join
+    /// again with a valid token, so revoke the tokens that it knows, too.
+    ///
+    /// The cluster refuses to revoke the caller's own credential and those of its metadata nodes.
+    #[command(after_help = examples![
+        "dfsctl credential revoke web-1",
+        "dfsctl credential revoke 3f2a9c1e07b4",
+    ])]
+    Revoke(RevokeArgs),
+    /// Issue credentials on a metadata node, without a token
+    ///
+    /// Uses the node's copy of the certificate authority, so it needs neither a running cluster nor
+    /// another credential. Use it when the last admin credential has expired or is lost.
+    #[command(after_help = examples!["dfsctl credential issue --role admin --out /etc/dfs/admin.pem"])]
+    Issue(IssueArgs),
+}
+
+/// The role and the restrictions of a new token or credential.
+#[derive(Args, Debug)]
+pub struct GrantArgs {
+    /// meta, storage, client or admin
+    #[arg(long, value_name = "ROLE", value_parser = parse_role)]
+    pub role: Role,
+    /// Restrict a client to this directory of the cluster
+    #[arg(long, value_name = "DIR")]
+    pub path: Option<SubtreePath>,
+    /// Restrict a client to reading
+    #[arg(long)]
+    pub ro: bool,
+    /// Treat root on a client as nobody
+    #[arg(long, conflicts_with = "uid")]
+    pub root_squash: bool,
+    /// Treat all users on a client as this user
+    #[arg(long, value_name = "N")]
+    pub uid: Option<u32>,
+    /// The group of that user [default: the same number]
+    #[arg(long, value_name = "N", requires = "uid")]
+    pub gid: Option<u32>,
+}
+
+impl GrantArgs {
+    /// # Errors
+    /// Another role than client is restricted.
+    pub(super) fn scope(&self) -> Result<AccessScope, CliError> {
+        let identity = match self.uid {
+            Some(uid) => IdentityMapping::Fixed {
+                uid,
+                gid: self.gid.unwrap_or(uid),
+            },
+            None if self.root_squash => IdentityMapping::RootSquash,
+            None => IdentityMapping::Trusted,
+        };
+        let scope = AccessScope {
+            path: self.path.clone().unwrap_or_default(),
+            read_only: self.ro,
+            identity,
+        };
+        if self.role != Role::Client && !scope.is_unrestricted() {
+            return Err(CliError::usage(format!(
+                "cannot restrict the role {}: --path, --ro, --root-squash and --uid are for \
+                 --role client",
+                self.role
+            )));
+        }
+        Ok(scope)
+    }
+}
+
+fn parse_role(text: &str) -> Result<Role, &'static str> {
+    text.parse()
+        .map_err(|_| "expected meta, storage, client or admin")
+}
+
+/// `dfsctl credential revoke`.
+#[derive(Args, Debug)]
+pub struct RevokeArgs {
+    /// Id from `dfsctl credential list`, or a unique name
+    #[arg(value_name = "ID|NAME")]
+    pub credential: String,
+}
+
+/// `dfsctl credential issue`.
+#[derive(Args, Debug)]
+pub struct IssueArgs {
+    /// The role and the restrictions of the credential.
+    #[command(flatten)]
+    pub grant: GrantArgs,
+    /// Name of the credential [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// File to write
+    #[arg(long, value_name = "FILE")]
+    pub out: PathBuf,
+    /// Credentials of a metadata node
+    #[arg(long, value_name = "FILE", default_value = "/var/lib/dfs/meta.pem")]
+    pub from: PathBuf,
+    /// Also replace credentials of another role
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// Whether the cluster accepts a token or credential.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub(super) enum Validity {
+    Valid,
+    Expired,
+    Revoked,
+}
+
+impl Validity {
+    /// The validity of something that is not revoked.
+    pub(super) fn at(now_ns: i64, expires_ns: i64) -> Self {
+        if now_ns > expires_ns {
+            Self::Expired
+        } else {
+            Self::Valid
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct ScopeJson {
+    path: String,
+    read_only: bool,
+    root_squash: bool,
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+impl ScopeJson {
+    pub(super) fn new(scope: &AccessScope) -> Self {
+        let (uid, gid) = match scope.identity {
+            IdentityMapping::Fixed { uid, gid } => (Some(uid), Some(gid)),
+            IdentityMapping::Trusted | IdentityMapping::RootSquash => (None, None),
+        };
+        Self {
+            path: scope.path.to_string(),
+            read_only: scope.read_only,
+            root_squash: scope.identity == IdentityMapping::RootSquash,
+            uid,
+            gid,
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct CredentialJson {
+    id: String,
+    name: String,
+    role: Role,
+    scope: ScopeJson,
+}
+
+impl CredentialJson {
+    pub(super) fn new(credential: &Credential) -> Self {
+        Self {
+            id: credential.id.to_string(),
+            name: credential.name.clone(),
+            role: credential.role,
+            scope: ScopeJson::new(&credential.scope),
+        }
+    }
+}
+
+fn serialize_credential<S: serde::Serializer>(
+    credential: &Credential,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    CredentialJson::new(credential).serialize(serializer)
+}
+
+/// A credential and its status, as the leader reports it.
+#[derive(Debug, Serialize)]
+pub(super) struct CredentialInfo {
+    #[serde(flatten, serialize_with = "serialize_credential")]
+    credential: Credential,
+    state: Validity,
+    created_ns: i64,
+    expires_ns: i64,
+    has_newest_authority: bool,
+    last_seen_ns: Option<i64>,
+    last_address: Option<String>,
+    /// Cluster time of the report.
+    #[serde(skip)]
+    now_ns: i64,
+}
+
+impl CredentialInfo {
+    /// Returns all credentials, sorted by role and name.
+    pub(super) async fn fetch_all(dfs: &Client) -> Result<Vec<Self>, CliError> {
+        let response = dfs.admin().list_credentials().await?;
+        let now_ns = response.now_ns;
+        let statuses = response.credentials.into_iter();
+        let mut all = statuses
+            .map(|status| Self::new(status, now_ns))
+            .collect::<Result<Vec<_>, _>>()?;
+        all.sort_by_cached_key(|info| {
+            let Credential { role, name, .. } = &info.credential;
+            (*role as u8, name.clone(), info.created_ns)
+        });
+        Ok(all)
+    }
+
+    fn new(status: v1::CredentialStatus, now_ns: i64) -> Result<Self, dfs_client::Error> {
+        Ok(Self {
+            credential: parse_credential(status.credential)?,
+            state: if status.revoked {
+                Validity::Revoked
+            } else {
+                Validity::at(now_ns, status.expires_ns)
+            },
+            created_ns: status.created_ns,
+            expires_ns: status.expires_ns,
+            has_newest_authority: status.has_newest_authority,
+            last_seen_ns: Some(status.last_seen_ns).filter(|time_ns| *time_ns != 0),
+            last_address: Some(status.last_address).filter(|address| !address.is_empty()),
+            now_ns,
+        })
+    }
+
+    /// Returns whether the credential would stop working if the old authority were retired.
+    pub(super) fn needs_old_authority(&self) -> bool {
+        self.state == Validity::Valid && !self.has_newest_authority
+    }
+
+    pub(super) fn table(all: &[Self]) -> Vec<String> {
+        let headers = [
+            "ID",
+            "NAME",
+            "ROLE",
+            "ACCESS",
+            "STATE",
+            "EXPIRES (UTC)",
+            "LAST SEEN",
+            "FROM",
+        ];
+        let mut table = Table::new(&headers.map(|header| (header, Align::Left)));
+        for info in all {
+            let credential = &info.credential;
+            table.row(vec![
+                credential.id.short(),
+                credential.name.clone(),
+                credential.role.to_string(),
+                describe_scope(credential.role, &credential.scope),
+                info.state.to_string(),
+                format_utc(info.expires_ns),
+                info.last_seen_ns
+                    .map_or_else(|| "-".to_owned(), |at_ns| format_age(info.now_ns, at_ns)),
+                escape(info.last_address.as_deref().unwrap_or("-").as_bytes()),
+            ]);
+        }
+        table.lines()
+    }
+}
+
+pub(super) fn parse_credential(
+    wire: Option<v1::Credential>,
+) -> Result<Credential, dfs_client::Error> {
+    let wire = wire.ok_or(dfs_client::Error::MissingField {
+        field: "credential",
+    })?;
+    Ok(Credential::try_from(wire)?)
+}
+
+/// Describes the files that a role can use. Servers use none.
+pub(super) fn describe_scope(role: Role, scope: &AccessScope) -> String {
+    match role {
+        Role::Meta | Role::Storage => "-".to_owned(),
+        Role::Client | Role::Admin => scope.to_string(),
+    }
+}
+
+pub(super) fn run(context: &Context, args: &CredentialArgs) -> Result<(), CliError> {
+    match &args.command {
+        CredentialCommand::List => list(context),
+        CredentialCommand::Revoke(args) => revoke(context, args),
+        CredentialCommand::Issue(args) => issue(context, args),
+    }
+}
+
+fn list(context: &Context) -> Result<(), CliError> {
+    let all = context.with_client(async |dfs| CredentialInfo::fetch_all(dfs).await)?;
+    if context.out.json {
+        return context.out.print_json(&all);
+    }
+    context.out.lines(&CredentialInfo::table(&all))
+}
+
+fn revoke(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {
+    let (id, credential) = context.with_client(async |dfs| {
+        let all = CredentialInfo::fetch_all(dfs).await?;
+        let (id, credential) = match select(&all, &args.credential) {
+            Ok(credential) => (credential.id, Some(credential.clone())),
+            // A credential that was issued offline is not recorded until its first refresh.
+            Err(error) => (args.credential.parse().map_err(|_| error)?, None),
+        };
+        dfs.admin().revoke_credential(id).await?;
+        Ok((id, credential))
+    })?;
+    match &credential {
+        None => context
+            .out
+            .warn("the cluster has never seen this id; check that it is not mistyped"),
+        Some(credential) if credential.role == Role::Meta => context.out.warn(
+            "a metadata node knows the key of the certificate authority; if the machine is \
+             compromised, also run `dfsctl ca rotate`",
+        ),
+        Some(_) => {}
+    }
+    if context.out.json {
+        return context
+            .out
+            .print_json(&json!({ "revoked": id.to_string() }));
+    }
+    let description = credential.map_or_else(|| id.to_string(), |known| known.to_string());
+    context.out.line(format!("revoked {description}"))
+}
+
+/// Finds a credential by id or else by name. A machine that has joined again leaves credentials with
+/// the same name behind, so valid ones take precedence.
+fn select<'a>(all: &'a [CredentialInfo], selector: &str) -> Result<&'a Credential, CliError> {
+    // A machine chooses its own name, and must not be able to shadow an id with it.
+    let mut matches: Vec<&CredentialInfo> = all
+        .iter()
+        .filter(|info| {
+            selector.len() >= ID_PREFIX_MIN && info.credential.id.to_string().starts_with(selector)
+        })
+        .collect();
+    if matches.is_empty() {
+        matches.extend(all.iter().filter(|info| info.credential.name == selector));
+        if matches.iter().any(|info| info.state == Validity::Valid) {
+            matches.retain(|info| info.state == Validity::Valid);
+        }
+    }
+    match matches[..] {
+        [only] => Ok(&only.credential),
+        [] => Err(CliError::not_found(format!(
+            "cannot revoke {selector:?}: no credential has this id or name"
+        ))
+        .hint("`dfsctl credential list` shows them")),
+        _ => {
+            let candidates: Vec<String> = matches
+                .iter()
+                .map(|info| format!("{} ({})", info.credential.id, info.credential.role))
+                .collect();
+            Err(CliError::usage(format!(
+                "cannot revoke {selector:?}: it matches several credentials"
+            ))
+            .hint(format!("specify one id: {}", candidates.join(", "))))
+        }
+    }
+}
+
+fn issue(context: &Context, args: &IssueArgs) -> Result<(), CliError> {
+    let role = args.grant.role;
+    let scope = args.grant.scope()?;
+    let node = Credentials::load_for(Role::Meta, &args.from).map_err(|error| {
+        CliError::usage(error).hint("run this command as root on a metadata node, or use --from")
+    })?;
+    if !args.force {
+        check_replaceable(&args.out, role)?;
+    }
+    let name = args.name.clone().unwrap_or_else(|| default_name(role));
+    let issued = CertificateIssuer::from_bundle(node.trust_bundle())
+        .and_then(|issuer| issuer.issue(&name, role, scope, node.meta_addresses()))
+        .map_err(CliError::local)?;
+    issued.save(&args.out).map_err(CliError::local)?;
+    let credential = issued.credential();
+    if context.out.json {
+        return context.out.print_json(&CredentialJson::new(&credential));
+    }
+    context.out.line(format!(
+        "wrote {} {} with the id {} to {}",
+        credential.role,
+        credential.name,
+        credential.id,
+        args.out.display()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::CredentialId;
+
+    use super::*;
+    use crate::exit::ExitStatus;
+
+    fn info(id_byte: u8, name: &str, state: Validity) -> CredentialInfo {
+        CredentialInfo {
+            credential: Credential {
+                id: CredentialId([id_byte; 16]),
+                name: name.to_owned(),
+                role: Role::Client,
+                scope: AccessScope::default(),
+            },
+            state,
+            created_ns: 1,
+            expires_ns: 2,
+            has_newest_authority: true,
+            last_seen_ns: None,
+            last_address: None,
+            now_ns: 1,
+        }
+    }
+
+    #[test]
+    fn ids_precede_names_and_valid_credentials_precede_others() {
+        let all = [
+            info(0x11, "web", Validity::Revoked),
+            info(0x22, "web", Validity::Valid),
+            info(0x33, "db", Validity::Valid),
+            info(0x44, "db", Validity::Valid),
+            info(0x55, "333333333333", Validity::Valid),
+        ];
+        let selected = |selector| {
+            let credential = select(&all, selector).map_err(|error| error.exit)?;
+            Ok(credential.id.0[0])
+        };
+        assert_eq!(selected("web"), Ok(0x22));
+        assert_eq!(selected("111111111111"), Ok(0x11));
+        assert_eq!(selected("333333333333"), Ok(0x33));
+        assert_eq!(selected("db"), Err(ExitStatus::Usage));
+        assert_eq!(selected("2"), Err(ExitStatus::NotFound));
+    }
+
+    #[test]
+    fn only_clients_can_be_restricted() {
+        let grant = |role| GrantArgs {
+            role,
+            path: None,
+            ro: false,
+            root_squash: false,
+            uid: Some(7),
+            gid: None,
+        };
+        let scope = grant(Role::Client).scope().expect("a client");
+        assert_eq!(scope.identity, IdentityMapping::Fixed { uid: 7, gid: 7 });
+        assert!(grant(Role::Admin).scope().is_err());
+    }
+
+    #[test]
+    fn json_has_documented_fields() {
+        assert_eq!(
+            json!(info(0x11, "web", Validity::Expired)),
+            json!({
+                "id": "11".repeat(16), "name": "web", "role": "client",
+                "scope": {
+                    "path": "/", "read_only": false, "root_squash": false, "uid": null, "gid": null,
+                },
+                "state": "expired", "created_ns": 1, "expires_ns": 2, "has_newest_authority": true,
+                "last_seen_ns": null, "last_address": null,
+            })
+        );
+    }
+}

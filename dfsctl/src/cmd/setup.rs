@@ -1,0 +1,90 @@
+//! `init` and `join`: set up this machine as a part of a cluster.
+//!
+//! ```text
+//! /etc/dfs/{meta,storage}.toml     configuration of a server
+//! /var/lib/dfs/{meta,storage}.pem  its credentials, which it rewrites when it renews them
+//! /var/lib/dfs/{meta,storage}/     its default data directory
+//! /etc/dfs/{admin,client}.pem      credentials of root
+//! ~/.config/dfs/credentials.pem    credentials of any other user
+//! ```
+//!
+//! A server's credentials are written last. It cannot start without them, so an interrupted command
+//! can be repeated.
+//!
+//! JSON: `init` prints `{name, address, config, credentials, started, authority, tokens: {meta,
+//! storage, client}}`, where `credentials` is the administrator's file. `join` prints `{credential,
+//! credentials, config, started}`, where `credential` is as in `credential list`, without the
+//! status, and `config` is `null` if no server was configured.
+
+mod address;
+mod init;
+mod join;
+mod machine;
+mod server_config;
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use clap::Args;
+use dfs_common::units::HumanDuration;
+
+pub(super) use self::{
+    init::run as init,
+    join::run as join,
+    machine::{check_replaceable, default_name},
+};
+use super::ca::{AuthorityArgs, parse_certificate_lifetime};
+use crate::secret::SecretArg;
+
+/// Options of the node that `init` and `join` set up.
+#[derive(Args, Debug, Default)]
+pub struct NodeArgs {
+    /// Name of this machine [default: its host name]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Address at which others reach this node [default: detected]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub advertise: Option<String>,
+    /// Address to listen on [default: all interfaces]
+    #[arg(long, value_name = "IP:PORT")]
+    pub listen: Option<SocketAddr>,
+    /// Data directory; storage nodes take one per disk
+    #[arg(long, value_name = "DIR", value_delimiter = ',')]
+    pub data_dir: Vec<PathBuf>,
+    /// Write to DIR/etc/dfs and DIR/var/lib/dfs; implies --no-start
+    #[arg(long, value_name = "DIR")]
+    pub root: Option<PathBuf>,
+    /// Do not enable and start the systemd service
+    #[arg(long)]
+    pub no_start: bool,
+}
+
+/// `dfsctl init`.
+#[derive(Args, Debug)]
+pub struct InitArgs {
+    /// The first metadata node.
+    #[command(flatten)]
+    pub node: NodeArgs,
+    /// The operator's own certificate authority.
+    #[command(flatten)]
+    pub authority: AuthorityArgs,
+    /// Lifetime of certificates [default: 30d]
+    #[arg(long, value_name = "TIME", value_parser = parse_certificate_lifetime)]
+    pub certificate_lifetime: Option<HumanDuration>,
+}
+
+/// `dfsctl join`.
+#[derive(Args, Debug)]
+pub struct JoinArgs {
+    /// Join token, or `-` to read it from standard input
+    #[arg(value_name = "TOKEN", env = "DFS_JOIN_TOKEN", hide_env_values = true)]
+    pub token: SecretArg,
+    /// The node, if the token is for a server.
+    #[command(flatten)]
+    pub node: NodeArgs,
+    /// Failure domain of a storage node
+    #[arg(long, value_name = "RACK")]
+    pub rack: Option<String>,
+    /// Also replace credentials of another authority or role
+    #[arg(long)]
+    pub force: bool,
+}

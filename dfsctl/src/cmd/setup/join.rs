@@ -1,0 +1,258 @@
+//! `join`: exchanges a token for credentials, and configures the server of the token's role.
+//!
+//! Everything that can fail locally is checked before the token is used.
+
+use std::{
+    io::{self, BufRead as _, Read as _},
+    path::{Path, PathBuf},
+};
+
+use dfs_common::{
+    checksum::sha256,
+    credential::{Role, check_credential_name},
+};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_rpc::{join::JoinToken, security::Credentials};
+use serde_json::json;
+
+use super::{
+    JoinArgs,
+    machine::{
+        Machine, ServiceStart, absolute, check_replaceable, default_name, is_superuser,
+        prepare_file,
+    },
+    server_config::ServerConfig,
+};
+use crate::{
+    cmd::credential::CredentialJson,
+    context::Context,
+    error::CliError,
+    exit::ExitStatus,
+    format::{escape, quote_path},
+    secret::SecretArg,
+};
+
+/// Maximum length of a token on standard input.
+const TOKEN_BYTES_MAX: u64 = 64 << 10;
+
+pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliError> {
+    let token = read_token(&args.token)?;
+    let machine = Machine::new(&args.node)?;
+    let given_file = context.global.client.credentials.as_deref();
+    let given_file = given_file.map(absolute).transpose()?;
+    let is_server = matches!(token.role, Role::Meta | Role::Storage);
+    if is_server && (given_file.is_none() || args.node.root.is_some()) {
+        return join_server(context, args, &token, &machine, given_file);
+    }
+    if let Some(option) = server_option(args) {
+        let cause = if is_server {
+            "with --credentials, no configuration is written unless --root is given too".to_owned()
+        } else {
+            format!(
+                "the token has the role {}, not that of a server",
+                token.role
+            )
+        };
+        return Err(CliError::usage(format!("cannot use {option}: {cause}")));
+    }
+    let file = match given_file {
+        Some(file) => file,
+        None => machine.credentials_file(token.role)?,
+    };
+    if !args.force {
+        check_replaceable(&file, token.role)?;
+    }
+    prepare_file(&file)?;
+    let name = args.node.name.clone();
+    let name = name.unwrap_or_else(|| default_name(token.role));
+    let credentials = exchange(context, &token, &name)?;
+    credentials.save(&file).map_err(CliError::local)?;
+
+    if context.out.json {
+        return print_json(context, &credentials, &file, None, None);
+    }
+    let mut lines = joined_lines(&credentials, &file);
+    if token.role == Role::Client {
+        lines.push("mount the file system with:".to_owned());
+        lines.push(format!("  {}", mount_command(&credentials, &file)));
+    }
+    context.out.lines(&lines)
+}
+
+fn join_server(
+    context: &Context,
+    args: &JoinArgs,
+    token: &JoinToken,
+    machine: &Machine,
+    given_file: Option<PathBuf>,
+) -> Result<(), CliError> {
+    let role = token.role;
+    if role == Role::Meta && args.rack.is_some() {
+        return Err(CliError::usage(
+            "cannot use --rack: only storage nodes have a rack",
+        ));
+    }
+    let mut config = ServerConfig::load(machine, role)?;
+    if config.used_data_dir().is_some() {
+        if server_option(args).is_some() || args.node.name.is_some() {
+            context.out.warn(format!(
+                "the node has data, so {} is kept and the options are ignored; edit the file to \
+                 change them",
+                config.path().display()
+            ));
+        }
+    } else {
+        config.complete(machine, &args.node, &token.meta_addresses)?;
+        config.set_cluster(&token.meta_addresses);
+        if let Some(rack) = &args.rack {
+            config.set("rack", rack.as_str());
+        }
+        if let Some(file) = &given_file {
+            config.set_credentials_file(file)?;
+        }
+    }
+    let file = match given_file {
+        Some(file) => file,
+        None => config.credentials_file(machine)?,
+    };
+    if !args.force {
+        check_replaceable(&file, role)?;
+        if let Some(dir) = config.used_data_dir() {
+            check_same_authority(&file, token, &dir)?;
+        }
+    }
+    machine.create_state_dir()?;
+    prepare_file(&file)?;
+    if config.is_modified() {
+        config.prepare(machine)?;
+    }
+
+    // A storage node that was configured by hand can have a name that no credential can have.
+    let name = config
+        .get("name")
+        .filter(|name| config.used_data_dir().is_none() || check_credential_name(name).is_ok());
+    let name = name.map_or_else(|| default_name(role), str::to_owned);
+    let credentials = exchange(context, token, &name)?;
+    // The token may be older than the last membership change.
+    if config.is_modified() && !credentials.meta_addresses().is_empty() {
+        config.set_cluster(&credentials.meta_addresses());
+    }
+    config.save()?;
+    failpoint::hit(Failpoint::JoinConfigured);
+    machine.save_server_credentials(&credentials, &file)?;
+
+    let start = machine.start(role)?;
+    if context.out.json {
+        let config = Some(config.path());
+        return print_json(context, &credentials, &file, config, Some(&start));
+    }
+    let mut lines = joined_lines(&credentials, &file);
+    lines.push(format!("configuration: {}", config.path().display()));
+    if !config.is_modified() {
+        lines.push("a running node switches to the new credentials by itself".to_owned());
+    }
+    lines.push(start.describe(role));
+    context.out.lines(&lines)
+}
+
+fn read_token(argument: &SecretArg) -> Result<JoinToken, CliError> {
+    if argument.reveal() != "-" {
+        return argument.reveal().parse().map_err(CliError::usage);
+    }
+    let mut line = String::new();
+    io::stdin()
+        .lock()
+        .take(TOKEN_BYTES_MAX)
+        .read_line(&mut line)
+        .map_err(|error| CliError::io("cannot read the token from standard input", &error))?;
+    line.parse().map_err(CliError::usage)
+}
+
+/// Returns an option that was given and only applies to the configuration of a server.
+fn server_option(args: &JoinArgs) -> Option<&'static str> {
+    [
+        ("--advertise", args.node.advertise.is_some()),
+        ("--listen", args.node.listen.is_some()),
+        ("--data-dir", !args.node.data_dir.is_empty()),
+        ("--rack", args.rack.is_some()),
+    ]
+    .into_iter()
+    .find_map(|(option, is_given)| is_given.then_some(option))
+}
+
+/// Keeps the credentials that go with the data in `data_dir` from being replaced by mistake. Without
+/// a usable file there is nothing to lose, and the server itself checks the cluster id.
+fn check_same_authority(file: &Path, token: &JoinToken, data_dir: &Path) -> Result<(), CliError> {
+    let Ok(existing) = Credentials::load(file) else {
+        return Ok(());
+    };
+    let mut authorities = existing.trust_bundle().authorities.into_iter();
+    if authorities.any(|authority| sha256(&authority.certificate) == token.authority) {
+        return Ok(());
+    }
+    Err(CliError::already_exists(format!(
+        "cannot join: the token is from another cluster than the data in {}",
+        data_dir.display()
+    ))
+    .hint(
+        "if it is the same cluster and its certificate authority was rotated while this node was \
+         off, add --force; to move the machine, remove the data first",
+    ))
+}
+
+fn exchange(context: &Context, token: &JoinToken, name: &str) -> Result<Credentials, CliError> {
+    check_credential_name(name).map_err(CliError::usage)?;
+    let joined = context.block_on(token.join(name, context.global.client.deadline.0));
+    joined.map_err(|error| {
+        let message = if error.message.starts_with("cannot join") {
+            error.message
+        } else {
+            format!("cannot join: {}", error.message)
+        };
+        let failure = CliError::from_code(error.code, message);
+        if failure.exit != ExitStatus::Unreachable {
+            return failure;
+        }
+        failure.hint(format!(
+            "check that dfs-meta is running at {} and that this machine can reach it",
+            escape(token.meta_addresses.join(", ").as_bytes())
+        ))
+    })
+}
+
+fn joined_lines(credentials: &Credentials, file: &Path) -> Vec<String> {
+    let credential = credentials.credential();
+    let mut joined = format!("joined as {credential}");
+    if !credential.scope.is_unrestricted() {
+        joined += &format!(", restricted to {}", credential.scope);
+    }
+    vec![joined, format!("credentials:   {}", file.display())]
+}
+
+fn mount_command(credentials: &Credentials, file: &Path) -> String {
+    let scope = credentials.credential().scope;
+    let source = format!("{}:{}", credentials.meta_addresses().join(","), scope.path);
+    let source = quote_path(source.as_ref());
+    let read_only = if scope.read_only { "ro," } else { "" };
+    let options = format!("{read_only}credentials={}", quote_path(file));
+    if is_superuser() {
+        format!("mkdir -p /mnt/dfs && mount -t dfs {source} /mnt/dfs -o {options}")
+    } else {
+        format!("mkdir -p ~/dfs && mount.dfs {source} ~/dfs -o {options}")
+    }
+}
+
+fn print_json(
+    context: &Context,
+    credentials: &Credentials,
+    file: &Path,
+    config: Option<&Path>,
+    start: Option<&ServiceStart>,
+) -> Result<(), CliError> {
+    context.out.print_json(&json!({
+        "credential": CredentialJson::new(&credentials.credential()),
+        "credentials": file.to_string_lossy(),
+        "config": config.map(Path::to_string_lossy),
+        "started": start == Some(&ServiceStart::Started),
+    }))
+}

@@ -1,0 +1,326 @@
+//! The files, the service user and the systemd services of this machine.
+
+use std::{
+    fs::{self, File, Permissions},
+    io,
+    mem::MaybeUninit,
+    os::unix::fs::{PermissionsExt as _, lchown},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use dfs_client::config::user_credentials_path;
+use dfs_common::credential::{CREDENTIAL_NAME_MAX, Role};
+use dfs_daemon::atomic_file;
+use dfs_rpc::security::Credentials;
+
+use super::NodeArgs;
+use crate::{
+    context::{host_name, owner},
+    error::CliError,
+    format::quote_path,
+};
+
+const CONFIG_DIR: &str = "etc/dfs";
+const STATE_DIR: &str = "var/lib/dfs";
+
+/// The user that the servers run as.
+#[derive(Clone, Copy, Debug)]
+struct ServiceUser {
+    uid: u32,
+    gid: u32,
+}
+
+impl ServiceUser {
+    /// Looks up the user `dfs`.
+    fn find() -> Option<Self> {
+        let mut entry = MaybeUninit::<libc::passwd>::uninit();
+        let mut strings = vec![0; 16 << 10];
+        let mut found = std::ptr::null_mut();
+        // SAFETY: all pointers are valid for the call, which sets `found` to null or to the
+        // initialized `entry`.
+        let entry = unsafe {
+            libc::getpwnam_r(
+                c"dfs".as_ptr(),
+                entry.as_mut_ptr(),
+                strings.as_mut_ptr(),
+                strings.len(),
+                &raw mut found,
+            );
+            found.as_ref()
+        }?;
+        Some(Self {
+            uid: entry.pw_uid,
+            gid: entry.pw_gid,
+        })
+    }
+}
+
+/// Whether [`Machine::start`] has started a server.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum ServiceStart {
+    /// systemd runs it.
+    Started,
+    /// The administrator must run this command.
+    Manual(String),
+}
+
+impl ServiceStart {
+    pub(super) fn describe(&self, role: Role) -> String {
+        match self {
+            Self::Started => format!("the service dfs-{role} is enabled and started"),
+            Self::Manual(command) => format!("start the node with:\n  {command}"),
+        }
+    }
+}
+
+/// The machine that is being set up.
+#[derive(Debug)]
+pub(super) struct Machine {
+    /// The absolute path of `--root`.
+    root: Option<PathBuf>,
+    /// `None` if the user does not exist, or this process cannot give files away.
+    service_user: Option<ServiceUser>,
+    no_start: bool,
+}
+
+impl Machine {
+    pub(super) fn new(args: &NodeArgs) -> Result<Self, CliError> {
+        Ok(Self {
+            root: args.root.as_deref().map(absolute).transpose()?,
+            service_user: is_superuser().then(ServiceUser::find).flatten(),
+            no_start: args.no_start,
+        })
+    }
+
+    fn dir(&self, relative: &str) -> PathBuf {
+        let root = self.root.as_deref().unwrap_or(Path::new("/"));
+        root.join(relative)
+    }
+
+    pub(super) fn config_file(&self, role: Role) -> PathBuf {
+        self.dir(CONFIG_DIR).join(format!("{role}.toml"))
+    }
+
+    pub(super) fn default_data_dir(&self, role: Role) -> PathBuf {
+        self.dir(STATE_DIR).join(role.to_string())
+    }
+
+    /// Returns the default place of the credentials of `role`.
+    ///
+    /// # Errors
+    /// The user has no home directory.
+    pub(super) fn credentials_file(&self, role: Role) -> Result<PathBuf, CliError> {
+        let name = format!("{role}.pem");
+        if matches!(role, Role::Meta | Role::Storage) {
+            return Ok(self.dir(STATE_DIR).join(name));
+        }
+        if self.root.is_some() || is_superuser() {
+            return Ok(self.dir(CONFIG_DIR).join(name));
+        }
+        user_credentials_path().ok_or_else(|| {
+            CliError::usage("cannot choose a credentials file: the user has no home directory")
+                .hint("specify --credentials FILE")
+        })
+    }
+
+    /// Creates the state directory, in which the servers replace their credentials.
+    pub(super) fn create_state_dir(&self) -> Result<(), CliError> {
+        self.create_server_dir(&self.dir(STATE_DIR))
+    }
+
+    /// Creates `dir` if it is missing, and gives it to the service user.
+    pub(super) fn create_server_dir(&self, dir: &Path) -> Result<(), CliError> {
+        create_dir(dir)
+            .and_then(|()| self.give_to_service(dir))
+            .map_err(|error| write_error(dir, &error))
+    }
+
+    /// Does not follow a symbolic link, which the service user could have placed there.
+    fn give_to_service(&self, path: &Path) -> io::Result<()> {
+        match self.service_user {
+            Some(user) => lchown(path, Some(user.uid), Some(user.gid)),
+            None => Ok(()),
+        }
+    }
+
+    /// Replaces the credentials of a server. The file appears with its final owner.
+    pub(super) fn save_server_credentials(
+        &self,
+        credentials: &Credentials,
+        path: &Path,
+    ) -> Result<(), CliError> {
+        if self.service_user.is_none() {
+            return credentials.save(path).map_err(CliError::local);
+        }
+        let temporary = temporary_sibling(path);
+        credentials.save(&temporary).map_err(CliError::local)?;
+        self.give_to_service(&temporary)
+            .and_then(|()| atomic_file::rename(&temporary, path))
+            .map_err(|error| {
+                // The first error is the one to report.
+                drop(fs::remove_file(&temporary));
+                write_error(path, &error)
+            })
+    }
+
+    /// Enables and starts the server of `role` if systemd manages it.
+    ///
+    /// # Errors
+    /// systemd has the unit but cannot start it.
+    pub(super) fn start(&self, role: Role) -> Result<ServiceStart, CliError> {
+        let unit = format!("dfs-{role}.service");
+        // sd_booted(3) describes this test.
+        let has_unit = self.root.is_none()
+            && Path::new("/run/systemd/system").is_dir()
+            && systemctl(&["cat", &unit]).is_ok();
+        if !has_unit {
+            let user = match self.service_user {
+                Some(_) => "runuser -u dfs -- ",
+                None => "",
+            };
+            let config = quote_path(&self.config_file(role));
+            let command = format!("{user}dfs-{role} --config {config}");
+            return Ok(ServiceStart::Manual(command));
+        }
+        let command = format!("systemctl enable --now dfs-{role}");
+        if self.no_start {
+            return Ok(ServiceStart::Manual(command));
+        }
+        systemctl(&["enable", "--now", &unit]).map_err(|error| {
+            CliError::io(format!("cannot start {unit}"), &error).hint(format!(
+                "all files have been written; see `journalctl -u dfs-{role}`, then run `{command}`"
+            ))
+        })?;
+        Ok(ServiceStart::Started)
+    }
+}
+
+fn systemctl(arguments: &[&str]) -> io::Result<()> {
+    let output = Command::new("systemctl")
+        .args(arguments)
+        .env_remove("DFS_JOIN_TOKEN")
+        .stdin(Stdio::null())
+        .output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let message = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(message.trim().to_owned()))
+}
+
+pub(super) fn is_superuser() -> bool {
+    owner().0 == 0
+}
+
+pub(super) fn absolute(path: &Path) -> Result<PathBuf, CliError> {
+    std::path::absolute(path)
+        .map_err(|error| CliError::usage(format!("cannot use the path {path:?}: {error}")))
+}
+
+/// Creates `dir` and its parents with mode 0755, whatever the umask is, so that the service user
+/// can reach its files.
+fn create_dir(dir: &Path) -> io::Result<()> {
+    let missing: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+    atomic_file::create_dir_all(dir)?;
+    missing
+        .into_iter()
+        .try_for_each(|dir| fs::set_permissions(dir, Permissions::from_mode(0o755)))
+}
+
+fn temporary_sibling(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(format!(".{:016x}.tmp", rand::random::<u64>()));
+    name.into()
+}
+
+/// Creates the directory of the absolute `path`, and checks that a file can be created in it.
+pub(super) fn prepare_file(path: &Path) -> Result<(), CliError> {
+    if path.is_dir() {
+        return Err(write_error(path, &io::ErrorKind::IsADirectory.into()));
+    }
+    let probe = temporary_sibling(path);
+    create_dir(path.parent().unwrap_or(path))
+        .and_then(|()| File::create_new(&probe))
+        .and_then(|_| fs::remove_file(&probe))
+        .map_err(|error| write_error(path, &error))
+}
+
+pub(super) fn write_error(path: &Path, error: &io::Error) -> CliError {
+    let failure = CliError::io(format!("cannot write {}", path.display()), error);
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        return failure.hint("run as root, or choose another place with --root or --credentials");
+    }
+    failure
+}
+
+/// Checks that writing credentials of `role` to `path` does not destroy those of another role. A
+/// file that cannot be loaded is what the new credentials are meant to repair.
+///
+/// # Errors
+/// The file holds credentials of another role.
+pub(in crate::cmd) fn check_replaceable(path: &Path, role: Role) -> Result<(), CliError> {
+    match Credentials::load(path).map(|existing| existing.credential()) {
+        Ok(existing) if existing.role != role => Err(CliError::already_exists(format!(
+            "cannot replace {} with a credential of the role {role}: it holds {existing}",
+            path.display()
+        ))
+        .hint("choose another file, or add --force")),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns the host name, adapted to the rules for the names of credentials and nodes.
+pub(in crate::cmd) fn default_name(role: Role) -> String {
+    sanitize_name(&host_name(), role)
+}
+
+fn sanitize_name(host_name: &str, role: Role) -> String {
+    let mut name: String = host_name
+        .chars()
+        .map(|c| if is_name_character(c) { c } else { '_' })
+        .take(CREDENTIAL_NAME_MAX)
+        .collect();
+    if name.is_empty() {
+        return role.to_string();
+    }
+    if role == Role::Meta && has_raft_id_zero(&name) {
+        name = name.replace('-', "_");
+    }
+    name
+}
+
+pub(super) fn is_name_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c)
+}
+
+/// The numeric suffix of a metadata node's name is its Raft id, which must not be 0.
+pub(super) fn has_raft_id_zero(name: &str) -> bool {
+    name.rsplit_once('-')
+        .is_some_and(|(_, suffix)| suffix.parse() == Ok(0_u64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_names_become_valid_names() {
+        assert_eq!(sanitize_name("web-1.lan", Role::Client), "web-1.lan");
+        assert_eq!(sanitize_name("a b/é", Role::Client), "a_b__");
+        assert_eq!(sanitize_name("", Role::Storage), "storage");
+        assert_eq!(sanitize_name("node-0", Role::Storage), "node-0");
+        assert_eq!(sanitize_name("node-0", Role::Meta), "node_0");
+        assert_eq!(sanitize_name(&"x".repeat(99), Role::Meta).len(), 64);
+    }
+
+    #[test]
+    fn preparing_a_file_creates_only_its_directory() {
+        let dir = tempfile::tempdir().expect("tmp");
+        prepare_file(&dir.path().join("a/b/file")).expect("writable");
+        let entries = fs::read_dir(dir.path().join("a/b")).expect("created");
+        assert_eq!(entries.count(), 0);
+        assert!(prepare_file(&dir.path().join("a")).is_err());
+        assert!(prepare_file(Path::new("/proc/version/file")).is_err());
+    }
+}

@@ -1,0 +1,308 @@
+//! The configuration file of a server.
+//!
+//! The file of a server that has data is never changed. Otherwise the options of the command
+//! override the file, and defaults fill the gaps, so an administrator can prepare other settings in
+//! advance.
+
+use std::{
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use dfs_common::{credential::Role, ports};
+use dfs_daemon::{atomic_file, data_dir::IDENTITY_FILE};
+use toml::{Table, Value};
+
+use super::{
+    NodeArgs,
+    address::NodeAddresses,
+    machine::{
+        Machine, absolute, default_name, has_raft_id_zero, is_name_character, prepare_file,
+        write_error,
+    },
+};
+use crate::error::CliError;
+
+/// The options of a metadata or storage node, by their names on its command line.
+#[derive(Debug)]
+pub(super) struct ServerConfig {
+    role: Role,
+    path: PathBuf,
+    /// The content of the file, or `None` if it does not exist.
+    stored: Option<Table>,
+    options: Table,
+}
+
+impl ServerConfig {
+    /// Reads the configuration of the server of `role`, which is empty if there is no file.
+    pub(super) fn load(machine: &Machine, role: Role) -> Result<Self, CliError> {
+        let path = machine.config_file(role);
+        let stored: Option<Table> = match fs::read_to_string(&path) {
+            Ok(text) => {
+                let table: Table = toml::from_str(&text).map_err(|error| {
+                    CliError::usage(format!("cannot parse {}: {error}", path.display()))
+                })?;
+                let options = table.into_iter();
+                Some(
+                    options
+                        .map(|(key, value)| (key.replace('_', "-"), value))
+                        .collect(),
+                )
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                let action = format!("cannot read {}", path.display());
+                return Err(CliError::io(action, &error));
+            }
+        };
+        Ok(Self {
+            role,
+            path,
+            options: stored.clone().unwrap_or_default(),
+            stored,
+        })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the value of a text option.
+    pub(super) fn get(&self, key: &str) -> Option<&str> {
+        self.options.get(key)?.as_str()
+    }
+
+    pub(super) fn set(&mut self, key: &str, value: impl Into<Value>) {
+        self.options.insert(key.to_owned(), value.into());
+    }
+
+    /// Returns whether the configuration names other metadata nodes.
+    pub(super) fn has_peers(&self) -> bool {
+        self.options.contains_key("join") || self.options.contains_key("peers")
+    }
+
+    /// Returns whether the options differ from the file, or there is no file.
+    pub(super) fn is_modified(&self) -> bool {
+        self.stored.as_ref() != Some(&self.options)
+    }
+
+    fn data_dirs(&self) -> Vec<PathBuf> {
+        let values = match self.options.get("data-dir") {
+            Some(Value::Array(values)) => values.as_slice(),
+            Some(value) => std::slice::from_ref(value),
+            None => &[],
+        };
+        let texts = values.iter().filter_map(Value::as_str);
+        texts
+            .flat_map(|text| text.split(','))
+            .map(PathBuf::from)
+            .collect()
+    }
+
+    /// Returns a data directory that a server has used.
+    pub(super) fn used_data_dir(&self) -> Option<PathBuf> {
+        let mut dirs = self.data_dirs().into_iter();
+        dirs.find(|dir| dir.join(IDENTITY_FILE).exists())
+    }
+
+    /// Returns the server's credentials file.
+    pub(super) fn credentials_file(&self, machine: &Machine) -> Result<PathBuf, CliError> {
+        match self.get("credentials") {
+            Some(path) => absolute(path.as_ref()),
+            None => machine.credentials_file(self.role),
+        }
+    }
+
+    pub(super) fn set_credentials_file(&mut self, path: &Path) -> Result<(), CliError> {
+        self.set("credentials", path_value(path)?);
+        Ok(())
+    }
+
+    /// Applies `args`, and chooses the options that are still missing. `meta_addresses` is empty for
+    /// the first node.
+    ///
+    /// # Errors
+    /// An option is invalid, or the address of this machine cannot be detected.
+    pub(super) fn complete(
+        &mut self,
+        machine: &Machine,
+        args: &NodeArgs,
+        meta_addresses: &[String],
+    ) -> Result<(), CliError> {
+        let name = args.name.as_deref().or(self.get("name"));
+        let name = name.map_or_else(|| default_name(self.role), str::to_owned);
+        self.check_name(&name)?;
+        self.set("name", name);
+
+        // The two addresses belong together, so the options replace both.
+        let (advertise, listen) = if args.advertise.is_some() || args.listen.is_some() {
+            (args.advertise.as_deref(), args.listen)
+        } else {
+            let listen = self.get("listen").map(str::parse).transpose();
+            let listen = listen.map_err(|error| {
+                let path = self.path.display();
+                CliError::usage(format!("cannot use `listen` in {path}: {error}"))
+            })?;
+            (self.get("advertise"), listen)
+        };
+        let default_port = match self.role {
+            Role::Meta => ports::META,
+            _ => ports::STORAGE,
+        };
+        let addresses = NodeAddresses::choose(advertise, listen, default_port, meta_addresses)?;
+        self.set("listen", addresses.listen.to_string());
+        self.set("advertise", addresses.advertise);
+
+        match args.data_dir.as_slice() {
+            [] if self.options.contains_key("data-dir") => {}
+            [] => self.set(
+                "data-dir",
+                path_value(&machine.default_data_dir(self.role))?,
+            ),
+            [dir] => self.set("data-dir", path_value(dir)?),
+            _ if self.role == Role::Meta => {
+                return Err(CliError::usage(
+                    "cannot use several --data-dir: a metadata node has one",
+                ));
+            }
+            dirs => {
+                let values: Result<Vec<_>, _> = dirs.iter().map(|dir| path_value(dir)).collect();
+                self.set("data-dir", values?);
+            }
+        }
+        self.set_credentials_file(&self.credentials_file(machine)?)
+    }
+
+    fn check_name(&self, name: &str) -> Result<(), CliError> {
+        let cause = if !name.chars().all(is_name_character) {
+            "use letters, digits, '-', '_' and '.'"
+        } else if self.role == Role::Meta && has_raft_id_zero(name) {
+            "its numeric suffix is the Raft id and must be at least 1"
+        } else {
+            return Ok(());
+        };
+        Err(CliError::usage(format!(
+            "cannot use {name:?} as the name of a node: {cause}"
+        )))
+    }
+
+    /// Makes the node a part of the cluster that has these metadata nodes.
+    pub(super) fn set_cluster(&mut self, meta_addresses: &[String]) {
+        if self.role == Role::Meta {
+            // With `peers`, or without `join`, the node would create a new cluster.
+            self.options.remove("peers");
+            self.set("join", meta_addresses.to_vec());
+            self.set("auto-add", true);
+        } else {
+            self.set("meta", meta_addresses.to_vec());
+        }
+    }
+
+    /// Creates the data directories and checks that the file can be written.
+    ///
+    /// # Errors
+    /// A directory cannot be written, or contains other files.
+    pub(super) fn prepare(&self, machine: &Machine) -> Result<(), CliError> {
+        prepare_file(&self.path)?;
+        for dir in self.data_dirs() {
+            if !dir.join(IDENTITY_FILE).exists() {
+                // A mistyped path must not give the administrator's files to the service user.
+                check_empty(&dir)?;
+                machine.create_server_dir(&dir)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the file if the options have changed. It contains no secrets.
+    pub(super) fn save(&self) -> Result<(), CliError> {
+        if !self.is_modified() {
+            return Ok(());
+        }
+        let options = toml::to_string(&self.options).map_err(CliError::local)?;
+        let text = format!("# `dfs-{} --help` lists all options.\n{options}", self.role);
+        atomic_file::write_tmp(&self.path, text.as_bytes())
+            .and_then(|temporary| {
+                fs::set_permissions(&temporary, Permissions::from_mode(0o644))?;
+                atomic_file::rename(&temporary, &self.path)
+            })
+            .map_err(|error| write_error(&self.path, &error))
+    }
+}
+
+fn path_value(path: &Path) -> Result<Value, CliError> {
+    match absolute(path)?.to_str() {
+        Some(text) if !text.contains(',') => Ok(text.into()),
+        _ => Err(CliError::usage(format!(
+            "cannot use the path {path:?}: it must be UTF-8 and contain no comma"
+        ))),
+    }
+}
+
+/// Accepts a missing directory, and the leftovers of mkfs and of an interrupted first start.
+fn check_empty(dir: &Path) -> Result<(), CliError> {
+    let action = format!("cannot use {} as a data directory", dir.display());
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(|error| CliError::io(&action, &error))?,
+    };
+    for entry in entries {
+        let entry = entry.map_err(|error| CliError::io(&action, &error))?;
+        let name = entry.file_name();
+        if !matches!(name.to_str(), Some("lost+found" | "LOCK" | "IDENTITY.tmp")) {
+            return Err(CliError::usage(format!("{action}: it contains {name:?}"))
+                .hint("specify an empty or new directory with --data-dir"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prepared_settings_are_kept_and_peers_are_replaced() {
+        let root = tempfile::tempdir().expect("tmp");
+        let args = NodeArgs {
+            root: Some(root.path().to_owned()),
+            advertise: Some("host".to_owned()),
+            ..NodeArgs::default()
+        };
+        let machine = Machine::new(&args).expect("a valid root");
+        let path = machine.config_file(Role::Meta);
+        prepare_file(&path).expect("writable");
+        let prepared = "name = \"m-2\"\ngc_grace = \"1h\"\npeers = [\"m-2=old:1\"]\n";
+        fs::write(&path, prepared).expect("written");
+
+        let addresses = ["a:1".to_owned()];
+        let mut config = ServerConfig::load(&machine, Role::Meta).expect("loaded");
+        assert!(config.has_peers() && !config.is_modified());
+        config.complete(&machine, &args, &addresses).expect("valid");
+        config.set_cluster(&addresses);
+        config.save().expect("saved");
+
+        let state = root.path().join("var/lib/dfs");
+        let state = state.display();
+        let expected = format!(
+            "name = 'm-2'\ngc-grace = '1h'\nlisten = '0.0.0.0:4001'\nadvertise = 'host:4001'\n\
+             join = ['a:1']\nauto-add = true\ndata-dir = '{state}/meta'\n\
+             credentials = '{state}/meta.pem'"
+        );
+        let saved = ServerConfig::load(&machine, Role::Meta).expect("loaded");
+        let expected: Table = toml::from_str(&expected).expect("TOML");
+        assert_eq!(saved.options, expected);
+    }
+
+    #[test]
+    fn directory_with_other_files_is_rejected() {
+        let dir = tempfile::tempdir().expect("tmp");
+        fs::create_dir(dir.path().join("lost+found")).expect("created");
+        assert_eq!(check_empty(dir.path()), Ok(()));
+        assert_eq!(check_empty(&dir.path().join("new")), Ok(()));
+        fs::write(dir.path().join("notes"), "").expect("written");
+        assert!(check_empty(dir.path()).is_err());
+    }
+}

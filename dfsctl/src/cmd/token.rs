@@ -1,0 +1,238 @@
+//! Join tokens: `token create`, `token list` and `token revoke`.
+//!
+//! JSON: `list` prints an array of `{id, role, scope, state, created_ns, expires_ns}`, oldest
+//! first, where `state` is `valid`, `expired` or `revoked`, and `scope` is as in `credential list`.
+//! `create` prints one such element with the additional field `token`; `revoke` prints `{revoked:
+//! ID}`.
+
+use clap::{Args, Subcommand};
+use dfs_client::Client;
+use dfs_common::{
+    ErrorCode, FileKind,
+    credential::{AccessScope, Role, SubtreePath},
+    units::HumanDuration,
+};
+use dfs_proto::{convert::security, v1};
+use dfs_rpc::join::{JoinToken, TOKEN_PREFIX, TokenSecret};
+use serde::Serialize;
+use serde_json::json;
+
+use super::credential::{GrantArgs, ScopeJson, Validity, describe_scope};
+use crate::{
+    context::{Context, PathContext as _},
+    error::CliError,
+    format::{Align, Table, format_utc, hex},
+    help::examples,
+    output::Output,
+    secret::SecretArg,
+};
+
+/// Number of bytes of the secret's hash that form the id of a token.
+const ID_BYTES: usize = 6;
+
+/// `dfsctl token`.
+#[derive(Args, Debug)]
+pub struct TokenArgs {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: TokenCommand,
+}
+
+/// Subcommands of `dfsctl token`.
+#[derive(Subcommand, Debug)]
+pub enum TokenCommand {
+    /// Print a new token for `dfsctl join`
+    ///
+    /// Any number of machines can use a token until it expires. The cluster stores only its hash,
+    /// so it cannot be shown again.
+    #[command(after_help = examples![
+        "dfsctl token create --role storage",
+        "dfsctl token create --role client --path /datasets --ro --ttl 1h",
+    ])]
+    Create(CreateArgs),
+    /// List the tokens, without their secrets
+    #[command(after_help = examples!["dfsctl token list"])]
+    List,
+    /// Revoke a token
+    ///
+    /// Machines that have already joined keep their credentials; see `dfsctl credential revoke`.
+    #[command(after_help = examples!["dfsctl token revoke 3f2a9c1e07b4"])]
+    Revoke(RevokeArgs),
+}
+
+/// `dfsctl token create`.
+#[derive(Args, Debug)]
+pub struct CreateArgs {
+    /// The role and the restrictions that the token grants.
+    #[command(flatten)]
+    pub grant: GrantArgs,
+    /// Time until the token expires
+    #[arg(long, value_name = "TIME", default_value = "24h")]
+    pub ttl: HumanDuration,
+}
+
+/// `dfsctl token revoke`.
+#[derive(Args, Debug)]
+pub struct RevokeArgs {
+    /// Id from `dfsctl token list`, or the token itself
+    #[arg(value_name = "ID")]
+    pub id: SecretArg,
+}
+
+#[derive(Serialize)]
+struct TokenInfo {
+    id: String,
+    role: Role,
+    scope: ScopeJson,
+    state: Validity,
+    created_ns: i64,
+    expires_ns: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
+    #[serde(skip)]
+    access: String,
+}
+
+impl TokenInfo {
+    fn new(record: v1::TokenRecord, now_ns: i64) -> Result<Self, dfs_client::Error> {
+        let role = security::role(record.role)?;
+        let id = token_id(&record.secret_sha256);
+        let scope: AccessScope = security::scope(record.scope)?;
+        Ok(Self {
+            id,
+            role,
+            scope: ScopeJson::new(&scope),
+            state: if record.revoked {
+                Validity::Revoked
+            } else {
+                Validity::at(now_ns, record.expires_ns)
+            },
+            created_ns: record.created_ns,
+            expires_ns: record.expires_ns,
+            token: None,
+            access: describe_scope(role, &scope),
+        })
+    }
+}
+
+fn token_id(secret_sha256: &[u8]) -> String {
+    hex(secret_sha256.get(..ID_BYTES).unwrap_or(secret_sha256))
+}
+
+pub(super) fn run(context: &Context, args: &TokenArgs) -> Result<(), CliError> {
+    match &args.command {
+        TokenCommand::Create(args) => create(context, args),
+        TokenCommand::List => list(context),
+        TokenCommand::Revoke(args) => revoke(context, args),
+    }
+}
+
+fn create(context: &Context, args: &CreateArgs) -> Result<(), CliError> {
+    let role = args.grant.role;
+    let scope = args.grant.scope()?;
+    if args.ttl.0.as_secs() == 0 {
+        return Err(CliError::usage("cannot use --ttl: it must be at least 1s"));
+    }
+    let secret = TokenSecret::random();
+    let response = context.with_client(async |dfs| {
+        warn_unless_directory(context.out, dfs, &scope.path).await?;
+        let admin = dfs.admin();
+        Ok(admin
+            .create_token(&secret, role, &scope, args.ttl.0)
+            .await?)
+    })?;
+    let missing = |field| dfs_client::Error::MissingField { field };
+    let token = JoinToken {
+        authority: response.authority_fingerprint[..]
+            .try_into()
+            .map_err(|_| missing("authority_fingerprint"))?,
+        meta_addresses: response.meta_addresses,
+        secret,
+        role,
+    };
+    if !context.out.json {
+        return context.out.line(token.reveal());
+    }
+    let record = response.token.ok_or_else(|| missing("token"))?;
+    let created_ns = record.created_ns;
+    context.out.print_json(&TokenInfo {
+        token: Some(token.reveal()),
+        ..TokenInfo::new(record, created_ns)?
+    })
+}
+
+async fn warn_unless_directory(
+    out: Output,
+    dfs: &Client,
+    path: &SubtreePath,
+) -> Result<(), CliError> {
+    if path.is_root() {
+        return Ok(());
+    }
+    let relative = &path.as_str().as_bytes()[1..];
+    let problem = match dfs.resolve(relative).await {
+        Ok(attr) if attr.kind == FileKind::Directory => return Ok(()),
+        Ok(_) => "is not a directory",
+        Err(error) if matches!(error.code(), ErrorCode::NotFound | ErrorCode::NotDirectory) => {
+            "does not exist"
+        }
+        Err(error) => return Err(error).context("cannot look up", relative),
+    };
+    out.warn(format!(
+        "{path} {problem}; clients cannot use it until it is created with `dfsctl mkdir -p`"
+    ));
+    Ok(())
+}
+
+fn list(context: &Context) -> Result<(), CliError> {
+    let response = context.with_client(async |dfs| Ok(dfs.admin().list_tokens().await?))?;
+    let now_ns = response.now_ns;
+    let records = response.tokens.into_iter();
+    let mut tokens = records
+        .map(|record| TokenInfo::new(record, now_ns))
+        .collect::<Result<Vec<_>, _>>()?;
+    tokens.sort_by_key(|token| token.created_ns);
+    if context.out.json {
+        return context.out.print_json(&tokens);
+    }
+    let headers = ["ID", "ROLE", "ACCESS", "STATE", "EXPIRES (UTC)"];
+    let mut table = Table::new(&headers.map(|header| (header, Align::Left)));
+    for token in tokens {
+        table.row(vec![
+            token.id,
+            token.role.to_string(),
+            token.access,
+            token.state.to_string(),
+            format_utc(token.expires_ns),
+        ]);
+    }
+    context.out.lines(&table.lines())
+}
+
+fn revoke(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {
+    let id = match args.id.reveal() {
+        text if text.starts_with(TOKEN_PREFIX) => {
+            let token: JoinToken = text.parse().map_err(CliError::usage)?;
+            token_id(&token.secret.sha256())
+        }
+        id => id.to_ascii_lowercase(),
+    };
+    context.with_client(async |dfs| {
+        let mut tokens = dfs.admin().list_tokens().await?.tokens.into_iter();
+        let token = tokens
+            .find(|token| token_id(&token.secret_sha256) == id)
+            .ok_or_else(|| {
+                CliError::not_found("cannot revoke the token: the cluster has none with this id")
+                    .hint("`dfsctl token list` shows the ids")
+            })?;
+        Ok(dfs.admin().revoke_token(token.secret_sha256).await?)
+    })?;
+    if context.out.json {
+        return context.out.print_json(&json!({ "revoked": id }));
+    }
+    context.out.line(format!("revoked the token {id}"))?;
+    context
+        .out
+        .note("machines that have joined with it keep their credentials");
+    Ok(())
+}

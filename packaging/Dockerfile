@@ -1,0 +1,21 @@
+# An image with all four programs, from the tarball that scripts/package.sh builds:
+#
+#   docker build -f packaging/Dockerfile -t dfs target/debian
+#
+# The C library of BASE must be at least as new as that of the machine that built the programs.
+ARG BASE=debian:bookworm-slim
+
+FROM $BASE AS unpacked
+ADD dfs-*-linux-*.tar.gz /unpacked/
+RUN mv /unpacked/dfs-* /dfs
+
+FROM $BASE
+COPY --from=unpacked /dfs/bin/ /usr/bin/
+COPY --from=unpacked /dfs/sbin/ /usr/sbin/
+COPY --from=unpacked /dfs/share/doc/ /usr/share/doc/
+RUN useradd --uid 4000 --user-group --home-dir /var/lib/dfs --shell /usr/sbin/nologin dfs \
+    && install -d -o dfs -g dfs -m 750 /etc/dfs /var/lib/dfs
+USER 4000:4000
+VOLUME ["/etc/dfs", "/var/lib/dfs"]
+EXPOSE 4000 4001
+CMD ["dfsctl", "--help"]

@@ -3,6 +3,8 @@
 //! umount(2) does not wait for a FUSE server, so without this helper nothing would report that a
 //! file closed with `async_close` has been lost. libmount looks for `/sbin/umount.fuse.dfs`, after
 //! the type in the mount table, and runs it as `HELPER DIRECTORY [-nlfvr] [-t TYPE] [-N NAMESPACE]`.
+//! For an absolute path it may take the type from statfs(2) instead, and then finds no helper;
+//! `umount -c`, which systemd uses, prevents that.
 
 use std::{
     ffi::{OsStr, OsString},

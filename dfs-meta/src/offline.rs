@@ -188,6 +188,10 @@ fn print_restored(
         "check: tokens and credentials that were revoked since then are valid again; see `dfsctl \
          token list` and `dfsctl credential list`."
     );
+    println!(
+        "check: if the certificate authority was rotated since then, the old one is in force again; \
+         run `dfsctl credential issue` here, and `dfsctl join --force TOKEN` on all other machines."
+    );
     println!("next: make sure that no metadata node of the old cluster is running, then run");
     println!(
         "  dfs-meta --name {} --listen 0.0.0.0:PORT --advertise {} --data-dir {} --credentials {} ...",

@@ -1,6 +1,7 @@
 //! The wire protocol: generated messages and services, their conversion to domain types, and the
 //! mapping between error codes and gRPC statuses.
 
+pub mod codec;
 pub mod convert;
 pub mod status;
 

@@ -101,6 +101,39 @@ impl JoinToken {
         let key = KeyPair::generate().map_err(|error| {
             RpcError::new(ErrorCode::Io, format!("cannot generate a key: {error}"))
         })?;
+        self.certify(&key, name, timeout).await
+    }
+
+    /// Like [`JoinToken::join`], but keeps the key of `existing` unless it is revoked, or the cluster
+    /// knows it with another name, role or scope. Processes that use it then keep their sessions.
+    ///
+    /// # Errors
+    /// Same as [`JoinToken::join`].
+    pub async fn rejoin(
+        &self,
+        existing: &Credentials,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Credentials, RpcError> {
+        let mut authorities = existing.trust_bundle().authorities.into_iter();
+        if existing.credential().role == self.role
+            && authorities.any(|authority| sha256(&authority.certificate) == self.authority)
+            && let Ok(key) = KeyPair::try_from(existing.private_key())
+        {
+            match self.certify(&key, name, timeout).await {
+                Err(error) if error.code == ErrorCode::Unauthenticated => {}
+                result => return result,
+            }
+        }
+        self.join(name, timeout).await
+    }
+
+    async fn certify(
+        &self,
+        key: &KeyPair,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Credentials, RpcError> {
         let request = v1::JoinRequest {
             token_secret: Bytes::copy_from_slice(&self.secret.0),
             public_key: key.subject_public_key_info().into(),

@@ -8,7 +8,7 @@
 //! | `NotLeader`, unreachable, timed out          | the next known one  | `failover_backoff`    |
 //! | no response, and a probe finds a new leader  | the new leader      | `failover_backoff`    |
 //! | `Overloaded`, `NotEnoughNodes`, `NoSpaceYet` | the same one        | `overload_backoff`    |
-//! | `Unauthenticated`, once per known endpoint   | the next known one  | none                  |
+//! | `Unauthenticated`, from at most half of them | the next known one  | `failover_backoff`    |
 //!
 //! Any other error is final. Requests must be idempotent, because an attempt that fails may still
 //! have been applied.
@@ -18,7 +18,7 @@
 
 mod endpoints;
 
-use std::{num::NonZeroUsize, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc, time::Duration};
 
 use dfs_common::{ErrorCode, InodeId};
 use dfs_proto::{
@@ -293,14 +293,13 @@ impl LeaderClient {
         &self,
         retry: &mut RetryState,
         endpoint: &CurrentEndpoint,
-        error: RpcError,
+        mut error: RpcError,
     ) -> Result<(), LeaderError> {
         if error.code == ErrorCode::Unauthenticated {
-            // The address may have been reused by another cluster, or that node may be outdated.
-            self.endpoints.rotate(endpoint);
-            retry.rejections += 1;
-            if retry.rejections < self.endpoints.known().len() {
-                return Ok(());
+            retry.rejected_by.insert(endpoint.address.clone());
+            // One address may have been reused by another cluster, or its node may be outdated.
+            if 2 * retry.rejected_by.len() <= self.endpoints.known().len() {
+                error.code = ErrorCode::Unavailable;
             }
         }
         let is_redirect = self.endpoints.record_failure(endpoint, &error);
@@ -381,8 +380,8 @@ struct RetryState {
     failover_backoff: Backoff,
     overload_backoff: Backoff,
     redirects: u32,
-    /// Attempts that have failed with `Unauthenticated`.
-    rejections: usize,
+    /// Endpoints at which an attempt has failed with `Unauthenticated`.
+    rejected_by: BTreeSet<Arc<str>>,
     tried: AttemptLog,
     is_ambiguous: bool,
 }
@@ -395,7 +394,7 @@ impl RetryState {
             failover_backoff: Backoff::new(options.failover_backoff),
             overload_backoff: Backoff::new(options.overload_backoff),
             redirects: 0,
-            rejections: 0,
+            rejected_by: BTreeSet::new(),
             tried: AttemptLog::default(),
             is_ambiguous: false,
         }
@@ -474,6 +473,15 @@ mod tests {
         assert_eq!(error.tried().entries().len(), 2);
         let error = fail_with(&[ErrorCode::Indeterminate, ErrorCode::NotLeader]).await;
         assert_eq!(error.code(), ErrorCode::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn rejection_is_final_only_from_a_majority_of_the_endpoints() {
+        use ErrorCode::{NotLeader, Unauthenticated};
+        let error = fail_with(&[Unauthenticated, NotLeader, Unauthenticated]).await;
+        assert_eq!(error.code(), ErrorCode::Unavailable);
+        let error = fail_with(&[Unauthenticated, Unauthenticated]).await;
+        assert_eq!(error.code(), Unauthenticated);
     }
 
     #[tokio::test]

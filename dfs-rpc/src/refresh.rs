@@ -6,7 +6,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use dfs_common::ErrorCode;
+use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::{status::RpcError, v1::credential_service_client::CredentialServiceClient};
 use tokio::time::{Instant, sleep};
 
@@ -53,11 +53,16 @@ pub async fn renew_locally(credentials: &Credentials) {
     }
 }
 
-/// Calls [`refresh`] at once and then periodically, until the future is dropped. While the leader
-/// does not accept the credentials, it watches their file for the result of `dfsctl join`.
+/// Calls [`refresh`] at once and then periodically, until the future is dropped. It also watches the
+/// credentials file for the result of `dfsctl join`. A client adopts that only once the leader rejects
+/// it, because its session and its uncommitted chunks belong to the current credential.
 pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Infallible {
     let mut last_error = None;
+    let is_server = matches!(credentials.credential().role, Role::Meta | Role::Storage);
     loop {
+        if is_server || last_error.is_some() {
+            reload(credentials).await;
+        }
         renew_locally(credentials).await;
         match refresh(credentials, leader, REFRESH_TIMEOUT).await {
             Ok(()) => last_error = None,
@@ -70,7 +75,6 @@ pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Inf
                     tracing::warn!("cannot refresh the credentials: {}", error.message);
                 }
                 last_error = Some(error);
-                reload(credentials).await;
             }
         }
         sleep(REFRESH_INTERVAL).await;

@@ -454,10 +454,10 @@ pub fn incoming_plain(listener: impl Into<Listener>, age_max: Duration) -> Incom
     Box::pin(
         accept_sockets(listener.into(), limits).map(move |accepted| {
             let accepted = accepted?;
-            let peer = ConnectionPeer::Unauthenticated {
-                address: accepted.address,
-                reason: ErrorCode::Unauthenticated.into(),
-            };
+            let peer = ConnectionPeer::unauthenticated(
+                accepted.address,
+                ErrorCode::Unauthenticated.into(),
+            );
             Ok(Connection::accepted(
                 SecuredStream::Cleartext(accepted.socket),
                 accepted.cutoff,
@@ -504,10 +504,7 @@ impl AcceptedSocket {
             Err(reason) => {
                 let address = self.address;
                 let probation = Probation::unauthenticated(UNAUTHENTICATED_AGE_MAX);
-                (
-                    ConnectionPeer::Unauthenticated { address, reason },
-                    probation,
-                )
+                (ConnectionPeer::unauthenticated(address, reason), probation)
             }
         };
         Some(Connection::accepted(

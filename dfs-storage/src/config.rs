@@ -19,7 +19,7 @@ const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Parser)]
 #[command(name = "dfs-storage", version)]
 pub struct Config {
-    /// Name of this node, unique in the cluster
+    /// Name of this node: unique in the cluster, and the same as in its credentials
     #[arg(long, default_value = "storage-1", value_name = "NAME")]
     pub name: String,
     /// Data directory, one per disk; separate several with commas or repeat the option

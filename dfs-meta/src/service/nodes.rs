@@ -246,6 +246,16 @@ fn registration(
              bytes"
         )));
     }
+    // Names are unique among running nodes, so one credential cannot pose as several of them.
+    let credential = caller.credential();
+    if request.name != credential.name {
+        let message = format!(
+            "cannot register node {}: its credential is for {}; use that name, or run `dfsctl join \
+             TOKEN` again",
+            request.name, credential.name
+        );
+        return Err(RpcError::new(ErrorCode::NotPermitted, message));
+    }
     Ok(NodeRegistration {
         uuid,
         name: request.name,

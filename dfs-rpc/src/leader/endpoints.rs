@@ -133,7 +133,7 @@ impl EndpointList {
 
     /// Switches from `failed` to the next known node. A hinted address that is not among the known
     /// nodes is forgotten.
-    pub(super) fn rotate(&self, failed: &CurrentEndpoint) {
+    fn rotate(&self, failed: &CurrentEndpoint) {
         let known = self.known();
         let position = known.iter().position(|address| *address == failed.address);
         let next = position.map_or(0, |position| (position + 1) % known.len());

@@ -76,8 +76,8 @@ impl VerifiedCredentials {
         })
     }
 
-    fn read(path: &Path) -> Result<Self, CredentialsError> {
-        Self::new(CredentialsFile::read(path)?).map_err(|reason| CredentialsError::Malformed {
+    fn stored_at(path: &Path, file: CredentialsFile) -> Result<Self, CredentialsError> {
+        Self::new(file).map_err(|reason| CredentialsError::Malformed {
             path: path.to_owned(),
             reason,
         })
@@ -95,7 +95,8 @@ impl Credentials {
     pub fn load(path: &Path) -> Result<Self, CredentialsError> {
         // A daemon changes its working directory.
         let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        Ok(Self::new(Some(absolute), VerifiedCredentials::read(path)?))
+        let verified = VerifiedCredentials::stored_at(path, CredentialsFile::read(path)?)?;
+        Ok(Self::new(Some(absolute), verified))
     }
 
     /// Like [`Credentials::load`], for a server that needs a particular role.
@@ -198,6 +199,11 @@ impl Credentials {
 
     fn current(&self) -> Arc<VerifiedCredentials> {
         self.shared.current.read().clone()
+    }
+
+    /// Returns the private key (PKCS #8, DER).
+    pub(crate) fn private_key(&self) -> Vec<u8> {
+        self.current().file.private_key.clone()
     }
 
     pub(super) fn certified_key(&self) -> Arc<CertifiedKey> {
@@ -322,8 +328,12 @@ impl Credentials {
         let Some(path) = self.path() else {
             return Ok(false);
         };
-        let stored = VerifiedCredentials::read(path)?;
+        let file = CredentialsFile::read(path)?;
         let current = self.current();
+        if file == current.file {
+            return Ok(false);
+        }
+        let stored = VerifiedCredentials::stored_at(path, file)?;
         let old = &current.identity.credential;
         let new = &stored.identity.credential;
         let is_newer = new.id != old.id || stored.identity.expires_ns > current.identity.expires_ns;

@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dfs_common::{CredentialId, ErrorCode, credential::Credential, units::format_utc};
+use dfs_common::{
+    CredentialId, ErrorCode,
+    credential::{Credential, Role},
+    units::format_utc,
+};
 use dfs_proto::status::RpcError;
 use rustls::{
     RootCertStore,
@@ -32,25 +36,36 @@ pub(crate) enum AuthenticationError {
     #[error(
         "the certificate is from another cluster, or from a certificate authority that has been \
          retired; check the address and --credentials, or get a token with `dfsctl token create` \
-         and run `dfsctl join TOKEN`"
+         and run `dfsctl join TOKEN` (with --force on a server that has data)"
     )]
     UnknownAuthority,
     #[error(
-        "the certificate of {credential} expired at {}; get a token with `dfsctl token create \
-         --role {}` and run `dfsctl join TOKEN` on that machine",
+        "the certificate of {credential} expired at {} UTC; {}",
         format_utc(*expires_ns),
-        credential.role
+        recovery(credential.role)
     )]
     Expired {
         credential: Box<Credential>,
         expires_ns: i64,
     },
     #[error(
-        "the credential of {credential} has been revoked; get a token with `dfsctl token create --role {role}` \
-         and run `dfsctl join TOKEN` on that machine",
-        role = credential.role
+        "the credential of {credential} has been revoked; {}",
+        recovery(credential.role)
     )]
     Revoked { credential: Box<Credential> },
+}
+
+/// Returns the next step for a machine whose credential is no longer accepted.
+fn recovery(role: Role) -> String {
+    if role == Role::Admin {
+        // Creating a token would need another administrator.
+        return "run `dfsctl credential issue --role admin --out FILE` on a metadata node"
+            .to_owned();
+    }
+    format!(
+        "get a token with `dfsctl token create --role {role}` and run `dfsctl join TOKEN` on that \
+         machine"
+    )
 }
 
 impl From<AuthenticationError> for RpcError {

@@ -25,7 +25,7 @@ use tower::{Layer, Service};
 
 use crate::{
     security::{
-        Caller, audit,
+        Caller, ConnectionCutoff, audit,
         policy::{self, Access},
     },
     stall_timeout::TrafficCounter,
@@ -35,6 +35,10 @@ use crate::{
 /// Bytes of incompletely received messages per client credential. Chunk uploads do not count,
 /// because a storage node has its own budget for them.
 const REQUEST_BYTES_PER_CLIENT: usize = 256 << 20;
+/// The memory of a request apart from its message, which is charged too.
+const REQUEST_OVERHEAD_BYTES: usize = 16 << 10;
+/// Requests after which a connection without a valid certificate is closed.
+const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
 const PUT_CHUNK: &str = "/dfs.v1.StorageService/PutChunk";
 /// Longer method names are truncated in the audit log.
 const METHOD_CHARS_MAX: usize = 80;
@@ -43,6 +47,7 @@ const METHOD_CHARS_MAX: usize = 80;
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
     pub(super) traffic: TrafficCounter,
+    pub(super) cutoff: Arc<ConnectionCutoff>,
     pub(super) peer: Arc<ConnectionPeer>,
 }
 
@@ -56,7 +61,19 @@ pub(super) enum ConnectionPeer {
     Unauthenticated {
         address: Option<SocketAddr>,
         reason: RpcError,
+        /// Number of requests so far.
+        requests: AtomicUsize,
     },
+}
+
+impl ConnectionPeer {
+    pub(super) fn unauthenticated(address: Option<SocketAddr>, reason: RpcError) -> Self {
+        Self::Unauthenticated {
+            address,
+            reason,
+            requests: AtomicUsize::new(0),
+        }
+    }
 }
 
 /// The source address of a `Join` request, which has no [`Caller`]; in its extensions.
@@ -120,11 +137,19 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
             caller,
             request_bytes,
         } => (caller, request_bytes),
-        ConnectionPeer::Unauthenticated { address, .. } if access == Some(Access::Anonymous) => {
-            request.extensions_mut().insert(SourceAddress(*address));
-            return Ok(request);
-        }
-        ConnectionPeer::Unauthenticated { address, reason } => {
+        ConnectionPeer::Unauthenticated {
+            address,
+            reason,
+            requests,
+        } => {
+            if requests.fetch_add(1, Ordering::Relaxed) >= UNAUTHENTICATED_REQUESTS_MAX {
+                connection.cutoff.cut();
+                return Err(reason.clone());
+            }
+            if access == Some(Access::Anonymous) {
+                request.extensions_mut().insert(SourceAddress(*address));
+                return Ok(request);
+            }
             let address = address.map(|address| address.ip());
             audit::anonymous_denial(address, &method_name(path), reason);
             return Err(reason.clone());
@@ -145,13 +170,12 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
     if !is_metered {
         return Ok(request);
     }
-    Ok(request.map(|inner| {
-        Body::new(MeteredBody {
-            inner,
-            total: request_bytes.clone(),
-            charged: 0,
-        })
-    }))
+    let mut charge = RequestCharge {
+        total: request_bytes.clone(),
+        bytes: 0,
+    };
+    charge.add(REQUEST_OVERHEAD_BYTES)?;
+    Ok(request.map(|inner| Body::new(MeteredBody { inner, charge })))
 }
 
 fn check_role(caller: &Caller, path: &str, access: Option<Access>) -> Result<(), RpcError> {
@@ -180,11 +204,33 @@ fn method_name(path: &str) -> String {
     name.chars().take(METHOD_CHARS_MAX).collect()
 }
 
-/// A request body whose bytes count against [`REQUEST_BYTES_PER_CLIENT`] until it is dropped.
+/// Bytes that count against [`REQUEST_BYTES_PER_CLIENT`] until this is dropped.
+struct RequestCharge {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl RequestCharge {
+    fn add(&mut self, bytes: usize) -> Result<(), RpcError> {
+        self.bytes += bytes;
+        if self.total.fetch_add(bytes, Ordering::Relaxed) > REQUEST_BYTES_PER_CLIENT {
+            let message = "the credential has too many requests in progress";
+            return Err(RpcError::new(ErrorCode::Overloaded, message));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for RequestCharge {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// A request body that is charged for the bytes that it has received.
 struct MeteredBody {
     inner: Body,
-    total: Arc<AtomicUsize>,
-    charged: usize,
+    charge: RequestCharge,
 }
 
 impl http_body::Body for MeteredBody {
@@ -199,23 +245,12 @@ impl http_body::Body for MeteredBody {
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
-            self.charged += data.len();
-            if self.total.fetch_add(data.len(), Ordering::Relaxed) > REQUEST_BYTES_PER_CLIENT {
-                let message = "the credential has too many large requests in progress";
-                let error = RpcError::new(ErrorCode::Overloaded, message);
-                return Poll::Ready(Some(Err(error.into())));
-            }
+            self.charge.add(data.len())?;
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
         self.inner.is_end_stream()
-    }
-}
-
-impl Drop for MeteredBody {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.charged, Ordering::Relaxed);
     }
 }

@@ -105,13 +105,14 @@ impl Connected for Connection {
     fn connect_info(&self) -> ConnectionInfo {
         let peer = match &self.accepted {
             Some((peer, _)) => peer.clone(),
-            None => Arc::new(ConnectionPeer::Unauthenticated {
-                address: None,
-                reason: ErrorCode::Unauthenticated.into(),
-            }),
+            None => Arc::new(ConnectionPeer::unauthenticated(
+                None,
+                ErrorCode::Unauthenticated.into(),
+            )),
         };
         ConnectionInfo {
             traffic: self.traffic.clone(),
+            cutoff: self.cutoff.clone(),
             peer,
         }
     }

@@ -140,6 +140,19 @@ async fn anonymous_client_can_only_join_the_pinned_cluster() {
 }
 
 #[tokio::test]
+async fn anonymous_connection_is_closed_after_a_few_requests() {
+    let issuer = issuer();
+    let address = serve(&issue(&issuer, Role::Meta), DataEncryption::On).await;
+    let pinned = Dialer::anonymous(issuer.fingerprints()[0], Role::Meta);
+    let mut client = dial(&address, &pinned);
+    let mut served = 0;
+    while client.join(v1::JoinRequest::default()).await.is_ok() {
+        served += 1;
+        assert!(served <= 16, "the connection has no limit");
+    }
+}
+
+#[tokio::test]
 async fn expired_certificate_is_named_in_the_error() {
     let issuer = issuer();
     let client = issue(&issuer, Role::Client);

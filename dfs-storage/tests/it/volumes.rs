@@ -233,7 +233,7 @@ async fn concurrent_writes_of_a_chunk_leave_one_replica() {
     let id = chunk_id(CHUNKS);
     let data = content(4 << 20, 1);
     let (mut sender, body) = stream::body(8);
-    let mut channel = node.channel();
+    let mut channel = node.channel_as(&crate::harness::node_credentials());
     let request = stream::request("/dfs.v1.ReplicationService/ReplicateChunk", body);
     let replicate_task = tokio::spawn(async move { stream::call(&mut channel, request).await });
     sender

@@ -403,7 +403,12 @@ fn issue(context: &Context, args: &IssueArgs) -> Result<(), CliError> {
     let role = args.grant.role;
     let scope = args.grant.scope()?;
     let node = Credentials::load_for(Role::Meta, &args.from).map_err(|error| {
-        CliError::usage(error).hint("run this command as root on a metadata node, or use --from")
+        // The general advice, which follows the semicolon, names an option that does not apply.
+        let message = error.to_string();
+        let cause = message
+            .split_once("; ")
+            .map_or(&*message, |(cause, _)| cause);
+        CliError::usage(cause).hint("run this command as root on a metadata node, or use --from")
     })?;
     if !args.force {
         check_replaceable(&args.out, role)?;

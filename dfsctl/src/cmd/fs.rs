@@ -28,6 +28,9 @@ pub struct MkdirArgs {
     /// Create missing parents; no error if the directory exists
     #[arg(short, long)]
     pub parents: bool,
+    /// Numeric owner and group of the directories, but not of their parents [default: the caller]
+    #[arg(long, value_name = "UID:GID", value_parser = parse_owner)]
+    pub owner: Option<(u32, u32)>,
     /// Directories
     #[arg(value_name = "PATH", required = true)]
     pub paths: Vec<OsString>,
@@ -61,22 +64,38 @@ pub struct MvArgs {
     pub destination: OsString,
 }
 
+fn parse_owner(text: &str) -> Result<(u32, u32), &'static str> {
+    text.split_once(':')
+        .and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)))
+        .ok_or("expected two numbers, such as 1000:1000")
+}
+
 pub(super) fn mkdir(context: &Context, args: &MkdirArgs) -> Result<(), CliError> {
     let mode = apply_umask(0o777);
     context.with_client(async |dfs| {
         for path in &args.paths {
             if args.parents {
-                create_dir_all(dfs, path, |_| (mode, owner())).await?;
+                let depth = path_depth(&cluster_path(path)?);
+                let access = |dir: &[u8]| {
+                    let given = args.owner.filter(|_| path_depth(dir) == depth);
+                    (mode, given.unwrap_or_else(owner))
+                };
+                create_dir_all(dfs, path, access).await?;
             } else {
                 let (parent, name) = parent_and_name(path)?;
                 let parent = dfs.resolve(&parent).await.context("cannot find", &parent)?;
-                let (uid, gid) = owner();
+                let (uid, gid) = args.owner.unwrap_or_else(owner);
                 let result = dfs.mkdir(parent.ino, &name, mode, uid, gid).await;
                 result.context("cannot create", &cluster_path(path)?)?;
             }
         }
         Ok(())
     })
+}
+
+fn path_depth(path: &[u8]) -> usize {
+    let names = path.split(|byte| *byte == b'/');
+    names.filter(|name| !name.is_empty()).count()
 }
 
 /// Creates a directory and its missing parents. `access` maps the path of each directory to its

@@ -694,7 +694,7 @@ fn umount_helper_waits_for_closed_files_and_reports_failures() -> Result<()> {
     let helper = helpers.join("umount.dfs");
     symlink(bins::path("mount.dfs")?, &helper)?;
 
-    // umount(8) finds the helper under this name. It sees a private /sbin, and unmounts only the
+    // umount(8) finds the helper under this name if it is called as by systemd. It sees a private /sbin, and unmounts only the
     // copy of the mount in its own namespace.
     let wrapper = helpers.join("umount.fuse.dfs");
     let script = "#!/bin/sh\necho helper\nexec /sbin/umount.dfs \"$@\"\n";
@@ -702,7 +702,7 @@ fn umount_helper_waits_for_closed_files_and_reports_failures() -> Result<()> {
     chmod(&wrapper, 0o755)?;
     let mut mount = cluster.mount_with("async_close,timeout=2s")?;
     files::write(&mount.join("f"), b"committed")?;
-    let umount = "mount --bind \"$1\" /sbin && umount \"$2\" && test ! -e \"$2/f\"";
+    let umount = "mount --bind \"$1\" /sbin && umount -c \"$2\" && test ! -e \"$2/f\"";
     let args = [
         "-m",
         "sh",

@@ -49,6 +49,8 @@ fn ensure_fails(dir: &Path, command: &str, message: &str) -> Result<()> {
 fn mounts_work_within_the_scope_of_their_credential() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let full = cluster.mount()?;
+    cluster.dfsctl_ok(&["mkdir", "-p", "--owner", "7:8", "/teams/vision"])?;
+    ensure_output(full.path(), "stat -c %u:%g teams teams/vision", "0:0 7:8")?;
     ensure_output(
         full.path(),
         "mkdir -p top/a/closed top/b; echo secret > top/b/f; cd top/a; chmod 1777 .; chmod 700 closed
@@ -80,24 +82,27 @@ fn mounts_work_within_the_scope_of_their_credential() -> Result<()> {
 
 fn check_subtree(cluster: &Cluster, full: &Mount) -> Result<Mount> {
     let mount = mount(cluster, "subtree", "/", scope(IdentityMapping::Trusted)?)?;
-    for command in [
-        "ls",
-        "ls top",
-        "cat top/b/f",
-        "cat top/missing",
-        "mv top/a/public top/b",
-    ] {
-        ensure_fails(mount.path(), command, "Permission denied")?;
+    let credentials = cluster.credentials_file("subtree").display().to_string();
+    let commands: [&[&str]; 5] = [
+        &["ls", "/"],
+        &["ls", "/top"],
+        &["cat", "/top/b/f"],
+        &["cat", "/top/missing"],
+        &["mv", "/top/a/public", "/top/b"],
+    ];
+    for command in commands {
+        let output = cluster.dfsctl(&[&["--credentials", &credentials], command].concat())?;
+        ensure!(output.code == 10, "{command:?}: {output:?}");
     }
     ensure_output(
-        &mount.join("top/a"),
+        mount.path(),
         "mkdir d; cp private d/copy; ln d/copy d/link; mv d/link moved; flock moved cat moved
          exec 3< d/copy; rm -r d moved; cat <&3; echo 1 > leaving; cat leaving",
         "private private 1",
     )?;
     fs::rename(full.join("top/a/leaving"), full.join("top/b/left"))?;
     wait::within("the file to leave the subtree", wait::SEEN_WITHIN, || {
-        !mount.join("top/a/leaving").exists()
+        !mount.join("leaving").exists()
     })?;
     Ok(mount)
 }

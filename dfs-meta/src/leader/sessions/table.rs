@@ -24,6 +24,8 @@ struct SessionEntry {
     reported_at: Instant,
     /// Whether this leader has received its full set of pins.
     has_full_pins: bool,
+    /// Whether it was resumed after its last report.
+    was_resumed: bool,
     pins: HashSet<Pin>,
     /// The uploads among `pins`, each with the time of the last report that lacked it. The upload
     /// began after that time.
@@ -36,6 +38,7 @@ impl SessionEntry {
             renewed_at,
             reported_at,
             has_full_pins: false,
+            was_resumed: false,
             pins: HashSet::new(),
             uploads: HashMap::new(),
         }
@@ -175,13 +178,15 @@ impl SessionTable {
 
     /// Renews a session that a new client process has resumed, but only if the session's pins are
     /// known. Garbage collection and locking wait for the pin report, so a session whose processes
-    /// all crash before reporting must expire.
+    /// all crash before reporting must expire. For the same reason, only the first resumption after
+    /// a report counts.
     pub fn resumed(&mut self, session: SessionId, now: Instant) {
         if let Some(entry) = self
             .sessions
             .get_mut(&session)
-            .filter(|entry| entry.has_full_pins)
+            .filter(|entry| entry.has_full_pins && !entry.was_resumed)
         {
+            entry.was_resumed = true;
             entry.renewed_at = now;
         }
     }
@@ -205,6 +210,7 @@ impl SessionTable {
             return Err(LeaderError::TooManyPins { limit: PINS_MAX });
         }
         entry.renewed_at = now;
+        entry.was_resumed = false;
         let previous_report = std::mem::replace(&mut entry.reported_at, report.captured(now));
         if report.full {
             entry.has_full_pins = true;
@@ -495,6 +501,12 @@ mod tests {
         assert!(
             sessions.expired(known(), later).is_empty(),
             "resuming renews a session with known pins"
+        );
+        sessions.resumed(SessionId(2), later + LEASE);
+        let expired = sessions.expired(known(), later + 2 * LEASE - Duration::from_secs(1));
+        assert!(
+            expired.contains(&SessionId(2)),
+            "only a report renews again"
         );
         sessions.reset_timers(later);
         assert!(

@@ -3,13 +3,13 @@
 use dfs_common::{
     ChunkId, ErrorCode, InodeId, NodeId,
     commit::{FileCommit, NewLink},
-    credential::{AccessScope, Capability},
+    credential::{AccessScope, Capability, Role},
 };
 use dfs_proto::{WIRE_VERSION, convert::id_bytes, status::RpcError, v1};
 use dfs_rpc::security::{Grant, wall_clock_ns};
 
 use super::cluster::{TestClient, TestCluster, code, commit, commit_results, fast_settings};
-use crate::test_support::{append_chunks, new_file};
+use crate::test_support::{append_chunks, issue, new_file};
 
 fn with_capability(mut file: FileCommit, capability: Capability) -> FileCommit {
     file.chunks[0].capability = capability;
@@ -181,7 +181,13 @@ async fn node_record_belongs_to_the_credential_that_registered_it() {
         wire_version: WIRE_VERSION,
         ..Default::default()
     };
-    let response = other.register_node(request).await.expect("registers");
+    assert_eq!(
+        code(other.register_node(request.clone()).await),
+        ErrorCode::NotPermitted,
+        "the credential is for another name"
+    );
+    let mut rejoined = cluster.meta_as(&issue("storage-1", Role::Storage));
+    let response = rejoined.register_node(request).await.expect("registers");
     assert_eq!(response.into_inner().node_id, 1);
     assert!(must_register(1).await);
     assert!(!must_register(2).await);

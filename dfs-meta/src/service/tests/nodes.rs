@@ -1109,7 +1109,7 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
         ..Default::default()
     };
     assert_eq!(
-        code(cluster.storage(77).register_node(request.clone()).await),
+        code(cluster.storage(1).register_node(request.clone()).await),
         ErrorCode::AlreadyExists
     );
     for _ in 0..5 {
@@ -1117,7 +1117,7 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(
             cluster
-                .storage(77)
+                .storage(1)
                 .register_node(request.clone())
                 .await
                 .is_err(),
@@ -1133,7 +1133,7 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
         })
         .await;
     let id = cluster
-        .storage(77)
+        .storage(1)
         .register_node(request)
         .await
         .expect("the first node is unresponsive")
@@ -1143,6 +1143,7 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
     nodes.0.push(FakeStorageNode {
         id,
         incarnation: 8,
+        meta: cluster.storage(1),
         ..FakeStorageNode::new(&cluster, 77)
     });
     let status = cluster.status().await;

@@ -177,6 +177,8 @@ async fn token_grants_its_role_and_scope() {
         role: Role::Meta,
     };
     let joined = token.join("web-1", TIMEOUT).await.expect("joins");
+    let again = token.rejoin(&joined, "web-1", TIMEOUT).await;
+    assert_eq!(again.expect("joins").credential(), joined.credential());
     let credential = joined.credential();
     assert_eq!((credential.role, &credential.scope), (Role::Client, &scope));
     assert!(joined.trust_bundle().capability_keys.is_empty());

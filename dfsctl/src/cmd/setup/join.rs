@@ -65,7 +65,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliE
     prepare_file(&file)?;
     let name = args.node.name.clone();
     let name = name.unwrap_or_else(|| default_name(token.role));
-    let credentials = exchange(context, &token, &name)?;
+    let credentials = exchange(context, &token, &name, &file)?;
     credentials.save(&file).map_err(CliError::local)?;
 
     if context.out.json {
@@ -127,12 +127,9 @@ fn join_server(
         config.prepare(machine)?;
     }
 
-    // A storage node that was configured by hand can have a name that no credential can have.
-    let name = config
-        .get("name")
-        .filter(|name| config.used_data_dir().is_none() || check_credential_name(name).is_ok());
+    let name = config.get("name");
     let name = name.map_or_else(|| default_name(role), str::to_owned);
-    let credentials = exchange(context, token, &name)?;
+    let credentials = exchange(context, token, &name, &file)?;
     // The token may be older than the last membership change.
     if config.is_modified() && !credentials.meta_addresses().is_empty() {
         config.set_cluster(&credentials.meta_addresses());
@@ -200,9 +197,19 @@ fn check_same_authority(file: &Path, token: &JoinToken, data_dir: &Path) -> Resu
     ))
 }
 
-fn exchange(context: &Context, token: &JoinToken, name: &str) -> Result<Credentials, CliError> {
+/// Obtains the credentials that will replace `file`.
+fn exchange(
+    context: &Context,
+    token: &JoinToken,
+    name: &str,
+    file: &Path,
+) -> Result<Credentials, CliError> {
     check_credential_name(name).map_err(CliError::usage)?;
-    let joined = context.block_on(token.join(name, context.global.client.deadline.0));
+    let timeout = context.global.client.deadline.0;
+    let joined = match Credentials::load(file) {
+        Ok(existing) => context.block_on(token.rejoin(&existing, name, timeout)),
+        Err(_) => context.block_on(token.join(name, timeout)),
+    };
     joined.map_err(|error| {
         let message = if error.message.starts_with("cannot join") {
             error.message

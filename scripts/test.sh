@@ -88,7 +88,7 @@ step_analytics() {
     scripts/analytics.sh
 }
 
-step_sim() { scripts/sim.sh 300; }
+step_sim() { scripts/sim.sh 130; }
 
 step_quickstart() {
     can_mount || return 0

@@ -8,7 +8,7 @@
 //! | `NotLeader`, unreachable, timed out          | the next known one  | `failover_backoff`    |
 //! | no response, and a probe finds a new leader  | the new leader      | `failover_backoff`    |
 //! | `Overloaded`, `NotEnoughNodes`, `NoSpaceYet` | the same one        | `overload_backoff`    |
-//! | `Unauthenticated`, from at most half of them | the next known one  | `failover_backoff`    |
+//! | `Unauthenticated`, from a minority only      | the next known one  | `failover_backoff`    |
 //!
 //! Any other error is final. Requests must be idempotent, because an attempt that fails may still
 //! have been applied.
@@ -18,7 +18,7 @@
 
 mod endpoints;
 
-use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroUsize, sync::Arc, time::Duration};
 
 use dfs_common::{ErrorCode, InodeId};
 use dfs_proto::{
@@ -293,15 +293,9 @@ impl LeaderClient {
         &self,
         retry: &mut RetryState,
         endpoint: &CurrentEndpoint,
-        mut error: RpcError,
+        error: RpcError,
     ) -> Result<(), LeaderError> {
-        if error.code == ErrorCode::Unauthenticated {
-            retry.rejected_by.insert(endpoint.address.clone());
-            // One address may have been reused by another cluster, or its node may be outdated.
-            if 2 * retry.rejected_by.len() <= self.endpoints.known().len() {
-                error.code = ErrorCode::Unavailable;
-            }
-        }
+        let error = self.weigh_rejection(retry, endpoint, error);
         let is_redirect = self.endpoints.record_failure(endpoint, &error);
         let Some(delay) = retry.next_delay(&endpoint.address, &error, is_redirect) else {
             return Err(retry.fail(error));
@@ -313,6 +307,27 @@ impl LeaderClient {
             }
             () = sleep(delay) => Ok(()),
         }
+    }
+
+    /// Makes `Unauthenticated` final only if it comes from the leader or from most endpoints. One
+    /// address may have been reused by another cluster, or its node may be outdated.
+    fn weigh_rejection(
+        &self,
+        retry: &mut RetryState,
+        endpoint: &CurrentEndpoint,
+        mut error: RpcError,
+    ) -> RpcError {
+        if error.code != ErrorCode::Unauthenticated {
+            let leader = error.leader.as_deref();
+            let by_leader = leader.and_then(|leader| retry.rejections.remove(leader));
+            return by_leader.unwrap_or(error);
+        }
+        let address = endpoint.address.clone();
+        retry.rejections.insert(address, error.clone());
+        if 2 * retry.rejections.len() <= self.endpoints.known().len() {
+            error.code = ErrorCode::Unavailable;
+        }
+        error
     }
 
     /// Completes when a node other than `endpoint` is known to be the leader. Boxed to keep the
@@ -381,7 +396,7 @@ struct RetryState {
     overload_backoff: Backoff,
     redirects: u32,
     /// Endpoints at which an attempt has failed with `Unauthenticated`.
-    rejected_by: BTreeSet<Arc<str>>,
+    rejections: BTreeMap<Arc<str>, RpcError>,
     tried: AttemptLog,
     is_ambiguous: bool,
 }
@@ -394,7 +409,7 @@ impl RetryState {
             failover_backoff: Backoff::new(options.failover_backoff),
             overload_backoff: Backoff::new(options.overload_backoff),
             redirects: 0,
-            rejected_by: BTreeSet::new(),
+            rejections: BTreeMap::new(),
             tried: AttemptLog::default(),
             is_ambiguous: false,
         }

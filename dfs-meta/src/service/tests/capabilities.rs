@@ -190,6 +190,12 @@ async fn node_record_belongs_to_the_credential_that_registered_it() {
     let response = rejoined.register_node(request).await.expect("registers");
     assert_eq!(response.into_inner().node_id, 1);
     assert!(must_register(1).await);
-    assert!(!must_register(2).await);
+    let request = v1::HeartbeatRequest {
+        node_id: 1,
+        incarnation: 1,
+        ..Default::default()
+    };
+    let response = rejoined.heartbeat(request).await.expect("responds");
+    assert!(!response.into_inner().register_again);
     cluster.stop().await;
 }

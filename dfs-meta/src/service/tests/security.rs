@@ -177,6 +177,10 @@ async fn token_grants_its_role_and_scope() {
         role: Role::Meta,
     };
     let joined = token.join("web-1", TIMEOUT).await.expect("joins");
+    let token = JoinToken {
+        role: Role::Client,
+        ..token
+    };
     let again = token.rejoin(&joined, "web-1", TIMEOUT).await;
     assert_eq!(again.expect("joins").credential(), joined.credential());
     let credential = joined.credential();

@@ -8,7 +8,7 @@
 //! | `NotLeader`, unreachable, timed out          | the next known one  | `failover_backoff`    |
 //! | no response, and a probe finds a new leader  | the new leader      | `failover_backoff`    |
 //! | `Overloaded`, `NotEnoughNodes`, `NoSpaceYet` | the same one        | `overload_backoff`    |
-//! | `Unauthenticated`, from a minority only      | the next known one  | `failover_backoff`    |
+//! | untrusted certificate, at a minority only    | the next known one  | `failover_backoff`    |
 //!
 //! Any other error is final. Requests must be idempotent, because an attempt that fails may still
 //! have been applied.
@@ -18,7 +18,7 @@
 
 mod endpoints;
 
-use std::{collections::BTreeMap, num::NonZeroUsize, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc, time::Duration};
 
 use dfs_common::{ErrorCode, InodeId};
 use dfs_proto::{
@@ -40,7 +40,7 @@ use tonic::{Response, Status};
 use crate::{
     AttemptLog,
     backoff::{Backoff, BackoffPolicy},
-    security::Dialer,
+    security::{Dialer, tls::UNTRUSTED_SERVER},
     transport::{AddressError, Channel, ChannelPool},
     with_timeout,
 };
@@ -309,23 +309,19 @@ impl LeaderClient {
         }
     }
 
-    /// Makes `Unauthenticated` final only if it comes from the leader or from most endpoints. One
-    /// address may have been reused by another cluster, or its node may be outdated.
+    /// Makes an untrusted server a final error only if most endpoints are untrusted, because one
+    /// address may have been reused by another cluster. A rejection by a trusted server is final.
     fn weigh_rejection(
         &self,
         retry: &mut RetryState,
         endpoint: &CurrentEndpoint,
         mut error: RpcError,
     ) -> RpcError {
-        if error.code != ErrorCode::Unauthenticated {
-            let leader = error.leader.as_deref();
-            let by_leader = leader.and_then(|leader| retry.rejections.remove(leader));
-            return by_leader.unwrap_or(error);
-        }
-        let address = endpoint.address.clone();
-        retry.rejections.insert(address, error.clone());
-        if 2 * retry.rejections.len() <= self.endpoints.known().len() {
-            error.code = ErrorCode::Unavailable;
+        if error.code == ErrorCode::Unauthenticated && error.message.contains(UNTRUSTED_SERVER) {
+            retry.untrusted.insert(endpoint.address.clone());
+            if 2 * retry.untrusted.len() <= self.endpoints.known().len() {
+                error.code = ErrorCode::Unavailable;
+            }
         }
         error
     }
@@ -395,8 +391,8 @@ struct RetryState {
     failover_backoff: Backoff,
     overload_backoff: Backoff,
     redirects: u32,
-    /// Endpoints at which an attempt has failed with `Unauthenticated`.
-    rejections: BTreeMap<Arc<str>, RpcError>,
+    /// Endpoints whose certificate was not accepted.
+    untrusted: BTreeSet<Arc<str>>,
     tried: AttemptLog,
     is_ambiguous: bool,
 }
@@ -409,7 +405,7 @@ impl RetryState {
             failover_backoff: Backoff::new(options.failover_backoff),
             overload_backoff: Backoff::new(options.overload_backoff),
             redirects: 0,
-            rejections: BTreeMap::new(),
+            untrusted: BTreeSet::new(),
             tried: AttemptLog::default(),
             is_ambiguous: false,
         }
@@ -459,6 +455,14 @@ mod tests {
 
     use super::*;
 
+    /// `Unauthenticated` stands for a server whose certificate is not accepted.
+    fn attempt_error(code: ErrorCode) -> RpcError {
+        match code {
+            ErrorCode::Unauthenticated => RpcError::new(code, UNTRUSTED_SERVER),
+            _ => code.into(),
+        }
+    }
+
     /// Runs a call whose attempts fail with `codes`, one attempt each.
     async fn fail_with(codes: &[ErrorCode]) -> LeaderError {
         let backoff = BackoffPolicy {
@@ -476,7 +480,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(60);
         let result = client.call(deadline, |_| {
             let code = codes.lock().pop_front().expect("no extra attempt");
-            std::future::ready(Err::<Response<()>, _>(RpcError::from(code).into()))
+            std::future::ready(Err::<Response<()>, _>(attempt_error(code).into()))
         });
         result.await.expect_err("every attempt fails")
     }
@@ -491,7 +495,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rejection_is_final_only_from_a_majority_of_the_endpoints() {
+    async fn untrusted_server_is_final_only_if_most_endpoints_are() {
         use ErrorCode::{NotLeader, Unauthenticated};
         let error = fail_with(&[Unauthenticated, NotLeader, Unauthenticated]).await;
         assert_eq!(error.code(), ErrorCode::Unavailable);

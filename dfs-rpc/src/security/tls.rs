@@ -42,6 +42,9 @@ use super::{
 };
 use crate::sim_hooks::SimConnection;
 
+/// Starts the message of an `Unauthenticated` error that this side, not the server, has raised.
+pub(crate) const UNTRUSTED_SERVER: &str = "cannot trust the";
+
 const PROTOCOL_ENCRYPTED: &[u8] = b"h2";
 const PROTOCOL_CLEARTEXT: &[u8] = b"dfs-cleartext";
 
@@ -249,7 +252,7 @@ impl Dialer {
 
     fn authenticate(&self, presented: &[CertificateDer<'_>]) -> Result<PeerIdentity, RpcError> {
         let untrusted = |reason: String| {
-            let message = format!("cannot trust the {} node: {reason}", self.server_role);
+            let message = format!("{UNTRUSTED_SERVER} {} node: {reason}", self.server_role);
             RpcError::new(ErrorCode::Unauthenticated, message)
         };
         let server = match &self.identity {

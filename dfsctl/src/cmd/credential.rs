@@ -73,7 +73,7 @@ pub struct GrantArgs {
     /// Restrict a client to reading
     #[arg(long)]
     pub ro: bool,
-    /// Treat root on a client as nobody
+    /// Map root on a client to uid 65534
     #[arg(long, conflicts_with = "uid")]
     pub root_squash: bool,
     /// Treat all users on a client as this user

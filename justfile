@@ -33,7 +33,7 @@ cluster *ARGS: build
 containers *ARGS:
     scripts/run-cluster.sh -m 3 -s 4 -c up -d --build {{ARGS}}
 
-# Benchmarks; `just bench --peer moosefs` compares with MooseFS
+# Compare dfs with its peers and regenerate docs/benchmarks.md; `just bench dfs-remote moosefs` runs only those
 bench *ARGS:
     scripts/bench.sh {{ARGS}}
 

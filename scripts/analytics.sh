@@ -1,102 +1,56 @@
 #!/usr/bin/env bash
-# Tests analytics tools on a new cluster on this machine. DuckDB, Apache Arrow and Polars write Parquet files through
-# one mount and read them through another, read-only one. Every result is compared with what was written.
+# Tests DuckDB, PyArrow, Polars and data loaders on a new cluster on this machine: their results, the recipes in
+# docs/analytics.md, the bytes that a Parquet scan fetches, and queries during a leader election.
 #
 #   scripts/analytics.sh
-#
-# The tools are installed from PyPI into a temporary directory.
 . "$(dirname "$0")/lib.sh"
 
-TOOLS=(duckdb==1.4.2 pyarrow==22.0.0 polars==1.35.2)
-
 can_mount || die "without FUSE there is nothing to test"
-need_pkg python3 python3
-python3 -c 'import ensurepip' 2>/dev/null || install_pkg python3-venv
+need_analytics_tools
 [ -x "$BIN/mount.dfs" ] && [ -x "$BIN/dfsctl" ] || build
 
 dir=$(mktemp -d)
-leave() {
-    umount "$dir/ro" 2>/dev/null || true
+cleanup() {
+    local mount
+    for mount in "$dir"/mnt/*; do
+        ! is_mounted "$mount" || umount --lazy --no-canonicalize "$mount" || fusermount3 -uz "$mount" || true
+    done
     "$BIN/dfsctl" dev down --dir "$dir/cluster" >/dev/null 2>&1 || true
-    rm -rf "$dir"
+    rm -rf --one-file-system "$dir"
 }
-trap leave EXIT
+trap cleanup EXIT
 
-note "getting ${TOOLS[*]}"
-python3 -m venv "$dir/venv"
-"$dir/venv/bin/pip" install --quiet --disable-pip-version-check "${TOOLS[@]}"
+# mount_as NAME OPTIONS: mounts the cluster at mnt/NAME.
+mount_as() {
+    mkdir -p "$dir/mnt/$1"
+    mount.dfs "$dir/mnt/$1" -o "$2"
+}
 
-"$BIN/dfsctl" dev up --dir "$dir/cluster" --mount "$dir/rw" >/dev/null
-mkdir "$dir/ro"
-# shellcheck source=/dev/null # written by the cluster
-(. "$dir/cluster/env" && "$BIN/mount.dfs" "$dir/ro" -o ro)
+# check NAME ARGUMENT...: runs scripts/analytics/NAME.py.
+check() { timeout --verbose -k 5 120 "$PYTHON" "scripts/analytics/$1.py" "${@:2}"; }
+
 begun=$SECONDS
-"$dir/venv/bin/python" - "$dir/rw" "$dir/ro" <<'PYTHON'
-import os
-import sys
+"$BIN/dfsctl" dev up -m 3 -s 3 --dir "$dir/cluster" >/dev/null
+# shellcheck source=/dev/null # written by dfsctl
+. "$dir/cluster/env"
+PATH=$BIN:$PATH
+mkdir -p "$dir"/var/{cache,tmp}
 
-import duckdb
-import polars as pl
-import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.dataset as ds
-import pyarrow.parquet as pq
+say "Results of the tools"
+mount_as rw rw
+mount_as ro ro
+check round_trip "$dir/mnt/rw" "$dir/mnt/ro"
 
-ROWS = 2_000_000
-rw, ro = sys.argv[1:]
+say "Recipes"
+check recipes docs/analytics.md "$dir"
 
+say "Bytes fetched by a scan of two columns"
+metrics=127.0.0.1:$("$PYTHON" -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
+mount_as cold "ro,direct_io,short_circuit=off,metrics_listen=$metrics"
+check projection "$dir/mnt/rw" "$dir/mnt/cold" "$metrics"
 
-def same(what, got, wanted):
-    if got != wanted:
-        sys.exit(f"{what}: {got} instead of {wanted}")
-    print(f"    {what}: {got}")
+say "Queries while the leader is killed"
+mount_as stale ro,stale=5s
+check failover "$dir/mnt/stale" "$dir/cluster"
 
-
-# DuckDB: one file, a directory of parts, a database file that is written in place, and spilling to the mount.
-db = duckdb.connect(os.path.join(rw, "work.duckdb"))
-db.execute(f"SET temp_directory = '{rw}/spill'")
-db.execute(f"CREATE TABLE t AS SELECT i AS id, i % 100 AS part, hash(i) AS h, repeat('x', i % 20) AS s FROM range({ROWS}) r(i)")
-wanted = db.execute("SELECT count(*), sum(id), bit_xor(h) FROM t").fetchone()
-db.execute(f"COPY t TO '{rw}/one.parquet' (FORMAT parquet)")
-db.execute(f"COPY t TO '{rw}/parts' (FORMAT parquet, PARTITION_BY (part))")
-db.execute("UPDATE t SET s = 'changed' WHERE part = 7")
-db.close()
-query = "SELECT count(*), sum(id), bit_xor(h) FROM read_parquet('{}')"
-reader = duckdb.connect()
-same("DuckDB, one file", reader.execute(query.format(f"{ro}/one.parquet")).fetchone(), wanted)
-same("DuckDB, parts", reader.execute(query.format(f"{ro}/parts/*/*.parquet")).fetchone(), wanted)
-again = duckdb.connect(os.path.join(ro, "work.duckdb"), read_only=True)
-same("DuckDB, its own file read-only", again.execute("SELECT count(*) FROM t WHERE s = 'changed'").fetchone(), (ROWS // 100,))
-again.close()
-
-# Arrow: a partitioned dataset, filters that read parts of files, and a file as a memory mapping.
-table = pa.table({"id": pa.array(range(ROWS)), "part": pa.array([i % 10 for i in range(ROWS)])})
-ds.write_dataset(table, f"{rw}/arrow", format="parquet", partitioning=["part"], max_rows_per_group=10_000, max_rows_per_file=100_000)
-scanned = ds.dataset(f"{ro}/arrow", format="parquet", partitioning=["part"])
-same("Arrow, rows", scanned.count_rows(), ROWS)
-found = scanned.to_table(filter=(pc.field("part") == 3) & (pc.field("id") > ROWS // 2), columns=["id"])
-same("Arrow, filtered", found.num_rows, len(range(ROWS)[ROWS // 2 + 3 :: 10]))
-with pa.OSFile(f"{rw}/mapped.arrow", "wb") as sink, pa.ipc.new_file(sink, table.schema) as writer:
-    writer.write_table(table)
-with pa.memory_map(f"{ro}/mapped.arrow") as source:
-    same("Arrow, memory mapping", pc.sum(pa.ipc.open_file(source).read_all()["id"]).as_py(), ROWS * (ROWS - 1) // 2)
-pq.write_table(table, f"{rw}/replaced.parquet")
-pq.write_table(table.slice(0, 10), f"{rw}/replaced.parquet")
-same("Arrow, replaced", pq.read_table(f"{ro}/replaced.parquet").num_rows, 10)
-
-# Polars: lazy scans of many files, and a result that is written as it is computed.
-lazy = pl.scan_parquet(f"{ro}/parts/**/*.parquet", hive_partitioning=True)
-same("Polars, sum", lazy.select(pl.col("id").sum()).collect().item(), wanted[1])
-lazy.filter(pl.col("part") < 5).select("id").sink_parquet(f"{rw}/sunk.parquet")
-same("Polars, sunk", pl.scan_parquet(f"{ro}/sunk.parquet").select(pl.len()).collect().item(), ROWS // 20)
-same("Polars, CSV", (pl.DataFrame({"a": range(1000)}).write_csv(f"{rw}/a.csv"), pl.read_csv(f"{ro}/a.csv")["a"].sum())[1], 499_500)
-
-for change in (lambda: open(f"{ro}/new", "w"), lambda: os.remove(f"{ro}/one.parquet")):
-    try:
-        change()
-    except OSError as error:
-        same("a change through the read-only mount", error.errno, 30)
-    else:
-        sys.exit("the read-only mount was changed")
-PYTHON
-note "analytics tools: all results match the written data, in $((SECONDS - begun)) s"
+note "analytics: all checks passed in $((SECONDS - begun)) s"

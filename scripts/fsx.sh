@@ -7,16 +7,11 @@
 # After a failure, the seed and the last operations are printed. The same seed repeats the same operations.
 . "$(dirname "$0")/lib.sh"
 
-VERSION=0.3.0
-
 operations=${1:-1000000}
 [ $# -eq 0 ] || shift
 [ $# -gt 0 ] && seeds=("$@") || seeds=(1 2 3 4)
 can_mount || die "without FUSE there is nothing to test"
-have fsx || {
-    note "building fsx (once)"
-    cargo install --locked --quiet --version "$VERSION" fsx
-}
+need_fsx
 [ -x "$BIN/mount.dfs" ] && [ -x "$BIN/dfsctl" ] || build
 
 dir=$(mktemp -d)

@@ -85,6 +85,33 @@ need_cargo_tool() {
     cargo install --locked --quiet --debug "$2"
 }
 
+# Installs DuckDB, PyArrow and Polars from PyPI into a virtual environment, and sets PYTHON to its interpreter. The
+# environment is kept in PYTHON_VENV, by default target/venv.
+need_analytics_tools() {
+    local venv=${PYTHON_VENV:-$TARGET/venv}
+    PYTHON=$venv/bin/python
+    if [ ! -x "$venv/bin/pip" ]; then
+        need_pkg python3 python3
+        python3 -c 'import ensurepip' 2>/dev/null || install_pkg python3-venv
+        python3 -m venv "$venv"
+    fi
+    "$PYTHON" -m pip install --quiet --disable-pip-version-check duckdb==1.4.2 pyarrow==22.0.0 polars==1.35.2
+}
+
+# docs/semantics.md refers to the tests of this version of pjdfstest.
+need_pjdfstest() {
+    have pjdfstest && return 0
+    note "building pjdfstest (once)"
+    # Not optimized, because it only makes system calls.
+    CARGO_PROFILE_RELEASE_OPT_LEVEL=0 cargo install --locked --quiet --version 0.2.2 pjdfstest
+}
+
+need_fsx() {
+    have fsx && return 0
+    note "building fsx (once)"
+    cargo install --locked --quiet --version 0.3.0 fsx
+}
+
 # Builds the four programs. In the test profiles it builds the whole workspace instead, because a different selection
 # of packages would resolve different features and compile the dependencies a second time.
 build() {
@@ -95,7 +122,7 @@ build() {
     fi
 }
 
-# Builds the programs and the test tools: sim, dfs-chaos and dfs-bench.
+# Builds the programs and the test tools: sim and dfs-chaos.
 build_all() { build_packages --workspace "$@"; }
 
 build_packages() {

@@ -7,15 +7,9 @@
 # docs/semantics.md lists the tests that are skipped, and the reasons.
 . "$(dirname "$0")/lib.sh"
 
-# docs/semantics.md refers to the tests of this version.
-VERSION=0.2.2
-
 [ "$(id -u)" = 0 ] || die "pjdfstest changes users, so only root can run it: sudo $0"
 can_mount || die "without FUSE there is nothing to test"
-have pjdfstest || {
-    note "building pjdfstest (once)"
-    cargo install --locked --quiet --version "$VERSION" pjdfstest
-}
+need_pjdfstest
 [ -x "$BIN/mount.dfs" ] && [ -x "$BIN/dfsctl" ] || build
 
 # mount(8) needs this helper to change an existing mount, which the tests of read-only file systems do.

@@ -6,7 +6,7 @@
 #   scripts/test.sh               the full gate
 #   scripts/test.sh quick         the edit-test loop, unoptimized: fmt, clippy, unit tests and a cluster smoke test
 #   scripts/test.sh STEP...       only these steps of the gate: fmt clippy deny doc build test sim posix analytics
-#                                 quickstart containers bench memory
+#                                 quickstart containers bench memory tools
 if [ "$*" = quick ]; then
     BUILD_PROFILE=dev
     set -- fmt clippy build unit smoke
@@ -15,7 +15,7 @@ fi
 . "$(dirname "$0")/lib.sh"
 
 steps=(fmt clippy deny doc build test sim posix analytics quickstart containers bench memory)
-quick_steps=(unit smoke)
+other_steps=(unit smoke tools)
 
 nextest() {
     need_cargo_tool cargo-nextest cargo-nextest
@@ -28,6 +28,11 @@ step_fmt() { cargo fmt --all --check; }
 step_clippy() { cargo clippy --profile "$BUILD_PROFILE" --workspace --all-targets --locked -- -D warnings; }
 
 step_deny() {
+    # Building cargo-deny takes minutes, so prefer the binary from conda-forge.
+    PATH=$PATH:$TARGET/cargo-deny/bin
+    have cargo-deny || ! have micromamba ||
+        micromamba create --quiet --yes --prefix "$TARGET/cargo-deny" --channel conda-forge cargo-deny ||
+        note "cannot install cargo-deny from conda-forge"
     need_cargo_tool cargo-deny cargo-deny
     cargo deny --locked check licenses bans sources
     # The advisories are in a Git repository, which a machine without full internet access cannot fetch.
@@ -76,6 +81,30 @@ step_test() {
     cargo test --profile "$BUILD_PROFILE" --workspace --doc --locked
 }
 
+# Builds the programs that the step posix needs.
+step_tools() {
+    need_pjdfstest
+    need_fsx
+}
+
+# The tests mostly wait, while the steps sim and tools only compute and have no deadlines. The full gate therefore runs
+# those in the CPU time that the tests leave unused.
+step_test_and_sim() {
+    local log pid code=0
+    log=$(mktemp)
+    # A process group of its own, so that all of it can be stopped.
+    set -m
+    chrt --idle 0 scripts/test.sh sim tools >"$log" 2>&1 </dev/null &
+    pid=$!
+    set +m
+    trap 'kill -- -'"$pid"' 2>/dev/null || true; rm -f "'"$log"'"' EXIT
+    step_test
+    say "sim and tools, which started together with the tests"
+    wait "$pid" || code=$?
+    cat "$log"
+    return $code
+}
+
 step_posix() {
     can_mount || return 0
     [ "$(id -u)" = 0 ] || missing "pjdfstest needs root to switch users" || return 0
@@ -116,9 +145,13 @@ step_bench() {
 step_memory() { scripts/meta-memory.sh; }
 
 for step; do
-    [[ " ${steps[*]} ${quick_steps[*]} " = *" $step "* ]] || die "unknown step $step; expected quick, or some of: ${steps[*]}"
+    [[ " ${steps[*]} ${other_steps[*]} " = *" $step "* ]] || die "unknown step $step; expected quick, or some of: ${steps[*]}"
 done
-[ $# -eq 0 ] || steps=("$@")
+if [ $# -eq 0 ]; then
+    read -ra steps <<<"$(sed 's/ test sim / test_and_sim /' <<<"${steps[*]}")"
+else
+    steps=("$@")
+fi
 need_toolchain
 # Incremental compilation adds a fifth to the time of a clean build. Fewer and larger codegen units save another tenth.
 ! in_ci || export CARGO_INCREMENTAL=0 CARGO_PROFILE_GATE_CODEGEN_UNITS=4

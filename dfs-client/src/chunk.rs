@@ -1,4 +1,4 @@
-//! The `PutChunk`, `GetChunk` and `StatChunks` RPCs. Retries are up to the callers.
+//! The `PutChunk`, `GetChunk`, `ReadBlocks` and `StatChunks` RPCs. Retries are up to the callers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -177,7 +177,7 @@ pub(crate) async fn get(
     chunk: &ChunkRef,
     (offset, length): (u32, u32),
     rpc_timeout: Duration,
-) -> Result<(ChunkData, Duration), RpcError> {
+) -> Result<ChunkData, RpcError> {
     let connection = nodes.connection(node)?;
     let request = v1::GetChunkRequest {
         chunk_id: convert::id_bytes(chunk.id.as_bytes()),
@@ -187,7 +187,6 @@ pub(crate) async fn get(
         node_id: node.id.0,
         cluster_id: convert::id_bytes(cluster_id.as_bytes()),
     };
-    let in_flight = node.start_request();
     let request = stream::request(
         "/dfs.v1.StorageService/GetChunk",
         stream::message_body(&request),
@@ -201,15 +200,7 @@ pub(crate) async fn get(
         // Start counting only after the header: bytes that a hung node never sends must not extend
         // the timeouts of other transfers.
         let _transfer = connection.traffic.begin(length.into());
-        if header.offset != offset || header.length != length {
-            let message = format!(
-                "requested {length} bytes at offset {offset}, but the node sent {} bytes at \
-                 offset {}",
-                header.length, header.offset
-            );
-            // A protocol mismatch, not a corrupt replica.
-            return Err(RpcError::new(ErrorCode::Incompatible, message));
-        }
+        check_header(&header, offset, length)?;
         let mut pieces = Vec::new();
         let mut received = 0u64;
         while let Some(item) = reader.next().await? {
@@ -236,13 +227,80 @@ pub(crate) async fn get(
         }
         Ok(ChunkData { header, pieces })
     };
-    let data = nodes
+    nodes
         .call_with_timeout(
             transfer_timeout(rpc_timeout, length.into()),
             node,
             &connection,
             call,
         )
-        .await?;
-    Ok((data, in_flight.record_success()))
+        .await
+}
+
+fn check_header(header: &v1::GetChunkHeader, offset: u32, length: u32) -> Result<(), RpcError> {
+    if header.offset != offset || header.length != length {
+        let message = format!(
+            "requested {length} bytes at offset {offset}, but the node sent {} bytes at offset {}",
+            header.length, header.offset
+        );
+        // A protocol mismatch, not a corrupt replica.
+        return Err(RpcError::new(ErrorCode::Incompatible, message));
+    }
+    Ok(())
+}
+
+/// Returns the element of a `ReadBlocks` request for a range like that of [`get`].
+pub(crate) fn range_to_wire(chunk: &ChunkRef, (offset, length): (u32, u32)) -> v1::ChunkRange {
+    v1::ChunkRange {
+        chunk_id: convert::id_bytes(chunk.id.as_bytes()),
+        offset,
+        length,
+        capability: convert::capability_to_wire(chunk.capability),
+    }
+}
+
+/// Fetches unverified ranges in one request, and returns a result for each.
+///
+/// # Errors
+/// The node or the connection failed, or the response does not match the request.
+pub(crate) async fn read_blocks(
+    nodes: &StoragePool,
+    node: &StorageNode,
+    cluster_id: ClusterId,
+    ranges: Vec<v1::ChunkRange>,
+    rpc_timeout: Duration,
+) -> Result<Vec<Result<ChunkData, RpcError>>, RpcError> {
+    let bytes = ranges.iter().map(|range| u64::from(range.length)).sum();
+    let request = v1::ReadBlocksRequest {
+        cluster_id: convert::id_bytes(cluster_id.as_bytes()),
+        node_id: node.id.0,
+        ranges,
+    };
+    let timeout = transfer_timeout(rpc_timeout, bytes);
+    let mut response = nodes.read_blocks(timeout, node, &request).await?;
+    if let Some(error) = response.message.error {
+        return Err(error.into());
+    }
+    let mismatch = || {
+        let message = "the response does not match the requested ranges";
+        RpcError::new(ErrorCode::Incompatible, message)
+    };
+    if response.message.results.len() != request.ranges.len() {
+        return Err(mismatch());
+    }
+    let mut outcomes = Vec::with_capacity(request.ranges.len());
+    for (result, range) in response.message.results.into_iter().zip(&request.ranges) {
+        outcomes.push(match result.result.ok_or_else(mismatch)? {
+            v1::range_result::Result::Error(error) => Err(error.into()),
+            v1::range_result::Result::Header(header) => {
+                check_header(&header, range.offset, range.length)?;
+                if response.data.len() < range.length as usize {
+                    return Err(mismatch());
+                }
+                let pieces = vec![response.data.split_to(range.length as usize)];
+                Ok(ChunkData { header, pieces })
+            }
+        });
+    }
+    Ok(outcomes)
 }

@@ -25,16 +25,20 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    AdminClient, ChangeSet, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome,
+    ChangeSet, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome,
     CreateOutcome, DirEntry, DirPage, Error, FilePage, ListedFile, LockClient, MknodOptions,
     NamespaceChange, NewFile, Options, PinGuard, RenameFlags, SavedSession, StatFs, WatchCursor,
     XattrMode,
     budget::ClientMemory,
+    cache::{CacheWarmup, DiskCache, DiskCacheStatus},
     file::FileRegistry,
     hash::HashPool,
     meta_client::{MetaClient, ReserveMode, ReserveOutcome},
     placement::PlacementCache,
-    read::{BlockCache, HedgePolicy, LocationCache, ReadAhead},
+    read::{
+        BlockCache, HedgePolicy, LocationCache, ReadAhead, ReadCounters, ReadStats,
+        ShortCircuitReader,
+    },
     storage_pool::StoragePool,
     types::required_attr,
 };
@@ -53,15 +57,18 @@ pub struct Client {
 pub(crate) struct ClientInner {
     pub(crate) options: Options,
     pub(crate) meta: Arc<MetaClient>,
-    admin: AdminClient,
     locks: LockClient,
     pub(crate) storage: Arc<StoragePool>,
     pub(crate) placements: Arc<PlacementCache>,
     pub(crate) budget: Arc<ClientMemory>,
     pub(crate) hash_pool: HashPool,
     pub(crate) blocks: BlockCache,
+    pub(crate) disk_cache: Option<DiskCache>,
     pub(crate) hedge_policy: HedgePolicy,
     pub(crate) locations: LocationCache,
+    pub(crate) read_counters: ReadCounters,
+    /// `None` if short-circuit reads are disabled.
+    pub(crate) short_circuit: Option<Arc<ShortCircuitReader>>,
     pub(crate) readers: Mutex<Vec<Weak<ReadAhead>>>,
     pub(crate) files: FileRegistry,
     /// When each bad replica was last reported, to rate-limit corruption reports.
@@ -146,16 +153,25 @@ impl Client {
             options.connect_timeout,
             options.local_host.clone(),
         ));
+        let disk_cache = options
+            .disk_cache
+            .clone()
+            .map(|cache| DiskCache::start(cache, options.memory_bytes, options.deadline))
+            .transpose()?;
         let split = split_memory(options.memory_bytes);
         let inner = Arc::new(ClientInner {
             placements: Arc::new(PlacementCache::new(meta.clone(), storage.clone())),
-            admin: AdminClient::new(meta.clone()),
             locks: LockClient::new(meta.clone()),
             budget: ClientMemory::new(split.budget, split.idle_buffers),
             hash_pool: HashPool::new(),
             blocks: BlockCache::new(split.blocks),
+            disk_cache,
             hedge_policy: HedgePolicy::default(),
             locations: LocationCache::new(),
+            short_circuit: options
+                .short_circuit
+                .then(|| Arc::new(ShortCircuitReader::new())),
+            read_counters: ReadCounters::default(),
             readers: Mutex::default(),
             files: FileRegistry::default(),
             reported_replicas: Mutex::new(LruCache::new(
@@ -169,6 +185,11 @@ impl Client {
             Arc::downgrade(&inner),
             inner.meta.stop.clone(),
         ));
+        if let Some(reader) = inner.short_circuit.clone() {
+            let stop = inner.meta.stop.clone();
+            let sweep = async move { stop.run_until_cancelled(reader.close_expired()).await };
+            inner.meta.tasks.spawn(sweep);
+        }
         let refresh = inner.meta.clone().keep_credentials_fresh();
         inner.meta.tasks.spawn(refresh);
         Ok(Self { inner })
@@ -242,10 +263,45 @@ impl Client {
         self.inner.stall_timeout(limit)
     }
 
+    /// Returns the address of the metadata node that serves this client's reads. `None` without
+    /// [`Options::max_staleness`], and before the first read.
+    #[must_use]
+    pub fn follower_read_node(&self) -> Option<String> {
+        let address = self.inner.meta.follower_read_node()?;
+        Some(address.to_string())
+    }
+
     /// Returns the number of storage nodes that are being avoided after recent failures.
     #[must_use]
     pub fn avoided_nodes(&self) -> usize {
         self.inner.storage.recently_failed().len()
+    }
+
+    /// Returns where the data of this client's reads came from.
+    #[must_use]
+    pub fn read_stats(&self) -> ReadStats {
+        self.inner.read_counters.snapshot()
+    }
+
+    /// Returns the state of the [disk cache](Options::disk_cache), if there is one.
+    #[must_use]
+    pub fn disk_cache_status(&self) -> Option<DiskCacheStatus> {
+        self.inner.disk_cache.as_ref().map(DiskCache::status)
+    }
+
+    /// Waits until the [disk cache](Options::disk_cache) has scanned its directory and written all
+    /// queued data, and returns a handle that loads files into it.
+    ///
+    /// # Errors
+    /// [`Error::DiskCache`] if there is no disk cache, or it cannot accept data.
+    pub async fn start_warmup(&self) -> Result<CacheWarmup, Error> {
+        CacheWarmup::start(&self.inner).await
+    }
+
+    /// Returns the capacity of the in-memory cache of small reads and prefetched files, in bytes.
+    #[must_use]
+    pub fn block_cache_bytes(&self) -> u64 {
+        split_memory(self.inner.options.memory_bytes).blocks
     }
 
     /// Returns the current and the peak usage of the memory budget, in bytes.
@@ -254,10 +310,30 @@ impl Client {
         self.inner.budget.usage()
     }
 
-    /// Returns the administrative API.
+    /// Returns the connection to the metadata leader, for the administrative RPCs of `dfs-control`.
+    /// Not part of the SDK.
+    #[doc(hidden)]
     #[must_use]
-    pub fn admin(&self) -> &AdminClient {
-        &self.inner.admin
+    pub fn leader(&self) -> &dfs_rpc::leader::LeaderClient {
+        &self.inner.meta.leader
+    }
+
+    /// Reads whole blocks of the replica of `chunk` on `node`, given as offset and length, without
+    /// caches or retries, and discards them. Returns `None` if no layout has named the node.
+    pub async fn probe_replica(
+        &self,
+        node: dfs_common::NodeId,
+        chunk: &dfs_common::ChunkRef,
+        range: (u32, u32),
+    ) -> Option<Result<(), Error>> {
+        let storage = &self.inner.storage;
+        let node = storage.get(node)?;
+        let timeout = self.options().rpc_timeout;
+        let read = crate::chunk::get(storage, &node, self.cluster_id(), chunk, range, timeout);
+        Some(read.await.map(drop).map_err(|source| Error::Rpc {
+            operation: format!("read chunk {}", chunk.id),
+            source,
+        }))
     }
 
     /// Returns the file lock API.
@@ -267,7 +343,7 @@ impl Client {
     }
 
     async fn change_namespace(&self, operation: String, op: Op) -> Result<NamespaceChange, Error> {
-        self.inner.meta.mutate(operation, op).await?.try_into()
+        NamespaceChange::from_wire(self.inner.meta.mutate(operation, op).await?)
     }
 
     async fn change_inode(&self, operation: String, op: Op) -> Result<Attr, Error> {
@@ -291,7 +367,7 @@ impl Client {
         required_attr(
             self.inner
                 .meta
-                .call(
+                .read(
                     &format!("look up {}", EntryName(parent, name)),
                     request,
                     |c, q| async move { metadata_service(c).lookup(q).await },
@@ -310,7 +386,7 @@ impl Client {
         required_attr(
             self.inner
                 .meta
-                .call(
+                .read(
                     &format!("get the attributes of inode {ino}"),
                     request,
                     |c, q| async move { metadata_service(c).get_attr(q).await },
@@ -341,7 +417,7 @@ impl Client {
         let page = self
             .inner
             .meta
-            .call(&format!("list inode {ino}"), request, |c, q| async move {
+            .read(&format!("list inode {ino}"), request, |c, q| async move {
                 metadata_service(c).read_dir(q).await
             })
             .await?;
@@ -373,7 +449,7 @@ impl Client {
         let response = self
             .inner
             .meta
-            .call(
+            .read(
                 &format!("read symbolic link {ino}"),
                 request,
                 |c, q| async move { metadata_service(c).read_link(q).await },
@@ -394,7 +470,7 @@ impl Client {
         let response = self
             .inner
             .meta
-            .call(
+            .read(
                 &format!("get attribute \"{}\" of inode {ino}", name.escape_ascii()),
                 request,
                 |c, q| async move { metadata_service(c).get_xattr(q).await },
@@ -412,7 +488,7 @@ impl Client {
         let response = self
             .inner
             .meta
-            .call(
+            .read(
                 &format!("list the extended attributes of inode {ino}"),
                 request,
                 |c, q| async move { metadata_service(c).list_xattr(q).await },
@@ -430,7 +506,7 @@ impl Client {
         let response = self
             .inner
             .meta
-            .call("get the space usage", request, |c, q| async move {
+            .read("get the space usage", request, |c, q| async move {
                 metadata_service(c).stat_fs(q).await
             })
             .await?;
@@ -775,6 +851,27 @@ impl Client {
         .await
     }
 
+    /// Restores the trash entry `id` as the new file `name` in `parent`.
+    ///
+    /// # Errors
+    /// `NotFound` if the entry is not in the trash or `parent` does not exist, `AlreadyExists` if
+    /// the name is taken, or the deadline expired.
+    pub async fn restore_from_trash(
+        &self,
+        id: InodeId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<Attr, Error> {
+        let operation = format!("restore trash entry {id}");
+        let name = name.to_vec().into();
+        let op = Op::Restore(v1::Restore {
+            id: id.0,
+            parent: parent.0,
+            name,
+        });
+        self.change_inode(operation, op).await
+    }
+
     /// Resolves a path from the root without following symbolic links.
     ///
     /// # Errors
@@ -817,7 +914,7 @@ impl Client {
         let page = self
             .inner
             .meta
-            .call(
+            .read(
                 &format!("list files \"{}*\"", prefix.escape_ascii()),
                 request,
                 |c, q| async move { metadata_service(c).list_files(q).await },
@@ -870,7 +967,7 @@ impl Client {
         deadline: std::time::Instant,
     ) -> Result<ChangeSet, Error> {
         let meta = &self.inner.meta;
-        let session = meta.session().await?;
+        let session = meta.session_for_read().await?;
         let request = v1::WatchRequest {
             session_id: if include_own { 0 } else { session.id.0 },
             epoch: cursor.epoch,
@@ -880,8 +977,9 @@ impl Client {
         // Start time of the latest attempt.
         let sent_at = Mutex::new(std::time::Instant::now());
         let response = meta
-            .call_until(
+            .read_until(
                 Instant::from_std(deadline),
+                wait,
                 "watch for changes",
                 request,
                 |channel, request| {
@@ -936,7 +1034,7 @@ impl ClientInner {
         };
         let response = self
             .meta
-            .call(
+            .read(
                 &format!("get the layout of inode {ino}"),
                 request,
                 |c, q| async move { metadata_service(c).get_layout(q).await },
@@ -1019,6 +1117,7 @@ async fn prune_idle_readers(inner: Weak<ClientInner>, stop: tokio_util::sync::Ca
         let Some(inner) = inner.upgrade() else {
             return;
         };
+        inner.storage.close_unused_connections();
         inner.readers.lock().retain(|reader| {
             let reader = reader.upgrade();
             reader.inspect(|reader| reader.prune()).is_some()

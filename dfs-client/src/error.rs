@@ -1,12 +1,18 @@
 //! The error type of this crate, and its mapping to [`ErrorCode`].
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use dfs_common::{ChunkId, ClusterId, ErrorCode, InodeId};
 use dfs_proto::status::RpcError;
 use dfs_rpc::{
     AttemptLog,
     leader::{EndpointError, LeaderError},
+    security::CredentialsError,
     stall_timeout::TimeoutError,
     transport::AddressError,
 };
@@ -16,9 +22,28 @@ use tokio::task::JoinError;
 ///
 /// The message is complete: it includes the message of the source. Use [`Error::code`] to handle
 /// errors by class. `operation` fields hold a verb phrase such as `look up "x" in inode 7`.
+///
+/// The error converts to an [`io::Error`] of the same [kind](Error::kind), from which
+/// [`io::Error::downcast`] recovers it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
+    /// An operation of the path-based API has failed.
+    #[error("cannot {operation} {path:?}: {}", source.brief())]
+    Path {
+        /// The failed operation.
+        operation: String,
+        /// The path as the caller gave it.
+        path: PathBuf,
+        /// The error of the step that has failed.
+        source: Box<Error>,
+    },
+    /// A path leads through more than 40 symbolic links.
+    #[error("too many levels of symbolic links")]
+    SymlinkLoop,
+    /// The credentials file is missing, unreadable or damaged.
+    #[error(transparent)]
+    Credentials(Arc<CredentialsError>),
     /// The configured metadata node addresses are unusable.
     #[error(transparent)]
     Endpoints(#[from] EndpointError),
@@ -94,6 +119,9 @@ pub enum Error {
         operation: String,
     },
 
+    /// The disk cache cannot be started or warmed up.
+    #[error(transparent)]
+    DiskCache(#[from] crate::DiskCacheError),
     /// Every replica of a chunk is corrupt or missing.
     #[error("cannot read chunk {chunk}: no good replica is left{tried}")]
     ChunkLost {
@@ -219,8 +247,12 @@ impl Error {
             Self::Rpc { source, .. } | Self::InvalidResponse(source) => source.code,
             Self::Rejected { source, .. } => *source,
             Self::Context { source, .. } | Self::Placement { source, .. } => source.code(),
+            Self::Path { source, .. } => source.code(),
+            Self::SymlinkLoop => ErrorCode::InvalidArgument,
+            Self::Credentials(_) => ErrorCode::Unauthenticated,
             Self::Transfer(error) => error.code(),
             Self::LocalFile(error) => error.code(),
+            Self::DiskCache(error) => error.code(),
             Self::ChunkUpload {
                 out_of_space: true, ..
             } => ErrorCode::NoSpace,
@@ -257,6 +289,48 @@ impl Error {
         self.code().errno()
     }
 
+    /// Returns the kind that the same failure has in [`std::fs`]. `PreconditionFailed` has no
+    /// counterpart there, and is `StaleNetworkFileHandle`.
+    #[must_use]
+    pub fn kind(&self) -> io::ErrorKind {
+        match self.code() {
+            ErrorCode::NoSpaceYet => io::ErrorKind::StorageFull,
+            // An error that could be retried is returned only once the retries have run out.
+            code if code.is_retryable() => io::ErrorKind::TimedOut,
+            ErrorCode::Corrupt => io::ErrorKind::InvalidData,
+            code if code.errno() == ErrorCode::Io.errno() => io::ErrorKind::Other,
+            code => io::Error::from_raw_os_error(code.errno()).kind(),
+        }
+    }
+
+    /// Returns the message to show after a path. If the code says everything, the operation and its
+    /// inode numbers are omitted.
+    #[must_use]
+    pub fn brief(&self) -> String {
+        match (self, self.code()) {
+            (Self::Path { source, .. }, _) => source.brief(),
+            (
+                _,
+                code @ (ErrorCode::NotFound
+                | ErrorCode::AlreadyExists
+                | ErrorCode::NotDirectory
+                | ErrorCode::IsDirectory
+                | ErrorCode::NotEmpty
+                | ErrorCode::PreconditionFailed),
+            ) => code.to_string(),
+            _ => self.to_string(),
+        }
+    }
+
+    /// Wraps the error in an [`Error::Path`].
+    pub(crate) fn at_path(self, operation: impl Into<String>, path: &Path) -> Self {
+        Self::Path {
+            operation: operation.into(),
+            path: path.to_owned(),
+            source: Box::new(self),
+        }
+    }
+
     /// Returns whether a request to the leader may have been applied despite this error.
     pub(crate) fn is_ambiguous(&self) -> bool {
         matches!(self, Self::Leader { source, .. } if source.is_ambiguous())
@@ -279,6 +353,12 @@ impl Error {
             operation,
             source: Box::new(self),
         }
+    }
+}
+
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        Self::new(error.kind(), error)
     }
 }
 

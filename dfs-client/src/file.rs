@@ -25,7 +25,7 @@ use bytes::Bytes;
 use dfs_common::{
     Attr, ChunkRef, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
     acl::{ACCESS_ACL_XATTR, PosixAcl},
-    commit::{Edit, FileCommit, NameReservation, NewInode, NewLink},
+    commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
     id::Pin,
     layout::FILE_SIZE_MAX,
 };
@@ -38,16 +38,17 @@ use tokio::{
     time::Instant,
 };
 
+pub(crate) use layout_cache::PAGE_EXTENTS;
 pub(crate) use registry::FileRegistry;
 
 use crate::{
-    Client, Error, FileReader, NewFile, PinGuard, XattrMode,
+    Client, Error, FileLayout, FileReader, NewFile, PinGuard, XattrMode,
     client::{ClientInner, check_name},
     meta_client::{Reservation, ReserveMode, ReserveOutcome, Retry, Session},
     write::{new_staging_inode, send_commits},
 };
 use changes::{Location, SealedChunk};
-use layout_cache::{LayoutCache, PAGE_EXTENTS};
+use layout_cache::LayoutCache;
 use new_inode::PendingInode;
 use state::FileState;
 use transaction::{Transaction, UploadGroup};
@@ -220,14 +221,24 @@ impl ClusterFile {
     }
 
     pub(crate) async fn open(shared: &Arc<ClientInner>, ino: InodeId) -> Result<Self, Error> {
-        // Pin first, so that the inode cannot be released after the response.
-        let pin = shared.meta.sessions.pin(Pin::Inode(ino));
-        let session = shared.meta.session().await?;
-        let page = shared.get_layout(ino, 0, PAGE_EXTENTS, None).await?;
-        let file = Self::new(shared, session, pin, page.attr.clone(), None);
-        let version = page.attr.data_version;
-        file.state().install(version, page.attr, page.layout, 0..0);
+        let client = Client {
+            inner: shared.clone(),
+        };
+        let (file, _) = FileLayout::open_current(&client, ino, None).await?;
         Ok(file)
+    }
+
+    pub(crate) fn from_layout(
+        shared: &Arc<ClientInner>,
+        session: Arc<Session>,
+        pin: PinGuard,
+        source: &FileLayout,
+    ) -> Self {
+        let attr = source.attr().clone();
+        let file = Self::new(shared, session, pin, attr.clone(), None);
+        let layout = Some(source.layout().clone());
+        file.state().install(attr.data_version, attr, layout, 0..0);
+        file
     }
 
     /// Returns an empty file that its first commit creates, with the reserved name if there is one.
@@ -420,6 +431,11 @@ impl ClusterFile {
             .dirty(shared)
             .set_attr(change, shared.meta.clock.now());
         Ok(state.attr())
+    }
+
+    /// Makes the next commit fail, and the file with it, unless `precondition` holds.
+    pub(crate) fn set_precondition(&self, precondition: CommitPrecondition) {
+        self.state().set_precondition(precondition);
     }
 
     /// Returns a reader with its own read-ahead state.

@@ -1,48 +1,43 @@
-//! The dfs client library.
+//! The Rust SDK of the dfs distributed file system. It needs no mount, and runs on Tokio.
 //!
-//! A [`Client`] is a connection to one cluster with one session. It finds the metadata leader,
-//! retries each operation until its deadline, and applies every mutation exactly once. Files are
-//! written through [`ClusterFile`] and read through [`FileReader`], within one memory budget.
-//! [`Client::locks`] provides file locks and [`Client::admin`] the administrative API.
+//! [`Dfs`] is a connection to a cluster, with the operations of [`std::fs`]. [`File`] implements
+//! Tokio's `AsyncRead`, `AsyncWrite` and `AsyncSeek`. [`Dfs::put`] writes conditionally.
 //!
 //! ```no_run
-//! use dfs_client::{Client, CommitMode, CreateOutcome, Credentials, NewFile, Options};
-//! use dfs_common::InodeId;
+//! use dfs_client::Dfs;
 //!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let credentials = Credentials::load("/etc/dfs/client.pem".as_ref())?;
-//! let client = Client::connect(Options::new(credentials.meta_addresses(), credentials)).await?;
-//! let new = NewFile { mode: 0o644, ..NewFile::default() };
-//! let file = match client.create_file(InodeId::ROOT, b"hello.txt", new).await? {
-//!     CreateOutcome::Created(file) | CreateOutcome::Joined(file) => file,
-//!     CreateOutcome::Exists(attr) => client.open_file(attr.ino).await?,
-//! };
-//! file.write_at(0, b"hello").await?;
-//! file.commit(CommitMode::Foreground).await?;
+//! #[tokio::main]
+//! async fn main() -> std::io::Result<()> {
+//!     let dfs = Dfs::connect("/etc/dfs/client.pem").await?;
+//!     dfs.create_dir_all("/models").await?;
 //!
-//! assert_eq!(file.reader().read_at(0, 5).await?.concat(), b"hello");
-//! client.close().await;
-//! # Ok(())
-//! # }
+//!     let mut local = tokio::fs::File::open("model.bin").await?;
+//!     let mut file = dfs.create("/models/model.bin").await?;
+//!     tokio::io::copy(&mut local, &mut file).await?;
+//!     file.close().await?; // The file appears now, complete and durable.
+//!
+//!     dfs.close().await;
+//!     Ok(())
+//! }
 //! ```
 //!
-//! Built on top of that are [`transfer`] (resumable upload, download and clone) and [`fsck`].
-//! [`config`] defines the flags that all client programs share, and [`mount_control`] the control
-//! protocol of a running mount.
+//! Requests are retried through leader changes and node failures until [`Options::deadline`], every
+//! change is applied exactly once, and all data that is read is verified. Unlike a local file, a
+//! [`File`] that is dropped without a [commit](File#commits) discards its changes.
 
 pub mod cancellation;
-pub mod config;
-pub mod fsck;
-pub mod mount_control;
+pub mod fs;
 pub mod transfer;
 
-mod admin;
 mod budget;
+mod cache;
 mod chunk;
 mod client;
 mod clock;
 mod error;
 mod file;
+mod file_layout;
+mod framed_pool;
 mod hash;
 mod locks;
 mod meta_client;
@@ -56,22 +51,37 @@ mod types;
 mod watch;
 mod write;
 
-pub use admin::AdminClient;
-pub use client::Client;
-pub use clock::ClusterClock;
-pub use dfs_rpc::{
-    security::{Credentials, CredentialsError},
-    stall_timeout::StallTimeout,
-};
+pub use cache::{CacheWarmup, DiskCacheError, DiskCacheOptions, DiskCacheStatus};
+#[doc(no_inline)]
+pub use dfs_common::{Attr, ErrorCode, FileKind};
+pub use dfs_rpc::security::{Credentials, CredentialsError};
 pub use error::{Error, LocalFileError, TransferError};
-pub use file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, Seek};
-pub use locks::{LockClient, LockGrant, LockOutcome, LockRequest};
-pub use meta_client::PinGuard;
+#[doc(inline)]
+pub use fs::{Dfs, File, FileVersion, Metadata, OpenOptions, PutCondition};
 pub use options::{ClusterSettings, Options};
-pub use read::FileReader;
-pub use session_resume::{RESERVED_RECORD_KINDS, SavedSession};
-pub use types::{
-    CreateOutcome, DirEntry, DirPage, FilePage, ListedFile, MknodOptions, NamespaceChange, NewFile,
-    RenameFlags, StatFs, XattrMode,
-};
-pub use watch::{ChangeSet, WatchCursor};
+
+// The documentation lists these only in their module.
+#[doc(hidden)]
+pub use inode::*;
+
+/// The inode-level API, on which [`Dfs`] and the mount are built.
+///
+/// [`Client`] addresses inodes by number, and adds file locks, extended attributes, change
+/// notifications and batched commits. [`ClusterFile`] is an open inode without a cursor.
+pub mod inode {
+    pub use dfs_rpc::stall_timeout::StallTimeout;
+
+    pub use crate::client::Client;
+    pub use crate::clock::ClusterClock;
+    pub use crate::file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, Seek};
+    pub use crate::file_layout::FileLayout;
+    pub use crate::locks::{LockClient, LockGrant, LockOutcome, LockRequest};
+    pub use crate::meta_client::PinGuard;
+    pub use crate::read::{FileReader, ReadStats};
+    pub use crate::session_resume::{RESERVED_RECORD_KINDS, SavedSession};
+    pub use crate::types::{
+        CreateOutcome, DirEntry, DirPage, FilePage, ListedFile, MknodOptions, NamespaceChange,
+        NewFile, RenameFlags, StatFs, XattrMode,
+    };
+    pub use crate::watch::{ChangeSet, WatchCursor};
+}

@@ -34,9 +34,10 @@ use dfs_proto::{
 };
 use dfs_rpc::{
     backoff::BackoffPolicy,
-    leader::{LeaderClient, LeaderOptions, metadata_service},
+    leader::{FollowerClient, LeaderClient, LeaderOptions, metadata_service},
     request_id,
     security::Dialer,
+    staleness::STALENESS_RANGE,
     transport::Channel,
 };
 use futures::future::BoxFuture;
@@ -47,7 +48,7 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::{
     ClusterClock, ClusterSettings, Error, Options, cancellation,
@@ -112,7 +113,9 @@ pub(crate) enum ReserveOutcome {
 /// Connection to the metadata cluster, with the session state.
 pub(crate) struct MetaClient {
     pub(crate) options: Options,
-    pub(crate) leader: LeaderClient,
+    pub(crate) leader: Arc<LeaderClient>,
+    /// Serves the reads if [`Options::max_staleness`] is set.
+    followers: Option<FollowerClient>,
     pub(crate) sessions: SessionState,
     pub(crate) checkpoint: SessionCheckpoint,
     pub(crate) clock: Arc<ClusterClock>,
@@ -133,6 +136,8 @@ pub(crate) struct SessionState {
     pub(crate) renew_now: Notify,
     /// Number of finished renewal attempts, successful or not.
     renewals: watch::Sender<u64>,
+    /// Version of the leader's trust bundle, sent after each successful renewal.
+    bundle_version: watch::Sender<u64>,
     pub(crate) pins: Arc<PinSet>,
     pub(crate) locks: HeldLocks,
 }
@@ -179,8 +184,19 @@ impl MetaClient {
             shutdown: stop.clone(),
         };
         let dialer = Dialer::to_meta(&options.credentials);
+        let leader = Arc::new(LeaderClient::new(&options.meta, dialer, leader_options)?);
+        let followers = match options.max_staleness {
+            Some(bound) if !STALENESS_RANGE.contains(&bound) => {
+                let operation =
+                    format!("use a max_staleness of {bound:?}, outside of {STALENESS_RANGE:?}");
+                return Err(Error::rejected(ErrorCode::InvalidArgument, operation));
+            }
+            Some(bound) => Some(FollowerClient::new(leader.clone(), bound)),
+            None => None,
+        };
         Ok(Arc::new(Self {
-            leader: LeaderClient::new(&options.meta, dialer, leader_options)?,
+            leader,
+            followers,
             sessions: SessionState::with_locks(locks),
             checkpoint,
             clock: Arc::default(),
@@ -194,7 +210,11 @@ impl MetaClient {
 
     /// Keeps the credentials current until the client is closed.
     pub(crate) async fn keep_credentials_fresh(self: Arc<Self>) {
-        let refresh = dfs_rpc::refresh::keep_fresh(&self.options.credentials, &self.leader);
+        let refresh = dfs_rpc::refresh::keep_fresh_on_demand(
+            &self.options.credentials,
+            &self.leader,
+            self.sessions.bundle_version.subscribe(),
+        );
         self.stop.run_until_cancelled(refresh).await;
     }
 
@@ -237,15 +257,94 @@ impl MetaClient {
         };
         self.call_until(limit, operation, request, |channel, request| {
             let gives_up = !is_bounded && Instant::now() >= deadline && !self.keeps_retrying(retry);
-            let attempt = (!gives_up).then(|| method(channel, request));
-            async move {
-                match attempt {
-                    Some(attempt) => attempt.await,
-                    None => Err(RpcError::new(ErrorCode::Io, "the operation was cancelled").into()),
-                }
-            }
+            attempt_or_cancel((!gives_up).then(|| method(channel, request)))
         })
         .await
+    }
+
+    /// Like [`Self::call`], for a read that a follower may serve if [`Options::max_staleness`] is
+    /// set.
+    pub(crate) async fn read<Q, R, F, Fut>(
+        &self,
+        operation: &str,
+        request: Q,
+        method: F,
+    ) -> Result<R, Error>
+    where
+        Q: Clone,
+        F: Fn(Channel, Request<Q>) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        let deadline = Instant::now() + self.options.deadline;
+        let hard = self.options.hard;
+        let limit = if hard {
+            deadline + NO_DEADLINE
+        } else {
+            deadline
+        };
+        let attempt = |channel, request| {
+            let gives_up = hard && Instant::now() >= deadline && !self.waits_past_deadline();
+            attempt_or_cancel((!gives_up).then(|| method(channel, request)))
+        };
+        self.read_until(limit, Duration::ZERO, operation, request, attempt)
+            .await
+    }
+
+    /// Like [`Self::read`], with an explicit deadline. The server may delay its response by
+    /// `long_poll`.
+    pub(crate) async fn read_until<Q, R, F, Fut>(
+        &self,
+        deadline: Instant,
+        long_poll: Duration,
+        operation: &str,
+        request: Q,
+        method: F,
+    ) -> Result<R, Error>
+    where
+        Q: Clone,
+        F: Fn(Channel, Request<Q>) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        let Some(followers) = &self.followers else {
+            let attempt = |channel, request| method(channel, Request::new(request));
+            return self
+                .call_long_poll(deadline, long_poll, operation, request, attempt)
+                .await;
+        };
+        Box::pin(followers.call(deadline, long_poll, request, method))
+            .await
+            .map_err(|source| Error::Leader {
+                operation: operation.to_owned(),
+                source,
+            })
+    }
+
+    /// Makes later follower reads include every change that has been acknowledged so far.
+    pub(crate) async fn catch_up_with_leader(&self) -> Result<(), Error> {
+        let Some(followers) = &self.followers else {
+            return Ok(());
+        };
+        Box::pin(followers.catch_up(Instant::now() + self.options.deadline))
+            .await
+            .map_err(|source| Error::Leader {
+                operation: "catch up with the metadata leader".to_owned(),
+                source,
+            })
+    }
+
+    /// Returns the address of the node that serves follower reads, if there are any.
+    pub(crate) fn follower_read_node(&self) -> Option<Arc<str>> {
+        self.followers.as_ref()?.serving_node()
+    }
+
+    /// Returns the session for a read. Follower reads must not wait for a leader, so they use the
+    /// last session even if it has expired. The renewal task replaces it and restores the pins.
+    pub(crate) async fn session_for_read(self: &Arc<Self>) -> Result<Arc<Session>, Error> {
+        let last = self.sessions.current.read().clone();
+        match last.filter(|_| self.followers.is_some()) {
+            Some(session) => Ok(session),
+            None => self.session().await,
+        }
     }
 
     /// Returns whether an operation whose deadline has passed goes on waiting for the cluster.
@@ -320,6 +419,24 @@ impl MetaClient {
         F: Fn(Channel, Q) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
+        self.call_long_poll(deadline, Duration::ZERO, operation, request, method)
+            .await
+    }
+
+    /// Like [`Self::call_until`], for a request that the leader may hold for `wait`.
+    pub(crate) async fn call_long_poll<Q, R, F, Fut>(
+        &self,
+        deadline: Instant,
+        wait: Duration,
+        operation: &str,
+        request: Q,
+        method: F,
+    ) -> Result<R, Error>
+    where
+        Q: Clone,
+        F: Fn(Channel, Q) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
         let attempts = AtomicU32::new(0);
         let attempt = |channel| {
             if attempts.fetch_add(1, Ordering::Relaxed) > 0 {
@@ -336,7 +453,7 @@ impl MetaClient {
             }
         };
         self.leader
-            .call(deadline, attempt)
+            .call_long_poll(deadline, wait, attempt)
             .await
             .map_err(|source| Error::Leader {
                 operation: operation.to_owned(),
@@ -606,7 +723,10 @@ impl MetaClient {
         // Not `call_until`, whose retries would trigger further renewals.
         let attempt = |channel| {
             let mut request = request.clone();
-            request.age_ms = u32::try_from(created.elapsed().as_millis()).unwrap_or(u32::MAX);
+            // A follower read can still open a file that was unlinked this long ago, so garbage
+            // collection must treat the pins as that much older.
+            let age = created.elapsed() + self.options.max_staleness.unwrap_or_default();
+            request.age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
             request.reservations = session.reservations.held_to_wire();
             async move { metadata_service(channel).renew_session(request).await }
         };
@@ -614,6 +734,9 @@ impl MetaClient {
             Ok(response) => {
                 self.leader.update_voters(&response.meta_addresses);
                 self.clock.observe(sent_ns, response.now_ns);
+                self.sessions
+                    .bundle_version
+                    .send_replace(response.bundle_version);
                 let was_full = delta.full;
                 if was_full || (response.leader_term == renewal.term && !response.need_full) {
                     self.sessions.pins.acknowledge(delta);
@@ -713,6 +836,10 @@ impl MetaClient {
         operation: &str,
         op: Op,
     ) -> Result<MutateResponse, Error> {
+        // Follower reads might not include the client's own change.
+        if self.followers.is_some() {
+            return Err(Error::rejected(ErrorCode::ReadOnly, operation));
+        }
         if session
             .reservations
             .has_abandoned(|reservation| may_block(reservation, &op))
@@ -950,6 +1077,16 @@ impl RenewalState {
             needs_full_report: true,
             term: 0,
         }
+    }
+}
+
+/// Awaits an attempt; `None` stands for one that was not made because its caller is gone.
+async fn attempt_or_cancel<R>(
+    attempt: Option<impl Future<Output = Result<R, Status>>>,
+) -> Result<R, Status> {
+    match attempt {
+        Some(attempt) => attempt.await,
+        None => Err(RpcError::new(ErrorCode::Io, "the operation was cancelled").into()),
     }
 }
 

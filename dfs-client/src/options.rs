@@ -5,6 +5,8 @@ use std::time::Duration;
 use dfs_common::layout::CHUNK_SIZE_DEFAULT;
 use dfs_rpc::{backoff::BackoffPolicy, security::Credentials};
 
+use crate::DiskCacheOptions;
+
 /// Options of one client.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -19,6 +21,11 @@ pub struct Options {
     /// Wait for unavailable metadata and storage nodes beyond the deadline, like a hard NFS mount.
     /// The wait ends if the operation is [cancelled](crate::cancellation) or the client is closed.
     pub hard: bool,
+    /// Makes the client read-only, and lets any metadata node serve its reads, also during an
+    /// election. A read includes every change that was acknowledged more than this long before the
+    /// call (1 to 30 s), and never returns an older state than an earlier read of this client. With
+    /// `None`, the leader serves all reads linearizably.
+    pub max_staleness: Option<Duration>,
     /// Timeout for one RPC.
     pub rpc_timeout: Duration,
     /// Timeout for establishing a connection.
@@ -39,6 +46,13 @@ pub struct Options {
     pub read_ahead_max_bytes: u64,
     /// This host's name in storage node addresses. Replicas on local nodes are preferred.
     pub local_host: Option<String>,
+    /// Keep data that was read in a local directory, for this and later clients. A fault of the
+    /// cache never fails a read. Its index and its write-behind queue use up to three eighths of
+    /// `memory_bytes` in addition.
+    pub disk_cache: Option<DiskCacheOptions>,
+    /// Read replicas on this host directly from their files, through descriptors that their storage
+    /// node passes. The data is still verified.
+    pub short_circuit: bool,
 }
 
 impl Options {
@@ -51,6 +65,7 @@ impl Options {
             description: format!("pid {}", std::process::id()),
             deadline: Duration::from_secs(30),
             hard: false,
+            max_staleness: None,
             rpc_timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_secs(2),
             retry: BackoffPolicy::default(),
@@ -61,6 +76,8 @@ impl Options {
             frame_bytes: 1 << 20,
             read_ahead_max_bytes: 32 << 20,
             local_host: None,
+            disk_cache: None,
+            short_circuit: true,
         }
     }
 }

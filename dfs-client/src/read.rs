@@ -12,6 +12,8 @@ mod hedge;
 mod locations;
 mod ranges;
 mod read_ahead;
+mod short_circuit;
+mod stats;
 mod window;
 
 use std::{fmt, ops::Range, sync::Arc, time::Duration};
@@ -21,15 +23,22 @@ use dfs_common::{ChunkId, ErrorCode};
 use tokio::time::Instant;
 
 pub(crate) use blocks::BlockCache;
+pub(crate) use blocks::prefetch_blocks;
+pub(crate) use fetch::ChunkRange;
+pub(crate) use fetch::fetch as fetch_uncached;
 pub(crate) use hedge::HedgePolicy;
 pub(crate) use locations::LocationCache;
 pub(crate) use read_ahead::ReadAhead;
+pub(crate) use short_circuit::ShortCircuitReader;
+pub(crate) use stats::ReadCounters;
+pub use stats::ReadStats;
 
 use crate::{
     ClusterFile, Error,
     file::{Span, SpanData},
 };
 use ranges::FetchedRanges;
+use read_ahead::Batch;
 
 /// Delay before a read is retried whose new capability was rejected too. A storage node may not
 /// have received the current keys yet.
@@ -123,8 +132,29 @@ impl FileReader {
 
     async fn read_spans(&self, spans: &[Span]) -> Result<Vec<Bytes>, Error> {
         let started = Instant::now();
+        let batches = self.read_ahead.observe(&self.file, spans);
+        // A random read usually lies within one chunk, and needs no planning or reassembly.
+        if batches.is_empty()
+            && let [span] = spans
+            && let SpanData::Chunk(chunk, offset) = &span.data
+        {
+            let shared = self.file.shared();
+            let _memory = shared.budget.acquire_for_read(span.length);
+            return blocks::fetch_blocks(shared, chunk, *offset as usize, span.length as usize)
+                .await;
+        }
+        self.assemble(spans, batches, started).await
+    }
+
+    /// Reads `spans` from `batches`, and fetches whatever they lack. The read began at `started`.
+    async fn assemble(
+        &self,
+        spans: &[Span],
+        batches: Vec<Arc<Batch>>,
+        started: Instant,
+    ) -> Result<Vec<Bytes>, Error> {
         let mut fetched = Vec::new();
-        for batch in self.read_ahead.observe(&self.file, spans) {
+        for batch in batches {
             match batch.wait().await {
                 Ok(ranges) => fetched.push(ranges),
                 // This read has already waited for a whole deadline.

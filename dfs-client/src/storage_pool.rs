@@ -10,17 +10,19 @@ use std::{
 };
 
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
-use dfs_proto::{convert::NodeAddress, status::RpcError};
+use dfs_proto::{convert::NodeAddress, status::RpcError, v1};
 use dfs_rpc::{
     security::Dialer,
     stall_timeout::{StallTimeout, TimeoutError, TrafficCounter},
-    transport::{self, Channel},
+    transport::{self, Channel, Frame, FramedConnection},
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::Instant,
 };
+
+use crate::framed_pool::FramedPool;
 
 /// How long a node is avoided after a failure: about as long as the cluster takes to mark it
 /// suspect.
@@ -56,6 +58,7 @@ pub(crate) struct StorageNode {
     /// Traffic of all connections to this node.
     pub(crate) traffic: TrafficCounter,
     inner: Mutex<StorageNodeState>,
+    framed: FramedPool,
     in_flight: AtomicUsize,
     next_connection: AtomicUsize,
 }
@@ -154,6 +157,35 @@ impl StoragePool {
             }
             RpcError::from(error)
         })?
+    }
+
+    /// Calls `ReadBlocks` on `node`, with a timeout like that of [`Self::call_with_timeout`].
+    pub(crate) async fn read_blocks(
+        &self,
+        limit: Duration,
+        node: &StorageNode,
+        request: &v1::ReadBlocksRequest,
+    ) -> Result<Frame<v1::ReadBlocksResponse>, RpcError> {
+        let connect = || async {
+            let address = node.address();
+            FramedConnection::connect(&address, &self.dialer, self.connect_timeout, &node.traffic)
+                .await
+        };
+        let mut timeout = StallTimeout::new(&node.traffic, limit, 0).on_one_connection();
+        let outcome = timeout.wait(node.framed.call(request, connect)).await;
+        outcome.map_err(|error| {
+            // Idle connections are not pinged. If the local network has changed, each of them would
+            // cost another timeout.
+            let map = self.map.read();
+            map.values().for_each(|node| node.framed.close_all());
+            RpcError::from(error)
+        })?
+    }
+
+    /// Closes the framed connections that have not been used recently.
+    pub(crate) fn close_unused_connections(&self) {
+        let map = self.map.read();
+        map.values().for_each(|node| node.framed.close_unused());
     }
 
     /// Records the duration of a chunk upload.
@@ -276,6 +308,7 @@ impl StorageNode {
                 latency: None,
                 connections: None,
             }),
+            framed: FramedPool::new(),
             in_flight: AtomicUsize::new(0),
             next_connection: AtomicUsize::new(0),
         }
@@ -291,6 +324,7 @@ impl StorageNode {
         if *inner.address != *address.address {
             inner.address = Arc::from(address.address.as_str());
             inner.connections = None;
+            self.framed.close_all();
             inner.failed_at = None;
             inner.quorum_failed_at = None;
         }
@@ -332,6 +366,7 @@ impl StorageNode {
     /// keep their connection.
     fn disconnect(&self) {
         self.lock().connections = None;
+        self.framed.close_all();
     }
 
     /// Records that another replica won a hedged read after this node had not responded for the

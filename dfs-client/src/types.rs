@@ -60,10 +60,8 @@ pub struct NamespaceChange {
     pub replaced: Option<Attr>,
 }
 
-impl TryFrom<v1::MutateResponse> for NamespaceChange {
-    type Error = Error;
-
-    fn try_from(response: v1::MutateResponse) -> Result<Self, Error> {
+impl NamespaceChange {
+    pub(crate) fn from_wire(response: v1::MutateResponse) -> Result<Self, Error> {
         Ok(Self {
             attr: required_attr(response.attr)?,
             dirs: response

@@ -30,6 +30,20 @@ pub struct FileCommit {
     /// Attributes to set. If the content changes and no modification time is given, the leader's
     /// clock is used.
     pub attrs: SetAttr,
+    /// If set, the commit fails with `PreconditionFailed` unless this holds.
+    pub precondition: Option<CommitPrecondition>,
+}
+
+/// Requires that a directory entry still refers to the committed file, and that the content of the
+/// file is unchanged.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CommitPrecondition {
+    /// Directory.
+    pub parent: InodeId,
+    /// Name in the directory.
+    pub name: Vec<u8>,
+    /// The expected [`Attr::data_version`](crate::Attr::data_version).
+    pub data_version: u64,
 }
 
 impl FileCommit {
@@ -43,6 +57,7 @@ impl FileCommit {
             chunks: Vec::new(),
             edits: Vec::new(),
             attrs: SetAttr::default(),
+            precondition: None,
         }
     }
 }

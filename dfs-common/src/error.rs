@@ -53,6 +53,9 @@ pub enum ErrorCode {
     /// The operation is not implemented.
     #[error("not supported")]
     NotSupported = 15,
+    /// The file is not in the state that a conditional write requires. Nothing was changed.
+    #[error("precondition failed")]
+    PreconditionFailed = 16,
 
     /// The metadata node is not the leader. The request had no effect.
     #[error("not the leader")]
@@ -156,6 +159,7 @@ impl ErrorCode {
             | Self::NoSpace
             | Self::ReadOnly
             | Self::NotSupported
+            | Self::PreconditionFailed
             | Self::SessionExpired
             | Self::AlreadyAcknowledged
             | Self::NodeStateConflict
@@ -190,7 +194,9 @@ impl ErrorCode {
             Self::NoSpace | Self::NoSpaceYet => libc::ENOSPC,
             Self::ReadOnly => libc::EROFS,
             Self::NotSupported => libc::EOPNOTSUPP,
-            Self::AlreadyAcknowledged | Self::NodeStateConflict => libc::ESTALE,
+            Self::AlreadyAcknowledged | Self::NodeStateConflict | Self::PreconditionFailed => {
+                libc::ESTALE
+            }
             Self::NotLeader
             | Self::Unavailable
             | Self::Indeterminate

@@ -185,7 +185,8 @@ pub enum Pin {
 
 impl ChunkId {
     /// The id of chunk `index` of `file_id` in attempt `attempt`. Each attempt has a new
-    /// id, because the bytes stored under an id never change.
+    /// id, because the bytes stored under an id never change. `attempt` must be random: storage
+    /// nodes accept it as proof that a client has named the chunk.
     #[must_use]
     pub fn derive(file_id: FileId, index: u64, attempt: u64) -> Self {
         let mut input = [0; 32];
@@ -193,6 +194,13 @@ impl ChunkId {
         input[16..24].copy_from_slice(&index.to_be_bytes());
         input[24..].copy_from_slice(&attempt.to_be_bytes());
         Self(sha256(&input))
+    }
+
+    /// The id of the chunk that the compaction job with `file_id` writes. No input of
+    /// [`ChunkId::derive`] yields it, so no client can store a chunk under it.
+    #[must_use]
+    pub fn of_compaction(file_id: FileId) -> Self {
+        Self(sha256(&file_id.0))
     }
 }
 

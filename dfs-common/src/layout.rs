@@ -14,6 +14,8 @@ pub const CHUNK_SIZE_DEFAULT: u32 = 4 << 20;
 pub const CHUNK_SIZE_MIN: u32 = 64 << 10;
 /// Largest configurable chunk size in bytes.
 pub const CHUNK_SIZE_MAX: u32 = 64 << 20;
+/// Storage nodes pack chunks shorter than this many bytes into segments.
+pub const PACKED_BYTES_LIMIT: u32 = 256 << 10;
 
 /// Node ids of a chunk's replicas; up to three are stored inline.
 pub type Replicas = SmallVec<[NodeId; 3]>;
@@ -74,6 +76,9 @@ impl Extent {
         self.offset.saturating_add(self.data.length.into())
     }
 }
+
+/// Maximum number of files in a batch of layouts.
+pub const LAYOUT_BATCH_FILES_MAX: usize = 256;
 
 /// The extents of a file that overlap `start..end`. Gaps between them are holes.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -43,10 +43,10 @@ pub struct DaemonOptions {
     /// directory must be writable, because the node renews the certificate
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
-    /// Threads for network and protocol work; raise this only if one thread is saturated
-    #[arg(long, default_value_t = 1, value_name = "N",
-          value_parser = clap::value_parser!(u16).range(1..=1024))]
-    pub worker_threads: u16,
+    /// Threads for network and protocol work [default: 1 in dfs-meta; by the number of cores in
+    /// dfs-storage]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    pub worker_threads: Option<u16>,
     /// Serve Prometheus metrics at http://IP:PORT/metrics [default: none]
     #[arg(long, value_name = "IP:PORT")]
     pub metrics_listen: Option<SocketAddr>,
@@ -108,6 +108,8 @@ pub struct Daemon {
     pub quiet_crates: &'static [&'static str],
     /// Size limit of the runtime's blocking thread pool; `None` for Tokio's default.
     pub max_blocking_threads: Option<usize>,
+    /// Returns the number of worker threads if the options do not set it.
+    pub default_worker_threads: fn() -> u16,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -181,7 +183,10 @@ impl Daemon {
             if let Err(error) = rlimit::raise_open_file_limit() {
                 tracing::warn!(%error, "cannot raise the open file limit");
             }
-            let mut builder = runtime::builder(options.worker_threads);
+            let threads = options
+                .worker_threads
+                .unwrap_or_else(self.default_worker_threads);
+            let mut builder = runtime::builder(threads);
             builder.thread_name(self.name);
             if let Some(threads) = self.max_blocking_threads {
                 builder.max_blocking_threads(threads);
@@ -280,6 +285,7 @@ mod tests {
         default_port: 4321,
         quiet_crates: &[],
         max_blocking_threads: None,
+        default_worker_threads: || 1,
     };
 
     /// An example server.

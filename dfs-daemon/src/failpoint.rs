@@ -193,6 +193,8 @@ pub enum Failpoint {
     /// Mount: an open file is checkpointed for mount takeover, but the kernel has not received its
     /// handle.
     HandleRecorded,
+    /// Client: blocks are written to a file of the disk cache, but their tags are not.
+    CacheDataWritten,
     /// `dfsctl upload`: a chunk is stored, but not recorded in the manifest.
     UploadStored,
     /// `dfsctl upload`: a chunk is recorded in the manifest.

@@ -12,6 +12,7 @@ pub mod logging;
 pub mod manual;
 pub mod metrics;
 pub mod mount_table;
+pub mod page_cache;
 pub mod record_file;
 pub mod rlimit;
 pub mod runtime;

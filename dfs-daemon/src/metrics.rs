@@ -18,7 +18,7 @@ pub use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
     registry::Registry,
 };
-pub use rpc::RpcMetricsLayer;
+pub use rpc::{InflightRpc, RpcMetricsLayer};
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 

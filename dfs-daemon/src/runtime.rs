@@ -4,9 +4,6 @@ use tokio::runtime::Builder;
 
 /// Returns a builder for a runtime with `threads` worker threads. Blocking work has a separate
 /// pool.
-///
-/// Daemons use one thread by default, even on large machines. That avoids cross-thread wake-ups,
-/// which dominate the CPU cost of a small RPC, and one thread can transfer about 2 GB/s.
 #[must_use]
 pub fn builder(threads: u16) -> Builder {
     let mut builder = match threads {
@@ -17,4 +14,15 @@ pub fn builder(threads: u16) -> Builder {
         .worker_threads(usize::from(threads.max(1)))
         .enable_all();
     builder
+}
+
+/// Returns the default number of worker threads of a process that transfers file data: half of the
+/// available cores, and at most 16.
+///
+/// A worker transfers about 2 GB/s. The threads that do its disk I/O, checksums or FUSE requests
+/// take as much CPU time again, and so occupy the other cores. Surplus workers only add wake-ups.
+#[must_use]
+pub fn data_path_threads() -> u16 {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (cores / 2).clamp(1, 16) as u16
 }

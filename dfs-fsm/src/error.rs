@@ -197,6 +197,8 @@ pub enum ApplyError {
     },
     #[error("{source}")]
     Security { source: SecurityError },
+    #[error("cannot commit inode {ino}: the file has been modified, replaced or removed")]
+    PreconditionFailed { ino: InodeId },
 }
 
 impl ApplyError {
@@ -220,6 +222,7 @@ impl ApplyError {
             | Self::Entry { code, .. }
             | Self::DeniedToIdentity { code, .. } => *code,
             Self::HiddenInode { .. } => ErrorCode::NotFound,
+            Self::PreconditionFailed { .. } => ErrorCode::PreconditionFailed,
             Self::OutsideSubtree { .. } => ErrorCode::PermissionDenied,
             Self::ReadOnlyCredential => ErrorCode::ReadOnly,
             Self::TooManySessions { .. } | Self::LeaseRateExceeded => ErrorCode::Overloaded,

@@ -6,12 +6,13 @@
 use std::{ffi::OsString, fmt, net::SocketAddr, path::PathBuf, str::FromStr, time::Duration};
 
 use clap::{ArgAction, CommandFactory as _, FromArgMatches as _, Parser};
-use dfs_client::config::ClientArgs;
-use dfs_common::units::HumanDuration;
+use dfs_common::units::{ByteSize, HumanDuration};
+use dfs_control::config::ClientArgs;
 use dfs_daemon::{
     config::{self, ParseError},
     logging::LogFormat,
 };
+use dfs_rpc::staleness::STALENESS_RANGE;
 use tracing_subscriber::{EnvFilter, filter};
 
 /// Mount a dfs cluster.
@@ -55,10 +56,18 @@ pub(crate) struct Args {
     /// Mount read-only
     #[arg(long, env = "DFS_READ_ONLY")]
     pub(crate) read_only: bool,
+    /// With --read-only, read metadata from any metadata node that is at most this far behind the
+    /// leader (1s to 30s); such a mount keeps working during an election
+    #[arg(long, env = "DFS_STALE", value_name = "SECONDS", value_parser = parse_staleness)]
+    pub(crate) stale: Option<Duration>,
     /// Reject writes to committed files with EPERM; files can still be created, removed and
     /// replaced
     #[arg(long, env = "DFS_WRITE_ONCE")]
     pub(crate) write_once: bool,
+    /// With --read-only, bypass the kernel's page cache and read-ahead, so that readers of single
+    /// columns fetch only those
+    #[arg(long, env = "DFS_DIRECT_IO")]
+    pub(crate) direct_io: bool,
     /// Allow access by other users (the default for root)
     #[arg(long, env = "DFS_ALLOW_OTHER", overrides_with = "no_allow_other")]
     allow_other: bool,
@@ -100,16 +109,27 @@ pub(crate) struct Args {
     /// Return from close before the data is durable; fsync waits for all earlier closes
     #[arg(long, env = "DFS_ASYNC_CLOSE")]
     pub(crate) async_close: bool,
+    /// Open cached files for reading without asking the cluster; commits of other mounts become
+    /// visible within --attr-timeout
+    #[arg(long, env = "DFS_NOCTO")]
+    pub(crate) nocto: bool,
     /// Wait for an unreachable cluster indefinitely; blocked processes can still be killed
     #[arg(long, env = "DFS_HARD", overrides_with = "soft")]
     hard: bool,
     /// Fail operations with EIO at their deadline (the default)
     #[arg(long, env = "DFS_SOFT", overrides_with = "hard")]
     soft: bool,
-    /// Number of I/O threads; one handles about 2 GB/s
-    #[arg(long, env = "DFS_WORKER_THREADS", default_value_t = 1, value_name = "N",
+    /// Number of I/O threads; one handles about 2 GB/s [default: half of the cores, at most 16]
+    #[arg(long, env = "DFS_WORKER_THREADS", value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub(crate) worker_threads: u16,
+    pub(crate) worker_threads: Option<u16>,
+    /// Keep data that was read in this local directory, also across remounts
+    #[arg(long, env = "DFS_CACHE_DIR", value_name = "DIR", value_parser = check_cache_dir)]
+    pub(crate) cache_dir: Option<PathBuf>,
+    /// Maximum disk space of --cache-dir
+    #[arg(long, env = "DFS_CACHE_SIZE", value_name = "SIZE", default_value = "10G",
+          value_parser = check_cache_size)]
+    pub(crate) cache_size: ByteSize,
     /// Directory of the status socket used by `dfsctl mount` [default: /run/dfs for root, else
     /// $XDG_RUNTIME_DIR/dfs]
     #[arg(long, env = "DFS_RUN_DIR", value_name = "DIR")]
@@ -162,7 +182,7 @@ Examples:
 
 Mount options (-o):
   credentials=FILE      Credentials from `dfsctl join`, if not in /etc/dfs or ~/.config/dfs
-  ro                    Mount read-only
+  ro[,stale=TIME]       Mount read-only; with stale, metadata may be TIME old and needs no leader
   write_once            Allow new files, but no changes to committed files
   allow_other           Allow access by other users (the default for root)
   suid, dev             Honor set-user-ID bits and device files (off by default)
@@ -170,9 +190,11 @@ Mount options (-o):
   commit_interval=TIME  Interval between commits of open files [default: 5s]
   visibility=live       Show new files to other mounts before they are closed
   async_close           Do not wait in close until the data is durable
+  nocto                 Open cached files for reading without asking the cluster
   hard                  Wait for an unreachable cluster instead of failing
   timeout=TIME          Deadline of an operation, including retries [default: 30s]
   mem=SIZE              Memory for write buffers and read-ahead [default: 256M]
+  cache_dir=DIR         Keep data that was read on a local disk, up to cache_size=SIZE
   log_file=FILE         Log to this file; a background mount has no log otherwise
 
 Options:
@@ -221,6 +243,15 @@ impl fmt::Display for DurationOrNone {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         HumanDuration(self.0).fmt(f)
     }
+}
+
+fn parse_staleness(text: &str) -> Result<Duration, String> {
+    let DurationOrNone(bound) = text.parse()?;
+    if !STALENESS_RANGE.contains(&bound) {
+        let (min, max) = STALENESS_RANGE.into_inner();
+        return Err(format!("must be between {min:?} and {max:?}"));
+    }
+    Ok(bound)
 }
 
 /// When other mounts first see a file that `open` created or truncated.
@@ -288,6 +319,18 @@ pub(crate) enum UsageError {
          it is closed or synced; remove one of the options"
     )]
     LiveWriteOnce,
+    /// `direct_io` was given for a writable mount.
+    #[error(
+        "cannot use direct_io on a writable mount: reads could miss stores to shared mappings; add \
+         ro or remove direct_io"
+    )]
+    WritableDirectIo,
+    /// `stale` was given without `ro`.
+    #[error(
+        "cannot use stale on a writable mount, which must see its own changes: add ro, or remove \
+         stale"
+    )]
+    StaleWritable,
     /// The subdirectory path contains `..`.
     #[error("{0:?} is not a valid cluster path: use an absolute path without `..`")]
     BadSubtree(String),
@@ -338,6 +381,12 @@ impl Args {
         }
         if parsed.write_once && parsed.visibility == Visibility::Live {
             return Err(UsageError::LiveWriteOnce);
+        }
+        if parsed.stale.is_some() && !parsed.read_only {
+            return Err(UsageError::StaleWritable);
+        }
+        if parsed.direct_io && !parsed.read_only {
+            return Err(UsageError::WritableDirectIo);
         }
         Ok(parsed)
     }
@@ -408,6 +457,22 @@ fn path_components(path: &str) -> Result<Vec<String>, UsageError> {
 /// start one.
 fn check_filter(text: &str) -> Result<String, filter::ParseError> {
     EnvFilter::try_new(text).map(|_| text.to_owned())
+}
+
+/// The background processes run in `/`, so a relative path would change its meaning.
+fn check_cache_dir(text: &str) -> Result<PathBuf, &'static str> {
+    Some(PathBuf::from(text))
+        .filter(|path| path.is_absolute())
+        .ok_or("the path must be absolute")
+}
+
+/// Rejects tiny sizes, which usually lack their unit.
+fn check_cache_size(text: &str) -> Result<ByteSize, String> {
+    match text.parse::<ByteSize>() {
+        Ok(size) if size.0 >= 1 << 20 => Ok(size),
+        Ok(_) => Err("the size must be at least 1M; add a unit, as in 100G".to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 fn check_address(address: &str) -> Result<(), UsageError> {
@@ -607,7 +672,27 @@ mod tests {
         let args = parse("a:1 /m -o visibility=live,async_close").expect("valid arguments");
         assert_eq!(args.visibility, Visibility::Live);
         assert!(args.async_close);
+        assert!(!defaults.nocto && parse("a:1 /m -o nocto").expect("valid arguments").nocto);
         assert!(message("a:1 /m -o write_once,visibility=live").contains("cannot combine"));
+        assert!(message("a:1 /m -o direct_io").contains("add ro"));
+    }
+
+    #[test]
+    fn stale_requires_ro_and_a_supported_bound() {
+        let args = parse("a:1 /m -o ro,stale=5s").expect("valid arguments");
+        assert_eq!(args.stale, Some(Duration::from_secs(5)));
+        assert!(message("a:1 /m -o stale=5s").contains("add ro"));
+        assert!(message("a:1 /m -o ro,stale=5s,rw").contains("add ro"));
+        assert!(message("a:1 /m -o ro,stale=10m").contains("between 1s and 30s"));
+    }
+
+    #[test]
+    fn cache_options_are_validated() {
+        let args = parse("a:1 /m -o cache_dir=/c,cache_size=2G").expect("valid arguments");
+        assert_eq!(args.cache_dir, Some(PathBuf::from("/c")));
+        assert_eq!(args.cache_size.0, 2 << 30);
+        assert!(message("a:1 /m -o cache_dir=c").contains("absolute"));
+        assert!(message("a:1 /m -o cache_dir=/c,cache_size=100").contains("unit"));
     }
 
     #[test]

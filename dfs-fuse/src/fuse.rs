@@ -79,6 +79,15 @@ pub(crate) enum PermissionChecks {
     Skipped,
 }
 
+/// How the kernel reads through read-only handles.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadMode {
+    /// Through the page cache, with the kernel's read-ahead.
+    Buffered,
+    /// With one request per read(2), for exactly its range.
+    Direct,
+}
+
 /// The adapter between FUSE and the file system.
 pub(crate) struct FuseAdapter {
     fs: Arc<FileSystem>,
@@ -86,6 +95,7 @@ pub(crate) struct FuseAdapter {
     stats: Arc<RequestStats>,
     lock_scope: LockScope,
     permission_checks: PermissionChecks,
+    read_mode: ReadMode,
 }
 
 /// The lock operation that `l_type` and the blocking flag of a request select.
@@ -104,6 +114,7 @@ impl FuseAdapter {
         stats: Arc<RequestStats>,
         lock_scope: LockScope,
         permission_checks: PermissionChecks,
+        read_mode: ReadMode,
     ) -> Self {
         Self {
             fs,
@@ -111,6 +122,7 @@ impl FuseAdapter {
             stats,
             lock_scope,
             permission_checks,
+            read_mode,
         }
     }
 
@@ -194,6 +206,7 @@ impl Filesystem for FuseAdapter {
             InitFlags::FUSE_DO_READDIRPLUS,
             InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_CACHE_SYMLINKS,
+            InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
         ] {
             if config.add_capabilities(flag).is_err() {
                 tracing::debug!(?flag, "FUSE capability not supported by the kernel");
@@ -540,6 +553,12 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let mode = OpenMode::from_flags(flags.0);
         let caller = convert::caller(req);
+        // A remount can make the mount writable.
+        let is_read_only = flags.0 & libc::O_ACCMODE == libc::O_RDONLY;
+        let mode_flags = match self.read_mode {
+            ReadMode::Direct if is_read_only => fuser::FopenFlags::FOPEN_DIRECT_IO,
+            ReadMode::Direct | ReadMode::Buffered => fuser::FopenFlags::empty(),
+        };
         let work = async move { fs.open(fs.inode(ino.0), mode, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run_with_cleanup(
@@ -547,8 +566,11 @@ impl Filesystem for FuseAdapter {
             None,
             work,
             move |opened| async move { fs.release_orphan_handle(opened.handle).await },
-            |outcome| match outcome {
-                Ok(opened) => reply.opened(FileHandle(opened.handle), convert::fopen_flags(opened)),
+            move |outcome| match outcome {
+                Ok(opened) => reply.opened(
+                    FileHandle(opened.handle),
+                    convert::fopen_flags(opened) | mode_flags,
+                ),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );

@@ -14,6 +14,7 @@ mod metrics;
 mod mount;
 mod status;
 mod umount;
+mod warmup;
 
 use std::{
     fs::OpenOptions,
@@ -189,7 +190,10 @@ fn serve(
     // The binary may have been started through `/proc/self/fd`, so set the name explicitly.
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"mount.dfs".as_ptr()) };
-    let runtime = dfs_daemon::runtime::builder(args.worker_threads)
+    let threads = args
+        .worker_threads
+        .unwrap_or_else(dfs_daemon::runtime::data_path_threads);
+    let runtime = dfs_daemon::runtime::builder(threads)
         .thread_name("mount.dfs")
         .build()
         .context("cannot start the runtime")?;

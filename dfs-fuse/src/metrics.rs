@@ -6,6 +6,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
+use dfs_client::Client;
 use dfs_daemon::metrics::{self, Registry, register_collector};
 
 use crate::status::StatusSource;
@@ -18,6 +19,7 @@ pub(crate) async fn serve(address: SocketAddr, source: StatusSource) {
 fn registry(source: StatusSource) -> Registry {
     let mut registry = metrics::registry();
     source.stats.register(&mut registry);
+    register_read_metrics(&mut registry, source.dfs.clone());
     register_collector(&mut registry, move |collector| {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let mut waiting = source.inflight.blocked();
@@ -59,4 +61,69 @@ fn registry(source: StatusSource) -> Registry {
         collector.counter("dfs_mount_restarts", help, source.predecessors);
     });
     registry
+}
+
+/// Registers the read statistics. Those of the disk cache are 0 if the mount has none.
+fn register_read_metrics(registry: &mut Registry, dfs: Client) {
+    register_collector(registry, move |collector| {
+        let reads = dfs.read_stats();
+        let help = "Read requests sent to storage nodes";
+        collector.counter("dfs_mount_storage_requests", help, reads.storage_requests);
+        let help = "Bytes received from storage nodes";
+        collector.counter("dfs_mount_storage_bytes", help, reads.storage_bytes);
+        let help = "Bytes read directly from replicas on this host";
+        collector.counter(
+            "dfs_mount_short_circuit_bytes",
+            help,
+            reads.short_circuit_bytes,
+        );
+        let help = "Descriptors received from storage nodes on this host";
+        collector.counter(
+            "dfs_mount_short_circuit_opens",
+            help,
+            reads.short_circuit_opens,
+        );
+        let help = "Bytes found in the block cache in memory";
+        collector.counter(
+            "dfs_mount_memory_cache_hit_bytes",
+            help,
+            reads.memory_cache_hit_bytes,
+        );
+        let help = "Bytes not found in the block cache in memory";
+        collector.counter(
+            "dfs_mount_memory_cache_miss_bytes",
+            help,
+            reads.memory_cache_miss_bytes,
+        );
+        let help = "Bytes found in the disk cache";
+        collector.counter(
+            "dfs_mount_disk_cache_hit_bytes",
+            help,
+            reads.disk_cache_hit_bytes,
+        );
+        let help = "Bytes not found in the disk cache";
+        collector.counter(
+            "dfs_mount_disk_cache_miss_bytes",
+            help,
+            reads.disk_cache_miss_bytes,
+        );
+
+        let cache = dfs.disk_cache_status().unwrap_or_default();
+        let options = dfs.options().disk_cache.as_ref();
+        let limit = options.map_or(0, |options| options.size_bytes);
+        let help = "Size of the disk cache";
+        collector.gauge("dfs_mount_disk_cache_limit_bytes", help, limit);
+        let help = "Disk space that the disk cache uses";
+        collector.gauge("dfs_mount_disk_cache_used_bytes", help, cache.used_bytes);
+        let help = "Chunks evicted from the disk cache";
+        collector.counter("dfs_mount_disk_cache_evictions", help, cache.evictions);
+        let help = "I/O errors, timeouts and checksum mismatches of the disk cache";
+        collector.counter("dfs_mount_disk_cache_errors", help, cache.errors);
+        let help = "Bytes not cached because the write-behind queue was full";
+        collector.counter(
+            "dfs_mount_disk_cache_dropped_bytes",
+            help,
+            cache.dropped_bytes,
+        );
+    });
 }

@@ -18,8 +18,9 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 use channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState};
-use dfs_client::{Client, SavedSession, mount_control};
+use dfs_client::{Client, SavedSession};
 use dfs_common::{ErrorCode, FileKind, InodeId};
+use dfs_control::mount_control;
 use dfs_daemon::record_file::RecordFile;
 use server::{MountContext, RunningMount};
 pub(crate) use supervisor::run as supervise;
@@ -37,6 +38,8 @@ use crate::{
 };
 
 /// Kernel read-ahead, KiB. The default of 128 costs a sequential reader a third of its throughput.
+/// A smaller value would not help columnar readers: the kernel treats a read that exceeds it as the
+/// start of a stream, and reads ahead by the size of that read.
 const READ_AHEAD_KIB: u32 = 1024;
 /// How long to wait for the kernel to release the mount after unmounting. Afterwards the server
 /// exits anyway, and files that are still open return ENOTCONN.
@@ -335,6 +338,20 @@ async fn connect(
     );
     let mut options = args.client.options(description)?;
     options.hard = args.outage_policy() == OutagePolicy::Hard;
+    options.max_staleness = args.stale;
+    if let Some(dir) = &args.cache_dir {
+        // The server would wait for its own replies.
+        if dir.starts_with(mountpoint) {
+            bail!(
+                "cannot use {} as cache_dir: it is below the mount point; choose a local directory",
+                dir.display()
+            );
+        }
+        options.disk_cache = Some(dfs_client::DiskCacheOptions {
+            dir: dir.clone(),
+            size_bytes: args.cache_size.0,
+        });
+    }
     let deadline = options.deadline;
     let cluster = options.meta.join(", ");
     let is_inherited = saved

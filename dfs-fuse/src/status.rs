@@ -29,20 +29,19 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use dfs_client::{
-    Client,
-    mount_control::{
-        self, ABORT_REQUEST, AbortResponse, CacheMode, InflightOperation, MountStatus,
-        STATUS_REQUEST, UPGRADE_REQUEST, UpgradeResponse,
-    },
-};
+use dfs_client::Client;
 use dfs_common::InodeId;
+use dfs_control::mount_control::{
+    self, ABORT_REQUEST, AbortResponse, CacheMode, DiskCacheReport, InflightOperation, MountStatus,
+    ReadReport, STATUS_REQUEST, UPGRADE_REQUEST, UpgradeResponse, WARMUP_REQUEST,
+};
 use dfs_vfs::{CheckpointEntry, FileSystem, LeaseState};
 use tokio::{runtime::Handle, time::timeout};
 
 use crate::{
     fuse::{InflightRequests, QuiesceGate, RequestStats, TRANSFER_TIME_FACTOR},
     mount::channel::{ServerEvent, SupervisorChannel},
+    warmup,
 };
 
 /// Timeout of the reachability probe: longer than any healthy response, but short enough for
@@ -236,6 +235,11 @@ fn handle_connection(
             );
             serde_json::to_string(&AbortResponse { operations })?
         }
+        WARMUP_REQUEST => {
+            caller.set_nonblocking(true)?;
+            runtime.spawn(warmup::serve(caller, source.dfs.clone()));
+            return Ok(());
+        }
         UPGRADE_REQUEST => {
             if !source.is_upgrading.swap(true, Ordering::SeqCst) {
                 return begin_upgrade(caller, runtime.clone(), source.clone())
@@ -362,6 +366,7 @@ fn report(runtime: &Handle, source: &StatusSource) -> MountStatus {
         upgrade_error: source.upgrade_error.clone(),
         log_error: source.log_error.clone(),
         uptime_s: source.started.elapsed().as_secs(),
+        metadata_node: source.dfs.follower_read_node(),
         is_reachable: unreachable.is_none(),
         unreachable,
         operations_in_flight: waiting.len() as u64,
@@ -377,14 +382,43 @@ fn report(runtime: &Handle, source: &StatusSource) -> MountStatus {
         rejected,
         failed,
         last_error: source.stats.last_error(),
+        reads: read_report(&source.dfs),
+        disk_cache: disk_cache_report(&source.dfs),
         cache: cache(source.fs.cache().lease_state()),
     }
+}
+
+fn read_report(dfs: &Client) -> ReadReport {
+    let stats = dfs.read_stats();
+    ReadReport {
+        storage_requests: stats.storage_requests,
+        storage_bytes: stats.storage_bytes,
+        short_circuit_bytes: stats.short_circuit_bytes,
+        memory_cache_hit_bytes: stats.memory_cache_hit_bytes,
+        memory_cache_miss_bytes: stats.memory_cache_miss_bytes,
+        disk_cache_hit_bytes: stats.disk_cache_hit_bytes,
+        disk_cache_miss_bytes: stats.disk_cache_miss_bytes,
+    }
+}
+
+fn disk_cache_report(dfs: &Client) -> Option<DiskCacheReport> {
+    let options = dfs.options().disk_cache.as_ref()?;
+    let status = dfs.disk_cache_status()?;
+    Some(DiskCacheReport {
+        dir: options.dir.display().to_string(),
+        size_bytes: options.size_bytes,
+        used_bytes: status.used_bytes,
+        chunks: status.chunks,
+        errors: status.errors,
+        problem: status.problem.map(|problem| problem.to_string()),
+    })
 }
 
 fn cache(lease_state: LeaseState) -> CacheMode {
     match lease_state {
         LeaseState::Off => CacheMode::Brief,
         LeaseState::Leased => CacheMode::Leased,
+        LeaseState::Idle => CacheMode::Idle,
         LeaseState::Lost(None) => CacheMode::Brief,
         LeaseState::Lost(Some(since)) => CacheMode::Lost {
             since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),

@@ -171,6 +171,8 @@ pub const DAEMON: Daemon = Daemon {
     // openraft logs several warnings per second while a peer is down, which dfs-meta reports once.
     quiet_crates: &["openraft", "h2"],
     max_blocking_threads: Some(16),
+    // Avoids cross-thread wake-ups, which dominate the CPU cost of a small RPC.
+    default_worker_threads: || 1,
 };
 
 /// Returns the clap definition, from which the reference documentation is generated.

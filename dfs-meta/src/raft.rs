@@ -22,6 +22,7 @@ mod recovery;
 mod core;
 mod data_dir;
 mod feature_version;
+mod freshness;
 mod handle;
 mod identity;
 mod leader_transfer;

@@ -23,6 +23,9 @@ use crate::{
 
 /// Time that in-flight requests get to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
+/// Silence after which a peer is pinged. Pings only reclaim the connections of dead peers, and an
+/// idle client sends requests more often than this.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A leader transfer normally takes milliseconds. If it times out, the other nodes hold an
 /// election.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -118,7 +121,9 @@ impl MetaServer {
             ));
         }
         let router = service::add_services(
-            &mut transport::server().layer(rpc_metrics),
+            &mut transport::server()
+                .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+                .layer(rpc_metrics),
             node.handle(),
             control.clone(),
             credentials.clone(),

@@ -4,8 +4,8 @@
 //!
 //! [`MetaService`] only dispatches: each RPC is a `handle_*` function in the module of its topic.
 //!
-//! Only the leader serves requests, except for `MetaStatus`. Followers respond with `NotLeader` and
-//! the leader's address.
+//! Only the leader serves requests, except for `MetaStatus` and reads with a staleness bound.
+//! Otherwise followers respond with `NotLeader` and the leader's address.
 
 mod access;
 mod admin;
@@ -16,6 +16,7 @@ mod credentials;
 mod drain;
 mod events;
 mod files;
+mod follower;
 mod listing;
 mod locks;
 mod members;
@@ -48,6 +49,7 @@ use dfs_proto::{
 };
 use dfs_rpc::{
     security::{Caller, Credentials, audit},
+    staleness::ReadBound,
     transport::SourceAddress,
 };
 use tonic::{
@@ -68,6 +70,8 @@ pub struct MetaService {
     raft: raft::RaftHandle,
     controller: leader::Controller,
     credentials: Credentials,
+    /// Set only in the copy of the service that handles one follower read.
+    read_bound: Option<ReadBound>,
 }
 
 impl MetaService {
@@ -80,6 +84,15 @@ impl MetaService {
             raft,
             controller,
             credentials,
+            read_bound: None,
+        }
+    }
+
+    /// Reads the state within the staleness bound of the request, or else linearizably.
+    async fn read_state<R>(&self, f: impl FnOnce(&MetaState) -> R) -> Result<R, RpcError> {
+        match self.read_bound {
+            Some(bound) => self.raft.read_bounded(bound, f).await,
+            None => self.raft.read_linearizable(f).await,
         }
     }
 
@@ -126,11 +139,15 @@ macro_rules! dispatch {
             {
                 Box::pin(async move {
                     let method = stringify!($request).trim_end_matches("Request");
-                    let caller = self.authenticate(&request, method)?;
-                    match $handler(self, &caller, request.into_inner()).await {
+                    let bounded = follower::admit(self, request.metadata(), method).await?;
+                    let service = bounded.as_ref().unwrap_or(self);
+                    let caller = service.authenticate(&request, method)?;
+                    let mut result = match $handler(service, &caller, request.into_inner()).await {
                         Ok(response) => Ok(Response::new(response)),
                         Err(error) => Err(reject(&caller, method, error)),
-                    }
+                    };
+                    follower::add_receipt(service, &mut result);
+                    result
                 })
             }
         )*
@@ -155,6 +172,7 @@ impl MetadataService for MetaService {
         reserve_name(ReserveNameRequest) -> ReserveNameResponse => reservations::handle_reserve_name;
         abandon(AbandonRequest) -> AbandonResponse => reservations::handle_abandon;
         get_layout(GetLayoutRequest) -> GetLayoutResponse => files::handle_get_layout;
+        get_layouts(GetLayoutsRequest) -> GetLayoutsResponse => files::handle_get_layouts;
         allocate_chunks(AllocateChunksRequest) -> AllocateChunksResponse => files::handle_allocate_chunks;
         get_chunk_locations(GetChunkLocationsRequest) -> GetChunkLocationsResponse => files::handle_get_chunk_locations;
         list_files(ListFilesRequest) -> ListFilesResponse => listing::handle_list_files;

@@ -28,3 +28,9 @@ pub const METHODS: &[&str] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 /// Version of the protocol between dfs processes. Processes whose versions differ by at most one
 /// are compatible.
 pub const WIRE_VERSION: u32 = 2;
+
+/// The name of `ReadBlocks` in the role table. It is not a gRPC method; see
+/// [`v1::ReadBlocksRequest`].
+pub const READ_BLOCKS_PATH: &str = "/dfs.v1.StorageService/ReadBlocks";
+/// Maximum number of ranges in a [`v1::ReadBlocksRequest`].
+pub const READ_BLOCKS_RANGES_MAX: usize = 64;

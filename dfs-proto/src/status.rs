@@ -38,18 +38,33 @@ impl From<ErrorCode> for RpcError {
     }
 }
 
+impl From<RpcError> for ErrorDetail {
+    fn from(error: RpcError) -> Self {
+        Self {
+            code: error.code as u32,
+            message: error.message,
+            leader: error.leader.unwrap_or_default(),
+        }
+    }
+}
+
+impl From<ErrorDetail> for RpcError {
+    /// An unknown code becomes [`ErrorCode::Internal`].
+    fn from(detail: ErrorDetail) -> Self {
+        Self {
+            code: ErrorCode::from_wire(detail.code).unwrap_or(ErrorCode::Internal),
+            message: detail.message,
+            leader: Some(detail.leader).filter(|leader| !leader.is_empty()),
+        }
+    }
+}
+
 impl From<RpcError> for Status {
     fn from(error: RpcError) -> Self {
-        let detail = ErrorDetail {
-            code: error.code as u32,
-            message: error.message.clone(),
-            leader: error.leader.unwrap_or_default(),
-        };
-        Self::with_details(
-            grpc_code(error.code),
-            error.message,
-            Bytes::from(detail.encode_to_vec()),
-        )
+        let code = grpc_code(error.code);
+        let detail = ErrorDetail::from(error);
+        let encoded = Bytes::from(detail.encode_to_vec());
+        Self::with_details(code, detail.message, encoded)
     }
 }
 
@@ -59,13 +74,9 @@ impl From<Status> for RpcError {
     fn from(status: Status) -> Self {
         if !status.details().is_empty()
             && let Ok(detail) = ErrorDetail::decode(status.details())
-            && let Some(code) = ErrorCode::from_wire(detail.code)
+            && ErrorCode::from_wire(detail.code).is_some()
         {
-            return Self {
-                code,
-                message: detail.message,
-                leader: Some(detail.leader).filter(|l| !l.is_empty()),
-            };
+            return detail.into();
         }
         let mut message = status.message().to_owned();
         let mut source = std::error::Error::source(&status);
@@ -104,6 +115,7 @@ fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::SessionExpired
         | ErrorCode::AlreadyAcknowledged
         | ErrorCode::NodeStateConflict
+        | ErrorCode::PreconditionFailed
         | ErrorCode::WrongNode
         | ErrorCode::WrongCluster
         | ErrorCode::Incompatible => Code::FailedPrecondition,

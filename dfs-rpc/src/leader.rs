@@ -17,6 +17,7 @@
 //! in the simulation.
 
 mod endpoints;
+mod follower;
 
 use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc, time::Duration};
 
@@ -45,6 +46,7 @@ use crate::{
     with_timeout,
 };
 use endpoints::{CurrentEndpoint, EndpointList};
+pub use follower::FollowerClient;
 
 /// Maximum number of open channels: enough for a large metadata cluster and a few leader hints.
 const CHANNELS_MAX: NonZeroUsize = NonZeroUsize::new(16).expect("not zero");
@@ -249,18 +251,36 @@ impl LeaderClient {
     where
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
+        self.call_long_poll(deadline, Duration::ZERO, rpc).await
+    }
+
+    /// Like [`Self::call`], for a request that the server may hold for `wait`. Silence for that long
+    /// neither times out nor triggers probes, so only keepalive pings detect a frozen server.
+    ///
+    /// # Errors
+    /// Same as [`Self::call`].
+    pub async fn call_long_poll<R, Fut>(
+        &self,
+        deadline: Instant,
+        wait: Duration,
+        rpc: impl Fn(Channel) -> Fut,
+    ) -> Result<R, LeaderError>
+    where
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
         let mut retry = RetryState::new(&self.options, deadline);
         loop {
             let endpoint = self.endpoints.current();
             let timeout = self
                 .options
                 .rpc_timeout
+                .saturating_add(wait)
                 .min(deadline.saturating_duration_since(Instant::now()));
             let result = match self.channels.get(&endpoint.address) {
                 Ok(channel) => tokio::select! {
                     biased;
                     result = with_timeout(timeout, rpc(channel)) => result,
-                    error = self.detect_failover(&endpoint) => Err(error),
+                    error = self.detect_failover(&endpoint, wait) => Err(error),
                 },
                 Err(error) => Err(error),
             };
@@ -295,7 +315,7 @@ impl LeaderClient {
         endpoint: &CurrentEndpoint,
         error: RpcError,
     ) -> Result<(), LeaderError> {
-        let error = self.weigh_rejection(retry, endpoint, error);
+        let error = self.weigh_rejection(retry, &endpoint.address, error);
         let is_redirect = self.endpoints.record_failure(endpoint, &error);
         let Some(delay) = retry.next_delay(&endpoint.address, &error, is_redirect) else {
             return Err(retry.fail(error));
@@ -314,11 +334,11 @@ impl LeaderClient {
     fn weigh_rejection(
         &self,
         retry: &mut RetryState,
-        endpoint: &CurrentEndpoint,
+        address: &Arc<str>,
         mut error: RpcError,
     ) -> RpcError {
         if error.code == ErrorCode::Unauthenticated && error.message.contains(UNTRUSTED_SERVER) {
-            retry.untrusted.insert(endpoint.address.clone());
+            retry.untrusted.insert(address.clone());
             if 2 * retry.untrusted.len() <= self.endpoints.known().len() {
                 error.code = ErrorCode::Unavailable;
             }
@@ -328,7 +348,11 @@ impl LeaderClient {
 
     /// Completes when a node other than `endpoint` is known to be the leader. Boxed to keep the
     /// future of every call small.
-    fn detect_failover<'a>(&'a self, endpoint: &'a CurrentEndpoint) -> BoxFuture<'a, RpcError> {
+    fn detect_failover<'a>(
+        &'a self,
+        endpoint: &'a CurrentEndpoint,
+        wait: Duration,
+    ) -> BoxFuture<'a, RpcError> {
         async move {
             let Some(interval) = self.options.probe_interval else {
                 return std::future::pending().await;
@@ -337,7 +361,7 @@ impl LeaderClient {
             loop {
                 // Probe repeatedly: the election may not have finished during the first round.
                 let probe = async {
-                    sleep(interval).await;
+                    sleep(interval.max(wait.saturating_mul(2))).await;
                     self.probe_others(endpoint).await;
                 };
                 tokio::select! {

@@ -8,14 +8,24 @@ use std::{convert::Infallible, time::Duration};
 
 use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::{status::RpcError, v1::credential_service_client::CredentialServiceClient};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
 
 use crate::{leader::LeaderClient, security::Credentials, sim_hooks::spawn_blocking};
 
-/// Interval between polls. Together with [`REFRESH_TIMEOUT`], it bounds the time until a revocation
-/// takes effect.
+/// Interval between the polls of a server, and after a failed poll. Together with
+/// [`REFRESH_TIMEOUT`], it bounds the time until a revocation takes effect.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between the polls of a client whose trust bundle is known to be current.
+const CLIENT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// A client polls if it has not learned the leader's bundle version for this long. Sessions are
+/// renewed more often with the default lease.
+const VERSION_AGE_MAX: Duration = Duration::from_secs(11);
+/// A client with a short-lived certificate polls this many times in its remaining lifetime.
+const POLLS_BEFORE_EXPIRY: u32 = 4;
 
 /// Polls the leader once, and applies and saves any change.
 ///
@@ -57,6 +67,24 @@ pub async fn renew_locally(credentials: &Credentials) {
 /// credentials file for the result of `dfsctl join`. A client adopts that only once the leader rejects
 /// it, because its session and its uncommitted chunks belong to the current credential.
 pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Infallible {
+    run(credentials, leader, None).await
+}
+
+/// Like [`keep_fresh`], for clients, of which there can be thousands. `bundle_versions` receives the
+/// leader's bundle version from other responses, which makes most polls unnecessary.
+pub async fn keep_fresh_on_demand(
+    credentials: &Credentials,
+    leader: &LeaderClient,
+    bundle_versions: watch::Receiver<u64>,
+) -> Infallible {
+    run(credentials, leader, Some(bundle_versions)).await
+}
+
+async fn run(
+    credentials: &Credentials,
+    leader: &LeaderClient,
+    mut bundle_versions: Option<watch::Receiver<u64>>,
+) -> Infallible {
     let mut last_error = None;
     let is_server = matches!(credentials.credential().role, Role::Meta | Role::Storage);
     loop {
@@ -64,8 +92,18 @@ pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Inf
             reload(credentials).await;
         }
         renew_locally(credentials).await;
+        let signed_by = credentials.refresh_request().signed_by;
         match refresh(credentials, leader, REFRESH_TIMEOUT).await {
-            Ok(()) => last_error = None,
+            Ok(()) => {
+                last_error = None;
+                if let Some(versions) = &mut bundle_versions {
+                    // A rotation waits until the next poll has confirmed the new authority.
+                    if credentials.refresh_request().signed_by == signed_by {
+                        wait_until_due(credentials, versions).await;
+                    }
+                    continue;
+                }
+            }
             // Outages are reported by the requests that they affect.
             Err(error) if error.code.is_retryable() => {
                 tracing::debug!(%error, "cannot refresh the credentials");
@@ -78,6 +116,27 @@ pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Inf
             }
         }
         sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+/// Waits until the bundle is outdated or may be, or until the certificate may be due for renewal.
+async fn wait_until_due(credentials: &Credentials, bundle_versions: &mut watch::Receiver<u64>) {
+    let remaining_ns = credentials
+        .expires_ns()
+        .saturating_sub(credentials.cluster_time_ns());
+    let remaining = Duration::from_nanos(remaining_ns.max(0).unsigned_abs());
+    let due = Instant::now()
+        + (remaining / POLLS_BEFORE_EXPIRY).clamp(REFRESH_INTERVAL, CLIENT_REFRESH_INTERVAL);
+    loop {
+        let deadline = due.min(Instant::now() + VERSION_AGE_MAX);
+        tokio::select! {
+            biased;
+            () = sleep_until(deadline) => return,
+            Ok(()) = bundle_versions.changed() => {}
+        }
+        if *bundle_versions.borrow() != credentials.refresh_request().bundle_version {
+            return;
+        }
     }
 }
 

@@ -64,6 +64,15 @@ impl RequestId {
         CURRENT.sync_scope(Some(self), f)
     }
 
+    /// Encodes an optional id for a frame header, with 0 for `None`.
+    pub(crate) fn to_wire(id: Option<Self>) -> u64 {
+        id.map_or(0, |id| id.0)
+    }
+
+    pub(crate) fn from_wire(number: u64) -> Option<Self> {
+        (number != 0).then_some(Self(number))
+    }
+
     pub(crate) fn write_header(self, headers: &mut HeaderMap) {
         let mut digits = [0; 16];
         hex::encode_to_slice(self.0.to_be_bytes(), &mut digits).expect("8 bytes have 16 digits");

@@ -4,6 +4,7 @@
 mod admission;
 mod authorization;
 mod connection;
+mod framed;
 #[cfg(test)]
 mod tests;
 
@@ -41,7 +42,7 @@ use crate::{
     request_id::{RequestId, RpcSpanLayer},
     security::{
         Caller, ConnectionCutoff, Credentials, DataEncryption, Dialer,
-        tls::{self, HandshakeError, SecuredStream, Socket},
+        tls::{self, HandshakeError, Protocol, SecuredStream, Socket},
     },
     sim_hooks::{self, SimIncoming},
     stall_timeout::TrafficCounter,
@@ -51,6 +52,7 @@ use authorization::ConnectionPeer;
 pub use authorization::{AuthorizationLayer, AuthorizationService, ConnectionInfo, SourceAddress};
 pub use connection::Connection;
 use connection::Probation;
+pub use framed::{FRAMED_DATA_BYTES_MAX, Frame, FramedConnection};
 
 /// Maximum HTTP/2 frame size in bytes. The protocol's default of 16 KiB costs a third of the
 /// throughput. However, pings queue behind a whole frame, so on a slow link larger frames would
@@ -201,21 +203,34 @@ impl Connector {
         Channel(
             endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
                 let connector = connector.clone();
-                async move { connector.connect(uri).await.map(TokioIo::new) }
+                async move {
+                    let connection = connector.connect(uri, Protocol::Grpc).await;
+                    connection.map(TokioIo::new)
+                }
             })),
         )
     }
 
-    async fn connect(&self, uri: http::Uri) -> Result<Connection, ConnectError> {
+    async fn connect(
+        &self,
+        uri: http::Uri,
+        protocol: Protocol,
+    ) -> Result<Connection, ConnectError> {
         let socket = timeout(self.connect_timeout, self.open_socket(uri))
             .await
             .map_err(|_| timed_out("the connection attempt timed out"))??;
         let cutoff = Arc::new(ConnectionCutoff::default());
-        let handshake = timeout(HANDSHAKE_TIMEOUT, self.dialer.handshake(socket, &cutoff))
+        let handshake = self.dialer.handshake(socket, protocol, &cutoff);
+        let handshake = timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
             .map_err(|_| timed_out("the TLS handshake timed out"))?;
         match handshake {
-            Ok(stream) => Ok(Connection::connected(stream, cutoff, self.traffic.clone())),
+            Ok(stream) => Ok(Connection::connected(
+                stream,
+                protocol,
+                cutoff,
+                self.traffic.clone(),
+            )),
             Err(HandshakeError::Io(error)) => Err(error.into()),
             Err(HandshakeError::Rejected(mut error)) => {
                 error.message = format!("{}: {}", self.address, error.message);
@@ -424,10 +439,40 @@ pub fn incoming(
     credentials: &Credentials,
     encryption: DataEncryption,
 ) -> Incoming {
+    let connections =
+        accept_connections(listener.into(), credentials, &[Protocol::Grpc], encryption);
+    Box::pin(connections.map(|accepted| accepted.map(|(connection, _)| connection)))
+}
+
+/// Like [`incoming`], but also accepts framed connections, and passes each to `serve_framed`.
+pub fn incoming_with_framed(
+    listener: impl Into<Listener>,
+    credentials: &Credentials,
+    encryption: DataEncryption,
+    mut serve_framed: impl FnMut(FramedConnection) + Send + 'static,
+) -> Incoming {
+    let protocols = &[Protocol::Grpc, Protocol::Framed];
+    let connections = accept_connections(listener.into(), credentials, protocols, encryption);
+    Box::pin(connections.filter_map(move |accepted| match accepted {
+        Ok((connection, Protocol::Grpc)) => Some(Ok(connection)),
+        Ok((connection, Protocol::Framed)) => {
+            serve_framed(FramedConnection::accepted(connection));
+            None
+        }
+        Err(error) => Some(Err(error)),
+    }))
+}
+
+fn accept_connections(
+    listener: Listener,
+    credentials: &Credentials,
+    protocols: &'static [Protocol],
+    encryption: DataEncryption,
+) -> impl tokio_stream::Stream<Item = io::Result<(Connection, Protocol)>> + use<> {
     let credentials = credentials.clone();
-    let mut sockets = accept_sockets(listener.into(), ConnectionLimits::from_rlimit());
+    let mut sockets = accept_sockets(listener, ConnectionLimits::from_rlimit());
     let mut handshakes = JoinSet::new();
-    Box::pin(futures::stream::poll_fn(move |cx| {
+    futures::stream::poll_fn(move |cx| {
         loop {
             while let Poll::Ready(Some(finished)) = handshakes.poll_join_next(cx) {
                 if let Ok(Some(connection)) = finished {
@@ -439,9 +484,9 @@ pub fn incoming(
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             };
-            handshakes.spawn(accepted.handshake(credentials.clone(), encryption));
+            handshakes.spawn(accepted.handshake(credentials.clone(), protocols, encryption));
         }
-    }))
+    })
 }
 
 /// Returns the connections of a listener without TLS, for an HTTP server that has no secrets. Each is
@@ -482,18 +527,25 @@ impl AcceptedSocket {
     async fn handshake(
         mut self,
         credentials: Credentials,
+        protocols: &[Protocol],
         encryption: DataEncryption,
-    ) -> Option<Connection> {
-        let handshake = tls::accept(self.socket, &credentials, encryption, &self.cutoff);
+    ) -> Option<(Connection, Protocol)> {
+        let handshake = tls::accept(
+            self.socket,
+            &credentials,
+            protocols,
+            encryption,
+            &self.cutoff,
+        );
         let result = tokio::select! {
             biased;
             () = poll_fn(|cx| self.cutoff.poll_cut(cx)) => return None,
             result = timeout(HANDSHAKE_TIMEOUT, handshake) => result.ok()?,
         };
-        let (stream, client) = result
+        let accepted = result
             .inspect_err(|error| tracing::debug!(%error, "the TLS handshake failed"))
             .ok()?;
-        let authenticated = client.map_err(RpcError::from).and_then(|client| {
+        let authenticated = accepted.client.map_err(RpcError::from).and_then(|client| {
             Ok(ConnectionPeer::Authenticated {
                 request_bytes: self.slot.authenticate(&client.credential)?,
                 caller: Caller::new(client, self.address),
@@ -507,13 +559,9 @@ impl AcceptedSocket {
                 (ConnectionPeer::unauthenticated(address, reason), probation)
             }
         };
-        Some(Connection::accepted(
-            stream,
-            self.cutoff,
-            self.slot,
-            peer,
-            probation,
-        ))
+        let connection =
+            Connection::accepted(accepted.stream, self.cutoff, self.slot, peer, probation);
+        Some((connection, accepted.protocol))
     }
 }
 

@@ -75,6 +75,9 @@ pub struct Config {
     /// Verify block checksums before sending data (clients always verify them)
     #[arg(long)]
     pub verify_reads: bool,
+    /// Do not pass descriptors of chunk files to clients on this host
+    #[arg(long)]
+    pub no_short_circuit: bool,
     /// Time between the starts of two scrub passes, each of which verifies every chunk; 0 scrubs
     /// only on request
     #[arg(long, default_value = "14d", value_name = "TIME")]
@@ -104,6 +107,7 @@ pub const DAEMON: Daemon = Daemon {
     // The I/O pool limits the threads per disk. With a low limit here, threads that hang on a dead
     // disk would starve the other disks.
     max_blocking_threads: None,
+    default_worker_threads: dfs_daemon::runtime::data_path_threads,
 };
 
 fn parse_encryption(text: &str) -> Result<DataEncryption, &'static str> {

@@ -35,13 +35,12 @@ use dfs_proto::status::RpcError;
 
 use crate::io_pool::IoPoolError;
 pub use counters::IoCounters;
+pub use dfs_common::layout::PACKED_BYTES_LIMIT;
 pub use listing::scan_progress;
 pub use segment::SegmentTask;
 pub use space::SpaceUsage;
 pub use volume_engine::{PackOutcome, VolumeEngine, VolumeLimits};
 
-/// Chunks shorter than this many bytes are packed into segments.
-pub const PACKED_BYTES_LIMIT: u32 = 256 << 10;
 /// The unit in which the page cache reads and writes files.
 const PAGE_BYTES: u64 = 4 << 10;
 

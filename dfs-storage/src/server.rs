@@ -14,7 +14,7 @@ use dfs_rpc::leader::{EndpointError, LeaderClient, LeaderOptions};
 use dfs_rpc::{
     backoff::BackoffPolicy,
     refresh,
-    security::{Credentials, CredentialsError, DataEncryption, Dialer},
+    security::{Credentials, CredentialsError, Dialer},
     transport::{self, Listener},
 };
 use tokio::{
@@ -34,7 +34,7 @@ use crate::{
         outbox::Outbox,
         startup_ping,
     },
-    service,
+    service::{self, short_circuit::DescriptorServer},
     tasks::{
         delete::DeleteQueue,
         quarantine,
@@ -253,7 +253,7 @@ impl StorageServer {
         );
         tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
-            serve_task: serve(&node, listener, config.data_encryption, rpc_metrics),
+            serve_task: serve(&node, listener, config, rpc_metrics),
             heartbeat: spawn_heartbeat(&node, heartbeat),
             node,
             meta,
@@ -449,16 +449,37 @@ fn advertised_address(config: &Config, address: SocketAddr) -> String {
 fn serve(
     node: &Arc<StorageNode>,
     listener: Listener,
-    encryption: DataEncryption,
+    config: &Config,
     rpc_metrics: RpcMetricsLayer,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let stop = node.tasks().stop_token();
+    let descriptors = start_descriptor_server(node, config);
     let server = transport::server()
-        .layer(rpc_metrics)
-        .add_service(service::StorageRouter::new(node.clone()))
+        .layer(rpc_metrics.clone())
+        .add_service(service::StorageRouter::new(node.clone(), descriptors))
         .add_service(service::ReplicationRouter::new(node.clone()));
-    let incoming = transport::incoming(listener, node.credentials(), encryption);
+    let framed_node = node.clone();
+    let serve_framed = move |connection| {
+        let task =
+            service::read_blocks::serve(framed_node.clone(), connection, rpc_metrics.clone());
+        framed_node.tasks().spawn_until_stop(task);
+    };
+    let encryption = config.data_encryption;
+    let incoming =
+        transport::incoming_with_framed(listener, node.credentials(), encryption, serve_framed);
     tokio::spawn(server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()))
+}
+
+/// Starts serving short-circuit reads unless they are disabled. The node also works without them.
+fn start_descriptor_server(node: &StorageNode, config: &Config) -> Option<Arc<DescriptorServer>> {
+    if config.no_short_circuit {
+        return None;
+    }
+    DescriptorServer::start(node)
+        .inspect_err(|error| {
+            tracing::warn!(%error, "cannot listen on a Unix socket; short-circuit reads are disabled");
+        })
+        .ok()
 }
 
 fn spawn_heartbeat(

@@ -11,8 +11,10 @@ pub mod group_commit;
 pub mod inflight_writes;
 pub mod ingest;
 pub(crate) mod put;
+pub(crate) mod read_blocks;
 mod replica;
 pub mod replicate;
+pub mod short_circuit;
 mod validate;
 
 use std::{
@@ -31,6 +33,7 @@ use tower_service::Service;
 
 use crate::node::StorageNode;
 use access::Requester;
+use short_circuit::DescriptorServer;
 
 /// Maximum size of a unary request in bytes: twice that of the largest `StatChunks`.
 const UNARY_REQUEST_BYTES_MAX: usize = 512 << 10;
@@ -45,11 +48,12 @@ pub struct StorageRouter {
 }
 
 impl StorageRouter {
-    /// Creates the service for `node`.
+    /// Creates the service for `node`. Without `descriptors`, it refuses short-circuit reads.
     #[must_use]
-    pub fn new(node: Arc<StorageNode>) -> Self {
-        let control = StorageServiceServer::new(control::ControlService::new(node.clone()))
-            .max_decoding_message_size(UNARY_REQUEST_BYTES_MAX);
+    pub fn new(node: Arc<StorageNode>, descriptors: Option<Arc<DescriptorServer>>) -> Self {
+        let control = control::ControlService::new(node.clone(), descriptors);
+        let control =
+            StorageServiceServer::new(control).max_decoding_message_size(UNARY_REQUEST_BYTES_MAX);
         Self { node, control }
     }
 }

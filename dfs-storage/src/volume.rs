@@ -434,6 +434,19 @@ impl Volume {
         Ok(Arc::new(MonitoredHandle::new(inner, self, online)))
     }
 
+    /// See [`VolumeEngine::read_cached`].
+    pub(super) fn read_cached(
+        &self,
+        id: ChunkId,
+        buffer: &mut [u8],
+        offset: u32,
+    ) -> Option<Arc<ChunkInfo>> {
+        // Borrowed rather than cloned, because dropping the last reference does disk I/O.
+        let state = self.state();
+        let online = state.online.as_ref().ok()?;
+        online.engine.read_cached(id, buffer, offset)
+    }
+
     /// Probes the health of the volume, whether online or offline. Blocks.
     ///
     /// # Errors

@@ -12,6 +12,13 @@
 //!                                       └──┘ response: invalidate changed names and inodes, renew
 //! ```
 //!
+//! Renewals cost the leader several requests per second, and the mount cannot see whether the kernel
+//! uses its caches. So the lease is kept until every TTL that was granted has run out, and is then
+//! released: the mount is *idle*. Unlike expiry, a release keeps all dentries and the page cache.
+//! An idle mount still follows the feed, with much longer polls, so its record of changes has no
+//! gap. The next lookup or getattr reacquires the lease with one poll, which makes the caches of
+//! this process valid again.
+//!
 //! A reply to the kernel can be older than an invalidation already sent: directory pages are
 //! prefetched, and a change can arrive while an RPC is in flight. Every reply therefore carries the
 //! change sequence number at the time of its request ([`ChangeSeq`]), and gets a zero TTL if its
@@ -47,6 +54,10 @@ use super::AttrReply;
 const LEASED_TTL: Duration = Duration::from_secs(60);
 /// Minimum lease duration. Even a healthy leader could not renew a shorter lease in time.
 const LEASE_MIN: Duration = Duration::from_millis(400);
+/// Minimum time from the last use of the lease to its release.
+const IDLE_DELAY: Duration = Duration::from_secs(3);
+/// Maximum time that operations on an idle mount wait for the lease. They then proceed without it.
+const RESUME_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Delay before an invalidation is repeated: the time the kernel may take to create an inode from a
 /// reply.
 const REINVALIDATE_DELAY: Duration = Duration::from_millis(500);
@@ -98,8 +109,20 @@ pub enum LeaseState {
     Off,
     /// The lease is held: the change feed is up to date.
     Leased,
+    /// The lease was released, because no cache depends on it.
+    Idle,
     /// The lease expired this long ago; `None` if it was never held.
     Lost(Option<Duration>),
+}
+
+/// Whether the mount needs frequent polls of the change feed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Activity {
+    Active,
+    /// The lease is released, and polls are long.
+    Idle,
+    /// The mount is in use again since this time, and the first poll is in progress.
+    Resuming(Instant),
 }
 
 /// The last change of an inode. A change of a directory's entries counts as a change of the
@@ -127,6 +150,9 @@ struct ChangeTracker {
     /// number.
     evicted_seq: u64,
     leased_until: Option<Instant>,
+    activity: Activity,
+    /// The lease is not released before this time.
+    needed_until: Instant,
     /// All remote changes before this position have been invalidated.
     applied: Option<WatchCursor>,
     lost_since: Option<Instant>,
@@ -155,6 +181,10 @@ pub struct CacheLease {
     as_of: watch::Sender<Option<Instant>>,
     /// Requests an immediate poll of the change feed.
     poll_now: Notify,
+    /// Signals each complete response of the change feed.
+    resumed: Notify,
+    /// The root of the mount.
+    root: InodeId,
 }
 
 impl CacheLease {
@@ -164,6 +194,8 @@ impl CacheLease {
             recent: LruCache::new(RECENT_MAX),
             evicted_seq: 0,
             leased_until: None,
+            activity: Activity::Active,
+            needed_until: Instant::now() + IDLE_DELAY,
             applied: None,
             lost_since: None,
             watch_own_until: None,
@@ -182,7 +214,14 @@ impl CacheLease {
             state: Mutex::new(state),
             as_of,
             poll_now,
+            resumed: Notify::new(),
+            root: InodeId::ROOT,
         }
+    }
+
+    /// Sets the root of a subtree mount.
+    pub(crate) fn with_root(self, root: InodeId) -> Self {
+        Self { root, ..self }
     }
 
     /// Connects the kernel's caches. Only the first call has an effect.
@@ -208,23 +247,23 @@ impl CacheLease {
     /// TTL of a dentry that was just looked up. No sequence number is needed: the kernel holds the
     /// directory lock during the lookup, and an invalidation waits for that lock.
     pub fn entry_ttl(&self) -> Duration {
-        self.ttl_in(&self.state.lock())
+        self.grant_ttl(&mut self.state.lock())
     }
 
     /// TTL of a negative dentry. `None` without a lease, because applications poll for names to
     /// appear.
     pub fn negative_ttl(&self) -> Option<Duration> {
-        let state = self.state.lock();
-        state.is_leased().then(|| self.ttl_in(&state))
+        let mut state = self.state.lock();
+        state.is_leased().then(|| self.grant_ttl(&mut state))
     }
 
     /// TTL of a reply that was requested at `seq` and depends on `inodes`.
     pub(crate) fn ttl(&self, seq: ChangeSeq, inodes: &[InodeId]) -> Duration {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         if state.has_changed(seq, inodes) {
             Duration::ZERO
         } else {
-            self.ttl_in(&state)
+            self.grant_attr_ttl(&mut state, inodes)
         }
     }
 
@@ -250,12 +289,102 @@ impl CacheLease {
             .is_some_and(|kernel| kernel.has_submounts())
     }
 
-    fn ttl_in(&self, state: &ChangeTracker) -> Duration {
+    fn current_ttl(&self, state: &ChangeTracker) -> Duration {
         if state.is_leased() && !state.has_submounts {
             self.attr_timeout.max(LEASED_TTL)
         } else {
             self.attr_timeout
         }
+    }
+
+    /// Returns the TTL for a reply to the kernel, and keeps the lease for that long.
+    fn grant_ttl(&self, state: &mut ChangeTracker) -> Duration {
+        let ttl = self.current_ttl(state);
+        self.record_use(state, ttl);
+        ttl
+    }
+
+    /// Like [`Self::grant_ttl`], for the attributes of `inodes`. Those of the root do not keep the
+    /// lease, because monitoring tools read them on every mount; [`Self::release_if_unused`]
+    /// invalidates them instead.
+    fn grant_attr_ttl(&self, state: &mut ChangeTracker, inodes: &[InodeId]) -> Duration {
+        if inodes == [self.root] {
+            self.record_use(state, Duration::ZERO);
+            self.current_ttl(state)
+        } else {
+            self.grant_ttl(state)
+        }
+    }
+
+    /// Keeps the lease for at least `duration`, and ends the idle state.
+    fn record_use(&self, state: &mut ChangeTracker, duration: Duration) {
+        let now = Instant::now();
+        // A longer TTL is `attr_timeout`, which holds without a lease.
+        let until = now + duration.clamp(IDLE_DELAY, LEASED_TTL);
+        state.needed_until = state.needed_until.max(until);
+        if state.activity == Activity::Idle {
+            state.activity = Activity::Resuming(now);
+            self.poll_now.notify_one();
+        }
+    }
+
+    /// Reacquires the lease if the mount is idle, which takes one round trip. Returns immediately
+    /// otherwise.
+    pub(crate) async fn resume(&self) {
+        // Created first, so that no signal is missed.
+        let resumed = self.resumed.notified();
+        let activity = {
+            let mut state = self.state.lock();
+            self.record_use(&mut state, Duration::ZERO);
+            state.activity
+        };
+        if let Activity::Resuming(since) = activity
+            && let Some(wait) = RESUME_WAIT_MAX.checked_sub(since.elapsed())
+        {
+            // After a timeout, the reply gets a short TTL.
+            let _ = tokio::time::timeout(wait, resumed).await;
+        }
+    }
+
+    /// Records a complete response of the change feed, after the lease was renewed with it.
+    pub(crate) fn finish_resuming(&self) {
+        let mut state = self.state.lock();
+        if matches!(state.activity, Activity::Resuming(_)) {
+            state.activity = Activity::Active;
+        }
+        drop(state);
+        self.resumed.notify_waiters();
+    }
+
+    /// Makes the mount idle if no cache depends on the lease at `now`. `open_dirs` returns the open
+    /// directories and the root, whose listings the kernel caches without a TTL.
+    pub(crate) fn release_if_unused(&self, now: Instant, open_dirs: impl FnOnce() -> Vec<InodeId>) {
+        let mut state = self.state.lock();
+        if state.activity != Activity::Active || now < state.needed_until {
+            return;
+        }
+        state.activity = Activity::Idle;
+        state.lost_since = None;
+        let was_leased = state.leased_until.take().is_some();
+        drop(state);
+        if was_leased && let Some(kernel) = self.kernel.get() {
+            self.invalidate_attr(self.root);
+            for dir in open_dirs() {
+                kernel.invalidate_listing(dir);
+            }
+        }
+        self.as_of.send_replace(None);
+    }
+
+    /// Whether the change feed may use long polls.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state.lock().activity == Activity::Idle
+    }
+
+    /// Whether the change feed is polled often. Otherwise an outage is detected late, and
+    /// [`Self::has_changed`] may lack the changes made since it began.
+    pub(crate) fn is_active(&self) -> bool {
+        self.state.lock().activity == Activity::Active
     }
 
     /// Records a local change. The kernel already knows it, but replies in flight may be older.
@@ -294,6 +423,21 @@ impl CacheLease {
         }
     }
 
+    /// Caches the attributes from the entry of a directory that is about to be listed, if the lease
+    /// covers them. A listing makes the kernel request them again, for the access time.
+    pub(crate) fn keep_listed_dir_attr(&self, dir: InodeId) {
+        let mut state = self.state.lock();
+        let Some(entry) = state.entry_attrs.peek(&dir) else {
+            return;
+        };
+        if state.is_leased() && !state.has_changed(entry.requested_at, &[dir]) {
+            let attr = Box::new((entry.reply.attr.clone(), entry.replied_at));
+            let mut last = state.take_last_change(dir);
+            last.attr.get_or_insert(attr);
+            state.insert(dir, last);
+        }
+    }
+
     /// Evicts cached attributes that are older than `attr`, before the change feed reports the
     /// change.
     pub(crate) fn evict_older_attr(&self, attr: &Attr) {
@@ -324,7 +468,7 @@ impl CacheLease {
     pub(crate) fn take_entry_attr(&self, ino: InodeId) -> Option<AttrReply> {
         let mut state = self.state.lock();
         let entry = state.entry_attrs.pop(&ino)?;
-        let full_ttl = entry.reply.ttl.min(self.ttl_in(&state));
+        let full_ttl = entry.reply.ttl.min(self.grant_attr_ttl(&mut state, &[ino]));
         let ttl = full_ttl.saturating_sub(entry.replied_at.elapsed());
         let is_valid = !ttl.is_zero() && !state.has_changed(entry.requested_at, &[ino]);
         is_valid.then_some(AttrReply { ttl, ..entry.reply })
@@ -332,16 +476,13 @@ impl CacheLease {
 
     /// Cached attributes of an inode, unless something else has changed it since.
     pub(crate) fn cached_attr(&self, ino: InodeId) -> Option<AttrReply> {
-        let state = self.state.lock();
-        let (attr, arrived) = state.recent.peek(&ino)?.attr.as_deref()?;
+        let mut state = self.state.lock();
+        let (attr, arrived) = state.recent.peek(&ino)?.attr.as_deref()?.clone();
         let ttl = self
-            .ttl_in(&state)
+            .grant_attr_ttl(&mut state, &[ino])
             .checked_sub(arrived.elapsed())
             .filter(|left| !left.is_zero())?;
-        Some(AttrReply {
-            attr: attr.clone(),
-            ttl,
-        })
+        Some(AttrReply { attr, ttl })
     }
 
     /// Schedules the invalidation of a dentry after a local change, which the change feed omits.
@@ -483,7 +624,7 @@ impl CacheLease {
     }
 
     /// Renews the lease after all changes up to `as_of` have been invalidated. Returns whether the
-    /// lease is new.
+    /// lease is new. An idle mount takes no lease.
     pub(crate) fn renew(&self, as_of: Instant) -> bool {
         let has_submounts = self
             .kernel
@@ -491,6 +632,12 @@ impl CacheLease {
             .is_some_and(|kernel| kernel.has_submounts());
         let mut state = self.state.lock();
         state.has_submounts = has_submounts;
+        if state.activity == Activity::Idle {
+            return false;
+        }
+        if state.leased_until.is_none() {
+            self.record_use(&mut state, Duration::ZERO);
+        }
         state.lost_since = None;
         self.as_of.send_replace(Some(as_of));
         state
@@ -499,8 +646,11 @@ impl CacheLease {
             .is_none()
     }
 
+    /// Whether the lease is held. The call counts as a use of the lease.
     pub(crate) fn is_leased(&self) -> bool {
-        self.state.lock().is_leased()
+        let mut state = self.state.lock();
+        self.record_use(&mut state, Duration::ZERO);
+        state.is_leased()
     }
 
     /// When the lease expires, if one is held.
@@ -514,6 +664,7 @@ impl CacheLease {
         let mut state = self.state.lock();
         let was_leased = state.leased_until.take().is_some();
         state.lost_since.get_or_insert_with(Instant::now);
+        state.activity = Activity::Active;
         state.all_changed();
         drop(state);
         if was_leased {
@@ -567,6 +718,7 @@ impl CacheLease {
         match (state.is_leased(), state.lost_since) {
             _ if self.attr_timeout < LEASE_MIN || state.has_submounts => LeaseState::Off,
             (true, _) => LeaseState::Leased,
+            (false, None) if state.activity != Activity::Active => LeaseState::Idle,
             (false, since) => LeaseState::Lost(since.map(|since| since.elapsed())),
         }
     }
@@ -739,6 +891,57 @@ mod tests {
                 .expect("the clock has run for a while"),
         );
         assert_eq!((cache.ttl(seq, &[A]), cache.negative_ttl()), (BOUND, None));
+    }
+
+    #[test]
+    fn lease_is_kept_until_every_granted_ttl_has_run_out() {
+        let grants: [fn(&CacheLease) -> Duration; 5] = [
+            CacheLease::entry_ttl,
+            |cache| cache.negative_ttl().expect("leased"),
+            |cache| cache.ttl(cache.change_seq(), &[A]),
+            |cache| {
+                cache.record_local_attr(cache.change_seq(), crate::dir::placeholder_attr(A));
+                cache.cached_attr(A).expect("cached").ttl
+            },
+            |cache| {
+                let reply = AttrReply {
+                    attr: crate::dir::placeholder_attr(A),
+                    ttl: LEASED_TTL,
+                };
+                cache.record_entry_attr(cache.change_seq(), &reply);
+                cache.take_entry_attr(A).expect("cached").ttl
+            },
+        ];
+        for (case, grant) in grants.into_iter().enumerate() {
+            let (cache, _) = leased();
+            let before = Instant::now();
+            let ttl = grant(&cache);
+            cache.release_if_unused(before + ttl - BOUND, Vec::new);
+            assert!(!cache.is_idle(), "case {case}");
+            cache.release_if_unused(Instant::now() + LEASED_TTL, Vec::new);
+            assert_eq!(cache.lease_state(), LeaseState::Idle, "case {case}");
+        }
+    }
+
+    #[tokio::test]
+    async fn release_keeps_caches_and_next_use_resumes() {
+        let (cache, kernel) = leased();
+        let seq = cache.change_seq();
+        assert_eq!(cache.ttl(seq, &[InodeId::ROOT]), LEASED_TTL);
+        cache.release_if_unused(Instant::now() + IDLE_DELAY, || vec![B]);
+        let root_attr = format!("attr {}", InodeId::ROOT);
+        assert_eq!(*kernel.0.lock(), [root_attr.as_str(), "listing 11"]);
+        assert!(!cache.renew(Instant::now()) && cache.leased_until().is_none());
+
+        let poll = async {
+            cache.poll_requested().await;
+            assert_eq!(cache.ttl(seq, &[A]), BOUND, "no lease yet");
+            cache.renew(Instant::now());
+            cache.finish_resuming();
+        };
+        tokio::join!(cache.resume(), poll);
+        assert!(cache.is_active());
+        assert_eq!(cache.ttl(seq, &[A]), LEASED_TTL);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Follows the leader's change feed: refreshes open files, invalidates the kernel's caches, and
 //! renews the cache lease.
 //!
-//! Open files follow the feed even on a mount that cannot hold a lease.
+//! Open files follow the feed even on a mount that is idle or cannot hold a lease.
 
 use std::{
     sync::Arc,
@@ -11,7 +11,7 @@ use std::{
 use dfs_client::{ChangeSet, WatchCursor};
 use tokio::{
     task::JoinHandle,
-    time::{sleep, timeout_at},
+    time::{sleep, timeout, timeout_at},
 };
 
 use crate::{
@@ -22,6 +22,10 @@ use crate::{
 
 /// Maximum duration of one long poll. Several polls fit into one lease.
 const WAIT_MAX: Duration = Duration::from_millis(250);
+/// Duration of a long poll while the mount is idle. A change still ends the poll at once.
+const IDLE_WAIT: Duration = Duration::from_secs(30);
+/// Delay between the polls of an idle mount, which limits its cost while other mounts make changes.
+const IDLE_PAUSE: Duration = Duration::from_millis(500);
 /// Number of polls per lease, if the lease is short.
 const POLLS_PER_LEASE: u32 = 4;
 /// Delay after a failed poll.
@@ -67,18 +71,21 @@ impl ChangeFeed {
         let mut cursor = WatchCursor::default();
         let mut is_urgent = false;
         loop {
-            let until = cache
-                .leased_until()
-                .unwrap_or_else(|| Instant::now() + POLL_TIMEOUT);
+            let is_idle = cache.is_idle() && !is_urgent;
             let include_own = cache.watches_own_changes();
             cache.repeat_invalidations(Instant::now());
             let wait = if is_urgent {
                 Duration::ZERO
+            } else if is_idle {
+                IDLE_WAIT
             } else if self.can_lease {
                 WAIT_MAX.min(cache.attr_timeout() / POLLS_PER_LEASE)
             } else {
                 WAIT_MAX
             };
+            let until = cache
+                .leased_until()
+                .unwrap_or_else(|| Instant::now() + wait + POLL_TIMEOUT);
             // The timeout also covers opening a session.
             let poll = timeout_at(
                 until.into(),
@@ -87,7 +94,7 @@ impl ChangeFeed {
             let response = tokio::select! {
                 biased;
                 response = poll => response,
-                () = cache.poll_requested(), if self.can_lease && !is_urgent => {
+                () = cache.poll_requested(), if is_idle || (self.can_lease && !is_urgent) => {
                     is_urgent = true;
                     continue;
                 }
@@ -101,10 +108,21 @@ impl ChangeFeed {
                         cache.invalidate_all(&open_inode_set(&mount, &self.dirs));
                         self.refresh_open_files();
                     }
+                    let is_complete = changes.as_of.is_some();
                     self.apply(changes, until).await;
                     cache.set_applied(cursor);
+                    if is_complete {
+                        cache.finish_resuming();
+                        let open_dirs = || open_inode_set(&mount, &self.dirs).dirs;
+                        cache.release_if_unused(Instant::now(), open_dirs);
+                        if cache.is_idle() {
+                            is_urgent = timeout(IDLE_PAUSE, cache.poll_requested()).await.is_ok();
+                        }
+                    }
                 }
-                Ok(Err(error)) if Instant::now() >= until => self.expire_lease(&error.to_string()),
+                Ok(Err(error)) if Instant::now() >= until || !cache.is_active() => {
+                    self.expire_lease(&error.to_string());
+                }
                 Err(_) => self.expire_lease("no metadata leader responded in time"),
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "cannot poll the change feed");
@@ -159,6 +177,7 @@ impl ChangeFeed {
         }
         if let Some(as_of) = changes.as_of
             && cache.renew(as_of)
+            && cache.is_active()
         {
             tracing::info!("cache lease acquired");
         }

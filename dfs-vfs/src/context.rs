@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::Client;
+use dfs_client::{Client, DirEntry};
 use dfs_common::{Attr, FileKind, InodeId, credential::AccessScope};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -16,17 +16,21 @@ use crate::{
     cache_lease::{CacheLease, ChangeSeq, Dentry},
     close_queue::CloseQueue,
     error::Error,
+    layout_cache::{CachedLayout, FileLayoutCache},
     open_inode::OpenInode,
     page_cache::PageCacheTracker,
     readdir_cache::ReaddirCache,
+    scan::{FilePrefetcher, Statahead},
     takeover::CheckpointLog,
-    types::{AttrReply, CommitStats, MountOptions},
+    types::{AttrReply, CommitStats, MountOptions, OpenConsistency},
     uncommitted_names::UncommittedNames,
     xattr_presence::XattrPresenceCache,
 };
 
 /// Maximum number of open files that are refreshed concurrently in the background.
 const REFRESHES_MAX: usize = 32;
+/// The layout cache may take this fraction of the client's memory limit, in addition to it.
+const LAYOUT_CACHE_DIVISOR: u64 = 8;
 
 /// The client, the caches and the table of open inodes of one mount.
 pub(crate) struct MountContext {
@@ -38,6 +42,9 @@ pub(crate) struct MountContext {
     pub(crate) checkpoint_log: CheckpointLog,
     pub(crate) pages: PageCacheTracker,
     pub(crate) readdir_cache: ReaddirCache,
+    pub(crate) layouts: FileLayoutCache,
+    pub(crate) statahead: Statahead,
+    pub(crate) file_prefetcher: FilePrefetcher,
     pub(crate) xattr_presence: XattrPresenceCache,
     pub(crate) uncommitted_names: Mutex<UncommittedNames>,
     pub(crate) close_queue: CloseQueue,
@@ -52,9 +59,12 @@ impl MountContext {
     pub(crate) fn new(client: Client, options: MountOptions, log: CheckpointLog) -> Self {
         Self {
             scope: client.options().credentials.credential().scope,
+            layouts: FileLayoutCache::new(client.options().memory_bytes / LAYOUT_CACHE_DIVISOR),
+            statahead: Statahead::new(),
+            file_prefetcher: FilePrefetcher::new(client.block_cache_bytes()),
             client,
             options,
-            cache: CacheLease::new(options.attr_timeout),
+            cache: CacheLease::new(options.attr_timeout).with_root(options.root),
             checkpoint_log: log,
             pages: PageCacheTracker::new(),
             readdir_cache: ReaddirCache::new(),
@@ -153,6 +163,36 @@ impl MountContext {
         let reply = self.attr_reply(seq, attr);
         self.cache.record_entry_attr(seq, &reply);
         reply
+    }
+
+    /// Keeps `entries` of `dir`, which were requested at `seq`, for the next lookup of each name.
+    pub(crate) fn cache_entries(&self, dir: InodeId, seq: ChangeSeq, entries: &[DirEntry]) {
+        let cacheable = entries
+            .iter()
+            .filter_map(|entry| Some((entry.name.as_slice(), entry.attr.as_ref()?)))
+            // A file that is open here may be visible only on this mount.
+            .filter(|(_, attr)| self.open_inode(attr.ino).is_none())
+            .filter(|(_, attr)| attr.kind == FileKind::Directory || attr.nlink == 1);
+        self.readdir_cache.insert(&self.cache, dir, seq, cacheable);
+    }
+
+    /// Whether cached files may be used without validation: with `nocto`, under the cache lease.
+    pub(crate) fn trusts_cached_files(&self) -> bool {
+        self.options.open_consistency == OpenConsistency::Leased && self.cache.is_leased()
+    }
+
+    /// Returns the cached layout of a file that is not open, if it may be used without validation.
+    pub(crate) fn trusted_layout(&self, ino: InodeId) -> Option<CachedLayout> {
+        if !self.trusts_cached_files() {
+            return None;
+        }
+        let cached = self.layouts.get(ino)?;
+        let attr = cached.layout.attr();
+        // A response can reveal a change before the change feed does.
+        let is_superseded = self.pages.generation(ino) > Some(attr.generation);
+        let has_changed = self.cache.has_changed(cached.requested_at, &[ino]);
+        // The release of an unlinked file is not reported.
+        (attr.nlink > 0 && !is_superseded && !has_changed).then_some(cached)
     }
 
     /// Records the attributes in the response to a mutation that was sent at `seq`.

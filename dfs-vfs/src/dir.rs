@@ -165,6 +165,7 @@ impl OpenDirs {
     /// without a change notification.
     pub(crate) fn open(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
         let seq = self.mount.cache.change_seq();
+        self.mount.cache.keep_listed_dir_attr(ino);
         let handle = self.dirs.allocate();
         let _recorded = self
             .mount
@@ -345,25 +346,13 @@ impl OpenDirs {
                 given += 1;
             }
             if !with_attrs {
-                let returned = page.entries[at..given]
-                    .iter()
-                    .filter_map(|entry| Some((entry.name.as_slice(), entry.attr.as_ref()?)));
-                let cacheable = returned.filter(|(_, attr)| self.is_cacheable(attr));
                 self.mount
-                    .readdir_cache
-                    .insert(&self.mount.cache, stream.ino, page.seq, cacheable);
+                    .cache_entries(stream.ino, page.seq, &page.entries[at..given]);
             }
             if is_full {
                 return Ok(());
             }
         }
-    }
-
-    /// Whether the attributes of a listed inode may serve a later lookup.
-    fn is_cacheable(&self, attr: &Attr) -> bool {
-        // A file that is open here may be visible only on this mount.
-        self.mount.open_inode(attr.ino).is_none()
-            && (attr.kind == FileKind::Directory || attr.nlink == 1)
     }
 
     /// Builds the reply for one entry. Its name and attributes share a TTL, so changes of the
@@ -463,6 +452,7 @@ impl OpenDirs {
             }
         };
         cursor.parent = Some(page.parent);
+        self.mount.file_prefetcher.record_page(ino, &after, &page);
         let last = page.entries.last().map(|entry| entry.name.clone());
         if let (false, Some(after)) = (page.end, last.clone()) {
             let client = self.mount.client.clone();

@@ -15,8 +15,8 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::{
-    AppendEnd, Client, ClusterFile, CreateOutcome, FileReader, LockRequest, MknodOptions,
-    NamespaceChange, NewFile, RenameFlags, Seek, StatFs, XattrMode,
+    AppendEnd, Client, ClusterFile, CreateOutcome, FileLayout, FileReader, LockRequest,
+    MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, StatFs, XattrMode,
 };
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
@@ -93,6 +93,8 @@ struct FileHandle {
     origin: Origin,
     /// Whether execve(2) opened the file. The handle then stays open while the program runs.
     executes: bool,
+    /// The thread that opened the file, to detect scans.
+    opener: u32,
     /// Holds the read-ahead state. Created by the first read.
     reader: OnceLock<FileReader>,
     /// The inode's page epoch when it was opened. Any request with this handle proves that the
@@ -173,10 +175,11 @@ impl FileSystem {
 
     // Attributes
 
-    /// The fast path of [`Self::lookup`]: returns the attributes that a recent listing fetched for
-    /// `name`, at most once.
+    /// The fast path of [`Self::lookup`]: returns the attributes that a recent listing or
+    /// statahead fetched for `name`, at most once.
     pub fn take_cached_entry(&self, parent: InodeId, name: &[u8]) -> Option<AttrReply> {
         let (attr, seq) = self.mount.readdir_cache.take(self.cache(), parent, name)?;
+        self.mount.statahead.record_hit(&self.mount, parent, name);
         Some(self.mount.lookup_reply(seq, attr))
     }
 
@@ -205,14 +208,17 @@ impl FileSystem {
     }
 
     async fn lookup_name(&self, parent: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
+        self.cache().resume().await;
         if let Some(inode) = self.uncommitted_file(parent, name).await? {
             return inode.getattr().await;
         }
+        self.mount.statahead.wait_for(parent, name).await;
         if let Some(found) = self.take_cached_entry(parent, name) {
             return Ok(found);
         }
         let seq = self.cache().change_seq();
         let attr = self.mount.client.lookup(parent, name).boxed().await?;
+        self.mount.statahead.record_miss(&self.mount, parent, name);
         Ok(self.mount.lookup_reply(seq, attr))
     }
 
@@ -311,6 +317,7 @@ impl FileSystem {
     }
 
     async fn current_attr(&self, ino: InodeId) -> Result<AttrReply, Error> {
+        self.cache().resume().await;
         if let Some(inode) = self.mount.open_inode(ino) {
             return inode.getattr().await;
         }
@@ -322,6 +329,11 @@ impl FileSystem {
         }
         if ino == self.mount.options.root {
             return self.getattr_root().await;
+        }
+        // After a read, the kernel requests the attributes again for the access time.
+        if let Some(cached) = self.mount.trusted_layout(ino) {
+            let attr = cached.layout.attr().clone();
+            return Ok(self.mount.attr_reply(cached.requested_at, attr));
         }
         let seq = self.cache().change_seq();
         match self
@@ -568,6 +580,7 @@ impl FileSystem {
         if let Some(inode) = self.mount.open_inode(ino) {
             return Ok(inode.refreshed_file().await?.attr().xattrs);
         }
+        self.cache().resume().await;
         if let Some(presence) = self.mount.xattr_presence.get(self.cache(), ino) {
             return Ok(presence);
         }
@@ -951,7 +964,8 @@ impl FileSystem {
 
     // Opening files
 
-    /// Opens a regular file, with every commit that has finished on any mount (F5).
+    /// Opens a regular file, with every commit that has finished on any mount (F5). With
+    /// `nocto`, a file that is opened for reading may lack commits that have not been notified yet.
     ///
     /// # Errors
     /// ESTALE at a thread's first attempt to open an unlinked file. The kernel then resolves the
@@ -967,7 +981,11 @@ impl FileSystem {
         if mode.modifies() {
             self.check_write_once(ino)?;
         }
-        let inode = self.fetch_inode(ino).await?;
+        let inode = if !mode.modifies() && self.mount.trusts_cached_files() {
+            self.cached_inode(ino).await?
+        } else {
+            self.fetch_inode(ino).await?
+        };
         if inode.state() == FileState::Lost {
             return Err(Error::Stale(ino));
         }
@@ -984,13 +1002,37 @@ impl FileSystem {
             .await
     }
 
+    /// Like [`Self::fetch_inode`], but sends no request if the file is cached and no change has been
+    /// notified.
+    async fn cached_inode(&self, ino: InodeId) -> Result<Arc<OpenInode>, Error> {
+        self.mount.file_prefetcher.wait_for(ino).await;
+        if let Some(inode) = self.mount.open_inode(ino) {
+            let is_loaded = inode.state() == FileState::Clean && inode.known_attr().is_some();
+            if is_loaded && !inode.is_outdated() {
+                return Ok(inode);
+            }
+        } else if let Some(cached) = self.mount.trusted_layout(ino) {
+            let file = cached.layout.open(&self.mount.client).boxed().await?;
+            let seq = cached.requested_at;
+            let inode = OpenInode::register(&self.mount, &file, FileState::Clean, seq);
+            if !inode.is_outdated() {
+                return Ok(inode);
+            }
+        }
+        self.fetch_inode(ino).await
+    }
+
     /// Returns the open inode of a regular file, refreshed from the cluster.
     async fn fetch_inode(&self, ino: InodeId) -> Result<Arc<OpenInode>, Error> {
         let inode = match self.mount.open_inode(ino) {
             Some(inode) => inode,
             None => {
                 let seq = self.cache().change_seq();
-                let file = self.mount.client.open_file(ino).boxed().await?;
+                let cached = self.mount.layouts.get(ino).map(|cached| cached.layout);
+                let (file, layout) = FileLayout::open_current(&self.mount.client, ino, cached)
+                    .boxed()
+                    .await?;
+                self.mount.layouts.insert(layout, seq);
                 let inode = OpenInode::register(&self.mount, &file, FileState::Clean, seq);
                 // A concurrent call may have registered an older state first.
                 if inode.file().await?.update_attr(&file.attr()) {
@@ -1192,6 +1234,7 @@ impl FileSystem {
             access,
             origin,
             executes: mode.executes(),
+            opener: caller.pid,
             reader: OnceLock::new(),
             page_epoch,
         };
@@ -1263,6 +1306,13 @@ impl FileSystem {
     pub async fn read(&self, handle: u64, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
         let open = self.handle(handle)?;
         let file = self.readable(handle, &open).await?;
+        if file.size() <= FileLayout::PREFETCH_BYTES_MAX {
+            let prefetcher = &self.mount.file_prefetcher;
+            if open.reader.get().is_none() {
+                prefetcher.record_read(&self.mount, file.ino(), open.opener);
+            }
+            prefetcher.wait_for(file.ino()).await;
+        }
         let reader = open.reader.get_or_init(|| file.reader());
         let outcome = reader.read_at(offset, len).await;
         // Fetching a layout may have revealed a commit of another mount.
@@ -1706,6 +1756,7 @@ impl FileSystem {
                 access: descriptor.access(),
                 origin: Origin::Unchanged,
                 executes: false,
+                opener: 0,
                 reader: OnceLock::new(),
                 page_epoch: 0,
             };

@@ -40,12 +40,14 @@ mod error;
 mod file_state;
 mod filesystem;
 mod handles;
+mod layout_cache;
 mod locks;
 mod open_inode;
 mod page_cache;
 mod permissions;
 mod procfs;
 mod readdir_cache;
+mod scan;
 mod statfs;
 mod takeover;
 mod types;
@@ -62,7 +64,7 @@ pub use crate::{
     takeover::{CheckpointEntry, CheckpointLog},
     types::{
         AttrReply, CacheMode, Caller, CloseMode, CommitStats, FallocateMode, MountOptions,
-        OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
+        OpenConsistency, OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
     },
     xattr::{XattrSetMode, is_stored_xattr},
 };

@@ -1,6 +1,6 @@
 //! Tracks what the kernel has cached of regular files: their pages and their attributes.
 //!
-//! Every handle goes through the page cache, so this mount's own writes keep it current. Pages
+//! Every write goes through the page cache, so this mount's own writes keep it current. Pages
 //! become stale only if another mount commits, if dirty data is discarded, or if an append lands at
 //! another offset than the kernel assumed.
 
@@ -47,6 +47,11 @@ impl PageCacheTracker {
         files
             .get_or_insert_mut(ino, CachedFile::default)
             .data_version = data_version;
+    }
+
+    /// Returns the generation of the attributes that the kernel was last given.
+    pub(crate) fn generation(&self, ino: InodeId) -> Option<u64> {
+        Some(self.0.lock().peek(&ino)?.attr?.generation)
     }
 
     /// Records the attributes that the kernel is given, and returns the previous ones.

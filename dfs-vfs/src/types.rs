@@ -22,6 +22,8 @@ pub struct MountOptions {
     pub visibility: Visibility,
     /// Whether close(2) waits for its commit.
     pub close_mode: CloseMode,
+    /// Whether open(2) for reading checks for commits of other mounts.
+    pub open_consistency: OpenConsistency,
 }
 
 impl Default for MountOptions {
@@ -33,6 +35,7 @@ impl Default for MountOptions {
             commit_interval: Duration::from_secs(5),
             visibility: Visibility::Commit,
             close_mode: CloseMode::Sync,
+            open_consistency: OpenConsistency::CloseToOpen,
         }
     }
 }
@@ -53,6 +56,15 @@ pub enum CloseMode {
     Sync,
     /// The commit is queued (F8).
     Async,
+}
+
+/// The commits of other mounts that open(2) for reading sees.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OpenConsistency {
+    /// All that have finished (F5). Every open costs one RPC.
+    CloseToOpen,
+    /// Those whose change notification has arrived (`nocto`). Without a cache lease, all.
+    Leased,
 }
 
 /// The thread that makes a request. The default value is root in an unknown process.

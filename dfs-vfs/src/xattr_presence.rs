@@ -51,6 +51,7 @@ impl XattrPresenceCache {
     /// Returns the entry of an inode, unless the inode may have changed since.
     pub(crate) fn get(&self, lease: &CacheLease, ino: InodeId) -> Option<XattrPresence> {
         let known = *self.0.lock().get(&ino)?;
-        (!lease.has_changed(known.requested_at, &[ino])).then_some(known.presence)
+        let is_valid = lease.is_active() && !lease.has_changed(known.requested_at, &[ino]);
+        is_valid.then_some(known.presence)
     }
 }

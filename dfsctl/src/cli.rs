@@ -3,8 +3,8 @@
 use std::{ffi::OsString, path::PathBuf, str::FromStr};
 
 use clap::{Args, Parser, Subcommand};
-use dfs_client::config::ClientArgs;
 use dfs_common::ChunkId;
+use dfs_control::config::ClientArgs;
 use dfs_daemon::{logging::LogFormat, manual::Shell};
 
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
         repair::{self, RepairCommand},
         replication, scrub, setup, token, transfer,
         trash::{self, TrashCommand},
-        wait,
+        wait, warmup,
     },
     help::{HelpArgs, examples},
     path::PathChange,
@@ -215,6 +215,14 @@ pub enum Command {
     /// can query a mount.
     #[command(after_help = examples!["dfsctl mount list", "dfsctl mount status /mnt/dfs"])]
     Mount(mount::MountArgs),
+    /// Load files into the disk cache of their mount
+    ///
+    /// The mount needs the option cache_dir. Directories are loaded recursively, without following
+    /// symbolic links or entering other mounts. Data that is already cached is verified, not
+    /// fetched again. Fails if the data does not fit. Only root and the user who mounted can warm
+    /// up a mount.
+    #[command(after_help = examples!["dfsctl warmup /mnt/dfs/datasets/train"])]
+    Warmup(warmup::WarmupArgs),
     /// Monitor and control the re-replication of lost replicas
     #[command(after_help = examples!["dfsctl repair status", "dfsctl repair limits --rate 200M"])]
     Repair(repair::RepairArgs),
@@ -355,6 +363,7 @@ impl Command {
             | Self::Wait(_)
             | Self::Meta(_)
             | Self::Mount(_)
+            | Self::Warmup(_)
             | Self::Scrub(_)
             | Self::Node(_)
             | Self::Rebalance(_)

@@ -23,6 +23,7 @@ pub mod token;
 pub mod transfer;
 pub mod trash;
 pub mod wait;
+pub mod warmup;
 
 use dfs_daemon::manual::completion_script;
 
@@ -62,6 +63,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Wait(args) => wait::wait(&context, &args),
         Command::Meta(args) => meta::run(&context, &args),
         Command::Mount(args) => mount::run(&context, &args),
+        Command::Warmup(args) => warmup::run(&context, &args),
         Command::Repair(args) => repair::run(&context, &args),
         Command::Scrub(args) => scrub::run(&context, &args),
         Command::Rebalance(args) => rebalance::run(&context, &args),

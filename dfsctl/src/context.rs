@@ -3,13 +3,14 @@
 
 use std::{ffi::CStr, mem::MaybeUninit, pin::Pin, time::Duration};
 
-use dfs_client::{Client, Options};
+use dfs_client::Options;
 use dfs_common::{ClusterId, ErrorCode, credential::Role};
 use dfs_daemon::logging::{self, LogOutput};
 use tokio::runtime::Runtime;
 
 use crate::{
     cli::{Command, GlobalArgs},
+    connection::Connection,
     error::CliError,
     exit::{self, ExitStatus},
     format::escape,
@@ -96,13 +97,13 @@ impl Context {
     /// There are no credentials or no metadata addresses, `work` failed, or the user interrupted.
     pub(crate) fn with_client<T>(
         &self,
-        work: impl AsyncFnOnce(&Client) -> Result<T, CliError>,
+        work: impl AsyncFnOnce(&Connection) -> Result<T, CliError>,
     ) -> Result<T, CliError> {
         let options = self.client_options()?;
         // Boxed, so that the runtime's loop is instantiated once per result type instead of once
         // per command.
         let session: Pin<Box<dyn Future<Output = Result<T, CliError>> + '_>> = Box::pin(async {
-            let dfs = Client::connect_lazy(options).await?;
+            let dfs = Connection::new(options).await?;
             let result = tokio::select! {
                 result = async {
                     self.check_mounts(&dfs).await?;
@@ -140,9 +141,9 @@ impl Context {
 
     /// Lets the credentials file renew by use: most commands end before the client's background
     /// refresh does.
-    async fn renew_credentials(&self, dfs: &Client) {
+    async fn renew_credentials(&self, dfs: &Connection) {
         // The command has succeeded, even if there is no leader now.
-        drop(dfs.refresh_credentials(REFRESH_TIMEOUT).await);
+        drop(dfs.client().refresh_credentials(REFRESH_TIMEOUT).await);
         if let Err(error) = dfs.options().credentials.write_back() {
             self.out.warn(format!("{error}; it is not renewed"));
         }
@@ -150,7 +151,7 @@ impl Context {
 
     /// Checks that every path argument is on a mount of the cluster that `dfs` is connected to.
     /// Otherwise a command would act on an unrelated file with the same path.
-    async fn check_mounts(&self, dfs: &Client) -> Result<(), CliError> {
+    async fn check_mounts(&self, dfs: &Connection) -> Result<(), CliError> {
         let addresses_given = &dfs.options().meta;
         for mount in &self.mounts {
             if mount.addresses == *addresses_given {
@@ -158,7 +159,7 @@ impl Context {
             }
             let expected = cluster_id(dfs).await?;
             // The addresses may be another spelling or another subset of the same nodes.
-            let mounted = Client::connect_lazy(Options {
+            let mounted = Connection::new(Options {
                 meta: mount.addresses.clone(),
                 ..dfs.options().clone()
             })
@@ -195,9 +196,9 @@ impl Drop for Context {
 }
 
 /// Opens a session, because only administrators may request the cluster status.
-async fn cluster_id(dfs: &Client) -> Result<ClusterId, dfs_client::Error> {
-    dfs.open_session().await?;
-    Ok(dfs.cluster_id())
+async fn cluster_id(dfs: &Connection) -> Result<ClusterId, dfs_client::Error> {
+    dfs.client().open_session().await?;
+    Ok(dfs.client().cluster_id())
 }
 
 /// Names the credentials that the cluster has rejected, because they may come from a default path.
@@ -275,7 +276,7 @@ fn client_error(source: &dfs_client::Error, message: String) -> CliError {
     error
 }
 
-/// Adds the action and the path to an error, because the client library reports only inodes.
+/// Reports an error of the client library with the action and the path of a command.
 pub(crate) trait PathContext<T> {
     /// `action` is a phrase such as `cannot remove`; `path` starts at the root and has no leading
     /// slash.
@@ -288,14 +289,7 @@ pub(crate) trait PathContext<T> {
 impl<T> PathContext<T> for Result<T, dfs_client::Error> {
     fn context(self, action: &str, path: &[u8]) -> Result<T, CliError> {
         self.map_err(|error| {
-            let cause = match error.code() {
-                ErrorCode::NotFound
-                | ErrorCode::AlreadyExists
-                | ErrorCode::NotDirectory
-                | ErrorCode::IsDirectory
-                | ErrorCode::NotEmpty => error.code().to_string(),
-                _ => error.to_string(),
-            };
+            let cause = error.brief();
             client_error(&error, format!("{action} /{}: {cause}", escape(path)))
         })
     }

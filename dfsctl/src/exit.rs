@@ -74,6 +74,7 @@ impl From<ErrorCode> for ExitStatus {
             | ErrorCode::NoSpace
             | ErrorCode::ReadOnly
             | ErrorCode::NotSupported
+            | ErrorCode::PreconditionFailed
             | ErrorCode::SessionExpired
             | ErrorCode::AlreadyAcknowledged
             | ErrorCode::NodeStateConflict
@@ -109,6 +110,7 @@ pub fn code_name(code: ErrorCode) -> &'static str {
         ErrorCode::NoSpaceYet => "no_space_yet",
         ErrorCode::ReadOnly => "read_only",
         ErrorCode::NotSupported => "not_supported",
+        ErrorCode::PreconditionFailed => "precondition_failed",
         ErrorCode::NotLeader => "not_leader",
         ErrorCode::Unavailable => "unavailable",
         ErrorCode::Indeterminate => "indeterminate",
@@ -178,6 +180,7 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
         | ErrorCode::TooLarge
         | ErrorCode::ReadOnly
         | ErrorCode::NotSupported
+        | ErrorCode::PreconditionFailed
         | ErrorCode::WrongNode
         | ErrorCode::Io
         | ErrorCode::Internal => None,

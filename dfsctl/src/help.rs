@@ -45,12 +45,12 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Security", &["token, credential", "clients", "ca"]),
     (
         "This machine",
-        &["init, join", "mount", "dev", "completion"],
+        &["init, join", "mount, warmup", "dev", "completion"],
     ),
 ];
 
 /// Summaries of the commands that share a row, so that the top-level help fits on one screen.
-const SHARED_SUMMARIES: [(&str, &str); 6] = [
+const SHARED_SUMMARIES: [(&str, &str); 7] = [
     ("stat, cat", "Show the attributes or the content of a file"),
     ("mkdir, rm, mv", "Create directories, remove and rename"),
     (
@@ -63,6 +63,10 @@ const SHARED_SUMMARIES: [(&str, &str); 6] = [
     ),
     ("token, credential", "Manage join tokens and credentials"),
     ("init, join", "Create a cluster, or join one with a token"),
+    (
+        "mount, warmup",
+        "Inspect and upgrade mounts, fill their disk cache",
+    ),
 ];
 
 const OVERVIEW_FOOTER: &str = "\

@@ -20,6 +20,7 @@ pub mod status;
 
 pub mod help;
 
+mod connection;
 mod context;
 mod format;
 mod json;

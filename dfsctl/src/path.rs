@@ -5,7 +5,7 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    os::unix::ffi::OsStrExt as _,
+    os::unix::ffi::{OsStrExt as _, OsStringExt as _},
     path::{Component, Path, PathBuf},
 };
 
@@ -244,6 +244,11 @@ pub(crate) fn join_path(directory: &[u8], name: &[u8]) -> Vec<u8> {
 /// Adds the leading slash to a path that has none.
 pub(crate) fn from_root(path: &[u8]) -> Vec<u8> {
     [b"/", path.strip_prefix(b"/").unwrap_or(path)].concat()
+}
+
+/// Converts a cluster path to the absolute path that the client library takes.
+pub(crate) fn to_path(path: &[u8]) -> PathBuf {
+    OsString::from_vec(from_root(path)).into()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 /// The program has not been built.
 pub fn path(name: &str) -> Result<PathBuf> {
     let here = std::env::current_exe().context("cannot find the current executable")?;
-    // The executable is target/PROFILE/deps/cluster-1234 or target/PROFILE/dfs-bench.
+    // The executable is target/PROFILE/deps/cluster-1234 or target/PROFILE/dfs-chaos.
     let dir = here
         .ancestors()
         .find(|dir| dir.join("dfsctl").is_file())

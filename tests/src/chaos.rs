@@ -163,7 +163,7 @@ pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
     cluster.start_all().context("start")?;
     let options = format!("attr_timeout=0,timeout={}s", MOUNT_TIMEOUT.as_secs());
     let mounts = vec![
-        cluster.mount_with(&options)?,
+        cluster.mount_with(&format!("{options},short_circuit=on"))?,
         cluster.mount_supervised(&options)?,
     ];
     let mut nemesis = nemesis::Nemesis::new(cluster, mounts, settings.verbose)?;

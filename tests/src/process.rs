@@ -291,6 +291,8 @@ pub fn command(program: &Path) -> Command {
         }
     }
     command.env("NO_COLOR", "1").env("RUST_BACKTRACE", "1");
+    // Tests treat storage nodes as remote. `-o short_circuit=on` overrides this.
+    command.env("DFS_SHORT_CIRCUIT", "off");
     command
 }
 

@@ -13,7 +13,7 @@ use std::{ops::Range, sync::Arc};
 
 use dfs_common::{
     Attr, ChunkRef, InodeId, Layout,
-    commit::{FileCommit, NewLink},
+    commit::{CommitPrecondition, FileCommit, NewLink},
 };
 
 use super::{
@@ -43,6 +43,8 @@ pub(super) struct FileState {
     session: Arc<Session>,
     failure: Option<Error>,
     content_epoch: u64,
+    /// Sent with the next commit.
+    precondition: Option<CommitPrecondition>,
 }
 
 impl FileState {
@@ -61,6 +63,7 @@ impl FileState {
             session,
             failure: None,
             content_epoch: 0,
+            precondition: None,
         }
     }
 
@@ -340,7 +343,14 @@ impl FileState {
             .pending_inode
             .as_ref()
             .map(|pending| pending.inode().clone());
-        Ok(snapshot.to_commit(ino, create))
+        Ok(FileCommit {
+            precondition: self.precondition.take(),
+            ..snapshot.to_commit(ino, create)
+        })
+    }
+
+    pub(super) fn set_precondition(&mut self, precondition: CommitPrecondition) {
+        self.precondition = Some(precondition);
     }
 
     pub(super) fn finish_commit(

@@ -1,9 +1,6 @@
 //! Everything that one commit of a file will contain, and the uploads that belong to it.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, atomic::AtomicU64},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
     Attr, ChunkRef, FileId, InodeId, SetAttr, SetTime, Timestamp,
@@ -48,7 +45,6 @@ impl Transaction {
                 shared: shared.clone(),
                 session,
                 file_id,
-                attempts: AtomicU64::new(0),
                 cancel: CancellationToken::new(),
                 cleanup: Mutex::new(Cleanup::None),
                 _pin: shared.meta.sessions.pin(Pin::Upload(file_id)),
@@ -141,7 +137,6 @@ pub(super) struct UploadGroup {
     shared: Arc<ClientInner>,
     session: Arc<Session>,
     file_id: FileId,
-    attempts: AtomicU64,
     cancel: CancellationToken,
     cleanup: Mutex<Cleanup>,
     _pin: PinGuard,
@@ -170,7 +165,6 @@ impl UploadGroup {
             Retry::Forever,
             self.file_id,
             chunk.index.into(),
-            &self.attempts,
             &chunk.data,
         );
         self.cancel.run_until_cancelled(upload).await

@@ -1,17 +1,24 @@
-//! Fetches ranges of chunks as verified 4 KiB blocks, through a cache for small ranges.
+//! Fetches ranges of chunks as verified 4 KiB blocks, through the memory cache for small ranges
+//! and the optional disk cache.
 
-use std::{num::NonZeroUsize, sync::Arc};
+use std::{num::NonZeroUsize, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use dfs_common::{ChunkId, ChunkRef, checksum::BLOCK_BYTES};
+use futures::{StreamExt as _, stream};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use super::{buffer_chain::BufferChain, fetch::fetch};
-use crate::{Error, client::ClientInner};
+use super::{
+    buffer_chain::BufferChain,
+    fetch::{ChunkRange, fetch, fetch_many},
+};
+use crate::{Error, cache::CachedEnds, client::ClientInner};
 
 /// Maximum length of a cached range, in blocks. Longer ranges would evict everything else.
 const CACHED_RANGE_BLOCKS_MAX: usize = 16;
+/// Maximum number of concurrent disk cache reads of one prefetch.
+const PREFETCH_DISK_READS_MAX: usize = 32;
 
 /// LRU cache of blocks, shared by all files.
 #[derive(Debug)]
@@ -32,6 +39,12 @@ impl BlockCache {
     fn get(&self, id: ChunkId, block: usize) -> Option<Bytes> {
         let block = u32::try_from(block).ok()?;
         self.blocks.lock().get(&(id, block)).cloned()
+    }
+
+    fn contains(&self, range: &ChunkRange) -> bool {
+        let mut blocks =
+            range.offset / BLOCK_BYTES..(range.offset + range.len).div_ceil(BLOCK_BYTES);
+        blocks.all(|block| self.get(range.chunk.id, block).is_some())
     }
 
     /// Caches the blocks. They are copied, because a slice of a socket buffer may keep a much
@@ -88,19 +101,113 @@ pub(super) async fn fetch_blocks(
         end_block -= 1;
         tail.push((end_block, block));
     }
+    let mut missed_bytes = 0;
     if first_block < end_block {
         let from = first_block * BLOCK_BYTES;
         let to = (end_block * BLOCK_BYTES).min(chunk_len);
-        let pieces = fetch(shared, chunk, from, to - from).await?;
+        let pieces = fetch_through_disk_cache(shared, chunk, from..to).await?;
         if to - from <= CACHED_RANGE_BLOCKS_MAX * BLOCK_BYTES {
             shared.blocks.put(chunk.id, from / BLOCK_BYTES, &pieces);
         }
         let start = at.max(first_block * BLOCK_BYTES);
         let end = (at + len).min(end_block * BLOCK_BYTES);
         pieces.slice(start - from, end - start, &mut out);
+        missed_bytes = end - start;
     }
+    let counters = &shared.read_counters;
+    counters.memory_cache_miss_bytes.add(missed_bytes as u64);
+    counters
+        .memory_cache_hit_bytes
+        .add((len - missed_bytes) as u64);
     for (number, block) in tail.iter().rev() {
         slice(block, *number, &mut out);
     }
     Ok(out)
+}
+
+/// Returns whole blocks. Those that the disk cache lacks are fetched in one request, and added to it.
+async fn fetch_through_disk_cache(
+    shared: &Arc<ClientInner>,
+    chunk: &ChunkRef,
+    range: Range<usize>,
+) -> Result<BufferChain, Error> {
+    let Some(disk_cache) = &shared.disk_cache else {
+        return fetch(shared, chunk, range.start, range.len()).await;
+    };
+    let cached = read_disk_cache(shared, chunk, range.clone()).await;
+    let missing = range.start + cached.head.len()..range.end - cached.tail.len();
+    let mut pieces = vec![cached.head];
+    if !missing.is_empty() {
+        let fetched = fetch(shared, chunk, missing.start, missing.len()).await?;
+        disk_cache.write_behind(chunk, missing.start, fetched.as_slice());
+        pieces.extend_from_slice(fetched.as_slice());
+    }
+    pieces.push(cached.tail);
+    pieces.retain(|piece| !piece.is_empty());
+    Ok(BufferChain::new(pieces))
+}
+
+/// Reads from the disk cache, if there is one, and counts hits and misses.
+async fn read_disk_cache(
+    shared: &ClientInner,
+    chunk: &ChunkRef,
+    range: Range<usize>,
+) -> CachedEnds {
+    let Some(disk_cache) = &shared.disk_cache else {
+        return CachedEnds::default();
+    };
+    let len = range.len();
+    let cached = disk_cache.read(chunk, range).await;
+    let hit_bytes = cached.head.len() + cached.tail.len();
+    let counters = &shared.read_counters;
+    counters.disk_cache_hit_bytes.add(hit_bytes as u64);
+    counters.disk_cache_miss_bytes.add((len - hit_bytes) as u64);
+    cached
+}
+
+/// Loads small ranges into the block cache. Best effort: a later read fetches whatever is missing.
+pub(crate) async fn prefetch_blocks(shared: &Arc<ClientInner>, ranges: &[ChunkRange]) {
+    let loads: Vec<_> = ranges
+        .iter()
+        .map(|range| prefetch_locally(shared, range))
+        .collect();
+    let missing: Vec<_> = stream::iter(loads)
+        .buffered(PREFETCH_DISK_READS_MAX)
+        .collect()
+        .await;
+    let missing: Vec<ChunkRange> = missing.into_iter().flatten().collect();
+    if missing.is_empty() {
+        return;
+    }
+    let fetched = fetch_many(shared, &missing).await;
+    for (range, data) in missing.iter().zip(fetched) {
+        let Some(data) = data else { continue };
+        let first_block = range.offset / BLOCK_BYTES;
+        shared.blocks.put(range.chunk.id, first_block, &data);
+        if let Some(disk_cache) = &shared.disk_cache {
+            disk_cache.write_behind(&range.chunk, range.offset, data.as_slice());
+        }
+    }
+}
+
+/// Copies what the disk cache has of `range` to the block cache. Returns the part that must be
+/// fetched.
+async fn prefetch_locally(shared: &ClientInner, range: &ChunkRange) -> Option<ChunkRange> {
+    if shared.blocks.contains(range) {
+        return None;
+    }
+    let end = range.offset + range.len;
+    let cached = read_disk_cache(shared, &range.chunk, range.offset..end).await;
+    let missing = range.offset + cached.head.len()..end - cached.tail.len();
+    for (offset, data) in [(range.offset, cached.head), (missing.end, cached.tail)] {
+        let data = BufferChain::new(vec![data]);
+        shared
+            .blocks
+            .put(range.chunk.id, offset / BLOCK_BYTES, &data);
+    }
+    (!missing.is_empty()).then(|| ChunkRange {
+        chunk: Arc::clone(&range.chunk),
+        offset: missing.start,
+        len: missing.len(),
+    })
 }

@@ -16,15 +16,21 @@ use dfs_common::{
     checksum::{self, BlockVerifier},
     layout::Replicas,
 };
-use dfs_proto::{convert, status::RpcError, v1};
+use dfs_proto::{READ_BLOCKS_RANGES_MAX, convert, status::RpcError, v1};
 use dfs_rpc::AttemptLog;
 use dfs_rpc::backoff::{Backoff, BackoffPolicy};
 use dfs_rpc::leader::metadata_service;
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use dfs_rpc::transport::FRAMED_DATA_BYTES_MAX;
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use super::{buffer_chain::BufferChain, hedge::HEDGE_MAX, locations::locate};
-use crate::{Error, chunk, client::ClientInner, storage_pool::StorageNode};
+use crate::{
+    Error,
+    chunk::{self, ChunkData},
+    client::ClientInner,
+    storage_pool::StorageNode,
+};
 
 /// Maximum delay between rounds over all replicas, short enough to notice a recovered node quickly.
 const ROUND_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -32,6 +38,111 @@ const ROUND_DELAY_MAX: Duration = Duration::from_secs(1);
 /// replacement replica may be corrupt too, or the leader may have failed before recording the first
 /// report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A range of a chunk that starts at a block boundary, and ends at one or at the end of the chunk.
+#[derive(Clone, Debug)]
+pub(crate) struct ChunkRange {
+    pub(crate) chunk: Arc<ChunkRef>,
+    pub(crate) offset: usize,
+    pub(crate) len: usize,
+}
+
+/// Fetches many small ranges in few requests, without retries. Returns the verified data of each
+/// range, or `None` if its replica failed.
+pub(crate) async fn fetch_many(
+    shared: &Arc<ClientInner>,
+    ranges: &[ChunkRange],
+) -> Vec<Option<BufferChain>> {
+    let mut fetched: Vec<_> = ranges.iter().map(|_| None).collect();
+    let Ok((cluster_id, _)) = shared.cluster_info().await else {
+        return fetched;
+    };
+    let batches = plan_batches(shared, ranges);
+    let requests = batches
+        .iter()
+        .map(|batch| read_batch(shared, cluster_id, batch, ranges));
+    for (position, data) in join_all(requests).await.into_iter().flatten() {
+        fetched[position] = Some(data);
+    }
+    fetched
+}
+
+/// The ranges of one `ReadBlocks` request.
+struct RangeBatch {
+    node: Arc<StorageNode>,
+    /// Positions in the list of all ranges.
+    positions: Vec<usize>,
+    bytes: usize,
+}
+
+/// Assigns each range to its best replica. Ranges without a known replica are left out.
+fn plan_batches(shared: &ClientInner, ranges: &[ChunkRange]) -> Vec<RangeBatch> {
+    let mut batches: Vec<RangeBatch> = Vec::new();
+    for (position, range) in ranges.iter().enumerate() {
+        let replicas = shared.locations.replicas_of(&range.chunk);
+        let nodes = replicas.iter().filter_map(|id| shared.storage.get(*id));
+        // The id breaks ties the same way for every range, which keeps the batches few.
+        let Some(node) = nodes.min_by_key(|node| (shared.storage.score(node), node.id)) else {
+            continue;
+        };
+        let with_room = batches.iter_mut().rfind(|batch| {
+            batch.node.id == node.id
+                && batch.positions.len() < READ_BLOCKS_RANGES_MAX
+                && batch.bytes + range.len <= FRAMED_DATA_BYTES_MAX
+        });
+        match with_room {
+            Some(batch) => {
+                batch.positions.push(position);
+                batch.bytes += range.len;
+            }
+            None => batches.push(RangeBatch {
+                node,
+                positions: vec![position],
+                bytes: range.len,
+            }),
+        }
+    }
+    batches
+}
+
+/// Returns the valid ranges of a batch with their positions. A read of one of the others finds the
+/// same failure, and then reports it and tries the other replicas.
+async fn read_batch(
+    shared: &ClientInner,
+    cluster_id: ClusterId,
+    batch: &RangeBatch,
+    ranges: &[ChunkRange],
+) -> Vec<(usize, BufferChain)> {
+    let node = &batch.node;
+    let wire = batch.positions.iter().map(|position| {
+        let range = &ranges[*position];
+        chunk::range_to_wire(&range.chunk, narrow(range.offset, range.len))
+    });
+    // The latency of a batch says little about the node, so it is not recorded.
+    let _in_flight = node.start_request();
+    shared.read_counters.storage_requests.add(1);
+    // Reads may be waiting for the batch, and would have been hedged after this time.
+    let response = chunk::read_blocks(&shared.storage, node, cluster_id, wire.collect(), HEDGE_MAX);
+    let outcomes = match response.await {
+        Ok(outcomes) => outcomes,
+        Err(error) => {
+            tracing::debug!(node = %node.id, %error, "cannot prefetch from a storage node");
+            if error.code != ErrorCode::Overloaded {
+                shared.storage.record_failure(node.id);
+            }
+            return Vec::new();
+        }
+    };
+    let mut valid = Vec::with_capacity(outcomes.len());
+    for (position, outcome) in batch.positions.iter().zip(outcomes) {
+        if let Ok(data) = outcome
+            && let Ok(data) = verify(shared, &ranges[*position].chunk, data).await
+        {
+            valid.push((*position, data));
+        }
+    }
+    valid
+}
 
 /// State of fetching one range.
 struct ChunkFetch<'a> {
@@ -93,6 +204,11 @@ pub(crate) async fn fetch(
     offset: usize,
     len: usize,
 ) -> Result<BufferChain, Error> {
+    if let Some(local) = &shared.short_circuit
+        && let Some(data) = local.read(shared, chunk, offset, len).await
+    {
+        return Ok(data);
+    }
     let mut stall_timeout = shared.storage.stall_timeout(shared.options.deadline);
     let (cluster_id, _) = shared.cluster_info().await?;
     let replicas = shared.locations.replicas_of(chunk).to_vec();
@@ -125,6 +241,7 @@ pub(crate) async fn fetch(
         max: ROUND_DELAY_MAX.min(shared.options.retry.max),
     };
     let mut backoff = Backoff::new(backoff_policy);
+    let mut may_be_stale = shared.options.max_staleness.is_some();
     loop {
         match stall_timeout.wait(fetch.try_replicas()).await {
             Ok(Some(pieces)) => return Ok(pieces),
@@ -149,6 +266,13 @@ pub(crate) async fn fetch(
             .iter()
             .any(|node| !fetch.bad_nodes.contains(node));
         if refreshed && !has_candidates {
+            if may_be_stale {
+                // The file may have been overwritten, or the chunk moved, without the follower's
+                // knowledge. The caller's reload of the layout depends on this too.
+                shared.meta.catch_up_with_leader().await?;
+                may_be_stale = false;
+                continue;
+            }
             return Err(Error::ChunkLost {
                 chunk: chunk.id,
                 tried: fetch.tried,
@@ -336,13 +460,61 @@ async fn read_replica(
     offset: usize,
     len: usize,
 ) -> Result<(BufferChain, Duration), RpcError> {
-    let range = (
+    let in_flight = node.start_request();
+    let data = request_range(shared, chunk, cluster_id, node, narrow(offset, len)).await?;
+    let latency = in_flight.record_success();
+    Ok((verify(shared, chunk, data).await?, latency))
+}
+
+fn narrow(offset: usize, len: usize) -> (u32, u32) {
+    (
         u32::try_from(offset).expect("within a chunk"),
         u32::try_from(len).expect("within a chunk"),
-    );
+    )
+}
+
+/// Reads a small range with `ReadBlocks`, and a large one with `GetChunk`.
+async fn request_range(
+    shared: &ClientInner,
+    chunk: &ChunkRef,
+    cluster_id: ClusterId,
+    node: &Arc<StorageNode>,
+    range: (u32, u32),
+) -> Result<ChunkData, RpcError> {
     let timeout = shared.options.rpc_timeout;
-    let (data, latency) =
-        chunk::get(&shared.storage, node, cluster_id, chunk, range, timeout).await?;
+    if range.1 as usize <= FRAMED_DATA_BYTES_MAX {
+        shared.read_counters.storage_requests.add(1);
+        let wire = vec![chunk::range_to_wire(chunk, range)];
+        match chunk::read_blocks(&shared.storage, node, cluster_id, wire, timeout).await {
+            Ok(mut outcomes) => return outcomes.pop().expect("one for each range"),
+            // The node is short of memory, and a stream needs less.
+            Err(error) if error.code == ErrorCode::Overloaded => {}
+            Err(error) => return Err(error),
+        }
+    }
+    shared.read_counters.storage_requests.add(1);
+    // Boxed, so that the future of a small read stays small.
+    Box::pin(chunk::get(
+        &shared.storage,
+        node,
+        cluster_id,
+        chunk,
+        range,
+        timeout,
+    ))
+    .await
+}
+
+/// Verifies a range that was received for `chunk`.
+async fn verify(
+    shared: &ClientInner,
+    chunk: &ChunkRef,
+    data: ChunkData,
+) -> Result<BufferChain, RpcError> {
+    shared
+        .read_counters
+        .storage_bytes
+        .add(data.header.length.into());
     let corrupt = |message: String| RpcError::new(ErrorCode::Corrupt, message);
     if data.header.chunk_length != chunk.length || *data.header.sha256 != chunk.sha256 {
         return Err(corrupt(format!(
@@ -352,7 +524,7 @@ async fn read_replica(
     }
     let pieces = BufferChain::new(data.pieces);
     // The header has the expected SHA-256, so its block CRCs belong to the right chunk.
-    if offset == 0 && len == chunk.length as usize && checksum::sha256_is_fast() {
+    if data.header.length == chunk.length && checksum::sha256_is_fast() {
         if shared.hash_pool.sha256(pieces.as_slice()).await != chunk.sha256 {
             return Err(corrupt(
                 "the data does not match the chunk's SHA-256".into(),
@@ -362,7 +534,7 @@ async fn read_replica(
         check_blocks(data.header.block_crc32c, pieces.as_slice())
             .map_err(|error| corrupt(error.to_string()))?;
     }
-    Ok((pieces, latency))
+    Ok(pieces)
 }
 
 fn check_blocks(crcs: Vec<u32>, pieces: &[Bytes]) -> Result<(), checksum::BlockMismatch> {
@@ -372,7 +544,7 @@ fn check_blocks(crcs: Vec<u32>, pieces: &[Bytes]) -> Result<(), checksum::BlockM
 }
 
 /// Reports a corrupt or missing replica to the leader, unless it was reported recently.
-fn spawn_bad_replica_report(
+pub(super) fn spawn_bad_replica_report(
     shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
     node: NodeId,

@@ -60,7 +60,7 @@ pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: &ChunkRef) -> Resul
     };
     let response = shared
         .meta
-        .call(
+        .read(
             &format!("locate chunk {}", chunk.id),
             request,
             |c, q| async move { metadata_service(c).get_chunk_locations(q).await },

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dfs_common::{ChunkId, ChunkRef};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{blocks::fetch_blocks, buffer_chain::BufferChain};
+use super::{blocks::fetch_blocks, buffer_chain::BufferChain, window::GAP_BYTES_MAX};
 use crate::{
     Error,
     budget::ReadPermit,
@@ -14,9 +14,6 @@ use crate::{
     file::{Span, SpanData},
 };
 
-/// Ranges of one chunk that are at most this many bytes apart are fetched in one request. Such gaps
-/// are left by small overwrites.
-const GAP_BYTES_MAX: u64 = 32 << 10;
 /// Maximum number of concurrent requests for one set of spans.
 const REQUESTS_MAX: usize = 32;
 
@@ -76,6 +73,7 @@ impl FetchedRanges {
     }
 }
 
+/// Merges ranges of one chunk across small gaps, such as those left by small overwrites.
 fn plan_requests(spans: &[&Span]) -> Vec<(Arc<ChunkRef>, Range<u64>)> {
     let mut requests = Vec::new();
     for span in spans {

@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{
     ranges::FetchedRanges,
-    window::{AccessPattern, ReadStreams},
+    window::{AccessPattern, AccessTracker},
 };
 use crate::{
     ClusterFile, Error,
@@ -27,13 +27,9 @@ use crate::{
 /// Largest batch, in bytes. Larger chunks are fetched in several parts, which are verified by block
 /// CRCs.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
-/// Smallest batch of read-ahead, in bytes.
-const BATCH_BYTES_MIN: u64 = 128 << 10;
 /// Minimum size of a reader's first fetch: enough for `head` and `file`, and small enough to be
 /// fast.
 const FIRST_FETCH_BYTES: u64 = 256 << 10;
-/// Minimum size of a demand fetch that cannot wait for a whole chunk.
-const DEMAND_FETCH_BYTES: u64 = 1 << 20;
 /// Idle time after which a reader frees its batches.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -133,7 +129,7 @@ impl ReadAhead {
     pub(super) fn new(shared: &Arc<ClientInner>) -> Arc<Self> {
         let batch_bytes = BATCH_BYTES_MAX.min(shared.settings().chunk_size.into());
         let state = ReadAheadState {
-            streams: ReadStreams::new(batch_bytes, shared.options.read_ahead_max_bytes),
+            tracker: AccessTracker::new(2 * batch_bytes, shared.options.read_ahead_max_bytes),
             batches: BTreeMap::new(),
             batch_bytes,
             queue: Arc::new(Semaphore::new(shared.options.parallel_downloads.max(1))),
@@ -173,35 +169,31 @@ impl ReadAhead {
         if !spans.iter().any(is_remote) {
             return Vec::new();
         }
-        // A read to the end of the file leaves nothing to fetch ahead, so it needs no task.
-        let starts_batches = match pattern {
-            AccessPattern::Random => false,
-            AccessPattern::First => range.start == 0 && range.end < file.size(),
-            AccessPattern::Sequential => true,
-        };
+        let demand_bytes = state.demand_bytes(file, &range, pattern);
         let mut batches = Vec::new();
         let mut at = range.start;
         while at < range.end {
             let batch = match state.batch_at(at) {
                 Some(batch) => batch,
-                None if starts_batches => state.fetch_on_demand(file, at..range.end, pattern),
-                None => break,
+                // Nothing is shared with other reads, so the caller needs no task.
+                None if demand_bytes == 0 && batches.is_empty() => break,
+                None => state.fetch_on_demand(file, at, demand_bytes.max(range.end - at)),
             };
             at = batch.range.end;
             batches.push(batch);
         }
-        if starts_batches && state.streams.current().is_streaming() {
+        if pattern == AccessPattern::Sequential {
             if !batches.iter().all(|batch| batch.is_ready()) {
-                state.streams.current().grow();
+                state.tracker.grow();
             }
-            state.read_ahead(file, range.end);
+            state.read_ahead(file);
         }
         batches
     }
 }
 
 struct ReadAheadState {
-    streams: ReadStreams,
+    tracker: AccessTracker,
     /// By start offset.
     batches: BTreeMap<u64, Arc<Batch>>,
     /// Size of a full batch.
@@ -212,18 +204,40 @@ struct ReadAheadState {
 }
 
 impl ReadAheadState {
-    /// Classifies a read, and drops the batches that no stream needs any more.
+    /// Classifies a read, and drops the batches that no run needs any more.
     fn record_read(&mut self, file: &ClusterFile, read: Range<u64>) -> AccessPattern {
         self.last_read_at = Instant::now();
-        let is_buffered = self.batch_at(read.start).is_some();
-        let pattern = self.streams.observe(read.start, read.end, is_buffered);
-        let is_memory_scarce = file.shared().budget.is_far_exceeded();
+        let pattern = self.tracker.observe(read.clone());
+        let budget = &file.shared().budget;
         self.batches.retain(|_, batch| {
-            let Range { start, end } = batch.range;
-            self.streams.is_needed(start, end, is_memory_scarce)
-                || (start < read.end && end > read.start)
+            self.tracker.is_ahead(&batch.range)
+                || (batch.range.start < read.end && batch.range.end > read.start)
+                || (self.tracker.is_just_behind(&batch.range) && !budget.is_far_exceeded())
         });
         pattern
+    }
+
+    /// Returns the size to which a fetch for `read` is extended so that it also serves the following
+    /// reads, or 0 if only `read` is fetched.
+    fn demand_bytes(&self, file: &ClusterFile, read: &Range<u64>, pattern: AccessPattern) -> u64 {
+        match pattern {
+            AccessPattern::First if read.end < FIRST_FETCH_BYTES.min(file.size()) => {
+                FIRST_FETCH_BYTES
+            }
+            AccessPattern::First | AccessPattern::Random => 0,
+            // A demand fetch always gets its memory, so it has to be small under memory pressure.
+            AccessPattern::Sequential if file.shared().budget.is_far_exceeded() => {
+                self.refill_bytes().min(FIRST_FETCH_BYTES)
+            }
+            AccessPattern::Sequential => self.refill_bytes(),
+        }
+    }
+
+    /// Returns the unit in which the current window is fetched. Topping the window up after every
+    /// read would take as many requests as there are reads.
+    fn refill_bytes(&self) -> u64 {
+        let window = self.tracker.window();
+        ((window.end - window.start) / 2).min(self.batch_bytes)
     }
 
     fn batch_at(&mut self, at: u64) -> Option<Arc<Batch>> {
@@ -248,49 +262,33 @@ impl ReadAheadState {
         start..file.align_to_extents(start..end)
     }
 
-    /// Starts a batch at the beginning of `needed`, for which a read is waiting.
-    fn fetch_on_demand(
-        &mut self,
-        file: &ClusterFile,
-        needed: Range<u64>,
-        pattern: AccessPattern,
-    ) -> Arc<Batch> {
-        let budget = &file.shared().budget;
-        let stream = self.streams.current();
-        // A demand fetch always gets its memory, so keep it small if the budget is far exceeded.
-        let min_bytes = if pattern == AccessPattern::First || budget.is_far_exceeded() {
-            FIRST_FETCH_BYTES
-        } else if stream.is_ramping_up() {
-            DEMAND_FETCH_BYTES.min(stream.window())
-        } else {
-            self.batch_bytes
-        };
-        let range = self.batch_range(file, needed.start, min_bytes.max(needed.end - needed.start));
-        let memory = budget.acquire_for_read(range.end - range.start);
+    /// Starts a batch of at most `length` bytes at `start`, for which a read is waiting.
+    fn fetch_on_demand(&mut self, file: &ClusterFile, start: u64, length: u64) -> Arc<Batch> {
+        let range = self.batch_range(file, start, length);
+        let memory = file.shared().budget.acquire_for_read(range.end - start);
         let batch = Batch::start(file, range, memory, None);
-        self.batches.insert(needed.start, batch.clone());
+        self.batches.insert(start, batch.clone());
         batch
     }
 
-    /// Starts read-ahead from `start`, as far as the memory budget allows.
-    fn read_ahead(&mut self, file: &ClusterFile, start: u64) {
-        let window = self.streams.current().window();
-        let is_ramping_up = self.streams.current().is_ramping_up();
+    /// Fills the current window, as far as the memory budget allows.
+    fn read_ahead(&mut self, file: &ClusterFile) {
+        let window = self.tracker.window();
+        let refill_bytes = self.refill_bytes();
         let size = file.size();
-        let target = start.saturating_add(window).min(size);
-        let mut at = start;
+        let target = window.end.min(size);
+        let mut at = window.start;
         while at < target {
             if let Some(batch) = self.batch_at(at) {
                 at = batch.range.end;
                 continue;
             }
-            // Fetch a small window in halves, or each read would start a tiny batch.
-            if is_ramping_up && target - at < window / 2 && target < size {
+            if target - at < refill_bytes && target < size {
                 return;
             }
-            let range = self.batch_range(file, at, window.max(BATCH_BYTES_MIN));
+            let range = self.batch_range(file, at, target - at);
             let Some(memory) = file.shared().budget.try_acquire_for_read(range.end - at) else {
-                self.streams.current().shrink();
+                self.tracker.shrink();
                 return;
             };
             let batch = Batch::start(file, range, memory, Some(self.queue.clone()));

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::Path,
-    sync::{Arc, atomic::AtomicU64},
+    sync::Arc,
 };
 
 use dfs_common::{
@@ -138,7 +138,6 @@ pub async fn upload(
         remote,
         chunk_size,
         upload_id,
-        attempts: AtomicU64::new(0),
         manifest: Arc::new(Mutex::new(manifest)),
         progress,
     };
@@ -174,7 +173,6 @@ struct FileUpload<'a, P> {
     remote: &'a [u8],
     chunk_size: u32,
     upload_id: FileId,
-    attempts: AtomicU64,
     manifest: Arc<Mutex<UploadManifest>>,
     progress: P,
 }
@@ -311,14 +309,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         }
         let index = window.index;
         let upload_id = self.upload_id;
-        let chunk = write::store(
-            &self.dfs.inner,
-            upload_id,
-            index,
-            &self.attempts,
-            &window.data,
-        )
-        .await?;
+        let chunk = write::store(&self.dfs.inner, upload_id, index, &window.data).await?;
         failpoint::hit(Failpoint::UploadStored);
         let manifest = Arc::clone(&self.manifest);
         let chunk = run_blocking(move || {

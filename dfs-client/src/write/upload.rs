@@ -1,13 +1,6 @@
 //! Uploads one chunk to a write quorum of nodes, retrying with new placements until the deadline.
 
-use std::{
-    fmt::Write as _,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ChunkRef, ErrorCode, FileId, NodeId};
@@ -43,8 +36,7 @@ struct ChunkUpload<'a> {
 }
 
 /// Stores `data` as chunk `index` of `file_id`. Every attempt uses a new chunk id: the bytes of an
-/// id never change, and after a lost response it is unknown which nodes have them. `attempts` counts
-/// all attempts for this file id.
+/// id never change, and after a lost response it is unknown which nodes have them.
 ///
 /// # Errors
 /// The error of the metadata (no space, not enough nodes), or no attempt reached the write quorum
@@ -53,10 +45,9 @@ pub(crate) async fn store(
     shared: &Arc<ClientInner>,
     file_id: FileId,
     index: u64,
-    attempts: &AtomicU64,
     data: &Bytes,
 ) -> Result<ChunkRef, Error> {
-    store_with_retry(shared, Retry::UntilDeadline, file_id, index, attempts, data).await
+    store_with_retry(shared, Retry::UntilDeadline, file_id, index, data).await
 }
 
 /// Like [`store`], but `retry` decides what happens at the deadline.
@@ -65,12 +56,11 @@ pub(crate) async fn store_with_retry(
     retry: Retry,
     file_id: FileId,
     index: u64,
-    attempts: &AtomicU64,
     data: &Bytes,
 ) -> Result<ChunkRef, Error> {
     let sums = shared.hash_pool.checksums(data).await;
     loop {
-        match store_until_deadline(shared, file_id, index, attempts, data, &sums).await {
+        match store_until_deadline(shared, file_id, index, data, &sums).await {
             Err(error) if error.is_upload_outage() && shared.meta.keeps_retrying(retry) => {
                 tracing::warn!(%error, ino = %file_id.ino(), "upload is stalled; retrying");
                 tokio::time::sleep(ROUND_DELAY).await;
@@ -84,7 +74,6 @@ async fn store_until_deadline(
     shared: &Arc<ClientInner>,
     file_id: FileId,
     index: u64,
-    attempts: &AtomicU64,
     data: &Bytes,
     sums: &ChunkChecksums,
 ) -> Result<ChunkRef, Error> {
@@ -110,7 +99,7 @@ async fn store_until_deadline(
         let id = ChunkIdParts {
             file_id,
             index,
-            attempt: attempts.fetch_add(1, Ordering::Relaxed),
+            attempt: rand::random(),
         };
         let attempt = stall_timeout.wait(state.attempt(id, data, sums)).await;
         let error = match attempt.unwrap_or_else(|late| Ok(Err(late.into())))? {

@@ -1,11 +1,14 @@
 //! Tests of the client against real metadata and storage nodes in this process. A proxy in front of
 //! each node counts requests and injects faults.
 
+mod fs;
 mod fsck;
 mod model;
 mod proxy;
+mod public_api;
 mod read;
 mod session;
+mod short_circuit;
 mod transfer;
 mod tree;
 mod write;
@@ -83,7 +86,11 @@ impl Cluster {
     pub(crate) fn options_as(&self, credentials: Credentials) -> Options {
         proxy::register_caller(&credentials);
         let addresses = self.metas.iter().map(|meta| meta.address.clone());
-        Options::new(addresses.collect(), credentials)
+        Options {
+            // Short-circuit reads would bypass the proxies.
+            short_circuit: false,
+            ..Options::new(addresses.collect(), credentials)
+        }
     }
 
     pub(crate) async fn connect_admin(&self) -> Client {

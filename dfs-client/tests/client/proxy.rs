@@ -18,8 +18,9 @@ use dfs_common::{ChunkId, CredentialId, ErrorCode, credential::Role};
 use dfs_proto::{convert::capability_to_wire, status::RpcError, v1};
 use dfs_rpc::{
     security::{Caller, Credentials, DataEncryption, Dialer, Grant},
+    stall_timeout::TrafficCounter,
     stream,
-    transport::{self, Channel},
+    transport::{self, Channel, FRAMED_DATA_BYTES_MAX, FramedConnection},
 };
 use http_body::{Body as _, Frame};
 use parking_lot::Mutex;
@@ -30,6 +31,9 @@ use tower::ServiceExt as _;
 
 /// Matches every method of the metadata and storage services.
 pub(crate) const ANY_METHOD: &str = "*";
+
+/// Timeout for connecting to a node and for sending a frame.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All proxies of the process, by the address of their node.
 static PROXIES: Mutex<BTreeMap<String, Arc<Proxy>>> = Mutex::new(BTreeMap::new());
@@ -115,7 +119,15 @@ impl Proxy {
                 Ok::<_, Infallible>(proxy.serve(request).await.unwrap_or_else(Status::into_http))
             }
         });
-        let incoming = transport::incoming(listener, credentials, DataEncryption::On);
+        let served = proxy.clone();
+        let serve_framed =
+            move |connection| drop(tokio::spawn(served.clone().serve_framed(connection)));
+        let incoming = transport::incoming_with_framed(
+            listener,
+            credentials,
+            DataEncryption::On,
+            serve_framed,
+        );
         tokio::spawn(transport::server().serve_with_incoming(service, incoming));
         proxy
     }
@@ -212,6 +224,65 @@ impl Proxy {
         Ok(response)
     }
 
+    /// Forwards `ReadBlocks` requests. They get the faults of `GetChunk`, and each range is also
+    /// recorded as a `GetChunk` request, so that tests need not know which of the two a read uses.
+    /// Returns `None` when either connection ends.
+    async fn serve_framed(self: Arc<Self>, mut client: FramedConnection) -> Option<Infallible> {
+        let caller = client.authorize(dfs_proto::READ_BLOCKS_PATH).ok()?;
+        let credentials = CALLERS.lock()[&caller.credential().id].clone();
+        let dialer = Dialer::to_storage(&credentials);
+        let traffic = TrafficCounter::default();
+        let node = FramedConnection::connect(&self.node_address, &dialer, TIMEOUT, &traffic);
+        let mut node = node.await.ok()?;
+        loop {
+            let request: v1::ReadBlocksRequest = client.receive(0).await.ok()?.message;
+            let mut healed = self.healed.subscribe();
+            let fault = self.take_fault("GetChunk");
+            self.record_ranges(&request);
+            match fault {
+                Some(Fault::Reject(code)) => {
+                    let response = v1::ReadBlocksResponse {
+                        error: Some(RpcError::from(code).into()),
+                        results: Vec::new(),
+                    };
+                    client.send(&response, &[], TIMEOUT).await.ok()?;
+                    continue;
+                }
+                Some(Fault::HoldRequest) => healed.changed().await.expect("the proxy exists"),
+                _ => {}
+            }
+            node.send(&request, &[], TIMEOUT).await.ok()?;
+            let response = node.receive::<v1::ReadBlocksResponse>(FRAMED_DATA_BYTES_MAX);
+            let response = response.await.ok()?;
+            let mut data = response.data.to_vec();
+            match (fault, data.last_mut()) {
+                (Some(Fault::LoseResponse), _) => return None,
+                (Some(Fault::HoldResponse), _) => {
+                    *self.held_responses.lock() += 1;
+                    healed.changed().await.expect("the proxy exists");
+                }
+                (Some(Fault::CorruptResponse), Some(last)) => *last ^= 1,
+                _ => {}
+            }
+            let data = [data.into()];
+            client.send(&response.message, &data, TIMEOUT).await.ok()?;
+        }
+    }
+
+    fn record_ranges(&self, request: &v1::ReadBlocksRequest) {
+        let mut requests = self.requests.lock();
+        requests.push(("ReadBlocks".to_owned(), request.encode_to_vec().into()));
+        for range in &request.ranges {
+            let get = v1::GetChunkRequest {
+                chunk_id: range.chunk_id.clone(),
+                offset: range.offset,
+                length: range.length,
+                ..v1::GetChunkRequest::default()
+            };
+            requests.push(("GetChunk".to_owned(), get.encode_to_vec().into()));
+        }
+    }
+
     fn expire(&self, caller: CredentialId, message: &[u8]) -> v1::GetLayoutResponse {
         let mut response = v1::GetLayoutResponse::decode(message).expect("a valid response");
         let keys = self.node_credentials.capability_keys();
@@ -234,8 +305,7 @@ impl Proxy {
                 Role::Meta => Dialer::to_meta(&credentials),
                 _ => Dialer::to_storage(&credentials),
             };
-            transport::connect(&self.node_address, &dialer, Duration::from_secs(5))
-                .expect("a valid address")
+            transport::connect(&self.node_address, &dialer, TIMEOUT).expect("a valid address")
         });
         channel.clone()
     }

@@ -70,13 +70,33 @@ async fn reordered_and_interleaved_reads_keep_their_read_ahead() {
             );
         }
     }
-    // Each stream starts with a few small fetches.
-    let ranges = cluster.fetched_ranges();
-    assert!(ranges.len() <= 16 + 12, "{ranges:?}");
-    let whole = ranges
-        .iter()
-        .filter(|(_, _, length)| *length as usize == BIG);
-    assert!(whole.count() >= 12, "{ranges:?}");
+    // The run from offset 0 soon fetches whole chunks. The other one ramps up slowly.
+    let stats = dfs.read_stats();
+    assert!(stats.storage_requests <= 64, "128 reads: {stats:?}");
+    assert!(stats.storage_bytes <= 22 * BIG as u64, "{stats:?}");
+}
+
+#[tokio::test]
+async fn strided_small_reads_are_coalesced_with_bounded_overfetch() {
+    // One replica, so that no request is hedged.
+    let flags = [("--chunk-size", "1M"), ("--replication", "1")];
+    let cluster = Cluster::with_flags(1, 1, &flags).await;
+    let data = pattern(8 * BIG, 14);
+    let ino = put(&cluster.connect().await, "f", &data).await.ino();
+    let dfs = cluster.connect().await;
+    let reader = dfs.open_file(ino).await.expect("opens").reader();
+    for start in [BIG, 3 * BIG, 6 * BIG] {
+        for at in (start..start + BIG).step_by(4096) {
+            check(&reader, &data, at, 4096).await;
+        }
+    }
+    let stats = dfs.read_stats();
+    assert!(stats.storage_requests <= 768 / 5, "768 reads: {stats:?}");
+    let read_bytes = 3 * BIG as u64;
+    assert!(
+        (read_bytes..=read_bytes * 13 / 10).contains(&stats.storage_bytes),
+        "{stats:?}"
+    );
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ use dfs_common::{
     ErrorCode,
     lock::{LockClass, LockMode},
 };
+use dfs_control::AdminClient;
 use dfs_daemon::record_file::RecordFile;
 use dfs_proto::v1;
 use tokio::{
@@ -132,8 +133,7 @@ async fn frozen_leader_is_abandoned_and_the_new_one_learns_reservations() {
         Fault::HoldRequest,
         ALWAYS,
     );
-    other
-        .admin()
+    AdminClient::new(&other)
         .transfer_leader(None)
         .await
         .expect("transferred");
@@ -299,8 +299,7 @@ fn next_process_resumes_the_session_without_its_leftovers() {
             .expect("valid options");
         let open = put(&dfs, "open", b"").await;
         let reserved = create(&dfs, "f").await;
-        while dfs
-            .admin()
+        while AdminClient::new(&dfs)
             .list_open_clients(open.ino())
             .await
             .expect("listed")
@@ -370,8 +369,7 @@ fn next_process_resumes_the_session_without_its_leftovers() {
             None
         );
         let unpinned = async {
-            while !dfs
-                .admin()
+            while !AdminClient::new(&dfs)
                 .list_open_clients(open_ino)
                 .await
                 .expect("listed")

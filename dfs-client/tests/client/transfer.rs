@@ -13,6 +13,7 @@ use dfs_client::{
     transfer::{self, UploadMode, UploadSummary},
 };
 use dfs_common::{ErrorCode, FileId, InodeId, id::Pin};
+use dfs_control::AdminClient;
 use dfs_proto::{convert, v1};
 use parking_lot::Mutex;
 
@@ -223,10 +224,7 @@ async fn upload_resumes_after_its_commit() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     // Without a trash, replacing the content releases its chunks at once.
-    cluster
-        .connect_admin()
-        .await
-        .admin()
+    AdminClient::new(&cluster.connect_admin().await)
         .trash_retention(Some(Duration::ZERO))
         .await
         .expect("set");

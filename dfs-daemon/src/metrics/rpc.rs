@@ -38,6 +38,17 @@ impl RpcMetricsLayer {
         registry.register("dfs_rpc_duration_seconds", help, metrics.durations.clone());
         metrics
     }
+
+    /// Starts measuring an RPC of `method`, such as `StorageService/GetChunk`.
+    #[must_use]
+    pub fn start(&self, method: &str) -> InflightRpc {
+        InflightRpc {
+            metrics: self.clone(),
+            method: method.to_owned(),
+            started: Instant::now(),
+            code: Code::Cancelled,
+        }
+    }
 }
 
 impl<S> Layer<S> for RpcMetricsLayer {
@@ -73,13 +84,8 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
-        let method = path.strip_prefix("/dfs.v1.").unwrap_or(path).to_owned();
-        let mut call = InflightRpc {
-            metrics: self.metrics.clone(),
-            method,
-            started: Instant::now(),
-            code: Code::Cancelled,
-        };
+        let method = path.strip_prefix("/dfs.v1.").unwrap_or(path);
+        let mut call = self.metrics.start(method);
         let pending = self.inner.call(request);
         Box::pin(async move {
             let response = pending.await?;
@@ -90,7 +96,8 @@ where
 }
 
 /// An RPC in progress. It is recorded on drop, because the client may cancel it at any time.
-struct InflightRpc {
+#[derive(Debug)]
+pub struct InflightRpc {
     metrics: RpcMetricsLayer,
     method: String,
     started: Instant,
@@ -98,6 +105,11 @@ struct InflightRpc {
 }
 
 impl InflightRpc {
+    /// Records that the RPC has completed with the status `code`.
+    pub fn set_code(&mut self, code: Code) {
+        self.code = code;
+    }
+
     /// The status is in the headers of an error-only response, and in the trailers otherwise.
     fn read_code(&mut self, headers: &HeaderMap) {
         if let Some(code) = headers.get("grpc-status") {

@@ -179,7 +179,7 @@ mod tests {
         holders.remove(NodeId(3));
         assert_eq!(holders, vec![NodeId(2), NodeId(5)].into());
         assert_eq!(size_of::<ReplicaSet>(), 16);
-        // This is a large part of the memory per file. See docs/benchmarks.md before making it
+        // This is a large part of the memory per file. Run scripts/meta-memory.sh before making it
         // larger.
         assert_eq!(size_of::<ChunkRecord>(), 80);
     }

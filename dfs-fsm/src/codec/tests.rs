@@ -86,6 +86,11 @@ fn operations() -> Vec<FsOp> {
             },
         ],
         attrs,
+        precondition: Some(dfs_common::commit::CommitPrecondition {
+            parent: PARENT,
+            name: name.clone(),
+            data_version: 10,
+        }),
     };
     vec![
         FsOp::LeaseInodes { count: 1 },

@@ -93,6 +93,15 @@ impl MetaState {
         limits: &mut CommitLimits,
     ) -> Result<ValidatedCommit<'a>, ApplyError> {
         let ino = commit.ino;
+        if let Some(expected) = &commit.precondition {
+            let holds = self.dentry(expected.parent, &expected.name) == Some(ino)
+                && self
+                    .file(ino)
+                    .is_ok_and(|file| file.data_version == expected.data_version);
+            if !holds {
+                return Err(ApplyError::PreconditionFailed { ino });
+            }
+        }
         let new_file = match &commit.create {
             Some(new) if !self.inodes.contains_key(&ino) => {
                 Some((self.validate_new_file(now_ns, ino, new)?, new))

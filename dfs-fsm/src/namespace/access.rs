@@ -559,6 +559,12 @@ impl<'a> AccessChecker<'a> {
         commit: &'c FileCommit,
     ) -> Result<Cow<'c, FileCommit>, ApplyError> {
         let ino = commit.ino;
+        // A precondition must not reveal an entry that the credential cannot look up.
+        if let Some(expected) = &commit.precondition
+            && self.lookup(expected.parent, &expected.name).is_err()
+        {
+            return Err(ApplyError::PreconditionFailed { ino });
+        }
         let mut create = commit.create.clone();
         let mut attrs = commit.attrs;
         match &mut create {

@@ -2,7 +2,7 @@
 
 use dfs_common::{
     ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SetTime, Timestamp,
-    commit::{Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
+    commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
     layout::{CHUNK_SIZE_MAX, FILE_SIZE_MAX},
 };
 
@@ -567,6 +567,39 @@ fn cost_estimate_counts_the_extents_that_change() {
 
 #[test]
 fn inode_stays_small() {
-    // With its one extent, this is the largest part of the memory per file; see docs/benchmarks.md.
+    // With its one extent, this is the largest part of the memory per file, which
+    // scripts/meta-memory.sh measures.
     assert_eq!(size_of::<Inode>(), 176);
+}
+
+#[test]
+fn precondition_requires_the_same_entry_and_data_version() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    let first = fixture.lease(session, 2);
+    let second = InodeId(first.0 + 1);
+    fixture.ok(session, commit(creating(first, ROOT, "f")));
+    fixture.ok(session, commit(creating(second, ROOT, "g")));
+    let conditional = |data_version| FileCommit {
+        precondition: Some(CommitPrecondition {
+            parent: ROOT,
+            name: b"f".to_vec(),
+            data_version,
+        }),
+        ..editing(first, &[], &[Edit::Extend { size: 1 }])
+    };
+    let failed = ErrorCode::PreconditionFailed;
+
+    fixture.ok(session, commit(conditional(1)));
+    assert_rejected(&mut fixture, session, conditional(1), failed);
+
+    // The file keeps its content and a link, but its name refers to another inode.
+    fixture.ok(session, link(first, ROOT, "other"));
+    fixture.ok(session, rename((ROOT, "g"), (ROOT, "f")));
+    assert_rejected(&mut fixture, session, conditional(2), failed);
+    fixture.ok(session, unlink(ROOT, "f"));
+    assert_rejected(&mut fixture, session, conditional(2), failed);
+
+    fixture.ok(session, rename((ROOT, "other"), (ROOT, "f")));
+    fixture.ok(session, commit(conditional(2)));
 }

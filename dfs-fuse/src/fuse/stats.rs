@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_client::mount_control::LastError;
+use dfs_control::mount_control::LastError;
 use dfs_daemon::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
 use dfs_vfs::Error;
 use fuser::{Errno, ReplyData, ReplyWrite};

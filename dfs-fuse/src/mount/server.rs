@@ -18,7 +18,7 @@ use crate::{
     config::{Args, Visibility},
     fuse::{
         Dispatcher, FuseAdapter, KernelNotifier, LockScope, PermissionChecks, QuiesceGate,
-        ReplayPolicy, RequestPolicy, RequestStats,
+        ReadMode, ReplayPolicy, RequestPolicy, RequestStats,
     },
     status::{StatusSocket, StatusSource},
 };
@@ -201,6 +201,11 @@ impl MountContext<'_> {
                 Visibility::Commit => dfs_vfs::Visibility::Commit,
                 Visibility::Live => dfs_vfs::Visibility::Live,
             },
+            open_consistency: if self.args.nocto {
+                dfs_vfs::OpenConsistency::Leased
+            } else {
+                dfs_vfs::OpenConsistency::CloseToOpen
+            },
             close_mode: if self.args.async_close {
                 CloseMode::Async
             } else {
@@ -236,12 +241,18 @@ impl MountContext<'_> {
         } else {
             PermissionChecks::Skipped
         };
+        let read_mode = if self.args.direct_io {
+            ReadMode::Direct
+        } else {
+            ReadMode::Buffered
+        };
         FuseAdapter::new(
             Arc::clone(fs),
             Arc::clone(dispatcher),
             Arc::clone(&self.stats),
             lock_scope,
             permission_checks,
+            read_mode,
         )
     }
 

@@ -20,9 +20,9 @@ use crate::fuse::FuseAdapter;
 
 /// `FUSE_MIN_READ_BUFFER` of include/uapi/linux/fuse.h.
 const READ_MIN: usize = 8192;
-/// Number of threads that read requests. With two, a reader and a writer do not wait for each
-/// other's memory copies; more gained nothing.
-const REQUEST_THREADS: usize = 2;
+/// Minimum number of threads that read requests. With two, a reader and a writer do not wait for
+/// each other's memory copies.
+const REQUEST_THREADS_MIN: usize = 2;
 /// Offset of `struct fuse_init_in` in a FUSE_INIT request, which contains `flags` and `flags2`.
 const INIT_OFFSET: usize = 40;
 /// `FUSE_INIT_EXT`, bit 30 of `flags`: `flags2` exists.
@@ -85,7 +85,8 @@ pub(super) fn start(
     // The threads share the descriptor that the supervisor holds. A cloned descriptor would close
     // with this process, and the kernel would abort its requests instead of resending them.
     let mut config = Config::default();
-    config.n_threads = Some(REQUEST_THREADS);
+    let workers = tokio::runtime::Handle::current().metrics().num_workers();
+    config.n_threads = Some(workers.max(REQUEST_THREADS_MIN));
     config.clone_fd = false;
     // The kernel enforces access to the mount.
     let session = Session::from_fd(adapter, ours, SessionACL::All, config);

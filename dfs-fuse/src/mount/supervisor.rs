@@ -68,7 +68,8 @@ const UPGRADE_ERROR_MAX: usize = 1000;
 /// Interval between checks whether the server has died. Polling is necessary because wait(2) and
 /// end of file on the channel both require the last thread to exit. A thread of a killed server can
 /// be stuck in a dentry invalidation until the next server answers a request in that directory.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Any other exit is detected at once.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a server exited.
 struct ServerExit {

@@ -212,7 +212,7 @@ impl Compactor {
     }
 
     async fn commit(&self, job: CompactionJob, chunk: ChunkRef) -> Result<(), RpcError> {
-        if chunk.id != ChunkId::derive(job.file_id, 0, 0) {
+        if chunk.id != ChunkId::of_compaction(job.file_id) {
             return Err(RpcError::new(
                 ErrorCode::InvalidArgument,
                 format!("chunk {} does not belong to the job", chunk.id),

@@ -23,6 +23,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Leadership, RaftNodeError,
     data_dir::DataDir,
+    freshness::StateFreshness,
     lease::ReadLease,
     peers::{ClusterIdentity, Peers, SharedClusterIdentity},
     proposer::Proposal,
@@ -65,6 +66,7 @@ pub(crate) struct RaftNodeState {
     /// before its restart may still be valid.
     pub(super) votes_from: Instant,
     pub(super) lease: ReadLease,
+    pub(super) freshness: StateFreshness,
     /// Whether a quorum has recently confirmed this node as the leader.
     pub(super) confirmed: watch::Sender<bool>,
     pub(super) leadership: watch::Sender<Leadership>,
@@ -111,6 +113,7 @@ impl RaftNodeState {
             phase: watch::Sender::new(Phase::Starting),
             votes_from,
             lease: ReadLease::default(),
+            freshness: StateFreshness::default(),
             confirmed: watch::Sender::new(false),
             leadership: watch::Sender::new(Leadership::default()),
             snapshot_unreadable: Notify::new(),

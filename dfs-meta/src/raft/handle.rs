@@ -6,7 +6,10 @@ use dfs_common::{ClusterId, CredentialId, ErrorCode, SessionId, disk_report::Fil
 use dfs_daemon::atomic_file;
 use dfs_fsm::{ApplyResult, Command, MetaState};
 use dfs_proto::status::RpcError;
-use dfs_rpc::security::Credentials;
+use dfs_rpc::{
+    security::Credentials,
+    staleness::{ReadBound, ReadReceipt},
+};
 use futures::future::join_all;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::{mpsc, watch};
@@ -14,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 use super::{
     MembershipProgress,
     core::{Phase, RaftNodeState},
-    leader_transfer, members, proposer,
+    freshness, leader_transfer, members, proposer,
     types::{LogId, MetaNode, RaftId},
 };
 use crate::change_feed::{ChangeBatch, FeedPosition};
@@ -139,6 +142,33 @@ impl RaftHandle {
             Ok(result)
         } else {
             Err(core.not_leader())
+        }
+    }
+
+    /// Reads this node's state if it satisfies `bound`, on the leader or a follower; see the module
+    /// `freshness`. `f` must be short and must not block.
+    ///
+    /// # Errors
+    /// `Unavailable` if the state may be too old. For a bound of zero, those of
+    /// [`RaftHandle::read_linearizable`].
+    pub async fn read_bounded<R>(
+        &self,
+        bound: ReadBound,
+        f: impl FnOnce(&MetaState) -> R,
+    ) -> Result<R, RpcError> {
+        if bound.max_staleness.is_zero() {
+            return self.read_linearizable(f).await;
+        }
+        freshness::check(&self.core, bound).await?;
+        Ok(self.read_local(f))
+    }
+
+    /// Returns the receipt for reads of this node's state that have finished.
+    #[must_use]
+    pub fn read_receipt(&self) -> ReadReceipt {
+        ReadReceipt {
+            position: freshness::applied_position(&self.core),
+            is_leader: self.core.leadership.borrow().is_leader,
         }
     }
 

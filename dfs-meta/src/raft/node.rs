@@ -12,7 +12,7 @@ use super::{
     bootstrap::{self, StartupState},
     core::RaftNodeState,
     data_dir::DataDir,
-    lease, members, proposer,
+    freshness, lease, members, proposer,
     service::RaftRpcService,
     settings::RaftSettings,
     snapshot_transfer::SnapshotReceiver,
@@ -71,6 +71,7 @@ impl RaftNode {
         ));
         core.tasks.spawn(proposer::run(core.clone(), queue));
         core.tasks.spawn(lease::run(core.clone()));
+        core.tasks.spawn(freshness::run(core.clone()));
         core.tasks.spawn(members::complete_changes(core.clone()));
         let receiver = Arc::new(SnapshotReceiver::new(snapshots));
         let node = Self { core, receiver };

@@ -385,6 +385,16 @@ impl Peer {
         Ok(response)
     }
 
+    /// Asks the peer, which must be the leader, for a read index. A rejection is routine during an
+    /// election, so it does not affect the peer's reachability.
+    pub(crate) async fn read_index(&self, timeout: Duration) -> Result<u64, RpcError> {
+        let request = self.request(Bytes::new());
+        let response = self.call_untracked(timeout, |mut client| async move {
+            client.read_index(request).await
+        });
+        Ok(response.await?.index)
+    }
+
     /// Opens a replication stream. The peer accepts it after validating the first request.
     pub(crate) async fn open_append_stream(
         &self,

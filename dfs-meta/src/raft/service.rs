@@ -16,7 +16,7 @@ use dfs_proto::{
     status::RpcError,
     v1::{
         HandshakeMember, HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse,
-        SnapshotPart,
+        ReadIndexResponse, SnapshotPart,
         raft_service_server::{RaftService, RaftServiceServer},
     },
 };
@@ -36,6 +36,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     bootstrap::recorded_address,
     core::{Phase, RaftNodeState},
+    freshness,
     identity::{IdentityClaim, verify_claim},
     network::{decode, encode},
     peers::MESSAGE_BYTES_MAX,
@@ -447,6 +448,15 @@ impl RaftService for RaftRpcService {
             .map_err(stopped)?;
         drop(received.permit);
         Ok(Response::new(self.encode_response(&response)?))
+    }
+
+    async fn read_index(
+        &self,
+        request: Request<RaftRequest>,
+    ) -> Result<Response<ReadIndexResponse>, Status> {
+        self.check_envelope(request.get_ref())?;
+        let index = freshness::leader_read_index(&self.core).await?;
+        Ok(Response::new(ReadIndexResponse { index }))
     }
 
     async fn handshake(

@@ -60,8 +60,8 @@ pub(super) fn check_not_read_only(caller: &Caller) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Runs `f` in a linearizable read, with the caller's checker. `method` names the RPC in the audit
-/// log.
+/// Runs `f` in [`MetaService::read_state`], with the caller's checker. `method` names the RPC in the
+/// audit log.
 pub(super) async fn read<R>(
     service: &MetaService,
     caller: &Caller,
@@ -69,8 +69,7 @@ pub(super) async fn read<R>(
     f: impl FnOnce(&MetaState, &AccessChecker<'_>) -> Result<R, ApplyError>,
 ) -> Result<R, RpcError> {
     service
-        .raft
-        .read_linearizable(|state| f(state, &AccessChecker::new(state, caller.credential())))
+        .read_state(|state| f(state, &AccessChecker::new(state, caller.credential())))
         .await?
         .map_err(|error| reject(caller, method, &error))
 }

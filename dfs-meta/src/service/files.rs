@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use dfs_common::{
     Attr, ChunkRef, ErrorCode, FileKind, InodeId, Layout, NodeId, SessionId,
-    layout::{FILE_SIZE_MAX, Replicas},
+    layout::{FILE_SIZE_MAX, LAYOUT_BATCH_FILES_MAX, Replicas},
     node::NodeState,
 };
-use dfs_fsm::{FileLayout, LAYOUT_EXTENTS_MAX, MetaState};
+use dfs_fsm::{ApplyError, FileLayout, LAYOUT_EXTENTS_MAX, MetaState};
 use dfs_proto::{
     convert::{self, NodeAddress, capability_to_wire, layout_to_wire, replicas_to_wire},
     status::RpcError,
@@ -16,7 +16,7 @@ use dfs_rpc::security::Caller;
 
 use super::{
     MetaService,
-    access::{check_not_read_only, check_readable, verify_session},
+    access::{self, check_not_read_only, check_readable, verify_session},
     addresses,
     capabilities::CallerCapabilities,
     invalid,
@@ -25,6 +25,9 @@ use super::{
 };
 use crate::leader::reports::{self, BadReplicaReport};
 
+/// Maximum number of extents of a file in a `GetLayouts` response, which this limits to about
+/// 400 kB.
+const BATCH_FILE_EXTENTS_MAX: usize = 8;
 /// Maximum number of placements per request.
 const PLACEMENTS_MAX: u32 = 256;
 /// Maximum length of the `avoid` list.
@@ -47,8 +50,7 @@ pub(super) async fn handle_get_layout(
         )));
     }
     let (attr, page) = service
-        .raft
-        .read_linearizable(|state| {
+        .read_state(|state| {
             check_readable(state, caller, ino)?;
             read_layout(state, &request).map_err(|code| inode_error(code, ino))
         })
@@ -64,6 +66,63 @@ pub(super) async fn handle_get_layout(
         attr: Some((&attr).into()),
         layout,
     })
+}
+
+pub(super) async fn handle_get_layouts(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::GetLayoutsRequest,
+) -> Result<v1::GetLayoutsResponse, RpcError> {
+    if request.inodes.len() > LAYOUT_BATCH_FILES_MAX {
+        return Err(invalid(format!(
+            "cannot read more than {LAYOUT_BATCH_FILES_MAX} layouts per request"
+        )));
+    }
+    let (layouts, nodes, hidden) = access::read(service, caller, "GetLayouts", |state, checker| {
+        let mut layouts = Vec::new();
+        let mut hidden = None;
+        for ino in request.inodes.iter().copied().map(InodeId) {
+            match checker.check_readable(ino) {
+                Ok(()) => layouts.extend(read_small_layout(state, ino)),
+                Err(error @ ApplyError::HiddenInode { .. }) => hidden = Some(error),
+                // A client prefetches the files of a listing without checking their modes.
+                Err(_) => {}
+            }
+        }
+        let chunks = layouts.iter().flat_map(|file| &file.layout.chunks);
+        let holders = chunks.flat_map(|chunk| chunk.replicas.iter().copied());
+        let nodes = addresses(state, holders);
+        Ok((layouts, nodes, hidden))
+    })
+    .await?;
+    if let Some(error) = hidden {
+        access::audit_if_denial(caller, "GetLayouts", &error);
+    }
+    let capabilities = CallerCapabilities::new(service, caller);
+    let mut files = Vec::with_capacity(layouts.len());
+    for FileLayout { attr, mut layout } in layouts {
+        for chunk in &mut layout.chunks {
+            chunk.capability = capabilities.issue_read(chunk.id);
+        }
+        files.push(v1::GetLayoutResponse {
+            attr: Some((&attr).into()),
+            layout: Some(layout_to_wire(&layout, &[])),
+        });
+    }
+    Ok(v1::GetLayoutsResponse {
+        files,
+        nodes: nodes.iter().map(Into::into).collect(),
+    })
+}
+
+/// Returns the complete layout of `ino` if it is a file with few extents. `GetLayout` reports the
+/// error when the client opens any other inode.
+fn read_small_layout(state: &MetaState, ino: InodeId) -> Option<FileLayout> {
+    let mut file = state.layout(ino, 0, BATCH_FILE_EXTENTS_MAX).ok()?;
+    for chunk in &mut file.layout.chunks {
+        sort_healthiest_first(state, &mut chunk.replicas);
+    }
+    (file.layout.end == u64::MAX).then_some(file)
 }
 
 /// A page of a layout, and the nodes that store its chunks.
@@ -168,8 +227,7 @@ pub(super) async fn handle_get_chunk_locations(
         capabilities.check_inquiry("locate", *id, capability)?;
     }
     service
-        .raft
-        .read_linearizable(|state| {
+        .read_state(|state| {
             let chunks: Vec<ChunkRef> = ids
                 .iter()
                 .filter_map(|id| state.chunk_ref(*id))

@@ -51,8 +51,7 @@ pub(super) async fn handle_list_files(
     }
     loop {
         let page = service
-            .raft
-            .read_linearizable(|state| {
+            .read_state(|state| {
                 let checker = AccessChecker::new(state, caller.credential());
                 list(state, &checker, &prefix, &after, limit, ENTRIES_PER_READ)
             })

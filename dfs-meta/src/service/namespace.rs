@@ -125,18 +125,14 @@ pub(super) async fn handle_stat_fs(
     _: v1::StatFsRequest,
 ) -> Result<v1::StatFsResponse, RpcError> {
     let (nodes, counters, replication) = service
-        .raft
-        .read_linearizable(|state| {
+        .read_state(|state| {
             let counted = |node: &&StorageNode| node.replica_class() == ReplicaClass::Counted;
             let nodes: Vec<StorageNode> = state.nodes().filter(counted).cloned().collect();
             (nodes, state.counters(), state.settings().replication)
         })
         .await?;
-    let leader = service.controller.try_leader()?;
-    let stats = crate::leader::stats::node_stats(&leader, &nodes);
-    let sum = |field: fn(&crate::leader::stats::NodeStats) -> u64| {
-        stats.iter().map(field).fold(0, u64::saturating_add)
-    };
+    let space = node_space(service, &nodes)?;
+    let sum = |field: fn(&NodeSpace) -> u64| space.iter().map(field).fold(0, u64::saturating_add);
     let capacity = sum(|f| f.capacity_bytes);
     let free = sum(|f| f.capacity_bytes.saturating_sub(f.used_bytes));
     let available = free
@@ -150,6 +146,30 @@ pub(super) async fn handle_stat_fs(
         inodes: counters.inodes,
         replication,
     })
+}
+
+/// The raw space of one storage node.
+struct NodeSpace {
+    capacity_bytes: u64,
+    used_bytes: u64,
+}
+
+/// Only the leader receives heartbeats, so a follower read counts the recorded replicas instead.
+fn node_space(service: &MetaService, nodes: &[StorageNode]) -> Result<Vec<NodeSpace>, RpcError> {
+    if service.read_bound.is_some() {
+        let recorded = nodes.iter().map(|node| NodeSpace {
+            capacity_bytes: node.capacity_bytes,
+            used_bytes: node.chunk_bytes,
+        });
+        return Ok(recorded.collect());
+    }
+    let leader = service.controller.try_leader()?;
+    let stats = crate::leader::stats::node_stats(&leader, nodes);
+    let reported = stats.iter().map(|stats| NodeSpace {
+        capacity_bytes: stats.capacity_bytes,
+        used_bytes: stats.used_bytes,
+    });
+    Ok(reported.collect())
 }
 
 /// Creates an error that names an inode.

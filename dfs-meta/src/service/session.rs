@@ -97,6 +97,9 @@ pub(super) async fn handle_renew_session(
     Ok(v1::RenewSessionResponse {
         leader_term: service.controller.term(),
         need_full,
+        bundle_version: service
+            .raft
+            .read_local(|state| state.security().bundle_version()),
         lease_ms: lease_ms(service),
         meta_addresses: service.raft.voter_addresses(),
         now_ns: service.raft.now_ns(),

@@ -6,6 +6,7 @@ mod capabilities;
 mod cluster;
 mod compaction;
 mod files;
+mod follower;
 mod leader;
 mod locks;
 mod members;

@@ -15,10 +15,10 @@ use crate::raft::{ChangeBatch, FeedPosition};
 /// Maximum number of changes per response, which keeps it below 1 MiB.
 const CHANGES_MAX: usize = 2048;
 /// Maximum duration of a long poll.
-const WAIT_MAX: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Minimum batching delay after the first change. Limits a client to 50 responses per second.
 const BATCH_DELAY_MIN: Duration = Duration::from_millis(20);
-/// Maximum batching delay. Clients request a response within 250 ms.
+/// Maximum batching delay. Active clients request a response within 250 ms.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Target rate of responses to all clients together. It is exceeded once [`BATCH_DELAY_MAX`]
 /// applies.
@@ -36,22 +36,26 @@ pub(super) async fn handle_watch(
     request: v1::WatchRequest,
 ) -> Result<v1::WatchResponse, RpcError> {
     let started = Instant::now();
+    let mut leadership = service.raft.leadership();
     let session = SessionId(request.session_id);
     // The epoch on the wire changes with every leadership term, even on the same node. The reset
-    // tells a client to report its name reservations to the new leader.
-    let incarnation = service.controller.leader().await?.incarnation();
+    // tells a client to report its name reservations to the new leader. A client that uses follower
+    // reads has none.
+    let incarnation = match service.read_bound {
+        Some(_) => 0,
+        None => service.controller.leader().await?.incarnation(),
+    };
     let mut position = FeedPosition {
         epoch: request.epoch ^ incarnation,
         number: request.seq,
     };
-    let deadline = started + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+    let mut deadline = started + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
     let mut newest = service.raft.newest_change();
     loop {
         newest.mark_unchanged();
         let as_of = started.elapsed();
         let batch = service
-            .raft
-            .read_linearizable(|state| read_changes(service, state, caller, session, position))
+            .read_state(|state| read_changes(service, state, caller, session, position))
             .await?;
         if batch.is_reset || !batch.changes.is_empty() || Instant::now() >= deadline {
             return Ok(to_wire(batch, incarnation, as_of));
@@ -69,6 +73,8 @@ pub(super) async fn handle_watch(
             }
             // Read again: only a current leader may assert that nothing has changed.
             () = sleep_until(deadline) => {}
+            // A new leader waits for the client's reservations, so the client must find it soon.
+            _ = leadership.changed() => deadline = Instant::now(),
         }
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dfs_common::{
     ChunkRef, InodeId,
-    commit::{Edit, FileCommit, NameReservation, NewInode, NewLink},
+    commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
 };
 
 use super::{malformed, set_attr, set_attr_to_wire, timestamp};
@@ -21,6 +21,7 @@ impl From<&FileCommit> for v1::FileCommit {
             chunks: commit.chunks.iter().map(Into::into).collect(),
             edits: commit.edits.iter().copied().map(Into::into).collect(),
             attrs: Some(set_attr_to_wire(InodeId(0), &commit.attrs)),
+            precondition: commit.precondition.as_ref().map(Into::into),
         }
     }
 }
@@ -44,7 +45,28 @@ impl TryFrom<v1::FileCommit> for FileCommit {
                 .map(Edit::try_from)
                 .collect::<Result<_, _>>()?,
             attrs: set_attr(&wire.attrs.unwrap_or_default())?,
+            precondition: wire.precondition.map(Into::into),
         })
+    }
+}
+
+impl From<&CommitPrecondition> for v1::CommitPrecondition {
+    fn from(precondition: &CommitPrecondition) -> Self {
+        Self {
+            parent: precondition.parent.0,
+            name: Bytes::copy_from_slice(&precondition.name),
+            data_version: precondition.data_version,
+        }
+    }
+}
+
+impl From<v1::CommitPrecondition> for CommitPrecondition {
+    fn from(wire: v1::CommitPrecondition) -> Self {
+        Self {
+            parent: InodeId(wire.parent),
+            name: wire.name.to_vec(),
+            data_version: wire.data_version,
+        }
     }
 }
 

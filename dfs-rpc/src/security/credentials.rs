@@ -179,6 +179,8 @@ impl Credentials {
     }
 
     /// Returns the trust bundle. That of a metadata node contains the keys of the authorities.
+    // Hidden because `dfs-client` re-exports this type, and applications have no use for it.
+    #[doc(hidden)]
     #[must_use]
     pub fn trust_bundle(&self) -> v1::TrustBundle {
         self.current().file.bundle.clone()

@@ -31,7 +31,8 @@ pub fn access(path: &str) -> Option<Access> {
             "MetadataService",
             "OpenSession" | "RenewSession" | "CloseSession" | "Lookup" | "GetAttr" | "ReadDir"
             | "ReadLink" | "GetXattr" | "ListXattr" | "StatFs" | "Watch" | "Mutate" | "Lock"
-            | "ReserveName" | "Abandon" | "GetLayout" | "AllocateChunks" | "ListFiles",
+            | "ReserveName" | "Abandon" | "GetLayout" | "GetLayouts" | "AllocateChunks"
+            | "ListFiles",
         )
         | ("AdminService", "ListTrash") => FILE_USERS,
         ("MetadataService", "GetChunkLocations" | "ReportCorruption") => {
@@ -61,11 +62,12 @@ pub fn access(path: &str) -> Option<Access> {
         (
             "RaftService",
             "AppendEntries" | "Heartbeat" | "PreVote" | "Vote" | "TransferLeader"
-            | "InstallSnapshot" | "Handshake",
+            | "InstallSnapshot" | "Handshake" | "ReadIndex",
         ) => META_NODES,
 
-        ("StorageService", "PutChunk" | "StatChunks") => FILE_USERS,
+        ("StorageService", "PutChunk" | "ReadBlocks" | "StatChunks") => FILE_USERS,
         ("StorageService", "GetChunk") => Access::Roles(&[Client, Admin, Storage]),
+        ("StorageService", "OpenChunk") => FILE_USERS,
         ("StorageService", "VerifyChunk") => Access::Roles(&[Admin, Storage]),
         ("StorageService", "DeleteChunk" | "NodeStatus") => ADMINS,
         ("ReplicationService", "ReplicateChunk") => STORAGE_NODES,

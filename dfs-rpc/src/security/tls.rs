@@ -4,9 +4,9 @@
 //! a client can only call `Join`, and every other RPC fails with an error that says what is wrong
 //! with the certificate, which a TLS alert could not.
 //!
-//! A storage node that runs with `--data-encryption off` selects the application protocol
-//! `dfs-cleartext`. Both sides are authenticated as usual, and then leave TLS: the server sends one
-//! encrypted byte, the client responds with one clear byte, and HTTP/2 follows in clear text. The
+//! A storage node that runs with `--data-encryption off` selects an application protocol whose name
+//! ends in `cleartext`. Both sides are authenticated as usual, and then leave TLS: the server sends
+//! one encrypted byte, the client responds with one clear byte, and the rest is clear text. The
 //! exchange ensures that neither side has clear text in the buffer of its TLS session.
 
 use std::{
@@ -45,8 +45,32 @@ use crate::sim_hooks::SimConnection;
 /// Starts the message of an `Unauthenticated` error that this side, not the server, has raised.
 pub(crate) const UNTRUSTED_SERVER: &str = "cannot trust the";
 
-const PROTOCOL_ENCRYPTED: &[u8] = b"h2";
-const PROTOCOL_CLEARTEXT: &[u8] = b"dfs-cleartext";
+/// The protocol that follows the handshake.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Protocol {
+    Grpc,
+    /// See [`FramedConnection`](crate::transport::FramedConnection).
+    Framed,
+}
+
+impl Protocol {
+    /// Returns the name that is negotiated by ALPN.
+    fn name(self, encryption: DataEncryption) -> &'static [u8] {
+        match (self, encryption) {
+            (Self::Grpc, DataEncryption::On) => b"h2",
+            (Self::Grpc, DataEncryption::Off) => b"dfs-cleartext",
+            (Self::Framed, DataEncryption::On) => b"dfs-framed",
+            (Self::Framed, DataEncryption::Off) => b"dfs-framed-cleartext",
+        }
+    }
+
+    /// Returns the names of the protocol that `encryption` allows, in order of preference.
+    fn names(self, encryption: DataEncryption) -> impl Iterator<Item = Vec<u8>> {
+        let cleartext = (encryption == DataEncryption::Off).then(|| self.name(encryption));
+        let names = cleartext.into_iter().chain([self.name(DataEncryption::On)]);
+        names.map(<[u8]>::to_vec)
+    }
+}
 
 /// Bytes read from the socket at once. rustls would make a system call for every 16 KiB record.
 const READ_BUFFER_BYTES: usize = 64 << 10;
@@ -204,6 +228,7 @@ impl Dialer {
     pub(crate) async fn handshake(
         &self,
         socket: Socket,
+        protocol: Protocol,
         cutoff: &Arc<ConnectionCutoff>,
     ) -> Result<SecuredStream, HandshakeError> {
         let verifier = Arc::new(ServerVerifier {
@@ -223,10 +248,11 @@ impl Dialer {
         };
         config.resumption = Resumption::disabled();
         config.enable_sni = false;
-        config.alpn_protocols = vec![PROTOCOL_ENCRYPTED.to_vec()];
-        if self.server_role == Role::Storage {
-            config.alpn_protocols.push(PROTOCOL_CLEARTEXT.to_vec());
-        }
+        let weakest = match self.server_role {
+            Role::Storage => DataEncryption::Off,
+            Role::Meta | Role::Client | Role::Admin => DataEncryption::On,
+        };
+        config.alpn_protocols = protocol.names(weakest).collect();
         let name = ServerName::try_from("dfs").expect("a valid DNS name");
         let socket = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
         let connected = TlsConnector::from(Arc::new(config))
@@ -241,7 +267,7 @@ impl Dialer {
 
         let (_, session) = stream.get_mut();
         session.set_buffer_limit(Some(WRITE_BUFFER_BYTES));
-        if session.alpn_protocol() != Some(PROTOCOL_CLEARTEXT) {
+        if session.alpn_protocol() != Some(protocol.name(DataEncryption::Off)) {
             return Ok(SecuredStream::Encrypted(Box::new(stream.into())));
         }
         stream.read_u8().await.map_err(HandshakeError::Io)?;
@@ -330,17 +356,23 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Performs the server side of the handshake. Returns the stream, and the client's identity or the
-/// reason why it has none. `cutoff` is triggered if the client is revoked later.
+/// The result of the server side of a handshake.
+pub(crate) struct AcceptedStream {
+    pub(crate) stream: SecuredStream,
+    pub(crate) protocol: Protocol,
+    /// The client's identity, or the reason why it has none.
+    pub(crate) client: Result<Arc<PeerIdentity>, AuthenticationError>,
+}
+
+/// Performs the server side of the handshake, for one of `protocols`. `cutoff` is triggered if the
+/// client is revoked later.
 pub(crate) async fn accept(
     socket: Socket,
     credentials: &Credentials,
+    protocols: &[Protocol],
     encryption: DataEncryption,
     cutoff: &Arc<ConnectionCutoff>,
-) -> io::Result<(
-    SecuredStream,
-    Result<Arc<PeerIdentity>, AuthenticationError>,
-)> {
+) -> io::Result<AcceptedStream> {
     let key = SingleCertAndKey::from(credentials.certified_key());
     let mut config = ServerConfig::builder_with_provider(provider().clone())
         .with_protocol_versions(&[&TLS13])
@@ -350,10 +382,10 @@ pub(crate) async fn accept(
     // A resumed session would skip the verification of the certificates.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
-    config.alpn_protocols = match encryption {
-        DataEncryption::On => vec![PROTOCOL_ENCRYPTED.to_vec()],
-        DataEncryption::Off => vec![PROTOCOL_CLEARTEXT.to_vec(), PROTOCOL_ENCRYPTED.to_vec()],
-    };
+    config.alpn_protocols = protocols
+        .iter()
+        .flat_map(|protocol| protocol.names(encryption))
+        .collect();
     let socket = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
     let mut stream = TlsAcceptor::from(Arc::new(config)).accept(socket).await?;
 
@@ -364,14 +396,29 @@ pub(crate) async fn accept(
     if let Ok(client) = &client {
         credentials.supervise(client.clone(), cutoff);
     }
-    if session.alpn_protocol() != Some(PROTOCOL_CLEARTEXT) {
-        return Ok((SecuredStream::Encrypted(Box::new(stream.into())), client));
-    }
-    stream.write_u8(0).await?;
-    stream.flush().await?;
-    let mut socket = stream.into_inner().0.into_inner();
-    socket.read_u8().await?;
-    Ok((SecuredStream::Cleartext(socket), client))
+    let negotiated = session.alpn_protocol().unwrap_or_default();
+    let is_framed = Protocol::Framed
+        .names(encryption)
+        .any(|name| name == negotiated);
+    let protocol = if is_framed {
+        Protocol::Framed
+    } else {
+        Protocol::Grpc
+    };
+    let stream = if negotiated == protocol.name(DataEncryption::Off) {
+        stream.write_u8(0).await?;
+        stream.flush().await?;
+        let mut socket = stream.into_inner().0.into_inner();
+        socket.read_u8().await?;
+        SecuredStream::Cleartext(socket)
+    } else {
+        SecuredStream::Encrypted(Box::new(stream.into()))
+    };
+    Ok(AcceptedStream {
+        stream,
+        protocol,
+        client,
+    })
 }
 
 /// Verifies only that the client has the key of its first certificate. [`accept`] verifies the

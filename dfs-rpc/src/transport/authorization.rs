@@ -178,6 +178,24 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
     Ok(request.map(|inner| Body::new(MeteredBody { inner, charge })))
 }
 
+/// Applies the role table to a connection that carries only the RPC `path`.
+pub(super) fn authorize_connection(peer: &ConnectionPeer, path: &str) -> Result<Caller, RpcError> {
+    match peer {
+        ConnectionPeer::Authenticated { caller, .. } => {
+            check_role(caller, path, policy::access(path))
+                .inspect_err(|error| audit::denial(caller, &method_name(path), error))?;
+            Ok(caller.clone())
+        }
+        ConnectionPeer::Unauthenticated {
+            address, reason, ..
+        } => {
+            let address = address.map(|address| address.ip());
+            audit::anonymous_denial(address, &method_name(path), reason);
+            Err(reason.clone())
+        }
+    }
+}
+
 fn check_role(caller: &Caller, path: &str, access: Option<Access>) -> Result<(), RpcError> {
     let credential = caller.credential();
     match access {

@@ -1,4 +1,4 @@
-//! An established connection, as seen by HTTP/2.
+//! An established connection, as seen by HTTP/2 or by a framed connection.
 
 use std::{
     io,
@@ -20,7 +20,10 @@ use super::{
     authorization::{ConnectionInfo, ConnectionPeer},
 };
 use crate::{
-    security::{ConnectionCutoff, tls::SecuredStream},
+    security::{
+        ConnectionCutoff,
+        tls::{Protocol, SecuredStream},
+    },
     stall_timeout::TrafficCounter,
 };
 
@@ -51,7 +54,7 @@ pub struct Connection {
 /// which saves a system call on both sides and a wake-up of the server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextWrite {
-    /// An accepted connection: a response is complete when its headers are flushed.
+    /// An accepted or a framed connection, whose messages are complete when they are flushed.
     NeverYields,
     Yields,
     HasYielded,
@@ -66,7 +69,7 @@ pub(super) struct Probation {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProbationKind {
-    /// Ends when the HTTP/2 preface has arrived.
+    /// Ends when the HTTP/2 preface, or as many bytes of a frame, have arrived.
     UntilPreface,
     /// Never ends.
     Unauthenticated,
@@ -140,6 +143,7 @@ impl Connection {
     /// Wraps an outgoing connection.
     pub(super) fn connected(
         stream: SecuredStream,
+        protocol: Protocol,
         cutoff: Arc<ConnectionCutoff>,
         traffic: TrafficCounter,
     ) -> Self {
@@ -149,8 +153,15 @@ impl Connection {
             traffic,
             accepted: None,
             probation: None,
-            next_write: NextWrite::Yields,
+            next_write: match protocol {
+                Protocol::Grpc => NextWrite::Yields,
+                Protocol::Framed => NextWrite::NeverYields,
+            },
         }
+    }
+
+    pub(super) fn traffic(&self) -> &TrafficCounter {
+        &self.traffic
     }
 
     /// Fails if the connection must close, and otherwise arranges a wake-up for that time. Every
@@ -264,8 +275,12 @@ mod tests {
         let (ours, mut theirs) = tokio::io::duplex(sent + 1);
         theirs.write_all(&vec![0; sent]).await.expect("buffered");
         let stream = SecuredStream::Cleartext(Box::new(ours));
-        let mut connection =
-            Connection::connected(stream, Arc::default(), TrafficCounter::default());
+        let mut connection = Connection::connected(
+            stream,
+            Protocol::Grpc,
+            Arc::default(),
+            TrafficCounter::default(),
+        );
         connection.probation = Some(Probation::new(kind, SHORT));
         (connection, theirs)
     }

@@ -86,7 +86,7 @@ pub struct FileEngine {
 #[derive(Debug)]
 struct ChunkFile {
     file: File,
-    info: ChunkInfo,
+    info: Arc<ChunkInfo>,
 }
 
 impl FileEngine {
@@ -254,6 +254,12 @@ impl FileEngine {
         }
     }
 
+    /// Opens a chunk file read-only for another process. Bypasses the open-chunk cache, because the
+    /// receiver can change the flags of the open file description.
+    pub(super) fn export_file(&self, id: ChunkId) -> Result<(File, ChunkInfo), EngineError> {
+        open_file(&self.shared.shards.file(id), id)
+    }
+
     /// Returns whether a file exists for this chunk, intact or not.
     ///
     /// # Errors
@@ -334,13 +340,34 @@ impl FileEngine {
         })
     }
 
+    /// Fills `buffer` from `offset` of the chunk's file, if the file is open and that range is in the
+    /// page cache. Never blocks. The caller must check the range against the returned length.
+    pub(super) fn read_cached(
+        &self,
+        id: ChunkId,
+        buffer: &mut [u8],
+        offset: u32,
+    ) -> Option<Arc<ChunkInfo>> {
+        let chunk = self.shared.open_chunks.lock().get(&id)?.clone();
+        let is_read = dfs_daemon::page_cache::read_exact_at(&chunk.file, buffer, offset.into());
+        let info = is_read.then(|| chunk.info.clone());
+        // The chunk may have been deleted meanwhile, and closing its file then frees its blocks.
+        if let Some(last) = Arc::into_inner(chunk) {
+            drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(last)));
+        }
+        info
+    }
+
     fn open_chunk(&self, id: ChunkId) -> Result<Arc<ChunkFile>, EngineError> {
         if let Some(chunk) = self.shared.open_chunks.lock().get(&id) {
             return Ok(chunk.clone());
         }
         let _stripe = self.shared.lock_stripe(id);
         let (file, info) = open_file(&self.shared.shards.file(id), id)?;
-        let chunk = Arc::new(ChunkFile { file, info });
+        let chunk = Arc::new(ChunkFile {
+            file,
+            info: info.into(),
+        });
         self.shared.open_chunks.lock().put(id, chunk.clone());
         Ok(chunk)
     }
@@ -517,7 +544,10 @@ pub(super) fn open_file(path: &Path, id: ChunkId) -> Result<(File, ChunkInfo), E
 fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
     evict_page_cache(path);
     let (file, info) = open_file(path, id)?;
-    let chunk = ChunkFile { file, info };
+    let chunk = ChunkFile {
+        file,
+        info: info.into(),
+    };
     let info = &chunk.info;
     let mut buffer = vec![
         0;
@@ -540,7 +570,7 @@ fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
     }
     // Data read only for verification must not evict data that clients need.
     drop_pages(&chunk.file);
-    Ok(chunk.info)
+    Ok(Arc::unwrap_or_clone(chunk.info))
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -85,6 +85,21 @@ impl VolumeEngine {
         })
     }
 
+    /// Opens the file of a chunk read-only for another process, and verifies its footer. Returns
+    /// `None` if the chunk is in a segment.
+    ///
+    /// # Errors
+    /// See [`ChunkEngine::open`].
+    pub fn export_file(
+        &self,
+        id: ChunkId,
+    ) -> Result<Option<(std::fs::File, ChunkInfo)>, EngineError> {
+        match self.segments.open_chunk(id) {
+            Some(packed) => packed.map(|_| None),
+            None => self.files.export_file(id).map(Some),
+        }
+    }
+
     /// Stores `chunks` in a segment with one group commit, and returns an outcome for each. A
     /// corrupt record of one of the chunks is quarantined and replaced.
     ///
@@ -265,6 +280,17 @@ impl VolumeEngine {
             Some(address) => self.segments.restore(replica, address),
             None => self.files.restore(replica),
         }
+    }
+
+    /// Reads from a chunk file that is open, if that needs no disk I/O. Never blocks. The caller
+    /// must check the range against the returned length.
+    pub fn read_cached(
+        &self,
+        id: ChunkId,
+        buffer: &mut [u8],
+        offset: u32,
+    ) -> Option<Arc<ChunkInfo>> {
+        self.files.read_cached(id, buffer, offset)
     }
 
     /// Returns whether the volume has a replica of this chunk, intact or not.

@@ -32,14 +32,19 @@ pub(crate) enum Requester {
     User(Caller),
 }
 
+impl From<Caller> for Requester {
+    fn from(caller: Caller) -> Self {
+        match caller.credential().role {
+            Role::Storage => Self::StorageNode,
+            Role::Meta | Role::Client | Role::Admin => Self::User(caller),
+        }
+    }
+}
+
 impl Requester {
     /// Returns the sender of the request that has these extensions.
     pub(super) fn of(extensions: &http::Extensions) -> Result<Self, RpcError> {
-        let caller = Caller::of(extensions)?;
-        Ok(match caller.credential().role {
-            Role::Storage => Self::StorageNode,
-            Role::Meta | Role::Client | Role::Admin => Self::User(caller),
-        })
+        Caller::of(extensions).map(Self::from)
     }
 
     /// Counts a new request against the limit of the sender's credential.

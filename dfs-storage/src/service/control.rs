@@ -1,4 +1,4 @@
-//! The unary RPCs: delete, verify, stat and status.
+//! The unary RPCs: open, delete, verify, stat and status.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -12,7 +12,7 @@ use dfs_proto::{
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{access::Requester, validate};
+use super::{access::Requester, short_circuit::DescriptorServer, validate};
 use crate::{
     engine::{Corruption, EngineError},
     node::StorageNode,
@@ -25,11 +25,13 @@ const STAT_MAX: usize = 4096;
 #[derive(Debug)]
 pub(super) struct ControlService {
     node: Arc<StorageNode>,
+    /// `None` if short-circuit reads are disabled.
+    descriptors: Option<Arc<DescriptorServer>>,
 }
 
 impl ControlService {
-    pub(super) fn new(node: Arc<StorageNode>) -> Self {
-        Self { node }
+    pub(super) fn new(node: Arc<StorageNode>, descriptors: Option<Arc<DescriptorServer>>) -> Self {
+        Self { node, descriptors }
     }
 
     async fn delete(
@@ -174,6 +176,20 @@ impl StorageService for ControlService {
         _: Request<v1::GetChunkRequest>,
     ) -> Result<Response<Self::GetChunkStream>, Status> {
         Err(intercepted())
+    }
+
+    async fn open_chunk(
+        &self,
+        request: Request<v1::OpenChunkRequest>,
+    ) -> Result<Response<v1::OpenChunkResponse>, Status> {
+        let requester = Requester::of(request.extensions())?;
+        let Some(descriptors) = &self.descriptors else {
+            let message = "cannot pass a descriptor: short-circuit reads are disabled on this node";
+            return Err(RpcError::new(ErrorCode::NotSupported, message).into());
+        };
+        let request = request.into_inner();
+        let opened = descriptors.open_chunk(&self.node, &requester, request);
+        to_response(opened.await)
     }
 
     async fn delete_chunk(

@@ -38,9 +38,9 @@ const SMALL_BYTES: u32 = 128 << 10;
 const FRAMES: usize = 8;
 /// The stall timeout for readers, as a multiple of that for writers. A reader may be waiting for
 /// its own consumer.
-const READER_STALL_FACTOR: u32 = 6;
+pub(super) const READER_STALL_FACTOR: u32 = 6;
 /// Size of the buffer that each stream has outside the memory budget; a multiple of the block size.
-const RESERVED_BYTES: u32 = 64 << 10;
+pub(super) const RESERVED_BYTES: u32 = 64 << 10;
 /// How long a stream with no message in flight waits for shared memory before it uses its reserved
 /// buffer.
 const MEMORY_WAIT: Duration = Duration::from_millis(20);
@@ -117,7 +117,7 @@ pub(crate) async fn handle(
     Ok(body)
 }
 
-fn handle_read_error(node: &StorageNode, id: ChunkId, error: EngineError) -> RpcError {
+pub(super) fn handle_read_error(node: &StorageNode, id: ChunkId, error: EngineError) -> RpcError {
     let error = node.to_rpc_error(error);
     node.on_read_error(id, &error);
     error
@@ -125,9 +125,9 @@ fn handle_read_error(node: &StorageNode, id: ChunkId, error: EngineError) -> Rpc
 
 /// A block-aligned range of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct BlockRange {
-    offset: u32,
-    length: u32,
+pub(super) struct BlockRange {
+    pub(super) offset: u32,
+    pub(super) length: u32,
 }
 
 impl BlockRange {
@@ -156,7 +156,20 @@ impl BlockRange {
         })
     }
 
-    fn header(self, info: &ChunkInfo) -> GetChunkHeader {
+    /// Checks that the range lies within the chunk and needs no extension.
+    pub(super) fn check_aligned(self, info: &ChunkInfo) -> Result<(), EngineError> {
+        let aligned = Self::aligned(info, self.offset, self.length)?;
+        if aligned != self {
+            return Err(EngineError::Length {
+                id: info.id,
+                expected: self.length.into(),
+                found: aligned.length.into(),
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn header(self, info: &ChunkInfo) -> GetChunkHeader {
         let first = self.offset as usize / BLOCK_BYTES;
         let blocks = (self.length as usize).div_ceil(BLOCK_BYTES);
         GetChunkHeader {
@@ -208,7 +221,7 @@ fn open_and_read_small(
     ))
 }
 
-fn read(
+pub(super) fn read(
     chunk: &dyn StoredChunk,
     offset: u32,
     buffer: &mut [u8],

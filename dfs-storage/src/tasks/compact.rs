@@ -356,7 +356,7 @@ impl CompactionTask {
 
     async fn upload(&self, node: &Arc<StorageNode>, data: Bytes) -> Result<ChunkRef, RpcError> {
         let member = node.member()?;
-        let id = ChunkId::derive(self.file_id, 0, 0);
+        let id = ChunkId::of_compaction(self.file_id);
         let length = self.length as u32;
         let content = data.clone();
         let (sha256, block_crc32c) = node

@@ -79,6 +79,17 @@ impl VolumeSet {
         })
     }
 
+    /// See [`VolumeEngine::read_cached`].
+    pub fn read_cached(
+        &self,
+        id: ChunkId,
+        buffer: &mut [u8],
+        offset: u32,
+    ) -> Option<Arc<ChunkInfo>> {
+        self.iter()
+            .find_map(|volume| volume.read_cached(id, buffer, offset))
+    }
+
     /// Returns the first `Some` result of any online volume. Fails only if no volume returns `Some`
     /// and at least one volume failed.
     fn find_map<'a, T>(
@@ -100,6 +111,16 @@ impl VolumeSet {
             None if any_online => Ok(None),
             None => Err(EngineError::AllVolumesOffline),
         }
+    }
+
+    /// Calls [`VolumeEngine::export_file`] on the volume that stores the chunk.
+    pub(crate) fn export_file(
+        &self,
+        id: ChunkId,
+    ) -> Result<Option<(std::fs::File, ChunkInfo)>, EngineError> {
+        self.find_chunk(id, |volume| {
+            volume.with_engine(|engine| engine.export_file(id))
+        })
     }
 
     /// Like `find_map`, for operations that report a missing chunk as an error.

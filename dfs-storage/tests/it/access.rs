@@ -19,7 +19,10 @@ use crate::harness::{
 const DENIED: ErrorCode = ErrorCode::PermissionDenied;
 
 /// Returns capabilities that do not allow `grant` to `holder`, each with the expected error.
-fn unusable(holder: &Credentials, grant: Grant<'_>) -> [(&'static str, Bytes, ErrorCode); 6] {
+pub(crate) fn unusable(
+    holder: &Credentials,
+    grant: Grant<'_>,
+) -> [(&'static str, Bytes, ErrorCode); 6] {
     let mut forged = capability_of(holder, grant, i64::MAX).to_vec();
     forged[23] ^= 1;
     let foreign = capability_of(&issue(Role::Client), grant, i64::MAX);

@@ -89,7 +89,7 @@ impl Cluster {
             Outcome::Chunk(chunk) => ChunkRef::try_from(chunk).expect("valid"),
             Outcome::Error(error) => panic!("{error:?}"),
         };
-        assert_eq!(chunk.id, ChunkId::derive(FILE, 0, 0));
+        assert_eq!(chunk.id, ChunkId::of_compaction(FILE));
         assert_eq!(chunk.length as usize, expected.len());
         assert_eq!(chunk.sha256, sha256(expected));
         assert_eq!(chunk.replicas.len(), 2);

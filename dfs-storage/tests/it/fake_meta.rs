@@ -203,6 +203,7 @@ unused! {
     reserve_name(ReserveNameRequest) -> ReserveNameResponse;
     abandon(AbandonRequest) -> AbandonResponse;
     get_layout(GetLayoutRequest) -> GetLayoutResponse;
+    get_layouts(GetLayoutsRequest) -> GetLayoutsResponse;
     allocate_chunks(AllocateChunksRequest) -> AllocateChunksResponse;
     report_corruption(ReportCorruptionRequest) -> ReportCorruptionResponse;
     list_files(ListFilesRequest) -> ListFilesResponse;

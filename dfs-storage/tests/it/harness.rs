@@ -65,6 +65,10 @@ static ISSUER: LazyLock<CertificateIssuer> =
 /// The default caller. An administrator may call every RPC of a client, with the same capabilities.
 pub(crate) static ADMIN: LazyLock<Credentials> = LazyLock::new(|| issue(Role::Admin));
 
+pub(crate) fn authority() -> dfs_rpc::security::Fingerprint {
+    ISSUER.fingerprints()[0]
+}
+
 pub(crate) fn issue(role: Role) -> Credentials {
     let issued = ISSUER.issue(&role.to_string(), role, AccessScope::default(), Vec::new());
     issued.expect("issued")

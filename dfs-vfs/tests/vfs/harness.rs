@@ -75,6 +75,8 @@ impl KernelCache for RecordingKernel {
 pub(crate) async fn connect(cluster: &LocalCluster, deadline: Duration) -> Client {
     let mut options = Options::new(cluster.meta_addresses(), cluster.client());
     options.deadline = deadline;
+    // Tests stop storage nodes and count their requests.
+    options.short_circuit = false;
     Box::pin(Client::connect(options)).await.unwrap()
 }
 

@@ -6,4 +6,5 @@ mod harness;
 mod names;
 mod page_cache;
 mod rules;
+mod scans;
 mod takeover;

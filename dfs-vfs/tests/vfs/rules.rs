@@ -563,7 +563,6 @@ async fn f7_file_of_a_killed_writer_goes_to_the_trash() {
     assert_eq!(a.list(ROOT).await, ["inherited", "ordinary"]);
     let client = crate::harness::connect(&cluster, Duration::from_secs(30)).await;
     client
-        .admin()
         .restore_from_trash(partial.ino, ROOT, b"restored")
         .await
         .unwrap();

@@ -12,7 +12,6 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_client::Client;
 use dfs_common::units::HumanDuration;
 use dfs_proto::v1;
 use dfs_rpc::security::{AuthorityInfo, generate_authority, import_authority};
@@ -22,6 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::credential::CredentialInfo;
 use crate::{
+    connection::Connection,
     context::Context,
     error::CliError,
     format::{Align, Table, escape, format_utc, hex, pluralize},
@@ -147,7 +147,7 @@ struct TrustedAuthority {
 
 impl TrustedAuthority {
     /// Returns the authorities, oldest first.
-    async fn fetch_all(dfs: &Client) -> Result<Vec<Self>, CliError> {
+    async fn fetch_all(dfs: &Connection) -> Result<Vec<Self>, CliError> {
         let authorities = dfs.admin().list_authorities().await?;
         authorities
             .iter()
@@ -241,7 +241,10 @@ fn rotate(context: &Context, args: &RotateArgs) -> Result<(), CliError> {
     report(context.out, &status)
 }
 
-async fn finish_rotation(dfs: &Client, policy: PendingPolicy) -> Result<RotationStatus, CliError> {
+async fn finish_rotation(
+    dfs: &Connection,
+    policy: PendingPolicy,
+) -> Result<RotationStatus, CliError> {
     let mut authorities = TrustedAuthority::fetch_all(dfs).await?;
     let newest = authorities.pop().ok_or(dfs_client::Error::MissingField {
         field: "authorities",
@@ -257,7 +260,9 @@ async fn finish_rotation(dfs: &Client, policy: PendingPolicy) -> Result<Rotation
     let started = Instant::now();
     loop {
         // Repeated, because the leader learns from the next refresh that a renewal has arrived.
-        dfs.refresh_credentials(dfs.options().deadline).await?;
+        dfs.client()
+            .refresh_credentials(dfs.options().deadline)
+            .await?;
         status.pending = CredentialInfo::fetch_all(dfs).await?;
         status.pending.retain(CredentialInfo::needs_old_authority);
         match policy {
@@ -268,7 +273,9 @@ async fn finish_rotation(dfs: &Client, policy: PendingPolicy) -> Result<Rotation
         }
     }
     // With --force, the loop may have ended before the caller confirmed its renewal.
-    dfs.refresh_credentials(dfs.options().deadline).await?;
+    dfs.client()
+        .refresh_credentials(dfs.options().deadline)
+        .await?;
     // An administrator whose renewal is not saved would be locked out.
     dfs.options().credentials.write_back().map_err(|error| {
         CliError::local(format!("cannot retire the old authority: {error}"))

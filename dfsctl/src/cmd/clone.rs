@@ -5,15 +5,17 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
 use clap::Args;
-use dfs_client::transfer::{CloneStats, clone_tree};
+use dfs_client::transfer::CloneStats;
 use dfs_common::{ErrorCode, FileKind};
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
+use super::fs::check_parent;
 use crate::{
+    connection::stat_path,
     context::{Context, PathContext},
     error::CliError,
     format::{bytes, escape, pluralize},
-    path::{cluster_path, join_path, parent_and_name},
+    path::{cluster_path, join_path, parent_and_name, to_path},
 };
 
 /// `dfsctl clone`.
@@ -39,36 +41,29 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
         false => ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden()),
     };
     let cloned = context.with_client(async |dfs| {
-        let attr = dfs
-            .resolve(&source)
-            .await
-            .context("cannot clone", &source)?;
+        let attr = stat_path(dfs, &source, "cannot clone").await?;
         if attr.kind == FileKind::Directory && !args.recursive {
             let message = format!("cannot clone /{}: it is a directory", escape(&source));
             return Err(CliError::from_code(ErrorCode::IsDirectory, message)
                 .hint("use `-r` to clone a directory"));
         }
-        let (parent, name, to) = match dfs.resolve(&to).await {
-            Ok(directory) if directory.kind == FileKind::Directory => {
+        let (parent, to) = match dfs.symlink_metadata(to_path(&to)).await {
+            Ok(directory) if directory.is_dir() => {
                 let (_, name) = parent_and_name(&args.source)?;
-                let to = join_path(&to, &name);
-                (directory, name, to)
+                (to.clone(), join_path(&to, &name))
             }
             Ok(_) => return Err(already_exists_error(&to)),
             Err(error) if error.code() != ErrorCode::NotFound || has_trailing_slash => {
                 return Err(error).context("cannot clone into", &to);
             }
-            Err(_) => {
-                let (parent, name) = parent_and_name(&args.destination)?;
-                (
-                    dfs.resolve(&parent).await.context("cannot find", &parent)?,
-                    name,
-                    to.clone(),
-                )
-            }
+            Err(_) => (parent_and_name(&args.destination)?.0, to.clone()),
         };
         let progress = |stats: CloneStats| bar.set_message(summary(stats));
-        match clone_tree(dfs, &attr, parent.ino, &name, progress).await {
+        let cloned = dfs
+            .clone_tree(to_path(&source), to_path(&to), progress)
+            .await;
+        check_parent(dfs, &parent, &cloned).await?;
+        match cloned {
             Err(error) if error.code() == ErrorCode::AlreadyExists => {
                 Err(already_exists_error(&to))
             }

@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use dfs_client::Client;
 use dfs_proto::v1::{ClusterStatusResponse, MetaStatusResponse};
 use futures::future::join_all;
 use serde_json::json;
@@ -15,6 +14,7 @@ use tokio::time::timeout;
 
 use super::meta::{MetaProbe, probe_all};
 use crate::{
+    connection::Connection,
     context::Context,
     error::CliError,
     exit::ExitStatus,
@@ -66,7 +66,10 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
 
 /// Combines the leader's response with the responses of the reachable metadata nodes. The disk and
 /// clock of a node that does not respond remain unknown.
-pub(super) async fn complete_status(dfs: &Client, wire: ClusterStatusResponse) -> ClusterStatus {
+pub(super) async fn complete_status(
+    dfs: &Connection,
+    wire: ClusterStatusResponse,
+) -> ClusterStatus {
     let requests = wire
         .members
         .iter()
@@ -82,7 +85,7 @@ pub(super) async fn complete_status(dfs: &Client, wire: ClusterStatusResponse) -
 }
 
 /// The leader's status, or an error after [`LEADER_TIMEOUT`].
-async fn query_leader(dfs: &Client) -> Result<ClusterStatusResponse, CliError> {
+async fn query_leader(dfs: &Connection) -> Result<ClusterStatusResponse, CliError> {
     match timeout(LEADER_TIMEOUT, dfs.admin().cluster_status()).await {
         Ok(response) => Ok(response?),
         Err(_) => Err(CliError::unreachable(format!(
@@ -93,7 +96,7 @@ async fn query_leader(dfs: &Client) -> Result<ClusterStatusResponse, CliError> {
 }
 
 /// Queries each metadata node directly. Used when there is no leader.
-async fn status_without_leader(dfs: &Client, addresses: &[String]) -> ClusterStatus {
+async fn status_without_leader(dfs: &Connection, addresses: &[String]) -> ClusterStatus {
     let probes = probe_all(dfs, addresses).await;
     let responses: Vec<_> = probes
         .iter()

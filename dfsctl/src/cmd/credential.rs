@@ -10,7 +10,6 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use dfs_client::Client;
 use dfs_common::credential::{AccessScope, Credential, IdentityMapping, Role, SubtreePath};
 use dfs_proto::v1;
 use dfs_rpc::security::{CertificateIssuer, Credentials};
@@ -19,6 +18,7 @@ use serde_json::json;
 
 use super::setup::{check_replaceable, default_name};
 use crate::{
+    connection::Connection,
     context::Context,
     error::CliError,
     format::{Align, Table, escape, format_age, format_utc},
@@ -235,7 +235,7 @@ pub(super) struct CredentialInfo {
 
 impl CredentialInfo {
     /// Returns all credentials, sorted by role and name.
-    pub(super) async fn fetch_all(dfs: &Client) -> Result<Vec<Self>, CliError> {
+    pub(super) async fn fetch_all(dfs: &Connection) -> Result<Vec<Self>, CliError> {
         let response = dfs.admin().list_credentials().await?;
         let now_ns = response.now_ns;
         let statuses = response.credentials.into_iter();

@@ -7,7 +7,6 @@
 use std::{str::FromStr, time::Duration};
 
 use clap::Args;
-use dfs_client::Client;
 use dfs_common::units::HumanDuration;
 use dfs_proto::v1::{Event, ListEventsRequest, Severity, event_field::Value as FieldValue};
 use serde::Serialize;
@@ -15,6 +14,7 @@ use serde_json::{Map, Value, json};
 
 use super::trash::before_now;
 use crate::{
+    connection::Connection,
     context::Context,
     error::CliError,
     exit::ExitStatus,
@@ -123,7 +123,7 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
 
 async fn follow(
     context: &Context,
-    dfs: &Client,
+    dfs: &Connection,
     mut request: ListEventsRequest,
 ) -> Result<(), CliError> {
     // The long poll must end before the RPC times out.

@@ -14,11 +14,8 @@
 use std::{collections::BTreeMap, ffi::OsString, time::Duration};
 
 use clap::Args;
-use dfs_client::{
-    Client,
-    fsck::{ChunkFinding, ChunkHealth, Fsck, FsckTarget, LayoutPager},
-};
 use dfs_common::{Attr, ChunkId, ChunkRef, FileKind, Layout, NodeId};
+use dfs_control::fsck::{ChunkFinding, ChunkHealth, Fsck, FsckTarget, LayoutPager};
 use dfs_proto::v1::{self, FileUser, TrashEntry};
 use serde::Serialize;
 
@@ -27,6 +24,7 @@ use super::{
     repair, trash,
 };
 use crate::{
+    connection::{Connection, stat_path},
     context::{Context, PathContext},
     error::CliError,
     format::format_duration_ms,
@@ -136,8 +134,8 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
     }
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
-        let attr = dfs.resolve(&path).await.context("cannot explain", &path)?;
-        let fsck = Fsck::new(dfs, args.verify).await?;
+        let attr = stat_path(dfs, &path, "cannot explain").await?;
+        let fsck = Fsck::new(dfs.client(), args.verify).await?;
         let diagnosis = FileDiagnosis::gather(dfs, path.clone(), attr, &fsck, args).await?;
         if context.out.json {
             context.out.print_json(&diagnosis.json(&fsck))?;
@@ -188,7 +186,7 @@ fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
 
 impl FileDiagnosis {
     async fn gather(
-        dfs: &Client,
+        dfs: &Connection,
         path: Vec<u8>,
         attr: Attr,
         fsck: &Fsck,
@@ -232,14 +230,14 @@ impl FileDiagnosis {
     /// Checks the replicas of all chunks and the nodes that store them.
     async fn check_chunks(
         &mut self,
-        dfs: &Client,
+        dfs: &Connection,
         fsck: &Fsck,
         status: &ClusterStatus,
     ) -> Result<(), CliError> {
         let mut replica_counts: BTreeMap<NodeId, u64> = BTreeMap::new();
         // For each node, chunks from which to read a block.
         let mut samples: Vec<ChunkRef> = Vec::new();
-        let mut pager = LayoutPager::new(dfs, self.attr.ino);
+        let mut pager = LayoutPager::new(dfs.client(), self.attr.ino);
         while let Some(page) = pager.next().await.context("cannot explain", &self.path)? {
             self.extents += page.layout.extents.len() as u64;
             for chunk in &page.layout.chunks {

@@ -7,27 +7,25 @@
 //! `unknown` or `lost`; the lists contain node names. `offset` is the first byte of the file that
 //! the chunk stores.
 
-use std::{ffi::OsString, time::Duration};
+use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use clap::Args;
-use dfs_client::{
-    Client,
-    fsck::{ChunkFinding, ChunkHealth, Fsck, FsckEvent, FsckStats, FsckTarget},
-};
 use dfs_common::{FileKind, NodeId, node::NodeState};
+use dfs_control::fsck::{ChunkFinding, ChunkHealth, Fsck, FsckEvent, FsckStats, FsckTarget};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
 use crate::{
-    context::{Context, PathContext},
+    connection::{Connection, stat_path},
+    context::Context,
     error::CliError,
     format::{bytes, escape, pluralize, pluralize_with_verb},
     json::NameField,
-    path::cluster_path,
+    path::{cluster_path, to_path},
 };
 
-/// Files per batch. Their layouts are requested together.
-const PAGE: u32 = 256;
+/// Files that are checked together.
+const BATCH_FILES: usize = 256;
 /// Maximum number of findings in the report. Further ones are only counted.
 const FINDINGS_MAX: usize = 10_000;
 
@@ -166,7 +164,7 @@ pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
         let bar = FsckProgress::new(context, dfs, path.is_empty()).await;
-        let fsck = Fsck::new(dfs, args.verify).await?;
+        let fsck = Fsck::new(dfs.client(), args.verify).await?;
         let mut total = FsckTotals::default();
         let result = walk(dfs, &path, &fsck, &mut total, &bar).await;
         bar.0.finish_and_clear();
@@ -183,13 +181,13 @@ pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
 }
 
 async fn walk(
-    dfs: &Client,
+    dfs: &Connection,
     path: &[u8],
     fsck: &Fsck,
     total: &mut FsckTotals,
     bar: &FsckProgress,
 ) -> Result<(), CliError> {
-    let attr = dfs.resolve(path).await.context("cannot check", path)?;
+    let attr = stat_path(dfs, path, "cannot check").await?;
     if attr.kind != FileKind::Directory {
         let target = FsckTarget {
             path: path.to_vec(),
@@ -202,31 +200,22 @@ async fn walk(
         };
         return check_batch(&targets, fsck, total, bar).await;
     }
-    let prefix = if path.is_empty() {
-        vec![]
-    } else {
-        [path, b"/"].concat()
-    };
-    let mut after = vec![];
-    loop {
-        let page = dfs.list_files(&prefix, &after, PAGE).await?;
-
+    let mut files = dfs.list_files(to_path(path).join("")).await?;
+    let mut targets = Vec::new();
+    while let Some(file) = files.next_entry().await? {
         // Links and special files have no chunks.
-        let targets: Vec<FsckTarget> = page
-            .files
-            .iter()
-            .filter(|file| file.attr.kind == FileKind::File)
-            .map(|file| FsckTarget {
-                path: file.path.strip_prefix(b"/").unwrap_or(&file.path).to_vec(),
-                ino: file.attr.ino,
-            })
-            .collect();
-        check_batch(&targets, fsck, total, bar).await?;
-        match page.files.last() {
-            Some(last) if !page.end => after.clone_from(&last.path),
-            _ => return Ok(()),
+        if file.metadata().is_file() {
+            let path = file.path().as_os_str().as_bytes();
+            targets.push(FsckTarget {
+                path: path.strip_prefix(b"/").unwrap_or(path).to_vec(),
+                ino: file.metadata().attr().ino,
+            });
+        }
+        if targets.len() == BATCH_FILES {
+            check_batch(&std::mem::take(&mut targets), fsck, total, bar).await?;
         }
     }
+    check_batch(&targets, fsck, total, bar).await
 }
 
 async fn check_batch(
@@ -247,7 +236,7 @@ async fn check_batch(
 struct FsckProgress(ProgressBar);
 
 impl FsckProgress {
-    async fn new(context: &Context, dfs: &Client, is_whole_cluster: bool) -> Self {
+    async fn new(context: &Context, dfs: &Connection, is_whole_cluster: bool) -> Self {
         if !context.out.shows_progress() {
             return Self(ProgressBar::hidden());
         }

@@ -23,7 +23,6 @@ mod releases;
 use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Subcommand};
-use dfs_client::Client;
 use dfs_common::units::format_utc;
 use dfs_proto::v1::MetaStatusResponse;
 use futures::future::join_all;
@@ -31,6 +30,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::{
+    connection::Connection,
     context::Context,
     error::CliError,
     format::{Align, Table, bytes, escape, hex, pluralize},
@@ -251,7 +251,7 @@ fn status(context: &Context) -> Result<(), CliError> {
 }
 
 /// Queries all nodes concurrently, so that unreachable ones cost only one timeout in total.
-pub(super) async fn probe_all(dfs: &Client, addresses: &[String]) -> Vec<MetaProbe> {
+pub(super) async fn probe_all(dfs: &Connection, addresses: &[String]) -> Vec<MetaProbe> {
     join_all(addresses.iter().map(async |address| MetaProbe {
         address: address.clone(),
         result: dfs.admin().meta_status(address).await,

@@ -16,11 +16,11 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_client::mount_control::{
+use dfs_common::units::HumanDuration;
+use dfs_control::mount_control::{
     self, ABORT_REQUEST, AbortResponse, CacheMode, MountEntry, MountStatus, STATUS_REQUEST,
     UPGRADE_REQUEST, UpgradeResponse,
 };
-use dfs_common::units::HumanDuration;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 use tokio::{
@@ -427,6 +427,9 @@ fn lines(mount: &MountEntry, state: &MountState) -> Vec<String> {
     } else {
         lines.push("  cluster    reachable".to_owned());
     }
+    if let Some(node) = &report.metadata_node {
+        lines.push(format!("  metadata   follower reads from {node}"));
+    }
     lines.push(format!(
         "  memory     {} of {} in use, peak {}",
         bytes(report.memory_used_bytes),
@@ -434,6 +437,7 @@ fn lines(mount: &MountEntry, state: &MountState) -> Vec<String> {
         bytes(report.memory_peak_bytes)
     ));
     lines.push(format!("  cache      {}", describe_cache(report.cache)));
+    lines.extend(describe_reads(report));
     lines.push(format!(
         "  total      {}, {} rejected, {} failed",
         pluralize(report.requests, "operation"),
@@ -471,6 +475,40 @@ fn lines(mount: &MountEntry, state: &MountState) -> Vec<String> {
     lines
 }
 
+fn describe_reads(report: &MountStatus) -> Vec<String> {
+    let reads = &report.reads;
+    let mut lines = vec![format!(
+        "  reads      {} from storage nodes in {}, {} short-circuit; memory cache: {}",
+        bytes(reads.storage_bytes),
+        pluralize(reads.storage_requests, "request"),
+        bytes(reads.short_circuit_bytes),
+        describe_hit_rate(reads.memory_cache_hit_bytes, reads.memory_cache_miss_bytes)
+    )];
+    if let Some(cache) = &report.disk_cache {
+        lines.push(format!(
+            "  disk cache {} of {} in {}, {}, {}",
+            bytes(cache.used_bytes),
+            bytes(cache.size_bytes),
+            cache.dir,
+            describe_hit_rate(reads.disk_cache_hit_bytes, reads.disk_cache_miss_bytes),
+            pluralize(cache.errors, "error")
+        ));
+        if let Some(problem) = &cache.problem {
+            lines.push(format!("             {problem}"));
+        }
+    }
+    lines
+}
+
+/// Rounds down, so that 100% means that nothing was missed.
+fn describe_hit_rate(hit_bytes: u64, miss_bytes: u64) -> String {
+    let total = u128::from(hit_bytes) + u128::from(miss_bytes);
+    match (u128::from(hit_bytes) * 100).checked_div(total) {
+        Some(percent) => format!("{percent}% hits"),
+        None => "no lookups".to_owned(),
+    }
+}
+
 fn describe_supervisor(report: &MountStatus) -> String {
     match (report.is_supervised, report.predecessors) {
         (false, _) => "none; the mount fails if its process dies".to_owned(),
@@ -484,6 +522,7 @@ fn describe_cache(cache: CacheMode) -> String {
         CacheMode::Leased => {
             "names and attributes are cached until the cluster invalidates them".to_owned()
         }
+        CacheMode::Idle => "idle; caching resumes with the next operation".to_owned(),
         CacheMode::Brief => "names and attributes are cached for a fixed timeout".to_owned(),
         CacheMode::Lost { since_ms } => {
             let since = HumanDuration(Duration::from_millis(since_ms));

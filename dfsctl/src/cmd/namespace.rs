@@ -9,25 +9,28 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
     io::{self, Write},
+    os::unix::ffi::{OsStrExt as _, OsStringExt as _},
 };
 
 use clap::Args;
-use dfs_client::{Client, DirEntry, fsck::LayoutPager};
 use dfs_common::{Attr, FileKind, Layout, node::NodeState};
+use dfs_control::fsck::LayoutPager;
 use dfs_proto::convert::NodeAddress;
+use futures::TryStreamExt as _;
 use serde::Serialize;
 
 use crate::{
+    connection::{Connection, stat_path},
     context::{Context, PathContext},
     error::CliError,
     format::{Align, Table, bytes, escape, file_time_ns, format_file_time, pluralize},
     json::{ArrayWriter, NameField},
     output::Output,
-    path::cluster_path,
+    path::{cluster_path, from_root, join_path, to_path},
 };
 
-/// Entries per request; the server's maximum.
-const PAGE: u32 = 4096;
+/// Entries that are printed together.
+const PAGE: usize = 4096;
 /// Bytes per read of `cat`.
 const READ_BYTES: usize = 1 << 20;
 
@@ -61,31 +64,45 @@ pub struct CatArgs {
 pub(super) fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
-        let attr = dfs.resolve(&path).await.context("cannot list", &path)?;
+        let attr = stat_path(dfs, &path, "cannot list").await?;
         let mut printer = DirPrinter::new(context.out, args);
         if attr.kind == FileKind::Directory {
-            let with_attrs = args.long || context.out.json;
-            let mut after = vec![];
-            loop {
-                let page = dfs.readdir(attr.ino, &after, PAGE, with_attrs).await;
-                let page = page.context("cannot list", &path)?;
-                printer.print(dfs, &page.entries).await?;
-                match page.entries.last() {
-                    Some(last) if !page.end => after.clone_from(&last.name),
-                    _ => break,
-                }
+            let listing = dfs.read_dir(to_path(&path)).await;
+            let mut pages = listing.context("cannot list", &path)?.try_chunks(PAGE);
+            while let Some(page) = pages
+                .try_next()
+                .await
+                .map_err(|error| error.1)
+                .context("cannot list", &path)?
+            {
+                let entries = page.iter().map(|entry| {
+                    let name = entry.file_name().as_bytes();
+                    ListedEntry {
+                        name: name.to_vec(),
+                        path: join_path(&path, name),
+                        attr: entry.metadata().attr().clone(),
+                    }
+                });
+                printer.print(dfs, &entries.collect::<Vec<_>>()).await?;
             }
         } else {
-            let entry = DirEntry {
-                name: [b"/", path.as_slice()].concat(),
-                ino: attr.ino,
-                kind: attr.kind,
-                attr: Some(attr),
+            let entry = ListedEntry {
+                name: from_root(&path),
+                path: path.clone(),
+                attr,
             };
             printer.print(dfs, &[entry]).await?;
         }
         printer.finish()
     })
+}
+
+/// A line of `ls`.
+struct ListedEntry {
+    /// The name to print.
+    name: Vec<u8>,
+    path: Vec<u8>,
+    attr: Attr,
 }
 
 /// Prints a directory page by page, so that memory use does not depend on its size.
@@ -107,7 +124,7 @@ impl DirPrinter {
         }
     }
 
-    async fn print(&mut self, dfs: &Client, entries: &[DirEntry]) -> Result<(), CliError> {
+    async fn print(&mut self, dfs: &Connection, entries: &[ListedEntry]) -> Result<(), CliError> {
         match self {
             Self::Short(out) => {
                 out.lines(&entries.iter().map(format_short_entry).collect::<Vec<_>>())
@@ -116,10 +133,8 @@ impl DirPrinter {
             Self::Json(array) => {
                 let mut elements = Vec::with_capacity(entries.len());
                 for entry in entries {
-                    let attr = match &entry.attr {
-                        Some(attr) => Some(AttrJson::new(attr, link_target(dfs, attr).await?)),
-                        None => None,
-                    };
+                    let target = link_target(dfs, &entry.path, &entry.attr).await?;
+                    let attr = AttrJson::new(&entry.attr, target);
                     let name = NameField::new("name", &entry.name);
                     elements.push(EntryJson { name, attr });
                 }
@@ -137,7 +152,7 @@ impl DirPrinter {
 }
 
 /// Formats entries like `ls -l`.
-async fn long_lines(dfs: &Client, entries: &[DirEntry]) -> Result<Vec<String>, CliError> {
+async fn long_lines(dfs: &Connection, entries: &[ListedEntry]) -> Result<Vec<String>, CliError> {
     let mut table = Table::bare(&[
         Align::Left,
         Align::Right,
@@ -148,8 +163,8 @@ async fn long_lines(dfs: &Client, entries: &[DirEntry]) -> Result<Vec<String>, C
         Align::Left,
     ]);
     for entry in entries {
-        let Some(attr) = &entry.attr else { continue };
-        let name = match link_target(dfs, attr).await? {
+        let attr = &entry.attr;
+        let name = match link_target(dfs, &entry.path, attr).await? {
             Some(target) => format!("{} -> {}", escape(&entry.name), escape(&target)),
             None => escape(&entry.name),
         };
@@ -166,8 +181,8 @@ async fn long_lines(dfs: &Client, entries: &[DirEntry]) -> Result<Vec<String>, C
     Ok(table.lines())
 }
 
-fn format_short_entry(entry: &DirEntry) -> String {
-    let slash = if entry.kind == FileKind::Directory {
+fn format_short_entry(entry: &ListedEntry) -> String {
+    let slash = if entry.attr.kind == FileKind::Directory {
         "/"
     } else {
         ""
@@ -176,18 +191,28 @@ fn format_short_entry(entry: &DirEntry) -> String {
 }
 
 /// The target of a symbolic link; `None` for other kinds of inode.
-async fn link_target(dfs: &Client, attr: &Attr) -> Result<Option<Vec<u8>>, CliError> {
+async fn link_target(
+    dfs: &Connection,
+    path: &[u8],
+    attr: &Attr,
+) -> Result<Option<Vec<u8>>, CliError> {
     if attr.kind != FileKind::Symlink {
         return Ok(None);
     }
-    Ok(Some(dfs.readlink(attr.ino).await?))
+    let target = dfs.read_link(to_path(path)).await;
+    Ok(Some(
+        target
+            .context("cannot read", path)?
+            .into_os_string()
+            .into_vec(),
+    ))
 }
 
 pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
-        let attr = dfs.resolve(&path).await.context("cannot stat", &path)?;
-        let target = link_target(dfs, &attr).await?;
+        let attr = stat_path(dfs, &path, "cannot stat").await?;
+        let target = link_target(dfs, &path, &attr).await?;
         let layout = match attr.kind {
             FileKind::File => {
                 let summary = LayoutSummary::fetch(dfs, &attr).await;
@@ -255,9 +280,9 @@ struct LayoutSummary {
 }
 
 impl LayoutSummary {
-    async fn fetch(dfs: &Client, attr: &Attr) -> Result<Self, dfs_client::Error> {
+    async fn fetch(dfs: &Connection, attr: &Attr) -> Result<Self, dfs_client::Error> {
         let mut summary = Self::default();
-        let mut pager = LayoutPager::new(dfs, attr.ino);
+        let mut pager = LayoutPager::new(dfs.client(), attr.ino);
         while let Some(page) = pager.next().await? {
             summary.add(&page.layout, &page.nodes);
         }
@@ -305,7 +330,7 @@ impl LayoutSummary {
 pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
-        let attr = dfs.resolve(&path).await.context("cannot read", &path)?;
+        let attr = stat_path(dfs, &path, "cannot read").await?;
         if attr.kind != FileKind::File {
             let code = match attr.kind {
                 FileKind::Directory => dfs_common::ErrorCode::IsDirectory,
@@ -321,30 +346,27 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
             ));
         }
         let file = dfs
-            .open_file(attr.ino)
+            .open(to_path(&path))
             .await
             .context("cannot read", &path)?;
-        let reader = file.reader();
-        let size = file.attr().size;
+        let size = file.metadata().await?.len();
+        let mut buffer = vec![0; READ_BYTES];
         let mut offset = 0;
         while offset < size {
-            let pieces = reader
-                .read_at(offset, READ_BYTES)
+            let length = file
+                .read_at(&mut buffer, offset)
                 .await
                 .context("cannot read", &path)?;
-            let before = offset;
-            for piece in &pieces {
-                offset += piece.len() as u64;
-                // Blocks this thread, which is fine: this process has nothing else to do while the
-                // reader of its output is slow.
-                io::stdout()
-                    .lock()
-                    .write_all(piece)
-                    .map_err(|error| CliError::stdout(&error))?;
-            }
-            if offset == before {
+            if length == 0 {
                 break;
             }
+            offset += length as u64;
+            // Blocks this thread, which is fine: this process has nothing else to do while the
+            // reader of its output is slow.
+            io::stdout()
+                .lock()
+                .write_all(&buffer[..length])
+                .map_err(|error| CliError::stdout(&error))?;
         }
         io::stdout()
             .lock()
@@ -359,7 +381,7 @@ struct EntryJson {
     #[serde(flatten)]
     name: NameField,
     #[serde(flatten)]
-    attr: Option<AttrJson>,
+    attr: AttrJson,
 }
 
 /// The output of `stat --json`.

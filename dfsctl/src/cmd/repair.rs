@@ -15,13 +15,14 @@
 use std::{collections::BTreeMap, ffi::OsString};
 
 use clap::{Args, Subcommand};
-use dfs_client::{Client, fsck::LayoutPager};
 use dfs_common::{ChunkId, ErrorCode, FileKind, units::ByteSize};
+use dfs_control::fsck::LayoutPager;
 use dfs_proto::v1::{self, RepairWait};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::{
+    connection::{Connection, stat_path},
     context::{Context, PathContext},
     error::CliError,
     format::format_duration_ms,
@@ -265,7 +266,7 @@ fn headline(progress: &v1::RepairProgress) -> String {
 pub(super) struct NodeNames(BTreeMap<u32, String>);
 
 impl NodeNames {
-    pub(super) async fn fetch(dfs: &Client) -> Result<Self, CliError> {
+    pub(super) async fn fetch(dfs: &Connection) -> Result<Self, CliError> {
         let nodes = dfs.admin().cluster_status().await?.nodes.into_iter();
         Ok(Self(
             nodes
@@ -358,12 +359,12 @@ fn now(context: &Context, args: &NowArgs) -> Result<(), CliError> {
 }
 
 /// The chunks of a file given by its path, or the chunk given by its id.
-async fn selected_chunks(dfs: &Client, target: &OsString) -> Result<Vec<ChunkId>, CliError> {
+async fn selected_chunks(dfs: &Connection, target: &OsString) -> Result<Vec<ChunkId>, CliError> {
     if let Some(id) = target.to_str().and_then(|text| text.parse().ok()) {
         return Ok(vec![id]);
     }
     let path = cluster_path(target)?;
-    let attr = dfs.resolve(&path).await.context("cannot repair", &path)?;
+    let attr = stat_path(dfs, &path, "cannot repair").await?;
     if attr.kind != FileKind::File {
         return Err(CliError::from_code(
             ErrorCode::NotFound,
@@ -372,7 +373,7 @@ async fn selected_chunks(dfs: &Client, target: &OsString) -> Result<Vec<ChunkId>
         .hint("specify a file, or run `dfsctl repair now` without a path to retry all repairs"));
     }
     let mut chunks = Vec::new();
-    let mut pager = LayoutPager::new(dfs, attr.ino);
+    let mut pager = LayoutPager::new(dfs.client(), attr.ino);
     while let Some(page) = pager.next().await.context("cannot repair", &path)? {
         chunks.extend(page.layout.chunks.iter().map(|chunk| chunk.id));
     }

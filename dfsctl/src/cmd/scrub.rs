@@ -10,7 +10,6 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use dfs_client::Client;
 use dfs_common::{
     ErrorCode,
     disk_report::{DiskReport, ScrubAction, ScrubPass, ScrubState},
@@ -22,6 +21,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    connection::Connection,
     context::Context,
     error::CliError,
     format::format_duration_ms,
@@ -112,7 +112,7 @@ impl TryFrom<v1::ScrubNode> for ScrubNode {
 }
 
 /// The current state of the selected nodes.
-async fn fetch_nodes(dfs: &Client, selection: &NodeList) -> Result<Vec<ScrubNode>, CliError> {
+async fn fetch_nodes(dfs: &Connection, selection: &NodeList) -> Result<Vec<ScrubNode>, CliError> {
     let all = dfs
         .admin()
         .scrub_status()
@@ -353,7 +353,7 @@ fn run_command(
 /// Sends the command and waits until the nodes accept it. Returns the command id, the nodes that
 /// accepted it, and those that did not.
 async fn send_command(
-    dfs: &Client,
+    dfs: &Connection,
     action: ScrubAction,
     selection: &NodeList,
 ) -> Result<(u64, Vec<ScrubNode>, Vec<ScrubNode>), CliError> {

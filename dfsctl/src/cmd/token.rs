@@ -6,9 +6,8 @@
 //! ID}`.
 
 use clap::{Args, Subcommand};
-use dfs_client::Client;
 use dfs_common::{
-    ErrorCode, FileKind,
+    ErrorCode,
     credential::{AccessScope, Role, SubtreePath},
     units::HumanDuration,
 };
@@ -19,6 +18,7 @@ use serde_json::json;
 
 use super::credential::{GrantArgs, ScopeJson, Validity, describe_scope};
 use crate::{
+    connection::Connection,
     context::{Context, PathContext as _},
     error::CliError,
     format::{Align, Table, format_utc, hex},
@@ -163,15 +163,15 @@ fn create(context: &Context, args: &CreateArgs) -> Result<(), CliError> {
 
 async fn warn_unless_directory(
     out: Output,
-    dfs: &Client,
+    dfs: &Connection,
     path: &SubtreePath,
 ) -> Result<(), CliError> {
     if path.is_root() {
         return Ok(());
     }
     let relative = &path.as_str().as_bytes()[1..];
-    let problem = match dfs.resolve(relative).await {
-        Ok(attr) if attr.kind == FileKind::Directory => return Ok(()),
+    let problem = match dfs.symlink_metadata(path.as_str()).await {
+        Ok(metadata) if metadata.is_dir() => return Ok(()),
         Ok(_) => "is not a directory",
         Err(error) if matches!(error.code(), ErrorCode::NotFound | ErrorCode::NotDirectory) => {
             "does not exist"

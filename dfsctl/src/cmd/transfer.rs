@@ -17,24 +17,27 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use dfs_client::{Client, ListedFile, transfer::UploadMode};
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_client::{fs::DirEntry, transfer::UploadMode};
+use dfs_common::{Attr, InodeId};
+use futures::TryStreamExt as _;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use serde_json::json;
 
+use super::fs::check_parent;
 use crate::{
+    connection::{Connection, stat_path},
     context::{Context, PathContext},
     error::CliError,
     exit::ExitStatus,
     format::{bytes, escape, file_time_ns, format_file_time},
     json::{ArrayWriter, NameField},
     output::Output,
-    path::{cluster_path, from_root, parent_and_name},
+    path::{cluster_path, from_root, parent_and_name, to_path},
 };
 
-/// Files per request.
-const PAGE: u32 = 1000;
+/// Files that are printed together.
+const PAGE: usize = 1000;
 
 /// `dfsctl upload`.
 #[derive(Args, Debug)]
@@ -102,10 +105,9 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
     let bar = TransferProgress::new(context.out, &args.name);
     let uploaded = context.with_client(async |dfs| {
         let progress = |done, total| bar.set(done, total);
-        Ok(
-            dfs_client::transfer::upload(dfs, &args.file, &remote, &manifests, mode, progress)
-                .await?,
-        )
+        Ok(dfs
+            .upload(&args.file, to_path(&remote), &manifests, mode, progress)
+            .await?)
     });
     bar.clear();
     let uploaded = uploaded.map_err(|error| {
@@ -183,7 +185,10 @@ pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), Cli
     let bar = TransferProgress::new(context.out, &args.name);
     let attr = context.with_client(async |dfs| {
         let progress = |done, total| bar.set(done, total);
-        Ok(dfs_client::transfer::download(dfs, &remote, &out, progress).await?)
+        Ok(dfs
+            .download(to_path(&remote), &out, progress)
+            .await?
+            .into_attr())
     });
     bar.clear();
     let attr = attr?;
@@ -264,17 +269,16 @@ struct UploadJson {
 
 pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
     let prefix = args.prefix.as_deref().unwrap_or_default().as_bytes();
-    let prefix = &prefix[prefix.iter().take_while(|b| **b == b'/').count()..];
     let out = context.out;
     context.with_client(async |dfs| {
         let mut array = out.json.then(|| ArrayWriter::new(out));
         for_each_page(dfs, prefix, |files| {
             // Links and special files are skipped: they have no content.
-            let files = files.iter().filter(|file| file.attr.kind == FileKind::File);
+            let files = files.iter().filter(|file| file.metadata().is_file());
             match &mut array {
-                Some(array) => {
-                    array.extend(files.map(|file| FileJson::new(&file.path, &file.attr)))
-                }
+                Some(array) => array.extend(
+                    files.map(|file| FileJson::new(path_bytes(file), file.metadata().attr())),
+                ),
                 None => out.lines(&files.map(file_line).collect::<Vec<_>>()),
             }
         })
@@ -284,31 +288,35 @@ pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
 }
 
 /// The columns have fixed widths, so that they line up across pages.
-fn file_line(file: &ListedFile) -> String {
+fn file_line(file: &DirEntry) -> String {
+    let attr = file.metadata().attr();
     format!(
         "{:>14}  {}  {:>12}  {}",
-        file.attr.size,
-        format_file_time(file.attr.mtime),
-        file.attr.ino,
-        escape(&from_root(&file.path))
+        attr.size,
+        format_file_time(attr.mtime),
+        attr.ino,
+        escape(&from_root(path_bytes(file)))
     )
 }
 
-/// Fetches all pages and calls `on_page` with the files of each page.
+fn path_bytes(file: &DirEntry) -> &[u8] {
+    file.path().as_os_str().as_bytes()
+}
+
+/// Lists the files whose path starts with `prefix`, and calls `on_page` with each page.
 async fn for_each_page(
-    dfs: &Client,
+    dfs: &Connection,
     prefix: &[u8],
-    mut on_page: impl FnMut(&[ListedFile]) -> Result<(), CliError>,
+    mut on_page: impl FnMut(&[DirEntry]) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
-    let mut after = vec![];
-    loop {
-        let page = dfs.list_files(prefix, &after, PAGE).await?;
-        on_page(&page.files)?;
-        match page.files.last() {
-            Some(last) if !page.end => after.clone_from(&last.path),
-            _ => return Ok(()),
-        }
+    let mut pages = dfs
+        .list_files(OsStr::from_bytes(prefix))
+        .await?
+        .try_chunks(PAGE);
+    while let Some(page) = pages.try_next().await.map_err(|error| error.1)? {
+        on_page(&page)?;
     }
+    Ok(())
 }
 
 pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliError> {
@@ -319,24 +327,19 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
             (None, None) => return Err(CliError::usage("--name or --id is required")),
         };
         for path in &paths {
-            let (parent, name) = parent_and_name(path)?;
-            let parent = dfs.resolve(&parent).await.context("cannot find", &parent)?;
+            let (parent, _) = parent_and_name(path)?;
+            let path = cluster_path(path)?;
             if let Some(id) = args.id
-                && dfs
-                    .lookup(parent.ino, &name)
-                    .await
-                    .context("cannot delete", &cluster_path(path)?)?
-                    .ino
-                    != InodeId(id)
+                && stat_path(dfs, &path, "cannot delete").await?.ino != InodeId(id)
             {
-                let path = escape(&from_root(path.as_bytes()));
                 return Err(CliError::not_found(format!(
-                    "cannot delete {path}: it was replaced in the meantime"
+                    "cannot delete /{}: it was replaced in the meantime",
+                    escape(&path)
                 )));
             }
-            dfs.unlink(parent.ino, &name)
-                .await
-                .context("cannot delete", &cluster_path(path)?)?;
+            let removed = dfs.remove_file(to_path(&path)).await;
+            check_parent(dfs, &parent, &removed).await?;
+            removed.context("cannot delete", &path)?;
         }
         Ok(paths)
     })?;
@@ -358,11 +361,11 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
 
 /// All paths of the file `id`. The cluster has no index from inodes to names, so this scans
 /// all files.
-async fn names_of(dfs: &Client, id: InodeId) -> Result<Vec<OsString>, CliError> {
+async fn names_of(dfs: &Connection, id: InodeId) -> Result<Vec<OsString>, CliError> {
     let mut found = vec![];
     for_each_page(dfs, b"", |files| {
-        let matching = files.iter().filter(|file| file.attr.ino == id);
-        found.extend(matching.map(|file| OsStr::from_bytes(&file.path).to_owned()));
+        let matching = files.iter().filter(|file| file.metadata().attr().ino == id);
+        found.extend(matching.map(|file| file.path().as_os_str().to_owned()));
         Ok(())
     })
     .await?;

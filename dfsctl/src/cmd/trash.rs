@@ -16,7 +16,6 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_client::Client;
 use dfs_common::{
     ErrorCode, FileKind, InodeId,
     units::{HumanDuration, format_utc},
@@ -32,6 +31,7 @@ use serde_json::json;
 
 use super::fs::create_dir_all;
 use crate::{
+    connection::{Connection, stat_path},
     context::{Context, PathContext, apply_umask, owner},
     error::CliError,
     exit::ExitStatus,
@@ -39,7 +39,7 @@ use crate::{
     help::examples,
     json::{ArrayWriter, NameField},
     output::Output,
-    path::{cluster_path, parent_and_name},
+    path::{cluster_path, parent_and_name, to_path},
 };
 
 /// Entries per request.
@@ -141,9 +141,11 @@ pub(super) fn run(context: &Context, args: &TrashArgs) -> Result<(), CliError> {
 
 /// The time `ago` before now, in nanoseconds since the Unix epoch. Uses cluster time, like the
 /// timestamps of trash entries and events, because the local clock may be wrong.
-pub(super) async fn before_now(dfs: &Client, ago: Duration) -> Result<i64, CliError> {
+pub(super) async fn before_now(dfs: &Connection, ago: Duration) -> Result<i64, CliError> {
     // Unlike the cluster status, a refresh is open to every role.
-    dfs.refresh_credentials(dfs.options().deadline).await?;
+    dfs.client()
+        .refresh_credentials(dfs.options().deadline)
+        .await?;
     Ok(before(dfs.options().credentials.cluster_time_ns(), ago))
 }
 
@@ -198,7 +200,7 @@ fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
 /// for the inode `ino`. The inode is needed because replaced content of a file with several hard
 /// links is listed under only one of its paths.
 pub(super) async fn former_content(
-    dfs: &Client,
+    dfs: &Connection,
     path: &[u8],
     ino: Option<InodeId>,
     limit: usize,
@@ -295,7 +297,7 @@ struct SkippedJson<'a> {
 
 /// Fetches all pages and calls `on_page` with the entries of each page.
 async fn for_each_page(
-    dfs: &Client,
+    dfs: &Connection,
     filter: TrashFilter,
     mut on_page: impl FnMut(Vec<TrashEntry>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
@@ -397,7 +399,7 @@ fn warn_skipped(context: &Context, skipped: &[(OsString, CliError)]) {
 }
 
 /// Finds an entry by id, or the newest one of the file at a path.
-async fn find(dfs: &Client, path_or_id: &OsStr) -> Result<TrashEntry, CliError> {
+async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntry, CliError> {
     let not_found_error = || {
         CliError::not_found(format!(
             "{} is not in the trash",
@@ -423,7 +425,7 @@ async fn find(dfs: &Client, path_or_id: &OsStr) -> Result<TrashEntry, CliError> 
     }
     let path = cluster_path(path_or_id)?;
     let absolute = [b"/", &path[..]].concat();
-    let file = match dfs.resolve(&path).await {
+    let file = match stat_path(dfs, &path, "cannot find").await {
         // Former content of a hard-linked file may be in the trash under another path.
         Ok(attr) => Some(attr.ino).filter(|_| attr.kind == FileKind::File && attr.nlink > 1),
         // A path that does not exist is the usual case.
@@ -521,14 +523,14 @@ impl DirOwnership {
 
 /// Restores a file. If `parents` is given, also creates its missing parent directories.
 async fn restore_one(
-    dfs: &Client,
+    dfs: &Connection,
     entry: &TrashEntry,
     to: &OsStr,
     parents: Option<&DirOwnership>,
 ) -> Result<(), CliError> {
-    let (parent, name) = parent_and_name(to)?;
+    let (parent, _) = parent_and_name(to)?;
     let path = cluster_path(to)?;
-    let dir = match dfs.resolve(&parent).await {
+    match dfs.symlink_metadata(to_path(&parent)).await {
         Err(error)
             if error.code() == ErrorCode::NotFound
                 && let Some(ownership) = parents =>
@@ -537,7 +539,6 @@ async fn restore_one(
                 ownership.mode_and_owner(dir)
             })
             .await?;
-            dfs.resolve(&parent).await.context("cannot find", &parent)?
         }
         Err(error) if error.code() == ErrorCode::NotFound => {
             return Err(CliError::not_found(format!(
@@ -546,10 +547,9 @@ async fn restore_one(
             ))
             .hint("use --parents to recreate it, or --to PATH to restore elsewhere"));
         }
-        found => found.context("cannot find", &parent)?,
-    };
-    let id = InodeId(entry.id);
-    match dfs.admin().restore_from_trash(id, dir.ino, &name).await {
+        found => found.map(drop).context("cannot find", &parent)?,
+    }
+    match dfs.restore_from_trash(entry.id, to_path(&path)).await {
         Err(error) if error.code() == ErrorCode::AlreadyExists => Err(CliError::from_code(
             ErrorCode::AlreadyExists,
             format!("cannot restore /{}: it already exists", escape(&path)),
@@ -560,7 +560,7 @@ async fn restore_one(
              removed",
             escape(&path)
         ))),
-        restored => restored.context("cannot restore", &path).map(drop),
+        restored => restored.context("cannot restore", &path),
     }
 }
 
@@ -582,7 +582,7 @@ fn has_descendants(entry: &TrashEntry, sorted_entries: &[TrashEntry]) -> bool {
 /// directories is now a file.
 async fn restore_below(
     context: &Context,
-    dfs: &Client,
+    dfs: &Connection,
     args: &RestoreArgs,
 ) -> Result<RestoreOutcome, CliError> {
     let path = cluster_path(&args.what)?;
@@ -716,7 +716,11 @@ fn empty(context: &Context, args: &EmptyArgs) -> Result<(), CliError> {
 }
 
 /// Drops all matching entries from the trash. With `dry_run`, only counts them.
-async fn purge(dfs: &Client, filter: &TrashFilter, dry_run: bool) -> Result<(u64, u64), CliError> {
+async fn purge(
+    dfs: &Connection,
+    filter: &TrashFilter,
+    dry_run: bool,
+) -> Result<(u64, u64), CliError> {
     let mut files = 0;
     let mut size = 0_u64;
     let mut after = None;

@@ -173,7 +173,13 @@ impl SimCluster {
                 });
             }
         }
-        let shared = Arc::default();
+        // The two mounts of a machine share their credentials in memory, so they would race to
+        // refresh them during a rotation. Other defects must be detected without stale readers.
+        let shared = if !has_admin && matches!(defect, None | Some(Defect::StalenessIgnored)) {
+            Arc::new(WorkloadState::with_stale_readers())
+        } else {
+            Arc::default()
+        };
         let layout = ClusterLayout {
             metas: meta_addresses,
             storages: addresses(Role::Storage, storages),
@@ -403,6 +409,8 @@ fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64
         "16M",
         "--stall-timeout",
         "3s",
+        // Unix sockets are not simulated.
+        "--no-short-circuit",
     ]
     .into_iter()
     .map(OsString::from)

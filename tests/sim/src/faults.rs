@@ -33,6 +33,8 @@ pub(crate) enum FaultMix {
     LostResponses,
     /// Only crashes of the leader, one at a time. No client may then lose a reserved name.
     LeaderCrashes,
+    /// Only partitions of one metadata node from the others, while clients still reach it.
+    IsolatedMetaNodes,
 }
 
 /// The faults of a run.
@@ -170,6 +172,15 @@ impl FaultInjector {
             FaultMix::LostDirEntries => self.inject_dir_entry_fault(world, cluster),
             FaultMix::LostResponses => self.lose_responses(world, cluster),
             FaultMix::LeaderCrashes => self.crash_leader(world, cluster),
+            FaultMix::IsolatedMetaNodes => self.isolate_meta_node(world, cluster),
+        }
+    }
+
+    fn isolate_meta_node(&mut self, world: &World, cluster: &SimCluster) {
+        if self.recoveries.is_empty() {
+            let isolated = *self.rng.pick(&cluster.with_role(Role::Meta));
+            self.partition_from_peers(world, cluster, isolated);
+            self.schedule_recovery(world, SECOND, 4 * SECOND, Recovery::HealNetwork(isolated));
         }
     }
 
@@ -499,11 +510,11 @@ impl FaultInjector {
         );
     }
 
-    /// Partitions a storage node from the other storage nodes.
+    /// Partitions a server from the others with its role.
     fn partition_from_peers(&mut self, world: &World, cluster: &SimCluster, process_index: usize) {
         let node = cluster.processes[process_index].node;
         for other in cluster
-            .with_role(Role::Storage)
+            .with_role(cluster.processes[process_index].role)
             .into_iter()
             .filter(|other| *other != process_index)
         {
@@ -514,7 +525,7 @@ impl FaultInjector {
         self.record(
             world,
             format!(
-                "{}: partitioned from the other storage nodes",
+                "{}: partitioned from its peers",
                 cluster.processes[process_index].name
             ),
         );

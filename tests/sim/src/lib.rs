@@ -13,6 +13,7 @@ mod net;
 mod oracle;
 mod run;
 mod shim;
+mod stale_reader;
 mod workload;
 mod world;
 

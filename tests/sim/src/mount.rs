@@ -35,7 +35,18 @@ pub(crate) struct Mount {
 impl Mount {
     /// Connects to the cluster in `credentials`, with timeouts that suit the simulation.
     pub(crate) async fn connect(credentials: &Credentials, name: &str) -> Result<Self, Error> {
+        Self::connect_with(credentials, name, None).await
+    }
+
+    /// Like [`Self::connect`]. With `max_staleness`, the mount uses follower reads and no attribute
+    /// cache, so that only this bound applies.
+    pub(crate) async fn connect_with(
+        credentials: &Credentials,
+        name: &str,
+        max_staleness: Option<Duration>,
+    ) -> Result<Self, Error> {
         let options = Options {
+            max_staleness,
             description: name.to_owned(),
             deadline: Duration::from_secs(8),
             rpc_timeout: Duration::from_secs(2),
@@ -45,13 +56,18 @@ impl Mount {
                 max: Duration::from_secs(1),
             },
             memory_bytes: 16 << 20,
+            // Unix sockets are not simulated.
+            short_circuit: false,
             ..Options::new(credentials.meta_addresses(), credentials.clone())
         };
         let client = Client::connect(options).await?;
-        let options = MountOptions {
+        let mut options = MountOptions {
             commit_interval: Duration::from_millis(500),
             ..MountOptions::default()
         };
+        if max_staleness.is_some() {
+            options.attr_timeout = Duration::ZERO;
+        }
         let fs = FileSystem::new(client.clone(), options, CheckpointLog::default());
         fs.start();
         Ok(Self { client, fs })

@@ -6,6 +6,7 @@
 pub(crate) mod claims;
 pub(crate) mod logs;
 pub(crate) mod ranges;
+pub(crate) mod staleness;
 
 use dfs_tests::rng::Rng;
 

@@ -42,6 +42,8 @@ pub enum Defect {
     AppendAtKnownSize,
     /// Compaction installs its copy even if the bytes were overwritten in the meantime.
     CompactionUnchecked,
+    /// Metadata nodes serve follower reads long after the staleness bound has passed.
+    StalenessIgnored,
 }
 
 /// Settings of a run.
@@ -228,6 +230,8 @@ impl Run {
         faults.mix = match settings.defect {
             Some(Defect::NamesNotSynced) => FaultMix::LostDirEntries,
             Some(Defect::JobsNotLeased) => FaultMix::LostResponses,
+            Some(Defect::StalenessIgnored) => FaultMix::IsolatedMetaNodes,
+            None if seed % 11 == 8 => FaultMix::IsolatedMetaNodes,
             None if seed % 11 == 5 => FaultMix::LeaderCrashes,
             _ => FaultMix::All,
         };

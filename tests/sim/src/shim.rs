@@ -26,7 +26,7 @@ use crate::world::World;
 
 /// Refers to all replaced functions, so that the linker includes them.
 pub(crate) fn installed() -> usize {
-    let functions: [*const (); 21] = [
+    let functions: [*const (); 22] = [
         clock_gettime as *const (),
         getrandom as *const (),
         getentropy as *const (),
@@ -37,6 +37,7 @@ pub(crate) fn installed() -> usize {
         write as *const (),
         writev as *const (),
         pwrite64 as *const (),
+        preadv2 as *const (),
         ftruncate64 as *const (),
         fsync as *const (),
         fdatasync as *const (),
@@ -283,6 +284,26 @@ extern "C" fn pwrite64(fd: RawFd, buffer: *const c_void, length: size_t, offset:
         },
         WriteDecision::Fail(errno) => fail(errno) as ssize_t,
     }
+}
+
+/// The real page cache would make runs differ, so every other block counts as cached.
+#[unsafe(no_mangle)]
+extern "C" fn preadv2(
+    fd: RawFd,
+    parts: *const iovec,
+    count: c_int,
+    offset: off_t,
+    mut flags: c_int,
+) -> ssize_t {
+    if flags & libc::RWF_NOWAIT != 0 && World::on_files(|_| ()).is_some() {
+        if offset / 4096 % 2 == 1 {
+            return fail(libc::EAGAIN) as ssize_t;
+        }
+        flags &= !libc::RWF_NOWAIT;
+    }
+    // SAFETY: the system call has the signature of this function, except that it takes the high
+    // half of the offset separately, which 64-bit kernels ignore.
+    unsafe { libc::syscall(libc::SYS_preadv2, fd, parts, count, offset, 0_i64, flags) as ssize_t }
 }
 
 #[unsafe(no_mangle)]

@@ -26,8 +26,10 @@ use crate::{
         logs::{self, LogAppend, LogHistory, LogRead},
         pattern,
         ranges::{self, CELL_BYTES, CELLS, CellEdit, RangeCall, RangeOperation},
+        staleness::{self, CounterHistory},
     },
     run::Defect,
+    stale_reader,
     world::{MS, Ns, World},
 };
 
@@ -67,6 +69,8 @@ pub(crate) struct WorkloadState {
     /// Tells the clients to stop.
     pub(crate) stop: AtomicBool,
     values: AtomicU64,
+    /// Whether each client machine also has a mount that uses follower reads.
+    has_stale_readers: bool,
 }
 
 #[derive(Default, Debug)]
@@ -96,6 +100,9 @@ pub(crate) struct WorkloadRecords {
     newest_dir: Option<InodeId>,
     /// New directories in which the creation of [`MARKER`] has been acknowledged.
     marked_dirs: BTreeSet<InodeId>,
+    /// The file whose generation the clients advance and the stale readers observe.
+    pub(crate) counter: Option<InodeId>,
+    pub(crate) counter_history: CounterHistory,
     /// Work for [`Defect::CompactionUnchecked`].
     pub(crate) cell_copies: Vec<CellCopy>,
     pub(crate) reads: u64,
@@ -179,6 +186,9 @@ impl WorkloadRecords {
                 violations.push(format!("range file {index} is not linearizable: {why}"));
             }
         }
+        if let Err(why) = staleness::check(&self.counter_history, stale_reader::BOUND) {
+            violations.push(format!("follower reads: {why}"));
+        }
         // The other checks need the final reads, whose failure is a violation of its own.
         let Some(names) = &self.claimed_names else {
             return violations;
@@ -196,6 +206,13 @@ impl WorkloadRecords {
 }
 
 impl WorkloadState {
+    pub(crate) fn with_stale_readers() -> Self {
+        Self {
+            has_stale_readers: true,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn lock(&self) -> MutexGuard<'_, WorkloadRecords> {
         self.inner.lock()
     }
@@ -209,12 +226,12 @@ impl WorkloadState {
         self.values.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    fn stopped(&self) -> bool {
+    pub(crate) fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 }
 
-fn now() -> Ns {
+pub(crate) fn now() -> Ns {
     World::with(World::now).unwrap_or(0)
 }
 
@@ -265,6 +282,8 @@ pub(crate) async fn prepare(
     }
     let ino = make_dir(&mount, "claims".into()).await?;
     shared.lock().claims_dir = Some(ino);
+    let ino = make_file(&mount, stale_reader::COUNTER_NAME.into()).await?;
+    shared.lock().counter = Some(ino);
     for index in 0..REGISTERS {
         let ino = make_file(&mount, format!("register{index}")).await?;
         shared.lock().registers.push(ino);
@@ -324,6 +343,12 @@ pub(crate) async fn client(
             rng: Rng::new(seed, 100 + worker),
         };
         workers.push(tokio::spawn(client.work()));
+    }
+    if shared.has_stale_readers {
+        let advance = stale_reader::advance_counter(mount.clone(), seed, shared.clone());
+        workers.push(tokio::spawn(advance));
+        let read = stale_reader::read_counter(credentials, seed, defect, shared.clone());
+        workers.push(tokio::spawn(read));
     }
     for worker in workers {
         if let Err(error) = worker.await

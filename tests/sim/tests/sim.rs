@@ -145,3 +145,8 @@ fn detects_overwritten_appends() {
 fn detects_bytes_resurrected_by_compaction() {
     assert_detected_by("compaction-unchecked", 1, "is not linearizable: no order");
 }
+
+#[test]
+fn detects_follower_reads_beyond_the_staleness_bound() {
+    assert_detected_by("staleness-ignored", 1, "exceeds the staleness bound");
+}

@@ -29,13 +29,18 @@ fn report(mount: &Mount) -> Result<Value> {
     Ok(all[0]["report"].clone())
 }
 
+pub(crate) fn is_idle(mount: &Mount) -> bool {
+    report(mount).is_ok_and(|report| report["cache"] == "idle")
+}
+
 fn is_leased(mount: &Mount) -> bool {
     report(mount).is_ok_and(|report| report["cache"] == "leased")
 }
 
 pub(crate) fn wait_leased(mount: &Mount) -> Result<()> {
     wait::within("the cache lease is valid", wait::SEEN_WITHIN, || {
-        is_leased(mount)
+        // Any operation makes an idle mount reacquire the lease.
+        is_leased(mount) || (is_idle(mount) && mount.path().exists() && is_leased(mount))
     })
 }
 

@@ -86,7 +86,7 @@ impl MetricsPage {
 }
 
 /// Address for the metrics of process `number` of a cluster.
-fn address(cluster: &Cluster, number: usize) -> Result<String> {
+pub(crate) fn address(cluster: &Cluster, number: usize) -> Result<String> {
     let meta = cluster.meta_address(1);
     let (host, _) = meta.rsplit_once(':').context("no port")?;
     Ok(format!("{host}:{}", 4200 + number))

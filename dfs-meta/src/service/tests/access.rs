@@ -236,6 +236,15 @@ impl Attacker {
                 }
             );
         }
+        let inodes = vec![ino, self.file];
+        let batch = send!(log, meta, get_layouts, v1::GetLayoutsRequest { inodes });
+        let files = batch.expect("unreadable inodes are omitted").files;
+        let returned: Vec<u64> = files
+            .iter()
+            .flat_map(|file| &file.attr)
+            .map(|attr| attr.ino)
+            .collect();
+        assert_eq!(returned, [self.file]);
         for action in [
             v1::LockAction::Test,
             v1::LockAction::TryLock,

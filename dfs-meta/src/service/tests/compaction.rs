@@ -96,7 +96,7 @@ impl Scenario {
         assert_eq!((job.nodes.len(), job.write_quorum), (3, 3));
 
         let chunk = ChunkRef {
-            id: ChunkId::derive(convert::file_id(&job.file_id).expect("valid"), 0, 0),
+            id: ChunkId::of_compaction(convert::file_id(&job.file_id).expect("valid")),
             length: 3 * SOURCE_BYTES,
             sha256: [1; 32],
             replicas: [1, 2, 3].map(NodeId).into(),

@@ -67,6 +67,36 @@ async fn layout_is_fetched_in_ranges_with_healthy_replicas_first() {
 }
 
 #[tokio::test]
+async fn layout_batch_is_bounded_and_omits_other_inodes() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    cluster.add_storage(3).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut inodes = vec![InodeId::ROOT.0, u64::MAX];
+    for (name, chunks) in [("fragmented", 9), ("small", 8)] {
+        let file = client.create(name).await;
+        let ids: Vec<ChunkId> = (0..chunks)
+            .map(|index| ChunkId::derive(file, index, 0))
+            .collect();
+        let committed = client.commit_chunks(file, &ids, &[2, 3]).await;
+        committed.expect("commits");
+        inodes.push(file.ino().0);
+    }
+    let small = inodes[3];
+    let response = client.meta.get_layouts(v1::GetLayoutsRequest { inodes });
+    let mut response = response.await.expect("valid").into_inner();
+    assert_eq!((response.files.len(), response.nodes.len()), (1, 2));
+    let file = response.files.remove(0);
+    assert_eq!(file.attr.expect("present").ino, small);
+    assert_eq!(file.layout.expect("present").extents.len(), 8);
+
+    let inodes = vec![small; 257];
+    let response = client.meta.get_layouts(v1::GetLayoutsRequest { inodes });
+    let error = dfs_proto::status::RpcError::from(response.await.expect_err("too many"));
+    assert_eq!(error.code, ErrorCode::InvalidArgument);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn files_of_a_commit_fail_independently() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     cluster.add_storage(3).await;

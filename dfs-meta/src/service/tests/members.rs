@@ -62,6 +62,10 @@ impl RaftService for StuckPeer {
         reject()
     }
 
+    async fn read_index(&self, _: Request<RaftRequest>) -> RpcResult<v1::ReadIndexResponse> {
+        reject()
+    }
+
     async fn pre_vote(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         reject()
     }

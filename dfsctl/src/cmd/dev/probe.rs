@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use dfs_client::{Client, Options};
+use dfs_client::Options;
 use dfs_proto::v1;
 
 use super::{credentials, layout::ClusterDir, spec::ClusterSpec};
 use dfs_proto::v1::NodeState;
 
-use crate::{context::Context, error::CliError, status::ClusterStatus};
+use crate::{connection::Connection, context::Context, error::CliError, status::ClusterStatus};
 
 /// Timeout of a request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A client for readiness probes.
 pub(super) struct Probe<'a> {
     context: &'a Context,
-    dfs: Client,
+    dfs: Connection,
 }
 
 impl<'a> Probe<'a> {
@@ -35,7 +35,7 @@ impl<'a> Probe<'a> {
             description: "dfsctl dev".into(),
             ..Options::new(spec.meta_addresses(), credentials::admin(layout, spec)?)
         };
-        let dfs = context.block_on(Client::connect_lazy(options))?;
+        let dfs = context.block_on(Connection::new(options))?;
         Ok(Self { context, dfs })
     }
 

@@ -9,8 +9,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-use dfs_client::config::user_credentials_path;
 use dfs_common::credential::{CREDENTIAL_NAME_MAX, Role};
+use dfs_control::config::user_credentials_path;
 use dfs_daemon::atomic_file;
 use dfs_rpc::security::Credentials;
 

@@ -11,8 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_client::transfer::{TreeEvent, TreeStats, download_tree, upload_tree};
-use dfs_common::FileKind;
+use dfs_client::transfer::{TreeEvent, TreeStats};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
@@ -24,7 +23,7 @@ use crate::{
     format::{bytes, escape, pluralize},
     json::NameField,
     output::{Output, print_stderr},
-    path::join_path,
+    path::{join_path, to_path},
 };
 
 /// Maximum number of errors in the JSON output. Further ones are only counted.
@@ -42,7 +41,9 @@ pub(super) fn upload(context: &Context, local: &Path, remote: &[u8]) -> Result<(
             let local = local.to_owned();
             tokio::task::spawn_blocking(move || measure_local_tree(local, &reporter));
         }
-        Ok(upload_tree(dfs, local, remote, |event| reporter.record(event)).await?)
+        Ok(dfs
+            .upload_tree(local, to_path(remote), |event| reporter.record(event))
+            .await?)
     });
     reporter.finish(remote, stats)
 }
@@ -53,8 +54,8 @@ pub(super) fn download(context: &Context, remote: &[u8], local: &Path) -> Result
         let prefix = join_path(remote, b"");
         let measure = async {
             let listed = for_each_page(dfs, &prefix, |files| {
-                for file in files.iter().filter(|file| file.attr.kind == FileKind::File) {
-                    reporter.expect_file(file.attr.size);
+                for file in files.iter().filter(|file| file.metadata().is_file()) {
+                    reporter.expect_file(file.metadata().len());
                 }
                 Ok(())
             });
@@ -63,7 +64,7 @@ pub(super) fn download(context: &Context, remote: &[u8], local: &Path) -> Result
             std::future::pending().await
         };
         tokio::select! {
-            stats = download_tree(dfs, remote, local, |event| reporter.record(event)) => Ok(stats?),
+            stats = dfs.download_tree(to_path(remote), local, |event| reporter.record(event)) => Ok(stats?),
             result = measure, if context.out.shows_progress() => result,
         }
     });

@@ -3,10 +3,9 @@
 use std::{env, path::PathBuf};
 
 use clap::Args;
+use dfs_client::{Credentials, CredentialsError, Options};
 use dfs_common::units::{ByteSize, HumanDuration};
 use dfs_rpc::backoff::BackoffPolicy;
-
-use crate::{Credentials, CredentialsError, Options};
 
 /// The machine's credentials files, which `dfsctl init` and `dfsctl join` write.
 const ADMIN_CREDENTIALS: &str = "/etc/dfs/admin.pem";
@@ -107,6 +106,10 @@ pub struct ClientArgs {
     /// This host's name in storage node addresses; local storage nodes are preferred
     #[arg(long, env = "DFS_LOCAL_HOST", value_name = "HOST", global = true)]
     pub local_host: Option<String>,
+    /// Read replicas on this host directly from their files instead of over the network
+    #[arg(long, env = "DFS_SHORT_CIRCUIT", value_name = "on|off", default_value = "on", global = true,
+          action = clap::ArgAction::Set, value_parser = parse_on_off)]
+    pub short_circuit: bool,
 }
 
 impl ClientArgs {
@@ -137,11 +140,8 @@ impl ClientArgs {
             self.meta.clone()
         };
         Ok(Options {
-            meta,
-            credentials,
             description: description.into(),
             deadline: self.deadline.0,
-            hard: false,
             rpc_timeout: self.rpc_timeout.0,
             connect_timeout: self.connect_timeout.0,
             retry: BackoffPolicy {
@@ -155,6 +155,8 @@ impl ClientArgs {
             frame_bytes: usize::try_from(self.frame_size.0).unwrap_or(1 << 20),
             read_ahead_max_bytes: self.read_ahead.0,
             local_host: self.local_host.clone(),
+            short_circuit: self.short_circuit,
+            ..Options::new(meta, credentials)
         })
     }
 }
@@ -174,6 +176,14 @@ fn parse_address(text: &str) -> Result<String, String> {
     let text = text.trim();
     dfs_rpc::transport::check_address(text).map_err(|error| error.to_string())?;
     Ok(text.to_owned())
+}
+
+fn parse_on_off(text: &str) -> Result<bool, &'static str> {
+    match text {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err("expected on or off"),
+    }
 }
 
 fn parse_frame_size(text: &str) -> Result<ByteSize, String> {

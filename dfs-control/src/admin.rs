@@ -2,15 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
+use dfs_client::{Client, Credentials, Error, LocalFileError};
 use dfs_common::{
-    Attr, ChunkId, CredentialId, ErrorCode, InodeId, SessionId,
+    ChunkId, CredentialId, ErrorCode, InodeId, SessionId,
     credential::{AccessScope, Role},
     disk_report::ScrubAction,
 };
 use dfs_proto::{
     convert,
     status::RpcError,
-    v1::{self, mutate_request::Op, storage_service_client::StorageServiceClient},
+    v1::{self, storage_service_client::StorageServiceClient},
 };
 use dfs_rpc::{
     join::TokenSecret,
@@ -21,25 +22,48 @@ use dfs_rpc::{
 };
 use tonic::{Response, Status};
 
-use crate::{Credentials, Error, LocalFileError, meta_client::MetaClient, types::required_attr};
-
 /// Delay before a membership change is retried while there is no leader.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A backup fails if its stream stalls for this long.
 const BACKUP_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The administrative API of a cluster, obtained from [`crate::Client::admin`].
+/// The administrative API of a cluster.
 ///
 /// Requests go to the leader and are retried until the client's deadline, unless a method says
-/// otherwise. Only restoring a file from the trash needs a session.
+/// otherwise. None needs a session.
 #[derive(Clone)]
 pub struct AdminClient {
-    meta: Arc<MetaClient>,
+    client: Client,
 }
 
 impl AdminClient {
-    pub(crate) fn new(meta: Arc<MetaClient>) -> Self {
-        Self { meta }
+    /// Uses the connections, credentials and timeouts of `client`.
+    #[must_use]
+    pub fn new(client: &Client) -> Self {
+        Self {
+            client: client.clone(),
+        }
+    }
+
+    /// Calls `method` on the leader, retrying until the client's deadline. `operation` is a verb
+    /// phrase for the error message.
+    pub(crate) async fn call<Q, R, Fut>(
+        &self,
+        operation: &str,
+        request: Q,
+        method: impl Fn(Channel, Q) -> Fut,
+    ) -> Result<R, Error>
+    where
+        Q: Clone,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        let deadline = tokio::time::Instant::now() + self.client.options().deadline;
+        let attempt = |channel| method(channel, request.clone());
+        let response = self.client.leader().call(deadline, attempt).await;
+        response.map_err(|source| Error::Leader {
+            operation: operation.to_owned(),
+            source,
+        })
     }
 
     /// Returns the status of the cluster as reported by the leader.
@@ -47,13 +71,12 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn cluster_status(&self) -> Result<v1::ClusterStatusResponse, Error> {
-        self.meta
-            .call(
-                "get the cluster status",
-                v1::ClusterStatusRequest {},
-                |c, q| async move { admin_service(c).cluster_status(q).await },
-            )
-            .await
+        self.call(
+            "get the cluster status",
+            v1::ClusterStatusRequest {},
+            |c, q| async move { admin_service(c).cluster_status(q).await },
+        )
+        .await
     }
 
     /// Returns the status of the metadata node at `address`. The request is sent directly to that
@@ -75,7 +98,6 @@ impl AdminClient {
     /// The snapshot failed or the deadline expired.
     pub async fn trigger_snapshot(&self) -> Result<u64, Error> {
         Ok(self
-            .meta
             .call(
                 "write a metadata snapshot",
                 v1::TriggerSnapshotRequest {},
@@ -102,11 +124,10 @@ impl AdminClient {
             after,
             limit,
         };
-        self.meta
-            .call("list the trash", request, |c, q| async move {
-                admin_service(c).list_trash(q).await
-            })
-            .await
+        self.call("list the trash", request, |c, q| async move {
+            admin_service(c).list_trash(q).await
+        })
+        .await
     }
 
     /// Permanently deletes one page of trash entries. With `dry_run`, only reports their size.
@@ -124,11 +145,10 @@ impl AdminClient {
             after,
             dry_run,
         };
-        self.meta
-            .call("empty the trash", request, |c, q| async move {
-                admin_service(c).empty_trash(q).await
-            })
-            .await
+        self.call("empty the trash", request, |c, q| async move {
+            admin_service(c).empty_trash(q).await
+        })
+        .await
     }
 
     /// Sets the trash retention period if `retention` is given. Returns the current period and the
@@ -148,7 +168,6 @@ impl AdminClient {
             retention_ms,
         };
         let response = self
-            .meta
             .call(
                 "access the trash retention period",
                 request,
@@ -158,41 +177,19 @@ impl AdminClient {
         Ok((Duration::from_millis(response.retention_ms), response.files))
     }
 
-    /// Restores the trash entry `id` as the new file `name` in `parent`.
-    ///
-    /// # Errors
-    /// `NotFound` if the entry is not in the trash or `parent` does not exist, `AlreadyExists` if
-    /// the name is taken, or the deadline expired.
-    pub async fn restore_from_trash(
-        &self,
-        id: InodeId,
-        parent: InodeId,
-        name: &[u8],
-    ) -> Result<Attr, Error> {
-        let operation = format!("restore trash entry {id}");
-        let name = name.to_vec().into();
-        let op = Op::Restore(v1::Restore {
-            id: id.0,
-            parent: parent.0,
-            name,
-        });
-        required_attr(self.meta.mutate(operation, op).await?.attr)
-    }
-
     /// Returns repair progress, the repair limits, and up to `failures` recent repair failures.
     ///
     /// # Errors
     /// The deadline expired.
     pub async fn repair_status(&self, failures: u32) -> Result<v1::RepairStatusResponse, Error> {
-        self.meta
-            .call(
-                "get the repair status",
-                v1::RepairStatusRequest {
-                    failures_limit: failures,
-                },
-                |c, q| async move { admin_service(c).repair_status(q).await },
-            )
-            .await
+        self.call(
+            "get the repair status",
+            v1::RepairStatusRequest {
+                failures_limit: failures,
+            },
+            |c, q| async move { admin_service(c).repair_status(q).await },
+        )
+        .await
     }
 
     /// Lists one page of under-replicated chunks, those with the fewest live replicas first.
@@ -214,11 +211,10 @@ impl AdminClient {
             after_live: after.1,
             chunk_ids: vec![],
         };
-        self.meta
-            .call("list the repair queue", request, |c, q| async move {
-                admin_service(c).repair_queue(q).await
-            })
-            .await
+        self.call("list the repair queue", request, |c, q| async move {
+            admin_service(c).repair_queue(q).await
+        })
+        .await
     }
 
     /// Returns the replication state of `chunks`, whether or not they are queued for repair. Chunks
@@ -235,11 +231,10 @@ impl AdminClient {
             chunk_ids,
             ..Default::default()
         };
-        self.meta
-            .call("look up chunks", request, |c, q| async move {
-                admin_service(c).repair_queue(q).await
-            })
-            .await
+        self.call("look up chunks", request, |c, q| async move {
+            admin_service(c).repair_queue(q).await
+        })
+        .await
     }
 
     /// Schedules `chunks` (all chunks if empty) for immediate repair, clearing any backoff.
@@ -251,13 +246,12 @@ impl AdminClient {
             .iter()
             .map(|id| convert::id_bytes(id.as_bytes()))
             .collect();
-        self.meta
-            .call(
-                "start an immediate repair",
-                v1::RepairNowRequest { chunk_ids },
-                |c, q| async move { admin_service(c).repair_now(q).await },
-            )
-            .await
+        self.call(
+            "start an immediate repair",
+            v1::RepairNowRequest { chunk_ids },
+            |c, q| async move { admin_service(c).repair_now(q).await },
+        )
+        .await
     }
 
     /// Updates the repair limits that are set in `request` and returns all limits.
@@ -269,7 +263,6 @@ impl AdminClient {
         request: v1::SetRepairLimitsRequest,
     ) -> Result<v1::RepairLimits, Error> {
         Ok(self
-            .meta
             .call("set the repair limits", request, |c, q| async move {
                 admin_service(c).set_repair_limits(q).await
             })
@@ -286,11 +279,10 @@ impl AdminClient {
         &self,
         request: v1::SetReplicationRequest,
     ) -> Result<v1::SetReplicationResponse, Error> {
-        self.meta
-            .call("set the replication factor", request, |c, q| async move {
-                admin_service(c).set_replication(q).await
-            })
-            .await
+        self.call("set the replication factor", request, |c, q| async move {
+            admin_service(c).set_replication(q).await
+        })
+        .await
     }
 
     /// Returns the scrub progress of every storage node.
@@ -298,13 +290,12 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn scrub_status(&self) -> Result<v1::ScrubStatusResponse, Error> {
-        self.meta
-            .call(
-                "get the scrub status",
-                v1::ScrubStatusRequest {},
-                |c, q| async move { admin_service(c).scrub_status(q).await },
-            )
-            .await
+        self.call(
+            "get the scrub status",
+            v1::ScrubStatusRequest {},
+            |c, q| async move { admin_service(c).scrub_status(q).await },
+        )
+        .await
     }
 
     /// Starts, pauses or resumes the scrub on `nodes` (all storage nodes if empty). Returns the
@@ -319,7 +310,6 @@ impl AdminClient {
             node_ids: nodes.to_vec(),
         };
         Ok(self
-            .meta
             .call("send the scrub command", request, |c, q| async move {
                 admin_service(c).control_scrub(q).await
             })
@@ -336,11 +326,10 @@ impl AdminClient {
         &self,
         request: v1::ChangeNodeRequest,
     ) -> Result<v1::ChangeNodeResponse, Error> {
-        self.meta
-            .call("change the storage node", request, |c, q| async move {
-                admin_service(c).change_node(q).await
-            })
-            .await
+        self.call("change the storage node", request, |c, q| async move {
+            admin_service(c).change_node(q).await
+        })
+        .await
     }
 
     /// Starts or stops a rebalance, or only reports how evenly the storage nodes are filled.
@@ -351,15 +340,14 @@ impl AdminClient {
         &self,
         action: v1::RebalanceAction,
     ) -> Result<v1::RebalanceResponse, Error> {
-        self.meta
-            .call(
-                "send the rebalance request",
-                v1::RebalanceRequest {
-                    action: action.into(),
-                },
-                |c, q| async move { admin_service(c).rebalance(q).await },
-            )
-            .await
+        self.call(
+            "send the rebalance request",
+            v1::RebalanceRequest {
+                action: action.into(),
+            },
+            |c, q| async move { admin_service(c).rebalance(q).await },
+        )
+        .await
     }
 
     /// Returns the clients that have `ino` open.
@@ -367,13 +355,12 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn list_open_clients(&self, ino: InodeId) -> Result<v1::FileUsersResponse, Error> {
-        self.meta
-            .call(
-                &format!("list the users of inode {ino}"),
-                v1::FileUsersRequest { ino: ino.0 },
-                |c, q| async move { admin_service(c).file_users(q).await },
-            )
-            .await
+        self.call(
+            &format!("list the users of inode {ino}"),
+            v1::FileUsersRequest { ino: ino.0 },
+            |c, q| async move { admin_service(c).file_users(q).await },
+        )
+        .await
     }
 
     /// Lists the cluster events that match `request`.
@@ -384,19 +371,18 @@ impl AdminClient {
         &self,
         request: v1::ListEventsRequest,
     ) -> Result<v1::ListEventsResponse, Error> {
-        self.meta
-            .call("list cluster events", request, |c, q| async move {
-                admin_service(c).list_events(q).await
-            })
-            .await
+        self.call("list cluster events", request, |c, q| async move {
+            admin_service(c).list_events(q).await
+        })
+        .await
     }
 
     /// Returns the addresses of all known metadata nodes: those reported by the cluster, followed
     /// by the configured ones.
     #[must_use]
     pub fn meta_addresses(&self) -> Vec<String> {
-        self.meta
-            .leader
+        self.client
+            .leader()
             .addresses()
             .iter()
             .map(ToString::to_string)
@@ -423,10 +409,9 @@ impl AdminClient {
             replaces: replaces.unwrap_or_default().to_owned(),
         };
 
-        let deadline = tokio::time::Instant::now() + self.meta.options.deadline;
+        let deadline = tokio::time::Instant::now() + self.client.options().deadline;
         loop {
             let mut changes = self
-                .meta
                 .call(&operation, request.clone(), |c, q| async move {
                     admin_service(c).add_meta_node(q).await
                 })
@@ -456,7 +441,7 @@ impl AdminClient {
                     source: error,
                 });
             }
-            self.meta.leader.record_stream_error(&error);
+            self.client.leader().record_stream_error(&error);
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
         }
     }
@@ -470,7 +455,6 @@ impl AdminClient {
             name: name.to_owned(),
         };
         Ok(self
-            .meta
             .call(
                 &format!("remove metadata node {name}"),
                 request,
@@ -490,7 +474,6 @@ impl AdminClient {
             to: to.unwrap_or_default().to_owned(),
         };
         let response = self
-            .meta
             .call("transfer leadership", request, |c, q| async move {
                 admin_service(c).transfer_leader(q).await
             })
@@ -509,7 +492,6 @@ impl AdminClient {
     ) -> Result<(), Error> {
         let operation = "back up the metadata".to_owned();
         let mut parts = self
-            .meta
             .call(&operation, v1::BackupRequest {}, |c, q| async move {
                 admin_service(c).backup(q).await
             })
@@ -546,7 +528,6 @@ impl AdminClient {
         dry_run: bool,
     ) -> Result<Option<v1::RestoreInfo>, Error> {
         let response = self
-            .meta
             .call(
                 "finish the restore",
                 v1::FinishRestoreRequest { dry_run },
@@ -574,11 +555,10 @@ impl AdminClient {
             scope: Some(scope.into()),
             ttl_s: ttl.as_secs(),
         };
-        self.meta
-            .call("create a token", request, |c, q| async move {
-                security_service(c).create_token(q).await
-            })
-            .await
+        self.call("create a token", request, |c, q| async move {
+            security_service(c).create_token(q).await
+        })
+        .await
     }
 
     /// Lists the join tokens.
@@ -586,13 +566,12 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn list_tokens(&self) -> Result<v1::ListTokensResponse, Error> {
-        self.meta
-            .call(
-                "list the tokens",
-                v1::ListTokensRequest {},
-                |c, q| async move { security_service(c).list_tokens(q).await },
-            )
-            .await
+        self.call(
+            "list the tokens",
+            v1::ListTokensRequest {},
+            |c, q| async move { security_service(c).list_tokens(q).await },
+        )
+        .await
     }
 
     /// Revokes the join token that has this [`v1::TokenRecord::secret_sha256`].
@@ -601,12 +580,11 @@ impl AdminClient {
     /// `NotFound` for an unknown token, or the deadline expired.
     pub async fn revoke_token(&self, secret_sha256: bytes::Bytes) -> Result<(), Error> {
         let request = v1::RevokeTokenRequest { secret_sha256 };
-        self.meta
-            .call("revoke the token", request, |c, q| async move {
-                security_service(c).revoke_token(q).await
-            })
-            .await
-            .map(drop)
+        self.call("revoke the token", request, |c, q| async move {
+            security_service(c).revoke_token(q).await
+        })
+        .await
+        .map(drop)
     }
 
     /// Lists the credentials that the cluster has issued or seen.
@@ -614,13 +592,12 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn list_credentials(&self) -> Result<v1::ListCredentialsResponse, Error> {
-        self.meta
-            .call(
-                "list the credentials",
-                v1::ListCredentialsRequest {},
-                |c, q| async move { security_service(c).list_credentials(q).await },
-            )
-            .await
+        self.call(
+            "list the credentials",
+            v1::ListCredentialsRequest {},
+            |c, q| async move { security_service(c).list_credentials(q).await },
+        )
+        .await
     }
 
     /// Revokes a credential and ends its sessions.
@@ -631,12 +608,11 @@ impl AdminClient {
         let request = v1::RevokeCredentialRequest {
             id: convert::id_bytes(id.as_bytes()),
         };
-        self.meta
-            .call("revoke the credential", request, |c, q| async move {
-                security_service(c).revoke_credential(q).await
-            })
-            .await
-            .map(drop)
+        self.call("revoke the credential", request, |c, q| async move {
+            security_service(c).revoke_credential(q).await
+        })
+        .await
+        .map(drop)
     }
 
     /// Lists the trusted certificate authorities, oldest first.
@@ -645,12 +621,11 @@ impl AdminClient {
     /// The deadline expired.
     pub async fn list_authorities(&self) -> Result<Vec<v1::AuthorityStatus>, Error> {
         let request = v1::ListAuthoritiesRequest {};
-        self.meta
-            .call("list the authorities", request, |c, q| async move {
-                security_service(c).list_authorities(q).await
-            })
-            .await
-            .map(|response| response.authorities)
+        self.call("list the authorities", request, |c, q| async move {
+            security_service(c).list_authorities(q).await
+        })
+        .await
+        .map(|response| response.authorities)
     }
 
     /// Starts the rotation to `authority`, which must include its private key.
@@ -661,12 +636,11 @@ impl AdminClient {
         let request = v1::AddAuthorityRequest {
             authority: Some(authority),
         };
-        self.meta
-            .call("add the authority", request, |c, q| async move {
-                security_service(c).add_authority(q).await
-            })
-            .await
-            .map(drop)
+        self.call("add the authority", request, |c, q| async move {
+            security_service(c).add_authority(q).await
+        })
+        .await
+        .map(drop)
     }
 
     /// Ends a rotation, so that only the newest authority is trusted.
@@ -677,12 +651,11 @@ impl AdminClient {
         &self,
         request: v1::RetireAuthoritiesRequest,
     ) -> Result<(), Error> {
-        self.meta
-            .call("retire the old authority", request, |c, q| async move {
-                security_service(c).retire_authorities(q).await
-            })
-            .await
-            .map(drop)
+        self.call("retire the old authority", request, |c, q| async move {
+            security_service(c).retire_authorities(q).await
+        })
+        .await
+        .map(drop)
     }
 
     /// Lists the client sessions.
@@ -690,13 +663,12 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn list_clients(&self) -> Result<v1::ListClientsResponse, Error> {
-        self.meta
-            .call(
-                "list the clients",
-                v1::ListClientsRequest {},
-                |c, q| async move { security_service(c).list_clients(q).await },
-            )
-            .await
+        self.call(
+            "list the clients",
+            v1::ListClientsRequest {},
+            |c, q| async move { security_service(c).list_clients(q).await },
+        )
+        .await
     }
 
     /// Ends a session. Its client can open a new one.
@@ -707,12 +679,11 @@ impl AdminClient {
         let request = v1::EvictClientRequest {
             session_id: session.0,
         };
-        self.meta
-            .call("evict the client", request, |c, q| async move {
-                security_service(c).evict_client(q).await
-            })
-            .await
-            .map(drop)
+        self.call("evict the client", request, |c, q| async move {
+            security_service(c).evict_client(q).await
+        })
+        .await
+        .map(drop)
     }
 
     /// Returns the status of the storage node at `address`. The request is sent directly to that
@@ -744,7 +715,7 @@ impl AdminClient {
     where
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let options = &self.meta.options;
+        let options = self.client.options();
         let channel = transport::connect(
             address,
             &dialer(&options.credentials),

@@ -3,6 +3,7 @@
 //! Each mount listens on a Unix socket in a run directory, named after the mount's device number. A
 //! client sends one line ([`STATUS_REQUEST`], [`ABORT_REQUEST`] or [`UPGRADE_REQUEST`]) and
 //! receives one line of JSON ([`MountStatus`], [`AbortResponse`] or [`UpgradeResponse`]).
+//! [`WARMUP_REQUEST`] starts a longer exchange.
 
 use std::{
     env, fs, io,
@@ -19,6 +20,13 @@ pub const ABORT_REQUEST: &str = "abort";
 
 /// Requests a mount takeover by a new process that runs the currently installed binary.
 pub const UPGRADE_REQUEST: &str = "upgrade";
+
+/// Starts loading files into the disk cache. The mount responds with [`WarmupResponse`] lines. After
+/// each one whose state is [`WarmupState::Ready`], the client may send a line with a JSON array of at
+/// most [`WARMUP_BATCH_MAX`] inode numbers. Closing the connection cancels the warmup.
+pub const WARMUP_REQUEST: &str = "warmup";
+/// Maximum number of files in one line of a warmup.
+pub const WARMUP_BATCH_MAX: usize = 1024;
 
 /// A dfs mount in the kernel's mount table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -129,6 +137,9 @@ pub struct MountStatus {
     /// Why the configured log cannot be written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_error: Option<String>,
+    /// With `-o stale`, the address of the metadata node that serves the mount's reads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata_node: Option<String>,
     /// Whether the metadata leader responded to a probe made for this status.
     pub is_reachable: bool,
     /// The error from that probe, if it failed.
@@ -153,6 +164,10 @@ pub struct MountStatus {
     pub last_error: Option<LastError>,
     /// How long the kernel may cache dentries and attributes.
     pub cache: CacheMode,
+    /// Where the data of reads came from.
+    pub reads: ReadReport,
+    /// State of the disk cache, if the mount has one.
+    pub disk_cache: Option<DiskCacheReport>,
 }
 
 /// How long the kernel may cache dentries and attributes.
@@ -161,6 +176,8 @@ pub struct MountStatus {
 pub enum CacheMode {
     /// Long timeouts: the cluster sends change notifications.
     Leased,
+    /// The mount is not in use, and has released its lease until the next operation.
+    Idle,
     /// At most the attribute timeout. Applies if the kernel cannot invalidate all dentries at once,
     /// submounts depend on them, caching is off, or no change notification has arrived yet.
     Brief,
@@ -169,6 +186,76 @@ pub enum CacheMode {
     Lost {
         /// Time since the last notification, in milliseconds.
         since_ms: u64,
+    },
+}
+
+/// Where the data of reads came from, since the process started. The fields are those of
+/// [`dfs_client::ReadStats`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReadReport {
+    /// Read requests sent to storage nodes.
+    pub storage_requests: u64,
+    /// Bytes received from storage nodes.
+    pub storage_bytes: u64,
+    /// Bytes read directly from replicas on this host.
+    pub short_circuit_bytes: u64,
+    /// Bytes found in the block cache in memory.
+    pub memory_cache_hit_bytes: u64,
+    /// Bytes not found in the block cache in memory.
+    pub memory_cache_miss_bytes: u64,
+    /// Bytes found in the disk cache.
+    pub disk_cache_hit_bytes: u64,
+    /// Bytes not found in the disk cache.
+    pub disk_cache_miss_bytes: u64,
+}
+
+/// State of a mount's disk cache.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DiskCacheReport {
+    /// The mount option `cache_dir`.
+    pub dir: String,
+    /// The mount option `cache_size`, in bytes.
+    pub size_bytes: u64,
+    /// Disk space in use, in bytes; 0 until the mount has locked and scanned the directory.
+    pub used_bytes: u64,
+    /// Number of chunks that are cached in whole or in part.
+    pub chunks: u64,
+    /// Number of I/O errors, timeouts and checksum mismatches since the process started.
+    pub errors: u64,
+    /// Why the cache currently serves no reads or accepts no new data.
+    pub problem: Option<String>,
+}
+
+/// Progress of a [`WARMUP_REQUEST`]. Counts are totals of the connection.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct WarmupResponse {
+    /// Whether the mount is working, waiting for files, or has given up.
+    pub state: WarmupState,
+    /// Bytes of file content that have been processed.
+    pub completed_bytes: u64,
+    /// Bytes that were not cached yet, and have been added.
+    pub fetched_bytes: u64,
+    /// Files that the cluster does not have, because they are deleted or not committed yet.
+    pub skipped_files: u64,
+}
+
+/// State of a warmup.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WarmupState {
+    /// Another response follows within a second.
+    #[default]
+    Working,
+    /// All files that were sent are cached.
+    Ready,
+    /// The warmup has failed, and the mount closes the connection.
+    Failed {
+        /// The file that was being loaded, if any.
+        ino: Option<u64>,
+        /// The cause.
+        error: String,
+        /// The next step, if there is one.
+        hint: Option<String>,
     },
 }
 

@@ -1,9 +1,8 @@
 //! Iterates over the layout of a file in pages of bounded size.
 
+use dfs_client::{Client, Error};
 use dfs_common::{ChunkRef, InodeId, Layout};
 use dfs_proto::convert::NodeAddress;
-
-use crate::{Client, Error};
 
 /// Extents per request; the server's maximum.
 const PAGE_EXTENTS: u32 = 4096;

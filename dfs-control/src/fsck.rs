@@ -23,6 +23,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use dfs_client::{Client, Error};
 use dfs_common::{
     ChunkId, ChunkRef, ErrorCode, InodeId, NodeId,
     checksum::{self, BLOCK_BYTES},
@@ -39,7 +40,7 @@ use futures::{StreamExt as _, future, stream};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, seq::IndexedRandom as _};
 
-use crate::{Client, Error, chunk};
+use crate::AdminClient;
 
 /// Number of chunks checked at a time.
 const WINDOW_CHUNKS: usize = 4096;
@@ -227,6 +228,7 @@ fn is_replaced(node: &v1::NodeStatus, status: &v1::ClusterStatusResponse) -> boo
 /// A consistency check of files. See the [module documentation](self).
 pub struct Fsck {
     dfs: Client,
+    admin: AdminClient,
     cluster_id: Bytes,
     verify: bool,
     list: Mutex<Arc<NodeList>>,
@@ -331,11 +333,13 @@ impl Fsck {
     /// # Errors
     /// The leader does not respond before the deadline.
     pub async fn new(dfs: &Client, verify: bool) -> Result<Self, Error> {
-        let status = dfs.admin().cluster_status().await?;
+        let admin = AdminClient::new(dfs);
+        let status = admin.cluster_status().await?;
         let list = Mutex::new(Arc::new(NodeList::new(dfs, &status, None)?));
         let is_degraded = AtomicBool::new(false);
         Ok(Self {
             dfs: dfs.clone(),
+            admin,
             cluster_id: status.cluster_id,
             verify,
             list,
@@ -349,7 +353,7 @@ impl Fsck {
 
     /// Refreshes the node list.
     async fn refresh_nodes(&self) -> Result<Arc<NodeList>, Error> {
-        let status = self.dfs.admin().cluster_status().await?;
+        let status = self.admin.cluster_status().await?;
         let list = Arc::new(NodeList::new(&self.dfs, &status, Some(&self.list()))?);
         *self.list.lock() = list.clone();
         Ok(list)
@@ -410,15 +414,14 @@ impl Fsck {
         &self,
         chunks: &[ChunkRef],
     ) -> Result<Vec<(NodeId, Duration)>, Error> {
-        let shared = &self.dfs.inner;
-        let (cluster_id, _) = shared.cluster_info().await?;
+        // Storage nodes check the cluster id, which the client learns with its session.
+        self.dfs.open_session().await?;
         let list = self.list();
         let responsive_probes = list
             .nodes
             .iter()
             .filter(|probe| probe.state != NodeState::Dead && !probe.is_skipped());
         let times = responsive_probes.map(async |probe| {
-            let node = shared.storage.get(probe.id)?;
             let stored_chunks: Vec<_> = chunks
                 .iter()
                 .filter(|chunk| chunk.replicas.contains(&probe.id))
@@ -431,10 +434,8 @@ impl Fsck {
                 let block = rand::rng().random_range(0..checksum::block_count(chunk.length.into()));
                 let offset = u32::try_from(block * BLOCK_BYTES).ok()?;
                 let range = (offset, (chunk.length - offset).min(BLOCK_BYTES as u32));
-                let timeout = self.dfs.options().rpc_timeout;
                 let started = Instant::now();
-                let result =
-                    chunk::get(&shared.storage, &node, cluster_id, chunk, range, timeout).await;
+                let result = self.dfs.probe_replica(probe.id, chunk, range).await?;
                 latency = started.elapsed();
                 if let Err(error) = result {
                     // Bad replicas are reported by the check itself.
@@ -652,9 +653,7 @@ impl Fsck {
                 ..v1::GetChunkLocationsRequest::default()
             };
             let response = self
-                .dfs
-                .inner
-                .meta
+                .admin
                 .call("locate chunks", request, |c, q| async move {
                     metadata_service(c).get_chunk_locations(q).await
                 })
@@ -744,7 +743,7 @@ impl Fsck {
         while !node.is_skipped() {
             let mut client = StorageServiceClient::new(node.channel.clone());
             let started = Instant::now();
-            let call = client.stat_chunks(chunk::stat_request(chunks));
+            let call = client.stat_chunks(stat_request(chunks));
             match with_timeout(self.dfs.options().rpc_timeout, call).await {
                 Ok(response) if response.present.len() == chunks.len() => {
                     node.liveness().record_success(Instant::now());
@@ -835,9 +834,7 @@ impl Fsck {
                     // The admin role needs none.
                     capability: Bytes::new(),
                 };
-                self.dfs
-                    .inner
-                    .meta
+                self.admin
                     .call("report a bad replica", request, |c, q| async move {
                         metadata_service(c).report_corruption(q).await
                     })
@@ -846,6 +843,19 @@ impl Fsck {
         }
         Ok(())
     }
+}
+
+fn stat_request(chunks: &[&ChunkRef]) -> v1::StatChunksRequest {
+    let mut request = v1::StatChunksRequest::default();
+    for chunk in chunks {
+        request
+            .chunk_ids
+            .push(convert::id_bytes(chunk.id.as_bytes()));
+        request
+            .capabilities
+            .push(convert::capability_to_wire(chunk.capability));
+    }
+    request
 }
 
 /// Returns the next page, or `None` at the end or if the file has been deleted.

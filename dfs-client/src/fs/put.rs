@@ -1,0 +1,69 @@
+//! Conditional writes.
+//!
+//! The checks in this module only save an upload. The state machine decides when it applies the
+//! commit: an exclusive creation requires a free name, and a [`CommitPrecondition`] an unchanged
+//! entry and content.
+
+use std::path::Path;
+
+use dfs_common::{ErrorCode, commit::CommitPrecondition};
+
+use super::{Dfs, FileVersion, OpenOptions, resolve::Resolved};
+use crate::{ClusterFile, Error};
+
+/// The state of a path that [`Dfs::put`] requires.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PutCondition {
+    /// Nothing has the name, and no other handle is creating it.
+    IfAbsent,
+    /// The path leads to a file with this version.
+    IfVersion(FileVersion),
+}
+
+/// Returns an empty file whose first commit fails unless `condition` holds for `path`.
+pub(super) async fn open(
+    dfs: &Dfs,
+    path: &Path,
+    condition: PutCondition,
+) -> Result<ClusterFile, Error> {
+    let PutCondition::IfVersion(expected) = condition else {
+        let mut options = OpenOptions::new();
+        options.write(true).create_new(true);
+        return options.open_inode(dfs, path).await;
+    };
+    let resolved = dfs.resolver().resolve(path, dfs.symlink_policy()).await?;
+    let (precondition, ino) = match resolved {
+        Resolved::Entry {
+            parent,
+            name,
+            attr: Some(attr),
+        } if FileVersion::of(&attr) == expected => {
+            let precondition = CommitPrecondition {
+                parent,
+                name,
+                data_version: attr.data_version,
+            };
+            (precondition, attr.ino)
+        }
+        _ => return Err(precondition_failed()),
+    };
+    let file = dfs.client().open_file(ino).await?;
+    file.set_precondition(precondition);
+    file.replace_content().await?;
+    Ok(file)
+}
+
+/// Converts the errors which show that `condition` does not hold to `PreconditionFailed`.
+pub(super) fn map_error(error: Error, condition: PutCondition) -> Error {
+    match (condition, error.code()) {
+        (PutCondition::IfAbsent, ErrorCode::AlreadyExists)
+        | (PutCondition::IfVersion(_), ErrorCode::NotFound | ErrorCode::NotDirectory) => {
+            precondition_failed()
+        }
+        _ => error,
+    }
+}
+
+fn precondition_failed() -> Error {
+    Error::rejected(ErrorCode::PreconditionFailed, "write the file")
+}

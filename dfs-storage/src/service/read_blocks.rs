@@ -1,0 +1,249 @@
+//! `ReadBlocks`: serves small ranges, singly or in batches, on a
+//! [framed connection](dfs_rpc::transport::FramedConnection).
+//!
+//! A range of an open chunk file whose data is in the page cache is read on the thread that
+//! received the request. The other ranges of a request are read by one I/O job.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use dfs_common::{ChunkId, ErrorCode};
+use dfs_daemon::metrics::RpcMetricsLayer;
+use dfs_proto::{
+    READ_BLOCKS_PATH, READ_BLOCKS_RANGES_MAX,
+    status::RpcError,
+    v1::{self, GetChunkHeader, ReadBlocksRequest, ReadBlocksResponse, range_result},
+};
+use dfs_rpc::{
+    RequestId,
+    memory_budget::MemoryPermit,
+    transport::{FRAMED_DATA_BYTES_MAX, FramedConnection},
+};
+use tokio::time::timeout;
+use tonic::{Code, Status};
+use tracing::Instrument as _;
+
+use super::{
+    access::{RequestSlot, Requester},
+    get::{self, BlockRange, READER_STALL_FACTOR, RESERVED_BYTES},
+    validate,
+};
+use crate::{
+    buffers::{BufferGuard, ReadBuffer},
+    engine::{ChunkEngine as _, EngineError},
+    node::StorageNode,
+};
+
+const METHOD: &str = "StorageService/ReadBlocks";
+/// Time without a request after which a connection is closed. Clients close theirs earlier, so this
+/// removes the connections of machines that have disappeared.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A requested range that the caller may read.
+#[derive(Clone, Copy, Debug)]
+struct GrantedRange {
+    id: ChunkId,
+    range: BlockRange,
+}
+
+/// The result for one range.
+type RangeOutcome = Result<(GetChunkHeader, Bytes), RpcError>;
+
+/// A response, with the resources that it holds until it has been sent.
+struct BlocksResponse {
+    outcomes: Vec<RangeOutcome>,
+    _memory: Option<MemoryPermit>,
+}
+
+/// Serves the requests of one connection until it is closed or the node stops.
+pub(crate) async fn serve(
+    node: Arc<StorageNode>,
+    mut connection: FramedConnection,
+    metrics: RpcMetricsLayer,
+) {
+    let requester = connection.authorize(READ_BLOCKS_PATH).map(Requester::from);
+    let stall = node.limits().stall * READER_STALL_FACTOR;
+    loop {
+        let request = match timeout(IDLE_TIMEOUT, connection.receive(0)).await {
+            Ok(Ok(request)) => request,
+            Ok(Err(error)) => return tracing::trace!(%error, "a framed connection has ended"),
+            Err(_) => return,
+        };
+        let mut call = metrics.start(METHOD);
+        let id = request.request_id.unwrap_or_else(RequestId::random);
+        let span = tracing::info_span!(parent: None, "rpc", method = %METHOD, request_id = %id);
+        tracing::trace!(parent: &span, "request received");
+        let response = match &requester {
+            Ok(requester) => {
+                let handled = handle(&node, requester, request.message);
+                id.scope(handled).instrument(span).await
+            }
+            Err(error) => Err(error.clone()),
+        };
+        let (message, data) = encode(&response);
+        if let Err(error) = connection.send(&message, &data, stall).await {
+            return tracing::debug!(%error, "cannot send a response");
+        }
+        let bytes: usize = data.iter().map(Bytes::len).sum();
+        node.stats().record_read(bytes as u64);
+        let error = first_error(&response).cloned();
+        call.set_code(error.map_or(Code::Ok, |error| Status::from(error).code()));
+        if requester.is_err() {
+            return;
+        }
+    }
+}
+
+fn first_error(response: &Result<BlocksResponse, RpcError>) -> Option<&RpcError> {
+    match response {
+        Ok(response) => response.outcomes.iter().find_map(|o| o.as_ref().err()),
+        Err(error) => Some(error),
+    }
+}
+
+fn encode(response: &Result<BlocksResponse, RpcError>) -> (ReadBlocksResponse, Vec<Bytes>) {
+    let mut message = ReadBlocksResponse::default();
+    let mut data = Vec::new();
+    match response {
+        Ok(response) => {
+            for outcome in &response.outcomes {
+                let result = match outcome {
+                    Ok((header, bytes)) => {
+                        data.push(bytes.clone());
+                        range_result::Result::Header(header.clone())
+                    }
+                    Err(error) => range_result::Result::Error(error.clone().into()),
+                };
+                message.results.push(v1::RangeResult {
+                    result: Some(result),
+                });
+            }
+        }
+        Err(error) => message.error = Some(error.clone().into()),
+    }
+    (message, data)
+}
+
+async fn handle(
+    node: &Arc<StorageNode>,
+    requester: &Requester,
+    request: ReadBlocksRequest,
+) -> Result<BlocksResponse, RpcError> {
+    let slot = Arc::new(requester.admit(node)?);
+    validate::destination(node, &request.cluster_id, request.node_id)?;
+    let memory = acquire_memory(node, &request)?;
+    let mut outcomes = Vec::with_capacity(request.ranges.len());
+    let mut uncached = Vec::new();
+    for wire in &request.ranges {
+        outcomes.push(match grant(node, requester, wire) {
+            Err(error) => Some(Err(error)),
+            Ok(granted) => {
+                let mut buffer = buffer_for(node, &slot, granted.range);
+                let header = read_cached(node, granted, &mut buffer);
+                match header {
+                    Some(header) => Some(Ok((header, buffer.freeze()))),
+                    None => {
+                        uncached.push((granted, buffer));
+                        None
+                    }
+                }
+            }
+        });
+    }
+    let mut from_disk = Vec::new();
+    if !uncached.is_empty() {
+        let io_node = node.clone();
+        let read_all = move || {
+            let read = |(granted, buffer)| read_from_disk(&io_node, granted, buffer);
+            uncached.into_iter().map(read).collect()
+        };
+        from_disk = node.pool().run(read_all).await?;
+    }
+    let mut from_disk = from_disk.into_iter();
+    let outcomes = outcomes.into_iter().map(|outcome| {
+        outcome.unwrap_or_else(|| {
+            let (id, outcome) = from_disk.next().expect("one for each uncached range");
+            outcome.map_err(|error| get::handle_read_error(node, id, error))
+        })
+    });
+    Ok(BlocksResponse {
+        outcomes: outcomes.collect(),
+        _memory: memory,
+    })
+}
+
+/// Checks the size of a request, and charges it to the memory budget. It does not wait for memory:
+/// the client falls back to `GetChunk`, which makes progress even if the budget is exhausted.
+fn acquire_memory(
+    node: &StorageNode,
+    request: &ReadBlocksRequest,
+) -> Result<Option<MemoryPermit>, RpcError> {
+    let lengths = request.ranges.iter().map(|range| u64::from(range.length));
+    let bytes: u64 = lengths.sum();
+    if request.ranges.len() > READ_BLOCKS_RANGES_MAX || bytes > FRAMED_DATA_BYTES_MAX as u64 {
+        let message = format!(
+            "cannot read {bytes} bytes in {} ranges: the limits are {FRAMED_DATA_BYTES_MAX} and \
+             {READ_BLOCKS_RANGES_MAX}",
+            request.ranges.len()
+        );
+        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+    }
+    if bytes <= RESERVED_BYTES.into() {
+        return Ok(None);
+    }
+    let permit = node.budgets().reads.try_acquire(bytes).ok_or_else(|| {
+        RpcError::new(ErrorCode::Overloaded, "cannot allocate memory for the read")
+    })?;
+    Ok(Some(permit))
+}
+
+fn grant(
+    node: &StorageNode,
+    requester: &Requester,
+    wire: &v1::ChunkRange,
+) -> Result<GrantedRange, RpcError> {
+    let id = validate::chunk_id(&wire.chunk_id)?;
+    requester.check_read(node, "ReadBlocks", id, &wire.capability)?;
+    let range = BlockRange {
+        offset: wire.offset,
+        length: wire.length,
+    };
+    Ok(GrantedRange { id, range })
+}
+
+fn buffer_for(node: &StorageNode, slot: &Arc<RequestSlot>, range: BlockRange) -> ReadBuffer {
+    let guard = BufferGuard {
+        permit: None,
+        stream: slot.clone(),
+    };
+    node.buffers().acquire(range.length as usize, guard)
+}
+
+/// Reads a range without blocking. Any failure is left to [`read_from_disk`] to repeat and report.
+fn read_cached(
+    node: &StorageNode,
+    GrantedRange { id, range }: GrantedRange,
+    buffer: &mut ReadBuffer,
+) -> Option<GetChunkHeader> {
+    let buffer = buffer.as_mut_slice();
+    let info = node.volumes().read_cached(id, buffer, range.offset)?;
+    range.check_aligned(&info).ok()?;
+    if node.limits().verify_reads {
+        info.verify_blocks(range.offset, buffer).ok()?;
+    }
+    Some(range.header(&info))
+}
+
+fn read_from_disk(
+    node: &StorageNode,
+    GrantedRange { id, range }: GrantedRange,
+    mut buffer: ReadBuffer,
+) -> (ChunkId, Result<(GetChunkHeader, Bytes), EngineError>) {
+    let outcome = node.volumes().open(id).and_then(|chunk| {
+        range.check_aligned(chunk.info())?;
+        let verify = node.limits().verify_reads;
+        get::read(chunk.as_ref(), range.offset, buffer.as_mut_slice(), verify)?;
+        Ok((range.header(chunk.info()), buffer.freeze()))
+    });
+    (id, outcome)
+}

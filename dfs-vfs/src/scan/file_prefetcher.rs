@@ -1,0 +1,112 @@
+//! Fetches the layouts and the data of the files that a scan is about to read.
+
+use std::{collections::HashMap, sync::Arc};
+
+use dfs_client::{DirPage, FileLayout};
+use dfs_common::InodeId;
+use parking_lot::Mutex;
+
+use super::{
+    PrefetchCompletion,
+    detector::{PageCoverage, ScanDetector},
+};
+use crate::context::MountContext;
+
+/// Maximum number of concurrent batches. Each holds at most a quarter of the block cache.
+const BATCHES_MAX: usize = 4;
+
+/// The small-file prefetcher of one mount.
+pub(crate) struct FilePrefetcher(Mutex<PrefetcherState>);
+
+struct PrefetcherState {
+    detector: ScanDetector,
+    /// Number of batches in flight.
+    batches: usize,
+    /// The files of these batches.
+    pending: HashMap<InodeId, PrefetchCompletion>,
+}
+
+impl FilePrefetcher {
+    /// Creates a prefetcher for a block cache of `cache_bytes`.
+    pub(crate) fn new(cache_bytes: u64) -> Self {
+        Self(Mutex::new(PrefetcherState {
+            detector: ScanDetector::new(cache_bytes),
+            batches: 0,
+            pending: HashMap::new(),
+        }))
+    }
+
+    /// Records the page of `dir` that follows the name `after`. Ignores entries without attributes.
+    pub(crate) fn record_page(&self, dir: InodeId, after: &[u8], page: &DirPage) {
+        let coverage = if after.is_empty() && page.end {
+            PageCoverage::Whole
+        } else {
+            PageCoverage::Part
+        };
+        let attrs = page.entries.iter().filter_map(|entry| entry.attr.as_ref());
+        self.0.lock().detector.record_page(dir, attrs, coverage);
+    }
+
+    /// Records that `thread` begins to read a file, and starts a batch if one is due.
+    pub(crate) fn record_read(&self, mount: &Arc<MountContext>, ino: InodeId, thread: u32) {
+        let mut state = self.0.lock();
+        // The detector assumes that the files it returns are fetched. A run tolerates the gap.
+        if state.batches == BATCHES_MAX {
+            return;
+        }
+        let inodes = state.detector.record_read(ino, thread);
+        if inodes.is_empty() {
+            return;
+        }
+        let (completion, guard) = PrefetchCompletion::start();
+        state.batches += 1;
+        for ino in &inodes {
+            state.pending.insert(*ino, completion.clone());
+        }
+        drop(state);
+        let context = Arc::clone(mount);
+        mount.spawn(async move {
+            if let Err(error) = Box::pin(prefetch(&context, &inodes)).await {
+                tracing::debug!(%error, "cannot prefetch small files");
+            }
+            context.file_prefetcher.end_batch(&inodes);
+            drop(guard);
+        });
+    }
+
+    fn end_batch(&self, inodes: &[InodeId]) {
+        let mut state = self.0.lock();
+        state.batches -= 1;
+        for ino in inodes {
+            state.pending.remove(ino);
+        }
+    }
+
+    /// Waits briefly if a batch in flight includes the file.
+    pub(crate) async fn wait_for(&self, ino: InodeId) {
+        let pending = self.0.lock().pending.get(&ino).cloned();
+        if let Some(completion) = pending {
+            Box::pin(completion.wait()).await;
+        }
+    }
+}
+
+async fn prefetch(mount: &MountContext, inodes: &[InodeId]) -> Result<(), dfs_client::Error> {
+    let mut layouts = Vec::with_capacity(inodes.len());
+    let mut missing = Vec::new();
+    for &ino in inodes {
+        match mount.layouts.get(ino) {
+            Some(cached) if !mount.cache.has_changed(cached.requested_at, &[ino]) => {
+                layouts.push(cached.layout);
+            }
+            Some(_) | None => missing.push(ino),
+        }
+    }
+    let seq = mount.cache.change_seq();
+    for layout in FileLayout::fetch_many(&mount.client, &missing).await? {
+        mount.layouts.insert(layout.clone(), seq);
+        layouts.push(layout);
+    }
+    FileLayout::prefetch_data(&mount.client, &layouts).await;
+    Ok(())
+}

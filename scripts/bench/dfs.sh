@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Runs dfs for scripts/bench.sh, with the interface of the peer scripts: one metadata node, three storage nodes, three
+# replicas, and one mount at DIR/mnt.
+#
+#   scripts/bench/dfs.sh version | start DIR | remount DIR [MOUNT_OPTION] | stop DIR
+#
+# The last component of DIR selects the configuration: dfs-default, or dfs-remote for a client that reads over TCP
+# without data encryption, as the clients of the peers do.
+. "$(dirname "$0")/../lib.sh"
+
+verb=${1:?expected version, start, remount or stop}
+if [ "$verb" = version ]; then
+    git describe --always --dirty 2>/dev/null || "$BIN/dfsctl" --version | cut -d ' ' -f 2
+    exit
+fi
+
+dir=$(realpath -m "${2:?expected a directory}")
+case ${dir##*/} in
+dfs-default) encryption=on options=rw ;;
+dfs-remote) encryption=off options=short_circuit=off ;;
+*) die "the name of $dir must be dfs-default or dfs-remote" ;;
+esac
+
+mount_client() {
+    # shellcheck source=/dev/null # written by dfsctl
+    . "$dir/cluster/env"
+    "$BIN/mount.dfs" "$dir/mnt" -o "$1"
+}
+
+case $verb in
+start)
+    mkdir -p "$dir/mnt"
+    "$BIN/dfsctl" dev up -m 1 -s 3 --dir "$dir/cluster" --data-encryption $encryption >/dev/null
+    mount_client $options
+    ;;
+remount)
+    umount "$dir/mnt"
+    mount_client "$options${3:+,$3}"
+    ;;
+stop)
+    ! is_mounted "$dir/mnt" || umount --lazy --no-canonicalize "$dir/mnt"
+    "$BIN/dfsctl" dev down --dir "$dir/cluster" >/dev/null
+    ;;
+*) die "unknown verb $verb; expected version, start, remount or stop" ;;
+esac

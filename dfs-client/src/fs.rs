@@ -34,12 +34,14 @@ use std::path::Path;
 use crate::Error;
 
 /// Awaits `work`, and adds `operation` and `path` to its error.
-async fn with_path<T>(
+fn with_path<T>(
     operation: &'static str,
     path: &Path,
     work: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    work.await.map_err(|error| error.at_path(operation, path))
+) -> impl Future<Output = Result<T, Error>> {
+    // Boxed, so that the futures of the public methods do not fill the application's stack.
+    let work = Box::pin(work);
+    async move { work.await.map_err(|error| error.at_path(operation, path)) }
 }
 
 /// Returns the effective user and group id of this process.

@@ -256,8 +256,9 @@ impl MetaClient {
             now + NO_DEADLINE
         };
         self.call_until(limit, operation, request, |channel, request| {
+            // The RPC is boxed, because each layer that wraps a future by value doubles its size.
             let gives_up = !is_bounded && Instant::now() >= deadline && !self.keeps_retrying(retry);
-            attempt_or_cancel((!gives_up).then(|| method(channel, request)))
+            attempt_or_cancel((!gives_up).then(|| Box::pin(method(channel, request))))
         })
         .await
     }
@@ -284,7 +285,7 @@ impl MetaClient {
         };
         let attempt = |channel, request| {
             let gives_up = hard && Instant::now() >= deadline && !self.waits_past_deadline();
-            attempt_or_cancel((!gives_up).then(|| method(channel, request)))
+            attempt_or_cancel((!gives_up).then(|| Box::pin(method(channel, request))))
         };
         self.read_until(limit, Duration::ZERO, operation, request, attempt)
             .await
@@ -549,6 +550,7 @@ impl MetaClient {
         if previous_session == Some(id) {
             // The first renewal ends the previous process's pins.
             session.has_leased_inodes.store(true, Ordering::Relaxed);
+            self.leader.probe_during_long_polls();
             self.sessions.renew_now.notify_one();
         }
         *self.sessions.current.write() = Some(session.clone());
@@ -945,6 +947,8 @@ impl MetaClient {
                 return Ok(InodeId(ino));
             }
             if !session.has_leased_inodes.swap(true, Ordering::Relaxed) {
+                // From now on, a new leader waits for this session.
+                self.leader.probe_during_long_polls();
                 // Makes the renewal task start watching for reservations.
                 self.sessions.renew_now.notify_one();
             }

@@ -34,16 +34,21 @@ pub struct FileCommit {
     pub precondition: Option<CommitPrecondition>,
 }
 
-/// Requires that a directory entry still refers to the committed file, and that the content of the
-/// file is unchanged.
+/// The state that a commit requires of its file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CommitPrecondition {
-    /// Directory.
-    pub parent: InodeId,
-    /// Name in the directory.
-    pub name: Vec<u8>,
-    /// The expected [`Attr::data_version`](crate::Attr::data_version).
-    pub data_version: u64,
+pub enum CommitPrecondition {
+    /// This commit creates the file. Otherwise a session that shares the reservation of its name may
+    /// commit first.
+    Uncreated,
+    /// A directory entry still refers to the file, and the content of the file is unchanged.
+    Unchanged {
+        /// Directory.
+        parent: InodeId,
+        /// Name in the directory.
+        name: Vec<u8>,
+        /// The expected [`Attr::data_version`](crate::Attr::data_version).
+        data_version: u64,
+    },
 }
 
 impl FileCommit {

@@ -127,7 +127,7 @@ pub(crate) struct Args {
     #[arg(long, env = "DFS_CACHE_DIR", value_name = "DIR", value_parser = check_cache_dir)]
     pub(crate) cache_dir: Option<PathBuf>,
     /// Maximum disk space of --cache-dir
-    #[arg(long, env = "DFS_CACHE_SIZE", value_name = "SIZE", default_value = "10G",
+    #[arg(long, env = "DFS_CACHE_SIZE", value_name = "SIZE", default_value = "10G", requires = "cache_dir",
           value_parser = check_cache_size)]
     pub(crate) cache_size: ByteSize,
     /// Directory of the status socket used by `dfsctl mount` [default: /run/dfs for root, else

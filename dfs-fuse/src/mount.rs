@@ -11,7 +11,7 @@ pub(crate) mod target;
 use std::{
     mem::MaybeUninit,
     os::fd::OwnedFd,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -324,6 +324,33 @@ async fn find_root(dfs: &Client, names: &[String]) -> anyhow::Result<InodeId> {
     Ok(ino)
 }
 
+/// Returns whether `path`, which need not exist, leads to `mountpoint` or below it. Nothing from the
+/// mount point on is accessed, because this process may be the one that has to serve it.
+fn leads_below(path: &Path, mountpoint: &Path) -> bool {
+    const SYMLINKS_MAX: usize = 40;
+    let mut path = path.to_owned();
+    'restart: for _ in 0..SYMLINKS_MAX {
+        let mut resolved = PathBuf::new();
+        let mut components = path.components();
+        while let Some(component) = components.next() {
+            match component {
+                Component::ParentDir => drop(resolved.pop()),
+                component => resolved.push(component),
+            }
+            if resolved == mountpoint {
+                return true;
+            }
+            if let Ok(target) = std::fs::read_link(&resolved) {
+                resolved.pop();
+                path = resolved.join(target).join(components.as_path());
+                continue 'restart;
+            }
+        }
+        break;
+    }
+    false
+}
+
 async fn connect(
     args: &Args,
     mountpoint: &Path,
@@ -341,7 +368,7 @@ async fn connect(
     options.max_staleness = args.stale;
     if let Some(dir) = &args.cache_dir {
         // The server would wait for its own replies.
-        if dir.starts_with(mountpoint) {
+        if leads_below(dir, mountpoint) {
             bail!(
                 "cannot use {} as cache_dir: it is below the mount point; choose a local directory",
                 dir.display()

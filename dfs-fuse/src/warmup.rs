@@ -71,8 +71,8 @@ fn failure(ino: Option<u64>, error: &Error) -> WarmupState {
             Some("mount with -o cache_dir=DIR,cache_size=SIZE")
         }
         Error::DiskCache(DiskCacheError::DoesNotFit { .. }) => Some(
-            "warm up fewer files, or mount with a larger cache_size (for more bytes) or mem (for \
-             more chunks)",
+            "warm up fewer files, free space on the cache disk, or mount with a larger cache_size \
+             (for more bytes) or mem (for more chunks)",
         ),
         _ => None,
     };

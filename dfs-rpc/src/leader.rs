@@ -19,7 +19,15 @@
 mod endpoints;
 mod follower;
 
-use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    num::NonZeroUsize,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use dfs_common::{ErrorCode, InodeId};
 use dfs_proto::{
@@ -50,6 +58,8 @@ pub use follower::FollowerClient;
 
 /// Maximum number of open channels: enough for a large metadata cluster and a few leader hints.
 const CHANNELS_MAX: NonZeroUsize = NonZeroUsize::new(16).expect("not zero");
+/// Interval between probes during a long poll, if they are enabled.
+const LONG_POLL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of redirects per call that are followed without delay. The limit keeps two nodes that
@@ -191,6 +201,8 @@ pub struct LeaderClient {
     channels: ChannelPool,
     /// Allows one round of probes at a time, however many calls are waiting.
     probe_permit: Semaphore,
+    /// See [`Self::probe_during_long_polls`].
+    probes_during_long_polls: AtomicBool,
 }
 
 impl LeaderClient {
@@ -207,6 +219,7 @@ impl LeaderClient {
             endpoints: EndpointList::new(seeds)?,
             channels: ChannelPool::new(CHANNELS_MAX, dialer, options.connect_timeout),
             probe_permit: Semaphore::new(1),
+            probes_during_long_polls: AtomicBool::new(false),
             options,
         })
     }
@@ -255,7 +268,8 @@ impl LeaderClient {
     }
 
     /// Like [`Self::call`], for a request that the server may hold for `wait`. Silence for that long
-    /// neither times out nor triggers probes, so only keepalive pings detect a frozen server.
+    /// neither times out nor triggers probes, so only keepalive pings detect a frozen server,
+    /// unless [`Self::probe_during_long_polls`] was called.
     ///
     /// # Errors
     /// Same as [`Self::call`].
@@ -346,6 +360,12 @@ impl LeaderClient {
         error
     }
 
+    /// Makes later long polls detect a new leader within about a second, even if the old leader has
+    /// frozen. The probes go to the other nodes, so they cost the leader nothing.
+    pub fn probe_during_long_polls(&self) {
+        self.probes_during_long_polls.store(true, Ordering::Relaxed);
+    }
+
     /// Completes when a node other than `endpoint` is known to be the leader. Boxed to keep the
     /// future of every call small.
     fn detect_failover<'a>(
@@ -357,11 +377,15 @@ impl LeaderClient {
             let Some(interval) = self.options.probe_interval else {
                 return std::future::pending().await;
             };
+            let mut delay = wait.saturating_mul(2);
+            if self.probes_during_long_polls.load(Ordering::Relaxed) {
+                delay = delay.min(LONG_POLL_PROBE_INTERVAL);
+            }
             let mut confirmed = std::pin::pin!(self.endpoints.wait_for_other_leader(endpoint));
             loop {
                 // Probe repeatedly: the election may not have finished during the first round.
                 let probe = async {
-                    sleep(interval.max(wait.saturating_mul(2))).await;
+                    sleep(interval.max(delay)).await;
                     self.probe_others(endpoint).await;
                 };
                 tokio::select! {

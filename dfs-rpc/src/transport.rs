@@ -547,7 +547,9 @@ impl AcceptedSocket {
             .ok()?;
         let authenticated = accepted.client.map_err(RpcError::from).and_then(|client| {
             Ok(ConnectionPeer::Authenticated {
-                request_bytes: self.slot.authenticate(&client.credential)?,
+                request_bytes: self
+                    .slot
+                    .authenticate(&client.credential, accepted.protocol)?,
                 caller: Caller::new(client, self.address),
             })
         });

@@ -158,6 +158,8 @@ struct ChangeTracker {
     lost_since: Option<Instant>,
     watch_own_until: Option<Instant>,
     has_submounts: bool,
+    /// See [`CacheLease::covers_kernel`].
+    covers_kernel: bool,
     /// Inodes whose invalidation is to be repeated.
     repeat_attrs: VecDeque<(Instant, Vec<InodeId>)>,
     /// Dentries whose invalidation is to be repeated, or was scheduled after a local change.
@@ -200,6 +202,7 @@ impl CacheLease {
             lost_since: None,
             watch_own_until: None,
             has_submounts: false,
+            covers_kernel: true,
             repeat_attrs: VecDeque::new(),
             repeat_entries: VecDeque::new(),
             names: LruCache::new(RECENT_MAX),
@@ -254,7 +257,7 @@ impl CacheLease {
     /// appear.
     pub fn negative_ttl(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        state.is_leased().then(|| self.grant_ttl(&mut state))
+        (state.is_leased() && state.covers_kernel).then(|| self.grant_ttl(&mut state))
     }
 
     /// TTL of a reply that was requested at `seq` and depends on `inodes`.
@@ -290,7 +293,7 @@ impl CacheLease {
     }
 
     fn current_ttl(&self, state: &ChangeTracker) -> Duration {
-        if state.is_leased() && !state.has_submounts {
+        if state.is_leased() && state.covers_kernel && !state.has_submounts {
             self.attr_timeout.max(LEASED_TTL)
         } else {
             self.attr_timeout
@@ -610,6 +613,8 @@ impl CacheLease {
             return;
         }
         let now = Instant::now();
+        // Otherwise a poll that predates this call could make the kept caches valid again.
+        self.resume().await;
         let mut as_of = self.as_of.subscribe();
         self.poll_now.notify_one();
         let caught_up =
@@ -716,21 +721,30 @@ impl CacheLease {
     pub fn lease_state(&self) -> LeaseState {
         let state = self.state.lock();
         match (state.is_leased(), state.lost_since) {
-            _ if self.attr_timeout < LEASE_MIN || state.has_submounts => LeaseState::Off,
+            _ if self.attr_timeout < LEASE_MIN || state.has_submounts || !state.covers_kernel => {
+                LeaseState::Off
+            }
             (true, _) => LeaseState::Leased,
             (false, None) if state.activity != Activity::Active => LeaseState::Idle,
             (false, since) => LeaseState::Lost(since.map(|since| since.elapsed())),
         }
     }
 
-    /// Whether a lease is possible: the kernel can invalidate all dentries at once, and the timeout
-    /// is long enough.
-    pub fn can_lease(&self) -> bool {
-        self.attr_timeout >= LEASE_MIN
-            && self
-                .kernel
-                .get()
-                .is_some_and(|kernel| kernel.invalidate_all_entries())
+    /// Returns whether a lease is possible: there is a kernel, and the timeout is long enough. Also
+    /// finds out whether the lease can cover the kernel's caches.
+    pub(crate) fn probe_lease_support(&self) -> bool {
+        let Some(kernel) = self.kernel.get().filter(|_| self.attr_timeout >= LEASE_MIN) else {
+            return false;
+        };
+        let covers_kernel = kernel.invalidate_all_entries();
+        self.state.lock().covers_kernel = covers_kernel;
+        true
+    }
+
+    /// Whether the lease applies to the kernel's dentries and listings. Unless the kernel can
+    /// invalidate all of them at once, it applies only to the caches of this process.
+    pub(crate) fn covers_kernel(&self) -> bool {
+        self.state.lock().covers_kernel
     }
 
     /// Invalidates dentries and the listings of their directories. May block.
@@ -859,8 +873,9 @@ mod tests {
                 .push(format!("entry {parent} {}", name.escape_ascii()));
         }
         fn invalidate_all_entries(&self) -> bool {
-            self.0.lock().push("all".into());
-            true
+            let mut calls = self.0.lock();
+            calls.push("all".into());
+            calls[0] != "no epochs"
         }
     }
 
@@ -942,6 +957,14 @@ mod tests {
         tokio::join!(cache.resume(), poll);
         assert!(cache.is_active());
         assert_eq!(cache.ttl(seq, &[A]), LEASED_TTL);
+    }
+
+    #[test]
+    fn lease_without_epochs_covers_only_the_caches_of_this_process() {
+        let (cache, kernel) = leased();
+        kernel.0.lock().insert(0, "no epochs".into());
+        assert!(cache.probe_lease_support() && cache.is_leased());
+        assert_eq!((cache.entry_ttl(), cache.negative_ttl()), (BOUND, None));
     }
 
     #[test]
@@ -1157,11 +1180,11 @@ mod tests {
         ] {
             let cache = CacheLease::new(attr_timeout);
             cache.connect(Box::new(FakeKernel::default()));
-            assert!(!cache.can_lease(), "{attr_timeout:?}");
+            assert!(!cache.probe_lease_support(), "{attr_timeout:?}");
             assert_eq!(cache.lease_state(), LeaseState::Off);
             assert_eq!(cache.ttl(cache.change_seq(), &[A]), attr_timeout);
         }
         let (cache, _) = leased();
-        assert!(cache.can_lease());
+        assert!(cache.probe_lease_support());
     }
 }

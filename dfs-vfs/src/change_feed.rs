@@ -48,7 +48,7 @@ pub(crate) fn open_inode_set(mount: &MountContext, open_dirs: &OpenDirs) -> Open
 /// Long-polls the change feed forever.
 pub(crate) async fn follow(mount: Arc<MountContext>, dirs: Arc<OpenDirs>) {
     let feed = ChangeFeed {
-        can_lease: mount.cache.can_lease(),
+        can_lease: mount.cache.probe_lease_support(),
         mount,
         dirs,
         invalidation: None,
@@ -172,7 +172,10 @@ impl ChangeFeed {
         if !self.can_lease {
             return;
         }
-        if !entries.is_empty() && !self.invalidate_entries(entries, until).await {
+        if !entries.is_empty()
+            && cache.covers_kernel()
+            && !self.invalidate_entries(entries, until).await
+        {
             self.expire_lease("dentry invalidation is blocked by a busy directory");
         }
         if let Some(as_of) = changes.as_of

@@ -176,6 +176,7 @@ impl OpenDirs {
         let is_alone = !self.contains(ino);
         let may_keep = is_alone
             && self.mount.cache.is_leased()
+            && self.mount.cache.covers_kernel()
             && !self.mount.uncommitted_names.lock().contains_dir(ino);
         let known = listed.get(ino);
         let listing = match &known {

@@ -188,18 +188,17 @@ impl File {
     }
 
     /// Runs `work` after the accepted write, if there is one.
-    async fn run<T>(
+    fn run<T>(
         &self,
         operation: &'static str,
         work: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
-        with_path(operation, &self.path, async {
+    ) -> impl Future<Output = Result<T, Error>> {
+        with_path(operation, &self.path, async move {
             let mut state = self.state.lock().await;
             poll_fn(|cx| state.poll_idle(cx, self.inode())).await?;
             drop(state);
             work.await
         })
-        .await
     }
 
     /// Fills `buf` with the bytes at `offset`, and returns their number, which is less than the

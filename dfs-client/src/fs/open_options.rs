@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use dfs_common::ErrorCode;
+use dfs_common::{ErrorCode, commit::CommitPrecondition};
 
 use super::{
     Dfs, File, SymlinkPolicy,
@@ -96,7 +96,8 @@ impl OpenOptions {
         self
     }
 
-    /// Creates the file, and fails if the name exists or another handle is creating it.
+    /// Creates the file, and fails if the name exists or another handle is creating it. The first
+    /// commit fails with `PreconditionFailed` if a later creator of the name has committed first.
     pub fn create_new(&mut self, create_new: bool) -> &mut Self {
         self.create_new = create_new;
         self
@@ -159,6 +160,9 @@ impl OpenOptions {
                 opened => break opened?,
             }
         };
+        if self.create_new {
+            file.set_precondition(CommitPrecondition::Uncreated);
+        }
         if self.truncate {
             file.replace_content().await?;
         }

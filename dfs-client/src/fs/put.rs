@@ -1,8 +1,7 @@
 //! Conditional writes.
 //!
 //! The checks in this module only save an upload. The state machine decides when it applies the
-//! commit: an exclusive creation requires a free name, and a [`CommitPrecondition`] an unchanged
-//! entry and content.
+//! commit with its [`CommitPrecondition`].
 
 use std::path::Path;
 
@@ -38,7 +37,7 @@ pub(super) async fn open(
             name,
             attr: Some(attr),
         } if FileVersion::of(&attr) == expected => {
-            let precondition = CommitPrecondition {
+            let precondition = CommitPrecondition::Unchanged {
                 parent,
                 name,
                 data_version: attr.data_version,

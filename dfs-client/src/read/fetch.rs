@@ -487,7 +487,7 @@ async fn request_range(
         let wire = vec![chunk::range_to_wire(chunk, range)];
         match chunk::read_blocks(&shared.storage, node, cluster_id, wire, timeout).await {
             Ok(mut outcomes) => return outcomes.pop().expect("one for each range"),
-            // The node is short of memory, and a stream needs less.
+            // Memory or connections are scarce, and a stream needs less of both.
             Err(error) if error.code == ErrorCode::Overloaded => {}
             Err(error) => return Err(error),
         }

@@ -86,7 +86,7 @@ fn operations() -> Vec<FsOp> {
             },
         ],
         attrs,
-        precondition: Some(dfs_common::commit::CommitPrecondition {
+        precondition: Some(dfs_common::commit::CommitPrecondition::Unchanged {
             parent: PARENT,
             name: name.clone(),
             data_version: 10,

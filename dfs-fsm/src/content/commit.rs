@@ -8,7 +8,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 use dfs_common::{
     Attr, ChunkRef, ChunkSlice, CredentialId, InodeId, SessionId, SetAttr, Timestamp,
     attr::CAPABILITY_XATTR,
-    commit::{Edit, FileCommit, NewInode, NewLink},
+    commit::{CommitPrecondition, Edit, FileCommit, NewInode, NewLink},
 };
 
 use crate::{
@@ -93,14 +93,22 @@ impl MetaState {
         limits: &mut CommitLimits,
     ) -> Result<ValidatedCommit<'a>, ApplyError> {
         let ino = commit.ino;
-        if let Some(expected) = &commit.precondition {
-            let holds = self.dentry(expected.parent, &expected.name) == Some(ino)
-                && self
-                    .file(ino)
-                    .is_ok_and(|file| file.data_version == expected.data_version);
-            if !holds {
-                return Err(ApplyError::PreconditionFailed { ino });
+        let holds = match &commit.precondition {
+            None => true,
+            Some(CommitPrecondition::Uncreated) => !self.inodes.contains_key(&ino),
+            Some(CommitPrecondition::Unchanged {
+                parent,
+                name,
+                data_version,
+            }) => {
+                self.dentry(*parent, name) == Some(ino)
+                    && self
+                        .file(ino)
+                        .is_ok_and(|file| file.data_version == *data_version)
             }
+        };
+        if !holds {
+            return Err(ApplyError::PreconditionFailed { ino });
         }
         let new_file = match &commit.create {
             Some(new) if !self.inodes.contains_key(&ino) => {

@@ -22,7 +22,7 @@ use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp,
     acl::{ACCESS_ACL_XATTR, MAY_READ, MAY_SEARCH, MAY_WRITE, PosixAcl},
     attr::CAPABILITY_XATTR,
-    commit::{Edit, FileCommit, NameReservation, NewInode, NewLink},
+    commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
     credential::{Credential, IdentityMapping},
     lock::LockMode,
 };
@@ -560,8 +560,8 @@ impl<'a> AccessChecker<'a> {
     ) -> Result<Cow<'c, FileCommit>, ApplyError> {
         let ino = commit.ino;
         // A precondition must not reveal an entry that the credential cannot look up.
-        if let Some(expected) = &commit.precondition
-            && self.lookup(expected.parent, &expected.name).is_err()
+        if let Some(CommitPrecondition::Unchanged { parent, name, .. }) = &commit.precondition
+            && self.lookup(*parent, name).is_err()
         {
             return Err(ApplyError::PreconditionFailed { ino });
         }

@@ -573,6 +573,24 @@ fn inode_stays_small() {
 }
 
 #[test]
+fn conditional_creation_fails_after_a_sharer_of_the_inode_has_committed() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    let ino = fixture.lease(session, 1);
+    let conditional = FileCommit {
+        precondition: Some(CommitPrecondition::Uncreated),
+        ..creating(ino, ROOT, "f")
+    };
+    fixture.ok(session, commit(conditional.clone()));
+    assert_rejected(
+        &mut fixture,
+        session,
+        conditional,
+        ErrorCode::PreconditionFailed,
+    );
+}
+
+#[test]
 fn precondition_requires_the_same_entry_and_data_version() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
@@ -581,7 +599,7 @@ fn precondition_requires_the_same_entry_and_data_version() {
     fixture.ok(session, commit(creating(first, ROOT, "f")));
     fixture.ok(session, commit(creating(second, ROOT, "g")));
     let conditional = |data_version| FileCommit {
-        precondition: Some(CommitPrecondition {
+        precondition: Some(CommitPrecondition::Unchanged {
             parent: ROOT,
             name: b"f".to_vec(),
             data_version,

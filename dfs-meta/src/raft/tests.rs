@@ -977,16 +977,25 @@ async fn members_tolerate_one_peer_in_another_cluster() {
     let session = group.open_session().await;
     group.stop(2).await;
     let place = group.settings(2);
-    let alone = RaftSettings {
-        peers: vec![place.me.clone()],
-        ..copy_of(&place, "alone")
+    // A request of the old leader may arrive before the node has formed its own cluster. The node
+    // then follows that leader, and the attempt is repeated.
+    let mut attempt = 0;
+    let (foreign, leadership) = loop {
+        let alone = RaftSettings {
+            peers: vec![place.me.clone()],
+            ..copy_of(&place, &format!("alone-{attempt}"))
+        };
+        let foreign = restart(alone).await;
+        let mut leadership = foreign.handle.leadership();
+        let elected = timeout(TIMEOUT, leadership.wait_for(|now| now.is_leader));
+        if elected.await.is_ok() {
+            break (foreign, leadership);
+        }
+        drop(leadership);
+        foreign.stop().await;
+        attempt += 1;
+        assert!(attempt < 3, "does not form a cluster");
     };
-    let foreign = restart(alone).await;
-    let mut leadership = foreign.handle.leadership();
-    timeout(TIMEOUT, leadership.wait_for(|now| now.is_leader))
-        .await
-        .expect("forms a cluster")
-        .unwrap();
     for at in [0, 1] {
         let mut foreign_peers = HashSet::new();
         timeout(TIMEOUT, async {

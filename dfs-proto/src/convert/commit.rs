@@ -52,17 +52,31 @@ impl TryFrom<v1::FileCommit> for FileCommit {
 
 impl From<&CommitPrecondition> for v1::CommitPrecondition {
     fn from(precondition: &CommitPrecondition) -> Self {
-        Self {
-            parent: precondition.parent.0,
-            name: Bytes::copy_from_slice(&precondition.name),
-            data_version: precondition.data_version,
+        match precondition {
+            CommitPrecondition::Uncreated => Self {
+                uncreated: true,
+                ..Self::default()
+            },
+            CommitPrecondition::Unchanged {
+                parent,
+                name,
+                data_version,
+            } => Self {
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+                data_version: *data_version,
+                uncreated: false,
+            },
         }
     }
 }
 
 impl From<v1::CommitPrecondition> for CommitPrecondition {
     fn from(wire: v1::CommitPrecondition) -> Self {
-        Self {
+        if wire.uncreated {
+            return Self::Uncreated;
+        }
+        Self::Unchanged {
             parent: InodeId(wire.parent),
             name: wire.name.to_vec(),
             data_version: wire.data_version,

@@ -17,7 +17,7 @@ use dfs_common::{
 use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
 
-use crate::security::ConnectionCutoff;
+use crate::security::{ConnectionCutoff, tls::Protocol};
 
 /// Connection limits of one listener.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +30,15 @@ pub(super) struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
+    fn halved(self) -> Self {
+        Self {
+            unauthenticated: self.unauthenticated,
+            authenticated: self.authenticated / 2,
+            clients: self.clients / 2,
+            per_credential: self.per_credential / 2,
+        }
+    }
+
     /// Derives the limits from the process's limit on open files.
     pub(super) fn from_rlimit() -> Self {
         let mut limit = libc::rlimit {
@@ -128,8 +137,13 @@ impl ConnectionSlot {
     pub(super) fn authenticate(
         &mut self,
         credential: &Credential,
+        protocol: Protocol,
     ) -> Result<Arc<AtomicUsize>, RpcError> {
-        let limits = self.table.limits;
+        let limits = match protocol {
+            Protocol::Grpc => self.table.limits,
+            // Reads can fall back to gRPC, so they must not use up its connections.
+            Protocol::Framed => self.table.limits.halved(),
+        };
         let mut state = self.table.state.lock();
         let is_client = credential.role == Role::Client;
         let usage = state.credentials.get(&credential.id);
@@ -206,7 +220,9 @@ mod tests {
             scope: AccessScope::default(),
         };
         let mut slot = table.admit(None, Arc::default());
-        slot.authenticate(&credential).ok().map(|_| slot)
+        slot.authenticate(&credential, Protocol::Grpc)
+            .ok()
+            .map(|_| slot)
     }
 
     #[test]

@@ -147,8 +147,8 @@ fn group_by_mount(paths: &[PathBuf]) -> Result<Vec<(MountEntry, Vec<&Path>)>, Cl
     Ok(groups.into_values().collect())
 }
 
-/// Calls `visit` for each regular file at or below `root` on the same file system. Entries that
-/// disappear meanwhile are ignored.
+/// Calls `visit` for each regular file at or below `root` on the same file system, and for each
+/// symbolic link to one. Entries that disappear meanwhile are ignored.
 fn walk(
     root: &Path,
     visit: &mut dyn FnMut(PathBuf, &fs::Metadata) -> Result<(), CliError>,
@@ -172,6 +172,15 @@ fn walk(
                 Some(metadata) if metadata.dev() != device => {}
                 Some(metadata) if metadata.is_dir() => dirs.push(path),
                 Some(metadata) if metadata.is_file() => visit(path, &metadata)?,
+                Some(metadata) if metadata.is_symlink() => {
+                    // A link that cannot be resolved has no data to cache.
+                    if let Ok(target) = fs::metadata(&path)
+                        && target.is_file()
+                        && target.dev() == device
+                    {
+                        visit(path, &target)?;
+                    }
+                }
                 Some(_) | None => {}
             }
         }

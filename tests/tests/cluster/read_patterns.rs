@@ -256,3 +256,35 @@ fn two_column_duckdb_scan_fetches_little_more_than_the_kernel_requests() -> Resu
     drop(file);
     cold.finish()
 }
+
+/// The default is one worker thread on a machine with few cores.
+#[test]
+fn concurrent_readers_get_their_data_from_several_worker_threads() -> Result<()> {
+    const READERS: u64 = 16;
+    let mut cluster = Cluster::builder()
+        .storage_flag("--worker-threads", "4")
+        .start()?;
+    let writer = cluster.mount_with("worker_threads=4")?;
+    let content = files::noise(1, 16 << 20);
+    files::write(&writer.join(FILE_NAME), &content)?;
+    let reader = cluster.mount_with("ro,direct_io,worker_threads=4")?;
+    let read_randomly = |seed| {
+        let file = File::open(reader.join(FILE_NAME))?;
+        let mut rng = Rng::new(seed, 0);
+        for _ in 0..100 {
+            let length = *rng.pick(&[1, PAGE, 100_000]);
+            let offset = rng.below((content.len() - length) as u64);
+            pread(&file, &content, usize::try_from(offset)?, length)?;
+        }
+        anyhow::Ok(())
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..READERS)
+            .map(|seed| scope.spawn(move || read_randomly(seed)))
+            .collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("does not panic"))
+    })?;
+    cluster.finish([writer, reader])
+}

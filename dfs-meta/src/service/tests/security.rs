@@ -182,7 +182,8 @@ async fn token_grants_its_role_and_scope() {
         ..token
     };
     let again = token.rejoin(&joined, "web-1", TIMEOUT).await;
-    assert_eq!(again.expect("joins").credential(), joined.credential());
+    let again = again.expect("joins");
+    assert_eq!(again.credential(), joined.credential());
     let credential = joined.credential();
     assert_eq!((credential.role, &credential.scope), (Role::Client, &scope));
     assert!(joined.trust_bundle().capability_keys.is_empty());
@@ -194,7 +195,7 @@ async fn token_grants_its_role_and_scope() {
     let listed = listed.expect("listed").into_inner().credentials;
     assert_eq!(listed.len(), 1);
     assert_eq!(listed[0].credential, Some((&credential).into()));
-    assert_eq!(listed[0].expires_ns, joined.expires_ns());
+    assert_eq!(listed[0].expires_ns, again.expires_ns());
     assert!(listed[0].has_newest_authority);
 
     let trail = audit_trail(&cluster.raft());

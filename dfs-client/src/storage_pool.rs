@@ -103,6 +103,17 @@ pub(crate) struct ReadScore {
     load_us: u64,
 }
 
+impl ReadScore {
+    /// Returns the score of the replica that all clients prefer for a chunk. The chunk is then open
+    /// and cached on one node rather than on each, until that node is twice as loaded as another.
+    pub(crate) fn preferred(self) -> Self {
+        Self {
+            load_us: self.load_us / 2,
+            ..self
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct StoragePool {
     map: RwLock<HashMap<NodeId, Arc<StorageNode>>>,

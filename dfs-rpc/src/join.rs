@@ -98,7 +98,7 @@ impl JoinToken {
     /// `Unauthenticated` if the token is unknown, expired, revoked or from another cluster;
     /// otherwise no leader responded within `timeout`.
     pub async fn join(&self, name: &str, timeout: Duration) -> Result<Credentials, RpcError> {
-        let key = KeyPair::generate().map_err(|error| {
+        let key = crate::security::generate_key().map_err(|error| {
             RpcError::new(ErrorCode::Io, format!("cannot generate a key: {error}"))
         })?;
         self.certify(&key, name, timeout).await

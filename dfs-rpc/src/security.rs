@@ -23,6 +23,7 @@ pub mod policy;
 pub(crate) mod tls;
 mod trust;
 
+pub(crate) use authority::generate_key;
 pub use authority::{
     AuthorityError, AuthorityInfo, CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, bundle_for,
     generate_authority, import_authority,

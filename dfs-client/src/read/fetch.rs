@@ -12,7 +12,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
-    ChunkRef, ClusterId, ErrorCode, NodeId,
+    ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId,
     checksum::{self, BlockVerifier},
     layout::Replicas,
 };
@@ -361,7 +361,11 @@ impl ChunkFetch<'_> {
         let mut nodes: Vec<_> = nodes
             .filter_map(|id| self.shared.storage.get(*id))
             .collect();
-        nodes.sort_by_cached_key(|node| self.shared.storage.score(node));
+        let preferred = preferred_replica(self.chunk.id, &self.replicas);
+        nodes.sort_by_cached_key(|node| match self.shared.storage.score(node) {
+            score if Some(node.id) == preferred => score.preferred(),
+            score => score,
+        });
         nodes.into()
     }
 
@@ -441,6 +445,13 @@ impl<'a> ChunkFetch<'a> {
             (node, outcome)
         }
     }
+}
+
+/// Selects one of a chunk's replicas by the chunk id, so that the chunks of a file spread over all
+/// nodes.
+fn preferred_replica(id: ChunkId, replicas: &[NodeId]) -> Option<NodeId> {
+    let position = usize::from(id.0[0]).checked_rem(replicas.len())?;
+    Some(replicas[position])
 }
 
 /// Returns whether a request for a chunk that failed with `code` needs a new capability. The

@@ -105,12 +105,17 @@ impl AuthorityInfo {
     }
 }
 
+/// Generates an ECDSA P-256 key. With rcgen's default, P-384, a handshake takes ten times as long.
+pub(crate) fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Generates a self-signed authority with an ECDSA P-256 key.
 ///
 /// # Errors
 /// The system's random number generator has failed.
 pub fn generate_authority() -> Result<v1::CertificateAuthority, AuthorityError> {
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     let id = CredentialId::of_public_key(&key.subject_public_key_info());
     let name = format!("dfs CA {}", id.short());
     let mut params = certificate_params(&name, wall_clock_ns(), AUTHORITY_LIFETIME);
@@ -320,7 +325,7 @@ impl CertificateIssuer {
         scope: AccessScope,
         meta_addresses: Vec<String>,
     ) -> Result<CredentialsFile, AuthorityError> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let public_key = key.subject_public_key_info();
         let credential = Credential {
             id: CredentialId::of_public_key(&public_key),

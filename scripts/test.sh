@@ -117,7 +117,7 @@ step_analytics() {
     scripts/analytics.sh
 }
 
-step_sim() { scripts/sim.sh 130; }
+step_sim() { scripts/sim.sh 80; }
 
 step_quickstart() {
     can_mount || return 0

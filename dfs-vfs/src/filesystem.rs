@@ -318,7 +318,13 @@ impl FileSystem {
 
     async fn current_attr(&self, ino: InodeId) -> Result<AttrReply, Error> {
         self.cache().resume().await;
-        if let Some(inode) = self.mount.open_inode(ino) {
+        // A slow refresh keeps a closed file registered. Only open files may fall back to their
+        // last known attributes.
+        if let Some(inode) = self.mount.open_inode(ino)
+            && (inode.handle_count() > 0
+                || inode.state() != FileState::Clean
+                || !inode.is_outdated())
+        {
             return inode.getattr().await;
         }
         if let Some(found) = self.cache().cached_attr(ino) {

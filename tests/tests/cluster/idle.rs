@@ -1,4 +1,4 @@
-//! Mounts that nobody uses: their cost for the metadata nodes, and their return to use.
+//! Idle mounts: their load on the metadata nodes, and how they reacquire the cache lease.
 
 use std::{
     collections::BTreeMap,

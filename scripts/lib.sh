@@ -122,7 +122,7 @@ build() {
     fi
 }
 
-# Builds the programs and the test tools: sim and dfs-chaos.
+# Builds the programs and the test tools: sim, dfs-chaos and dfs-scale.
 build_all() { build_packages --workspace "$@"; }
 
 build_packages() {

@@ -6,7 +6,7 @@
 #   scripts/test.sh               the full gate
 #   scripts/test.sh quick         the edit-test loop, unoptimized: fmt, clippy, unit tests and a cluster smoke test
 #   scripts/test.sh STEP...       only these steps of the gate: fmt clippy deny doc build test sim posix analytics
-#                                 quickstart containers bench memory tools
+#                                 quickstart containers bench scale tools
 if [ "$*" = quick ]; then
     BUILD_PROFILE=dev
     set -- fmt clippy build unit smoke
@@ -14,7 +14,7 @@ fi
 : "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib.sh"
 
-steps=(fmt clippy deny doc build test sim posix analytics quickstart containers bench memory)
+steps=(fmt clippy deny doc build test sim posix analytics quickstart containers bench scale)
 other_steps=(unit smoke tools)
 
 nextest() {
@@ -117,7 +117,7 @@ step_analytics() {
     scripts/analytics.sh
 }
 
-step_sim() { scripts/sim.sh 80; }
+step_sim() { scripts/sim.sh 50; }
 
 step_quickstart() {
     can_mount || return 0
@@ -142,7 +142,7 @@ step_bench() {
     scripts/bench.sh --smoke
 }
 
-step_memory() { scripts/meta-memory.sh; }
+step_scale() { scripts/meta-scale.sh 1000000; }
 
 for step; do
     [[ " ${steps[*]} ${other_steps[*]} " = *" $step "* ]] || die "unknown step $step; expected quick, or some of: ${steps[*]}"

@@ -61,7 +61,7 @@ const COPIED_FILL_BYTES_MAX: usize = 256 << 10;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DiskCacheOptions {
     /// Directory on a local file system, created if it is missing. Other users must not be able to
-    /// replace it. The cache uses only its subdirectory `dfs-chunks-v1`.
+    /// replace it. The cache uses only its subdirectory `dfs-chunks-v2`.
     pub dir: PathBuf,
     /// Maximum disk space, in bytes.
     pub size_bytes: u64,

@@ -31,7 +31,7 @@ use crate::{
     XattrMode,
     budget::ClientMemory,
     cache::{CacheWarmup, DiskCache, DiskCacheStatus},
-    file::FileRegistry,
+    file::{FileRegistry, NewFileLocation},
     hash::HashPool,
     meta_client::{MetaClient, ReserveMode, ReserveOutcome},
     placement::PlacementCache,
@@ -59,7 +59,7 @@ pub(crate) struct ClientInner {
     pub(crate) meta: Arc<MetaClient>,
     locks: LockClient,
     pub(crate) storage: Arc<StoragePool>,
-    pub(crate) placements: Arc<PlacementCache>,
+    pub(crate) placements: PlacementCache,
     pub(crate) budget: Arc<ClientMemory>,
     pub(crate) hash_pool: HashPool,
     pub(crate) blocks: BlockCache,
@@ -160,7 +160,7 @@ impl Client {
             .transpose()?;
         let split = split_memory(options.memory_bytes);
         let inner = Arc::new(ClientInner {
-            placements: Arc::new(PlacementCache::new(meta.clone(), storage.clone())),
+            placements: PlacementCache::new(meta.clone(), storage.clone()),
             locks: LockClient::new(meta.clone()),
             budget: ClientMemory::new(split.budget, split.idle_buffers),
             hash_pool: HashPool::new(),
@@ -497,12 +497,13 @@ impl Client {
         Ok(response.names.into_iter().map(Into::into).collect())
     }
 
-    /// Returns the cluster's space usage and inode count.
+    /// Returns the cluster's space usage and inode count, with the replication factor, quota and
+    /// usage of the subvolume that contains `ino`.
     ///
     /// # Errors
     /// The deadline expired.
-    pub async fn statfs(&self) -> Result<StatFs, Error> {
-        let request = v1::StatFsRequest {};
+    pub async fn statfs(&self, ino: InodeId) -> Result<StatFs, Error> {
+        let request = v1::StatFsRequest { ino: ino.0 };
         let response = self
             .inner
             .meta
@@ -516,6 +517,8 @@ impl Client {
             available_bytes: response.available_bytes,
             inodes: response.inodes,
             replication: response.replication,
+            quota: response.quota.map(Into::into).unwrap_or_default(),
+            usage: response.usage.map(Into::into).unwrap_or_default(),
         })
     }
 
@@ -523,8 +526,8 @@ impl Client {
     /// appear in lookups and listings, not even this client's, until its first commit.
     ///
     /// # Errors
-    /// `AlreadyExists` (if exclusive), `NotFound`, `NotDirectory`, `NameTooLong`, or the deadline
-    /// expired.
+    /// `AlreadyExists` (if exclusive), `NotFound`, `NotDirectory`, `NameTooLong`, `ReadOnly` in a
+    /// snapshot, or the deadline expired.
     pub async fn create_file(
         &self,
         parent: InodeId,
@@ -532,6 +535,7 @@ impl Client {
         file: NewFile,
     ) -> Result<CreateOutcome, Error> {
         check_name("create", parent, name)?;
+        check_not_snapshot(parent)?;
         match self.reserve_file(parent, name, file).await {
             Err(error) if error.code() == ErrorCode::SessionExpired => {
                 Box::pin(self.reserve_file(parent, name, file)).await
@@ -569,7 +573,8 @@ impl Client {
         };
         failpoint::hit(Failpoint::CreateAcknowledged);
         let ino = reservation.get().ino;
-        let file = ClusterFile::new_uncreated(&self.inner, session, ino, file, Some(reservation));
+        let location = NewFileLocation::Named(reservation);
+        let file = ClusterFile::new_uncreated(&self.inner, session, ino, file, location);
         Ok(if ino == own_ino {
             CreateOutcome::Created(file)
         } else {
@@ -577,11 +582,17 @@ impl Client {
         })
     }
 
-    /// Returns a new file without a name, like `O_TMPFILE`. See [`ClusterFile::set_name`].
+    /// Returns a new file without a name in the subvolume of the directory `dir`, like `O_TMPFILE`.
+    /// See [`ClusterFile::set_name`].
     ///
     /// # Errors
-    /// The deadline expired.
-    pub async fn create_unnamed(&self, mut file: NewFile) -> Result<ClusterFile, Error> {
+    /// `ReadOnly` in a snapshot, or the deadline expired.
+    pub async fn create_unnamed(
+        &self,
+        dir: &Attr,
+        mut file: NewFile,
+    ) -> Result<ClusterFile, Error> {
+        check_not_snapshot(dir.ino)?;
         // The leader maps the owner too, but this file has no reservation to learn that from.
         let identity = self.options().credentials.credential().scope.identity;
         (file.uid, file.gid) = identity.map(file.uid, file.gid);
@@ -591,7 +602,7 @@ impl Client {
             session,
             ino,
             file,
-            None,
+            NewFileLocation::Unnamed(dir),
         ))
     }
 
@@ -763,6 +774,26 @@ impl Client {
             name: bytes(name),
         });
         self.change_namespace(format!("remove directory {}", EntryName(parent, name)), op)
+            .await
+    }
+
+    /// Removes a directory with everything in it, atomically and in constant time. The tree becomes
+    /// one trash entry, whose id is the inode number of the directory.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains a subvolume,
+    /// `PermissionDenied` for a credential that is mapped to an identity, or the deadline expired.
+    pub async fn remove_tree(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<NamespaceChange, Error> {
+        check_name("remove tree", parent, name)?;
+        let op = Op::RemoveTree(v1::RemoveTree {
+            parent: parent.0,
+            name: bytes(name),
+        });
+        self.change_namespace(format!("remove tree {}", EntryName(parent, name)), op)
             .await
     }
 
@@ -1142,6 +1173,24 @@ impl fmt::Display for EntryName<'_> {
 
 fn bytes(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes)
+}
+
+/// Rejects a change of an inode in a snapshot locally, before it needs any state or RPC.
+pub(crate) fn check_not_snapshot(ino: InodeId) -> Result<(), Error> {
+    if ino.is_snapshot() {
+        return Err(Error::rejected(ErrorCode::ReadOnly, "modify a snapshot"));
+    }
+    Ok(())
+}
+
+/// Rejects a change of the content of an existing file early, if its commit would be rejected.
+pub(crate) fn check_modifiable(attr: &Attr) -> Result<(), Error> {
+    check_not_snapshot(attr.ino)?;
+    if attr.write_once {
+        let operation = "modify an existing file under the write-once policy";
+        return Err(Error::rejected(ErrorCode::NotPermitted, operation));
+    }
+    Ok(())
 }
 
 /// Rejects an invalid name locally, without an RPC.

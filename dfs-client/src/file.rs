@@ -43,8 +43,10 @@ pub(crate) use registry::FileRegistry;
 
 use crate::{
     Client, Error, FileLayout, FileReader, NewFile, PinGuard, XattrMode,
-    client::{ClientInner, check_name},
-    meta_client::{Reservation, ReserveMode, ReserveOutcome, Retry, Session},
+    client::{ClientInner, check_name, check_not_snapshot},
+    meta_client::{
+        InheritedAttr, Reservation, ReserveMode, ReserveOutcome, Retry, Session, seal_later,
+    },
     write::{new_staging_inode, send_commits},
 };
 use changes::{Location, SealedChunk};
@@ -144,6 +146,20 @@ enum WritePosition {
     End(AppendEnd),
 }
 
+/// Where a file that is not created yet will appear.
+pub(crate) enum NewFileLocation<'a> {
+    Named(Reservation),
+    /// Nowhere, but the file belongs to the subvolume of this directory.
+    Unnamed(&'a Attr),
+}
+
+/// How a [`ClusterFile`] was obtained.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileOrigin {
+    Opened,
+    Created,
+}
+
 /// The changes of one file that a commit has taken and uploaded.
 type Snapshot = Option<Arc<UploadGroup>>;
 
@@ -151,14 +167,15 @@ type Snapshot = Option<Arc<UploadGroup>>;
 ///
 /// Clones share all state. Changes are visible to this file's readers immediately, and to other
 /// clients after [`ClusterFile::commit`]. The file stays usable if it is unlinked. Dropping the last
-/// clone discards uncommitted changes.
+/// clone discards uncommitted changes. If this file has created the inode under the write-once
+/// policy, it also seals the inode, after which the cluster rejects all changes of the content.
 ///
 /// # Failure
 /// Uploads and commits are retried through an outage of any length. A caller that is waiting for
 /// them gets [`Error::Stalled`] at its deadline, and the changes are kept. If instead the cluster
-/// is full, rejects a commit, or expires the session while there are changes, the file *fails*: its
-/// changes are dropped, and reads, writes and commits return the error until
-/// [`ClusterFile::discard`] is called.
+/// or the quota is full, or the cluster rejects a commit or expires the session while there are
+/// changes, the file *fails*: its changes are dropped, and reads, writes and commits return the
+/// error until [`ClusterFile::discard`] is called.
 ///
 /// # Cancel safety
 /// Every future may be dropped. A write of up to 1 MiB is applied entirely or not at all, and a
@@ -173,6 +190,7 @@ struct FileInner {
     ino: InodeId,
     /// Identifies this object within the client.
     serial: u64,
+    origin: FileOrigin,
     commit_lock: Arc<tokio::sync::Mutex<()>>,
     write_lock: tokio::sync::Mutex<()>,
     state: Mutex<FileState>,
@@ -186,6 +204,13 @@ struct FileInner {
 impl Drop for FileInner {
     fn drop(&mut self) {
         self.shared.files.remove(self.serial);
+        let state = self.state.get_mut();
+        if self.origin == FileOrigin::Created
+            && state.committed_attr().write_once
+            && state.pending_inode().is_none()
+        {
+            seal_later(&self.shared.meta, state.session(), self.ino);
+        }
     }
 }
 
@@ -208,6 +233,10 @@ impl ClusterFile {
             shared: shared.clone(),
             ino: attr.ino,
             serial: shared.files.next_serial(),
+            origin: match pending_inode {
+                Some(_) => FileOrigin::Created,
+                None => FileOrigin::Opened,
+            },
             commit_lock: Arc::default(),
             write_lock: tokio::sync::Mutex::default(),
             state: Mutex::new(FileState::new(session, attr, layout, pending_inode)),
@@ -247,12 +276,26 @@ impl ClusterFile {
         session: Arc<Session>,
         ino: InodeId,
         file: NewFile,
-        reservation: Option<Reservation>,
+        location: NewFileLocation<'_>,
     ) -> Self {
+        let (parent, inherited, reservation) = match location {
+            NewFileLocation::Named(reservation) => (
+                reservation.get().parent,
+                reservation.inherited(),
+                Some(reservation),
+            ),
+            NewFileLocation::Unnamed(dir) => {
+                let inherited = InheritedAttr {
+                    subvolume: dir.subvolume,
+                    write_once: dir.write_once,
+                };
+                (dir.ino, inherited, None)
+            }
+        };
         let now = shared.meta.clock.now();
         let mut inode = NewInode {
             link: NewLink::None,
-            parent: InodeId::ROOT,
+            parent,
             name: Vec::new(),
             mode: file.mode & 0o7777 & !file.umask,
             uid: file.uid,
@@ -267,7 +310,6 @@ impl ClusterFile {
             } else {
                 NewLink::Shared
             };
-            inode.parent = reserved.parent;
             inode.name.clone_from(&reserved.name);
             inode.mode = reserved.mode;
             inode.uid = reserved.uid;
@@ -291,6 +333,8 @@ impl ClusterFile {
             data_version: 0,
             allocated_bytes: 0,
             xattrs: XattrPresence::default(),
+            subvolume: inherited.subvolume,
+            write_once: inherited.write_once,
         };
         let pin = shared.meta.sessions.pin(Pin::Inode(ino));
         let pending = PendingInode::new(inode, reservation);
@@ -418,8 +462,10 @@ impl ClusterFile {
     /// Changes attributes with the next commit, and returns the new attributes.
     ///
     /// # Errors
-    /// The file has failed, or `SessionExpired` if the client has no session at the moment.
+    /// The file has failed, `ReadOnly` in a snapshot, or `SessionExpired` if the client has no
+    /// session at the moment.
     pub fn set_attr(&self, change: SetAttr) -> Result<Attr, Error> {
+        check_not_snapshot(self.ino())?;
         let shared = self.shared();
         let mut state = self.checked_state()?;
         let session = shared.meta.sessions.live_session().ok_or_else(|| {
@@ -601,7 +647,7 @@ impl ClusterFile {
     /// are in flight. If the range reaches uncommitted appended data, the file is committed first.
     ///
     /// # Errors
-    /// `TooLarge`, [`Error::Stalled`], or the file has [failed](Self#failure).
+    /// `TooLarge`, `ReadOnly` in a snapshot, [`Error::Stalled`], or the file has [failed](Self#failure).
     pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
         self.write(WritePosition::At(offset), data).await
     }
@@ -663,6 +709,7 @@ impl ClusterFile {
 
     /// Takes the write lock for a change of the bytes before the offset `reach`.
     async fn lock_for_change(&self, reach: u64) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
+        check_not_snapshot(self.ino())?;
         let lock = async {
             loop {
                 let guard = self.inner.write_lock.lock().await;
@@ -738,6 +785,7 @@ impl ClusterFile {
     }
 
     fn spawn_upload(&self, uploads: Arc<UploadGroup>, chunk: SealedChunk) {
+        let request = self.state().placement_request(&uploads);
         // The task must not keep the file open: dropping the file cancels the upload.
         let file = Arc::downgrade(&self.inner);
         self.shared()
@@ -745,7 +793,7 @@ impl ClusterFile {
             .tasks
             .spawn(request_id::propagate(async move {
                 let index = chunk.index;
-                if let Some(result) = uploads.upload(chunk).await
+                if let Some(result) = uploads.upload(chunk, request).await
                     && let Some(inner) = file.upgrade()
                 {
                     Self { inner }.finish_upload(&uploads, index, result);
@@ -863,7 +911,7 @@ impl ClusterFile {
         let (session, ino) = shared.meta.allocate_inode().await?;
         let pin = shared.meta.sessions.pin(Pin::Inode(ino));
         let mut commit = FileCommit::new(ino);
-        commit.create = Some(new_staging_inode(shared));
+        commit.create = Some(new_staging_inode(shared, InodeId::ROOT));
         commit.edits.push(Edit::Copy {
             source: self.ino(),
             source_offset,
@@ -1007,7 +1055,8 @@ impl ClusterFile {
         // The last chunk is uploaded on this task, so that a small file needs no other.
         if let Some(chunk) = last_chunk {
             let index = chunk.index;
-            if let Some(result) = uploads.upload(chunk).await {
+            let request = self.state().placement_request(&uploads);
+            if let Some(result) = uploads.upload(chunk, request).await {
                 self.finish_upload(&uploads, index, result);
             }
         }
@@ -1073,8 +1122,8 @@ impl ClusterFile {
     /// Returns false without doing anything if the file is created.
     ///
     /// # Errors
-    /// `AlreadyExists`, `NotFound`, `NotDirectory`, `NameTooLong`, the deadline expired, or the file
-    /// has failed. The file keeps its old name.
+    /// `AlreadyExists`, `NotFound`, `NotDirectory`, `NameTooLong`, `CrossDevice` if `parent` is in
+    /// another subvolume, the deadline expired, or the file has failed. It keeps its old name.
     pub async fn set_name(&self, parent: InodeId, name: &[u8]) -> Result<bool, Error> {
         check_name("create", parent, name)?;
         let Some(_guard) = self.lock_if_uncreated().await? else {
@@ -1103,11 +1152,7 @@ impl ClusterFile {
                 format!("name inode {}", attr.ino),
             ));
         };
-        let mut state = self.checked_state()?;
-        Ok(state
-            .pending_inode()
-            .map(|pending| pending.set_name(reservation))
-            .is_some())
+        self.checked_state()?.set_name(reservation)
     }
 
     /// Removes the name of a file that is not created yet. Returns false without doing anything if

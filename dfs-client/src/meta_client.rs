@@ -11,6 +11,7 @@ mod owned_dirs;
 mod pins;
 mod request_ids;
 mod reservations;
+mod seals;
 mod session;
 
 use std::{
@@ -22,7 +23,7 @@ use std::{
 };
 
 use dfs_common::{
-    Attr, ErrorCode, FileId, InodeId, SessionId,
+    Attr, ErrorCode, FileId, InodeId, SessionId, SubvolumeId,
     commit::{INODE_LEASE_MAX, NameReservation},
     id::Pin,
 };
@@ -61,7 +62,8 @@ use pins::PinSet;
 use request_ids::RequestIds;
 
 pub use pins::PinGuard;
-pub(crate) use reservations::Reservation;
+pub(crate) use reservations::{InheritedAttr, Reservation};
+pub(crate) use seals::seal_later;
 pub(crate) use session::{ClusterInfo, Session};
 
 /// Interval at which a request without a response triggers a probe for a new leader. Longer than
@@ -1006,7 +1008,12 @@ impl MetaClient {
         }
         match response.result {
             Some(reserve_name_response::Result::Reserved(granted)) => {
-                Ok(ReserveOutcome::Reserved(requested.granted(granted.into())))
+                let inherited = InheritedAttr {
+                    subvolume: SubvolumeId(response.subvolume),
+                    write_once: response.write_once,
+                };
+                let reservation = requested.granted(granted.into(), inherited);
+                Ok(ReserveOutcome::Reserved(reservation))
             }
             Some(reserve_name_response::Result::Existing(attr)) => {
                 requested.refused();
@@ -1103,7 +1110,7 @@ fn may_block(reservation: &NameReservation, op: &Op) -> bool {
         Op::Link(op) => (op.parent, &op.name),
         Op::Restore(op) => (op.parent, &op.name),
         // The client does not know which directory these remove.
-        Op::Rmdir(_) | Op::Rename(_) => return true,
+        Op::Rmdir(_) | Op::RemoveTree(_) | Op::Rename(_) => return true,
         _ => return false,
     };
     reservation.parent.0 == parent && reservation.name == name[..]
@@ -1111,5 +1118,8 @@ fn may_block(reservation: &NameReservation, op: &Op) -> bool {
 
 /// Returns whether `op` could destroy data that was written after its caller gave up.
 fn is_destructive(op: &Op) -> bool {
-    matches!(op, Op::Unlink(_) | Op::Rmdir(_) | Op::Rename(_))
+    matches!(
+        op,
+        Op::Unlink(_) | Op::Rmdir(_) | Op::RemoveTree(_) | Op::Rename(_)
+    )
 }

@@ -1,7 +1,12 @@
 //! Placements for new chunks, prefetched in batches so that a small file needs no allocation RPC.
+//!
+//! Each subvolume has its own batch, because it has its own replica count and quota. A cached
+//! placement serves only a file that fitted into the quota when it was fetched. For any other file
+//! the leader decides again, so an outdated cache never causes `QuotaExceeded`.
 
 use std::{
     collections::{HashMap, VecDeque},
+    num::NonZeroUsize,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -9,9 +14,10 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ErrorCode, NodeId};
+use dfs_common::{ErrorCode, NodeId, SubvolumeId};
 use dfs_proto::{convert, v1};
 use dfs_rpc::leader::metadata_service;
+use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -23,10 +29,60 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 /// Limits of the batch size, which adapts to the demand.
 const BATCH_MIN: u32 = 4;
 const BATCH_MAX: u32 = 64;
+/// Maximum number of subvolumes whose placements are cached.
+const SUBVOLUMES_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 
+/// The properties of a file that determine whether and where its next chunk may be stored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PlacementRequest {
+    pub(crate) subvolume: SubvolumeId,
+    /// The least number of bytes by which the commit of the file will increase the usage of the
+    /// subvolume.
+    pub(crate) additional_bytes: u64,
+}
+
+/// The placements of all subvolumes that were written to recently.
 pub(crate) struct PlacementCache {
     meta: Arc<MetaClient>,
     nodes: Arc<StoragePool>,
+    subvolumes: Mutex<LruCache<SubvolumeId, Arc<SubvolumePlacements>>>,
+}
+
+impl PlacementCache {
+    pub(crate) fn new(meta: Arc<MetaClient>, nodes: Arc<StoragePool>) -> Self {
+        Self {
+            meta,
+            nodes,
+            subvolumes: Mutex::new(LruCache::sparse(SUBVOLUMES_MAX)),
+        }
+    }
+
+    /// Returns a placement for one new chunk.
+    ///
+    /// # Errors
+    /// The cluster is out of space, the file exceeds the quota, or there are too few nodes until the
+    /// deadline.
+    pub(crate) async fn take(&self, request: PlacementRequest) -> Result<Placement, Error> {
+        let placements = self.placements_of(request.subvolume);
+        placements.take(request.additional_bytes).await
+    }
+
+    fn placements_of(&self, subvolume: SubvolumeId) -> Arc<SubvolumePlacements> {
+        let mut subvolumes = self.subvolumes.lock();
+        Arc::clone(subvolumes.get_or_insert(subvolume, || {
+            Arc::new(SubvolumePlacements::new(
+                self.meta.clone(),
+                self.nodes.clone(),
+                subvolume,
+            ))
+        }))
+    }
+}
+
+struct SubvolumePlacements {
+    meta: Arc<MetaClient>,
+    nodes: Arc<StoragePool>,
+    subvolume: SubvolumeId,
     pool: Mutex<PlacementQueue>,
     fetch_lock: tokio::sync::Mutex<()>,
 }
@@ -56,11 +112,14 @@ impl Placement {
 struct CachedPlacement {
     placement: Placement,
     expires_at: Instant,
+    /// Bytes that the quota allowed when the placement was fetched.
+    quota_remaining_bytes: u64,
 }
 
 impl PlacementQueue {
-    /// Takes a placement that is still valid and contains none of the nodes in `avoid`.
-    fn take(&mut self, avoid: &[NodeId]) -> Option<Placement> {
+    /// Takes a placement that is still valid, allows `additional_bytes` and contains none of the
+    /// nodes in `avoid`.
+    fn take(&mut self, avoid: &[NodeId], additional_bytes: u64) -> Option<Placement> {
         let now = Instant::now();
         let previous_len = self.ready.len();
         self.ready.retain(|ready| ready.expires_at > now);
@@ -69,14 +128,15 @@ impl PlacementQueue {
             self.batch_size = (self.batch_size / 2).max(BATCH_MIN);
         }
         let index = self.ready.iter().position(|ready: &CachedPlacement| {
-            !ready.placement.nodes().any(|node| avoid.contains(&node))
+            additional_bytes <= ready.quota_remaining_bytes
+                && !ready.placement.nodes().any(|node| avoid.contains(&node))
         })?;
         self.ready.remove(index).map(|ready| ready.placement)
     }
 }
 
-impl PlacementCache {
-    pub(crate) fn new(meta: Arc<MetaClient>, nodes: Arc<StoragePool>) -> Self {
+impl SubvolumePlacements {
+    fn new(meta: Arc<MetaClient>, nodes: Arc<StoragePool>, subvolume: SubvolumeId) -> Self {
         let pool = Mutex::new(PlacementQueue {
             ready: VecDeque::new(),
             batch_size: BATCH_MIN,
@@ -84,6 +144,7 @@ impl PlacementCache {
         Self {
             meta,
             nodes,
+            subvolume,
             pool,
             fetch_lock: tokio::sync::Mutex::new(()),
         }
@@ -94,28 +155,26 @@ impl PlacementCache {
     }
 
     // A separate function, so that the lock is released before the caller looks at the result.
-    fn pop(&self, avoid: &[NodeId]) -> Option<Placement> {
-        self.pool().take(avoid)
+    fn pop(&self, avoid: &[NodeId], additional_bytes: u64) -> Option<Placement> {
+        self.pool().take(avoid, additional_bytes)
     }
 
-    /// Returns a placement for one new chunk.
-    ///
-    /// # Errors
-    /// The cluster is out of space, or has too few nodes until the deadline.
-    pub(crate) async fn take(self: &Arc<Self>) -> Result<Placement, Error> {
+    async fn take(self: &Arc<Self>, additional_bytes: u64) -> Result<Placement, Error> {
         let avoid = self.nodes.recently_failed();
-        if let Some(placement) = self.pop(&avoid) {
+        if let Some(placement) = self.pop(&avoid, additional_bytes) {
             self.prefetch();
             return Ok(placement);
         }
         let _guard = self.fetch_lock.lock().await;
         // The previous holder of the lock may have fetched enough for this caller too.
-        if let Some(placement) = self.pop(&avoid) {
+        if let Some(placement) = self.pop(&avoid, additional_bytes) {
             return Ok(placement);
         }
         self.pool().ready.clear();
-        self.fetch(&avoid).await?;
-        let placement_found = self.pop(&avoid).or_else(|| self.pop(&[]));
+        self.fetch(&avoid, additional_bytes).await?;
+        let placement_found = self
+            .pop(&avoid, additional_bytes)
+            .or_else(|| self.pop(&[], additional_bytes));
         placement_found.ok_or_else(|| {
             Error::rejected(
                 ErrorCode::NotEnoughNodes,
@@ -138,14 +197,14 @@ impl PlacementCache {
         self.meta.tasks.spawn(async move {
             let _guard = this.fetch_lock.lock().await;
             let avoid = this.nodes.recently_failed();
-            if let Err(error) = this.fetch(&avoid).await {
+            if let Err(error) = this.fetch(&avoid, 0).await {
                 // The next writer that needs a placement retries and reports the error.
                 tracing::debug!(%error, "cannot prefetch placements");
             }
         });
     }
 
-    async fn fetch(&self, avoid: &[NodeId]) -> Result<(), Error> {
+    async fn fetch(&self, avoid: &[NodeId], additional_bytes: u64) -> Result<(), Error> {
         let session = self.meta.session().await?;
         let count = {
             let mut pool = self.pool();
@@ -158,6 +217,8 @@ impl PlacementCache {
             count,
             avoid: convert::replicas_to_wire(avoid),
             local_host: self.meta.options.local_host.clone().unwrap_or_default(),
+            subvolume: self.subvolume.0,
+            additional_bytes,
         };
         // Retries accept all nodes: a node that failed recently is better than none.
         let attempts = AtomicU32::new(0);
@@ -215,6 +276,7 @@ impl PlacementCache {
             (!placement.targets.is_empty()).then_some(CachedPlacement {
                 placement,
                 expires_at,
+                quota_remaining_bytes: response.quota_remaining_bytes.unwrap_or(u64::MAX),
             })
         });
         self.pool().ready.extend(ready);
@@ -237,6 +299,7 @@ mod tests {
                 write_quorum: 1,
             },
             expires_at: Instant::now() + valid,
+            quota_remaining_bytes: 100,
         }
     }
 
@@ -253,14 +316,15 @@ mod tests {
             batch_size: BATCH_MAX,
         };
         assert_eq!(
-            pool.take(&[NodeId(3)])
+            pool.take(&[NodeId(3)], 0)
                 .expect("one placement avoids node 3")
                 .nodes()
                 .collect::<Vec<_>>(),
             [NodeId(1), NodeId(4)]
         );
         assert_eq!(pool.batch_size, BATCH_MAX / 2, "one placement expired");
-        assert!(pool.take(&[NodeId(3)]).is_none());
-        assert!(pool.take(&[]).is_some());
+        assert!(pool.take(&[NodeId(3)], 0).is_none());
+        assert!(pool.take(&[], 101).is_none(), "the leader must decide");
+        assert!(pool.take(&[], 100).is_some());
     }
 }

@@ -1,6 +1,9 @@
 //! Arguments and results of operations.
 
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_common::{
+    Attr, FileKind, InodeId,
+    subvolume::{Quota, Usage},
+};
 use dfs_proto::v1;
 
 use crate::{ClusterFile, Error};
@@ -118,7 +121,7 @@ pub struct DirPage {
     pub parent: InodeId,
 }
 
-/// Space usage and inode count of the cluster.
+/// Space usage and inode count of the cluster, and the settings of one subvolume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StatFs {
     /// Raw capacity of all live nodes, bytes.
@@ -129,8 +132,13 @@ pub struct StatFs {
     pub available_bytes: u64,
     /// Number of inodes in use.
     pub inodes: u64,
-    /// Replication factor. Divide raw bytes by it to get usable bytes.
+    /// Replication factor of the subvolume or the cluster. Divide raw bytes by it to get usable
+    /// bytes.
     pub replication: u32,
+    /// Quota of the subvolume; unlimited outside of subvolumes.
+    pub quota: Quota,
+    /// Usage of the subvolume; zero outside of subvolumes.
+    pub usage: Usage,
 }
 
 /// A file found by the prefix of its path.

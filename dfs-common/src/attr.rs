@@ -67,6 +67,11 @@ pub struct Attr {
     pub allocated_bytes: u64,
     /// Whether the inode has ACLs or file capabilities.
     pub xattrs: XattrPresence,
+    /// The subvolume that the inode belongs to.
+    pub subvolume: crate::SubvolumeId,
+    /// Whether that subvolume has the write-once policy. A policy change does not increment
+    /// `generation`.
+    pub write_once: bool,
 }
 
 /// Which of the extended attributes that affect permissions an inode has. The kernel requests them

@@ -47,7 +47,7 @@ pub enum ErrorCode {
     /// The disks are full.
     #[error("no space left")]
     NoSpace = 13,
-    /// The file system is mounted read-only.
+    /// The mount, the credential or the snapshot is read-only.
     #[error("read-only")]
     ReadOnly = 14,
     /// The operation is not implemented.
@@ -56,6 +56,12 @@ pub enum ErrorCode {
     /// The file is not in the state that a conditional write requires. Nothing was changed.
     #[error("precondition failed")]
     PreconditionFailed = 16,
+    /// The change would exceed the byte or inode quota of a subvolume. Nothing was changed.
+    #[error("quota exceeded")]
+    QuotaExceeded = 17,
+    /// A rename, link or restore would move an inode across the boundary of a subvolume.
+    #[error("crosses a subvolume boundary")]
+    CrossDevice = 18,
 
     /// The metadata node is not the leader. The request had no effect.
     #[error("not the leader")]
@@ -160,6 +166,8 @@ impl ErrorCode {
             | Self::ReadOnly
             | Self::NotSupported
             | Self::PreconditionFailed
+            | Self::QuotaExceeded
+            | Self::CrossDevice
             | Self::SessionExpired
             | Self::AlreadyAcknowledged
             | Self::NodeStateConflict
@@ -192,6 +200,8 @@ impl ErrorCode {
             Self::TooManyLinks => libc::EMLINK,
             Self::TooLarge => libc::EFBIG,
             Self::NoSpace | Self::NoSpaceYet => libc::ENOSPC,
+            Self::QuotaExceeded => libc::EDQUOT,
+            Self::CrossDevice => libc::EXDEV,
             Self::ReadOnly => libc::EROFS,
             Self::NotSupported => libc::EOPNOTSUPP,
             Self::AlreadyAcknowledged | Self::NodeStateConflict | Self::PreconditionFailed => {

@@ -5,7 +5,7 @@
 
 use std::{fmt, str::FromStr};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::checksum::sha256;
 
@@ -101,16 +101,13 @@ bytes_id!(
     FileId, 16
 );
 bytes_id!(
-    /// One chunk: SHA-256 of (file id, index, attempt).
-    ChunkId, 32
-);
-bytes_id!(
     /// Identifies a credential: the first 16 bytes of the SHA-256 of its public key.
     CredentialId, 16
 );
 number_id!(
-    /// Inode number, stable for the life of the file and never reused. The upper 16 bits are the
-    /// metadata group, currently 0.
+    /// Inode number, stable for the life of the file and never reused. If the highest bit is clear,
+    /// the next 15 are the metadata group, currently 0. If it is set, the number denotes a read-only
+    /// view; see [`InodeId::in_snapshot`].
     InodeId, u64
 );
 number_id!(
@@ -123,9 +120,67 @@ number_id!(
     SessionId, u64
 );
 
+number_id!(
+    /// A subvolume: a directory tree with its own snapshots, quota and policy. Never reused.
+    SubvolumeId, u32
+);
+number_id!(
+    /// A snapshot of a subvolume. Ids ascend across all subvolumes and are never reused.
+    SnapshotId, u32
+);
+
+impl SubvolumeId {
+    /// Stands for everything outside of subvolumes.
+    pub const NONE: Self = Self(0);
+}
+
+impl SnapshotId {
+    /// Number of distinct values of [`SnapshotId::slot`].
+    pub const SLOTS: u32 = 1 << 15;
+
+    /// The part of the id that inode numbers contain. It is not 0, and no two existing snapshots
+    /// have the same.
+    #[must_use]
+    pub const fn slot(self) -> u16 {
+        (self.0 % Self::SLOTS) as u16
+    }
+}
+
 impl InodeId {
     /// The root directory.
     pub const ROOT: Self = Self(1);
+
+    const SNAPSHOT_FLAG: u64 = 1 << 63;
+    const SLOT_SHIFT: u32 = 48;
+
+    /// The number under which this inode appears in `snapshot`.
+    #[must_use]
+    pub const fn in_snapshot(self, snapshot: SnapshotId) -> Self {
+        Self(self.snapshot_directory().0 | (snapshot.slot() as u64) << Self::SLOT_SHIFT)
+    }
+
+    /// The number of the `.snapshot` directory in this directory.
+    #[must_use]
+    pub const fn snapshot_directory(self) -> Self {
+        Self(self.0 & ((1 << Self::SLOT_SHIFT) - 1) | Self::SNAPSHOT_FLAG)
+    }
+
+    /// Whether this is a `.snapshot` directory or an inode below one. These cannot be modified.
+    #[must_use]
+    pub const fn is_snapshot(self) -> bool {
+        self.0 & Self::SNAPSHOT_FLAG != 0
+    }
+
+    /// Splits a number for which [`InodeId::is_snapshot`] holds into the slot of the snapshot (0 for
+    /// a `.snapshot` directory) and the number of the original inode.
+    #[must_use]
+    pub const fn snapshot_parts(self) -> Option<(u16, Self)> {
+        if !self.is_snapshot() {
+            return None;
+        }
+        let slot = ((self.0 & !Self::SNAPSHOT_FLAG) >> Self::SLOT_SHIFT) as u16;
+        Some((slot, Self(self.0 & ((1 << Self::SLOT_SHIFT) - 1))))
+    }
 }
 
 impl Uuid {
@@ -183,7 +238,34 @@ pub enum Pin {
     Upload(FileId),
 }
 
+/// Identifies one chunk. Ids are ordered bytewise and consist of:
+///
+/// | bytes | content |
+/// |---|---|
+/// | 0..2 | shard: uniform, but equal for nearby chunks of nearby inodes |
+/// | 2..8 | the inode that the chunk was written for (big endian) |
+/// | 8..40 | name: SHA-256 of (file id, index, attempt) |
+///
+/// The first 8 bytes make the chunks of consecutively created files adjacent in sorted tables.
+/// Many chunks share them, so use [`ChunkId::name`] wherever a uniform value is needed. The text
+/// form is `<16 hex digits>-<64 hex digits>`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ChunkId(pub [u8; ChunkId::LEN]);
+
 impl ChunkId {
+    /// Length in bytes.
+    pub const LEN: usize = 40;
+    /// The lowest value, for range bounds.
+    pub const MIN: Self = Self([0; Self::LEN]);
+    /// The highest value, for range bounds.
+    pub const MAX: Self = Self([0xff; Self::LEN]);
+
+    const PREFIX_LEN: usize = 8;
+    /// 2^8 consecutive inodes share a shard.
+    const INODE_GROUP_BITS: u32 = 8;
+    /// 2^6 consecutive chunks of a file share a shard.
+    const INDEX_GROUP_BITS: u32 = 6;
+
     /// The id of chunk `index` of `file_id` in attempt `attempt`. Each attempt has a new
     /// id, because the bytes stored under an id never change. `attempt` must be random: storage
     /// nodes accept it as proof that a client has named the chunk.
@@ -193,14 +275,116 @@ impl ChunkId {
         input[..16].copy_from_slice(&file_id.0);
         input[16..24].copy_from_slice(&index.to_be_bytes());
         input[24..].copy_from_slice(&attempt.to_be_bytes());
-        Self(sha256(&input))
+
+        let ino = file_id.ino();
+        let mut group = [0; 16];
+        group[..8].copy_from_slice(&(ino.0 >> Self::INODE_GROUP_BITS).to_be_bytes());
+        group[8..].copy_from_slice(&(index >> Self::INDEX_GROUP_BITS).to_be_bytes());
+        Self::from_hashes(&sha256(&group), ino, sha256(&input))
     }
 
     /// The id of the chunk that the compaction job with `file_id` writes. No input of
     /// [`ChunkId::derive`] yields it, so no client can store a chunk under it.
     #[must_use]
     pub fn of_compaction(file_id: FileId) -> Self {
-        Self(sha256(&file_id.0))
+        let name = sha256(&file_id.0);
+        Self::from_hashes(&name, file_id.ino(), name)
+    }
+
+    fn from_hashes(shard_hash: &[u8; 32], ino: InodeId, name: [u8; 32]) -> Self {
+        let mut prefix = ino.0.to_be_bytes();
+        prefix[..2].copy_from_slice(&shard_hash[..2]);
+        Self::from_parts(prefix, name)
+    }
+
+    fn from_parts(prefix: [u8; Self::PREFIX_LEN], name: [u8; 32]) -> Self {
+        let mut bytes = [0; Self::LEN];
+        bytes[..Self::PREFIX_LEN].copy_from_slice(&prefix);
+        bytes[Self::PREFIX_LEN..].copy_from_slice(&name);
+        Self(bytes)
+    }
+
+    /// Converts raw bytes to an identifier; `None` if the length is wrong.
+    #[must_use]
+    pub fn from_slice(bytes: &[u8]) -> Option<Self> {
+        bytes.try_into().ok().map(Self)
+    }
+
+    /// The raw bytes, as sent on the wire.
+    #[must_use]
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Whether all bytes are zero, which is never the case for a real identifier.
+    #[must_use]
+    pub fn is_zero(&self) -> bool {
+        *self == Self::MIN
+    }
+
+    fn prefix(&self) -> &[u8; Self::PREFIX_LEN] {
+        self.0.first_chunk().expect("an id starts with its prefix")
+    }
+
+    /// The SHA-256 part, which is unique by itself.
+    #[must_use]
+    pub fn name(&self) -> &[u8; 32] {
+        self.0.last_chunk().expect("an id ends with its name")
+    }
+
+    /// The first 12 hexadecimal digits of the name, as shown to administrators.
+    #[must_use]
+    pub fn short(&self) -> String {
+        hex::encode(&self.name()[..6])
+    }
+}
+
+impl fmt::Display for ChunkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let prefix = hex::encode(self.prefix());
+        write!(f, "{prefix}-{}", hex::encode(self.name()))
+    }
+}
+
+impl fmt::Debug for ChunkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ChunkId({self})")
+    }
+}
+
+/// The text is not a chunk id.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[error("{text:?} is not a chunk id: expected 16 hexadecimal digits, a hyphen and 64 more")]
+pub struct ParseChunkIdError {
+    text: String,
+}
+
+impl FromStr for ChunkId {
+    type Err = ParseChunkIdError;
+
+    fn from_str(text: &str) -> Result<Self, ParseChunkIdError> {
+        let malformed = || ParseChunkIdError {
+            text: text.to_owned(),
+        };
+        let (prefix, name) = text.split_once('-').ok_or_else(malformed)?;
+        let mut bytes = [0; Self::LEN];
+        hex::decode_to_slice(prefix, &mut bytes[..Self::PREFIX_LEN]).map_err(|_| malformed())?;
+        hex::decode_to_slice(name, &mut bytes[Self::PREFIX_LEN..]).map_err(|_| malformed())?;
+        Ok(Self(bytes))
+    }
+}
+
+// serde implements its traits only for arrays of up to 32 elements.
+impl Serialize for ChunkId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.prefix(), self.name()).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for ChunkId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (prefix, name) = Deserialize::deserialize(deserializer)?;
+        Ok(Self::from_parts(prefix, name))
     }
 }
 
@@ -220,6 +404,44 @@ mod tests {
         for text in ["", "00", "zz", &"+f".repeat(16), &"é".repeat(16)] {
             assert!(text.parse::<FileId>().is_err(), "{text:?}");
         }
+    }
+
+    #[test]
+    fn chunk_id_text_needs_both_parts() {
+        let text = ChunkId([0xab; ChunkId::LEN]).to_string();
+        assert_eq!(text, format!("{}-{}", "ab".repeat(8), "ab".repeat(32)));
+        for malformed in [&text[17..], &text[2..], &text[..79], &text.replace('-', "")] {
+            assert!(malformed.parse::<ChunkId>().is_err(), "{malformed:?}");
+        }
+    }
+
+    fn chunk_of(ino: u64, index: u64) -> ChunkId {
+        ChunkId::derive(FileId::generate(InodeId(ino)), index, rand::random())
+    }
+
+    #[test]
+    fn chunks_of_consecutive_inodes_are_adjacent() {
+        let ids: Vec<_> = (512..768).map(|ino| chunk_of(ino, ino % 64)).collect();
+        assert!(ids.is_sorted());
+        assert!(ids.iter().all(|id| id.0[..2] == ids[0].0[..2]));
+    }
+
+    #[test]
+    fn shards_are_balanced_across_inodes_and_within_a_large_file() {
+        let many_files = (0..4096).map(|group| chunk_of(group << 8, 0));
+        let one_file = (0..4096).map(|group| chunk_of(7, group << 6));
+        for ids in [many_files.collect::<Vec<_>>(), one_file.collect()] {
+            let mut counts = [0; 16];
+            for id in ids {
+                counts[usize::from(id.0[0] >> 4)] += 1;
+            }
+            assert!(counts.iter().all(|n| (180..340).contains(n)), "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn short_form_distinguishes_chunks_of_one_file() {
+        assert_ne!(chunk_of(7, 0).short(), chunk_of(7, 1).short());
     }
 
     #[test]

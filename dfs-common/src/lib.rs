@@ -16,12 +16,16 @@ pub mod lock;
 pub mod name;
 pub mod node;
 pub mod ports;
+pub mod subvolume;
 pub mod text;
 pub mod time;
 pub mod units;
 
 pub use attr::{Attr, FileKind, SetAttr, SetTime, XattrPresence};
 pub use error::ErrorCode;
-pub use id::{ChunkId, ClusterId, CredentialId, FileId, InodeId, NodeId, SessionId, Uuid};
+pub use id::{
+    ChunkId, ClusterId, CredentialId, FileId, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId,
+    Uuid,
+};
 pub use layout::{ChunkRef, ChunkSlice, Extent, Layout};
 pub use time::Timestamp;

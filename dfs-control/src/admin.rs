@@ -1,10 +1,11 @@
-//! Administrative API: cluster status, membership, repair, scrub, trash, backups and credentials.
+//! Administrative API: cluster status, membership, repair, scrub, trash, subvolumes, snapshots,
+//! backups and credentials.
 
 use std::{sync::Arc, time::Duration};
 
 use dfs_client::{Client, Credentials, Error, LocalFileError};
 use dfs_common::{
-    ChunkId, CredentialId, ErrorCode, InodeId, SessionId,
+    ChunkId, CredentialId, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
     credential::{AccessScope, Role},
     disk_report::ScrubAction,
 };
@@ -20,12 +21,13 @@ use dfs_rpc::{
     transport::{self, Channel},
     with_timeout,
 };
-use tonic::{Response, Status};
+use rand::Rng as _;
+use tonic::{Response, Status, Streaming};
 
 /// Delay before a membership change is retried while there is no leader.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// A backup fails if its stream stalls for this long.
-const BACKUP_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A streamed response fails if it stalls for this long.
+const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The administrative API of a cluster.
 ///
@@ -175,6 +177,240 @@ impl AdminClient {
             )
             .await?;
         Ok((Duration::from_millis(response.retention_ms), response.files))
+    }
+
+    /// Makes the directory `root` a subvolume, unless it is one. The conversion of a large tree
+    /// continues in the background, until [`v1::SubvolumeInfo::converting`] is false.
+    ///
+    /// # Errors
+    /// `NotPermitted` if subvolumes would be nested, `AlreadyExists` if the directory has an entry
+    /// named `.snapshot`, or the deadline expired.
+    pub async fn create_subvolume(&self, root: InodeId) -> Result<v1::SubvolumeInfo, Error> {
+        let request = v1::CreateSubvolumeRequest { root: root.0 };
+        let response = self
+            .call("create the subvolume", request, |c, q| async move {
+                admin_service(c).create_subvolume(q).await
+            })
+            .await?;
+        required_subvolume(response.subvolume)
+    }
+
+    /// Turns a subvolume into an ordinary directory, and discards its quota, policy and schedule.
+    ///
+    /// # Errors
+    /// `NotPermitted` if it has snapshots, or the deadline expired.
+    pub async fn remove_subvolume(&self, id: SubvolumeId) -> Result<(), Error> {
+        let request = v1::RemoveSubvolumeRequest { subvolume: id.0 };
+        self.call("remove the subvolume", request, |c, q| async move {
+            admin_service(c).remove_subvolume(q).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Lists all subvolumes, by ascending id.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn list_subvolumes(&self) -> Result<Vec<v1::SubvolumeInfo>, Error> {
+        let mut subvolumes: Vec<v1::SubvolumeInfo> = Vec::new();
+        loop {
+            let request = v1::ListSubvolumesRequest {
+                containing: 0,
+                after: subvolumes.last().map_or(0, |last| last.id),
+            };
+            let page = self
+                .call("list the subvolumes", request, |c, q| async move {
+                    admin_service(c).list_subvolumes(q).await
+                })
+                .await?;
+            subvolumes.extend(page.subvolumes);
+            if !page.more {
+                return Ok(subvolumes);
+            }
+        }
+    }
+
+    /// Returns the subvolume that contains `ino`, if there is one.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn subvolume_of(&self, ino: InodeId) -> Result<Option<v1::SubvolumeInfo>, Error> {
+        let request = v1::ListSubvolumesRequest {
+            containing: ino.0,
+            after: 0,
+        };
+        let mut page = self
+            .call("look up the subvolume", request, |c, q| async move {
+                admin_service(c).list_subvolumes(q).await
+            })
+            .await?;
+        Ok(page.subvolumes.pop())
+    }
+
+    /// Updates the limits that are set in `request`, and returns the subvolume.
+    ///
+    /// # Errors
+    /// The subvolume does not exist or is being converted, or the deadline expired.
+    pub async fn set_quota(
+        &self,
+        request: v1::SetQuotaRequest,
+    ) -> Result<v1::SubvolumeInfo, Error> {
+        let response = self
+            .call("set the quota", request, |c, q| async move {
+                admin_service(c).set_quota(q).await
+            })
+            .await?;
+        required_subvolume(response.subvolume)
+    }
+
+    /// Updates the settings that are set in `request`, and returns the subvolume.
+    ///
+    /// # Errors
+    /// Same as [`AdminClient::set_quota`]; also `InvalidArgument` for a value that is out of range.
+    pub async fn set_policy(
+        &self,
+        request: v1::SetPolicyRequest,
+    ) -> Result<v1::SubvolumeInfo, Error> {
+        let response = self
+            .call("set the policy", request, |c, q| async move {
+                admin_service(c).set_policy(q).await
+            })
+            .await?;
+        required_subvolume(response.subvolume)
+    }
+
+    /// Updates the retention counts that are set in `request`, and returns the subvolume.
+    ///
+    /// # Errors
+    /// Same as [`AdminClient::set_policy`].
+    pub async fn set_snapshot_schedule(
+        &self,
+        request: v1::SetSnapshotScheduleRequest,
+    ) -> Result<v1::SubvolumeInfo, Error> {
+        let response = self
+            .call("set the snapshot schedule", request, |c, q| async move {
+                admin_service(c).set_snapshot_schedule(q).await
+            })
+            .await?;
+        required_subvolume(response.subvolume)
+    }
+
+    /// Takes a snapshot of a subvolume.
+    ///
+    /// # Errors
+    /// Same as [`AdminClient::set_quota`]; also `AlreadyExists` or `InvalidArgument` for the name.
+    pub async fn create_snapshot(
+        &self,
+        subvolume: SubvolumeId,
+        name: &str,
+    ) -> Result<v1::SnapshotInfo, Error> {
+        let request = v1::CreateSnapshotRequest {
+            subvolume: subvolume.0,
+            name: name.to_owned(),
+            token: rand::rng().random_range(1..=u64::MAX),
+        };
+        let response = self
+            .call("create the snapshot", request, |c, q| async move {
+                admin_service(c).create_snapshot(q).await
+            })
+            .await?;
+        response
+            .snapshot
+            .ok_or(Error::MissingField { field: "snapshot" })
+    }
+
+    /// Deletes a snapshot if it exists. Its space is freed in the background.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn delete_snapshot(&self, id: SnapshotId) -> Result<(), Error> {
+        let request = v1::DeleteSnapshotRequest { snapshot: id.0 };
+        self.call("delete the snapshot", request, |c, q| async move {
+            admin_service(c).delete_snapshot(q).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Lists all snapshots that match `request`, oldest first.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown subvolume, or the deadline expired.
+    pub async fn list_snapshots(
+        &self,
+        mut request: v1::ListSnapshotsRequest,
+    ) -> Result<Vec<v1::SnapshotInfo>, Error> {
+        let mut snapshots = Vec::new();
+        loop {
+            let page = self
+                .call("list the snapshots", request.clone(), |c, q| async move {
+                    admin_service(c).list_snapshots(q).await
+                })
+                .await?;
+            snapshots.extend(page.snapshots);
+            match snapshots.last() {
+                Some(last) if page.more => request.after = last.id,
+                _ => return Ok(snapshots),
+            }
+        }
+    }
+
+    /// Streams the changes from the snapshot `from` to the later snapshot `to`, or else to the live
+    /// tree. `on_changes` receives them in batches, in no particular order.
+    ///
+    /// # Errors
+    /// A snapshot does not exist, the leader failed during the stream, or `on_changes` failed. The
+    /// changes received so far are then incomplete.
+    pub async fn diff_snapshots<E: From<Error>>(
+        &self,
+        from: SnapshotId,
+        to: Option<SnapshotId>,
+        mut on_changes: impl FnMut(Vec<v1::SnapshotChange>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let operation = "compare the snapshots";
+        let request = v1::DiffSnapshotsRequest {
+            from: from.0,
+            to: to.map(|id| id.0),
+        };
+        let mut responses = self
+            .call(operation, request, |c, q| async move {
+                admin_service(c).diff_snapshots(q).await
+            })
+            .await?;
+        while let Some(response) = next_message(operation, &mut responses).await? {
+            on_changes(response.changes)?;
+            if response.done {
+                return Ok(());
+            }
+        }
+        Err(stream_ended_early(operation).into())
+    }
+
+    /// Returns the usage of the tree at `ino`. The leader traverses it, unless it is the root of a
+    /// subvolume or of a snapshot. `on_progress` receives the totals so far.
+    ///
+    /// # Errors
+    /// `NotFound`, or the leader failed during the traversal.
+    pub async fn disk_usage(
+        &self,
+        ino: InodeId,
+        mut on_progress: impl FnMut(v1::Usage),
+    ) -> Result<v1::DiskUsageResponse, Error> {
+        let operation = "compute the disk usage";
+        let request = v1::DiskUsageRequest { ino: ino.0 };
+        let mut responses = self
+            .call(operation, request, |c, q| async move {
+                admin_service(c).disk_usage(q).await
+            })
+            .await?;
+        while let Some(response) = next_message(operation, &mut responses).await? {
+            if response.done {
+                return Ok(response);
+            }
+            on_progress(response.usage.unwrap_or_default());
+        }
+        Err(stream_ended_early(operation))
     }
 
     /// Returns repair progress, the repair limits, and up to `failures` recent repair failures.
@@ -420,15 +656,7 @@ impl AdminClient {
                 match changes.message().await {
                     Ok(Some(change)) if change.done => return Ok(()),
                     Ok(Some(change)) => on_progress(&change),
-                    Ok(None) => {
-                        return Err(Error::Rpc {
-                            operation: operation.clone(),
-                            source: RpcError::new(
-                                ErrorCode::Indeterminate,
-                                "the progress stream ended early",
-                            ),
-                        });
-                    }
+                    Ok(None) => return Err(stream_ended_early(&operation)),
                     Err(status) => break RpcError::from(status),
                 }
             };
@@ -496,26 +724,10 @@ impl AdminClient {
                 admin_service(c).backup(q).await
             })
             .await?;
-        loop {
-            let next = tokio::time::timeout(BACKUP_STALL_TIMEOUT, parts.message()).await;
-            let next = next.map_err(|_| Error::Rpc {
-                operation: operation.clone(),
-                source: RpcError::new(ErrorCode::TimedOut, "the backup stream stalled"),
-            })?;
-            match next {
-                Ok(Some(next)) => {
-                    sink(&next.data).map_err(|error| LocalFileError::BackupSink(Arc::new(error)))?
-                }
-                Ok(None) => return Ok(()),
-                Err(status) => {
-                    let error = RpcError::from(status);
-                    return Err(Error::Rpc {
-                        operation: operation.clone(),
-                        source: error,
-                    });
-                }
-            }
+        while let Some(part) = next_message(&operation, &mut parts).await? {
+            sink(&part.data).map_err(|error| LocalFileError::BackupSink(Arc::new(error)))?;
         }
+        Ok(())
     }
 
     /// Re-enables garbage collection of orphan chunks, which is suspended after a restore from
@@ -727,4 +939,28 @@ impl AdminClient {
             source: error,
         })
     }
+}
+
+/// Returns the next message of a streamed response, or `None` at its end.
+async fn next_message<T>(operation: &str, stream: &mut Streaming<T>) -> Result<Option<T>, Error> {
+    let source = match tokio::time::timeout(STREAM_STALL_TIMEOUT, stream.message()).await {
+        Ok(Ok(message)) => return Ok(message),
+        Ok(Err(status)) => RpcError::from(status),
+        Err(_) => RpcError::new(ErrorCode::TimedOut, "the response stream stalled"),
+    };
+    Err(Error::Rpc {
+        operation: operation.to_owned(),
+        source,
+    })
+}
+
+fn stream_ended_early(operation: &str) -> Error {
+    Error::Rpc {
+        operation: operation.to_owned(),
+        source: RpcError::new(ErrorCode::Indeterminate, "the response stream ended early"),
+    }
+}
+
+fn required_subvolume(wire: Option<v1::SubvolumeInfo>) -> Result<v1::SubvolumeInfo, Error> {
+    wire.ok_or(Error::MissingField { field: "subvolume" })
 }

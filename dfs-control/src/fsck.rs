@@ -25,7 +25,7 @@ use std::{
 use bytes::Bytes;
 use dfs_client::{Client, Error};
 use dfs_common::{
-    ChunkId, ChunkRef, ErrorCode, InodeId, NodeId,
+    ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId,
     checksum::{self, BLOCK_BYTES},
     node::NodeState,
 };
@@ -154,14 +154,16 @@ impl NodeProbe {
     }
 }
 
-/// A snapshot of the storage nodes and the replication factor.
+/// The storage nodes and the replication factors at one point in time.
 #[derive(Debug)]
 struct NodeList {
     nodes: Vec<NodeProbe>,
     /// Dead nodes whose address now belongs to a newer node, so that they cannot be queried.
     replaced: Vec<NodeId>,
-    /// Target number of replicas per chunk.
+    /// The cluster's replication factor.
     replication: usize,
+    /// The replication factors of the subvolumes.
+    subvolume_replication: HashMap<SubvolumeId, usize>,
     fetched_at: Instant,
 }
 
@@ -170,6 +172,7 @@ impl NodeList {
     fn new(
         dfs: &Client,
         status: &v1::ClusterStatusResponse,
+        subvolumes: &[v1::SubvolumeInfo],
         previous: Option<&Self>,
     ) -> Result<Self, Error> {
         let replication = status
@@ -179,6 +182,10 @@ impl NodeList {
             nodes: Vec::new(),
             replaced: Vec::new(),
             replication,
+            subvolume_replication: subvolumes
+                .iter()
+                .map(|info| (SubvolumeId(info.id), info.effective_replicas as usize))
+                .collect(),
             fetched_at: Instant::now(),
         };
 
@@ -270,6 +277,8 @@ pub struct ChunkFinding {
     pub chunk: ChunkId,
     /// Replication health of the chunk.
     pub health: ChunkHealth,
+    /// The replication factor of the file.
+    pub replication: usize,
     /// Nodes with a good replica: a verified one or, without verification, a recorded one that
     /// exists. An unrecorded, unverified replica does not count, because it may have been removed
     /// from the metadata for being corrupt.
@@ -310,6 +319,7 @@ pub struct FsckStats {
 #[derive(Clone, Debug)]
 struct FileChunk {
     file: usize,
+    subvolume: SubvolumeId,
     offset: u64,
     chunk: ChunkRef,
 }
@@ -335,7 +345,8 @@ impl Fsck {
     pub async fn new(dfs: &Client, verify: bool) -> Result<Self, Error> {
         let admin = AdminClient::new(dfs);
         let status = admin.cluster_status().await?;
-        let list = Mutex::new(Arc::new(NodeList::new(dfs, &status, None)?));
+        let subvolumes = admin.list_subvolumes().await?;
+        let list = Mutex::new(Arc::new(NodeList::new(dfs, &status, &subvolumes, None)?));
         let is_degraded = AtomicBool::new(false);
         Ok(Self {
             dfs: dfs.clone(),
@@ -354,7 +365,9 @@ impl Fsck {
     /// Refreshes the node list.
     async fn refresh_nodes(&self) -> Result<Arc<NodeList>, Error> {
         let status = self.admin.cluster_status().await?;
-        let list = Arc::new(NodeList::new(&self.dfs, &status, Some(&self.list()))?);
+        let subvolumes = self.admin.list_subvolumes().await?;
+        let list = NodeList::new(&self.dfs, &status, &subvolumes, Some(&self.list()))?;
+        let list = Arc::new(list);
         *self.list.lock() = list.clone();
         Ok(list)
     }
@@ -365,10 +378,12 @@ impl Fsck {
         self.verify
     }
 
-    /// Returns the target number of replicas per chunk.
+    /// Returns the target number of replicas for the files of `subvolume`.
     #[must_use]
-    pub fn replication(&self) -> usize {
-        self.list().replication
+    pub fn replication(&self, subvolume: SubvolumeId) -> usize {
+        let list = self.list();
+        let own = list.subvolume_replication.get(&subvolume);
+        own.copied().unwrap_or(list.replication)
     }
 
     /// Returns the name of a node, or its id if the node is unknown.
@@ -493,6 +508,7 @@ impl Fsck {
                 while let Some(current) = page {
                     window.extend(current.chunks().map(|(offset, chunk)| FileChunk {
                         file,
+                        subvolume: current.subvolume,
                         offset,
                         chunk: chunk.clone(),
                     }));
@@ -799,7 +815,8 @@ impl Fsck {
     }
 
     fn evaluate(&self, file_chunk: &FileChunk, results: &StatResults) -> ChunkFinding {
-        evaluate(file_chunk, results, self.replication(), self.verify)
+        let replication = self.replication(file_chunk.subvolume);
+        evaluate(file_chunk, results, replication, self.verify)
     }
 
     /// Returns whether replica acks may still be in flight: a commit needs only a write quorum, and
@@ -808,7 +825,7 @@ impl Fsck {
     fn may_await_replica_ack(&self, file_chunk: &FileChunk, finding: &ChunkFinding) -> bool {
         !self.is_degraded.load(Ordering::Relaxed)
             && finding.health == ChunkHealth::UnderReplicated
-            && file_chunk.chunk.replicas.len() < self.replication()
+            && file_chunk.chunk.replicas.len() < finding.replication
     }
 
     /// Reports missing and corrupt replicas to the leader, which schedules their repair.
@@ -915,6 +932,7 @@ fn evaluate(
         offset: file_chunk.offset,
         chunk: chunk.id,
         health,
+        replication,
         good,
         missing,
         corrupt,
@@ -953,9 +971,10 @@ mod tests {
         let replicas = replicas.iter().copied().map(NodeId).collect();
         FileChunk {
             file: 0,
+            subvolume: SubvolumeId::NONE,
             offset: 0,
             chunk: ChunkRef {
-                id: ChunkId([1; 32]),
+                id: ChunkId([1; ChunkId::LEN]),
                 length: 1,
                 sha256: [0; 32],
                 replicas,
@@ -967,7 +986,7 @@ mod tests {
     fn present(nodes: &[u32]) -> StatResults {
         let nodes = nodes.iter().copied().map(NodeId).collect();
         StatResults {
-            present: HashMap::from([(ChunkId([1; 32]), nodes)]),
+            present: HashMap::from([(ChunkId([1; ChunkId::LEN]), nodes)]),
             ..StatResults::default()
         }
     }

@@ -1,18 +1,18 @@
 //! The file format of metadata backups, and its verification.
 //!
 //! ```text
-//! "DFSBKUP1" | header length (u32) | header (TOML) | state | length (u64) | CRC32C (u32)
+//! "DFSBKUP2" | header length (u32) | header (TOML) | state | length (u64) | CRC32C (u32)
 //! ```
 //! Numbers are little-endian. The trailing length and CRC32C cover everything before them. The
-//! state has the format of a Raft snapshot; the header can be read without parsing it. A truncated
-//! or modified file is rejected.
+//! state is a record stream, as in a Raft snapshot; the header can be read without parsing it. A
+//! truncated or modified file is rejected.
 
 use std::io::{self, Read, Write};
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
 
-const MAGIC: &[u8; 8] = b"DFSBKUP1";
+const MAGIC: &[u8; 8] = b"DFSBKUP2";
 /// Sanity limit for the header length.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Size of [`ChecksumWriter::trailer`].
@@ -59,7 +59,7 @@ pub enum BackupError {
     #[error("cannot read the backup: {0}")]
     Io(#[from] io::Error),
     /// The file does not start with the magic number.
-    #[error("not a dfs metadata backup, or one created by an unknown version of dfs")]
+    #[error("not a dfs metadata backup, or one created by another version of dfs")]
     NotABackup,
     /// The file is truncated or was modified.
     #[error("the backup is corrupt: {0}; use another backup")]
@@ -69,7 +69,7 @@ pub enum BackupError {
     InvalidHeader(#[source] Box<toml::de::Error>),
 }
 
-/// Counts and checksums the bytes written through it, for the trailer of a backup or a snapshot.
+/// Counts and checksums the bytes written through it, for the trailer of a backup.
 #[derive(Debug)]
 pub struct ChecksumWriter<T> {
     inner: T,

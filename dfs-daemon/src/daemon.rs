@@ -20,7 +20,8 @@ use crate::{
     config::{self, ParseError},
     failpoint,
     logging::{self, LogFilterError, LogFormat, LogOutput},
-    rlimit, runtime,
+    rlimit,
+    runtime::{self, SingleWorkerScheduler},
 };
 
 /// How long the exit waits for blocking threads. A hung disk must not keep the process alive.
@@ -110,6 +111,8 @@ pub struct Daemon {
     pub max_blocking_threads: Option<usize>,
     /// Returns the number of worker threads if the options do not set it.
     pub default_worker_threads: fn() -> u16,
+    /// The scheduler if there is one worker thread.
+    pub single_worker_scheduler: SingleWorkerScheduler,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -186,7 +189,7 @@ impl Daemon {
             let threads = options
                 .worker_threads
                 .unwrap_or_else(self.default_worker_threads);
-            let mut builder = runtime::builder(threads);
+            let mut builder = runtime::builder(threads, self.single_worker_scheduler);
             builder.thread_name(self.name);
             if let Some(threads) = self.max_blocking_threads {
                 builder.max_blocking_threads(threads);
@@ -286,6 +289,7 @@ mod tests {
         quiet_crates: &[],
         max_blocking_threads: None,
         default_worker_threads: || 1,
+        single_worker_scheduler: SingleWorkerScheduler::CurrentThread,
     };
 
     /// An example server.

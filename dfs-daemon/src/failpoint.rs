@@ -112,6 +112,13 @@ pub enum Failpoint {
     TrashDropped,
     /// Metadata leader: garbage was released, but no node has a delete command.
     GarbageReleased,
+    /// Metadata leader: a step of a subvolume's conversion is committed, but the next is not proposed.
+    ConversionAdvanced,
+    /// Metadata leader: part of a deleted snapshot is reclaimed, but the next step is not proposed.
+    ReclaimAdvanced,
+    /// Metadata leader: a scheduled snapshot was taken or deleted, but the next change of the schedule
+    /// is not proposed.
+    ScheduleAdvanced,
     /// Metadata leader: orphan chunks are scheduled for deletion, but no node has a delete command.
     OrphanDeleteScheduled,
     /// Metadata leader: a lease of inode numbers is committed, but the client has no response.
@@ -138,18 +145,20 @@ pub enum Failpoint {
     LogRemoved,
     /// Metadata: one purged log file is durably removed, but others may still exist.
     LogShortened,
-    /// Metadata: a snapshot is written and synced under its temporary name.
-    SnapshotWritten,
-    /// Metadata: a snapshot has its final name, but the directory is not synced.
-    SnapshotRenamed,
-    /// Metadata: a snapshot is durable under its final name, but older snapshots and the log
-    /// entries it covers still exist.
-    SnapshotDurable,
+    /// Metadata: an empty store is durable under its temporary name.
+    StoreCreated,
+    /// Metadata: a corrupt store is set aside, but no other store has replaced it.
+    StoreQuarantined,
+    /// Metadata: a checkpoint is durable, but the log entries it covers still exist.
+    CheckpointDurable,
     /// Metadata follower: a snapshot was received completely, under its temporary name.
     SnapshotReceived,
-    /// Metadata follower: a received snapshot has its final name, but is not loaded into memory.
+    /// Metadata follower: a received snapshot is durable, but has not replaced the store.
     SnapshotAdopted,
-    /// Metadata follower: a received snapshot is loaded, but the old log is not purged.
+    /// Metadata follower: a received snapshot has replaced the store, but the directory is not
+    /// synced.
+    SnapshotRenamed,
+    /// Metadata follower: a received snapshot is in use, but the old log may not be purged.
     SnapshotInstalled,
     /// Metadata: the identity file marks the node as a founding member, but the membership is not
     /// written.
@@ -173,7 +182,7 @@ pub enum Failpoint {
     LeaderTransferReceived,
     /// `dfs-meta restore`, `dfs-meta rescue`: the identity file marks the directory as unfinished.
     RecoveryStarted,
-    /// `dfs-meta restore`, `dfs-meta rescue`: the snapshot with the new membership is written.
+    /// `dfs-meta restore`, `dfs-meta rescue`: the store with the new membership is written.
     RecoverySnapshotWritten,
     /// `dfs-meta restore`, `dfs-meta rescue`: the vote is saved.
     RecoveryVoted,

@@ -2,12 +2,23 @@
 
 use tokio::runtime::Builder;
 
+/// The scheduler of a runtime that has one worker thread.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SingleWorkerScheduler {
+    /// The cheapest one. All tasks run on the main thread.
+    CurrentThread,
+    /// Supports `block_in_place`, which moves the worker to another thread. Spawned tasks run on
+    /// the worker and only the main future runs on the main thread, so the main future must not
+    /// take part in requests.
+    MultiThread,
+}
+
 /// Returns a builder for a runtime with `threads` worker threads. Blocking work has a separate
 /// pool.
 #[must_use]
-pub fn builder(threads: u16) -> Builder {
-    let mut builder = match threads {
-        0 | 1 => Builder::new_current_thread(),
+pub fn builder(threads: u16, scheduler: SingleWorkerScheduler) -> Builder {
+    let mut builder = match (threads, scheduler) {
+        (0 | 1, SingleWorkerScheduler::CurrentThread) => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),
     };
     builder

@@ -7,6 +7,7 @@
 pub(crate) mod event;
 mod op;
 mod security;
+mod subvolume;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +26,7 @@ use prost::{Message as _, bytes::Bytes};
 
 use crate::{
     AdminAction, ClusterSettings, Command, CommandBatch, EventKind, FileExtent, RebalanceChange,
-    RepairLimits, SecurityChange,
+    RemovalCheck, RepairLimits, SecurityChange,
 };
 pub use security::sha256_digest;
 
@@ -84,11 +85,7 @@ impl From<&Command> for v1::LogCommand {
                 settings,
             } => Kind::InitCluster(v1::LogInitCluster {
                 cluster_id: id_bytes(cluster_id.as_bytes()),
-                settings: Some(v1::ClusterSettings {
-                    chunk_size: settings.chunk_size,
-                    replication: settings.replication,
-                    write_quorum: settings.write_quorum,
-                }),
+                settings: Some((*settings).into()),
             }),
             Command::OpenSession {
                 client_id,
@@ -178,11 +175,7 @@ impl From<&Command> for v1::LogCommand {
             }
             Command::SetTrashRetention { retention_ns } => Kind::SetTrashRetentionNs(*retention_ns),
             Command::DropTrash { ids } => Kind::DropTrash(inodes_to_wire(ids)),
-            Command::SetRepairLimits { limits } => Kind::SetRepairLimits(v1::RepairLimits {
-                streams_per_node: limits.streams_per_node,
-                streams_total: limits.streams_total,
-                bytes_per_s: limits.bytes_per_s,
-            }),
+            Command::SetRepairLimits { limits } => Kind::SetRepairLimits((*limits).into()),
             Command::RecordEvents { events } => Kind::RecordEvents(v1::LogEvents {
                 events: events.iter().map(EventKind::to_log).collect(),
             }),
@@ -194,7 +187,8 @@ impl From<&Command> for v1::LogCommand {
                 RebalanceChange::Start => Kind::StartRebalance(v1::LogEmpty {}),
                 RebalanceChange::End { reason } => Kind::EndRebalance(reason.clone()),
             },
-            Command::Reclassify => Kind::Reclassify(v1::LogEmpty {}),
+            Command::ForgetReplicas { node } => Kind::ForgetReplicas(node.0),
+            Command::Subvolume(change) => Kind::Subvolume(change.into()),
             Command::NoteBackup => Kind::NoteBackup(v1::LogEmpty {}),
             Command::SetFeatureVersion { version } => Kind::SetFeatureVersion(*version),
             Command::SetReplication {
@@ -222,11 +216,7 @@ impl TryFrom<v1::LogCommand> for Command {
                 let settings = init.settings.ok_or_else(|| invalid("missing settings"))?;
                 Self::InitCluster {
                     cluster_id: convert::cluster_id(&init.cluster_id)?,
-                    settings: ClusterSettings {
-                        chunk_size: settings.chunk_size,
-                        replication: settings.replication,
-                        write_quorum: settings.write_quorum,
-                    },
+                    settings: settings.into(),
                 }
             }
             Kind::OpenSession(open) => Self::OpenSession {
@@ -300,11 +290,7 @@ impl TryFrom<v1::LogCommand> for Command {
                 ids: list.ids.into_iter().map(InodeId).collect(),
             },
             Kind::SetRepairLimits(limits) => Self::SetRepairLimits {
-                limits: RepairLimits {
-                    streams_per_node: limits.streams_per_node,
-                    streams_total: limits.streams_total,
-                    bytes_per_s: limits.bytes_per_s,
-                },
+                limits: limits.into(),
             },
             Kind::RecordEvents(list) => Self::RecordEvents {
                 events: list
@@ -324,7 +310,8 @@ impl TryFrom<v1::LogCommand> for Command {
             Kind::EndRebalance(reason) => Self::Rebalance {
                 change: RebalanceChange::End { reason },
             },
-            Kind::Reclassify(_) => Self::Reclassify,
+            Kind::ForgetReplicas(node) => Self::ForgetReplicas { node: NodeId(node) },
+            Kind::Subvolume(change) => Self::Subvolume(change.try_into()?),
             Kind::NoteBackup(_) => Self::NoteBackup,
             Kind::SetFeatureVersion(version) => Self::SetFeatureVersion { version },
             Kind::SetReplication(settings) => Self::SetReplication {
@@ -361,6 +348,46 @@ impl TryFrom<v1::LogCommand> for Command {
                 Self::Security(SecurityChange::PruneExpired { before_ns })
             }
         })
+    }
+}
+
+impl From<ClusterSettings> for v1::ClusterSettings {
+    fn from(settings: ClusterSettings) -> Self {
+        Self {
+            chunk_size: settings.chunk_size,
+            replication: settings.replication,
+            write_quorum: settings.write_quorum,
+        }
+    }
+}
+
+impl From<v1::ClusterSettings> for ClusterSettings {
+    fn from(settings: v1::ClusterSettings) -> Self {
+        Self {
+            chunk_size: settings.chunk_size,
+            replication: settings.replication,
+            write_quorum: settings.write_quorum,
+        }
+    }
+}
+
+impl From<RepairLimits> for v1::RepairLimits {
+    fn from(limits: RepairLimits) -> Self {
+        Self {
+            streams_per_node: limits.streams_per_node,
+            streams_total: limits.streams_total,
+            bytes_per_s: limits.bytes_per_s,
+        }
+    }
+}
+
+impl From<v1::RepairLimits> for RepairLimits {
+    fn from(limits: v1::RepairLimits) -> Self {
+        Self {
+            streams_per_node: limits.streams_per_node,
+            streams_total: limits.streams_total,
+            bytes_per_s: limits.bytes_per_s,
+        }
     }
 }
 
@@ -411,42 +438,68 @@ fn compact_command(wire: v1::LogCompact) -> Result<Command, RpcError> {
 }
 
 fn admin_action_to_wire(node: NodeId, action: AdminAction) -> v1::LogAdminister {
-    let (action, until_ns) = match action {
-        AdminAction::Drain => (Action::Drain, 0),
-        AdminAction::Undrain => (Action::Undrain, 0),
-        AdminAction::FinishDrain => (Action::FinishDrain, 0),
-        AdminAction::StartMaintenance { until_ns } => (Action::StartMaintenance, until_ns),
-        AdminAction::EndMaintenance { expired: false } => (Action::EndMaintenance, 0),
-        AdminAction::EndMaintenance { expired: true } => (Action::ExpireMaintenance, 0),
-        AdminAction::Remove { force: false } => (Action::Remove, 0),
-        AdminAction::Remove { force: true } => (Action::ForceRemove, 0),
-    };
-    v1::LogAdminister {
+    let message = |action: Action| v1::LogAdminister {
         node_id: node.0,
         action: action.into(),
-        until_ns,
+        ..Default::default()
+    };
+    match action {
+        AdminAction::Drain => message(Action::Drain),
+        AdminAction::Undrain => message(Action::Undrain),
+        AdminAction::FinishDrain { version } => v1::LogAdminister {
+            version,
+            ..message(Action::FinishDrain)
+        },
+        AdminAction::StartMaintenance { until_ns } => v1::LogAdminister {
+            until_ns,
+            ..message(Action::StartMaintenance)
+        },
+        AdminAction::EndMaintenance { expired: false } => message(Action::EndMaintenance),
+        AdminAction::EndMaintenance { expired: true } => message(Action::ExpireMaintenance),
+        AdminAction::Remove {
+            check,
+            endangered,
+            lost,
+        } => {
+            let (action, version) = match check {
+                RemovalCheck::Verified { version } => (Action::Remove, version),
+                RemovalCheck::Forced => (Action::ForceRemove, 0),
+            };
+            v1::LogAdminister {
+                version,
+                endangered,
+                lost,
+                ..message(action)
+            }
+        }
     }
 }
 
 fn admin_action(wire: &v1::LogAdminister) -> Result<AdminAction, RpcError> {
+    let version = wire.version;
+    let remove = |check| AdminAction::Remove {
+        check,
+        endangered: wire.endangered,
+        lost: wire.lost,
+    };
     Ok(match Action::try_from(wire.action) {
         Ok(Action::Drain) => AdminAction::Drain,
         Ok(Action::Undrain) => AdminAction::Undrain,
-        Ok(Action::FinishDrain) => AdminAction::FinishDrain,
+        Ok(Action::FinishDrain) => AdminAction::FinishDrain { version },
         Ok(Action::StartMaintenance) => AdminAction::StartMaintenance {
             until_ns: wire.until_ns,
         },
         Ok(Action::EndMaintenance) => AdminAction::EndMaintenance { expired: false },
         Ok(Action::ExpireMaintenance) => AdminAction::EndMaintenance { expired: true },
-        Ok(Action::Remove) => AdminAction::Remove { force: false },
-        Ok(Action::ForceRemove) => AdminAction::Remove { force: true },
+        Ok(Action::Remove) => remove(RemovalCheck::Verified { version }),
+        Ok(Action::ForceRemove) => remove(RemovalCheck::Forced),
         Ok(Action::Unspecified) | Err(_) => {
             return Err(invalid(format!("unknown admin action {}", wire.action)));
         }
     })
 }
 
-fn liveness(number: i32) -> Result<NodeLiveness, RpcError> {
+pub(crate) fn liveness(number: i32) -> Result<NodeLiveness, RpcError> {
     match convert::state(number) {
         Ok(NodeState::Alive) => Ok(NodeLiveness::Alive),
         Ok(NodeState::Suspect) => Ok(NodeLiveness::Suspect),

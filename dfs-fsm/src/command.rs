@@ -1,7 +1,7 @@
 //! Raft log commands and their results.
 //!
-//! Commands are encoded as protobuf by [`codec`](crate::codec). Replies, settings and extents are
-//! also stored in snapshots, with postcard, which identifies variants and fields by position. Their
+//! Commands are encoded as protobuf by [`codec`](crate::codec). Sessions store replies for
+//! retries with postcard, which identifies variants and fields by position. Their
 //! variants may therefore only be appended, and their fields never change.
 //!
 //! All metadata nodes must derive the same state from the same log, also during a rolling upgrade.
@@ -12,7 +12,7 @@
 //!
 //! - the effects of commands, including their errors and events;
 //! - the limits that commands enforce, such as [`EVENTS_MAX`](crate::EVENTS_MAX);
-//! - the variants and fields of anything in the log or in snapshots: [`Command`], [`FsOp`], [`EventKind`],
+//! - the variants and fields of anything in the log or in the store: [`Command`], [`FsOp`], [`EventKind`],
 //!   [`AdminAction`] and the records.
 //!
 //! The `recorded` test detects most accidental changes.
@@ -20,15 +20,19 @@
 //! [`MetaState::feature_version`]: crate::MetaState::feature_version
 
 use dfs_common::{
-    Attr, ChunkId, ChunkRef, ClusterId, FileKind, InodeId, NodeId, SessionId, SetAttr, Uuid,
-    commit::FileCommit, layout::CHUNK_SIZE_DEFAULT, node::NodeLiveness,
+    Attr, ChunkId, ChunkRef, ClusterId, FileKind, InodeId, NodeId, SessionId, SetAttr, SnapshotId,
+    SubvolumeId, Uuid,
+    commit::FileCommit,
+    layout::CHUNK_SIZE_DEFAULT,
+    node::NodeLiveness,
+    subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
 use serde::{Deserialize, Serialize};
 
-use crate::ApplyError;
 use crate::cluster::{
     admin::AdminAction, event::EventKind, rebalance::RebalanceChange, security::SecurityChange,
 };
+use crate::{ApplyError, FileExtent};
 
 /// The highest feature version that this release supports.
 pub const FEATURE_VERSION_MAX: u32 = 1;
@@ -223,7 +227,8 @@ pub enum Command {
         chunks: Vec<ChunkId>,
     },
     /// Deletes garbage: unlinked files that are neither in the trash nor open. Inodes that are not
-    /// garbage are skipped.
+    /// garbage are skipped. Of a removed tree, a bounded number of entries become garbage
+    /// themselves, and the directory is deleted once it is empty.
     ReleaseInodes {
         /// The files to delete.
         inodes: Vec<InodeId>,
@@ -291,9 +296,12 @@ pub enum Command {
         /// The change.
         change: RebalanceChange,
     },
-    /// Continues the reclassification after a node state change or a `SetReplication`. The leader
-    /// proposes it until [`crate::MetaState::is_reclassifying`] returns false.
-    Reclassify,
+    /// Drops a bounded number of the replicas and pending deletes of a removed node. The leader
+    /// proposes it until the node has none.
+    ForgetReplicas {
+        /// The decommissioned storage node.
+        node: NodeId,
+    },
     /// Marks the start of a backup. All current files go to the trash when they are replaced,
     /// even short-lived ones, so that a restored namespace finds its chunks.
     NoteBackup,
@@ -312,19 +320,72 @@ pub enum Command {
     },
     /// Changes keys, tokens or credentials.
     Security(SecurityChange),
+    /// Changes a subvolume or its snapshots.
+    Subvolume(SubvolumeChange),
 }
 
-/// An extent that names its chunk by id.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FileExtent {
-    /// Offset in the file, in bytes.
-    pub offset: u64,
-    /// Length in bytes, at least 1.
-    pub length: u32,
-    /// The chunk that holds the bytes.
-    pub chunk: ChunkId,
-    /// Offset in the chunk, in bytes.
-    pub chunk_offset: u32,
+/// A change to a subvolume or its snapshots. All of them are idempotent.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::VariantNames))]
+pub enum SubvolumeChange {
+    /// Makes a directory the root of a subvolume, unless it is one, and runs the first step of the
+    /// conversion. Returns [`CommandReply::Subvolume`].
+    Create {
+        /// The directory. It must not be inside a subvolume or contain one.
+        root: InodeId,
+    },
+    /// Assigns a bounded number of inodes to a new subvolume. The leader proposes it while
+    /// [`Subvolume::is_converting`](crate::Subvolume::is_converting) holds. Fails with
+    /// [`ApplyError::LinkedInOtherSubvolume`] until the conflicting name is removed.
+    Convert {
+        /// The subvolume.
+        id: SubvolumeId,
+    },
+    /// Turns a subvolume without snapshots into an ordinary directory.
+    Remove {
+        /// The subvolume.
+        id: SubvolumeId,
+    },
+    /// Replaces the quota. It may be below the current usage.
+    SetQuota {
+        /// The subvolume.
+        id: SubvolumeId,
+        /// Both limits.
+        quota: Quota,
+    },
+    /// Replaces the policy.
+    SetPolicy {
+        /// The subvolume.
+        id: SubvolumeId,
+        /// All settings, including unchanged ones.
+        policy: SubvolumePolicy,
+    },
+    /// Replaces the snapshot schedule, which the leader carries out.
+    SetSchedule {
+        /// The subvolume.
+        id: SubvolumeId,
+        /// All retention counts.
+        schedule: SnapshotSchedule,
+    },
+    /// Takes a snapshot. Returns [`CommandReply::Snapshot`].
+    CreateSnapshot {
+        /// The subvolume.
+        id: SubvolumeId,
+        /// The name in the `.snapshot` directory.
+        name: String,
+        /// The schedule that has requested it; `None` for an administrator.
+        period: Option<SnapshotPeriod>,
+        /// Identifies the request. If the name exists with the same token, the command succeeds.
+        token: u64,
+    },
+    /// Deletes a snapshot if it exists. Its space is freed by [`SubvolumeChange::Reclaim`].
+    DeleteSnapshot {
+        /// The snapshot.
+        snapshot: SnapshotId,
+    },
+    /// Deletes a bounded number of records that only deleted snapshots needed. The leader proposes
+    /// it while [`MetaState::is_reclaiming`](crate::MetaState::is_reclaiming) holds.
+    Reclaim,
 }
 
 /// A file system operation. Names are raw bytes, as the application passed them.
@@ -454,7 +515,20 @@ pub enum FsOp {
         /// Name.
         name: Vec<u8>,
     },
-    /// Restores content from the trash as a file.
+    /// Removes a directory with everything in it, in constant time. The tree becomes one trash entry.
+    RemoveTree {
+        /// Directory.
+        parent: InodeId,
+        /// Name in it.
+        name: Vec<u8>,
+    },
+    /// Ends the session's right to modify files that it has created under the write-once policy.
+    /// Other inodes are skipped. Returns [`CommandReply::Done`].
+    Seal {
+        /// At most [`COMMIT_FILES_MAX`](crate::COMMIT_FILES_MAX) files.
+        inodes: Vec<InodeId>,
+    },
+    /// Restores a file or a tree from the trash.
     Restore {
         /// The trash entry.
         id: InodeId,
@@ -521,7 +595,18 @@ pub enum CommandReply {
     TrashDropped {
         /// Number of deleted entries.
         files: u64,
-        /// Bytes of their content. Less space becomes free if other files share chunks with them.
+        /// Bytes of their content, not counting trees. Less space becomes free if other files or
+        /// snapshots share chunks with them.
         bytes: u64,
+    },
+    /// Of [`SubvolumeChange::Create`].
+    Subvolume {
+        /// The new or existing subvolume.
+        id: SubvolumeId,
+    },
+    /// Of [`SubvolumeChange::CreateSnapshot`].
+    Snapshot {
+        /// The new snapshot.
+        id: SnapshotId,
     },
 }

@@ -1,10 +1,10 @@
 //! The reasons for rejecting a command, and their mapping to [`ErrorCode`].
 //!
-//! Sessions cache errors for retries, so errors are part of snapshots: variants may only be
+//! Sessions cache errors for retries, so errors are stored: variants may only be
 //! appended, and their fields never change.
 
 use dfs_common::{
-    ChunkId, ErrorCode, InodeId, NodeId, SessionId,
+    ChunkId, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
     commit::INODE_LEASE_MAX,
     layout::FILE_SIZE_MAX,
     node::{NodeLiveness, NodeState},
@@ -138,11 +138,12 @@ pub enum ApplyError {
     InvalidMaintenanceWindow,
     #[error("maintenance of {name} was extended")]
     MaintenanceExtended { name: String },
-    /// `blocker` is the text of [`MetaState::removal_blocker`](crate::MetaState::removal_blocker).
-    #[error("storage node {name} {blocker}")]
-    RemovalBlocked { name: String, blocker: String },
-    #[error("replicas are still being reclassified after a recent change; retry in a minute")]
-    Reclassifying,
+    #[error(
+        "chunks may have come to depend on storage node {name} since it was checked; try again"
+    )]
+    DependenciesChanged { name: String },
+    #[error("cannot drop the replicas of storage node {name}: it has not been removed")]
+    NodeNotRemoved { name: String },
 
     #[error("cannot create a cluster with {settings:?}")]
     InvalidClusterSettings { settings: ClusterSettings },
@@ -199,9 +200,70 @@ pub enum ApplyError {
     Security { source: SecurityError },
     #[error("cannot commit inode {ino}: the file has been modified, replaced or removed")]
     PreconditionFailed { ino: InodeId },
+
+    #[error("cannot modify inode {ino}: snapshots are read-only")]
+    ReadOnlySnapshot { ino: InodeId },
+    #[error("cannot modify inode {ino}: {path} has the write-once policy")]
+    WriteOnce { ino: InodeId, path: String },
+    #[error("the quota of {limit} {unit} on {path} is exceeded; delete files or raise the quota")]
+    QuotaExceeded {
+        path: String,
+        limit: u64,
+        unit: String,
+    },
+    #[error(
+        "cannot give inode {ino} a name in directory {parent}: they are in different subvolumes"
+    )]
+    CrossSubvolume { ino: InodeId, parent: InodeId },
+    #[error("subvolume {id} does not exist")]
+    UnknownSubvolume { id: SubvolumeId },
+    #[error(
+        "cannot make {path} a subvolume: subvolumes cannot be nested, and {other} is one; use \
+         {other}, or run `dfsctl subvolume remove {other}` first"
+    )]
+    NestedSubvolume { path: String, other: String },
+    #[error("cannot make {path} a subvolume: it has an entry named .snapshot; rename that first")]
+    SnapshotNameInUse { path: String },
+    #[error(
+        "cannot finish creating the subvolume: {path} has a hard link in subvolume {other}; \
+         remove one of the names or replace it with a copy"
+    )]
+    LinkedInOtherSubvolume { path: String, other: String },
+    #[error("{path} is still being converted to a subvolume; see `dfsctl subvolume list`")]
+    SubvolumeConverting { path: String },
+    #[error("subvolume {path} has snapshots; delete them with `dfsctl snapshot delete` first")]
+    SubvolumeHasSnapshots { path: String },
+    #[error("{path} is a subvolume; run `dfsctl subvolume remove {path}` first")]
+    TreeContainsSubvolume { path: String },
+    #[error("cannot create another {kind}: the cluster has {limit}; delete some first")]
+    SubvolumeLimit { kind: String, limit: u64 },
+    #[error("{path} already has a snapshot named {name:?}; choose another name")]
+    SnapshotExists { path: String, name: String },
+    #[error("cannot use {name:?} as a snapshot name: it must be a valid file name")]
+    InvalidSnapshotName { name: String },
+    #[error(
+        "cannot set {replicas} replicas: the number must be between 1 and {}",
+        ClusterSettings::REPLICATION_MAX
+    )]
+    InvalidReplicaPolicy { replicas: u32 },
 }
 
 impl ApplyError {
+    /// An error that names an inode.
+    pub(crate) fn inode(code: ErrorCode, ino: InodeId) -> Self {
+        Self::Inode { ino, code }
+    }
+
+    /// An error that names an entry of a directory. Sessions cache errors, and a rejected name can
+    /// be as long as a request, so the name is truncated.
+    pub(crate) fn entry(code: ErrorCode, parent: InodeId, name: &[u8]) -> Self {
+        Self::Entry {
+            parent,
+            name: name[..name.len().min(dfs_common::name::NAME_MAX + 1)].to_vec(),
+            code,
+        }
+    }
+
     /// Returns whether the scope of a credential has caused the error.
     #[must_use]
     pub fn is_denial(&self) -> bool {
@@ -221,7 +283,24 @@ impl ApplyError {
             Self::Inode { code, .. }
             | Self::Entry { code, .. }
             | Self::DeniedToIdentity { code, .. } => *code,
-            Self::HiddenInode { .. } => ErrorCode::NotFound,
+            Self::HiddenInode { .. } | Self::UnknownSubvolume { .. } => ErrorCode::NotFound,
+            Self::ReadOnlySnapshot { .. } => ErrorCode::ReadOnly,
+            Self::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
+            Self::CrossSubvolume { .. } | Self::LinkedInOtherSubvolume { .. } => {
+                ErrorCode::CrossDevice
+            }
+            Self::WriteOnce { .. }
+            | Self::NestedSubvolume { .. }
+            | Self::SubvolumeConverting { .. }
+            | Self::SubvolumeHasSnapshots { .. }
+            | Self::TreeContainsSubvolume { .. }
+            | Self::SubvolumeLimit { .. } => ErrorCode::NotPermitted,
+            Self::SnapshotNameInUse { .. } | Self::SnapshotExists { .. } => {
+                ErrorCode::AlreadyExists
+            }
+            Self::InvalidSnapshotName { .. } | Self::InvalidReplicaPolicy { .. } => {
+                ErrorCode::InvalidArgument
+            }
             Self::PreconditionFailed { .. } => ErrorCode::PreconditionFailed,
             Self::OutsideSubtree { .. } => ErrorCode::PermissionDenied,
             Self::ReadOnlyCredential => ErrorCode::ReadOnly,
@@ -251,14 +330,15 @@ impl ApplyError {
             | Self::DrainOfDeadNode { .. }
             | Self::MaintenanceOfDrainingNode { .. }
             | Self::MaintenanceOfDeadNode { .. }
-            | Self::RemovalBlocked { .. }
+            | Self::NodeNotRemoved { .. }
             | Self::RestoreUnfinished
             | Self::GcHalted { .. } => ErrorCode::NotPermitted,
             Self::NodeRestarted { .. }
             | Self::LivenessChanged { .. }
             | Self::DrainIncomplete { .. }
+            | Self::DependenciesChanged { .. }
             | Self::MaintenanceExtended { .. } => ErrorCode::NodeStateConflict,
-            Self::TooManyUnacknowledged { .. } | Self::Reclassifying => ErrorCode::Overloaded,
+            Self::TooManyUnacknowledged { .. } => ErrorCode::Overloaded,
             Self::Security { source } => source.code(),
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::AlreadyAcknowledged { .. } => ErrorCode::AlreadyAcknowledged,

@@ -1,7 +1,7 @@
 //! The replicated metadata state machine of dfs.
 //!
 //! [`MetaState::apply`] is a pure, synchronous function from a state and a [`CommandBatch`] to a
-//! new state and one result per command. It uses no clock, randomness, I/O or hash map iteration,
+//! new state and one result per command. It uses no clock, randomness or hash map iteration,
 //! so every metadata node that applies the same log has the same state, byte for byte. Timestamps
 //! and random identifiers arrive in the commands.
 //!
@@ -12,12 +12,13 @@
 //! ```
 //!
 //! - `namespace`: directories, names, links, attributes and access control.
-//! - `content`: extent maps, commits, compaction, the trash and garbage.
-//! - `chunks`: reference counts, replica locations and redundancy statistics.
+//! - `content`: extents, commits, compaction, the trash and garbage.
+//! - `subvolumes`: quotas, policies, snapshots and the old versions of records that they need.
+//! - `chunks`: reference counts and replica locations.
 //! - `cluster`: storage nodes, sessions, credentials, administrative operations and the event log.
+//! - [`kv`]: the ordered tables in which these keep their records, and the interface to the store.
 //! - [`command`]: the log commands, and the rules for changing them.
 //! - [`codec`]: their protobuf encoding.
-//! - [`snapshot`]: the snapshot format.
 //! - [`check`]: verifies all invariants, for tests.
 //!
 //! # Examples
@@ -45,51 +46,59 @@
 pub mod check;
 pub mod codec;
 pub mod command;
-pub mod snapshot;
+pub mod kv;
 
-mod apply_cost;
+mod apply;
 mod chunks;
 mod cluster;
 mod content;
 mod error;
 mod namespace;
-mod query;
-mod record;
 mod state;
+mod subvolumes;
 #[cfg(test)]
 mod tests;
 
 pub use chunks::{
-    reclassify::RECLASSIFY_STEP,
-    redundancy_stats::{ChunkTotals, ClusterRisks, NodeRisk},
+    group_index::ChunkGroup,
+    record::{ChunkRecord, ChunkUsage, FileState, ReplicaSet},
     refcount::RefcountUnderflow,
-    replica_index::ReplicaSet,
+    replication::ChunkRedundancy,
+    summary::{ChunkTotals, ClusterCounters, PendingDeleteStats},
 };
 pub use cluster::{
-    admin::{AdminAction, NodeImpact, check_admin_action},
+    admin::{AdminAction, RemovalCheck, check_admin_action},
     event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventField, EventKind, Severity},
+    node::{AdminState, ReplicaClass, StorageNode},
     rebalance::{RebalanceChange, RebalanceState},
     restore::RestoreInfo,
     security::{
         CapabilityKey, CertificateAuthority, ClusterKeys, CredentialRecord, SecretBytes,
         SecurityChange, SecurityError, SecurityState, Sha256Digest, TokenRecord,
     },
+    session::SessionRecord,
 };
 pub use command::{
-    ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FEATURE_VERSION_MAX,
-    FileExtent, FsOp, RepairLimits, decode_exact,
+    ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FEATURE_VERSION_MAX, FsOp,
+    RepairLimits, SubvolumeChange, decode_exact,
 };
+pub use content::extent::FileExtent;
 pub use content::{
-    clock_jump::CLOCK_JUMP_MIN_NS,
+    CLOCK_JUMP_MIN_NS,
     commit::{COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX},
-    trash::TrashCursor,
+    garbage::RELEASE_STEP,
+    layout::{FileLayout, LAYOUT_EXTENTS_MAX},
+    trash::{TrashCursor, TrashEntry, TrashReason},
 };
 pub use error::{ApplyError, InvalidChunk, InvalidEdit};
-pub use namespace::{access::AccessChecker, dentry::EntryName, invalidation::Invalidation};
-pub use query::{DirEntry, DirPage, FileLayout, LAYOUT_EXTENTS_MAX, READDIR_MAX};
-pub use record::{
-    AdminState, ChunkRecord, ClusterCounters, FileState, PendingDeleteStats, ReplicaClass,
-    SessionRecord, StorageNode, TrashEntry, TrashReason,
+pub use namespace::{
+    access::AccessChecker,
+    invalidation::{EntryName, Invalidation},
+    query::{DirEntry, DirPage, READDIR_MAX},
 };
-pub use snapshot::SnapshotError;
 pub use state::MetaState;
+pub use subvolumes::{
+    diff::{ChangeKind, SnapshotChange},
+    snapshot::SnapshotRecord,
+    subvolume::Subvolume,
+};

@@ -1,9 +1,11 @@
-//! Tests of the state machine. Most files test individual rules; `properties` and `content_model`
-//! compare random histories with reference models.
+//! Tests of the state machine. Most files test individual rules; `properties`, `content_model` and
+//! `snapshot_model` compare random histories with reference models.
 
 mod access;
 mod acls;
 mod admin;
+mod checker;
+mod checkpoints;
 mod chunks;
 mod commits;
 mod compaction;
@@ -15,11 +17,11 @@ mod model;
 mod namespace;
 mod nodes;
 mod properties;
-mod reclassify;
 mod recorded;
 mod refcounts;
 mod replication;
 pub(crate) mod security;
 mod sessions;
-mod snapshots;
+mod snapshot_model;
+mod subvolumes;
 mod trash;

@@ -262,7 +262,9 @@ impl Filesystem for FuseAdapter {
             let seq = fs.cache().change_seq();
             match fs.lookup(dir, &entry, caller).await {
                 Err(error)
-                    if error.errno() == libc::ENOENT && fs.cache().negative_ttl().is_some() =>
+                    if error.errno() == libc::ENOENT
+                        && fs.may_cache_absence(dir, &entry)
+                        && fs.cache().negative_ttl().is_some() =>
                 {
                     Ok(None)
                 }
@@ -981,7 +983,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
             RequestContext::new(Operation::Statfs, ino, req),
-            async move { Ok(fs.statfs().await) },
+            async move { Ok(fs.statfs(fs.inode(ino.0)).await) },
             |outcome| match outcome {
                 Ok(space) => convert::reply_statfs(&space, reply),
                 Err(errno) => reply.error(errno),

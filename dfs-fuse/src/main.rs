@@ -193,7 +193,8 @@ fn serve(
     let threads = args
         .worker_threads
         .unwrap_or_else(dfs_daemon::runtime::data_path_threads);
-    let runtime = dfs_daemon::runtime::builder(threads)
+    let scheduler = dfs_daemon::runtime::SingleWorkerScheduler::CurrentThread;
+    let runtime = dfs_daemon::runtime::builder(threads, scheduler)
         .thread_name("mount.dfs")
         .build()
         .context("cannot start the runtime")?;

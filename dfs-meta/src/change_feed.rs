@@ -2,8 +2,9 @@
 //! caches.
 //!
 //! Every node records changes as it applies entries. Changes are numbered within an epoch, a random
-//! number that is regenerated at process start and when a snapshot is installed. A client that
-//! presents another epoch, or a position that has been evicted, must invalidate its whole cache.
+//! number that is regenerated at process start, when a Raft snapshot is installed, and when the
+//! policy of a subvolume changes. A client that presents another epoch, or a position that has been
+//! evicted, must invalidate its whole cache.
 
 use std::collections::VecDeque;
 
@@ -75,8 +76,7 @@ impl ChangeFeed {
         self.ring.lock()
     }
 
-    /// Appends changes. Called under the state's write lock, so a reader of the state also finds
-    /// its changes in the feed.
+    /// Appends changes. This is atomic with the publication of the state that contains them.
     pub(crate) fn append(
         &self,
         changes: impl IntoIterator<Item = (Option<SessionId>, Invalidation)>,
@@ -99,7 +99,7 @@ impl ChangeFeed {
         }
     }
 
-    /// Starts a new epoch after a snapshot was installed.
+    /// Starts a new epoch, which invalidates the caches of all clients.
     pub(crate) fn reset(&self) {
         *self.ring() = Ring {
             epoch: random_epoch(),

@@ -11,6 +11,7 @@ use dfs_common::{
 use dfs_daemon::{
     config::ParseError,
     daemon::{Daemon, DaemonOptions},
+    runtime::SingleWorkerScheduler,
 };
 use dfs_rpc::transport::check_address;
 
@@ -23,6 +24,8 @@ use crate::{
 const LOG_FILE_SIZE_MIN: u64 = 64 << 10;
 /// Maximum size of a log file in bytes. A whole file is read into memory at startup.
 const LOG_FILE_SIZE_MAX: u64 = 1 << 30;
+/// Minimum of `--cache-size` in bytes.
+const CACHE_SIZE_MIN: u64 = 1 << 20;
 /// Shorter certificates could expire between two refreshes.
 const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(5);
 
@@ -63,9 +66,12 @@ pub struct Config {
     /// otherwise the id is a hash of the name
     #[arg(long, default_value = "meta-1", value_name = "NAME")]
     pub name: String,
-    /// Directory for the Raft log and snapshots; one per node
+    /// Directory for the Raft log and the metadata store; one per node
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
+    /// Memory for cached metadata and for changes that are not in the store yet, at least 1M
+    #[arg(long, default_value = "256M", value_name = "SIZE")]
+    pub cache_size: ByteSize,
     /// All metadata nodes, including this one: 1, 3 or 5 [default: only this one]
     #[arg(long, value_delimiter = ',', value_name = "NAME=HOST:PORT,...")]
     pub peers: Vec<Peer>,
@@ -115,7 +121,7 @@ pub struct Config {
     /// Maximum Raft election timeout
     #[arg(long, default_value = "1s", value_name = "TIME")]
     pub election_timeout_max: HumanDuration,
-    /// Minimum number of log entries between snapshots; scaled up beyond a million files
+    /// Number of log entries after which a checkpoint is written and the log is purged
     #[arg(long, default_value_t = 8192, value_name = "N",
           value_parser = clap::value_parser!(u64).range(100..))]
     pub snapshot_threshold: u64,
@@ -170,9 +176,11 @@ pub const DAEMON: Daemon = Daemon {
     default_port: dfs_common::ports::META,
     // openraft logs several warnings per second while a peer is down, which dfs-meta reports once.
     quiet_crates: &["openraft", "h2"],
-    max_blocking_threads: Some(16),
+    max_blocking_threads: Some(64),
     // Avoids cross-thread wake-ups, which dominate the CPU cost of a small RPC.
     default_worker_threads: || 1,
+    // Planners and cache misses hand the worker over with `block_in_place`.
+    single_worker_scheduler: SingleWorkerScheduler::MultiThread,
 };
 
 /// Returns the clap definition, from which the reference documentation is generated.
@@ -215,6 +223,9 @@ impl Config {
             heartbeat_interval: self.raft_heartbeat.0,
             election_timeout_min: self.election_timeout_min.0,
             election_timeout_max: self.election_timeout_max.0,
+            store: raft::StoreSettings::with_memory(
+                usize::try_from(self.cache_size.0).unwrap_or(usize::MAX),
+            ),
             snapshot_threshold: self.snapshot_threshold,
             log_retain_entries: self.log_retain_entries,
             log_segment_bytes: self.log_file_size.0,
@@ -288,6 +299,12 @@ impl Config {
             return Err(format!(
                 "--chunk-size {} is not between 64K and 64M",
                 self.chunk_size
+            ));
+        }
+        if self.cache_size.0 < CACHE_SIZE_MIN {
+            return Err(format!(
+                "--cache-size {} must be at least 1M",
+                self.cache_size
             ));
         }
         if !(LOG_FILE_SIZE_MIN..=LOG_FILE_SIZE_MAX).contains(&self.log_file_size.0) {
@@ -405,6 +422,7 @@ mod tests {
             (1, "127.0.0.1:4001")
         );
         assert_eq!(settings.cluster, dfs_fsm::ClusterSettings::default());
+        assert_eq!(settings.store, raft::StoreSettings::default());
         assert_eq!(
             raft::RaftSettings::read_lease(settings.leader_lease()),
             Duration::from_millis(375)
@@ -468,6 +486,7 @@ mod tests {
             ),
             (&["--raft-heartbeat", "soon"], "--raft-heartbeat"),
             (&["--snapshot-threshold", "1"], "--snapshot-threshold"),
+            (&["--cache-size", "256K"], "--cache-size"),
             (&["--log-file-size", "4K"], "--log-file-size"),
             (&["--metrics-listen", "4011"], "--metrics-listen"),
             (&["--log-file-size", "2G"], "--log-file-size"),

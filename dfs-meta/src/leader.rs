@@ -23,22 +23,27 @@
 //! | `excess_replicas` | trims | plans trims |
 //! | `rebalance` | moves, placement audit | plans moves |
 //! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
+//! | `subvolumes` | blocked conversions | converts directories, reclaims deleted snapshots, runs snapshot schedules |
 //! | `events` | unproposed events | proposes them |
 //! | `security` | certificate issuer, last refreshes, session addresses | rotates capability keys, prunes expired tokens |
-//! | `stats` | cached risk scan | |
+//! | `redundancy` | redundancy statistics, repair candidates, risks | scans the chunks that may need work |
 //!
-//! `heartbeat`, `registration`, `reports`, `node_admin`, `replication` and `reclassify` have no
+//! `heartbeat`, `registration`, `reports`, `node_admin`, `replication` and `stats` have no
 //! state; they coordinate several components for one kind of request.
 //!
 //! # Concurrency
 //!
 //! Every component has its own lock and holds references only to the components that are created
 //! before it in `Leader::new`. It may call those while holding its lock, so that is the lock
-//! order; the replicated state's read lock comes last. No lock is held across an `await`.
+//! order. No lock is held across an `await`, except the one that serializes changes to the settings
+//! of subvolumes. Reading the replicated state takes no lock, but may wait for the disk.
 //!
 //! Client requests never wait for planning. The planners (`repair`, `excess_replicas`,
 //! `rebalance`, `compaction`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
 //! tables, and mutations, renewals, file locks and allocations never take a planner's lock.
+//! A planner reads records inside `allow_blocking`, a bounded number per round, and keeps no
+//! snapshot between rounds. Its lock is a `PlannerMutex`, so a heartbeat that waits for it delays
+//! no other task.
 //! Allocation reads a status that `gc` publishes, and mutations send messages to `orphans`.
 //!
 //! Every background task runs independently: an error or panic in one is logged, and affects
@@ -61,7 +66,7 @@ mod pause;
 mod pending_replicas;
 pub mod placement;
 pub mod rebalance;
-mod reclassify;
+pub mod redundancy;
 pub mod registration;
 pub mod repair;
 pub mod replication;
@@ -72,6 +77,7 @@ mod security;
 pub mod sessions;
 pub mod settings;
 pub mod stats;
+pub(crate) mod subvolumes;
 mod tasks;
 mod term;
 mod throttle;
@@ -100,11 +106,12 @@ use self::{
     pending_replicas::PendingReplicas,
     placement::ChunkAllocator,
     rebalance::driver::RebalanceDriver,
+    redundancy::RedundancyMonitor,
     repair::RepairScheduler,
     reservations::ReservationManager,
     security::SecurityManager,
     sessions::SessionManager,
-    stats::RiskCache,
+    subvolumes::SubvolumeManager,
     tasks::TaskSet,
     term::LeaderTerm,
     verify_queue::VerifyQueue,
@@ -116,7 +123,7 @@ pub use self::{
     settings::{CompactionSettings, CompactionThresholds, LeaderSettings, RepairSettings},
 };
 
-/// Maximum number of chunks in one command: about 200 KiB in the log.
+/// Maximum number of chunks in one command: about 250 KiB in the log.
 const COMMAND_CHUNKS_MAX: usize = 4096;
 
 /// The components of one leadership term.
@@ -139,8 +146,9 @@ pub(crate) struct Leader {
     trimmer: Arc<ReplicaTrimmer>,
     rebalance: RebalanceDriver,
     lost_replicas: LostReplicaTracker,
-    risks: Arc<RiskCache>,
+    redundancy: Arc<RedundancyMonitor>,
     security: SecurityManager,
+    subvolumes: SubvolumeManager,
 }
 
 impl Leader {
@@ -152,6 +160,7 @@ impl Leader {
         let gc_status = watch::Sender::new(GcStatus::default());
 
         let events = Arc::new(EventRecorder::new(&term));
+        let redundancy = Arc::new(RedundancyMonitor::new(&term, &events, &repair_wakeup));
         let volumes = Arc::new(VolumeMonitor::new(&term));
         let chunk_reports = Arc::new(ChunkReportScheduler::new(&term));
         let liveness = Arc::new(LivenessMonitor::new(
@@ -164,10 +173,19 @@ impl Leader {
         let reservations = Arc::new(ReservationManager::new(&term));
         let sessions = Arc::new(SessionManager::new(&term, &locks, &reservations));
         let placement = Arc::new(ChunkAllocator::new(&term, &liveness, gc_status.subscribe()));
-        let gc = GarbageCollector::new(&term, &events, &liveness, &sessions, &placement, gc_status);
+        let gc = GarbageCollector::new(
+            &term,
+            &events,
+            &redundancy,
+            &liveness,
+            &sessions,
+            &placement,
+            gc_status,
+        );
         let repair = Arc::new(RepairScheduler::new(
             &term,
             &events,
+            &redundancy,
             &placement,
             repair_wakeup,
         ));
@@ -182,18 +200,21 @@ impl Leader {
         let trimmer = Arc::new(ReplicaTrimmer::new(
             &term,
             &events,
+            &redundancy,
             &volumes,
             &chunk_reports,
             &placement,
             &repair,
         ));
-        let rebalance = RebalanceDriver::new(&term, &events, &placement, &repair, &trimmer);
+        let rebalance =
+            RebalanceDriver::new(&term, &events, &redundancy, &placement, &repair, &trimmer);
         let lost_replicas = LostReplicaTracker::new(&term, &events, &orphans, &repair, &trimmer);
         Self {
             verify_queue: VerifyQueue::default(),
             pending_replicas: PendingReplicas::new(&term),
-            risks: RiskCache::new(),
+            redundancy,
             security: SecurityManager::new(&term),
+            subvolumes: SubvolumeManager::new(&term),
             term,
             events,
             volumes,
@@ -243,6 +264,11 @@ impl Leader {
         tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
         tasks.periodic("orphans", |leader| Box::pin(leader.collect_orphans()));
         tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
+        tasks.periodic("conversion", |leader| Box::pin(leader.subvolumes.convert()));
+        tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));
+        tasks.periodic("snapshot_schedules", |leader| {
+            Box::pin(leader.subvolumes.run_schedules())
+        });
         tasks.continuous("reservations", |leader| {
             Box::pin(leader.reservations.resolve_proposals())
         });
@@ -252,7 +278,15 @@ impl Leader {
         tasks.continuous("rebalance_wakeup", |leader| {
             Box::pin(leader.rebalance.plan_after_repair())
         });
-        tasks.continuous("reclassify", |leader| Box::pin(reclassify::step(leader)));
+        tasks.continuous("redundancy", |leader| {
+            Box::pin(leader.redundancy.refresh_redundancy())
+        });
+        tasks.continuous("risks", |leader| {
+            Box::pin(leader.redundancy.refresh_risks())
+        });
+        tasks.continuous("forget_replicas", |leader| {
+            Box::pin(node_admin::forget_replicas(leader))
+        });
         tasks.continuous("events", |leader| {
             Box::pin(leader.events.propose_when_due())
         });
@@ -326,12 +360,16 @@ impl Leader {
         &self.lost_replicas
     }
 
-    pub(crate) fn risks(&self) -> &Arc<RiskCache> {
-        &self.risks
+    pub(crate) fn redundancy(&self) -> &RedundancyMonitor {
+        &self.redundancy
     }
 
     pub(crate) fn security(&self) -> &SecurityManager {
         &self.security
+    }
+
+    pub(crate) fn subvolumes(&self) -> &SubvolumeManager {
+        &self.subvolumes
     }
 
     /// Ends the term, as the loss of the quorum does.
@@ -360,6 +398,14 @@ fn infallible<'a>(round: impl FnOnce() + Send + 'a) -> tasks::Round<'a> {
         round();
         Ok::<(), RpcError>(())
     })
+}
+
+/// Runs `scan`, which reads many records of a copy of the state, on the blocking pool.
+pub(crate) async fn run_scan<R: Send + 'static>(
+    scan: impl FnOnce() -> R + Send + 'static,
+) -> Result<R, LeaderError> {
+    let result = dfs_rpc::sim_hooks::spawn_blocking(scan).await;
+    result.map_err(|source| LeaderError::ScanFailed { source })
 }
 
 /// Converts a duration to nanoseconds of cluster time, saturating.

@@ -1,7 +1,7 @@
 //! The dfs metadata server: replicates the state machine of [`dfs_fsm`] with Raft and serves it.
 //!
 //! - [`raft`] replicates and applies commands, and serves reads under the leader's lease.
-//! - `wal` and `store` persist the Raft log and the snapshots.
+//! - `wal` and `store` persist the Raft log and the state.
 //! - [`leader`] has the leader's components: failure detection, placement, repair, garbage
 //!   collection.
 //! - [`service`] implements the gRPC services for clients, storage nodes and administrators.
@@ -10,6 +10,7 @@
 //! - `metrics` exports Prometheus metrics.
 //! - [`server`] assembles the process from the settings in [`config`].
 
+mod blocking;
 mod change_feed;
 mod clock;
 pub mod config;
@@ -23,8 +24,10 @@ pub mod service;
 mod store;
 #[cfg(test)]
 mod test_support;
+mod tree_walker;
 
 mod wal;
 
+pub use store::write_records;
 #[cfg(fuzzing)]
 pub use wal::fuzz::fuzz_wal;

@@ -4,9 +4,12 @@
 use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
 use dfs_fsm::{ClusterCounters, StorageNode};
 
-use crate::{leader, raft};
+use crate::{
+    leader::{self, redundancy::RedundancyStats},
+    raft,
+};
 
-/// Label values for the buckets of [`ClusterCounters::by_live`].
+/// Label values for the buckets of [`RedundancyStats::by_live`].
 const LIVE_REPLICA_LABELS: [&str; 5] = ["0", "1", "2", "3", "4+"];
 
 /// Registers the metadata metrics with `registry`.
@@ -20,19 +23,26 @@ pub(crate) fn register(
         let Ok(leader) = controller.try_leader() else {
             return;
         };
-        let (counters, nodes) = raft.read_local(|state| {
+        let report = leader.redundancy().latest();
+        let (counters, nodes, is_outdated) = raft.read_local(|state| {
             let nodes: Vec<StorageNode> = state
                 .nodes()
                 .filter(|node| node.is_member())
                 .cloned()
                 .collect();
-            (state.counters(), nodes)
+            (state.counters(), nodes, report.is_outdated(state))
         });
         collect_members(collector, &raft);
         collect_counters(collector, &counters);
+        collect_redundancy(collector, report.stats());
+        collector.gauge(
+            "dfs_chunks_recomputing",
+            "1 if the chunk metrics do not reflect the last change of a node or setting yet",
+            u64::from(is_outdated),
+        );
         collect_writers(collector, &leader);
         collect_storage_nodes(collector, &leader, &nodes);
-        collect_repair(collector, &leader, &counters);
+        collect_repair(collector, &leader, report.stats());
         collect_compaction(collector, &leader);
     });
 }
@@ -72,16 +82,9 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
         "Size of the Raft log on disk",
         status.log_disk_bytes,
     );
-    match raft
-        .snapshot_bytes()
-        .and_then(|snapshot| Ok((snapshot, raft.disk_usage()?)))
-    {
-        Ok((snapshot, disk)) => {
-            collector.gauge(
-                "dfs_meta_snapshot_bytes",
-                "Size of the newest snapshot on disk",
-                snapshot,
-            );
+    collect_store(collector, &raft.store_stats());
+    match raft.disk_usage() {
+        Ok(disk) => {
             collector.gauge(
                 "dfs_meta_disk_free_bytes",
                 "Free space in the file system of the data directory",
@@ -97,6 +100,54 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
             tracing::warn!(%error, "cannot determine the free space of the data directory")
         }
     }
+}
+
+fn collect_store(collector: &mut MetricWriter<'_>, stats: &raft::StoreStats) {
+    collector.gauge(
+        "dfs_meta_store_bytes",
+        "Disk space of the metadata store",
+        stats.file_bytes,
+    );
+    collector.gauge(
+        "dfs_meta_store_cache_bytes",
+        "Memory used by the page cache of the store",
+        stats.cache_bytes,
+    );
+    collector.counter(
+        "dfs_meta_store_cache_hits",
+        "Page reads served by the cache",
+        stats.cache_hits,
+    );
+    collector.counter(
+        "dfs_meta_store_cache_misses",
+        "Page reads that went to the file",
+        stats.cache_misses,
+    );
+    collector.gauge(
+        "dfs_meta_overlay_bytes",
+        "Memory used by changes that wait for the next checkpoint",
+        stats.overlay_bytes,
+    );
+    collector.gauge(
+        "dfs_meta_checkpoint_index",
+        "Index of the last Raft log entry in the store",
+        stats.checkpoint_index,
+    );
+    collector.counter(
+        "dfs_meta_checkpoints",
+        "Checkpoints written",
+        stats.checkpoints,
+    );
+    collector.counter(
+        "dfs_meta_checkpoint_seconds",
+        "Time spent writing checkpoints",
+        stats.checkpoint_time.as_secs_f64(),
+    );
+    collector.counter(
+        "dfs_meta_apply_stall_seconds",
+        "Time for which applying log entries waited for a checkpoint",
+        stats.stall_time.as_secs_f64(),
+    );
 }
 
 fn collect_members(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
@@ -116,31 +167,34 @@ fn collect_members(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     );
 }
 
-fn collect_counters(collector: &mut MetricWriter<'_>, counters: &ClusterCounters) {
+fn collect_redundancy(collector: &mut MetricWriter<'_>, redundancy: &RedundancyStats) {
     collector.gauges(
         "dfs_chunks",
         "Referenced chunks by number of live replicas",
         LIVE_REPLICA_LABELS
             .iter()
-            .zip(&counters.by_live)
+            .zip(&redundancy.by_live)
             .map(|(live, totals)| ([("live_replicas", *live)], totals.chunks)),
     );
     collector.gauge(
         "dfs_chunks_missing",
         "Referenced chunks without a live replica, which are unreadable",
-        counters.missing,
+        redundancy.missing,
     );
     collector.gauge(
         "dfs_chunks_endangered",
         "Referenced chunks with a single live replica",
-        counters.endangered,
+        redundancy.endangered,
     );
     collector.gauge(
         "dfs_chunks_under_replicated",
         "Referenced chunks with fewer live replicas than the replication factor, but at least \
          one",
-        counters.under_replicated,
+        redundancy.under_replicated,
     );
+}
+
+fn collect_counters(collector: &mut MetricWriter<'_>, counters: &ClusterCounters) {
     collector.gauge(
         "dfs_inodes",
         "Files, directories and other inodes",
@@ -152,6 +206,11 @@ fn collect_counters(collector: &mut MetricWriter<'_>, counters: &ClusterCounters
         counters.file_bytes,
     );
     collector.gauge("dfs_sessions", "Client sessions", counters.sessions);
+    collector.gauge(
+        "dfs_snapshots_bytes",
+        "Raw space that snapshots use, but no file",
+        counters.snapshot_replica_bytes,
+    );
     collector.gauge(
         "dfs_trash_bytes",
         "Raw space used only by the trash",
@@ -214,9 +273,9 @@ fn collect_storage_nodes(
 fn collect_repair(
     collector: &mut MetricWriter<'_>,
     leader: &leader::Leader,
-    counters: &ClusterCounters,
+    redundancy: &RedundancyStats,
 ) {
-    let stats = leader::repair::admin::stats(leader, counters);
+    let stats = leader::repair::admin::stats(leader, redundancy);
     collector.gauge(
         "dfs_repair_missing_replicas",
         "Missing replicas that have a live source",

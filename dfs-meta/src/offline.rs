@@ -212,7 +212,7 @@ fn run_rescue(
     confirm: Option<u64>,
     epoch_above: Option<u64>,
 ) -> anyhow::Result<()> {
-    let report = runtime.block_on(inspect(data_dir))?;
+    let report = inspect(data_dir)?;
     print_rescue_report(&report);
     check_confirmation(&report, confirm)?;
     let epoch = runtime.block_on(rescue(data_dir, advertise, epoch_above))?;

@@ -18,6 +18,7 @@ mod bootstrap;
 mod error;
 mod latency;
 mod recovery;
+mod refill;
 
 mod core;
 mod data_dir;
@@ -53,4 +54,4 @@ pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
 pub use service::RaftRpcService;
 pub use settings::{LOG_BYTES_MAX, RaftSettings, SNAPSHOT_CATCH_UP_TIME, SettingsError};
 
-pub use crate::store::StoreError;
+pub use crate::store::{RecordStreamError, StoreError, StoreSettings, StoreStats};

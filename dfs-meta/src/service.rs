@@ -13,6 +13,7 @@ mod audit_trail;
 mod backup;
 mod capabilities;
 mod credentials;
+mod disk_usage;
 mod drain;
 mod events;
 mod files;
@@ -26,9 +27,12 @@ mod nodes;
 mod repair;
 mod replication;
 mod reservations;
+mod scan_stream;
 mod scrub;
 mod security;
 mod session;
+mod snapshots;
+mod subvolumes;
 #[cfg(test)]
 mod tests;
 mod trash;
@@ -94,6 +98,15 @@ impl MetaService {
             Some(bound) => self.raft.read_bounded(bound, f).await,
             None => self.raft.read_linearizable(f).await,
         }
+    }
+
+    /// Like [`Self::read_state`], but runs `f` on the blocking pool, for reads of many records.
+    async fn scan_state<R: Send + 'static>(
+        &self,
+        f: impl FnOnce(&MetaState) -> R + Send + 'static,
+    ) -> Result<R, RpcError> {
+        let state = self.read_state(MetaState::clone).await?;
+        Ok(leader::run_scan(move || f(&state)).await?)
     }
 
     /// Returns the caller of a request. The transport learns of a revocation only with this node's
@@ -207,10 +220,21 @@ impl AdminService for MetaService {
         finish_restore(FinishRestoreRequest) -> FinishRestoreResponse => admin::handle_finish_restore;
         change_node(ChangeNodeRequest) -> ChangeNodeResponse => drain::handle_change_node;
         rebalance(RebalanceRequest) -> RebalanceResponse => drain::handle_rebalance;
+        create_subvolume(CreateSubvolumeRequest) -> CreateSubvolumeResponse => subvolumes::handle_create_subvolume;
+        remove_subvolume(RemoveSubvolumeRequest) -> RemoveSubvolumeResponse => subvolumes::handle_remove_subvolume;
+        list_subvolumes(ListSubvolumesRequest) -> ListSubvolumesResponse => subvolumes::handle_list_subvolumes;
+        set_quota(SetQuotaRequest) -> UpdateSubvolumeResponse => subvolumes::handle_set_quota;
+        set_policy(SetPolicyRequest) -> UpdateSubvolumeResponse => subvolumes::handle_set_policy;
+        set_snapshot_schedule(SetSnapshotScheduleRequest) -> UpdateSubvolumeResponse => subvolumes::handle_set_snapshot_schedule;
+        create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse => snapshots::handle_create_snapshot;
+        delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse => snapshots::handle_delete_snapshot;
+        list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse => snapshots::handle_list_snapshots;
     }
 
     type AddMetaNodeStream = ResponseStream<v1::MembershipProgress>;
     type BackupStream = ResponseStream<v1::BackupPart>;
+    type DiffSnapshotsStream = ResponseStream<v1::DiffSnapshotsResponse>;
+    type DiskUsageStream = ResponseStream<v1::DiskUsageResponse>;
 
     fn add_meta_node<'life, 'future>(
         &'life self,
@@ -239,6 +263,38 @@ impl AdminService for MetaService {
             let caller = self.authenticate(&request, "Backup")?;
             let responses = backup::handle_backup(self, &caller, request.into_inner()).await?;
             Ok(Response::new(Box::pin(responses) as Self::BackupStream))
+        })
+    }
+
+    fn diff_snapshots<'life, 'future>(
+        &'life self,
+        request: Request<v1::DiffSnapshotsRequest>,
+    ) -> Streaming<'future, Self::DiffSnapshotsStream>
+    where
+        'life: 'future,
+        Self: 'future,
+    {
+        Box::pin(async move {
+            let caller = self.authenticate(&request, "DiffSnapshots")?;
+            let responses =
+                snapshots::handle_diff_snapshots(self, &caller, request.into_inner()).await?;
+            Ok(Response::new(responses))
+        })
+    }
+
+    fn disk_usage<'life, 'future>(
+        &'life self,
+        request: Request<v1::DiskUsageRequest>,
+    ) -> Streaming<'future, Self::DiskUsageStream>
+    where
+        'life: 'future,
+        Self: 'future,
+    {
+        Box::pin(async move {
+            let caller = self.authenticate(&request, "DiskUsage")?;
+            let responses =
+                disk_usage::handle_disk_usage(self, &caller, request.into_inner()).await?;
+            Ok(Response::new(responses))
         })
     }
 }

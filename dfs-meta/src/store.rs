@@ -1,28 +1,42 @@
-//! The applied state of a metadata node: the Raft state machine and its snapshots.
+//! The applied state of a metadata node: the Raft state machine and the store that holds its
+//! checkpoints.
 //!
 //! ```text
 //! DATA/raft/journal-0000000001    log and hard state; see the module wal
 //! DATA/raft/MARK                  durable watermark of the log
-//! DATA/snapshots/snapshot-I-T     the newest two snapshots, by index and term
-//! DATA/snapshots/*.tmp            being written or received; deleted at startup
+//! DATA/store/state.redb           the state as of the latest checkpoint; see the module directory
 //! ```
 
-mod snapshot;
+mod applied_state;
+mod database;
+mod directory;
+mod record_stream;
+mod settings;
 mod state_machine;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use state_machine::StateMachine;
-
-pub(crate) use snapshot::{SnapshotDir, SnapshotFile, SnapshotHeader};
-
 use std::{io, path::PathBuf};
+
+pub(crate) use applied_state::{AppliedState, CheckpointHeader};
+use database::DatabaseError;
+use dfs_fsm::kv::StoreFault;
+pub(crate) use directory::{
+    Checkpoint, LoadPermit, OpenedStore, STORE_DIRECTORY, StagedStore, StoreDir,
+};
+#[cfg(test)]
+pub(crate) use record_stream::decode_block;
+pub(crate) use record_stream::{BlockEncoder, read_block};
+pub use record_stream::{RecordStreamError, write_records};
+pub use settings::StoreSettings;
+pub use state_machine::StoreStats;
+pub(crate) use state_machine::{SnapshotData, StateMachine};
 
 const RESYNC_HINT: &str = "Move the whole data directory away and start this node again: it then copies its data from the \
                       other metadata nodes. If there are none, run `dfs-meta rescue` on the directory instead";
 
-/// The log or a snapshot is unusable. Each message includes the next step.
+/// The log or the store is unusable. Each message includes the next step.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The log cannot be opened.
@@ -66,13 +80,13 @@ pub enum StoreError {
         /// The watermark file.
         mark: PathBuf,
     },
-    /// The log is missing, but snapshots exist.
+    /// The log is missing, but the store has a checkpoint.
     #[error(
         "{path} holds no log, although this node had one; starting without it could lose \
          acknowledged changes. If the log is on a separate disk, mount it; if it was moved, \
          move it back. If it is lost, move the whole data directory away and start this node \
          again: it then copies its data from the other metadata nodes. If there are none, run \
-         `dfs-meta rescue` instead, which continues from the newest snapshot"
+         `dfs-meta rescue` instead, which continues from the latest checkpoint"
     )]
     NoLog {
         /// The directory of the log.
@@ -88,28 +102,38 @@ pub enum StoreError {
         /// The cause.
         reason: String,
     },
-    /// There is a gap between the newest readable snapshot and the start of the log.
+    /// There is a gap between the store and the start of the log, and no other member can close it.
     #[error(
-        "no usable snapshot in {path}: the log starts after index {purged}, but the newest readable snapshot ends at {found}. \
-         {RESYNC_HINT}"
+        "the metadata store in {path} is missing, corrupt or outdated: the log starts after index \
+         {purged}, and this node has no peer to copy the earlier changes from. Nothing was \
+         deleted; a corrupt store is kept as state.damaged. Restore a backup into a new directory \
+         with `dfs-meta restore`"
     )]
-    NoSnapshot {
-        /// Directory of the snapshots.
+    NoStore {
+        /// Directory of the store.
         path: PathBuf,
         /// Index up to which the log was purged.
         purged: u64,
-        /// Index of the newest readable snapshot, 0 if there is none.
-        found: u64,
     },
-    /// A snapshot file fails verification.
-    #[error("snapshot {path} is damaged: {reason}")]
-    Snapshot {
-        /// The damaged file.
-        path: PathBuf,
-        /// The cause.
-        reason: String,
-    },
-    /// A part of the log or a snapshot is intact, but this version cannot read it.
+    /// A record cannot be read.
+    #[error(
+        "{0}. Check the disk and start this node again: it replaces a corrupt store with the data \
+         of the other metadata nodes"
+    )]
+    Fault(#[from] StoreFault),
+    /// The store cannot be opened or written.
+    #[error("{0}. {next_step}", next_step = database_hint(.0))]
+    Database(#[from] DatabaseError),
+    /// A Raft snapshot or a backup is invalid.
+    #[error(transparent)]
+    Stream(#[from] RecordStreamError),
+    /// Only one new store can be loaded at a time.
+    #[error("another snapshot is being received")]
+    Busy,
+    /// Work on the blocking pool panicked or was cancelled.
+    #[error("cannot complete an operation on the metadata store: {0}")]
+    Task(#[from] tokio::task::JoinError),
+    /// A part of the log or the store is intact, but this version cannot read it.
     #[error(
         "{path} is intact, but was written by another version of dfs-meta: {reason}. Nothing was changed: start that \
          version again"
@@ -159,6 +183,14 @@ impl StoreError {
         move |source| Self::Io { path, source }
     }
 
+    /// Whether the content of the store is damaged.
+    fn is_store_corruption(&self) -> bool {
+        matches!(
+            self,
+            Self::Fault(StoreFault::Corrupt(_)) | Self::Database(DatabaseError::Corrupt { .. })
+        )
+    }
+
     /// Whether a part of the log is corrupt, missing or on a bad sector.
     pub(crate) fn is_log_damage(&self) -> bool {
         match self {
@@ -181,6 +213,21 @@ impl StoreError {
             _ => None,
         }
     }
+}
+
+fn database_hint(error: &DatabaseError) -> &'static str {
+    match error {
+        DatabaseError::DiskFull { .. } => "Nothing is lost: free some space and try again",
+        DatabaseError::Version { .. } => "Nothing was changed: start the previous version again",
+        _ => "Check the disk",
+    }
+}
+
+/// Runs `work` on the blocking pool.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    dfs_rpc::sim_hooks::spawn_blocking(work).await?
 }
 
 impl From<StoreError> for io::Error {

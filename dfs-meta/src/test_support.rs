@@ -1,13 +1,16 @@
 //! Builders of commands and credentials that the tests of several modules share.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use dfs_common::{
     ChunkId, ChunkRef, ChunkSlice, CredentialId, InodeId, NodeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::{AccessScope, Capability, Credential, Role},
 };
+use dfs_fsm::{MetaState, kv::MemoryStore};
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
+
+use crate::store::{decode_block, read_block};
 
 /// Length in bytes of every chunk that [`append_chunks`] lists.
 pub(crate) const CHUNK_LENGTH: u32 = 100;
@@ -57,6 +60,21 @@ pub(crate) fn append_chunks(
         });
     }
     commit
+}
+
+/// Loads the record stream of a backup into memory.
+pub(crate) fn read_records(mut source: &[u8]) -> MetaState {
+    let mut store = MemoryStore::default();
+    loop {
+        let block = read_block(&mut source).expect("stream is complete");
+        let records = decode_block(&block).expect("block is valid");
+        if records.is_empty() {
+            return MetaState::open(Arc::new(store)).expect("records are valid");
+        }
+        for (table, key, value) in records {
+            store.insert(table, key, value);
+        }
+    }
 }
 
 /// Returns the certificate authority of all clusters in this process.

@@ -4,11 +4,12 @@
 pub mod commit;
 pub mod disk;
 pub mod security;
+pub mod subvolume;
 
 use bytes::Bytes;
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, FileKind, InodeId, Layout,
-    NodeId, SessionId, SetAttr, SetTime, Timestamp, XattrPresence,
+    NodeId, SessionId, SetAttr, SetTime, SubvolumeId, Timestamp, XattrPresence,
     credential::Capability,
     id::Pin,
     layout::Replicas,
@@ -28,7 +29,7 @@ pub fn id_bytes(id: &[u8]) -> Bytes {
     Bytes::copy_from_slice(id)
 }
 
-/// Parses a 32-byte value.
+/// Parses a 40-byte value.
 ///
 /// # Errors
 /// Fails if the length is wrong.
@@ -278,6 +279,8 @@ impl From<&Attr> for v1::Attr {
             has_access_acl: attr.xattrs.has_access_acl,
             has_default_acl: attr.xattrs.has_default_acl,
             has_capability: attr.xattrs.has_capability,
+            subvolume: attr.subvolume.0,
+            write_once: attr.write_once,
         }
     }
 }
@@ -307,6 +310,8 @@ impl TryFrom<v1::Attr> for Attr {
                 has_default_acl: wire.has_default_acl,
                 has_capability: wire.has_capability,
             },
+            subvolume: SubvolumeId(wire.subvolume),
+            write_once: wire.write_once,
         })
     }
 }

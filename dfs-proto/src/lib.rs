@@ -26,8 +26,8 @@ pub mod v1 {
 pub const METHODS: &[&str] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 /// Version of the protocol between dfs processes. Processes whose versions differ by at most one
-/// are compatible.
-pub const WIRE_VERSION: u32 = 2;
+/// are compatible, so an incompatible change adds two.
+pub const WIRE_VERSION: u32 = 4;
 
 /// The name of `ReadBlocks` in the role table. It is not a gRPC method; see
 /// [`v1::ReadBlocksRequest`].

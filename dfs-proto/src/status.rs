@@ -116,6 +116,7 @@ fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::AlreadyAcknowledged
         | ErrorCode::NodeStateConflict
         | ErrorCode::PreconditionFailed
+        | ErrorCode::CrossDevice
         | ErrorCode::WrongNode
         | ErrorCode::WrongCluster
         | ErrorCode::Incompatible => Code::FailedPrecondition,
@@ -123,6 +124,7 @@ fn grpc_code(code: ErrorCode) -> Code {
         ErrorCode::TooLarge => Code::OutOfRange,
         ErrorCode::NoSpace
         | ErrorCode::NoSpaceYet
+        | ErrorCode::QuotaExceeded
         | ErrorCode::Overloaded
         | ErrorCode::NotEnoughNodes => Code::ResourceExhausted,
         ErrorCode::NotSupported => Code::Unimplemented,

@@ -15,7 +15,7 @@ pub const WAIT_LIMIT: WaitLimit = WaitLimit {
     waiters: 64,
 };
 
-/// Bytes of `--memory` per record in the segment indexes of a node. A record takes about 140 bytes,
+/// Bytes of `--memory` per record in the segment indexes of a node. A record takes about 160 bytes,
 /// so full indexes add about half of `--memory` to the memory for data in flight.
 pub const MEMORY_PER_PACKED_RECORD: u64 = 256;
 

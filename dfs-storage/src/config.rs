@@ -108,6 +108,7 @@ pub const DAEMON: Daemon = Daemon {
     // disk would starve the other disks.
     max_blocking_threads: None,
     default_worker_threads: dfs_daemon::runtime::data_path_threads,
+    single_worker_scheduler: dfs_daemon::runtime::SingleWorkerScheduler::CurrentThread,
 };
 
 fn parse_encryption(text: &str) -> Result<DataEncryption, &'static str> {

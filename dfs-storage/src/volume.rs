@@ -720,7 +720,7 @@ mod tests {
         ));
         let chunks = dir.path().join("chunks/00/00");
         fs::create_dir_all(&chunks).expect("mkdir");
-        fs::write(chunks.join(format!("{}.chunk", "00".repeat(32))), "damaged").expect("writes");
+        fs::write(chunks.join(format!("{}.chunk", ChunkId::MIN)), "damaged").expect("writes");
         let job_volume = volume.clone();
         let work = move || {
             let evaluate_probe = |now| {
@@ -819,7 +819,7 @@ mod tests {
                 ..VolumeLimits::default()
             },
         ));
-        let info = ChunkInfo::of(ChunkId([1; 32]), b"x");
+        let info = ChunkInfo::of(ChunkId([1; ChunkId::LEN]), b"x");
         let mut writer = volume.begin(info.clone()).expect("begins");
         writer.append(&[Bytes::from_static(b"x")]).expect("appends");
         writer.finish().expect("finishes");

@@ -176,6 +176,11 @@ impl MountContext {
         self.readdir_cache.insert(&self.cache, dir, seq, cacheable);
     }
 
+    /// Whether only the open file that has created the file with `attr` may modify it (F7).
+    pub(crate) fn is_write_once(&self, attr: &Attr) -> bool {
+        self.options.write_once || attr.write_once
+    }
+
     /// Whether cached files may be used without validation: with `nocto`, under the cache lease.
     pub(crate) fn trusts_cached_files(&self) -> bool {
         self.options.open_consistency == OpenConsistency::Leased && self.cache.is_leased()

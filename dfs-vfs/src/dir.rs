@@ -162,7 +162,7 @@ impl OpenDirs {
     /// Opens a directory and decides how the kernel may cache its listing. The kernel shares one
     /// cached listing among all handles, so only one handle may fill it, and it must be invalidated
     /// after a change. Listings with uncommitted files are not cached, because those can disappear
-    /// without a change notification.
+    /// without a change notification. Neither is `.snapshot`, which shows a new snapshot at once.
     pub(crate) fn open(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
         let seq = self.mount.cache.change_seq();
         self.mount.cache.keep_listed_dir_attr(ino);
@@ -175,6 +175,7 @@ impl OpenDirs {
         let mut listed = self.cached_listings.lock();
         let is_alone = !self.contains(ino);
         let may_keep = is_alone
+            && ino != ino.snapshot_directory()
             && self.mount.cache.is_leased()
             && self.mount.cache.covers_kernel()
             && !self.mount.uncommitted_names.lock().contains_dir(ino);
@@ -543,5 +544,7 @@ pub(crate) fn placeholder_attr(ino: InodeId) -> Attr {
         data_version: 0,
         allocated_bytes: 0,
         xattrs: XattrPresence::default(),
+        subvolume: dfs_common::SubvolumeId::NONE,
+        write_once: false,
     }
 }

@@ -58,9 +58,12 @@ pub enum Error {
     /// ESTALE: the kernel must look the name up again.
     #[error("inode {0} is not the file that the path names now")]
     Stale(InodeId),
-    /// EPERM: a `write_once` mount does not modify existing files.
-    #[error("the file exists and the mount is write_once")]
+    /// EPERM: the `write_once` mount option or the write-once policy protects an existing file.
+    #[error("the file exists and is write-once")]
     WriteOnce,
+    /// EROFS: the inode is a `.snapshot` directory or below one.
+    #[error("snapshots are read-only")]
+    ReadOnlySnapshot,
     /// ETXTBSY: a running program cannot be truncated.
     #[error("a program is running from the file")]
     TextBusy,
@@ -120,6 +123,7 @@ impl Error {
             Self::NotExecutable | Self::AccessDenied => libc::EACCES,
             Self::AlreadyExists => libc::EEXIST,
             Self::WriteOnce | Self::ReadOnlyXattr => libc::EPERM,
+            Self::ReadOnlySnapshot => libc::EROFS,
             Self::TextBusy => libc::ETXTBSY,
             Self::FileTooLarge => libc::EFBIG,
             Self::SeekOutOfRange => libc::ENXIO,

@@ -18,7 +18,7 @@ pub(crate) enum FileState {
     Queued,
     /// A commit is in progress. Writes continue.
     Committing,
-    /// Private, and last closed by a killed process on a `write_once` mount (F7).
+    /// Private and write-once, and last closed by a killed process (F7).
     Abandoned,
     /// Never committed and without a name. It is committed only if it is linked.
     Unnamed,
@@ -37,7 +37,7 @@ pub(crate) enum FileEvent {
     Replace(Visibility),
     /// A descriptor of a writer is closed.
     Close(CloseMode),
-    /// A killed process closes a descriptor of a writer on a `write_once` mount.
+    /// A killed process closes a descriptor of a writer of a write-once file.
     Kill,
     /// The last handle of a writer is released.
     Release(CloseMode),

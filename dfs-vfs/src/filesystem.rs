@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use dfs_client::{
     AppendEnd, Client, ClusterFile, CreateOutcome, FileLayout, FileReader, LockRequest,
-    MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, StatFs, XattrMode,
+    MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, XattrMode,
 };
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
@@ -24,6 +24,7 @@ use dfs_common::{
     attr::CAPABILITY_XATTR,
     layout::FILE_SIZE_MAX,
     lock::{Lock, LockClass, LockMode},
+    subvolume::SNAPSHOT_DIRECTORY,
 };
 use dfs_daemon::{
     failpoint::{self, Failpoint},
@@ -45,7 +46,7 @@ use crate::{
     locks::{self, LockTable, LockWait},
     open_inode::{ContentChange, OpenInode, StallPolicy},
     permissions, procfs,
-    statfs::{RootAttr, StatfsCache},
+    statfs::{FileSystemSpace, RootAttr, StatfsCache},
     takeover::{self, CheckpointEntry, CheckpointLog, CheckpointRecord},
     types::{
         AttrReply, Caller, CloseMode, CommitStats, FallocateMode, MountOptions, OpenMode,
@@ -79,7 +80,7 @@ pub struct FileSystem {
     locks: LockTable,
     statfs_cache: StatfsCache,
     sha256s: Sha256Cache,
-    /// Files for which a write rejected by `write_once` has been logged.
+    /// Files for which a write rejected as write-once has been logged.
     logged_rejections: Mutex<LruCache<InodeId, ()>>,
     /// Threads whose open(2) got ESTALE, each with the inode that its retry may open even if that
     /// is unlinked.
@@ -207,6 +208,12 @@ impl FileSystem {
         outcome
     }
 
+    /// Whether the kernel may cache that `name` does not exist in `dir`. A snapshot is accessible as
+    /// soon as it has been created, without waiting for the change notification.
+    pub fn may_cache_absence(&self, dir: InodeId, name: &[u8]) -> bool {
+        name != SNAPSHOT_DIRECTORY && dir != dir.snapshot_directory()
+    }
+
     async fn lookup_name(&self, parent: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
         self.cache().resume().await;
         if let Some(inode) = self.uncommitted_file(parent, name).await? {
@@ -272,7 +279,12 @@ impl FileSystem {
                 if ancestor == InodeId::ROOT {
                     return Err(Error::Stale(ino));
                 }
-                ancestor = self.parent_of(ancestor).await?;
+                let parent = self.parent_of(ancestor).await?;
+                // The top of a removed tree has no parent.
+                if parent == ancestor {
+                    return Err(Error::Stale(ino));
+                }
+                ancestor = parent;
             }
         }
         if target == root && root != InodeId::ROOT {
@@ -399,16 +411,22 @@ impl FileSystem {
         )
     }
 
-    /// Returns space and inode usage, or the last known values if the cluster does not respond
-    /// promptly.
-    pub async fn statfs(&self) -> StatFs {
-        self.statfs_cache.statfs(&self.mount.client).boxed().await
+    /// Returns the space and inodes that are available at `ino`, which a quota may limit. If the
+    /// cluster does not respond promptly, returns the last known values of the mount's root.
+    pub async fn statfs(&self, ino: InodeId) -> FileSystemSpace {
+        let root = self.mount.options.root;
+        // The cluster does not know a file before its first commit.
+        let dir = self.mount.uncommitted_names.lock().directory_of(ino);
+        self.statfs_cache
+            .statfs(&self.mount.client, dir.unwrap_or(ino), root)
+            .boxed()
+            .await
     }
 
     /// Primes the statfs cache. Call before a new mount is used, so that `df` works if the cluster
     /// becomes unreachable.
     pub async fn prime_statfs_cache(&self) {
-        let _ = tokio::join!(self.getattr_root(), self.statfs());
+        let _ = tokio::join!(self.getattr_root(), self.statfs(self.mount.options.root));
     }
 
     /// Whether attribute changes of a file are deferred to its commit and so need no RPC.
@@ -426,6 +444,7 @@ impl FileSystem {
         mut change: SetAttr,
         caller: Caller,
     ) -> Result<AttrReply, Error> {
+        check_not_snapshot(ino)?;
         // Keeps a file that is truncated by path open, so that the reply needs no RPC.
         let _truncated = match size {
             Some(size) => Some(self.truncate(ino, handle, size, caller).await?),
@@ -509,10 +528,10 @@ impl FileSystem {
         let inode = match handle {
             Some(handle) => Arc::clone(&self.writable(handle)?.inode),
             None => {
-                self.check_write_once(ino)?;
                 let inode = self.fetch_inode(ino).await?;
                 let attr = inode.file().await?.attr();
                 self.check_reachable(&attr)?;
+                self.check_write_once(&attr)?;
                 permissions::check_scope_allows_write(&self.mount.scope, &attr)?;
                 cancellation::check()?;
                 inode
@@ -652,6 +671,7 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<(), Error> {
         xattr::check_writable(name)?;
+        check_not_snapshot(ino)?;
         if !self.mount.scope.identity.allows_xattr(name) {
             return Err(Error::DeniedByScope(dfs_common::ErrorCode::NotPermitted));
         }
@@ -732,6 +752,7 @@ impl FileSystem {
     /// Removes an extended attribute.
     pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
         xattr::check_writable(name)?;
+        check_not_snapshot(ino)?;
         // `cp -a` removes the default ACL of every directory that it creates.
         if matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR)
             && self.xattr_presence(ino).await?.excludes(name)
@@ -985,7 +1006,7 @@ impl FileSystem {
     ) -> Result<OpenReply, Error> {
         let is_retry = self.retried_opens.lock().pop(&caller.pid) == Some(ino);
         if mode.modifies() {
-            self.check_write_once(ino)?;
+            check_not_snapshot(ino)?;
         }
         let inode = if !mode.modifies() && self.mount.trusts_cached_files() {
             self.cached_inode(ino).await?
@@ -1000,6 +1021,9 @@ impl FileSystem {
             self.retried_opens.lock().put(caller.pid, ino);
             self.cache().record_local_change(ino);
             return Err(Error::Stale(ino));
+        }
+        if mode.modifies() {
+            self.check_write_once(&file.attr())?;
         }
         if !mode.truncates() {
             inode.update_kernel_attr(file).await;
@@ -1099,13 +1123,13 @@ impl FileSystem {
                     return Err(Error::AccessDenied);
                 }
                 if open.modifies() {
-                    self.check_write_once(file.ino())?;
+                    self.check_write_once(&attr)?;
                 }
                 file
             }
             CreateOutcome::Exists(attr) => return self.open_existing(&attr, open, caller).await,
         };
-        let state = match self.visibility(open) {
+        let state = match self.visibility(&file.attr(), open) {
             Visibility::Commit => FileState::Private,
             Visibility::Live => FileState::Shared,
         };
@@ -1132,7 +1156,7 @@ impl FileSystem {
             return Err(Error::Stale(attr.ino));
         }
         if mode.modifies() {
-            self.check_write_once(attr.ino)?;
+            self.check_write_once(attr)?;
         }
         let inode = self.fetch_inode(attr.ino).await?;
         let file = inode.file().await?;
@@ -1170,7 +1194,7 @@ impl FileSystem {
             exclusive: true,
         };
         let seq = self.cache().change_seq();
-        let file = self.mount.client.create_unnamed(new).boxed().await?;
+        let file = self.mount.client.create_unnamed(&dir, new).boxed().await?;
         // No other mount can append to this file, so its appends can be positional. That avoids
         // implicit commits, after which it could not be linked.
         file.replace_content().boxed().await?;
@@ -1192,14 +1216,13 @@ impl FileSystem {
     }
 
     /// Whether a file that is created or truncated with `mode` starts private or shared (F3).
-    fn visibility(&self, mode: OpenMode) -> Visibility {
-        let options = self.mount.options;
-        if options.write_once {
+    fn visibility(&self, attr: &Attr, mode: OpenMode) -> Visibility {
+        if self.mount.is_write_once(attr) {
             Visibility::Commit
         } else if mode.appends() {
             Visibility::Live
         } else {
-            options.visibility
+            self.mount.options.visibility
         }
     }
 
@@ -1211,8 +1234,9 @@ impl FileSystem {
         mut origin: Origin,
         caller: Caller,
     ) -> Result<OpenReply, Error> {
+        let attr = inode.file().await?.attr();
         if mode.modifies() && !self.mount.scope.is_unrestricted() {
-            permissions::check_scope_allows_write(&self.mount.scope, &inode.file().await?.attr())?;
+            permissions::check_scope_allows_write(&self.mount.scope, &attr)?;
         }
         // For `O_RDONLY | O_TRUNC`, the kernel checks for a running program only after this call.
         if mode.truncates() && !mode.writes() && self.is_executing(inode.ino()) {
@@ -1229,7 +1253,7 @@ impl FileSystem {
         inode.add_handle(handle, access)?;
         // A new file is replaced too, because another mount that shares it may commit first.
         if mode.truncates()
-            && let Err(error) = inode.replace(self.visibility(mode)).await
+            && let Err(error) = inode.replace(self.visibility(&attr, mode)).await
         {
             inode.remove_handle(handle);
             return Err(error);
@@ -1261,16 +1285,21 @@ impl FileSystem {
             .any(|open| open.executes && open.inode.ino() == ino)
     }
 
-    /// Rejects a modification of an existing file on a `write_once` mount (F7).
-    fn check_write_once(&self, ino: InodeId) -> Result<(), Error> {
-        if !self.mount.options.write_once {
+    /// Rejects a modification of an existing file that is write-once (F7).
+    fn check_write_once(&self, attr: &Attr) -> Result<(), Error> {
+        if !self.mount.is_write_once(attr) {
             return Ok(());
         }
-        if self.logged_rejections.lock().put(ino, ()).is_none() {
+        if self.logged_rejections.lock().put(attr.ino, ()).is_none() {
+            let (cause, remedy) = if attr.write_once {
+                ("the write-once policy", "change it with `dfsctl policy`")
+            } else {
+                ("-o write_once", "mount without write_once")
+            };
             tracing::warn!(
-                ino = ino.0,
-                "rejected a write to an existing file with EPERM because of -o write_once; \
-                 write a new file and rename it over the old one, or mount without write_once"
+                ino = attr.ino.0,
+                "rejected a write to an existing file with EPERM because of {cause}; \
+                 write a new file and rename it over the old one, or {remedy}"
             );
         }
         Err(Error::WriteOnce)
@@ -1490,7 +1519,7 @@ impl FileSystem {
         let mut outcome = Ok(());
         if open.access != Access::Read {
             let options = self.mount.options;
-            let event = if options.write_once && procfs::is_killed(caller.pid) {
+            let event = if open.inode.is_write_once() && procfs::is_killed(caller.pid) {
                 FileEvent::Kill
             } else {
                 FileEvent::Close(options.close_mode)
@@ -1803,6 +1832,14 @@ impl Drop for FileSystem {
     }
 }
 
+/// Rejects a change of an inode in a snapshot that would not reach the leader at once.
+fn check_not_snapshot(ino: InodeId) -> Result<(), Error> {
+    if ino.is_snapshot() {
+        return Err(Error::ReadOnlySnapshot);
+    }
+    Ok(())
+}
+
 fn mode_change(mode: u32) -> SetAttr {
     SetAttr {
         mode: Some(mode),
@@ -1830,7 +1867,7 @@ async fn commit_periodically(mount: Arc<MountContext>) {
     loop {
         tokio::time::sleep(mount.options.commit_interval).await;
         for inode in mount.open_inodes() {
-            if inode.state() == FileState::Shared {
+            if inode.state() == FileState::Shared && !inode.is_write_once() {
                 mount.spawn(async move {
                     // The inode logs a failure and reports it through its handles.
                     let _ = inode.commit(FileEvent::Tick, None, StallPolicy::Keep).await;

@@ -61,6 +61,7 @@ pub use crate::{
     error::Error,
     filesystem::FileSystem,
     locks::{LockOwnerKey, LockWait},
+    statfs::FileSystemSpace,
     takeover::{CheckpointEntry, CheckpointLog},
     types::{
         AttrReply, CacheMode, Caller, CloseMode, CommitStats, FallocateMode, MountOptions,

@@ -195,6 +195,11 @@ impl OpenInode {
         self.file.get().is_some_and(|file| !file.is_created())
     }
 
+    /// Whether the mount option or the last known policy makes the file write-once (F7).
+    pub(crate) fn is_write_once(&self) -> bool {
+        self.mount.options.write_once || self.known_attr().is_some_and(|attr| attr.write_once)
+    }
+
     /// Whether `O_TRUNC` has emptied the file, and other mounts still see its old content.
     pub(crate) fn is_being_rewritten(&self) -> bool {
         self.state() == FileState::Private && !self.is_new()

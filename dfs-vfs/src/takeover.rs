@@ -19,7 +19,6 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use dfs_client::StatFs;
 use dfs_common::{Attr, InodeId, Timestamp, lock::LockClass};
 use dfs_daemon::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
 
@@ -28,6 +27,7 @@ use crate::{
     dir::{NameIndex, placeholder_attr},
     error::Error,
     locks::LockOwnerKey,
+    statfs::FileSystemSpace,
 };
 
 // Record kinds. Lower numbers belong to `dfs-client`.
@@ -70,7 +70,7 @@ pub(crate) enum CheckpointRecord {
     /// The root of the mount, for `df`.
     Root { ino: InodeId, last: LastAttr },
     /// The space of the cluster, for `df`.
-    Space(StatFs),
+    Space(FileSystemSpace),
 }
 
 /// The last known attributes of the root.
@@ -164,11 +164,11 @@ impl CheckpointRecord {
             Self::Space(space) => pack(
                 SPACE_KIND,
                 &[
-                    space.capacity_bytes,
-                    space.used_bytes,
+                    space.total_bytes,
+                    space.free_bytes,
                     space.available_bytes,
-                    space.inodes,
-                    space.replication.into(),
+                    space.total_inodes,
+                    space.free_inodes,
                 ],
             ),
         }
@@ -224,18 +224,18 @@ impl CheckpointRecord {
             (
                 SPACE_KIND,
                 [
-                    capacity_bytes,
-                    used_bytes,
+                    total_bytes,
+                    free_bytes,
                     available_bytes,
-                    inodes,
-                    replication,
+                    total_inodes,
+                    free_inodes,
                 ],
-            ) => Self::Space(StatFs {
-                capacity_bytes,
-                used_bytes,
+            ) => Self::Space(FileSystemSpace {
+                total_bytes,
+                free_bytes,
                 available_bytes,
-                inodes,
-                replication: replication.try_into().ok()?,
+                total_inodes,
+                free_inodes,
             }),
             _ => return None,
         })
@@ -392,12 +392,12 @@ mod tests {
                 text: [b'n'; NAMES_BYTES],
             },
             CheckpointRecord::Root { ino, last },
-            CheckpointRecord::Space(StatFs {
-                capacity_bytes: 1,
-                used_bytes: 2,
+            CheckpointRecord::Space(FileSystemSpace {
+                total_bytes: 1,
+                free_bytes: 2,
                 available_bytes: u64::MAX,
-                inodes: 4,
-                replication: 5,
+                total_inodes: 4,
+                free_inodes: 5,
             }),
         ] {
             assert_eq!(CheckpointRecord::decode(&record.encode()), Some(record));

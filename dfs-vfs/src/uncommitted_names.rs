@@ -31,6 +31,10 @@ impl UncommittedNames {
         self.by_name.get(&(dir, name.to_vec())).copied()
     }
 
+    pub(crate) fn directory_of(&self, ino: InodeId) -> Option<InodeId> {
+        self.by_inode.get(&ino).map(|(dir, _)| *dir)
+    }
+
     /// Removes the name of a file and returns it.
     pub(crate) fn remove(&mut self, ino: InodeId) -> Option<Dentry> {
         let dentry = self.by_inode.remove(&ino)?;

@@ -10,9 +10,15 @@ use dfs_daemon::{logging::LogFormat, manual::Shell};
 use crate::{
     cmd::{
         ca, clients, clone, cluster, credential, dev, events, explain, fs, fsck, meta, mount,
-        namespace, node, rebalance,
+        namespace, node,
+        policy::{self, PolicyCommand},
+        quota::{self, QuotaCommand},
+        rebalance,
         repair::{self, RepairCommand},
-        replication, scrub, setup, token, transfer,
+        replication, scrub, setup,
+        snapshot::{self, SnapshotCommand},
+        subvolume::{self, SubvolumeCommand},
+        token, transfer,
         trash::{self, TrashCommand},
         wait, warmup,
     },
@@ -133,6 +139,10 @@ pub enum Command {
     /// Remove files and directories
     ///
     /// Removed files can be restored with `dfsctl trash restore` until they expire.
+    ///
+    /// With -r, a directory moves to the trash atomically, as one entry, however large it is. It
+    /// counts against its quota until it expires or `dfsctl trash empty PATH` deletes it. A
+    /// subvolume must first be made an ordinary directory with `dfsctl subvolume remove`.
     #[command(after_help = examples!["dfsctl rm /logs/job.log", "dfsctl rm -r /datasets/old"])]
     Rm(fs::RmArgs),
     /// Move or rename a file or directory
@@ -140,8 +150,9 @@ pub enum Command {
     Mv(fs::MvArgs),
     /// List and restore removed or replaced files
     ///
-    /// The trash keeps files that were removed, renamed over or rewritten with O_TRUNC, for 24
-    /// hours by default. Bytes that were overwritten in place are not kept, nor are directories.
+    /// The trash keeps files that were removed, renamed over or rewritten with O_TRUNC, and trees
+    /// that were removed with `dfsctl rm -r`, for 24 hours by default. Bytes that were overwritten
+    /// in place are not kept, nor are directories that were removed through a mount.
     /// Content that existed for less than 10 seconds is kept only while its path has fewer than 8
     /// entries. When space runs low, the oldest entries are evicted early.
     #[command(after_help = examples![
@@ -154,6 +165,38 @@ pub enum Command {
     /// The clone shares the chunks of the source. Existing files are never overwritten.
     #[command(after_help = examples!["dfsctl clone -r /datasets/v1 /datasets/v2"])]
     Clone(clone::CloneArgs),
+    /// Create, compare and restore snapshots of a directory
+    ///
+    /// A snapshot is a read-only copy that shares all unchanged data with the directory. It appears
+    /// as PATH/.snapshot/NAME, which listings of PATH omit.
+    #[command(after_help = examples![
+        "dfsctl snapshot create /data before-cleanup",
+        "dfsctl snapshot diff /data before-cleanup",
+        "dfsctl snapshot schedule /data --hourly 24 --daily 7",
+    ])]
+    Snapshot(snapshot::SnapshotArgs),
+    /// Limit the bytes and inodes of a directory
+    ///
+    /// A change that would exceed a limit fails with EDQUOT. Snapshots and single files in the
+    /// trash do not count, but a tree from `dfsctl rm -r` counts until it leaves the trash.
+    #[command(after_help = examples![
+        "dfsctl quota set /teams/vision --bytes 10T",
+        "dfsctl quota list",
+    ])]
+    Quota(quota::QuotaArgs),
+    /// Set the replicas, write-once and trash retention of a directory
+    #[command(after_help = examples![
+        "dfsctl policy set /scratch --replicas 2",
+        "dfsctl policy list",
+    ])]
+    Policy(policy::PolicyArgs),
+    /// Manage the directories with snapshots, a quota or a policy
+    ///
+    /// Snapshots, quotas and policies belong to a subvolume, and their commands create it when
+    /// needed. Subvolumes cannot be nested. Renames and hard links into or out of one fail with
+    /// EXDEV, so mv(1) copies instead.
+    #[command(after_help = examples!["dfsctl subvolume list"])]
+    Subvolume(subvolume::SubvolumeArgs),
     /// Show cluster health and what is at risk
     ///
     /// Health is OK if no check fails, WARN if the cluster serves all requests but needs attention,
@@ -169,11 +212,18 @@ pub enum Command {
     /// Sizes count every replica. STORABLE is the amount of file data that still fits.
     #[command(after_help = examples!["dfsctl df"])]
     Df(cluster::DfArgs),
+    /// Show the bytes and inodes that a directory uses
+    ///
+    /// Counts like a quota: one replica, no holes, no snapshots, and a hard-linked file once. The
+    /// result is immediate for a subvolume or a snapshot. Any other directory is traversed by the
+    /// metadata leader.
+    #[command(after_help = examples!["dfsctl du /datasets"])]
+    Du(quota::DuArgs),
     /// Check that every chunk has all its replicas
     ///
     /// Compares the metadata with the chunks on the storage nodes; --verify also checks their
     /// checksums. Missing and corrupt replicas are reported to the leader, which repairs them.
-    /// Files stay usable during the check.
+    /// Files stay usable during the check. To check snapshots, name PATH/.snapshot.
     ///
     /// Exits with 5 if chunks are under-replicated, with 7 if chunks have no good replica, and with
     /// 8 if nothing wrong was found but some storage nodes were unreachable.
@@ -307,6 +357,10 @@ impl Command {
             Self::Rm(args) => args.paths.iter().map(|path| (path, Remove)).collect(),
             Self::Mv(args) => vec![(&args.source, Remove), (&args.destination, Write)],
             Self::Clone(args) => vec![(&args.destination, Write)],
+            Self::Snapshot(args) => match &args.command {
+                SnapshotCommand::Restore(args) => vec![(&args.path, Write)],
+                _ => vec![],
+            },
             Self::Trash(args) => match &args.command {
                 TrashCommand::Restore(args) => {
                     vec![(args.to.as_ref().unwrap_or(&args.what), Write)]
@@ -332,6 +386,23 @@ impl Command {
             Self::Rm(args) => args.paths.iter_mut().collect(),
             Self::Mv(args) => vec![&mut args.source, &mut args.destination],
             Self::Clone(args) => vec![&mut args.source, &mut args.destination],
+            Self::Snapshot(args) => vec![args.command.path_mut()],
+            Self::Quota(args) => match &mut args.command {
+                QuotaCommand::Set(args) => vec![&mut args.path],
+                QuotaCommand::Clear(args) => vec![&mut args.path],
+                QuotaCommand::List => vec![],
+            },
+            Self::Policy(args) => match &mut args.command {
+                PolicyCommand::Set(args) => vec![&mut args.path],
+                PolicyCommand::Clear(args) => vec![&mut args.path],
+                PolicyCommand::List => vec![],
+            },
+            Self::Subvolume(args) => match &mut args.command {
+                SubvolumeCommand::Create(args) => vec![&mut args.path],
+                SubvolumeCommand::Remove(args) => vec![&mut args.path],
+                SubvolumeCommand::List => vec![],
+            },
+            Self::Du(args) => vec![&mut args.path],
             Self::Fsck(args) => vec![&mut args.path],
             Self::Explain(args) => unless_id::<ChunkId>(&mut args.path).into_iter().collect(),
             Self::Repair(args) => match &mut args.command {

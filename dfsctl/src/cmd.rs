@@ -14,11 +14,15 @@ pub mod meta;
 pub mod mount;
 pub mod namespace;
 pub mod node;
+pub mod policy;
+pub mod quota;
 pub mod rebalance;
 pub mod repair;
 pub mod replication;
 pub mod scrub;
 pub mod setup;
+pub mod snapshot;
+pub mod subvolume;
 pub mod token;
 pub mod transfer;
 pub mod trash;
@@ -54,9 +58,13 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Mv(args) => fs::mv(&context, &args),
         Command::Trash(args) => trash::run(&context, &args),
         Command::Clone(args) => clone::clone(&context, &args),
+        Command::Snapshot(args) => snapshot::run(&context, &args),
+        Command::Quota(args) => quota::run(&context, &args),
+        Command::Policy(args) => policy::run(&context, &args),
+        Command::Subvolume(args) => subvolume::run(&context, &args),
         Command::Status(_) => cluster::status(&context),
-
         Command::Df(_) => cluster::df(&context),
+        Command::Du(args) => quota::du(&context, &args),
         Command::Fsck(args) => fsck::run(&context, &args),
         Command::Explain(args) => explain::run(&context, &args),
         Command::Events(args) => events::run(&context, &args),

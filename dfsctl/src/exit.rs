@@ -72,6 +72,8 @@ impl From<ErrorCode> for ExitStatus {
             | ErrorCode::TooManyLinks
             | ErrorCode::TooLarge
             | ErrorCode::NoSpace
+            | ErrorCode::QuotaExceeded
+            | ErrorCode::CrossDevice
             | ErrorCode::ReadOnly
             | ErrorCode::NotSupported
             | ErrorCode::PreconditionFailed
@@ -108,6 +110,8 @@ pub fn code_name(code: ErrorCode) -> &'static str {
         ErrorCode::TooLarge => "too_large",
         ErrorCode::NoSpace => "no_space",
         ErrorCode::NoSpaceYet => "no_space_yet",
+        ErrorCode::QuotaExceeded => "quota_exceeded",
+        ErrorCode::CrossDevice => "cross_device",
         ErrorCode::ReadOnly => "read_only",
         ErrorCode::NotSupported => "not_supported",
         ErrorCode::PreconditionFailed => "precondition_failed",
@@ -152,6 +156,10 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
             Some("`dfsctl status` shows what is at risk")
         }
         ErrorCode::NotEmpty => Some("use `dfsctl rm -r` to remove a directory and its contents"),
+        ErrorCode::QuotaExceeded => Some("`dfsctl quota list` shows the limits and the usage"),
+        ErrorCode::CrossDevice => {
+            Some("copy the data instead; `dfsctl subvolume list` shows the subvolumes")
+        }
         ErrorCode::IsDirectory => {
             Some("use `dfsctl ls` to list it, or `dfsctl download -r` to copy it")
         }

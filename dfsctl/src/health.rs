@@ -93,6 +93,8 @@ pub enum CheckCode {
     ClockSkew,
     /// Chunks have fewer replicas than the replication factor.
     ChunksUnderReplicated,
+    /// The chunk counts do not reflect the last change of a node or of a replication factor yet.
+    ChunksRecomputing,
     /// Replicas of a chunk share a failure domain.
     ChunksMisplaced,
     /// Fewer storage nodes than the replication factor accept new chunks.
@@ -150,6 +152,7 @@ impl CheckCode {
             | Self::RaftLatencyHigh
             | Self::ClockSkew
             | Self::ChunksUnderReplicated
+            | Self::ChunksRecomputing
             | Self::ChunksMisplaced
             | Self::TooFewStorageNodes
             | Self::StorageNodeSuspect
@@ -263,7 +266,9 @@ pub fn evaluate(
     let level = checks.first().map_or(HealthLevel::Ok, |check| check.level);
     let replicated = level != HealthLevel::Err
         && status.is_some_and(|status| {
-            under_replicated_count(status) == 0 && !status.nodes.iter().any(has_uncertain_replicas)
+            under_replicated_count(status) == 0
+                && !status.recomputing
+                && !status.nodes.iter().any(has_uncertain_replicas)
         });
     ClusterHealth {
         level,
@@ -436,6 +441,14 @@ fn check_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 status.detector.unwrap_or_default().replication
             ),
             repair_next_step(status),
+        );
+    }
+    if status.recomputing {
+        checks.add(
+            CheckCode::ChunksRecomputing,
+            CLUSTER,
+            "the chunk counts are being recomputed, and may be out of date",
+            "wait until the metadata leader has scanned the affected chunks",
         );
     }
     if let Some(misplaced) = status.misplaced.filter(|misplaced| misplaced.chunks > 0) {

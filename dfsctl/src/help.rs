@@ -21,26 +21,20 @@ const WIDTH_MAX: usize = 100;
 
 /// The sections of the top-level help, and their rows. A row has one command or several, which are
 /// separated by commas and described in [`SHARED_SUMMARIES`].
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Files",
-        &["ls", "stat, cat", "mkdir, rm, mv", "clone", "trash"],
+        &["ls, stat, cat", "mkdir, rm, mv", "clone", "trash"],
     ),
     ("Transfer", &["upload, download", "list, delete"]),
+    ("Directories", &["snapshot", "quota, policy", "subvolume"]),
     (
         "Monitoring",
-        &["status", "df", "events", "explain", "fsck", "wait"],
+        &["status", "df, du", "events", "explain, fsck", "wait"],
     ),
     (
         "Administration",
-        &[
-            "node",
-            "meta",
-            "replication",
-            "repair",
-            "rebalance",
-            "scrub",
-        ],
+        &["node", "meta", "replication", "repair, scrub", "rebalance"],
     ),
     ("Security", &["token, credential", "clients", "ca"]),
     (
@@ -50,8 +44,24 @@ const GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// Summaries of the commands that share a row, so that the top-level help fits on one screen.
-const SHARED_SUMMARIES: [(&str, &str); 7] = [
-    ("stat, cat", "Show the attributes or the content of a file"),
+const SHARED_SUMMARIES: [(&str, &str); 11] = [
+    (
+        "ls, stat, cat",
+        "List a directory, show a file's attributes or content",
+    ),
+    (
+        "quota, policy",
+        "Limit a directory, set its replicas or write-once",
+    ),
+    ("df, du", "Show the space of the cluster or of a directory"),
+    (
+        "explain, fsck",
+        "Diagnose one file, check the replicas of a tree",
+    ),
+    (
+        "repair, scrub",
+        "Control re-replication and checksum verification",
+    ),
     ("mkdir, rm, mv", "Create directories, remove and rename"),
     (
         "upload, download",

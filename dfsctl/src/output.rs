@@ -5,8 +5,10 @@
 use std::{
     fmt::Display,
     io::{self, IsTerminal, Write},
+    time::Duration,
 };
 
+use indicatif::{ProgressBar, ProgressFinish};
 use serde::Serialize;
 
 use crate::{error::CliError, secret};
@@ -72,6 +74,17 @@ impl Output {
         if !self.json {
             print_stderr(format!("warning: {}", text.as_ref()));
         }
+    }
+
+    /// A spinner for work of unknown length, which disappears when it is dropped.
+    #[must_use]
+    pub(crate) fn spinner(self) -> ProgressBar {
+        if !self.shows_progress() {
+            return ProgressBar::hidden();
+        }
+        let spinner = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+        spinner.enable_steady_tick(Duration::from_millis(200));
+        spinner
     }
 
     /// Whether to show a progress bar.

@@ -565,6 +565,11 @@ impl ClusterStatus {
             ),
         ));
         details.push(("trash", self.reclaimable.describe_trash()));
+        details.extend(
+            self.reclaimable
+                .describe_snapshots()
+                .map(|description| ("snapshots", description)),
+        );
         let disks = || self.nodes.iter().flat_map(|node| &node.disks);
         let quarantined = disks()
             .map(|disk| disk.quarantined_replicas)

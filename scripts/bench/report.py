@@ -105,7 +105,7 @@ scripts/bench.sh dfs-remote moosefs    # measure only these, and write the resul
 ```
 
 Other scripts measure re-replication (`scripts/bench-repair.sh`), everyday tools on a large tree (`scripts/bench-tools.sh`), very large
-directories (`scripts/big-directory.sh`) and metadata memory (`scripts/meta-memory.sh`).
+directories (`scripts/big-directory.sh`) and metadata scale (`scripts/meta-scale.sh`).
 """
 
 

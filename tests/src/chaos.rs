@@ -17,9 +17,11 @@ mod checker;
 mod damage;
 pub mod journal;
 mod nemesis;
+mod quota;
 mod recovery;
 mod register;
 pub mod schedule;
+mod snapshots;
 mod tree;
 pub mod worker;
 mod workers;
@@ -57,7 +59,8 @@ pub struct ChaosReport {
     pub event_counts: BTreeMap<String, u64>,
     /// Operations of the register workload: the total, and the number with an unknown outcome.
     pub operations: (usize, usize),
-    /// Success and failure counts of each command (`cp`, `mv`, ...) of the directory tree workload.
+    /// Success and failure counts of each command (`cp`, `mv`, ...) of the directory tree, snapshot
+    /// and quota workloads.
     pub command_counts: BTreeMap<String, (u64, u64)>,
     /// Files acknowledged in the directory tree workload and in the register workload.
     pub acknowledged: (usize, usize),

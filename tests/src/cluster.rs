@@ -698,11 +698,20 @@ impl Cluster {
     /// # Errors
     /// The program cannot be started.
     pub fn dfsctl(&self, args: &[&str]) -> Result<Output> {
-        let mut command = self.command(&bins::path("dfsctl")?, "admin");
+        let mut command = self.admin_command(&bins::path("dfsctl")?)?;
+        program::output(command.args(["--meta", &self.meta_addresses()]).args(args))
+    }
+
+    /// A command that has the `admin` credential and can reach all nodes, as can its children.
+    ///
+    /// # Errors
+    /// The network namespace cannot be opened.
+    pub fn admin_command(&self, program: &Path) -> Result<Command> {
+        let mut command = self.command(program, "admin");
         if let Some(namespace) = self.site.namespace(network::HUB) {
             network::enter(&mut command, &namespace)?;
         }
-        program::output(command.args(["--meta", &self.meta_addresses()]).args(args))
+        Ok(command)
     }
 
     /// Runs `dfsctl` and requires exit code 0.

@@ -20,7 +20,7 @@ use rustix::{
 use super::DiskCacheError;
 
 /// The subdirectory that belongs to the cache. Its name contains the version of the file format.
-pub(super) const SUBDIRECTORY: &str = "dfs-chunks-v1";
+pub(super) const SUBDIRECTORY: &str = "dfs-chunks-v2";
 const SUFFIX: &str = ".chunk";
 
 /// A chunk file that a scan has found.

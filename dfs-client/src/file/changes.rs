@@ -141,8 +141,13 @@ impl Changes {
     /// Returns an upper bound of the bytes that are not holes.
     pub(super) fn allocated_bytes(&self, base_size: u64, base_allocated: u64) -> u64 {
         let kept = base_allocated.min(self.kept_bytes(base_size));
-        let dirty = self.buffered.bytes() + self.sealed.bytes();
-        kept.saturating_add(dirty).min(self.size(base_size))
+        kept.saturating_add(self.dirty_bytes())
+            .min(self.size(base_size))
+    }
+
+    /// Returns the number of bytes of the file that are written or cloned by these changes.
+    pub(super) fn dirty_bytes(&self) -> u64 {
+        self.buffered.bytes() + self.sealed.bytes()
     }
 
     pub(super) fn uploads_in_flight(&self) -> usize {
@@ -508,7 +513,7 @@ mod tests {
 
         fn finish_uploads(&mut self) {
             for index in self.uploading.drain(..) {
-                let mut id = [0; 32];
+                let mut id = [0; ChunkId::LEN];
                 id[..4].copy_from_slice(&index.to_le_bytes());
                 let chunk = ChunkRef {
                     id: ChunkId(id),

@@ -167,7 +167,7 @@ mod tests {
                 .map(|offset| Extent { offset, data })
                 .collect(),
             chunks: vec![ChunkRef {
-                id: ChunkId([1; 32]),
+                id: ChunkId([1; ChunkId::LEN]),
                 length: 1,
                 sha256: [0; 32],
                 replicas: Default::default(),

@@ -12,7 +12,7 @@
 use std::{ops::Range, sync::Arc};
 
 use dfs_common::{
-    Attr, ChunkRef, InodeId, Layout,
+    Attr, ChunkRef, ErrorCode, InodeId, Layout,
     commit::{CommitPrecondition, FileCommit, NewLink},
 };
 
@@ -23,7 +23,13 @@ use super::{
     new_inode::PendingInode,
     transaction::{Cleanup, Transaction, UploadGroup},
 };
-use crate::{Error, client::ClientInner, meta_client::Session, write::Committed};
+use crate::{
+    Error,
+    client::ClientInner,
+    meta_client::{Reservation, Session},
+    placement::PlacementRequest,
+    write::Committed,
+};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CommitPhase {
@@ -198,6 +204,43 @@ impl FileState {
             .sum()
     }
 
+    /// Returns the placement request for a chunk of `uploads`. Its `additional_bytes` assume that
+    /// the changes overwrite all existing data, so that it never fails where the commit would not.
+    pub(super) fn placement_request(&self, uploads: &Arc<UploadGroup>) -> PlacementRequest {
+        let mut additional_bytes = 0;
+        // The leader may or may not have applied a lower transaction when it checks the quota.
+        let mut base_bytes = self.attr.allocated_bytes;
+        for transaction in self.transactions() {
+            if Arc::ptr_eq(transaction.uploads(), uploads) {
+                additional_bytes = transaction.allocated_bytes_min().saturating_sub(base_bytes);
+            }
+            base_bytes = base_bytes.saturating_add(transaction.changes.dirty_bytes());
+        }
+        PlacementRequest {
+            subvolume: self.attr.subvolume,
+            additional_bytes,
+        }
+    }
+
+    /// Gives a file that is not created yet the name of `reservation`. Returns false if the file is
+    /// created.
+    pub(super) fn set_name(&mut self, reservation: Reservation) -> Result<bool, Error> {
+        let Some(pending) = &mut self.pending_inode else {
+            return Ok(false);
+        };
+        let inherited = reservation.inherited();
+        // The file's own directory may have become a subvolume in the meantime.
+        let is_moved = reservation.get().parent != pending.inode().parent;
+        if is_moved && inherited.subvolume != self.attr.subvolume {
+            let operation = format!("name inode {}", self.attr.ino);
+            return Err(Error::rejected(ErrorCode::CrossDevice, operation));
+        }
+        self.attr.subvolume = inherited.subvolume;
+        self.attr.write_once = inherited.write_once;
+        pending.set_name(reservation);
+        Ok(true)
+    }
+
     /// Returns where the byte at `at` is, and for how many bytes that holds. `at` must be less than
     /// the file size.
     pub(super) fn locate(&self, at: u64) -> (Location<'_>, u64) {
@@ -232,9 +275,10 @@ impl FileState {
             .clone()
     }
 
-    /// Adopts newer attributes of the committed data version, and ignores any others.
+    /// Adopts newer attributes of the committed data version, and ignores any others. A change of
+    /// the subvolume's policy does not increment the generation.
     pub(super) fn update_attr(&mut self, attr: &Attr) {
-        if attr.data_version == self.attr.data_version && attr.generation > self.attr.generation {
+        if attr.data_version == self.attr.data_version && attr.generation >= self.attr.generation {
             self.attr = attr.clone();
         }
     }

@@ -18,6 +18,7 @@ use crate::{
     Error, PinGuard,
     client::ClientInner,
     meta_client::{Retry, Session},
+    placement::PlacementRequest,
     write::store_with_retry,
 };
 
@@ -30,6 +31,8 @@ pub(super) struct Transaction {
     ctime: Option<Timestamp>,
     /// The staging inodes that `changes` refers to.
     staging: BTreeMap<InodeId, ClusterFile>,
+    /// Bytes of the staging inodes that are holes.
+    staged_hole_bytes: u64,
     uploads: Arc<UploadGroup>,
 }
 
@@ -41,6 +44,7 @@ impl Transaction {
             attrs: SetAttr::default(),
             ctime: None,
             staging: BTreeMap::new(),
+            staged_hole_bytes: 0,
             uploads: Arc::new(UploadGroup {
                 shared: shared.clone(),
                 session,
@@ -77,8 +81,17 @@ impl Transaction {
 
     /// Places the whole content of `staging` at `offset`.
     pub(super) fn insert_staged(&mut self, offset: u64, staging: ClusterFile, length: u64) {
+        let hole_bytes = length.saturating_sub(staging.attr().allocated_bytes);
         self.changes.insert_staged(offset, staging.ino(), length);
+        self.staged_hole_bytes = self.staged_hole_bytes.saturating_add(hole_bytes);
         self.staging.insert(staging.ino(), staging);
+    }
+
+    /// Returns a lower bound of the bytes of the file that are not holes after the commit.
+    pub(super) fn allocated_bytes_min(&self) -> u64 {
+        self.changes
+            .dirty_bytes()
+            .saturating_sub(self.staged_hole_bytes)
     }
 
     pub(super) fn staging_file(&self, ino: InodeId) -> Option<&ClusterFile> {
@@ -158,11 +171,16 @@ impl UploadGroup {
     }
 
     /// Uploads a chunk, retrying through any outage. Returns `None` if the transaction is dropped.
-    pub(super) async fn upload(&self, chunk: SealedChunk) -> Option<Result<ChunkRef, Error>> {
+    pub(super) async fn upload(
+        &self,
+        chunk: SealedChunk,
+        request: PlacementRequest,
+    ) -> Option<Result<ChunkRef, Error>> {
         self.set_cleanup(Cleanup::Abandon);
         let upload = store_with_retry(
             &self.shared,
             Retry::Forever,
+            request,
             self.file_id,
             chunk.index.into(),
             &chunk.data,

@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr};
+use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr, credential::IdentityMapping};
 use tokio::time::Instant;
 
 use super::{
@@ -414,17 +414,26 @@ impl Dfs {
         .await
     }
 
-    /// Removes a directory and everything in it, entry by entry. Symbolic links are removed, not
-    /// followed, including one at `path`.
+    /// Removes a directory and everything in it. Symbolic links are removed, not followed,
+    /// including one at `path`.
+    ///
+    /// The removal is atomic and takes constant time, and the tree becomes one trash entry. With a
+    /// credential that is mapped to an identity, the tree is removed entry by entry instead, because
+    /// the permissions of every directory must be checked.
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory`, or `NotEmpty` if another client adds entries meanwhile.
+    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains a subvolume, or `NotEmpty` if
+    /// another client is adding entries.
     pub async fn remove_dir_all(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let path = path.as_ref();
         with_path("remove", path, async {
             let (parent, name) = self.resolver().parent(path).await?;
             let attr = self.client.lookup(parent, name).await?;
+            let identity = self.options().credentials.credential().scope.identity;
             match attr.kind {
+                FileKind::Directory if identity == IdentityMapping::Trusted => {
+                    self.client.remove_tree(parent, name).await.map(drop)
+                }
                 FileKind::Directory => dir::remove_tree(&self.client, parent, name, attr.ino).await,
                 FileKind::Symlink => self.client.unlink(parent, name).await.map(drop),
                 _ => Err(entry_error(ErrorCode::NotDirectory, name)),
@@ -558,7 +567,7 @@ impl Dfs {
     /// # Errors
     /// The deadline expired.
     pub async fn statfs(&self) -> Result<StatFs, Error> {
-        self.client.statfs().await
+        self.client.statfs(InodeId::ROOT).await
     }
 
     /// Clones a file or a tree to the new path `to`, with owners, modes, times and extended

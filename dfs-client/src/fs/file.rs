@@ -241,7 +241,7 @@ impl File {
     /// only if the uploads fall behind.
     ///
     /// # Errors
-    /// `TooLarge`, `NoSpace`, or `NotPermitted` if the file is not open for writing.
+    /// `TooLarge`, `NoSpace`, `QuotaExceeded`, or `NotPermitted` if the file is not open for writing.
     ///
     /// # Examples
     /// ```

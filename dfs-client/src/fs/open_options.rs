@@ -11,7 +11,7 @@ use super::{
     resolve::{Resolved, entry_error},
     with_path,
 };
-use crate::{ClusterFile, CreateOutcome, Error, NewFile};
+use crate::{ClusterFile, CreateOutcome, Error, NewFile, client::check_modifiable};
 
 /// Permission bits of a new file, unless the caller chooses others.
 const FILE_MODE_DEFAULT: u32 = 0o644;
@@ -113,7 +113,8 @@ impl OpenOptions {
     ///
     /// # Errors
     /// `NotFound`, `AlreadyExists`, `IsDirectory`, or `InvalidArgument` if the options contradict
-    /// each other or the inode is of another type.
+    /// each other or the inode is of another type. Opening for writing fails with `ReadOnly` in a
+    /// snapshot, and with `NotPermitted` if the file exists and has the write-once policy.
     pub async fn open(&self, dfs: &Dfs, path: impl AsRef<Path>) -> Result<File, Error> {
         let path = path.as_ref();
         let file = with_path("open", path, self.open_inode(dfs, path)).await?;
@@ -140,7 +141,11 @@ impl OpenOptions {
                         return Err(entry_error(ErrorCode::NotFound, &name));
                     }
                     match client.create_file(parent, &name, self.new_file()).await? {
-                        CreateOutcome::Created(file) | CreateOutcome::Joined(file) => break file,
+                        CreateOutcome::Created(file) => break file,
+                        CreateOutcome::Joined(file) => {
+                            check_modifiable(&file.attr())?;
+                            break file;
+                        }
                         CreateOutcome::Exists(attr) => attr.ino,
                     }
                 }
@@ -157,7 +162,13 @@ impl OpenOptions {
                 // Another file may have been renamed over this one.
                 Err(error)
                     if error.code() == ErrorCode::NotFound && attempts < OPEN_ATTEMPTS_MAX => {}
-                opened => break opened?,
+                Err(error) => return Err(error),
+                Ok(file) => {
+                    if self.access.is_writable() {
+                        check_modifiable(&file.attr())?;
+                    }
+                    break file;
+                }
             }
         };
         if self.create_new {

@@ -8,7 +8,7 @@ use std::path::Path;
 use dfs_common::{ErrorCode, commit::CommitPrecondition};
 
 use super::{Dfs, FileVersion, OpenOptions, resolve::Resolved};
-use crate::{ClusterFile, Error};
+use crate::{ClusterFile, Error, client::check_modifiable};
 
 /// The state of a path that [`Dfs::put`] requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,6 +37,7 @@ pub(super) async fn open(
             name,
             attr: Some(attr),
         } if FileVersion::of(&attr) == expected => {
+            check_modifiable(&attr)?;
             let precondition = CommitPrecondition::Unchanged {
                 parent,
                 name,

@@ -12,7 +12,7 @@ use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
 };
 
-use dfs_common::{InodeId, commit::DIRECTORY_LEASE};
+use dfs_common::{InodeId, commit::DIRECTORY_LEASE, subvolume::SNAPSHOT_DIRECTORY};
 use dfs_proto::v1::mutate_request::Op;
 use lru::LruCache;
 
@@ -80,6 +80,8 @@ impl OwnedDirectories {
             Op::LeaseInodes(_)
             | Op::Unlink(_)
             | Op::Rmdir(_)
+            | Op::RemoveTree(_)
+            | Op::Seal(_)
             | Op::SetAttr(_)
             | Op::SetXattr(_)
             | Op::RemoveXattr(_) => {}
@@ -88,6 +90,10 @@ impl OwnedDirectories {
 
     /// Returns whether `name` certainly does not exist in `dir` at `now_ns`.
     pub(super) fn is_absent(&self, dir: InodeId, name: &[u8], now_ns: u64) -> bool {
+        // This entry appears without a mutation, when the directory becomes a subvolume.
+        if name == SNAPSHOT_DIRECTORY {
+            return false;
+        }
         self.dirs.peek(&dir).is_some_and(|owned| {
             now_ns < owned.leased_until_ns && !owned.name_hashes.contains(&hash(name))
         })
@@ -100,6 +106,8 @@ impl OwnedDirectories {
                 self.name_count += usize::from(owned.name_hashes.insert(hash(name)));
                 self.evict_excess();
             }
+            // The mutation will fail, and the number is higher than that of any new directory.
+            None if dir.is_snapshot() => {}
             None => self.highest_untracked = self.highest_untracked.max(dir),
         }
     }
@@ -144,6 +152,15 @@ mod tests {
         dirs.add_name(DIR.0, b"a");
         leased(&mut dirs, DIR);
         assert!(!dirs.is_absent(DIR, b"a", 1));
+    }
+
+    #[test]
+    fn snapshots_are_never_absent_and_do_not_stop_tracking() {
+        let mut dirs = OwnedDirectories::new();
+        dirs.add_name(InodeId::ROOT.snapshot_directory().0, b"a");
+        leased(&mut dirs, DIR);
+        assert!(dirs.is_absent(DIR, b"a", 1));
+        assert!(!dirs.is_absent(DIR, SNAPSHOT_DIRECTORY, 1));
     }
 
     #[test]

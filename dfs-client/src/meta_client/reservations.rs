@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use dfs_common::{FileId, InodeId, commit::NameReservation};
+use dfs_common::{FileId, InodeId, SubvolumeId, commit::NameReservation};
 use dfs_proto::{convert, v1};
 use parking_lot::Mutex;
 
@@ -71,12 +71,20 @@ impl ReservationTable {
     }
 }
 
+/// The attributes that a new file takes from its directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InheritedAttr {
+    pub(crate) subvolume: SubvolumeId,
+    pub(crate) write_once: bool,
+}
+
 /// A name that is reserved for a new file, or whose reservation has been requested. Dropping it
 /// abandons the reservation.
 pub(crate) struct Reservation {
     meta: Arc<MetaClient>,
     session: Arc<Session>,
     name: NameReservation,
+    inherited: InheritedAttr,
     /// Key in [`TableState::held`], once the leader has granted the reservation.
     serial: Option<u64>,
     state: ReservationState,
@@ -99,12 +107,16 @@ impl Reservation {
             meta,
             session,
             name,
+            inherited: InheritedAttr {
+                subvolume: SubvolumeId::NONE,
+                write_once: false,
+            },
             serial: None,
             state: ReservationState::Active,
         }
     }
 
-    pub(super) fn granted(mut self, name: NameReservation) -> Self {
+    pub(super) fn granted(mut self, name: NameReservation, inherited: InheritedAttr) -> Self {
         {
             let mut table = self.session.reservations.state.lock();
             let serial = table.next_serial;
@@ -113,6 +125,7 @@ impl Reservation {
             self.serial = Some(serial);
         }
         self.name = name;
+        self.inherited = inherited;
         self
     }
 
@@ -122,6 +135,10 @@ impl Reservation {
 
     pub(crate) fn get(&self) -> &NameReservation {
         &self.name
+    }
+
+    pub(crate) fn inherited(&self) -> InheritedAttr {
+        self.inherited
     }
 
     /// Records that the file's first commit has ended the reservation.

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::{
     owned_dirs::OwnedDirectories, request_ids::RequestIds, reservations::ReservationTable,
+    seals::SealQueue,
 };
 use crate::ClusterSettings;
 
@@ -24,6 +25,7 @@ pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) request_ids: Arc<RequestIds>,
     pub(super) reservations: ReservationTable,
+    pub(super) seals: SealQueue,
     pub(super) owned_dirs: Mutex<OwnedDirectories>,
     /// Serializes `Abandon` requests, so that none arrives after a later reservation.
     pub(super) abandon_lock: tokio::sync::Mutex<()>,
@@ -49,6 +51,7 @@ impl Session {
             id,
             request_ids: Arc::new(request_ids),
             reservations: ReservationTable::default(),
+            seals: SealQueue::default(),
             owned_dirs: Mutex::new(OwnedDirectories::new()),
             abandon_lock: tokio::sync::Mutex::default(),
             inodes: tokio::sync::Mutex::default(),

@@ -450,7 +450,7 @@ impl<'a> ChunkFetch<'a> {
 /// Selects one of a chunk's replicas by the chunk id, so that the chunks of a file spread over all
 /// nodes.
 fn preferred_replica(id: ChunkId, replicas: &[NodeId]) -> Option<NodeId> {
-    let position = usize::from(id.0[0]).checked_rem(replicas.len())?;
+    let position = usize::from(id.name()[0]).checked_rem(replicas.len())?;
     Some(replicas[position])
 }
 

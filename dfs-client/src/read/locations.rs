@@ -56,7 +56,7 @@ pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: &ChunkRef) -> Resul
     let request = v1::GetChunkLocationsRequest {
         chunk_ids: vec![convert::id_bytes(chunk.id.as_bytes())],
         capabilities: vec![convert::capability_to_wire(chunk.capability)],
-        node_ids: Vec::new(),
+        ..v1::GetChunkLocationsRequest::default()
     };
     let response = shared
         .meta
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn newer_layout_updates_cached_locations() {
         let [old, moved, newest] = [1, 2, 3].map(|node| ChunkRef {
-            id: ChunkId([7; 32]),
+            id: ChunkId([7; ChunkId::LEN]),
             length: 1,
             replicas: std::iter::once(NodeId(node)).collect(),
             sha256: [0; 32],

@@ -534,7 +534,7 @@ mod tests {
 
     fn chunk(number: u8) -> ChunkRef {
         ChunkRef {
-            id: ChunkId([number; 32]),
+            id: ChunkId([number; ChunkId::LEN]),
             length: PACKED_BYTES_LIMIT,
             replicas: Replicas::new(),
             sha256: [0; 32],

@@ -19,7 +19,7 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkId, ChunkRef, CredentialId, FileId, NodeId, Timestamp, checksum, credential::Capability,
+    ChunkRef, CredentialId, FileId, NodeId, Timestamp, checksum, credential::Capability,
 };
 use dfs_daemon::atomic_file;
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ use super::{
 use crate::{Error, TransferError};
 
 /// Version of the format. A manifest of another version is not resumed.
-const FORMAT_VERSION: u32 = 3;
+const FORMAT_VERSION: u32 = 4;
 /// Maximum number of bytes read from a manifest: about four million chunks. Chunks listed
 /// beyond it are uploaded again.
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
@@ -242,7 +242,7 @@ fn append(text: &mut Vec<u8>, index: u64, upload_id: FileId, chunk: &ChunkRef) -
         upload_id: upload_id.to_string(),
         chunk_id: chunk.id.to_string(),
         length: chunk.length,
-        sha256: ChunkId(chunk.sha256).to_string(),
+        sha256: hex::encode(chunk.sha256),
         replicas: chunk.replicas.iter().map(|node| node.0).collect(),
         capability: hex::encode(chunk.capability.0),
     };
@@ -346,7 +346,7 @@ fn parse(line: &str) -> Option<(u64, (FileId, ChunkRef))> {
     let chunk = ChunkRef {
         id: line.chunk_id.parse().ok()?,
         length: line.length,
-        sha256: line.sha256.parse::<ChunkId>().ok()?.0,
+        sha256: hex::FromHex::from_hex(&line.sha256).ok()?,
         replicas: line.replicas.into_iter().map(NodeId).collect(),
         capability: Capability::from_wire(&hex::decode(line.capability).ok()?),
     };
@@ -359,7 +359,7 @@ mod tests {
 
     fn chunk(n: u8, length: u32) -> ChunkRef {
         ChunkRef {
-            id: ChunkId([n; 32]),
+            id: dfs_common::ChunkId([n; dfs_common::ChunkId::LEN]),
             length,
             sha256: [n; 32],
             replicas: [NodeId(1), NodeId(7)].into_iter().collect(),

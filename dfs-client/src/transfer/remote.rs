@@ -9,7 +9,7 @@ use dfs_common::{
 
 use crate::{
     Client, Error, NewFile,
-    meta_client::{Reservation, ReserveMode, ReserveOutcome, Retry, Session},
+    meta_client::{Reservation, ReserveMode, ReserveOutcome, Retry, Session, seal_later},
     write,
 };
 
@@ -95,7 +95,7 @@ pub(super) fn check_replaceable(existing: &Attr, name: &[u8]) -> Result<(), Erro
 pub(super) enum Destination {
     Existing(InodeId),
     /// The commit creates the file.
-    New(Reservation, NewInode),
+    New(Box<Reservation>, NewInode),
 }
 
 impl Destination {
@@ -142,7 +142,7 @@ impl Destination {
             xattrs: granted.inherited_xattrs(),
             keeps_parent_mtime: false,
         };
-        Ok(Self::New(reservation, inode))
+        Ok(Self::New(Box::new(reservation), inode))
     }
 
     pub(super) fn ino(&self) -> InodeId {
@@ -181,6 +181,9 @@ impl Destination {
             .ok_or(Error::Internal("a commit has no result"))??;
         if let Some(reservation) = reservation {
             reservation.committed();
+            if committed.attr.write_once {
+                seal_later(&dfs.inner.meta, session, committed.attr.ino);
+            }
         }
         Ok(committed.attr)
     }

@@ -143,7 +143,7 @@ fn is_fatal(error: &Error) -> bool {
     match error.code() {
         // Other files may be on nodes that are reachable.
         _ if matches!(error, Error::ChunkUnavailable { .. }) => false,
-        ErrorCode::NoSpace | ErrorCode::SessionExpired => true,
+        ErrorCode::NoSpace | ErrorCode::QuotaExceeded | ErrorCode::SessionExpired => true,
         code => code.is_retryable(),
     }
 }

@@ -15,7 +15,7 @@ use std::{
 
 use dfs_common::{
     Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, InodeId, NodeId, SetAttr, SetTime,
-    checksum,
+    SubvolumeId, checksum,
     commit::{Edit, FileCommit},
     id::Pin,
     layout::Replicas,
@@ -35,7 +35,13 @@ use super::{
     run_blocking,
     source::{SourceFile, SourceWindow, mtime},
 };
-use crate::{Client, Error, TransferError, chunk, meta_client::Session, write};
+use crate::{
+    Client, Error, TransferError, chunk,
+    client::{check_modifiable, check_not_snapshot},
+    meta_client::Session,
+    placement::PlacementRequest,
+    write,
+};
 
 /// Maximum number of chunks per RPC.
 const CHUNKS_PER_RPC_MAX: usize = 1024;
@@ -101,9 +107,15 @@ pub async fn upload(
     // Reject a bad destination before any data is sent.
     let (parent, name) = resolve_parent(dfs, remote, &source).await?;
     let existing = remote::lookup_optional(dfs, parent, name).await?;
-    if let Some(existing) = &existing {
-        remote::check_replaceable(existing, remote)?;
-    }
+    check_not_snapshot(parent)?;
+    let (subvolume, replaced_bytes) = match &existing {
+        Some(existing) => {
+            remote::check_replaceable(existing, remote)?;
+            check_modifiable(existing)?;
+            (existing.subvolume, existing.allocated_bytes)
+        }
+        None => (dfs.getattr(parent).await?.subvolume, 0),
+    };
 
     let chunk_size = dfs.settings().chunk_size;
     let header = ManifestHeader::new(
@@ -136,6 +148,8 @@ pub async fn upload(
         session,
         source: Arc::new(source),
         remote,
+        subvolume,
+        replaced_bytes,
         chunk_size,
         upload_id,
         manifest: Arc::new(Mutex::new(manifest)),
@@ -171,6 +185,9 @@ struct FileUpload<'a, P> {
     source: Arc<SourceFile>,
     /// Path of the file from the root of the cluster.
     remote: &'a [u8],
+    subvolume: SubvolumeId,
+    /// Allocated bytes of the file that is being replaced, which the commit frees in the quota.
+    replaced_bytes: u64,
     chunk_size: u32,
     upload_id: FileId,
     manifest: Arc<Mutex<UploadManifest>>,
@@ -253,6 +270,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let size = self.source.metadata().len();
         let finished: BTreeSet<u64> = windows.keys().copied().collect();
         let finished = &finished;
+        let mut data_bytes = 0_u64;
         let stored = stream::try_unfold(0, |offset| async move {
             let window = self
                 .source
@@ -263,13 +281,20 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 ((window, end - offset), end)
             }))
         })
-        .map_ok(|(window, covered_bytes)| async move {
-            let mut stored = None;
-            if !finished.contains(&window.index) {
-                let previous = reusable.get(&window.index);
-                stored = Some((window.index, self.store(&window, previous).await?));
+        .map_ok(|(window, covered_bytes)| {
+            data_bytes += window.data.len() as u64;
+            let request = PlacementRequest {
+                subvolume: self.subvolume,
+                additional_bytes: data_bytes.saturating_sub(self.replaced_bytes),
+            };
+            async move {
+                let mut stored = None;
+                if !finished.contains(&window.index) {
+                    let previous = reusable.get(&window.index);
+                    stored = Some((window.index, self.store(&window, previous, request).await?));
+                }
+                Ok::<_, Error>((stored, covered_bytes))
             }
-            Ok::<_, Error>((stored, covered_bytes))
         })
         .try_buffer_unordered(options.parallel_uploads.max(1));
         let mut stored = std::pin::pin!(stored);
@@ -292,6 +317,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         &self,
         window: &SourceWindow,
         previous: Option<&ChunkRef>,
+        request: PlacementRequest,
     ) -> Result<StoredWindow, Error> {
         self.check_session()?;
         let mut origin = ChunkOrigin::Sent;
@@ -309,7 +335,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         }
         let index = window.index;
         let upload_id = self.upload_id;
-        let chunk = write::store(&self.dfs.inner, upload_id, index, &window.data).await?;
+        let chunk = write::store(&self.dfs.inner, request, upload_id, index, &window.data).await?;
         failpoint::hit(Failpoint::UploadStored);
         let manifest = Arc::clone(&self.manifest);
         let chunk = run_blocking(move || {
@@ -411,6 +437,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let shared = &self.dfs.inner;
         let request = v1::GetChunkLocationsRequest {
             node_ids: nodes.iter().map(|node| node.0).collect(),
+            subvolume: self.subvolume.0,
             ..v1::GetChunkLocationsRequest::default()
         };
         let response = shared

@@ -74,11 +74,11 @@ pub(crate) async fn send_commits(
     results
 }
 
-/// Returns the creation record of a staging inode.
-pub(crate) fn new_staging_inode(shared: &ClientInner) -> NewInode {
+/// Returns the creation record of a staging inode in the subvolume of the inode `neighbor`.
+pub(crate) fn new_staging_inode(shared: &ClientInner, neighbor: InodeId) -> NewInode {
     NewInode {
         link: NewLink::None,
-        parent: InodeId::ROOT,
+        parent: neighbor,
         name: Vec::new(),
         mode: 0o600,
         uid: 0,
@@ -132,9 +132,11 @@ impl CommitSender<'_> {
         let meta = &self.shared.meta;
         let staging = meta.allocate_inode_in(self.session, self.retry).await?;
         let _pin = meta.sessions.pin(Pin::Inode(staging));
+        // The chunks were stored with the write quorum of the file's subvolume.
+        let neighbor = commit.create.as_ref().map_or(commit.ino, |new| new.parent);
         let (mut parts, commit) = split(commit, staging);
         if let Some(first) = parts.first_mut() {
-            first.create = Some(new_staging_inode(self.shared));
+            first.create = Some(new_staging_inode(self.shared, neighbor));
         }
         for part in parts {
             self.send_batch(&[part]).await.remove(0)?;

@@ -15,6 +15,7 @@ use crate::{
     error::is_permanent_upload_error,
     hash::ChunkChecksums,
     meta_client::Retry,
+    placement::PlacementRequest,
 };
 
 /// Time added to the timeout of an attempt, so that a primary whose secondary hangs can time out
@@ -27,6 +28,7 @@ const ROUND_DELAY: Duration = Duration::from_millis(250);
 /// State of storing one chunk.
 struct ChunkUpload<'a> {
     shared: &'a ClientInner,
+    request: PlacementRequest,
     /// Time limit of one attempt.
     once: Duration,
     backoff: Backoff,
@@ -39,28 +41,30 @@ struct ChunkUpload<'a> {
 /// id never change, and after a lost response it is unknown which nodes have them.
 ///
 /// # Errors
-/// The error of the metadata (no space, not enough nodes), or no attempt reached the write quorum
-/// within the deadline.
+/// The error of the metadata (no space, quota exceeded, not enough nodes), or no attempt reached the
+/// write quorum within the deadline.
 pub(crate) async fn store(
     shared: &Arc<ClientInner>,
+    request: PlacementRequest,
     file_id: FileId,
     index: u64,
     data: &Bytes,
 ) -> Result<ChunkRef, Error> {
-    store_with_retry(shared, Retry::UntilDeadline, file_id, index, data).await
+    store_with_retry(shared, Retry::UntilDeadline, request, file_id, index, data).await
 }
 
 /// Like [`store`], but `retry` decides what happens at the deadline.
 pub(crate) async fn store_with_retry(
     shared: &Arc<ClientInner>,
     retry: Retry,
+    request: PlacementRequest,
     file_id: FileId,
     index: u64,
     data: &Bytes,
 ) -> Result<ChunkRef, Error> {
     let sums = shared.hash_pool.checksums(data).await;
     loop {
-        match store_until_deadline(shared, file_id, index, data, &sums).await {
+        match store_until_deadline(shared, request, file_id, index, data, &sums).await {
             Err(error) if error.is_upload_outage() && shared.meta.keeps_retrying(retry) => {
                 tracing::warn!(%error, ino = %file_id.ino(), "upload is stalled; retrying");
                 tokio::time::sleep(ROUND_DELAY).await;
@@ -72,6 +76,7 @@ pub(crate) async fn store_with_retry(
 
 async fn store_until_deadline(
     shared: &Arc<ClientInner>,
+    request: PlacementRequest,
     file_id: FileId,
     index: u64,
     data: &Bytes,
@@ -89,6 +94,7 @@ async fn store_until_deadline(
     let mut stall_timeout = shared.storage.stall_timeout(options.deadline.max(once * 2));
     let mut state = ChunkUpload {
         shared,
+        request,
         once,
         backoff: Backoff::new(options.retry),
         attempts_left: options.retry_attempts_max.unwrap_or(u32::MAX).max(1),
@@ -130,7 +136,7 @@ impl ChunkUpload<'_> {
         let placement = self
             .shared
             .placements
-            .take()
+            .take(self.request)
             .await
             .map_err(|error| Error::Placement {
                 index: id.index,

@@ -9,6 +9,7 @@ mod public_api;
 mod read;
 mod session;
 mod short_circuit;
+mod subvolumes;
 mod transfer;
 mod tree;
 mod write;

@@ -298,7 +298,10 @@ async fn uncreated_file_can_be_named_and_trashed() {
     let dfs = cluster.connect().await;
     put(&dfs, "taken", b"").await;
     let file = dfs
-        .create_unnamed(NewFile::default())
+        .create_unnamed(
+            &dfs.getattr(ROOT).await.expect("exists"),
+            NewFile::default(),
+        )
         .await
         .expect("created");
     file.write_at(0, b"data").await.expect("written");

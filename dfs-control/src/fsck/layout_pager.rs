@@ -1,7 +1,7 @@
 //! Iterates over the layout of a file in pages of bounded size.
 
 use dfs_client::{Client, Error};
-use dfs_common::{ChunkRef, InodeId, Layout};
+use dfs_common::{ChunkRef, InodeId, Layout, SubvolumeId};
 use dfs_proto::convert::NodeAddress;
 
 /// Extents per request; the server's maximum.
@@ -23,6 +23,8 @@ pub struct LayoutPage {
     pub layout: Layout,
     /// The nodes that store these chunks.
     pub nodes: Vec<NodeAddress>,
+    /// The subvolume of the file, which determines its replication factor.
+    pub subvolume: SubvolumeId,
 }
 
 impl<'a> LayoutPager<'a> {
@@ -44,14 +46,18 @@ impl<'a> LayoutPager<'a> {
         let Some(offset) = self.offset else {
             return Ok(None);
         };
-        let (_, layout, nodes) = self.dfs.layout(self.ino, offset, PAGE_EXTENTS).await?;
+        let (attr, layout, nodes) = self.dfs.layout(self.ino, offset, PAGE_EXTENTS).await?;
         if layout.end <= offset {
             return Err(Error::Internal(
                 "a layout does not cover the requested offset",
             ));
         }
         self.offset = Some(layout.end).filter(|end| *end != u64::MAX);
-        Ok(Some(LayoutPage { layout, nodes }))
+        Ok(Some(LayoutPage {
+            layout,
+            nodes,
+            subvolume: attr.subvolume,
+        }))
     }
 }
 

@@ -10,10 +10,17 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ChunkId, InodeId};
+use dfs_common::{ChunkId, ChunkRef, InodeId, SubvolumeId};
 use serde::{Deserialize, Serialize};
 
-use crate::{ApplyError, FileExtent, FileState, MetaState};
+use super::{
+    FileState,
+    lifecycle::{may_hold, store},
+    pending_delete,
+    record::ChunkRecord,
+    replication,
+};
+use crate::{ApplyError, FileExtent, MetaState};
 
 /// The counter that was decremented below zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
@@ -26,119 +33,140 @@ pub enum RefcountUnderflow {
     Inode(InodeId),
 }
 
-/// Decrements `count`. Returns `None`, leaving it unchanged, if it is zero.
-#[must_use]
-pub(crate) fn decrement(count: &mut u32) -> Option<()> {
-    *count = count.checked_sub(1)?;
-    Some(())
-}
-
-/// The net changes of reference counts that result from editing one file. Applying only the net
-/// change ensures that a chunk that the file still uses never passes through a count of zero.
+/// The net changes to chunks that result from one operation. Applying only the net change writes
+/// each record once, and a chunk that is still used never passes through a count of zero.
 #[derive(Default)]
 pub(crate) struct RefcountChanges(BTreeMap<ChunkId, RefcountChange>);
 
 #[derive(Default)]
 struct RefcountChange {
-    extents: i64,
+    /// Indexed by [`FileState`].
+    extents: [i64; 4],
     bytes: i64,
+    upload: Option<ChunkRef>,
 }
 
 impl RefcountChanges {
-    pub(crate) fn add(&mut self, extent: FileExtent) {
+    pub(crate) fn add(&mut self, extent: FileExtent, state: FileState) {
         let change = self.0.entry(extent.chunk).or_default();
-        change.extents += 1;
+        change.extents[state as usize] += 1;
         change.bytes += i64::from(extent.length);
     }
 
-    pub(crate) fn remove(&mut self, extent: FileExtent) {
+    pub(crate) fn remove(&mut self, extent: FileExtent, state: FileState) {
         let change = self.0.entry(extent.chunk).or_default();
-        change.extents -= 1;
+        change.extents[state as usize] -= 1;
         change.bytes -= i64::from(extent.length);
     }
 
-    /// Includes a chunk even if its counts do not change, so that it is deleted if it is unused.
-    pub(crate) fn include(&mut self, chunk: ChunkId) {
-        self.0.entry(chunk).or_default();
+    /// Records the replicas of a chunk that has passed
+    /// [`validate_chunks`](super::lifecycle::validate_chunks). They are deleted if it is unused.
+    pub(crate) fn upload(&mut self, chunk: &ChunkRef) {
+        match &mut self.0.entry(chunk.id).or_default().upload {
+            Some(listed) => listed.replicas.extend_from_slice(&chunk.replicas),
+            unlisted => *unlisted = Some(chunk.clone()),
+        }
     }
 }
 
-impl MetaState {
-    /// Applies the changes of a file that is in `state`.
-    pub(crate) fn apply_refcount_changes(&mut self, changes: RefcountChanges, state: FileState) {
-        for (id, change) in changes.0 {
-            self.change_chunk(id, |chunk| {
-                chunk.change_refs(state, change.extents, change.bytes)
-            });
+impl RefcountChange {
+    /// Returns `None`, changing nothing, if a count would leave its range.
+    #[must_use]
+    fn apply_to(&self, chunk: &mut ChunkRecord) -> Option<()> {
+        let mut refs = chunk.refs;
+        for (count, change) in refs.iter_mut().zip(self.extents) {
+            *count = u32::try_from(i64::from(*count) + change).ok()?;
         }
+        chunk.referenced_bytes = chunk.referenced_bytes.checked_add_signed(self.bytes)?;
+        chunk.refs = refs;
+        Some(())
     }
+}
 
-    /// Moves the references of all extents of a file from one state to another. `None` adds or
-    /// drops them.
-    pub(crate) fn move_references(
-        &mut self,
-        ino: InodeId,
-        from: Option<FileState>,
-        to: Option<FileState>,
-    ) {
-        let Ok(extents) = self.file(ino).map(|content| content.extents.clone()) else {
-            return;
+/// Applies the changes of files in `subvolume`, and schedules the deletion of chunks without a
+/// reference. A chunk of another subvolume that gains a reference becomes shared.
+pub(crate) fn apply(state: &mut MetaState, changes: RefcountChanges, subvolume: SubvolumeId) {
+    for (id, change) in changes.0 {
+        let before = state.chunk(id);
+        let mut chunk = match (&before, &change.upload) {
+            (Some(before), _) => before.clone(),
+            (None, Some(upload)) => ChunkRecord::new(upload, subvolume),
+            (None, None) => {
+                halt_gc(state, RefcountUnderflow::Chunk(id));
+                continue;
+            }
         };
-        for extent in extents.iter() {
-            let bytes = i64::from(extent.length);
-            self.change_chunk(extent.chunk, |chunk| {
-                let added = to.map_or(Some(()), |to| chunk.change_refs(to, 1, bytes));
-                let removed = from.map_or(Some(()), |from| chunk.change_refs(from, -1, -bytes));
-                added.and(removed)
-            });
-        }
-    }
-
-    /// Returns the underflow that halted garbage collection, if any.
-    #[must_use]
-    pub fn gc_halt(&self) -> Option<RefcountUnderflow> {
-        self.gc_halt
-    }
-
-    /// Returns whether unreferenced data may be deleted: false while garbage collection is halted
-    /// or a restore is unfinished.
-    #[must_use]
-    pub fn may_collect_garbage(&self) -> bool {
-        self.gc_halt.is_none() && self.restored.is_none()
-    }
-
-    pub(crate) fn halt_gc(&mut self, cause: RefcountUnderflow) {
-        self.gc_halt.get_or_insert(cause);
-    }
-
-    pub(crate) fn check_gc_running(&self) -> Result<(), ApplyError> {
-        match self.gc_halt {
-            Some(source) => Err(ApplyError::GcHalted { source }),
-            None => Ok(()),
-        }
-    }
-
-    /// Recomputes the reference counts of all chunks and lifts the halt. Unreferenced
-    /// chunks become orphans. Scans the whole state, so it is only used offline.
-    pub(crate) fn rebuild_refcounts(&mut self) {
-        // Clones are O(1) and allow mutation during the iteration.
-        let before = self.clone();
-        for id in before.chunks.keys() {
-            self.change_chunk(*id, |chunk| {
-                chunk.refs = [0; 3];
-                chunk.referenced_bytes = 0;
-                Some(())
-            });
-        }
-        for ino in before.files(None) {
-            self.move_references(ino, None, before.file_state(ino));
-        }
-        for id in before.chunks.keys() {
-            if self.chunk(*id).is_some_and(|chunk| chunk.refs() == 0) {
-                self.remove_chunk(*id);
+        for node in change.upload.iter().flat_map(|upload| &upload.replicas) {
+            if may_hold(state, *node, id) {
+                chunk.replicas.add(*node);
             }
         }
-        self.rebuild_chunk_stats();
-        self.gc_halt = None;
+        if change.apply_to(&mut chunk).is_none() {
+            halt_gc(state, RefcountUnderflow::Chunk(id));
+        }
+        if chunk.subvolume != subvolume && change.extents.iter().sum::<i64>() > 0 {
+            chunk.subvolume = replication::share(state, chunk.subvolume, subvolume);
+        }
+        if chunk.refs() > 0 || state.gc_halt().is_some() {
+            store(state, id, before.as_ref(), Some(&chunk));
+        } else {
+            store(state, id, before.as_ref(), None);
+            for node in &chunk.replicas {
+                pending_delete::add(state, *node, id, chunk.length);
+            }
+        }
     }
+}
+
+pub(crate) fn halt_gc(state: &mut MetaState, cause: RefcountUnderflow) {
+    state.chunks.halt_gc(cause);
+}
+
+pub(crate) fn check_gc_running(state: &MetaState) -> Result<(), ApplyError> {
+    match state.gc_halt() {
+        Some(source) => Err(ApplyError::GcHalted { source }),
+        None => Ok(()),
+    }
+}
+
+/// Recomputes the reference counts of all chunks and lifts the halt. Unreferenced chunks become
+/// orphans.
+///
+/// It is only used offline. To bound the memory, each pass over all extents counts the references
+/// to one range of chunks, and only wrong records are written.
+pub(crate) fn rebuild(state: &mut MetaState) {
+    /// About 200 MiB.
+    const CHUNKS_PER_PASS: usize = 2 << 20;
+
+    let mut after = None;
+    loop {
+        let mut counts: Vec<(ChunkId, [u32; 4], u64)> = state
+            .chunks(after)
+            .take(CHUNKS_PER_PASS)
+            .map(|(id, _)| (id, [0; 4], 0))
+            .collect();
+        let Some((last, ..)) = counts.last().copied() else {
+            break;
+        };
+        for (extent, file_state) in crate::content::references(state) {
+            if let Ok(at) = counts.binary_search_by_key(&extent.chunk, |(id, ..)| *id) {
+                let (_, refs, bytes) = &mut counts[at];
+                refs[file_state as usize] += 1;
+                *bytes += u64::from(extent.length);
+            }
+        }
+        for ((id, refs, referenced_bytes), (_, before)) in
+            counts.into_iter().zip(state.chunks(after))
+        {
+            let counted = ChunkRecord {
+                refs,
+                referenced_bytes,
+                ..before.clone()
+            };
+            let counted = (counted.refs() > 0).then_some(&counted);
+            store(state, id, Some(&before), counted);
+        }
+        after = Some(last);
+    }
+    state.chunks.resume_gc();
 }

@@ -8,28 +8,19 @@
 //! Commands record their own effects while they are applied. Events that only the leader observes,
 //! such as repairs and scrub passes, are merged and proposed at most once per second.
 //!
-//! Snapshots encode events with postcard, so variants may only be appended and their fields never
-//! change. The Raft log identifies kinds and fields by name.
+//! The Raft log and the store identify kinds and fields by name, so these names never change.
 
 mod display;
 
-use std::sync::Arc;
-
 use dfs_common::{ChunkId, NodeId, node::NodeState};
 use dfs_proto::{status::RpcError, v1};
-use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
 
-use crate::{
-    codec::event::{decode_field, encode_field, unknown_kind},
-    state::MetaState,
-};
+use crate::codec::event::{decode_field, encode_field, unknown_kind};
 
 /// Maximum number of events kept: enough for days in a quiet cluster, and for hours during a
 /// repair.
 pub const EVENTS_MAX: usize = 4096;
-/// Maximum number of encoded bytes of the events kept. An average event has 60 bytes; this limits
-/// those with long texts.
+/// Maximum number of encoded bytes of the events kept. It only limits events with long texts.
 pub const EVENT_BYTES_MAX: u64 = 1 << 20;
 /// Longest text in a fact, in bytes. Longer ones are cut.
 const TEXT_MAX: usize = 400;
@@ -123,10 +114,11 @@ impl FieldValue for String {
 /// Defines [`EventKind`] with the name and the fields of each variant.
 macro_rules! event_kinds {
     ($($(#[$doc:meta])* $variant:ident $kind:literal { $($(#[$field_doc:meta])* $field:ident: $type:ty),* $(,)? })*) => {
-        /// The kind and the details of an event. Variants may only be appended, and their fields
-        /// never change. The names are part of the output of `dfsctl events --json`.
+        /// The kind and the details of an event. The names are part of the stored format and of
+        /// the output of `dfsctl events --json`.
         #[expect(missing_docs, reason = "most field names are self-explanatory")]
-        #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+        #[derive(Clone, PartialEq, Eq, Debug)]
+        #[cfg_attr(test, derive(serde::Deserialize, strum::VariantNames))]
         pub enum EventKind {
             $($(#[$doc])* $variant { $($(#[$field_doc])* $field: $type),* },)*
         }
@@ -168,7 +160,7 @@ macro_rules! event_kinds {
             }
 
             /// Cuts texts that are too long for the log.
-            fn clip(&mut self) {
+            pub(super) fn clip(&mut self) {
                 match self {
                     $(Self::$variant { $($field),* } => { $($field.clip();)* })*
                 }
@@ -182,17 +174,13 @@ event_kinds! {
     ClusterCreated "cluster-created" { replication: u32, write_quorum: u32, chunk_size: u32 }
     /// A storage node joined or was restarted.
     NodeRegistered "node-registered" { node: NodeId, address: String, created: bool }
-    /// A storage node changed state. The stats are those right after the change.
+    /// A storage node changed state.
     NodeState "node-state" {
         node: NodeId,
         from: NodeState,
         to: NodeState,
         /// Referenced chunks recorded on it.
         replicas: u64,
-        /// Chunks of files with one live replica left.
-        endangered: u64,
-        /// Chunks of files without a live replica.
-        missing: u64,
     }
     /// A storage node returned with its old name, but with a new, empty data directory.
     NodeWiped "node-wiped" { node: NodeId, replicas: u64 }
@@ -261,25 +249,33 @@ event_kinds! {
     EventsDropped "events-dropped" { events: u64 }
     /// A drain started; `chunks` have too few replicas elsewhere.
     DrainStarted "drain-started" { node: NodeId, chunks: u64, bytes: u64 }
-    /// A drain was cancelled; `chunks` still had to be copied.
-    DrainCancelled "drain-cancelled" { node: NodeId, chunks: u64 }
+    /// A drain was cancelled.
+    DrainCancelled "drain-cancelled" { node: NodeId }
     /// A rebalance started.
     RebalanceStarted "rebalance-started" {}
     /// A rebalance was stopped before the nodes were evenly filled.
     RebalanceStopped "rebalance-stopped" { chunks: u64, bytes: u64, reason: String }
-    /// A reclassification that took several commands has finished. The counts are as in
-    /// [`EventKind::NodeState`].
-    ReplicasReclassified "replicas-reclassified" { endangered: u64, missing: u64 }
+    /// The leader has evaluated a change of the nodes or of a replication factor.
+    RedundancyRecomputed "redundancy-recomputed" {
+        /// Chunks of files with one live replica left.
+        endangered: u64,
+        /// Chunks of files without a live replica.
+        missing: u64,
+    }
     /// A reference count underflowed, and garbage collection was halted to protect the data.
     GcHalted "gc-halted" { reason: String }
     /// A data directory of a storage node only serves reads. Each leader records this once.
     DiskReadOnly "disk-read-only" { node: NodeId, disk: String }
     /// An administrator changed something, or a machine joined.
     Audit "audit" { caller: String, action: String }
+    /// A snapshot of the subvolume at `path` was taken.
+    SnapshotCreated "snapshot-created" { path: String, name: String }
+    /// A snapshot of the subvolume at `path` was deleted.
+    SnapshotDeleted "snapshot-deleted" { path: String, name: String }
 }
 
 /// An entry of the log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
     /// 1, 2, 3 ...
     pub seq: u64,
@@ -287,141 +283,4 @@ pub struct Event {
     pub at_ns: i64,
     /// What happened.
     pub kind: EventKind,
-}
-
-impl Event {
-    fn encoded_bytes(&self) -> u64 {
-        let size = postcard::serialize_with_flavor(self, postcard::ser_flavors::Size::default());
-        size.expect("a fact is made of numbers and texts, which have a size") as u64
-    }
-}
-
-/// The newest events; older ones are dropped.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct EventLog {
-    /// By number, without gaps.
-    kept: OrdMap<u64, Arc<Event>>,
-    /// Number of the newest event ever, 0 before the first.
-    last: u64,
-    /// Derived: encoded bytes of `kept`.
-    bytes: u64,
-}
-
-impl EventLog {
-    fn push(&mut self, now_ns: i64, mut kind: EventKind) {
-        kind.clip();
-        let newest_ns = self
-            .kept
-            .get_max()
-            .map_or(i64::MIN, |(_, event)| event.at_ns);
-        self.last += 1;
-        let event = Event {
-            seq: self.last,
-            at_ns: now_ns.max(newest_ns),
-            kind,
-        };
-        self.bytes += event.encoded_bytes();
-        self.kept.insert(self.last, Arc::new(event));
-        while self.kept.len() > EVENTS_MAX || self.bytes > EVENT_BYTES_MAX {
-            let Some((number, oldest)) = self
-                .kept
-                .get_min()
-                .map(|(number, event)| (*number, Arc::clone(event)))
-            else {
-                break;
-            };
-            self.kept.remove(&number);
-            self.bytes -= oldest.encoded_bytes();
-        }
-    }
-
-    pub(crate) fn events(&self) -> impl Iterator<Item = &Arc<Event>> {
-        self.kept.values()
-    }
-
-    pub(crate) fn last(&self) -> u64 {
-        self.last
-    }
-
-    /// An empty log whose newest event has the number `last`. [`EventLog::restore`] adds the
-    /// events.
-    pub(crate) fn starting_after(last: u64) -> Self {
-        Self {
-            last,
-            ..Self::default()
-        }
-    }
-
-    /// Adds an event from a snapshot. Events must come in order.
-    pub(crate) fn restore(&mut self, event: Arc<Event>) -> Result<(), &'static str> {
-        let follows = self
-            .kept
-            .get_max()
-            .is_none_or(|(last, _)| last + 1 == event.seq);
-        if !follows || event.seq > self.last {
-            return Err("an event out of order");
-        }
-        self.bytes += event.encoded_bytes();
-        self.kept.insert(event.seq, event);
-        Ok(())
-    }
-
-    /// Violated invariants.
-    pub(crate) fn violations(&self) -> Vec<String> {
-        let mut violations = Vec::new();
-        let numbers: Vec<u64> = self.kept.keys().copied().collect();
-        if !numbers.windows(2).all(|pair| pair[0] + 1 == pair[1])
-            || numbers.last().is_some_and(|n| *n != self.last)
-        {
-            violations.push(format!(
-                "event numbers have gaps or do not end with {}",
-                self.last
-            ));
-        }
-        if !self
-            .kept
-            .values()
-            .zip(self.kept.values().skip(1))
-            .all(|(a, b)| a.at_ns <= b.at_ns)
-        {
-            violations.push("the times of events fall".to_owned());
-        }
-        let bytes: u64 = self.kept.values().map(|event| event.encoded_bytes()).sum();
-        if bytes != self.bytes || bytes > EVENT_BYTES_MAX || numbers.len() > EVENTS_MAX {
-            violations.push(format!(
-                "{} events of {bytes} bytes, {} said",
-                numbers.len(),
-                self.bytes
-            ));
-        }
-        violations
-    }
-}
-
-impl MetaState {
-    /// Adds an event to the log.
-    pub(crate) fn event(&mut self, now_ns: i64, kind: EventKind) {
-        self.events.push(now_ns, kind);
-    }
-
-    /// Events after number `after`, oldest first.
-    pub fn events_after(&self, after: u64) -> impl Iterator<Item = &Event> + '_ {
-        let start = std::ops::Bound::Excluded(after);
-        self.events
-            .kept
-            .range::<_, u64>((start, std::ops::Bound::Unbounded))
-            .map(|(_, event)| event.as_ref())
-    }
-
-    /// Number of the newest event, 0 before the first.
-    #[must_use]
-    pub fn last_event(&self) -> u64 {
-        self.events.last
-    }
-
-    /// Number of the oldest event that is kept, 0 if there is none.
-    #[must_use]
-    pub fn first_event(&self) -> u64 {
-        self.events.kept.get_min().map_or(0, |(number, _)| *number)
-    }
 }

@@ -1,25 +1,134 @@
-//! Registration and liveness of storage nodes.
-
-use std::sync::Arc;
+//! Storage nodes: their record, their registration and their liveness.
+//!
+//! A change of a node's state changes no chunk record. The leader derives its effect on redundancy.
 
 use dfs_common::{
     NodeId, Uuid,
     node::{NodeLiveness, NodeState},
 };
 
-use crate::{
-    cluster::event::EventKind,
-    command::{ApplyResult, CommandReply},
-    error::ApplyError,
-    record::{AdminState, ClusterCounters, ReplicaClass, StorageNode, Tally},
-    state::MetaState,
-};
+use super::{event::EventKind, node_table::NodeTable};
+use crate::{ApplyError, ApplyResult, CommandReply, MetaState};
 
 /// Longest name, address or rack in bytes: a host name has at most 253, plus a port.
 pub(crate) const TEXT_MAX: usize = 260;
 
+/// A storage node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StorageNode {
+    /// Its number.
+    pub id: NodeId,
+    /// Its identity, stored in its data directory.
+    pub uuid: Uuid,
+    /// Its name.
+    pub name: String,
+    /// `host:port` of its listener.
+    pub address: String,
+    /// Failure domain; may be empty.
+    pub rack: String,
+    /// Bytes it may use, as reported when it registered.
+    pub capacity_bytes: u64,
+    /// Identifies the run of its process, together with the credential that has registered it.
+    pub incarnation: u64,
+    /// Its health according to the failure detector.
+    pub health: NodeLiveness,
+    /// When [`StorageNode::state`] last changed, in nanoseconds.
+    pub since_ns: i64,
+    /// Its administrative state.
+    pub admin: AdminState,
+}
+
+/// The administrative state of a storage node, independent of its liveness.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum AdminState {
+    /// In normal operation.
+    #[default]
+    InService,
+    /// Receives no new chunks. Its replicas stay readable while they are moved to other nodes.
+    Draining,
+    /// Like [`AdminState::Draining`], but the drain is complete: no chunk depended on the node at
+    /// that time.
+    Drained,
+    /// Receives no new chunks, and may be offline until the given time.
+    Maintenance {
+        /// The leader's clock, nanoseconds since the Unix epoch.
+        until_ns: i64,
+    },
+    /// Removed permanently. The record remains so that the data directory cannot rejoin.
+    Decommissioned,
+}
+
+/// How the replicas on a node count towards redundancy.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum ReplicaClass {
+    /// Not live, because the node is dead or removed.
+    Lost,
+    /// Live, but not counted towards the replication factor.
+    Draining,
+    /// Live and counted.
+    Counted,
+}
+
+impl StorageNode {
+    /// The name followed by the start of the node's UUID, such as `storage-1@3f2a9c1e`. It
+    /// distinguishes a dead node from a replacement with the same name.
+    #[must_use]
+    pub fn qualified_name(&self) -> String {
+        format!("{}@{:.8}", self.name, self.uuid.to_string())
+    }
+
+    /// Health and admin state combined.
+    #[must_use]
+    pub fn state(&self) -> NodeState {
+        match (self.admin, self.health) {
+            (AdminState::Decommissioned, _) => NodeState::Decommissioned,
+            (_, NodeLiveness::Dead) => NodeState::Dead,
+            (_, NodeLiveness::Suspect) => NodeState::Suspect,
+            (AdminState::Draining | AdminState::Drained, NodeLiveness::Alive) => {
+                NodeState::Draining
+            }
+            (AdminState::Maintenance { .. }, NodeLiveness::Alive) => NodeState::Maintenance,
+            (AdminState::InService, NodeLiveness::Alive) => NodeState::Alive,
+        }
+    }
+
+    /// Returns the class of the node's replicas.
+    #[must_use]
+    pub fn replica_class(&self) -> ReplicaClass {
+        match (self.admin, self.health) {
+            (AdminState::Decommissioned, _) | (_, NodeLiveness::Dead) => ReplicaClass::Lost,
+            (
+                AdminState::Draining | AdminState::Drained,
+                NodeLiveness::Alive | NodeLiveness::Suspect,
+            ) => ReplicaClass::Draining,
+            (
+                AdminState::InService | AdminState::Maintenance { .. },
+                NodeLiveness::Alive | NodeLiveness::Suspect,
+            ) => ReplicaClass::Counted,
+        }
+    }
+
+    /// Whether it is draining or drained.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        matches!(self.admin, AdminState::Draining | AdminState::Drained)
+    }
+
+    /// Whether it belongs to the cluster.
+    #[must_use]
+    pub fn is_member(&self) -> bool {
+        self.admin != AdminState::Decommissioned
+    }
+
+    /// Returns whether the node is within a maintenance window at `now_ns`.
+    #[must_use]
+    pub fn is_in_maintenance(&self, now_ns: i64) -> bool {
+        matches!(self.admin, AdminState::Maintenance { until_ns } if now_ns < until_ns)
+    }
+}
+
 /// The registration request of a storage node.
-pub(crate) struct Registration<'a> {
+pub(crate) struct NodeRegistration<'a> {
     pub(crate) uuid: Uuid,
     pub(crate) name: &'a str,
     pub(crate) address: &'a str,
@@ -28,280 +137,142 @@ pub(crate) struct Registration<'a> {
     pub(crate) incarnation: u64,
 }
 
-impl MetaState {
-    pub(crate) fn register_node(&mut self, now_ns: i64, request: &Registration<'_>) -> ApplyResult {
-        let known = self.nodes_by_uuid.get(&request.uuid).copied();
-        self.check_registration(known, request)?;
-        let conflicting_nodes: Vec<(NodeId, u64)> = self
-            .conflicting_nodes(known, request)
-            .map(|node| (node.id, node.chunk_count))
-            .collect();
-        for (other, replicas) in conflicting_nodes {
-            self.change_health(now_ns, other, NodeLiveness::Dead);
-            if known.is_none() {
-                self.event(
-                    now_ns,
-                    EventKind::NodeWiped {
-                        node: other,
-                        replicas,
-                    },
-                );
-            }
+/// Applies [`Command::RegisterNode`](crate::Command::RegisterNode).
+pub(crate) fn register(
+    state: &mut MetaState,
+    now_ns: i64,
+    request: &NodeRegistration<'_>,
+) -> ApplyResult {
+    let nodes = state.cluster.nodes();
+    let known = nodes.iter().find(|node| node.uuid == request.uuid);
+    check_registration(nodes, known, request)?;
+    let known = known.map(|node| node.id);
+    let replaced: Vec<NodeId> = conflicting_nodes(nodes, request)
+        .map(|node| node.id)
+        .collect();
+    for node in replaced {
+        change_health(state, now_ns, node, NodeLiveness::Dead);
+        if known.is_none() {
+            let replicas = state.replicas_on(node).chunks;
+            let event = EventKind::NodeWiped { node, replicas };
+            state.cluster.record_event(now_ns, event);
         }
-        let id = known.unwrap_or_else(|| self.add_node(now_ns, request));
-        let is_new_process = self
-            .node(id)
-            .is_some_and(|node| node.incarnation != request.incarnation);
-        if let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) {
-            request.name.clone_into(&mut node.name);
-            request.address.clone_into(&mut node.address);
-            request.rack.clone_into(&mut node.rack);
-            node.capacity_bytes = request.capacity_bytes;
-            node.incarnation = request.incarnation;
-        }
-        if is_new_process || known.is_none() {
-            let address = request.address.to_owned();
-            self.event(
-                now_ns,
-                EventKind::NodeRegistered {
-                    node: id,
-                    address,
-                    created: known.is_none(),
-                },
-            );
-        }
-        // The admin state does not change with a restart.
-        self.change_health(now_ns, id, NodeLiveness::Alive);
-        Ok(CommandReply::Node {
-            node: id,
-            created: known.is_none(),
-        })
     }
+    let id = state.cluster.record_registration(now_ns, known, request);
+    change_health(state, now_ns, id, NodeLiveness::Alive);
+    Ok(CommandReply::Node {
+        node: id,
+        created: known.is_none(),
+    })
+}
 
-    fn check_registration(
-        &self,
-        known: Option<NodeId>,
-        request: &Registration<'_>,
-    ) -> Result<(), ApplyError> {
-        let texts = [request.name, request.address, request.rack];
-        if request.uuid.is_zero()
-            || request.name.is_empty()
-            || request.address.is_empty()
-            || texts.iter().any(|text| text.len() > TEXT_MAX)
-        {
-            return Err(ApplyError::InvalidRegistration);
-        }
-        if let Some(node) = known.and_then(|id| self.nodes.get(&id))
-            && !node.is_member()
-        {
-            return Err(ApplyError::RemovedNodeRejoined {
-                name: node.name.clone(),
-            });
-        }
-        if let Some(other) = self
-            .conflicting_nodes(known, request)
-            .find(|node| !may_replace(request, node))
-        {
-            let name = other.name.clone();
-            let address = other.address.clone();
-            let state = other.state();
-            return Err(if address == request.address {
-                ApplyError::NodeAddressInUse {
-                    name,
-                    address,
-                    state,
-                }
-            } else {
-                ApplyError::NodeNameInUse {
-                    name,
-                    address,
-                    state,
-                }
-            });
-        }
-        Ok(())
+/// Applies [`Command::DeregisterNode`](crate::Command::DeregisterNode).
+pub(crate) fn deregister(
+    state: &mut MetaState,
+    now_ns: i64,
+    id: NodeId,
+    incarnation: u64,
+) -> ApplyResult {
+    let node = state.cluster.nodes().existing(id)?;
+    if node.incarnation != incarnation {
+        return Err(ApplyError::NodeRestarted {
+            name: node.name.clone(),
+        });
     }
+    if node.health == NodeLiveness::Alive {
+        change_health(state, now_ns, id, NodeLiveness::Suspect);
+    }
+    Ok(CommandReply::Done)
+}
 
-    /// Other nodes with the same name or address that have not been removed.
-    fn conflicting_nodes(
-        &self,
-        known: Option<NodeId>,
-        request: &Registration<'_>,
-    ) -> impl Iterator<Item = &StorageNode> {
-        self.nodes().filter(move |node| {
-            Some(node.id) != known
-                && node.is_member()
-                && (node.name == request.name || node.address == request.address)
-        })
+/// Applies [`Command::SetNodeHealth`](crate::Command::SetNodeHealth).
+pub(crate) fn set_health(
+    state: &mut MetaState,
+    now_ns: i64,
+    id: NodeId,
+    health: NodeLiveness,
+    from: NodeLiveness,
+) -> ApplyResult {
+    let node = state.cluster.nodes().member(id)?;
+    if node.health != from {
+        return Err(ApplyError::LivenessChanged {
+            name: node.name.clone(),
+            expected: from,
+            actual: node.health,
+        });
     }
+    change_health(state, now_ns, id, health);
+    Ok(CommandReply::Done)
+}
 
-    fn add_node(&mut self, now_ns: i64, request: &Registration<'_>) -> NodeId {
-        let id = NodeId(self.next_node);
-        self.next_node += 1;
-        let node = StorageNode {
-            id,
-            uuid: request.uuid,
-            name: String::new(),
-            address: String::new(),
-            rack: String::new(),
-            capacity_bytes: 0,
-            incarnation: 0,
-            health: NodeLiveness::Dead,
-            since_ns: now_ns,
-            chunk_count: 0,
-            chunk_bytes: 0,
-            admin: AdminState::InService,
-        };
-        self.nodes.insert(id, Arc::new(node));
-        self.nodes_by_uuid.insert(request.uuid, id);
-        id
+fn change_health(state: &mut MetaState, now_ns: i64, id: NodeId, health: NodeLiveness) {
+    let replicas = state.replicas_on(id).chunks;
+    let class = state.replica_class(id);
+    state.cluster.set_health(now_ns, id, health, replicas);
+    if state.replica_class(id) != class {
+        state.chunks.invalidate_scans();
     }
+}
 
-    pub(crate) fn deregister_node(
-        &mut self,
-        now_ns: i64,
-        id: NodeId,
-        incarnation: u64,
-    ) -> ApplyResult {
-        let node = self.existing_node(id)?;
-        if node.incarnation != incarnation {
-            return Err(ApplyError::NodeRestarted {
-                name: node.name.clone(),
-            });
-        }
-        if node.health == NodeLiveness::Alive {
-            self.change_health(now_ns, id, NodeLiveness::Suspect);
-        }
-        Ok(CommandReply::Done)
+fn check_registration(
+    nodes: &NodeTable,
+    known: Option<&StorageNode>,
+    request: &NodeRegistration<'_>,
+) -> Result<(), ApplyError> {
+    let texts = [request.name, request.address, request.rack];
+    if request.uuid.is_zero()
+        || request.name.is_empty()
+        || request.address.is_empty()
+        || texts.iter().any(|text| text.len() > TEXT_MAX)
+    {
+        return Err(ApplyError::InvalidRegistration);
     }
+    if let Some(node) = known
+        && !node.is_member()
+    {
+        return Err(ApplyError::RemovedNodeRejoined {
+            name: node.name.clone(),
+        });
+    }
+    let Some(other) = conflicting_nodes(nodes, request).find(|node| !may_replace(request, node))
+    else {
+        return Ok(());
+    };
+    let name = other.name.clone();
+    let address = other.address.clone();
+    let state = other.state();
+    Err(if address == request.address {
+        ApplyError::NodeAddressInUse {
+            name,
+            address,
+            state,
+        }
+    } else {
+        ApplyError::NodeNameInUse {
+            name,
+            address,
+            state,
+        }
+    })
+}
 
-    pub(crate) fn set_node_health(
-        &mut self,
-        now_ns: i64,
-        id: NodeId,
-        health: NodeLiveness,
-        from: NodeLiveness,
-    ) -> ApplyResult {
-        let node = self.existing_node(id)?;
-        if !node.is_member() {
-            return Err(ApplyError::NodeRemoved {
-                name: node.name.clone(),
-            });
-        }
-        if node.health != from {
-            return Err(ApplyError::LivenessChanged {
-                name: node.name.clone(),
-                expected: from,
-                actual: node.health,
-            });
-        }
-        self.change_health(now_ns, id, health);
-        Ok(CommandReply::Done)
-    }
-
-    pub(crate) fn existing_node(&self, id: NodeId) -> Result<&StorageNode, ApplyError> {
-        self.node(id).ok_or(ApplyError::UnknownNode { node: id })
-    }
-
-    fn change_health(&mut self, now_ns: i64, id: NodeId, health: NodeLiveness) {
-        let Some(from) = self.change_node(now_ns, id, |node| node.health = health) else {
-            return;
-        };
-        let Some(node) = self.node(id) else { return };
-        let to = node.state();
-        let replicas = node.chunk_count;
-        if from != to {
-            let (endangered, missing) = self.endangered_and_missing(id);
-            self.event(
-                now_ns,
-                EventKind::NodeState {
-                    node: id,
-                    from,
-                    to,
-                    replicas,
-                    endangered,
-                    missing,
-                },
-            );
-        }
-        // The maintenance is over: the replicas on a dead node are replaced.
-        if health == NodeLiveness::Dead
-            && matches!(
-                self.node(id).map(|node| node.admin),
-                Some(AdminState::Maintenance { .. })
-            )
-        {
-            self.end_maintenance(now_ns, id, "the node is dead");
-        }
-    }
-
-    /// Numbers of endangered and missing chunks after a change of node `id`, including those that
-    /// are at risk on dead nodes whose replicas are still being reclassified.
-    fn endangered_and_missing(&self, id: NodeId) -> (u64, u64) {
-        if self.reclassifications.contains_key(&id) && self.replica_class(id) != ReplicaClass::Lost
-        {
-            // It has returned, and its replicas still count as lost.
-            return (0, 0);
-        }
-        let ClusterCounters {
-            mut endangered,
-            mut missing,
-            ..
-        } = self.counters;
-        for node in self
-            .reclassifications
-            .keys()
-            .filter(|node| self.replica_class(**node) == ReplicaClass::Lost)
-        {
-            let risk = self.risks.get(node).copied().unwrap_or_default();
-            missing += risk.lost.chunks;
-            // Where only one replica is wanted, no chunk counts as endangered.
-            if self.settings.replication > 1 {
-                endangered = (endangered + risk.endangered.chunks).saturating_sub(risk.lost.chunks);
-            }
-        }
-        (endangered, missing)
-    }
-
-    /// Changes the health or admin state of a node, and reclassifies or drops its replicas if
-    /// necessary. Returns its previous state.
-    pub(crate) fn change_node(
-        &mut self,
-        now_ns: i64,
-        id: NodeId,
-        change: impl FnOnce(&mut StorageNode),
-    ) -> Option<NodeState> {
-        let node = self.nodes.get_mut(&id).map(Arc::make_mut)?;
-        let from = node.state();
-        let before = node.replica_class();
-        change(node);
-        let to = node.state();
-        let after = node.replica_class();
-        if from != to {
-            node.since_ns = now_ns;
-        }
-        // The replicas on a removed node are dropped, even if they did not count before.
-        if before != after || to == NodeState::Decommissioned {
-            self.start_reclassification(id, before);
-        }
-        Some(from)
-    }
-
-    /// Adds a replica to the totals of a node, or subtracts it.
-    pub(crate) fn count_on_node(&mut self, id: NodeId, length: u32, tally: Tally) {
-        let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) else {
-            return;
-        };
-        tally.apply(&mut node.chunk_count, 1);
-        tally.apply(&mut node.chunk_bytes, length.into());
-    }
+/// Returns the other members that have the requested name or address.
+fn conflicting_nodes<'a>(
+    nodes: &'a NodeTable,
+    request: &NodeRegistration<'_>,
+) -> impl Iterator<Item = &'a StorageNode> {
+    nodes.iter().filter(move |node| {
+        node.uuid != request.uuid
+            && node.is_member()
+            && (node.name == request.name || node.address == request.address)
+    })
 }
 
 /// Whether a node that registers may replace `other`, which is dead from then on.
 ///
 /// Only one process can listen at an address, so an unresponsive node there has been replaced.
 /// Elsewhere it may only restart, or be in maintenance, and the new node has its name by mistake.
-fn may_replace(request: &Registration<'_>, other: &StorageNode) -> bool {
+fn may_replace(request: &NodeRegistration<'_>, other: &StorageNode) -> bool {
     match other.health {
         NodeLiveness::Alive => false,
         NodeLiveness::Suspect => other.address == request.address,

@@ -1,9 +1,7 @@
 //! The replicated state of the rebalancer, which lets a new leader resume it. The choice of chunks
 //! is soft state of the leader.
 
-use serde::{Deserialize, Serialize};
-
-use crate::{cluster::event::EventKind, command::CommandReply, state::MetaState};
+use super::event::EventKind;
 
 /// A change of the rebalance.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,7 +17,7 @@ pub enum RebalanceChange {
 }
 
 /// The running rebalance, or the last one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RebalanceState {
     /// Whether it still runs.
     pub running: bool,
@@ -34,55 +32,40 @@ pub struct RebalanceState {
     pub bytes: u64,
 }
 
-impl MetaState {
-    pub(crate) fn change_rebalance(
-        &mut self,
-        now_ns: i64,
-        change: &RebalanceChange,
-    ) -> CommandReply {
-        match (change, self.rebalance.running) {
-            (RebalanceChange::Start, true) | (RebalanceChange::End { .. }, false) => {}
+impl RebalanceState {
+    /// Applies a change. Returns the event to record, or `None` if the change has no effect.
+    pub(super) fn apply(&mut self, now_ns: i64, change: &RebalanceChange) -> Option<EventKind> {
+        match (change, self.running) {
+            (RebalanceChange::Start, true) | (RebalanceChange::End { .. }, false) => None,
             (RebalanceChange::Start, false) => {
-                self.rebalance = RebalanceState {
+                *self = Self {
                     running: true,
                     started_ns: now_ns,
-                    ..RebalanceState::default()
+                    ..Self::default()
                 };
-                self.event(now_ns, EventKind::RebalanceStarted {});
+                Some(EventKind::RebalanceStarted {})
             }
             (RebalanceChange::End { reason }, true) => {
-                self.rebalance.running = false;
-                self.rebalance.ended_ns = now_ns;
-                let RebalanceState { chunks, bytes, .. } = self.rebalance;
-                self.event(
-                    now_ns,
-                    match reason.as_str() {
-                        "" => EventKind::RebalanceDone { chunks, bytes },
-                        reason => EventKind::RebalanceStopped {
-                            chunks,
-                            bytes,
-                            reason: reason.to_owned(),
-                        },
+                self.running = false;
+                self.ended_ns = now_ns;
+                let Self { chunks, bytes, .. } = *self;
+                Some(match reason.as_str() {
+                    "" => EventKind::RebalanceDone { chunks, bytes },
+                    reason => EventKind::RebalanceStopped {
+                        chunks,
+                        bytes,
+                        reason: reason.to_owned(),
                     },
-                );
+                })
             }
         }
-        CommandReply::Done
     }
 
-    /// Adds the progress that the leader has reported.
-    pub(crate) fn record_rebalance_progress(&mut self, kind: &EventKind) {
-        if let EventKind::RebalanceProgress { chunks, bytes, .. } = kind
-            && self.rebalance.running
-        {
-            self.rebalance.chunks = self.rebalance.chunks.saturating_add(*chunks);
-            self.rebalance.bytes = self.rebalance.bytes.saturating_add(*bytes);
+    /// Adds the progress that the leader has reported, if a rebalance is running.
+    pub(super) fn add_progress(&mut self, chunks: u64, bytes: u64) {
+        if self.running {
+            self.chunks = self.chunks.saturating_add(chunks);
+            self.bytes = self.bytes.saturating_add(bytes);
         }
-    }
-
-    /// The running rebalance, or the last one.
-    #[must_use]
-    pub fn rebalance(&self) -> RebalanceState {
-        self.rebalance
     }
 }

@@ -9,22 +9,19 @@
 //!   directories may still use ids that were assigned later.
 //! - All sessions end, because their clients have made changes that this state lacks.
 
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    cluster::event::EventKind,
-    command::{ApplyResult, CommandReply},
-    error::ApplyError,
-    state::MetaState,
-};
+use super::event::EventKind;
+use crate::{MetaState, chunks::refcount};
 
 /// More inode numbers or sessions than any cluster assigns between two backups.
 const NUMBERS_SKIPPED: u64 = 1 << 32;
 /// More storage nodes than are added between two backups.
 const NODES_SKIPPED: u32 = 1 << 16;
+/// More snapshots or subvolumes than are created between two backups. It is not a multiple of the
+/// number of slots, so that new snapshots do not get the inode numbers of the lost ones.
+const SNAPSHOTS_SKIPPED: u64 = 50_021;
 
 /// Describes a restore or rescue that no administrator has finished yet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RestoreInfo {
     /// The state is as of this time, nanoseconds since the Unix epoch.
     pub as_of_ns: i64,
@@ -34,55 +31,41 @@ pub struct RestoreInfo {
     pub rescued: bool,
 }
 
-impl MetaState {
-    /// The restore or rescue that has not been finished yet.
-    #[must_use]
-    pub fn restored(&self) -> Option<RestoreInfo> {
-        self.restored
+/// Implements [`MetaState::resume_from`].
+pub(crate) fn resume_from(
+    state: &mut MetaState,
+    index: u64,
+    restored: RestoreInfo,
+    generation: u64,
+) {
+    if refcount::check_gc_running(state).is_err() {
+        refcount::rebuild(state);
     }
-
-    /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This
-    /// happens offline, so it is not a command. `generation` (at least 1) scales the id jump and
-    /// must differ between two restores of the same state, or both would assign the same ids.
-    pub fn resume_from(&mut self, index: u64, restored: RestoreInfo, generation: u64) {
-        if self.gc_halt.is_some() {
-            self.rebuild_refcounts();
-        }
-        self.sessions.clear();
-        self.sessions_by_client.clear();
-        self.inode_pools.clear();
-        self.next_ino += generation * NUMBERS_SKIPPED;
-        self.next_session += generation * NUMBERS_SKIPPED;
-        self.next_node = self.next_node.saturating_add(NODES_SKIPPED);
-        if !restored.rescued {
-            self.event(
-                restored.done_ns,
-                EventKind::BackupRestored {
-                    index,
-                    taken_ns: restored.as_of_ns,
-                },
-            );
-        }
-        self.restored = Some(restored);
-    }
-
-    pub(crate) fn finish_restore(&mut self) -> ApplyResult {
-        match self.restored.take() {
-            Some(_) => Ok(CommandReply::Done),
-            None => Err(ApplyError::NotRestored),
-        }
+    let skipped = generation * NUMBERS_SKIPPED;
+    state.namespace.skip_inodes(skipped);
+    let snapshots = u32::try_from(generation * SNAPSHOTS_SKIPPED).unwrap_or(u32::MAX / 2);
+    state.subvolumes.skip_ids(snapshots);
+    state
+        .cluster
+        .begin_restore(restored, skipped, NODES_SKIPPED);
+    if !restored.rescued {
+        let event = EventKind::BackupRestored {
+            index,
+            taken_ns: restored.as_of_ns,
+        };
+        state.cluster.record_event(restored.done_ns, event);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use dfs_common::{
-        ChunkId, ClusterId, CredentialId, ErrorCode, Uuid,
+        ChunkId, ClusterId, CredentialId, ErrorCode, InodeId, NodeId, SessionId, Uuid,
         credential::{AccessScope, Credential},
     };
 
     use super::*;
-    use crate::{ClusterSettings, Command, CommandBatch, check};
+    use crate::{ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, check};
 
     const RESTORED: RestoreInfo = RestoreInfo {
         as_of_ns: 5,
@@ -99,77 +82,69 @@ mod tests {
             .remove(0)
     }
 
-    fn grown() -> MetaState {
-        let mut state = MetaState::default();
-        let settings = ClusterSettings::default();
-        apply(
-            &mut state,
-            Command::InitCluster {
-                cluster_id: ClusterId([1; 16]),
-                settings,
-            },
-        )
-        .unwrap();
-        for n in 1..4u8 {
-            let client_id = Uuid::from_slice(&[n; 16]).unwrap();
-            apply(
-                &mut state,
-                Command::OpenSession {
-                    client_id,
-                    description: "c".into(),
-                    credential: Credential::client(CredentialId([n; 16]), AccessScope::default()),
-                },
-            )
-            .unwrap();
-        }
+    /// Opens a session and registers a node. Returns their ids.
+    fn add_session_and_node(state: &mut MetaState, n: u8) -> (SessionId, NodeId) {
+        let open = Command::OpenSession {
+            client_id: Uuid([n; 16]),
+            description: "c".into(),
+            credential: Credential::client(CredentialId([n; 16]), AccessScope::default()),
+        };
         let register = Command::RegisterNode {
-            uuid: Uuid::from_slice(&[9; 16]).unwrap(),
-            name: "s".into(),
-            address: "h:1".into(),
+            uuid: Uuid([n; 16]),
+            name: format!("s{n}"),
+            address: format!("h:{n}"),
             rack: String::new(),
             capacity_bytes: 1,
             incarnation: 1,
         };
-        apply(&mut state, register).unwrap();
+        match (apply(state, open), apply(state, register)) {
+            (Ok(CommandReply::Session { session }), Ok(CommandReply::Node { node, .. })) => {
+                (session, node)
+            }
+            other => panic!("unexpected replies: {other:?}"),
+        }
+    }
+
+    fn populated() -> MetaState {
+        let mut state = MetaState::default();
+        let init = Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings: ClusterSettings::default(),
+        };
+        apply(&mut state, init).unwrap();
+        add_session_and_node(&mut state, 1);
         state
     }
 
     #[test]
     fn restore_ends_sessions_and_skips_ids() {
-        let mut state = grown();
-        let before = (state.next_ino, state.next_session, state.next_node);
-        let mut second = state.clone();
-        state.resume_from(77, RESTORED, 1);
-        second.resume_from(77, RESTORED, 2);
-        assert!(second.next_ino > state.next_ino && second.next_session > state.next_session);
-        assert_eq!(state.sessions().count(), 0);
-        assert!(
-            state.next_ino > before.0
-                && state.next_session > before.1
-                && state.next_node > before.2
-        );
-        check::check(&state).unwrap();
-        let mut bytes = Vec::new();
-        state.write_snapshot(&mut bytes).unwrap();
-        assert_eq!(
-            MetaState::read_snapshot(&mut &bytes[..]).unwrap(),
-            state,
-            "it is in snapshots"
-        );
+        for generation in [1, 2] {
+            let mut state = populated();
+            state.resume_from(77, RESTORED, generation);
+            assert_eq!(state.sessions().count(), 0);
+            let skipped = generation * NUMBERS_SKIPPED;
+            assert!(state.is_inode_allocated(InodeId(skipped + 1)));
+            assert!(!state.is_inode_allocated(InodeId(skipped + 2)));
+            assert_eq!(
+                add_session_and_node(&mut state, 2),
+                (SessionId(skipped + 2), NodeId(NODES_SKIPPED + 2))
+            );
+            check::check(&state).unwrap();
+        }
     }
 
     #[test]
     fn orphans_are_kept_until_restore_finishes() {
-        let mut state = grown();
+        let mut state = populated();
         state.resume_from(77, RESTORED, 1);
         let node = state.nodes().next().unwrap().id;
         let delete_command = || Command::DeleteOrphans {
             node,
-            chunks: vec![ChunkId([3; 32])],
+            chunks: vec![ChunkId([3; ChunkId::LEN])],
         };
         let error = apply(&mut state, delete_command()).unwrap_err();
         assert_eq!(error.code(), ErrorCode::NotPermitted);
-        assert!(!state.is_pending_delete(node, ChunkId([3; 32])));
+        assert!(!state.is_pending_delete(node, ChunkId([3; ChunkId::LEN])));
         apply(&mut state, Command::FinishRestore).unwrap();
         assert_eq!(
             apply(&mut state, Command::FinishRestore)
@@ -178,6 +153,6 @@ mod tests {
             ErrorCode::NotFound
         );
         apply(&mut state, delete_command()).unwrap();
-        assert!(state.is_pending_delete(node, ChunkId([3; 32])));
+        assert!(state.is_pending_delete(node, ChunkId([3; ChunkId::LEN])));
     }
 }

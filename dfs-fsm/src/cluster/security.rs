@@ -8,23 +8,22 @@
 //! Tokens and certificates expire by the leader's wall clock and not in cluster time, which can stay
 //! ahead for long after a clock error. Their times are therefore part of the commands.
 
+mod tables;
+
 use std::{fmt, sync::Arc};
 
 use dfs_common::{
-    CredentialId, ErrorCode, SessionId,
+    CredentialId, ErrorCode,
     checksum::sha256,
     credential::{AccessScope, Credential, Role},
 };
 use dfs_proto::{convert::id_bytes, v1};
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdMap;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    command::{ApplyResult, CommandReply},
-    error::ApplyError,
-    state::MetaState,
-};
+use self::tables::{Credentials, Keys, RevokedCredentials, Tokens};
+use crate::kv::Tables;
 
 /// Minimum age of the newest capability key before another is added, in nanoseconds.
 const CAPABILITY_KEY_INTERVAL_NS: i64 = 24 * 3600 * 1_000_000_000;
@@ -38,7 +37,7 @@ const AUTHORITIES_MAX: usize = 2;
 pub type Sha256Digest = [u8; 32];
 
 /// Key material, which `Debug` omits.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct SecretBytes(pub(crate) Vec<u8>);
 
 impl fmt::Debug for SecretBytes {
@@ -48,7 +47,7 @@ impl fmt::Debug for SecretBytes {
 }
 
 /// A certificate authority with its key.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CertificateAuthority {
     /// X.509, DER.
     pub certificate: Vec<u8>,
@@ -65,7 +64,7 @@ impl CertificateAuthority {
 }
 
 /// A key that signs chunk capabilities.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CapabilityKey {
     /// Identifies the key in a capability.
     pub id: u32,
@@ -76,7 +75,7 @@ pub struct CapabilityKey {
 }
 
 /// The keys of a cluster, and the lifetime of the certificates that they sign.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClusterKeys {
     /// Oldest first.
     pub authorities: Vec<CertificateAuthority>,
@@ -94,7 +93,7 @@ impl ClusterKeys {
 }
 
 /// A join token. Times are nanoseconds since the Unix epoch.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TokenRecord {
     /// Identifies the token. The secret itself is never stored.
     pub secret_sha256: Sha256Digest,
@@ -111,7 +110,7 @@ pub struct TokenRecord {
 }
 
 /// A credential that has joined or refreshed. Times are nanoseconds since the Unix epoch.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CredentialRecord {
     /// The subject of its certificates.
     pub credential: Credential,
@@ -209,7 +208,7 @@ pub struct SecurityState {
     tokens: OrdMap<Sha256Digest, Arc<TokenRecord>>,
     credentials: OrdMap<CredentialId, Arc<CredentialRecord>>,
     /// Never pruned, because a revoked metadata node could renew its own certificate.
-    revoked: OrdSet<CredentialId>,
+    revoked: OrdMap<CredentialId, ()>,
     /// Derived from `keys` and `revoked`.
     bundle_version: u64,
 }
@@ -237,7 +236,7 @@ impl SecurityState {
     /// Builds the complete trust bundle, including the private keys.
     #[must_use]
     pub fn trust_bundle(&self) -> v1::TrustBundle {
-        let revoked = self.revoked.iter().map(|id| id_bytes(id.as_bytes()));
+        let revoked = self.revoked.keys().map(|id| id_bytes(id.as_bytes()));
         v1::TrustBundle {
             version: self.bundle_version,
             revoked: revoked.collect(),
@@ -270,11 +269,7 @@ impl SecurityState {
     /// Returns whether a credential has been revoked.
     #[must_use]
     pub fn is_revoked(&self, id: CredentialId) -> bool {
-        self.revoked.contains(&id)
-    }
-
-    pub(crate) fn revoked(&self) -> impl Iterator<Item = CredentialId> {
-        self.revoked.iter().copied()
+        self.revoked.contains_key(&id)
     }
 
     /// Returns whether the newest capability key is a day old at the cluster time `now_ns`.
@@ -305,7 +300,11 @@ impl SecurityState {
             .filter(|id| !self.is_revoked(*id))
     }
 
-    fn apply(&mut self, now_ns: i64, change: &SecurityChange) -> Result<(), SecurityError> {
+    pub(super) fn apply(
+        &mut self,
+        now_ns: i64,
+        change: &SecurityChange,
+    ) -> Result<(), SecurityError> {
         match change {
             SecurityChange::Seed { .. } if self.is_seeded() => {}
             SecurityChange::Seed {
@@ -317,7 +316,7 @@ impl SecurityState {
                     return Err(SecurityError::InvalidSeed);
                 }
                 tokens.iter().for_each(|token| self.insert_token(token));
-                self.revoked = revoked.iter().copied().collect();
+                self.revoked = revoked.iter().map(|id| (*id, ())).collect();
                 self.change_keys(|seeded| {
                     *seeded = keys.clone();
                     // A key from a machine whose clock was ahead must not delay the rotation.
@@ -334,7 +333,7 @@ impl SecurityState {
             }
             SecurityChange::RecordCredential(record) => self.record_credential(record)?,
             SecurityChange::RevokeCredential(id) => {
-                self.revoked.insert(*id);
+                self.revoked.insert(*id, ());
                 self.update_bundle_version();
             }
             SecurityChange::AddAuthority(authority) => self.add_authority(authority)?,
@@ -416,7 +415,7 @@ impl SecurityState {
         self.update_bundle_version();
     }
 
-    pub(crate) fn update_bundle_version(&mut self) {
+    fn update_bundle_version(&mut self) {
         self.bundle_version = self.compute_bundle_version();
     }
 
@@ -432,45 +431,29 @@ impl SecurityState {
         u64::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes")).max(1)
     }
 
-    /// Adds a record of a snapshot. [`Self::update_bundle_version`] must follow the last one.
-    pub(crate) fn restore(&mut self, record: SecurityRecord) -> Result<(), &'static str> {
-        let is_duplicate = match record {
-            SecurityRecord::Keys(keys) if !keys.is_valid() => return Err("invalid cluster keys"),
-            SecurityRecord::Keys(keys) => {
-                let was_seeded = self.is_seeded();
-                self.keys = keys;
-                was_seeded
-            }
-            _ if !self.is_seeded() => return Err("security record before the cluster keys"),
-            SecurityRecord::Token(token) => {
-                self.tokens.insert(token.secret_sha256, token).is_some()
-            }
-            SecurityRecord::Credential(record) => {
-                let id = record.credential.id;
-                self.credentials.insert(id, record).is_some()
-            }
-            SecurityRecord::Revoked(id) => self.revoked.insert(id).is_some(),
+    pub(super) fn load(tables: &Tables) -> Self {
+        let mut state = Self {
+            keys: tables.get::<Keys>(&()).unwrap_or_default(),
+            tokens: tables.load_map::<Tokens>(),
+            credentials: tables.load_map::<Credentials>(),
+            revoked: tables.load_map::<RevokedCredentials>(),
+            bundle_version: 0,
         };
-        if is_duplicate {
-            return Err("duplicate security record");
-        }
-        Ok(())
+        state.update_bundle_version();
+        state
     }
 
-    /// Returns the records of a snapshot.
-    pub(crate) fn records(&self) -> impl Iterator<Item = SecurityRecord> {
-        let keys = self.is_seeded().then(|| Arc::clone(&self.keys));
-        let tokens = self.tokens.values().cloned();
-        let credentials = self.credentials.values().cloned();
-        keys.into_iter()
-            .map(SecurityRecord::Keys)
-            .chain(tokens.map(SecurityRecord::Token))
-            .chain(credentials.map(SecurityRecord::Credential))
-            .chain(self.revoked().map(SecurityRecord::Revoked))
+    pub(super) fn save(&self, saved: &Self, tables: &mut Tables) {
+        if self.keys != saved.keys {
+            tables.put::<Keys>(&(), &self.keys);
+        }
+        tables.save_map::<Tokens>(&saved.tokens, &self.tokens);
+        tables.save_map::<Credentials>(&saved.credentials, &self.credentials);
+        tables.save_map::<RevokedCredentials>(&saved.revoked, &self.revoked);
     }
 
     /// Returns the violated invariants.
-    pub(crate) fn violations(&self) -> Vec<String> {
+    pub(super) fn violations(&self) -> Vec<String> {
         let mut violations = Vec::new();
         if !self.keys.is_valid() && *self != Self::default() {
             violations.push("the security state lacks keys or has too many".to_owned());
@@ -479,36 +462,5 @@ impl SecurityState {
             violations.push("the version of the trust bundle is stale".to_owned());
         }
         violations
-    }
-}
-
-/// The security state in a snapshot. Variants may only be appended.
-#[derive(Serialize, Deserialize)]
-pub(crate) enum SecurityRecord {
-    /// Comes first.
-    Keys(Arc<ClusterKeys>),
-    Token(Arc<TokenRecord>),
-    Credential(Arc<CredentialRecord>),
-    Revoked(CredentialId),
-}
-
-impl MetaState {
-    /// Returns the security state.
-    #[must_use]
-    pub fn security(&self) -> &SecurityState {
-        &self.security
-    }
-
-    pub(crate) fn change_security(&mut self, now_ns: i64, change: &SecurityChange) -> ApplyResult {
-        self.security
-            .apply(now_ns, change)
-            .map_err(|source| ApplyError::Security { source })?;
-        if let SecurityChange::RevokeCredential(id) = change {
-            let sessions: Vec<SessionId> = self.sessions_of(*id).collect();
-            for session in sessions {
-                self.end_session(session);
-            }
-        }
-        Ok(CommandReply::Done)
     }
 }

@@ -77,6 +77,13 @@ impl From<&FsOp> for Op {
                 parent: parent.0,
                 name: Bytes::copy_from_slice(name),
             }),
+            FsOp::RemoveTree { parent, name } => Self::RemoveTree(v1::RemoveTree {
+                parent: parent.0,
+                name: Bytes::copy_from_slice(name),
+            }),
+            FsOp::Seal { inodes } => Self::Seal(v1::Seal {
+                inodes: inodes.iter().map(|ino| ino.0).collect(),
+            }),
             FsOp::Rename {
                 parent,
                 name,
@@ -172,6 +179,13 @@ impl TryFrom<Op> for FsOp {
             Op::Rmdir(op) => Self::Rmdir {
                 parent: InodeId(op.parent),
                 name: op.name.into(),
+            },
+            Op::RemoveTree(op) => Self::RemoveTree {
+                parent: InodeId(op.parent),
+                name: op.name.into(),
+            },
+            Op::Seal(op) => Self::Seal {
+                inodes: op.inodes.into_iter().map(InodeId).collect(),
             },
             Op::Rename(op) => Self::Rename {
                 parent: InodeId(op.parent),

@@ -55,17 +55,23 @@ impl TryFrom<v1::TrustBundle> for SecurityChange {
     type Error = RpcError;
 
     fn try_from(bundle: v1::TrustBundle) -> Result<Self, RpcError> {
-        let tokens = bundle.initial_tokens.into_iter().map(TryInto::try_into);
+        let tokens = bundle.initial_tokens.iter().cloned().map(TryInto::try_into);
         let revoked = bundle.revoked.iter().map(|id| credential_id(id));
         Ok(Self::Seed {
-            keys: ClusterKeys {
-                authorities: bundle.authorities.into_iter().map(Into::into).collect(),
-                capability_keys: bundle.capability_keys.into_iter().map(Into::into).collect(),
-                certificate_lifetime_s: bundle.certificate_lifetime_s,
-            },
             tokens: tokens.collect::<Result<_, _>>()?,
             revoked: revoked.collect::<Result<_, _>>()?,
+            keys: bundle.into(),
         })
+    }
+}
+
+impl From<v1::TrustBundle> for ClusterKeys {
+    fn from(bundle: v1::TrustBundle) -> Self {
+        Self {
+            authorities: bundle.authorities.into_iter().map(Into::into).collect(),
+            capability_keys: bundle.capability_keys.into_iter().map(Into::into).collect(),
+            certificate_lifetime_s: bundle.certificate_lifetime_s,
+        }
     }
 }
 

@@ -1,21 +1,22 @@
 use std::collections::HashSet;
 
 use dfs_common::{
-    ChunkRef, ClusterId, FileKind, SetAttr, SetTime, Timestamp,
+    ChunkRef, ClusterId, FileKind, SetAttr, SetTime, SnapshotId, SubvolumeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::Capability,
+    subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
 use strum::VariantNames as _;
 
 use super::*;
-use crate::FsOp;
+use crate::{FsOp, command::SubvolumeChange};
 
 const NODE: NodeId = NodeId(7);
 const PARENT: InodeId = InodeId(11);
 const INO: InodeId = InodeId(u64::MAX);
 
 fn chunk(byte: u8) -> ChunkId {
-    ChunkId([byte; 32])
+    ChunkId([byte; ChunkId::LEN])
 }
 
 fn chunk_ref() -> ChunkRef {
@@ -155,12 +156,69 @@ fn operations() -> Vec<FsOp> {
             ino: INO,
             name: name.clone(),
         },
+        FsOp::RemoveTree {
+            parent: PARENT,
+            name: name.clone(),
+        },
+        FsOp::Seal {
+            inodes: vec![INO, PARENT],
+        },
         FsOp::Restore {
             id: INO,
             parent: PARENT,
             name,
         },
     ]
+}
+
+/// Every change of a subvolume. Limits of 0 must not decode as absent.
+fn subvolume_changes() -> Vec<SubvolumeChange> {
+    let id = SubvolumeId(9);
+    let mut changes = vec![
+        SubvolumeChange::Create { root: INO },
+        SubvolumeChange::Convert { id },
+        SubvolumeChange::Remove { id },
+        SubvolumeChange::SetQuota {
+            id,
+            quota: Quota {
+                bytes: Some(0),
+                inodes: None,
+            },
+        },
+        SubvolumeChange::SetPolicy {
+            id,
+            policy: SubvolumePolicy {
+                replicas: Some(2),
+                write_once: true,
+                trash_retention_ns: Some(0),
+            },
+        },
+        SubvolumeChange::SetSchedule {
+            id,
+            schedule: SnapshotSchedule {
+                hourly: 1,
+                daily: 2,
+                weekly: 3,
+            },
+        },
+        SubvolumeChange::DeleteSnapshot {
+            snapshot: SnapshotId(4),
+        },
+        SubvolumeChange::Reclaim,
+    ];
+    let periods = [
+        None,
+        Some(SnapshotPeriod::Hourly),
+        Some(SnapshotPeriod::Daily),
+        Some(SnapshotPeriod::Weekly),
+    ];
+    changes.extend(periods.map(|period| SubvolumeChange::CreateSnapshot {
+        id,
+        name: "é".into(),
+        period,
+        token: u64::MAX,
+    }));
+    changes
 }
 
 /// Every command, with a distinct value in each field. The `recorded` test covers all events.
@@ -178,8 +236,6 @@ fn commands() -> Vec<Command> {
             from: NodeState::Draining,
             to: NodeState::Maintenance,
             replicas: u64::MAX,
-            endangered: 1,
-            missing: 0,
         },
         EventKind::ReplicaCorrupt {
             chunk: chunk(1),
@@ -267,7 +323,7 @@ fn commands() -> Vec<Command> {
                 reason: String::new(),
             },
         },
-        Command::Reclassify,
+        Command::ForgetReplicas { node: NODE },
         Command::NoteBackup,
         Command::SetFeatureVersion { version: 2 },
         Command::SetReplication {
@@ -278,15 +334,20 @@ fn commands() -> Vec<Command> {
     let actions = [
         AdminAction::Drain,
         AdminAction::Undrain,
-        AdminAction::FinishDrain,
+        AdminAction::FinishDrain { version: 2 },
         AdminAction::StartMaintenance { until_ns: 1 },
         AdminAction::EndMaintenance { expired: false },
         AdminAction::EndMaintenance { expired: true },
-        AdminAction::Remove { force: false },
-        AdminAction::Remove { force: true },
+        AdminAction::Remove {
+            check: RemovalCheck::Verified { version: 3 },
+            endangered: 4,
+            lost: 5,
+        },
+        AdminAction::FORCED_REMOVAL,
     ];
     let changes = crate::tests::security::every_change();
     commands.extend(changes.into_iter().map(Command::Security));
+    commands.extend(subvolume_changes().into_iter().map(Command::Subvolume));
     commands.extend(actions.map(|action| Command::Administer { node: NODE, action }));
     commands.extend(operations().into_iter().map(|op| Command::Mutate {
         session: SessionId(1),
@@ -306,6 +367,10 @@ fn count_variants<T>(values: &[T]) -> usize {
 fn every_command_round_trips() {
     assert_eq!(count_variants(&commands()), Command::VARIANTS.len());
     assert_eq!(count_variants(&operations()), FsOp::VARIANTS.len());
+    assert_eq!(
+        count_variants(&subvolume_changes()),
+        SubvolumeChange::VARIANTS.len()
+    );
     let batch = CommandBatch {
         now_ns: -1,
         commands: commands(),
@@ -356,6 +421,10 @@ fn unknown_variants_inside_a_command_are_errors() {
                 from: 1,
             }),
             "unknown node health 99",
+        ),
+        (
+            Kind::Subvolume(v1::LogSubvolume::default()),
+            "unknown subvolume change",
         ),
         (event("future"), "unknown event \"future\""),
         (event("gc-halted"), "field reason of event gc-halted"),

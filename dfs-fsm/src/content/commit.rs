@@ -1,346 +1,380 @@
 //! Commits: atomic changes to the content and attributes of a file, which may also create it.
 //!
-//! A commit has two phases. Validation reads the state and applies the edits to a copy of the
-//! content; only this phase can fail. Installation then records the chunks and the new content.
+//! A commit first checks what it can, then edits the extents, and then checks the quota. Until that
+//! point only the tables have changed, and a failure restores them. The rest cannot fail.
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::borrow::Cow;
 
 use dfs_common::{
-    Attr, ChunkRef, ChunkSlice, CredentialId, InodeId, SessionId, SetAttr, Timestamp,
+    Attr, ChunkRef, ChunkSlice, CredentialId, InodeId, SessionId, SetAttr, SubvolumeId, Timestamp,
     attr::CAPABILITY_XATTR,
     commit::{CommitPrecondition, Edit, FileCommit, NewInode, NewLink},
+    subvolume::Usage,
 };
 
+use super::{
+    editor::{ContentEditor, CopySource},
+    extent::FileExtent,
+    garbage::GarbageOrigin,
+    seconds, state_of,
+    trash::{self, Retirement},
+};
 use crate::{
-    chunks::refcount::RefcountChanges,
-    command::{ApplyResult, CommandReply, FileExtent},
-    content::{editor::ContentEditor, trash::seconds},
-    error::{ApplyError, InvalidChunk, InvalidEdit},
+    ApplyError, ApplyResult, CommandReply, FileState, InvalidEdit, MetaState, TrashReason,
+    chunks::{
+        lifecycle,
+        refcount::{self, RefcountChanges},
+    },
     namespace::{
         access::{AccessChecker, ReachCache},
         attr::{initial_xattrs, observed_ctime},
-        dentry::EntryName,
+        dentry::{self, DentryKey},
+        entries,
+        inode::{self, FileContent, Inode, InodeKind, Inodes},
+        inode_update::InodeUpdate,
+        link, path,
     },
-    record::{FileContent, GarbageOrigin, Inode, InodeKind, Shared, TrashReason},
-    state::MetaState,
+    subvolumes::{self, history},
 };
 
 /// Maximum number of files in one [`FsOp::Commit`](crate::FsOp::Commit). It bounds the size of the
 /// result, which the session caches.
 pub const COMMIT_FILES_MAX: usize = 4096;
 /// Maximum number of extents that the copies of one [`FsOp::Commit`](crate::FsOp::Commit) may add:
-/// 16 TiB in chunks of 4 MiB. Without a limit, a small command could exhaust the memory of every
+/// 4 TiB in chunks of 4 MiB. Without a limit, a small command could exhaust the memory of every
 /// metadata node, and again whenever the log is replayed.
-pub const COMMIT_COPY_EXTENTS_MAX: u64 = 1 << 22;
+pub const COMMIT_COPY_EXTENTS_MAX: u64 = 1 << 20;
 
-/// A commit that can no longer fail.
-struct ValidatedCommit<'a> {
-    /// The inode to create, still empty and without a name.
-    new_file: Option<(Inode, &'a NewInode)>,
-    content: FileContent,
-    changes: RefcountChanges,
-}
-
-/// The limits that apply to all files of one operation.
-struct CommitLimits {
-    write_quorum: u32,
+/// The context of all files of one operation.
+struct CommitContext {
+    now_ns: i64,
+    session: SessionId,
+    credential: CredentialId,
     /// Remaining extents that may be copied.
     copy_budget: u64,
 }
 
-impl MetaState {
-    pub(crate) fn commit_files(
-        &mut self,
-        now_ns: i64,
-        session: SessionId,
-        files: &[FileCommit],
-    ) -> ApplyResult {
-        if files.len() > COMMIT_FILES_MAX {
-            let count = files.len() as u64;
-            return Err(ApplyError::TooManyFiles { count });
-        }
-        let mut limits = CommitLimits {
-            write_quorum: self.write_quorum_of(session),
-            copy_budget: self.limits.commit_copy_extents,
-        };
-        let record = self.sessions.get(&session).cloned();
-        let record = record.ok_or(ApplyError::SessionExpired { session })?;
-        let credential = &record.credential;
-        // Commits neither move nor unlink an existing inode, and change no directory's permissions.
-        let mut cache = ReachCache::default();
-        let files = files.iter().map(|commit| {
-            let commit = if credential.scope.is_unrestricted() {
-                Cow::Borrowed(commit)
-            } else {
+/// How a commit relates to its inode.
+enum CommitTarget<'a> {
+    Existing,
+    /// It creates the inode with a name.
+    Named(&'a NewInode),
+    /// It creates the inode as a trash entry or garbage.
+    Unnamed(Retirement),
+}
+
+pub(crate) fn commit_files(
+    state: &mut MetaState,
+    now_ns: i64,
+    session: SessionId,
+    files: &[FileCommit],
+) -> ApplyResult {
+    if files.len() > COMMIT_FILES_MAX {
+        let count = files.len() as u64;
+        return Err(ApplyError::TooManyFiles { count });
+    }
+    let record = state.session(session);
+    let record = record.ok_or(ApplyError::SessionExpired { session })?;
+    let mut context = CommitContext {
+        now_ns,
+        session,
+        credential: record.credential.id,
+        copy_budget: state.limits.commit_copy_extents,
+    };
+    let restricted = state.restricted_credential(session).cloned();
+    // Commits neither move nor unlink an existing inode, and change no directory's permissions.
+    let mut cache = ReachCache::default();
+    let files = files.iter().map(|commit| {
+        let commit = match &restricted {
+            None => Cow::Borrowed(commit),
+            Some(credential) => {
                 let checker =
-                    AccessChecker::with_cache(self, credential, std::mem::take(&mut cache));
+                    AccessChecker::with_cache(state, credential, std::mem::take(&mut cache));
                 let authorized = checker.authorize_file(commit);
                 cache = checker.into_cache();
                 authorized?
-            };
-            let validated = self.validate_commit(now_ns, &commit, &mut limits)?;
-            self.install_commit(now_ns, credential.id, &commit, validated)
-        });
-        Ok(CommandReply::Committed {
-            files: files.collect(),
-        })
-    }
-
-    fn validate_commit<'a>(
-        &self,
-        now_ns: i64,
-        commit: &'a FileCommit,
-        limits: &mut CommitLimits,
-    ) -> Result<ValidatedCommit<'a>, ApplyError> {
-        let ino = commit.ino;
-        let holds = match &commit.precondition {
-            None => true,
-            Some(CommitPrecondition::Uncreated) => !self.inodes.contains_key(&ino),
-            Some(CommitPrecondition::Unchanged {
-                parent,
-                name,
-                data_version,
-            }) => {
-                self.dentry(*parent, name) == Some(ino)
-                    && self
-                        .file(ino)
-                        .is_ok_and(|file| file.data_version == *data_version)
             }
         };
-        if !holds {
-            return Err(ApplyError::PreconditionFailed { ino });
+        commit_file(state, &mut context, &commit)
+    });
+    Ok(CommandReply::Committed {
+        files: files.collect(),
+    })
+}
+
+fn commit_file(
+    state: &mut MetaState,
+    context: &mut CommitContext,
+    commit: &FileCommit,
+) -> Result<Attr, ApplyError> {
+    let ino = commit.ino;
+    check_precondition(state, commit)?;
+    let (mut inode, target) = match (InodeUpdate::load(state, ino), &commit.create) {
+        (Ok(inode), _) => (inode, CommitTarget::Existing),
+        (Err(_), Some(new)) if !ino.is_snapshot() => prepare_new_file(state, context, ino, new)?,
+        (Err(error), _) => return Err(error),
+    };
+    let original = inode.file().map_err(|code| ApplyError::inode(code, ino))?;
+    let is_new = !matches!(target, CommitTarget::Existing);
+    let is_modified = !commit.edits.is_empty() || (commit.replace && !is_new);
+    if is_modified {
+        check_write_once(state, context.session, &inode, &original)?;
+    }
+    let subvolume = subvolumes::containing(state, &inode);
+    let write_quorum = state.write_quorum_in(subvolume);
+    let write_quorum = state.cluster.write_quorum_of(context.session, write_quorum);
+    lifecycle::validate_chunks(state, &commit.chunks, write_quorum)?;
+
+    let file_state = match &target {
+        CommitTarget::Existing => state_of(state, ino, &inode),
+        CommitTarget::Named(_) => FileState::Linked,
+        CommitTarget::Unnamed(retirement) => retirement.file_state(),
+    };
+    let before = state.savepoint();
+    let editor = ContentEditor::new(state, &inode, original, file_state);
+    let edited = apply_edits(editor, &before, commit, &mut context.copy_budget);
+    let edited = edited.and_then(|(content, changes)| {
+        before.check_quota(subvolume, growth(&target, file_state, &original, &content))?;
+        Ok((content, changes))
+    });
+    let (mut content, mut changes) =
+        edited.inspect_err(|_| state.tables = before.tables.clone())?;
+
+    if commit.replace && !is_new {
+        trash::keep_replaced_content(state, &before, context.now_ns, &inode, &mut changes);
+        content.created_s = seconds(context.now_ns);
+    }
+    // While the savepoint exists, every change copies a path of the overlay.
+    drop(before);
+    match target {
+        CommitTarget::Existing => {}
+        CommitTarget::Named(new) => link_new_file(state, context.now_ns, &mut inode, new),
+        CommitTarget::Unnamed(retirement) => retirement.record(state, &mut inode),
+    }
+    for chunk in &commit.chunks {
+        changes.upload(chunk);
+    }
+    refcount::apply(state, changes, subvolume);
+
+    // An ignored `create` counts too: its sender expects data version 1, and must notice that
+    // another commit came first.
+    let is_new_version = commit.create.is_some() || commit.replace || !commit.edits.is_empty();
+    content.data_version += u64::from(is_new_version);
+    inode.kind = InodeKind::File(content);
+    let has_new_attrs = is_modified || commit.attrs != SetAttr::default();
+    if has_new_attrs {
+        let now = Timestamp::from_ns(context.now_ns);
+        if is_modified {
+            inode.mtime = now;
         }
-        let new_file = match &commit.create {
-            Some(new) if !self.inodes.contains_key(&ino) => {
-                Some((self.validate_new_file(now_ns, ino, new)?, new))
+        inode.set_attrs(now, &commit.attrs);
+        // The capabilities of a new file were granted for the content of this commit.
+        if !is_new && (is_modified || commit.attrs.changes_owner()) {
+            inode.xattrs.remove(CAPABILITY_XATTR);
+        }
+        // No other change can have happened since the observed one.
+        if is_new && let Some(ctime) = observed_ctime(now, &commit.attrs) {
+            inode.ctime = ctime;
+        }
+    }
+    if has_new_attrs || is_new_version {
+        inode.touch(state);
+    }
+    Ok(inode.store(state))
+}
+
+fn check_precondition(state: &MetaState, commit: &FileCommit) -> Result<(), ApplyError> {
+    let ino = commit.ino;
+    let holds = match &commit.precondition {
+        None => true,
+        Some(CommitPrecondition::Uncreated) => inode::get(state, ino).is_none(),
+        Some(CommitPrecondition::Unchanged {
+            parent,
+            name,
+            data_version,
+        }) => {
+            dentry::get(state, *parent, name) == Some(ino)
+                && inode::get(state, ino)
+                    .and_then(|inode| inode.file().ok())
+                    .is_some_and(|file| file.data_version == *data_version)
+        }
+    };
+    if holds {
+        Ok(())
+    } else {
+        Err(ApplyError::PreconditionFailed { ino })
+    }
+}
+
+fn check_write_once(
+    state: &MetaState,
+    session: SessionId,
+    inode: &InodeUpdate,
+    content: &FileContent,
+) -> Result<(), ApplyError> {
+    match state.subvolume(inode.subvolume) {
+        Some(subvolume) if subvolume.policy.write_once && !content.is_written_by(session) => {
+            Err(ApplyError::WriteOnce {
+                ino: inode.ino(),
+                path: path::display(state, subvolume.root),
+            })
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Validates the creation of a file, and returns its inode, still empty and without a name.
+fn prepare_new_file<'a>(
+    state: &MetaState,
+    context: &CommitContext,
+    ino: InodeId,
+    new: &'a NewInode,
+) -> Result<(InodeUpdate, CommitTarget<'a>), ApplyError> {
+    // A snapshot may still contain a deleted inode with this number.
+    if !state.is_inode_allocated(ino) || history::has_old_version::<Inodes>(state, &ino) {
+        return Err(ApplyError::InodeNotLeased { ino });
+    }
+    let parent = match new.link {
+        NewLink::None => inode::get(state, new.parent),
+        NewLink::Shared | NewLink::Trash => {
+            Some(entries::check_entry(state, new.parent, &new.name)?)
+        }
+        NewLink::Exclusive => Some(entries::check_free(state, new.parent, &new.name)?),
+    };
+    let subvolume =
+        parent.and_then(|parent| state.subvolume(subvolumes::containing(state, &parent)));
+    let is_write_once = subvolume.is_some_and(|subvolume| subvolume.policy.write_once);
+    let kind = InodeKind::File(FileContent {
+        writer: is_write_once.then_some(context.session.0),
+        ..FileContent::new(context.now_ns)
+    });
+    let inode = Inode {
+        xattrs: initial_xattrs(&kind, &new.xattrs).map_err(|code| ApplyError::inode(code, ino))?,
+        subvolume: subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id),
+        ..Inode::new(kind, new.mode, new.uid, new.gid, new.btime)
+    };
+    let inode = InodeUpdate::create(ino, inode);
+
+    let now_ns = context.now_ns;
+    let reason = match new.link {
+        NewLink::None => {
+            // Other credentials may share the reservation of a name that the file had.
+            let origin = match entries::check_entry(state, new.parent, &new.name) {
+                Ok(_) => GarbageOrigin::Unlinked {
+                    parent: new.parent,
+                    path: path::of_entry(state, new.parent, &new.name),
+                },
+                Err(_) => GarbageOrigin::CreatedBy(context.credential),
+            };
+            let retirement = Retirement::garbage(now_ns, origin);
+            return Ok((inode, CommitTarget::Unnamed(retirement)));
+        }
+        NewLink::Trash => TrashReason::Removed,
+        NewLink::Shared if dentry::get(state, new.parent, &new.name).is_some() => {
+            TrashReason::Replaced
+        }
+        NewLink::Shared | NewLink::Exclusive => return Ok((inode, CommitTarget::Named(new))),
+    };
+    let entry = DentryKey::new(new.parent, &new.name);
+    let retirement = Retirement::choose(state, now_ns, &inode, &entry, reason);
+    Ok((inode, CommitTarget::Unnamed(retirement)))
+}
+
+fn apply_edits(
+    mut editor: ContentEditor<'_>,
+    before: &MetaState,
+    commit: &FileCommit,
+    copy_budget: &mut u64,
+) -> Result<(FileContent, RefcountChanges), ApplyError> {
+    let ino = commit.ino;
+    let original_size = editor.size();
+    if commit.replace {
+        editor.clear();
+    }
+    for (index, edit) in (0..).zip(&commit.edits) {
+        let result = match *edit {
+            Edit::Write(extent) => resolve_slice(&commit.chunks, extent.offset, extent.data)
+                .and_then(|extent| editor.write(extent)),
+            Edit::Append(slice) => resolve_slice(&commit.chunks, editor.size(), slice)
+                .and_then(|extent| editor.write(extent)),
+            Edit::Truncate { size } => editor.truncate(size),
+            Edit::Extend { size } => editor.extend(size),
+            Edit::PunchHole { offset, length } => {
+                editor.punch_hole(offset, offset.saturating_add(length));
+                Ok(())
             }
-            Some(_) | None => None,
-        };
-        let empty = FileContent::new(now_ns);
-        let original = match new_file {
-            Some(_) => &empty,
-            None => self
-                .file(ino)
-                .map_err(|code| Self::inode_error(code, ino))?,
-        };
-        self.validate_chunks(&commit.chunks, limits.write_quorum)?;
-
-        let mut editor = ContentEditor::new(original.clone());
-        if commit.replace {
-            editor.clear();
-        }
-        for (index, edit) in (0..).zip(&commit.edits) {
-            let result = match *edit {
-                Edit::Write(extent) => resolve_slice(&commit.chunks, extent.offset, extent.data)
-                    .and_then(|extent| editor.write(extent)),
-                Edit::Append(slice) => resolve_slice(&commit.chunks, editor.size(), slice)
-                    .and_then(|extent| editor.write(extent)),
-                Edit::Truncate { size } => editor.truncate(size),
-                Edit::Extend { size } => editor.extend(size),
-                Edit::PunchHole { offset, length } => {
-                    editor.punch_hole(offset, offset.saturating_add(length));
-                    Ok(())
-                }
-                Edit::Copy {
-                    source,
-                    source_offset,
-                    offset,
-                    length,
-                } => {
-                    let source = if source == ino {
-                        original
-                    } else {
-                        self.file(source)
-                            .map_err(|code| Self::inode_error(code, source))?
-                    };
-                    let budget = &mut limits.copy_budget;
-                    editor.copy(source, source_offset, offset, length, budget)
-                }
-            };
-            result.map_err(|source| ApplyError::InvalidEdit { ino, index, source })?;
-        }
-        let (content, changes) = editor.finish();
-        Ok(ValidatedCommit {
-            new_file,
-            content,
-            changes,
-        })
-    }
-
-    fn validate_new_file(
-        &self,
-        now_ns: i64,
-        ino: InodeId,
-        new: &NewInode,
-    ) -> Result<Inode, ApplyError> {
-        if !self.is_inode_allocated(ino) {
-            return Err(ApplyError::InodeNotLeased { ino });
-        }
-        match new.link {
-            NewLink::None => {}
-            NewLink::Shared | NewLink::Trash => self.check_entry(new.parent, &new.name)?,
-            NewLink::Exclusive => self.check_free(new.parent, &new.name)?,
-        }
-        let kind = InodeKind::File(FileContent::new(now_ns));
-        Ok(Inode {
-            nlink: 0,
-            xattrs: initial_xattrs(&kind, &new.xattrs)
-                .map_err(|code| Self::inode_error(code, ino))?,
-            ..Inode::new(kind, new.mode, new.uid, new.gid, new.btime)
-        })
-    }
-
-    /// Validates uploaded chunks. A chunk that is already recorded needs no further replicas.
-    pub(crate) fn validate_chunks(
-        &self,
-        chunks: &[ChunkRef],
-        write_quorum: u32,
-    ) -> Result<(), ApplyError> {
-        let mut listed = BTreeMap::new();
-        for chunk in chunks {
-            let content = (chunk.length, chunk.sha256);
-            let known = match self.chunks.get(&chunk.id) {
-                Some(record) => Some((record.length, record.sha256)),
-                None => listed.insert(chunk.id, content),
-            };
-            let result = match known {
-                Some(known) if known == content => Ok(()),
-                Some(_) => Err(InvalidChunk::ContentMismatch),
-                None => self.validate_new_chunk(chunk, write_quorum),
-            };
-            result.map_err(|source| ApplyError::InvalidChunk {
-                chunk: chunk.id,
+            Edit::Copy {
                 source,
-            })?;
-        }
-        Ok(())
-    }
-
-    fn validate_new_chunk(&self, chunk: &ChunkRef, write_quorum: u32) -> Result<(), InvalidChunk> {
-        if chunk.id.is_zero() {
-            return Err(InvalidChunk::ZeroId);
-        }
-        let chunk_size = self.settings.chunk_size;
-        if !(1..=chunk_size).contains(&chunk.length) {
-            let length = chunk.length;
-            return Err(InvalidChunk::InvalidLength { length, chunk_size });
-        }
-        let mut replicas = chunk.replicas.clone();
-        replicas.retain(|node| self.may_hold(*node, chunk.id));
-        replicas.sort_unstable();
-        replicas.dedup();
-        if replicas.len() < write_quorum as usize {
-            return Err(InvalidChunk::BelowQuorum {
-                replicas: replicas.len(),
-                write_quorum: write_quorum as usize,
-            });
-        }
-        Ok(())
-    }
-
-    fn install_commit(
-        &mut self,
-        now_ns: i64,
-        creator: CredentialId,
-        commit: &FileCommit,
-        validated: ValidatedCommit<'_>,
-    ) -> Result<Attr, ApplyError> {
-        let ino = commit.ino;
-        let mut content = validated.content;
-        let is_new = validated.new_file.is_some();
-        if let Some((inode, new)) = validated.new_file {
-            self.inodes.insert(ino, Shared::new(inode));
-            self.link_new_file(now_ns, creator, ino, new);
-        } else if commit.replace {
-            self.trash_replaced_content(now_ns, ino);
-            content.created_s = seconds(now_ns);
-        }
-
-        // An ignored `create` counts too: its sender expects data version 1, and must notice that
-        // another commit came first.
-        let is_new_version = commit.create.is_some() || commit.replace || !commit.edits.is_empty();
-        content.data_version += u64::from(is_new_version);
-        self.install_content(ino, content, &commit.chunks, validated.changes);
-
-        let now = Timestamp::from_ns(now_ns);
-        let is_modified = !commit.edits.is_empty() || (commit.replace && !is_new);
-        if is_modified || commit.attrs != SetAttr::default() {
-            self.touch(ino, |inode| {
-                if is_modified {
-                    inode.mtime = now.into();
-                }
-                inode.set_attrs(now, &commit.attrs);
-                // The capabilities of a new file were granted for the content of this commit.
-                if !is_new && (is_modified || commit.attrs.changes_owner()) {
-                    inode.remove_xattr(CAPABILITY_XATTR);
-                }
-                // No other change can have happened since the observed one.
-                if is_new && let Some(ctime) = observed_ctime(now, &commit.attrs) {
-                    inode.ctime = ctime.into();
-                }
-            });
-        } else if is_new_version {
-            self.touch(ino, |_| {});
-        }
-        self.attr(ino)
-    }
-
-    /// Gives a new, empty file its name, or makes it a trash entry or garbage.
-    fn link_new_file(&mut self, now_ns: i64, creator: CredentialId, ino: InodeId, new: &NewInode) {
-        let reason = match new.link {
-            NewLink::None => {
-                // Other credentials may share the reservation of a name that the file had.
-                let origin = match self.check_entry(new.parent, &new.name) {
-                    Ok(()) => GarbageOrigin::Unlinked {
-                        parent: new.parent,
-                        path: self.path_of_entry(new.parent, &new.name),
-                    },
-                    Err(_) => GarbageOrigin::CreatedBy(creator),
-                };
-                return self.discard_file(now_ns, ino, origin);
-            }
-            NewLink::Trash => TrashReason::Removed,
-            NewLink::Shared if self.dentry(new.parent, &new.name).is_some() => {
-                TrashReason::Replaced
-            }
-            NewLink::Shared | NewLink::Exclusive => {
-                if let Some(inode) = self.inode_mut(ino) {
-                    inode.nlink = 1;
-                }
-                self.insert_dentry(new.parent, EntryName::from_slice(&new.name), ino);
-                if new.keeps_parent_mtime {
-                    let now = Timestamp::from_ns(now_ns).into();
-                    self.touch(new.parent, |parent| parent.ctime = now);
+                source_offset,
+                offset,
+                length,
+            } => {
+                let size = if source == ino {
+                    original_size
                 } else {
-                    self.entries_changed(now_ns, new.parent);
-                }
-                return;
+                    let file = inode::require(before, source)?.file();
+                    file.map_err(|code| ApplyError::inode(code, source))?.size
+                };
+                let source = CopySource {
+                    state: before,
+                    ino: source,
+                    start: source_offset,
+                    end: source_offset.saturating_add(length).min(size),
+                };
+                editor.copy(&source, offset, copy_budget)
             }
         };
-        self.retire_file(now_ns, ino, new.parent, &new.name, reason);
+        result.map_err(|source| ApplyError::InvalidEdit { ino, index, source })?;
     }
+    Ok(editor.finish())
+}
 
-    /// Stores edited content in its inode, records the uploaded `chunks` and updates the reference
-    /// counts. Chunks that are left without references are deleted.
-    pub(crate) fn install_content(
-        &mut self,
-        ino: InodeId,
-        content: FileContent,
-        chunks: &[ChunkRef],
-        mut changes: RefcountChanges,
-    ) {
-        let state = self
-            .file_state(ino)
-            .expect("validation has found a regular file");
-        for chunk in chunks {
-            self.record_chunk(chunk);
-            changes.include(chunk.id);
-        }
-        self.apply_refcount_changes(changes, state);
-        if let Some(inode) = self.inode_mut(ino) {
-            inode.kind = InodeKind::File(content);
+/// What a commit requires of the remaining quota. A file without a name is not part of the usage,
+/// so all of it must fit if it grows.
+fn growth(
+    target: &CommitTarget<'_>,
+    file_state: FileState,
+    before: &FileContent,
+    after: &FileContent,
+) -> Usage {
+    let added = after.allocated_bytes.saturating_sub(before.allocated_bytes);
+    Usage {
+        bytes: if added == 0 || file_state == FileState::Linked {
+            added
+        } else {
+            after.allocated_bytes
+        },
+        inodes: u64::from(matches!(target, CommitTarget::Named(_))),
+    }
+}
+
+fn link_new_file(state: &mut MetaState, now_ns: i64, inode: &mut InodeUpdate, new: &NewInode) {
+    link::add_name(state, inode, DentryKey::new(new.parent, &new.name));
+    if !new.keeps_parent_mtime {
+        entries::entries_changed(state, now_ns, new.parent);
+    } else if let Ok(mut parent) = InodeUpdate::load(state, new.parent) {
+        parent.ctime = Timestamp::from_ns(now_ns);
+        parent.touch(state);
+        parent.store(state);
+    }
+}
+
+/// Ends the right of a session to modify write-once files that it has created.
+pub(crate) fn seal(state: &mut MetaState, session: SessionId, inodes: &[InodeId]) -> ApplyResult {
+    if inodes.len() > COMMIT_FILES_MAX {
+        let count = inodes.len() as u64;
+        return Err(ApplyError::TooManyFiles { count });
+    }
+    for ino in inodes {
+        if let Ok(mut inode) = InodeUpdate::load(state, *ino)
+            && let InodeKind::File(content) = &mut inode.kind
+            && content.is_written_by(session)
+        {
+            content.writer = None;
+            inode.store(state);
         }
     }
+    Ok(CommandReply::Done)
 }
 
 /// Places a slice of one of the commit's `chunks` at a file offset.

@@ -4,60 +4,89 @@
 //! still maps it to the place that it was copied from. Chunks are immutable, so the content stays
 //! the same, and neither the attributes change nor are caches invalidated.
 
-use dfs_common::{ChunkRef, InodeId, layout::FILE_SIZE_MAX};
+use dfs_common::{ChunkRef, InodeId, SubvolumeId, layout::FILE_SIZE_MAX};
 
+use super::{
+    editor::ContentEditor,
+    extent::{self, FileExtent},
+    state_of,
+};
 use crate::{
-    command::{ApplyResult, CommandReply, FileExtent},
-    content::editor::ContentEditor,
-    error::ApplyError,
-    state::MetaState,
+    ApplyError, ApplyResult, CommandReply, MetaState,
+    chunks::{
+        lifecycle,
+        refcount::{self, RefcountChanges},
+    },
+    namespace::{inode::InodeKind, inode_update::InodeUpdate},
+    subvolumes,
 };
 
-impl MetaState {
-    pub(crate) fn compact(
-        &mut self,
-        ino: InodeId,
-        chunk: &ChunkRef,
-        sources: &[FileExtent],
-    ) -> ApplyResult {
-        if !is_concatenation(chunk, sources) {
-            let chunk = chunk.id;
-            return Err(ApplyError::InvalidCompaction { ino, chunk });
-        }
-        let chunks = std::slice::from_ref(chunk);
-        self.validate_chunks(chunks, self.settings.write_quorum)?;
-        let Ok(original) = self.file(ino) else {
-            // Deletes the chunk, unless something references it.
-            self.record_chunk(chunk);
-            self.change_chunk(chunk.id, |_| Some(()));
-            return Ok(CommandReply::Compacted { bytes: 0 });
-        };
+pub(crate) fn compact(
+    state: &mut MetaState,
+    ino: InodeId,
+    chunk: &ChunkRef,
+    sources: &[FileExtent],
+) -> ApplyResult {
+    if !is_concatenation(chunk, sources) {
+        let chunk = chunk.id;
+        return Err(ApplyError::InvalidCompaction { ino, chunk });
+    }
+    let inode = InodeUpdate::load(state, ino).ok();
+    let subvolume = match &inode {
+        Some(inode) => subvolumes::containing(state, inode),
+        None => SubvolumeId::NONE,
+    };
+    let write_quorum = state.write_quorum_in(subvolume);
+    lifecycle::validate_chunks(state, std::slice::from_ref(chunk), write_quorum)?;
 
-        let mut editor = ContentEditor::new(original.clone());
-        let mut bytes = 0;
-        let mut chunk_offset = 0;
-        for source in sources {
-            let copy = FileExtent {
-                chunk: chunk.id,
-                chunk_offset,
-                ..*source
-            };
-            chunk_offset += source.length;
-            for current in original.extents.overlapping(source.offset, source.end()) {
-                let start = current.offset;
-                let end = current.end();
-                let is_unchanged =
-                    current.clip(source.offset, source.end()) == source.clip(start, end);
-                if is_unchanged && let Some(part) = copy.clip(start, end) {
-                    editor.overwrite(part);
-                    bytes += u64::from(part.length);
-                }
+    let mut changes = RefcountChanges::default();
+    let mut bytes = 0;
+    if let Some(mut inode) = inode
+        && let Ok(content) = inode.file()
+    {
+        let parts = unchanged_parts(state, ino, chunk, sources);
+        let file_state = state_of(state, ino, &inode);
+        let mut editor = ContentEditor::new(state, &inode, content, file_state);
+        for part in parts {
+            editor.overwrite(part);
+            bytes += u64::from(part.length);
+        }
+        let (content, edited) = editor.finish();
+        changes = edited;
+        inode.kind = InodeKind::File(content);
+        inode.store(state);
+    }
+    // This deletes the chunk unless something references it.
+    changes.upload(chunk);
+    refcount::apply(state, changes, subvolume);
+    Ok(CommandReply::Compacted { bytes })
+}
+
+/// The slices of `chunk` whose sources the file still maps to the same place.
+fn unchanged_parts(
+    state: &MetaState,
+    ino: InodeId,
+    chunk: &ChunkRef,
+    sources: &[FileExtent],
+) -> Vec<FileExtent> {
+    let mut parts = Vec::new();
+    let mut chunk_offset = 0;
+    for source in sources {
+        let copy = FileExtent {
+            chunk: chunk.id,
+            chunk_offset,
+            ..*source
+        };
+        chunk_offset += source.length;
+        for current in extent::overlapping(state, ino, source.offset, source.end()) {
+            let start = current.offset;
+            let end = current.end();
+            if current.clip(source.offset, source.end()) == source.clip(start, end) {
+                parts.extend(copy.clip(start, end));
             }
         }
-        let (content, changes) = editor.finish();
-        self.install_content(ino, content, chunks, changes);
-        Ok(CommandReply::Compacted { bytes })
     }
+    parts
 }
 
 /// Whether `sources` are valid extents of other chunks, in ascending order and without overlaps,

@@ -1,30 +1,47 @@
-//! Edits a copy of a file's content and records the resulting reference count changes.
+//! Edits the extents of a file and collects the resulting reference count changes.
 //!
-//! The state is not modified until all edits have succeeded, so a command is atomic. The copy
-//! shares its tree with the original, and each operation costs O(log n) per extent that it changes.
+//! The editor changes only the tables, so the caller can undo a failed commit by restoring them.
+//! Each operation costs O(log n) per extent that it changes.
 
-use dfs_common::layout::FILE_SIZE_MAX;
+use dfs_common::{InodeId, layout::FILE_SIZE_MAX};
 
+use super::extent::{self, Extents, FileExtent};
 use crate::{
-    chunks::refcount::RefcountChanges, command::FileExtent, content::extent_map::ExtentMap,
-    error::InvalidEdit, record::FileContent,
+    FileState, InvalidEdit, MetaState,
+    chunks::refcount::RefcountChanges,
+    namespace::{inode::FileContent, inode_update::InodeUpdate},
+    subvolumes::history::{self, HistoryScope, OldVersion},
 };
 
 /// The content of one file while a command changes it.
-pub(crate) struct ContentEditor {
+pub(crate) struct ContentEditor<'a> {
+    state: &'a mut MetaState,
+    ino: InodeId,
+    scope: HistoryScope,
+    file_state: FileState,
     content: FileContent,
     changes: RefcountChanges,
 }
 
-impl ContentEditor {
-    pub(crate) fn new(content: FileContent) -> Self {
+impl<'a> ContentEditor<'a> {
+    /// `content` is that of `inode`, and its references count under `file_state`.
+    pub(crate) fn new(
+        state: &'a mut MetaState,
+        inode: &InodeUpdate,
+        content: FileContent,
+        file_state: FileState,
+    ) -> Self {
         Self {
+            state,
+            ino: inode.ino(),
+            scope: inode.history_scope(),
+            file_state,
             content,
             changes: RefcountChanges::default(),
         }
     }
 
-    /// Returns the new content, and how its references differ from those of the original.
+    /// Returns the new summary of the content, and the changes of the references.
     pub(crate) fn finish(self) -> (FileContent, RefcountChanges) {
         (self.content, self.changes)
     }
@@ -35,46 +52,40 @@ impl ContentEditor {
 
     /// Empties the file.
     pub(crate) fn clear(&mut self) {
-        let extents: ExtentMap = std::mem::take(&mut self.content.extents);
-        for extent in extents.iter() {
-            self.changes.remove(extent);
-        }
+        self.punch_hole(0, u64::MAX);
         self.content.size = 0;
     }
 
     /// Maps a range to a slice of a chunk, and extends the file if necessary.
     pub(crate) fn write(&mut self, extent: FileExtent) -> Result<(), InvalidEdit> {
-        self.extend(extent.end())?;
+        check_size(extent.end())?;
         self.overwrite(extent);
         Ok(())
     }
 
-    /// Maps a range within the file to a slice of a chunk.
+    /// Like [`ContentEditor::write`], for a range that is known to be valid.
     pub(crate) fn overwrite(&mut self, extent: FileExtent) {
         self.punch_hole(extent.offset, extent.end());
         self.fill_hole(extent);
     }
 
     pub(crate) fn truncate(&mut self, size: u64) -> Result<(), InvalidEdit> {
-        self.extend(size)?;
-        self.punch_hole(size, self.content.size);
+        check_size(size)?;
+        self.punch_hole(size, u64::MAX);
         self.content.size = size;
         Ok(())
     }
 
     /// Sets the size unless the file is already larger.
     pub(crate) fn extend(&mut self, size: u64) -> Result<(), InvalidEdit> {
-        if size > FILE_SIZE_MAX {
-            return Err(InvalidEdit::FileTooLarge);
-        }
+        check_size(size)?;
         self.content.size = self.content.size.max(size);
         Ok(())
     }
 
     /// Unmaps `start..end`.
     pub(crate) fn punch_hole(&mut self, start: u64, end: u64) {
-        let overlapping: Vec<FileExtent> = self.content.extents.overlapping(start, end).collect();
-        for extent in overlapping {
+        for extent in self.overlapping(start, end) {
             self.remove(extent);
             let remainders = [extent.clip(0, start), extent.clip(end, u64::MAX)];
             for remainder in remainders.into_iter().flatten() {
@@ -83,44 +94,41 @@ impl ContentEditor {
         }
     }
 
-    /// Replaces the range at `offset` by up to `length` bytes of `source`. Each copied extent takes
-    /// one from `budget`.
+    /// Replaces the range at `offset` by a range of a file, which must be within its size. Each
+    /// copied extent takes one from `budget`.
     pub(crate) fn copy(
         &mut self,
-        source: &FileContent,
-        source_offset: u64,
+        source: &CopySource<'_>,
         offset: u64,
-        length: u64,
         budget: &mut u64,
     ) -> Result<(), InvalidEdit> {
-        let length = length.min(source.size.saturating_sub(source_offset));
-        if length == 0 {
+        let CopySource { start, end, .. } = *source;
+        if start >= end {
             return Ok(());
         }
-        let source_end = source_offset + length;
-        let end = offset.saturating_add(length);
-        self.extend(end)?;
-        self.punch_hole(offset, end);
-        let extents = source.extents.overlapping(source_offset, source_end);
-        for extent in extents.filter_map(|extent| extent.clip(source_offset, source_end)) {
+        let target_end = offset.saturating_add(end - start);
+        check_size(target_end)?;
+        self.punch_hole(offset, target_end);
+        let extents = extent::overlapping(source.state, source.ino, start, end);
+        for extent in extents.filter_map(|extent| extent.clip(start, end)) {
             *budget = budget.checked_sub(1).ok_or(InvalidEdit::TooManyExtents)?;
             self.fill_hole(FileExtent {
-                offset: offset + (extent.offset - source_offset),
+                offset: offset + (extent.offset - start),
                 ..extent
             });
         }
-        Ok(())
+        self.extend(target_end)
+    }
+
+    /// The iterator is not affected by later edits.
+    fn overlapping(&self, start: u64, end: u64) -> Box<dyn Iterator<Item = FileExtent> + Send> {
+        extent::overlapping(self.state, self.ino, start, end.min(self.content.size))
     }
 
     /// Maps an unmapped range, and merges the extent with neighbors that continue it.
     fn fill_hole(&mut self, mut extent: FileExtent) {
-        let neighbors: Vec<FileExtent> = self
-            .content
-            .extents
-            .overlapping(extent.offset.saturating_sub(1), extent.end() + 1)
-            .collect();
         // A merged extent still lies within one chunk, so its length cannot overflow.
-        for neighbor in neighbors {
+        for neighbor in self.overlapping(extent.offset.saturating_sub(1), extent.end() + 1) {
             if neighbor.is_continued_by(extent) {
                 self.remove(neighbor);
                 extent = FileExtent {
@@ -136,12 +144,37 @@ impl ContentEditor {
     }
 
     fn insert(&mut self, extent: FileExtent) {
-        self.content.extents.insert(extent);
-        self.changes.add(extent);
+        // The key is vacant, so there is nothing to preserve.
+        let key = (self.ino, extent.offset);
+        history::put::<Extents>(self.state, HistoryScope::NONE, &key, &extent.data());
+        self.changes.add(extent, self.file_state);
+        self.content.size = self.content.size.max(extent.end());
+        self.content.extents += 1;
+        self.content.allocated_bytes += u64::from(extent.length);
     }
 
     fn remove(&mut self, extent: FileExtent) {
-        self.content.extents.remove(extent.offset);
-        self.changes.remove(extent);
+        let key = (self.ino, extent.offset);
+        if history::delete::<Extents>(self.state, self.scope, &key) == OldVersion::Preserved {
+            self.changes.add(extent, FileState::Snapshot);
+        }
+        self.changes.remove(extent, self.file_state);
+        self.content.extents -= 1;
+        self.content.allocated_bytes -= u64::from(extent.length);
     }
+}
+
+/// The range `start..end` of a file, in the state before the commit.
+pub(crate) struct CopySource<'a> {
+    pub(crate) state: &'a MetaState,
+    pub(crate) ino: InodeId,
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+}
+
+fn check_size(size: u64) -> Result<(), InvalidEdit> {
+    if size > FILE_SIZE_MAX {
+        return Err(InvalidEdit::FileTooLarge);
+    }
+    Ok(())
 }

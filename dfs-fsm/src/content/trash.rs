@@ -1,4 +1,4 @@
-//! Unlinked files: the trash, from which they can be restored, and garbage.
+//! The trash: unlinked files and removed trees that can be restored.
 //!
 //! ```text
 //!   linked ──unlinked, replaced──► trash ──expired, emptied, evicted──► garbage ──► released
@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A regular file that loses its last name keeps its inode, so that open descriptors continue to
-//! work. It is exactly one of a trash entry and garbage, and stays fully replicated. The leader
-//! releases garbage that no session has open.
+//! work. It is exactly one of a trash entry and garbage, and stays fully replicated. The same holds
+//! for the top directory of a removed tree; the inodes below it keep their names.
 //!
 //! To keep frequent rewrites from filling the trash, short-lived content is kept only while the
 //! trash has few entries for its path. Content that existed at the last backup is exempt, because a
@@ -17,19 +17,42 @@
 //! The grace period of a file that leaves the trash counts from when it entered the trash, because
 //! it has had no name since.
 
-use std::{ops::Bound, sync::Arc};
+mod age_index;
+mod entry;
+mod path_index;
 
-use dfs_common::{Attr, InodeId, Timestamp};
+use std::ops::Bound;
 
+use dfs_common::{InodeId, SubvolumeId, Timestamp, subvolume::Usage};
+
+pub(crate) use self::{
+    age_index::{TrashByAge, by_age, queues},
+    entry::Trash,
+    path_index::{TrashByPath, after},
+};
+pub use self::{
+    entry::{TrashEntry, TrashReason},
+    path_index::TrashCursor,
+};
+use super::{
+    extent::{self, Extents},
+    garbage::{self, GarbageEntry, GarbageOrigin},
+    move_references, seconds,
+};
 use crate::{
-    cluster::event::EventKind,
-    command::{ApplyResult, CommandReply},
-    error::ApplyError,
-    namespace::dentry::EntryName,
-    record::{
-        FileState, GarbageEntry, GarbageOrigin, Inode, InodeKind, Shared, TrashEntry, TrashReason,
+    ApplyError, ApplyResult, CommandReply, EventKind, FileState, MetaState,
+    chunks::refcount::RefcountChanges,
+    namespace::{
+        dentry::DentryKey,
+        entries,
+        inode::{self, Inode, InodeKind},
+        inode_update::InodeUpdate,
+        link, path,
     },
-    state::MetaState,
+    subvolumes::{
+        self, conversion,
+        history::{self, HistoryScope},
+    },
 };
 
 /// Content that is removed or replaced within this many seconds of its creation is short-lived.
@@ -37,290 +60,221 @@ const SHORT_LIVED_AGE_S: u32 = 10;
 /// Short-lived content is not kept if its path has this many entries in the trash.
 const SHORT_LIVED_ENTRIES_MAX: usize = 8;
 
-/// Position of an entry in the trash, which is sorted by path and then by age, oldest first.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct TrashCursor {
-    /// Path.
-    pub path: Arc<[u8]>,
-    /// When it entered the trash, in nanoseconds.
-    pub at_ns: i64,
-    /// The unlinked inode.
-    pub id: InodeId,
+pub(crate) fn get(state: &MetaState, id: InodeId) -> Option<TrashEntry> {
+    state.tables.get::<Trash>(&id)
 }
 
-impl TrashCursor {
-    /// The position before all entries of a path.
-    #[must_use]
-    pub fn before(path: &[u8]) -> Self {
-        Self {
-            path: path.into(),
-            at_ns: i64::MIN,
-            id: InodeId(0),
-        }
-    }
-
-    pub(crate) fn of(id: InodeId, entry: &TrashEntry) -> Self {
-        Self {
-            path: Arc::clone(&entry.path),
-            at_ns: entry.at_ns,
-            id,
-        }
-    }
+/// What becomes of an inode without a name.
+pub(crate) enum Retirement {
+    Trash(TrashEntry),
+    Garbage(GarbageEntry),
 }
 
-/// Converts nanoseconds to seconds, limited to what a record can hold (until 2106).
-pub(crate) fn seconds(ns: i64) -> u32 {
-    u32::try_from((ns / 1_000_000_000).max(0)).unwrap_or(u32::MAX)
-}
-
-/// Changes.
-impl MetaState {
-    /// The trash entry for the content that `ino` has under a name; `None` if it is not to be kept.
-    fn new_trash_entry(
-        &self,
+impl Retirement {
+    /// Chooses the trash if the content that `inode` had under a name is to be kept.
+    pub(crate) fn choose(
+        state: &MetaState,
         now_ns: i64,
-        ino: InodeId,
-        parent: InodeId,
-        name: &[u8],
+        inode: &InodeUpdate,
+        name: &DentryKey,
         reason: TrashReason,
-    ) -> Option<TrashEntry> {
-        if self.trash_retention_ns == 0 {
-            return None;
-        }
+    ) -> Self {
         let entry = TrashEntry {
-            ino,
-            parent,
-            path: self.path_of_entry(parent, name),
+            ino: inode.ino(),
+            parent: name.parent,
+            path: path::of_entry(state, name.parent, &name.name),
             reason,
             at_ns: now_ns,
         };
-        self.is_worth_keeping(ino, &entry).then_some(entry)
+        if is_worth_keeping(state, inode, &entry) {
+            Self::Trash(entry)
+        } else {
+            Self::Garbage(GarbageEntry::of(entry))
+        }
     }
 
-    fn is_worth_keeping(&self, ino: InodeId, entry: &TrashEntry) -> bool {
-        let Ok(content) = self.file(ino) else {
-            return false;
-        };
-        let age_s = seconds(entry.at_ns).saturating_sub(content.created_s);
-        // May also be true for content that was created later in the second of the backup.
-        let is_in_backup = self.backup_s.is_some_and(|at_s| content.created_s <= at_s);
-        age_s >= SHORT_LIVED_AGE_S || is_in_backup || !self.has_many_entries(&entry.path)
-    }
-
-    fn has_many_entries(&self, path: &Arc<[u8]>) -> bool {
-        self.trash_by_path
-            .range(TrashCursor::before(path)..)
-            .take_while(|other| other.path == *path)
-            .nth(SHORT_LIVED_ENTRIES_MAX - 1)
-            .is_some()
-    }
-
-    /// Moves a file that has lost its last name to the trash, or makes it garbage if it is not to be
-    /// kept.
-    pub(crate) fn retire_file(
-        &mut self,
-        now_ns: i64,
-        ino: InodeId,
-        parent: InodeId,
-        name: &[u8],
-        reason: TrashReason,
-    ) {
-        let Some(entry) = self.new_trash_entry(now_ns, ino, parent, name, reason) else {
-            let path = self.path_of_entry(parent, name);
-            return self.discard_file(now_ns, ino, GarbageOrigin::Unlinked { parent, path });
-        };
-        self.insert_trash(ino, Arc::new(entry));
-        self.move_references(ino, Some(FileState::Linked), Some(FileState::Trashed));
-    }
-
-    /// Makes a file without a name garbage.
-    pub(crate) fn discard_file(&mut self, now_ns: i64, ino: InodeId, origin: GarbageOrigin) {
-        let entry = GarbageEntry {
-            unlinked_ns: now_ns,
+    pub(crate) fn garbage(unlinked_ns: i64, origin: GarbageOrigin) -> Self {
+        Self::Garbage(GarbageEntry {
+            unlinked_ns,
             origin,
-        };
-        self.insert_garbage(ino, entry);
-        self.move_references(ino, Some(FileState::Linked), Some(FileState::Garbage));
+        })
     }
 
-    /// Copies a file whose content is about to be replaced to a new inode in the trash, unless the
-    /// content is empty or not to be kept.
-    pub(crate) fn trash_replaced_content(&mut self, now_ns: i64, ino: InodeId) {
-        let Some(inode) = self.inodes.get(&ino).cloned() else {
-            return;
-        };
-        if inode.content().is_none_or(|content| content.size == 0) {
-            return;
+    pub(crate) fn file_state(&self) -> FileState {
+        match self {
+            Self::Trash(_) => FileState::Trashed,
+            Self::Garbage(_) => FileState::Garbage,
         }
-        let entry = match self.trash.get(&ino) {
-            // Another client has unlinked the file since it was opened.
-            Some(entry) => Some(TrashEntry {
-                reason: TrashReason::Replaced,
-                at_ns: now_ns,
-                ..TrashEntry::clone(entry)
-            })
-            .filter(|entry| self.is_worth_keeping(ino, entry)),
-            None => self.dentries_of(ino).next().and_then(|(parent, name)| {
-                self.new_trash_entry(now_ns, ino, parent, &name, TrashReason::Replaced)
-            }),
-        };
-        let Some(entry) = entry else {
-            return;
-        };
-        let id = self.allocate_inodes(1);
-        let copy = Inode {
-            nlink: 0,
-            dentry: None,
-            ..Inode::clone(&inode)
-        };
-        self.inodes.insert(id, Shared::new(copy));
-        self.insert_trash(id, Arc::new(entry));
-        self.move_references(id, None, Some(FileState::Trashed));
     }
 
-    pub(crate) fn note_backup(&mut self, now_ns: i64) -> CommandReply {
-        self.backup_s = Some(seconds(now_ns));
-        CommandReply::Done
-    }
-
-    /// Adds a trash entry. The caller updates the references to its chunks.
-    pub(crate) fn insert_trash(&mut self, id: InodeId, entry: Arc<TrashEntry>) {
-        self.trash_by_age.insert((entry.at_ns, id));
-        self.trash_by_path.insert(TrashCursor::of(id, &entry));
-        self.trash.insert(id, entry);
-    }
-
-    fn remove_trash(&mut self, id: InodeId) -> Option<Arc<TrashEntry>> {
-        let entry = self.trash.remove(&id)?;
-        self.trash_by_age.remove(&(entry.at_ns, id));
-        self.trash_by_path.remove(&TrashCursor::of(id, &entry));
-        Some(entry)
-    }
-
-    /// Marks a file as garbage. The caller updates the references to its chunks.
-    pub(crate) fn insert_garbage(&mut self, ino: InodeId, entry: GarbageEntry) {
-        self.garbage_by_age.insert((entry.unlinked_ns, ino));
-        self.garbage.insert(ino, entry);
-    }
-
-    /// Turns trash entries into garbage, and skips other ids.
-    pub(crate) fn drop_trash(&mut self, ids: &[InodeId]) -> CommandReply {
-        let mut files = 0;
-        let mut bytes = 0_u64;
-        for &id in ids {
-            let Some(entry) = self.remove_trash(id) else {
-                continue;
-            };
-            files += 1;
-            bytes = bytes.saturating_add(self.attr(id).map_or(0, |attr| attr.allocated_bytes));
-            let garbage = GarbageEntry {
-                unlinked_ns: entry.at_ns,
-                origin: GarbageOrigin::Unlinked {
-                    parent: entry.parent,
-                    path: Arc::clone(&entry.path),
-                },
-            };
-            self.insert_garbage(id, garbage);
-            self.move_references(id, Some(FileState::Trashed), Some(FileState::Garbage));
-        }
-        CommandReply::TrashDropped { files, bytes }
-    }
-
-    /// Deletes garbage, and skips other inodes.
-    pub(crate) fn release_inodes(&mut self, inodes: &[InodeId]) -> ApplyResult {
-        self.check_gc_running()?;
-        for &ino in inodes {
-            let Some(entry) = self.garbage.remove(&ino) else {
-                continue;
-            };
-            self.garbage_by_age.remove(&(entry.unlinked_ns, ino));
-            self.move_references(ino, Some(FileState::Garbage), None);
-            self.inodes.remove(&ino);
-        }
-        Ok(CommandReply::Done)
-    }
-
-    pub(crate) fn set_trash_retention(&mut self, retention_ns: i64) -> ApplyResult {
-        if retention_ns < 0 {
-            return Err(ApplyError::NegativeTrashRetention);
-        }
-        self.trash_retention_ns = retention_ns;
-        Ok(CommandReply::Done)
-    }
-
-    /// Links a trash entry under a name, which must be free.
-    pub(crate) fn restore(
-        &mut self,
-        now_ns: i64,
-        id: InodeId,
-        parent: InodeId,
-        name: &[u8],
-    ) -> ApplyResult {
-        if !self.trash.contains_key(&id) {
-            return Err(ApplyError::NotInTrash { id });
-        }
-        self.check_free(parent, name)?;
-        self.remove_trash(id);
-        self.touch(id, |inode| {
-            inode.nlink = 1;
-            inode.ctime = Timestamp::from_ns(now_ns).into();
-            if let InodeKind::File(content) = &mut inode.kind {
-                content.created_s = seconds(now_ns);
+    /// Adds the entry. The caller updates the references to the inode's chunks.
+    pub(crate) fn record(self, state: &mut MetaState, inode: &mut InodeUpdate) {
+        inode.unlinked_in.get_or_insert(state.subvolumes.epoch());
+        let id = inode.ino();
+        match self {
+            Self::Trash(entry) => {
+                let tables = &mut state.tables;
+                tables.put::<TrashByAge>(&(inode.subvolume, entry.at_ns, id), &());
+                tables.put::<TrashByPath>(&TrashCursor::of(id, &entry), &());
+                tables.put::<Trash>(&id, &entry);
+                state.trash.count_trash(inode, 1);
             }
-        });
-        self.move_references(id, Some(FileState::Trashed), Some(FileState::Linked));
-        self.insert_dentry(parent, EntryName::from_slice(name), id);
-        self.entries_changed(now_ns, parent);
-        let bytes = self.attr(id)?.allocated_bytes;
-        let name = String::from_utf8_lossy(&self.path_of_entry(parent, name)).into_owned();
-        self.event(now_ns, EventKind::TrashRestored { name, bytes });
-        self.mutated(id)
+            Self::Garbage(entry) => garbage::insert(state, id, inode, &entry),
+        }
+    }
+
+    /// Like [`Retirement::record`], for an inode that has just lost its last name.
+    pub(crate) fn apply(self, state: &mut MetaState, inode: &mut InodeUpdate) {
+        move_references(
+            state,
+            inode.ino(),
+            inode,
+            FileState::Linked,
+            self.file_state(),
+        );
+        self.record(state, inode);
     }
 }
 
-/// Queries.
-impl MetaState {
-    /// How long content stays in the trash, in nanoseconds; 0 if nothing is kept.
-    #[must_use]
-    pub fn trash_retention_ns(&self) -> i64 {
-        self.trash_retention_ns
-    }
+/// Moves an inode that has just lost its last name to the trash, or makes it garbage if it is not
+/// to be kept.
+pub(crate) fn retire(
+    state: &mut MetaState,
+    now_ns: i64,
+    inode: &mut InodeUpdate,
+    name: &DentryKey,
+    reason: TrashReason,
+) {
+    Retirement::choose(state, now_ns, inode, name, reason).apply(state, inode);
+}
 
-    /// The end of the second in which the last backup was made, by cluster time in nanoseconds; 0
-    /// without a backup.
-    #[must_use]
-    pub fn backup_ns(&self) -> i64 {
-        self.backup_s
-            .map_or(0, |at_s| (i64::from(at_s) + 1) * 1_000_000_000)
+fn is_worth_keeping(state: &MetaState, inode: &Inode, entry: &TrashEntry) -> bool {
+    if state.trash_retention_of(inode.subvolume) == 0 {
+        return false;
     }
+    let Some(content) = inode.content() else {
+        return true;
+    };
+    let age_s = seconds(entry.at_ns).saturating_sub(content.created_s);
+    // May also be true for content that was created later in the second of the backup.
+    let backup_s = state.trash.backup_s();
+    let is_in_backup = backup_s.is_some_and(|at_s| content.created_s <= at_s);
+    age_s >= SHORT_LIVED_AGE_S || is_in_backup || !has_many_entries(state, &entry.path)
+}
 
-    /// Whether the last [`Command::NoteBackup`](crate::Command::NoteBackup) covers everything in
-    /// this state. `now_ns` is the time of the last command applied, which must be read after the
-    /// state.
-    #[must_use]
-    pub fn is_covered_by_backup(&self, now_ns: i64) -> bool {
-        self.backup_s == Some(seconds(now_ns))
-    }
+fn has_many_entries(state: &MetaState, path: &[u8]) -> bool {
+    let mut entries = state
+        .tables
+        .scan::<TrashByPath>(&path.to_vec(), Bound::Unbounded);
+    entries.nth(SHORT_LIVED_ENTRIES_MAX - 1).is_some()
+}
 
-    /// A trash entry and the attributes of its inode.
-    #[must_use]
-    pub fn trashed(&self, id: InodeId) -> Option<(&TrashEntry, Attr)> {
-        Some((self.trash.get(&id)?, self.getattr(id).ok()?))
+/// Copies a file, as it was `before` its content was replaced, to a new inode in the trash, unless
+/// the content is empty or not to be kept. Adds the references of the copy to `changes`.
+pub(super) fn keep_replaced_content(
+    state: &mut MetaState,
+    before: &MetaState,
+    now_ns: i64,
+    inode: &InodeUpdate,
+    changes: &mut RefcountChanges,
+) {
+    if inode.content().is_none_or(|content| content.size == 0) {
+        return;
     }
+    let ino = inode.ino();
+    let reason = TrashReason::Replaced;
+    let entry = match &inode.name {
+        Some(name) => match Retirement::choose(state, now_ns, inode, name, reason) {
+            Retirement::Trash(entry) => Some(entry),
+            Retirement::Garbage(_) => None,
+        },
+        // Another client has unlinked the file since it was opened.
+        None => get(state, ino)
+            .map(|entry| TrashEntry {
+                reason,
+                at_ns: now_ns,
+                ..entry
+            })
+            .filter(|entry| is_worth_keeping(state, inode, entry)),
+    };
+    let Some(entry) = entry else {
+        return;
+    };
+    let id = state.namespace.allocate(1);
+    for extent in extent::all(&before.tables, ino) {
+        history::put::<Extents>(
+            state,
+            HistoryScope::NONE,
+            &(id, extent.offset),
+            &extent.data(),
+        );
+        changes.add(extent, FileState::Trashed);
+    }
+    let mut copy = InodeUpdate::create(id, Inode::clone(inode));
+    copy.nlink = 0;
+    copy.name = None;
+    Retirement::Trash(entry).record(state, &mut copy);
+    copy.store(state);
+}
 
-    /// The trash entries, each with the time when it was added (nanoseconds), oldest first.
-    pub fn trash_by_age(&self) -> impl Iterator<Item = (i64, InodeId)> + '_ {
-        self.trash_by_age.iter().copied()
-    }
+fn remove(state: &mut MetaState, id: InodeId, inode: &Inode, entry: &TrashEntry) {
+    let tables = &mut state.tables;
+    tables.delete::<Trash>(&id);
+    tables.delete::<TrashByAge>(&(inode.subvolume, entry.at_ns, id));
+    tables.delete::<TrashByPath>(&TrashCursor::of(id, entry));
+    state.trash.count_trash(inode, -1);
+}
 
-    /// Entries after `after`, sorted by path.
-    pub fn trash_after(&self, after: TrashCursor) -> impl Iterator<Item = &TrashCursor> + '_ {
-        self.trash_by_path
-            .range::<_, TrashCursor>((Bound::Excluded(after), Bound::Unbounded))
+/// Turns trash entries into garbage, and skips other ids.
+pub(crate) fn drop_entries(state: &mut MetaState, ids: &[InodeId]) -> CommandReply {
+    let mut files = 0;
+    let mut bytes = 0_u64;
+    for &id in ids {
+        let Some((entry, inode)) = get(state, id).zip(inode::get(state, id)) else {
+            continue;
+        };
+        files += 1;
+        bytes = bytes.saturating_add(inode.content().map_or(0, |file| file.allocated_bytes));
+        remove(state, id, &inode, &entry);
+        garbage::insert(state, id, &inode, &GarbageEntry::of(entry));
+        move_references(state, id, &inode, FileState::Trashed, FileState::Garbage);
     }
+    CommandReply::TrashDropped { files, bytes }
+}
 
-    /// The garbage files, each with the time when it was unlinked (nanoseconds), oldest first.
-    pub fn garbage(&self) -> impl DoubleEndedIterator<Item = (i64, InodeId)> + '_ {
-        self.garbage_by_age.iter().copied()
+/// Links a trash entry under a name, which must be free.
+pub(crate) fn restore(
+    state: &mut MetaState,
+    now_ns: i64,
+    id: InodeId,
+    parent: InodeId,
+    name: &[u8],
+) -> ApplyResult {
+    let entry = get(state, id).ok_or(ApplyError::NotInTrash { id })?;
+    let mut inode = InodeUpdate::load(state, id)?;
+    let subvolume = subvolumes::containing(state, &entries::check_free(state, parent, name)?);
+    // Snapshots may need the inode to stay in its subvolume, and a tree cannot be assigned to
+    // another one in a single step.
+    let origin = subvolumes::containing(state, &inode);
+    if origin != subvolume && (origin != SubvolumeId::NONE || inode.is_directory()) {
+        return Err(ApplyError::CrossSubvolume { ino: id, parent });
     }
+    let bytes = inode.content().map_or(0, |file| file.allocated_bytes);
+    state.check_quota(subvolume, Usage { bytes, inodes: 1 })?;
+
+    remove(state, id, &inode, &entry);
+    move_references(state, id, &inode, FileState::Trashed, FileState::Linked);
+    conversion::adopt(state, &mut inode, subvolume);
+    inode.unlinked_in = None;
+    inode.ctime = Timestamp::from_ns(now_ns);
+    if let InodeKind::File(content) = &mut inode.kind {
+        content.created_s = seconds(now_ns);
+    }
+    inode.touch(state);
+    link::add_name(state, &mut inode, DentryKey::new(parent, name));
+    entries::entries_changed(state, now_ns, parent);
+    let name = String::from_utf8_lossy(&path::of_entry(state, parent, name)).into_owned();
+    let event = EventKind::TrashRestored { name, bytes };
+    state.cluster.record_event(now_ns, event);
+    inode.reply(state)
 }

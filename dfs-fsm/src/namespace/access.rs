@@ -14,6 +14,9 @@
 //! of an inode passes them regardless of its mode: the leader does not know with which mode a file
 //! was opened, and the owner could change the mode anyway.
 //!
+//! **Snapshots** are ordinary directories below `.snapshot`, with the permissions that they had when
+//! they were taken.
+//!
 //! [`AccessScope`]: dfs_common::credential::AccessScope
 
 use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
@@ -27,12 +30,18 @@ use dfs_common::{
     lock::LockMode,
 };
 
+use super::{
+    dentry,
+    entries::S_ISGID,
+    inode::{self, FileContent, Inode, InodeKind},
+    link,
+};
 use crate::{
-    command::FsOp,
-    error::ApplyError,
-    namespace::{entries::S_ISGID, invalidation::Invalidation},
-    record::{FileContent, GarbageOrigin, Inode, InodeKind},
-    state::MetaState,
+    ApplyError, FsOp, Invalidation, MetaState,
+    content::{
+        garbage::{self, GarbageOrigin},
+        trash,
+    },
 };
 
 /// The set-user-id and set-group-id bits.
@@ -96,8 +105,8 @@ impl<'a> AccessChecker<'a> {
                 .path
                 .components()
                 .try_fold(InodeId::ROOT, |dir, name| {
-                    let child = state.dentry(dir, name)?;
-                    state.directory(child).ok()?;
+                    let child = dentry::get(state, dir, name)?;
+                    inode::directory(state, child).ok()?;
                     cache.path.push(child);
                     Some(child)
                 });
@@ -120,22 +129,27 @@ impl<'a> AccessChecker<'a> {
 
     // Reachability
 
+    fn exists(&self, ino: InodeId) -> bool {
+        inode::get(self.state, ino).is_some()
+    }
+
     fn reach(&self, ino: InodeId) -> Reach {
-        let Some(inode) = self.state.inodes.get(&ino) else {
-            return Reach::Outside;
-        };
+        inode::get(self.state, ino).map_or(Reach::Outside, |inode| self.reach_of(ino, &inode))
+    }
+
+    fn reach_of(&self, ino: InodeId, inode: &Inode) -> Reach {
         if inode.nlink == 0 {
             return self.reach_of_unlinked(ino, inode);
         }
-        if matches!(inode.kind, InodeKind::Directory { .. }) {
+        if inode.is_directory() {
             return self.reach_of_directory(ino);
         }
         if let Some(reach) = self.cache.borrow().linked.get(&ino) {
             return *reach;
         }
-        let names = self.state.dentries_of(ino);
-        let reach = names
-            .map(|(parent, _)| self.reach_below(parent, self.reach_of_directory(parent)))
+        let reach = link::names_of(self.state, ino, inode)
+            .iter()
+            .map(|entry| self.reach_below(entry.parent, self.reach_of_directory(entry.parent)))
             .fold(Reach::Outside, Reach::max);
         self.cache.borrow_mut().linked.insert(ino, reach);
         reach
@@ -152,12 +166,13 @@ impl<'a> AccessChecker<'a> {
             if let Some(reach) = cache.linked.get(&current) {
                 break *reach;
             }
-            match self.state.inodes.get(&current).map(|inode| &inode.kind) {
-                Some(InodeKind::Directory { parent, .. }) if *parent != current => {
+            match inode::get(self.state, current).map(|dir| dir.parent()) {
+                Some(Some(parent)) => {
                     descendants.push(current);
-                    current = *parent;
+                    current = parent;
                 }
-                Some(_) | None => break Reach::Outside,
+                Some(None) => break self.reach_of_removed_tree(current),
+                None => break Reach::Outside,
             }
         };
         for child in descendants.into_iter().rev() {
@@ -172,26 +187,45 @@ impl<'a> AccessChecker<'a> {
     fn reach_below(&self, dir: InodeId, reach: Reach) -> Reach {
         let is_blocked = reach == Reach::Inside
             && self.identity() != IdentityMapping::Trusted
-            && !self
-                .state
-                .inode(dir)
-                .is_ok_and(|inode| self.permits(inode, MAY_SEARCH));
+            && !inode::get(self.state, dir).is_some_and(|dir| self.permits(&dir, MAY_SEARCH));
         if is_blocked { Reach::Blocked } else { reach }
     }
 
+    /// Returns the reach of the top of a removed tree, for the inodes below it. Its former ancestors
+    /// are not consulted, so an identity mapping blocks it.
+    fn reach_of_removed_tree(&self, top: InodeId) -> Reach {
+        let path = self.origin(top).and_then(GarbageOrigin::into_path);
+        if !path.is_some_and(|path| self.credential.scope.path.contains(&path)) {
+            Reach::Outside
+        } else if self.identity() == IdentityMapping::Trusted {
+            Reach::Inside
+        } else {
+            Reach::Blocked
+        }
+    }
+
+    /// Returns where a trash entry or garbage came from.
+    fn origin(&self, ino: InodeId) -> Option<GarbageOrigin> {
+        match trash::get(self.state, ino) {
+            Some(entry) => Some(GarbageOrigin::Unlinked {
+                parent: entry.parent,
+                path: entry.path,
+            }),
+            None => Some(garbage::get(self.state, ino)?.origin),
+        }
+    }
+
     fn reach_of_unlinked(&self, ino: InodeId, inode: &Inode) -> Reach {
-        let origin = self.state.garbage.get(&ino).map(|entry| &entry.origin);
-        let (parent, path) = match (self.state.trash.get(&ino), origin) {
-            (Some(entry), _) => (entry.parent, &entry.path),
-            (None, Some(GarbageOrigin::Unlinked { parent, path })) => (*parent, path),
-            (None, Some(GarbageOrigin::CreatedBy(creator))) if *creator == self.credential.id => {
+        let (parent, path) = match self.origin(ino) {
+            Some(GarbageOrigin::Unlinked { parent, path }) => (parent, path),
+            Some(GarbageOrigin::CreatedBy(creator)) if creator == self.credential.id => {
                 return Reach::Inside;
             }
-            (None, Some(GarbageOrigin::CreatedBy(_)) | None) => return Reach::Outside,
+            Some(GarbageOrigin::CreatedBy(_)) | None => return Reach::Outside,
         };
-        if !self.credential.scope.path.contains(path) {
+        if !self.credential.scope.path.contains(&path) {
             Reach::Outside
-        } else if self.state.inodes.contains_key(&parent) {
+        } else if self.exists(parent) {
             self.reach_below(parent, self.reach_of_directory(parent))
         } else if self.owns(inode) {
             Reach::Inside
@@ -218,9 +252,9 @@ impl<'a> AccessChecker<'a> {
     }
 
     /// Returns an inode that the credential can reach.
-    fn inside(&self, ino: InodeId) -> Result<&'a Inode, ApplyError> {
-        let inode = self.state.inode(ino)?;
-        match self.reach(ino) {
+    fn inside(&self, ino: InodeId) -> Result<Inode, ApplyError> {
+        let inode = inode::require(self.state, ino)?;
+        match self.reach_of(ino, &inode) {
             Reach::Inside => Ok(inode),
             Reach::Blocked => Err(permission_denied(ino)),
             Reach::Outside if self.next_component(ino).is_some() => Err(self.outside_subtree()),
@@ -246,9 +280,9 @@ impl<'a> AccessChecker<'a> {
     }
 
     /// Returns an inode that the credential can reach and on which it has the permissions `wanted`.
-    fn require(&self, ino: InodeId, wanted: u16) -> Result<&'a Inode, ApplyError> {
+    fn require(&self, ino: InodeId, wanted: u16) -> Result<Inode, ApplyError> {
         let inode = self.inside(ino)?;
-        if self.permits(inode, wanted) {
+        if self.permits(&inode, wanted) {
             Ok(inode)
         } else {
             Err(permission_denied(ino))
@@ -318,8 +352,7 @@ impl<'a> AccessChecker<'a> {
             self.check_not_read_only()?;
         }
         self.check_readable(ino).or_else(|error| {
-            let is_own = !self.state.inodes.contains_key(&ino)
-                && self.state.is_leased_to(self.credential.id, ino);
+            let is_own = !self.exists(ino) && self.state.is_leased_to(self.credential.id, ino);
             if is_own { Ok(()) } else { Err(error) }
         })
     }
@@ -327,16 +360,14 @@ impl<'a> AccessChecker<'a> {
     /// Returns whether `ino` exists outside of the subtree.
     #[must_use]
     pub fn is_outside(&self, ino: InodeId) -> bool {
-        self.is_restricted
-            && self.state.inodes.contains_key(&ino)
-            && self.reach(ino) == Reach::Outside
+        self.is_restricted && self.exists(ino) && self.reach(ino) == Reach::Outside
     }
 
     /// Returns whether the credential may list and restore the trash entry `id`. With an identity
     /// mapping, it must own the file.
     #[must_use]
     pub fn may_restore(&self, id: InodeId) -> bool {
-        !self.is_restricted || self.inside(id).is_ok_and(|inode| self.owns(inode))
+        !self.is_restricted || self.inside(id).is_ok_and(|inode| self.owns(&inode))
     }
 
     /// Like [`MetaState::getattr`], as the credential sees the inode.
@@ -345,10 +376,10 @@ impl<'a> AccessChecker<'a> {
     /// See [`AccessChecker`].
     pub fn getattr(&self, ino: InodeId) -> Result<Attr, ApplyError> {
         if self.is_restricted && self.next_component(ino).is_some() {
-            return Ok(ancestor_attr(ino));
+            return Ok(ancestor_attr(self.state, ino));
         }
         self.check_reachable(ino)?;
-        self.state.attr(ino)
+        Ok(inode::require(self.state, ino)?.attr(self.state, ino))
     }
 
     /// Like [`MetaState::lookup`], as the credential sees the directory.
@@ -356,7 +387,7 @@ impl<'a> AccessChecker<'a> {
     /// # Errors
     /// Those of [`MetaState::lookup`] and of [`AccessChecker`].
     pub fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, ApplyError> {
-        let error = |code| MetaState::name_error(code, parent, name);
+        let error = |code| ApplyError::entry(code, parent, name);
         if !self.is_restricted {
             return self.state.lookup(parent, name).map_err(error);
         }
@@ -388,7 +419,7 @@ impl<'a> AccessChecker<'a> {
         } else {
             Err(ErrorCode::NoAttribute)
         };
-        value.map_err(|code| MetaState::inode_error(code, ino))
+        value.map_err(|code| ApplyError::inode(code, ino))
     }
 
     /// Like [`MetaState::listxattr`], as the credential sees the inode.
@@ -398,7 +429,7 @@ impl<'a> AccessChecker<'a> {
     pub fn listxattr(&self, ino: InodeId) -> Result<Vec<Vec<u8>>, ApplyError> {
         self.check_reachable(ino)?;
         let names = self.state.listxattr(ino);
-        let mut names = names.map_err(|code| MetaState::inode_error(code, ino))?;
+        let mut names = names.map_err(|code| ApplyError::inode(code, ino))?;
         names.retain(|name| self.sees_xattr(name));
         Ok(names)
     }
@@ -457,7 +488,7 @@ impl<'a> AccessChecker<'a> {
         }
         let mut op = op.clone();
         match &mut op {
-            FsOp::LeaseInodes { .. } | FsOp::Commit { .. } => {}
+            FsOp::LeaseInodes { .. } | FsOp::Commit { .. } | FsOp::Seal { .. } => {}
             FsOp::Mkdir {
                 parent, uid, gid, ..
             }
@@ -491,6 +522,13 @@ impl<'a> AccessChecker<'a> {
             FsOp::Unlink { parent, name } | FsOp::Rmdir { parent, name } => {
                 self.check_removal(*parent, name)?;
             }
+            FsOp::RemoveTree { parent, name } => {
+                self.check_removal(*parent, name)?;
+                // The permissions of the directories below cannot be checked in constant time.
+                if self.identity() != IdentityMapping::Trusted {
+                    return Err(not_permitted(*parent));
+                }
+            }
             FsOp::Rename {
                 parent,
                 name,
@@ -503,14 +541,14 @@ impl<'a> AccessChecker<'a> {
                 let target = self.check_removal(*new_parent, new_name)?;
                 // A directory that gets another parent has its `..` entry changed.
                 for moved in source.into_iter().chain(target.filter(|_| *exchange)) {
-                    if parent != new_parent && self.state.directory(moved).is_ok() {
+                    if parent != new_parent && inode::directory(self.state, moved).is_ok() {
                         self.check(moved, MAY_WRITE)?;
                     }
                 }
             }
             FsOp::SetAttr { ino, attrs } => {
                 let inode = self.inside(*ino)?;
-                *attrs = self.authorize_attrs(*ino, inode, *attrs)?;
+                *attrs = self.authorize_attrs(*ino, &inode, *attrs)?;
             }
             FsOp::RemoveXattr { ino, name } if name == CAPABILITY_XATTR => {
                 // The kernel does this before a write.
@@ -521,7 +559,7 @@ impl<'a> AccessChecker<'a> {
             }
             FsOp::Restore { id, parent, .. } => {
                 self.check_writable_directory(*parent)?;
-                if !self.owns(self.inside(*id)?) {
+                if !self.owns(&self.inside(*id)?) {
                     return Err(not_permitted(*id));
                 }
             }
@@ -541,7 +579,7 @@ impl<'a> AccessChecker<'a> {
         self.check_writable_directory(request.parent)?;
         if !request.access_acl.is_empty() {
             PosixAcl::decode(&request.access_acl)
-                .map_err(|code| MetaState::inode_error(code, request.ino))?;
+                .map_err(|code| ApplyError::inode(code, request.ino))?;
         }
         let (uid, gid) = self.new_owner(Some(request.parent), request.uid, request.gid);
         Ok(NameReservation {
@@ -568,14 +606,14 @@ impl<'a> AccessChecker<'a> {
         let mut create = commit.create.clone();
         let mut attrs = commit.attrs;
         match &mut create {
-            Some(new) if !self.state.inodes.contains_key(&ino) => {
+            Some(new) if !self.exists(ino) => {
                 self.authorize_new_file(ino, new)?;
                 let kind = InodeKind::File(FileContent::new(0));
                 let inode = Inode::new(kind, new.mode, new.uid, new.gid, new.btime);
                 attrs = self.authorize_attrs(ino, &inode, attrs)?;
             }
             Some(_) | None => {
-                let inode = self.require(ino, MAY_WRITE)?;
+                let inode = &self.require(ino, MAY_WRITE)?;
                 if !self.owns(inode) {
                     // A commit carries the times at which its changes were made.
                     attrs.atime = attrs.atime.and(Some(SetTime::Now));
@@ -617,6 +655,10 @@ impl<'a> AccessChecker<'a> {
             Err(error) if new.link != NewLink::None => return Err(error),
             Ok(()) | Err(_) => {
                 new.name.clear();
+                // The parent still determines the subvolume.
+                if self.inside(new.parent).is_err() {
+                    new.parent = self.cache.borrow().root.unwrap_or(InodeId::ROOT);
+                }
                 None
             }
         };
@@ -635,7 +677,7 @@ impl<'a> AccessChecker<'a> {
     /// Returns the uid and gid of a new inode in `parent`, for a client that has requested these.
     fn new_owner(&self, parent: Option<InodeId>, uid: u32, gid: u32) -> (u32, u32) {
         let (mapped_uid, mapped_gid) = self.identity().map(uid, gid);
-        match parent.and_then(|parent| self.state.inodes.get(&parent)) {
+        match parent.and_then(|parent| inode::get(self.state, parent)) {
             Some(dir) if dir.mode & S_ISGID != 0 && self.identity() != IdentityMapping::Trusted => {
                 (mapped_uid, dir.gid)
             }
@@ -693,10 +735,13 @@ impl<'a> AccessChecker<'a> {
     /// Checks that an entry may be removed or replaced, and returns its inode if it exists.
     fn check_removal(&self, parent: InodeId, name: &[u8]) -> Result<Option<InodeId>, ApplyError> {
         let dir = self.require(parent, MAY_WRITE | MAY_SEARCH)?;
-        let Some(ino) = self.state.dentry(parent, name) else {
+        let Some(ino) = dentry::get(self.state, parent, name) else {
             return Ok(None);
         };
-        if dir.mode & S_ISVTX != 0 && !self.owns(dir) && !self.owns(self.state.inode(ino)?) {
+        if dir.mode & S_ISVTX != 0
+            && !self.owns(&dir)
+            && !self.owns(&inode::require(self.state, ino)?)
+        {
             return Err(not_permitted(ino));
         }
         Ok(Some(ino))
@@ -705,7 +750,7 @@ impl<'a> AccessChecker<'a> {
     /// Applies the rule of Linux's `fs.protected_hardlinks`, so that a client cannot retain another
     /// user's file, such as a set-user-id program that is about to be replaced.
     fn check_link_source(&self, ino: InodeId) -> Result<(), ApplyError> {
-        let inode = self.inside(ino)?;
+        let inode = &self.inside(ino)?;
         let is_harmless = inode.content().is_some()
             && inode.mode & SET_ID_BITS == 0
             && self.permits(inode, MAY_READ | MAY_WRITE);
@@ -718,7 +763,7 @@ impl<'a> AccessChecker<'a> {
 
     /// Implements the rules of xattr(7) for an unprivileged process.
     fn check_xattr_change(&self, ino: InodeId, name: &[u8]) -> Result<(), ApplyError> {
-        let inode = self.inside(ino)?;
+        let inode = &self.inside(ino)?;
         if !self.identity().allows_xattr(name) {
             return Err(not_permitted(ino));
         }
@@ -736,12 +781,18 @@ impl<'a> AccessChecker<'a> {
 }
 
 /// Returns the attributes that an ancestor of the subtree appears to have.
-fn ancestor_attr(ino: InodeId) -> Attr {
-    let kind = InodeKind::Directory {
-        parent: ino,
-        subdirs: 0,
+fn ancestor_attr(state: &MetaState, ino: InodeId) -> Attr {
+    let ancestor = Inode {
+        nlink: 1,
+        ..Inode::new(
+            InodeKind::EMPTY_DIRECTORY,
+            0o111,
+            0,
+            0,
+            Timestamp::default(),
+        )
     };
-    Inode::new(kind, 0o111, 0, 0, Timestamp::default()).attr(ino)
+    ancestor.attr(state, ino)
 }
 
 fn permission_denied(ino: InodeId) -> ApplyError {

@@ -1,6 +1,6 @@
 //! Attributes and extended attributes of an inode.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use dfs_common::{
     ErrorCode, InodeId, SetAttr, SetTime, Timestamp,
@@ -8,11 +8,11 @@ use dfs_common::{
     attr::CAPABILITY_XATTR,
 };
 
-use crate::{
-    command::ApplyResult,
-    record::{Inode, InodeKind, Xattrs},
-    state::MetaState,
+use super::{
+    inode::{Inode, InodeKind},
+    inode_update::InodeUpdate,
 };
+use crate::{ApplyError, ApplyResult, MetaState};
 
 /// Longest name of an extended attribute in bytes (XATTR_NAME_MAX).
 const XATTR_NAME_MAX: usize = 255;
@@ -21,8 +21,8 @@ const XATTR_SIZE_MAX: usize = 64 << 10;
 /// Maximum number of bytes of all names of an inode, including their terminators: listxattr cannot
 /// return more (XATTR_LIST_MAX).
 const XATTR_LIST_MAX: usize = 64 << 10;
-/// Maximum number of bytes of all values of an inode, so that a client cannot fill the memory of
-/// the metadata nodes through one inode.
+/// Maximum number of bytes of all values of an inode, which is read and written as one
+/// record.
 const XATTR_TOTAL_MAX: usize = 256 << 10;
 
 /// Applications can observe a ctime before the write is committed. The commit keeps that ctime
@@ -39,57 +39,62 @@ pub(crate) enum XattrMode {
     Replace,
 }
 
-impl MetaState {
-    pub(crate) fn set_attr(&mut self, now_ns: i64, ino: InodeId, attrs: &SetAttr) -> ApplyResult {
-        self.inode(ino)?;
-        self.touch(ino, |inode| {
-            inode.set_attrs(Timestamp::from_ns(now_ns), attrs);
-            if attrs.changes_owner() && !matches!(inode.kind, InodeKind::Directory { .. }) {
-                inode.remove_xattr(CAPABILITY_XATTR);
-            }
-        });
-        self.mutated(ino)
+pub(crate) fn set_attr(
+    state: &mut MetaState,
+    now_ns: i64,
+    ino: InodeId,
+    attrs: &SetAttr,
+) -> ApplyResult {
+    let mut inode = InodeUpdate::load(state, ino)?;
+    inode.set_attrs(Timestamp::from_ns(now_ns), attrs);
+    if attrs.changes_owner() && !inode.is_directory() {
+        inode.xattrs.remove(CAPABILITY_XATTR);
     }
+    inode.touch(state);
+    inode.reply(state)
+}
 
-    pub(crate) fn set_xattr(
-        &mut self,
-        now_ns: i64,
-        ino: InodeId,
-        name: &[u8],
-        value: &[u8],
-        mode: XattrMode,
-    ) -> ApplyResult {
-        let inode = self.inode(ino)?;
-        let acl = check_set_xattr(inode, name, value, mode)
-            .and_then(|()| decode_acl(&inode.kind, name, value))
-            .map_err(|code| Self::inode_error(code, ino))?;
-        self.touch(ino, |inode| {
-            inode.insert_xattr(name, value.to_vec());
-            if let Some(acl) = &acl
-                && name == ACCESS_ACL_XATTR
-            {
-                inode.mode = acl.apply_to_mode(inode.mode);
-                if acl.is_minimal() {
-                    inode.remove_xattr(name);
-                }
-            }
-            inode.ctime = Timestamp::from_ns(now_ns).into();
-        });
-        self.mutated(ino)
-    }
-
-    pub(crate) fn remove_xattr(&mut self, now_ns: i64, ino: InodeId, name: &[u8]) -> ApplyResult {
-        // As on Linux, removing an ACL that does not exist is not an error.
-        let is_acl = matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR);
-        if self.inode(ino)?.xattr(name).is_none() && !is_acl {
-            return Err(Self::inode_error(ErrorCode::NoAttribute, ino));
+pub(crate) fn set_xattr(
+    state: &mut MetaState,
+    now_ns: i64,
+    ino: InodeId,
+    name: &[u8],
+    value: &[u8],
+    mode: XattrMode,
+) -> ApplyResult {
+    let mut inode = InodeUpdate::load(state, ino)?;
+    let acl = check_set_xattr(&inode, name, value, mode)
+        .and_then(|()| decode_acl(&inode.kind, name, value))
+        .map_err(|code| ApplyError::inode(code, ino))?;
+    inode.xattrs.insert(name.to_vec(), value.to_vec());
+    if let Some(acl) = acl
+        && name == ACCESS_ACL_XATTR
+    {
+        inode.mode = acl.apply_to_mode(inode.mode);
+        if acl.is_minimal() {
+            inode.xattrs.remove(name);
         }
-        self.touch(ino, |inode| {
-            inode.remove_xattr(name);
-            inode.ctime = Timestamp::from_ns(now_ns).into();
-        });
-        self.mutated(ino)
     }
+    inode.ctime = Timestamp::from_ns(now_ns);
+    inode.touch(state);
+    inode.reply(state)
+}
+
+pub(crate) fn remove_xattr(
+    state: &mut MetaState,
+    now_ns: i64,
+    ino: InodeId,
+    name: &[u8],
+) -> ApplyResult {
+    let mut inode = InodeUpdate::load(state, ino)?;
+    // As on Linux, removing an ACL that does not exist is not an error.
+    let is_acl = matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR);
+    if inode.xattrs.remove(name).is_none() && !is_acl {
+        return Err(ApplyError::inode(ErrorCode::NoAttribute, ino));
+    }
+    inode.ctime = Timestamp::from_ns(now_ns);
+    inode.touch(state);
+    inode.reply(state)
 }
 
 /// The ctime that applications have observed for the change `attrs`, if it is recent enough.
@@ -105,14 +110,14 @@ pub(crate) fn observed_ctime(now: Timestamp, attrs: &SetAttr) -> Option<Timestam
 pub(crate) fn initial_xattrs(
     kind: &InodeKind,
     xattrs: &[(Vec<u8>, Vec<u8>)],
-) -> Result<Xattrs, ErrorCode> {
+) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, ErrorCode> {
     for (name, value) in xattrs {
         check_xattr(name, value)?;
         decode_acl(kind, name, value)?;
     }
     let xattrs: BTreeMap<_, _> = xattrs.iter().cloned().collect();
     check_totals(xattrs.iter().map(|(name, value)| (&name[..], &value[..])))?;
-    Ok((!xattrs.is_empty()).then(|| Arc::new(xattrs)))
+    Ok(xattrs)
 }
 
 /// Validates an ACL for an inode of `kind`. Returns `None` if `name` is not the name of an ACL.
@@ -143,7 +148,6 @@ fn check_set_xattr(
     let others = inode
         .xattrs
         .iter()
-        .flat_map(|xattrs| xattrs.iter())
         .map(|(name, value)| (&name[..], &value[..]))
         .filter(|(other, _)| *other != name);
     check_totals(others.chain([(name, value)]))

@@ -1,25 +1,33 @@
 //! Rename, including `RENAME_NOREPLACE` and `RENAME_EXCHANGE`. Never creates a directory cycle.
 
-use dfs_common::{ErrorCode, InodeId, Timestamp};
+use dfs_common::{Attr, ErrorCode, InodeId, SubvolumeId, Timestamp};
 
+use super::{
+    dentry::{self, DentryKey},
+    entries::{self, check_entry},
+    inode_update::InodeUpdate,
+    link, path,
+};
 use crate::{
-    command::{ApplyResult, CommandReply},
-    error::ApplyError,
-    namespace::dentry::EntryName,
-    record::{InodeKind, TrashReason},
-    state::MetaState,
+    ApplyError, ApplyResult, CommandReply, MetaState, TrashReason,
+    content::trash,
+    subvolumes::{self, conversion},
 };
 
-/// A name in a directory.
+/// A borrowed name in a directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DentryKey<'a> {
+pub(crate) struct EntryRef<'a> {
     pub(crate) parent: InodeId,
     pub(crate) name: &'a [u8],
 }
 
-impl DentryKey<'_> {
+impl EntryRef<'_> {
     pub(crate) fn error(self, code: ErrorCode) -> ApplyError {
-        MetaState::name_error(code, self.parent, self.name)
+        ApplyError::entry(code, self.parent, self.name)
+    }
+
+    fn key(self) -> DentryKey {
+        DentryKey::new(self.parent, self.name)
     }
 }
 
@@ -31,95 +39,98 @@ pub(crate) enum RenameMode {
     Exchange,
 }
 
-impl MetaState {
-    pub(crate) fn rename(
-        &mut self,
-        now_ns: i64,
-        from: DentryKey<'_>,
-        to: DentryKey<'_>,
-        mode: RenameMode,
-    ) -> ApplyResult {
-        self.check_entry(from.parent, from.name)?;
-        self.check_entry(to.parent, to.name)?;
-        let source = self.resolve(from.parent, from.name)?;
-        if mode == RenameMode::NoReplace {
-            self.check_free(to.parent, to.name)?;
-        }
-        self.check_cycle(source, to)?;
-        let mut replaced = None;
-        match (self.dentry(to.parent, to.name), mode) {
-            (None, RenameMode::Exchange) => return Err(to.error(ErrorCode::NotFound)),
-            (None, _) => {
-                self.remove_dentry(from.parent, from.name);
-            }
-            (Some(target), _) if target == source => return self.mutated(source),
-            (Some(target), RenameMode::Exchange) => {
-                self.check_cycle(target, from)?;
-                self.remove_dentry(from.parent, from.name);
-                self.remove_dentry(to.parent, to.name);
-                self.attach(now_ns, target, to.parent, from);
-            }
-            (Some(target), _) => {
-                self.check_replace(source, target, to)?;
-                let attr = self.drop_link(now_ns, to.parent, to.name, TrashReason::Replaced)?;
-                replaced = Some(Box::new(attr));
-                self.remove_dentry(from.parent, from.name);
-            }
-        }
-        self.attach(now_ns, source, from.parent, to);
-        self.entries_changed(now_ns, from.parent);
-        if to.parent != from.parent {
-            self.entries_changed(now_ns, to.parent);
-        }
-        let attr = self.attr(source)?;
-        Ok(CommandReply::Mutated { attr, replaced })
+pub(crate) fn rename(
+    state: &mut MetaState,
+    now_ns: i64,
+    from: EntryRef<'_>,
+    to: EntryRef<'_>,
+    mode: RenameMode,
+) -> ApplyResult {
+    let from_dir = check_entry(state, from.parent, from.name)?;
+    let to_dir = check_entry(state, to.parent, to.name)?;
+    let mut source = entries::resolve(state, from.parent, from.name)?;
+    let subvolume = subvolumes::containing(state, &to_dir);
+    if subvolumes::containing(state, &from_dir) != subvolume {
+        let ino = source.ino();
+        let parent = to.parent;
+        return Err(ApplyError::CrossSubvolume { ino, parent });
     }
+    let target = dentry::get(state, to.parent, to.name);
+    if mode == RenameMode::NoReplace && target.is_some() {
+        return Err(to.error(ErrorCode::AlreadyExists));
+    }
+    check_move(state, &source, to, subvolume)?;
 
-    /// Rejects moving a directory into itself or one of its descendants.
-    fn check_cycle(&self, ino: InodeId, to: DentryKey<'_>) -> Result<(), ApplyError> {
-        if self.directory(ino).is_err() {
-            return Ok(());
+    // Once the checks have passed, neither inode is the directory of either name, so the changes to
+    // these directories do not conflict with the two updates.
+    let mut replaced = None;
+    match (target, mode) {
+        (None, RenameMode::Exchange) => return Err(to.error(ErrorCode::NotFound)),
+        (None, _) => link::remove_name(state, &mut source, &from.key()),
+        (Some(target), _) if target == source.ino() => {
+            let attr = source.attr(state, target);
+            return Ok(CommandReply::Mutated { attr, replaced });
         }
-        let mut ancestor = to.parent;
-        // Bounded by the number of inodes, in case a bug has created a cycle.
-        for _ in 0..self.inodes.len() {
-            if ancestor == ino {
-                return Err(to.error(ErrorCode::InvalidArgument));
+        (Some(target), RenameMode::Exchange) => {
+            let mut target = InodeUpdate::load(state, target)?;
+            check_move(state, &target, from, subvolume)?;
+            link::remove_name(state, &mut source, &from.key());
+            link::remove_name(state, &mut target, &to.key());
+            attach(state, now_ns, target, from, subvolume);
+        }
+        (Some(target), _) => {
+            let target = InodeUpdate::load(state, target)?;
+            if source.is_directory() {
+                entries::check_empty_directory(state, &target, to.parent, to.name)?;
+            } else if target.is_directory() {
+                return Err(to.error(ErrorCode::IsDirectory));
             }
-            match self.inodes.get(&ancestor).map(|inode| &inode.kind) {
-                Some(InodeKind::Directory { parent, .. }) if *parent != ancestor => {
-                    ancestor = *parent;
-                }
-                Some(_) | None => return Ok(()),
-            }
+            let entry = to.key();
+            let attr = entries::drop_link(state, now_ns, target, &entry, |state, inode| {
+                trash::retire(state, now_ns, inode, &entry, TrashReason::Replaced);
+            });
+            replaced = Some(Box::new(attr));
+            link::remove_name(state, &mut source, &from.key());
         }
-        Err(to.error(ErrorCode::Internal))
     }
+    let attr = attach(state, now_ns, source, to, subvolume);
+    entries::entries_changed(state, now_ns, from.parent);
+    if to.parent != from.parent {
+        entries::entries_changed(state, now_ns, to.parent);
+    }
+    Ok(CommandReply::Mutated { attr, replaced })
+}
 
-    fn check_replace(
-        &self,
-        source: InodeId,
-        target: InodeId,
-        to: DentryKey<'_>,
-    ) -> Result<(), ApplyError> {
-        match (self.directory(source), self.directory(target)) {
-            (Ok(_), Err(_)) => Err(to.error(ErrorCode::NotDirectory)),
-            (Err(_), Ok(_)) => Err(to.error(ErrorCode::IsDirectory)),
-            (Ok(_), Ok(_)) if self.has_entries(target) => Err(to.error(ErrorCode::NotEmpty)),
-            (Ok(_), Ok(_)) | (Err(_), Err(_)) => Ok(()),
-        }
+/// Rejects moving a directory into itself or one of its descendants, and moving a hard link to a
+/// file of another subvolume within a subvolume that is being converted.
+fn check_move(
+    state: &MetaState,
+    inode: &InodeUpdate,
+    to: EntryRef<'_>,
+    subvolume: SubvolumeId,
+) -> Result<(), ApplyError> {
+    let ino = inode.ino();
+    if inode.is_directory() && path::is_within(state, to.parent, ino) {
+        return Err(to.error(ErrorCode::InvalidArgument));
     }
+    if conversion::is_foreign(state, inode, subvolume) {
+        let parent = to.parent;
+        return Err(ApplyError::CrossSubvolume { ino, parent });
+    }
+    Ok(())
+}
 
-    /// Gives the name `to` to an inode whose dentry in `old_parent` has been removed.
-    fn attach(&mut self, now_ns: i64, ino: InodeId, old_parent: InodeId, to: DentryKey<'_>) {
-        self.insert_dentry(to.parent, EntryName::from_slice(to.name), ino);
-        if let Some(inode) = self.inode_mut(ino)
-            && let InodeKind::Directory { parent, .. } = &mut inode.kind
-        {
-            *parent = to.parent;
-            self.change_subdirs(old_parent, -1);
-            self.change_subdirs(to.parent, 1);
-        }
-        self.touch(ino, |inode| inode.ctime = Timestamp::from_ns(now_ns).into());
-    }
+/// Gives the name `to` to an inode whose old name has been removed.
+fn attach(
+    state: &mut MetaState,
+    now_ns: i64,
+    mut inode: InodeUpdate,
+    to: EntryRef<'_>,
+    subvolume: SubvolumeId,
+) -> Attr {
+    conversion::adopt(state, &mut inode, subvolume);
+    link::add_name(state, &mut inode, to.key());
+    inode.ctime = Timestamp::from_ns(now_ns);
+    inode.touch(state);
+    inode.store(state)
 }

@@ -8,7 +8,8 @@ use dfs_common::{
     lock::LockMode,
 };
 
-use super::fixture::*;
+use super::{checkpoints::reopened, fixture::*};
+use crate::namespace::inode;
 use crate::{AccessChecker, ApplyError, Command, CommandBatch, FsOp, Invalidation, MetaState};
 
 const FIXED: IdentityMapping = IdentityMapping::Fixed { uid: 7, gid: 8 };
@@ -174,7 +175,7 @@ fn ancestors_reveal_only_the_path_of_the_subtree() {
     assert!(checker.check_listable(ROOT).is_err());
 
     let hidden = checker.getattr(tenant.b).unwrap_err();
-    let missing = MetaState::default().inode(tenant.b).unwrap_err();
+    let missing = inode::require(&MetaState::default(), tenant.b).unwrap_err();
     assert_eq!(
         (hidden.code(), hidden.to_string()),
         (missing.code(), missing.to_string())
@@ -248,7 +249,7 @@ fn unlinked_files_belong_to_the_place_of_their_last_name() {
 
         let ids = vec![inside, outside];
         tenant.fixture.must(Command::DropTrash { ids });
-        tenant.fixture.state = read(&bytes_of(&tenant.fixture.state)).unwrap();
+        tenant.fixture.state = reopened(&tenant.fixture.state);
         tenant.run(truncate(inside));
         assert_eq!(tenant.read(outside), Err(ErrorCode::NotFound));
     }
@@ -316,7 +317,7 @@ fn inode_numbers_come_from_a_pool_at_a_limited_rate() {
 
     let session = tenant.session;
     tenant.fixture.must(Command::CloseSession { session });
-    let state = read(&bytes_of(&tenant.fixture.state)).unwrap();
+    let state = reopened(&tenant.fixture.state);
     assert!(state.is_leased_to(id, own) && !state.is_leased_to(id, other));
 }
 

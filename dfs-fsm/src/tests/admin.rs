@@ -1,14 +1,15 @@
-//! An administrator's decisions about storage nodes, and their consequences for chunks.
+//! An administrator's decisions about storage nodes. The checks that need a scan are the
+//! leader's, so these tests cover only their precondition.
 
 use dfs_common::{
     ErrorCode, NodeId,
     node::{NodeLiveness, NodeState},
 };
 
-use super::{fixture::*, nodes::register};
+use super::{checkpoints::reopened, fixture::*, nodes::register};
 use crate::{
-    AdminAction, AdminState, ChunkTotals, Command, EventKind, MetaState, RebalanceChange,
-    RebalanceState,
+    AdminAction, AdminState, ApplyError, Command, EventKind, RebalanceChange, RebalanceState,
+    RemovalCheck,
 };
 
 const MINUTE_NS: i64 = 60_000_000_000;
@@ -35,158 +36,109 @@ fn copy(fixture: &mut Fixture, n: u8, node: u32) {
     });
 }
 
-#[test]
-fn draining_replicas_are_live_but_need_replacement() {
+fn lose(fixture: &mut Fixture, n: u8, node: u32) {
+    fixture.must(Command::ReplicasLost {
+        node: NodeId(node),
+        chunks: vec![chunk_id(n)],
+    });
+}
+
+/// The actions that finish the drain of node 1 and remove it, as of the current state.
+fn verified_actions(fixture: &Fixture) -> [AdminAction; 2] {
+    let version = fixture.state.dependency_version(NodeId(1));
+    let remove = AdminAction::Remove {
+        check: RemovalCheck::Verified { version },
+        endangered: 0,
+        lost: 0,
+    };
+    [AdminAction::FinishDrain { version }, remove]
+}
+
+/// Node 1 is draining. Chunk 1 is on all four nodes, and chunk 2 on all but the first.
+fn emptied() -> Fixture {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1, 2]);
+    let chunks = [stored(1, &[1, 2, 3, 4]), stored(2, &[2, 3, 4])];
+    fixture.publish_chunks(s, ROOT, "f", &chunks);
     fixture
         .administer(1, AdminAction::Drain)
         .expect("may be drained");
-    assert_eq!(
-        (fixture.node(1).state(), fixture.node(1).admin),
-        (NodeState::Draining, AdminState::Draining)
-    );
-    let counters = fixture.state.counters();
-    assert_eq!(
-        (counters.full, counters.moving, counters.under_replicated),
-        (2, 2, 0),
-        "nothing is in danger"
-    );
-    assert_eq!(
-        (counters.missing_replicas, counters.missing_bytes),
-        (2, 200),
-        "and two replicas are to be made"
-    );
-    assert_eq!(
-        fixture.state.drain_remaining(NodeId(1)),
-        ChunkTotals {
-            chunks: 2,
-            bytes: 200
+    fixture
+}
+
+#[test]
+fn new_dependency_rejects_drain_completion_and_removal() {
+    let changes: [fn(&mut Fixture); 5] = [
+        |fixture| copy(fixture, 2, 1),
+        |fixture| lose(fixture, 1, 2),
+        |fixture| fixture.set_health(2, NodeLiveness::Dead),
+        |fixture| drop(fixture.administer(2, AdminAction::Drain)),
+        |fixture| {
+            fixture.must(Command::SetReplication {
+                replication: 4,
+                write_quorum: 2,
+            });
+        },
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut fixture = emptied();
+        let actions = verified_actions(&fixture);
+        change(&mut fixture);
+        for action in actions {
+            let name = "storage-1".to_owned();
+            let expected = Err(ApplyError::DependenciesChanged { name });
+            assert_eq!(fixture.administer(1, action), expected, "change {index}");
         }
-    );
-    assert_eq!(
         fixture
-            .administer(1, AdminAction::FinishDrain)
-            .expect_err("not yet")
-            .code(),
-        ErrorCode::NodeStateConflict
-    );
-    copy(&mut fixture, 1, 4);
-    assert_eq!(fixture.state.drain_remaining(NodeId(1)).chunks, 1);
-    copy(&mut fixture, 2, 4);
-    let counters = fixture.state.counters();
-    assert_eq!(
-        (
-            counters.moving,
-            counters.missing_replicas,
-            counters.over_replicated
-        ),
-        (0, 0, 0)
-    );
-    fixture
-        .administer(1, AdminAction::FinishDrain)
-        .expect("it is done");
-    assert_eq!(fixture.node(1).admin, AdminState::Drained);
-    assert!(kinds(&fixture).ends_with(&["drain-started", "drain-done"]));
+            .administer(1, AdminAction::FORCED_REMOVAL)
+            .expect("has no precondition");
+    }
 }
 
 #[test]
-fn last_replicas_on_draining_nodes_are_at_risk() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1]);
-    fixture
-        .administer(1, AdminAction::Drain)
-        .expect("may be drained");
-    fixture.set_health(2, NodeLiveness::Dead);
-    fixture.set_health(3, NodeLiveness::Dead);
-    let counters = fixture.state.counters();
-    assert_eq!(
-        (
-            counters.missing,
-            counters.endangered,
-            counters.missing_replicas
-        ),
-        (0, 1, 3)
-    );
-    assert_eq!(
-        fixture.state.scan_risks().by_node[&NodeId(1)].lost.chunks,
-        1
-    );
-    assert_eq!(
-        fixture.state.under_replicated(None).next(),
-        Some((1, chunk_id(1))),
-        "before all others"
-    );
+fn ordinary_load_does_not_delay_drain_completion_or_removal() {
+    let mut fixture = emptied();
+    let s = fixture.session(2);
+    fixture.must(fixture.register(5));
+    fixture.publish(s, ROOT, "old", &[3]);
+    copy(&mut fixture, 3, 4);
+    let actions = verified_actions(&fixture);
+
+    fixture.publish_chunks(s, ROOT, "new", &[stored(4, &[2, 3])]);
+    fixture.ok(s, unlink(ROOT, "old"));
+    fixture.release();
+    lose(&mut fixture, 2, 2);
+    // A rebalance moves a replica of a chunk that the node also holds.
+    copy(&mut fixture, 1, 5);
+    lose(&mut fixture, 1, 2);
+    for action in actions {
+        fixture
+            .administer(1, action)
+            .expect("nothing depends on it");
+    }
+    assert!(kinds(&fixture).ends_with(&["drain-done", "node-removed"]));
+}
+
+#[test]
+fn only_a_live_draining_node_becomes_drained() {
+    let mut fixture = emptied();
     fixture.set_health(1, NodeLiveness::Dead);
-    assert_eq!(
-        (
-            fixture.state.counters().missing,
-            fixture.state.drain_remaining(NodeId(1)).chunks
-        ),
-        (1, 0)
-    );
-    assert_eq!(fixture.node(1).state(), NodeState::Dead);
-    assert!(
-        fixture.administer(1, AdminAction::FinishDrain).is_err(),
-        "what it alone has is not elsewhere"
-    );
-    assert!(
-        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("1 chunk with no replica on another responsive node")
-    );
+    let [finish, _] = verified_actions(&fixture);
+    let error = fixture.administer(1, finish).expect_err("is dead");
+    assert_eq!(error.code(), ErrorCode::NodeStateConflict);
     fixture.must(fixture.register(1));
-    assert_eq!(
-        (fixture.node(1).state(), fixture.state.counters().endangered),
-        (NodeState::Draining, 1),
-        "still to be emptied"
-    );
-}
+    assert_eq!(fixture.node(1).state(), NodeState::Draining);
+    let [finish, _] = verified_actions(&fixture);
+    fixture.administer(1, finish).expect("has returned");
+    assert_eq!(fixture.node(1).admin, AdminState::Drained);
 
-#[test]
-fn undrain_restores_replica_counts() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1, 2]);
-    fixture
-        .administer(1, AdminAction::Drain)
-        .expect("may be drained");
-    fixture
-        .administer(1, AdminAction::Drain)
-        .expect("once more changes nothing");
-    copy(&mut fixture, 1, 4);
     fixture
         .administer(1, AdminAction::Undrain)
-        .expect("may come back");
-    let counters = fixture.state.counters();
-    assert_eq!(
-        (
-            counters.moving,
-            counters.missing_replicas,
-            counters.over_replicated
-        ),
-        (0, 0, 1)
-    );
-    assert_eq!(fixture.state.excess_bytes(9), 100);
-    copy(&mut fixture, 2, 4);
-    assert_eq!(
-        (fixture.state.excess_bytes(9), fixture.state.excess_bytes(1)),
-        (200, 200),
-        "one tells about the other"
-    );
-    let undrained = fixture
-        .state
-        .events_after(0)
-        .last()
-        .map(|event| event.kind.clone());
-    assert_eq!(
-        undrained,
-        Some(EventKind::DrainCancelled {
-            node: NodeId(1),
-            chunks: 1
-        })
-    );
+        .expect("may return to service");
+    assert!(kinds(&fixture).ends_with(&["drain-done", "drain-cancelled"]));
+    let [finish, _] = verified_actions(&fixture);
+    let error = fixture.administer(1, finish).expect_err("is in service");
+    assert_eq!(error.code(), ErrorCode::NodeStateConflict);
     fixture.set_health(2, NodeLiveness::Dead);
     assert!(
         rejected(&mut fixture, 2, AdminAction::Drain).contains("is dead and cannot be drained")
@@ -194,37 +146,41 @@ fn undrain_restores_replica_counts() {
 }
 
 #[test]
-fn drained_node_can_be_removed_and_cannot_rejoin() {
+fn replicas_of_removed_node_are_dropped_in_steps() {
     let mut fixture = Fixture::new();
+    fixture.state.limits.step = 4;
     let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1]);
-    fixture.publish(s, ROOT, "g", &[2]);
+    fixture.publish(s, ROOT, "f", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
+    fixture.publish(s, ROOT, "g", &[21, 22, 23]);
     fixture.ok(s, unlink(ROOT, "g"));
     fixture.release();
-    assert_eq!(fixture.to_delete(1), [2]);
-    assert!(
-        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("is in service: drain it first")
-    );
+    let node = NodeId(1);
+    let error = fixture
+        .apply(Command::ForgetReplicas { node })
+        .expect_err("is a member");
+    assert_eq!(error.code(), ErrorCode::NotPermitted);
+
     fixture
-        .administer(1, AdminAction::Drain)
-        .expect("may be drained");
-    assert!(
-        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("1 chunk is left to move")
-    );
-    copy(&mut fixture, 1, 4);
+        .administer(1, AdminAction::FORCED_REMOVAL)
+        .expect("has no precondition");
+    for expected in [(6, 3), (2, 3), (0, 1)] {
+        let replicas = fixture.state.replicas_on(node).chunks;
+        assert_eq!((replicas, fixture.to_delete(1).len()), expected);
+        assert_eq!(fixture.state.node_to_forget(), Some(node));
+        fixture.must(Command::ForgetReplicas { node });
+    }
+    assert_eq!(fixture.state.node_to_forget(), None);
+    let mut chunks = fixture.state.chunks(None);
+    assert!(chunks.all(|(_, chunk)| *chunk.replicas == [NodeId(2), NodeId(3)]));
+}
+
+#[test]
+fn removed_node_cannot_rejoin() {
+    let mut fixture = emptied();
+    let [_, remove] = verified_actions(&fixture);
     fixture
-        .administer(1, AdminAction::Remove { force: false })
-        .expect("it is empty in effect");
-    assert!(fixture.to_delete(1).is_empty());
-    assert_eq!(
-        fixture
-            .state
-            .chunk(chunk_id(1))
-            .map(|chunk| (chunk.replicas.len(), chunk.live())),
-        Some((3, 3))
-    );
+        .administer(1, remove)
+        .expect("nothing depends on it");
     let error = fixture.apply(fixture.register(1)).expect_err("for good");
     assert_eq!(error.code(), ErrorCode::NotPermitted);
     assert!(
@@ -262,182 +218,6 @@ fn drained_node_can_be_removed_and_cannot_rejoin() {
 }
 
 #[test]
-fn lossy_removal_requires_force_and_records_event() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish_chunks(
-        s,
-        ROOT,
-        "f",
-        &[
-            stored(1, &[1, 2]),
-            stored(2, &[1, 2]),
-            stored(3, &[1, 2, 3]),
-        ],
-    );
-    fixture.set_health(2, NodeLiveness::Dead);
-    fixture.must(Command::ReplicasLost {
-        node: NodeId(2),
-        chunks: vec![chunk_id(1)],
-    });
-    assert!(
-        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("2 chunks with no replica on another responsive node")
-    );
-    let mut last_event = Vec::new();
-    let impact = fixture
-        .state
-        .impact(NodeId(1), || true, &mut |chunk, lost| {
-            last_event.push((chunk.0[0], lost))
-        });
-    assert_eq!(
-        (
-            impact.stored.chunks,
-            impact.lost.chunks,
-            impact.endangered.chunks
-        ),
-        (3, 2, 1)
-    );
-    assert_eq!(last_event, [(1, true), (2, true), (3, false)]);
-    fixture
-        .administer(1, AdminAction::Remove { force: true })
-        .expect("accepted");
-    let counters = fixture.state.counters();
-    assert_eq!((counters.missing, counters.endangered), (2, 1));
-    let removed = fixture
-        .state
-        .events_after(0)
-        .last()
-        .map(|event| event.kind.clone());
-    assert_eq!(
-        removed,
-        Some(EventKind::NodeRemoved {
-            node: NodeId(1),
-            endangered: 1,
-            lost: 2
-        })
-    );
-    assert_eq!(
-        fixture
-            .state
-            .chunk(chunk_id(1))
-            .map(|chunk| chunk.replicas.len()),
-        Some(0)
-    );
-}
-
-#[test]
-fn impact_ignores_replicas_on_unresponsive_nodes() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1]);
-    let lost_and_endangered = |fixture: &Fixture| {
-        let risks = fixture.state.scan_risks().by_node;
-        [1, 2, 3].map(|n| {
-            let risk = risks.get(&NodeId(n)).copied().unwrap_or_default();
-            (risk.lost.chunks, risk.endangered.chunks)
-        })
-    };
-    assert_eq!(lost_and_endangered(&fixture), [(0, 0), (0, 0), (0, 0)]);
-    fixture.set_health(3, NodeLiveness::Suspect);
-    assert_eq!(lost_and_endangered(&fixture), [(0, 1), (0, 1), (0, 0)]);
-    fixture.set_health(2, NodeLiveness::Suspect);
-    assert_eq!(lost_and_endangered(&fixture), [(1, 0), (0, 1), (0, 1)]);
-    // The node is drained, and then all nodes with the same chunks fall unresponsive.
-    fixture
-        .administer(1, AdminAction::Drain)
-        .expect("may be drained");
-    copy(&mut fixture, 1, 4);
-    fixture
-        .administer(1, AdminAction::FinishDrain)
-        .expect("it is elsewhere");
-    fixture.set_health(4, NodeLiveness::Suspect);
-    let obstacle = |fixture: &Fixture| {
-        let impact = fixture.state.impact(NodeId(1), || true, &mut |_, _| {});
-        fixture
-            .state
-            .removal_blocker(fixture.node(1), &impact)
-            .unwrap_or_default()
-    };
-    assert!(obstacle(&fixture).contains("no replica on another responsive node"));
-    fixture.must(fixture.register(4));
-    assert!(obstacle(&fixture).contains("only one replica on a responsive node"));
-    fixture.must(fixture.register(3));
-    assert_eq!(obstacle(&fixture), "");
-}
-
-#[test]
-fn dead_node_can_be_removed_after_repair() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1]);
-    fixture.set_health(1, NodeLiveness::Dead);
-    assert_eq!(fixture.state.counters().under_replicated, 1);
-    let impact = fixture.state.impact(NodeId(1), || true, &mut |_, _| {});
-    assert_eq!(
-        (
-            impact.to_copy.chunks,
-            fixture.state.removal_impact(fixture.node(1)).to_copy.chunks
-        ),
-        (1, 1)
-    );
-    let reason = rejected(&mut fixture, 1, AdminAction::Remove { force: false });
-    assert!(
-        reason.contains("holds replicas of 1 under-replicated chunk"),
-        "{reason}"
-    );
-    copy(&mut fixture, 1, 4);
-    fixture
-        .administer(1, AdminAction::Remove { force: false })
-        .expect("three others live");
-    assert_eq!(fixture.state.counters().under_replicated, 0);
-}
-
-#[test]
-fn dead_node_can_be_force_removed() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1]);
-    fixture.set_health(1, NodeLiveness::Dead);
-    fixture
-        .administer(1, AdminAction::Remove { force: true })
-        .expect("accepted");
-    assert_eq!(fixture.state.counters().under_replicated, 1);
-}
-
-#[test]
-fn garbage_blocks_node_removal_until_released() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1]);
-    fixture.ok(s, unlink(ROOT, "f"));
-    fixture
-        .administer(1, AdminAction::Drain)
-        .expect("may be drained");
-    assert_eq!(
-        fixture.state.drain_remaining(NodeId(1)).chunks,
-        1,
-        "a program may have it open"
-    );
-    assert_eq!(
-        fixture
-            .administer(1, AdminAction::FinishDrain)
-            .expect_err("not yet")
-            .code(),
-        ErrorCode::NodeStateConflict
-    );
-    assert!(
-        rejected(&mut fixture, 1, AdminAction::Remove { force: false })
-            .contains("1 chunk is left to move")
-    );
-    fixture.release();
-    assert_eq!(fixture.state.drain_remaining(NodeId(1)).chunks, 0);
-    fixture
-        .administer(1, AdminAction::FinishDrain)
-        .expect("nobody reads it any more");
-}
-
-#[test]
 fn maintenance_is_bounded_and_ends() {
     let mut fixture = Fixture::new();
     let now = fixture.now_ns;
@@ -460,8 +240,7 @@ fn maintenance_is_bounded_and_ends() {
         .administer(1, AdminAction::EndMaintenance { expired: true })
         .expect_err("not over");
     assert_eq!(early.code(), ErrorCode::NodeStateConflict);
-    let restored =
-        MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("just written");
+    let restored = reopened(&fixture.state);
     assert_eq!(
         restored.node(NodeId(1)).map(|node| node.admin),
         Some(AdminState::Maintenance { until_ns })
@@ -527,9 +306,7 @@ fn rebalance_accumulates_progress_until_ended() {
         events: vec![moved.clone(), moved.clone()],
     });
     fixture.must(change(RebalanceChange::Start));
-    let restored = MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..])
-        .expect("just written")
-        .rebalance();
+    let restored = reopened(&fixture.state).rebalance();
     let wanted = RebalanceState {
         running: true,
         started_ns,

@@ -1,9 +1,9 @@
-//! Chunk references, replica reports, deletion and under-replication.
+//! Chunk references, replica reports, deletion and the chunk indexes.
 
-use dfs_common::{ChunkId, ErrorCode, InodeId, NodeId, node::NodeLiveness};
+use dfs_common::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId, node::NodeLiveness};
 
-use super::fixture::*;
-use crate::{Command, CommandReply, RepairLimits};
+use super::{checkpoints::reopened, fixture::*};
+use crate::{ChunkGroup, ChunkRedundancy, Command, CommandReply, RepairLimits};
 
 fn skipped(reply: CommandReply) -> Vec<u8> {
     match reply {
@@ -28,11 +28,10 @@ fn replica_reported_after_commit_is_added() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     fixture.publish_chunks(s, ROOT, "f", &[stored(1, &[1, 2])]);
-    assert_eq!(fixture.state.counters().under_replicated, 1);
+    assert_eq!(held_on(&fixture, 1), [1, 2]);
     let replicas = vec![(chunk_id(1), NodeId(2)), (chunk_id(1), NodeId(3))];
     assert!(skipped(fixture.must(Command::ReplicasAdded { replicas })).is_empty());
     assert_eq!(held_on(&fixture, 1), [1, 2, 3]);
-    assert_eq!(fixture.state.counters().full, 1);
 }
 
 #[test]
@@ -153,155 +152,81 @@ fn orphan_replicas_are_returned() {
     assert_eq!(
         fixture
             .state
-            .chunks_on(NodeId(4), Some(ChunkId([0xff; 32])))
+            .chunks_on(NodeId(4), Some(ChunkId::MAX))
             .count(),
         0
     );
 }
 
 #[test]
-fn the_most_endangered_chunk_comes_first() {
+fn node_state_changes_the_redundancy_but_no_record() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let chunks = [
-        stored(1, &[1, 2, 3]),
-        stored(2, &[1, 2]),
-        stored(3, &[1, 4]),
-        stored(4, &[2, 4]),
-    ];
+    fixture.publish(s, ROOT, "f", &[1]);
+    let version = fixture.state.chunks_version();
+    fixture.set_health(1, NodeLiveness::Dead);
+    fixture.set_health(2, NodeLiveness::Suspect);
+    fixture
+        .administer(3, crate::AdminAction::Drain)
+        .expect("may be drained");
+    let chunk = fixture.state.chunk(chunk_id(1)).expect("is recorded");
+    let expected = ChunkRedundancy {
+        live: 2,
+        counted: 1,
+        wanted: 3,
+    };
+    assert_eq!(fixture.state.redundancy_of(&chunk), expected);
+    assert_eq!(fixture.state.chunks_version(), version);
+}
+
+#[test]
+fn chunks_with_the_same_prefix_share_index_entries() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let [a, b, c] = [1, 2, 3].map(|last| {
+        let mut id = chunk_id(7);
+        id.0[ChunkId::LEN - 1] = last;
+        id
+    });
+    let chunk = |id, nodes| ChunkRef {
+        id,
+        ..stored(7, nodes)
+    };
+    let chunks = [chunk(a, &[1, 2]), chunk(b, &[2, 3]), chunk(c, &[1, 2])];
     fixture.publish_chunks(s, ROOT, "f", &chunks);
-    let order = |fixture: &Fixture| {
-        fixture
-            .state
-            .under_replicated(None)
-            .map(|(n, id)| (n, id.0[0]))
-            .collect::<Vec<_>>()
+    let on_first = |fixture: &Fixture, after| -> Vec<ChunkId> {
+        fixture.state.chunks_on(NodeId(1), after).collect()
     };
-    assert_eq!(order(&fixture), [(2, 2), (2, 3), (2, 4)]);
-    fixture.set_health(1, NodeLiveness::Dead);
-    assert_eq!(order(&fixture), [(1, 2), (1, 3), (2, 1), (2, 4)]);
-    fixture.set_health(4, NodeLiveness::Dead);
-    assert_eq!(order(&fixture), [(0, 3), (1, 2), (1, 4), (2, 1)]);
-    let counters = fixture.state.counters();
-    assert_eq!(
-        (
-            counters.missing,
-            counters.under_replicated,
-            counters.endangered,
-            counters.full
-        ),
-        (1, 3, 2, 0)
-    );
-    let repairable = fixture
-        .state
-        .under_replicated(Some((0, ChunkId([0xff; 32]))))
-        .count();
-    assert_eq!(repairable, 3);
-    fixture.set_health(1, NodeLiveness::Alive);
-    fixture.set_health(4, NodeLiveness::Suspect);
-    assert_eq!(
-        order(&fixture),
-        [(2, 2), (2, 3), (2, 4)],
-        "a suspect node's replicas count"
-    );
-}
-
-#[test]
-fn garbage_is_repaired_until_it_is_released() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish_chunks(s, ROOT, "f", &[stored(1, &[1, 2])]);
-    assert_eq!(fixture.state.under_replicated(None).count(), 1);
-    fixture.ok(s, unlink(ROOT, "f"));
-    assert_eq!(
-        fixture.state.under_replicated(None).count(),
-        1,
-        "a program may have it open"
-    );
-    let counters = fixture.state.counters();
-    assert_eq!(
-        (
-            counters.chunks,
-            counters.under_replicated,
-            counters.missing_replicas
-        ),
-        (0, 0, 0),
-        "no file is in danger"
-    );
-    assert_eq!(counters.garbage_chunks, 1);
-    fixture.release();
-    assert_eq!(fixture.state.under_replicated(None).count(), 0);
-}
-
-#[test]
-fn over_replicated_chunks_are_indexed_until_released() {
-    let mut fixture = Fixture::new();
-    let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1, 2]);
-    let over_replicated = |fixture: &Fixture| {
-        fixture
-            .state
-            .over_replicated(None)
-            .map(|id| id.0[0])
-            .collect::<Vec<_>>()
+    let with_replicas = |fixture: &Fixture, replicas| -> Vec<ChunkId> {
+        let group = ChunkGroup {
+            subvolume: SubvolumeId::NONE,
+            replicas,
+        };
+        fixture.state.records_in(group).map(|(id, _)| id).collect()
     };
-    assert!(over_replicated(&fixture).is_empty());
-    fixture.must(Command::ReplicasAdded {
-        replicas: vec![(chunk_id(1), NodeId(4)), (chunk_id(2), NodeId(4))],
-    });
-    assert_eq!(
-        (
-            over_replicated(&fixture),
-            fixture.state.counters().over_replicated
-        ),
-        (vec![1, 2], 2)
-    );
-    assert_eq!(fixture.state.over_replicated(Some(chunk_id(1))).count(), 1);
+    assert_eq!(on_first(&fixture, None), [a, c]);
+    assert_eq!(on_first(&fixture, Some(a)), [c]);
     fixture.must(Command::ReplicasLost {
-        node: NodeId(2),
-        chunks: vec![chunk_id(1)],
+        node: NodeId(1),
+        chunks: vec![a],
     });
-    assert_eq!(over_replicated(&fixture), [2]);
-    fixture.set_health(3, NodeLiveness::Dead);
-    assert_eq!(
-        over_replicated(&fixture),
-        Vec::<u8>::new(),
-        "replicas of dead nodes do not count"
-    );
-    fixture.set_health(3, NodeLiveness::Alive);
+    assert_eq!(on_first(&fixture, None), [c]);
+    assert_eq!(with_replicas(&fixture, 1), [a]);
+    assert_eq!(with_replicas(&fixture, 2), [b, c]);
     fixture.ok(s, unlink(ROOT, "f"));
-    assert_eq!(over_replicated(&fixture), [2]);
     fixture.release();
-    assert_eq!(
-        (
-            over_replicated(&fixture),
-            fixture.state.counters().over_replicated
-        ),
-        (vec![], 0)
-    );
+    assert_eq!(fixture.state.chunk_groups().count(), 0);
+    assert_eq!(fixture.state.replicas_on(NodeId(2)).chunks, 0);
 }
 
 #[test]
-fn missing_replicas_and_bytes_are_counted() {
+fn commit_writes_a_new_chunk_record_once() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    fixture.publish(s, ROOT, "f", &[1, 2]);
-    fixture.set_health(1, NodeLiveness::Dead);
-    let lacking = |fixture: &Fixture| {
-        (
-            fixture.state.counters().missing_replicas,
-            fixture.state.counters().missing_bytes,
-        )
-    };
-    assert_eq!(lacking(&fixture), (2, 200));
-    fixture.set_health(2, NodeLiveness::Dead);
-    assert_eq!(lacking(&fixture), (4, 400));
-    fixture.set_health(3, NodeLiveness::Dead);
-    assert_eq!(
-        lacking(&fixture),
-        (0, 0),
-        "without a live copy none can be made"
-    );
+    let listed_twice = [stored(1, &[1, 2]), stored(1, &[3])];
+    fixture.publish_chunks(s, ROOT, "f", &listed_twice);
+    assert_eq!(held_on(&fixture, 1), [1, 2, 3]);
+    assert_eq!(fixture.state.chunks_version(), 1);
 }
 
 #[test]
@@ -325,7 +250,6 @@ fn repair_limits_are_stored_and_validated() {
         assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }
     assert_eq!(fixture.state.repair_limits(), limits);
-    let restored =
-        crate::MetaState::read_snapshot(&mut &bytes_of(&fixture.state)[..]).expect("just written");
+    let restored = reopened(&fixture.state);
     assert_eq!(restored.repair_limits(), limits);
 }

@@ -1,16 +1,21 @@
 //! Commits: creating files, edits, attributes, layouts, hostile input and cost.
 
-use dfs_common::{
-    ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SetTime, Timestamp,
-    commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
-    layout::{CHUNK_SIZE_MAX, FILE_SIZE_MAX},
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
 };
 
-use super::fixture::*;
+use dfs_common::{
+    ChunkRef, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SetTime, Timestamp,
+    commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
+    layout::FILE_SIZE_MAX,
+};
+
+use super::{checkpoints::reopened, fixture::*};
 use crate::{
     ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, FileState, FsOp,
-    InvalidEdit, Invalidation, MetaState, TrashReason, content::extent_map::EXTENTS_VISITED,
-    record::Inode,
+    InvalidEdit, Invalidation, TrashReason,
+    kv::{Direction, KeyRange, MemoryStore, RawBytes, RawRecord, StoreFault, StoreView, TableId},
 };
 
 fn new_inode(commit: &mut FileCommit) -> &mut NewInode {
@@ -27,7 +32,7 @@ fn linked_as(mut commit: FileCommit, link: NewLink) -> FileCommit {
 fn assert_rejected(fixture: &mut Fixture, session: SessionId, file: FileCommit, code: ErrorCode) {
     let mut expected = fixture.state.clone();
     assert_eq!(fixture.code(session, commit(file)), code);
-    expected.sessions = fixture.state.sessions.clone();
+    expected.cluster = fixture.state.cluster.clone();
     assert!(fixture.state == expected);
 }
 
@@ -476,23 +481,17 @@ fn largest_commit_result_fits_in_a_snapshot() {
     assert!(matches!(result, Err(ApplyError::TooManyFiles { .. })));
     let files = vec![file; COMMIT_FILES_MAX];
     assert!(fixture.run(s, FsOp::Commit { files }).is_ok());
-    assert!(read(&bytes_of(&fixture.state)).expect("just written") == fixture.state);
+    assert!(reopened(&fixture.state) == fixture.state);
 }
 
-/// A file of `size` bytes without holes, in chunks of `chunk_size`.
-fn dense_file(size: u64, chunk_size: u32) -> (Fixture, SessionId, InodeId) {
+/// A file of `extents` chunks without holes.
+fn dense_file(extents: usize) -> (Fixture, SessionId, InodeId) {
     let mut fixture = Fixture::new();
-    fixture.state.settings.chunk_size = CHUNK_SIZE_MAX;
     let s = fixture.session(1);
     let mut file = fixture.new_file(s, ROOT, "f");
-    file.chunks.push(ChunkRef {
-        length: chunk_size,
-        ..stored(1, &[1, 2, 3])
-    });
-    let extents = (size / u64::from(chunk_size)) as usize;
-    file.edits = vec![Edit::Append(slice(0, 0, chunk_size)); extents];
+    file.chunks.push(stored(1, &[1, 2, 3]));
+    file.edits = vec![Edit::Append(slice(0, 0, CHUNK_SIZE)); extents];
     let attr = fixture.attr(s, commit(file));
-    assert_eq!(attr.allocated_bytes, size);
     (fixture, s, attr.ino)
 }
 
@@ -508,68 +507,77 @@ fn mutation(session: SessionId, op: FsOp) -> CommandBatch {
     }
 }
 
-/// The estimated cost of an overwrite, a hole and an append in a file of `size` bytes, the extents
-/// that estimating and applying them visits, and the chunk records that they change.
-fn work_of_small_commit(size: u64, chunk_size: u32) -> (u64, u64, Vec<ChunkId>) {
-    let (mut fixture, s, ino) = dense_file(size, chunk_size);
+/// Counts the records that are read from a store.
+#[derive(Debug, Default)]
+struct CountingStore {
+    store: MemoryStore,
+    reads: AtomicUsize,
+}
+
+impl StoreView for CountingStore {
+    fn get(&self, table: TableId, key: &[u8]) -> Result<Option<RawBytes>, StoreFault> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.store.get(table, key)
+    }
+
+    fn scan(
+        &self,
+        table: TableId,
+        range: KeyRange<'_>,
+        direction: Direction,
+        limit: usize,
+    ) -> Result<Vec<RawRecord>, StoreFault> {
+        let records = self.store.scan(table, range, direction, limit)?;
+        self.reads.fetch_add(records.len(), Ordering::Relaxed);
+        Ok(records)
+    }
+
+    fn report(&self, _: &StoreFault) {}
+}
+
+/// The records that an overwrite, a hole and an append read and write in a file of `extents` chunks.
+fn work_of_small_commit(extents: usize) -> (usize, usize) {
+    let (mut fixture, s, ino) = dense_file(extents);
+    let mut store = CountingStore::default();
+    store.store.write(&fixture.state.begin_checkpoint());
+    let store = Arc::new(store);
+    fixture.state.finish_checkpoint(store.clone());
+
+    let size = extents as u64 * u64::from(CHUNK_SIZE);
     let edits = [
-        write(size / 2 + 1000, 0, 0, 50),
+        write(size / 2 + 10, 0, 0, 50),
         Edit::PunchHole {
-            offset: size / 4 + 1000,
+            offset: size / 4 + 10,
             length: 10,
         },
         Edit::Append(slice(0, 50, 50)),
     ];
     let batch = mutation(s, commit(editing(ino, &[stored(2, &[1, 2, 3])], &edits)));
-    // As while a snapshot is being written.
-    let before: MetaState = fixture.state.clone();
-    EXTENTS_VISITED.set(0);
-    let cost = fixture.state.apply_cost(&batch);
     fixture.state.apply(&batch);
-    let visited = EXTENTS_VISITED.get();
-    assert_eq!(
-        fixture.state.extent_count(ino),
-        before.extent_count(ino) + 4
-    );
-    let changed = fixture
-        .state
-        .chunks(None)
-        .filter(|(id, chunk)| before.chunk(*id) != Some(chunk))
-        .map(|(id, _)| id);
-    (cost, visited, changed.collect())
+    let reads = store.reads.load(Ordering::Relaxed);
+    assert_eq!(fixture.state.extent_count(ino), extents as u64 + 4);
+    (reads, fixture.state.tables.overlay().len())
 }
 
 #[test]
-fn small_commit_does_the_same_work_in_1_tib_as_in_1_mib() {
-    let small = work_of_small_commit(1 << 20, 16 << 10);
-    assert_eq!(work_of_small_commit(1 << 40, CHUNK_SIZE_MAX), small);
-    let (cost, visited, _) = small;
-    assert!(cost < 10 && (1..20).contains(&visited), "{small:?}");
+fn small_commit_does_the_same_work_in_a_large_file_as_in_a_small_one() {
+    let (reads, writes) = work_of_small_commit(16);
+    assert_eq!(work_of_small_commit(16_000), (reads, writes));
+    assert!(reads < 40 && writes < 20, "{reads} reads, {writes} writes");
 }
 
 #[test]
-fn cost_estimate_counts_the_extents_that_change() {
-    let (fixture, s, ino) = dense_file(100_000, 100);
-    let cost = |op| fixture.state.apply_cost(&mutation(s, op));
-    let edit_cost = |edit| cost(commit(editing(ino, &[], &[edit])));
-    assert_eq!(edit_cost(Edit::Truncate { size: 50_000 }), 501);
-    assert_eq!(edit_cost(copy(ino, 0, 100_000, u64::MAX)), 1001);
-    assert_eq!(
-        cost(commit(FileCommit {
-            replace: true,
-            ..FileCommit::new(ino)
-        })),
-        1000
-    );
-    assert_eq!(cost(unlink(ROOT, "f")), 1000);
+fn commands_that_change_many_extents_are_expensive() {
+    let (fixture, s, ino) = dense_file(1000);
+    let is_expensive = |op| fixture.state.is_expensive(&mutation(s, op));
+    let edit = |edit| commit(editing(ino, &[], &[edit]));
+    assert!(is_expensive(edit(Edit::Truncate { size: 0 })));
+    assert!(is_expensive(edit(copy(ino, 0, 100_000, u64::MAX))));
+    assert!(is_expensive(commit(replacing(ino, &[]))));
+    assert!(is_expensive(unlink(ROOT, "f")));
+    assert!(!is_expensive(edit(write(0, 0, 0, 1))));
+    assert!(!is_expensive(mkdir(ROOT, "d")));
     assert_eq!(fixture.state.release_cost(ino), 1001);
-}
-
-#[test]
-fn inode_stays_small() {
-    // With its one extent, this is the largest part of the memory per file, which
-    // scripts/meta-memory.sh measures.
-    assert_eq!(size_of::<Inode>(), 176);
 }
 
 #[test]

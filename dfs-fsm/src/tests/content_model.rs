@@ -12,8 +12,8 @@ use dfs_common::{
 };
 use proptest::{prelude::*, sample::Index};
 
-use super::fixture::*;
-use crate::{Command, FileExtent, FileState, FsOp, content::extent_map::ARRAY_EXTENTS_MAX};
+use super::{checkpoints::reopened, fixture::*};
+use crate::{Command, FileExtent, FileState, FsOp};
 
 /// The value of a byte.
 type Value = u32;
@@ -68,8 +68,8 @@ fn edit_strategy() -> impl Strategy<Value = ModelEdit> {
         3 => (offset(), 1..60_usize).prop_map(|(offset, length)| {
             ModelEdit::Write { offset, length, count: 1, stride: 0 }
         }),
-        // Enough extents to turn an array into a tree.
-        2 => (offset(), 1..3_usize, 2..=ARRAY_EXTENTS_MAX + 8, 0..5_usize).prop_map(
+        // Enough extents for a scan to need several fetches.
+        2 => (offset(), 1..3_usize, 2..=40_usize, 0..5_usize).prop_map(
             |(offset, length, count, stride)| ModelEdit::Write { offset, length, count, stride }
         ),
         2 => (1..30_usize).prop_map(|length| ModelEdit::Append { length }),
@@ -235,7 +235,7 @@ impl ContentModel {
 
     fn replace(&mut self, ino: InodeId, edits: &[ModelEdit]) {
         let old = self.files[&ino].clone();
-        let trash_id = InodeId(self.fixture.state.next_ino);
+        let trash_id = self.fixture.state.namespace.next_ino();
         self.commit(
             FileCommit {
                 replace: true,
@@ -410,7 +410,7 @@ proptest! {
             model.compare()?;
             model.check_no_leaks()?;
             if index % 8 == 7 || index + 1 == steps.len() {
-                let loaded = read(&bytes_of(&model.fixture.state))?;
+                let loaded = reopened(&model.fixture.state);
                 prop_assert!(loaded == model.fixture.state);
                 model.fixture.state = loaded;
             }

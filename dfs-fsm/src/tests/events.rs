@@ -1,11 +1,11 @@
-//! The event log: what commands record, its bounds, its snapshot.
+//! The event log: what commands record, and its bounds.
 
 use dfs_common::{
     NodeId, Uuid,
     node::{NodeLiveness, NodeState},
 };
 
-use super::fixture::*;
+use super::{checkpoints::reopened, fixture::*};
 use crate::{
     Command, EventKind,
     cluster::event::{EVENT_BYTES_MAX, EVENTS_MAX},
@@ -47,7 +47,7 @@ fn first_event_is_cluster_created() {
 }
 
 #[test]
-fn node_death_event_reports_impact() {
+fn node_death_event_reports_its_replicas() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
     fixture.publish(session, ROOT, "f", &[1, 2]);
@@ -55,18 +55,13 @@ fn node_death_event_reports_impact() {
     fixture.set_health(1, NodeLiveness::Dead);
     fixture.set_health(2, NodeLiveness::Dead);
     fixture.set_health(3, NodeLiveness::Dead);
-    let died = |n, endangered, missing| EventKind::NodeState {
+    let died = |n| EventKind::NodeState {
         node: NodeId(n),
         from: NodeState::Alive,
         to: NodeState::Dead,
         replicas: 2,
-        endangered,
-        missing,
     };
-    assert_eq!(
-        events_since(&fixture, before),
-        [died(1, 0, 0), died(2, 2, 0), died(3, 0, 2)]
-    );
+    assert_eq!(events_since(&fixture, before), [1, 2, 3].map(died));
 }
 
 #[test]
@@ -152,8 +147,10 @@ fn sequence_numbers_continue_after_eviction() {
         fixture.state.first_event(),
         fixture.state.last_event() - EVENTS_MAX as u64 + 1
     );
-    let restored = read(&bytes_of(&fixture.state)).expect("reads");
-    assert!(restored == fixture.state);
+    assert_eq!(
+        reopened(&fixture.state).last_event(),
+        fixture.state.last_event()
+    );
 }
 
 #[test]

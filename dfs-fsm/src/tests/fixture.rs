@@ -12,7 +12,7 @@ use dfs_common::{
 
 use crate::{
     AdminAction, ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FileExtent,
-    FsOp, Invalidation, MetaState, SnapshotError, StorageNode, check::check,
+    FsOp, Invalidation, MetaState, StorageNode, SubvolumeChange, check::check,
 };
 
 /// Bytes of a chunk in these tests.
@@ -26,7 +26,7 @@ pub(super) fn unrestricted() -> Credential {
 }
 
 pub(super) fn chunk_id(n: u8) -> ChunkId {
-    ChunkId([n; 32])
+    ChunkId([n; ChunkId::LEN])
 }
 
 /// Chunk `n`, of full length and durable on `nodes`.
@@ -44,23 +44,10 @@ pub(super) fn replicas(nodes: &[u32]) -> Replicas {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-pub(super) fn bytes_of(state: &MetaState) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    state
-        .write_snapshot(&mut bytes)
-        .expect("writing to memory succeeds");
-    bytes
-}
-
-/// Lowers the limits, so that a few chunks need several reclassification steps.
+/// Lowers the limits, so that background operations need several steps for a few records.
 pub(super) fn with_test_limits(mut state: MetaState) -> MetaState {
-    state.limits.reclassify_step = 4;
+    state.limits.step = 4;
     state
-}
-
-/// Reads the snapshot of a fixture's state.
-pub(super) fn read(mut bytes: &[u8]) -> Result<MetaState, SnapshotError> {
-    MetaState::read_snapshot(&mut bytes).map(with_test_limits)
 }
 
 pub(super) fn mkdir(parent: InodeId, name: &str) -> FsOp {
@@ -423,6 +410,13 @@ impl Fixture {
     pub(super) fn release(&mut self) {
         let inodes = self.state.garbage().map(|(_, id)| id).collect();
         self.must(Command::ReleaseInodes { inodes });
+    }
+
+    /// Frees everything that only deleted snapshots needed.
+    pub(super) fn reclaim(&mut self) {
+        while self.state.is_reclaiming() {
+            self.must(Command::Subvolume(SubvolumeChange::Reclaim));
+        }
     }
 
     pub(super) fn to_delete(&self, node: u32) -> Vec<u8> {

@@ -1,9 +1,10 @@
 //! A reference model of names, the trash, chunks and nodes: plain maps, no maintained counts, and a
 //! sweep after every command that removes what is no longer referenced.
 //!
-//! Files consist of whole chunks here; `content_model` covers arbitrary byte ranges.
+//! Files consist of whole chunks here; `content_model` covers arbitrary byte ranges, and
+//! `snapshot_model` covers subvolumes.
 
-mod nodes;
+pub(super) mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +35,8 @@ pub(super) struct Model {
     pub(super) next_ino: Ino,
     pub(super) inodes: BTreeMap<Ino, ModelInode>,
     pub(super) dentries: BTreeMap<Dentry, Ino>,
+    /// The name that gives an inode its path. When it is removed, the lowest other one follows.
+    first_names: BTreeMap<Ino, Dentry>,
     pub(super) trash: BTreeMap<Ino, Origin>,
     pub(super) retention_ns: i64,
     now_s: i64,
@@ -62,6 +65,7 @@ impl Model {
     pub(super) fn apply(&mut self, now_ns: i64, command: &Command) -> ModelResult {
         self.now_s = now_ns / 1_000_000_000;
         let result = self.run(now_ns, command);
+        self.choose_first_names();
         self.sweep();
         result
     }
@@ -208,6 +212,16 @@ impl Model {
         [&prefix.unwrap_or_default(), &b"/"[..], name].concat()
     }
 
+    fn choose_first_names(&mut self) {
+        self.first_names
+            .retain(|ino, dentry| self.dentries.get(dentry) == Some(ino));
+        for (dentry, ino) in &self.dentries {
+            self.first_names
+                .entry(*ino)
+                .or_insert_with(|| dentry.clone());
+        }
+    }
+
     fn allocate(&mut self) -> Ino {
         self.next_ino += 1;
         self.next_ino - 1
@@ -332,8 +346,13 @@ impl Model {
         if self.is_within(from.0, target) {
             return Err(ErrorCode::InvalidArgument);
         }
-        self.dentries.insert(from, target);
-        self.dentries.insert(to, source);
+        if target != source {
+            self.dentries.remove(&from);
+            self.dentries.remove(&to);
+            self.choose_first_names();
+            self.dentries.insert(from, target);
+            self.dentries.insert(to, source);
+        }
         Ok(())
     }
 
@@ -348,6 +367,7 @@ impl Model {
             }
         }
         self.dentries.remove(from);
+        self.choose_first_names();
         self.dentries.insert(to, source);
         Ok(())
     }
@@ -416,11 +436,12 @@ impl Model {
     }
 
     fn trash_content(&mut self, ino: Ino) {
-        let path = match self.dentries_of(ino).next() {
-            Some(dentry) => (self.retention_ns > 0).then(|| self.path(dentry)),
+        let path = match self.first_names.get(&ino) {
+            Some(dentry) => Some(self.path(dentry)),
             None => self.trash.get(&ino).map(|(path, _)| path.clone()),
         };
         if let Some(path) = path
+            && self.retention_ns > 0
             && !self.content(ino).is_empty()
             && self.is_worth_keeping(ino, &path)
         {
@@ -439,8 +460,8 @@ impl Model {
     }
 
     /// The number of references to a chunk, indexed by [`FileState`].
-    pub(super) fn refs(&self, chunk: u8) -> [u32; 3] {
-        let mut refs = [0; 3];
+    pub(super) fn refs(&self, chunk: u8) -> [u32; 4] {
+        let mut refs = [0; 4];
         for &ino in self.inodes.keys() {
             for _ in self.content(ino).iter().filter(|other| **other == chunk) {
                 refs[self.file_state(ino).expect("a file") as usize] += 1;
@@ -452,7 +473,7 @@ impl Model {
     /// Schedules the deletion of unreferenced chunks.
     fn sweep(&mut self) {
         for (chunk, holders) in self.chunks.clone() {
-            if self.refs(chunk) == [0; 3] {
+            if self.refs(chunk) == [0; 4] {
                 self.chunks.remove(&chunk);
                 self.to_delete
                     .extend(holders.into_iter().map(|node| (node, chunk)));

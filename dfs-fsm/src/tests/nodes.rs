@@ -155,12 +155,18 @@ fn node_tracks_chunk_count_and_bytes() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     fixture.publish(s, ROOT, "f", &[1, 2]);
-    let holds = |fixture: &Fixture, n| {
-        fixture
-            .state
-            .node(NodeId(n))
-            .map(|node| (node.chunk_count, node.chunk_bytes))
-    };
-    assert_eq!(holds(&fixture, 1), Some((2, 200)));
-    assert_eq!(holds(&fixture, 4), Some((0, 0)));
+    let on_holder = fixture.state.replicas_on(NodeId(1));
+    assert_eq!((on_holder.chunks, on_holder.bytes), (2, 200));
+    let on_other = fixture.state.replicas_on(NodeId(4));
+    assert_eq!((on_other.chunks, on_other.bytes), (0, 0));
+}
+
+#[test]
+fn health_change_does_not_change_chunk_records() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    fixture.publish(s, ROOT, "f", &[1, 2]);
+    let before: Vec<_> = fixture.state.chunks(None).collect();
+    fixture.set_health(1, NodeLiveness::Dead);
+    assert_eq!(fixture.state.chunks(None).collect::<Vec<_>>(), before);
 }

@@ -1,5 +1,5 @@
 //! Runs random histories on the state machine and on the model. After every command, both must
-//! return and show the same, all invariants must hold, a snapshot must restore the state, and a
+//! return and show the same, all invariants must hold, the records must restore the state, and a
 //! repetition must change nothing.
 
 use std::collections::BTreeMap;
@@ -12,12 +12,14 @@ use dfs_common::{
 use proptest::prelude::*;
 
 use super::{
+    checkpoints::{checkpoint, reopened},
     fixture::*,
-    model::{Model, ModelResult},
+    model::{Model, ModelResult, nodes::OUTDATED_VERSION},
 };
 use crate::{
     AdminAction, ApplyResult, Command, CommandBatch, CommandReply, EventKind, FsOp, MetaState,
-    RebalanceChange, check::check,
+    RebalanceChange, RemovalCheck, apply::run_operation, check::check, kv::MemoryStore,
+    namespace::inode,
 };
 
 /// A raw step. Its meaning depends on what exists when it is taken. Small numbers, so that proptest
@@ -29,6 +31,7 @@ const SESSIONS: u8 = 3;
 
 struct History {
     fixture: Fixture,
+    store: MemoryStore,
     model: Model,
     sessions: [SessionId; SESSIONS as usize],
     seqs: BTreeMap<SessionId, u64>,
@@ -52,6 +55,7 @@ impl History {
         let first_event = fixture.state.last_event();
         Self {
             fixture,
+            store: MemoryStore::default(),
             model,
             sessions,
             seqs: BTreeMap::new(),
@@ -209,7 +213,7 @@ impl History {
             _ => {
                 return Command::Administer {
                     node,
-                    action: self.action(raw),
+                    action: self.action(node, raw),
                 };
             }
         };
@@ -224,19 +228,33 @@ impl History {
     }
 
     /// A decision about a node. Irreversible ones are rare.
-    fn action(&self, raw: &Raw) -> AdminAction {
+    fn action(&self, node: NodeId, raw: &Raw) -> AdminAction {
+        let current = self.fixture.state.dependency_version(node);
+        let version = |is_current| {
+            if is_current {
+                current
+            } else {
+                OUTDATED_VERSION
+            }
+        };
         match raw[3] % 16 {
             0..5 => AdminAction::Drain,
             5 | 6 => AdminAction::Undrain,
-            7..10 => AdminAction::FinishDrain,
+            7..10 => AdminAction::FinishDrain {
+                version: version(raw[4] > 64),
+            },
             10 => AdminAction::StartMaintenance {
                 until_ns: self.now_ns() + i64::from(raw[4] % 4) * 3_000_000_000,
             },
             11 => AdminAction::EndMaintenance { expired: false },
             12 => AdminAction::EndMaintenance { expired: true },
-            13 | 14 => AdminAction::Remove { force: false },
+            _ if raw[4] > 240 => AdminAction::FORCED_REMOVAL,
             _ => AdminAction::Remove {
-                force: raw[4] > 240,
+                check: RemovalCheck::Verified {
+                    version: version(raw[4] < 32),
+                },
+                endangered: 0,
+                lost: 0,
             },
         }
     }
@@ -294,7 +312,10 @@ impl History {
         let outcome = self.fixture.state.apply(&batch).remove(0);
         self.history.push(batch.clone());
         prop_assert_eq!(check(&self.fixture.state), Ok(()));
-        self.finish_reclassification()?;
+        self.forget_removed_nodes()?;
+        if raw[6].is_multiple_of(8) {
+            checkpoint(&mut self.fixture.state, &mut self.store);
+        }
         let model_result = self.model.apply(batch.now_ns, &command);
         Self::compare_outcome(flatten(outcome.clone()), model_result)?;
         self.compare_trees()?;
@@ -308,16 +329,23 @@ impl History {
         Ok(())
     }
 
-    /// The model counts anew each time.
-    fn finish_reclassification(&mut self) -> Result<(), TestCaseError> {
-        while self.fixture.state.is_reclassifying() {
-            let batch = CommandBatch {
-                now_ns: self.now_ns(),
-                commands: vec![Command::Reclassify],
-            };
-            prop_assert_eq!(self.fixture.state.apply(&batch), [Ok(CommandReply::Done)]);
-            prop_assert_eq!(check(&self.fixture.state), Ok(()));
-            self.history.push(batch);
+    /// The model drops the replicas of a removed node at once.
+    fn forget_removed_nodes(&mut self) -> Result<(), TestCaseError> {
+        let batch_ns = self.now_ns();
+        let state = &mut self.fixture.state;
+        for node in (1..=4).map(NodeId) {
+            while state.node(node).is_some_and(|node| !node.is_member())
+                && (state.replicas_on(node).chunks > 0
+                    || state.pending_deletes(node).next().is_some())
+            {
+                let batch = CommandBatch {
+                    now_ns: batch_ns,
+                    commands: vec![Command::ForgetReplicas { node }],
+                };
+                prop_assert_eq!(state.apply(&batch), [Ok(CommandReply::Done)]);
+                prop_assert_eq!(check(state), Ok(()));
+                self.history.push(batch);
+            }
         }
         Ok(())
     }
@@ -353,7 +381,7 @@ impl History {
 
     fn compare_trees(&self) -> Result<(), TestCaseError> {
         let state = &self.fixture.state;
-        prop_assert_eq!(state.inodes.len(), self.model.inodes.len());
+        prop_assert_eq!(inode::after(state, None).count(), self.model.inodes.len());
         for &number in self.model.inodes.keys() {
             let ino = InodeId(number);
             let attr = state.getattr(ino)?;
@@ -388,7 +416,9 @@ impl History {
         let state = &self.fixture.state;
         for n in 1..=6 {
             let real = state.chunk(chunk_id(n));
-            let holders = real.map(|chunk| chunk.replicas.iter().map(|node| node.0).collect());
+            let holders = real
+                .as_ref()
+                .map(|chunk| chunk.replicas.iter().map(|node| node.0).collect());
             prop_assert_eq!(
                 holders.as_ref(),
                 self.model.chunks.get(&n),
@@ -396,7 +426,7 @@ impl History {
                 n
             );
             prop_assert_eq!(
-                real.map_or([0; 3], |chunk| chunk.refs),
+                real.as_ref().map_or([0; 4], |chunk| chunk.refs),
                 self.model.refs(n),
                 "references of chunk {}",
                 n
@@ -414,7 +444,8 @@ impl History {
                     .count()
             };
             let counters = real.map_or((0, 0), |chunk| {
-                (chunk.live() as usize, chunk.counted() as usize)
+                let redundancy = state.redundancy_of(&chunk);
+                (redundancy.live as usize, redundancy.counted as usize)
             });
             prop_assert_eq!(
                 counters,
@@ -429,12 +460,6 @@ impl History {
                 (real.health, real.admin),
                 (node.health, node.admin),
                 "node {}",
-                id
-            );
-            prop_assert_eq!(
-                state.drain_remaining(NodeId(*id)).chunks,
-                self.model.remaining_to_move(*id),
-                "chunks that block the drain of node {}",
                 id
             );
         }
@@ -490,7 +515,9 @@ impl History {
         prop_assert!(self.fixture.state == after, "a retry changed the state");
         if flatten(outcome.clone()).is_err() {
             let mut rejected = before.clone();
-            prop_assert!(flatten(rejected.run(batch.now_ns, *session, op)).is_err());
+            prop_assert!(
+                flatten(run_operation(&mut rejected, batch.now_ns, *session, op)).is_err()
+            );
             prop_assert!(
                 rejected == *before,
                 "a rejected operation changed the state"
@@ -500,8 +527,8 @@ impl History {
     }
 
     fn check_generations(&mut self) -> Result<(), TestCaseError> {
-        for (ino, inode) in &self.fixture.state.inodes {
-            let last = self.generations.insert(*ino, inode.generation).unwrap_or(0);
+        for (ino, inode) in inode::after(&self.fixture.state, None) {
+            let last = self.generations.insert(ino, inode.generation).unwrap_or(0);
             prop_assert!(
                 inode.generation >= last,
                 "the generation of inode {ino} fell"
@@ -523,22 +550,19 @@ proptest! {
         for raw in &steps {
             run.step(raw)?;
         }
-        // Replaying the log gives the same state, and so does starting from a snapshot in the
+        // Replaying the log gives the same state, and so does starting from its records in the
         // middle.
         let half = run.history.len() / 2;
         let mut replayed = start;
         for batch in &run.history[..half] {
             replayed.apply(batch);
         }
-        let restored = read(&bytes_of(&replayed));
-        let mut restored = restored.map_err(|error| TestCaseError::fail(error.to_string()))?;
+        let mut restored = reopened(&replayed);
         prop_assert!(restored == replayed, "{restored:?}\n\n{replayed:?}");
         for batch in &run.history[half..] {
             prop_assert_eq!(restored.apply(batch), replayed.apply(batch));
         }
         prop_assert_eq!(check(&restored), Ok(()));
         prop_assert!(replayed == run.fixture.state && restored == run.fixture.state);
-        prop_assert_eq!(bytes_of(&replayed), bytes_of(&run.fixture.state));
-        prop_assert_eq!(bytes_of(&restored), bytes_of(&run.fixture.state));
     }
 }

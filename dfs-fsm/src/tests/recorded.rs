@@ -1,12 +1,12 @@
 //! The recorded log in `recorded.txt` must always produce the same states.
 //!
 //! Metadata nodes of two releases apply the same log during an upgrade. This test fails if the code
-//! applies it differently than the release that recorded it, or encodes commands or snapshots
+//! applies it differently than the release that recorded it, or encodes commands or records
 //! differently: by accident, or because a change does not depend on the feature version (see the
 //! module `command`).
 //!
 //! Each line has the result, the command, and the encoded batch. A result is the CRC32C of the
-//! snapshot after it, or the number of the error code. `DFS_UPDATE_LOG=1` records [`script`] again.
+//! records after it, or the number of the error code. `DFS_UPDATE_LOG=1` records [`script`] again.
 //! **From the first release on, existing lines may not change**: new commands come at the end of
 //! the script, after the command that sets their feature version.
 
@@ -18,26 +18,23 @@ use std::{
 };
 
 use dfs_common::{
-    CredentialId, FileKind, NodeId, SetAttr, SetTime, Timestamp,
+    CredentialId, ErrorCode, FileKind, NodeId, SessionId, SetAttr, SetTime, Timestamp,
     checksum::crc32c,
-    commit::{Edit, NewLink},
+    commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, Credential, IdentityMapping},
     node::NodeLiveness,
-};
-use serde::{
-    Deserialize, Deserializer,
-    de::{Error as _, Visitor, value::Error},
-    forward_to_deserialize_any,
+    subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
 use strum::VariantNames as _;
 
 use super::{fixture::*, nodes::register, security::every_change};
 use crate::{
-    AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, EventKind, FEATURE_VERSION_MAX, FsOp,
-    MetaState, RebalanceChange, RepairLimits, RestoreInfo, SecurityChange,
+    AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommandReply, EventKind,
+    FEATURE_VERSION_MAX, FsOp, MetaState, RebalanceChange, RemovalCheck, RepairLimits, RestoreInfo,
+    SecurityChange, SubvolumeChange,
     cluster::event::EVENTS_MAX,
     codec::{decode_batch, encode_batch},
-    snapshot::SnapshotRecord,
+    kv::TableId,
 };
 
 const HELP: &str = "If you changed the effect or the encoding of a command, nodes of two releases \
@@ -69,7 +66,7 @@ fn result(state: &mut MetaState, last_ns: &mut i64, batch: &CommandBatch) -> Str
     match outcomes.iter().find_map(|outcome| outcome.as_ref().err()) {
         // Only the code: the text may change, although sessions store it until it is acknowledged.
         Some(error) => format!("rejected-{}", error.code() as u32),
-        None => format!("{:08x}", crc32c(&bytes_of(state))),
+        None => format!("{:08x}", checksum(state)),
     }
 }
 
@@ -109,7 +106,7 @@ fn recorded_log_replays_to_same_states() {
     let mut state = with_test_limits(MetaState::default());
     let mut last_ns = 0;
     let mut commands = Vec::new();
-    let mut records = BTreeSet::new();
+    let mut tables = BTreeSet::new();
     for (number, (expected, batch)) in (1..).zip(batches(&text)) {
         let found = result(&mut state, &mut last_ns, &batch);
         assert_eq!(
@@ -117,11 +114,11 @@ fn recorded_log_replays_to_same_states() {
             "line {number} has another result: {:?}\n{HELP}",
             batch.commands
         );
-        records.extend(kinds(&bytes_of(&state)));
+        tables.extend(state.records().map(|(table, _, _)| table));
         commands.extend(batch.commands);
     }
     assert_eq!(state.feature_version(), FEATURE_VERSION_MAX + 1);
-    check_complete(&commands, &records);
+    check_complete(&commands, &tables);
 }
 
 fn record(script: &[CommandBatch]) -> String {
@@ -142,8 +139,8 @@ fn record(script: &[CommandBatch]) -> String {
     script.iter().map(&mut line).collect()
 }
 
-/// Fails if there is a command, or a kind of record, that was not recorded.
-fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
+/// Fails if there is a command that was not recorded, or a table that never had a record.
+fn check_complete(commands: &[Command], tables: &BTreeSet<TableId>) {
     let ops = commands.iter().filter_map(|command| match command {
         Command::Mutate { op, .. } => Some(op),
         _ => None,
@@ -160,6 +157,10 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         Command::Security(change) => Some(change),
         _ => None,
     });
+    let subvolume_changes = commands.iter().filter_map(|command| match command {
+        Command::Subvolume(change) => Some(change),
+        _ => None,
+    });
     let recorded_events = commands.iter().filter_map(|command| match command {
         Command::RecordEvents { events } => Some(events),
         _ => None,
@@ -170,12 +171,12 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
         missing(AdminAction::VARIANTS, actions),
         missing(RebalanceChange::VARIANTS, rebalances),
         missing(SecurityChange::VARIANTS, security_changes),
-        missing(variants::<EventKind>(), recorded_events.flatten()),
-        (0..)
-            .zip(variants::<SnapshotRecord>())
-            // Only a bug can halt garbage collection; `refcounts` tests that record.
-            .filter(|(number, name)| !records.contains(number) && **name != "GcHalt")
-            .map(|(_, name)| *name)
+        missing(SubvolumeChange::VARIANTS, subvolume_changes),
+        missing(EventKind::VARIANTS, recorded_events.flatten()),
+        TableId::ALL
+            .iter()
+            .filter(|table| !tables.contains(table))
+            .map(|table| table.name())
             .collect(),
     ];
     assert_eq!(
@@ -202,48 +203,17 @@ fn name(value: &impl Debug) -> String {
         .collect()
 }
 
-/// The kinds of the records in a snapshot, by their position in [`SnapshotRecord`].
-fn kinds(snapshot: &[u8]) -> BTreeSet<u8> {
-    let mut kinds = BTreeSet::new();
-    let mut rest = &snapshot[4..];
-    while let Some((length, record)) = rest.split_first_chunk() {
-        kinds.insert(record[0]);
-        rest = &record[u32::from_le_bytes(*length) as usize..];
+/// The CRC32C of all records.
+fn checksum(state: &MetaState) -> u32 {
+    let mut bytes = Vec::new();
+    for (table, key, value) in state.records() {
+        bytes.push(table as u8);
+        for part in [key, value] {
+            bytes.extend((part.len() as u32).to_le_bytes());
+            bytes.extend_from_slice(&part);
+        }
     }
-    kinds
-}
-
-/// The names of the variants of an enum.
-fn variants<'de, T: Deserialize<'de>>() -> &'static [&'static str] {
-    let mut names = Names(&[]);
-    drop(T::deserialize(&mut names));
-    names.0
-}
-
-/// Learns what an enum asks for, and gives nothing.
-struct Names(&'static [&'static str]);
-
-impl<'de> Deserializer<'de> for &mut Names {
-    type Error = Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("this is no enum"))
-    }
-
-    fn deserialize_enum<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        variants: &'static [&'static str],
-        _: V,
-    ) -> Result<V::Value, Error> {
-        self.0 = variants;
-        Err(Error::custom("that is all"))
-    }
-
-    forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
-        newtype_struct seq tuple tuple_struct map struct identifier ignored_any
-    }
+    crc32c(&bytes)
 }
 
 /// One event of each kind, decoded from the number of its kind and bytes of 1.
@@ -255,10 +225,10 @@ fn one_event_of_each_kind() -> Vec<EventKind> {
             .expect("1 is valid everywhere")
             .0
     };
-    (0..variants::<EventKind>().len()).map(event_kind).collect()
+    (0..EventKind::NAMES.len()).map(event_kind).collect()
 }
 
-/// What is recorded: each command, such that the snapshots have each record at some time.
+/// The recorded history. It uses every command, and every table has a record at some time.
 fn script() -> Vec<CommandBatch> {
     let mut fixture = Fixture::new();
     let text = |text: &str| text.as_bytes().to_vec();
@@ -417,11 +387,7 @@ fn script() -> Vec<CommandBatch> {
         incarnation: 4,
     });
     fixture.set_health(4, NodeLiveness::Dead);
-    fixture.must(Command::Reclassify);
     fixture.must(fixture.register(4));
-    while fixture.state.is_reclassifying() {
-        fixture.must(Command::Reclassify);
-    }
     fixture
         .administer(3, AdminAction::Drain)
         .expect("may be drained");
@@ -439,12 +405,18 @@ fn script() -> Vec<CommandBatch> {
     fixture
         .administer(5, AdminAction::Drain)
         .expect("may be drained");
+    let version = fixture.state.dependency_version(NodeId(5));
     fixture
-        .administer(5, AdminAction::FinishDrain)
+        .administer(5, AdminAction::FinishDrain { version })
         .expect("is empty");
-    fixture
-        .administer(5, AdminAction::Remove { force: false })
-        .expect("is empty");
+    let removal = AdminAction::Remove {
+        check: RemovalCheck::Verified {
+            version: fixture.state.dependency_version(NodeId(5)),
+        },
+        endangered: 1,
+        lost: 2,
+    };
+    fixture.administer(5, removal).expect("is empty");
     fixture.must(Command::Rebalance {
         change: RebalanceChange::Start,
     });
@@ -494,31 +466,105 @@ fn script() -> Vec<CommandBatch> {
         .apply(register(9, "storage-3", "new:4000"))
         .expect_err("its owner may return");
     fixture.must(register(9, "storage-3", "host-3:4000"));
-    while fixture.state.is_reclassifying() {
-        fixture.must(Command::Reclassify);
+    fixture
+        .administer(3, AdminAction::FORCED_REMOVAL)
+        .expect("is a member");
+    while fixture.state.replicas_on(NodeId(3)).chunks > 0 {
+        fixture.must(Command::ForgetReplicas { node: NodeId(3) });
     }
-    let error = fixture
-        .administer(3, AdminAction::Remove { force: false })
-        .expect_err("its chunks are not copied yet");
-    assert!(
-        error.to_string().contains("under-replicated chunk"),
-        "{error}"
-    );
 
     fixture.ok(d, unlink(ROOT, "large"));
     fixture.now_ns += 2 * CLOCK_JUMP_MIN_NS;
-    fixture.must(Command::Reclassify);
     for (replication, write_quorum) in [(2, 1), (3, 2)] {
         fixture.must(Command::SetReplication {
             replication,
             write_quorum,
         });
-        while fixture.state.is_reclassifying() {
-            fixture.must(Command::Reclassify);
-        }
     }
     for change in every_change() {
         fixture.must(Command::Security(change));
     }
+    script_subvolume(&mut fixture, d);
     fixture.batches
+}
+
+/// The life of a subvolume, from its conversion to its removal.
+fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
+    let root = fixture.mkdir(session, ROOT, "subvolume");
+    let tree = fixture.mkdir(session, root, "tree");
+    for n in 40..46 {
+        fixture.publish_chunks(session, tree, &n.to_string(), &[stored(n, &[1, 2])]);
+    }
+    let created = fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));
+    let CommandReply::Subvolume { id } = created else {
+        panic!("{created:?}");
+    };
+    while fixture.state.subvolume(id).expect("exists").is_converting() {
+        fixture.must(Command::Subvolume(SubvolumeChange::Convert { id }));
+    }
+    let quota = Quota {
+        bytes: Some(750),
+        inodes: Some(20),
+    };
+    let policy = SubvolumePolicy {
+        replicas: Some(2),
+        write_once: true,
+        trash_retention_ns: Some(0),
+    };
+    let schedule = SnapshotSchedule {
+        hourly: 1,
+        daily: 2,
+        weekly: 3,
+    };
+    fixture.must(Command::Subvolume(SubvolumeChange::SetQuota { id, quota }));
+    fixture.must(Command::Subvolume(SubvolumeChange::SetPolicy {
+        id,
+        policy,
+    }));
+    fixture.must(Command::Subvolume(SubvolumeChange::SetSchedule {
+        id,
+        schedule,
+    }));
+    let snapshot = |name: &str, period| {
+        Command::Subvolume(SubvolumeChange::CreateSnapshot {
+            id,
+            name: name.into(),
+            period,
+            token: 7,
+        })
+    };
+    fixture.must(snapshot("manual", None));
+
+    let ino = fixture
+        .publish_chunks(session, root, "new", &[stored(46, &[1, 2])])
+        .ino;
+    let append = commit(appending(FileCommit::new(ino), &[stored(47, &[1, 2])]));
+    assert_eq!(
+        fixture.code(session, append.clone()),
+        ErrorCode::QuotaExceeded
+    );
+    fixture.ok(session, FsOp::Seal { inodes: vec![ino] });
+    assert_eq!(fixture.code(session, append), ErrorCode::NotPermitted);
+    fixture.must(snapshot("scheduled", Some(SnapshotPeriod::Daily)));
+    let remove_tree = FsOp::RemoveTree {
+        parent: root,
+        name: b"tree".to_vec(),
+    };
+    fixture.ok(session, remove_tree);
+    while fixture.state.garbage().next().is_some() {
+        fixture.release();
+    }
+
+    let snapshots: Vec<_> = fixture
+        .state
+        .snapshots(id)
+        .map(|record| record.id)
+        .collect();
+    for snapshot in snapshots {
+        fixture.must(Command::Subvolume(SubvolumeChange::DeleteSnapshot {
+            snapshot,
+        }));
+        fixture.reclaim();
+    }
+    fixture.must(Command::Subvolume(SubvolumeChange::Remove { id }));
 }

@@ -3,10 +3,11 @@
 
 use dfs_common::{InodeId, NodeId, SessionId};
 
-use super::fixture::*;
+use super::{checkpoints::reopened, fixture::*};
 use crate::{
-    ApplyError, ApplyResult, Command, CommandBatch, EventKind, FsOp, MetaState, RefcountUnderflow,
-    RestoreInfo, Severity, check::check,
+    ApplyError, ApplyResult, ChunkRecord, Command, CommandBatch, EventKind, FsOp, MetaState,
+    RefcountUnderflow, RestoreInfo, Severity, check::check, chunks::lifecycle,
+    namespace::inode_update::InodeUpdate,
 };
 
 /// Applies a command without the fixture's invariant check, which a corrupt state would fail.
@@ -27,6 +28,13 @@ fn mutate(state: &mut MetaState, session: SessionId, op: FsOp) {
         op,
     };
     apply(state, command).expect("mutations still succeed");
+}
+
+fn corrupt(state: &mut MetaState, chunk: u8, change: impl FnOnce(&mut ChunkRecord)) {
+    let before = state.chunk(chunk_id(chunk)).expect("is recorded");
+    let mut after = before.clone();
+    change(&mut after);
+    lifecycle::store(state, chunk_id(chunk), Some(&before), Some(&after));
 }
 
 fn release_all(state: &mut MetaState) -> ApplyResult {
@@ -51,8 +59,7 @@ fn underflowed() -> (MetaState, SessionId, InodeId) {
     let survivor = fixture.publish(session, ROOT, "b", &[1]).ino;
     fixture.ok(session, unlink(ROOT, "a"));
     let mut state = fixture.state;
-    let shared = state.chunks.get_mut(&chunk_id(1)).expect("is recorded");
-    shared.refs = [0; 3];
+    corrupt(&mut state, 1, |shared| shared.refs = [0; 4]);
     release_all(&mut state).expect("the underflow is not known yet");
     (state, session, survivor)
 }
@@ -94,9 +101,9 @@ fn halt_rejects_deletions_but_not_mutations() {
 }
 
 #[test]
-fn halt_survives_snapshot_and_is_lifted_by_restore() {
+fn halt_survives_restart_and_is_lifted_by_restore() {
     let (state, ..) = underflowed();
-    let loaded = MetaState::read_snapshot(&mut &bytes_of(&state)[..]).expect("loads");
+    let loaded = reopened(&state);
     assert_eq!(loaded.gc_halt(), state.gc_halt());
     for mut state in [state, loaded] {
         let restore = RestoreInfo {
@@ -118,11 +125,7 @@ fn underflow_in_commit_halts_gc() {
     let session = fixture.session(1);
     let ino = fixture.publish(session, ROOT, "f", &[1, 2]).ino;
     let mut state = fixture.state;
-    state
-        .chunks
-        .get_mut(&chunk_id(1))
-        .expect("is recorded")
-        .referenced_bytes = 99;
+    corrupt(&mut state, 1, |chunk| chunk.referenced_bytes = 99);
     mutate(&mut state, session, commit(replacing(ino, &[])));
     assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Chunk(chunk_id(1))));
     assert_eq!(state.counters().pending_deletes, 0);
@@ -134,7 +137,9 @@ fn link_count_underflow_halts_gc() {
     let session = fixture.session(1);
     let ino = fixture.publish(session, ROOT, "f", &[1]).ino;
     let mut state = fixture.state;
-    state.inode_mut(ino).expect("exists").nlink = 0;
+    let mut inode = InodeUpdate::load(&state, ino).expect("exists");
+    inode.nlink = 0;
+    inode.store(&mut state);
     mutate(&mut state, session, unlink(ROOT, "f"));
     assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Inode(ino)));
 }

@@ -1,12 +1,8 @@
-//! Changes of the number of replicas and of the write quorum. In tests, a command reclassifies four
-//! chunks.
+//! Changes of the number of replicas and of the write quorum.
 
 use dfs_common::ErrorCode;
 
-use super::{
-    fixture::*,
-    reclassify::{filled, finish},
-};
+use super::fixture::*;
 use crate::Command;
 
 fn set(replication: u32, write_quorum: u32) -> Command {
@@ -56,29 +52,15 @@ fn session_commits_with_lowest_quorum_since_it_was_opened() {
 }
 
 #[test]
-fn replication_change_supersedes_unfinished_one() {
-    let mut fixture = filled();
-    let counters = |fixture: &Fixture| {
-        let counters = fixture.state.counters();
-        (
-            counters.under_replicated,
-            counters.full,
-            counters.over_replicated,
-        )
-    };
+fn new_replication_factor_applies_without_changing_a_chunk() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    fixture.publish(session, ROOT, "f", &[1]);
+    let version = fixture.state.chunks_version();
+    let chunk = fixture.state.chunk(chunk_id(1)).expect("is recorded");
     fixture.must(set(4, 2));
-    assert_eq!(
-        (counters(&fixture), fixture.state.is_reclassifying()),
-        ((4, 6, 0), true)
-    );
-    fixture.must(set(3, 2));
-    assert_eq!(
-        (counters(&fixture), fixture.state.is_reclassifying()),
-        ((0, 10, 0), false),
-        "only four had to change back"
-    );
-    fixture.must(set(4, 2));
+    assert!(fixture.state.redundancy_of(&chunk).is_under_replicated());
     fixture.must(set(1, 1));
-    assert_eq!(finish(&mut fixture), 2);
-    assert_eq!(counters(&fixture), (0, 10, 10));
+    assert!(fixture.state.redundancy_of(&chunk).is_over_replicated());
+    assert_eq!(fixture.state.chunks_version(), version);
 }

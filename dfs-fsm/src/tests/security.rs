@@ -5,7 +5,7 @@ use dfs_common::{
     credential::{AccessScope, Credential, IdentityMapping, Role},
 };
 
-use super::fixture::{Fixture, bytes_of, read};
+use super::{checkpoints::reopened, fixture::Fixture};
 use crate::{
     CapabilityKey, CertificateAuthority, ClusterKeys, Command, CredentialRecord, SecretBytes,
     SecurityChange, TokenRecord, cluster::security::CAPABILITY_KEYS_MAX,
@@ -122,14 +122,14 @@ fn only_the_first_seed_counts() {
 }
 
 #[test]
-fn every_change_is_idempotent_and_survives_a_snapshot() {
+fn every_change_is_idempotent_and_survives_a_restart() {
     let mut fixture = Fixture::new();
     for change in every_change() {
         must(&mut fixture, change.clone());
         let once = fixture.state.clone();
         must(&mut fixture, change);
         assert_eq!(fixture.state, once);
-        assert_eq!(read(&bytes_of(&once)).expect("valid"), once);
+        assert_eq!(reopened(&once).security(), once.security());
     }
 }
 

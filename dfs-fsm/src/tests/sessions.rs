@@ -21,10 +21,10 @@ fn retried_operation_is_idempotent() {
     let first = fixture.apply(mutate(s, 1, 0, "a"));
     let rejected = fixture.apply(mutate(s, 2, 0, "a"));
     assert!(first.is_ok());
-    let bytes = bytes_of(&fixture.state);
+    let before = fixture.state.clone();
     assert_eq!(fixture.apply(mutate(s, 1, 0, "a")), first);
     assert_eq!(fixture.apply(mutate(s, 2, 0, "a")), rejected);
-    assert_eq!(bytes_of(&fixture.state), bytes);
+    assert!(fixture.state == before);
 }
 
 #[test]

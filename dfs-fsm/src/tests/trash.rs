@@ -1,8 +1,8 @@
 //! What goes into the trash, what does not, and how it is restored or deleted.
 
-use dfs_common::{ErrorCode, InodeId, SetAttr, node::NodeLiveness};
+use dfs_common::{ErrorCode, InodeId, SetAttr};
 
-use super::fixture::*;
+use super::{checkpoints::reopened, fixture::*};
 use crate::{
     Command, CommandReply, FileState, FsOp, MetaState, TrashReason, content::trash::TrashCursor,
 };
@@ -337,26 +337,6 @@ fn trash_chunks_are_repaired_and_counted_separately() {
         ),
         (3, 300, 1, 0)
     );
-    fixture.set_health(1, NodeLiveness::Dead);
-    fixture.set_health(2, NodeLiveness::Dead);
-    let counters = fixture.state.counters();
-    assert_eq!(
-        (
-            counters.trash_under_replicated,
-            counters.trash_endangered,
-            counters.trash_missing
-        ),
-        (1, 1, 0)
-    );
-    assert_eq!((counters.under_replicated, counters.endangered), (1, 1));
-    let under_replicated: Vec<u8> = fixture
-        .state
-        .under_replicated(None)
-        .map(|(_, id)| id.0[0])
-        .collect();
-    assert_eq!(under_replicated, [1, 2]);
-    fixture.set_health(3, NodeLiveness::Dead);
-    assert_eq!(fixture.state.counters().trash_missing, 1);
 }
 
 #[test]
@@ -390,8 +370,7 @@ fn trash_survives_snapshot() {
     fixture.publish(s, ROOT, "f", &[1, 2]);
     fixture.publish(s, ROOT, "g", &[2]);
     fixture.ok(s, unlink(ROOT, "f"));
-    let bytes = bytes_of(&fixture.state);
-    let restored = read(&bytes).expect("reads");
+    let restored = reopened(&fixture.state);
     assert!(restored == fixture.state);
     assert_eq!(listed(&restored), [("/f".into(), TrashReason::Removed)]);
     assert_eq!(restored.trash_retention_ns(), 60 * SECOND_NS);

@@ -2,9 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use dfs_client::StatFs;
 use dfs_common::{Attr, FileKind, SetTime, Timestamp, lock::LockMode};
-use dfs_vfs::{CacheMode, Caller, ListingCacheMode, OpenReply};
+use dfs_vfs::{CacheMode, Caller, FileSystemSpace, ListingCacheMode, OpenReply};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, StatxAttr, TimeOrNow};
 
 /// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
@@ -12,8 +11,6 @@ use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, Statx
 const BLOCK_BYTES: u32 = 128 << 10;
 /// Block size reported by statfs(2), bytes.
 const SPACE_UNIT_BYTES: u64 = 4096;
-/// Free inode count reported by statfs(2). There is no limit, but some applications stop at 0.
-const INODES_FREE: u64 = 1 << 32;
 
 /// The process that sent a request.
 pub(super) fn caller(req: &Request) -> Caller {
@@ -179,20 +176,15 @@ pub(super) fn listing_flags(listing: ListingCacheMode) -> FopenFlags {
     }
 }
 
-/// Replies with usable space: raw space divided by the replication factor.
-pub(super) fn reply_statfs(space: &StatFs, reply: ReplyStatfs) {
-    let replicas = u64::from(space.replication.max(1));
-    let units = |bytes: u64| bytes / replicas / SPACE_UNIT_BYTES;
+/// Replies with the space in whole blocks.
+pub(super) fn reply_statfs(space: &FileSystemSpace, reply: ReplyStatfs) {
     let unit = u32::try_from(SPACE_UNIT_BYTES).expect("small");
-    let free = units(space.capacity_bytes.saturating_sub(space.used_bytes));
-    let available = units(space.available_bytes).min(free);
-    let inodes = space.inodes.saturating_add(INODES_FREE);
     reply.statfs(
-        units(space.capacity_bytes),
-        free,
-        available,
-        inodes,
-        INODES_FREE,
+        space.total_bytes / SPACE_UNIT_BYTES,
+        space.free_bytes / SPACE_UNIT_BYTES,
+        space.available_bytes / SPACE_UNIT_BYTES,
+        space.total_inodes,
+        space.free_inodes,
         unit,
         255,
         unit,

@@ -21,7 +21,7 @@ const MESSAGE_MAX: usize = 16 << 10;
 const DESCRIPTORS_MAX: usize = 8;
 
 /// Version of the takeover format: [`MountInfo`], the messages and the checkpoint records.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 3;
 
 /// Everything that a new server needs to take over the mount, except the descriptors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

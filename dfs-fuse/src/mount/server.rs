@@ -73,7 +73,7 @@ impl MountContext<'_> {
         let mut status = self.status_source(&fs, &dispatcher, 0);
         let request = device::MountRequest {
             source: target.source,
-            read_only: target.read_only,
+            read_only: target.read_only || root.is_snapshot(),
             ..request(self.args, self.mountpoint)
         };
         let mount = move || -> anyhow::Result<_> {

@@ -110,17 +110,24 @@ impl ChunkReportScheduler {
 
     /// Returns the page to request from `node`, if any, and whether it starts a full report.
     pub(super) fn next_request(&self, node: NodeId) -> (Option<PageRequest>, bool) {
-        let schedule = &mut self.state.lock().schedule;
+        let mut state = self.state.lock();
+        let schedule = &mut state.schedule;
         let was_in_progress = schedule.is_in_progress(node);
         let limit = self.term.settings().full_report_page;
-        let request = schedule.next_request(node, Instant::now(), limit, |after, limit| {
-            self.term
-                .snapshot()
-                .chunks_on(node, after)
-                .take(limit)
-                .collect()
-        });
-        (request, !was_in_progress && schedule.is_in_progress(node))
+        let request = schedule.next_request(node, Instant::now(), limit);
+        let starts_report = !was_in_progress && schedule.is_in_progress(node);
+        if let Some(request) = &request
+            && schedule.needs_capture(node, request)
+        {
+            // Failure detection takes this lock, so it must not be held while reading the disk.
+            drop(state);
+            let recorded = self.term.read_records(|metadata| {
+                let chunks = metadata.chunks_on(node, request.after);
+                chunks.take(request.limit as usize).collect()
+            });
+            self.state.lock().schedule.capture(node, request, recorded);
+        }
+        (request, starts_report)
     }
 
     /// Compares a page with the metadata. Returns `None` if its request was superseded.

@@ -40,6 +40,7 @@ use super::{
     repair::{RepairScheduler, planner::RepairPlanner},
     term::LeaderTerm,
 };
+use crate::blocking::{PlannerMutex, allow_blocking};
 
 /// A compaction job as its storage node receives it.
 #[derive(Clone, Debug)]
@@ -77,7 +78,7 @@ pub(crate) struct Compactor {
     repair: Arc<RepairScheduler>,
     /// Files written since the last tick. Commits take only this lock.
     written: Mutex<BTreeSet<InodeId>>,
-    planner: Mutex<CompactionPlanner>,
+    planner: PlannerMutex<CompactionPlanner>,
 }
 
 impl Compactor {
@@ -93,7 +94,7 @@ impl Compactor {
             placement: Arc::clone(placement),
             repair: Arc::clone(repair),
             written: Mutex::default(),
-            planner: Mutex::new(planner),
+            planner: PlannerMutex::new(planner),
         }
     }
 
@@ -121,17 +122,18 @@ impl Compactor {
         if !self.is_enabled() {
             return;
         }
-        let mut planner = self.planner.lock();
-        let written = std::mem::take(&mut *self.written.lock());
-        let metadata = self.term.snapshot();
-        let now = Instant::now();
-        planner.expire(now);
-        for ino in written {
-            planner.file_written(ino, &metadata, now);
-        }
-        planner.scan(&metadata, now);
-        drop(planner);
-        self.plan();
+        allow_blocking(|| {
+            let written = std::mem::take(&mut *self.written.lock());
+            let metadata = self.term.snapshot();
+            let now = Instant::now();
+            self.planner.lock().expire(now);
+            // Heartbeats need the planner, so it is not locked for all of these lookups at once.
+            for ino in written {
+                self.planner.lock().file_written(ino, &metadata, now);
+            }
+            self.planner.lock().scan(&metadata, now);
+            self.plan();
+        });
     }
 
     fn plan(&self) {
@@ -146,12 +148,11 @@ impl Compactor {
         if !metadata.may_collect_garbage() {
             return;
         }
-        let cluster = metadata.settings();
         let mut candidates = self.placement.candidates(&metadata);
-        planner.plan(&metadata, Instant::now(), &mut |length| {
+        planner.plan(&metadata, Instant::now(), &mut |length, subvolume| {
             let rules = PlacementRules {
-                replication: cluster.replication as usize,
-                write_quorum: cluster.write_quorum as usize,
+                replication: metadata.replication_of(subvolume) as usize,
+                write_quorum: metadata.write_quorum_in(subvolume) as usize,
                 chunk_bytes: length.into(),
                 reserve_bytes: self.term.settings().reserve_bytes,
                 avoid: &[],
@@ -207,7 +208,7 @@ impl Compactor {
             .cancel_lost(node, &report.running, Instant::now());
         // The response to this heartbeat can then carry the next job.
         if has_results {
-            self.plan();
+            allow_blocking(|| self.plan());
         }
     }
 
@@ -251,7 +252,7 @@ impl Compactor {
 /// Fails an accepted job unless it has succeeded, even if its heartbeat is cancelled. A command
 /// that is still in flight then precedes any deletion of its chunk in the log.
 struct AcceptedJob<'a> {
-    planner: &'a Mutex<CompactionPlanner>,
+    planner: &'a PlannerMutex<CompactionPlanner>,
     id: u64,
 }
 

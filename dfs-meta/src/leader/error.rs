@@ -114,9 +114,15 @@ pub enum LeaderError {
         /// The requested name.
         name: String,
     },
-    /// A node cannot be removed while replica counts are being updated.
-    #[error("replicas are still being reclassified after a node change: try again in a minute")]
-    Reclassifying,
+    /// The scan that determines what a removal would lose has not finished.
+    #[error(
+        "cannot remove storage node {name}: its chunks are still being checked; try again in a \
+         minute"
+    )]
+    RemovalUnchecked {
+        /// Name of the node.
+        name: String,
+    },
     /// A forced removal would discard data that is still readable.
     #[error(
         "storage node {name} is responding and has the only readable replicas of {}: drain it to \
@@ -176,7 +182,7 @@ impl LeaderError {
             | Self::TooManyReservations
             | Self::NameBusy
             | Self::LocksNotRecovered
-            | Self::Reclassifying => ErrorCode::Overloaded,
+            | Self::RemovalUnchecked { .. } => ErrorCode::Overloaded,
             Self::NotEnoughNodes { .. } => ErrorCode::NotEnoughNodes,
             Self::NoSpace { .. } => ErrorCode::NoSpace,
             Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,

@@ -241,7 +241,7 @@ mod tests {
     fn recurring_events_are_limited_to_one_per_minute() {
         let t0 = Instant::now();
         let failed = |node, failures| EventKind::RepairFailed {
-            chunk: ChunkId([1; 32]),
+            chunk: ChunkId([1; ChunkId::LEN]),
             source: NodeId(node),
             target: NodeId(node + 1),
             reason: format!("{}: storage-{node} is full", ErrorCode::NoSpace),

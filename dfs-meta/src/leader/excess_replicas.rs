@@ -15,6 +15,9 @@
 //! happened. If it fails afterwards, the node's next full chunk report records the replica again,
 //! and the next leader starts over.
 //!
+//! The candidates come from the latest redundancy report. Every step checks the chunk's current
+//! record and replica target again, so an outdated report can only delay a trim.
+//!
 //! A deletion command must not hit a new replica that repair has placed on the same node. The node
 //! is therefore blocked as a repair target before its replica leaves the metadata, and until the
 //! deletion is reported or abandoned. Blocks are set and cleared only under the trimmer's lock.
@@ -34,7 +37,6 @@ use dfs_common::{
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, EventKind, MetaState};
 use dfs_proto::status::RpcError;
-use parking_lot::Mutex;
 
 use self::planner::{TrimPlanner, VerifiedTrim};
 use super::{
@@ -42,10 +44,12 @@ use super::{
     events::EventRecorder,
     nanos,
     placement::{ChunkAllocator, policy::Candidate},
+    redundancy::RedundancyMonitor,
     repair::RepairScheduler,
     term::LeaderTerm,
     volumes::VolumeMonitor,
 };
+use crate::blocking::{PlannerMutex, allow_blocking};
 
 /// Maximum number of over-replicated chunks scanned in one round.
 const SCAN_WINDOW: usize = 512;
@@ -90,13 +94,15 @@ pub(super) struct ReplicaTrimmer {
     chunk_reports: Arc<ChunkReportScheduler>,
     placement: Arc<ChunkAllocator>,
     repair: Arc<RepairScheduler>,
-    state: Mutex<TrimState>,
+    redundancy: Arc<RedundancyMonitor>,
+    state: PlannerMutex<TrimState>,
 }
 
 impl ReplicaTrimmer {
     pub(super) fn new(
         term: &Arc<LeaderTerm>,
         events: &Arc<EventRecorder>,
+        redundancy: &Arc<RedundancyMonitor>,
         volumes: &Arc<VolumeMonitor>,
         chunk_reports: &Arc<ChunkReportScheduler>,
         placement: &Arc<ChunkAllocator>,
@@ -109,21 +115,23 @@ impl ReplicaTrimmer {
             chunk_reports: Arc::clone(chunk_reports),
             placement: Arc::clone(placement),
             repair: Arc::clone(repair),
-            state: Mutex::default(),
+            redundancy: Arc::clone(redundancy),
+            state: PlannerMutex::default(),
         }
     }
 
     /// Expires stalled trims and starts new ones.
     pub(super) fn tick(&self) {
-        let mut state = self.state.lock();
-        // Read under the lock, so that a replica whose deletion has completed is not in the
-        // snapshot.
-        let metadata = self.term.snapshot();
-        let candidates = self.placement.candidates(&metadata);
-        let now = Instant::now();
-        state.planner.expire(&candidates, now);
-        self.abandon_stalled_deletions(&mut state, &metadata, now);
-        self.start_trims(&mut state, &metadata, &candidates, now);
+        allow_blocking(|| {
+            let mut state = self.state.lock();
+            let metadata = self.term.snapshot();
+            let candidates = self.placement.candidates(&metadata);
+            let now = Instant::now();
+            state.planner.expire(&candidates, now);
+            self.abandon_stalled_deletions(&mut state, &metadata, now);
+            drop(state);
+            self.start_trims(&metadata, &candidates, now);
+        });
     }
 
     /// Abandons deletions that could not be issued in time. The node's next full chunk report
@@ -151,19 +159,14 @@ impl ReplicaTrimmer {
         }
     }
 
-    fn start_trims(
-        &self,
-        state: &mut TrimState,
-        metadata: &MetaState,
-        candidates: &[Candidate],
-        now: Instant,
-    ) {
+    fn start_trims(&self, metadata: &MetaState, candidates: &[Candidate], now: Instant) {
+        let report = self.redundancy.latest();
         let grace = self.term.settings().trim_grace;
         // After a restore, the replication factor may have been raised since the backup.
         if metadata.restored().is_some()
-            || metadata.counters().over_replicated == 0
+            || report.stats().over_replicated == 0
             || now.saturating_duration_since(self.term.started()) < grace
-            || !state.planner.has_capacity()
+            || !self.state.lock().planner.has_capacity()
         {
             return;
         }
@@ -175,33 +178,41 @@ impl ReplicaTrimmer {
             })
             .map(|node| node.id)
             .collect();
-        let replication = metadata.settings().replication as usize;
-        let chunks: Vec<ChunkId> = metadata
-            .over_replicated(state.cursor)
-            .take(SCAN_WINDOW)
-            .collect();
-        state.cursor = chunks.get(SCAN_WINDOW - 1).copied();
+        let cursor = self.state.lock().cursor;
+        let chunks: Vec<ChunkId> = report.over_replicated(cursor).take(SCAN_WINDOW).collect();
+        self.state.lock().cursor = chunks.get(SCAN_WINDOW - 1).copied();
         for chunk in chunks {
-            let Some(record) = metadata.chunk(chunk) else {
-                continue;
-            };
-            if record
+            self.start_trim(chunk, &stable_nodes, candidates);
+        }
+    }
+
+    /// Starts to trim `chunk` if it is over-replicated and all its replicas are on `stable_nodes`.
+    fn start_trim(&self, chunk: ChunkId, stable_nodes: &HashSet<NodeId>, candidates: &[Candidate]) {
+        let mut state = self.state.lock();
+        // Read under the lock, so that a replica whose deletion has completed is not in the
+        // snapshot.
+        let metadata = self.term.snapshot();
+        let Some(record) = metadata.chunk(chunk) else {
+            return;
+        };
+        let redundancy = metadata.redundancy_of(&record);
+        if redundancy.is_over_replicated()
+            && record
                 .replicas
                 .iter()
                 .all(|node| stable_nodes.contains(node))
-                && !state.is_deleting(chunk, &record.replicas)
-                && !self.repair.inspect(|planner| planner.has_job(chunk))
-            {
-                let moved_from = state.move_sources.get(&chunk).copied();
-                state.planner.start(
-                    chunk,
-                    &record.replicas,
-                    candidates,
-                    replication,
-                    now,
-                    moved_from,
-                );
-            }
+            && !state.is_deleting(chunk, &record.replicas)
+            && !self.repair.inspect(|planner| planner.has_job(chunk))
+        {
+            let moved_from = state.move_sources.get(&chunk).copied();
+            state.planner.start(
+                chunk,
+                &record.replicas,
+                candidates,
+                redundancy.wanted as usize,
+                Instant::now(),
+                moved_from,
+            );
         }
     }
 
@@ -234,36 +245,34 @@ impl ReplicaTrimmer {
         chunks: &[ChunkId],
     ) -> Result<(), RpcError> {
         let trims = self.state.lock().planner.record_verified(node, chunks);
-        let mut by_victim: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
-        self.term.read_local(|metadata| {
-            for trim in trims
-                .iter()
-                .filter(|trim| is_still_over_replicated(metadata, trim))
-            {
-                by_victim.entry(trim.victim).or_default().push(trim.chunk);
-            }
-        });
-        for (victim, chunks) in by_victim {
-            self.trim(victim, chunks).await?;
+        let mut by_victim: BTreeMap<NodeId, Vec<VerifiedTrim>> = BTreeMap::new();
+        for trim in trims {
+            by_victim.entry(trim.victim).or_default().push(trim);
+        }
+        for (victim, trims) in by_victim {
+            self.trim(victim, trims).await?;
         }
         Ok(())
     }
 
-    async fn trim(&self, victim: NodeId, mut chunks: Vec<ChunkId>) -> Result<(), RpcError> {
-        {
+    async fn trim(&self, victim: NodeId, mut trims: Vec<VerifiedTrim>) -> Result<(), RpcError> {
+        self.term.read_records(|metadata| {
+            trims.retain(|trim| is_still_over_replicated(metadata, trim));
+        });
+        let chunks: Vec<ChunkId> = {
             let mut state = self.state.lock();
-            chunks.truncate(DELETIONS_MAX.saturating_sub(state.deletions.len()));
-            let deletion = PendingDeletion {
-                required_replicas: self
-                    .term
-                    .read_local(|metadata| metadata.settings().replication),
-                since: Instant::now(),
-            };
-            state
-                .deletions
-                .extend(chunks.iter().map(|chunk| ((victim, *chunk), deletion)));
+            trims.truncate(DELETIONS_MAX.saturating_sub(state.deletions.len()));
+            for trim in &trims {
+                let deletion = PendingDeletion {
+                    required_replicas: trim.verified.len() as u32,
+                    since: Instant::now(),
+                };
+                state.deletions.insert((victim, trim.chunk), deletion);
+            }
+            let chunks: Vec<ChunkId> = trims.iter().map(|trim| trim.chunk).collect();
             self.repair.block_target(victim, &chunks);
-        }
+            chunks
+        };
         if chunks.is_empty() {
             return Ok(());
         }
@@ -279,7 +288,7 @@ impl ReplicaTrimmer {
             return Err(error);
         }
         failpoint::hit(Failpoint::TrimRecorded);
-        let bytes = self.term.read_local(|metadata| {
+        let bytes = self.term.read_records(|metadata| {
             chunks
                 .iter()
                 .filter_map(|chunk| metadata.chunk(*chunk))
@@ -301,7 +310,7 @@ impl ReplicaTrimmer {
         let now = Instant::now();
         state
             .deletions
-            .range_mut((node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32])))
+            .range_mut((node, ChunkId::MIN)..=(node, ChunkId::MAX))
             .filter(|((_, chunk), deletion)| {
                 may_delete(&metadata, node, *chunk, deletion.required_replicas)
             })
@@ -354,8 +363,8 @@ impl ReplicaTrimmer {
 }
 
 /// Returns whether the replica on `node` may be deleted now: either the chunk no longer exists, or
-/// this replica is unrecorded and enough others are on live nodes. The replication factor may have
-/// been raised since the trim.
+/// this replica is unrecorded and enough others are on live nodes. The chunk's replica target may
+/// have been raised since the trim.
 fn may_delete(metadata: &MetaState, node: NodeId, chunk: ChunkId, required_replicas: u32) -> bool {
     metadata.chunk(chunk).is_none_or(|record| {
         let live = record
@@ -364,7 +373,7 @@ fn may_delete(metadata: &MetaState, node: NodeId, chunk: ChunkId, required_repli
             .filter_map(|id| metadata.node(*id))
             .filter(|node| node.is_member() && node.health == NodeLiveness::Alive)
             .count();
-        let required = required_replicas.max(metadata.settings().replication);
+        let required = required_replicas.max(metadata.redundancy_of(&record).wanted);
         !record.replicas.contains(&node) && live >= required as usize
     })
 }
@@ -372,10 +381,10 @@ fn may_delete(metadata: &MetaState, node: NodeId, chunk: ChunkId, required_repli
 /// Returns whether the trim is still safe: the victim is recorded, and enough verified replicas are
 /// recorded on live nodes.
 fn is_still_over_replicated(metadata: &MetaState, trim: &VerifiedTrim) -> bool {
-    let replication = metadata.settings().replication;
     metadata.chunk(trim.chunk).is_some_and(|record| {
-        record.counted() > replication
-            && trim.verified.len() >= replication as usize
+        let redundancy = metadata.redundancy_of(&record);
+        redundancy.is_over_replicated()
+            && trim.verified.len() >= redundancy.wanted as usize
             && record.replicas.contains(&trim.victim)
             && trim.verified.iter().all(|id| {
                 record.replicas.contains(id)

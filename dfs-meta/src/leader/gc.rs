@@ -5,6 +5,10 @@
 //! because the restored metadata may be missing later references. A reference count underflow also
 //! stops garbage collection; see [`MetaState::gc_halt`].
 //!
+//! A removed tree is one trash entry. When it has become garbage, each release turns a bounded number
+//! of its entries into garbage, until the directory is empty. The size of a tree is not recorded, so
+//! it is measured if space is low.
+//!
 //! # Why a file that is in use is never released
 //!
 //! A round reads the cluster time, then a snapshot of the metadata, then a snapshot of the pins. A
@@ -12,8 +16,12 @@
 //! sessions in that snapshot can have opened it. It is released only if each of those sessions has
 //! captured a pin report well after the file became garbage, and none contains it. Reading in this
 //! order can only underestimate the age of the garbage and overestimate the age of the reports.
+//!
+//! The files of a removed tree count as garbage since its removal. A process that still has one of its
+//! directories open can open them later, but is protected only from its next pin report on.
 
 mod clock;
+mod eviction;
 pub mod policy;
 
 use std::{
@@ -33,8 +41,9 @@ use self::{
     policy::{ClusterTime, GcPolicy, PinnedGarbage},
 };
 use super::{
-    events::EventRecorder, liveness::LivenessMonitor, nanos, placement::ChunkAllocator,
-    sessions::SessionManager, term::LeaderTerm,
+    LeaderError, events::EventRecorder, liveness::LivenessMonitor, nanos,
+    placement::ChunkAllocator, redundancy::RedundancyMonitor, run_scan, sessions::SessionManager,
+    term::LeaderTerm,
 };
 
 /// Maximum number of commands per step and round. This frees a million files within minutes.
@@ -42,8 +51,9 @@ const BATCHES_MAX: usize = 8;
 /// Maximum number of extents freed by one log entry: about 40 ms during which all other mutations
 /// wait.
 const ENTRY_COST_MAX: u64 = 10_000;
-/// Number of over-replicated chunks from which the size of all excess replicas is estimated.
-const EXCESS_SAMPLE: usize = 1024;
+/// Maximum number of entries of one trash queue that a round examines. Only clock skew makes a round
+/// skip entries.
+const EXPIRY_SCAN_MAX: usize = 1 << 14;
 /// Time from releasing a file until its space is reported as free: nodes receive the deletion
 /// with one heartbeat and report the space with the next.
 const SPACE_REPORT_DELAY: Duration = Duration::from_secs(15);
@@ -77,8 +87,8 @@ impl GcStatus {
             return false;
         }
         let has_recent_garbage = metadata
-            .garbage()
-            .next_back()
+            .garbage_newest_first()
+            .next()
             .is_some_and(|(since_ns, _)| now_ns.saturating_sub(since_ns) < nanos(FREEING_TIME_MAX));
         let garbage_bytes = if has_recent_garbage {
             self.unpinned_garbage_bytes(metadata)
@@ -112,6 +122,7 @@ impl GcStatus {
 pub(super) struct GarbageCollector {
     term: Arc<LeaderTerm>,
     events: Arc<EventRecorder>,
+    redundancy: Arc<RedundancyMonitor>,
     liveness: Arc<LivenessMonitor>,
     sessions: Arc<SessionManager>,
     placement: Arc<ChunkAllocator>,
@@ -124,6 +135,7 @@ impl GarbageCollector {
     pub(super) fn new(
         term: &Arc<LeaderTerm>,
         events: &Arc<EventRecorder>,
+        redundancy: &Arc<RedundancyMonitor>,
         liveness: &Arc<LivenessMonitor>,
         sessions: &Arc<SessionManager>,
         placement: &Arc<ChunkAllocator>,
@@ -132,6 +144,7 @@ impl GarbageCollector {
         Self {
             term: Arc::clone(term),
             events: Arc::clone(events),
+            redundancy: Arc::clone(redundancy),
             liveness: Arc::clone(liveness),
             sessions: Arc::clone(sessions),
             placement: Arc::clone(placement),
@@ -207,7 +220,7 @@ impl GarbageCollector {
 
     async fn expire_trash(&self) -> Result<(), RpcError> {
         for _ in 0..BATCHES_MAX {
-            let ids = self.expired_trash();
+            let ids = self.expired_trash().await?;
             if ids.is_empty() {
                 break;
             }
@@ -218,29 +231,50 @@ impl GarbageCollector {
         Ok(())
     }
 
-    fn expired_trash(&self) -> Vec<InodeId> {
+    async fn expired_trash(&self) -> Result<Vec<InodeId>, LeaderError> {
         let Some(time) = self.cluster_time() else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let metadata = self.term.snapshot();
-        let retention_ns = metadata.trash_retention_ns();
-        let aged = metadata.older_than(metadata.trash_by_age(), time.now_ns, retention_ns);
-        let expired = policy::expired(aged, retention_ns, time, self.term.settings().release_batch);
-        limit_to_one_entry(&metadata, expired)
+        if metadata.counters().trash_files == 0 {
+            return Ok(Vec::new());
+        }
+        let limit = self.term.settings().release_batch;
+        run_scan(move || {
+            let mut expired = Vec::new();
+            for (retention_ns, queue) in metadata.trash_queues() {
+                let queue = queue.take(EXPIRY_SCAN_MAX);
+                let aged = metadata.older_than(queue, time.now_ns, retention_ns);
+                let room = limit - expired.len();
+                expired.extend(policy::expired(aged, retention_ns, time, room));
+            }
+            limit_to_one_entry(&metadata, expired)
+        })
+        .await
     }
 
     /// Evicts the oldest trash while space is low.
     async fn evict_trash(&self) -> Result<(), RpcError> {
         let batch = self.term.settings().release_batch;
         let mut needed_bytes = self.bytes_to_evict(&self.term.snapshot());
+        if needed_bytes == 0 {
+            return Ok(());
+        }
+        let metadata = self.term.snapshot();
+        let tree_bytes = run_scan(move || eviction::garbage_tree_bytes(&metadata)).await?;
+        if fits_one_write(self.term.read_local(MetaState::settings), tree_bytes) {
+            self.expect_free_space();
+        }
+        needed_bytes = needed_bytes.saturating_sub(tree_bytes);
         for _ in 0..BATCHES_MAX {
-            let (ids, bytes) = oldest_trash(&self.term.snapshot(), needed_bytes, batch);
+            let metadata = self.term.snapshot();
+            let (ids, bytes) =
+                run_scan(move || eviction::oldest_trash(&metadata, needed_bytes, batch)).await?;
             if ids.is_empty() {
                 break;
             }
             tracing::warn!(
-                files = ids.len(),
-                bytes,
+                entries = ids.len(),
                 "space is low: evicting the oldest trash before its retention ends"
             );
             // Publish this before the trash shrinks. Otherwise a writer could see no trash and no
@@ -268,7 +302,8 @@ impl GarbageCollector {
     /// Excess replicas, for example after a cancelled drain, count as free only while new chunks
     /// still fit, because they are trimmed after a grace period that writers cannot wait for.
     fn bytes_to_evict(&self, metadata: &MetaState) -> u64 {
-        if metadata.counters().trash_files == 0 {
+        let counters = metadata.counters();
+        if counters.trash_files == 0 && counters.garbage_files == 0 {
             return 0;
         }
         let headroom_per_mille = self.term.settings().trash_headroom_per_mille;
@@ -281,7 +316,7 @@ impl GarbageCollector {
         if needed_bytes == 0 || self.bytes_to_free(metadata, headroom_per_mille / 5) > 0 {
             return needed_bytes;
         }
-        needed_bytes.saturating_sub(metadata.excess_bytes(EXCESS_SAMPLE))
+        needed_bytes.saturating_sub(self.redundancy.latest().stats().excess_bytes)
     }
 
     /// Returns the replica bytes to free so that enough nodes have space for a few chunks plus
@@ -306,7 +341,7 @@ impl GarbageCollector {
 
     async fn release_files(&self) -> Result<(), RpcError> {
         for _ in 0..BATCHES_MAX {
-            let ids = self.releasable_files();
+            let ids = self.releasable_files().await?;
             if ids.is_empty() {
                 break;
             }
@@ -319,17 +354,17 @@ impl GarbageCollector {
         Ok(())
     }
 
-    fn releasable_files(&self) -> Vec<InodeId> {
+    async fn releasable_files(&self) -> Result<Vec<InodeId>, LeaderError> {
         // The order of the reads matters; see the module documentation.
         let Some(time) = self.cluster_time() else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let steady_uptime = self.clock.lock().steady_for();
         let metadata = self.term.snapshot();
-        if metadata.garbage().next().is_none() {
+        if metadata.counters().garbage_files == 0 {
             self.status
                 .send_modify(|status| status.pinned = PinnedGarbage::default());
-            return Vec::new();
+            return Ok(Vec::new());
         }
         let pins = self.sessions.pin_snapshot(&metadata);
 
@@ -347,32 +382,36 @@ impl GarbageCollector {
             all_pins_known: pins.is_complete(),
             pin_report_age: pins.oldest_report_age(),
         };
-        let mut pinned = PinnedGarbage::default();
-        let releasable = policy::releasable(
-            metadata.older_than(metadata.garbage(), time.now_ns, gc_policy.min_age_ns()),
-            gc_policy,
-            time,
-            |since_ns, file| {
-                let is_pinned = pins.is_pinned(Pin::Inode(file));
-                if is_pinned {
-                    pinned.add(since_ns, file, allocated_bytes(&metadata, file));
-                }
-                is_pinned
-            },
-            settings.release_batch,
-        );
-        self.status.send_modify(|status| status.pinned = pinned);
-
+        let limit = settings.release_batch;
         let cluster = metadata.settings();
-        let bytes: u64 = releasable
-            .iter()
-            .map(|file| allocated_bytes(&metadata, *file))
-            .fold(0, u64::saturating_add);
-        if is_space_low && fits_one_write(cluster, bytes.saturating_mul(cluster.replication.into()))
-        {
+        let (releasable, bytes, pinned) = run_scan(move || {
+            let mut pinned = PinnedGarbage::default();
+            let releasable = policy::releasable(
+                metadata.older_than(metadata.garbage(), time.now_ns, gc_policy.min_age_ns()),
+                gc_policy,
+                time,
+                |since_ns, file| {
+                    let is_pinned = pins.is_pinned(Pin::Inode(file));
+                    if is_pinned {
+                        pinned.add(since_ns, file, allocated_bytes(&metadata, file));
+                    }
+                    is_pinned
+                },
+                limit,
+            );
+            let bytes = releasable
+                .iter()
+                .filter_map(|file| metadata.getattr(*file).ok())
+                .map(|attr| eviction::replica_bytes(&metadata, &attr))
+                .fold(0, u64::saturating_add);
+            (limit_to_one_entry(&metadata, releasable), bytes, pinned)
+        })
+        .await?;
+        self.status.send_modify(|status| status.pinned = pinned);
+        if is_space_low && fits_one_write(cluster, bytes) {
             self.expect_free_space();
         }
-        limit_to_one_entry(&metadata, releasable)
+        Ok(releasable)
     }
 
     #[cfg(test)]
@@ -415,24 +454,4 @@ fn limit_to_one_entry(metadata: &MetaState, mut files: Vec<InodeId>) -> Vec<Inod
         .count();
     files.truncate(count.max(1));
     files
-}
-
-/// Returns up to `limit` of the oldest trash entries whose replicas add up to `needed_bytes`, and
-/// their total bytes. Entries that share chunks with other files free less; the next round evicts
-/// the remainder.
-fn oldest_trash(metadata: &MetaState, needed_bytes: u64, limit: usize) -> (Vec<InodeId>, u64) {
-    let replication = u64::from(metadata.settings().replication);
-    let mut ids = Vec::new();
-    let mut bytes = 0_u64;
-    let mut total_cost = 0;
-    for (_, id) in metadata.trash_by_age().take(limit) {
-        if bytes >= needed_bytes || total_cost >= ENTRY_COST_MAX {
-            break;
-        }
-        total_cost += metadata.release_cost(id);
-        let size = allocated_bytes(metadata, id);
-        bytes = bytes.saturating_add(size.saturating_mul(replication));
-        ids.push(id);
-    }
-    (ids, bytes)
 }

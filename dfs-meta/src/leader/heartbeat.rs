@@ -169,15 +169,16 @@ pub(crate) async fn handle(
 
     // Subscribe before collecting the jobs, so that a job planned in between is not missed.
     let jobs_planned = leader.repair.jobs_planned();
-    let mut commands = collect_commands(leader, node, heartbeat.deleted.len())?;
+    let mut commands = collect_commands(leader, node)?;
     if may_get_jobs(leader, node) {
         // A job takes milliseconds and the next heartbeat is seconds away, so the node long-polls.
         if commands.repair.is_empty() && commands.full_report.is_none() {
             let _ = tokio::time::timeout(JOB_WAIT, jobs_planned).await;
-            commands = collect_commands(leader, node, heartbeat.deleted.len())?;
+            commands = collect_commands(leader, node)?;
         }
         commands.more = true;
     }
+    commands.delete = collect_deletions(leader, node, heartbeat.deleted.len());
     commands.compact = leader.compactor.issue(node);
     commands.acked_seq = heartbeat.seq;
     Ok(commands)
@@ -188,7 +189,7 @@ fn record_status(leader: &Leader, heartbeat: &Heartbeat) {
     let mut unreachable = heartbeat.unreachable.clone();
     let recorded_chunks = leader.term.read_local(|metadata| {
         unreachable.retain(|peer| metadata.node(*peer).is_some());
-        metadata.node(node).map_or(0, |record| record.chunk_count)
+        metadata.replicas_on(node).chunks
     });
     let load = NodeLoad {
         capacity_bytes: heartbeat.capacity_bytes,
@@ -274,7 +275,7 @@ async fn drop_quarantined(
         leader.verify_queue.complete(node, *chunk);
     }
 
-    let live_before: HashMap<ChunkId, u32> = leader.term.read_local(|metadata| {
+    let live_before: HashMap<ChunkId, u32> = leader.term.read_records(|metadata| {
         chunks
             .iter()
             .filter_map(|chunk| {
@@ -282,7 +283,7 @@ async fn drop_quarantined(
                 record
                     .replicas
                     .contains(&node)
-                    .then(|| (*chunk, record.live()))
+                    .then(|| (*chunk, metadata.redundancy_of(&record).live))
             })
             .collect()
     });
@@ -344,7 +345,7 @@ async fn record_replicas(
     }
     let mut unrecorded = Vec::new();
     let mut orphans = Vec::new();
-    leader.term.read_local(|metadata| {
+    leader.term.read_records(|metadata| {
         for replica in replicas {
             let ReportedReplica { chunk, length, .. } = *replica;
             match classify(metadata, node, replica) {
@@ -417,7 +418,7 @@ async fn apply_removals(
         .drop_replicas(node, absent_chunks.clone(), "the node reported them lost")
         .await?;
 
-    let confirmed: Vec<ChunkId> = leader.term.read_local(|metadata| {
+    let confirmed: Vec<ChunkId> = leader.term.read_records(|metadata| {
         deleted
             .iter()
             .copied()
@@ -496,12 +497,10 @@ async fn apply_report_page(
 fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
     let now_ns = leader.term.now_ns();
     let expects_repair = leader.term.read_local(|metadata| {
-        metadata
-            .node(node)
-            .is_some_and(|record| record.chunk_count > 0)
+        metadata.replicas_on(node).chunks > 0
             && metadata.nodes().any(|other| {
                 other.health == NodeLiveness::Suspect
-                    && other.chunk_count > 0
+                    && metadata.replicas_on(other.id).chunks > 0
                     && !other.is_in_maintenance(now_ns)
             })
     });
@@ -519,41 +518,30 @@ fn empty_response(leader: &Leader) -> NodeCommands {
     }
 }
 
-/// `confirmed` is the number of deletions that the heartbeat has confirmed.
-fn collect_commands(
-    leader: &Leader,
-    node: NodeId,
-    confirmed: usize,
-) -> Result<NodeCommands, RpcError> {
-    // A deposed leader must neither acknowledge the report nor issue commands.
-    leader.term.ensure_active()?;
-
+/// Returns the replicas that `node` should delete. `confirmed` is the number of deletions that its
+/// heartbeat has confirmed.
+fn collect_deletions(leader: &Leader, node: NodeId, confirmed: usize) -> Vec<ChunkId> {
     let delete_max = leader.term.settings().delete_page;
-    // Deletions on a read-only volume stay pending. If every page began with them, they would
-    // starve the deletions on the node's other volumes.
-    let first = if leader.volumes.has_read_only(node) {
-        ChunkId(rand::random())
+    let first = leader.volumes.first_deletion(node);
+    let metadata = leader.term.snapshot();
+    // After a restore an older backup may still be needed, and it may reference these chunks.
+    // After a refcount underflow, a file may still reference them.
+    let limit = if metadata.may_collect_garbage() {
+        delete_max
     } else {
-        ChunkId([0; 32])
+        0
     };
-    let mut delete: Vec<ChunkId> = leader.term.read_local(|metadata| {
-        // After a restore an older backup may still be needed, and it may reference these chunks.
-        // After a refcount underflow, a file may still reference them.
-        let limit = if metadata.may_collect_garbage() {
-            delete_max
-        } else {
-            0
-        };
-        let below_first = metadata
-            .pending_deletes(node)
-            .take_while(|(chunk, _)| *chunk < first);
-        metadata
-            .pending_deletes_from(node, first)
-            .chain(below_first)
-            .take(limit)
-            .map(|(chunk, _)| chunk)
-            .collect()
-    });
+    let below_first = metadata
+        .pending_deletes(node)
+        .take_while(|(chunk, _)| *chunk < first);
+    let mut delete: Vec<ChunkId> = metadata
+        .pending_deletes_from(node, first)
+        .chain(below_first)
+        .map(|(chunk, _)| chunk)
+        .take(limit + 1)
+        .collect();
+    let next = delete.drain(limit.min(delete.len())..).next();
+    leader.volumes.set_first_deletion(node, next);
     // A node confirms deletions with an immediate heartbeat. Responding to that with the next few
     // would cost a Raft entry per overwritten chunk, so they wait for the regular heartbeat unless
     // there is a backlog.
@@ -566,6 +554,12 @@ fn collect_commands(
             .trimmer
             .issue_deletions(node, delete_max - delete.len()),
     );
+    delete
+}
+
+fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands, RpcError> {
+    // A deposed leader must neither acknowledge the report nor issue commands.
+    leader.term.ensure_active()?;
 
     let (full_report, starts_report) = leader.chunk_reports.next_request(node);
     if starts_report {
@@ -576,7 +570,6 @@ fn collect_commands(
     verify.extend(leader.verify_queue.requests_for(node));
 
     Ok(NodeCommands {
-        delete,
         repair: leader.repair.issue(node),
         streams: leader.repair.inspect(RepairPlanner::streams_per_source),
         verify,

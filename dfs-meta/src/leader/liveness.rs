@@ -272,6 +272,7 @@ impl LivenessMonitor {
         &self,
         nodes: impl IntoIterator<Item = &'a StorageNode>,
     ) -> Vec<NodeObservation> {
+        let metadata = self.term.snapshot();
         let (state, now) = self.lock();
         let detector = &state.detector;
         nodes
@@ -280,8 +281,8 @@ impl LivenessMonitor {
                 load: state.reports.get(&node.id).map_or(
                     NodeLoad {
                         capacity_bytes: node.capacity_bytes,
-                        used_bytes: node.chunk_bytes,
-                        chunk_count: node.chunk_count,
+                        used_bytes: metadata.replicas_on(node.id).bytes,
+                        chunk_count: metadata.replicas_on(node.id).chunks,
                         active_streams: 0,
                     },
                     |report| report.load,

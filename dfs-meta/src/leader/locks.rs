@@ -228,21 +228,24 @@ impl LockManager {
 
     /// Restores the locks that `session` held under the previous leader.
     pub(super) fn recover(&self, session: SessionId, mut locks: Vec<(InodeId, Lock)>) {
-        let mut state = self.state.lock();
-        if state.recovered.contains(&session) {
+        if self.state.lock().recovered.contains(&session) {
             return;
         }
-        let room = RESTRICTED_LOCKS_MAX.saturating_sub(self.restricted_count(&state, session));
-        self.term
-            .read_local(|metadata| match metadata.session(session) {
-                Some(record) if record.credential.scope.is_unrestricted() => {}
-                Some(record) => {
-                    let checker = AccessChecker::new(metadata, &record.credential);
-                    locks.truncate(room);
-                    locks.retain(|(ino, lock)| checker.check_lock(*ino, lock.kind).is_ok());
-                }
-                None => locks.clear(),
-            });
+        // The access checks may read from disk, so they run before the table is locked.
+        let metadata = self.term.snapshot();
+        let restricted = metadata.restricted_credential(session);
+        if let Some(credential) = restricted {
+            let checker = AccessChecker::new(&metadata, credential);
+            locks.truncate(RESTRICTED_LOCKS_MAX);
+            locks.retain(|(ino, lock)| checker.check_lock(*ino, lock.kind).is_ok());
+        }
+        let mut state = self.state.lock();
+        if self.term.read_local(|now| now.session(session).is_none()) {
+            locks.clear();
+        } else if restricted.is_some() {
+            let held = self.restricted_count(&state, session);
+            locks.truncate(RESTRICTED_LOCKS_MAX.saturating_sub(held));
+        }
         let conflicts = state.recover(session, locks);
         drop(state);
         for (ino, lock) in conflicts {

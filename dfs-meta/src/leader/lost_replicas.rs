@@ -19,7 +19,7 @@ use std::{
 };
 
 use dfs_common::{ChunkId, NodeId};
-use dfs_fsm::{Command, EventKind, MetaState};
+use dfs_fsm::{Command, EventKind};
 use dfs_proto::status::RpcError;
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -62,17 +62,10 @@ impl Default for LostReplicaTable {
 }
 
 impl LostReplicaTable {
-    /// Records the loss of `chunks` on `node`, skipping committed chunks. Returns the number of new
-    /// entries.
-    fn insert(
-        &mut self,
-        state: &MetaState,
-        node: NodeId,
-        chunks: &[ChunkId],
-        relevant_until: Instant,
-    ) -> usize {
+    /// Records the loss of `chunks` on `node`. Returns the number of new entries.
+    fn insert(&mut self, node: NodeId, chunks: &[ChunkId], relevant_until: Instant) -> usize {
         let mut added = 0;
-        for chunk in chunks.iter().filter(|id| state.chunk(**id).is_none()) {
+        for chunk in chunks {
             let LostChunk { nodes, .. } = self.chunks.get_or_insert_mut(*chunk, || LostChunk {
                 nodes: Vec::new(),
                 relevant_until,
@@ -103,37 +96,24 @@ impl LostReplicaTable {
         });
     }
 
-    /// Compares the next batch with the metadata. Returns the chunks that have been committed, each
-    /// with the lost replicas that the commit recorded. Drops chunks that can no longer be
-    /// committed, because all uploads that began before `upload_horizon` have ended.
-    fn find_committed(
-        &mut self,
-        state: &MetaState,
-        upload_horizon: Instant,
-    ) -> Vec<(ChunkId, Vec<NodeId>)> {
-        if self.unchecked.is_empty() && !self.chunks.is_empty() {
+    /// Takes the next chunks to compare with the metadata.
+    fn next_batch(&mut self) -> Vec<ChunkId> {
+        if self.unchecked.is_empty() {
             self.unchecked = self.chunks.iter().map(|(id, _)| *id).collect();
         }
-        let mut committed = Vec::new();
-        for id in self
-            .unchecked
+        self.unchecked
             .split_off(self.unchecked.len().saturating_sub(CHECK_BATCH_MAX))
-        {
-            let Some(lost) = self.chunks.peek(&id) else {
-                continue;
-            };
-            if let Some(chunk) = state.chunk(id) {
-                let recorded = lost
-                    .nodes
-                    .iter()
-                    .copied()
-                    .filter(|node| chunk.replicas.contains(node));
-                committed.push((id, recorded.collect()));
-            } else if lost.relevant_until < upload_horizon {
-                self.chunks.pop(&id);
+    }
+
+    /// Drops those of the uncommitted `chunks` that can no longer be committed, because all uploads
+    /// that began before `upload_horizon` have ended.
+    fn drop_obsolete(&mut self, chunks: &[ChunkId], upload_horizon: Instant) {
+        for chunk in chunks {
+            let lost = self.chunks.peek(chunk);
+            if lost.is_some_and(|lost| lost.relevant_until < upload_horizon) {
+                self.chunks.pop(chunk);
             }
         }
-        committed
     }
 }
 
@@ -144,7 +124,8 @@ pub(crate) struct LostReplicaTracker {
     orphans: Arc<OrphanCollector>,
     repair: Arc<RepairScheduler>,
     trimmer: Arc<ReplicaTrimmer>,
-    /// Commits take this lock, so no other component may be called while it is held.
+    /// Commits take this lock, so no other component may be called and no record may be read
+    /// while it is held.
     table: Mutex<LostReplicaTable>,
 }
 
@@ -174,8 +155,13 @@ impl LostReplicaTracker {
     pub(super) fn track_uncommitted(&self, node: NodeId, chunks: &[ChunkId]) -> usize {
         // An upload that is resumed just after the report may have found the replica before it.
         let relevant_until = Instant::now() + self.term.settings().session_lease;
-        let mut table = self.table.lock();
-        table.insert(&self.term.snapshot(), node, chunks, relevant_until)
+        let mut uncommitted = chunks.to_vec();
+        if !uncommitted.is_empty() {
+            self.term.read_records(|metadata| {
+                uncommitted.retain(|chunk| metadata.chunk(*chunk).is_none());
+            });
+        }
+        self.table.lock().insert(node, &uncommitted, relevant_until)
     }
 
     /// Records that `node` has readable replicas of `chunks` again.
@@ -226,11 +212,12 @@ impl LostReplicaTracker {
         reason: &str,
     ) -> Result<(), RpcError> {
         if !chunks.is_empty() {
-            let metadata = self.term.snapshot();
-            chunks.retain(|chunk| {
-                metadata
-                    .chunk(*chunk)
-                    .is_some_and(|record| record.replicas.contains(&node))
+            self.term.read_records(|metadata| {
+                chunks.retain(|chunk| {
+                    metadata
+                        .chunk(*chunk)
+                        .is_some_and(|record| record.replicas.contains(&node))
+                });
             });
         }
         let Some(first) = chunks.first() else {
@@ -258,13 +245,23 @@ impl LostReplicaTracker {
     /// Drops lost replicas that a commit has recorded in the meantime. Every upload that began
     /// before `upload_horizon` has ended.
     pub(super) async fn tick(&self, upload_horizon: Instant) -> Result<(), RpcError> {
-        let committed = {
-            let mut table = self.table.lock();
-            table.find_committed(&self.term.snapshot(), upload_horizon)
-        };
+        let batch = self.table.lock().next_batch();
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let (committed, uncommitted): (Vec<ChunkId>, Vec<ChunkId>) =
+            self.term.read_records(|metadata| {
+                batch
+                    .into_iter()
+                    .partition(|chunk| metadata.chunk(*chunk).is_some())
+            });
+        self.table
+            .lock()
+            .drop_obsolete(&uncommitted, upload_horizon);
         let mut by_node: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
-        for (chunk, nodes) in &committed {
-            for node in nodes {
+        let losses = self.lost_among(committed.iter().copied());
+        for chunk in &committed {
+            for node in losses.get(chunk).into_iter().flatten() {
                 by_node.entry(*node).or_default().push(*chunk);
             }
         }
@@ -277,7 +274,7 @@ impl LostReplicaTracker {
             .await?;
         }
         let mut table = self.table.lock();
-        for (chunk, _) in &committed {
+        for chunk in &committed {
             table.chunks.pop(chunk);
         }
         Ok(())
@@ -293,18 +290,19 @@ mod tests {
     #[test]
     fn obsolete_entries_are_dropped_in_batches() {
         let mut lost = LostReplicaTable::default();
-        let state = MetaState::default();
         let now = Instant::now();
         let ids: Vec<ChunkId> = (0..=2 * CHECK_BATCH_MAX as u64)
             .map(|n| ChunkId::derive(FileId([1; 16]), n, 0))
             .collect();
-        assert_eq!(lost.insert(&state, NodeId(1), &ids, now), ids.len());
-        assert_eq!(lost.find_committed(&state, now), []);
+        assert_eq!(lost.insert(NodeId(1), &ids, now), ids.len());
+        let batch = lost.next_batch();
+        lost.drop_obsolete(&batch, now);
         assert_eq!(lost.chunks.len(), ids.len(), "an upload may still be open");
         lost.unchecked.clear();
         for remaining in [CHECK_BATCH_MAX + 1, 1, 0] {
             let horizon = now + std::time::Duration::from_secs(1);
-            assert_eq!(lost.find_committed(&state, horizon), []);
+            let batch = lost.next_batch();
+            lost.drop_obsolete(&batch, horizon);
             assert_eq!(lost.chunks.len(), remaining);
         }
     }
@@ -312,11 +310,10 @@ mod tests {
     #[test]
     fn chunk_without_lost_replicas_is_dropped() {
         let mut lost = LostReplicaTable::default();
-        let state = MetaState::default();
         let now = Instant::now();
-        let id = ChunkId([1; 32]);
-        lost.insert(&state, NodeId(1), &[id], now);
-        lost.insert(&state, NodeId(2), &[id], now);
+        let id = ChunkId([1; ChunkId::LEN]);
+        lost.insert(NodeId(1), &[id], now);
+        lost.insert(NodeId(2), &[id], now);
         lost.remove(NodeId(1), id);
         assert_eq!(
             lost.chunks.peek(&id).map(|lost| &lost.nodes[..]),
@@ -324,7 +321,7 @@ mod tests {
         );
         lost.remove_node(NodeId(2));
         assert!(lost.chunks.is_empty());
-        lost.insert(&state, NodeId(1), &[id], now);
+        lost.insert(NodeId(1), &[id], now);
         lost.remove(NodeId(1), id);
         assert!(lost.chunks.is_empty());
     }

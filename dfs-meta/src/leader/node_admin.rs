@@ -1,22 +1,26 @@
 //! Drain, maintenance and removal of storage nodes, with a preview of their effects.
+//!
+//! Whether chunks depend on a node is decided here, on a clone of the state. The command carries
+//! the node's [`MetaState::dependency_version`], so it is rejected if that decision is out of date.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dfs_common::{
-    ChunkId, ErrorCode,
+    ChunkId, ErrorCode, NodeId,
     node::{NodeLiveness, NodeState},
     text::{pluralize, pluralize_with_verb},
 };
 use dfs_fsm::{
-    AdminAction, AdminState, ChunkTotals, Command, MetaState, NodeImpact, StorageNode,
-    check_admin_action,
+    AdminAction, AdminState, ChunkTotals, Command, MetaState, RemovalCheck, ReplicaClass,
+    StorageNode, check_admin_action,
 };
 use dfs_proto::status::RpcError;
 
 use super::{
     Leader, LeaderError, nanos,
-    orphans::table::UncommittedReplicas,
     placement::policy::Candidate,
+    redundancy::{ChunkExposure, NodeImpact, RemovalEffect},
+    run_scan,
     scan_budget::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
 };
 
@@ -27,6 +31,8 @@ const ENDANGERED_PATHS_MAX: usize = 20;
 const LOST_PATHS_MAX: usize = 1000;
 /// Maximum number of chunks whose files are looked up.
 const CHUNKS_MAX: usize = 1 << 18;
+/// How often a change is checked and proposed if the state changes in between.
+const ATTEMPTS_MAX: usize = 3;
 
 /// A change that an administrator requests for a storage node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +53,18 @@ pub enum NodeChange {
     },
 }
 
+/// How much of a [`NodeImpact`] is known. The scan of a node's chunks has a time limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImpactAccuracy {
+    /// The scan was complete.
+    Exact,
+    /// The scan was cut short, but the counts that decide about a removal come from a complete
+    /// background scan.
+    Sufficient,
+    /// The scan was cut short, and all counts except `stored` are lower bounds.
+    LowerBound,
+}
+
 /// The effects of a node change.
 #[derive(Clone, Debug)]
 pub struct NodeChangePreview {
@@ -54,9 +72,8 @@ pub struct NodeChangePreview {
     pub node: StorageNode,
     /// What the absence of the node means for its chunks.
     pub impact: NodeImpact,
-    /// Whether the scan of the node's chunks was cut short, so that most counts in `impact` are
-    /// lower bounds.
-    pub is_partial: bool,
+    /// How reliable `impact` is.
+    pub accuracy: ImpactAccuracy,
     /// Paths of some of the files that would lose data.
     pub lost_paths: Vec<Arc<[u8]>>,
     /// How many files would lose data.
@@ -88,31 +105,51 @@ pub(crate) async fn change_node(
     change: NodeChange,
     dry_run: bool,
 ) -> Result<NodeChangePreview, RpcError> {
+    let mut attempts = 1;
+    loop {
+        match try_change_node(leader, name, change, dry_run).await {
+            Err(error) if error.code == ErrorCode::NodeStateConflict && attempts < ATTEMPTS_MAX => {
+                attempts += 1;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn try_change_node(
+    leader: &Leader,
+    name: &str,
+    change: NodeChange,
+    dry_run: bool,
+) -> Result<NodeChangePreview, RpcError> {
     let term = &leader.term;
     let metadata = term.read_linearizable(MetaState::clone).await?;
     let node = find(&metadata, name)?.clone();
     let id = node.id;
     let is_removal = matches!(change, NodeChange::Remove { .. });
-    if is_removal && !dry_run && metadata.is_reclassifying() {
-        return Err(LeaderError::Reclassifying.into());
-    }
-    let action = action(change, term.now_ns());
-    check_admin_action(term.now_ns(), &node, action).map_err(LeaderError::Rejected)?;
+    let now_ns = term.now_ns();
+    let version = metadata.dependency_version(id);
+    let unscanned = action(change, now_ns, version, &NodeImpact::default());
+    check_admin_action(now_ns, &node, unscanned).map_err(LeaderError::Rejected)?;
 
     let candidates = leader.placement.candidates(&metadata);
     let reserve_bytes = term.settings().reserve_bytes;
-    let budgets = (CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET);
-    let mut preview = tokio::task::spawn_blocking(move || {
-        preview(&metadata, node, change, &candidates, reserve_bytes, budgets)
+    let background = leader.redundancy.risks(&metadata).await?;
+    let mut preview = run_scan(move || {
+        let background = background.impact(&metadata, id);
+        let scan = scan_chunks(&metadata, id, background, CHUNK_SCAN_BUDGET);
+        preview(&metadata, node, change, scan, &candidates, reserve_bytes)
     })
-    .await
-    .map_err(|source| LeaderError::ScanFailed { source })?;
+    .await?;
     // The scan may have taken seconds, and the checks below rely on this term's components.
     term.ensure_active()?;
+    if is_removal && preview.accuracy != ImpactAccuracy::Exact {
+        // The administrator is likely to try again.
+        leader.redundancy.request_risk_scan();
+    }
     if is_removal && preview.blockers.is_empty() && preview.node.health != NodeLiveness::Dead {
-        preview
-            .blockers
-            .extend(uncommitted_chunks_blocker(leader, &preview.node));
+        let blocker = uncommitted_chunks_blocker(leader, &preview.node);
+        preview.blockers.extend(blocker);
     }
     match change {
         NodeChange::Remove { force: true } => check_forced_removal(leader, &preview)?,
@@ -127,6 +164,7 @@ pub(crate) async fn change_node(
         // Its process may have just started and not have sent a heartbeat yet.
         leader.liveness.expect_return(id);
     }
+    let action = action(change, now_ns, version, &preview.impact);
     term.apply(Command::Administer { node: id, action }).await?;
     tracing::info!(
         node = %id,
@@ -149,7 +187,8 @@ fn uncommitted_chunks_blocker(leader: &Leader, node: &StorageNode) -> Option<Str
                 .to_owned(),
         );
     }
-    let chunks = drain_remaining(leader, node).chunks;
+    let (_, uncommitted) = uncommitted_chunks(leader, node.id);
+    let chunks = uncommitted.chunks;
     (chunks > 0).then(|| {
         format!(
             "is not drained yet: {} part of files that are being written; wait until they are \
@@ -159,9 +198,14 @@ fn uncommitted_chunks_blocker(leader: &Leader, node: &StorageNode) -> Option<Str
     })
 }
 
-/// Rejects a forced removal that would discard readable chunks. The node may have returned since
-/// the administrator accepted the loss.
+/// Rejects a forced removal whose loss is unknown, or that would discard readable chunks. The node
+/// may have returned since the administrator accepted the loss.
 fn check_forced_removal(leader: &Leader, preview: &NodeChangePreview) -> Result<(), LeaderError> {
+    if preview.accuracy == ImpactAccuracy::LowerBound {
+        return Err(LeaderError::RemovalUnchecked {
+            name: preview.node.name.clone(),
+        });
+    }
     let node = preview.node.id;
     let chunks = preview.impact.lost.chunks;
     // Not taken from the preview, which may be seconds old.
@@ -181,24 +225,36 @@ fn check_forced_removal(leader: &Leader, preview: &NodeChangePreview) -> Result<
 
 /// Returns what must still be copied before a draining node can be removed. This includes chunks of
 /// files that are being written, which are copied after their commit.
-pub(crate) fn drain_remaining(leader: &Leader, node: &StorageNode) -> ChunkTotals {
-    let mut orphans = UncommittedReplicas::default();
-    if node.is_draining() && node.health != NodeLiveness::Dead {
-        orphans = leader.orphans.uncommitted_on(node.id);
+pub(crate) async fn drain_remaining(
+    leader: &Leader,
+    node: &StorageNode,
+) -> Result<ChunkTotals, RpcError> {
+    if node.replica_class() != ReplicaClass::Draining {
+        return Ok(ChunkTotals::default());
     }
-    // Read the metadata after the orphans, so that a chunk that is being committed is counted at
-    // least once.
+    let (metadata, mut remaining) = uncommitted_chunks(leader, node.id);
+    let report = leader.redundancy.report(&metadata).await?;
+    // Until the first scan since the start of the drain, assume that every replica has to move.
+    remaining += report
+        .drain_remaining(node.id)
+        .unwrap_or_else(|| metadata.replicas_on(node.id));
+    Ok(remaining)
+}
+
+/// Returns the current state, and the chunks on a node that are being written and that this state
+/// does not record.
+fn uncommitted_chunks(leader: &Leader, node: NodeId) -> (MetaState, ChunkTotals) {
+    let orphans = leader.orphans.uncommitted_on(node);
+    // Read the metadata after the orphans, so that a chunk that is being committed is in at least
+    // one of them.
     let metadata = leader.term.snapshot();
-    let recorded = metadata.drain_remaining(node.id);
     let unrecorded = orphans
         .chunks
         .iter()
         .filter(|chunk| metadata.chunk(**chunk).is_none());
-    let uncommitted = unrecorded.count() as u64 + orphans.untracked;
-    ChunkTotals {
-        chunks: recorded.chunks + uncommitted,
-        bytes: recorded.bytes + uncommitted * u64::from(metadata.settings().chunk_size),
-    }
+    let chunks = unrecorded.count() as u64 + orphans.untracked;
+    let bytes = chunks * u64::from(metadata.settings().chunk_size);
+    (metadata, ChunkTotals { chunks, bytes })
 }
 
 /// Marks draining nodes as drained once nothing depends on them.
@@ -208,34 +264,34 @@ pub(super) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
     let started_before_ns = term
         .now_ns()
         .saturating_sub(nanos(term.settings().placement_ttl));
-    let empty_nodes: Vec<StorageNode> = term.read_local(|metadata| {
+    let report = leader.redundancy.latest();
+    let empty_nodes: Vec<(NodeId, u64)> = term.read_local(|metadata| {
         metadata
             .nodes()
             .filter(|node| {
                 node.admin == AdminState::Draining
                     && node.state() == NodeState::Draining
                     && node.since_ns <= started_before_ns
-                    && !metadata.is_reclassifying()
-                    && metadata.drain_remaining(node.id) == ChunkTotals::default()
+                    && report.proves_drained(metadata, node.id)
             })
-            .cloned()
+            .map(|node| (node.id, metadata.dependency_version(node.id)))
             .collect()
     });
-    for node in empty_nodes {
+    for (node, version) in empty_nodes {
         // Uncommitted chunks are known only from a full chunk report.
-        if !leader.chunk_reports.ensure_reported(node.id)
-            || drain_remaining(leader, &node) != ChunkTotals::default()
+        if !leader.chunk_reports.ensure_reported(node)
+            || uncommitted_chunks(leader, node).1.chunks > 0
         {
             continue;
         }
         match term
             .apply(Command::Administer {
-                node: node.id,
-                action: AdminAction::FinishDrain,
+                node,
+                action: AdminAction::FinishDrain { version },
             })
             .await
         {
-            Ok(_) => tracing::info!(node = %node.id, "storage node is drained"),
+            Ok(_) => tracing::info!(%node, "storage node is drained"),
             // The node received another replica, or an administrator changed it first.
             Err(error) if error.code == ErrorCode::NodeStateConflict => {}
             Err(error) => return Err(error),
@@ -244,7 +300,27 @@ pub(super) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
     Ok(())
 }
 
-fn action(change: NodeChange, now_ns: i64) -> AdminAction {
+/// Waits until a removed node has replicas or pending deletes, and proposes to drop some of them.
+/// Other commands are applied between two steps.
+pub(super) async fn forget_replicas(leader: &Leader) -> Result<(), RpcError> {
+    let term = &leader.term;
+    // Every removal records an event.
+    let mut newest_event = term.raft().newest_event();
+    newest_event.mark_unchanged();
+    loop {
+        if let Some(node) = term.read_local(MetaState::node_to_forget) {
+            term.apply(Command::ForgetReplicas { node }).await?;
+            return Ok(());
+        }
+        newest_event
+            .changed()
+            .await
+            .map_err(|_| term.raft().not_leader())?;
+    }
+}
+
+/// `impact` and the dependency `version` of the node must come from the same state.
+fn action(change: NodeChange, now_ns: i64, version: u64, impact: &NodeImpact) -> AdminAction {
     match change {
         NodeChange::Drain => AdminAction::Drain,
         NodeChange::Undrain => AdminAction::Undrain,
@@ -255,7 +331,15 @@ fn action(change: NodeChange, now_ns: i64) -> AdminAction {
             }
         }
         NodeChange::EndMaintenance => AdminAction::EndMaintenance { expired: false },
-        NodeChange::Remove { force } => AdminAction::Remove { force },
+        NodeChange::Remove { force } => AdminAction::Remove {
+            check: if force {
+                RemovalCheck::Forced
+            } else {
+                RemovalCheck::Verified { version }
+            },
+            endangered: impact.endangered.chunks,
+            lost: impact.lost.chunks,
+        },
     }
 }
 
@@ -298,64 +382,78 @@ struct ChunkScan {
     /// Number of chunks whose other replicas are all on unresponsive nodes. Those replicas count
     /// until their nodes are dead, so the risk is higher than `impact` shows.
     peers_unresponsive: u64,
-    /// Whether the scan was cut short.
-    is_partial: bool,
+    accuracy: ImpactAccuracy,
 }
 
-fn scan_chunks(state: &MetaState, node: &StorageNode, time_limit: Duration) -> ChunkScan {
-    let mut lost = BTreeSet::new();
-    let mut endangered = BTreeSet::new();
-    let mut peers_unresponsive = 0;
+/// Scans the chunks of a node within `time_limit`. If that is too short, the counts are completed
+/// from `background`, the result of the latest risk scan.
+fn scan_chunks(
+    state: &MetaState,
+    node: NodeId,
+    background: Option<NodeImpact>,
+    time_limit: Duration,
+) -> ChunkScan {
+    let mut scan = ChunkScan {
+        impact: NodeImpact::default(),
+        lost: BTreeSet::new(),
+        endangered: BTreeSet::new(),
+        peers_unresponsive: 0,
+        accuracy: ImpactAccuracy::Exact,
+    };
     let mut budget = ScanBudget::new(time_limit);
-    let mut impact = state.impact(node.id, || budget.try_step(), &mut |chunk, is_lost| {
-        let chunks = if is_lost { &mut lost } else { &mut endangered };
-        if chunks.len() < CHUNKS_MAX {
-            chunks.insert(chunk);
-        }
-        peers_unresponsive +=
-            u64::from(is_lost && state.chunk(chunk).is_some_and(|chunk| chunk.live() > 1));
-    });
-    let is_partial = budget.is_exhausted();
-    if is_partial {
-        // These totals are maintained without a scan. They are exact if no node is unresponsive,
-        // and decide whether a removal is allowed.
-        let maintained_totals = state.removal_impact(node);
-        let larger = |a: ChunkTotals, b: ChunkTotals| if a.chunks > b.chunks { a } else { b };
-        impact.stored = ChunkTotals {
-            chunks: node.chunk_count,
-            bytes: node.chunk_bytes,
+    for (id, chunk) in state
+        .records_on(node, None)
+        .take_while(|_| budget.try_step())
+    {
+        let exposure = ChunkExposure::of(state, &chunk);
+        let listed = match scan.impact.add(state, node, &exposure) {
+            RemovalEffect::Tolerable => continue,
+            RemovalEffect::Endangered => &mut scan.endangered,
+            RemovalEffect::Lost => {
+                scan.peers_unresponsive += u64::from(exposure.live() > 1);
+                &mut scan.lost
+            }
         };
-        impact.lost = larger(impact.lost, maintained_totals.lost);
-        impact.endangered = larger(impact.endangered, maintained_totals.endangered);
-        impact.spare = larger(impact.spare, maintained_totals.spare);
-        impact.to_copy = larger(impact.to_copy, maintained_totals.to_copy);
+        if listed.len() < CHUNKS_MAX {
+            listed.insert(id);
+        }
     }
-    ChunkScan {
-        impact,
-        lost,
-        endangered,
-        peers_unresponsive,
-        is_partial,
+    if budget.is_exhausted() {
+        let impact = &mut scan.impact;
+        impact.stored = state.replicas_on(node);
+        scan.accuracy = ImpactAccuracy::LowerBound;
+        if let Some(background) = background {
+            impact.lost = larger(impact.lost, background.lost);
+            impact.endangered = larger(impact.endangered, background.endangered);
+            impact.spare = larger(impact.spare, background.spare);
+            impact.to_copy = larger(impact.to_copy, background.to_copy);
+            scan.accuracy = ImpactAccuracy::Sufficient;
+        }
     }
+    scan
 }
 
-/// Computes the effects of `change`. `budgets` holds the time limits for scanning the node's chunks
-/// and for scanning all files.
+fn larger(a: ChunkTotals, b: ChunkTotals) -> ChunkTotals {
+    std::cmp::max_by_key(a, b, |totals| totals.chunks)
+}
+
+/// Computes the effects of `change` from the scan of the node's chunks, and finds the files that
+/// are affected.
 fn preview(
     state: &MetaState,
     node: StorageNode,
     change: NodeChange,
+    scan: ChunkScan,
     candidates: &[Candidate],
     reserve_bytes: u64,
-    budgets: (Duration, Duration),
 ) -> NodeChangePreview {
     let ChunkScan {
         impact,
         lost,
         endangered,
         peers_unresponsive,
-        is_partial,
-    } = scan_chunks(state, &node, budgets.0);
+        accuracy,
+    } = scan;
     let targets = || {
         candidates
             .iter()
@@ -371,15 +469,7 @@ fn preview(
     let targets = targets().count();
     let blockers = match change {
         NodeChange::Drain => drain_blockers(state, &impact, free_bytes, targets),
-        NodeChange::Remove { .. } => {
-            let partial_scan =
-                (is_partial && state.has_unresponsive_nodes()).then(|| partial_scan_blocker(state));
-            state
-                .removal_blocker(&node, &impact)
-                .into_iter()
-                .chain(partial_scan)
-                .collect()
-        }
+        NodeChange::Remove { .. } => Vec::from_iter(removal_blocker(&node, &impact, accuracy)),
         NodeChange::Undrain | NodeChange::Maintenance(_) | NodeChange::EndMaintenance => Vec::new(),
     };
     let warnings = match change {
@@ -400,17 +490,18 @@ fn preview(
                 .collect()
         }
     };
-    let mut budget = ScanBudget::new(budgets.1);
+    let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
     let (lost_files, lost_paths) = paths_of(state, &lost, LOST_PATHS_MAX, &mut budget);
     let (endangered_files, endangered_paths) =
         paths_of(state, &endangered, ENDANGERED_PATHS_MAX, &mut budget);
-    let more_files =
-        is_partial || budget.is_exhausted() || lost.len().max(endangered.len()) >= CHUNKS_MAX;
+    let more_files = accuracy != ImpactAccuracy::Exact
+        || budget.is_exhausted()
+        || lost.len().max(endangered.len()) >= CHUNKS_MAX;
     let done = false;
     NodeChangePreview {
         node,
         impact,
-        is_partial,
+        accuracy,
         lost_paths,
         lost_files,
         endangered_paths,
@@ -433,13 +524,58 @@ fn unresponsive_warning(state: &MetaState, chunks: u64) -> String {
     )
 }
 
-/// Without a complete scan, replicas on unresponsive nodes cannot be distinguished from others.
-fn partial_scan_blocker(state: &MetaState) -> String {
-    let unresponsive = unresponsive_nodes(state);
-    format!(
-        "holds too many chunks to scan, and some may have their other replicas only on \
-         unresponsive nodes ({unresponsive})"
-    )
+/// Returns why a node cannot be removed without `force`, or `None` if it can.
+fn removal_blocker(
+    node: &StorageNode,
+    impact: &NodeImpact,
+    accuracy: ImpactAccuracy,
+) -> Option<String> {
+    let NodeImpact {
+        endangered,
+        lost,
+        spare,
+        to_copy,
+        ..
+    } = impact;
+    let mut losses = Vec::new();
+    if lost.chunks > 0 {
+        losses.push(format!(
+            "{} with no replica on another responsive node",
+            pluralize(lost.chunks, "chunk")
+        ));
+    }
+    if endangered.chunks > 0 {
+        losses.push(format!(
+            "{} that would have only one replica on a responsive node",
+            pluralize(endangered.chunks, "chunk")
+        ));
+    }
+    if spare.chunks > 0 {
+        losses.push(format!(
+            "the only other replicas of {} with one live replica; wait for repair, or restart \
+             the node",
+            pluralize(spare.chunks, "chunk")
+        ));
+    }
+    let under_replicated = to_copy.chunks.saturating_sub(lost.chunks + spare.chunks);
+    if node.health == NodeLiveness::Dead && under_replicated > 0 {
+        losses.push(format!(
+            "replicas of {}; wait for repair, or restart the node",
+            pluralize(under_replicated, "under-replicated chunk")
+        ));
+    }
+    if !losses.is_empty() {
+        return Some(format!("holds {}", losses.join(", and ")));
+    }
+    match node.replica_class() {
+        ReplicaClass::Counted => Some("is in service: drain it first".to_owned()),
+        ReplicaClass::Draining if to_copy.chunks > 0 => Some(format!(
+            "is not drained yet: {} left to move",
+            pluralize_with_verb(to_copy.chunks, "chunk")
+        )),
+        ReplicaClass::Draining | ReplicaClass::Lost => (accuracy == ImpactAccuracy::LowerBound)
+            .then(|| "holds chunks that are still being checked: try again in a minute".to_owned()),
+    }
 }
 
 fn unresponsive_nodes(state: &MetaState) -> String {
@@ -528,10 +664,13 @@ fn paths_of(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ClusterId, InodeId, NodeId, SessionId, Uuid, commit::NewLink};
+    use dfs_common::{ClusterId, InodeId, SessionId, Uuid, commit::NewLink};
 
     use super::*;
-    use crate::test_support::{append_chunks, new_file};
+    use crate::{
+        leader::redundancy::RiskReport,
+        test_support::{append_chunks, new_file},
+    };
     use dfs_fsm::{ClusterSettings, CommandBatch, FsOp};
 
     /// One file of one chunk on the nodes 1, 2 and 3 of 4.
@@ -559,7 +698,11 @@ mod tests {
             credential: crate::test_support::unrestricted(),
         });
         let file = new_file(InodeId(2), InodeId::ROOT, b"f\xfc", NewLink::Exclusive);
-        let files = vec![append_chunks(file, &[ChunkId([9; 32])], &[1, 2, 3])];
+        let files = vec![append_chunks(
+            file,
+            &[ChunkId([9; ChunkId::LEN])],
+            &[1, 2, 3],
+        )];
         let ops = [FsOp::LeaseInodes { count: 1 }, FsOp::Commit { files }];
         let mutate = |(op, seq)| Command::Mutate {
             session: SessionId(1),
@@ -588,42 +731,39 @@ mod tests {
         }
     }
 
+    const UNLIMITED: Duration = Duration::from_secs(3600);
+
+    /// Previews the removal of node 1.
+    fn preview_removal(
+        state: &MetaState,
+        background: &RiskReport,
+        time_limit: Duration,
+    ) -> NodeChangePreview {
+        let node = state.node(NodeId(1)).cloned().expect("registered");
+        let background = background.impact(state, node.id);
+        let scan = scan_chunks(state, node.id, background, time_limit);
+        let change = NodeChange::Remove { force: false };
+        preview(state, node, change, scan, &[], 0)
+    }
+
     #[test]
     fn exhausted_budget_yields_partial_preview() {
         let mut state = state();
-        let preview_removal = |state: &MetaState, time| {
-            let node = state.node(NodeId(1)).cloned().expect("registered");
-            preview(
-                state,
-                node,
-                NodeChange::Remove { force: false },
-                &[],
-                0,
-                (time, time),
-            )
-        };
-        let full = preview_removal(&state, Duration::from_secs(3600));
-        assert!(!full.is_partial && !full.more_files);
-        assert_eq!(
-            (
-                full.impact.stored.chunks,
-                full.impact.under_replicated.chunks
-            ),
-            (1, 1)
-        );
-        let partial = preview_removal(&state, Duration::ZERO);
-        assert!(partial.is_partial && partial.more_files);
-        assert_eq!(
-            (
-                partial.impact.stored.chunks,
-                partial.impact.under_replicated.chunks
-            ),
-            (1, 0)
-        );
+        let unscanned = RiskReport::default();
+        let full = preview_removal(&state, &unscanned, UNLIMITED);
+        assert_eq!(full.accuracy, ImpactAccuracy::Exact);
+        assert!(!full.more_files);
+        assert_eq!(full.impact.stored.chunks, 1);
+        assert_eq!(full.impact.under_replicated.chunks, 1);
+        let partial = preview_removal(&state, &unscanned, Duration::ZERO);
+        assert_eq!(partial.accuracy, ImpactAccuracy::LowerBound);
+        assert!(partial.more_files);
+        assert_eq!(partial.impact.stored.chunks, 1);
+        assert_eq!(partial.impact.under_replicated.chunks, 0);
         assert_eq!(partial.blockers, ["is in service: drain it first"]);
 
         apply(&mut state, vec![suspect(2), suspect(3)]);
-        let full = preview_removal(&state, Duration::from_secs(3600));
+        let full = preview_removal(&state, &unscanned, UNLIMITED);
         assert_eq!((full.impact.lost.chunks, full.lost_files), (1, 1));
         assert_eq!(
             full.lost_paths,
@@ -637,12 +777,40 @@ mod tests {
             "{:?}",
             full.warnings
         );
-        let blockers = preview_removal(&state, Duration::ZERO).blockers;
-        assert!(
-            blockers
-                .iter()
-                .any(|text| text.contains("unresponsive nodes (storage-2, storage-3)")),
-            "{blockers:?}"
+        let completed = preview_removal(&state, &RiskReport::scan(&state), Duration::ZERO);
+        assert_eq!(completed.accuracy, ImpactAccuracy::Sufficient);
+        assert_eq!(completed.blockers, full.blockers);
+    }
+
+    #[test]
+    fn removal_after_partial_scan_needs_a_valid_background_scan() {
+        let mut state = state();
+        let chunk = state.chunks_on(NodeId(1), None).next().expect("stored");
+        let drain = Command::Administer {
+            node: NodeId(1),
+            action: AdminAction::Drain,
+        };
+        let copy = Command::ReplicasAdded {
+            replicas: vec![(chunk, NodeId(4))],
+        };
+        apply(&mut state, vec![drain, copy]);
+        let unchecked = ["holds chunks that are still being checked: try again in a minute"];
+        let blockers = |state: &MetaState, background: &RiskReport| {
+            preview_removal(state, background, Duration::ZERO).blockers
+        };
+        assert_eq!(blockers(&state, &RiskReport::default()), unchecked);
+        let background = RiskReport::scan(&state);
+        assert!(blockers(&state, &background).is_empty());
+
+        let loss = Command::ReplicasLost {
+            node: NodeId(2),
+            chunks: vec![chunk],
+        };
+        apply(&mut state, vec![loss]);
+        assert_eq!(blockers(&state, &background), unchecked);
+        assert_eq!(
+            blockers(&state, &RiskReport::scan(&state)),
+            ["is not drained yet: 1 chunk is left to move"]
         );
     }
 
@@ -669,7 +837,7 @@ mod tests {
             &mut state,
             vec![Command::Administer {
                 node: NodeId(5),
-                action: AdminAction::Remove { force: true },
+                action: AdminAction::FORCED_REMOVAL,
             }],
         );
         for again in ["2", "2@05050505"] {
@@ -681,7 +849,7 @@ mod tests {
     #[test]
     fn file_scan_stops_when_budget_is_exhausted() {
         let state = state();
-        let chunks = BTreeSet::from([ChunkId([9; 32])]);
+        let chunks = BTreeSet::from([ChunkId([9; ChunkId::LEN])]);
         assert_eq!(state.paths_of_chunks(&chunks, || true).len(), 1);
         assert!(state.paths_of_chunks(&chunks, || false).is_empty());
     }

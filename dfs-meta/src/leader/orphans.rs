@@ -23,7 +23,7 @@ use std::{
 
 use dfs_common::{ChunkId, FileId, NodeId, SessionId, id::Pin, node::NodeLiveness};
 use dfs_daemon::failpoint::{self, Failpoint};
-use dfs_fsm::{Command, CommandReply, EventKind, StorageNode};
+use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
 use dfs_proto::status::RpcError;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::mpsc;
@@ -256,7 +256,9 @@ impl OrphanCollector {
             unrecorded,
             pinned,
             deletable,
-        } = self.look_up(due);
+        } = self
+            .term
+            .read_records(|metadata| self.look_up(metadata, due));
         {
             let mut table = self.table();
             let now = Instant::now();
@@ -291,9 +293,8 @@ impl OrphanCollector {
         Ok(())
     }
 
-    fn look_up(&self, due: Vec<DueOrphan>) -> LookupResult {
-        let metadata = self.term.snapshot();
-        let pins = self.sessions.pin_snapshot(&metadata);
+    fn look_up(&self, metadata: &MetaState, due: Vec<DueOrphan>) -> LookupResult {
+        let pins = self.sessions.pin_snapshot(metadata);
         let compactions = self.compactor.uploads();
         // After a restore, the orphans may be chunks that were written since the backup.
         let may_delete = metadata.may_collect_garbage();

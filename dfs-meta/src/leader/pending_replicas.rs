@@ -17,11 +17,12 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use super::term::LeaderTerm;
+use crate::blocking::allow_blocking;
 
 /// Maximum number of tracked chunks: a few seconds of commits on a busy cluster.
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 
-/// A chunk that was committed with fewer replicas than the target.
+/// A chunk that was committed with fewer replicas than its target.
 #[derive(Debug)]
 struct PendingChunk {
     committed_at: Instant,
@@ -29,7 +30,7 @@ struct PendingChunk {
     replicas: u32,
 }
 
-/// Chunks that were recently committed with fewer replicas than the target.
+/// Chunks that were recently committed with fewer replicas than their target.
 pub(crate) struct PendingReplicas {
     term: Arc<LeaderTerm>,
     /// Latest first.
@@ -44,23 +45,22 @@ impl PendingReplicas {
         }
     }
 
-    /// Tracks `chunks` just before their commit. Chunks that are already committed or fully
-    /// replicated are skipped.
-    pub(crate) fn track(&self, chunks: &[&ChunkRef]) {
+    /// Tracks `chunks`, which have fewer replicas than their target, just before their commit.
+    /// Chunks that are already committed are skipped.
+    pub(crate) fn track<'a>(&self, chunks: impl Iterator<Item = &'a ChunkRef>) {
+        let metadata = self.term.snapshot();
+        let new_chunks: Vec<&ChunkRef> = chunks
+            .filter(|chunk| metadata.chunk(chunk.id).is_none())
+            .collect();
         let mut pending = self.chunks.lock();
         let committed_at = Instant::now();
-        self.term.read_local(|metadata| {
-            let replication = metadata.settings().replication as usize;
-            for chunk in chunks {
-                if chunk.replicas.len() < replication && metadata.chunk(chunk.id).is_none() {
-                    let tracked = PendingChunk {
-                        committed_at,
-                        replicas: chunk.replicas.len() as u32,
-                    };
-                    pending.put(chunk.id, tracked);
-                }
-            }
-        });
+        for chunk in new_chunks {
+            let tracked = PendingChunk {
+                committed_at,
+                replicas: chunk.replicas.len() as u32,
+            };
+            pending.put(chunk.id, tracked);
+        }
     }
 
     /// Returns the number of chunks in `metadata` that are under-replicated only because they are
@@ -77,12 +77,13 @@ impl PendingReplicas {
             .take_while(|(_, pending)| now.saturating_duration_since(pending.committed_at) < grace)
             .map(|(chunk, pending)| (*chunk, pending.replicas))
             .collect();
-        let replication = metadata.settings().replication;
         let replicating = recent.into_iter().filter(|(chunk, listed)| {
             metadata.chunk(*chunk).is_some_and(|record| {
-                record.is_current() && ((*listed).max(1)..replication).contains(&record.live())
+                let redundancy = metadata.redundancy_of(&record);
+                record.is_retained()
+                    && ((*listed).max(1)..redundancy.wanted).contains(&redundancy.live)
             })
         });
-        replicating.count() as u64
+        allow_blocking(|| replicating.count() as u64)
     }
 }

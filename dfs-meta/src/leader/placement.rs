@@ -4,7 +4,7 @@ pub mod policy;
 
 use std::{sync::Arc, time::Instant};
 
-use dfs_common::{NodeId, SessionId, layout::Replicas};
+use dfs_common::{NodeId, SessionId, SubvolumeId, layout::Replicas, subvolume::Usage};
 use dfs_fsm::{MetaState, StorageNode};
 use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
@@ -22,6 +22,29 @@ use super::{
 struct AllocatorState {
     outstanding: OutstandingBytes,
     rng: StdRng,
+}
+
+/// A client's request for placements.
+pub(crate) struct AllocationRequest<'a> {
+    pub(crate) session: SessionId,
+    /// Number of chunks.
+    pub(crate) count: usize,
+    /// Determines the replica count, the write quorum and the quota.
+    pub(crate) subvolume: SubvolumeId,
+    /// Bytes that must fit into the quota.
+    pub(crate) additional_bytes: u64,
+    /// Nodes that the client could not reach.
+    pub(crate) avoid: &'a [NodeId],
+    /// The host to prefer for the first replica.
+    pub(crate) local_host: &'a str,
+}
+
+/// The response to an [`AllocationRequest`].
+pub(crate) struct Allocation {
+    pub(crate) placements: Vec<Replicas>,
+    pub(crate) write_quorum: u32,
+    /// Bytes that the quota still allows; `None` if there is no limit.
+    pub(crate) quota_remaining_bytes: Option<u64>,
 }
 
 /// Chooses the nodes for new chunks, and provides the planners with placement candidates.
@@ -50,24 +73,43 @@ impl ChunkAllocator {
         }
     }
 
-    /// Chooses the nodes for `count` new chunks of a session, and returns them with the write
-    /// quorum. `avoid` lists nodes that the client could not reach, and `local_host` is the host to
-    /// prefer for the first replica.
+    /// Chooses the nodes for new chunks. The quota check reserves nothing: it only spares the
+    /// client an upload whose commit would fail.
     pub(crate) async fn allocate(
         &self,
-        session: SessionId,
-        count: usize,
-        avoid: &[NodeId],
-        local_host: &str,
-    ) -> Result<(Vec<Replicas>, u32), RpcError> {
+        request: AllocationRequest<'_>,
+    ) -> Result<Allocation, RpcError> {
+        let AllocationRequest {
+            session,
+            count,
+            subvolume,
+            additional_bytes,
+            avoid,
+            local_host,
+        } = request;
         let metadata = self.term.read_linearizable(MetaState::clone).await?;
         if metadata.session(session).is_none() {
             return Err(LeaderError::SessionExpired { session }.into());
         }
+        let quota_remaining_bytes = metadata.subvolume(subvolume).and_then(|subvolume| {
+            Some(subvolume.quota.bytes?.saturating_sub(subvolume.usage.bytes))
+        });
+        if quota_remaining_bytes.is_some_and(|remaining| additional_bytes > remaining) {
+            let additional = Usage {
+                bytes: additional_bytes,
+                inodes: 0,
+            };
+            metadata
+                .check_quota(subvolume, additional)
+                .map_err(LeaderError::Rejected)?;
+        }
         for node in avoid.iter().filter(|node| metadata.node(**node).is_some()) {
             self.liveness.report_failure(*node, FailureReporter::Client);
         }
+        let write_quorum = metadata.write_quorum_in(subvolume);
         let rules = PlacementRules {
+            replication: metadata.replication_of(subvolume) as usize,
+            write_quorum: write_quorum as usize,
             avoid,
             local_host,
             ..self.rules(&metadata)
@@ -82,7 +124,11 @@ impl ChunkAllocator {
         for node in placements.iter().flatten() {
             state.outstanding.add(*node, rules.chunk_bytes, now);
         }
-        Ok((placements, metadata.settings().write_quorum))
+        Ok(Allocation {
+            placements,
+            write_quorum,
+            quota_remaining_bytes,
+        })
     }
 
     /// Returns why a new chunk does not fit; `None` if there is space, or soon will be.

@@ -114,7 +114,7 @@ pub(crate) async fn register(
     leader.orphans.remove_node(node);
     let recorded_chunks = leader
         .term
-        .read_local(|metadata| metadata.node(node).map_or(0, |node| node.chunk_count));
+        .read_local(|metadata| metadata.replicas_on(node).chunks);
     if chunk_count < recorded_chunks {
         leader.chunk_reports.volume_lost(node);
     }

@@ -1,5 +1,8 @@
-//! Re-replicates under-replicated chunks: scans the metadata, plans jobs and issues them in
-//! heartbeat responses.
+//! Re-replicates under-replicated chunks: plans jobs and issues them in heartbeat responses.
+//!
+//! The candidates come from the latest [`RedundancyReport`], which may be outdated, so each one is
+//! checked against the current state. Heartbeats need the planner, and a check may read the disk.
+//! A round therefore locks the planner for one chunk at a time.
 
 pub mod admin;
 pub mod planner;
@@ -7,7 +10,7 @@ pub mod throughput;
 
 use std::{
     collections::HashSet,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -15,9 +18,8 @@ use dfs_common::{
     ChunkId, NodeId,
     node::{NodeLiveness, NodeState},
 };
-use dfs_fsm::{EventKind, MetaState};
+use dfs_fsm::{ChunkRecord, ChunkRedundancy, EventKind, MetaState};
 use dfs_proto::status::RpcError;
-use parking_lot::Mutex;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::{Notify, futures::Notified};
 
@@ -32,8 +34,10 @@ use super::{
     events::EventRecorder,
     nanos,
     placement::{ChunkAllocator, policy::Candidate},
+    redundancy::{RedundancyMonitor, RedundancyReport},
     term::LeaderTerm,
 };
+use crate::blocking::{PlannerMutex, allow_blocking};
 
 /// Delay between a wakeup and planning, so that results that arrive together are planned together.
 const WAKEUP_DELAY: Duration = Duration::from_millis(25);
@@ -46,15 +50,25 @@ const SUSPECT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// chunks probably wait for the same nodes.
 const CONSECUTIVE_BUSY_MAX: usize = 128;
 
-/// A position in the index of under-replicated chunks: live replicas, then chunk id.
+/// A position in the list of under-replicated chunks: live replicas, then chunk id.
 type QueuePosition = (u32, ChunkId);
 
 /// The position after the chunks without a live replica, which cannot be repaired.
-const FIRST_REPAIRABLE: QueuePosition = (0, ChunkId([0xff; 32]));
+const FIRST_REPAIRABLE: QueuePosition = (0, ChunkId::MAX);
 
 struct RepairState {
     planner: RepairPlanner,
     rng: StdRng,
+}
+
+/// Progress of the scans across rounds.
+#[derive(Default)]
+struct ScanCursors {
+    /// The report that `obsolete_until` refers to.
+    report: Weak<RedundancyReport>,
+    /// All candidates up to this position are obsolete. A large report serves many rounds, which
+    /// would otherwise spend their window on chunks that are already repaired.
+    obsolete_until: Option<QueuePosition>,
     /// Where the last round stopped among the under-replicated chunks.
     queue_cursor: Option<QueuePosition>,
     /// Where the last round stopped among the chunks of suspect nodes.
@@ -67,7 +81,10 @@ pub(crate) struct RepairScheduler {
     term: Arc<LeaderTerm>,
     events: Arc<EventRecorder>,
     placement: Arc<ChunkAllocator>,
-    state: Mutex<RepairState>,
+    redundancy: Arc<RedundancyMonitor>,
+    /// Held for a whole round, and locked before `state`.
+    cursors: PlannerMutex<ScanCursors>,
+    state: PlannerMutex<RepairState>,
     /// Requests a round before the next tick.
     wakeup: Arc<Notify>,
     /// Signals the end of a round requested by `wakeup`. The rebalance then uses the remaining
@@ -81,6 +98,7 @@ impl RepairScheduler {
     pub(super) fn new(
         term: &Arc<LeaderTerm>,
         events: &Arc<EventRecorder>,
+        redundancy: &Arc<RedundancyMonitor>,
         placement: &Arc<ChunkAllocator>,
         wakeup: Arc<Notify>,
     ) -> Self {
@@ -91,15 +109,14 @@ impl RepairScheduler {
                 term.started(),
             ),
             rng: StdRng::from_os_rng(),
-            queue_cursor: None,
-            suspect_cursor: None,
-            last_suspect_scan: None,
         };
         Self {
             term: Arc::clone(term),
             events: Arc::clone(events),
             placement: Arc::clone(placement),
-            state: Mutex::new(state),
+            redundancy: Arc::clone(redundancy),
+            cursors: PlannerMutex::default(),
+            state: PlannerMutex::new(state),
             wakeup,
             replanned: Notify::new(),
             jobs_planned: Notify::new(),
@@ -115,7 +132,7 @@ impl RepairScheduler {
     pub(super) async fn plan_when_woken(&self) -> Result<(), RpcError> {
         self.wakeup.notified().await;
         tokio::time::sleep(WAKEUP_DELAY).await;
-        self.plan();
+        self.plan(&self.redundancy.latest());
         self.replanned.notify_one();
         Ok(())
     }
@@ -132,17 +149,11 @@ impl RepairScheduler {
 
     /// Expires jobs that timed out or depend on a failed node, and plans a round.
     pub(super) fn tick(&self) {
-        let timed_out = self.with_round(|round| {
-            let metadata = round.metadata;
-            let replication = metadata.settings().replication;
-            let planner = &mut round.state.planner;
-            planner.prune_grace_periods(round.now, |chunk| {
-                metadata
-                    .chunk(chunk)
-                    .is_some_and(|record| record.counted() < replication)
-            });
-            planner.expire(round.now, &round.candidates)
-        });
+        self.prune_grace_periods();
+        let timed_out = {
+            let mut state = self.state.lock();
+            state.planner.expire(Instant::now(), &self.candidates())
+        };
         for job in timed_out {
             tracing::info!(
                 chunk = %job.chunk,
@@ -151,13 +162,40 @@ impl RepairScheduler {
                 "repair job timed out"
             );
         }
-        self.plan();
+        self.plan(&self.redundancy.latest());
     }
 
-    /// Plans jobs for a bounded number of chunks, those with the fewest replicas first.
-    pub(super) fn plan(&self) {
-        let window = self.term.settings().repair.window;
-        let summary = self.with_round(|round| round.scan(window));
+    /// Forgets the grace periods of chunks that were not seen recently and are no longer
+    /// under-replicated. Most new chunks are under-replicated briefly, and would otherwise fill the
+    /// table.
+    fn prune_grace_periods(&self) {
+        let now = Instant::now();
+        let mut chunks = self.inspect(|planner| planner.idle_grace_periods(now));
+        if chunks.is_empty() {
+            return;
+        }
+        self.term.read_records(|metadata| {
+            chunks.sort_unstable();
+            chunks.retain(|chunk| {
+                metadata
+                    .chunk(*chunk)
+                    .is_none_or(|record| !metadata.redundancy_of(&record).is_under_replicated())
+            });
+        });
+        self.state.lock().planner.forget_grace_periods(&chunks, now);
+    }
+
+    /// Plans jobs for a bounded number of the chunks in `report`, those with the fewest replicas
+    /// first.
+    pub(super) fn plan(&self, report: &Arc<RedundancyReport>) {
+        let summary = allow_blocking(|| {
+            let mut cursors = self.cursors.lock();
+            if !cursors.report.ptr_eq(&Arc::downgrade(report)) {
+                cursors.report = Arc::downgrade(report);
+                cursors.obsolete_until = None;
+            }
+            PlanningRound::begin(self).scan(report, &mut cursors)
+        });
         self.jobs_planned.notify_waiters();
         if let Some(RepairSummary {
             chunks,
@@ -184,50 +222,67 @@ impl RepairScheduler {
 
     /// Plans jobs for `chunks` ahead of all others.
     pub(super) fn plan_chunks(&self, chunks: &[ChunkId]) {
-        self.with_round(|round| {
-            round
-                .state
-                .planner
-                .begin_round(round.metadata.repair_limits(), round.now);
+        allow_blocking(|| {
+            let mut round = PlanningRound::begin(self);
             for chunk in chunks {
-                if round
-                    .metadata
-                    .chunk(*chunk)
-                    .is_some_and(|record| record.is_current())
-                {
-                    round.plan_chunk(*chunk);
-                }
+                round.plan_chunk(*chunk, |record, _| record.is_retained());
             }
         });
     }
 
     /// Returns the repair status of `chunks`, omitting unknown ones.
     pub(super) fn explain(&self, chunks: &[ChunkId]) -> Vec<ChunkRepairStatus> {
-        self.with_round(|round| {
+        let candidates = self.candidates();
+        allow_blocking(|| {
             chunks
                 .iter()
-                .filter_map(|chunk| round.explain(*chunk))
+                .filter_map(|chunk| self.explain_chunk(*chunk, &candidates))
                 .collect()
         })
     }
 
-    fn with_round<R>(&self, f: impl FnOnce(&mut PlanningRound<'_>) -> R) -> R {
-        let mut state = self.state.lock();
-        // A job is removed only after its replica is recorded. A snapshot taken under the lock
-        // therefore contains the replica of every finished job, and no chunk is repaired twice.
+    fn explain_chunk(&self, chunk: ChunkId, candidates: &[Candidate]) -> Option<ChunkRepairStatus> {
+        let RepairState { planner, rng } = &mut *self.state.lock();
         let metadata = self.term.snapshot();
-        f(&mut PlanningRound {
-            state: &mut state,
-            candidates: self.placement.candidates(&metadata),
-            policy: self.policy(&metadata),
-            metadata: &metadata,
-            now: Instant::now(),
+        let record = metadata.chunk(chunk)?;
+        let redundancy = metadata.redundancy_of(&record);
+        let request = repair_request(chunk, &record);
+        let now = Instant::now();
+        Some(ChunkRepairStatus {
+            chunk,
+            length: request.length,
+            live: redundancy.live,
+            target: redundancy.wanted,
+            outcome: planner.explain(&request, candidates, self.policy(&redundancy), now, rng),
+            replicas: request.replicas,
+            route: planner.job_of(chunk).map(|job| (job.source, job.target)),
+            failure: planner.failure(chunk, now),
         })
     }
 
-    fn policy(&self, metadata: &MetaState) -> ReplicationPolicy {
+    /// Returns the repair status of up to `limit` under-replicated chunks, those with the fewest
+    /// live replicas first. Chunks without a live replica are omitted.
+    pub(super) fn explain_most_endangered(&self, limit: usize) -> Vec<ChunkRepairStatus> {
+        let report = self.redundancy.latest();
+        let chunks: Vec<ChunkId> = self.term.read_records(|metadata| {
+            report
+                .under_replicated(Some(FIRST_REPAIRABLE))
+                .take(self.term.settings().repair.window)
+                .filter(|position| is_queued_at(metadata, *position))
+                .take(limit)
+                .map(|(_, chunk)| chunk)
+                .collect()
+        });
+        self.explain(&chunks)
+    }
+
+    fn candidates(&self) -> Vec<Candidate> {
+        self.placement.candidates(&self.term.snapshot())
+    }
+
+    fn policy(&self, redundancy: &ChunkRedundancy) -> ReplicationPolicy {
         ReplicationPolicy {
-            replication: metadata.settings().replication as usize,
+            replication: redundancy.wanted as usize,
             reserve_bytes: self.term.settings().reserve_bytes,
         }
     }
@@ -257,18 +312,18 @@ impl RepairScheduler {
         metadata: &MetaState,
         candidates: &[Candidate],
     ) -> bool {
-        let Some(request) = repair_request(metadata, chunk) else {
+        let Some(record) = metadata.chunk(chunk) else {
             return false;
         };
         if metadata.is_pending_delete(target, chunk) {
             return false;
         }
-        let RepairState { planner, rng, .. } = &mut *self.state.lock();
+        let RepairState { planner, rng } = &mut *self.state.lock();
         let is_planned = planner.plan_move(
-            &request,
+            &repair_request(chunk, &record),
             target,
             candidates,
-            self.policy(metadata),
+            self.policy(&metadata.redundancy_of(&record)),
             Instant::now(),
             rng,
         );
@@ -355,205 +410,252 @@ impl RepairScheduler {
     }
 }
 
-/// The planner together with one consistent view of the cluster.
+/// One round of planning. It reads the disk, so it must run in [`allow_blocking`].
 struct PlanningRound<'a> {
-    state: &'a mut RepairState,
-    metadata: &'a MetaState,
+    scheduler: &'a RepairScheduler,
+    /// The state at the start of the round.
+    metadata: MetaState,
     candidates: Vec<Candidate>,
-    policy: ReplicationPolicy,
-    now: Instant,
 }
 
-impl PlanningRound<'_> {
+impl<'a> PlanningRound<'a> {
+    fn begin(scheduler: &'a RepairScheduler) -> Self {
+        let mut state = scheduler.state.lock();
+        let metadata = scheduler.term.snapshot();
+        state
+            .planner
+            .begin_round(metadata.repair_limits(), Instant::now());
+        Self {
+            scheduler,
+            candidates: scheduler.placement.candidates(&metadata),
+            metadata,
+        }
+    }
+
     /// Scans for chunks to repair. Returns the summary of the repair run if the run has just
     /// completed.
-    fn scan(&mut self, window: usize) -> Option<RepairSummary> {
-        let metadata = self.metadata;
-        self.state
-            .planner
-            .begin_round(metadata.repair_limits(), self.now);
-
-        let suspects: Vec<NodeId> = metadata
+    fn scan(
+        &mut self,
+        report: &RedundancyReport,
+        cursors: &mut ScanCursors,
+    ) -> Option<RepairSummary> {
+        let now = Instant::now();
+        let suspects: Vec<NodeId> = self
+            .metadata
             .nodes()
             .filter(|node| node.state() == NodeState::Suspect)
             .map(|node| node.id)
             .collect();
-        let may_be_endangered = suspects_may_endanger_chunks(metadata, &suspects);
-        let is_suspect_scan_due = self
-            .state
+        let may_be_endangered = suspects_may_endanger_chunks(&self.metadata, report, &suspects);
+        let is_suspect_scan_due = cursors
             .last_suspect_scan
-            .is_none_or(|at| self.now.saturating_duration_since(at) >= SUSPECT_SCAN_INTERVAL);
+            .is_none_or(|at| now.saturating_duration_since(at) >= SUSPECT_SCAN_INTERVAL);
+        let head = self.skip_obsolete(report, cursors);
         if may_be_endangered && is_suspect_scan_due {
-            self.state.last_suspect_scan = Some(self.now);
+            cursors.last_suspect_scan = Some(now);
             // Chunks with one replica come before those with one replica on a responsive node.
-            self.scan_queue(FIRST_REPAIRABLE, 1, window);
-            self.scan_suspects(&suspects);
+            self.scan_queue(report, head, 1);
+            self.scan_suspects(&suspects, &mut cursors.suspect_cursor);
         }
 
         // A second window continues where the last round stopped, so that chunks that cannot be
         // repaired now do not starve those behind them.
-        if let Some(end) = self.scan_queue(FIRST_REPAIRABLE, u32::MAX, window) {
-            let start = self
-                .state
-                .queue_cursor
-                .map_or(end, |cursor| cursor.max(end));
-            self.state.queue_cursor = self.scan_queue(start, u32::MAX, window);
+        if let Some(end) = self.scan_queue(report, head, u32::MAX) {
+            let start = cursors.queue_cursor.map_or(end, |cursor| cursor.max(end));
+            cursors.queue_cursor = self.scan_queue(report, start, u32::MAX);
         }
 
-        // `missing_replicas == 0` is not sufficient: the counter is also zero while no node is
+        // `missing_replicas == 0` is not sufficient: the count is also zero while no node is
         // alive, and it omits replicas that are created because of suspect nodes.
-        let is_complete = metadata.counters().missing_replicas == 0
-            && metadata
+        let planner = &mut self.scheduler.state.lock().planner;
+        let is_complete = report.stats().missing_replicas == 0
+            && !report.is_outdated(&self.metadata)
+            && self
+                .metadata
                 .nodes()
                 .any(|node| node.health == NodeLiveness::Alive)
-            && !metadata.is_reclassifying()
-            && (!may_be_endangered || self.state.planner.is_idle(self.now));
+            && (!may_be_endangered || planner.is_idle(now));
         if is_complete {
-            self.state.planner.take_summary()
+            planner.take_summary()
         } else {
             None
         }
     }
 
-    /// Plans up to `window` chunks after `start` that have at most `live_max` live replicas.
+    fn window(&self) -> usize {
+        self.scheduler.term.settings().repair.window
+    }
+
+    /// Advances past up to one window of obsolete candidates at the head of `report`, and returns
+    /// the position after which planning starts.
+    fn skip_obsolete(&self, report: &RedundancyReport, cursors: &mut ScanCursors) -> QueuePosition {
+        let start = cursors.obsolete_until.unwrap_or(FIRST_REPAIRABLE);
+        let head = report
+            .under_replicated(Some(start))
+            .take(self.window())
+            .take_while(|(listed_live, chunk)| {
+                self.metadata.chunk(*chunk).is_none_or(|record| {
+                    !is_candidate_valid(&self.metadata.redundancy_of(&record), *listed_live)
+                })
+            })
+            .last()
+            .unwrap_or(start);
+        cursors.obsolete_until = Some(head);
+        head
+    }
+
+    /// Plans up to one window of chunks after `start` that have at most `live_max` live replicas.
     /// Returns the last position, or `None` if the scan reached the end.
     fn scan_queue(
         &mut self,
+        report: &RedundancyReport,
         start: QueuePosition,
         live_max: u32,
-        window: usize,
     ) -> Option<QueuePosition> {
-        let queue = self.metadata.under_replicated(Some(start));
+        let window = self.window();
         let mut consecutive_busy = 0;
-        for (index, position) in queue
+        for (index, (listed_live, chunk)) in report
+            .under_replicated(Some(start))
             .take_while(|(live, _)| *live <= live_max)
             .take(window)
             .enumerate()
         {
-            match self.plan_chunk(position.1) {
+            let outcome = self.plan_chunk(chunk, |_, redundancy| {
+                is_candidate_valid(redundancy, listed_live)
+            });
+            match outcome {
                 Some(PlanOutcome::Busy | PlanOutcome::Throttled) => consecutive_busy += 1,
                 Some(PlanOutcome::Planned) => consecutive_busy = 0,
                 Some(_) | None => {}
             }
             if consecutive_busy >= CONSECUTIVE_BUSY_MAX || index + 1 == window {
-                return Some(position);
+                return Some((listed_live, chunk));
             }
         }
         None
     }
 
-    /// Plans chunks with only one replica outside `suspects`, which must not be empty. The metadata
-    /// counts replicas on suspect nodes as live, so these chunks are not in its index.
-    fn scan_suspects(&mut self, suspects: &[NodeId]) {
-        let metadata = self.metadata;
-        let start = self
-            .state
-            .suspect_cursor
-            .filter(|(node, _)| suspects.contains(node));
+    /// Plans chunks with only one replica outside `suspects`, which must not be empty. Replicas on
+    /// suspect nodes count as live, so these chunks are not in the report.
+    fn scan_suspects(&mut self, suspects: &[NodeId], cursor: &mut Option<(NodeId, ChunkId)>) {
+        let start = cursor.filter(|(node, _)| suspects.contains(node));
         let node = start.map_or(suspects[0], |(node, _)| node);
         let mut last = None;
-        for chunk in metadata
-            .chunks_on(node, start.map(|(_, chunk)| chunk))
-            .take(SUSPECT_WINDOW)
-        {
-            if !self.state.planner.has_capacity() {
-                return;
-            }
-            let is_endangered = metadata.chunk(chunk).is_some_and(|record| {
-                let on_suspects = record
-                    .replicas
-                    .iter()
-                    .filter(|node| suspects.contains(node))
-                    .count();
-                (record.live() as usize).saturating_sub(on_suspects) == 1
-            });
-            if is_endangered {
-                self.plan_chunk(chunk);
+        let records = self
+            .metadata
+            .records_on(node, start.map(|(_, chunk)| chunk));
+        for (chunk, record) in records.take(SUSPECT_WINDOW) {
+            let on_suspects = record
+                .replicas
+                .iter()
+                .filter(|node| suspects.contains(node))
+                .count();
+            let live = self.metadata.redundancy_of(&record).live as usize;
+            if live.saturating_sub(on_suspects) == 1 {
+                if !self.scheduler.inspect(RepairPlanner::has_capacity) {
+                    return;
+                }
+                self.plan_chunk(chunk, |_, _| true);
             }
             last = Some((node, chunk));
         }
-        self.state.suspect_cursor = last.or_else(|| {
+        *cursor = last.or_else(|| {
             let next = suspects
                 .iter()
                 .find(|id| **id > node)
                 .unwrap_or(&suspects[0]);
-            Some((*next, ChunkId([0; 32])))
+            Some((*next, ChunkId::MIN))
         });
     }
 
-    /// Plans a job for `chunk` if it needs one. Returns `None` if the chunk is unknown.
-    fn plan_chunk(&mut self, chunk: ChunkId) -> Option<PlanOutcome> {
-        let request = repair_request(self.metadata, chunk)?;
-        let RepairState { planner, rng, .. } = &mut *self.state;
+    /// Plans a job for `chunk` if it needs one. Returns `None` if the chunk is unknown, or if
+    /// `is_eligible` rejects its current record.
+    fn plan_chunk(
+        &mut self,
+        chunk: ChunkId,
+        is_eligible: impl FnOnce(&ChunkRecord, &ChunkRedundancy) -> bool,
+    ) -> Option<PlanOutcome> {
+        let RepairState { planner, rng } = &mut *self.scheduler.state.lock();
+        // A job is removed only after its replica is recorded. A snapshot taken under the lock
+        // therefore contains the replica of every finished job, and no chunk is repaired twice.
+        let metadata = self.scheduler.term.snapshot();
+        let record = metadata.chunk(chunk)?;
+        let redundancy = metadata.redundancy_of(&record);
+        if !is_eligible(&record, &redundancy) {
+            return None;
+        }
+        let request = repair_request(chunk, &record);
+        let policy = self.scheduler.policy(&redundancy);
+        let now = Instant::now();
         loop {
-            let outcome = planner.plan(&request, &mut self.candidates, self.policy, self.now, rng);
+            let outcome = planner.plan(&request, &mut self.candidates, policy, now, rng);
             // A pending delete on the target would remove the new replica too. Only the chosen
             // target is checked, because there may be thousands of nodes.
             let would_be_deleted = outcome == PlanOutcome::Planned
                 && planner
                     .job_of(chunk)
-                    .is_some_and(|job| self.metadata.is_pending_delete(job.target, chunk));
+                    .is_some_and(|job| metadata.is_pending_delete(job.target, chunk));
             if !would_be_deleted {
                 return Some(outcome);
             }
-            planner.cancel_and_block_target(chunk, self.now);
+            planner.cancel_and_block_target(chunk, now);
         }
-    }
-
-    fn explain(&mut self, chunk: ChunkId) -> Option<ChunkRepairStatus> {
-        let live = self.metadata.chunk(chunk)?.live();
-        let request = repair_request(self.metadata, chunk)?;
-        let RepairState { planner, rng, .. } = &mut *self.state;
-        Some(ChunkRepairStatus {
-            chunk,
-            length: request.length,
-            live,
-            target: self.metadata.settings().replication,
-            outcome: planner.explain(&request, &self.candidates, self.policy, self.now, rng),
-            replicas: request.replicas,
-            route: planner.job_of(chunk).map(|job| (job.source, job.target)),
-            failure: planner.failure(chunk, self.now),
-        })
     }
 }
 
-/// Returns the first `limit` under-replicated chunks that have a live replica.
-pub(super) fn most_endangered(metadata: &MetaState, limit: usize) -> Vec<ChunkId> {
-    metadata
-        .under_replicated(Some(FIRST_REPAIRABLE))
-        .take(limit)
-        .map(|(_, chunk)| chunk)
-        .collect()
+/// Returns whether a chunk that a report lists with `listed_live` replicas may be planned at that
+/// priority. A chunk that has gained a replica waits for the next report, so that it does not delay
+/// the more endangered ones.
+fn is_candidate_valid(redundancy: &ChunkRedundancy, listed_live: u32) -> bool {
+    redundancy.is_under_replicated() && redundancy.live <= listed_live
+}
+
+/// Returns whether a chunk is under-replicated and still has the position that a report lists.
+fn is_queued_at(metadata: &MetaState, (listed_live, chunk): QueuePosition) -> bool {
+    metadata.chunk(chunk).is_some_and(|record| {
+        let redundancy = metadata.redundancy_of(&record);
+        redundancy.is_under_replicated() && redundancy.live == listed_live
+    })
 }
 
 /// Returns whether some chunk may have all but one of its replicas on `suspects`.
-fn suspects_may_endanger_chunks(metadata: &MetaState, suspects: &[NodeId]) -> bool {
-    let replication = metadata.settings().replication as usize;
-    if replication < 2 || suspects.is_empty() {
+fn suspects_may_endanger_chunks(
+    metadata: &MetaState,
+    report: &RedundancyReport,
+    suspects: &[NodeId],
+) -> bool {
+    if suspects.is_empty() {
         return false;
     }
-    suspects.len() + 1 >= replication
-        || metadata
-            .under_replicated(Some(FIRST_REPAIRABLE))
-            .next()
-            .is_some()
+    let lowest_redundant_target = metadata
+        .subvolumes()
+        .map(|subvolume| metadata.replication_of(subvolume.id))
+        .chain([metadata.settings().replication])
+        .filter(|target| *target >= 2)
+        .min();
+    lowest_redundant_target.is_some_and(|target| {
+        suspects.len() + 1 >= target as usize
+            || report
+                .under_replicated(Some(FIRST_REPAIRABLE))
+                .next()
+                .is_some()
+    })
 }
 
-fn repair_request(metadata: &MetaState, chunk: ChunkId) -> Option<RepairRequest> {
-    let record = metadata.chunk(chunk)?;
-    Some(RepairRequest {
+fn repair_request(chunk: ChunkId, record: &ChunkRecord) -> RepairRequest {
+    RepairRequest {
         chunk,
         length: record.length,
         sha256: record.sha256,
         replicas: record.replicas.iter().copied().collect(),
-    })
+    }
 }
 
 /// Returns whether the replica that `job` would create is still needed.
 fn is_needed(metadata: &MetaState, job: &RepairJob) -> bool {
     metadata.chunk(job.chunk).is_some_and(|record| {
-        let is_being_moved = job.is_move && metadata.rebalance().running && record.is_current();
-        let is_missing = record.counted() < metadata.settings().replication || job.urgent;
+        let is_being_moved = job.is_move && metadata.rebalance().running && record.is_retained();
+        let is_missing = metadata.redundancy_of(&record).is_under_replicated() || job.urgent;
         (is_missing || is_being_moved)
             && record.replicas.contains(&job.source)
             && !record.replicas.contains(&job.target)

@@ -3,8 +3,8 @@
 //! The state machine accepts every consistent setting. This module rejects those that would harm
 //! the cluster in its current state.
 
-use dfs_common::{NodeId, node::NodeState};
-use dfs_fsm::{ClusterCounters, Command, MetaState};
+use dfs_common::{NodeId, SubvolumeId, node::NodeState};
+use dfs_fsm::{Command, MetaState};
 use dfs_proto::status::RpcError;
 
 use super::{
@@ -22,6 +22,15 @@ pub struct ReplicationPreview {
     pub warnings: Vec<String>,
 }
 
+/// The replicas that the chunks need after the change. Subvolumes with their own replication factor
+/// keep it.
+struct ReplicaDemand {
+    /// All chunks, as pairs of a replication factor and bytes, counting one replica.
+    bytes_by_factor: Vec<(u32, u64)>,
+    /// See [`ReplicationPreview::copy_bytes`].
+    copy_bytes: u64,
+}
+
 /// Changes the replication factor and the write quorum, unless `dry_run` is set. Returns the
 /// settings now in effect and the preview of the change.
 pub(crate) async fn change(
@@ -35,12 +44,25 @@ pub(crate) async fn change(
     let after = before
         .with_replication(replication, write_quorum)
         .map_err(LeaderError::Rejected)?;
+    let wanted = |id: SubvolumeId| {
+        let subvolume = metadata.subvolume(id);
+        let policy = subvolume.and_then(|subvolume| subvolume.policy.replicas);
+        policy.unwrap_or(replication)
+    };
+    let report = leader.redundancy.report(&metadata).await?;
+    let demand = ReplicaDemand {
+        bytes_by_factor: metadata
+            .chunk_groups()
+            .map(|(group, _, totals)| (wanted(group.subvolume), totals.bytes))
+            .collect(),
+        copy_bytes: report.bytes_to_copy(wanted),
+    };
     let preview = preview(
         before,
         after,
-        &metadata.counters(),
+        &demand,
         &leader.placement.candidates(&metadata),
-        |id| metadata.node(id).map_or(0, |node| node.chunk_bytes),
+        |id| metadata.replicas_on(id).bytes,
         leader.term.settings(),
     )?;
     if dry_run || after == before {
@@ -66,7 +88,7 @@ pub(crate) async fn change(
 fn preview(
     before: dfs_fsm::ClusterSettings,
     after: dfs_fsm::ClusterSettings,
-    counters: &ClusterCounters,
+    demand: &ReplicaDemand,
     candidates: &[Candidate],
     stored_on: impl Fn(NodeId) -> u64,
     settings: &LeaderSettings,
@@ -94,7 +116,7 @@ fn preview(
     let free_bytes = in_service().map(free_space).fold(0, u64::saturating_add);
     // Excess replicas may remain from an earlier setting, so check whether the final state fits. A
     // node holds at most one replica of each chunk.
-    let logical_bytes = counters.file_bytes + counters.trash_bytes + counters.garbage_bytes;
+    let logical_bytes: u64 = demand.bytes_by_factor.iter().map(|(_, bytes)| bytes).sum();
     let fits = in_service()
         .map(|c| {
             free_space(c)
@@ -102,7 +124,11 @@ fn preview(
                 .min(logical_bytes)
         })
         .fold(0, u64::saturating_add);
-    let needed_bytes = logical_bytes.saturating_mul(nodes.min(replication as usize) as u64);
+    let needed_bytes = demand
+        .bytes_by_factor
+        .iter()
+        .map(|(factor, bytes)| bytes.saturating_mul(nodes.min(*factor as usize) as u64))
+        .fold(0, u64::saturating_add);
     if replication > before.replication && needed_bytes > fits {
         return Err(LeaderError::ReplicasDoNotFit {
             replication,
@@ -126,29 +152,10 @@ fn preview(
         warnings.push("every chunk has a single replica: a disk failure loses data".to_owned());
     }
     Ok(ReplicationPreview {
-        copy_bytes: bytes_to_copy(replication, counters),
+        copy_bytes: demand.copy_bytes,
         free_bytes,
         warnings,
     })
-}
-
-/// Returns the bytes to copy until every chunk has this many replicas.
-fn bytes_to_copy(replicas: u32, counters: &ClusterCounters) -> u64 {
-    // Chunks without a live replica cannot be copied.
-    let current = (0..)
-        .zip(&counters.by_live)
-        .skip(1)
-        .map(|(live, totals)| {
-            u64::from(replicas)
-                .saturating_sub(live)
-                .saturating_mul(totals.bytes)
-        })
-        .fold(0, u64::saturating_add);
-    let trash = counters
-        .trash_bytes
-        .saturating_mul(replicas.into())
-        .saturating_sub(counters.trash_replica_bytes);
-    current.saturating_add(trash)
 }
 
 #[cfg(test)]
@@ -186,14 +193,14 @@ mod tests {
             write_quorum,
             ..Default::default()
         };
-        let counters = ClusterCounters {
-            file_bytes: stored,
-            ..Default::default()
+        let demand = ReplicaDemand {
+            bytes_by_factor: vec![(to.0, stored)],
+            copy_bytes: 0,
         };
         let preview = preview(
             settings(from),
             settings(to),
-            &counters,
+            &demand,
             nodes,
             |_| stored_on,
             &LeaderSettings::default(),
@@ -236,22 +243,6 @@ mod tests {
             change((1, 1), (2, 1), 1000, &unequal),
             Err(ErrorCode::NotPermitted),
             "each node holds at most one replica"
-        );
-    }
-
-    #[test]
-    fn copy_estimate_includes_missing_replicas() {
-        let mut counters = ClusterCounters {
-            trash_bytes: 10,
-            trash_replica_bytes: 20,
-            ..Default::default()
-        };
-        for (live, bytes) in [(0, 1000), (1, 100), (2, 7)] {
-            counters.by_live[live].bytes = bytes;
-        }
-        assert_eq!(
-            [1, 2, 3].map(|replicas| bytes_to_copy(replicas, &counters)),
-            [0, 100, 217]
         );
     }
 

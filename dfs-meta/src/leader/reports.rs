@@ -46,7 +46,7 @@ pub(crate) async fn record_repair_results(
     mut results: Vec<RepairResult>,
 ) -> Result<(), RpcError> {
     // A job may fail only because its chunk was overwritten and deleted in the meantime.
-    let obsolete: Vec<RepairResult> = leader.term.read_local(|metadata| {
+    let obsolete: Vec<RepairResult> = leader.term.read_records(|metadata| {
         results
             .extract_if(.., |result| {
                 result.failure.is_some() && metadata.chunk(result.chunk).is_none()
@@ -119,20 +119,22 @@ async fn record_new_replicas(leader: &Leader, results: &[&RepairResult]) -> Resu
 /// Returns, for each repaired chunk, its number of live replicas before the repair and its length
 /// in bytes. Moves are omitted; they are recorded when the old replica is gone.
 fn repair_progress(leader: &Leader, results: &[&RepairResult]) -> Vec<(u32, u64)> {
-    let metadata = leader.term.snapshot();
-    let mut progress = Vec::new();
-    leader.repair.inspect(|planner| {
+    leader.term.read_records(|metadata| {
+        let mut progress = Vec::new();
         for result in results {
-            let job = planner.job(result.job);
+            let job = leader
+                .repair
+                .inspect(|planner| planner.job(result.job).cloned());
+            if job.as_ref().is_some_and(|job| job.is_move) {
+                continue;
+            }
             let Some(record) = metadata.chunk(result.chunk) else {
                 continue;
             };
-            if job.is_some_and(|job| job.is_move) {
-                continue;
-            }
             // The target may already have reported the new replica itself.
-            let mut live = record
-                .live()
+            let mut live = metadata
+                .redundancy_of(&record)
+                .live
                 .saturating_sub(u32::from(record.replicas.contains(&result.target)));
             // An urgent chunk had one readable replica, however many are on unresponsive nodes.
             if job.is_some_and(|job| job.urgent) {
@@ -140,8 +142,8 @@ fn repair_progress(leader: &Leader, results: &[&RepairResult]) -> Vec<(u32, u64)
             }
             progress.push((live, u64::from(record.length)));
         }
-    });
-    progress
+        progress
+    })
 }
 
 async fn record_failure(

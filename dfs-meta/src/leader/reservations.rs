@@ -66,6 +66,8 @@ impl ReservationManager {
         request: &NameReservation,
         mode: CreateMode,
     ) -> Result<ReserveOutcome, RpcError> {
+        self.term
+            .read_local(|metadata| table::prefetch_reservation(metadata, session, request));
         let outcome = self
             .wait_for(|table, metadata, now| table.reserve(metadata, session, request, mode, now))
             .await?;
@@ -102,6 +104,8 @@ impl ReservationManager {
         mut op: FsOp,
     ) -> Result<CommandReply, RpcError> {
         let locks = if table::affects_names(&op) {
+            self.term
+                .read_local(|metadata| table::prefetch_mutation(metadata, id.session, &op));
             let admitted = self
                 .wait_for(|table, metadata, now| table.admit(metadata, id, &mut op, now))
                 .await?;
@@ -165,7 +169,7 @@ impl ReservationManager {
         self.leases.lock().renew(dir, session, Instant::now())
     }
 
-    /// Runs `f` on the table and the current metadata.
+    /// Runs `f` on the table and on the metadata as of after the table was locked.
     fn with_table<R>(&self, f: impl FnOnce(&mut ReservationTable, &MetaState) -> R) -> R {
         let mut table = self.table.lock();
         self.term.read_local(|metadata| f(&mut table, metadata))
@@ -210,6 +214,16 @@ impl ReservationManager {
         listed: &[NameReservation],
         captured: Instant,
     ) -> bool {
+        let unknown: Vec<_> = {
+            let table = self.table.lock();
+            let is_unknown = |listed: &&NameReservation| !table.holds(session, listed.ino);
+            listed.iter().filter(is_unknown).collect()
+        };
+        self.term.read_local(|metadata| {
+            for reservation in unknown {
+                table::prefetch_reservation(metadata, session, reservation);
+            }
+        });
         self.with_table(|table, metadata| {
             let was_awaited = table.is_awaited(session);
             table.renew(metadata, session, listed, captured);

@@ -14,7 +14,6 @@ pub(crate) const FILE_SCAN_BUDGET: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct ScanBudget {
     deadline: Instant,
-    steps: u64,
     is_exhausted: bool,
 }
 
@@ -22,18 +21,14 @@ impl ScanBudget {
     pub(crate) fn new(time_limit: Duration) -> Self {
         Self {
             deadline: Instant::now() + time_limit,
-            steps: 0,
             is_exhausted: false,
         }
     }
 
     /// Returns whether there is time for another record.
     pub(crate) fn try_step(&mut self) -> bool {
-        // Reading the clock for every record would double the scan time.
-        if self.steps.is_multiple_of(1024) {
-            self.is_exhausted = Instant::now() >= self.deadline;
-        }
-        self.steps += u64::from(!self.is_exhausted);
+        // Any record may take a disk read, so every step reads the clock.
+        self.is_exhausted = Instant::now() >= self.deadline;
         !self.is_exhausted
     }
 

@@ -1,14 +1,11 @@
 //! Statistics that only the leader can derive, for status requests and metrics.
 
-mod risk_cache;
-
 use std::time::Duration;
 
 use dfs_common::SessionId;
 use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::StorageNode;
 
-pub(super) use self::risk_cache::RiskCache;
 use super::{Leader, gc::policy::PinnedGarbage};
 
 /// Space that no file uses but that is not free yet, beyond what the metadata shows.

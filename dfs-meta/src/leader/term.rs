@@ -9,7 +9,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{LeaderError, LeaderSettings};
-use crate::raft::{Leadership, RaftHandle};
+use crate::{
+    blocking::allow_blocking,
+    raft::{Leadership, RaftHandle},
+};
 
 /// One uninterrupted period in which this node leads.
 ///
@@ -96,7 +99,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Runs `f` under the read lock of the local state. That blocks commits, so `f` must be short.
+    /// Runs `f` on the local state as of the call. Later commands may be applied while `f` runs.
     pub(super) fn read_local<R>(&self, f: impl FnOnce(&MetaState) -> R) -> R {
         self.raft.read_local(f)
     }
@@ -105,6 +108,12 @@ impl LeaderTerm {
     /// block commits.
     pub(super) fn snapshot(&self) -> MetaState {
         self.raft.read_local(MetaState::clone)
+    }
+
+    /// Runs `f`, which may read many records, on a snapshot of the local state without delaying
+    /// other tasks.
+    pub(super) fn read_records<R>(&self, f: impl FnOnce(&MetaState) -> R) -> R {
+        allow_blocking(|| f(&self.snapshot()))
     }
 
     pub(super) async fn read_linearizable<R>(

@@ -100,7 +100,7 @@ impl VerifyQueue {
 }
 
 fn keys_of(node: NodeId) -> RangeInclusive<(NodeId, ChunkId)> {
-    (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]))
+    (node, ChunkId::MIN)..=(node, ChunkId::MAX)
 }
 
 #[cfg(test)]
@@ -112,7 +112,7 @@ mod tests {
         let queue = VerifyQueue::default();
         let now = Instant::now();
         let node = NodeId(1);
-        let chunk = ChunkId([1; 32]);
+        let chunk = ChunkId([1; ChunkId::LEN]);
         assert!(
             queue.report(node, chunk, "first", now) && !queue.report(node, chunk, "second", now)
         );

@@ -42,6 +42,8 @@ struct NodeVolumes {
     command: Option<ScrubCommand>,
     /// When a failed volume last recovered.
     recovered_at: Option<Instant>,
+    /// The first pending delete that did not fit into the last heartbeat response.
+    next_deletion: Option<ChunkId>,
 }
 
 /// The volumes of all nodes.
@@ -205,8 +207,21 @@ impl VolumeMonitor {
         self.table.lock().newly_read_only(node, reports)
     }
 
-    pub(super) fn has_read_only(&self, node: NodeId) -> bool {
-        self.table.lock().read_only(node).next().is_some()
+    /// Returns where the next page of pending deletes for `node` starts. Deletions on a read-only
+    /// volume stay pending. If every page began with them, they would starve the deletions on the
+    /// node's other volumes.
+    pub(super) fn first_deletion(&self, node: NodeId) -> ChunkId {
+        let table = self.table.lock();
+        let next = table.nodes.get(&node).and_then(|entry| entry.next_deletion);
+        next.filter(|_| table.read_only(node).next().is_some())
+            .unwrap_or(ChunkId::MIN)
+    }
+
+    /// Records the first pending delete that did not fit into a page, if any.
+    pub(super) fn set_first_deletion(&self, node: NodeId, next: Option<ChunkId>) {
+        if let Some(entry) = self.table.lock().nodes.get_mut(&node) {
+            entry.next_deletion = next;
+        }
     }
 
     /// Returns whether no volume of `node` is read-only or has recovered within `grace`.

@@ -53,7 +53,7 @@ use super::{
     data_dir::DataDir,
     feature_version, identity, leadership,
     network::NetworkFactory,
-    proposer,
+    proposer, refill,
     types::{Raft, Vote},
 };
 
@@ -80,7 +80,7 @@ pub(crate) enum StartupState {
 }
 
 impl StartupState {
-    /// `blank` means that there is no log, vote or snapshot.
+    /// `blank` means that there is no log, vote or checkpoint.
     pub(crate) fn of(dir: &DataDir, blank: bool) -> Self {
         match (dir.is_complete(), blank) {
             (true, true) if dir.cluster().is_some() => Self::Joining,
@@ -98,6 +98,19 @@ pub(crate) async fn resume(core: &Arc<RaftNodeState>) -> Result<(), RaftNodeErro
     core.tasks.spawn(identity::watch(core.clone()));
     core.tasks.spawn(init_cluster(core.clone()));
     Ok(())
+}
+
+/// Refills the store, and then starts the node as if the store had never been lost.
+pub(crate) async fn refill_and_start(core: Arc<RaftNodeState>, startup: StartupState) {
+    let started = match core.cancel.run_until_cancelled(refill::run(&core)).await {
+        None => return,
+        Some(Ok(())) if startup == StartupState::Established => resume(&core).await,
+        Some(Ok(())) => return form_or_join(core, startup).await,
+        Some(Err(error)) => Err(error),
+    };
+    if let Err(error) = started {
+        core.fail(error);
+    }
 }
 
 /// Forms or joins a cluster on a node that has no data or incomplete data.
@@ -167,6 +180,15 @@ async fn start_raft(core: &Arc<RaftNodeState>) -> Result<Raft, RaftNodeError> {
         .map_err(RaftNodeError::raft)?;
     let mut log = core.log.clone();
     if let Some(snapshot) = core.state_machine.applied() {
+        // A state from another node may end in a term that this node has not seen. The leader of
+        // that term was elected, and openraft expects no entry to be ahead of the vote.
+        let leader = snapshot.leader_id;
+        let vote = log.read_vote().await.map_err(RaftNodeError::raft)?;
+        if vote.map_or(0, |vote| vote.leader_id.term) < leader.term {
+            log.save_vote(&Vote::new_committed(leader.term, leader.node_id))
+                .await
+                .map_err(RaftNodeError::raft)?;
+        }
         log.align_with_snapshot(snapshot)
             .await
             .map_err(RaftNodeError::raft)?;
@@ -459,7 +481,7 @@ pub(super) fn recorded_address(core: &RaftNodeState) -> String {
 }
 
 /// Like [`handshake_all`], but ignores processes that claim this node's id.
-async fn handshake_others(core: &RaftNodeState) -> Vec<(String, HandshakeResponse)> {
+pub(super) async fn handshake_others(core: &RaftNodeState) -> Vec<(String, HandshakeResponse)> {
     let mut responses = handshake_all(core).await;
     responses.retain(|(_, response)| response.raft_id != core.settings.me.raft_id);
     responses

@@ -70,8 +70,6 @@ pub(crate) struct RaftNodeState {
     /// Whether a quorum has recently confirmed this node as the leader.
     pub(super) confirmed: watch::Sender<bool>,
     pub(super) leadership: watch::Sender<Leadership>,
-    /// Notified when the newest snapshot could not be read while it was sent to a peer.
-    pub(super) snapshot_unreadable: Notify,
     /// Whether a leader transfer is in progress. Requests wait until it ends.
     pub(super) transferring: watch::Sender<bool>,
     /// Serializes membership changes and leader transfers.
@@ -116,7 +114,6 @@ impl RaftNodeState {
             freshness: StateFreshness::default(),
             confirmed: watch::Sender::new(false),
             leadership: watch::Sender::new(Leadership::default()),
-            snapshot_unreadable: Notify::new(),
             transferring: watch::Sender::new(false),
             membership_lock: tokio::sync::Mutex::default(),
             membership_changed: Notify::new(),

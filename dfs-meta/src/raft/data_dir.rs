@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/IDENTITY                 identity file (TOML)
 //! DIR/LOCK                     locked while a process uses the directory
-//! DIR/raft, DIR/snapshots      see the modules wal and store
+//! DIR/raft, DIR/store          see the modules wal and store
 //! ```
 
 use std::{
@@ -119,11 +119,13 @@ struct Identity {
     /// contact with a leader. Raised before granting longer leases, and lowered only after they
     /// have expired.
     leader_lease_ms: u64,
+    /// Addresses of the other members. The membership itself is lost with a corrupt store.
+    member_addresses: Vec<String>,
 }
 
 impl data_dir::Identity for Identity {
     const KIND: &'static str = "metadata";
-    const FORMAT: u32 = 4;
+    const FORMAT: u32 = 5;
     const RECOVERY_HINT: &'static str = "restore it, or move the data directory away so that this \
                                          node resynchronizes from the others";
 }
@@ -175,6 +177,7 @@ impl DataDir {
             removed: false,
             unfinished: String::new(),
             leader_lease_ms: 0,
+            member_addresses: Vec::new(),
         };
         let is_new = found.is_none();
         let identity = found.unwrap_or(fresh);
@@ -249,6 +252,16 @@ impl DataDir {
         })
     }
 
+    /// The recorded addresses of the other members.
+    pub(crate) fn member_addresses(&self) -> Vec<String> {
+        self.identity.lock().member_addresses.clone()
+    }
+
+    /// Sets [`DataDir::member_addresses`]. Blocks on the disk.
+    pub(crate) fn set_member_addresses(&self, addresses: Vec<String>) -> Result<(), DataDirError> {
+        self.update(|identity| identity.member_addresses = addresses)
+    }
+
     /// Last step of a restore or rescue: makes the node a full member of `cluster` in its new
     /// epoch. Blocks on the disk.
     pub(crate) fn finish_recovery(
@@ -262,6 +275,7 @@ impl DataDir {
             identity.complete = true;
             identity.removed = false;
             identity.unfinished.clear();
+            identity.member_addresses.clear();
         })
     }
 
@@ -395,9 +409,10 @@ mod tests {
                 "storage node",
             ),
             ("kind = \"metadata\"\nformat = 9", "another version"),
+            ("kind = \"metadata\"\nformat = 4", "another version"),
             ("kind = 7", "damaged"),
             (
-                "kind = \"metadata\"\nformat = 4\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
+                "kind = \"metadata\"\nformat = 5\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
                 "damaged",
             ),
         ] {

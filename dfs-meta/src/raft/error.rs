@@ -14,7 +14,7 @@ pub enum RaftNodeError {
     /// The data directory is unusable.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The log or the snapshots are unusable.
+    /// The log or the store is unusable.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Another process runs under this node's identity.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dfs_common::{ClusterId, CredentialId, ErrorCode, SessionId, disk_report::FileSystemUsage};
 use dfs_daemon::atomic_file;
-use dfs_fsm::{ApplyResult, Command, MetaState};
+use dfs_fsm::{ApplyResult, Command, MetaState, kv::catch_fault};
 use dfs_proto::status::RpcError;
 use dfs_rpc::{
     security::Credentials,
@@ -15,7 +15,7 @@ use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    MembershipProgress,
+    MembershipProgress, StoreStats,
     core::{Phase, RaftNodeState},
     freshness, leader_transfer, members, proposer,
     types::{LogId, MetaNode, RaftId},
@@ -119,12 +119,13 @@ impl RaftHandle {
     }
 
     /// Reads the leader's state linearizably: `f` sees every change acknowledged before the call.
-    /// `f` runs on the calling task under the state's read lock, so it must be short and must not
-    /// block; see [`RaftHandle::read_blocking`]. `f` may run even if the call fails.
+    /// `f` runs on the calling task, so it must be short; see [`RaftHandle::read_blocking`]. Its
+    /// state is immutable, but later entries may be applied while it runs. `f` may run even if the
+    /// call fails.
     ///
     /// # Errors
     /// `NotLeader` with the leader's address, if known; `Unavailable` if no quorum confirmed the
-    /// leadership.
+    /// leadership, or if the store cannot be read.
     pub async fn read_linearizable<R>(
         &self,
         f: impl FnOnce(&MetaState) -> R,
@@ -132,7 +133,7 @@ impl RaftHandle {
         let core = &self.core;
         core.wait_for_transfer().await;
         let term = core.serving()?;
-        let result = core.state_machine.read_local(f);
+        let result = catch_store_fault(|| core.state_machine.read_local(f))?;
         // The order matters: if the lease holds now, it also held when the state was read. See the
         // module `lease`.
         if !core.lease.holds() {
@@ -160,7 +161,7 @@ impl RaftHandle {
             return self.read_linearizable(f).await;
         }
         freshness::check(&self.core, bound).await?;
-        Ok(self.read_local(f))
+        catch_store_fault(|| self.read_local(f))
     }
 
     /// Returns the receipt for reads of this node's state that have finished.
@@ -182,17 +183,17 @@ impl RaftHandle {
         f: impl FnOnce(&MetaState) -> R + Send + 'static,
     ) -> Result<R, RpcError> {
         let state = self.read_linearizable(MetaState::clone).await?;
-        let done = dfs_rpc::sim_hooks::spawn_blocking(move || f(&state)).await;
-        done.map_err(|error| {
+        let done = dfs_rpc::sim_hooks::spawn_blocking(move || catch_store_fault(|| f(&state)));
+        done.await.map_err(|error| {
             RpcError::new(
                 ErrorCode::Internal,
                 format!("cannot read the state: {error}"),
             )
-        })
+        })?
     }
 
     /// Reads this node's local state, which may be stale. For control loops whose proposals are
-    /// validated on apply.
+    /// validated on apply. A store fault stops the node and unwinds the calling task.
     pub fn read_local<R>(&self, f: impl FnOnce(&MetaState) -> R) -> R {
         self.core.state_machine.read_local(f)
     }
@@ -235,7 +236,7 @@ impl RaftHandle {
 
     /// Returns up to `limit` changes after `position` that were not made by `session`. Within
     /// [`RaftHandle::read_linearizable`], the feed includes every change acknowledged before the
-    /// read.
+    /// read. It may be ahead of the state of that read, but not of a state that is read later.
     #[must_use]
     pub fn changes_since(
         &self,
@@ -245,26 +246,26 @@ impl RaftHandle {
     ) -> ChangeBatch {
         self.core
             .state_machine
-            .changes
+            .changes()
             .since(position, session, limit)
     }
 
     /// Returns the position in the change feed after the newest change that `session` did not make.
     #[must_use]
     pub fn changes_end_for(&self, session: SessionId) -> FeedPosition {
-        self.core.state_machine.changes.end_for(session)
+        self.core.state_machine.changes().end_for(session)
     }
 
     /// Subscribes to new entries in the change feed.
     #[must_use]
     pub fn newest_change(&self) -> watch::Receiver<u64> {
-        self.core.state_machine.changes.newest()
+        self.core.state_machine.changes().newest()
     }
 
     /// Number of receivers of [`RaftHandle::newest_change`].
     #[must_use]
     pub fn watchers(&self) -> usize {
-        self.core.state_machine.changes.watcher_count()
+        self.core.state_machine.changes().watcher_count()
     }
 
     /// Builds a `NotLeader` error with the leader's address, if known.
@@ -316,12 +317,10 @@ impl RaftHandle {
         atomic_file::file_system_usage(&self.core.settings.data_dir)
     }
 
-    /// Size of the newest snapshot in bytes; 0 if there is none.
-    ///
-    /// # Errors
-    /// The snapshot directory cannot be read.
-    pub fn snapshot_bytes(&self) -> std::io::Result<u64> {
-        self.core.state_machine.snapshot_bytes()
+    /// Statistics of the metadata store.
+    #[must_use]
+    pub fn store_stats(&self) -> StoreStats {
+        self.core.state_machine.stats()
     }
 
     /// All members as this node sees them, sorted by raft id.
@@ -426,9 +425,10 @@ impl RaftHandle {
     /// time.
     #[must_use]
     pub fn clone_state(&self) -> (MetaState, u64, u64) {
-        let (state, applied) = self.core.state_machine.clone_state();
+        let published = self.core.state_machine.published();
+        let applied = published.last_log_id();
         (
-            state,
+            published.state().clone(),
             index(applied),
             applied.map_or(0, |id| id.leader_id.term),
         )
@@ -522,6 +522,11 @@ impl RaftHandle {
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.core.cluster.get().copied()
     }
+}
+
+/// The fault also stops this node, so the client can retry on another one.
+fn catch_store_fault<R>(read: impl FnOnce() -> R) -> Result<R, RpcError> {
+    catch_fault(read).map_err(|fault| RpcError::new(ErrorCode::Unavailable, fault.to_string()))
 }
 
 fn index(position: Option<LogId>) -> u64 {

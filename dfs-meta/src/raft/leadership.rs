@@ -14,16 +14,14 @@ use super::{
     bootstrap::update_identity,
     core::RaftNodeState,
     proposer,
-    types::{LeaderId, LogId, Raft, RaftId, RaftMetrics},
+    types::{LeaderId, LogId, Raft, RaftId, RaftMetrics, StoredMembership},
 };
-
-/// A snapshot requires at least one new log entry per this many inodes. Writing a snapshot takes
-/// 1.6 s per million inodes, while replaying an entry takes microseconds.
-const INODES_PER_ENTRY: u64 = 100;
 
 /// Factor by which the log may exceed its size limit while a member installs a snapshot (4 GiB by
 /// default). Loading a snapshot of a hundred million files takes minutes.
 const CATCH_UP_LOG_FACTOR: u64 = 16;
+/// Maximum number of log entries during that time. Each takes about 160 bytes in the WAL's indexes.
+const CATCH_UP_ENTRIES_MAX: usize = 1_000_000;
 
 /// How to compact a log that has grown too long or has an unreadable entry. A few entries can be
 /// too large, because the commit of a large file takes megabytes.
@@ -56,15 +54,11 @@ impl Compaction {
         // need another snapshot, and under load might never catch up.
         if core.peers.need_log()
             && log.live_bytes() <= bytes_max.saturating_mul(CATCH_UP_LOG_FACTOR)
+            && log.live_entries() <= CATCH_UP_ENTRIES_MAX
         {
             return None;
         }
-        let behind = applied.saturating_sub(snapshot);
-        let inodes = || {
-            core.state_machine
-                .read_local(|state| state.counters().inodes)
-        };
-        if behind >= core.settings.snapshot_threshold && behind >= inodes() / INODES_PER_ENTRY {
+        if applied.saturating_sub(snapshot) >= core.settings.snapshot_threshold {
             return Some(Self::Snapshot);
         }
         if log.live_bytes() <= bytes_max {
@@ -124,8 +118,14 @@ pub(crate) async fn run(core: Arc<RaftNodeState>, raft: Raft) {
     // The last request, with the snapshot index and log length at that time. It is repeated when
     // these change, because openraft ignores requests while it writes a snapshot.
     let mut last_request = None;
+    let mut recorded_membership = None;
     loop {
         record_cluster_id(&core).await;
+        let membership = core.membership();
+        if *membership.log_id() != recorded_membership {
+            recorded_membership = *membership.log_id();
+            record_members(&core, &membership).await;
+        }
         let (current, failure, applied, snapshot) = {
             let metrics = metrics.borrow_and_update();
             let failure = metrics.running_state.clone().err();
@@ -165,12 +165,6 @@ pub(crate) async fn run(core: Arc<RaftNodeState>, raft: Raft) {
             changed = metrics.changed() => changed.is_ok(),
             changed = confirmed.changed() => changed.is_ok(),
             changed = unreadable.changed() => changed.is_ok(),
-            () = core.snapshot_unreadable.notified() => {
-                core.state_machine.mark_snapshot_unreadable();
-                // This fails only when the node is stopping.
-                drop(proposer::trigger_snapshot(&raft).await);
-                true
-            }
         };
         if !is_running {
             return;
@@ -213,6 +207,21 @@ fn publish(core: &RaftNodeState, current: ServingState, last: ServingState) {
         is_leader: current.serves(),
         leader,
     });
+}
+
+/// Records the addresses of the other members in the identity file, for the module `refill`.
+async fn record_members(core: &RaftNodeState, membership: &StoredMembership) {
+    let addresses: Vec<String> = membership
+        .nodes()
+        .filter(|(id, _)| **id != core.settings.me.raft_id)
+        .map(|(_, node)| node.address.clone())
+        .collect();
+    if addresses != core.dir.member_addresses()
+        && let Err(error) =
+            update_identity(core, move |dir| dir.set_member_addresses(addresses)).await
+    {
+        tracing::warn!(%error, "cannot record the addresses of the other metadata nodes");
+    }
 }
 
 /// Records the cluster id in the identity file once it is committed.

@@ -26,10 +26,10 @@ use super::{
     append_stream::AppendStream,
     core::RaftNodeState,
     peers::{Peer, UnaryRpc},
-    snapshot_transfer::{self, SendError},
+    snapshot_transfer,
     types::{MetaNode, RaftId, Snapshot, TypeConfig, Vote},
 };
-use crate::{store::SnapshotFile, wal::LogStore};
+use crate::{store::SnapshotData, wal::LogStore};
 
 /// Delay after a failed call. It is constant so that a restarted follower catches up promptly.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -113,7 +113,7 @@ impl PeerClient {
 }
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
-    type SnapshotData = SnapshotFile;
+    type SnapshotData = SnapshotData;
 
     /// Only used for heartbeats; entries go through `stream_append`.
     async fn append_entries(
@@ -202,21 +202,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let peer = self.peer();
-        let sent = tokio::select! {
-            closed = cancel => return Err(closed.into()),
-            sent = snapshot_transfer::send(&peer, vote, snapshot) => sent,
+        let SnapshotData::Checkpoint(checkpoint) = snapshot.snapshot else {
+            unreachable!("the current snapshot of the state machine is a checkpoint");
         };
-        sent.map_err(|error| match error {
-            SendError::Peer(error) => Unreachable::new(&error).into(),
-            // Report `Unreachable`: openraft shuts down on a `StorageError`, but the snapshot can
-            // be rebuilt from memory.
-            SendError::Local(error) => {
-                tracing::error!(%error, "the newest snapshot cannot be read; check the disk. Writing a new one");
-                self.core.snapshot_unreadable.notify_one();
-                Unreachable::new(&error).into()
+        let peer = self.peer();
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            sent = snapshot_transfer::send(&peer, vote, checkpoint) => {
+                sent.map_err(|error| Unreachable::new(&error).into())
             }
-        })
+        }
     }
 
     fn backoff(&self) -> Option<Backoff> {

@@ -12,13 +12,13 @@ use super::{
     bootstrap::{self, StartupState},
     core::RaftNodeState,
     data_dir::DataDir,
-    freshness, lease, members, proposer,
+    freshness, lease, members, proposer, refill,
     service::RaftRpcService,
     settings::RaftSettings,
     snapshot_transfer::SnapshotReceiver,
 };
 use crate::{
-    store::{SnapshotDir, StateMachine, StoreError},
+    store::{OpenedStore, StateMachine, StoreDir, StoreError},
     wal::{self, LogStore},
 };
 
@@ -34,8 +34,9 @@ pub struct RaftNode {
 
 impl RaftNode {
     /// Opens the data directory and starts the node. An established member is running when this
-    /// returns. Any other node forms or joins a cluster in the background, which requires
-    /// [`RaftNode::service`] to be served. A new cluster adopts the trust bundle of `credentials`.
+    /// returns, unless it must refill its store. Any other node forms or joins a cluster in the
+    /// background, which requires [`RaftNode::service`] to be served. A new cluster adopts the
+    /// trust bundle of `credentials`.
     ///
     /// # Errors
     /// The settings or the data directory are unusable.
@@ -49,7 +50,6 @@ impl RaftNode {
         let OpenedStorage {
             dir,
             log,
-            snapshots,
             state_machine,
             startup,
         } = opened.map_err(RaftNodeError::task)??;
@@ -69,13 +69,18 @@ impl RaftNode {
             votes_from,
             proposals,
         ));
+        core.tasks.spawn(run_checkpoints(core.clone()));
         core.tasks.spawn(proposer::run(core.clone(), queue));
         core.tasks.spawn(lease::run(core.clone()));
         core.tasks.spawn(freshness::run(core.clone()));
         core.tasks.spawn(members::complete_changes(core.clone()));
-        let receiver = Arc::new(SnapshotReceiver::new(snapshots));
+        let receiver = Arc::new(SnapshotReceiver::new(core.state_machine.dir().clone()));
         let node = Self { core, receiver };
-        if startup == StartupState::Established {
+        if refill::is_needed(&node.core) {
+            node.core
+                .tasks
+                .spawn(bootstrap::refill_and_start(node.core.clone(), startup));
+        } else if startup == StartupState::Established {
             if let Err(error) = bootstrap::resume(&node.core).await {
                 node.stop().await;
                 return Err(error);
@@ -147,66 +152,92 @@ impl RaftNode {
     }
 }
 
+async fn run_checkpoints(core: Arc<RaftNodeState>) {
+    if let Err(error) = core.state_machine.run_checkpoints(&core.cancel).await {
+        core.fail(error.into());
+    }
+}
+
 /// The contents of the data directory.
 struct OpenedStorage {
     dir: DataDir,
     log: LogStore,
-    snapshots: Arc<SnapshotDir>,
     state_machine: StateMachine,
     startup: StartupState,
 }
 
-/// Opens the log, after repairing damage that the newest readable snapshot covers.
+/// Opens the log, after repairing damage that the store covers.
 fn open_log(
     root: &Path,
-    snapshots: &SnapshotDir,
+    store: Option<&OpenedStore>,
     settings: &RaftSettings,
 ) -> Result<LogStore, StoreError> {
     let error = match LogStore::open_with(root, settings.log_segment_bytes) {
         Err(error) if error.is_log_damage() => error,
         opened => return opened,
     };
-    // Load the whole snapshot, because it must be intact before entries are discarded.
-    let snapshot = snapshots
-        .load_newest()?
-        .and_then(|(header, _)| header.meta.last_log_id);
-    match snapshot {
-        Some(snapshot) if wal::repair(root, snapshot)? => {
-            LogStore::open_with(root, settings.log_segment_bytes)
-        }
-        _ => Err(error),
+    let Some(store) = store else {
+        return Err(error);
+    };
+    let Some(covered) = store.state.last_log_id() else {
+        return Err(error);
+    };
+    // The whole store must be intact before entries are discarded.
+    if let Err(cause) = store.verify() {
+        tracing::error!(%cause, "cannot repair the log, because the store cannot be read either");
+        return Err(error);
+    }
+    if wal::repair(root, covered)? {
+        LogStore::open_with(root, settings.log_segment_bytes)
+    } else {
+        Err(error)
     }
 }
 
 fn open(settings: &RaftSettings) -> Result<OpenedStorage, RaftNodeError> {
     let dir = DataDir::open(&settings.data_dir, &settings.me)?;
-    let path = dir.path().join("snapshots");
-    let snapshots = Arc::new(SnapshotDir::open(&path)?);
-    let log = open_log(&dir.path().join("raft"), &snapshots, settings)?;
-    let has_snapshots = !snapshots.is_empty()?;
-    if dir.is_complete() && has_snapshots && log.is_blank() {
-        // The vote and the entries after the snapshot are gone, and a quorum may depend on them.
+    let store_dir = StoreDir::open(
+        dir.path(),
+        settings.store.cache_bytes,
+        settings.feature_version_max,
+    )?;
+    let store = store_dir.open_store()?;
+    let log = open_log(&dir.path().join("raft"), store.as_ref(), settings)?;
+    let covered = store
+        .as_ref()
+        .and_then(|store| store.checkpoint.header.index());
+    if dir.is_complete() && covered.is_some() && log.is_blank() {
+        // The vote and the entries after the checkpoint are gone, and a quorum may depend on them.
         return Err(StoreError::NoLog {
             path: dir.path().join("raft"),
+        }
+        .into());
+    }
+    // A lost store is rebuilt from the log if that is complete, and otherwise by the module
+    // `refill`.
+    if let Some(purged) = log.purged_index()
+        && covered < Some(purged)
+        && dir.member_addresses().is_empty()
+    {
+        return Err(StoreError::NoStore {
+            path: store_dir.path().to_owned(),
+            purged,
         }
         .into());
     }
     if dir.leader_lease() < settings.leader_lease() {
         dir.set_leader_lease(settings.leader_lease())?;
     }
-    let blank = log.is_blank() && !has_snapshots;
-    let state_machine = StateMachine::open(
-        snapshots.clone(),
-        &path,
-        log.purged_index(),
-        settings.feature_version_max,
-    )?;
-    let startup = StartupState::of(&dir, blank);
+    let store = match store {
+        Some(store) => store,
+        None => store_dir.create_store()?,
+    };
+    let state_machine = StateMachine::new(store_dir, store, settings.store);
+    let startup = StartupState::of(&dir, log.is_blank() && covered.is_none());
     tracing::debug!(?startup, last = log.last_index(), applied = ?state_machine.applied(), "opened the data directory");
     Ok(OpenedStorage {
         dir,
         log,
-        snapshots,
         state_machine,
         startup,
     })

@@ -483,6 +483,19 @@ impl Peer {
         })
     }
 
+    /// Asks the peer to stream its state.
+    pub(crate) async fn fetch_snapshot(
+        &self,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Result<Streaming<SnapshotPart>, RpcError> {
+        let request = self.request(payload);
+        self.call_untracked(timeout, |mut client| async move {
+            client.fetch_snapshot(request).await
+        })
+        .await
+    }
+
     /// Number of snapshots that failed.
     pub(crate) fn failed_snapshots(&self) -> usize {
         self.failed_snapshots.load(Ordering::Relaxed)

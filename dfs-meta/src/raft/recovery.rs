@@ -2,15 +2,17 @@
 //! surviving member (rescue). Both run offline.
 //!
 //! ```text
-//! identity: unfinished ── snapshot with one member ── log: vote, purged ── identity: member, new epoch
+//! identity: unfinished ── store with one member ── log: vote, purged ── identity: member, new epoch
 //! ```
 //!
 //! After a crash between any two steps, no node starts on the directory, and the command can be run
 //! again: a restore starts over, a rescue continues from what is on disk.
 //!
 //! The log is reset, which also removes corruption that prevents a node from starting. A rescue
-//! skips corrupt log ranges that the snapshot covers; otherwise it stops before the corruption and
+//! skips corrupt log ranges that the store covers; otherwise it stops before the corruption and
 //! reports the lost entries.
+//!
+//! Both commands load a new store and rename it over the old one, so they need space for a copy.
 //!
 //! The new epoch fences the nodes of the old cluster: messages from another epoch are rejected.
 
@@ -18,7 +20,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 use dfs_common::{
@@ -31,12 +32,9 @@ use dfs_daemon::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
-use dfs_fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, SnapshotError};
+use dfs_fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, kv::catch_fault};
 use dfs_rpc::security::{AuthorityError, CertificateIssuer, CredentialsError};
-use openraft::{
-    Membership,
-    storage::{RaftLogStorage as _, RaftStateMachine as _},
-};
+use openraft::{Membership, storage::RaftLogStorage as _};
 
 use super::{
     DataDirError, Member, RaftNodeError,
@@ -44,7 +42,10 @@ use super::{
     types::{LeaderId, LogId, MetaNode, SnapshotMeta, StoredMembership, Vote},
 };
 use crate::{
-    store::{SnapshotDir, SnapshotHeader, StateMachine, StoreError},
+    store::{
+        AppliedState, CheckpointHeader, STORE_DIRECTORY, StagedStore, StoreDir, StoreError,
+        StoreSettings, read_block,
+    },
     wal::{self, LogStore, SalvagedLog},
 };
 
@@ -63,14 +64,6 @@ pub enum RecoveryError {
         path: PathBuf,
         /// The cause.
         source: BackupError,
-    },
-    /// The state in the backup cannot be read.
-    #[error("cannot use {path}: {source}")]
-    State {
-        /// The backup file.
-        path: PathBuf,
-        /// The cause.
-        source: SnapshotError,
     },
     /// The clock of this machine, or of the node that created the backup, is wrong.
     #[error(
@@ -140,9 +133,8 @@ fn raft(error: impl std::error::Error + Send + Sync + 'static) -> RecoveryError 
     RecoveryError::Start(RaftNodeError::raft(error))
 }
 
-/// The state from which the recovered cluster starts.
-struct RecoveredState {
-    state: MetaState,
+/// The position from which the recovered cluster starts.
+struct RecoveryOrigin {
     last: LogId,
     /// The highest term in which the node is known to have voted.
     voted: u64,
@@ -151,8 +143,6 @@ struct RecoveredState {
     epoch: u64,
     /// Whether the log had entries that could not be read.
     has_lost: bool,
-    /// The index after the last one that the loaded snapshot or backup covers.
-    next: u64,
 }
 
 /// Tolerated clock skew between two machines, in nanoseconds.
@@ -182,15 +172,6 @@ pub async fn restore(
     };
     // Check the whole backup before creating anything.
     let (head, _) = backup::verify(fs::File::open(from).map_err(io(from))?).map_err(bad)?;
-    let mut file = std::io::BufReader::new(fs::File::open(from).map_err(io(from))?);
-    backup::skip_header(&mut file).map_err(bad)?;
-    let state = MetaState::read_snapshot(&mut file).map_err(|source| RecoveryError::State {
-        path: from.to_owned(),
-        source,
-    })?;
-    let cluster = state
-        .cluster_id()
-        .ok_or_else(|| bad(BackupError::Corrupt("it has no cluster id")))?;
     let done_ns = unix_now_ns();
     if epoch_above.is_none() && done_ns.saturating_add(CLOCK_SKEW_MAX_NS) < head.created_ns {
         return Err(RecoveryError::Clock {
@@ -207,13 +188,25 @@ pub async fn restore(
         });
     }
     dir.set_unfinished("restore")?;
-    if let Some(path) = credentials {
-        write_credentials(&state, me, path)?;
-    }
-    for part in ["raft", "snapshots"].map(|part| data_dir.join(part)) {
+    for part in ["raft", STORE_DIRECTORY].map(|part| data_dir.join(part)) {
         if part.exists() {
             fs::remove_dir_all(&part).map_err(io(&part))?;
         }
+    }
+    let store_dir = open_store_dir(&dir)?;
+    let mut file = std::io::BufReader::new(fs::File::open(from).map_err(io(from))?);
+    backup::skip_header(&mut file).map_err(bad)?;
+    let mut incoming = store_dir.begin_load(store_dir.permit()?)?;
+    while !incoming.is_complete() {
+        incoming.push(&read_block(&mut file).map_err(io(from))?)?;
+    }
+    let staged = incoming.finish(&CheckpointHeader::default())?;
+    let state = staged.state();
+    let cluster = state
+        .cluster_id()
+        .ok_or_else(|| bad(BackupError::Corrupt("it has no cluster id")))?;
+    if let Some(path) = credentials {
+        write_credentials(state, me, path)?;
     }
     let last = LogId::new(
         LeaderId {
@@ -225,25 +218,30 @@ pub async fn restore(
     // Cluster time may have been ahead of the wall clock. Deletion times must not lie in the
     // future, or the deleted data would be retained until then.
     let now_ns = head.created_ns.max(state.backup_ns());
-    let next = head.last_index + 1;
     let epoch = head.epoch.max(epoch_above.unwrap_or(0));
-    let origin = RecoveredState {
-        state,
+    let origin = RecoveryOrigin {
         last,
         voted: 0,
         now_ns,
         cluster,
         epoch,
         has_lost: false,
-        next,
     };
     let restored = RestoreInfo {
         as_of_ns: head.created_ns,
         done_ns,
         rescued: false,
     };
-    let epoch = bootstrap_single_node(&dir, me, origin, restored).await?;
+    let epoch = bootstrap_single_node(&dir, &store_dir, staged, me, origin, restored).await?;
     Ok((head, epoch))
+}
+
+fn open_store_dir(dir: &DataDir) -> Result<StoreDir, StoreError> {
+    StoreDir::open(
+        dir.path(),
+        StoreSettings::default().cache_bytes,
+        FEATURE_VERSION_MAX,
+    )
 }
 
 fn write_credentials(state: &MetaState, me: &Member, path: &Path) -> Result<(), RecoveryError> {
@@ -288,8 +286,9 @@ pub struct RescueReport {
 ///
 /// # Errors
 /// The directory cannot be read.
-pub async fn inspect(data_dir: &Path) -> Result<RescueReport, RecoveryError> {
-    Ok(replay(&lock_data_dir(data_dir)?).await?.0)
+pub fn inspect(data_dir: &Path) -> Result<RescueReport, RecoveryError> {
+    let dir = lock_data_dir(data_dir)?;
+    Ok(replay(&dir, &open_store_dir(&dir)?)?.report)
 }
 
 /// Makes the node that owns the directory the only member of its cluster. Returns the new epoch,
@@ -303,19 +302,27 @@ pub async fn rescue(
     epoch_above: Option<u64>,
 ) -> Result<u64, RecoveryError> {
     let dir = lock_data_dir(data_dir)?;
-    let (inspect, mut origin) = replay(&dir).await?;
+    let store_dir = open_store_dir(&dir)?;
+    let ReplayedLog {
+        report,
+        state,
+        mut origin,
+    } = replay(&dir, &store_dir)?;
     origin.epoch = origin.epoch.max(epoch_above.unwrap_or(0));
-    let mut me = inspect.me;
+    let mut me = report.me;
     if let Some(address) = address {
         address.clone_into(&mut me.address);
     }
     let restored = RestoreInfo {
-        as_of_ns: inspect.last_ns,
+        as_of_ns: report.last_ns,
         done_ns: unix_now_ns(),
         rescued: true,
     };
+    // The copy reads every record, so a corrupt store is found before anything is changed.
+    let staged = store_dir.copy(state.state(), &state.header())?;
+    drop(state);
     dir.set_unfinished("rescue")?;
-    bootstrap_single_node(&dir, &me, origin, restored).await
+    bootstrap_single_node(&dir, &store_dir, staged, &me, origin, restored).await
 }
 
 fn lock_data_dir(data_dir: &Path) -> Result<DataDir, RecoveryError> {
@@ -334,36 +341,42 @@ fn nothing_to_rescue(path: &Path) -> RecoveryError {
     }
 }
 
+/// The result of [`replay`].
+struct ReplayedLog {
+    report: RescueReport,
+    state: AppliedState,
+    origin: RecoveryOrigin,
+}
+
 /// Replays the whole log, including entries not known to be committed: they may have been committed
-/// and acknowledged.
-async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), RecoveryError> {
-    let path = dir.path().join("snapshots");
-    let snapshots = Arc::new(SnapshotDir::open(&path)?);
-    let mut state_machine = StateMachine::open(snapshots, &path, None, FEATURE_VERSION_MAX)?;
-    let covered = state_machine.applied().map(|id| id.index);
-    let after_snapshot = covered.map_or(0, |index| index + 1);
-    let mut next = after_snapshot;
+/// and acknowledged. The changes stay in memory, because the store may hold only committed entries.
+fn replay(dir: &DataDir, store_dir: &StoreDir) -> Result<ReplayedLog, RecoveryError> {
+    let store = store_dir.open_store()?;
+    let mut state = store.map(|store| store.state).unwrap_or_default();
+    let covered = state.last_log_id().map(|id| id.index);
+    let mut next = covered.map_or(0, |index| index + 1);
     let log = SalvagedLog::open(&dir.path().join("raft"), next)?;
     loop {
         // Read in batches, because the log may not fit in memory.
         let entries = log.read(next)?;
         let Some(last) = entries.last() else { break };
         next = last.log_id.index + 1;
-        state_machine.apply_entries(entries).await.map_err(raft)?;
+        let mut entries = state.decode(entries, FEATURE_VERSION_MAX)?;
+        (state, _) = state
+            .apply(&mut entries, usize::MAX)
+            .map_err(StoreError::from)?;
     }
-    let (last, membership) = state_machine.applied_state().await.map_err(raft)?;
-    let (state, _) = state_machine.clone_state();
-    let (Some(last), Some(cluster)) = (last, state.cluster_id()) else {
+    let (Some(last), Some(cluster)) = (state.last_log_id(), state.state().cluster_id()) else {
         return Err(match log.purged {
-            Some(purged) => StoreError::NoSnapshot {
-                path,
+            Some(purged) => StoreError::NoStore {
+                path: store_dir.path().to_owned(),
                 purged: purged.index,
-                found: 0,
             }
             .into(),
             None => nothing_to_rescue(dir.path()),
         });
     };
+    let membership = state.header().meta.last_membership;
     let (name, raft_id) =
         DataDir::owner(dir.path())?.ok_or_else(|| nothing_to_rescue(dir.path()))?;
     let members = membership.membership();
@@ -371,8 +384,8 @@ async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), Recover
         .get_node(&raft_id)
         .map(|node| node.address.clone())
         .unwrap_or_default();
-    let counters = state.counters();
-    let inspect = RescueReport {
+    let counters = catch_fault(|| state.state().counters()).map_err(StoreError::from)?;
+    let report = RescueReport {
         me: Member {
             raft_id,
             name,
@@ -391,46 +404,44 @@ async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), Recover
             .max(covered)
             .unwrap_or(0)
             .min(last.index),
-        last_ns: state_machine.now_ns(),
+        last_ns: state.now_ns(),
         complete: dir.is_complete(),
         inodes: counters.inodes,
         chunks: counters.chunks,
         damage: log.damage,
         lost: log.lost,
     };
-    let voted = log.vote.map_or(0, |vote| vote.leader_id.term);
-    let now_ns = state_machine.now_ns();
-    let epoch = dir.epoch();
-    let has_lost = inspect.lost.is_some();
-    let origin = RecoveredState {
-        state,
+    let origin = RecoveryOrigin {
         last,
-        voted,
-        now_ns,
+        voted: log.vote.map_or(0, |vote| vote.leader_id.term),
+        now_ns: state.now_ns(),
         cluster,
-        epoch,
-        has_lost,
-        next: after_snapshot,
+        epoch: dir.epoch(),
+        has_lost: report.lost.is_some(),
     };
-    Ok((inspect, origin))
+    Ok(ReplayedLog {
+        report,
+        state,
+        origin,
+    })
 }
 
-/// Writes the snapshot, log and identity file of the new single-node cluster. Returns its epoch.
+/// Writes the store, log and identity file of the new single-node cluster. Returns its epoch.
 async fn bootstrap_single_node(
     dir: &DataDir,
+    store_dir: &StoreDir,
+    staged: StagedStore,
     me: &Member,
-    origin: RecoveredState,
+    origin: RecoveryOrigin,
     restored: RestoreInfo,
 ) -> Result<u64, RecoveryError> {
-    let RecoveredState {
-        mut state,
+    let RecoveryOrigin {
         last,
         voted,
         now_ns,
         cluster,
         epoch,
         has_lost,
-        next,
     } = origin;
     let next_term = voted
         .max(last.leader_id.term)
@@ -438,18 +449,6 @@ async fn bootstrap_single_node(
         .ok_or(RecoveryError::TermOverflow)?;
     failpoint::hit(Failpoint::RecoveryStarted);
     let done_ns = restored.done_ns.max(now_ns);
-    // Trash entries do not age while the cluster is down.
-    state.advance_clock(now_ns, done_ns);
-    // Small enough for applications that store inode numbers as floating-point values.
-    let leap = 1 + u64::from(rand::random::<u16>());
-    state.resume_from(
-        last.index,
-        RestoreInfo {
-            done_ns,
-            ..restored
-        },
-        leap,
-    );
     let node = MetaNode {
         name: me.name.clone(),
         address: me.address.clone(),
@@ -463,19 +462,22 @@ async fn bootstrap_single_node(
         last_log_id: Some(last),
         last_membership: StoredMembership::new(Some(last), membership),
     };
-    let place = dir.path().join("snapshots");
-    let snapshots = SnapshotDir::open(&place)?;
-    // These snapshots are unreadable now. If they become readable later, the node must not revert
-    // to the old cluster's state.
-    snapshots.quarantine_from(next)?;
-    let written = snapshots.write(
-        &SnapshotHeader {
-            meta,
-            now_ns: done_ns,
-        },
-        &state,
-    )?;
-    written.ok_or_else(|| StoreError::io(&place)(std::io::ErrorKind::StorageFull.into()))?;
+    let header = CheckpointHeader {
+        meta,
+        now_ns: done_ns,
+    };
+    let staged = staged.update(&header, |state| {
+        // Trash entries do not age while the cluster is down.
+        state.advance_clock(now_ns, done_ns);
+        // Small enough for applications that store inode numbers as floating-point values.
+        let leap = 1 + u64::from(rand::random::<u16>());
+        let restored = RestoreInfo {
+            done_ns,
+            ..restored
+        };
+        state.resume_from(last.index, restored, leap);
+    })?;
+    store_dir.replace(staged)?;
     failpoint::hit(Failpoint::RecoverySnapshotWritten);
     let path = dir.path().join("raft");
     if has_lost {
@@ -554,7 +556,8 @@ mod tests {
             pending: 0,
         };
         let file = fs::File::create(path).expect("a new file");
-        backup::write(file, &head, |sink| state.write_snapshot(sink)).expect("backup is written");
+        backup::write(file, &head, |sink| crate::write_records(state, sink))
+            .expect("backup is written");
     }
 
     #[tokio::test]
@@ -590,7 +593,7 @@ mod tests {
         restore(&from, &data_dir, &me(), None, None)
             .await
             .expect("restored");
-        let inspect = inspect(&data_dir).await.expect("it has a snapshot");
+        let inspect = inspect(&data_dir).expect("it has a checkpoint");
         assert!(inspect.last_ns >= now_ns + YEAR_NS);
     }
 
@@ -647,16 +650,14 @@ mod tests {
         restore(&from, &data_dir, &me(), None, None)
             .await
             .expect("restored");
-        let (inspect, restored) = replay(&lock_data_dir(&data_dir).expect("a node"))
-            .await
-            .expect("it has a snapshot");
-        assert!(inspect.last_ns > removed_ns + YEAR_NS / 2);
-        assert_eq!(restored.state.trash_by_age().count(), 1);
-        let aged = restored.state.older_than(
-            restored.state.trash_by_age(),
-            inspect.last_ns,
-            3_600_000_000_000,
-        );
+        let dir = lock_data_dir(&data_dir).expect("a node");
+        let store_dir = open_store_dir(&dir).expect("opens");
+        let replayed = replay(&dir, &store_dir).expect("it has a checkpoint");
+        let last_ns = replayed.report.last_ns;
+        let state = replayed.state.state();
+        assert!(last_ns > removed_ns + YEAR_NS / 2);
+        assert_eq!(state.trash_by_age().count(), 1);
+        let aged = state.older_than(state.trash_by_age(), last_ns, 3_600_000_000_000);
         assert_eq!(
             aged.count(),
             0,

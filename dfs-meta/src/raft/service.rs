@@ -23,7 +23,7 @@ use dfs_proto::{
 use dfs_rpc::transport::check_address;
 use futures::{StreamExt as _, stream::BoxStream};
 use openraft::{
-    EntryPayload, LogIdOptionExt as _, Membership,
+    EntryPayload, LogIdOptionExt as _, Membership, RaftLogReader as _,
     async_runtime::WatchReceiver as _,
     raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest},
 };
@@ -40,10 +40,10 @@ use super::{
     identity::{IdentityClaim, verify_claim},
     network::{decode, encode},
     peers::MESSAGE_BYTES_MAX,
-    snapshot_transfer::{SnapshotReceiver, TransferHeader},
-    types::{LogId, MetaNode, Raft, RaftId, TypeConfig, Vote},
+    snapshot_transfer::{self, SnapshotReceiver, TransferHeader},
+    types::{LogId, MetaNode, Raft, RaftId, Snapshot, TypeConfig, Vote},
 };
-use crate::wal::INDEX_MAX;
+use crate::{store::SnapshotData, wal::INDEX_MAX};
 
 /// Largest accepted difference between the term of a message and the local term. A century of
 /// elections stays below it, and it takes 2^32 hostile messages to overflow the term.
@@ -92,9 +92,13 @@ impl RaftRpcService {
             return Err(RpcError::new(ErrorCode::WrongNode, message));
         }
         if let Some(ours) = self.core.cluster.get() {
+            // A founding member may have sent it just before it applied the creation of the cluster.
+            if request.cluster_id.is_empty() {
+                return Err(self.unavailable("accepts only requests that name its cluster"));
+            }
             if request.cluster_id != ours.as_bytes() {
                 let theirs = ClusterId::from_slice(&request.cluster_id)
-                    .map_or("(none)".into(), |id| id.to_string());
+                    .map_or("(invalid)".into(), |id| id.to_string());
                 let message = format!(
                     "{} is in cluster {ours}, but the request is from cluster {theirs}",
                     me.name
@@ -195,6 +199,10 @@ impl RaftRpcService {
             ..HandshakeResponse::default()
         };
         let Some(raft) = core.raft.get() else {
+            // A node that refills its store has voted before, and a joining node counts its term.
+            if let Ok(Some(vote)) = core.log.clone().read_vote().await {
+                response.term = vote.leader_id.term;
+            }
             return response;
         };
         let state = raft.with_raft_state(|state| {
@@ -327,6 +335,7 @@ fn stopped(error: impl std::error::Error) -> RpcError {
 #[tonic::async_trait]
 impl RaftService for RaftRpcService {
     type AppendEntriesStream = BoxStream<'static, Result<RaftResponse, Status>>;
+    type FetchSnapshotStream = BoxStream<'static, Result<SnapshotPart, Status>>;
 
     async fn append_entries(
         &self,
@@ -436,18 +445,34 @@ impl RaftService for RaftRpcService {
             RpcError::new(ErrorCode::InvalidArgument, "the snapshot has no header")
         })?;
         let raft = self.check_envelope(&envelope)?;
-        let header: TransferHeader = decode(&envelope.payload)?;
-        let vote = header.vote;
+        let TransferHeader { vote, checkpoint } = decode(&envelope.payload)?;
+        let meta = checkpoint.meta.clone();
         check_leader_vote(raft, &vote)?;
-        check_log_id(header.meta.last_log_id, &vote)?;
-        check_membership(header.meta.last_membership.membership())?;
-        let received = self.receiver.receive(header, parts).await?;
+        check_log_id(meta.last_log_id, &vote)?;
+        check_membership(meta.last_membership.membership())?;
+        let received = self.receiver.receive(checkpoint, parts).await?;
+        let snapshot = Snapshot {
+            meta,
+            snapshot: SnapshotData::Received(received.clone()),
+        };
         let response = raft
-            .install_full_snapshot(vote, received.snapshot)
+            .install_full_snapshot(vote, snapshot)
             .await
             .map_err(stopped)?;
-        drop(received.permit);
+        self.receiver.discard(received).await;
         Ok(Response::new(self.encode_response(&response)?))
+    }
+
+    async fn fetch_snapshot(
+        &self,
+        request: Request<RaftRequest>,
+    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
+        self.check_envelope(request.get_ref())?;
+        let state = self.core.state_machine.published();
+        let parts = snapshot_transfer::serve_fetch(request.get_ref(), state)?
+            .map(|part| part.map_err(Status::from))
+            .take_until(self.shutdown.clone().cancelled_owned());
+        Ok(Response::new(parts.boxed()))
     }
 
     async fn read_index(

@@ -10,7 +10,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use super::Member;
+use super::{Member, StoreSettings};
 
 /// Default of [`RaftSettings::log_bytes_max`]; far more than a healthy log holds.
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
@@ -42,7 +42,9 @@ pub struct RaftSettings {
     pub election_timeout_min: Duration,
     /// Maximum time without contact with the leader before a follower starts an election.
     pub election_timeout_max: Duration,
-    /// Minimum number of entries between two snapshots. A large state is written less often.
+    /// Cache and checkpoint settings.
+    pub store: StoreSettings,
+    /// Number of entries after which a checkpoint is written and the log is purged.
     pub snapshot_threshold: u64,
     /// Number of entries retained although a snapshot covers them, so that a follower that was
     /// briefly down needs no snapshot.

@@ -1,8 +1,11 @@
-//! Streams snapshots to lagging nodes in parts of [`PART_BYTES`]. Parts go from file to file, so
-//! memory use does not depend on the snapshot size.
+//! Transfers the whole state between nodes, one block of the record stream per message. The sender
+//! reads its store and the receiver loads a new one, so memory use does not depend on the size of
+//! the state.
+//!
+//! The leader pushes its latest checkpoint to a lagging node with [`send`]. A node that has lost
+//! its store pulls the state of any member with [`fetch`].
 
 use std::{
-    io,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -14,152 +17,223 @@ use dfs_proto::{
     status::RpcError,
     v1::{RaftRequest, SnapshotPart},
 };
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{
     network::{decode, encode},
     peers::Peer,
-    types::{Snapshot, SnapshotMeta, TypeConfig, Vote},
+    types::{TypeConfig, Vote},
 };
-use crate::store::{SnapshotDir, SnapshotFile, StoreError};
+use crate::store::{
+    AppliedState, BlockEncoder, Checkpoint, CheckpointHeader, LoadPermit, RecordStreamError,
+    StoreDir, StoreError, run_blocking,
+};
 
-/// Size of one part in bytes.
-const PART_BYTES: usize = 1 << 20;
 /// Parts read ahead of the network.
 const QUEUE_PARTS: usize = 2;
-/// Timeout for sending or receiving one part.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for sending or receiving one part. The receiver syncs its file between some parts.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of the whole transfer, including installation. A backstop for hangs that
 /// [`STALL_TIMEOUT`] does not detect.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// How long a snapshot that could not be stored or read is rejected without being received again.
+/// How long snapshots are rejected without being received after one could not be stored or read.
 const REJECTION_TTL: Duration = Duration::from_secs(60);
 
-/// The payload of the first part.
+/// The payload of the first part of an `InstallSnapshot` call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct TransferHeader {
     pub(crate) vote: Vote,
-    pub(crate) meta: SnapshotMeta,
-    /// See [`SnapshotFile::id`].
-    pub(crate) file_id: u64,
+    pub(crate) checkpoint: CheckpointHeader,
 }
 
-/// An error from sending a snapshot.
-#[derive(Debug)]
-pub(crate) enum SendError {
-    /// The peer rejected the snapshot or is unreachable.
-    Peer(RpcError),
-    /// The local file is unreadable or corrupt.
-    Local(io::Error),
-}
-
-/// Sends `snapshot` and waits until the peer has installed it.
+/// Sends `checkpoint` and waits until the peer has installed it.
 pub(crate) async fn send(
     peer: &Peer,
     vote: Vote,
-    snapshot: Snapshot,
-) -> Result<SnapshotResponse<TypeConfig>, SendError> {
+    checkpoint: Checkpoint,
+) -> Result<SnapshotResponse<TypeConfig>, RpcError> {
     let header = TransferHeader {
         vote,
-        meta: snapshot.meta.clone(),
-        file_id: snapshot.snapshot.id(),
+        checkpoint: checkpoint.header.clone(),
     };
-    let header = peer.request(encode(&header).map_err(|e| SendError::Local(io::Error::other(e)))?);
-    let rejected_before = peer.rejects_snapshots();
-    let (parts, stream) = mpsc::channel(QUEUE_PARTS);
     // Do not log the retries, ten per second, to a peer that is down or rejects snapshots.
-    if !peer.is_down() && !rejected_before {
-        tracing::info!(peer = peer.member().name, bytes = snapshot.snapshot.length(), meta = %snapshot.meta, "sending a snapshot");
+    if !peer.is_down() && !peer.rejects_snapshots() {
+        tracing::info!(peer = peer.member().name, meta = %checkpoint.header.meta, "sending a snapshot");
     }
-    let file = Arc::new(snapshot.snapshot);
-    let feed = feed(Arc::clone(&file), header, parts);
+    let (parts, stream) = mpsc::channel(QUEUE_PARTS);
+    let feed = feed(peer.request(encode(&header)?), checkpoint, parts);
     let install = peer.install(ReceiverStream::new(stream), TRANSFER_TIMEOUT);
     tokio::pin!(feed, install);
     // A response before the last part is a rejection. A read error ends the stream early and takes
     // precedence over the response.
     let mut fed = false;
-    let reply = loop {
+    let response = loop {
         tokio::select! {
             read = &mut feed, if !fed => {
                 read?;
                 fed = true;
             }
-            reply = &mut install => break reply,
-        }
-    };
-    let reply = match reply {
-        Ok(reply) => reply,
-        Err(error) => {
-            // The cause may be the peer's disk, or a corrupt local file that would be resent
-            // forever. Verifying the file is as slow as sending it, so do it only once.
-            if error.code == ErrorCode::Io && !rejected_before {
-                blocking(move || file.read_header().map_err(io::Error::from))
-                    .await
-                    .map_err(SendError::Local)?;
-            }
-            return Err(SendError::Peer(error));
+            response = &mut install => break response?,
         }
     };
     tracing::info!(
         peer = peer.member().name,
         "a lagging metadata node has installed a snapshot"
     );
-    // The peer may run another version; this is not a local failure.
-    decode(&reply.payload).map_err(SendError::Peer)
+    decode(&response.payload)
 }
 
+/// Returns early if the call has ended; its response then carries the cause.
 async fn feed(
-    file: Arc<SnapshotFile>,
     header: RaftRequest,
+    checkpoint: Checkpoint,
     parts: mpsc::Sender<SnapshotPart>,
-) -> Result<(), SendError> {
-    let mut part = SnapshotPart {
+) -> Result<(), RpcError> {
+    let stalled = |_| RpcError::new(ErrorCode::TimedOut, "the peer stopped reading the snapshot");
+    let first = SnapshotPart {
         header: Some(header),
         data: Bytes::new(),
     };
-    let mut offset = 0;
-    loop {
-        match tokio::time::timeout(STALL_TIMEOUT, parts.send(std::mem::take(&mut part))).await {
-            Ok(Ok(())) => {}
-            // The call has ended; its response carries the cause.
-            Ok(Err(_)) => return Ok(()),
-            Err(_) => {
-                return Err(SendError::Peer(RpcError::new(
-                    ErrorCode::TimedOut,
-                    "the peer stopped reading the snapshot",
-                )));
-            }
-        }
-        let source = file.clone();
-        let bytes = blocking(move || source.read_at(offset, PART_BYTES))
-            .await
-            .map_err(SendError::Local)?;
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        offset += bytes.len() as u64;
-        part.data = bytes.into();
+    // The queue drains once there is a connection. Retries to a peer that is down read nothing.
+    let connected =
+        async { parts.send(first).await.is_ok() && parts.reserve_many(QUEUE_PARTS).await.is_ok() };
+    if !timeout(STALL_TIMEOUT, connected).await.map_err(stalled)? {
+        return Ok(());
     }
+    let state = run_blocking(move || Ok(checkpoint.load()?)).await;
+    let mut blocks = std::pin::pin!(block_parts(Arc::new(state.map_err(unreadable)?)));
+    while let Some(part) = blocks.try_next().await? {
+        let sent = timeout(STALL_TIMEOUT, parts.send(part)).await;
+        if sent.map_err(stalled)?.is_err() {
+            break;
+        }
+    }
+    Ok(())
 }
 
-/// Receives snapshots, one at a time.
+/// Returns the record stream of `state`, which is read on the blocking pool as it is polled.
+fn block_parts(state: Arc<AppliedState>) -> impl Stream<Item = Result<SnapshotPart, RpcError>> {
+    let encoder = run_blocking(move || Ok(BlockEncoder::new(state.state())?));
+    futures::stream::once(encoder)
+        .map_ok(|encoder| futures::stream::try_unfold(encoder, next_block))
+        .try_flatten()
+        .map_ok(|block| SnapshotPart {
+            header: None,
+            data: block.into(),
+        })
+        .map_err(unreadable)
+}
+
+async fn next_block(
+    mut encoder: BlockEncoder,
+) -> Result<Option<(Vec<u8>, BlockEncoder)>, StoreError> {
+    run_blocking(move || Ok(encoder.next().transpose()?.map(|block| (block, encoder)))).await
+}
+
+/// A fault of the local store also stops this node, so another member takes over.
+fn unreadable(error: StoreError) -> RpcError {
+    RpcError::new(ErrorCode::Unavailable, error.to_string())
+}
+
+/// Returns the response to a `FetchSnapshot` request, whose payload is the index that the state
+/// must have reached.
+pub(super) fn serve_fetch(
+    request: &RaftRequest,
+    state: Arc<AppliedState>,
+) -> Result<impl Stream<Item = Result<SnapshotPart, RpcError>> + use<>, RpcError> {
+    let header = state.header();
+    check_reaches(&header, decode(&request.payload)?)?;
+    let first = SnapshotPart {
+        header: None,
+        data: encode(&header)?,
+    };
+    Ok(tokio_stream::once(Ok(first)).chain(block_parts(state)))
+}
+
+fn check_reaches(header: &CheckpointHeader, index_min: Option<u64>) -> Result<(), RpcError> {
+    if header.index() < index_min {
+        let message = format!("entry {} is not applied yet", index_min.unwrap_or(0));
+        return Err(RpcError::new(ErrorCode::Unavailable, message));
+    }
+    Ok(())
+}
+
+/// Copies the state of `peer`, which must include the entry `index_min`, to the received file.
+pub(super) async fn fetch(
+    peer: &Peer,
+    dir: &StoreDir,
+    index_min: Option<u64>,
+) -> Result<LoadPermit, RpcError> {
+    let permit = dir.permit().map_err(unusable)?;
+    let mut parts = peer
+        .fetch_snapshot(encode(&index_min)?, STALL_TIMEOUT)
+        .await?;
+    let header = decode(&next_part(&mut parts).await?.data)?;
+    check_reaches(&header, index_min)?;
+    load(dir, permit, header, parts).await
+}
+
+async fn next_part(parts: &mut Streaming<SnapshotPart>) -> Result<SnapshotPart, RpcError> {
+    let next = timeout(STALL_TIMEOUT, parts.message())
+        .await
+        .map_err(|_| RpcError::new(ErrorCode::TimedOut, "the snapshot stream stalled"))?;
+    next?.ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "the snapshot stream ended early"))
+}
+
+/// Loads the record stream in `parts` into the received file. The state is checked here, because it
+/// may come from a newer version and a failure during installation would stop the node.
+async fn load(
+    dir: &StoreDir,
+    permit: LoadPermit,
+    header: CheckpointHeader,
+    mut parts: Streaming<SnapshotPart>,
+) -> Result<LoadPermit, RpcError> {
+    let loading_dir = dir.clone();
+    let incoming = run_blocking(move || loading_dir.begin_load(permit)).await;
+    let mut incoming = incoming.map_err(unusable)?;
+    while !incoming.is_complete() {
+        let part = next_part(&mut parts).await?;
+        let pushed = run_blocking(move || incoming.push(&part.data).map(|()| incoming)).await;
+        incoming = pushed.map_err(unusable)?;
+    }
+    let dir = dir.clone();
+    let adopted = run_blocking(move || {
+        let staged = incoming.finish(&header)?;
+        failpoint::hit(Failpoint::SnapshotReceived);
+        tracing::info!(meta = %header.meta, "received a snapshot");
+        dir.adopt(staged)
+    });
+    adopted.await.map_err(unusable)
+}
+
+fn unusable(error: StoreError) -> RpcError {
+    let code = match error {
+        StoreError::Busy => ErrorCode::Unavailable,
+        StoreError::Stream(RecordStreamError::Corrupt(_)) => ErrorCode::Corrupt,
+        StoreError::Stream(RecordStreamError::UnknownTable(_))
+        | StoreError::FeatureVersion { .. } => ErrorCode::Incompatible,
+        _ => ErrorCode::Io,
+    };
+    RpcError::new(code, format!("cannot store the snapshot: {error}"))
+}
+
+/// Receives snapshots from the leader, one at a time.
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
-    dir: Arc<SnapshotDir>,
-    permit: Arc<Semaphore>,
+    dir: StoreDir,
     /// The last snapshot that this node could not store or read.
     rejected: Mutex<Option<RejectedSnapshot>>,
 }
 
 #[derive(Debug)]
 struct RejectedSnapshot {
-    file_id: u64,
     at: Instant,
     /// Free disk space at that time.
     free_bytes: u64,
@@ -167,119 +241,57 @@ struct RejectedSnapshot {
     error: RpcError,
 }
 
-/// A snapshot that was received completely.
-pub(crate) struct ReceivedSnapshot {
-    pub(crate) snapshot: Snapshot,
-    /// Held until the snapshot is installed.
-    pub(crate) permit: OwnedSemaphorePermit,
-}
-
 impl SnapshotReceiver {
-    pub(crate) fn new(dir: Arc<SnapshotDir>) -> Self {
+    pub(crate) fn new(dir: StoreDir) -> Self {
         Self {
             dir,
-            permit: Arc::new(Semaphore::new(1)),
             rejected: Mutex::default(),
         }
     }
 
-    /// Receives the rest of a stream whose first part was `header`.
-    ///
-    /// The whole file is decoded here, because it may come from a newer version and a failure
-    /// during installation would stop the node. It is also renamed to its final name here: openraft
-    /// purges the log while the snapshot is still being installed, and a node that crashed in
-    /// between would have neither the log nor the snapshot. The rename is safe for any sender,
-    /// because a snapshot contains only committed entries.
+    /// Receives the rest of a stream whose first part contained `header`. No other snapshot is
+    /// received while the result or a clone of it exists.
     pub(crate) async fn receive(
         &self,
-        header: TransferHeader,
+        header: CheckpointHeader,
         parts: Streaming<SnapshotPart>,
-    ) -> Result<ReceivedSnapshot, RpcError> {
-        let busy = |_| RpcError::new(ErrorCode::Unavailable, "another snapshot is being received");
-        let permit = self.permit.clone().try_acquire_owned().map_err(busy)?;
-        let TransferHeader { meta, file_id, .. } = header;
+    ) -> Result<LoadPermit, RpcError> {
+        let permit = self.dir.permit().map_err(unusable)?;
         let dir = self.dir.clone();
-        let free = storing(move || dir.free_bytes()).await?;
-        self.check_rejected(file_id, free)?;
-        let file = self
-            .store(&meta, parts)
+        let free_bytes = run_blocking(move || dir.free_bytes()).await;
+        let free_bytes = free_bytes.map_err(unusable)?;
+        self.check_rejected(free_bytes)?;
+        load(&self.dir, permit, header, parts)
             .await
-            .inspect_err(|error| self.record_rejection(file_id, free, error))?;
-        Ok(ReceivedSnapshot {
-            snapshot: Snapshot {
-                meta,
-                snapshot: file,
-            },
-            permit,
-        })
+            .inspect_err(|error| self.record_rejection(free_bytes, error))
     }
 
-    async fn store(
-        &self,
-        meta: &SnapshotMeta,
-        mut parts: Streaming<SnapshotPart>,
-    ) -> Result<SnapshotFile, RpcError> {
+    /// Deletes a received snapshot that openraft has ignored. Does nothing if it was installed.
+    pub(crate) async fn discard(&self, received: LoadPermit) {
         let dir = self.dir.clone();
-        let mut incoming = storing(move || dir.receive().map_err(io::Error::from)).await?;
-        loop {
-            let next = tokio::time::timeout(STALL_TIMEOUT, parts.message()).await;
-            let next = next
-                .map_err(|_| RpcError::new(ErrorCode::TimedOut, "the snapshot stream stalled"))?;
-            let Some(part) = next? else { break };
-            let dir = self.dir.clone();
-            incoming =
-                storing(move || dir.append(&mut incoming, &part.data).map(|()| incoming)).await?;
+        if let Err(error) = run_blocking(move || dir.discard_received(&received)).await {
+            tracing::warn!(%error, "cannot delete an unused snapshot");
         }
-        let announced = meta.last_log_id;
-        let file = storing(move || {
-            let mut file = incoming.finish()?;
-            match file.read() {
-                Ok(head) if head.meta.last_log_id == announced => Ok(Ok(file)),
-                Ok(_) => Err(io::Error::other("it does not match its header")),
-                Err(StoreError::Version { reason, .. }) => Ok(Err(reason)),
-                Err(error) => Err(error.into()),
-            }
-        })
-        .await?
-        .map_err(|reason| {
-            let message = format!(
-                "this version of dfs-meta cannot read the snapshot ({reason}): upgrade this \
-                 node"
-            );
-            RpcError::new(ErrorCode::Incompatible, message)
-        })?;
-        failpoint::hit(Failpoint::SnapshotReceived);
-        let dir = self.dir.clone();
-        let described = meta.clone();
-        let file = storing(move || dir.adopt(file, &described).map_err(io::Error::from)).await?;
-        failpoint::hit(Failpoint::SnapshotAdopted);
-        tracing::info!(bytes = file.length(), %meta, "received a snapshot");
-        Ok(file)
     }
 
     /// Prevents the leader from resending a snapshot that does not fit in a tight loop.
-    fn record_rejection(&self, file_id: u64, free_bytes: u64, error: &RpcError) {
+    fn record_rejection(&self, free_bytes: u64, error: &RpcError) {
         // Other errors are transport failures.
         if matches!(error.code, ErrorCode::Io | ErrorCode::Incompatible) {
             tracing::error!(%error, "cannot use the leader's snapshot; retrying after {REJECTION_TTL:?}");
-
-            let error = error.clone();
-            let rejected = RejectedSnapshot {
-                file_id,
+            *self.rejected.lock() = Some(RejectedSnapshot {
                 at: Instant::now(),
                 free_bytes,
-                error,
-            };
-            *self.rejected.lock() = Some(rejected);
+                error: error.clone(),
+            });
         }
     }
 
-    /// Fails if this snapshot was rejected recently, unless disk space has been freed since.
-    fn check_rejected(&self, file_id: u64, free_bytes: u64) -> Result<(), RpcError> {
+    /// Fails if a snapshot was rejected recently, unless disk space has been freed since.
+    fn check_rejected(&self, free_bytes: u64) -> Result<(), RpcError> {
         match &*self.rejected.lock() {
             Some(rejected)
-                if rejected.file_id == file_id
-                    && rejected.at.elapsed() < REJECTION_TTL
+                if rejected.at.elapsed() < REJECTION_TTL
                     && free_bytes <= rejected.free_bytes + rejected.free_bytes / 8 =>
             {
                 Err(rejected.error.clone())
@@ -287,21 +299,4 @@ impl SnapshotReceiver {
             Some(_) | None => Ok(()),
         }
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    f: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    dfs_rpc::sim_hooks::spawn_blocking(f)
-        .await
-        .map_err(io::Error::other)
-        .and_then(|done| done)
-}
-
-async fn storing<T: Send + 'static>(
-    f: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, RpcError> {
-    blocking(f)
-        .await
-        .map_err(|e| RpcError::new(ErrorCode::Io, format!("cannot store the snapshot: {e}")))
 }

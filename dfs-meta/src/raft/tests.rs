@@ -1,5 +1,6 @@
 //! Tests of whole Raft groups in one process, over real connections.
 
+mod corrupt_store;
 mod damaged_log;
 mod feature_version;
 mod group;
@@ -8,7 +9,6 @@ mod validation;
 use std::{
     collections::HashSet,
     fs,
-    os::unix::fs::symlink,
     path::Path,
     sync::Arc,
     time::{Duration, Instant},
@@ -32,9 +32,10 @@ use super::{
     leadership::Compaction,
     members, rescue,
     snapshot_transfer::TransferHeader,
-    types::{LeaderId, LogId, MetaNode, RaftMetrics, SnapshotMeta, Vote},
+    types::{LeaderId, LogId, MetaNode, RaftMetrics, Vote},
 };
 use crate::leader;
+use crate::store::CheckpointHeader;
 use crate::test_support::issue;
 
 fn sessions(group: &Group, at: usize) -> usize {
@@ -170,61 +171,8 @@ async fn lagging_follower_receives_snapshot() {
     group.restart(lagging).await;
     group.applied(lagging, status.applied_index).await;
     assert_eq!(sessions(&group, lagging), sessions(&group, leader));
-    let names = fs::read_dir(group.path(lagging).join("snapshots")).unwrap();
-    assert!(names.count() >= 1, "it was installed as a file");
-    group.end().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_rewrites_unreadable_snapshot() {
-    let mut group = Group::start_limited(3, 8192, 64 << 10).await;
-    let damage = |path: &Path| {
-        fs::write(
-            path,
-            vec![0; usize::try_from(fs::metadata(path)?.len()).unwrap()],
-        )
-    };
-    // Reading a directory fails, as reading a bad sector does.
-    let lose = |path: &Path| fs::remove_file(path).and_then(|()| fs::create_dir(path));
-    // A link to itself cannot be opened, as a file with an unreadable inode.
-    let shut = |path: &Path| fs::remove_file(path).and_then(|()| symlink(path, path));
-    for corrupt in [
-        &damage as &dyn Fn(&Path) -> std::io::Result<()>,
-        &lose,
-        &shut,
-    ] {
-        loop {
-            let purged = timeout(TIMEOUT, async {
-                loop {
-                    group.open_session_with(&"x".repeat(10 << 10)).await;
-                    let leader = group.leader().await;
-                    if group.handle(leader).status().purged_index > 0 {
-                        return leader;
-                    }
-                }
-            });
-            let leader = purged.await.expect("the log is purged");
-            let lagging = (leader + 1) % 3;
-            write_snapshot(group.handle(leader)).await;
-            group.open_session_with("after the snapshot").await;
-            group.stop(lagging).await;
-            fs::remove_dir_all(group.path(lagging)).unwrap();
-            let files = fs::read_dir(group.path(leader).join("snapshots")).unwrap();
-            let files = files
-                .map(|file| file.unwrap().path())
-                .filter(|path| path.extension().is_none());
-            corrupt(&files.max().unwrap()).unwrap();
-            group.restart(lagging).await;
-            group.joined(lagging).await;
-            let next = group.leader().await;
-            assert_eq!(sessions(&group, lagging), sessions(&group, next));
-            assert_ne!(group.handle(leader).status().role, "stopped");
-            // On a busy machine, another node may have been elected, whose snapshot can be read.
-            if next == leader {
-                break;
-            }
-        }
-    }
+    let store = group.handle(lagging).store_stats();
+    assert!(store.checkpoint_index >= status.purged_index, "{store:?}");
     group.end().await;
 }
 
@@ -307,44 +255,33 @@ async fn unusable_snapshot_is_rejected_by_header_on_retry() {
             address: me.address,
         },
     );
-    let header = |file_id| {
-        let header = TransferHeader {
-            vote: Vote::new_committed(1, 1),
-            meta: SnapshotMeta::default(),
-            file_id,
+    let header = TransferHeader {
+        vote: Vote::new_committed(1, 1),
+        checkpoint: CheckpointHeader::default(),
+    };
+    let header = SnapshotPart {
+        header: Some(peer.request(postcard::to_allocvec(&header).unwrap().into())),
+        data: Bytes::new(),
+    };
+    let send = async |block: Vec<u8>| {
+        let part = SnapshotPart {
+            header: None,
+            data: block.into(),
         };
-        let payload = postcard::to_allocvec(&header).unwrap();
-        SnapshotPart {
-            header: Some(peer.request(payload.into())),
-            data: Bytes::new(),
-        }
+        let parts = tokio_stream::iter([header.clone(), part]);
+        peer.install(parts, TIMEOUT).await.expect_err("unusable")
     };
-    let damaged = SnapshotPart {
-        header: None,
-        data: Bytes::from_static(b"too short"),
-    };
-    let first = peer
-        .install(tokio_stream::iter([header(1), damaged]), TIMEOUT)
-        .await
-        .expect_err("damaged");
-    assert_eq!(first.code, ErrorCode::Io, "{first}");
+    // Damage in transit says nothing about the next attempt.
+    let damaged = send(b"too short".to_vec()).await;
+    assert_eq!(damaged.code, ErrorCode::Corrupt, "{damaged}");
+    let record = [u8::MAX, 0, 0];
+    let checksum = dfs_common::checksum::crc32c(&record).to_le_bytes();
+    let first = send([&3_u32.to_le_bytes()[..], &record, &checksum].concat()).await;
+    assert_eq!(first.code, ErrorCode::Incompatible, "{first}");
     // The stream never ends, so the receiver must reject it by its header.
-    let endless = tokio_stream::once(header(1)).chain(tokio_stream::pending());
+    let endless = tokio_stream::once(header.clone()).chain(tokio_stream::pending());
     let again = peer.install(endless, TIMEOUT).await.expect_err("known");
     assert_eq!((again.code, again.message), (first.code, first.message));
-    // Another snapshot is received, even if it covers the same entries.
-    let longer = SnapshotPart {
-        header: None,
-        data: Bytes::from_static(&[7; 100]),
-    };
-    let other = peer
-        .install(tokio_stream::iter([header(2), longer]), TIMEOUT)
-        .await
-        .expect_err("damaged");
-    assert!(
-        other.message.contains("does not match its trailer"),
-        "{other}"
-    );
     group.end().await;
 }
 
@@ -548,9 +485,7 @@ async fn rescue_of_corrupt_log_reports_lost_entries() {
         fs::write(path, bytes).unwrap();
     };
     flip(&first);
-    let found = inspect(&group.path(0))
-        .await
-        .expect("the snapshot covers it");
+    let found = inspect(&group.path(0)).expect("the snapshot covers it");
     assert_eq!(
         (found.last_index, found.lost, found.damage.len()),
         (last, None, 1),
@@ -569,7 +504,7 @@ async fn rescue_of_corrupt_log_reports_lost_entries() {
         error.contains("journal-0000000001") && error.contains("`dfs-meta rescue`"),
         "{error}"
     );
-    let found = inspect(&worse.data_dir).await.expect("something is left");
+    let found = inspect(&worse.data_dir).expect("something is left");
     let end = found.last_index;
     assert!(
         covered < end && end < last && found.lost == Some((end + 1, last)),

@@ -10,7 +10,7 @@ use dfs_proto::v1;
 use prost::Message as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::store::{SnapshotFile, StateMachine};
+use crate::store::{SnapshotData, StateMachine};
 
 /// Id of a metadata node in the Raft group.
 pub(crate) type RaftId = u64;
@@ -114,6 +114,6 @@ pub(crate) type Entry = <TypeConfig as openraft::RaftTypeConfig>::Entry;
 pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, RaftId, MetaNode>;
 /// The last log id and the membership of a snapshot.
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, RaftId, MetaNode>;
-pub(crate) type Snapshot = openraft::Snapshot<LeaderId, RaftId, MetaNode, SnapshotFile>;
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, RaftId, MetaNode, SnapshotData>;
 pub(crate) type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;

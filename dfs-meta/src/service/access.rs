@@ -1,6 +1,6 @@
 //! Session ownership, and the conversion of the errors of [`AccessChecker`], which has the rules.
 
-use dfs_common::{ErrorCode, InodeId, SessionId};
+use dfs_common::{ErrorCode, InodeId, SessionId, SubvolumeId};
 use dfs_fsm::{AccessChecker, ApplyError, MetaState, SessionRecord};
 use dfs_proto::status::RpcError;
 use dfs_rpc::security::{Caller, audit};
@@ -50,6 +50,37 @@ pub(super) fn check_readable(
     AccessChecker::new(state, caller.credential())
         .check_readable(ino)
         .map_err(|error| reject(caller, "GetLayout", &error))
+}
+
+/// Returns `id` if the caller can reach some part of that subvolume, and otherwise
+/// [`SubvolumeId::NONE`], so that a response reveals nothing about it.
+pub(super) fn subvolume_in_scope(
+    state: &MetaState,
+    caller: &Caller,
+    id: SubvolumeId,
+) -> SubvolumeId {
+    let Some(subvolume) = state.subvolume(id) else {
+        return SubvolumeId::NONE;
+    };
+    let credential = caller.credential();
+    if AccessChecker::new(state, credential)
+        .check_reachable(subvolume.root)
+        .is_ok()
+    {
+        return id;
+    }
+    // The scope may begin below the root of the subvolume.
+    let mut dir = InodeId::ROOT;
+    for name in credential.scope.path.components() {
+        if dir == subvolume.root {
+            return id;
+        }
+        let Ok(child) = state.lookup(dir, name) else {
+            break;
+        };
+        dir = child.ino;
+    }
+    SubvolumeId::NONE
 }
 
 /// Fails if the caller's credential is read-only.

@@ -1,4 +1,4 @@
-//! Status RPCs. Most statistics are maintained incrementally by the state machine.
+//! Status RPCs. The state machine maintains the totals, and the leader derives the redundancy.
 
 use dfs_common::{
     ErrorCode, InodeId, NodeId,
@@ -7,8 +7,7 @@ use dfs_common::{
 };
 use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::{
-    AdminState, ChunkTotals, ClusterCounters, ClusterRisks, Command, NodeRisk, PendingDeleteStats,
-    StorageNode,
+    AdminState, ChunkTotals, ClusterCounters, Command, MetaState, PendingDeleteStats, StorageNode,
 };
 use dfs_proto::{
     convert::{id_bytes, state_to_wire},
@@ -23,7 +22,9 @@ use super::{
 };
 use crate::{
     leader::{
-        node_admin, repair,
+        node_admin,
+        redundancy::{NodeRisk, RedundancyStats},
+        repair,
         stats::{self, NodeStats, ReclaimableSpace},
     },
     raft::MemberStatus,
@@ -40,48 +41,32 @@ pub(super) async fn handle_cluster_status(
     _caller: &Caller,
     _: v1::ClusterStatusRequest,
 ) -> Result<v1::ClusterStatusResponse, RpcError> {
-    let (cluster_id, settings, counters, nodes, state, pending_deletes, retention_ms) = service
-        .raft
-        .read_linearizable(|state| {
-            let nodes: Vec<StorageNode> = state
-                .nodes()
-                .filter(|node| node.is_member())
-                .cloned()
-                .collect();
-            let pending_deletes: Vec<_> = state.pending_delete_stats().collect();
-            (
-                state.cluster_id(),
-                state.settings(),
-                state.counters(),
-                nodes,
-                state.clone(),
-                pending_deletes,
-                retention_ms(state),
-            )
-        })
-        .await?;
+    let state = service.raft.read_linearizable(MetaState::clone).await?;
+    let settings = state.settings();
+    let counters = state.counters();
+    let nodes: Vec<StorageNode> = state
+        .nodes()
+        .filter(|node| node.is_member())
+        .cloned()
+        .collect();
+    let pending_deletes: Vec<_> = state.pending_delete_stats().collect();
     let leader = service.controller.try_leader()?;
     let gc_halted = state.gc_halt().map(|cause| cause.to_string());
     let expiring_credentials = security::expiring_credentials(service, &leader, &state);
     let authority_expires_ns = security::authority_expires_ns(state.security())?;
     let replicating = leader.pending_replicas().count(&state);
-    let ClusterRisks {
-        by_node,
-        unreadable,
-    } = leader.risks().risks(state).await;
-    let risks: Vec<NodeRisk> = nodes
-        .iter()
-        .map(|node| by_node.get(&node.id).copied().unwrap_or_default())
-        .collect();
+    let report = leader.redundancy().report(&state).await?;
+    let redundancy = report.stats();
+    let risks = leader.redundancy().risks(&state).await?;
     let stats = stats::node_stats(&leader, &nodes);
-    let disks: Vec<_> = nodes
-        .iter()
-        .map(|node| leader.volumes().reports(node.id))
-        .collect();
-    let drain_remaining = nodes
-        .iter()
-        .map(|node| node_admin::drain_remaining(&leader, node))
-        .collect::<Vec<_>>();
+    let untracked_bytes = untracked_bytes(&state, &nodes, &stats, &pending_deletes);
+    let mut node_statuses = Vec::with_capacity(nodes.len());
+    for (node, stats) in nodes.iter().zip(stats) {
+        let to_drain = node_admin::drain_remaining(&leader, node).await?;
+        let disks = leader.volumes().reports(node.id);
+        let risk = risks.risk(node.id);
+        node_statuses.push(node_to_wire(node, stats, (risk, to_drain), &disks));
+    }
     let members = service.raft.members();
     let leader_name = members
         .iter()
@@ -96,16 +81,17 @@ pub(super) async fn handle_cluster_status(
             .read_local(|s| s.session(id).map(|s| s.description.clone()))
     });
     let reclaimable_space = v1::ReclaimableSpace {
-        untracked_bytes: untracked_bytes(&nodes, &stats, &pending_deletes),
+        untracked_bytes,
         ..reclaimable_to_wire(
             counters,
-            retention_ms,
+            redundancy,
+            retention_ms(&state),
             &held,
             client,
             pending_deletes_to_wire(&pending_deletes, &nodes),
         )
     };
-    let repair = repair::admin::stats(&leader, &counters);
+    let repair = repair::admin::stats(&leader, redundancy);
     let repair_active = repair.active;
     let out_of_space = leader.placement().out_of_space().unwrap_or_default();
     Ok(v1::ClusterStatusResponse {
@@ -113,26 +99,23 @@ pub(super) async fn handle_cluster_status(
         misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
         restored: restored(service),
         reclaimable: Some(reclaimable_space),
-        cluster_id: cluster_id
+        cluster_id: state
+            .cluster_id()
             .map(|id| id_bytes(id.as_bytes()))
             .unwrap_or_default(),
         leader: leader_name,
         members: members.into_iter().map(member_to_wire).collect(),
-        nodes: nodes
-            .iter()
-            .zip(stats)
-            .zip(risks.into_iter().zip(drain_remaining).zip(disks))
-            .map(|((node, stats), (risks, disks))| node_to_wire(node, stats, risks, &disks))
-            .collect(),
-        chunks: Some(chunks_to_wire(counters)),
+        nodes: node_statuses,
+        chunks: Some(chunks_to_wire(redundancy)),
+        recomputing: report.is_outdated(&state) || risks.is_outdated(&state),
         replicating,
-        unreadable,
+        unreadable: risks.unreadable(),
         inodes: counters.inodes,
         sessions: counters.sessions,
         files_being_written: leader.sessions().files_being_written(),
         garbage_bytes: counters.garbage_bytes,
         garbage_chunks: counters.garbage_chunks,
-        repair_queue: counters.under_replicated.saturating_sub(repair_active),
+        repair_queue: redundancy.under_replicated.saturating_sub(repair_active),
         repair_active,
         repair: Some(repair_progress_to_wire(repair)),
         detector: Some(v1::DetectorSettings {
@@ -143,7 +126,7 @@ pub(super) async fn handle_cluster_status(
             write_quorum: settings.write_quorum,
             chunk_size: settings.chunk_size,
         }),
-        replica_histogram: replica_histogram(&counters),
+        replica_histogram: replica_histogram(redundancy),
         now_ns: service.raft.now_ns(),
         gc_halted: gc_halted.unwrap_or_default(),
         expiring_credentials,
@@ -348,34 +331,35 @@ pub(super) fn totals_to_wire(totals: ChunkTotals) -> v1::ChunkTotals {
     }
 }
 
-fn replica_histogram(counters: &ClusterCounters) -> Vec<v1::ReplicaHistogramBucket> {
+fn replica_histogram(redundancy: &RedundancyStats) -> Vec<v1::ReplicaHistogramBucket> {
     let to_bucket = |(live, totals): (u32, &ChunkTotals)| v1::ReplicaHistogramBucket {
         live,
         chunks: totals.chunks,
         bytes: totals.bytes,
     };
-    (0..).zip(&counters.by_live).map(to_bucket).collect()
+    (0..).zip(&redundancy.by_live).map(to_bucket).collect()
 }
 
-pub(super) fn chunks_to_wire(counters: ClusterCounters) -> v1::ChunkCounts {
+pub(super) fn chunks_to_wire(redundancy: &RedundancyStats) -> v1::ChunkCounts {
     v1::ChunkCounts {
-        total: counters.chunks,
-        full: counters.full,
-        under_replicated: counters.under_replicated,
-        endangered: counters.endangered,
-        missing: counters.missing,
-        moving: counters.moving,
+        total: redundancy.chunks,
+        full: redundancy.full,
+        under_replicated: redundancy.under_replicated,
+        endangered: redundancy.endangered,
+        missing: redundancy.missing,
+        moving: redundancy.moving,
     }
 }
 
 fn reclaimable_to_wire(
     counters: ClusterCounters,
+    redundancy: &RedundancyStats,
     trash_retention_ms: u64,
     reclaimable: &ReclaimableSpace,
     client: Option<String>,
     pending_deletes: Vec<v1::PendingDeletes>,
 ) -> v1::ReclaimableSpace {
-    let trash_degraded_chunks = counters.trash_under_replicated + counters.trash_missing;
+    let trash_degraded_chunks = redundancy.trash_under_replicated + redundancy.trash_missing;
     v1::ReclaimableSpace {
         trash: Some(v1::SpaceUsage {
             files: counters.trash_files,
@@ -390,6 +374,13 @@ fn reclaimable_to_wire(
             bytes: counters.garbage_bytes,
             replicas: counters.garbage_replicas,
             replica_bytes: counters.garbage_replica_bytes,
+        }),
+        snapshots: Some(v1::SpaceUsage {
+            files: 0,
+            chunks: counters.snapshot_chunks,
+            bytes: counters.snapshot_bytes,
+            replicas: counters.snapshot_replicas,
+            replica_bytes: counters.snapshot_replica_bytes,
         }),
         pinned: Some(v1::PinnedSpace {
             files: reclaimable.pinned.files,
@@ -407,9 +398,9 @@ fn reclaimable_to_wire(
         trash_chunks: Some(v1::ChunkCounts {
             total: counters.trash_chunks,
             full: counters.trash_chunks.saturating_sub(trash_degraded_chunks),
-            under_replicated: counters.trash_under_replicated,
-            endangered: counters.trash_endangered,
-            missing: counters.trash_missing,
+            under_replicated: redundancy.trash_under_replicated,
+            endangered: redundancy.trash_endangered,
+            missing: redundancy.trash_missing,
             moving: 0,
         }),
         trash_evicted: reclaimable.trash_evicted,
@@ -420,6 +411,7 @@ fn reclaimable_to_wire(
 /// Returns the bytes that storage nodes use beyond their recorded replicas, as of their last
 /// heartbeats. This includes the unused parts of segments.
 fn untracked_bytes(
+    state: &MetaState,
     nodes: &[StorageNode],
     stats: &[NodeStats],
     pending_deletes: &[(NodeId, PendingDeleteStats)],
@@ -436,7 +428,7 @@ fn untracked_bytes(
             .saturating_add(checksums);
         stats
             .used_bytes
-            .saturating_sub(node.chunk_bytes)
+            .saturating_sub(state.replicas_on(node.id).bytes)
             .saturating_sub(pending_deletes)
             .saturating_sub(footers)
     };

@@ -15,13 +15,14 @@ use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
 use super::{MetaService, audit_trail};
+use crate::store::write_records;
 
 /// Size of one message, in bytes.
 const PART_BYTES: usize = 1 << 20;
 /// Maximum number of messages buffered for the client.
 const QUEUE_PARTS: usize = 4;
-/// The backup is aborted if the client stalls for this long, because the frozen state uses more
-/// memory the further the live state diverges from it.
+/// The backup is aborted if the client stalls for this long, because the store cannot reuse the
+/// pages of the frozen state.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 type Part = Result<v1::BackupPart, Status>;
@@ -46,7 +47,7 @@ pub(super) async fn handle_backup(
             runtime: runtime.clone(),
             sent_bytes: 0,
         };
-        let written = backup::write(&mut sink, &backup_header, |out| state.write_snapshot(out));
+        let written = backup::write(&mut sink, &backup_header, |out| write_records(&state, out));
         match written {
             Ok(()) => {
                 tracing::info!(

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{NodeId, units::HumanDuration};
+use dfs_fsm::MetaState;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
@@ -13,7 +14,7 @@ use super::{
     audit_trail, invalid,
 };
 use crate::leader::{
-    node_admin::{self, NodeChange, NodeChangePreview},
+    node_admin::{self, ImpactAccuracy, NodeChange, NodeChangePreview},
     rebalance::{driver::RebalanceStatus, placement_audit::MisplacedCount, planner::NodeUsage},
     stats,
 };
@@ -43,13 +44,10 @@ pub(super) async fn handle_change_node(
         audit_trail::record(service, caller, describe_change(action, &preview.node.name)).await;
     }
     let id = preview.node.id;
-    let (updated_node, risk) = service
-        .raft
-        .read_linearizable(|state| (state.node(id).cloned(), state.node_risks().remove(&id)))
-        .await?;
-    let risk = risk.unwrap_or_default();
-    let updated_node = updated_node.unwrap_or_else(|| preview.node.clone());
-    let drain_remaining = node_admin::drain_remaining(&leader, &updated_node);
+    let state = service.raft.read_linearizable(MetaState::clone).await?;
+    let risk = leader.redundancy().risks(&state).await?.risk(id);
+    let updated_node = state.node(id).unwrap_or(&preview.node).clone();
+    let drain_remaining = node_admin::drain_remaining(&leader, &updated_node).await?;
     let stats = stats::node_stats(&leader, std::slice::from_ref(&updated_node));
     let disks = leader.volumes().reports(id);
     let node = stats
@@ -165,6 +163,6 @@ fn impact_to_wire(preview: NodeChangePreview) -> v1::NodeImpact {
         endangered_paths: paths_to_wire(&preview.endangered_paths),
         endangered_files: preview.endangered_files,
         files_incomplete: preview.more_files,
-        partial: preview.is_partial,
+        partial: preview.accuracy != ImpactAccuracy::Exact,
     }
 }

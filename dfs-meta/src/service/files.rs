@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkRef, ErrorCode, FileKind, InodeId, Layout, NodeId, SessionId,
+    Attr, ChunkRef, ErrorCode, FileKind, InodeId, Layout, NodeId, SessionId, SubvolumeId,
     layout::{FILE_SIZE_MAX, LAYOUT_BATCH_FILES_MAX, Replicas},
     node::NodeState,
 };
@@ -16,14 +16,17 @@ use dfs_rpc::security::Caller;
 
 use super::{
     MetaService,
-    access::{self, check_not_read_only, check_readable, verify_session},
+    access::{self, check_not_read_only, check_readable, subvolume_in_scope, verify_session},
     addresses,
     capabilities::CallerCapabilities,
     invalid,
     namespace::inode_error,
     session::millis,
 };
-use crate::leader::reports::{self, BadReplicaReport};
+use crate::leader::{
+    placement::{Allocation, AllocationRequest},
+    reports::{self, BadReplicaReport},
+};
 
 /// Maximum number of extents of a file in a `GetLayouts` response, which this limits to about
 /// 400 kB.
@@ -174,14 +177,23 @@ pub(super) async fn handle_allocate_chunks(
     check_not_read_only(caller)?;
     let session = SessionId(request.session_id);
     verify_session(service, caller, session).await?;
-    let allocated = service
-        .controller
-        .leader()
-        .await?
-        .placement()
-        .allocate(session, request.count as usize, &avoid, &request.local_host)
-        .await?;
-    let (placements, write_quorum) = allocated;
+    let leader = service.controller.leader().await?;
+    let subvolume = service
+        .raft
+        .read_local(|state| subvolume_in_scope(state, caller, SubvolumeId(request.subvolume)));
+    let allocation = leader.placement().allocate(AllocationRequest {
+        session,
+        count: request.count as usize,
+        subvolume,
+        additional_bytes: request.additional_bytes,
+        avoid: &avoid,
+        local_host: &request.local_host,
+    });
+    let Allocation {
+        placements,
+        write_quorum,
+        quota_remaining_bytes,
+    } = allocation.await?;
     let nodes = service
         .raft
         .read_local(|state| addresses(state, placements.iter().flatten().copied()));
@@ -196,6 +208,7 @@ pub(super) async fn handle_allocate_chunks(
         nodes: nodes.iter().map(Into::into).collect(),
         valid_ms: millis(service.controller.settings().placement_ttl),
         write_quorum,
+        quota_remaining_bytes,
         capabilities: nodes
             .iter()
             .map(|node| capability_to_wire(capabilities.issue_write(node)))
@@ -243,10 +256,11 @@ pub(super) async fn handle_get_chunk_locations(
                     .flat_map(|chunk| chunk.replicas.iter().copied())
                     .chain(request.node_ids.iter().copied().map(NodeId)),
             );
+            let subvolume = subvolume_in_scope(state, caller, SubvolumeId(request.subvolume));
             v1::GetChunkLocationsResponse {
                 chunks: chunks.iter().map(Into::into).collect(),
                 nodes: nodes.iter().map(Into::into).collect(),
-                write_quorum: state.settings().write_quorum,
+                write_quorum: state.write_quorum_in(subvolume),
             }
         })
         .await

@@ -6,7 +6,7 @@
 //! children. The deferred names form a stack in which each is a prefix of the next.
 //!
 //! Each read of the state is bounded by the entries visited, not only by the files found, so that a
-//! tree of empty directories cannot hold the lock for long.
+//! tree of empty directories cannot occupy a thread for long.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ use crate::leader::LeaderError;
 
 /// Maximum number of files per response.
 const LIST_MAX: usize = 4096;
-/// Maximum number of entries visited per read of the state (about 1 ms).
+/// Maximum number of entries visited per read of the state.
 const ENTRIES_PER_READ: usize = 8192;
 /// Directory entries fetched at a time.
 const READDIR_PAGE_ENTRIES: usize = 256;
@@ -50,13 +50,15 @@ pub(super) async fn handle_list_files(
         return Err(invalid("the cursor path is too long"));
     }
     loop {
+        let credential = caller.credential().clone();
+        let prefix = prefix.clone();
         let page = service
-            .read_state(|state| {
-                let checker = AccessChecker::new(state, caller.credential());
+            .scan_state(move |state| {
+                let checker = AccessChecker::new(state, &credential);
                 list(state, &checker, &prefix, &after, limit, ENTRIES_PER_READ)
+                    .map_err(|code| path_error(code, &prefix))
             })
-            .await?;
-        let page = page.map_err(|code| path_error(code, &prefix))?;
+            .await??;
         match page.resume {
             Some(resume) if page.files.is_empty() => after = resume,
             resume => {

@@ -56,18 +56,21 @@ pub(super) async fn handle_lock(
         return Ok(not_granted(ino, Some(conflict)));
     }
     // The new holder must see all earlier changes. If it already does, this saves it two requests.
-    let granted = service.raft.read_linearizable(|state| {
-        let changes_end = service.raft.changes_end_for(session);
-        let attr = AccessChecker::new(state, caller.credential()).getattr(ino);
-        v1::LockResponse {
-            conflict: None,
-            attr: attr.ok().map(|attr| (&attr).into()),
-            // The epoch as `Watch` reports it.
-            changes_epoch: changes_end.epoch ^ leader.incarnation(),
-            changes_seq: changes_end.number,
-        }
-    });
-    granted.await
+    // The attributes are read last, so that they include every change up to the position.
+    let changes_end = service
+        .raft
+        .read_linearizable(|_| service.raft.changes_end_for(session))
+        .await?;
+    let attr = service
+        .raft
+        .read_local(|state| AccessChecker::new(state, caller.credential()).getattr(ino));
+    Ok(v1::LockResponse {
+        conflict: None,
+        attr: attr.ok().map(|attr| (&attr).into()),
+        // The epoch as `Watch` reports it.
+        changes_epoch: changes_end.epoch ^ leader.incarnation(),
+        changes_seq: changes_end.number,
+    })
 }
 
 async fn check_lock(

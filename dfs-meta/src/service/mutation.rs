@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use dfs_common::{
-    ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId,
+    ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
     commit::{FileCommit, NewLink},
     node::NodeState,
 };
@@ -43,8 +43,14 @@ pub(super) async fn handle_mutate(
     let wire = request.op.ok_or_else(|| {
         invalid("the mutation has no operation, or one that this release does not support")
     })?;
-    if let mutate_request::Op::Commit(commit) = &wire {
-        check_commit_size(commit)?;
+    match &wire {
+        mutate_request::Op::Commit(commit) => check_commit_size(commit)?,
+        mutate_request::Op::Seal(seal) if seal.inodes.len() > COMMIT_FILES_MAX => {
+            return Err(invalid(format!(
+                "cannot seal more than {COMMIT_FILES_MAX} files per request"
+            )));
+        }
+        _ => {}
     }
     let mut op = FsOp::try_from(wire)?;
     let id = MutationId {
@@ -59,7 +65,7 @@ pub(super) async fn handle_mutate(
     if let FsOp::Commit { files } = &mut op {
         authorize_commit(service, caller, id, files).await?;
         check_replicas_live(service, &leader, id, files).await?;
-        incomplete_chunks = find_incomplete_chunks(service, files);
+        incomplete_chunks = track_incomplete_chunks(service, &leader, files).await;
         let edited = files.iter().filter(|file| !file.edits.is_empty());
         written.extend(edited.map(|file| file.ino));
     }
@@ -134,8 +140,10 @@ pub(super) async fn handle_mutate(
                 })
                 .collect();
         }
-        CommandReply::Done
-        | CommandReply::Cluster { .. }
+        CommandReply::Done => {}
+        CommandReply::Cluster { .. }
+        | CommandReply::Subvolume { .. }
+        | CommandReply::Snapshot { .. }
         | CommandReply::Session { .. }
         | CommandReply::Node { .. }
         | CommandReply::Compacted { .. }
@@ -197,6 +205,7 @@ fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
         | FsOp::Link { parent, .. }
         | FsOp::Unlink { parent, .. }
         | FsOp::Rmdir { parent, .. }
+        | FsOp::RemoveTree { parent, .. }
         | FsOp::Restore { parent, .. } => vec![*parent],
         FsOp::Rename {
             parent, new_parent, ..
@@ -208,6 +217,7 @@ fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
             .map(|new| new.parent)
             .collect(),
         FsOp::LeaseInodes { .. }
+        | FsOp::Seal { .. }
         | FsOp::SetAttr { .. }
         | FsOp::SetXattr { .. }
         | FsOp::RemoveXattr { .. } => Vec::new(),
@@ -231,19 +241,39 @@ fn commit_error_to_wire(error: &ApplyError) -> v1::ErrorDetail {
     }
 }
 
-/// Returns the chunks whose last replicas were still being written when the client committed, each
-/// with the index of its file.
-fn find_incomplete_chunks(service: &MetaService, files: &[FileCommit]) -> Vec<(usize, ChunkId)> {
-    let replication = service.raft.read_local(MetaState::settings).replication as usize;
+/// Tracks the chunks whose last replicas were still being written when the client committed, and
+/// returns them, each with the index of its file.
+async fn track_incomplete_chunks(
+    service: &MetaService,
+    leader: &Leader,
+    files: &[FileCommit],
+) -> Vec<(usize, ChunkId)> {
+    let state = service.raft.read_local(MetaState::clone);
     let mut incomplete = Vec::new();
     for (index, file) in files.iter().enumerate() {
+        if file.chunks.is_empty() {
+            continue;
+        }
+        let member = file.create.as_ref().map_or(file.ino, |new| new.parent);
+        let subvolume = state
+            .subvolume_of(member)
+            .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
+        let replication = state.replication_of(subvolume) as usize;
         let chunks = file
             .chunks
             .iter()
             .filter(|chunk| chunk.replicas.len() < replication);
-        incomplete.extend(chunks.map(|chunk| (index, chunk.id)));
+        incomplete.extend(chunks.map(|chunk| (index, chunk)));
     }
-    incomplete
+    for (batch_index, batch) in incomplete.chunks(INLINE_CHUNKS_MAX).enumerate() {
+        if batch_index > 0 {
+            tokio::task::yield_now().await;
+        }
+        let chunks = batch.iter().map(|(_, chunk)| *chunk);
+        leader.pending_replicas().track(chunks);
+    }
+    let ids = incomplete.iter().map(|(index, chunk)| (*index, chunk.id));
+    ids.collect()
 }
 
 /// Rejects a commit if every replica of a new chunk is lost or on a dead node, while the writer
@@ -260,7 +290,6 @@ async fn check_replicas_live(
             tokio::task::yield_now().await;
         }
         check_batch_live(service, leader, id, batch).await?;
-        leader.pending_replicas().track(batch);
     }
     Ok(())
 }

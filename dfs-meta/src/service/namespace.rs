@@ -1,7 +1,7 @@
 //! Namespace reads.
 
-use dfs_common::{ErrorCode, InodeId};
-use dfs_fsm::{ApplyError, READDIR_MAX, ReplicaClass, StorageNode};
+use dfs_common::{ErrorCode, InodeId, SubvolumeId};
+use dfs_fsm::{AccessChecker, ApplyError, READDIR_MAX, ReplicaClass, StorageNode};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
@@ -118,17 +118,25 @@ pub(super) async fn handle_list_xattr(
 }
 
 /// Reports the raw space of all nodes that are neither dead nor draining. Space used only by
-/// the trash counts as available, because the trash is evicted on demand.
+/// the trash counts as available, because the trash is evicted on demand. Adds the quota of the
+/// subvolume that contains the requested inode, if the caller can reach that.
 pub(super) async fn handle_stat_fs(
     service: &MetaService,
-    _caller: &Caller,
-    _: v1::StatFsRequest,
+    caller: &Caller,
+    request: v1::StatFsRequest,
 ) -> Result<v1::StatFsResponse, RpcError> {
-    let (nodes, counters, replication) = service
+    let ino = InodeId(request.ino);
+    let (nodes, counters, replication, limits) = service
         .read_state(|state| {
             let counted = |node: &&StorageNode| node.replica_class() == ReplicaClass::Counted;
             let nodes: Vec<StorageNode> = state.nodes().filter(counted).cloned().collect();
-            (nodes, state.counters(), state.settings().replication)
+            let checker = AccessChecker::new(state, caller.credential());
+            let subvolume = state
+                .subvolume_of(ino)
+                .filter(|_| checker.check_reachable(ino).is_ok());
+            let replication = state.replication_of(subvolume.map_or(SubvolumeId::NONE, |s| s.id));
+            let limits = subvolume.map(|subvolume| (subvolume.quota, subvolume.usage));
+            (nodes, state.counters(), replication, limits)
         })
         .await?;
     let space = node_space(service, &nodes)?;
@@ -145,6 +153,8 @@ pub(super) async fn handle_stat_fs(
         available_bytes: available,
         inodes: counters.inodes,
         replication,
+        quota: limits.map(|(quota, _)| quota.into()),
+        usage: limits.map(|(_, usage)| usage.into()),
     })
 }
 
@@ -159,7 +169,9 @@ fn node_space(service: &MetaService, nodes: &[StorageNode]) -> Result<Vec<NodeSp
     if service.read_bound.is_some() {
         let recorded = nodes.iter().map(|node| NodeSpace {
             capacity_bytes: node.capacity_bytes,
-            used_bytes: node.chunk_bytes,
+            used_bytes: service
+                .raft
+                .read_local(|state| state.replicas_on(node.id).bytes),
         });
         return Ok(recorded.collect());
     }

@@ -30,23 +30,21 @@ pub(super) async fn handle_repair_status(
     _caller: &Caller,
     request: v1::RepairStatusRequest,
 ) -> Result<v1::RepairStatusResponse, RpcError> {
-    let (limits, counters, nodes) = service
+    let (limits, nodes) = service
         .raft
         .read_linearizable(|state| {
-            (
-                state.repair_limits(),
-                state.counters(),
-                state.nodes().cloned().collect::<Vec<StorageNode>>(),
-            )
+            let nodes: Vec<StorageNode> = state.nodes().cloned().collect();
+            (state.repair_limits(), nodes)
         })
         .await?;
     let leader = service.controller.try_leader()?;
-    let stats = admin::stats(&leader, &counters);
+    let report = admin::current_report(&leader).await?;
+    let stats = admin::stats(&leader, report.stats());
     let failures = admin::failures(&leader, (request.failures_limit as usize).min(FAILURES_MAX));
     Ok(v1::RepairStatusResponse {
         limits: Some(limits_to_wire(limits)),
         progress: Some(repair_progress_to_wire(stats)),
-        chunks: Some(chunks_to_wire(counters)),
+        chunks: Some(chunks_to_wire(report.stats())),
         failures: failures.into_iter().map(failure_to_wire).collect(),
         nodes: admin::node_loads(&leader, &nodes)
             .into_iter()
@@ -77,18 +75,19 @@ pub(super) async fn handle_repair_queue(
         .map(|id| convert::chunk_id(id))
         .collect::<Result<_, _>>()?;
     let leader = service.controller.leader().await?;
+    let report = admin::current_report(&leader).await?;
     let (chunks, end) = match requested_chunks.is_empty() {
-        true => admin::queue(&leader, after, limit).await?,
-        false => (admin::chunk_status(&leader, &requested_chunks).await?, true),
+        true => admin::queue(&leader, &report, after, limit),
+        false => (admin::chunk_status(&leader, &requested_chunks), true),
     };
     let listed_chunks: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
     // Finding the paths scans all files, so it runs on the blocking pool.
     let find_paths = move |state: &MetaState| {
         let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
         let paths = state.paths_of_chunks(&listed_chunks, || budget.try_step());
-        (state.under_replicated_count(), paths, budget.is_exhausted())
+        (paths, budget.is_exhausted())
     };
-    let (total, paths, paths_incomplete) = service.raft.read_blocking(find_paths).await?;
+    let (paths, paths_incomplete) = service.raft.read_blocking(find_paths).await?;
     let to_wire = |queued: ChunkRepairStatus| {
         let path = paths
             .get(&queued.chunk)
@@ -102,7 +101,7 @@ pub(super) async fn handle_repair_queue(
     let chunks = chunks.into_iter().map(to_wire).collect();
     Ok(v1::RepairQueueResponse {
         chunks,
-        total: total as u64,
+        total: report.stats().queued,
         end,
         paths_incomplete,
     })
@@ -127,11 +126,8 @@ pub(super) async fn handle_repair_now(
     let leader = service.controller.leader().await?;
     let result = admin::repair_now(&leader, &chunks).await?;
     audit_trail::record(service, caller, "requested an immediate repair").await;
-    let counters = service
-        .raft
-        .read_linearizable(|state| state.counters())
-        .await?;
-    let stats = admin::stats(&leader, &counters);
+    let report = admin::current_report(&leader).await?;
+    let stats = admin::stats(&leader, report.stats());
     Ok(v1::RepairNowResponse {
         backoffs_cleared: result.backoffs_cleared as u64,
         chunks: result.chunks.into_iter().map(queued_to_wire).collect(),

@@ -1,6 +1,6 @@
 //! `ReserveName` and `Abandon`: the life of a new file before its first commit.
 
-use dfs_common::{InodeId, SessionId, commit::NameReservation};
+use dfs_common::{InodeId, SessionId, SubvolumeId, commit::NameReservation};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert,
@@ -48,7 +48,16 @@ pub(super) async fn handle_reserve_name(
         }
         ReserveOutcome::Existing(attr) => reserve_name_response::Result::Existing(attr.into()),
     };
+    let (subvolume, write_once) = service.raft.read_local(|state| {
+        state
+            .subvolume_of(reservation.parent)
+            .map_or((SubvolumeId::NONE, false), |subvolume| {
+                (subvolume.id, subvolume.policy.write_once)
+            })
+    });
     Ok(v1::ReserveNameResponse {
+        subvolume: subvolume.0,
+        write_once,
         result: Some(result),
         now_ns: service.raft.now_ns(),
         is_dir_leased: reservations.renew_directory_lease(session, reservation.parent),

@@ -2,8 +2,11 @@
 //!
 //! Each read of the state is bounded by the entries visited, not by the entries found.
 
+use std::time::Duration;
+
 use dfs_common::{
-    Attr, InodeId, credential::SubtreePath, name::PATH_MAX, text::pluralize, units::HumanDuration,
+    Attr, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX, text::pluralize,
+    units::HumanDuration,
 };
 use dfs_fsm::{
     AccessChecker, Command, CommandReply, EventKind, MetaState, TrashCursor, TrashEntry,
@@ -16,10 +19,10 @@ use super::{MetaService, audit_trail, invalid, session::millis};
 
 /// Maximum number of entries per response and per `DropTrash` command.
 const PAGE_MAX: usize = 1024;
-/// Maximum number of entries visited per read of the state (about 1 ms).
+/// Maximum number of entries visited per read of the state.
 const ENTRIES_PER_READ: usize = 8192;
 /// Maximum retention: ten years.
-const RETENTION_MS_MAX: u64 = 10 * 366 * 86_400_000;
+const RETENTION_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
 /// Maximum path length in a cursor. Renames can create trash paths longer than `PATH_MAX`.
 const CURSOR_PATH_MAX: usize = 8 * PATH_MAX;
 
@@ -37,18 +40,19 @@ pub(super) async fn handle_list_trash(
         limit => limit.min(PAGE_MAX),
     };
     loop {
+        let credential = caller.credential().clone();
+        let filter = filter.clone();
         let (entries, next) = service
-            .raft
-            .read_linearizable(|state| {
-                let checker = AccessChecker::new(state, caller.credential());
-                let page = filter.page(state, after.take(), limit);
+            .scan_state(move |state| {
+                let checker = AccessChecker::new(state, &credential);
+                let page = filter.page(state, after, limit);
                 let visible = page.ids.iter().filter(|id| checker.may_restore(**id));
                 let entries = visible.filter_map(|id| {
                     let (entry, attr) = state.trashed(*id)?;
                     let effective_retention_ns = state
-                        .trash_retention_ns()
+                        .trash_retention_of(attr.subvolume)
                         .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
-                    Some(entry_to_wire(entry, &attr, effective_retention_ns))
+                    Some(entry_to_wire(&entry, &attr, effective_retention_ns))
                 });
                 (entries.collect::<Vec<_>>(), page.next)
             })
@@ -64,7 +68,6 @@ pub(super) async fn handle_list_trash(
             }),
             (Some(next), None) => {
                 after = Some(next);
-                tokio::task::yield_now().await;
                 continue;
             }
         };
@@ -79,23 +82,27 @@ pub(super) async fn handle_empty_trash(
 ) -> Result<v1::EmptyTrashResponse, RpcError> {
     let filter = TrashFilter::new(request.filter)?;
     let after = cursor(request.after)?;
-    let (page, bytes) = service
-        .raft
-        .read_linearizable(|state| {
+    let (page, bytes, trees) = service
+        .scan_state(move |state| {
             let page = filter.page(state, after, PAGE_MAX);
-            let bytes = page
-                .ids
-                .iter()
-                .filter_map(|id| state.trashed(*id))
-                .map(|(_, attr)| attr.allocated_bytes)
-                .fold(0, u64::saturating_add);
-            (page, bytes)
+            let mut bytes = 0_u64;
+            let mut trees = 0;
+            for (_, attr) in page.ids.iter().filter_map(|id| state.trashed(*id)) {
+                bytes = bytes.saturating_add(attr.allocated_bytes);
+                trees += u64::from(attr.kind == FileKind::Directory);
+            }
+            (page, bytes, trees)
         })
         .await?;
     let next = page.next.map(cursor_to_wire);
     let files = page.ids.len() as u64;
     if request.dry_run || page.ids.is_empty() {
-        return Ok(v1::EmptyTrashResponse { files, bytes, next });
+        return Ok(v1::EmptyTrashResponse {
+            files,
+            bytes,
+            next,
+            trees,
+        });
     }
     // The reply omits entries that have left the trash since the read.
     match service
@@ -109,7 +116,12 @@ pub(super) async fn handle_empty_trash(
                 .record_event(EventKind::TrashEmptied { files, bytes });
             let action = format!("deleted {} from the trash", pluralize(files, "file"));
             audit_trail::record(service, caller, action).await;
-            Ok(v1::EmptyTrashResponse { files, bytes, next })
+            Ok(v1::EmptyTrashResponse {
+                files,
+                bytes,
+                next,
+                trees: trees.min(files),
+            })
         }
         other => Err(RpcError::new(
             dfs_common::ErrorCode::Internal,
@@ -124,10 +136,8 @@ pub(super) async fn handle_trash_retention(
     request: v1::TrashRetentionRequest,
 ) -> Result<v1::TrashRetentionResponse, RpcError> {
     if request.set {
-        if request.retention_ms > RETENTION_MS_MAX {
-            return Err(invalid("the trash retention must not exceed ten years"));
-        }
-        let retention_ns = i64::try_from(request.retention_ms * 1_000_000).unwrap_or(i64::MAX);
+        let retention = Duration::from_millis(request.retention_ms);
+        let retention_ns = checked_retention_ns(retention)?;
         let old_ms = service.raft.read_linearizable(retention_ms).await?;
         service
             .controller
@@ -144,8 +154,7 @@ pub(super) async fn handle_trash_retention(
             retention_ms = request.retention_ms,
             "trash retention changed"
         );
-        let retention = HumanDuration(std::time::Duration::from_millis(request.retention_ms));
-        let action = format!("set the trash retention to {retention}");
+        let action = format!("set the trash retention to {}", HumanDuration(retention));
         audit_trail::record(service, caller, action).await;
     }
     service
@@ -157,13 +166,22 @@ pub(super) async fn handle_trash_retention(
         .await
 }
 
+/// Validates a trash retention and converts it to nanoseconds.
+pub(super) fn checked_retention_ns(retention: Duration) -> Result<i64, RpcError> {
+    if retention > RETENTION_MAX {
+        return Err(invalid("the trash retention must not exceed ten years"));
+    }
+    Ok(retention.as_nanos() as i64)
+}
+
 /// Returns the trash retention in milliseconds.
 pub(super) fn retention_ms(state: &MetaState) -> u64 {
-    millis(std::time::Duration::from_nanos(
+    millis(Duration::from_nanos(
         u64::try_from(state.trash_retention_ns()).unwrap_or(0),
     ))
 }
 
+#[derive(Clone)]
 struct TrashFilter {
     path: Vec<u8>,
     subtree: bool,
@@ -255,11 +273,11 @@ impl TrashFilter {
             .trash_after(start)
             .take_while(|position| position.path.starts_with(&self.path));
         for (visited, position) in entries.enumerate() {
-            if self.matches(state, position) {
+            if self.matches(state, &position) {
                 page.ids.push(position.id);
             }
             if page.ids.len() == limit || visited + 1 == ENTRIES_PER_READ {
-                page.next = Some(position.clone());
+                page.next = Some(position);
                 break;
             }
         }
@@ -307,12 +325,13 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
         uid: attr.uid,
         gid: attr.gid,
         mtime: Some(attr.mtime.into()),
+        tree: attr.kind == FileKind::Directory,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ClusterId, FileKind, SessionId, Uuid};
+    use dfs_common::{ClusterId, SessionId, Uuid};
     use dfs_fsm::{ClusterSettings, CommandBatch, FsOp};
 
     use super::*;

@@ -57,6 +57,11 @@ pub(super) async fn handle_watch(
         let batch = service
             .read_state(|state| read_changes(service, state, caller, session, position))
             .await?;
+        // The feed may be ahead of the state that was read with it. In that state, an inode that
+        // was just created would appear to be hidden from the caller.
+        let batch = service
+            .raft
+            .read_local(|state| retain_visible(state, caller, batch));
         if batch.is_reset || !batch.changes.is_empty() || Instant::now() >= deadline {
             return Ok(to_wire(batch, incarnation, as_of));
         }
@@ -79,7 +84,7 @@ pub(super) async fn handle_watch(
     }
 }
 
-/// Returns the changes after `position` that the caller may see.
+/// Returns the changes after `position`, except for those of the caller's own session.
 fn read_changes(
     service: &MetaService,
     state: &MetaState,
@@ -92,7 +97,11 @@ fn read_changes(
         .session(session)
         .is_some_and(|record| access::owns(caller, record));
     let omitted = if is_own { session } else { SessionId(0) };
-    let batch = service.raft.changes_since(position, omitted, CHANGES_MAX);
+    service.raft.changes_since(position, omitted, CHANGES_MAX)
+}
+
+/// Removes the changes that the caller may not see. `state` must include all of them.
+fn retain_visible(state: &MetaState, caller: &Caller, batch: ChangeBatch) -> ChangeBatch {
     let visible = AccessChecker::new(state, caller.credential()).filter_changes(batch.changes);
     ChangeBatch {
         is_reset: batch.is_reset || visible.is_none(),

@@ -1,17 +1,19 @@
-//! Tests of the log and snapshots across restarts and with corruption.
+//! Tests of the log and the store across restarts and with corruption.
 
-use std::{error::Error, fs, os::unix::fs::symlink, path::Path, sync::Arc};
+mod state_machine;
 
-use dfs_common::checksum::crc32c;
-use dfs_fsm::{Command, CommandBatch, FEATURE_VERSION_MAX};
+use std::{error::Error, fs, path::Path};
+
+use dfs_fsm::{Command, CommandBatch};
 use openraft::{
-    EntryPayload, LogState, RaftLogReader, RaftSnapshotBuilder, StorageError,
+    EntryPayload, LogState, RaftLogReader, StorageError,
     entry::RaftEntry as _,
-    storage::{RaftLogStorage, RaftLogStorageExt as _, RaftStateMachine},
+    storage::{RaftLogStorage, RaftLogStorageExt as _},
     testing::log::{StoreBuilder, Suite},
 };
 
-use super::{SnapshotDir, StateMachine, StoreError};
+use self::state_machine::start;
+use super::{StateMachine, StoreError};
 use crate::{
     raft::types::{Entry, LeaderId, LogId, SharedBatch, TypeConfig, Vote},
     wal::{self, LogStore, Wal, codec},
@@ -26,25 +28,10 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
         &self,
     ) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let (log, state_machine) = open(dir.path());
+        let log = LogStore::open(&dir.path().join("raft")).unwrap();
+        let state_machine = start(dir.path());
         Ok((dir, log, state_machine))
     }
-}
-
-fn open(dir: &Path) -> (LogStore, StateMachine) {
-    let log = LogStore::open(&dir.join("raft")).unwrap();
-    let state_machine = open_state_machine(dir, log.purged_index()).unwrap();
-    (log, state_machine)
-}
-
-fn open_state_machine(dir: &Path, purged: Option<u64>) -> Result<StateMachine, StoreError> {
-    let path = dir.join("snapshots");
-    StateMachine::open(
-        Arc::new(SnapshotDir::open(&path)?),
-        &path,
-        purged,
-        FEATURE_VERSION_MAX,
-    )
 }
 
 fn at(index: u64) -> LogId {
@@ -463,191 +450,4 @@ async fn unreadable_entry_fails_replication_only_if_it_is_uncommitted() -> Outco
     let applied = log.try_get_log_entries(0..3).await;
     applied.expect_err("the state machine must not skip an entry");
     Ok(())
-}
-
-async fn snapshots(dir: &Path, upto: &[u64]) -> StateMachine {
-    let mut state_machine = open_state_machine(dir, None).unwrap();
-    let mut next = 1;
-    for upto in upto {
-        state_machine
-            .apply_entries((next..=*upto).map(|index| session(index, 5)).collect())
-            .await
-            .unwrap();
-        next = upto + 1;
-        state_machine
-            .get_snapshot_builder()
-            .await
-            .build_snapshot()
-            .await
-            .unwrap();
-    }
-    state_machine
-}
-
-fn files(dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(dir.join("snapshots")).unwrap();
-    let mut names: Vec<_> = entries
-        .map(|e| e.unwrap().file_name().to_string_lossy().into_owned())
-        .collect();
-    names.sort();
-    names
-}
-
-#[tokio::test]
-async fn two_snapshots_are_retained_and_newest_is_loaded() {
-    let dir = tempfile::tempdir().unwrap();
-    let state_machine = snapshots(dir.path(), &[10, 20, 30]).await;
-    assert_eq!(files(dir.path()).len(), 2);
-    fs::write(dir.path().join("snapshots/snapshot-7.tmp"), "half written").unwrap();
-    let restored = open_state_machine(dir.path(), Some(30)).unwrap();
-    assert_eq!(files(dir.path()).len(), 2, "temporary files are removed");
-    assert_eq!((restored.applied(), restored.now_ns()), (Some(at(30)), 30));
-    let bytes = |state_machine: &StateMachine| {
-        let mut bytes = Vec::new();
-        state_machine
-            .read_local(|state| state.write_snapshot(&mut bytes))
-            .unwrap();
-        bytes
-    };
-    assert_eq!(bytes(&restored), bytes(&state_machine));
-}
-
-#[tokio::test]
-async fn corrupt_snapshot_is_skipped_if_log_reaches_back() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(snapshots(dir.path(), &[10, 20]).await);
-    let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
-    let good = fs::read(&newest).unwrap();
-    for at in [0, 9, good.len() / 2, good.len() - 1] {
-        let mut bad = good.clone();
-        bad[at] ^= 0x10;
-        fs::write(&newest, &bad).unwrap();
-        let state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
-        assert_eq!(
-            state_machine.applied().map(|id| id.index),
-            Some(10),
-            "byte {at}"
-        );
-        assert!(!newest.exists(), "the corrupt snapshot is quarantined");
-    }
-    fs::write(&newest, &good[..good.len() - 3]).unwrap();
-    let error = open_state_machine(dir.path(), Some(15))
-        .err()
-        .expect("rejected")
-        .to_string();
-    assert!(
-        error.contains("index 15") && error.contains("ends at 10"),
-        "{error}"
-    );
-}
-
-#[tokio::test]
-async fn unreadable_snapshot_is_skipped() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(snapshots(dir.path(), &[10, 20]).await);
-    let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
-    // Reading a directory fails, as reading a bad sector does.
-    fs::remove_file(&newest).unwrap();
-    fs::create_dir(&newest).unwrap();
-    let state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
-    assert_eq!(state_machine.applied().map(|id| id.index), Some(10));
-    assert!(
-        newest.exists(),
-        "the snapshot is not quarantined, because the error may be transient"
-    );
-}
-
-#[tokio::test]
-async fn inaccessible_snapshot_does_not_block_others() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(snapshots(dir.path(), &[10, 20]).await);
-    let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
-    // A symlink loop makes both open and stat fail, like an unreadable inode.
-    fs::remove_file(&newest).unwrap();
-    symlink(&newest, &newest).unwrap();
-    // A directory cannot be deleted like a file.
-    let oldest = dir.path().join("snapshots/snapshot-00000000000000000005-1");
-    fs::create_dir(&oldest).unwrap();
-    let mut state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
-    assert_eq!(state_machine.applied().map(|id| id.index), Some(10));
-    state_machine
-        .apply_entries((11..=30).map(|index| session(index, 5)).collect())
-        .await
-        .unwrap();
-    state_machine
-        .get_snapshot_builder()
-        .await
-        .build_snapshot()
-        .await
-        .unwrap();
-    assert!(
-        oldest.exists() && files(dir.path()).len() == 3,
-        "the older valid snapshot is deleted"
-    );
-    assert_eq!(
-        open_state_machine(dir.path(), Some(30))
-            .unwrap()
-            .applied()
-            .map(|id| id.index),
-        Some(30)
-    );
-    SnapshotDir::open(&dir.path().join("snapshots"))
-        .unwrap()
-        .receive()
-        .unwrap();
-}
-
-#[tokio::test]
-async fn snapshot_of_other_version_is_preserved() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(snapshots(dir.path(), &[10, 20]).await);
-    let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
-    let good = fs::read(&newest).unwrap();
-    let head = u32::from_le_bytes(good[8..12].try_into().unwrap()) as usize;
-    // Modify the magic number, the header length, and the format byte of the state.
-    for at in [7, 11, 12 + head] {
-        let mut bytes = good.clone();
-        bytes[at] = 99;
-        let end = bytes.len() - 4;
-        let crc = crc32c(&bytes[..end - 8]);
-        bytes[end..].copy_from_slice(&crc.to_le_bytes());
-        fs::write(&newest, &bytes).unwrap();
-        let error = open_state_machine(dir.path(), None)
-            .err()
-            .expect("rejected");
-        assert!(
-            matches!(error, StoreError::Version { .. }),
-            "byte {at}: {error}"
-        );
-        assert!(
-            fs::read(&newest).unwrap() == bytes,
-            "the file must not be modified"
-        );
-    }
-}
-
-#[tokio::test]
-async fn an_older_snapshot_is_not_installed() {
-    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let mut ahead = snapshots(dirs[0].path(), &[20]).await;
-    let mut behind = snapshots(dirs[1].path(), &[10]).await;
-    let old = behind.get_current_snapshot().await.unwrap().unwrap();
-    ahead
-        .install_snapshot(&old.meta, old.snapshot)
-        .await
-        .unwrap();
-    assert_eq!(ahead.applied(), Some(at(20)));
-    let new = ahead.get_current_snapshot().await.unwrap().unwrap();
-    behind
-        .install_snapshot(&new.meta, new.snapshot)
-        .await
-        .unwrap();
-    assert_eq!(behind.applied(), Some(at(20)));
-    assert_eq!(
-        open_state_machine(dirs[1].path(), Some(20))
-            .unwrap()
-            .applied(),
-        Some(at(20)),
-        "the installed snapshot is persisted"
-    );
 }

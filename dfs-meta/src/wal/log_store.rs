@@ -21,6 +21,7 @@ use std::{
 };
 
 use dfs_daemon::failpoint::{self, Failpoint};
+use futures::{Stream, TryStreamExt as _};
 use openraft::{
     LogState, RaftLogReader,
     storage::{IOFlushed, RaftLogStorage},
@@ -179,6 +180,11 @@ impl LogStore {
         self.view().bytes_from(0)
     }
 
+    /// Number of entries.
+    pub(crate) fn live_entries(&self) -> usize {
+        self.view().entries.len()
+    }
+
     /// Encoded bytes of the entries after `index`.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         self.view().bytes_from(index.saturating_add(1))
@@ -292,6 +298,21 @@ impl LogStore {
         Ok(())
     }
 
+    /// Returns the first entries of `from..to` that fit into one message, with the index after
+    /// them; `None` if the range is empty.
+    async fn read_piece(&self, from: u64, to: u64) -> io::Result<Option<(Vec<Entry>, u64)>> {
+        if from >= to {
+            return Ok(None);
+        }
+        let end = self.view().message_end(from, to);
+        let entries = self.read(from, end).await?.map_err(|entry| entry.source)?;
+        if entries.len() as u64 != end - from {
+            let message = format!("cannot read log entries {from} to {end}: some were purged");
+            return Err(io::Error::other(message));
+        }
+        Ok(Some((entries, end)))
+    }
+
     /// Entries with an index in `from..to`. The outer error means that the read was not executed.
     async fn read(&self, from: u64, to: u64) -> io::Result<Result<Vec<Entry>, UnreadableEntry>> {
         let (cached_from, mut cached_entries) = {
@@ -361,6 +382,18 @@ impl LogView {
         start.zip(end).map_or(0, |(start, end)| end - start)
     }
 
+    /// Returns the end of the longest prefix of `start..end` that fits into one message. The prefix
+    /// has at least one entry.
+    fn message_end(&self, start: u64, end: u64) -> u64 {
+        let mut spans = self.entries.range(start..end);
+        let end_offset_max = spans
+            .next()
+            .map_or(0, |(_, first)| first.start + MESSAGE_BYTES_MAX);
+        spans
+            .find(|(_, span)| span.end > end_offset_max)
+            .map_or(end, |(index, _)| *index)
+    }
+
     /// Evicts the oldest entries while the cache is too large. Unflushed entries stay, because they
     /// cannot be read from disk yet.
     fn trim(&mut self, flushed_next: u64) {
@@ -403,22 +436,41 @@ impl LogView {
     }
 }
 
+/// Converts a range to its first index and the index after its last.
+fn index_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let from = match range.start_bound() {
+        Bound::Included(index) => *index,
+        Bound::Excluded(index) => index + 1,
+        Bound::Unbounded => 0,
+    };
+    let to = match range.end_bound() {
+        Bound::Included(index) => index + 1,
+        Bound::Excluded(index) => *index,
+        Bound::Unbounded => u64::MAX,
+    };
+    (from, to)
+}
+
 impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        let from = match range.start_bound() {
-            Bound::Included(index) => *index,
-            Bound::Excluded(index) => index + 1,
-            Bound::Unbounded => 0,
-        };
-        let to = match range.end_bound() {
-            Bound::Included(index) => index + 1,
-            Bound::Excluded(index) => *index,
-            Bound::Unbounded => u64::MAX,
-        };
+        let (from, to) = index_bounds(&range);
         Ok(self.read(from, to).await?.map_err(|entry| entry.source)?)
+    }
+
+    /// Reads the entries to be applied piece by piece, because a lagging node may have gigabytes.
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + Send>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<Entry>> + Send {
+        let (from, to) = index_bounds(&range);
+        let to = to.min(self.last_index().map_or(0, |last| last + 1));
+        let log = &*self;
+        futures::stream::try_unfold(from, move |from| log.read_piece(from, to))
+            .map_ok(|entries| futures::stream::iter(entries.into_iter().map(Ok)))
+            .try_flatten()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -430,16 +482,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if self.unreadable_index() >= Some(start) {
             return Ok(Vec::new());
         }
-        let end = {
-            let view = self.view();
-            let mut spans = view.entries.range(start..end);
-            let end_offset_max = spans
-                .next()
-                .map_or(0, |(_, first)| first.start + MESSAGE_BYTES_MAX);
-            spans
-                .find(|(_, span)| span.end > end_offset_max)
-                .map_or(end, |(index, _)| *index)
-        };
+        let end = self.view().message_end(start, end);
         let mut entries = match self.read(start, end).await? {
             Ok(entries) => entries,
             Err(unreadable) => {

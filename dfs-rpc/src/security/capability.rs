@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     const HOLDER: CredentialId = CredentialId([1; 16]);
-    const GRANT: Grant<'_> = Grant::Chunk(ChunkId([2; 32]));
+    const GRANT: Grant<'_> = Grant::Chunk(ChunkId([2; ChunkId::LEN]));
 
     #[test]
     fn capability_is_bound_to_holder_grant_and_time() {
@@ -168,7 +168,7 @@ mod tests {
             keys.verify(capability, CredentialId([3; 16]), GRANT, 0),
             invalid
         );
-        let other_chunk = Grant::Chunk(ChunkId([3; 32]));
+        let other_chunk = Grant::Chunk(ChunkId([3; ChunkId::LEN]));
         assert_eq!(keys.verify(capability, HOLDER, other_chunk, 0), invalid);
         assert_eq!(keys.verify(Capability::NONE, HOLDER, GRANT, 0), invalid);
         let mut extended = capability;

@@ -53,6 +53,20 @@ pub fn access(path: &str) -> Option<Access> {
             | "ScrubStatus" | "ControlScrub" | "FinishRestore" | "ChangeNode" | "Rebalance",
         )
         | (
+            "AdminService",
+            "CreateSubvolume"
+            | "RemoveSubvolume"
+            | "ListSubvolumes"
+            | "SetQuota"
+            | "SetPolicy"
+            | "SetSnapshotSchedule"
+            | "CreateSnapshot"
+            | "DeleteSnapshot"
+            | "ListSnapshots"
+            | "DiffSnapshots"
+            | "DiskUsage",
+        )
+        | (
             "SecurityService",
             "CreateToken" | "ListTokens" | "RevokeToken" | "ListCredentials" | "RevokeCredential"
             | "ListAuthorities" | "AddAuthority" | "RetireAuthorities" | "ListClients"
@@ -62,7 +76,7 @@ pub fn access(path: &str) -> Option<Access> {
         (
             "RaftService",
             "AppendEntries" | "Heartbeat" | "PreVote" | "Vote" | "TransferLeader"
-            | "InstallSnapshot" | "Handshake" | "ReadIndex",
+            | "InstallSnapshot" | "FetchSnapshot" | "Handshake" | "ReadIndex",
         ) => META_NODES,
 
         ("StorageService", "PutChunk" | "ReadBlocks" | "StatChunks") => FILE_USERS,

@@ -375,7 +375,7 @@ impl FileEngine {
 
 impl EngineInner {
     fn lock_stripe(&self, id: ChunkId) -> MutexGuard<'_, ()> {
-        self.stripes[usize::from(id.0[2]) % STRIPES].lock()
+        self.stripes[usize::from(id.name()[0]) % STRIPES].lock()
     }
 
     /// Renames a synced temporary file into place, unless an identical chunk exists that is not

@@ -1,10 +1,10 @@
 //! The footer of a chunk file.
 //!
 //! ```text
-//! | chunk data | CRC32C of each 4 KiB block, u32 LE | trailer, 108 bytes |
+//! | chunk data | CRC32C of each 4 KiB block, u32 LE | trailer, 116 bytes |
 //!
 //! trailer: magic "dfschunk" | version u32 | block bytes u32 | length u32 | reserved u32
-//!          | chunk id 32 | file id 16 | SHA-256 32 | CRC32C of the footer up to here, u32
+//!          | chunk id 40 | file id 16 | SHA-256 32 | CRC32C of the footer up to here, u32
 //! ```
 //!
 //! All integers are little endian. The footer follows the data so that a chunk can be written
@@ -20,9 +20,9 @@ use dfs_common::{
 use super::ChunkInfo;
 
 /// Length of the trailer in bytes.
-pub const TRAILER_BYTES: usize = 108;
+pub const TRAILER_BYTES: usize = 116;
 const MAGIC: [u8; 8] = *b"dfschunk";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// The footer is invalid, or does not match the file.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ pub enum FooterError {
     /// The magic number is missing.
     #[error("the file does not end in a chunk footer")]
     NoMagic,
-    /// The footer was written by a newer version of dfs.
+    /// The footer was written by another version of dfs.
     #[error("unsupported footer version {0}")]
     Version(u32),
     /// The footer's own checksum is wrong.
@@ -125,15 +125,15 @@ pub fn decode(footer: &[u8], id: ChunkId, file_size: u64) -> Result<ChunkInfo, F
     if checksum::crc32c(&footer[..footer.len() - 4]) != number(trailer, TRAILER_BYTES - 4) {
         return Err(FooterError::Checksum);
     }
-    let found = ChunkId(trailer[24..56].try_into().expect("32 bytes"));
+    let found = ChunkId(trailer[24..64].try_into().expect("40 bytes"));
     if found != id {
         return Err(FooterError::OtherChunk(found));
     }
     Ok(ChunkInfo {
         id,
-        file_id: FileId(trailer[56..72].try_into().expect("16 bytes")),
+        file_id: FileId(trailer[64..80].try_into().expect("16 bytes")),
         length: number(trailer, 16),
-        sha256: trailer[72..104].try_into().expect("32 bytes"),
+        sha256: trailer[80..112].try_into().expect("32 bytes"),
         block_crcs: table.chunks_exact(4).map(|crc| number(crc, 0)).collect(),
     })
 }
@@ -146,7 +146,7 @@ mod tests {
 
     fn info(length: u32) -> ChunkInfo {
         ChunkInfo {
-            id: ChunkId([3; 32]),
+            id: ChunkId([3; ChunkId::LEN]),
             file_id: FileId([4; 16]),
             length,
             sha256: [5; 32],
@@ -169,7 +169,7 @@ mod tests {
 
         #[test]
         fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..400), size in any::<u64>()) {
-            prop_assert!(decode(&bytes, ChunkId([0; 32]), size).is_err());
+            prop_assert!(decode(&bytes, ChunkId::MIN, size).is_err());
         }
     }
 
@@ -178,7 +178,7 @@ mod tests {
         let info = info(100);
         let footer = encode(&info);
         assert_eq!(
-            decode(&footer, ChunkId([9; 32]), file_bytes(100)),
+            decode(&footer, ChunkId([9; ChunkId::LEN]), file_bytes(100)),
             Err(FooterError::OtherChunk(info.id))
         );
         assert!(matches!(

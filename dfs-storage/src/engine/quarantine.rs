@@ -210,10 +210,11 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<QuarantinedFile>> {
 }
 
 fn parse(name: &OsStr) -> Option<(ChunkId, SystemTime, Option<RecordAddress>)> {
+    // The chunk id is the first two parts.
     let parts: Vec<&str> = name.to_str()?.strip_suffix(".bad")?.split('-').collect();
     let record = match parts[..] {
-        [_, _, _] => None,
-        [_, _, salt, offset, length] => Some(RecordAddress {
+        [_, _, _, _] => None,
+        [_, _, _, salt, offset, length] => Some(RecordAddress {
             salt: u64::from_str_radix(salt, 16).ok()?,
             offset: offset.parse().ok()?,
             length: length
@@ -223,9 +224,9 @@ fn parse(name: &OsStr) -> Option<(ChunkId, SystemTime, Option<RecordAddress>)> {
         }),
         _ => return None,
     };
-    let since_epoch = Duration::from_millis(parts[1].parse().ok()?);
+    let since_epoch = Duration::from_millis(parts[2].parse().ok()?);
     Some((
-        parts[0].parse().ok()?,
+        parts[..2].join("-").parse().ok()?,
         UNIX_EPOCH.checked_add(since_epoch)?,
         record,
     ))
@@ -246,7 +247,7 @@ mod tests {
         for n in 0..3 {
             fs::write(&file, vec![n; 10]).expect("write");
             quarantine
-                .insert(&file, ChunkId([1; 32]), 10)
+                .insert(&file, ChunkId([1; ChunkId::LEN]), 10)
                 .expect("quarantined");
             assert!(!file.exists());
         }
@@ -256,12 +257,12 @@ mod tests {
             files.len() == 3
                 && files
                     .iter()
-                    .all(|replica| replica.id == ChunkId([1; 32]) && replica.bytes == 10)
+                    .all(|replica| replica.id == ChunkId([1; ChunkId::LEN]) && replica.bytes == 10)
         );
         fs::write(&file, b"").expect("write");
         let no_descriptors = |_: &Path| Err(io::Error::from_raw_os_error(libc::EMFILE));
         quarantine
-            .insert_with_sync(no_descriptors, &file, ChunkId([2; 32]), 0)
+            .insert_with_sync(no_descriptors, &file, ChunkId([2; ChunkId::LEN]), 0)
             .expect("the rename succeeded");
         quarantine
             .remove(&quarantine.list().expect("lists")[3])

@@ -1,9 +1,9 @@
-//! The directory layout of chunk files: `chunks/xx/0y/<64 hexadecimal digits>.chunk`.
+//! The directory layout of chunk files: `chunks/xx/0y/<chunk id>.chunk`.
 //!
 //! The first three digits of the id select one of 256 * 16 directories, so ten million chunks are
-//! 2,500 per directory. More directories would slow down small chunks: the first chunk in a
-//! directory costs a mkdir and two extra fsyncs, which with 256 * 256 directories would apply to
-//! nearly all of the first tens of thousands of chunks.
+//! 2,500 per directory on average. Chunks that are written together usually share these digits (see
+//! [`ChunkId`]), so a small cluster uses few directories. The first chunk in a directory costs a
+//! mkdir and two extra fsyncs.
 //!
 //! Directories are created on demand. A chunk is durable only if all directories on its path are. A
 //! bitmap records which directories are known to be durable, so their parents are synced once

@@ -27,7 +27,7 @@ use crate::engine::{ChunkEntry, ChunkPage};
 /// Maximum number of pending changes (about 10 MB of memory). A full chunk report costs little more
 /// than this many changes.
 const PENDING_MAX: usize = 100_000;
-/// Maximum number of changes per heartbeat (0.5 MB, far below the message size limit).
+/// Maximum number of changes per heartbeat (0.6 MB, far below the message size limit).
 const REPORT_CHANGES_MAX: usize = 8192;
 /// Maximum number of pending disk events. The oldest are dropped first.
 const EVENTS_MAX: usize = 256;
@@ -407,7 +407,7 @@ mod tests {
 
     fn entry(n: u8) -> ChunkEntry {
         ChunkEntry {
-            id: ChunkId([n; 32]),
+            id: ChunkId([n; ChunkId::LEN]),
             file_id: FileId([0; 16]),
             length: 1,
         }
@@ -487,7 +487,7 @@ mod tests {
     fn overflow_drops_pending_changes() {
         let changes = ChangeTracker::new();
         for n in 0..=PENDING_MAX as u64 {
-            let mut id = [0; 32];
+            let mut id = [0; ChunkId::LEN];
             id[..8].copy_from_slice(&n.to_be_bytes());
             changes.record_removed(ChunkId(id));
         }
@@ -506,7 +506,7 @@ mod tests {
         // Page tracking stays bounded even if the leader acknowledges every report.
         changes.start_page();
         for n in 0..=PENDING_MAX as u64 {
-            let mut id = [0; 32];
+            let mut id = [0; ChunkId::LEN];
             id[..8].copy_from_slice(&n.to_be_bytes());
             changes.record_removed(ChunkId(id));
             changes.acknowledge(changes.next_report().seq);
@@ -550,7 +550,7 @@ mod tests {
     fn large_backlog_is_split_across_reports() {
         let changes = ChangeTracker::new();
         for n in 0..=REPORT_CHANGES_MAX as u64 {
-            let mut id = [0; 32];
+            let mut id = [0; ChunkId::LEN];
             id[..8].copy_from_slice(&n.to_be_bytes());
             changes.record_removed(ChunkId(id));
         }

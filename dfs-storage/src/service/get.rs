@@ -413,7 +413,7 @@ mod tests {
     #[test]
     fn ranges_are_block_aligned_and_validated() {
         let info = ChunkInfo {
-            id: ChunkId([1; 32]),
+            id: ChunkId([1; ChunkId::LEN]),
             file_id: FileId([0; 16]),
             length: 200_000,
             sha256: [0; 32],

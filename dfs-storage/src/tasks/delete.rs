@@ -183,7 +183,7 @@ mod tests {
     fn command_expires_with_time_and_leader_change() {
         let at = Instant::now();
         let command = DeleteCommand {
-            id: ChunkId([1; 32]),
+            id: ChunkId([1; ChunkId::LEN]),
             term: (0, 7),
             received_at: at,
         };

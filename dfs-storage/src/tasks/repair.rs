@@ -426,7 +426,7 @@ mod tests {
     fn job(id: u64, length: u32, urgent: bool) -> RepairTask {
         RepairTask {
             id,
-            chunk: ChunkId([0; 32]),
+            chunk: ChunkId::MIN,
             length,
             sha256: [0; 32],
             target: NodeId(1),

@@ -162,6 +162,13 @@ impl Scrubber {
         }
     }
 
+    /// Returns the number of chunks on the volume, without I/O; 0 if the volume is offline.
+    fn stored_chunks(&self) -> u64 {
+        self.volume
+            .with_engine(|engine| Ok(engine.counts().0))
+            .unwrap_or(0)
+    }
+
     /// Returns the current scrub status.
     #[must_use]
     pub fn report(&self) -> ScrubReport {
@@ -174,6 +181,7 @@ impl Scrubber {
             ..
         } = &state.checkpoint;
         let pass = pass.unwrap_or_default();
+        let done_fraction = pass.done_fraction(self.stored_chunks());
         let running = state.checkpoint.pass.is_some();
         let scrub_state = match (paused, running, self.settings.interval) {
             (true, ..) => ScrubState::Paused,
@@ -192,10 +200,10 @@ impl Scrubber {
             chunks: pass.chunks,
             bytes: pass.bytes,
             corrupt: pass.bad,
-            progress: if running { pass.done_fraction() } else { 0.0 },
+            progress: if running { done_fraction } else { 0.0 },
             bytes_per_s: rate.map_or(0.0, |rate| rate.bytes_per_s),
             eta_ms: rate
-                .and_then(|rate| rate.eta(pass.done_fraction()))
+                .and_then(|rate| rate.eta(done_fraction))
                 .map(|eta| u64::try_from(eta.as_millis()).unwrap_or(u64::MAX)),
             next_ns: if self.settings.interval.is_some() && !running {
                 *next_ns

@@ -290,7 +290,7 @@ mod tests {
     async fn replica_suspected_during_verification_is_reported_again() {
         let dir = tempfile::tempdir().expect("tmp");
         let node = StorageNode::with_one_volume(dir.path());
-        let info = ChunkInfo::of(ChunkId([1; 32]), b"x");
+        let info = ChunkInfo::of(ChunkId([1; ChunkId::LEN]), b"x");
         let mut writer = node.volumes().begin(info.clone()).expect("begins");
         writer
             .append(&[bytes::Bytes::from_static(b"x")])
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn unreadable_replica_is_retried_for_half_a_minute() {
         let mut queue = QueueState::default();
-        let id = ChunkId([1; 32]);
+        let id = ChunkId([1; ChunkId::LEN]);
         let start = Instant::now();
         let mut now = start;
         assert!(queue.push(id, false) && !queue.push(id, true));
@@ -357,7 +357,7 @@ mod tests {
     #[test]
     fn offline_volume_does_not_count_against_replica() {
         let mut queue = QueueState::default();
-        let id = ChunkId([1; 32]);
+        let id = ChunkId([1; ChunkId::LEN]);
         let mut now = Instant::now();
         queue.push(id, true);
         assert!(queue.next(now).is_ok());
@@ -378,7 +378,7 @@ mod tests {
     #[test]
     fn requests_not_repeated_by_leader_are_dropped() {
         let mut queue = QueueState::default();
-        let id = |n| ChunkId([n; 32]);
+        let id = |n| ChunkId([n; ChunkId::LEN]);
         queue.set_requested(vec![id(1), id(2)]);
         queue.push(id(3), true);
         queue.set_requested(vec![id(2), id(4)]);

@@ -387,7 +387,7 @@ mod tests {
 
     fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> ChunkPage {
         let entry = |n: &u8| ChunkEntry {
-            id: ChunkId([*n; 32]),
+            id: ChunkId([*n; ChunkId::LEN]),
             file_id: FileId([0; 16]),
             length: 1,
         };
@@ -448,7 +448,7 @@ mod tests {
     fn unreadable_directory_does_not_block_deletion_on_other_volume() {
         let dir = tempfile::tempdir().expect("tmp");
         let volumes = two_volumes(dir.path());
-        let info = ChunkInfo::of(ChunkId([7; 32]), b"x");
+        let info = ChunkInfo::of(ChunkId([7; ChunkId::LEN]), b"x");
         for (bad, good) in [(0, 1), (1, 0)] {
             let volumes: Vec<_> = volumes.iter().collect();
             let obstacle = volumes[bad].path().join("chunks/07");
@@ -491,7 +491,7 @@ mod tests {
         let volumes = two_volumes(dir.path());
         let [first, second] = [0, 1].map(|at| volumes.volumes[at].clone());
         let [file, packed, new_file, new_packed, rejected] =
-            [1, 2, 3, 4, 5].map(|n| ChunkId([n; 32]));
+            [1, 2, 3, 4, 5].map(|n| ChunkId([n; ChunkId::LEN]));
         let only_first = VolumeSet::new(vec![first.clone()]);
         write_file_chunk(&only_first, file).expect("written");
         only_first.pack(&[small_chunk(packed)]).expect("packed");

@@ -180,11 +180,7 @@ fn recovery_removes_temporary_files_and_counts_chunks() {
     // Foreign files are left alone and not counted.
     let leaf = chunk_file(tmp.path(), chunk_id(0));
     fs::write(leaf.with_file_name("notes.txt"), b"x").expect("write");
-    fs::write(
-        leaf.with_file_name(format!("{}.chunk", "0".repeat(64))),
-        b"x",
-    )
-    .expect("write");
+    fs::write(leaf.with_file_name(format!("{}.chunk", ChunkId::MIN)), b"x").expect("write");
     let engine = open(tmp.path());
     assert_eq!(tmp_files(tmp.path()), 0);
     let again = engine.usage().expect("usage");
@@ -251,11 +247,11 @@ fn a_chunk_under_another_name_is_corrupt() {
 fn pages_list_everything_once_in_order() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());
-    let mut ids: Vec<ChunkId> = (0..200).map(chunk_id).collect();
+    let mut ids: Vec<ChunkId> = (0..200).map(|n| chunk_id(n * 64)).collect();
     // Also several chunks in one directory.
     for n in 0..50u8 {
         let mut id = chunk_id(7);
-        id.0[31] = n;
+        id.0[ChunkId::LEN - 1] = n;
         ids.push(id);
     }
     for id in &ids {

@@ -147,7 +147,7 @@ async fn misdirected_reads_are_rejected() {
         ErrorCode::WrongCluster
     );
     let hole = GetChunkRequest {
-        chunk_id: Bytes::from_static(&[0; 32]),
+        chunk_id: Bytes::from_static(&[0; dfs_common::ChunkId::LEN]),
         ..request
     };
     assert_eq!(

@@ -550,7 +550,7 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
         (ErrorCode::InvalidArgument, |h| h.length = (64 << 20) + 1),
         (ErrorCode::InvalidArgument, |h| h.block_crc32c.truncate(3)),
         (ErrorCode::InvalidArgument, |h| {
-            h.chunk_id = Bytes::from_static(&[0; 32])
+            h.chunk_id = Bytes::from_static(&[0; dfs_common::ChunkId::LEN])
         }),
         (ErrorCode::InvalidArgument, |h| {
             h.sha256 = Bytes::from_static(&[0; 31])

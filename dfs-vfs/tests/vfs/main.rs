@@ -7,4 +7,5 @@ mod names;
 mod page_cache;
 mod rules;
 mod scans;
+mod subvolumes;
 mod takeover;

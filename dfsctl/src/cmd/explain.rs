@@ -365,7 +365,7 @@ impl FileDiagnosis {
                 n => format!(
                     "the file has {} with {} each",
                     pluralize(n, "chunk"),
-                    describe_replicas(fsck, fsck.replication() as u64)
+                    describe_replicas(fsck, fsck.replication(self.attr.subvolume) as u64)
                 ),
             });
         }

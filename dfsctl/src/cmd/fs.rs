@@ -1,4 +1,4 @@
-//! Commands that modify the namespace: `mkdir`, `rm` and `mv`. They print only errors.
+//! Commands that modify the namespace: `mkdir`, `rm` and `mv`. They print only errors and notes.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -7,7 +7,7 @@ use std::{
 
 use clap::Args;
 use dfs_client::fs::DirBuilder;
-use dfs_common::{ErrorCode, FileKind};
+use dfs_common::{ErrorCode, FileKind, SubvolumeId};
 
 use crate::{
     connection::{Connection, stat_path},
@@ -155,7 +155,8 @@ pub(super) fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
             let path = cluster_path(path)?;
             let found = dfs.symlink_metadata(to_path(&path)).await;
             check_parent(dfs, &parent, &found).await?;
-            let removed = match found.context("cannot remove", &path)?.kind() {
+            let attr = found.context("cannot remove", &path)?.into_attr();
+            let removed = match attr.kind {
                 FileKind::Directory if args.recursive => dfs.remove_dir_all(to_path(&path)).await,
                 FileKind::Directory => {
                     let message = format!("cannot remove /{}: it is a directory", escape(&path));
@@ -165,6 +166,13 @@ pub(super) fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
                 _ => dfs.remove_file(to_path(&path)).await,
             };
             removed.context("cannot remove", &path)?;
+            if attr.kind == FileKind::Directory && attr.subvolume != SubvolumeId::NONE {
+                context.out.note(format!(
+                    "note: a tree counts against a quota while it is in the trash; `dfsctl trash \
+                     empty /{}` deletes it permanently",
+                    escape(&path)
+                ));
+            }
         }
         Ok(())
     })

@@ -296,7 +296,7 @@ pub(super) fn describe_finding(fsck: &Fsck, finding: &ChunkFinding) -> String {
             format!(
                 "{} of {}",
                 finding.good.len(),
-                describe_replicas(fsck, fsck.replication() as u64)
+                describe_replicas(fsck, finding.replication as u64)
             )
         }
         ChunkHealth::Full => describe_replicas(fsck, finding.good.len() as u64),

@@ -506,6 +506,8 @@ mod tests {
             data_version: 1,
             allocated_bytes: 3,
             xattrs: dfs_common::XattrPresence::default(),
+            subvolume: dfs_common::SubvolumeId::NONE,
+            write_once: false,
         }
     }
 
@@ -525,7 +527,7 @@ mod tests {
     #[test]
     fn layout_summary_counts_live_replicas() {
         let chunk = |replicas: &[u32]| ChunkRef {
-            id: ChunkId([1; 32]),
+            id: ChunkId([1; ChunkId::LEN]),
             length: 1,
             sha256: [0; 32],
             replicas: replicas.iter().copied().map(NodeId).collect(),

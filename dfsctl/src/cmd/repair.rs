@@ -428,7 +428,7 @@ pub(super) struct ChunkJson<'a> {
 impl<'a> ChunkJson<'a> {
     pub(super) fn new(chunk: &'a v1::QueuedChunk, names: &NodeNames) -> Self {
         Self {
-            chunk_id: hex(&chunk.chunk_id),
+            chunk_id: format_chunk_id(&chunk.chunk_id, |id| id.to_string()),
             length: chunk.length,
             live: chunk.live,
             replication: chunk.target_replication,
@@ -457,7 +457,7 @@ pub(super) fn chunk_lines(chunks: &[v1::QueuedChunk], names: &NodeNames) -> Vec<
     for chunk in chunks {
         let nodes: Vec<String> = chunk.replicas.iter().map(|id| names.name_of(*id)).collect();
         table.row(vec![
-            hex(&chunk.chunk_id),
+            format_chunk_id(&chunk.chunk_id, |id| id.to_string()),
             bytes(chunk.length.into()),
             format!("{}/{}", chunk.live, chunk.target_replication),
             nodes.join(", "),
@@ -521,7 +521,7 @@ struct FailureJson<'a> {
 impl<'a> FailureJson<'a> {
     fn new(failure: &'a v1::RepairFailure, names: &NodeNames) -> Self {
         Self {
-            chunk_id: hex(&failure.chunk_id),
+            chunk_id: format_chunk_id(&failure.chunk_id, |id| id.to_string()),
             node: names.name_of(failure.node_id),
             code: ErrorCode::from_wire(failure.code).map_or("unknown", crate::exit::code_name),
             details: failure,
@@ -529,10 +529,15 @@ impl<'a> FailureJson<'a> {
     }
 }
 
+/// Formats a chunk id of a response with `format`, or in hexadecimal if its length is wrong.
+fn format_chunk_id(id: &[u8], format: fn(ChunkId) -> String) -> String {
+    ChunkId::from_slice(id).map_or_else(|| hex(id), format)
+}
+
 fn describe_failure(failure: &v1::RepairFailure, names: &NodeNames) -> String {
     format!(
         "copying chunk {} {} {} failed {} ago ({}), next retry in {}: {}",
-        &hex(&failure.chunk_id)[..12.min(failure.chunk_id.len() * 2)],
+        format_chunk_id(&failure.chunk_id, |id| id.short()),
         if failure.is_source { "from" } else { "to" },
         names.name_of(failure.node_id),
         format_duration_ms(failure.ago_ms),

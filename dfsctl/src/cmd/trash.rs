@@ -2,13 +2,15 @@
 //! retention`.
 //!
 //! JSON: `list` prints an array of `{id, path, path_hex?, reason, at_ns, expires_ns, size, mode,
-//! uid, gid, mtime_ns, ino}`, sorted by path and then oldest first. `restore` prints `{restored:
-//! [{id, path, path_hex?}], skipped: [{path, path_hex?, code, message}]}`. `empty` prints
-//! `{files, bytes}`; `retention` prints `{retention_ms, files, evicted: {files, bytes}}`.
+//! uid, gid, mtime_ns, ino, tree}`, sorted by path and then oldest first. `restore` prints
+//! `{restored: [{id, path, path_hex?}], skipped: [{path, path_hex?, code, message}]}`. `empty`
+//! prints `{files, bytes, trees}`; `retention` prints `{retention_ms, files, evicted: {files, bytes,
+//! trees}}`. A removed tree counts as one file of 0 bytes.
 
 use std::{
     collections::{BTreeMap, HashMap},
     ffi::{OsStr, OsString},
+    fmt,
     io::{self, BufRead, IsTerminal, Write},
     os::unix::ffi::{OsStrExt, OsStringExt},
     pin::pin,
@@ -62,7 +64,7 @@ pub enum TrashCommand {
     /// List the contents of the trash
     #[command(after_help = examples!["dfsctl trash list --prefix /reports/ --since 2h"])]
     List(ListArgs),
-    /// Restore removed or replaced content; never overwrites a file
+    /// Restore a file or a removed tree; never overwrites anything
     #[command(after_help = examples![
         "dfsctl trash restore /reports/q3.pdf",
         "dfsctl trash restore 1027 --to /reports/q3-old.pdf",
@@ -240,11 +242,12 @@ fn entry_line(entry: &TrashEntry) -> String {
     let at = format_utc(entry.at_ns);
     let id = entry.id;
     let path = escape(&entry.path);
-    format!(
-        "{at}  {:<8}  {:>12}  {id:>12}  {path}",
-        reason(entry),
-        entry.size
-    )
+    let reason = reason(entry);
+    if entry.tree {
+        format!("{at}  {reason:<8}  {:>12}  {id:>12}  {path}/", "tree")
+    } else {
+        format!("{at}  {reason:<8}  {:>12}  {id:>12}  {path}", entry.size)
+    }
 }
 
 pub(super) fn reason(entry: &TrashEntry) -> &'static str {
@@ -330,7 +333,7 @@ fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
     if (args.recursive || args.parents)
         && restored_files
             .iter()
-            .any(|(entry, _)| !is_owned_by_caller(entry))
+            .any(|(entry, _)| !entry.tree && !is_owned_by_caller(entry))
     {
         context.out.note(
             "recreated directories are accessible only to the owner of their files; check \
@@ -375,19 +378,28 @@ fn report_restored(
         return Ok(());
     }
     if args.recursive {
-        return context.out.line(format!(
-            "restored {}",
-            pluralize(restored_files.len() as u64, "file")
-        ));
+        let trees = restored_files
+            .iter()
+            .filter(|(entry, _)| entry.tree)
+            .count() as u64;
+        let files = pluralize(restored_files.len() as u64 - trees, "file");
+        return context.out.line(match trees {
+            0 => format!("restored {files}"),
+            _ => format!("restored {} and {files}", pluralize(trees, "tree")),
+        });
     }
     restored_files.iter().try_for_each(|(entry, to)| {
         let at = format_utc(entry.at_ns);
         let to = escape(to.as_bytes());
-        context.out.line(format!(
-            "restored {to}: {}, {} at {at} UTC",
-            bytes(entry.size),
-            reason(entry)
-        ))
+        let content = if entry.tree {
+            "tree".to_owned()
+        } else {
+            bytes(entry.size)
+        };
+        let reason = reason(entry);
+        context
+            .out
+            .line(format!("restored {to}: {content}, {reason} at {at} UTC"))
     })
 }
 
@@ -437,6 +449,13 @@ async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntry, CliErr
             ..entry
         });
     }
+    if let Some(tree) = enclosing_tree(dfs, &absolute).await? {
+        return Err(not_found_error().hint(format!(
+            "it may be in a removed tree; run `dfsctl trash restore {}` to restore {}",
+            tree.id,
+            escape(&tree.path)
+        )));
+    }
     let mut descendant_count = 0;
     let filter = TrashFilter {
         path: path.clone().into(),
@@ -456,6 +475,27 @@ async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntry, CliErr
             escape(path_or_id.as_bytes())
         ),
     }))
+}
+
+/// Returns the newest removed tree whose path is an ancestor of the absolute `path`.
+async fn enclosing_tree(dfs: &Connection, path: &[u8]) -> Result<Option<TrashEntry>, CliError> {
+    let top_directory = path.split(|byte| *byte == b'/').nth(1).unwrap_or_default();
+    let filter = TrashFilter {
+        path: top_directory.to_vec().into(),
+        subtree: true,
+        ..TrashFilter::default()
+    };
+    let mut newest: Option<TrashEntry> = None;
+    for_each_page(dfs, filter, |entries| {
+        let enclosing = entries.into_iter().filter(|entry| {
+            let below = path.strip_prefix(&entry.path[..]);
+            entry.tree && below.is_some_and(|below| below.starts_with(b"/"))
+        });
+        newest = enclosing.chain(newest.take()).max_by_key(|tree| tree.at_ns);
+        Ok(())
+    })
+    .await?;
+    Ok(newest)
 }
 
 fn is_owned_by_caller(entry: &TrashEntry) -> bool {
@@ -568,7 +608,7 @@ async fn restore_one(
 type RestoreOutcome = (Vec<(TrashEntry, OsString)>, Vec<(OsString, CliError)>);
 
 /// Whether `sorted_entries` has entries below the path of `entry`. If so, the path was a file at
-/// one time and a directory at another. The file takes precedence and is restored first.
+/// one time and a directory at another, or it is a removed tree. The entry is then restored first.
 fn has_descendants(entry: &TrashEntry, sorted_entries: &[TrashEntry]) -> bool {
     let below = [&entry.path[..], b"/"].concat();
     let next = sorted_entries.partition_point(|other| other.path < below);
@@ -684,35 +724,74 @@ fn empty(context: &Context, args: &EmptyArgs) -> Result<(), CliError> {
         .transpose()?
         .unwrap_or_default();
     let out = context.out;
-    let (files, size) = context.with_client(async |dfs| {
+    let deleted = context.with_client(async |dfs| {
         let now_ns = dfs.admin().cluster_status().await?.now_ns;
         let filter = TrashFilter {
             path: path.into(),
             ..removed_before(now_ns, args.older_than)
         };
         if !args.yes {
-            let (files, size) = purge(dfs, &filter, true).await?;
-            if files == 0 {
-                return Ok((0, 0));
+            let matching = purge(dfs, &filter, true).await?;
+            if matching.is_empty() {
+                return Ok(matching);
             }
-            confirm(out, &describe_files(files, size)).await?;
+            confirm(out, &matching.to_string()).await?;
         }
         purge(dfs, &filter, false).await
     })?;
     if out.json {
-        return out.print_json(&json!({ "files": files, "bytes": size }));
+        return out.print_json(&deleted);
     }
     if out.quiet {
         return Ok(());
     }
-    match files {
-        0 => out.line("there is nothing to delete"),
-        _ => out.line(format!(
-            "deleted {} ({})",
-            pluralize(files, "file"),
-            bytes(size)
-        )),
+    if deleted.is_empty() {
+        return out.line("there is nothing to delete");
     }
+    out.line(format!("deleted {deleted}"))
+}
+
+/// The number and size of some trash entries.
+#[derive(Clone, Copy, Default, Serialize)]
+pub(super) struct TrashTotals {
+    /// All entries, including trees.
+    files: u64,
+    /// The size of a tree is not known.
+    bytes: u64,
+    trees: u64,
+}
+
+impl TrashTotals {
+    pub(super) fn is_empty(self) -> bool {
+        self.files == 0
+    }
+}
+
+impl fmt::Display for TrashTotals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let file_count = self.files.saturating_sub(self.trees);
+        let files = format!("{} ({})", pluralize(file_count, "file"), bytes(self.bytes));
+        let trees = pluralize(self.trees, "directory tree");
+        match (file_count, self.trees) {
+            (_, 0) => write!(f, "{files}"),
+            (0, _) => write!(f, "{trees}"),
+            _ => write!(f, "{files} and {trees}"),
+        }
+    }
+}
+
+/// Counts the entries at or below `path` that are older than `retention`.
+pub(super) async fn count_expiring(
+    dfs: &Connection,
+    path: &[u8],
+    retention: Duration,
+) -> Result<TrashTotals, CliError> {
+    let now_ns = dfs.admin().cluster_status().await?.now_ns;
+    let filter = TrashFilter {
+        path: path.to_vec().into(),
+        ..removed_before(now_ns, Some(HumanDuration(retention)))
+    };
+    purge(dfs, &filter, true).await
 }
 
 /// Drops all matching entries from the trash. With `dry_run`, only counts them.
@@ -720,26 +799,22 @@ async fn purge(
     dfs: &Connection,
     filter: &TrashFilter,
     dry_run: bool,
-) -> Result<(u64, u64), CliError> {
-    let mut files = 0;
-    let mut size = 0_u64;
+) -> Result<TrashTotals, CliError> {
+    let mut totals = TrashTotals::default();
     let mut after = None;
     loop {
         let page = dfs
             .admin()
             .empty_trash(filter.clone(), after, dry_run)
             .await?;
-        files += page.files;
-        size = size.saturating_add(page.bytes);
+        totals.files += page.files;
+        totals.bytes = totals.bytes.saturating_add(page.bytes);
+        totals.trees += page.trees;
         match page.next {
             Some(next) => after = Some(next),
-            None => return Ok((files, size)),
+            None => return Ok(totals),
         }
     }
-}
-
-fn describe_files(files: u64, size: u64) -> String {
-    format!("{} ({})", pluralize(files, "file"), bytes(size))
 }
 
 /// Asks the user to confirm the deletion of `what`.
@@ -747,14 +822,20 @@ fn describe_files(files: u64, size: u64) -> String {
 /// # Errors
 /// The user declined, or standard input is not a terminal.
 pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
+    let question = format!("permanently delete {what}?");
+    let consequence = format!("{what} would be deleted permanently");
+    ask(out, &question, &consequence).await
+}
+
+/// Asks the user `question`. Without a terminal, fails with the message `consequence`.
+///
+/// # Errors
+/// As [`confirm`].
+pub(super) async fn ask(out: Output, question: &str, consequence: &str) -> Result<(), CliError> {
     if out.json || !io::stdin().is_terminal() {
-        return Err(
-            CliError::usage(format!("{what} would be deleted permanently"))
-                .hint("add --yes to confirm"),
-        );
+        return Err(CliError::usage(consequence).hint("add --yes to confirm"));
     }
-    let prompted = write!(io::stderr(), "permanently delete {what}? [y/N] ")
-        .and_then(|()| io::stderr().flush());
+    let prompted = write!(io::stderr(), "{question} [y/N] ").and_then(|()| io::stderr().flush());
     prompted.map_err(|error| CliError::io("cannot prompt for confirmation", &error))?;
     // Read in a separate thread, so that Ctrl-C can interrupt the prompt.
     let read = || -> io::Result<String> {
@@ -777,12 +858,11 @@ pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
 
 fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
     let (expiring, (retention, files)) = context.with_client(async |dfs| {
-        let mut expiring = (0, 0);
+        let mut expiring = TrashTotals::default();
         if let Some(time) = args.time {
-            let filter = removed_before(dfs.admin().cluster_status().await?.now_ns, Some(time));
-            expiring = purge(dfs, &filter, true).await?;
-            if expiring.0 > 0 && !args.yes {
-                confirm(context.out, &describe_files(expiring.0, expiring.1)).await?;
+            expiring = count_expiring(dfs, b"", time.0).await?;
+            if !expiring.is_empty() && !args.yes {
+                confirm(context.out, &expiring.to_string()).await?;
             }
         }
         Ok((
@@ -794,20 +874,15 @@ fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
     })?;
     if context.out.json {
         let ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        let evicted = json!({ "files": expiring.0, "bytes": expiring.1 });
         return context
             .out
-            .print_json(&json!({ "retention_ms": ms, "files": files, "evicted": evicted }));
+            .print_json(&json!({ "retention_ms": ms, "files": files, "evicted": expiring }));
     }
-    if expiring.0 > 0 {
-        context.out.line(format!(
-            "deleting {} ({})",
-            pluralize(expiring.0, "file"),
-            bytes(expiring.1)
-        ))?;
+    if !expiring.is_empty() {
+        context.out.line(format!("deleting {expiring}"))?;
     }
     // The leader's count still includes the entries that it is about to drop.
-    let kept = pluralize(files.saturating_sub(expiring.0), "file");
+    let kept = pluralize(files.saturating_sub(expiring.files), "file");
     match retention {
         Duration::ZERO => context
             .out
@@ -870,6 +945,21 @@ mod tests {
             ],
             [(mode, own), (0o700, (7, 7))]
         );
+    }
+
+    #[test]
+    fn trees_are_not_described_as_empty_files() {
+        let describe = |files, bytes, trees| {
+            TrashTotals {
+                files,
+                bytes,
+                trees,
+            }
+            .to_string()
+        };
+        assert_eq!(describe(2, 1024, 0), "2 files (1.0 KiB)");
+        assert_eq!(describe(1, 0, 1), "1 directory tree");
+        assert_eq!(describe(3, 5, 2), "1 file (5 B) and 2 directory trees");
     }
 
     #[test]

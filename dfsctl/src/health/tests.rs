@@ -119,6 +119,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         }),
         (Code::ChunksMissing, CLUSTER, |r| r.chunks().missing = 1),
         (Code::ChunksUnreadable, CLUSTER, |r| r.status.unreadable = 1),
+        (Code::ChunksRecomputing, CLUSTER, |r| {
+            r.status.recomputing = true
+        }),
         (Code::ChunksEndangered, CLUSTER, |r| {
             r.chunks().endangered = 1
         }),

@@ -12,6 +12,8 @@ const UNCOMMITTED_BYTES_MIN: u64 = 8 << 20;
 /// Reclaimable space, by cause.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct ReclaimableSpace {
+    /// Chunks that snapshots reference, but no file with a name. `files` is 0.
+    pub snapshots: SpaceUsage,
     /// Chunks that only the trash references.
     pub trash: SpaceUsage,
     /// How long the trash keeps content, in milliseconds.
@@ -111,6 +113,7 @@ impl From<v1::ReclaimableSpace> for ReclaimableSpace {
                 bytes: deletes.bytes,
             });
         Self {
+            snapshots: wire.snapshots.unwrap_or_default().into(),
             trash: wire.trash.unwrap_or_default().into(),
             trash_retention_ms: wire.trash_retention_ms,
             trash_evicted: wire.trash_evicted,
@@ -138,6 +141,17 @@ impl ReclaimableSpace {
                 "{} on storage nodes belongs to no file (uploads in progress, unused space in \
                  segments, or data of crashed writers that is deleted after the grace period)",
                 bytes(self.uncommitted_bytes)
+            )
+        })
+    }
+
+    /// Describes the data that is kept only for snapshots; `None` if there is none.
+    pub(super) fn describe_snapshots(&self) -> Option<String> {
+        (self.snapshots.chunks > 0).then(|| {
+            format!(
+                "{} in {} that no current file uses",
+                bytes(self.snapshots.bytes),
+                pluralize(self.snapshots.chunks, "chunk")
             )
         })
     }

@@ -9,7 +9,7 @@ use dfs_common::{ChunkId, checksum::crc32c};
 use dfs_fuzz::{add_seed, chunk_info};
 use dfs_storage::engine::footer::{self, TRAILER_BYTES};
 
-const ID: ChunkId = ChunkId([3; 32]);
+const ID: ChunkId = ChunkId([3; ChunkId::LEN]);
 
 libfuzzer_sys::fuzz_target!(init: add_seeds(), |input: &[u8]| {
     if let Some((file_size, [flags, tail @ ..])) = input.split_first_chunk() {

@@ -18,7 +18,7 @@ use dfs_common::{
     credential::Credential,
     disk_report::{DiskEvent, DiskReport, ScrubCommand},
 };
-use dfs_fsm::{MetaState, check::check, codec};
+use dfs_fsm::{MetaState, check::check, codec, kv::MemoryStore};
 use dfs_fuzz::{add_seed, protobuf};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::stream::{self, ChunkStreamReader, MessageReader, StreamItem};
@@ -79,7 +79,7 @@ fn apply(state: usize, bytes: &[u8]) {
 
     let (before, last_ns) = &STATES[state % STATES.len()];
     let mut state = before.clone();
-    std::hint::black_box(state.apply_cost(&batch));
+    std::hint::black_box(state.is_expensive(&batch));
     state.advance_clock(*last_ns, batch.now_ns);
     let results = state.apply(&batch);
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
@@ -94,9 +94,11 @@ fn apply(state: usize, bytes: &[u8]) {
     check(&state).expect("the invariants hold");
     // A node stops before it applies a feature version that it does not support.
     if state.feature_version() <= dfs_fsm::FEATURE_VERSION_MAX {
-        let mut snapshot = Vec::new();
-        state.write_snapshot(&mut snapshot).expect("in memory");
-        MetaState::read_snapshot(&mut &snapshot[..]).expect("the snapshot loads");
+        let mut store = MemoryStore::default();
+        for (table, key, value) in state.records() {
+            store.insert(table, &key, &value);
+        }
+        MetaState::open(std::sync::Arc::new(store)).expect("the records load");
     }
 }
 
@@ -196,7 +198,7 @@ fn add_seeds() {
     add_seed(&[&[1, 2][..], &first, &second].concat());
     // An id of each length in the first field.
     for kind in 0..MESSAGE_KINDS {
-        for length in [0, 16, 32] {
+        for length in [0, 16, 32, 40] {
             add_seed(&[&[2, kind, 0x0a, length], &vec![1; length.into()][..]].concat());
         }
     }

@@ -83,7 +83,7 @@ fn fix_header_checksums(segment: &mut [u8]) {
         let Some(length) = u32_at(segment, offset + 16) else {
             continue;
         };
-        let end = offset + 112 + 4 * checksum::block_count(length.into());
+        let end = offset + 120 + 4 * checksum::block_count(length.into());
         if let Some(covered) = segment.get(offset + 16..end) {
             let crc = checksum::crc32c_of(&[&(offset as u32).to_le_bytes(), covered]);
             segment[offset + 12..offset + 16].copy_from_slice(&crc.to_le_bytes());
@@ -97,8 +97,8 @@ fn fix_footer_checksum(segment: &mut [u8]) -> Option<()> {
         return None;
     }
     let records = u32_at(segment, trailer + 8)? as usize;
-    let table = trailer.checked_sub(68 * records)?;
-    let crc = checksum::crc32c(&segment[table..][..64 * records]);
+    let table = trailer.checked_sub(76 * records)?;
+    let crc = checksum::crc32c(&segment[table..][..72 * records]);
     segment[trailer + 12..].copy_from_slice(&crc.to_le_bytes());
     Some(())
 }
@@ -116,7 +116,7 @@ fn add_seeds() {
     let engine = open(dir.path());
     for (id, length) in [(1, 1), (2, 100), (3, 30)] {
         let data = vec![id; length];
-        let chunk = WholeChunk::new(chunk_info(ChunkId([id; 32]), &data), data.into());
+        let chunk = WholeChunk::new(chunk_info(ChunkId([id; ChunkId::LEN]), &data), data.into());
         engine.pack(&[&chunk.expect("valid")]).expect("packs");
     }
     add_seed_from(dir.path());

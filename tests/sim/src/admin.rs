@@ -42,7 +42,7 @@ use crate::{workload::WorkloadState, world::World};
 const GUEST: &str = "guest";
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Deadline of one call, including its retries.
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The next step of the administrator. The guest joins during the rotation, so that it has a
 /// certificate from the new authority and only its revocation can explain that it is rejected.
@@ -267,7 +267,7 @@ pub(crate) async fn stay_fresh(metas: Vec<String>, credentials: Credentials) {
     match keep_fresh(&credentials, &leader_client(&metas, &credentials)).await {}
 }
 
-fn leader_client(metas: &[String], credentials: &Credentials) -> LeaderClient {
+pub(crate) fn leader_client(metas: &[String], credentials: &Credentials) -> LeaderClient {
     let backoff = BackoffPolicy {
         initial: Duration::from_millis(100),
         max: Duration::from_secs(1),

@@ -28,7 +28,10 @@ use crate::{
     net,
     oracle::ranges::CELL_BYTES,
     run::Defect,
-    workload::{self, CellCopy, WorkloadState},
+    workload::{
+        self, CellCopy, WorkloadState,
+        subvolume_admin::{MarkingTime, SubvolumeAdministrator},
+    },
     world::{NodeIndex, RealIoGuard, World},
 };
 
@@ -66,6 +69,7 @@ pub(crate) enum Role {
     Storage,
     Client,
     Admin,
+    SubvolumeAdmin,
 }
 
 /// State of a process that the run can inspect.
@@ -103,6 +107,7 @@ pub(crate) struct SimCluster {
     defect: Option<Defect>,
     metas: u32,
     pub(crate) admin: Option<Arc<Administrator>>,
+    pub(crate) subvolume_admin: Option<Arc<SubvolumeAdministrator>>,
 }
 
 fn addresses(role: Role, count: u32) -> Vec<String> {
@@ -117,6 +122,7 @@ fn address(role: Role, number: u32) -> SocketAddr {
         Role::Storage => (2, 4000),
         Role::Client => (3, 1),
         Role::Admin => (4, 1),
+        Role::SubvolumeAdmin => (5, 1),
     };
     SocketAddr::from(([10, 0, net, number as u8], port))
 }
@@ -144,14 +150,24 @@ impl SimCluster {
             CertificateIssuer::generate(first_lifetime).expect("the world provides random numbers");
         // A defect must be detected by the workload.
         let has_admin = seed % 13 < 4 && defect.is_none();
+        let marking_time = marking_time(seed).filter(|_| defect.is_none());
+        let subvolume_admins = marking_time.is_some().into();
         for (role, credential_role, count) in [
             (Role::Meta, credential::Role::Meta, metas),
             (Role::Storage, credential::Role::Storage, storages),
             (Role::Client, credential::Role::Client, clients),
             (Role::Admin, credential::Role::Admin, has_admin.into()),
+            (
+                Role::SubvolumeAdmin,
+                credential::Role::Admin,
+                subvolume_admins,
+            ),
         ] {
             for number in 1..=count {
-                let name = format!("{credential_role}-{number}");
+                let name = match role {
+                    Role::SubvolumeAdmin => format!("subvolume-admin-{number}"),
+                    _ => format!("{credential_role}-{number}"),
+                };
                 let scope = AccessScope::default();
                 let credentials = issuer
                     .issue(&name, credential_role, scope, meta_addresses.clone())
@@ -180,6 +196,14 @@ impl SimCluster {
         } else {
             Arc::default()
         };
+        let subvolume_admin = marking_time.map(|time| {
+            let metas = meta_addresses.clone();
+            Arc::new(SubvolumeAdministrator::new(
+                metas,
+                time,
+                Arc::clone(&shared),
+            ))
+        });
         let layout = ClusterLayout {
             metas: meta_addresses,
             storages: addresses(Role::Storage, storages),
@@ -193,6 +217,7 @@ impl SimCluster {
             defect,
             metas,
             admin: has_admin.then(|| Arc::new(Administrator::new(layout))),
+            subvolume_admin,
         }
     }
 
@@ -246,7 +271,7 @@ impl SimCluster {
                 let shared = self.shared.clone();
                 world.boot(
                     process.node,
-                    meta_process(args, credentials, self.defect, shared, probe),
+                    meta_process(args, seed, credentials, self.defect, shared, probe),
                 );
             }
             Role::Storage => {
@@ -272,6 +297,12 @@ impl SimCluster {
                     admin.run(credentials, seed, self.shared.clone()),
                 );
             }
+            Role::SubvolumeAdmin => {
+                let seed = seed ^ (process.starts << 40);
+                let admin = self.subvolume_admin.clone();
+                let admin = admin.expect("the seed has subvolumes");
+                world.boot(process.node, admin.run(credentials, seed));
+            }
         }
     }
 
@@ -296,6 +327,21 @@ impl SimCluster {
 /// applies. Other seeds double the timeouts, so that more events occur between heartbeats.
 pub(crate) fn has_default_elections(seed: u64) -> bool {
     !seed.is_multiple_of(2)
+}
+
+/// The `--cache-size` of a seed's metadata nodes. The smaller one is below the configurable minimum,
+/// so that even a short run has many checkpoints and cache misses.
+fn cache_size(seed: u64) -> ByteSize {
+    ByteSize(if seed % 11 < 5 { 256 << 10 } else { 1 << 20 })
+}
+
+/// When the workload's directory becomes a subvolume; `None` in the seeds without subvolumes.
+fn marking_time(seed: u64) -> Option<MarkingTime> {
+    match seed % 17 {
+        0 | 6 | 12 => None,
+        2 | 5 | 8 | 11 | 15 => Some(MarkingTime::DuringFaults),
+        _ => Some(MarkingTime::BeforeFaults),
+    }
 }
 
 /// Whether certificates are renewed during the faults.
@@ -464,6 +510,7 @@ fn record_exit(probe: &Mutex<ProcessProbe>, name: &str, reason: String) {
 
 async fn meta_process(
     args: Vec<OsString>,
+    seed: u64,
     credentials: Credentials,
     defect: Option<Defect>,
     shared: Arc<WorkloadState>,
@@ -471,6 +518,7 @@ async fn meta_process(
 ) {
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
+    config.cache_size = cache_size(seed);
     let started = dfs_meta::server::MetaServer::start_with(
         &config,
         credentials,

@@ -17,4 +17,4 @@ mod stale_reader;
 mod workload;
 mod world;
 
-pub use run::{Defect, RunReport, RunSettings, directory, make_repeatable, run};
+pub use run::{Defect, RunReport, RunSettings, SubvolumeCounts, directory, make_repeatable, run};

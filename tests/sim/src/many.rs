@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use clap::ValueEnum as _;
+use dfs_sim::SubvolumeCounts;
 use parking_lot::Mutex;
 
 use crate::{Args, VIOLATED};
@@ -47,6 +48,7 @@ struct SeedTotals {
     operations: u64,
     reads: u64,
     compactions: u64,
+    subvolumes: SubvolumeCounts,
     faults: u64,
 }
 
@@ -100,6 +102,10 @@ impl SeedRunner<'_> {
         totals.operations += count(" operations");
         totals.reads += count(" reads");
         totals.compactions += count(" compactions");
+        totals.subvolumes.snapshots += count(" snapshots");
+        totals.subvolumes.snapshot_checks += count(" snapshot checks");
+        totals.subvolumes.removed_trees += count(" removed trees");
+        totals.subvolumes.quota_rejections += count(" quota rejections");
         totals.faults += count(" faults");
         let passed = output.status.success();
         if !passed {
@@ -136,13 +142,14 @@ impl SeedRunner<'_> {
         let mut totals = self.totals.into_inner();
         totals.failed_seeds.sort_unstable();
         println!(
-            "{} seeds from {} on, {} with violations: {} operations, {} reads, {} compactions, {} faults, {:.1} s",
+            "{} seeds from {} on, {} with violations: {} operations, {} reads, {} compactions, {}, {} faults, {:.1} s",
             totals.seeds,
             self.args.from,
             totals.failed_seeds.len(),
             totals.operations,
             totals.reads,
             totals.compactions,
+            totals.subvolumes,
             totals.faults,
             self.started.elapsed().as_secs_f64()
         );

@@ -28,7 +28,7 @@ pub(crate) struct FileContent {
 /// A file system and its connection to the cluster.
 #[derive(Clone)]
 pub(crate) struct Mount {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) fs: Arc<FileSystem>,
 }
 

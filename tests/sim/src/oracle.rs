@@ -5,7 +5,9 @@
 
 pub(crate) mod claims;
 pub(crate) mod logs;
+pub(crate) mod quota;
 pub(crate) mod ranges;
+pub(crate) mod snapshots;
 pub(crate) mod staleness;
 
 use dfs_tests::rng::Rng;

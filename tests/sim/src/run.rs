@@ -8,7 +8,7 @@ use std::{
 };
 
 use dfs_common::{ChunkId, InodeId, node::NodeState};
-use dfs_fsm::{FileExtent, MetaState, StorageNode, check::check};
+use dfs_fsm::{FileExtent, MetaState, StorageNode, check::check, kv::MemoryStore};
 use parking_lot::Mutex;
 
 use crate::{
@@ -57,6 +57,29 @@ pub struct RunSettings {
     pub defect: Option<Defect>,
 }
 
+/// How often a run has exercised the features of subvolumes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SubvolumeCounts {
+    /// Snapshots that were checked against the histories of the live files.
+    pub snapshots: u64,
+    /// Complete reads of these snapshots, including the first one of each.
+    pub snapshot_checks: u64,
+    /// Acknowledged removals of a tree.
+    pub removed_trees: u64,
+    /// Files that were rejected with `EDQUOT`.
+    pub quota_rejections: u64,
+}
+
+impl fmt::Display for SubvolumeCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} snapshots, {} snapshot checks, {} removed trees, {} quota rejections",
+            self.snapshots, self.snapshot_checks, self.removed_trees, self.quota_rejections
+        )
+    }
+}
+
 /// Result of a run.
 #[derive(Clone, Debug)]
 pub struct RunReport {
@@ -76,6 +99,8 @@ pub struct RunReport {
     pub reads: u64,
     /// Number of compactions of shared files that were observed; a lower bound.
     pub compactions: u64,
+    /// Snapshots, tree removals and quota rejections.
+    pub subvolumes: SubvolumeCounts,
     /// Virtual seconds from the last fault until the cluster had recovered, and of the whole run.
     pub seconds: (f64, f64),
     /// Number of errors that clients saw, by kind.
@@ -89,11 +114,12 @@ impl fmt::Display for RunReport {
         let (operations, unknown) = self.operations;
         write!(
             f,
-            "seed {}: {operations} operations ({unknown} unknown), {} reads, {} compactions, {} faults, healed in {:.1} s, {:.1} s in all, \
+            "seed {}: {operations} operations ({unknown} unknown), {} reads, {} compactions, {}, {} faults, healed in {:.1} s, {:.1} s in all, \
              trace {:016x}",
             self.seed,
             self.reads,
             self.compactions,
+            self.subvolumes,
             self.faults.len(),
             self.seconds.0,
             self.seconds.1,
@@ -283,6 +309,29 @@ impl Run {
             world.script_at(end.min(world.now() + 100 * MS));
             world.run();
             self.count_compactions();
+            self.check_quotas();
+        }
+    }
+
+    /// Checks that no subvolume exceeds its quota in the leader's state.
+    fn check_quotas(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
+            return;
+        };
+        let exceeded = leader.read_local(|state| {
+            let subvolume = state.subvolumes().find(|subvolume| {
+                subvolume.usage.bytes > subvolume.quota.bytes.unwrap_or(u64::MAX)
+                    || subvolume.usage.inodes > subvolume.quota.inodes.unwrap_or(u64::MAX)
+            })?;
+            Some(format!(
+                "{:?} exceeds {:?}",
+                subvolume.usage, subvolume.quota
+            ))
+        });
+        if let Some(violation) = exceeded
+            && !self.violations.contains(&violation)
+        {
+            self.violations.push(violation);
         }
     }
 
@@ -358,7 +407,8 @@ impl Run {
                 .push(format!("cannot create the initial files: {error}"));
             return false;
         }
-        for at in [clients, self.cluster.with_role(Role::Admin)].concat() {
+        let admins = [Role::Admin, Role::SubvolumeAdmin].map(|role| self.cluster.with_role(role));
+        for at in [clients, admins.concat()].concat() {
             self.cluster.start(world, at);
         }
         true
@@ -477,12 +527,14 @@ impl Run {
             return Some("no leader".into());
         };
         let reason = leader.read_local(|state| {
-            let counters = state.counters();
             if let Some(node) = current_nodes(state).find(|node| node.state() != NodeState::Alive) {
                 return Some(format!("node {} is {}", node.name, node.state()));
             }
-            if counters.under_replicated + counters.missing > 0 {
-                return Some(format!("{counters:?}"));
+            let under_replicated = state.chunks(None).find(|(_, record)| {
+                record.is_retained() && state.redundancy_of(record).is_under_replicated()
+            });
+            if let Some((chunk, record)) = under_replicated {
+                return Some(format!("chunk {chunk} is under-replicated: {record:?}"));
             }
             if let Some((_, ino)) = state.garbage().next() {
                 return Some(format!("inode {ino} is not released"));
@@ -498,6 +550,7 @@ impl Run {
         });
         reason
             .or_else(|| self.find_unfinished_administration())
+            .or_else(|| leader.read_local(|state| self.find_snapshot_remnant(state)))
             .or_else(|| leader.read_local(|state| self.find_disk_mismatch(state)))
     }
 
@@ -510,6 +563,25 @@ impl Run {
                 .find(|process| !admin.has_completed_rotation(&process.credentials))
                 .map(|process| format!("{} still trusts the old authority", process.name))
         })
+    }
+
+    /// Checks that all snapshots have been read and deleted, and that their space is freed.
+    fn find_snapshot_remnant(&self, state: &MetaState) -> Option<String> {
+        let admin = self.cluster.subvolume_admin.as_ref()?;
+        if let Some(reason) = admin.unfinished_reason() {
+            return Some(reason);
+        }
+        for subvolume in state.subvolumes() {
+            if let Some(snapshot) = state.snapshots(subvolume.id).next() {
+                let error = admin.last_error();
+                return Some(format!("{} is not deleted: {error}", snapshot.name));
+            }
+        }
+        if state.is_reclaiming() {
+            return Some("the space of deleted snapshots is not reclaimed".into());
+        }
+        let chunks = state.counters().snapshot_chunks;
+        (chunks > 0).then(|| format!("deleted snapshots still reference {chunks} chunks"))
     }
 
     /// Compares the chunks on the disks with those recorded in the metadata.
@@ -564,7 +636,7 @@ impl Run {
         None
     }
 
-    /// Checks the invariants of the state on every metadata node, and that a snapshot restores it.
+    /// Checks the invariants of the state on every metadata node, and that its records restore it.
     fn check_state(&mut self) {
         for at in self.cluster.with_role(Role::Meta) {
             let name = self.cluster.processes[at].name.clone();
@@ -578,14 +650,15 @@ impl Run {
                     faults.join("; ")
                 ));
             }
-            let mut snapshot = Vec::new();
-            let restored = state
-                .write_snapshot(&mut snapshot)
-                .map(|()| MetaState::read_snapshot(&mut snapshot.as_slice()));
-            if !matches!(&restored, Ok(Ok(restored)) if *restored == state) {
-                let description = restored.map(|read| read.map(drop));
+            let mut store = MemoryStore::default();
+            for (table, key, value) in state.records() {
+                store.insert(table, &key, &value);
+            }
+            let restored = MetaState::open(Arc::new(store));
+            if !matches!(&restored, Ok(restored) if *restored == state) {
+                let fault = restored.err();
                 self.violations.push(format!(
-                    "a snapshot of the state of {name} does not restore it: {description:?}"
+                    "the records of the state of {name} do not restore it: {fault:?}"
                 ));
             }
         }
@@ -613,6 +686,7 @@ impl Run {
         let shared = self.cluster.shared.lock();
         let operations = shared.operation_counts();
         let reads = shared.reads;
+        let subvolumes = shared.subvolume_counts();
         let failures = shared.failures.clone();
         drop(shared);
         let total = seconds(world.now());
@@ -627,6 +701,7 @@ impl Run {
             operations,
             reads,
             compactions: self.compactions,
+            subvolumes,
             seconds: (seconds(self.recovery_ns), total),
             failures,
             turns,

@@ -1,5 +1,8 @@
 //! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
 
+mod quota;
+pub(crate) mod subvolume_admin;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -22,17 +25,24 @@ use tokio::{sync::RwLock, time::sleep};
 use crate::{
     mount::{CALLER, FILE_BYTES_MAX, Mount},
     oracle::{
+        self,
         claims::{self, Claim, ClaimState, Reservations},
         logs::{self, LogAppend, LogHistory, LogRead},
         pattern,
+        quota::QuotaHistory,
         ranges::{self, CELL_BYTES, CELLS, CellEdit, RangeCall, RangeOperation},
+        snapshots::{self, LiveHistories, ObservedSnapshot},
         staleness::{self, CounterHistory},
     },
-    run::Defect,
+    run::{Defect, SubvolumeCounts},
     stale_reader,
     world::{MS, Ns, World},
 };
 
+/// Name of the directory with the workload's files, which becomes a subvolume in most seeds.
+const WORK_DIR_NAME: &str = "work";
+/// Name of the directory that gets a quota in the same seeds.
+const QUOTA_DIR_NAME: &str = "quota";
 /// Number of files that are replaced with `O_TRUNC`.
 const REGISTERS: u32 = 2;
 /// Number of files that are overwritten in ranges.
@@ -81,6 +91,8 @@ pub(crate) struct WorkloadRecords {
     contents: BTreeSet<u64>,
     /// Checksum of the content of each file that never changes.
     immutable_checksums: BTreeMap<InodeId, u64>,
+    /// The directories in the root, by name.
+    top_dirs: BTreeMap<&'static str, InodeId>,
     registers: Vec<InodeId>,
     directories: Vec<InodeId>,
     range_files: Vec<InodeId>,
@@ -103,6 +115,12 @@ pub(crate) struct WorkloadRecords {
     /// The file whose generation the clients advance and the stale readers observe.
     pub(crate) counter: Option<InodeId>,
     pub(crate) counter_history: CounterHistory,
+    /// The directory with the quota, once the quota is in effect.
+    quota_dir: Option<InodeId>,
+    quota_history: QuotaHistory,
+    snapshots: Vec<ObservedSnapshot>,
+    snapshot_reads: u64,
+    removed_trees: u64,
     /// Work for [`Defect::CompactionUnchecked`].
     pub(crate) cell_copies: Vec<CellCopy>,
     pub(crate) reads: u64,
@@ -160,6 +178,15 @@ impl WorkloadRecords {
         )
     }
 
+    pub(crate) fn subvolume_counts(&self) -> SubvolumeCounts {
+        SubvolumeCounts {
+            snapshots: self.snapshots.len() as u64,
+            snapshot_checks: self.snapshot_reads,
+            removed_trees: self.removed_trees,
+            quota_rejections: self.quota_history.rejections(),
+        }
+    }
+
     /// Checks all histories, and returns their violations and those found during the run.
     pub(crate) fn violations(&self, reservations: Reservations) -> Vec<String> {
         let mut violations = self.violations.clone();
@@ -201,6 +228,21 @@ impl WorkloadRecords {
         if let Err(why) = claims::check(&self.claims, names, reservations) {
             violations.push(format!("exclusive create: {why}"));
         }
+        if let Err(why) = oracle::quota::check(&self.quota_history) {
+            violations.push(format!("quota: {why}"));
+        }
+        let live = LiveHistories {
+            operations: &self.operations,
+            range_files: &self.range_histories,
+            logs: &self.log_histories,
+        };
+        // An invalid history of the live files would also be attributed to the snapshots.
+        if violations.is_empty()
+            && !self.snapshots.is_empty()
+            && let Err(why) = snapshots::check(&self.snapshots, live)
+        {
+            violations.push(format!("a snapshot is not a state that has existed: {why}"));
+        }
         violations
     }
 }
@@ -219,6 +261,23 @@ impl WorkloadState {
 
     fn record_violation(&self, text: String) {
         self.lock().violations.push(text);
+    }
+
+    /// Counts an error, and records a violation if no fault can explain it.
+    fn record_failure(&self, operation: &str, error: &Error) {
+        // No fault, renewal or rotation may make a server reject a valid credential.
+        let is_denied = matches!(error, Error::Cluster(error)
+            if matches!(error.code(), ErrorCode::Unauthenticated | ErrorCode::PermissionDenied));
+        // The workload crosses no subvolume boundary, and its writers under the quota handle EDQUOT.
+        if is_denied || matches!(error.errno(), libc::EDQUOT | libc::EXDEV) {
+            self.record_violation(format!("{operation} is denied at {}: {error}", now()));
+        }
+        let kind = format!("{operation}: errno {}", error.errno());
+        *self.lock().failures.entry(kind).or_default() += 1;
+    }
+
+    fn work_dir(&self) -> InodeId {
+        self.lock().top_dirs[WORK_DIR_NAME]
     }
 
     /// Returns a number that is unique in the run, and not 0.
@@ -272,46 +331,48 @@ pub(crate) async fn prepare(
     clients: &[String],
 ) -> Result<(), Error> {
     let mount = Mount::connect(credentials, "first").await?;
+    for name in [WORK_DIR_NAME, QUOTA_DIR_NAME] {
+        let ino = make_dir(&mount, InodeId::ROOT, name.into()).await?;
+        shared.lock().top_dirs.insert(name, ino);
+    }
+    let work_dir = shared.work_dir();
     for index in 0..DIRECTORIES {
-        let ino = make_dir(&mount, format!("dir{index}")).await?;
+        let ino = make_dir(&mount, work_dir, format!("dir{index}")).await?;
         shared.lock().directories.push(ino);
     }
     for client in clients {
-        let ino = make_dir(&mount, format!("new-{client}")).await?;
+        let ino = make_dir(&mount, work_dir, format!("new-{client}")).await?;
         shared.lock().staging_dirs.insert(client.clone(), ino);
     }
-    let ino = make_dir(&mount, "claims".into()).await?;
+    let ino = make_dir(&mount, work_dir, "claims".into()).await?;
     shared.lock().claims_dir = Some(ino);
-    let ino = make_file(&mount, stale_reader::COUNTER_NAME.into()).await?;
+    let ino = make_file(&mount, InodeId::ROOT, stale_reader::COUNTER_NAME.into()).await?;
     shared.lock().counter = Some(ino);
     for index in 0..REGISTERS {
-        let ino = make_file(&mount, format!("register{index}")).await?;
+        let ino = make_file(&mount, work_dir, format!("register{index}")).await?;
         shared.lock().registers.push(ino);
     }
     for index in 0..RANGE_FILES {
-        let ino = make_file(&mount, format!("ranges{index}")).await?;
+        let ino = make_file(&mount, work_dir, format!("ranges{index}")).await?;
         shared.lock().range_files.push(ino);
     }
     for index in 0..LOGS {
-        let ino = make_file(&mount, format!("log{index}")).await?;
+        let ino = make_file(&mount, work_dir, format!("log{index}")).await?;
         shared.lock().logs.push(ino);
     }
     mount.unmount().await
 }
 
-async fn make_dir(mount: &Mount, name: String) -> Result<InodeId, Error> {
+async fn make_dir(mount: &Mount, parent: InodeId, name: String) -> Result<InodeId, Error> {
     let created = mount
         .fs
-        .mkdir(InodeId::ROOT, name.as_bytes(), 0o755, CALLER)
+        .mkdir(parent, name.as_bytes(), 0o755, CALLER)
         .await?;
     Ok(created.attr.ino)
 }
 
-async fn make_file(mount: &Mount, name: String) -> Result<InodeId, Error> {
-    let created = mount
-        .fs
-        .mknod(InodeId::ROOT, name.as_bytes(), EMPTY_FILE)
-        .await?;
+async fn make_file(mount: &Mount, parent: InodeId, name: String) -> Result<InodeId, Error> {
+    let created = mount.fs.mknod(parent, name.as_bytes(), EMPTY_FILE).await?;
     Ok(created.attr.ino)
 }
 
@@ -344,6 +405,8 @@ pub(crate) async fn client(
         };
         workers.push(tokio::spawn(client.work()));
     }
+    let write_under_quota = quota::work(mount.clone(), seed, shared.clone());
+    workers.push(tokio::spawn(write_under_quota));
     if shared.has_stale_readers {
         let advance = stale_reader::advance_counter(mount.clone(), seed, shared.clone());
         workers.push(tokio::spawn(advance));
@@ -496,17 +559,7 @@ impl WorkloadClient {
     }
 
     fn record_failure(&self, operation: &str, error: &Error) {
-        // No fault, renewal or rotation may make a server reject a valid credential.
-        if let Error::Cluster(error) = error
-            && matches!(
-                error.code(),
-                ErrorCode::Unauthenticated | ErrorCode::PermissionDenied
-            )
-        {
-            self.record_violation(&format!("{operation} is denied: {error}"));
-        }
-        let kind = format!("{operation}: errno {}", error.errno());
-        *self.shared.lock().failures.entry(kind).or_default() += 1;
+        self.shared.record_failure(operation, error);
         if World::with(World::keeps_trace_text) == Some(true) {
             trace(&format!("{} {operation} failed: {error}", self.name));
         }
@@ -719,7 +772,8 @@ impl WorkloadClient {
     async fn use_own_directory(&mut self) -> Result<(), Error> {
         let name = self.unique_name();
         let fs = Arc::clone(&self.mount.fs);
-        let created = fs.mkdir(InodeId::ROOT, &name, 0o755, CALLER).await?;
+        let parent = self.shared.work_dir();
+        let created = fs.mkdir(parent, &name, 0o755, CALLER).await?;
         let dir = created.attr.ino;
         self.shared.lock().newest_dir = Some(dir);
         for number in 0..OWN_DIRECTORY_FILES {
@@ -1078,6 +1132,7 @@ impl WorkloadClient {
     // Final checks
 
     async fn read_everything(&self) -> Result<(), Error> {
+        quota::audit(&self.mount, &self.shared).await?;
         for index in 0..REGISTERS {
             self.read_register(index).await?;
         }

@@ -46,7 +46,14 @@ fn guarantees_hold_under_faults() {
     let report = text(&output);
     assert!(output.status.success(), "{report}");
     let totals = report.lines().last().expect("there is a summary");
-    assert!(!totals.contains(" 0 compactions"), "{totals}");
+    for counter in [
+        "compactions",
+        "snapshots",
+        "removed trees",
+        "quota rejections",
+    ] {
+        assert!(!totals.contains(&format!(" 0 {counter}")), "{totals}");
+    }
 }
 
 /// Bugs that these seeds found:

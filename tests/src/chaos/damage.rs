@@ -169,7 +169,8 @@ mod tests {
             }
             for i in 0..5 {
                 fs::write(
-                    dir.path().join(format!("chunks/aa/00/aa{i:062}.chunk")),
+                    dir.path()
+                        .join(format!("chunks/aa/00/aa00000000000000-{i:064}.chunk")),
                     vec![0; 1000],
                 )?;
             }

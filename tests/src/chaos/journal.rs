@@ -40,7 +40,7 @@ pub enum JournalRecord {
         /// State of the tree.
         state: TreeState,
     },
-    /// Result of one command of the directory tree workload.
+    /// Result of one command of the directory tree, snapshot or quota workload.
     Step {
         /// Name of the command, such as `cp`.
         what: String,

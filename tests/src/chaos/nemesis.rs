@@ -130,7 +130,7 @@ impl Nemesis {
         script: Option<&[ScheduledFault]>,
     ) -> Result<()> {
         println!("round of seed {seed}");
-        self.workers.start(seed)?;
+        self.workers.start(&self.cluster, seed)?;
         let mut start_time = Instant::now();
         for scheduled in script.map_or_else(
             || schedule::plan(seed, &self.shape, length),

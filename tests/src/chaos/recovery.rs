@@ -80,7 +80,8 @@ impl Nemesis {
             recovery_time.as_secs_f64()
         ));
         self.report.recovery_time = self.report.recovery_time.max(recovery_time);
-        self.workers.launch(WorkerKind::Audit, AUDITOR, 0)?;
+        self.workers
+            .launch(&self.cluster, WorkerKind::Audit, AUDITOR, 0)?;
         self.require(
             "everything is read",
             AUDIT_TIMEOUT,
@@ -165,7 +166,7 @@ impl Nemesis {
         let path = self.mount_path();
         // A directory in which a killed mount has reserved a name cannot be removed until that
         // session expires.
-        let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers 2>/dev/null; do sleep 1; done' || rm -rf trees registers; }";
+        let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers quota snapshots 2>/dev/null; do sleep 1; done' || rm -rf trees registers quota snapshots; }";
         if let Err(error) = files::sh(script, &[&path]) {
             self.record_finding(format!(
                 "the files of the round cannot be removed: {error:#}"

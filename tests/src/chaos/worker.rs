@@ -14,8 +14,8 @@ use std::{
 use anyhow::{Context as _, Result};
 
 use super::{
-    journal::{Journal, now},
-    register, tree,
+    journal::{Journal, JournalRecord, now},
+    quota, register, snapshots, tree,
 };
 use crate::{history::Ns, rng::Rng};
 
@@ -26,6 +26,10 @@ pub enum WorkerKind {
     Register,
     /// Trees: cp, sha256sum, mv, rm.
     Tree,
+    /// Snapshots: create, read, delete.
+    Snapshot,
+    /// Files in a subvolume with a quota.
+    Quota,
     /// Reads everything once more after recovery.
     Audit,
 }
@@ -45,6 +49,9 @@ pub struct WorkerArgs {
     /// The mount that the worker uses, followed by the other mount
     #[arg(long, value_delimiter = ',')]
     pub mounts: Vec<PathBuf>,
+    /// Addresses of the metadata nodes, for `dfsctl`
+    #[arg(long)]
+    pub meta: String,
     /// Directory for the journal, outside of the cluster
     #[arg(long)]
     pub state: PathBuf,
@@ -94,6 +101,8 @@ pub fn work(task: WorkerArgs) -> Result<()> {
     match worker.task.kind {
         WorkerKind::Register => register::work(worker),
         WorkerKind::Tree => tree::work(worker),
+        WorkerKind::Snapshot => snapshots::work(worker),
+        WorkerKind::Quota => quota::work(worker),
         WorkerKind::Audit => super::audit::work(worker),
     }
 }
@@ -116,6 +125,33 @@ impl Worker {
         let result = operation();
         fs::write(self.task.heartbeat(), "")?;
         Ok(result)
+    }
+
+    /// Runs a [timed](Self::timed) operation in the directory `name` of the mount with this index.
+    /// The inner result has the errors of the mount.
+    pub(super) fn in_dir<T>(
+        &self,
+        description: &str,
+        mount: usize,
+        name: &str,
+        operation: impl FnOnce(&MountDir) -> io::Result<T>,
+    ) -> Result<io::Result<T>> {
+        let opened = self.timed(description, || {
+            let root = MountDir::open(&self.task.mounts[mount])?;
+            MountDir::open(&root.join(name))
+        })?;
+        match opened {
+            Ok(dir) => self.timed(description, || operation(&dir)),
+            Err(error) => Ok(Err(error)),
+        }
+    }
+
+    /// Counts a step in the journal as a success or a failure.
+    pub(super) fn record_step<T, E>(&mut self, step: &str, result: &Result<T, E>) -> Result<()> {
+        Ok(self.journal.add(&JournalRecord::Step {
+            what: step.to_owned(),
+            succeeded: result.is_ok(),
+        })?)
     }
 }
 

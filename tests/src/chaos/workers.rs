@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Child, Stdio},
     time::Duration,
 };
 
@@ -13,14 +13,18 @@ use anyhow::{Context as _, Result};
 use super::{
     MOUNT_TIMEOUT,
     journal::{self, JournalRecord, now},
+    quota, snapshots,
     worker::{self, WorkerArgs, WorkerKind},
 };
-use crate::{bins, history::Outcome, process, wait};
+use crate::{Cluster, bins, history::Outcome, process, wait};
 
-/// Number of register workers, half of them on each mount.
-const REGISTER_WORKERS: u64 = 4;
-/// Number of directory tree workers, half of them on each mount.
-const TREE_WORKERS: u64 = 2;
+/// The number of workers of each kind. Consecutive workers use different mounts.
+const WORKERS: [(WorkerKind, usize); 4] = [
+    (WorkerKind::Register, 4),
+    (WorkerKind::Tree, 2),
+    (WorkerKind::Quota, 2),
+    (WorkerKind::Snapshot, 1),
+];
 /// Longest time that an operation may take. The kernel makes up to three requests for an operation
 /// (two lookups and one change), each of which may take four timeouts. The mount may also be frozen
 /// twice in the meantime. The rest is reserve for a busy machine.
@@ -48,24 +52,30 @@ impl Workers {
         }
     }
 
-    /// Starts the workers of a round.
-    pub(super) fn start(&mut self, seed: u64) -> Result<()> {
+    /// Creates the subvolumes of a round and starts its workers.
+    pub(super) fn start(&mut self, cluster: &Cluster, seed: u64) -> Result<()> {
         self.state = self.scratch.join(format!("round-{seed}"));
         fs::create_dir_all(&self.state)?;
         self.hung.clear();
-        for number in 0..REGISTER_WORKERS + TREE_WORKERS {
-            let kind = if number < REGISTER_WORKERS {
-                WorkerKind::Register
-            } else {
-                WorkerKind::Tree
-            };
-            self.launch(kind, number, seed)?;
+        quota::prepare(cluster)?;
+        snapshots::prepare(cluster)?;
+        let kinds = WORKERS
+            .into_iter()
+            .flat_map(|(kind, count)| std::iter::repeat_n(kind, count));
+        for (number, kind) in (0..).zip(kinds) {
+            self.launch(cluster, kind, number, seed)?;
         }
         Ok(())
     }
 
     /// Starts a worker.
-    pub(super) fn launch(&mut self, kind: WorkerKind, number: u64, seed: u64) -> Result<()> {
+    pub(super) fn launch(
+        &mut self,
+        cluster: &Cluster,
+        kind: WorkerKind,
+        number: u64,
+        seed: u64,
+    ) -> Result<()> {
         let mut mounts = self.mounts.clone();
         let first = usize::try_from(number)? % mounts.len();
         mounts.rotate_left(first);
@@ -74,6 +84,7 @@ impl Workers {
             number,
             seed,
             mounts,
+            meta: cluster.meta_addresses(),
             state: self.state.clone(),
         };
         let output_text = File::create(self.state.join(format!("{}.log", task.name())))?;
@@ -82,7 +93,8 @@ impl Workers {
             .iter()
             .map(|mount| mount.display().to_string())
             .collect();
-        let child = Command::new(bins::path("dfs-chaos")?)
+        let child = cluster
+            .admin_command(&bins::path("dfs-chaos")?)?
             .args([
                 "worker",
                 "--kind",
@@ -95,6 +107,8 @@ impl Workers {
                 &seed.to_string(),
                 "--mounts",
                 &paths.join(","),
+                "--meta",
+                &task.meta,
                 "--state",
             ])
             .arg(&task.state)

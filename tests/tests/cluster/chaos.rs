@@ -111,6 +111,10 @@ fn run_chaos_round(
         report.faults.len() > 3 && in_trees > 0 && small > 20,
         "too few faults or acknowledged files"
     );
+    for step in ["read snapshot", "write under quota"] {
+        let successes = report.command_counts.get(step).map_or(0, |counts| counts.0);
+        ensure!(successes > 0, "the step {step:?} has never succeeded");
+    }
     ensure!(
         report.histories.0 > 5 && report.histories.1 == 0,
         "too few histories were checked, or a check was inconclusive"

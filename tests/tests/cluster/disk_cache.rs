@@ -87,7 +87,7 @@ fn stat(mountpoint: &Path, pointer: &str) -> Result<u64> {
 }
 
 fn chunk_files(dir: &Path) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(dir.join("dfs-chunks-v1"))?;
+    let entries = fs::read_dir(dir.join("dfs-chunks-v2"))?;
     entries.map(|entry| Ok(entry?.path())).collect()
 }
 

@@ -340,7 +340,12 @@ fn unreadable_disk_does_not_mask_second_disk_failure() -> Result<()> {
     let mut mount = cluster.mount()?;
     // Without the fourth node, each of the others gets a replica of every chunk.
     cluster.stop("storage-4")?;
-    let written = write_files(mount.path(), "f", 16)?;
+    let mut written = Vec::new();
+    for round in 0..8 {
+        written.extend(write_files(mount.path(), &format!("f{round}-"), 2)?);
+        // The next mount leases other inode numbers, whose chunks go to another directory.
+        mount.remount()?;
+    }
     cluster.wait_healthy()?;
     // After a restart, only the full chunk report shows what is missing.
     cluster.stop(NODE)?;

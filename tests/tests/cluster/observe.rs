@@ -103,6 +103,9 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
         seen.ends_with(&[&Value::from("suspect"), &Value::from("dead")]),
         "{changes:?}"
     );
+    wait::until("the effect of the failure is in the event log", || {
+        events(&cluster, "redundancy-recomputed").is_ok_and(|events| !events.is_empty())
+    })?;
     cluster.start("storage-1")?;
     cluster.wait_healthy()?;
     let alive_event = wait::until_some("the node's return is in the event log", || {
@@ -557,7 +560,7 @@ fn explain_maps_between_files_and_chunks() -> Result<()> {
             .contains("/f")
     );
     // A chunk that no file references, and a file without chunks.
-    let unreferenced_id = "7".repeat(64);
+    let unreferenced_id = format!("{}-{}", "7".repeat(16), "7".repeat(64));
     for command in [
         &["explain", &unreferenced_id][..],
         &["repair", "now", &unreferenced_id],

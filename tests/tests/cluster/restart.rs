@@ -121,6 +121,52 @@ fn a_wiped_metadata_node_rejoins_and_can_lead() -> Result<()> {
 }
 
 #[test]
+fn corrupt_store_is_refilled_from_a_peer() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .meta_flag("--snapshot-threshold", "100")
+        .meta_flag("--log-retain-entries", "10")
+        .faults()
+        .expect_log("corrupt")
+        .start()?;
+    let mut mount = cluster.mount()?;
+    fill(&mount, 0, 400)?;
+    wait_followers_caught_up(&cluster)?;
+    let damaged = if cluster.leader()? == "meta-3" {
+        "meta-2"
+    } else {
+        "meta-3"
+    };
+    cluster.stop(damaged)?;
+    let store = cluster.data_dir(damaged).join("store");
+    let garbage = files::noise(1, 1 << 20);
+    fs::write(store.join("state.redb"), &garbage)?;
+    fill(&mount, 1, 400)?;
+
+    for point in ["store-quarantined", "store-created", "snapshot-received"] {
+        let node = cluster.node(damaged);
+        node.arm(point)?;
+        node.await_crash(point)?;
+    }
+    cluster.start(damaged)?;
+    wait::until("the store is refilled", || {
+        fs::read_to_string(cluster.log(damaged))
+            .is_ok_and(|log| log.contains("refilled the metadata store"))
+    })?;
+    wait_followers_caught_up(&cluster)?;
+    ensure!(fs::read(store.join("state.damaged"))? == garbage);
+
+    wait::until("the refilled node leads", || {
+        cluster
+            .dfsctl(&["meta", "transfer-leader", damaged])
+            .is_ok_and(|output| output.code == 0)
+    })?;
+    mount.remount()?;
+    check(&mount, 2, 400)?;
+    cluster.finish([mount])
+}
+
+#[test]
 fn damaged_old_log_entry_is_replaced_by_a_snapshot() -> Result<()> {
     const MARKER: &str = "the-damaged-entry";
     const SURVIVORS: [&str; 2] = ["meta-1", "meta-2"];

@@ -237,7 +237,7 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
     let response: Value =
         serde_json::from_str(&trash(&cluster, 0, &["empty", "/x", "--yes", "--json"])?.stdout)?;
     ensure!(
-        response == json!({ "files": 1, "bytes": CHUNK }),
+        response == json!({ "files": 1, "bytes": CHUNK, "trees": 0 }),
         "{response}"
     );
     ensure!(listed(&cluster, &[])?.len() == 2);

@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use super::{TransferLedger, TreeEvent, TreeStats, child_path, walk};
 use crate::{
     Client, ClusterFile, CommitMode, CreateOutcome, Error, LocalFileError,
+    client::check_modifiable,
     transfer::{
         local_io_error, remote, run_blocking,
         source::{SourceFile, mtime},
@@ -303,6 +304,7 @@ impl TreeUpload<'_> {
                 if existing.size == local.len() && existing.mtime == mtime(local) {
                     return Ok(None);
                 }
+                check_modifiable(&existing)?;
                 self.dfs.open_file(existing.ino).await.map(Some)
             }
         }

@@ -17,12 +17,12 @@ fn span(from_ns: i64, to_ns: i64) -> String {
 
 /// How many chunks have one live replica or none; empty if none do.
 fn danger(endangered: u64, missing: u64) -> String {
-    let figures = [
+    let counts = [
         (missing, "without a live replica"),
         (endangered, "with one live replica"),
     ];
-    let observed_time = figures.into_iter().filter(|(chunks, _)| *chunks > 0);
-    observed_time
+    let present = counts.into_iter().filter(|(chunks, _)| *chunks > 0);
+    present
         .map(|(chunks, what)| format!(", {} {what}", pluralize(chunks, "chunk")))
         .collect()
 }
@@ -32,15 +32,14 @@ impl EventKind {
     #[must_use]
     pub fn severity(&self) -> Severity {
         match self {
-            Self::NodeState { to, missing, .. } => match to {
-                NodeState::Dead if *missing > 0 => Severity::Error,
+            Self::NodeState { to, .. } => match to {
                 NodeState::Dead | NodeState::Suspect => Severity::Warning,
                 NodeState::Alive
                 | NodeState::Draining
                 | NodeState::Maintenance
                 | NodeState::Decommissioned => Severity::Info,
             },
-            Self::ReplicasReclassified {
+            Self::RedundancyRecomputed {
                 endangered,
                 missing,
             } => match (*endangered, *missing) {
@@ -105,6 +104,8 @@ impl EventKind {
             | Self::BackupCreated { .. }
             | Self::BackupRestored { .. }
             | Self::Audit { .. }
+            | Self::SnapshotCreated { .. }
+            | Self::SnapshotDeleted { .. }
             | Self::SpaceRecovered { .. } => Severity::Info,
         }
     }
@@ -141,26 +142,21 @@ impl EventKind {
                 node,
                 from,
                 to,
-                replicas: held,
-                endangered,
-                missing,
-            } => {
-                let recorded = format!(
-                    "{} is {to} (was {from}); it has {}",
-                    name(node),
-                    copies(held)
-                );
-                recorded + &danger(*endangered, *missing)
-            }
-            Self::ReplicasReclassified {
+                replicas,
+            } => format!(
+                "{} is {to} (was {from}); it has {}",
+                name(node),
+                copies(replicas)
+            ),
+            Self::RedundancyRecomputed {
                 endangered: 0,
                 missing: 0,
-            } => "replicas reclassified: no chunk is endangered or missing".to_owned(),
-            Self::ReplicasReclassified {
+            } => "redundancy recomputed: no chunk is endangered or missing".to_owned(),
+            Self::RedundancyRecomputed {
                 endangered,
                 missing,
             } => {
-                format!("replicas reclassified{}", danger(*endangered, *missing))
+                format!("redundancy recomputed{}", danger(*endangered, *missing))
             }
             Self::NodeWiped {
                 node,
@@ -185,6 +181,8 @@ impl EventKind {
                 )
             }
             Self::Audit { caller, action } => format!("{caller}: {action}"),
+            Self::SnapshotCreated { path, name } => format!("snapshot {name} of {path} created"),
+            Self::SnapshotDeleted { path, name } => format!("snapshot {name} of {path} deleted"),
             Self::DiskReadOnly { node, disk } => {
                 format!("volume {disk} of {} is read-only", name(node))
             }
@@ -309,13 +307,7 @@ impl EventKind {
                     text::bytes(*bytes)
                 )
             }
-            Self::DrainCancelled { node, chunks: left } => {
-                format!(
-                    "{} is back in service; {} not moved",
-                    name(node),
-                    chunks(left)
-                )
-            }
+            Self::DrainCancelled { node } => format!("{} is back in service", name(node)),
             Self::DrainDone {
                 node,
                 chunks: moved,

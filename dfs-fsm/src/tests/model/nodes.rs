@@ -1,5 +1,4 @@
-//! Storage nodes in the model: health, admin state, and which chunks depend on them, counted anew
-//! each time.
+//! Storage nodes in the model: health and admin state.
 
 use dfs_common::{
     ErrorCode,
@@ -7,10 +6,10 @@ use dfs_common::{
 };
 
 use super::{Model, ModelResult};
-use crate::{AdminAction, AdminState};
+use crate::{AdminAction, AdminState, RemovalCheck};
 
-/// The replication factor in these tests.
-const REPLICATION: usize = 3;
+/// Stands for any dependency version that is not the current one.
+pub(in super::super) const OUTDATED_VERSION: u64 = u64::MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in super::super) struct Node {
@@ -66,8 +65,6 @@ impl Model {
 
     pub(super) fn administer(&mut self, now_ns: i64, id: u32, action: AdminAction) -> ModelResult {
         let node = self.nodes[&id];
-        let remaining_to_move = self.remaining_to_move(id);
-        let is_removable = self.is_removable(id);
         let next = match (action, node.admin) {
             (_, AdminState::Decommissioned) => return Err(ErrorCode::NotPermitted),
             (AdminAction::Drain, AdminState::Draining | AdminState::Drained) => node.admin,
@@ -79,13 +76,13 @@ impl Model {
                 AdminState::InService
             }
             (AdminAction::Undrain, admin) => admin,
-            (AdminAction::FinishDrain, AdminState::Drained) => AdminState::Drained,
-            (AdminAction::FinishDrain, AdminState::Draining)
-                if node.is_live() && remaining_to_move == 0 =>
+            (AdminAction::FinishDrain { .. }, AdminState::Drained) => AdminState::Drained,
+            (AdminAction::FinishDrain { version }, AdminState::Draining)
+                if node.is_live() && version != OUTDATED_VERSION =>
             {
                 AdminState::Drained
             }
-            (AdminAction::FinishDrain, _) => return Err(ErrorCode::NodeStateConflict),
+            (AdminAction::FinishDrain { .. }, _) => return Err(ErrorCode::NodeStateConflict),
             (AdminAction::StartMaintenance { .. }, _) if node.is_draining() || !node.is_live() => {
                 return Err(ErrorCode::NotPermitted);
             }
@@ -103,10 +100,12 @@ impl Model {
                 AdminState::InService
             }
             (AdminAction::EndMaintenance { .. }, admin) => admin,
-            (AdminAction::Remove { force }, _) if force || is_removable => {
-                AdminState::Decommissioned
-            }
-            (AdminAction::Remove { .. }, _) => return Err(ErrorCode::NotPermitted),
+            (AdminAction::Remove { check, .. }, _) => match check {
+                RemovalCheck::Verified {
+                    version: OUTDATED_VERSION,
+                } => return Err(ErrorCode::NodeStateConflict),
+                RemovalCheck::Verified { .. } | RemovalCheck::Forced => AdminState::Decommissioned,
+            },
         };
         self.nodes.get_mut(&id).expect("one of ours").admin = next;
         if next == AdminState::Decommissioned {
@@ -116,49 +115,5 @@ impl Model {
             self.to_delete.retain(|(node, _)| *node != id);
         }
         Ok(None)
-    }
-
-    /// Number of replicas of a chunk on nodes for which `of` is true, leaving out one node.
-    fn replicas(&self, chunk: u8, without: Option<u32>, of: impl Fn(Node) -> bool) -> usize {
-        self.chunks[&chunk]
-            .iter()
-            .filter(|node| Some(**node) != without && of(self.nodes[*node]))
-            .count()
-    }
-
-    /// Number of chunks on a draining node that have too few replicas elsewhere.
-    pub(in super::super) fn remaining_to_move(&self, id: u32) -> u64 {
-        let node = self.nodes[&id];
-        if !node.is_live() || !node.is_draining() {
-            return 0;
-        }
-        let counts = |node: Node| node.is_live() && !node.is_draining();
-        let remaining_to_move = |(chunk, holders): (&u8, &std::collections::BTreeSet<u32>)| {
-            holders.contains(&id) && self.replicas(*chunk, None, counts) < REPLICATION
-        };
-        self.chunks
-            .iter()
-            .filter(|entry| remaining_to_move(*entry))
-            .count() as u64
-    }
-
-    /// Whether a node may be removed without accepting losses.
-    fn is_removable(&self, id: u32) -> bool {
-        let node = self.nodes[&id];
-        let counts = |node: Node| node.is_live() && !node.is_draining();
-        let held = self
-            .chunks
-            .iter()
-            .filter(|(_, holders)| holders.contains(&id));
-        let is_safe = |chunk: u8| {
-            // If a chunk has only one live replica, a dead node's replica may be the last one soon.
-            let live = self.replicas(chunk, Some(id), Node::is_live);
-            let is_repaired = node.is_live() || live >= REPLICATION;
-            is_repaired
-                && (live > 1
-                    || (live == 1 && self.replicas(chunk, Some(id), counts) >= REPLICATION))
-        };
-        let is_ready = !node.is_live() || (node.is_draining() && self.remaining_to_move(id) == 0);
-        is_ready && held.into_iter().all(|(chunk, _)| is_safe(*chunk))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A page may be older than the metadata it is compared with, so that a chunk stored after the node
 //! listed its volumes would look lost. Each request therefore has an id, and the replicas recorded
-//! for its range are captured when the request is *created*. Only those can be found missing,
+//! for its range are captured *before* the request is first sent. Only those can be found missing,
 //! because they were durable before the node began to list.
 //!
 //! A node that has lost a volume is first *rescanned* for chunk ids only. This finds the lost
@@ -48,6 +48,16 @@ pub struct PageRequest {
     pub id: u64,
     /// Whether to list only chunk ids, without reading footers.
     pub ids_only: bool,
+}
+
+impl PageRequest {
+    fn purpose(&self) -> ReportPurpose {
+        if self.ids_only {
+            ReportPurpose::Rescan
+        } else {
+            ReportPurpose::Full
+        }
+    }
 }
 
 /// A replica in a chunk report.
@@ -102,6 +112,12 @@ struct ReportProgress {
 #[derive(Debug)]
 struct OutstandingRequest {
     id: u64,
+    captured: Option<CapturedReplicas>,
+}
+
+/// The replicas that were recorded for the range of a request before it was first sent.
+#[derive(Debug)]
+struct CapturedReplicas {
     expected: BTreeSet<ChunkId>,
     /// Whether the metadata has more replicas after `expected`.
     truncated: bool,
@@ -211,20 +227,13 @@ impl ReportSchedule {
         }
     }
 
-    /// Returns the page to request from `node`, if any. `limit` is the size of a full page.
-    /// `recorded(after, count)` returns up to `count` chunks that the metadata has for the node, in
-    /// order. An outstanding request is repeated unchanged, because the node may still be preparing
-    /// the page.
+    /// Returns the page to request from `node`, if any. `limit` is the size of a full page. A new
+    /// request may be sent only after [`Self::capture`]. An outstanding request is repeated
+    /// unchanged, because the node may still be preparing the page.
     ///
     /// A node that is rate-limited gets its request with a later heartbeat. The rescan after the
     /// loss of a volume is exempt.
-    pub fn next_request(
-        &mut self,
-        node: NodeId,
-        now: Instant,
-        limit: u32,
-        recorded: impl FnOnce(Option<ChunkId>, usize) -> Vec<ChunkId>,
-    ) -> Option<PageRequest> {
+    pub fn next_request(&mut self, node: NodeId, now: Instant, limit: u32) -> Option<PageRequest> {
         let is_due =
             !self.is_rescanning(node) && self.due_at.get(&node).is_some_and(|at| *at <= now);
         let ids_only = self.is_rescanning(node) || is_due && !self.completed.contains(&node);
@@ -257,12 +266,9 @@ impl ReportSchedule {
         let after = run.after;
         let outstanding = run.outstanding.get_or_insert_with(|| {
             self.last_request_id += 1;
-            let recorded = recorded(after, limit as usize);
-            let truncated = recorded.len() >= limit as usize;
             OutstandingRequest {
                 id: self.last_request_id,
-                expected: recorded.into_iter().collect(),
-                truncated,
+                captured: None,
             }
         });
         Some(PageRequest {
@@ -271,6 +277,32 @@ impl ReportSchedule {
             id: outstanding.id,
             ids_only,
         })
+    }
+
+    /// Returns whether `request` is outstanding and has no captured replicas yet.
+    #[must_use]
+    pub fn needs_capture(&self, node: NodeId, request: &PageRequest) -> bool {
+        self.in_progress
+            .get(&(node, request.purpose()))
+            .and_then(|run| run.outstanding.as_ref())
+            .is_some_and(|outstanding| {
+                outstanding.id == request.id && outstanding.captured.is_none()
+            })
+    }
+
+    /// Stores the replicas that the page of `request` is compared with: the first `request.limit`
+    /// chunks after `request.after` that the metadata has for the node. Only the first call for a
+    /// request has an effect, because the request may have been sent since.
+    pub fn capture(&mut self, node: NodeId, request: &PageRequest, recorded: BTreeSet<ChunkId>) {
+        let run = self.in_progress.get_mut(&(node, request.purpose()));
+        if let Some(outstanding) = run.and_then(|run| run.outstanding.as_mut())
+            && outstanding.id == request.id
+        {
+            outstanding.captured.get_or_insert(CapturedReplicas {
+                truncated: recorded.len() >= request.limit as usize,
+                expected: recorded,
+            });
+        }
     }
 
     /// Takes a slot of length `interval` from the rate limiter. Limiting the page rate instead of
@@ -315,11 +347,12 @@ impl ReportSchedule {
         let Some(run) = self.in_progress.get(&(node, purpose)) else {
             return Ok(None);
         };
-        let Some(outstanding) = run.outstanding.as_ref() else {
+        let outstanding = run.outstanding.as_ref();
+        let Some(captured) = outstanding.and_then(|request| request.captured.as_ref()) else {
             return Ok(None);
         };
-        let mut expected = outstanding.expected.clone();
-        let truncated = outstanding.truncated;
+        let mut expected = captured.expected.clone();
+        let truncated = captured.truncated;
         let after = run.after;
         if !is_ordered(&page, after) {
             match purpose {
@@ -446,7 +479,7 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     fn chunk(n: u8) -> ChunkId {
-        ChunkId([n; 32])
+        ChunkId([n; ChunkId::LEN])
     }
 
     fn replica(chunk: ChunkId) -> ReportedReplica {
@@ -463,6 +496,43 @@ mod tests {
             completed: HashSet::from([NODE]),
             ..ReportSchedule::new(last)
         }
+    }
+
+    /// Returns the next request. `recorded(after, limit)` lists the replicas in the metadata.
+    fn request_page(
+        schedule: &mut ReportSchedule,
+        node: NodeId,
+        now: Instant,
+        limit: u32,
+        recorded: impl FnOnce(Option<ChunkId>, usize) -> Vec<ChunkId>,
+    ) -> Option<PageRequest> {
+        let request = schedule.next_request(node, now, limit)?;
+        let recorded = recorded(request.after, request.limit as usize);
+        schedule.capture(node, &request, recorded.into_iter().collect());
+        Some(request)
+    }
+
+    #[test]
+    fn only_the_first_capture_of_the_outstanding_request_counts() {
+        let now = Instant::now();
+        let mut schedule = ReportSchedule::new(0);
+        schedule.rescan(NODE);
+        let superseded = schedule.next_request(NODE, now, 10).expect("a request");
+        schedule.rescan(NODE);
+        let request = schedule.next_request(NODE, now, 10).expect("a request");
+        schedule.capture(NODE, &superseded, BTreeSet::from([chunk(1)]));
+        assert!(schedule.needs_capture(NODE, &request));
+
+        schedule.capture(NODE, &request, BTreeSet::from([chunk(2)]));
+        assert!(!schedule.needs_capture(NODE, &request));
+        schedule.capture(NODE, &request, BTreeSet::from([chunk(2), chunk(3)]));
+        let page = ReportPage {
+            request_id: request.id,
+            chunks: Vec::new(),
+            last: true,
+        };
+        let diff = schedule.compare_page(NODE, page, now).expect("ordered");
+        assert_eq!(diff.expect("outstanding").missing, [chunk(2)]);
     }
 
     fn behind(set: &BTreeSet<u8>, after: Option<ChunkId>, limit: usize) -> Vec<ChunkId> {
@@ -495,7 +565,7 @@ mod tests {
                     prop_assert!(round < 200, "ends");
                     let now = now + PAGE_INTERVAL * round;
                     let ask = |schedule: &mut ReportSchedule| {
-                        schedule.next_request(NODE, now, limit, |after, limit| behind(&record, after, limit))
+                        request_page(schedule, NODE, now, limit, |after, limit| behind(&record, after, limit))
                     };
                     let Some(request) = ask(&mut schedule) else { break };
                     let again = ask(&mut schedule);
@@ -515,7 +585,7 @@ mod tests {
                     let number = page.request_id;
                     let diff = schedule.compare_page(NODE, page.clone(), later).expect("well formed").expect("expected");
                     // Applying the differences was cancelled, so the node sends the page again.
-                    let unanswered = schedule.next_request(NODE, now, limit, |_, _| vec![]);
+                    let unanswered = request_page(&mut schedule, NODE, now, limit, |_, _| vec![]);
                     prop_assert_eq!(unanswered.as_ref(), Some(&request));
                     prop_assert_eq!(schedule.compare_page(NODE, page, later).ok(), Some(Some(diff.clone())));
                     schedule.complete_page(NODE, number, diff.end, later);
@@ -542,7 +612,7 @@ mod tests {
         now: Instant,
         recorded: &[ChunkId],
     ) -> Option<PageRequest> {
-        schedule.next_request(NODE, now, 10, |_, _| recorded.to_vec())
+        request_page(schedule, NODE, now, 10, |_, _| recorded.to_vec())
     }
 
     #[test]
@@ -750,7 +820,7 @@ mod tests {
                 if stopped_polling.contains(&node) {
                     continue;
                 }
-                match schedule.next_request(NodeId(node), now, 10, |_, _| vec![]) {
+                match request_page(&mut schedule, NodeId(node), now, 10, |_, _| vec![]) {
                     Some(_) if is_stuck(node) => {}
                     Some(request) => {
                         pages[node as usize] += 1;
@@ -777,7 +847,7 @@ mod tests {
         let start = Instant::now();
         let mut schedule = ReportSchedule::new(0);
         (0..60).for_each(|node| schedule.ensure_scheduled(NodeId(node), start));
-        let mut ask = |node, now| schedule.next_request(NodeId(node), now, 10, |_, _| vec![]);
+        let mut ask = |node, now| schedule.next_request(NodeId(node), now, 10);
         let first: Vec<u32> = (0..60)
             .filter(|node| ask(*node, start).is_some_and(|page| page.ids_only))
             .collect();

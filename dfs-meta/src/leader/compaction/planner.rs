@@ -15,7 +15,8 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkId, ChunkRef, FileId, InodeId, NodeId, credential::Capability, layout::Replicas,
+    ChunkId, ChunkRef, FileId, InodeId, NodeId, SubvolumeId, credential::Capability,
+    layout::Replicas,
 };
 use dfs_fsm::{FileExtent, FileState, MetaState, codec::index_chunks};
 
@@ -26,12 +27,13 @@ use crate::leader::{settings::CompactionSettings, throttle::Throttle};
 pub(super) const FILES_MAX: usize = 1 << 16;
 /// Number of files that the scan queues per step.
 const SCAN_FILES: usize = 1024;
-/// Number of extents after which a round ends; about 10 ms of work.
-const ROUND_EXTENTS: usize = 16_384;
+/// Number of extents after which a round ends. Each takes a lookup of its chunk, while heartbeats
+/// wait for the planner.
+const ROUND_EXTENTS: usize = 4096;
 /// Maximum number of extents in a job, which keeps its messages below 256 KiB. A window with more
 /// is treated as several.
 const JOB_EXTENTS_MAX: usize = 2048;
-/// Delay before a pass, per extent of the file. It limits one file to about 0.5 % of a core.
+/// Delay before a pass, per extent of the file. It limits the share of a core that one file takes.
 const DELAY_PER_EXTENT: Duration = Duration::from_micros(200);
 
 /// The progress of a job.
@@ -198,12 +200,12 @@ impl CompactionPlanner {
     }
 
     /// Plans one round of jobs. `place` chooses the nodes for a new chunk of the given length in
-    /// bytes, and returns `None` if there are none.
+    /// bytes in the given subvolume, and returns `None` if there are none.
     pub(super) fn plan(
         &mut self,
         metadata: &MetaState,
         now: Instant,
-        place: &mut dyn FnMut(u32) -> Option<Replicas>,
+        place: &mut dyn FnMut(u32, SubvolumeId) -> Option<Replicas>,
     ) {
         self.throttle.refill(self.settings.bytes_per_s, now);
         let with_jobs: BTreeSet<InodeId> = self.jobs.values().map(|(job, _)| job.ino).collect();
@@ -284,15 +286,19 @@ impl CompactionPlanner {
             return false;
         }
         let length = sources.iter().map(|extent| extent.length).sum();
-        let Some(mut targets) = (round.place)(length) else {
+        let metadata = round.metadata;
+        let subvolume = metadata
+            .subvolume_of(ino)
+            .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
+        let Some(mut targets) = (round.place)(length, subvolume) else {
             return false;
         };
         // While a node is briefly away or full, a copy could have fewer replicas than its sources.
         let chunks = sources.iter().map(|extent| extent.chunk);
         let live = chunks
-            .filter_map(|id| Some(round.metadata.chunk(id)?.live()))
+            .filter_map(|id| Some(metadata.redundancy_of(&metadata.chunk(id)?).live))
             .max();
-        if (targets.len() as u32) < live.unwrap_or(0).min(round.metadata.settings().replication) {
+        if (targets.len() as u32) < live.unwrap_or(0).min(metadata.replication_of(subvolume)) {
             return false;
         }
         targets.sort_by_key(|node| self.job_count(*node));
@@ -306,7 +312,7 @@ impl CompactionPlanner {
             id: self.last_job_id,
             ino,
             file_id: FileId::generate(ino),
-            chunks: source_chunks(round.metadata, &sources),
+            chunks: source_chunks(metadata, &sources),
             sources,
             targets,
             deadline: round.now + self.settings.lease,
@@ -406,7 +412,7 @@ impl CompactionPlanner {
 struct Round<'a> {
     metadata: &'a MetaState,
     now: Instant,
-    place: &'a mut dyn FnMut(u32) -> Option<Replicas>,
+    place: &'a mut dyn FnMut(u32, SubvolumeId) -> Option<Replicas>,
     extents_left: usize,
 }
 
@@ -447,7 +453,7 @@ fn read_window(
         }
         let Some(chunk) = metadata
             .chunk(extent.chunk)
-            .filter(|chunk| chunk.live() > 0)
+            .filter(|chunk| metadata.redundancy_of(chunk).live > 0)
         else {
             continue;
         };

@@ -135,7 +135,7 @@ mod tests {
                 extent: FileExtent {
                     offset: extents.last().map_or(0, |last| last.extent.end()),
                     length,
-                    chunk: ChunkId([chunk; 32]),
+                    chunk: ChunkId([chunk; ChunkId::LEN]),
                     chunk_offset: 0,
                 },
                 chunk_length,

@@ -159,7 +159,7 @@ impl Cluster {
         self.planner.expire(self.now);
         self.planner.scan(&self.state, self.now);
         self.planner
-            .plan(&self.state, self.now, &mut |_| Some(Replicas::from(NODES)));
+            .plan(&self.state, self.now, &mut |_, _| Some(NODES.into()));
         let mut jobs = Vec::new();
         for node in NODES {
             jobs.extend(self.planner.issue(node));
@@ -378,7 +378,7 @@ fn compaction_does_not_reduce_the_number_of_live_replicas() {
     cluster.create_fragmented("file", 1, 2);
     for _ in 0..4 {
         cluster.now += TICK;
-        let two_nodes = &mut |_| Some(Replicas::from(&NODES[..2]));
+        let two_nodes = &mut |_, _| Some(Replicas::from(&NODES[..2]));
         cluster.planner.plan(&cluster.state, cluster.now, two_nodes);
     }
     assert!(cluster.planner.uploads().is_empty());

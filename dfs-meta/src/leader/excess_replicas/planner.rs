@@ -148,7 +148,7 @@ impl TrimPlanner {
     /// response until the node reports the result.
     #[must_use]
     pub fn requests_for(&self, node: NodeId) -> Vec<ChunkId> {
-        let node_range = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
+        let node_range = (node, ChunkId::MIN)..=(node, ChunkId::MAX);
         self.requested
             .range(node_range)
             .take(REQUESTS_PER_RESPONSE_MAX)
@@ -244,7 +244,7 @@ mod tests {
     }
 
     fn chunk(n: u8) -> ChunkId {
-        ChunkId([n; 32])
+        ChunkId([n; ChunkId::LEN])
     }
 
     #[test]

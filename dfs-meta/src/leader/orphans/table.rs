@@ -354,7 +354,7 @@ mod tests {
 
     const GRACE: Duration = Duration::from_secs(600);
     const NODE: NodeId = NodeId(1);
-    const CHUNK: ChunkId = ChunkId([1; 32]);
+    const CHUNK: ChunkId = ChunkId([1; ChunkId::LEN]);
 
     fn due_at(orphans: &mut OrphanTable, start: Instant, second: u64) -> Vec<OrphanStatus> {
         let due = orphans.take_due(GRACE, 10, start + Duration::from_secs(second));
@@ -386,13 +386,13 @@ mod tests {
         let start = Instant::now();
         let mut orphans = OrphanTable::new(10);
         orphans.insert(NODE, CHUNK, file(1), start);
-        orphans.insert(NODE, ChunkId([2; 32]), file(1), start);
+        orphans.insert(NODE, ChunkId([2; ChunkId::LEN]), file(1), start);
         orphans.committed(CHUNK, start);
         orphans.insert(NodeId(2), CHUNK, file(1), start);
         assert_eq!(due_at(&mut orphans, start, 0), [OrphanStatus::Committed; 2]);
         assert_eq!(
             orphans.uncommitted_on(NODE, |_, _| true).chunks,
-            [ChunkId([2; 32])]
+            [ChunkId([2; ChunkId::LEN])]
         );
         orphans.remove_node(NODE);
         assert_eq!((orphans.len(), orphans.due.len()), (1, 1));
@@ -403,7 +403,7 @@ mod tests {
         let start = Instant::now();
         let mut orphans = OrphanTable::new(10);
         orphans.insert(NODE, CHUNK, file(1), start);
-        orphans.insert(NODE, ChunkId([2; 32]), file(2), start);
+        orphans.insert(NODE, ChunkId([2; ChunkId::LEN]), file(2), start);
         orphans.abandoned(file(1), UploadOwnership::Verified);
         orphans.abandoned(file(1), UploadOwnership::Unverified);
         assert_eq!(
@@ -416,7 +416,7 @@ mod tests {
     fn full_report_is_repeated_after_overflow_once_table_has_space() {
         let now = Instant::now();
         let mut orphans = OrphanTable::new(4);
-        let chunk = |n| ChunkId([n; 32]);
+        let chunk = |n| ChunkId([n; ChunkId::LEN]);
         (0..5).for_each(|n| orphans.insert(NodeId(1), chunk(n), file(1), now));
         (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), now));
         assert_eq!((orphans.len(), orphans.overflow()), (4, 4));

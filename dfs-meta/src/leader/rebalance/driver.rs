@@ -6,7 +6,6 @@ use dfs_common::{ChunkId, NodeId, node::NodeState};
 use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceChange, RebalanceState};
 use dfs_proto::status::RpcError;
-use parking_lot::Mutex;
 
 use super::{
     placement_audit::{MisplacedCount, PlacementAudit, Topology},
@@ -14,19 +13,23 @@ use super::{
         ClusterUsage, NodeUsage, RebalancePlanner, ReplicaMove, destination, replica_states_known,
     },
 };
-use crate::leader::{
-    events::EventRecorder,
-    excess_replicas::ReplicaTrimmer,
-    placement::{ChunkAllocator, policy::Candidate},
-    repair::{self, RepairScheduler, planner::PlanOutcome, throughput::Throughput},
-    term::LeaderTerm,
+use crate::{
+    blocking::{PlannerMutex, allow_blocking},
+    leader::{
+        events::EventRecorder,
+        excess_replicas::ReplicaTrimmer,
+        placement::{ChunkAllocator, policy::Candidate},
+        redundancy::{RedundancyMonitor, RedundancyReport},
+        repair::{RepairScheduler, planner::PlanOutcome, throughput::Throughput},
+        term::LeaderTerm,
+    },
 };
 
 /// Maximum number of chunks scanned per round for moves to emptier nodes.
 const WINDOW_CHUNKS: usize = 2048;
 
-/// Maximum number of chunks audited per round. This takes a few milliseconds, twice a second, so
-/// that 100 million chunks take two hours.
+/// Maximum number of chunks audited per round. At two rounds per second, 100 million chunks take
+/// two hours.
 const AUDIT_CHUNKS: usize = 8192;
 
 /// Number of under-replicated chunks that are sampled to detect whether repair can make progress.
@@ -63,6 +66,8 @@ struct DriverState {
 struct ClusterView {
     metadata: MetaState,
     candidates: Vec<Candidate>,
+    /// May be older than `metadata`.
+    report: Arc<RedundancyReport>,
 }
 
 impl ClusterView {
@@ -81,7 +86,7 @@ impl ClusterView {
             .filter(|(_, candidate)| candidate.state == NodeState::Alive)
             .map(|(node, candidate)| NodeUsage {
                 node: node.id,
-                bytes: node.chunk_bytes,
+                bytes: self.metadata.replicas_on(node.id).bytes,
                 capacity_bytes: candidate.capacity_bytes,
             });
         planner.projected_usage(nodes, self.metadata.settings().chunk_size, |node, chunk| {
@@ -89,13 +94,30 @@ impl ClusterView {
         })
     }
 
-    /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked
-    /// file, because no others are trimmed. It must also be fully replicated, with no replica on
-    /// a draining node.
+    /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked file
+    /// or a snapshot, because no others are trimmed. It must also be fully replicated, with no
+    /// replica on a draining node.
     fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
-        record.is_current()
-            && record.counted() == self.metadata.settings().replication
-            && record.live() == record.counted()
+        let redundancy = self.metadata.redundancy_of(record);
+        record.is_retained()
+            && redundancy.counted == redundancy.wanted
+            && redundancy.live == redundancy.counted
+    }
+
+    /// Returns whether a chunk that `planner` is not moving may be waiting for a trim.
+    fn may_have_other_excess(&self, planner: &RebalancePlanner) -> bool {
+        if self.report.is_outdated(&self.metadata) {
+            return true;
+        }
+        let moving = planner.move_sources();
+        self.report
+            .over_replicated(None)
+            .filter(|chunk| !moving.contains_key(chunk))
+            .take(WINDOW_CHUNKS)
+            .filter_map(|chunk| self.metadata.chunk(chunk))
+            .any(|record| {
+                record.is_retained() && self.metadata.redundancy_of(&record).is_over_replicated()
+            })
     }
 }
 
@@ -106,13 +128,15 @@ pub(crate) struct RebalanceDriver {
     placement: Arc<ChunkAllocator>,
     repair: Arc<RepairScheduler>,
     trimmer: Arc<ReplicaTrimmer>,
-    state: Mutex<DriverState>,
+    redundancy: Arc<RedundancyMonitor>,
+    state: PlannerMutex<DriverState>,
 }
 
 impl RebalanceDriver {
     pub(in crate::leader) fn new(
         term: &Arc<LeaderTerm>,
         events: &Arc<EventRecorder>,
+        redundancy: &Arc<RedundancyMonitor>,
         placement: &Arc<ChunkAllocator>,
         repair: &Arc<RepairScheduler>,
         trimmer: &Arc<ReplicaTrimmer>,
@@ -123,7 +147,8 @@ impl RebalanceDriver {
             placement: Arc::clone(placement),
             repair: Arc::clone(repair),
             trimmer: Arc::clone(trimmer),
-            state: Mutex::default(),
+            redundancy: Arc::clone(redundancy),
+            state: PlannerMutex::default(),
         }
     }
 
@@ -155,7 +180,7 @@ impl RebalanceDriver {
         self.term.read_linearizable(|_| ()).await?;
         let state = self.state.lock();
         let view = self.view();
-        let usage = view.projected_usage(&state.planner);
+        let usage = allow_blocking(|| view.projected_usage(&state.planner));
         Ok(RebalanceStatus {
             rebalance: view.metadata.rebalance(),
             nodes: usage
@@ -178,8 +203,11 @@ impl RebalanceDriver {
 
     /// Continues the audit, plans moves, and ends the rebalance if nothing is left to move.
     pub(in crate::leader) async fn tick(&self) -> Result<(), RpcError> {
-        self.audit_placement();
-        let reason = match self.plan() {
+        let outcome = allow_blocking(|| {
+            self.audit_placement();
+            self.plan()
+        });
+        let reason = match outcome {
             RoundOutcome::Continue => return Ok(()),
             RoundOutcome::Balanced => "",
             RoundOutcome::Stuck => {
@@ -195,7 +223,7 @@ impl RebalanceDriver {
     /// The next tick detects whether the rebalance is over.
     pub(in crate::leader) async fn plan_after_repair(&self) -> Result<(), RpcError> {
         self.repair.replanned().await;
-        self.plan();
+        allow_blocking(|| self.plan());
         Ok(())
     }
 
@@ -203,6 +231,7 @@ impl RebalanceDriver {
         let metadata = self.term.snapshot();
         ClusterView {
             candidates: self.placement.candidates(&metadata),
+            report: self.redundancy.latest(),
             metadata,
         }
     }
@@ -225,7 +254,8 @@ impl RebalanceDriver {
         let mut last_chunk = None;
         let mut scanned = 0;
         for (chunk, record) in view.metadata.chunks(audit.cursor()).take(AUDIT_CHUNKS) {
-            if view.can_spare_replica(record) && topology.improving_move(&record.replicas).is_some()
+            if view.can_spare_replica(&record)
+                && topology.improving_move(&record.replicas).is_some()
             {
                 audit.record_misplaced(chunk);
             }
@@ -261,7 +291,7 @@ impl RebalanceDriver {
         let metadata = &view.metadata;
         let is_repair_busy = self.repair.inspect(|planner| {
             planner.is_repairing()
-                || (metadata.counters().missing_replicas > 0 && planner.is_throttled())
+                || (view.report.stats().missing_replicas > 0 && planner.is_throttled())
         });
         // A move ends with a trim, and nothing is trimmed after a restore.
         let outcome =
@@ -282,14 +312,13 @@ impl RebalanceDriver {
         view: &ClusterView,
         is_copying: impl Fn(ChunkId) -> bool,
     ) {
-        let replication = view.metadata.settings().replication;
         let completed = planner.remove_finished(
             |chunk, replica_move| {
                 let awaits_trim = view.metadata.chunk(chunk).is_some_and(|record| {
                     record.replicas.contains(&replica_move.to)
                         && record.replicas.contains(&replica_move.from)
-                        && record.is_current()
-                        && record.counted() > replication
+                        && record.is_retained()
+                        && view.metadata.redundancy_of(&record).is_over_replicated()
                 });
                 is_copying(chunk) || awaits_trim
             },
@@ -327,9 +356,7 @@ impl RebalanceDriver {
         }
         // Wait until excess replicas from an earlier leader are trimmed, because their move source
         // is unknown. Do not wait while a node is unavailable, which blocks trimming.
-        if !has_unavailable_node
-            && view.metadata.counters().over_replicated > state.planner.active() as u64
-        {
+        if !has_unavailable_node && view.may_have_other_excess(&state.planner) {
             return RoundOutcome::Continue;
         }
 
@@ -354,8 +381,8 @@ impl RebalanceDriver {
             .any(|node| node.state == NodeState::Alive && node.recently_failed);
         if has_unavailable_node
             || has_recently_failed_node
-            || view.metadata.is_reclassifying()
-            || self.can_repair_progress(view)
+            || view.report.is_outdated(&view.metadata)
+            || self.can_repair_progress()
         {
             planner.invalidate_scans();
             return RoundOutcome::Continue;
@@ -364,10 +391,8 @@ impl RebalanceDriver {
     }
 
     /// Returns whether one of the most endangered chunks is waiting for a replica that can be made.
-    fn can_repair_progress(&self, view: &ClusterView) -> bool {
-        let chunks = self
-            .repair
-            .explain(&repair::most_endangered(&view.metadata, REPAIR_SAMPLE));
+    fn can_repair_progress(&self) -> bool {
+        let chunks = self.repair.explain_most_endangered(REPAIR_SAMPLE);
         chunks.iter().any(|chunk| {
             matches!(
                 chunk.outcome,
@@ -395,16 +420,16 @@ impl RebalanceDriver {
         for source in sources {
             let mut last_chunk = planner.resume_scan(source);
             let mut scanned = 0;
-            for chunk in view.metadata.chunks_on(source, last_chunk).take(window) {
+            for (chunk, record) in view.metadata.records_on(source, last_chunk).take(window) {
                 if !self.has_capacity(planner, usage) {
                     planner.suspend_scan(source, last_chunk);
                     return;
                 }
                 last_chunk = Some(chunk);
                 scanned += 1;
-                let Some(record) = self.movable_record(view, chunk) else {
+                if !self.is_movable(view, chunk, &record) {
                     continue;
-                };
+                }
                 let Some(to) = destination(
                     &record.replicas,
                     record.length,
@@ -446,7 +471,8 @@ impl RebalanceDriver {
             let Some(chunk) = state.audit.take_misplaced() else {
                 return;
             };
-            let Some(record) = self.movable_record(view, chunk) else {
+            let record = view.metadata.chunk(chunk);
+            let Some(record) = record.filter(|record| self.is_movable(view, chunk, record)) else {
                 continue;
             };
             let Some((from, to)) = topology.improving_move(&record.replicas) else {
@@ -470,13 +496,11 @@ impl RebalanceDriver {
                 .inspect(|repair| repair.can_move(usage.nodes().len()))
     }
 
-    /// Returns the chunk's record if one of its replicas can be moved now.
-    fn movable_record<'a>(&self, view: &'a ClusterView, chunk: ChunkId) -> Option<&'a ChunkRecord> {
-        view.metadata.chunk(chunk).filter(|record| {
-            view.can_spare_replica(record)
-                && replica_states_known(&record.replicas, &view.candidates)
-                && !self.trimmer.is_deleting(chunk, &record.replicas)
-        })
+    /// Returns whether one of the chunk's replicas can be moved now.
+    fn is_movable(&self, view: &ClusterView, chunk: ChunkId, record: &ChunkRecord) -> bool {
+        view.can_spare_replica(record)
+            && replica_states_known(&record.replicas, &view.candidates)
+            && !self.trimmer.is_deleting(chunk, &record.replicas)
     }
 
     /// Returns `false` if the chunk cannot be copied now.

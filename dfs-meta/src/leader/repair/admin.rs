@@ -2,19 +2,23 @@
 
 use std::{
     collections::BTreeMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use dfs_common::{ChunkId, ErrorCode, NodeId, layout::Replicas, node::NodeState};
-use dfs_fsm::{ClusterCounters, Command, MetaState, RepairLimits, StorageNode};
+use dfs_fsm::{Command, MetaState, RepairLimits, StorageNode};
 use dfs_proto::status::RpcError;
 
 use super::{
-    most_endangered,
+    is_queued_at,
     planner::{PlanOutcome, RepairFailure},
     throughput::Throughput,
 };
-use crate::leader::Leader;
+use crate::leader::{
+    Leader,
+    redundancy::{RedundancyReport, RedundancyStats},
+};
 
 /// Number of chunks, those with the fewest replicas, that are sampled to detect whether repair is
 /// out of space.
@@ -102,13 +106,13 @@ pub struct RepairNowResult {
     pub chunks: Vec<ChunkRepairStatus>,
 }
 
-/// Combines the scheduler's measurements with the counters of the metadata.
-pub(crate) fn stats(leader: &Leader, counters: &ClusterCounters) -> RepairStats {
+/// Combines the scheduler's measurements with the redundancy statistics.
+pub(crate) fn stats(leader: &Leader, redundancy: &RedundancyStats) -> RepairStats {
     let mut stats = RepairStats {
-        missing: counters.missing_replicas,
-        missing_bytes: counters.missing_bytes,
-        out_of_space: counters.missing_replicas > 0 && is_out_of_space(leader),
-        over_replicated: counters.over_replicated,
+        missing: redundancy.missing_replicas,
+        missing_bytes: redundancy.missing_bytes,
+        out_of_space: redundancy.missing_replicas > 0 && is_out_of_space(leader),
+        over_replicated: redundancy.over_replicated,
         trimming: leader.trimmer.active_trims() as u64,
         ..RepairStats::default()
     };
@@ -117,7 +121,7 @@ pub(crate) fn stats(leader: &Leader, counters: &ClusterCounters) -> RepairStats 
         stats.completed = planner.repair_meter().totals();
         stats.rate = planner.repair_meter().rate(now);
         if !stats.out_of_space {
-            stats.eta = planner.time_left(counters.missing_bytes, now);
+            stats.eta = planner.time_left(redundancy.missing_bytes, now);
         }
         for job in planner.jobs().filter(|job| !job.is_move) {
             stats.active += 1;
@@ -130,13 +134,10 @@ pub(crate) fn stats(leader: &Leader, counters: &ClusterCounters) -> RepairStats 
 
 /// Returns whether a chunk cannot be repaired because the nodes without a replica are full.
 fn is_out_of_space(leader: &Leader) -> bool {
-    let metadata = leader.term.snapshot();
-    let mut targets = leader.placement.candidates(&metadata);
+    let mut targets = leader.placement.candidates(&leader.term.snapshot());
     // A node whose volumes have all failed is not merely full.
     targets.retain(|node| node.state == NodeState::Alive && node.capacity_bytes > 0);
-    let chunks = leader
-        .repair
-        .explain(&most_endangered(&metadata, SPACE_SAMPLE));
+    let chunks = leader.repair.explain_most_endangered(SPACE_SAMPLE);
     chunks.iter().any(|chunk| match chunk.outcome {
         PlanOutcome::NoTarget => targets
             .iter()
@@ -183,35 +184,37 @@ pub(crate) fn failures(leader: &Leader, limit: usize) -> Vec<RepairFailure> {
         .inspect(|planner| planner.failures(limit, Instant::now()))
 }
 
-/// Returns a page of the under-replicated chunks after `after` (live replicas, chunk id), fewest
-/// replicas first, and whether it is the last page.
-pub(crate) async fn queue(
+/// Returns a page of the under-replicated chunks in `report` after `after` (live replicas, chunk
+/// id), fewest replicas first, and whether it is the last page.
+pub(crate) fn queue(
     leader: &Leader,
+    report: &RedundancyReport,
     after: Option<(u32, ChunkId)>,
     limit: usize,
-) -> Result<(Vec<ChunkRepairStatus>, bool), RpcError> {
-    let mut chunks: Vec<ChunkId> = leader
-        .term
-        .read_linearizable(|metadata| {
-            metadata
-                .under_replicated(after)
-                .take(limit + 1)
-                .map(|(_, chunk)| chunk)
-                .collect()
-        })
-        .await?;
+) -> (Vec<ChunkRepairStatus>, bool) {
+    let mut chunks: Vec<ChunkId> = leader.term.read_records(|metadata| {
+        // The caller derives the next `after` from the current replica count of the last chunk.
+        report
+            .under_replicated(after)
+            .filter(|position| is_queued_at(metadata, *position))
+            .take(limit + 1)
+            .map(|(_, chunk)| chunk)
+            .collect()
+    });
     let is_last = chunks.len() <= limit;
     chunks.truncate(limit);
-    Ok((leader.repair.explain(&chunks), is_last))
+    (leader.repair.explain(&chunks), is_last)
+}
+
+/// Returns a report that is exact as of now, unless that would take a long scan.
+pub(crate) async fn current_report(leader: &Leader) -> Result<Arc<RedundancyReport>, RpcError> {
+    let metadata = leader.term.read_linearizable(MetaState::clone).await?;
+    leader.redundancy.report(&metadata).await
 }
 
 /// Returns the repair status of `chunks`, omitting unknown ones.
-pub(crate) async fn chunk_status(
-    leader: &Leader,
-    chunks: &[ChunkId],
-) -> Result<Vec<ChunkRepairStatus>, RpcError> {
-    leader.term.read_linearizable(|_| ()).await?;
-    Ok(leader.repair.explain(chunks))
+pub(crate) fn chunk_status(leader: &Leader, chunks: &[ChunkId]) -> Vec<ChunkRepairStatus> {
+    leader.repair.explain(chunks)
 }
 
 /// Clears the backoffs of `chunks`, or of all chunks if the slice is empty, and plans immediately.
@@ -219,10 +222,10 @@ pub(crate) async fn repair_now(
     leader: &Leader,
     chunks: &[ChunkId],
 ) -> Result<RepairNowResult, RpcError> {
-    leader.term.read_linearizable(|_| ()).await?;
+    let report = current_report(leader).await?;
     let backoffs_cleared = leader.trimmer.clear_repair_backoffs(chunks);
     leader.repair.plan_chunks(chunks);
-    leader.repair.plan();
+    leader.repair.plan(&report);
     Ok(RepairNowResult {
         backoffs_cleared,
         chunks: leader.repair.explain(chunks),

@@ -2,7 +2,7 @@
 //! the time, the chunks and the candidates.
 //!
 //! ```text
-//!   under-replicated chunk (from the replicated state, fewest replicas first)
+//!   under-replicated chunk (from the redundancy report, fewest replicas first)
 //!     │ plan: choose source and target within the limits
 //!     ▼
 //!   queued ──► issued in the source's heartbeat response ──► result ──► replica recorded, job removed
@@ -79,7 +79,7 @@ pub struct RepairRequest {
     pub replicas: Replicas,
 }
 
-/// Requirements that apply to every chunk.
+/// Requirements for the replicas of one chunk.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicationPolicy {
     /// Target number of replicas.
@@ -429,18 +429,31 @@ impl RepairPlanner {
         timed_out_jobs
     }
 
-    /// Forgets the grace periods of chunks that were not seen recently and are no longer
-    /// under-replicated. Most new chunks are under-replicated briefly, and would otherwise fill the
-    /// table.
-    pub fn prune_grace_periods(
-        &mut self,
-        now: Instant,
-        is_under_replicated: impl Fn(ChunkId) -> bool,
-    ) {
-        self.grace_periods.retain(|chunk, (_, last_seen)| {
-            now.saturating_duration_since(*last_seen) < self.settings.grace
-                || is_under_replicated(*chunk)
-        });
+    /// Returns the chunks with a grace period that were not seen for the length of one.
+    #[must_use]
+    pub fn idle_grace_periods(&self, now: Instant) -> Vec<ChunkId> {
+        self.grace_periods
+            .keys()
+            .copied()
+            .filter(|chunk| self.is_grace_period_idle(*chunk, now))
+            .collect()
+    }
+
+    /// Forgets the grace periods of those `chunks` that are still idle.
+    pub fn forget_grace_periods(&mut self, chunks: &[ChunkId], now: Instant) {
+        for chunk in chunks {
+            if self.is_grace_period_idle(*chunk, now) {
+                self.grace_periods.remove(chunk);
+            }
+        }
+    }
+
+    fn is_grace_period_idle(&self, chunk: ChunkId, now: Instant) -> bool {
+        self.grace_periods
+            .get(&chunk)
+            .is_some_and(|(_, last_seen)| {
+                now.saturating_duration_since(*last_seen) >= self.settings.grace
+            })
     }
 
     /// Plans a job for one chunk if it needs one and the limits allow it.

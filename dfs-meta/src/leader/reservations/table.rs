@@ -15,6 +15,14 @@
 //! A reservation is *live* while its inode does not exist. Only live reservations count, so it does
 //! not matter how late the reservation of a committed file is removed.
 //!
+//! The metadata must be read after the table was locked. It then includes every mutation whose name
+//! locks were released, and the others still hold theirs.
+//!
+//! # Removed trees
+//!
+//! `RemoveTree` ignores the reservations below its directory, as `rm -r` ignores open files. No name
+//! can be reserved there afterwards, and the first commit of a reserved file fails with `NotFound`.
+//!
 //! # Renewals
 //!
 //! Every renewal lists the reservations of its session. The table restores those that it lacks, and
@@ -38,10 +46,11 @@ use std::{
 };
 
 use dfs_common::{
-    Attr, ErrorCode, FileKind, InodeId, SessionId,
+    Attr, ErrorCode, FileKind, InodeId, SessionId, SubvolumeId,
     acl::InitialPermissions,
     commit::{FileCommit, NameReservation, NewLink},
     credential::Credential,
+    subvolume::Usage,
 };
 use dfs_fsm::{AccessChecker, ApplyError, FsOp, MetaState};
 use lru::LruCache;
@@ -243,6 +252,9 @@ impl ReservationTable {
                 CreateMode::Shared => Ok(ReserveOutcome::Existing(existing)),
             });
         }
+        if let Err(error) = metadata.check_creatable(request.parent, &request.name) {
+            return Attempt::Done(Err(LeaderError::Rejected(error)));
+        }
         let entry = entry_of(request);
         if self.is_recovering(now) || self.is_locked(&entry) {
             return Attempt::Blocked;
@@ -259,6 +271,8 @@ impl ReservationTable {
                 return Attempt::Done(Err(LeaderError::Rejected(error)));
             }
             reservation = earlier.clone();
+        } else if let Err(error) = self.check_subvolume(metadata, session, request) {
+            return Attempt::Done(Err(LeaderError::Rejected(error)));
         }
         if self.hold(session, reservation.ino).is_none() && !self.has_room(metadata, session) {
             return Attempt::Done(Err(LeaderError::TooManyReservations));
@@ -266,6 +280,33 @@ impl ReservationTable {
         self.ended.pop(&(session, reservation.ino));
         self.add_hold(session, &reservation, now);
         Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)))
+    }
+
+    /// Checks that a new file fits into the inode quota, so that open(2) fails instead of close(2), or
+    /// that a reservation that moves stays in its subvolume. Uncommitted files do not count towards
+    /// the quota, so the commit checks it again.
+    fn check_subvolume(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        request: &NameReservation,
+    ) -> Result<(), ApplyError> {
+        let target = subvolume_id(metadata, request.parent);
+        let Some(hold) = self.hold(session, request.ino) else {
+            let new_file = Usage {
+                bytes: 0,
+                inodes: 1,
+            };
+            return metadata.check_quota(target, new_file);
+        };
+        let source = hold.entry.0;
+        if subvolume_id(metadata, source) != target && metadata.getattr(source).is_ok() {
+            return Err(ApplyError::CrossSubvolume {
+                ino: request.ino,
+                parent: request.parent,
+            });
+        }
+        Ok(())
     }
 
     /// Applies the scope of the session's credential to a reservation.
@@ -556,6 +597,7 @@ impl ReservationTable {
         let entry = entry_of(reservation);
         self.has_room(metadata, session)
             && check_request(metadata, session, reservation).is_ok()
+            && metadata.check_creatable(entry.0, &entry.1).is_ok()
             && is_live(metadata, reservation)
             && metadata.lookup(entry.0, &entry.1).is_err()
             && self
@@ -709,6 +751,10 @@ impl NameEffects {
             | FsOp::Link { parent, name, .. }
             | FsOp::Restore { parent, name, .. } => Self::creating((*parent, name.clone())),
             FsOp::Rmdir { parent, name } => Self::removing(metadata, (*parent, name.clone())),
+            FsOp::RemoveTree { parent, name } => Self {
+                must_be_empty: None,
+                ..Self::removing(metadata, (*parent, name.clone()))
+            },
             FsOp::Rename {
                 parent,
                 name,
@@ -746,6 +792,7 @@ impl NameEffects {
                 }
             }
             FsOp::LeaseInodes { .. }
+            | FsOp::Seal { .. }
             | FsOp::Unlink { .. }
             | FsOp::SetAttr { .. }
             | FsOp::SetXattr { .. }
@@ -788,13 +835,42 @@ pub fn affects_names(op: &FsOp) -> bool {
         | FsOp::Link { .. }
         | FsOp::Restore { .. }
         | FsOp::Rmdir { .. }
+        | FsOp::RemoveTree { .. }
         | FsOp::Rename { .. } => true,
         FsOp::Commit { files } => files.iter().any(|file| file.create.is_some()),
         FsOp::LeaseInodes { .. }
+        | FsOp::Seal { .. }
         | FsOp::Unlink { .. }
         | FsOp::SetAttr { .. }
         | FsOp::SetXattr { .. }
         | FsOp::RemoveXattr { .. } => false,
+    }
+}
+
+/// Reads the records on which the decision about a reservation depends. Calling this before the table
+/// is locked keeps a cache miss from delaying other requests.
+pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &NameReservation) {
+    _ = metadata.getattr(request.ino);
+    _ = metadata.lookup(request.parent, &request.name);
+    _ = metadata.check_creatable(request.parent, &request.name);
+    if let Some(credential) = metadata.restricted_credential(session) {
+        _ = AccessChecker::new(metadata, credential).authorize_reservation(request);
+    }
+}
+
+/// Like [`prefetch_reservation`], for a mutation. The reservations of a commit have already loaded
+/// its records.
+pub fn prefetch_mutation(metadata: &MetaState, session: SessionId, op: &FsOp) {
+    if matches!(op, FsOp::Commit { .. }) {
+        return;
+    }
+    for target in NameEffects::of(metadata, op).targets {
+        if let LockTarget::Entry((parent, name)) = target {
+            _ = metadata.lookup(parent, &name);
+        }
+    }
+    if let Some(credential) = metadata.restricted_credential(session) {
+        _ = AccessChecker::new(metadata, credential).authorize(op);
     }
 }
 
@@ -837,6 +913,11 @@ fn may_share(credential: &Credential, reservation: &NameReservation) -> bool {
 
 fn is_live(metadata: &MetaState, reservation: &NameReservation) -> bool {
     metadata.file_state(reservation.ino).is_none()
+}
+
+fn subvolume_id(metadata: &MetaState, dir: InodeId) -> SubvolumeId {
+    let subvolume = metadata.subvolume_of(dir);
+    subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
 }
 
 fn entry_of(reservation: &NameReservation) -> EntryKey {

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::raft::{
     DataDirError, LOG_BYTES_MAX, Member, RaftHandle, RaftNode, RaftNodeError, RaftSettings,
-    StoreError, core::Phase,
+    StoreError, StoreSettings, core::Phase,
 };
 use crate::test_support::issue;
 
@@ -101,6 +101,11 @@ impl Group {
             heartbeat_interval: Duration::from_millis(100),
             election_timeout_min: Duration::from_millis(800),
             election_timeout_max: self.election_max[at],
+            store: StoreSettings {
+                // Some tests depend on the position of the checkpoint.
+                checkpoint_interval: Duration::from_secs(3600),
+                ..StoreSettings::default()
+            },
             snapshot_threshold: self.snapshot_threshold,
             log_retain_entries: 1000,
             snapshot_catch_up_time: Duration::from_secs(2),

@@ -27,6 +27,7 @@ use crate::{
         snapshot_transfer::TransferHeader,
         types::{Entry, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote},
     },
+    store::CheckpointHeader,
     test_support::issue,
     wal::LogStore,
 };
@@ -72,8 +73,7 @@ fn request(group: &Group, at: usize, rpc: Rpc, vote: Vote) -> RaftRequest {
         )),
         Rpc::InstallSnapshot => encode(&TransferHeader {
             vote,
-            meta: SnapshotMeta::default(),
-            file_id: 1,
+            checkpoint: CheckpointHeader::default(),
         }),
     };
     let cluster = group
@@ -126,10 +126,7 @@ async fn invalid_envelopes_are_rejected() {
     let corruptions: [(Corruption, ErrorCode); 6] = [
         (|request| request.target = 9, ErrorCode::WrongNode),
         (|request| request.wire_version += 2, ErrorCode::Incompatible),
-        (
-            |request| request.cluster_id.clear(),
-            ErrorCode::WrongCluster,
-        ),
+        (|request| request.cluster_id.clear(), ErrorCode::Unavailable),
         (
             |request| request.cluster_id = vec![7; 16].into(),
             ErrorCode::WrongCluster,
@@ -175,8 +172,7 @@ async fn impossible_log_ids_are_rejected() {
         };
         let header = TransferHeader {
             vote,
-            meta,
-            file_id: 1,
+            checkpoint: CheckpointHeader { meta, now_ns: 0 },
         };
         (Rpc::InstallSnapshot, encode(&header))
     };

@@ -26,7 +26,7 @@ use crate::test_support::{append_chunks, new_file};
 const SECRET: &str = "SECRET";
 /// The owner of everything outside of `/a`, and the pid of its locks.
 const SECRET_ID: u32 = 3_141_592_653;
-const SECRET_CHUNK: ChunkId = ChunkId([7; 32]);
+const SECRET_CHUNK: ChunkId = ChunkId([7; ChunkId::LEN]);
 /// An inode number that is never assigned.
 const MISSING: u64 = 1 << 40;
 
@@ -335,6 +335,10 @@ impl Attacker {
                     parent: ino,
                     name: bytes(name),
                 }),
+                Op::RemoveTree(v1::RemoveTree {
+                    parent: ino,
+                    name: bytes(name),
+                }),
                 rename((ino, name), (dir, "stolen"), false),
                 rename((dir, "own"), (ino, name), true),
             ]);
@@ -346,6 +350,10 @@ impl Attacker {
                 "inode {ino}"
             );
         }
+
+        let seal = Op::Seal(v1::Seal { inodes: vec![ino] });
+        let result = self.client.mutate(seal).await;
+        self.transcript.record("mutate", result);
 
         let copy = Edit::Copy {
             source: InodeId(ino),
@@ -600,7 +608,7 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
         }
     )
     .expect("opens");
-    send!(log, meta, stat_fs, v1::StatFsRequest {});
+    send!(log, meta, stat_fs, v1::StatFsRequest::default());
     for session_id in [0, victim.session] {
         let request = v1::WatchRequest {
             session_id,

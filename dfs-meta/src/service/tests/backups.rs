@@ -2,7 +2,7 @@
 
 use dfs_common::{ChunkId, InodeId};
 use dfs_daemon::backup;
-use dfs_fsm::{Command, MetaState};
+use dfs_fsm::Command;
 
 use super::cluster::{TestClient, TestCluster};
 use crate::leader::LeaderSettings;
@@ -24,7 +24,7 @@ async fn backed_up_content_of_rewritten_file_goes_to_trash() {
     // More short-lived entries than the trash keeps for one path.
     for n in 1..=20 {
         client
-            .commit_chunks(file, &[ChunkId([n; 32])], &[1, 2])
+            .commit_chunks(file, &[ChunkId([n; ChunkId::LEN])], &[1, 2])
             .await
             .expect("commits");
     }
@@ -33,10 +33,10 @@ async fn backed_up_content_of_rewritten_file_goes_to_trash() {
     backup::verify(&bytes[..]).expect("backup is valid");
     let mut source = &bytes[..];
     backup::skip_header(&mut source).expect("backup has a header");
-    let saved = MetaState::read_snapshot(&mut source).expect("backup contains a snapshot");
+    let saved = crate::test_support::read_records(source);
 
     client
-        .commit_chunks(file, &[ChunkId([21; 32])], &[1, 2])
+        .commit_chunks(file, &[ChunkId([21; ChunkId::LEN])], &[1, 2])
         .await
         .expect("commits");
     let ino = saved

@@ -34,7 +34,7 @@ async fn client_uses_only_chunks_that_it_wrote_or_may_read() {
     let copy = append_chunks(created, &[chunk], &[4]);
     let grant = Grant::Chunk(chunk);
     let foreign = keys.issue(cluster.admin_credentials().credential().id, grant, i64::MAX);
-    let other_chunk = keys.issue(holder, Grant::Chunk(ChunkId([1; 32])), i64::MAX);
+    let other_chunk = keys.issue(holder, Grant::Chunk(ChunkId([1; ChunkId::LEN])), i64::MAX);
     let expired = keys.issue(holder, grant, 0);
     for (capability, expected) in [
         (Capability::NONE, ErrorCode::PermissionDenied),
@@ -52,7 +52,7 @@ async fn client_uses_only_chunks_that_it_wrote_or_may_read() {
         let request = v1::GetChunkLocationsRequest {
             chunk_ids: vec![id_bytes(chunk.as_bytes())],
             capabilities: vec![capability.as_wire().to_vec().into()],
-            node_ids: Vec::new(),
+            ..Default::default()
         };
         assert_eq!(
             code(client.meta.get_chunk_locations(request).await),

@@ -118,6 +118,7 @@ impl TestCluster {
             heartbeat_interval: Duration::from_millis(100),
             election_timeout_min: Duration::from_millis(400),
             election_timeout_max: Duration::from_millis(800),
+            store: crate::raft::StoreSettings::default(),
             snapshot_threshold: 8192,
             log_retain_entries: 1000,
             snapshot_catch_up_time: Duration::from_secs(2),

@@ -105,7 +105,7 @@ async fn files_of_a_commit_fail_independently() {
     let files = [
         FileCommit::new(InodeId(1 << 40)),
         new_file(ino, InodeId::ROOT, b"f", NewLink::Exclusive),
-        append_chunks(FileCommit::new(ino), &[ChunkId([1; 32])], &[1, 2]),
+        append_chunks(FileCommit::new(ino), &[ChunkId([1; ChunkId::LEN])], &[1, 2]),
     ];
     let response = client.mutate(commit(&files)).await.expect("applied");
     assert_eq!(

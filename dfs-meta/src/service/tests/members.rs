@@ -26,6 +26,7 @@ fn reject<T>() -> RpcResult<T> {
 #[tonic::async_trait]
 impl RaftService for StuckPeer {
     type AppendEntriesStream = Streaming<RaftResponse>;
+    type FetchSnapshotStream = Streaming<SnapshotPart>;
 
     async fn append_entries(
         &self,
@@ -46,6 +47,13 @@ impl RaftService for StuckPeer {
         &self,
         _: Request<Streaming<SnapshotPart>>,
     ) -> RpcResult<RaftResponse> {
+        reject()
+    }
+
+    async fn fetch_snapshot(
+        &self,
+        _: Request<RaftRequest>,
+    ) -> RpcResult<Self::FetchSnapshotStream> {
         reject()
     }
 

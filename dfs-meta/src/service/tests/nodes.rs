@@ -21,6 +21,7 @@ mod orphans;
 mod removal;
 mod replicating;
 mod replication;
+mod subvolume_replicas;
 
 const CAPACITY: u64 = 1 << 30;
 
@@ -51,6 +52,8 @@ struct FakeStorageNode {
     disk_events: Vec<v1::DiskEvent>,
     /// Whether its disk is reported as failed.
     has_failed: bool,
+    /// Whether its disk is reported as read-only.
+    is_read_only: bool,
     scrub_seq: u64,
     /// Whether it ignores delete commands.
     ignores_deletes: bool,
@@ -79,6 +82,7 @@ impl FakeStorageNode {
             reports_missing: false,
             disk_events: vec![],
             has_failed: false,
+            is_read_only: false,
             scrub_seq: 0,
             ignores_deletes: false,
             ignores_repair_jobs: false,
@@ -132,6 +136,7 @@ impl FakeStorageNode {
             disk_id,
             path,
             failed,
+            read_only: self.is_read_only,
             scrub: Some(scrub),
             ..Default::default()
         }
@@ -498,7 +503,7 @@ async fn placements_use_only_live_nodes() {
     );
     let fs_stats = client
         .meta
-        .stat_fs(v1::StatFsRequest {})
+        .stat_fs(v1::StatFsRequest::default())
         .await
         .expect("responds")
         .into_inner();
@@ -695,6 +700,12 @@ async fn unlinked_files_are_collected_unless_pinned() {
     client.mutate(unlink("kept")).await.expect("file exists");
     client.mutate(unlink("gone")).await.expect("file exists");
     nodes.until_released(&cluster, &mut client, 1).await;
+    nodes
+        .until(&cluster, &[], |_| {
+            let record = cluster.raft().read_local(|state| state.chunk(kept_chunk));
+            record.is_some_and(|record| record.replicas.len() == 3)
+        })
+        .await;
     for _ in 0..20 {
         nodes.heartbeat_round(&[]).await;
     }
@@ -714,6 +725,36 @@ async fn unlinked_files_are_collected_unless_pinned() {
         nodes.0[0].heartbeat().await.delete.is_empty(),
         "an acknowledged deletion is not repeated"
     );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn undeletable_replicas_do_not_starve_other_deletions() {
+    let settings = LeaderSettings {
+        delete_page: 2,
+        ..fast_settings()
+    };
+    let cluster = TestCluster::start(settings).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    nodes.0[0].is_read_only = true;
+    nodes.0[0].ignores_deletes = true;
+    let mut chunks = BTreeSet::new();
+    for n in 0..5 {
+        let name = format!("f{n}");
+        chunks.insert(nodes.store(&mut client, &name, 3).await.1);
+        client.mutate(unlink(&name)).await.expect("file exists");
+    }
+    nodes.until_released(&cluster, &mut client, 0).await;
+
+    let mut requested = BTreeSet::new();
+    for _ in 0..3 {
+        let response = nodes.0[0].heartbeat().await;
+        assert_eq!(response.delete.len(), 2);
+        let ids = response.delete.iter();
+        requested.extend(ids.map(|id| chunk_id(id).expect("chunk id is valid")));
+    }
+    assert_eq!(requested, chunks);
     cluster.stop().await;
 }
 
@@ -965,7 +1006,7 @@ async fn full_report_reconciles_replicas_and_deletes_orphans() {
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
     // More orphans than the leader tracks at once.
-    let orphans: BTreeSet<ChunkId> = (1..=18).map(|n| ChunkId([n; 32])).collect();
+    let orphans: BTreeSet<ChunkId> = (1..=18).map(|n| ChunkId([n; ChunkId::LEN])).collect();
     let node = &mut nodes.0[2];
     node.stored = orphans.clone();
     node.incarnation = 5;

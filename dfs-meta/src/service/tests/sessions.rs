@@ -229,7 +229,7 @@ async fn malformed_requests_are_rejected() {
     assert!(error.message.contains("split the commit"), "{error}");
     assert_eq!(a.reserve("a/b").await, Err(ErrorCode::InvalidArgument));
     let unknown = v1::GetChunkLocationsRequest {
-        chunk_ids: vec![id_bytes(ChunkId([1; 32]).as_bytes())],
+        chunk_ids: vec![id_bytes(ChunkId([1; ChunkId::LEN]).as_bytes())],
         ..Default::default()
     };
     assert!(

@@ -5,8 +5,8 @@
 //! sealed:   | record | record | ... | footer |
 //!
 //! record: salt u64 | mark 4 | header CRC32C u32 | length u32 | batch offset u32 | stored at i64
-//!         | chunk id 32 | file id 16 | SHA-256 32 | CRC32C of each 4 KiB block, u32 | data
-//! footer: for each record: chunk id 32 | file id 16 | stored at i64 | offset u32 | length u32
+//!         | chunk id 40 | file id 16 | SHA-256 32 | CRC32C of each 4 KiB block, u32 | data
+//! footer: for each record: chunk id 40 | file id 16 | stored at i64 | offset u32 | length u32
 //!         for each record: mark 4
 //!         salt u64 | number of records u32 | CRC32C of the first table u32
 //! ```
@@ -42,11 +42,11 @@ pub(super) const TRAILER_BYTES: usize = 16;
 
 const LIVE_MARK: [u8; 4] = [0; 4];
 /// Length of a record header without the block checksums.
-const FIXED_HEADER_BYTES: usize = 112;
+const FIXED_HEADER_BYTES: usize = 120;
 /// Offset of the first field that the header CRC covers.
 const CHECKED_OFFSET: usize = 16;
 /// Length of an entry in the first table of the footer.
-const ENTRY_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 72;
 
 /// The identity of a segment, which is also its file name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -46,14 +46,11 @@ pub struct PassProgress {
 }
 
 impl PassProgress {
-    /// Returns the completed fraction, 0 to 1. Ids are hashes, so this is the cursor's position in
-    /// the id space.
+    /// Estimates the completed fraction, 0 to 1, on a volume with `stored_chunks` chunks. The
+    /// cursor's position in the id space is no measure, because ids are clustered.
     #[must_use]
-    pub fn done_fraction(&self) -> f64 {
-        let head = self.cursor.map_or(0, |id| {
-            u64::from_be_bytes(*id.0.first_chunk().expect("an id has 32 bytes"))
-        });
-        head as f64 / u64::MAX as f64
+    pub fn done_fraction(&self, stored_chunks: u64) -> f64 {
+        self.chunks as f64 / stored_chunks.max(self.chunks).max(1) as f64
     }
 }
 
@@ -227,7 +224,7 @@ mod tests {
         assert_eq!(ScrubCheckpoint::load(tmp.path()), None);
         let pass = PassProgress {
             started_ns: 5,
-            cursor: Some(ChunkId([0x80; 32])),
+            cursor: Some(ChunkId([0x80; ChunkId::LEN])),
             chunks: 1,
             bytes: 2,
             bad: 3,
@@ -264,18 +261,16 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_the_position_in_the_id_space() {
-        let done = |head: u8| {
-            PassProgress {
-                cursor: Some(ChunkId([head; 32])),
+    fn progress_is_the_verified_share_of_the_stored_chunks() {
+        let percent = |chunks, stored_chunks| {
+            let pass = PassProgress {
+                chunks,
                 ..PassProgress::default()
-            }
-            .done_fraction()
+            };
+            (pass.done_fraction(stored_chunks) * 100.0).round() as u32
         };
-        assert!(
-            PassProgress::default().done_fraction() == 0.0
-                && (done(0x80) - 0.5).abs() < 0.01
-                && (done(0xff) - 1.0).abs() < 0.01
-        );
+        assert_eq!(percent(0, 0), 0);
+        assert_eq!(percent(5, 20), 25);
+        assert_eq!(percent(5, 2), 100, "verified chunks were deleted");
     }
 }

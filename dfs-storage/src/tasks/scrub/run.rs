@@ -227,17 +227,15 @@ fn advance_cursor(
         pass.bytes += u64::from(bytes);
     }
     let pass = *pass;
+    let stored_chunks = scrubber.stored_chunks();
+    let done_fraction = pass.done_fraction(stored_chunks);
     state
         .pace
-        .record_progress(Instant::now(), pass.bytes, pass.done_fraction());
+        .record_progress(Instant::now(), pass.bytes, done_fraction);
     let time = scrubber.deadline_ns(pass).map(|deadline| {
         Duration::from_nanos(u64::try_from(deadline.saturating_sub(unix_now_ns())).unwrap_or(0))
     });
-    let chunks = scrubber
-        .volume
-        .with_engine(|engine| Ok(engine.counts().0))
-        .unwrap_or(0) as f64
-        * (1.0 - pass.done_fraction());
+    let chunks = stored_chunks.saturating_sub(pass.chunks) as f64;
     state
         .pace
         .next_delay(node.pool().utilization(), RemainingWork { chunks, time })

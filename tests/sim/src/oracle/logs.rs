@@ -25,7 +25,7 @@ pub(crate) struct LogRead {
     pub(crate) called: Ns,
 }
 
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct LogHistory {
     pub(crate) appends: Vec<LogAppend>,
     /// The last read is the final log.

@@ -16,7 +16,7 @@ pub(crate) const CELL_BYTES: usize = 6000;
 /// Maximum number of cells in a file.
 pub(crate) const CELLS: usize = 12;
 /// The value of a cell that reads as zeros.
-const HOLE: u64 = 0;
+pub(crate) const HOLE: u64 = 0;
 /// The data version of a new file.
 const FIRST_VERSION: u64 = 1;
 /// Number of states after which the search is aborted.

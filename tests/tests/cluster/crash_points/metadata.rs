@@ -1,4 +1,4 @@
-//! Crash points of the metadata nodes: log, snapshots, joining, membership.
+//! Crash points of the metadata nodes: log, checkpoints, Raft snapshots, joining, membership.
 
 use std::{
     fs,
@@ -44,9 +44,7 @@ fn acknowledged_entries_survive_each_wal_crash_point() -> Result<()> {
     let points = [
         "log-written:20",
         "log-flushed:20",
-        "snapshot-written",
-        "snapshot-renamed",
-        "snapshot-durable",
+        "checkpoint-durable",
         "log-sealed",
         "log-renamed",
         "log-removed",
@@ -94,6 +92,7 @@ fn purge_and_snapshot_install_survive_each_crash_point() -> Result<()> {
             "snapshot-received",
             "snapshot-adopted",
         ][..],
+        &["snapshot-renamed"],
         &["snapshot-installed", "join-caught-up"],
     ] {
         let node = fixture.cluster.node(&wiped_node);

@@ -103,7 +103,7 @@ fn move_to_new_rack_or_host_improves_spread() {
 }
 
 fn chunk(n: u8) -> ChunkId {
-    ChunkId([n; 32])
+    ChunkId([n; ChunkId::LEN])
 }
 
 #[test]

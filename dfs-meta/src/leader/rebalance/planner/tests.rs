@@ -84,7 +84,7 @@ fn difference_of_one_chunk_is_balanced() {
 #[test]
 fn source_is_exhausted_after_complete_scan_without_changes() {
     let source = NodeId(1);
-    let chunk = ChunkId([7; 32]);
+    let chunk = ChunkId([7; ChunkId::LEN]);
     let mut planner = RebalancePlanner::default();
     assert_eq!(planner.resume_scan(source), None);
     planner.suspend_scan(source, Some(chunk));
@@ -164,7 +164,7 @@ fn move_preserves_failure_domain_spread() {
 #[test]
 fn moves_in_progress_count_as_complete() {
     let mut planner = RebalancePlanner::default();
-    let chunk = ChunkId([1; 32]);
+    let chunk = ChunkId([1; ChunkId::LEN]);
     let moved = ReplicaMove {
         length: LENGTH,
         from: NodeId(1),

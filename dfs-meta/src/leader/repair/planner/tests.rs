@@ -25,7 +25,7 @@ fn node(id: u32, state: NodeState) -> Candidate {
 }
 
 fn chunk(n: u8) -> ChunkId {
-    ChunkId([n; 32])
+    ChunkId([n; ChunkId::LEN])
 }
 
 fn request(n: u8, replicas: &[u32]) -> RepairRequest {

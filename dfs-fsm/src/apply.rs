@@ -1,0 +1,356 @@
+//! Dispatches commands to the components.
+
+use dfs_common::{
+    ErrorCode, SessionId,
+    commit::{Edit, FileCommit},
+};
+
+use crate::{
+    AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, EventKind, FsOp,
+    Invalidation, MetaState, SubvolumeChange,
+    chunks::{lifecycle, pending_delete, replication},
+    cluster,
+    content::{commit, compact, garbage, trash},
+    namespace::{
+        self,
+        attr::{self, XattrMode},
+        dentry,
+        entries::{self, NewEntry},
+        rename::{self, EntryRef, RenameMode},
+    },
+    subvolumes,
+};
+
+/// The number of records that a batch can change in a few milliseconds.
+const INEXPENSIVE_RECORDS_MAX: u64 = 500;
+
+pub(crate) fn apply_batch(
+    state: &mut MetaState,
+    batch: &CommandBatch,
+    mut on_change: impl FnMut(Option<SessionId>, Invalidation),
+) -> Vec<ApplyResult> {
+    let mut outcomes = Vec::with_capacity(batch.commands.len());
+    for command in &batch.commands {
+        let was_halted = state.gc_halt().is_some();
+        outcomes.push(apply_command(state, batch.now_ns, command));
+        if !was_halted && let Some(cause) = state.gc_halt() {
+            let reason = cause.to_string();
+            let event = EventKind::GcHalted { reason };
+            state.cluster.record_event(batch.now_ns, event);
+        }
+        let session = match command {
+            Command::Mutate { session, .. } => Some(*session),
+            _ => None,
+        };
+        for invalidation in state.invalidations.drain(..) {
+            on_change(session, invalidation);
+        }
+    }
+    outcomes
+}
+
+fn apply_command(state: &mut MetaState, now_ns: i64, command: &Command) -> ApplyResult {
+    match command {
+        Command::InitCluster {
+            cluster_id,
+            settings,
+        } => cluster::init_cluster(state, now_ns, *cluster_id, *settings),
+        Command::SetFeatureVersion { version } => {
+            state.cluster.raise_feature_version(*version);
+            Ok(CommandReply::Done)
+        }
+        Command::SetRepairLimits { limits } => state.cluster.set_repair_limits(*limits),
+        Command::OpenSession {
+            client_id,
+            description,
+            credential,
+        } => state
+            .cluster
+            .open_session(now_ns, *client_id, description, credential),
+        Command::CloseSession { session } => {
+            state.cluster.end_session(*session);
+            Ok(CommandReply::Done)
+        }
+        Command::ExpireSessions { sessions } => {
+            for session in sessions {
+                state.cluster.end_session(*session);
+            }
+            Ok(CommandReply::Done)
+        }
+        Command::Mutate {
+            session,
+            seq,
+            acked,
+            op,
+        } => cluster::session::mutate(state, now_ns, *session, *seq, *acked, op),
+        Command::RegisterNode {
+            uuid,
+            name,
+            address,
+            rack,
+            capacity_bytes,
+            incarnation,
+        } => {
+            let registration = cluster::node::NodeRegistration {
+                uuid: *uuid,
+                name,
+                address,
+                rack,
+                capacity_bytes: *capacity_bytes,
+                incarnation: *incarnation,
+            };
+            cluster::node::register(state, now_ns, &registration)
+        }
+        Command::DeregisterNode { node, incarnation } => {
+            cluster::node::deregister(state, now_ns, *node, *incarnation)
+        }
+        Command::SetNodeHealth { node, health, from } => {
+            cluster::node::set_health(state, now_ns, *node, *health, *from)
+        }
+        Command::RecordEvents { events } => {
+            state.cluster.record_events(now_ns, events);
+            Ok(CommandReply::Done)
+        }
+        Command::Rebalance { change } => {
+            state.cluster.change_rebalance(now_ns, change);
+            Ok(CommandReply::Done)
+        }
+        Command::FinishRestore => state.cluster.finish_restore(),
+        Command::Security(change) => state.cluster.change_security(now_ns, change),
+        Command::Administer { node, action } => {
+            cluster::admin::administer(state, now_ns, *node, *action)
+        }
+        Command::SetReplication {
+            replication,
+            write_quorum,
+        } => replication::set_replication(state, now_ns, *replication, *write_quorum),
+        Command::ReplicasAdded { replicas } => Ok(lifecycle::replicas_added(state, replicas)),
+        Command::ReplicasLost { node, chunks } => {
+            Ok(lifecycle::replicas_lost(state, *node, chunks))
+        }
+        Command::ForgetReplicas { node } => lifecycle::forget_replicas(state, *node),
+        Command::ConfirmDeleted { node, chunks } => {
+            Ok(pending_delete::confirm_deleted(state, *node, chunks))
+        }
+        Command::DeleteOrphans { node, chunks } => {
+            pending_delete::delete_orphans(state, *node, chunks)
+        }
+        Command::ReleaseInodes { inodes } => garbage::release(state, now_ns, inodes),
+        Command::Compact {
+            ino,
+            chunk,
+            sources,
+        } => compact::compact(state, *ino, chunk, sources),
+        Command::SetTrashRetention { retention_ns } => {
+            state.trash.set_retention(*retention_ns)?;
+            Ok(CommandReply::Done)
+        }
+        Command::DropTrash { ids } => Ok(trash::drop_entries(state, ids)),
+        Command::NoteBackup => {
+            state.trash.note_backup(now_ns);
+            Ok(CommandReply::Done)
+        }
+        Command::Subvolume(change) => subvolumes::change::apply(state, now_ns, change),
+    }
+}
+
+/// Authorizes and runs one client operation. It either takes effect completely, or changes nothing.
+pub(crate) fn run_operation(
+    state: &mut MetaState,
+    now_ns: i64,
+    session: SessionId,
+    op: &FsOp,
+) -> ApplyResult {
+    match state.restricted_credential(session) {
+        Some(credential) => {
+            let op = AccessChecker::new(state, credential).authorize(op)?;
+            run_authorized(state, now_ns, session, &op)
+        }
+        None => run_authorized(state, now_ns, session, op),
+    }
+}
+
+fn run_authorized(
+    state: &mut MetaState,
+    now_ns: i64,
+    session: SessionId,
+    op: &FsOp,
+) -> ApplyResult {
+    match op {
+        FsOp::LeaseInodes { count } => namespace::lease_inodes(state, now_ns, session, *count),
+        FsOp::Commit { files } => commit::commit_files(state, now_ns, session, files),
+        FsOp::Seal { inodes } => commit::seal(state, session, inodes),
+        FsOp::Mkdir {
+            parent,
+            name,
+            mode,
+            umask,
+            uid,
+            gid,
+        } => {
+            let new = NewEntry {
+                parent: *parent,
+                name,
+                mode: *mode,
+                umask: *umask,
+                uid: *uid,
+                gid: *gid,
+            };
+            entries::mkdir(state, now_ns, &new)
+        }
+        FsOp::Symlink {
+            parent,
+            name,
+            target,
+            uid,
+            gid,
+        } => {
+            let new = NewEntry {
+                parent: *parent,
+                name,
+                mode: 0o777,
+                umask: 0,
+                uid: *uid,
+                gid: *gid,
+            };
+            entries::symlink(state, now_ns, &new, target)
+        }
+        FsOp::Mknod {
+            parent,
+            name,
+            kind,
+            mode,
+            umask,
+            uid,
+            gid,
+            rdev,
+        } => {
+            let new = NewEntry {
+                parent: *parent,
+                name,
+                mode: *mode,
+                umask: *umask,
+                uid: *uid,
+                gid: *gid,
+            };
+            entries::mknod(state, now_ns, &new, *kind, *rdev)
+        }
+        FsOp::Link { ino, parent, name } => entries::link(state, now_ns, *ino, *parent, name),
+        FsOp::Unlink { parent, name } => entries::unlink(state, now_ns, *parent, name),
+        FsOp::Rmdir { parent, name } => entries::rmdir(state, now_ns, *parent, name),
+        FsOp::RemoveTree { parent, name } => entries::remove_tree(state, now_ns, *parent, name),
+        FsOp::Rename {
+            parent,
+            name,
+            new_parent,
+            new_name,
+            no_replace,
+            exchange,
+        } => {
+            let from = EntryRef {
+                parent: *parent,
+                name,
+            };
+            let to = EntryRef {
+                parent: *new_parent,
+                name: new_name,
+            };
+            let mode = match (no_replace, exchange) {
+                (false, false) => RenameMode::Replace,
+                (true, false) => RenameMode::NoReplace,
+                (false, true) => RenameMode::Exchange,
+                (true, true) => return Err(from.error(ErrorCode::InvalidArgument)),
+            };
+            rename::rename(state, now_ns, from, to, mode)
+        }
+        FsOp::SetAttr { ino, attrs } => attr::set_attr(state, now_ns, *ino, attrs),
+        FsOp::SetXattr {
+            ino,
+            name,
+            value,
+            create,
+            replace,
+        } => {
+            let mode = match (create, replace) {
+                (false, false) => XattrMode::Set,
+                (true, false) => XattrMode::Create,
+                (false, true) => XattrMode::Replace,
+                (true, true) => return Err(ApplyError::inode(ErrorCode::InvalidArgument, *ino)),
+            };
+            attr::set_xattr(state, now_ns, *ino, name, value, mode)
+        }
+        FsOp::RemoveXattr { ino, name } => attr::remove_xattr(state, now_ns, *ino, name),
+        FsOp::Restore { id, parent, name } => trash::restore(state, now_ns, *id, *parent, name),
+    }
+}
+
+pub(crate) fn is_expensive(state: &MetaState, batch: &CommandBatch) -> bool {
+    bounded_sum(batch.commands.iter().map(|command| cost(state, command))) > INEXPENSIVE_RECORDS_MAX
+}
+
+/// Adds costs until the sum exceeds [`INEXPENSIVE_RECORDS_MAX`], so that the estimate is cheap.
+fn bounded_sum(costs: impl Iterator<Item = u64>) -> u64 {
+    let mut sum = 0_u64;
+    for cost in costs {
+        sum = sum.saturating_add(cost);
+        if sum > INEXPENSIVE_RECORDS_MAX {
+            break;
+        }
+    }
+    sum
+}
+
+/// Estimates how many files, extents and chunks a command changes.
+fn cost(state: &MetaState, command: &Command) -> u64 {
+    match command {
+        Command::ForgetReplicas { .. }
+        | Command::Subvolume(
+            SubvolumeChange::Create { .. }
+            | SubvolumeChange::Convert { .. }
+            | SubvolumeChange::Reclaim,
+        ) => u64::MAX,
+        Command::ReleaseInodes { inodes } | Command::DropTrash { ids: inodes } => {
+            bounded_sum(inodes.iter().map(|ino| state.release_cost(*ino)))
+        }
+        Command::ReplicasAdded { replicas } => replicas.len() as u64,
+        Command::ReplicasLost { chunks, .. }
+        | Command::ConfirmDeleted { chunks, .. }
+        | Command::DeleteOrphans { chunks, .. } => chunks.len() as u64,
+        Command::Compact { sources, .. } => sources.len() as u64,
+        Command::Mutate { op, .. } => operation_cost(state, op),
+        _ => 1,
+    }
+}
+
+fn operation_cost(state: &MetaState, op: &FsOp) -> u64 {
+    match op {
+        FsOp::Unlink { parent, name }
+        | FsOp::Rename {
+            new_parent: parent,
+            new_name: name,
+            ..
+        } => 1 + dentry::get(state, *parent, name).map_or(0, |ino| state.extent_count(ino)),
+        FsOp::Restore { id, .. } => 1 + state.extent_count(*id),
+        // It looks for the subvolumes in the tree.
+        FsOp::RemoveTree { .. } => state.subvolumes.len() as u64,
+        FsOp::Seal { inodes } => inodes.len() as u64,
+        FsOp::Commit { files } => bounded_sum(files.iter().map(|file| commit_cost(state, file))),
+        _ => 1,
+    }
+}
+
+fn commit_cost(state: &MetaState, commit: &FileCommit) -> u64 {
+    let edits = commit.edits.iter().map(|edit| match *edit {
+        Edit::Write(_) | Edit::Append(_) | Edit::Extend { .. } => 1,
+        Edit::Truncate { .. } | Edit::PunchHole { .. } => 1 + state.extent_count(commit.ino),
+        Edit::Copy { source, .. } => {
+            1 + state.extent_count(source) + state.extent_count(commit.ino)
+        }
+    });
+    let replaced = if commit.replace && commit.create.is_none() {
+        state.extent_count(commit.ino)
+    } else {
+        0
+    };
+    bounded_sum(edits.chain([1, replaced, commit.chunks.len() as u64]))
+}

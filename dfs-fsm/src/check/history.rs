@@ -1,0 +1,151 @@
+//! Invariants of the history and of the change index.
+
+use std::{
+    collections::BTreeMap,
+    ops::{Bound, Range},
+};
+
+use dfs_common::{SnapshotId, SubvolumeId};
+
+use super::{CurrentTree, Violations};
+use crate::{
+    MetaState,
+    content::extent::Extents,
+    kv::{Direction, Table, TableId, encode_key},
+    namespace::{dentry::Dentries, inode::Inodes, link::Links},
+    subvolumes::{
+        change_index::{ChangeEvent, ChangeIndex, ChangeKey},
+        history,
+    },
+};
+
+/// The epoch in which each version in the history was written, by its table, its encoded key and the
+/// epoch in which it was retired.
+type RetiredVersions = BTreeMap<(TableId, Vec<u8>, SnapshotId), SnapshotId>;
+
+pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+    let mut retired = RetiredVersions::new();
+    read_versions::<Inodes>(state, &mut retired, violations);
+    read_versions::<Dentries>(state, &mut retired, violations);
+    read_versions::<Links>(state, &mut retired, violations);
+    read_versions::<Extents>(state, &mut retired, violations);
+    let everything = (Bound::Unbounded, Bound::Unbounded);
+    let records = state
+        .tables
+        .scan_raw(TableId::History, everything, Direction::Ascending);
+    violations.require_eq(
+        format_args!("records in the history"),
+        records.count(),
+        retired.len(),
+    );
+
+    let index = state.tables.all::<ChangeIndex>();
+    let index: BTreeMap<_, _> = index
+        .map(|(change, since)| (change, SnapshotId(since)))
+        .collect();
+    check_retirements(state, &index, retired, violations);
+    check_additions(state, tree, &index, violations);
+}
+
+/// Reads the history of a table. The epochs of the versions of a key are disjoint and not empty.
+fn read_versions<T: Table>(
+    state: &MetaState,
+    retired: &mut RetiredVersions,
+    violations: &mut Violations,
+) {
+    let mut previous: Option<(Vec<u8>, SnapshotId)> = None;
+    for old in history::all::<T>(&state.tables) {
+        let key = encode_key(&old.key).to_vec();
+        let Range { start, end } = old.epochs;
+        let current = history::written_in::<T>(&state.tables, &old.key);
+        let is_valid = start < end
+            && end <= current.unwrap_or(state.subvolumes.epoch())
+            && previous.is_none_or(|(other, until)| other != key || until <= start);
+        violations.require(is_valid, || {
+            let table = T::ID.name();
+            format!("{table} {key:02x?}: the epochs {start}..{end} are empty or overlap others")
+        });
+        previous = Some((key.clone(), end));
+        retired.insert((T::ID, key, end), start);
+    }
+}
+
+/// The index lists every version in the history once. A snapshot needs each version, or a pending
+/// reclaim will visit it.
+fn check_retirements(
+    state: &MetaState,
+    index: &BTreeMap<ChangeKey, SnapshotId>,
+    mut retired: RetiredVersions,
+    violations: &mut Violations,
+) {
+    for (change, since) in index {
+        if change.event != ChangeEvent::Retired {
+            continue;
+        }
+        let found = retired.remove(&(change.table, change.key.clone(), change.epoch));
+        violations.require_eq(
+            format_args!("first epoch of {change:?}"),
+            Some(*since),
+            found,
+        );
+        let is_needed = has_snapshot_in(state, change.subvolume, *since..change.epoch);
+        violations.require(is_needed || will_be_reclaimed(state, change), || {
+            format!("{change:?} has leaked: no snapshot needs it, and no reclaim will visit it")
+        });
+    }
+    violations.require(retired.is_empty(), || {
+        format!("the change index lacks the versions {retired:?}")
+    });
+}
+
+/// The index lists the addition of every version of a directory entry that is newer than a snapshot.
+/// A pending reclaim will visit all other additions.
+fn check_additions(
+    state: &MetaState,
+    tree: &CurrentTree,
+    index: &BTreeMap<ChangeKey, SnapshotId>,
+    violations: &mut Violations,
+) {
+    let mut expected = BTreeMap::new();
+    let mut note_version = |subvolume, since, key: &[u8]| {
+        if has_snapshot_in(state, subvolume, SnapshotId(0)..since) {
+            let change = ChangeKey::new(subvolume, since, ChangeEvent::Added, Dentries::ID, key);
+            expected.insert(change, since);
+        }
+    };
+    for (change, since) in index {
+        if change.event == ChangeEvent::Retired && change.table == Dentries::ID {
+            note_version(change.subvolume, *since, &change.key);
+        }
+    }
+    for (entry, _) in &tree.dentries {
+        if state.subvolumes.has_any_snapshot()
+            && let Some(dir) = tree.inodes.get(&entry.parent)
+            && let Some(since) = history::written_in::<Dentries>(&state.tables, entry)
+        {
+            note_version(dir.subvolume, since, &encode_key(entry));
+        }
+    }
+    for (change, since) in index {
+        if change.event == ChangeEvent::Added {
+            let is_needed = expected.remove(change) == Some(*since);
+            violations.require(is_needed || will_be_reclaimed(state, change), || {
+                format!("{change:?} has leaked: no diff needs it, and no reclaim will visit it")
+            });
+        }
+    }
+    violations.require(expected.is_empty(), || {
+        format!("the change index lacks the additions {expected:?}")
+    });
+}
+
+fn has_snapshot_in(state: &MetaState, id: SubvolumeId, epochs: Range<SnapshotId>) -> bool {
+    state
+        .snapshots(id)
+        .any(|snapshot| epochs.contains(&snapshot.id))
+}
+
+fn will_be_reclaimed(state: &MetaState, change: &ChangeKey) -> bool {
+    let mut reclaims = state.subvolumes.reclaims();
+    reclaims.any(|(deleted, task)| task.will_visit(&state.tables, deleted, change))
+}

@@ -1,0 +1,96 @@
+//! Invariants of inodes, directory entries and links.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_common::InodeId;
+
+use super::{CurrentTree, Violations, describe};
+use crate::{
+    MetaState,
+    namespace::{
+        dentry::DentryKey,
+        inode::{Inode, InodeKind},
+        link::Links,
+    },
+};
+
+pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+    check_allocation(state, tree, violations);
+    check_names(state, tree, violations);
+    check_directories(tree, violations);
+}
+
+fn check_allocation(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+    violations.require_eq(
+        format_args!("inodes"),
+        state.namespace.inode_count(),
+        tree.inodes.len() as u64,
+    );
+    for ino in tree.inodes.keys() {
+        violations.require(state.is_inode_allocated(*ino), || {
+            format!("inode {ino}: the number is not allocated")
+        });
+    }
+    violations.require(state.namespace.has_valid_pools(), || {
+        "an inode pool has numbers that are not allocated".to_owned()
+    });
+}
+
+/// The first name, the further links and the link count of each inode match the directory entries.
+fn check_names(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+    let mut entries: BTreeMap<InodeId, Vec<DentryKey>> = BTreeMap::new();
+    for (entry, ino) in &tree.dentries {
+        let parent = tree.inodes.get(&entry.parent);
+        violations.require(parent.is_some_and(Inode::is_directory), || {
+            format!("{}: no such directory", describe(entry))
+        });
+        entries.entry(*ino).or_default().push(entry.clone());
+    }
+    let mut links: BTreeMap<InodeId, Vec<DentryKey>> = BTreeMap::new();
+    for ((ino, entry), ()) in state.tables.all::<Links>() {
+        links.entry(ino).or_default().push(entry);
+    }
+    for (ino, inode) in &tree.inodes {
+        let found = entries.remove(ino).unwrap_or_default();
+        let nlink = found.len() + usize::from(*ino == InodeId::ROOT);
+        violations.require_eq(format_args!("nlink of {ino}"), inode.nlink as usize, nlink);
+        violations.require(inode.name.is_some() || found.is_empty(), || {
+            format!("inode {ino} lacks a first name")
+        });
+        let mut recorded = links.remove(ino).unwrap_or_default();
+        recorded.extend(inode.name.clone());
+        recorded.sort();
+        violations.require_eq(format_args!("names of {ino}"), recorded, found);
+    }
+    violations.require(entries.is_empty() && links.is_empty(), || {
+        format!("inodes that do not exist have the entries {entries:?} and the links {links:?}")
+    });
+}
+
+/// Every directory has at most one name, and is below the root or in a removed tree.
+fn check_directories(tree: &CurrentTree, violations: &mut Violations) {
+    let root = tree.inodes.get(&InodeId::ROOT);
+    violations.require(root.is_some_and(Inode::is_directory), || {
+        "the root directory does not exist".to_owned()
+    });
+    let mut found: BTreeMap<InodeId, u32> = BTreeMap::new();
+    for (entry, ino) in &tree.dentries {
+        if tree.inodes.get(ino).is_some_and(Inode::is_directory) {
+            *found.entry(entry.parent).or_default() += 1;
+        }
+    }
+    for (ino, inode) in &tree.inodes {
+        let InodeKind::Directory { subdirs } = inode.kind else {
+            continue;
+        };
+        let found = found.get(ino).copied().unwrap_or(0);
+        violations.require_eq(format_args!("subdirectories of {ino}"), subdirs, found);
+        violations.require(inode.nlink <= 1, || {
+            format!("directory {ino} has {} names", inode.nlink)
+        });
+        let mut seen = BTreeSet::new();
+        violations.require(tree.ancestry(*ino).all(|dir| seen.insert(dir)), || {
+            format!("the ancestors of directory {ino} form a cycle")
+        });
+    }
+}

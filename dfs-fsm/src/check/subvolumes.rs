@@ -1,0 +1,206 @@
+//! Invariants of subvolumes, their conversion and their snapshots.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_common::{
+    InodeId, SubvolumeId,
+    subvolume::{SNAPSHOT_DIRECTORY, Usage},
+};
+
+use super::{CurrentTree, Violations, content::check_file, describe};
+use crate::{
+    MetaState, SnapshotRecord, Subvolume,
+    namespace::{
+        dentry::{self, DentryKey},
+        inode::{self, Inode, InodeKind},
+        link,
+    },
+    subvolumes::{assigned, conversion::ConversionQueue},
+};
+
+pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+    check_usage(state, tree, violations);
+    check_assignment(state, tree, violations);
+    let mut snapshot_count = 0;
+    for subvolume in state.subvolumes() {
+        check_root(state, tree, subvolume, violations);
+        let mut names = BTreeSet::new();
+        for snapshot in state.snapshots(subvolume.id) {
+            let id = snapshot.id;
+            violations.require(names.insert(&snapshot.name), || {
+                format!("snapshot {id}: the name is not unique")
+            });
+            let is_valid = id.slot() != 0
+                && id < state.subvolumes.epoch()
+                && state.snapshot(id) == Some(snapshot)
+                && !subvolume.is_converting();
+            violations.require(is_valid, || {
+                format!("snapshot {id}: invalid id or slot, or the subvolume is converting")
+            });
+            check_snapshot(state, subvolume.root, snapshot, violations);
+            snapshot_count += 1;
+        }
+    }
+    violations.require_eq(
+        format_args!("snapshots of existing subvolumes"),
+        state.subvolumes.snapshot_count(),
+        snapshot_count,
+    );
+}
+
+fn add_usage(total: &mut Usage, inode: &Inode) {
+    total.bytes += inode.usage().bytes;
+    total.inodes += inode.usage().inodes;
+}
+
+fn check_usage(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+    let mut usage: BTreeMap<SubvolumeId, Usage> = BTreeMap::new();
+    for inode in tree.inodes.values() {
+        add_usage(usage.entry(inode.subvolume).or_default(), inode);
+    }
+    for subvolume in state.subvolumes() {
+        let id = subvolume.id;
+        let found = usage.remove(&id).unwrap_or_default();
+        violations.require_eq(
+            format_args!("usage of subvolume {id}"),
+            subvolume.usage,
+            found,
+        );
+    }
+}
+
+/// The root of a subvolume is a directory of the current tree, and is not below another one.
+fn check_root(
+    state: &MetaState,
+    tree: &CurrentTree,
+    subvolume: &Subvolume,
+    violations: &mut Violations,
+) {
+    let Subvolume { id, root, .. } = *subvolume;
+    let dir = tree.inodes.get(&root);
+    let is_valid = dir.is_some_and(|dir| dir.is_directory() && dir.subvolume == id)
+        && tree.ancestry(root).last() == Some(InodeId::ROOT);
+    violations.require(is_valid, || {
+        format!("subvolume {id}: its root {root} is not an attached directory with this id")
+    });
+    let mut ancestors = tree
+        .ancestry(root)
+        .skip(1)
+        .filter_map(|dir| tree.inodes.get(&dir));
+    violations.require(
+        ancestors.all(|dir| assigned(state, dir) == SubvolumeId::NONE),
+        || format!("subvolume {id} is nested in another one"),
+    );
+    let reserved = DentryKey::new(root, SNAPSHOT_DIRECTORY);
+    violations.require(
+        tree.dentries.iter().all(|(entry, _)| *entry != reserved),
+        || format!("subvolume {id}: an entry hides the snapshot directory"),
+    );
+}
+
+/// An entry of a subvolume's directory refers to an inode of that subvolume, unless the conversion
+/// has yet to visit the entry. Only hard links can give an inode of a subvolume a name outside of it.
+fn check_assignment(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+    let queue: BTreeMap<_, _> = state.tables.all::<ConversionQueue>().collect();
+    for (id, dir) in queue.keys() {
+        // A directory that is deleted stays in the queue until the conversion reaches it.
+        let is_valid = state.subvolume(*id).is_some_and(Subvolume::is_converting)
+            && tree.inodes.get(dir).is_none_or(|dir| dir.subvolume == *id);
+        violations.require(is_valid, || {
+            format!("directory {dir} is queued for subvolume {id}, which is not converting it")
+        });
+    }
+    violations.require_eq(
+        format_args!("whether a subvolume is converting"),
+        state.subvolumes.has_conversions(),
+        state.subvolumes().any(Subvolume::is_converting),
+    );
+    for (entry, ino) in &tree.dentries {
+        let Some((dir, inode)) = tree.inodes.get(&entry.parent).zip(tree.inodes.get(ino)) else {
+            continue;
+        };
+        let id = assigned(state, dir);
+        if id == assigned(state, inode) {
+            continue;
+        }
+        let is_valid = if id != SubvolumeId::NONE {
+            let visited = queue.get(&(id, entry.parent));
+            visited.is_some_and(|visited| entry.name > *visited)
+        } else if inode.is_directory() {
+            state.subvolume(inode.subvolume).is_some_and(|subvolume| {
+                let mut ancestry = tree.ancestry(*ino);
+                subvolume.root == *ino
+                    || subvolume.is_converting() && ancestry.any(|dir| dir == subvolume.root)
+            })
+        } else {
+            true
+        };
+        violations.require(is_valid, || {
+            let other = inode.subvolume;
+            format!(
+                "{} of subvolume {id} is an inode of {other}",
+                describe(entry)
+            )
+        });
+    }
+}
+
+/// A snapshot is a well-formed tree, as readers see it.
+fn check_snapshot(
+    state: &MetaState,
+    root: InodeId,
+    snapshot: &SnapshotRecord,
+    violations: &mut Violations,
+) {
+    let id = snapshot.id;
+    let top = DentryKey::new(root.snapshot_directory(), snapshot.name.as_bytes());
+    let mut pending = vec![(top, root.in_snapshot(id))];
+    let mut visited = BTreeSet::new();
+    let mut reachable = Usage::default();
+    let mut subdirs: BTreeMap<InodeId, i64> = BTreeMap::new();
+    while let Some((entry, ino)) = pending.pop() {
+        let Some(inode) = inode::get(state, ino) else {
+            violations.add(format!("snapshot {id}: {} has no inode", describe(&entry)));
+            continue;
+        };
+        let names = link::names_of(state, ino, &inode);
+        let is_named = names.contains(&entry) && names.len() == inode.nlink as usize;
+        violations.require(is_named, || {
+            let entry = describe(&entry);
+            format!(
+                "snapshot {id}: {entry} has the names {names:?} and nlink {}",
+                inode.nlink
+            )
+        });
+        if !visited.insert(ino) {
+            violations.require(!inode.is_directory(), || {
+                format!("snapshot {id}: directory {ino} has several names")
+            });
+            continue;
+        }
+        add_usage(&mut reachable, &inode);
+        let extents: Vec<_> = state.extents(ino, 0).collect();
+        check_file(ino, &inode, &extents, violations);
+        if let InodeKind::Directory { subdirs: recorded } = inode.kind {
+            *subdirs.entry(ino).or_default() += i64::from(recorded);
+            subdirs.entry(entry.parent).and_modify(|count| *count -= 1);
+            let entries = dentry::list(state, ino, b"");
+            pending.extend(entries.map(|(name, child)| (DentryKey { parent: ino, name }, child)));
+        }
+    }
+    for (dir, excess) in subdirs {
+        violations.require(excess == 0, || {
+            format!("snapshot {id}: the subdirectory count of {dir} is off by {excess}")
+        });
+    }
+    // The recorded usage also includes removed trees, and files whose names are all outside.
+    let recorded = snapshot.usage;
+    let is_covered = if reachable.inodes == recorded.inodes {
+        reachable.bytes == recorded.bytes
+    } else {
+        reachable.inodes < recorded.inodes && reachable.bytes <= recorded.bytes
+    };
+    violations.require(is_covered, || {
+        format!("snapshot {id}: {recorded:?} recorded, {reachable:?} reachable")
+    });
+}

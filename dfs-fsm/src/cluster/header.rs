@@ -1,0 +1,164 @@
+//! The single record with the settings and the counters of the cluster.
+
+use dfs_common::ClusterId;
+use dfs_proto::{convert, v1};
+use prost::Message;
+
+use super::{rebalance::RebalanceState, restore::RestoreInfo};
+use crate::{
+    ClusterSettings, RepairLimits,
+    kv::{Record, Table, TableId, Tables},
+};
+
+/// Has no record while the header has its default value.
+struct Header;
+
+impl Table for Header {
+    const ID: TableId = TableId::ClusterHeader;
+    type Key = ();
+    type Value = ClusterHeader;
+}
+
+/// The fixed-size part of the cluster state.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct ClusterHeader {
+    pub(super) feature_version: u32,
+    /// `None` until the cluster is initialized.
+    pub(super) cluster_id: Option<ClusterId>,
+    pub(super) settings: ClusterSettings,
+    pub(super) repair_limits: RepairLimits,
+    pub(super) next_session: u64,
+    pub(super) next_node: u32,
+    /// The running rebalance, or the last one.
+    pub(super) rebalance: RebalanceState,
+    /// Set from a restore or rescue until an administrator finishes it.
+    pub(super) restored: Option<RestoreInfo>,
+}
+
+impl Default for ClusterHeader {
+    fn default() -> Self {
+        Self {
+            feature_version: 1,
+            cluster_id: None,
+            settings: ClusterSettings::default(),
+            repair_limits: RepairLimits::default(),
+            next_session: 1,
+            next_node: 1,
+            rebalance: RebalanceState::default(),
+            restored: None,
+        }
+    }
+}
+
+impl ClusterHeader {
+    pub(super) fn load(tables: &Tables) -> Self {
+        tables.get::<Header>(&()).unwrap_or_default()
+    }
+
+    pub(super) fn save(&self, saved: &Self, tables: &mut Tables) {
+        if self == saved {
+            return;
+        }
+        if *self == Self::default() {
+            tables.delete::<Header>(&());
+        } else {
+            tables.put::<Header>(&(), self);
+        }
+    }
+}
+
+#[derive(Message)]
+struct StoredHeader {
+    #[prost(uint32, tag = "1")]
+    feature_version: u32,
+    #[prost(bytes = "vec", optional, tag = "2")]
+    cluster_id: Option<Vec<u8>>,
+    #[prost(message, optional, tag = "3")]
+    settings: Option<v1::ClusterSettings>,
+    #[prost(message, optional, tag = "4")]
+    repair_limits: Option<v1::RepairLimits>,
+    #[prost(uint64, tag = "5")]
+    next_session: u64,
+    #[prost(uint32, tag = "6")]
+    next_node: u32,
+    #[prost(message, optional, tag = "7")]
+    rebalance: Option<StoredRebalance>,
+    #[prost(message, optional, tag = "8")]
+    restored: Option<StoredRestore>,
+}
+
+#[derive(Message)]
+struct StoredRebalance {
+    #[prost(bool, tag = "1")]
+    running: bool,
+    #[prost(int64, tag = "2")]
+    started_ns: i64,
+    #[prost(int64, tag = "3")]
+    ended_ns: i64,
+    #[prost(uint64, tag = "4")]
+    chunks: u64,
+    #[prost(uint64, tag = "5")]
+    bytes: u64,
+}
+
+#[derive(Message)]
+struct StoredRestore {
+    #[prost(int64, tag = "1")]
+    as_of_ns: i64,
+    #[prost(int64, tag = "2")]
+    done_ns: i64,
+    #[prost(bool, tag = "3")]
+    rescued: bool,
+}
+
+impl Record for ClusterHeader {
+    fn encode(&self) -> Vec<u8> {
+        let stored = StoredHeader {
+            feature_version: self.feature_version,
+            cluster_id: self.cluster_id.map(|id| id.as_bytes().to_vec()),
+            settings: Some(self.settings.into()),
+            repair_limits: Some(self.repair_limits.into()),
+            next_session: self.next_session,
+            next_node: self.next_node,
+            rebalance: Some(StoredRebalance {
+                running: self.rebalance.running,
+                started_ns: self.rebalance.started_ns,
+                ended_ns: self.rebalance.ended_ns,
+                chunks: self.rebalance.chunks,
+                bytes: self.rebalance.bytes,
+            }),
+            restored: self.restored.map(|restored| StoredRestore {
+                as_of_ns: restored.as_of_ns,
+                done_ns: restored.done_ns,
+                rescued: restored.rescued,
+            }),
+        };
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredHeader::decode(bytes).ok()?;
+        let cluster_id = stored.cluster_id.as_deref().map(convert::cluster_id);
+        let rebalance = stored.rebalance?;
+        Some(Self {
+            feature_version: stored.feature_version,
+            cluster_id: cluster_id.transpose().ok()?,
+            settings: stored.settings?.into(),
+            repair_limits: stored.repair_limits?.into(),
+            next_session: stored.next_session,
+            next_node: stored.next_node,
+            rebalance: RebalanceState {
+                running: rebalance.running,
+                started_ns: rebalance.started_ns,
+                ended_ns: rebalance.ended_ns,
+                chunks: rebalance.chunks,
+                bytes: rebalance.bytes,
+            },
+            restored: stored.restored.map(|restored| RestoreInfo {
+                as_of_ns: restored.as_of_ns,
+                done_ns: restored.done_ns,
+                rescued: restored.rescued,
+            }),
+        })
+    }
+}

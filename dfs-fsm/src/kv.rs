@@ -1,0 +1,31 @@
+//! The key-value seam between the state machine and its store.
+//!
+//! ```text
+//!   Tables = overlay        changes since the last checkpoint began
+//!            over frozen    changes that a checkpoint is writing
+//!            over base      a read transaction of the store
+//! ```
+//!
+//! The overlays are persistent maps, so a clone of the tables is a consistent view that costs O(1).
+//! Readers use such clones without a lock, and a transaction is rolled back by returning to one.
+//!
+//! # Store faults
+//!
+//! A read from the store can fail, and neither a command nor a planner can continue without the
+//! record. A failed read therefore never returns. It reports the fault to the store, which stops
+//! the node, and unwinds to the nearest [`catch_fault`], without invoking the panic hook.
+
+mod fault;
+mod key;
+mod memory;
+mod store;
+mod table;
+mod tables;
+
+pub use fault::{StoreFault, catch_fault};
+pub(crate) use key::{Key, KeyBuffer};
+pub use memory::MemoryStore;
+pub use store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch};
+pub use table::TableId;
+pub(crate) use table::{Record, Table, postcard_record, protobuf_record};
+pub(crate) use tables::{Tables, encode_key, prefix_range};

@@ -1,0 +1,135 @@
+//! The list of tables, and the traits that give each its types.
+
+use super::Key;
+
+/// Identifies a table. The numbers are part of the stored format.
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Debug,
+    strum::FromRepr,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
+#[repr(u8)]
+#[expect(missing_docs, reason = "each table is documented where its types are")]
+pub enum TableId {
+    NamespaceTotals = 10,
+    Inodes = 11,
+    Dentries = 12,
+    Links = 13,
+    InodePools = 14,
+
+    Extents = 20,
+    TrashHeader = 21,
+    Trash = 22,
+    TrashByAge = 23,
+    TrashByPath = 24,
+    Garbage = 25,
+    GarbageByAge = 26,
+
+    SubvolumeHeader = 30,
+    Subvolumes = 31,
+    Snapshots = 32,
+    ConversionQueue = 33,
+    History = 34,
+    ChangeIndex = 35,
+    ReclaimQueue = 36,
+
+    ChunkHeader = 40,
+    ChunkNodeTotals = 41,
+    ChunkGroupTotals = 42,
+    Chunks = 43,
+    ChunksByNode = 44,
+    ChunksByGroup = 45,
+    PendingDeletes = 46,
+
+    ClusterHeader = 60,
+    Nodes = 61,
+    Sessions = 62,
+    Outcomes = 63,
+    Events = 64,
+    ClusterKeys = 65,
+    Tokens = 66,
+    Credentials = 67,
+    RevokedCredentials = 68,
+}
+
+impl TableId {
+    /// All tables, in ascending order.
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
+
+    /// The name of the table in the store and in messages, such as `trash_by_age`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The types of a table.
+pub(crate) trait Table: 'static {
+    const ID: TableId;
+    type Key: Key;
+    type Value: Record;
+}
+
+/// A stored value: a protobuf message, so that fields can be added. Field 15 is reserved for the
+/// epoch of versioned records.
+pub(crate) trait Record: Sized {
+    fn encode(&self) -> Vec<u8>;
+    /// Returns `None` if the bytes are not a valid record.
+    fn decode(bytes: &[u8]) -> Option<Self>;
+}
+
+/// Implements [`Record`] for protobuf messages.
+macro_rules! protobuf_record {
+    ($($type:ty),*) => {$(
+        impl $crate::kv::Record for $type {
+            fn encode(&self) -> Vec<u8> {
+                prost::Message::encode_to_vec(self)
+            }
+
+            fn decode(bytes: &[u8]) -> Option<Self> {
+                prost::Message::decode(bytes).ok()
+            }
+        }
+    )*};
+}
+pub(crate) use protobuf_record;
+
+// These are encoded as protobuf's wrapper types, whose only field has the number 1.
+protobuf_record!((), u32, u64, Vec<u8>);
+
+impl<T: Record> Record for std::sync::Arc<T> {
+    fn encode(&self) -> Vec<u8> {
+        T::encode(self)
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        T::decode(bytes).map(Self::new)
+    }
+}
+
+/// Implements [`Record`] for a serde type, as postcard bytes in field 1. Fields cannot be added to
+/// such a type, so this is only for values that have no protobuf schema, such as cached replies.
+macro_rules! postcard_record {
+    ($type:ty) => {
+        impl $crate::kv::Record for $type {
+            fn encode(&self) -> Vec<u8> {
+                let bytes = postcard::to_allocvec(self).expect("serializing to memory succeeds");
+                $crate::kv::Record::encode(&bytes)
+            }
+
+            fn decode(bytes: &[u8]) -> Option<Self> {
+                let bytes: Vec<u8> = $crate::kv::Record::decode(bytes)?;
+                $crate::command::decode_exact(&bytes).ok()
+            }
+        }
+    };
+}
+pub(crate) use postcard_record;

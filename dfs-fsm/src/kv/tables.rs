@@ -1,0 +1,501 @@
+//! Typed access to the tables, through the overlays.
+
+use std::{cmp::Ordering, collections::VecDeque, ops::Bound, sync::Arc};
+
+use imbl::OrdMap;
+
+use super::{
+    Direction, Key, KeyBuffer, MemoryStore, RawBytes, RawRecord, Record, StoreFault, StoreView,
+    Table, TableId, WriteBatch,
+};
+
+/// A scan first fetches this many records from each layer, because most scans need only one.
+const FETCH_MIN: usize = 2;
+/// Each further fetch is larger, up to this many records.
+const FETCH_MAX: usize = 256;
+
+/// All tables as of one instant. Cloning is O(1), and a change does not affect other clones.
+#[derive(Clone, Debug)]
+pub(crate) struct Tables {
+    overlay: WriteBatch,
+    frozen: WriteBatch,
+    base: Arc<dyn StoreView>,
+}
+
+impl Default for Tables {
+    fn default() -> Self {
+        Self::new(Arc::new(MemoryStore::default()))
+    }
+}
+
+impl Tables {
+    pub(crate) fn new(base: Arc<dyn StoreView>) -> Self {
+        Self {
+            overlay: WriteBatch::default(),
+            frozen: WriteBatch::default(),
+            base,
+        }
+    }
+
+    // Records
+
+    pub(crate) fn get<T: Table>(&self, key: &T::Key) -> Option<T::Value> {
+        let value = self.get_raw(T::ID, &encode_key(key))?;
+        Some(self.decode_value(T::ID, &value))
+    }
+
+    pub(crate) fn contains<T: Table>(&self, key: &T::Key) -> bool {
+        self.get_raw(T::ID, &encode_key(key)).is_some()
+    }
+
+    pub(crate) fn put<T: Table>(&mut self, key: &T::Key, value: &T::Value) {
+        self.set_raw(T::ID, &encode_key(key), Some(value.encode().into()));
+    }
+
+    /// Deletes a record if it exists. It does not read the store.
+    pub(crate) fn delete<T: Table>(&mut self, key: &T::Key) {
+        self.set_raw(T::ID, &encode_key(key), None);
+    }
+
+    /// The records whose key starts with `prefix` and is within `start`, in ascending order. The
+    /// prefix is the first components of the key, or `()`. The iterator is not affected by later
+    /// changes.
+    pub(crate) fn scan<T: Table>(&self, prefix: &impl Key, start: Bound<&T::Key>) -> TypedScan<T> {
+        let range = prefix_range(&encode_key(prefix), start.map(encode_key));
+        TypedScan::new(self.scan_raw(T::ID, range, Direction::Ascending))
+    }
+
+    /// All records of a table, in ascending order.
+    pub(crate) fn all<T: Table>(&self) -> TypedScan<T> {
+        self.scan::<T>(&(), Bound::Unbounded)
+    }
+
+    /// The records between two keys.
+    pub(crate) fn range<T: Table>(
+        &self,
+        start: Bound<&T::Key>,
+        end: Bound<&T::Key>,
+        direction: Direction,
+    ) -> TypedScan<T> {
+        let range = (start.map(encode_key), end.map(encode_key));
+        TypedScan::new(self.scan_raw(T::ID, range, direction))
+    }
+
+    // Tables that are kept in memory
+
+    /// Reads a whole table.
+    pub(crate) fn load_map<T>(&self) -> OrdMap<T::Key, T::Value>
+    where
+        T: Table<Key: Ord + Clone, Value: Clone>,
+    {
+        self.all::<T>().collect()
+    }
+
+    /// Writes the differences between `saved`, which the table contains, and `current`.
+    pub(crate) fn save_map<T>(
+        &mut self,
+        saved: &OrdMap<T::Key, T::Value>,
+        current: &OrdMap<T::Key, T::Value>,
+    ) where
+        T: Table<Key: Ord, Value: PartialEq>,
+    {
+        if saved.ptr_eq(current) {
+            return;
+        }
+        for key in saved.keys().filter(|key| !current.contains_key(*key)) {
+            self.delete::<T>(key);
+        }
+        for (key, value) in current {
+            if saved.get(key) != Some(value) {
+                self.put::<T>(key, value);
+            }
+        }
+    }
+
+    // Encoded records
+
+    pub(crate) fn get_raw(&self, table: TableId, key: &[u8]) -> Option<RawBytes> {
+        let overlay_key = with_table(table, key);
+        for layer in [&self.overlay, &self.frozen] {
+            if let Some(value) = layer.changes.get(&overlay_key[..]) {
+                return value.clone();
+            }
+        }
+        self.base
+            .get(table, key)
+            .unwrap_or_else(|fault| self.fail(fault))
+    }
+
+    /// Replaces a record, or deletes it if `value` is `None`.
+    pub(crate) fn set_raw(&mut self, table: TableId, key: &[u8], value: Option<RawBytes>) {
+        self.overlay
+            .insert(with_table(table, key)[..].into(), value);
+    }
+
+    pub(crate) fn scan_raw(
+        &self,
+        table: TableId,
+        range: (Bound<KeyBuffer>, Bound<KeyBuffer>),
+        direction: Direction,
+    ) -> RawScan {
+        let layers = [Layer::Overlay, Layer::Frozen, Layer::Base];
+        RawScan {
+            tables: self.clone(),
+            table,
+            direction,
+            cursors: layers.map(|layer| LayerCursor {
+                layer,
+                remaining: Some(range.clone()),
+                fetched: VecDeque::new(),
+                fetch_size: FETCH_MIN,
+            }),
+        }
+    }
+
+    pub(crate) fn decode_key<K: Key>(&self, table: TableId, mut bytes: &[u8]) -> K {
+        match K::decode(&mut bytes) {
+            Some(key) if bytes.is_empty() => key,
+            Some(_) | None => self.invalid(table, "a key cannot be decoded"),
+        }
+    }
+
+    pub(crate) fn decode_value<V: Record>(&self, table: TableId, bytes: &[u8]) -> V {
+        V::decode(bytes).unwrap_or_else(|| self.invalid(table, "a record cannot be decoded"))
+    }
+
+    /// Raises a fault because the content of a table is invalid. The store has verified its
+    /// checksums, so all replicas probably have the same defect, and none must discard its store.
+    pub(crate) fn invalid(&self, table: TableId, problem: &str) -> ! {
+        let table = table.name();
+        self.fail(StoreFault::Unavailable(format!("table {table}: {problem}")))
+    }
+
+    fn fail(&self, fault: StoreFault) -> ! {
+        self.base.report(&fault);
+        fault.raise()
+    }
+
+    // Checkpoints
+
+    /// The changes since the last checkpoint began.
+    pub(crate) fn overlay(&self) -> &WriteBatch {
+        &self.overlay
+    }
+
+    /// Returns all changes that the base lacks, and starts a new overlay.
+    pub(crate) fn freeze(&mut self) -> WriteBatch {
+        let overlay = std::mem::take(&mut self.overlay);
+        if self.frozen.is_empty() {
+            self.frozen = overlay;
+        } else {
+            for (key, value) in overlay.changes {
+                self.frozen.insert(key, value);
+            }
+        }
+        self.frozen.clone()
+    }
+
+    /// Switches to a base that contains the result of the last [`Tables::freeze`].
+    pub(crate) fn rebase(&mut self, base: Arc<dyn StoreView>) {
+        self.frozen = WriteBatch::default();
+        self.base = base;
+    }
+}
+
+/// Encodes a key or a prefix.
+pub(crate) fn encode_key(key: &impl Key) -> KeyBuffer {
+    let mut out = KeyBuffer::new();
+    key.encode(&mut out);
+    out
+}
+
+fn with_table(table: TableId, key: &[u8]) -> KeyBuffer {
+    let mut out = KeyBuffer::with_capacity(key.len() + 1);
+    out.push(table as u8);
+    out.extend_from_slice(key);
+    out
+}
+
+/// The range of the encoded keys that start with `prefix` and are within `start`.
+pub(crate) fn prefix_range(
+    prefix: &[u8],
+    start: Bound<KeyBuffer>,
+) -> (Bound<KeyBuffer>, Bound<KeyBuffer>) {
+    let start = match &start {
+        Bound::Included(key) | Bound::Excluded(key) if &key[..] >= prefix => start,
+        _ => Bound::Included(KeyBuffer::from_slice(prefix)),
+    };
+    let end = match prefix.iter().rposition(|byte| *byte != u8::MAX) {
+        Some(last) => {
+            let mut end = KeyBuffer::from_slice(&prefix[..=last]);
+            end[last] += 1;
+            Bound::Excluded(end)
+        }
+        None => Bound::Unbounded,
+    };
+    (start, end)
+}
+
+/// An iterator over the decoded records of a range.
+pub(crate) struct TypedScan<T> {
+    scan: RawScan,
+    table: std::marker::PhantomData<fn() -> T>,
+}
+
+impl<T> TypedScan<T> {
+    fn new(scan: RawScan) -> Self {
+        Self {
+            scan,
+            table: std::marker::PhantomData,
+        }
+    }
+}
+
+impl<T: Table> Iterator for TypedScan<T> {
+    type Item = (T::Key, T::Value);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (key, value) = self.scan.next()?;
+        let tables = &self.scan.tables;
+        Some((
+            tables.decode_key(T::ID, &key),
+            tables.decode_value(T::ID, &value),
+        ))
+    }
+}
+
+/// An iterator over the encoded records of a range, which merges the layers.
+pub(crate) struct RawScan {
+    tables: Tables,
+    table: TableId,
+    direction: Direction,
+    /// The newest layer comes first.
+    cursors: [LayerCursor; 3],
+}
+
+impl Iterator for RawScan {
+    type Item = RawRecord;
+
+    fn next(&mut self) -> Option<RawRecord> {
+        loop {
+            for cursor in &mut self.cursors {
+                cursor.refill(&self.tables, self.table, self.direction);
+            }
+            let heads = self
+                .cursors
+                .iter()
+                .filter_map(|cursor| cursor.fetched.front());
+            // Of equal keys, `min_by` returns the first, which is that of the newest layer.
+            let (key, value) = heads
+                .min_by(|(a, _), (b, _)| match self.direction {
+                    Direction::Ascending => a.cmp(b),
+                    Direction::Descending => b.cmp(a),
+                })?
+                .clone();
+            for cursor in &mut self.cursors {
+                if cursor.fetched.front().is_some_and(|(head, _)| *head == key) {
+                    cursor.fetched.pop_front();
+                }
+            }
+            if let Some(value) = value {
+                return Some((key, value));
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Layer {
+    Overlay,
+    Frozen,
+    Base,
+}
+
+/// The position of a scan in one layer.
+struct LayerCursor {
+    layer: Layer,
+    /// The keys that have not been fetched; `None` at the end.
+    remaining: Option<(Bound<KeyBuffer>, Bound<KeyBuffer>)>,
+    /// A value of `None` hides the key in older layers.
+    fetched: VecDeque<(RawBytes, Option<RawBytes>)>,
+    fetch_size: usize,
+}
+
+impl LayerCursor {
+    fn refill(&mut self, tables: &Tables, table: TableId, direction: Direction) {
+        if !self.fetched.is_empty() {
+            return;
+        }
+        let Some((start, end)) = self.remaining.take() else {
+            return;
+        };
+        let range = (
+            start.as_ref().map(|key| &key[..]),
+            end.as_ref().map(|key| &key[..]),
+        );
+        if is_empty_range(range) {
+            return;
+        }
+        let limit = self.fetch_size;
+        self.fetched = match self.layer {
+            Layer::Overlay => fetch_changes(&tables.overlay, table, range, direction, limit),
+            Layer::Frozen => fetch_changes(&tables.frozen, table, range, direction, limit),
+            Layer::Base => tables
+                .base
+                .scan(table, range, direction, limit)
+                .unwrap_or_else(|fault| tables.fail(fault))
+                .into_iter()
+                .map(|(key, value)| (key, Some(value)))
+                .collect(),
+        };
+        if let Some((last, _)) = self.fetched.get(limit - 1) {
+            let last = Bound::Excluded(KeyBuffer::from_slice(last));
+            self.remaining = Some(match direction {
+                Direction::Ascending => (last, end),
+                Direction::Descending => (start, last),
+            });
+            self.fetch_size = FETCH_MAX.min(limit * 4);
+        }
+    }
+}
+
+fn is_empty_range(range: super::KeyRange<'_>) -> bool {
+    match range {
+        (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
+        (Bound::Included(start), Bound::Included(end)) => start > end,
+        (
+            Bound::Included(start) | Bound::Excluded(start),
+            Bound::Included(end) | Bound::Excluded(end),
+        ) => start.cmp(end) != Ordering::Less,
+    }
+}
+
+fn fetch_changes(
+    batch: &WriteBatch,
+    table: TableId,
+    (start, end): super::KeyRange<'_>,
+    direction: Direction,
+    limit: usize,
+) -> VecDeque<(RawBytes, Option<RawBytes>)> {
+    if batch.is_empty() {
+        return VecDeque::new();
+    }
+    let start = match start {
+        Bound::Unbounded => Bound::Included(with_table(table, &[])),
+        start => start.map(|key| with_table(table, key)),
+    };
+    let end = match end {
+        Bound::Unbounded => Bound::Excluded(KeyBuffer::from_slice(&[table as u8 + 1])),
+        end => end.map(|key| with_table(table, key)),
+    };
+    let range = (
+        start.as_ref().map(|key| &key[..]),
+        end.as_ref().map(|key| &key[..]),
+    );
+    let changes = batch
+        .changes
+        .range::<super::KeyRange<'_>, [u8]>(range)
+        .map(|(key, value)| (RawBytes::from(&key[1..]), value.clone()));
+    match direction {
+        Direction::Ascending => changes.take(limit).collect(),
+        Direction::Descending => changes.rev().take(limit).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::kv::catch_fault;
+
+    struct Sample;
+
+    impl Table for Sample {
+        const ID: TableId = TableId::Dentries;
+        type Key = (u8, u8);
+        type Value = u32;
+    }
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Put((u8, u8), u32),
+        Delete((u8, u8)),
+        Freeze,
+        Write,
+    }
+
+    fn key() -> impl Strategy<Value = (u8, u8)> {
+        (prop_oneof![Just(0), Just(1), Just(255)], 0..24_u8)
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            20 => (key(), any::<u32>()).prop_map(|(key, value)| Step::Put(key, value)),
+            10 => key().prop_map(Step::Delete),
+            1 => Just(Step::Freeze),
+            1 => Just(Step::Write),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn layers_behave_like_one_map(
+            steps in prop::collection::vec(step(), 0..300),
+            start in key(),
+            end in key(),
+        ) {
+            let mut store = MemoryStore::default();
+            let mut tables = Tables::default();
+            tables.set_raw(TableId::Inodes, &[255], Some([].into()));
+            tables.set_raw(TableId::Links, &[], Some([].into()));
+            let mut model = BTreeMap::new();
+            let mut frozen = WriteBatch::default();
+            for step in steps {
+                match step {
+                    Step::Put(key, value) => {
+                        tables.put::<Sample>(&key, &value);
+                        model.insert(key, value);
+                    }
+                    Step::Delete(key) => {
+                        tables.delete::<Sample>(&key);
+                        model.remove(&key);
+                    }
+                    Step::Freeze => frozen = tables.freeze(),
+                    Step::Write => {
+                        store.write(&frozen);
+                        tables.rebase(Arc::new(store.clone()));
+                    }
+                }
+            }
+            let records: Vec<_> = model.clone().into_iter().collect();
+            prop_assert_eq!(tables.get::<Sample>(&start), model.get(&start).copied());
+            prop_assert_eq!(&tables.all::<Sample>().collect::<Vec<_>>(), &records);
+
+            let in_prefix = records.iter().filter(|(key, _)| key.0 == end.0 && *key > start);
+            prop_assert!(tables.scan::<Sample>(&end.0, Bound::Excluded(&start)).eq(in_prefix.copied()));
+
+            let between = records.iter().filter(|(key, _)| (start..end).contains(key));
+            let scan = tables.range::<Sample>(
+                Bound::Included(&start),
+                Bound::Excluded(&end),
+                Direction::Descending,
+            );
+            prop_assert!(scan.eq(between.rev().copied()));
+        }
+    }
+
+    #[test]
+    fn undecodable_record_raises_a_fault() {
+        let mut store = MemoryStore::default();
+        store.insert(Sample::ID, &[1, 2], &[0xff]);
+        let tables = Tables::new(Arc::new(store));
+        let fault = catch_fault(|| tables.get::<Sample>(&(1, 2))).unwrap_err();
+        assert_eq!(
+            fault.to_string(),
+            "cannot read the metadata store: table dentries: a record cannot be decoded"
+        );
+    }
+}

@@ -1,0 +1,446 @@
+//! The rules of subvolumes: boundaries, conversion, snapshots, quotas, policies and removed trees.
+
+use dfs_common::{
+    CredentialId, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
+    commit::{Edit, NewLink},
+    credential::{AccessScope, Credential},
+    subvolume::{Quota, SubvolumePolicy, Usage},
+};
+
+use super::fixture::*;
+use crate::{
+    AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, FsOp,
+    SubvolumeChange,
+};
+
+/// A cluster with the subvolume `/data`.
+struct SubvolumeFixture {
+    fixture: Fixture,
+    session: SessionId,
+    root: InodeId,
+    id: SubvolumeId,
+}
+
+fn change(fixture: &mut Fixture, change: SubvolumeChange) -> ApplyResult {
+    fixture.apply(Command::Subvolume(change))
+}
+
+fn mark(fixture: &mut Fixture, root: InodeId) -> SubvolumeId {
+    match change(fixture, SubvolumeChange::Create { root }) {
+        Ok(CommandReply::Subvolume { id }) => id,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn create_snapshot(id: SubvolumeId, name: &str, token: u64) -> SubvolumeChange {
+    SubvolumeChange::CreateSnapshot {
+        id,
+        name: name.into(),
+        period: None,
+        token,
+    }
+}
+
+fn remove_tree(parent: InodeId, name: &str) -> FsOp {
+    let name = name.into();
+    FsOp::RemoveTree { parent, name }
+}
+
+impl SubvolumeFixture {
+    fn new() -> Self {
+        let mut fixture = Fixture::new();
+        let session = fixture.session(1);
+        let root = fixture.mkdir(session, ROOT, "data");
+        let id = mark(&mut fixture, root);
+        Self {
+            fixture,
+            session,
+            root,
+            id,
+        }
+    }
+
+    fn snapshot(&mut self, name: &str) -> SnapshotId {
+        match change(&mut self.fixture, create_snapshot(self.id, name, 1)) {
+            Ok(CommandReply::Snapshot { id }) => id,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn set_policy(&mut self, policy: SubvolumePolicy) {
+        let id = self.id;
+        change(&mut self.fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+    }
+
+    fn publish(&mut self, name: &str, chunks: &[u8]) -> InodeId {
+        self.fixture
+            .publish(self.session, self.root, name, chunks)
+            .ino
+    }
+
+    fn ok(&mut self, op: FsOp) {
+        self.fixture.ok(self.session, op);
+    }
+
+    fn code(&mut self, op: FsOp) -> ErrorCode {
+        self.fixture.code(self.session, op)
+    }
+
+    fn usage(&self) -> Usage {
+        self.fixture.state.subvolume(self.id).unwrap().usage
+    }
+}
+
+/// The number of records that a snapshot of a subvolume with `files` files writes.
+fn records_of_snapshot(files: u64) -> usize {
+    let mut data = SubvolumeFixture::new();
+    let first = data.fixture.lease(data.session, files as u32 + 1);
+    let files = (0..files).map(|n| creating(InodeId(first.0 + n), data.root, &n.to_string()));
+    let files = files.collect();
+    data.ok(FsOp::Commit { files });
+    let state = &mut data.fixture.state;
+    let mut store = crate::kv::MemoryStore::default();
+    super::checkpoints::checkpoint(state, &mut store);
+    let commands = vec![Command::Subvolume(create_snapshot(data.id, "s", 1))];
+    assert!(
+        state.apply(&CommandBatch {
+            now_ns: 9000,
+            commands
+        })[0]
+            .is_ok()
+    );
+    state.begin_checkpoint().len()
+}
+
+#[test]
+fn snapshot_writes_the_same_records_for_any_tree() {
+    assert_eq!(records_of_snapshot(4000), records_of_snapshot(0));
+}
+
+#[test]
+fn snapshot_is_hidden_and_read_only() {
+    let mut data = SubvolumeFixture::new();
+    let file = data.publish("f", &[1]);
+    let id = data.snapshot("s");
+    assert_eq!(data.fixture.names(data.root), ["f"]);
+    let snapshots = data.fixture.look(data.root, ".snapshot").unwrap().ino;
+    assert_eq!(data.fixture.names(snapshots), ["s"]);
+    let top = data.fixture.look(snapshots, "s").unwrap().ino;
+    assert_eq!(data.fixture.look(top, "..").unwrap().ino, snapshots);
+    assert_eq!(
+        data.fixture.look(top, ".snapshot"),
+        Err(ErrorCode::NotFound)
+    );
+    let old = file.in_snapshot(id);
+    assert_eq!(
+        &*data.fixture.state.path_of(old).unwrap(),
+        b"/data/.snapshot/s/f"
+    );
+    for op in [
+        mkdir(top, "d"),
+        mkdir(snapshots, "d"),
+        unlink(top, "f"),
+        rmdir(snapshots, "s"),
+        rmdir(data.root, ".snapshot"),
+        remove_tree(data.root, ".snapshot"),
+        rename((data.root, ".snapshot"), (data.root, "x")),
+        rename((data.root, "f"), (data.root, ".snapshot")),
+        commit(replacing(old, &[])),
+        commit(creating(old, data.root, "g")),
+    ] {
+        assert_eq!(data.code(op), ErrorCode::ReadOnly);
+    }
+    assert_eq!(data.code(link(old, data.root, "g")), ErrorCode::CrossDevice);
+}
+
+#[test]
+fn retried_snapshot_succeeds_but_another_with_its_name_fails() {
+    let mut data = SubvolumeFixture::new();
+    assert_eq!(data.snapshot("s"), data.snapshot("s"));
+    for (name, code) in [
+        ("s", ErrorCode::AlreadyExists),
+        ("a/b", ErrorCode::InvalidArgument),
+        ("..", ErrorCode::InvalidArgument),
+    ] {
+        let result = change(&mut data.fixture, create_snapshot(data.id, name, 2));
+        assert_eq!(result.unwrap_err().code(), code);
+    }
+}
+
+#[test]
+fn snapshot_does_not_expose_inodes_outside_of_its_subvolume_or_scope() {
+    let mut data = SubvolumeFixture::new();
+    let secret = data.fixture.publish(data.session, ROOT, "secret", &[1]).ino;
+    let file = data.publish("f", &[2]);
+    data.fixture.mkdir(data.session, data.root, "sub");
+    let id = data.snapshot("s");
+    let state = &data.fixture.state;
+    assert_eq!(
+        state.getattr(secret.in_snapshot(id)),
+        Err(ErrorCode::NotFound)
+    );
+    assert_eq!(state.extents(secret.in_snapshot(id), 0).count(), 0);
+    for (path, may_read) in [
+        ("/data", true),
+        ("/data/.snapshot/s", true),
+        ("/data/sub", false),
+    ] {
+        let scope = AccessScope {
+            path: path.parse().unwrap(),
+            ..AccessScope::default()
+        };
+        let credential = Credential::client(CredentialId([2; 16]), scope);
+        let result = AccessChecker::new(state, &credential).check_readable(file.in_snapshot(id));
+        assert_eq!(result.is_ok(), may_read, "{path}");
+    }
+}
+
+#[test]
+fn number_of_a_deleted_file_in_a_snapshot_cannot_be_reused() {
+    let mut data = SubvolumeFixture::new();
+    let file = data.publish("f", &[1]);
+    data.snapshot("s");
+    data.ok(unlink(data.root, "f"));
+    data.fixture.release();
+    let code = data.code(commit(creating(file, ROOT, "again")));
+    assert_eq!(code, ErrorCode::InvalidArgument);
+}
+
+#[test]
+fn names_do_not_cross_boundaries() {
+    let mut data = SubvolumeFixture::new();
+    let inside = data.publish("f", &[1]);
+    let outside = data.fixture.publish(data.session, ROOT, "g", &[2]).ino;
+    for op in [
+        rename((data.root, "f"), (ROOT, "f")),
+        rename((ROOT, "g"), (data.root, "g")),
+        link(inside, ROOT, "f"),
+        link(outside, data.root, "g"),
+    ] {
+        assert_eq!(data.code(op), ErrorCode::CrossDevice);
+    }
+    data.ok(rename((ROOT, "data"), (ROOT, "renamed")));
+    let nested = data.fixture.mkdir(data.session, data.root, "d");
+    for root in [ROOT, nested] {
+        let result = change(&mut data.fixture, SubvolumeChange::Create { root });
+        assert!(matches!(result, Err(ApplyError::NestedSubvolume { .. })));
+    }
+}
+
+#[test]
+fn root_of_a_subvolume_cannot_be_removed_or_replaced() {
+    let mut data = SubvolumeFixture::new();
+    data.ok(mkdir(ROOT, "other"));
+    for op in [rmdir(ROOT, "data"), rename((ROOT, "other"), (ROOT, "data"))] {
+        assert_eq!(data.code(op), ErrorCode::NotPermitted);
+    }
+    change(&mut data.fixture, SubvolumeChange::Remove { id: data.id }).unwrap();
+    data.ok(rmdir(ROOT, "data"));
+}
+
+#[test]
+fn conversion_waits_for_a_link_into_another_subvolume() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let [a, b] = ["a", "b"].map(|name| fixture.mkdir(s, ROOT, name));
+    let file = fixture.publish(s, a, "f", &[1]).ino;
+    fixture.ok(s, link(file, b, "f"));
+    mark(&mut fixture, a);
+    let id = mark(&mut fixture, b);
+    let error = change(&mut fixture, SubvolumeChange::Convert { id }).unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .contains("/b/f has a hard link in subvolume /a"),
+        "{error}"
+    );
+    let result = change(&mut fixture, create_snapshot(id, "s", 1));
+    assert!(matches!(
+        result,
+        Err(ApplyError::SubvolumeConverting { .. })
+    ));
+    fixture.ok(s, unlink(b, "f"));
+    change(&mut fixture, SubvolumeChange::Convert { id }).unwrap();
+    assert!(!fixture.state.subvolume(id).unwrap().is_converting());
+}
+
+#[test]
+fn quota_rejects_only_growth() {
+    let mut data = SubvolumeFixture::new();
+    let id = data.id;
+    let quota = Quota {
+        bytes: Some(200),
+        inodes: Some(2),
+    };
+    change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
+    let file = data.publish("f", &[1, 2]);
+    let chunk = [stored(3, &[1, 2])];
+    let mut hidden = data.fixture.new_file(data.session, data.root, "");
+    hidden.create.as_mut().unwrap().link = NewLink::None;
+    for op in [
+        commit(editing(file, &chunk, &[write(199, 0, 0, 2)])),
+        commit(editing(file, &[], &[copy(file, 0, 200, 1)])),
+        commit(appending(hidden, &chunk)),
+        mkdir(data.root, "d"),
+    ] {
+        assert_eq!(data.code(op), ErrorCode::QuotaExceeded);
+    }
+    assert_eq!(data.fixture.content(file), [1, 2]);
+    data.ok(commit(editing(
+        file,
+        &chunk,
+        &[write(0, 0, 0, 100), Edit::Extend { size: 1000 }],
+    )));
+    data.ok(link(file, data.root, "g"));
+    assert_eq!(
+        data.usage(),
+        Usage {
+            bytes: 200,
+            inodes: 2
+        }
+    );
+}
+
+#[test]
+fn write_once_file_accepts_only_its_creator_until_it_is_sealed() {
+    let mut data = SubvolumeFixture::new();
+    data.set_policy(SubvolumePolicy {
+        write_once: true,
+        ..SubvolumePolicy::default()
+    });
+    let file = data.publish("f", &[1]);
+    let truncate = |size| commit(editing(file, &[], &[Edit::Truncate { size }]));
+    let seal = FsOp::Seal { inodes: vec![file] };
+    let other = data.fixture.session(2);
+    assert_eq!(
+        data.fixture.code(other, truncate(50)),
+        ErrorCode::NotPermitted
+    );
+    data.fixture.ok(other, seal.clone());
+    data.ok(truncate(50));
+    data.ok(seal);
+    assert_eq!(data.code(truncate(0)), ErrorCode::NotPermitted);
+    assert_eq!(
+        data.code(commit(replacing(file, &[]))),
+        ErrorCode::NotPermitted
+    );
+    data.ok(unlink(data.root, "f"));
+}
+
+#[test]
+fn policy_sets_replicas_and_trash_retention() {
+    let mut data = SubvolumeFixture::new();
+    data.set_policy(SubvolumePolicy {
+        replicas: Some(1),
+        trash_retention_ns: Some(7),
+        ..SubvolumePolicy::default()
+    });
+    let file = data
+        .fixture
+        .publish_chunks(data.session, data.root, "f", &[stored(1, &[1])])
+        .ino;
+    let wanted = |fixture: &Fixture| {
+        let state = &fixture.state;
+        state
+            .redundancy_of(&state.chunk(chunk_id(1)).unwrap())
+            .wanted
+    };
+    assert_eq!(wanted(&data.fixture), 1);
+    let mut clone = data.fixture.new_file(data.session, ROOT, "clone");
+    clone.edits.push(copy(file, 0, 0, 100));
+    data.ok(commit(clone));
+    assert_eq!(wanted(&data.fixture), 3);
+
+    data.ok(unlink(data.root, "f"));
+    data.ok(unlink(ROOT, "clone"));
+    let queues = data.fixture.state.trash_queues().into_iter();
+    let queues: Vec<_> = queues
+        .map(|(retention_ns, queue)| (retention_ns, queue.count()))
+        .collect();
+    assert_eq!(queues, [(7, 1)]);
+}
+
+#[test]
+fn removed_tree_is_frozen_and_restored_as_a_whole() {
+    let mut data = SubvolumeFixture::new();
+    data.fixture
+        .must(Command::SetTrashRetention { retention_ns: 1 });
+    let top = data.fixture.mkdir(data.session, data.root, "top");
+    let sub = data.fixture.mkdir(data.session, top, "sub");
+    let file = data.fixture.publish(data.session, sub, "f", &[1]).ino;
+    assert_eq!(
+        data.code(remove_tree(ROOT, "data")),
+        ErrorCode::NotPermitted
+    );
+    data.ok(remove_tree(data.root, "top"));
+    assert_eq!(data.code(mkdir(sub, "d")), ErrorCode::NotFound);
+    assert_eq!(
+        data.code(rename((sub, "f"), (data.root, "f"))),
+        ErrorCode::NotFound
+    );
+    data.ok(FsOp::Restore {
+        id: top,
+        parent: data.root,
+        name: "back".into(),
+    });
+    assert_eq!(
+        &*data.fixture.state.path_of(file).unwrap(),
+        b"/data/back/sub/f"
+    );
+}
+
+#[test]
+fn snapshot_taken_after_the_removal_of_a_tree_does_not_keep_its_data() {
+    let mut data = SubvolumeFixture::new();
+    let top = data.fixture.mkdir(data.session, data.root, "top");
+    let sub = data.fixture.mkdir(data.session, top, "sub");
+    for n in 1..=10 {
+        data.fixture
+            .publish(data.session, sub, &n.to_string(), &[n]);
+    }
+    data.ok(remove_tree(data.root, "top"));
+    data.snapshot("s");
+    while data.fixture.state.garbage().next().is_some() {
+        data.fixture.release();
+    }
+    assert_eq!(data.fixture.state.chunks(None).count(), 0);
+    assert_eq!(
+        data.usage(),
+        Usage {
+            bytes: 0,
+            inodes: 1
+        }
+    );
+}
+
+#[test]
+fn policy_does_not_lower_the_replicas_of_clones_outside() {
+    let mut fixture = Fixture::new();
+    let s = fixture.session(1);
+    let scratch = fixture.mkdir(s, ROOT, "scratch");
+    let clone = |fixture: &mut Fixture, source, parent, name| {
+        let mut file = fixture.new_file(s, parent, name);
+        file.edits.push(copy(source, 0, 0, 100));
+        fixture.ok(s, commit(file));
+    };
+    let outside = fixture.publish(s, ROOT, "outside", &[1]).ino;
+    clone(&mut fixture, outside, scratch, "cloned-in");
+    let inside = fixture.publish(s, scratch, "inside", &[2, 3, 3]).ino;
+    let id = mark(&mut fixture, scratch);
+    change(&mut fixture, SubvolumeChange::Convert { id }).unwrap();
+    clone(&mut fixture, inside, ROOT, "cloned-out");
+    for (replicas, expected) in [(1, [3, 3, 1]), (4, [4, 4, 4])] {
+        let policy = SubvolumePolicy {
+            replicas: Some(replicas),
+            ..SubvolumePolicy::default()
+        };
+        change(&mut fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+        let state = &fixture.state;
+        let wanted = [1, 2, 3].map(|n| {
+            state
+                .redundancy_of(&state.chunk(chunk_id(n)).unwrap())
+                .wanted
+        });
+        assert_eq!(wanted, expected);
+    }
+}

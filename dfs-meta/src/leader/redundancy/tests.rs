@@ -1,0 +1,503 @@
+//! The scans, compared with examples and with a count over all chunks.
+
+use dfs_common::{
+    ChunkId, ClusterId, InodeId, NodeId, SessionId, SubvolumeId, Uuid, commit::NewLink,
+    node::NodeLiveness, subvolume::SubvolumePolicy,
+};
+use dfs_fsm::{
+    AdminAction, ApplyResult, ChunkRecord, ChunkTotals, ClusterSettings, Command, CommandBatch,
+    CommandReply, FsOp, MetaState, ReplicaClass, SubvolumeChange,
+};
+use proptest::prelude::*;
+
+use super::{ChunkExposure, NodeImpact, NodeRisk, RedundancyReport, RedundancyStats, RiskReport};
+use crate::test_support::{CHUNK_LENGTH, append_chunks, new_file, unrestricted};
+
+const NODES: u32 = 5;
+
+fn chunk(n: u8) -> ChunkId {
+    ChunkId([n; ChunkId::LEN])
+}
+
+/// Five nodes, a replication factor of three, a write quorum of one, and a subvolume.
+struct Cluster {
+    state: MetaState,
+    now_ns: i64,
+    seq: u64,
+    subvolume: SubvolumeId,
+    subvolume_root: InodeId,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self {
+            state: MetaState::default(),
+            now_ns: 0,
+            seq: 0,
+            subvolume: SubvolumeId::NONE,
+            subvolume_root: InodeId::ROOT,
+        };
+        cluster.must(Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings: ClusterSettings {
+                chunk_size: CHUNK_LENGTH,
+                replication: 3,
+                write_quorum: 1,
+            },
+        });
+        for n in 1..=NODES as u8 {
+            cluster.must(Command::RegisterNode {
+                uuid: Uuid([n; 16]),
+                name: format!("storage-{n}"),
+                address: format!("host-{n}:1"),
+                rack: String::new(),
+                capacity_bytes: 1 << 30,
+                incarnation: 1,
+            });
+        }
+        cluster.must(Command::OpenSession {
+            client_id: Uuid([1; 16]),
+            description: String::new(),
+            credential: unrestricted(),
+        });
+        let mkdir = FsOp::Mkdir {
+            parent: InodeId::ROOT,
+            name: b"data".to_vec(),
+            mode: 0o755,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+        };
+        let Ok(CommandReply::Mutated { attr, .. }) = cluster.mutate(mkdir) else {
+            panic!("mkdir fails");
+        };
+        let create = SubvolumeChange::Create { root: attr.ino };
+        let CommandReply::Subvolume { id } = cluster.must(Command::Subvolume(create)) else {
+            panic!("unexpected reply");
+        };
+        cluster.subvolume = id;
+        cluster.subvolume_root = attr.ino;
+        cluster
+    }
+
+    fn apply(&mut self, command: Command) -> ApplyResult {
+        // Long enough for a file to qualify for the trash.
+        self.now_ns += 3_600_000_000_000;
+        let batch = CommandBatch {
+            now_ns: self.now_ns,
+            commands: vec![command],
+        };
+        self.state.apply(&batch).remove(0)
+    }
+
+    fn must(&mut self, command: Command) -> CommandReply {
+        self.apply(command).expect("command succeeds")
+    }
+
+    fn mutate(&mut self, op: FsOp) -> ApplyResult {
+        self.seq += 1;
+        self.apply(Command::Mutate {
+            session: SessionId(1),
+            seq: self.seq,
+            acked: self.seq - 1,
+            op,
+        })
+    }
+
+    /// Files with odd numbers are in the subvolume.
+    fn parent_of(&self, n: u8) -> InodeId {
+        [InodeId::ROOT, self.subvolume_root][usize::from(n % 2)]
+    }
+
+    /// Creates file `n` with chunk `n`, unless the commit is rejected.
+    fn write(&mut self, n: u8, nodes: &[u32]) {
+        let lease = self.mutate(FsOp::LeaseInodes { count: 1 });
+        let Ok(CommandReply::InodesLeased { first }) = lease else {
+            panic!("{lease:?}");
+        };
+        let name = n.to_string();
+        let file = new_file(
+            first,
+            self.parent_of(n),
+            name.as_bytes(),
+            NewLink::Exclusive,
+        );
+        let files = vec![append_chunks(file, &[chunk(n)], nodes)];
+        self.mutate(FsOp::Commit { files }).expect("is valid");
+    }
+
+    fn unlink(&mut self, n: u8) -> ApplyResult {
+        self.mutate(FsOp::Unlink {
+            parent: self.parent_of(n),
+            name: n.to_string().into_bytes(),
+        })
+    }
+
+    fn set_health(&mut self, node: u32, health: NodeLiveness) -> ApplyResult {
+        let node = NodeId(node);
+        let from = self.state.node(node).expect("is registered").health;
+        self.apply(Command::SetNodeHealth { node, health, from })
+    }
+
+    fn kill(&mut self, node: u32) {
+        self.set_health(node, NodeLiveness::Dead)
+            .expect("is a member");
+    }
+
+    fn administer(&mut self, node: u32, action: AdminAction) -> ApplyResult {
+        let node = NodeId(node);
+        self.apply(Command::Administer { node, action })
+    }
+
+    fn add_replica(&mut self, n: u8, node: u32) {
+        let replicas = vec![(chunk(n), NodeId(node))];
+        self.must(Command::ReplicasAdded { replicas });
+    }
+
+    fn lose_replica(&mut self, n: u8, node: u32) {
+        self.must(Command::ReplicasLost {
+            node: NodeId(node),
+            chunks: vec![chunk(n)],
+        });
+    }
+
+    fn set_replica_policy(&mut self, replicas: Option<u32>) {
+        self.must(Command::Subvolume(SubvolumeChange::SetPolicy {
+            id: self.subvolume,
+            policy: SubvolumePolicy {
+                replicas,
+                ..SubvolumePolicy::default()
+            },
+        }));
+    }
+
+    fn snapshot(&mut self) {
+        self.must(Command::Subvolume(SubvolumeChange::CreateSnapshot {
+            id: self.subvolume,
+            name: self.now_ns.to_string(),
+            period: None,
+            token: 1,
+        }));
+    }
+
+    fn report(&self) -> RedundancyReport {
+        RedundancyReport::scan(&self.state)
+    }
+
+    /// The under-replicated chunks as (live replicas, number).
+    fn queue(&self, after: Option<(u32, ChunkId)>) -> Vec<(u32, u8)> {
+        let report = self.report();
+        let queue = report.under_replicated(after);
+        queue.map(|(live, id)| (live, id.0[0])).collect()
+    }
+
+    fn impact(&self, node: u32) -> NodeImpact {
+        let impact = RiskReport::scan(&self.state).impact(&self.state, NodeId(node));
+        impact.expect("the report is current")
+    }
+}
+
+#[test]
+fn chunks_with_the_fewest_live_replicas_come_first() {
+    let mut cluster = Cluster::new();
+    cluster.write(1, &[1, 2, 3]);
+    cluster.write(2, &[1, 2]);
+    cluster.write(3, &[1, 4]);
+    cluster.write(4, &[2, 4]);
+    assert_eq!(cluster.queue(None), [(2, 2), (2, 3), (2, 4)]);
+    cluster.kill(1);
+    cluster.kill(4);
+    assert_eq!(cluster.queue(None), [(0, 3), (1, 2), (1, 4), (2, 1)]);
+    assert_eq!(cluster.queue(Some((1, chunk(2)))), [(1, 4), (2, 1)]);
+    assert_eq!(cluster.queue(Some((0, ChunkId::MAX))).len(), 3);
+    let stats = *cluster.report().stats();
+    assert_eq!((stats.missing, stats.under_replicated), (1, 3));
+    assert_eq!((stats.endangered, stats.full), (2, 0));
+    assert_eq!((stats.missing_replicas, stats.missing_bytes), (5, 500));
+    assert_eq!(cluster.report().bytes_to_copy(|_| 2), 200);
+}
+
+#[test]
+fn healthy_chunks_are_not_scanned() {
+    let mut cluster = Cluster::new();
+    cluster.set_replica_policy(Some(2));
+    cluster.write(1, &[1, 2]);
+    cluster.write(2, &[1, 2, 3]);
+    assert_eq!(RedundancyReport::scan_size(&cluster.state), 0);
+    assert_eq!(RiskReport::scan_size(&cluster.state), 1);
+    let report = cluster.report();
+    assert_eq!(report.stats().full, 2);
+
+    cluster.write(4, &[3, 4, 5]);
+    assert!(!report.is_current(&cluster.state) && !report.is_outdated(&cluster.state));
+    cluster.set_replica_policy(Some(1));
+    assert!(report.is_outdated(&cluster.state));
+    assert_eq!(RedundancyReport::scan_size(&cluster.state), 1);
+    assert!(cluster.report().over_replicated(None).eq([chunk(1)]));
+    assert!(RedundancyReport::estimate(&cluster.state).is_outdated(&cluster.state));
+}
+
+#[test]
+fn snapshot_chunks_count_as_missing_but_garbage_is_only_repaired() {
+    let mut cluster = Cluster::new();
+    cluster.write(1, &[1]);
+    cluster.write(2, &[1]);
+    cluster.snapshot();
+    cluster.unlink(1).expect("exists");
+    let inodes = cluster.state.garbage().map(|(_, ino)| ino).collect();
+    cluster.must(Command::ReleaseInodes { inodes });
+    cluster.unlink(2).expect("exists");
+    cluster.kill(1);
+    assert_eq!(cluster.state.counters().snapshot_bytes, 100);
+    let stats = *cluster.report().stats();
+    assert_eq!((stats.chunks, stats.missing, stats.queued), (1, 1, 2));
+}
+
+#[test]
+fn trash_chunks_are_repaired_and_counted_separately() {
+    let mut cluster = Cluster::new();
+    cluster.must(Command::SetTrashRetention {
+        retention_ns: 1 << 50,
+    });
+    cluster.write(2, &[1, 2]);
+    cluster.write(4, &[1]);
+    cluster.unlink(2).expect("exists");
+    cluster.unlink(4).expect("exists");
+    cluster.kill(1);
+    let stats = *cluster.report().stats();
+    assert_eq!(
+        (stats.trash_under_replicated, stats.trash_endangered),
+        (1, 1)
+    );
+    assert_eq!((stats.trash_missing, stats.missing), (1, 0));
+    assert_eq!(cluster.queue(None), [(0, 4), (1, 2)]);
+}
+
+#[test]
+fn drain_is_proven_only_until_a_chunk_depends_on_the_node_again() {
+    let mut cluster = Cluster::new();
+    let node = NodeId(1);
+    cluster.write(1, &[1, 2, 3]);
+    cluster.write(2, &[1, 2, 3]);
+    // A process may still have the file open.
+    cluster.unlink(2).expect("exists");
+    assert!(!cluster.report().proves_drained(&cluster.state, node));
+    cluster.administer(1, AdminAction::Drain).expect("is alive");
+    let report = cluster.report();
+    assert_eq!((report.stats().full, report.stats().moving), (1, 1));
+    let both = ChunkTotals::one(CHUNK_LENGTH).times(2);
+    assert_eq!(report.drain_remaining(node), Some(both));
+    assert!(!report.proves_drained(&cluster.state, node));
+
+    cluster.add_replica(1, 4);
+    cluster.add_replica(2, 4);
+    let report = cluster.report();
+    cluster.write(3, &[2, 3]);
+    assert!(report.proves_drained(&cluster.state, node));
+    cluster.lose_replica(1, 4);
+    assert!(!report.proves_drained(&cluster.state, node));
+}
+
+#[test]
+fn risks_assume_that_unresponsive_nodes_do_not_return() {
+    let mut cluster = Cluster::new();
+    cluster.write(1, &[1, 2, 3]);
+    let expected = [
+        (3, [(0, 1), (0, 1), (0, 0)], 0),
+        (2, [(1, 0), (0, 1), (0, 1)], 0),
+        (1, [(1, 0), (1, 0), (1, 0)], 1),
+    ];
+    for (suspect, lost_and_endangered, unreadable) in expected {
+        let previous = RiskReport::scan(&cluster.state);
+        cluster
+            .set_health(suspect, NodeLiveness::Suspect)
+            .expect("is a member");
+        assert!(previous.is_outdated(&cluster.state));
+        let report = RiskReport::scan(&cluster.state);
+        let risks = [1, 2, 3].map(|node| report.risk(NodeId(node)));
+        let risks = risks.map(|risk| (risk.lost.chunks, risk.endangered.chunks));
+        assert_eq!(risks, lost_and_endangered);
+        assert_eq!(report.unreadable(), unreadable);
+    }
+}
+
+#[test]
+fn impact_separates_lost_endangered_and_spare_chunks() {
+    let mut cluster = Cluster::new();
+    cluster.write(1, &[1]);
+    cluster.write(2, &[1, 2]);
+    cluster.write(3, &[1, 2, 3]);
+    cluster.write(4, &[1, 2, 3, 4]);
+    cluster.kill(2);
+    let alive = cluster.impact(1);
+    assert_eq!((alive.lost.chunks, alive.endangered.chunks), (2, 1));
+    assert_eq!(alive.under_replicated.chunks, 1);
+    let dead = cluster.impact(2);
+    assert_eq!((dead.lost.chunks, dead.endangered.chunks), (0, 0));
+    assert_eq!((dead.spare.chunks, dead.to_copy.chunks), (1, 2));
+}
+
+/// Counts the replicas of a chunk on the nodes for which `condition` holds.
+fn count_replicas(
+    state: &MetaState,
+    chunk: &ChunkRecord,
+    condition: impl Fn(&dfs_fsm::StorageNode) -> bool,
+) -> u64 {
+    let holders = state
+        .nodes()
+        .filter(|node| chunk.replicas.contains(&node.id));
+    holders.filter(|node| condition(node)).count() as u64
+}
+
+fn is_live(node: &dfs_fsm::StorageNode) -> bool {
+    node.is_member() && node.health != NodeLiveness::Dead
+}
+
+/// Compares the redundancy report with a count over all chunks.
+fn verify_redundancy(state: &MetaState) {
+    let mut stats = RedundancyStats::default();
+    let mut under_replicated = Vec::new();
+    let mut over_replicated = Vec::new();
+    let bytes = u64::from(CHUNK_LENGTH);
+    for (id, chunk) in state.chunks(None) {
+        let wanted = u64::from(state.replication_of(chunk.subvolume));
+        let live = count_replicas(state, &chunk, is_live);
+        let counted = count_replicas(state, &chunk, |node| is_live(node) && !node.is_draining());
+        let is_degraded = (1..wanted).contains(&live);
+        if counted < wanted {
+            stats.queued += 1;
+            under_replicated.push((live as u32, id));
+        }
+        if counted > wanted {
+            stats.over_replicated += 1;
+            stats.excess_bytes += (counted - wanted) * bytes;
+            over_replicated.push(id);
+        }
+        if chunk.is_trash() {
+            stats.trash_missing += u64::from(live == 0);
+            stats.trash_under_replicated += u64::from(is_degraded);
+            stats.trash_endangered += u64::from(is_degraded && live == 1);
+        }
+        if chunk.is_retained() {
+            stats.chunks += 1;
+            stats.by_live[live.min(4) as usize] += ChunkTotals::one(CHUNK_LENGTH);
+            stats.full += u64::from(live >= wanted);
+            stats.moving += u64::from(live >= wanted && counted < wanted);
+            stats.under_replicated += u64::from(is_degraded);
+            stats.endangered += u64::from(is_degraded && live == 1);
+            stats.missing += u64::from(live == 0);
+            stats.missing_replicas += u64::from(live > 0) * wanted.saturating_sub(counted);
+        }
+    }
+    stats.missing_bytes = stats.missing_replicas * bytes;
+    under_replicated.sort_unstable();
+
+    let report = RedundancyReport::scan(state);
+    assert_eq!(*report.stats(), stats);
+    assert_eq!(
+        Vec::from_iter(report.under_replicated(None)),
+        under_replicated
+    );
+    assert_eq!(
+        Vec::from_iter(report.over_replicated(None)),
+        over_replicated
+    );
+    for node in state.nodes() {
+        let held = |id: &ChunkId| state.chunks_on(node.id, None).any(|held| held == *id);
+        let remaining = under_replicated.iter().filter(|(_, id)| held(id)).count();
+        assert_eq!(
+            report.drain_remaining(node.id).map(|totals| totals.chunks),
+            (is_live(node) && node.is_draining()).then_some(remaining as u64)
+        );
+    }
+}
+
+/// Compares the risk report with a count over all chunks of each node.
+fn verify_risks(state: &MetaState) {
+    let report = RiskReport::scan(state);
+    for node in state.nodes() {
+        let mut risk = NodeRisk::default();
+        let mut impact = NodeImpact::default();
+        for (_, chunk) in state.records_on(node.id, None) {
+            impact.add(state, node.id, &ChunkExposure::of(state, &chunk));
+            let survivors = count_replicas(state, &chunk, |other| {
+                other.id != node.id && other.is_member() && other.health == NodeLiveness::Alive
+            });
+            match survivors {
+                _ if !chunk.is_retained() || !is_live(node) => {}
+                0 => risk.lost += ChunkTotals::one(CHUNK_LENGTH),
+                1 => risk.endangered += ChunkTotals::one(CHUNK_LENGTH),
+                _ => {}
+            }
+        }
+        assert_eq!(report.risk(node.id), risk);
+        let reported = report.impact(state, node.id).expect("is current");
+        assert_eq!(reported.lost, impact.lost);
+        assert_eq!(reported.endangered, impact.endangered);
+        if node.replica_class() != ReplicaClass::Counted {
+            assert_eq!(reported, impact);
+        }
+    }
+}
+
+/// The dead and draining nodes on which no chunk depends, with their dependency versions.
+fn removable_nodes(state: &MetaState) -> Vec<(NodeId, u64)> {
+    state
+        .nodes()
+        .filter(|node| node.replica_class() != ReplicaClass::Counted)
+        .filter(|node| {
+            let mut chunks = state.records_on(node.id, None);
+            chunks.all(|(_, chunk)| !state.redundancy_of(&chunk).is_under_replicated())
+        })
+        .map(|node| (node.id, state.dependency_version(node.id)))
+        .collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn scans_agree_with_a_count_over_all_chunks(
+        steps in prop::collection::vec((0..22_u8, 1..=NODES, 1..=8_u8, 0..32_u32), 1..60),
+    ) {
+        let mut cluster = Cluster::new();
+        for (kind, node, n, mask) in steps {
+            let removable = removable_nodes(&cluster.state);
+            // The state machine rejects some of these commands.
+            match kind {
+                0..5 => {
+                    let nodes = (1..=NODES).filter(|id| mask >> (id - 1) & 1 == 1);
+                    cluster.write(n, &Vec::from_iter(nodes));
+                }
+                5 | 6 => drop(cluster.unlink(n)),
+                7 | 8 => cluster.add_replica(n, node),
+                9 | 10 => cluster.lose_replica(n, node),
+                11 => drop(cluster.set_health(node, NodeLiveness::Dead)),
+                12 => drop(cluster.set_health(node, NodeLiveness::Suspect)),
+                13 => drop(cluster.set_health(node, NodeLiveness::Alive)),
+                14 => drop(cluster.administer(node, AdminAction::Drain)),
+                15 => drop(cluster.administer(node, AdminAction::Undrain)),
+                16 => drop(cluster.administer(NODES, AdminAction::FORCED_REMOVAL)),
+                17 => drop(cluster.must(Command::SetReplication {
+                    replication: node,
+                    write_quorum: 1,
+                })),
+                18 | 19 => cluster.set_replica_policy(Some(node).filter(|node| *node < NODES)),
+                20 => cluster.snapshot(),
+                _ => drop(cluster.must(Command::SetTrashRetention {
+                    retention_ns: i64::from(mask % 2) << 50,
+                })),
+            }
+            verify_redundancy(&cluster.state);
+            verify_risks(&cluster.state);
+            let still_removable = removable_nodes(&cluster.state);
+            for (node, version) in removable {
+                prop_assert!(
+                    cluster.state.dependency_version(node) != version
+                        || still_removable.contains(&(node, version)),
+                    "a chunk depends on node {}, but its version is unchanged", node
+                );
+            }
+        }
+    }
+}

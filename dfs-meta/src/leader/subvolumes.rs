@@ -1,0 +1,197 @@
+//! Background work for subvolumes: converts directories, frees the space of deleted snapshots, and
+//! runs snapshot schedules.
+//!
+//! All progress is in the replicated state, so a new leader continues where the previous one has
+//! stopped. Conversion and reclamation proceed in bounded steps. Each step is followed by a pause of
+//! the same length, which leaves at least half of the time to client mutations.
+
+mod schedule;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use dfs_common::{ErrorCode, SubvolumeId, subvolume::SnapshotSchedule};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_fsm::{ApplyError, Command, MetaState, Subvolume, SubvolumeChange};
+use dfs_proto::status::RpcError;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use self::schedule::{ExistingSnapshot, ScheduleAction};
+use super::{LeaderError, term::LeaderTerm};
+
+/// Number of ticks before a rejected step is proposed again. Every attempt is a log entry.
+const RETRY_TICKS: u32 = 10;
+/// The token of all scheduled snapshots, which makes their creation idempotent across leaders.
+pub(crate) const SCHEDULE_TOKEN: u64 = 0;
+
+/// A conversion that cannot proceed until a user resolves a conflict.
+struct BlockedConversion {
+    reason: String,
+    retry_at: Instant,
+}
+
+/// Drives the background work of all subvolumes, and serializes changes to their settings.
+pub(crate) struct SubvolumeManager {
+    term: Arc<LeaderTerm>,
+    blocked: Mutex<BTreeMap<SubvolumeId, BlockedConversion>>,
+    /// Held from reading a subvolume's settings until their replacement is applied.
+    update_lock: tokio::sync::Mutex<()>,
+}
+
+impl SubvolumeManager {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        Self {
+            term: Arc::clone(term),
+            blocked: Mutex::default(),
+            update_lock: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Applies the change that `derive` computes from the current settings of a subvolume.
+    /// Concurrent calls do not overwrite each other's changes.
+    pub(crate) async fn update(
+        &self,
+        id: SubvolumeId,
+        derive: impl FnOnce(&Subvolume) -> SubvolumeChange,
+    ) -> Result<(), RpcError> {
+        let _guard = self.update_lock.lock().await;
+        let change = self
+            .term
+            .read_linearizable(|state| state.subvolume(id).map(derive))
+            .await?
+            .ok_or(LeaderError::Rejected(ApplyError::UnknownSubvolume { id }))?;
+        self.term.apply(Command::Subvolume(change)).await?;
+        Ok(())
+    }
+
+    /// Returns why the last step of a conversion was rejected, if it was.
+    pub(crate) fn conversion_blocker(&self, id: SubvolumeId) -> Option<String> {
+        let blocked = self.blocked.lock();
+        blocked.get(&id).map(|blocked| blocked.reason.clone())
+    }
+
+    /// Makes a blocked conversion run again at the next tick.
+    pub(crate) fn retry_conversion(&self, id: SubvolumeId) {
+        self.blocked.lock().remove(&id);
+    }
+
+    /// Advances all conversions in turn until each is finished or blocked.
+    pub(super) async fn convert(&self) -> Result<(), RpcError> {
+        loop {
+            let runnable = self.runnable_conversions();
+            if runnable.is_empty() {
+                return Ok(());
+            }
+            for id in runnable {
+                match self.apply_paced(SubvolumeChange::Convert { id }).await {
+                    Ok(()) => {
+                        failpoint::hit(Failpoint::ConversionAdvanced);
+                        self.blocked.lock().remove(&id);
+                    }
+                    Err(error) if error.code == ErrorCode::CrossDevice => {
+                        self.block_conversion(id, error.message);
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+    }
+
+    fn runnable_conversions(&self) -> Vec<SubvolumeId> {
+        let mut converting: Vec<SubvolumeId> = self.term.read_local(|state| {
+            state
+                .subvolumes()
+                .filter(|subvolume| subvolume.is_converting())
+                .map(|subvolume| subvolume.id)
+                .collect()
+        });
+        let now = Instant::now();
+        let mut blocked = self.blocked.lock();
+        blocked.retain(|id, _| converting.contains(id));
+        converting.retain(|id| blocked.get(id).is_none_or(|entry| entry.retry_at <= now));
+        converting
+    }
+
+    fn block_conversion(&self, id: SubvolumeId, reason: String) {
+        let mut blocked = self.blocked.lock();
+        if blocked.get(&id).is_none_or(|entry| entry.reason != reason) {
+            tracing::warn!(subvolume = %id, reason, "conversion to a subvolume is blocked");
+        }
+        let retry_at = Instant::now() + self.retry_delay();
+        blocked.insert(id, BlockedConversion { reason, retry_at });
+    }
+
+    /// Frees everything that only deleted snapshots have referenced, unless garbage collection is
+    /// suspended.
+    pub(super) async fn reclaim(&self) -> Result<(), RpcError> {
+        while self
+            .term
+            .read_local(|state| state.is_reclaiming() && state.may_collect_garbage())
+        {
+            self.apply_paced(SubvolumeChange::Reclaim).await?;
+            failpoint::hit(Failpoint::ReclaimAdvanced);
+        }
+        Ok(())
+    }
+
+    /// Takes the scheduled snapshots that are due, and deletes those beyond their retention. Tries
+    /// all of them even if one fails, and returns the first error.
+    pub(super) async fn run_schedules(&self) -> Result<(), RpcError> {
+        let now_ns = self.term.now_ns();
+        let changes = self.term.read_local(|state| due_changes(state, now_ns));
+        let mut result = Ok(());
+        for change in changes {
+            let applied = self.apply_paced(change).await;
+            if applied.is_ok() {
+                failpoint::hit(Failpoint::ScheduleAdvanced);
+            }
+            result = result.and(applied);
+        }
+        if result.is_err() {
+            sleep(self.retry_delay()).await;
+        }
+        result
+    }
+
+    /// Applies `change`, and then pauses for as long as that took.
+    async fn apply_paced(&self, change: SubvolumeChange) -> Result<(), RpcError> {
+        let started = Instant::now();
+        self.term.apply(Command::Subvolume(change)).await?;
+        sleep(started.elapsed()).await;
+        Ok(())
+    }
+
+    fn retry_delay(&self) -> Duration {
+        self.term.settings().tick * RETRY_TICKS
+    }
+}
+
+/// Returns the changes that the schedules of all subvolumes require at `now_ns`.
+fn due_changes(state: &MetaState, now_ns: i64) -> Vec<SubvolumeChange> {
+    let mut changes = Vec::new();
+    for subvolume in state.subvolumes() {
+        if subvolume.schedule == SnapshotSchedule::default() || subvolume.is_converting() {
+            continue;
+        }
+        let snapshots: Vec<_> = state
+            .snapshots(subvolume.id)
+            .map(|snapshot| ExistingSnapshot {
+                id: snapshot.id,
+                name: &snapshot.name,
+                period: snapshot.period,
+            })
+            .collect();
+        for action in schedule::plan(subvolume.schedule, &snapshots, now_ns) {
+            changes.push(match action {
+                ScheduleAction::Create { name, period } => SubvolumeChange::CreateSnapshot {
+                    id: subvolume.id,
+                    name,
+                    period: Some(period),
+                    token: SCHEDULE_TOKEN,
+                },
+                ScheduleAction::Delete(snapshot) => SubvolumeChange::DeleteSnapshot { snapshot },
+            });
+        }
+    }
+    changes
+}

@@ -1,0 +1,83 @@
+//! Replaces a lost or corrupt store with the state of another member.
+//!
+//! The log is intact, so the node keeps its vote and every entry that it has acknowledged. It lacks
+//! only the state that covers the purged part of the log. The applied state of any member consists
+//! of committed entries, so it is a valid replacement if it reaches the start of the log. Neither a
+//! leader nor a quorum is needed. Raft starts afterwards, as after any restart.
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_proto::{status::RpcError, v1::HandshakeResponse};
+
+use super::{
+    RaftNodeError, bootstrap::handshake_others, core::RaftNodeState, snapshot_transfer,
+    types::MetaNode,
+};
+use crate::store::{LoadPermit, SnapshotData};
+
+/// Pause after a round in which no member has provided its state.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a failed transfer, which may have occupied the network and both disks for long.
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of rounds between two log messages.
+const ROUNDS_PER_LOG_MESSAGE: u32 = 30;
+
+/// Whether there is a gap between the store and the start of the log.
+pub(super) fn is_needed(core: &RaftNodeState) -> bool {
+    core.state_machine.applied().map(|id| id.index) < core.log.purged_index()
+}
+
+/// Retries until the state of another member is installed.
+///
+/// # Errors
+/// The received state cannot be installed.
+pub(super) async fn run(core: &Arc<RaftNodeState>) -> Result<(), RaftNodeError> {
+    core.add_addresses(core.dir.member_addresses());
+    let mut round = 0;
+    loop {
+        if round % ROUNDS_PER_LOG_MESSAGE == 0 {
+            tracing::warn!(
+                addresses = ?core.addresses(),
+                "the metadata store is missing or was corrupt; refilling it from another metadata \
+                 node. If none of them has its data, restore a backup with `dfs-meta restore`"
+            );
+        }
+        round += 1;
+        let mut responses = handshake_others(core).await;
+        responses.retain(|(_, response)| response.ready);
+        // Followers come first, to keep the load off the leader.
+        responses.sort_by_key(|(_, response)| response.leading);
+        for (address, response) in responses {
+            let peer = &response.name;
+            match fetch(core, address, &response).await {
+                Ok(received) => {
+                    let snapshot = SnapshotData::Received(received);
+                    core.state_machine.install(snapshot).await?;
+                    tracing::info!(peer, "refilled the metadata store");
+                    return Ok(());
+                }
+                Err(error) if error.code.is_retryable() => {
+                    tracing::info!(peer, %error, "cannot fetch the metadata");
+                }
+                Err(error) => {
+                    tracing::warn!(peer, %error, "cannot fetch the metadata");
+                    tokio::time::sleep(TRANSFER_RETRY_INTERVAL).await;
+                }
+            }
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn fetch(
+    core: &RaftNodeState,
+    address: String,
+    response: &HandshakeResponse,
+) -> Result<LoadPermit, RpcError> {
+    let node = MetaNode {
+        name: response.name.clone(),
+        address,
+    };
+    let peer = core.peers.get(response.raft_id, &node);
+    snapshot_transfer::fetch(&peer, core.state_machine.dir(), core.log.purged_index()).await
+}

@@ -1,0 +1,267 @@
+//! Creates, removes and lists subvolumes, and changes their quota, policy and snapshot schedule.
+
+use std::time::Duration;
+
+use dfs_common::{
+    InodeId, SubvolumeId,
+    subvolume::{Quota, SnapshotSchedule, SubvolumePolicy},
+    units::HumanDuration,
+};
+use dfs_fsm::{ApplyError, Command, CommandReply, MetaState, Subvolume, SubvolumeChange};
+use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
+
+use super::{
+    MetaService, audit_trail, invalid, namespace::inode_error, trash::checked_retention_ns,
+};
+use crate::leader::{Leader, LeaderError};
+
+/// Maximum number of subvolumes per response.
+const PAGE_MAX: usize = 256;
+
+pub(super) async fn handle_create_subvolume(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::CreateSubvolumeRequest,
+) -> Result<v1::CreateSubvolumeResponse, RpcError> {
+    let root = InodeId(request.root);
+    let leader = service.controller.leader().await?;
+    let existed = service.raft.read_local(|state| {
+        let subvolume = state.subvolume_of(root);
+        subvolume.is_some_and(|subvolume| subvolume.root == root)
+    });
+    let command = Command::Subvolume(SubvolumeChange::Create { root });
+    let CommandReply::Subvolume { id } = service.controller.apply(command).await? else {
+        let action = "create the subvolume";
+        return Err(LeaderError::UnexpectedReply { action }.into());
+    };
+    // The caller may have resolved the conflict, and must not see its outdated reason.
+    leader.subvolumes().retry_conversion(id);
+    let state = service.raft.read_local(MetaState::clone);
+    let subvolume = find_subvolume(&state, id)?;
+    if !existed {
+        let action = format!("created subvolume {}", display_path(&state, subvolume));
+        audit_trail::record(service, caller, action).await;
+    }
+    Ok(v1::CreateSubvolumeResponse {
+        subvolume: Some(subvolume_to_wire(&leader, &state, subvolume)),
+    })
+}
+
+pub(super) async fn handle_remove_subvolume(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::RemoveSubvolumeRequest,
+) -> Result<v1::RemoveSubvolumeResponse, RpcError> {
+    let id = SubvolumeId(request.subvolume);
+    let path = service
+        .raft
+        .read_linearizable(|state| Some(display_path(state, state.subvolume(id)?)))
+        .await?;
+    // A retry finds no subvolume, and succeeds.
+    if let Some(path) = path {
+        let command = Command::Subvolume(SubvolumeChange::Remove { id });
+        service.controller.apply(command).await?;
+        audit_trail::record(service, caller, format!("removed subvolume {path}")).await;
+    }
+    Ok(v1::RemoveSubvolumeResponse {})
+}
+
+pub(super) async fn handle_list_subvolumes(
+    service: &MetaService,
+    _caller: &Caller,
+    request: v1::ListSubvolumesRequest,
+) -> Result<v1::ListSubvolumesResponse, RpcError> {
+    let leader = service.controller.leader().await?;
+    service
+        .scan_state(move |state| list_subvolumes(&leader, state, request))
+        .await?
+}
+
+fn list_subvolumes(
+    leader: &Leader,
+    state: &MetaState,
+    request: v1::ListSubvolumesRequest,
+) -> Result<v1::ListSubvolumesResponse, RpcError> {
+    let mut selected: Vec<&Subvolume> = if request.containing == 0 {
+        state.subvolumes().collect()
+    } else {
+        let ino = InodeId(request.containing);
+        state.getattr(ino).map_err(|code| inode_error(code, ino))?;
+        state.subvolume_of(ino).into_iter().collect()
+    };
+    selected.retain(|subvolume| subvolume.id.0 > request.after);
+    Ok(v1::ListSubvolumesResponse {
+        more: selected.len() > PAGE_MAX,
+        subvolumes: selected
+            .into_iter()
+            .take(PAGE_MAX)
+            .map(|subvolume| subvolume_to_wire(leader, state, subvolume))
+            .collect(),
+    })
+}
+
+pub(super) async fn handle_set_quota(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::SetQuotaRequest,
+) -> Result<v1::UpdateSubvolumeResponse, RpcError> {
+    let id = SubvolumeId(request.subvolume);
+    let derive = |current: &Subvolume| {
+        let bytes = request.bytes.map(|update| update.value);
+        let inodes = request.inodes.map(|update| update.value);
+        let quota = Quota {
+            bytes: bytes.unwrap_or(current.quota.bytes),
+            inodes: inodes.unwrap_or(current.quota.inodes),
+        };
+        SubvolumeChange::SetQuota { id, quota }
+    };
+    update(service, caller, id, derive, describe_quota).await
+}
+
+fn describe_quota(subvolume: &Subvolume, path: &str) -> String {
+    format!(
+        "set the quota of {path} to {} bytes and {} inodes",
+        display_or(subvolume.quota.bytes, "unlimited"),
+        display_or(subvolume.quota.inodes, "unlimited")
+    )
+}
+
+pub(super) async fn handle_set_policy(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::SetPolicyRequest,
+) -> Result<v1::UpdateSubvolumeResponse, RpcError> {
+    let id = SubvolumeId(request.subvolume);
+    let replicas = parse_update(request.replicas, |replicas| {
+        u32::try_from(replicas)
+            .map_err(|_| invalid(format!("cannot set {replicas} replicas: too many")))
+    })?;
+    let retention_ns = parse_update(request.trash_retention_ns, |retention_ns| {
+        checked_retention_ns(Duration::from_nanos(retention_ns))
+    })?;
+    let derive = |current: &Subvolume| {
+        let policy = SubvolumePolicy {
+            replicas: replicas.unwrap_or(current.policy.replicas),
+            write_once: request.write_once.unwrap_or(current.policy.write_once),
+            trash_retention_ns: retention_ns.unwrap_or(current.policy.trash_retention_ns),
+        };
+        SubvolumeChange::SetPolicy { id, policy }
+    };
+    update(service, caller, id, derive, describe_policy).await
+}
+
+/// Returns `None` to keep a setting, and `Some(None)` to clear it.
+fn parse_update<T>(
+    update: Option<v1::SettingUpdate>,
+    parse: impl FnOnce(u64) -> Result<T, RpcError>,
+) -> Result<Option<Option<T>>, RpcError> {
+    update
+        .map(|update| update.value.map(parse).transpose())
+        .transpose()
+}
+
+fn describe_policy(subvolume: &Subvolume, path: &str) -> String {
+    let policy = subvolume.policy;
+    let retention = policy
+        .trash_retention_ns
+        .map(|ns| HumanDuration(Duration::from_nanos(ns.unsigned_abs())));
+    format!(
+        "set the policy of {path} to replicas {}, write-once {}, trash retention {}",
+        display_or(policy.replicas, "default"),
+        if policy.write_once { "on" } else { "off" },
+        display_or(retention, "default")
+    )
+}
+
+pub(super) async fn handle_set_snapshot_schedule(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::SetSnapshotScheduleRequest,
+) -> Result<v1::UpdateSubvolumeResponse, RpcError> {
+    let id = SubvolumeId(request.subvolume);
+    let derive = |current: &Subvolume| {
+        let schedule = SnapshotSchedule {
+            hourly: request.hourly.unwrap_or(current.schedule.hourly),
+            daily: request.daily.unwrap_or(current.schedule.daily),
+            weekly: request.weekly.unwrap_or(current.schedule.weekly),
+        };
+        SubvolumeChange::SetSchedule { id, schedule }
+    };
+    update(service, caller, id, derive, describe_schedule).await
+}
+
+fn describe_schedule(subvolume: &Subvolume, path: &str) -> String {
+    let schedule = subvolume.schedule;
+    format!(
+        "set the snapshot schedule of {path} to {} hourly, {} daily and {} weekly",
+        schedule.hourly, schedule.daily, schedule.weekly
+    )
+}
+
+/// Applies the change that `derive` computes from the current settings, and audits it with the text
+/// that `describe` returns for the changed subvolume and its path.
+async fn update(
+    service: &MetaService,
+    caller: &Caller,
+    id: SubvolumeId,
+    derive: impl FnOnce(&Subvolume) -> SubvolumeChange,
+    describe: fn(&Subvolume, &str) -> String,
+) -> Result<v1::UpdateSubvolumeResponse, RpcError> {
+    let leader = service.controller.leader().await?;
+    leader.subvolumes().update(id, derive).await?;
+    let state = service.raft.read_local(MetaState::clone);
+    let subvolume = find_subvolume(&state, id)?;
+    let action = describe(subvolume, &display_path(&state, subvolume));
+    audit_trail::record(service, caller, action).await;
+    Ok(v1::UpdateSubvolumeResponse {
+        subvolume: Some(subvolume_to_wire(&leader, &state, subvolume)),
+    })
+}
+
+pub(super) fn find_subvolume(state: &MetaState, id: SubvolumeId) -> Result<&Subvolume, RpcError> {
+    state
+        .subvolume(id)
+        .ok_or_else(|| LeaderError::Rejected(ApplyError::UnknownSubvolume { id }).into())
+}
+
+fn root_path(state: &MetaState, subvolume: &Subvolume) -> Vec<u8> {
+    let path = state.path_of(subvolume.root);
+    path.as_deref().unwrap_or(b"/").to_vec()
+}
+
+/// Returns the path of a subvolume for the audit log, with control characters escaped.
+pub(super) fn display_path(state: &MetaState, subvolume: &Subvolume) -> String {
+    let path = root_path(state, subvolume);
+    String::from_utf8_lossy(&path).escape_debug().to_string()
+}
+
+fn display_or(value: Option<impl ToString>, absent: &str) -> String {
+    value.map_or_else(|| absent.to_owned(), |value| value.to_string())
+}
+
+fn subvolume_to_wire(
+    leader: &Leader,
+    state: &MetaState,
+    subvolume: &Subvolume,
+) -> v1::SubvolumeInfo {
+    let id = subvolume.id;
+    let blocker = leader.subvolumes().conversion_blocker(id);
+    v1::SubvolumeInfo {
+        id: id.0,
+        root: subvolume.root.0,
+        path: root_path(state, subvolume).into(),
+        usage: Some(subvolume.usage.into()),
+        quota: Some(subvolume.quota.into()),
+        policy: Some(subvolume.policy.into()),
+        effective_replicas: state.replication_of(id),
+        effective_write_quorum: state.write_quorum_in(id),
+        effective_trash_retention_ns: state.trash_retention_of(id),
+        schedule: Some(subvolume.schedule.into()),
+        snapshots: state.snapshots(id).count() as u64,
+        converting: subvolume.is_converting(),
+        conversion_blocked: blocker
+            .filter(|_| subvolume.is_converting())
+            .unwrap_or_default(),
+    }
+}

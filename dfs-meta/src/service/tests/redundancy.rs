@@ -1,0 +1,101 @@
+//! Nodes with more chunks than a request scans or one command drops.
+
+use std::time::Duration;
+
+use dfs_common::{ChunkId, NodeId, node::NodeLiveness};
+use dfs_fsm::{AdminAction, Command, EventKind, MetaState, check::check};
+
+use super::cluster::{TestClient, TestCluster};
+use crate::leader::{LeaderSettings, redundancy::SMALL_SCAN_MAX};
+
+const CHUNKS_PER_FILE: u32 = 4_000;
+
+/// Starts a cluster with more than `count` chunks on the nodes 1, 2 and 3. Returns their number.
+async fn filled(count: u64) -> (TestCluster, u64) {
+    // The nodes send no heartbeats.
+    let settings = LeaderSettings {
+        suspect: Duration::from_secs(3600),
+        dead: Duration::from_secs(7200),
+        ..LeaderSettings::default()
+    };
+    let cluster = TestCluster::start(settings).await;
+    cluster.add_storage(3).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let files = count / u64::from(CHUNKS_PER_FILE) + 1;
+    for number in 0..files {
+        let file = client.create(&format!("f{number}")).await;
+        let chunks: Vec<ChunkId> = (0..CHUNKS_PER_FILE)
+            .map(|index| ChunkId::derive(file, index.into(), 0))
+            .collect();
+        client
+            .commit_chunks(file, &chunks, &[1, 2, 3])
+            .await
+            .expect("commits");
+    }
+    (cluster, files * u64::from(CHUNKS_PER_FILE))
+}
+
+async fn apply(cluster: &TestCluster, command: Command) {
+    let result = cluster.raft().propose(command).await;
+    result
+        .expect("command is committed")
+        .expect("command succeeds");
+}
+
+async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
+    let poll = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), poll)
+        .await
+        .expect("the condition becomes true");
+}
+
+#[tokio::test]
+async fn large_scan_runs_in_the_background_and_records_an_event() {
+    let (cluster, count) = filled(SMALL_SCAN_MAX).await;
+    let mark_dead = |node| Command::SetNodeHealth {
+        node: NodeId(node),
+        health: NodeLiveness::Dead,
+        from: NodeLiveness::Alive,
+    };
+    let lower_replication = Command::SetReplication {
+        replication: 2,
+        write_quorum: 2,
+    };
+    let changes = [
+        (mark_dead(1), count),
+        (lower_replication, 0),
+        (mark_dead(2), count),
+    ];
+    for (change, under_replicated) in changes {
+        apply(&cluster, change).await;
+        wait_until(async || !cluster.status().await.recomputing).await;
+        let chunks = cluster.status().await.chunks.expect("present");
+        assert_eq!(chunks.total, count);
+        assert_eq!(chunks.under_replicated, under_replicated);
+    }
+    let expected = EventKind::RedundancyRecomputed {
+        endangered: count,
+        missing: 0,
+    };
+    let is_recorded = |state: &MetaState| state.events_after(0).any(|event| event.kind == expected);
+    wait_until(async || cluster.raft().read_local(is_recorded)).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn leader_drops_all_replicas_of_a_removed_node() {
+    let (cluster, count) = filled(2 * dfs_fsm::RELEASE_STEP as u64).await;
+    let node = NodeId(1);
+    let action = AdminAction::FORCED_REMOVAL;
+    apply(&cluster, Command::Administer { node, action }).await;
+    let is_forgotten = |state: &MetaState| state.replicas_on(node).chunks == 0;
+    wait_until(async || cluster.raft().read_local(is_forgotten)).await;
+    let chunks = cluster.status().await.chunks.expect("present");
+    assert_eq!(chunks.under_replicated, count);
+    assert_eq!(cluster.raft().read_local(check), Ok(()));
+    cluster.stop().await;
+}

@@ -1,0 +1,349 @@
+//! The metadata store: the tables of the state machine in one redb file (ADR 0025).
+//!
+//! ```text
+//!   MetaDatabase      commits batches, publishes views
+//!   redb              copy-on-write B-trees and the page cache
+//!   PageFile          page checksums, writes deferred on a full disk, the latched fault
+//!   StoreFile         the file
+//! ```
+//!
+//! Every commit records redb's allocator state (quick repair), so opening the file takes constant
+//! time after a crash. The store is never shut down cleanly: every start takes the recovery path.
+
+mod file;
+mod loader;
+mod page_file;
+mod view;
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    fs::File,
+    io,
+    iter::Peekable,
+    ops::Bound,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use dfs_daemon::atomic_file;
+use dfs_fsm::kv::{StoreFault, StoreView, TableId, WriteBatch};
+use parking_lot::RwLock;
+use redb::{ReadableDatabase as _, TableDefinition};
+use tokio::sync::watch;
+
+pub(crate) use self::loader::DatabaseLoader;
+use self::{
+    file::StoreFile,
+    page_file::{Access, PageFile, RedbBackend},
+    view::DatabaseView,
+};
+
+/// Contains the header of the last commit.
+const HEADER_TABLE: TableDefinition<'static, (), &[u8]> = TableDefinition::new("commit_header");
+
+type Bytes = &'static [u8];
+/// A table, a key, and the new value, or `None` to delete the key.
+type Change<'a> = (TableId, &'a [u8], Option<&'a [u8]>);
+
+/// The store cannot be opened or written.
+#[derive(Debug, thiserror::Error)]
+pub enum DatabaseError {
+    /// The disk is full. A commit can be retried.
+    #[error("cannot write the metadata store {path}: the disk is full")]
+    DiskFull {
+        /// The file of the store.
+        path: PathBuf,
+    },
+    /// The file is damaged, truncated or on a bad sector.
+    #[error("the metadata store {path} is corrupt: {reason}")]
+    Corrupt {
+        /// The file of the store.
+        path: PathBuf,
+        /// The location and kind of the damage.
+        reason: String,
+    },
+    /// The file is intact, but this version cannot read it.
+    #[error("the metadata store {path} was written by another version of dfs-meta: {reason}")]
+    Version {
+        /// The file of the store.
+        path: PathBuf,
+        /// The unsupported part.
+        reason: String,
+    },
+    /// The input of a bulk load is not in strictly ascending order.
+    #[error("cannot load the metadata store {path}: the records of table {table} are not sorted")]
+    Unsorted {
+        /// The file of the store.
+        path: PathBuf,
+        /// The table of the first record that is out of order.
+        table: &'static str,
+    },
+    /// Any other I/O error.
+    #[error("cannot access the metadata store {path}: {source}")]
+    Io {
+        /// The file of the store.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+impl DatabaseError {
+    fn from_io(path: &Path, source: io::Error) -> Self {
+        let path = path.to_owned();
+        if atomic_file::is_full(&source) {
+            Self::DiskFull { path }
+        } else {
+            Self::Io { path, source }
+        }
+    }
+}
+
+/// The size of a store and the effectiveness of its cache.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DatabaseStats {
+    /// Disk space allocated to the file, in bytes, as of the last commit.
+    pub(crate) file_bytes: u64,
+    /// Memory used by cached pages, in bytes.
+    pub(crate) cache_bytes: u64,
+    /// Page reads served from the cache since the store was opened.
+    pub(crate) cache_hits: u64,
+    /// Page reads served from the file since the store was opened.
+    pub(crate) cache_misses: u64,
+}
+
+/// An open store. Clones share it. The file is closed when all clones and views are dropped.
+#[derive(Clone, Debug)]
+pub(crate) struct MetaDatabase {
+    database: Arc<OpenDatabase>,
+    last_commit: Arc<RwLock<LastCommit>>,
+}
+
+#[derive(Debug)]
+struct LastCommit {
+    view: Arc<DatabaseView>,
+    file_bytes: u64,
+}
+
+impl LastCommit {
+    fn read(database: &Arc<OpenDatabase>) -> Result<Self, DatabaseError> {
+        let pages = database.pages();
+        let view = DatabaseView::open(database.clone()).map_err(|error| pages.error(error))?;
+        Ok(Self {
+            view: Arc::new(view),
+            file_bytes: pages.allocated_bytes()?,
+        })
+    }
+}
+
+impl MetaDatabase {
+    /// Creates an empty store with an empty header, replacing any file at `path`.
+    ///
+    /// The directory is not synced, and a crash during the call leaves a corrupt file. Callers
+    /// therefore use a temporary name and rename the file.
+    ///
+    /// # Errors
+    /// The disk is full or fails.
+    pub(crate) fn create(path: &Path, cache_bytes: usize) -> Result<Self, DatabaseError> {
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(path)
+            .map_err(|error| DatabaseError::from_io(path, error))?;
+        Self::create_in(path, Box::new(file), cache_bytes)
+    }
+
+    fn create_in(
+        path: &Path,
+        file: Box<dyn StoreFile>,
+        cache_bytes: usize,
+    ) -> Result<Self, DatabaseError> {
+        let database = Self::with_pages(PageFile::create(path, file), cache_bytes)?;
+        database.commit(&WriteBatch::default(), &[])?;
+        Ok(database)
+    }
+
+    /// Opens a store at its last durable commit. The caller holds the lock on the data directory.
+    ///
+    /// # Errors
+    /// The file is missing, corrupt or from another version, or the disk fails.
+    pub(crate) fn open(path: &Path, cache_bytes: usize) -> Result<Self, DatabaseError> {
+        Self::open_with(path, Access::ReadWrite, cache_bytes)
+    }
+
+    /// Like [`MetaDatabase::open`], but never writes to the file.
+    ///
+    /// # Errors
+    /// See [`MetaDatabase::open`].
+    pub(crate) fn open_read_only(path: &Path, cache_bytes: usize) -> Result<Self, DatabaseError> {
+        Self::open_with(path, Access::ReadOnly, cache_bytes)
+    }
+
+    fn open_with(path: &Path, access: Access, cache_bytes: usize) -> Result<Self, DatabaseError> {
+        let file = File::options()
+            .read(true)
+            .write(access == Access::ReadWrite)
+            .open(path)
+            .map_err(|error| DatabaseError::from_io(path, error))?;
+        Self::with_pages(PageFile::open(path, Box::new(file), access)?, cache_bytes)
+    }
+
+    fn with_pages(pages: PageFile, cache_bytes: usize) -> Result<Self, DatabaseError> {
+        let database = Arc::new(OpenDatabase::new(pages, cache_bytes)?);
+        let last_commit = Arc::new(RwLock::new(LastCommit::read(&database)?));
+        Ok(Self {
+            database,
+            last_commit,
+        })
+    }
+
+    /// A view of the last successful commit. The pages that later commits replace are not reused
+    /// while it exists, so a long-lived view makes the file grow.
+    pub(crate) fn view(&self) -> Arc<dyn StoreView> {
+        self.last_commit.read().view.clone()
+    }
+
+    /// The header of the last successful commit.
+    pub(crate) fn header(&self) -> Vec<u8> {
+        self.last_commit.read().view.header().to_vec()
+    }
+
+    /// Writes `batch` and `header` atomically and durably. Calls must not overlap.
+    ///
+    /// # Errors
+    /// After [`DatabaseError::DiskFull`], reads still work, and the call can be repeated with the
+    /// same batch or a superset. All other errors are latched as the [`MetaDatabase::fault`].
+    pub(crate) fn commit(&self, batch: &WriteBatch, header: &[u8]) -> Result<(), DatabaseError> {
+        self.commit_changes(batch.iter(), header)
+    }
+
+    /// `changes` are sorted by table and key.
+    fn commit_changes<'a>(
+        &self,
+        changes: impl Iterator<Item = Change<'a>>,
+        header: &[u8],
+    ) -> Result<(), DatabaseError> {
+        let pages = self.database.pages();
+        // Limits the deferred writes to those of one transaction.
+        pages.flush_deferred()?;
+        write_transaction(self.database.redb(), changes, header)
+            .map_err(|error| pages.error(error))?;
+        pages.flush_deferred()?;
+        let commit = LastCommit::read(&self.database)?;
+        let previous = std::mem::replace(&mut *self.last_commit.write(), commit);
+        // Ends the read transaction outside the lock.
+        drop(previous);
+        Ok(())
+    }
+
+    /// Subscribes to the first fault of any view or commit. A store with a fault is unusable.
+    pub(crate) fn fault(&self) -> watch::Receiver<Option<StoreFault>> {
+        self.database.pages().subscribe_to_fault()
+    }
+
+    /// Returns the current statistics without accessing the disk.
+    pub(crate) fn stats(&self) -> DatabaseStats {
+        let cache = self.database.redb().cache_stats();
+        DatabaseStats {
+            file_bytes: self.last_commit.read().file_bytes,
+            cache_bytes: cache.used_bytes() as u64,
+            cache_hits: cache.read_hits(),
+            cache_misses: cache.read_misses(),
+        }
+    }
+}
+
+/// The redb database, which fails all read transactions when it is dropped. Views therefore share
+/// its ownership.
+#[derive(Debug)]
+struct OpenDatabase {
+    /// `None` only during the drop.
+    redb: Option<redb::Database>,
+    pages: Arc<PageFile>,
+}
+
+impl OpenDatabase {
+    fn new(pages: PageFile, cache_bytes: usize) -> Result<Self, DatabaseError> {
+        let pages = Arc::new(pages);
+        let redb = redb::Builder::new()
+            .set_cache_size(cache_bytes)
+            .create_with_backend(RedbBackend(pages.clone()))
+            .map_err(|error| pages.error(error.into()))?;
+        Ok(Self {
+            redb: Some(redb),
+            pages,
+        })
+    }
+
+    fn redb(&self) -> &redb::Database {
+        self.redb.as_ref().expect("the database is open")
+    }
+
+    fn pages(&self) -> &PageFile {
+        &self.pages
+    }
+}
+
+impl Drop for OpenDatabase {
+    fn drop(&mut self) {
+        // redb commits when it is dropped. That must not touch the file, which may have been
+        // opened again.
+        self.pages.close();
+        // The last view can be dropped on a runtime thread, and freeing the cache takes a while.
+        crate::blocking::allow_blocking(|| self.redb = None);
+    }
+}
+
+fn table_definition(table: TableId) -> TableDefinition<'static, Bytes, Bytes> {
+    TableDefinition::new(table.name())
+}
+
+fn write_transaction<'a>(
+    database: &redb::Database,
+    changes: impl Iterator<Item = Change<'a>>,
+    header: &[u8],
+) -> Result<(), redb::Error> {
+    let mut transaction = database.begin_write()?;
+    transaction.set_quick_repair(true);
+    let mut changes = changes.peekable();
+    while let Some(&(id, ..)) = changes.peek() {
+        let mut table = transaction.open_table(table_definition(id))?;
+        while let Some((_, key, value)) = changes.next_if(|change| change.0 == id) {
+            match value {
+                Some(value) => write_run(&mut table, id, key, value, &mut changes)?,
+                None => drop(table.remove(key)?),
+            }
+        }
+    }
+    transaction.open_table(HEADER_TABLE)?.insert((), header)?;
+    Ok(transaction.commit()?)
+}
+
+/// Writes one record. If its key is new, also consumes and writes the following records that belong
+/// between the same two existing keys.
+///
+/// A cursor packs such a run into full leaves. Single inserts would split every leaf in the middle
+/// and leave it half empty, except at the end of the table.
+fn write_run<'a>(
+    table: &mut redb::Table<'_, Bytes, Bytes>,
+    id: TableId,
+    key: &[u8],
+    value: &[u8],
+    changes: &mut Peekable<impl Iterator<Item = Change<'a>>>,
+) -> Result<(), redb::Error> {
+    table.insert(key, value)?;
+    let mut cursor = table.lower_bound_mut(Bound::Excluded(key))?;
+    let end = cursor.peek_next()?.map(|(key, _)| key.value().to_vec());
+    while let Some(&(table, key, Some(value))) = changes.peek()
+        && table == id
+        && end.as_deref().is_none_or(|end| key < end)
+    {
+        cursor.insert_before(key, value)?;
+        changes.next();
+    }
+    Ok(cursor.close()?)
+}

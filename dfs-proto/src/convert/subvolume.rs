@@ -1,0 +1,61 @@
+//! Conversion of the settings of subvolumes. The state machine validates their ranges.
+
+use dfs_common::subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy, Usage};
+
+use super::malformed;
+use crate::{status::RpcError, v1};
+
+/// Implements `From` in both directions for a message with the same fields as its domain type.
+macro_rules! same_fields {
+    ($name:ident { $($field:ident),+ }) => {
+        impl From<$name> for v1::$name {
+            fn from($name { $($field),+ }: $name) -> Self {
+                Self { $($field),+ }
+            }
+        }
+
+        impl From<v1::$name> for $name {
+            fn from(v1::$name { $($field),+ }: v1::$name) -> Self {
+                Self { $($field),+ }
+            }
+        }
+    };
+}
+
+same_fields!(Usage { bytes, inodes });
+same_fields!(Quota { bytes, inodes });
+same_fields!(SubvolumePolicy {
+    replicas,
+    write_once,
+    trash_retention_ns
+});
+same_fields!(SnapshotSchedule {
+    hourly,
+    daily,
+    weekly
+});
+
+/// Parses the period of a snapshot; `None` for a snapshot that was not scheduled.
+///
+/// # Errors
+/// Fails if the period is unknown.
+pub fn snapshot_period(wire: i32) -> Result<Option<SnapshotPeriod>, RpcError> {
+    match v1::SnapshotPeriod::try_from(wire) {
+        Ok(v1::SnapshotPeriod::Unspecified) => Ok(None),
+        Ok(v1::SnapshotPeriod::Hourly) => Ok(Some(SnapshotPeriod::Hourly)),
+        Ok(v1::SnapshotPeriod::Daily) => Ok(Some(SnapshotPeriod::Daily)),
+        Ok(v1::SnapshotPeriod::Weekly) => Ok(Some(SnapshotPeriod::Weekly)),
+        Err(_) => Err(malformed("snapshot period")),
+    }
+}
+
+/// Converts the period of a snapshot to the wire.
+#[must_use]
+pub fn snapshot_period_to_wire(period: Option<SnapshotPeriod>) -> v1::SnapshotPeriod {
+    match period {
+        None => v1::SnapshotPeriod::Unspecified,
+        Some(SnapshotPeriod::Hourly) => v1::SnapshotPeriod::Hourly,
+        Some(SnapshotPeriod::Daily) => v1::SnapshotPeriod::Daily,
+        Some(SnapshotPeriod::Weekly) => v1::SnapshotPeriod::Weekly,
+    }
+}

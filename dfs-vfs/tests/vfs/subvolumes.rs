@@ -1,0 +1,161 @@
+//! Snapshots, quotas and the write-once policy.
+
+use std::time::Duration;
+
+use dfs_common::{
+    InodeId, SetAttr, SubvolumeId,
+    subvolume::{Quota, SNAPSHOT_DIRECTORY, SubvolumePolicy},
+};
+use dfs_fsm::{Command, CommandReply, SubvolumeChange};
+use dfs_local_cluster::LocalCluster;
+use dfs_vfs::{CloseMode, Error, ListingCacheMode, MountOptions, OpenMode};
+
+use crate::harness::{File, Mount, ROOT, ROOT_USER, errno, options};
+
+const CREATE: i32 = libc::O_CREAT | libc::O_WRONLY;
+
+async fn propose(cluster: &LocalCluster, change: SubvolumeChange) -> CommandReply {
+    let raft = cluster.raft(cluster.leader().unwrap());
+    let result = raft.propose(Command::Subvolume(change)).await;
+    result.unwrap().unwrap()
+}
+
+/// Creates the subvolume `/v`.
+async fn subvolume(cluster: &LocalCluster, mount: &Mount) -> (InodeId, SubvolumeId) {
+    let created = mount.mkdir(ROOT, b"v", 0o777, ROOT_USER).await;
+    let root = created.unwrap().attr.ino;
+    match propose(cluster, SubvolumeChange::Create { root }).await {
+        CommandReply::Subvolume { id } => (root, id),
+        reply => panic!("unexpected reply {reply:?}"),
+    }
+}
+
+async fn create<'a>(mount: &'a Mount, dir: InodeId, name: &str) -> Result<File<'a>, Error> {
+    mount.create_as(dir, name, 0o644, CREATE, ROOT_USER).await
+}
+
+async fn put(mount: &Mount, dir: InodeId, name: &str, content: &str) -> InodeId {
+    let file = create(mount, dir, name).await.unwrap();
+    let ino = file.ino;
+    file.pwrite(0, content).await.unwrap();
+    file.close().await.unwrap();
+    ino
+}
+
+async fn lookup(mount: &Mount, dir: InodeId, name: &[u8]) -> InodeId {
+    mount.lookup(dir, name, ROOT_USER).await.unwrap().attr.ino
+}
+
+#[tokio::test]
+async fn snapshot_is_hidden_read_only_and_can_be_cloned() {
+    let cluster = LocalCluster::start().await;
+    let mount = Mount::new(&cluster).await;
+    let (root, id) = subvolume(&cluster, &mount).await;
+    put(&mount, root, "f", "old").await;
+    let change = SubvolumeChange::CreateSnapshot {
+        id,
+        name: "s".to_owned(),
+        period: None,
+        token: 1,
+    };
+    propose(&cluster, change).await;
+    put(&mount, root, "f", "new").await;
+
+    assert_eq!(mount.list(root).await, ["f"]);
+    let snapshots = lookup(&mount, root, SNAPSHOT_DIRECTORY).await;
+    assert_eq!(mount.list(snapshots).await, ["s"]);
+    let (handle, caching) = mount.opendir(snapshots).unwrap();
+    assert_eq!(caching, ListingCacheMode::Bypass);
+    mount.releasedir(handle);
+    let dir = lookup(&mount, snapshots, b"s").await;
+    assert_eq!(lookup(&mount, dir, b"..").await, snapshots);
+    let ino = lookup(&mount, dir, b"f").await;
+
+    let chmod = SetAttr {
+        mode: Some(0o600),
+        ..SetAttr::default()
+    };
+    let read_write = OpenMode::from_flags(libc::O_RDWR);
+    let errnos = [
+        errno(mount.open_inode(ino, libc::O_WRONLY).await),
+        errno(mount.open_inode(ino, libc::O_RDONLY | libc::O_TRUNC).await),
+        errno(mount.setattr(ino, None, None, chmod, ROOT_USER).await),
+        errno(create(&mount, dir, "g").await),
+        errno(mount.tmpfile(dir, 0o644, read_write, ROOT_USER).await),
+        errno(mount.mkdir(snapshots, b"d", 0o755, ROOT_USER).await),
+        errno(mount.unlink(dir, b"f").await),
+    ];
+    assert_eq!(errnos, [libc::EROFS; 7]);
+
+    let source = mount.open_inode(ino, libc::O_RDONLY).await.unwrap();
+    let copy = mount.file("copy", CREATE).await;
+    let cloned = mount.copy_range((source.handle, 0), (copy.handle, 0), 100, ROOT_USER);
+    assert_eq!(cloned.await.unwrap(), 3);
+    copy.close().await.unwrap();
+    assert_eq!(mount.cat("copy").await.unwrap(), "old");
+}
+
+#[tokio::test]
+async fn quota_error_of_async_close_is_reported_by_the_next_sync() {
+    let cluster = LocalCluster::start().await;
+    let options = MountOptions {
+        close_mode: CloseMode::Async,
+        ..options()
+    };
+    let mount = Mount::with(&cluster, options).await;
+    let (root, id) = subvolume(&cluster, &mount).await;
+    let quota = Quota {
+        bytes: Some(4),
+        inodes: Some(10),
+    };
+    propose(&cluster, SubvolumeChange::SetQuota { id, quota }).await;
+    put(&mount, root, "a", "123").await;
+    mount.fsyncdir().await.unwrap();
+    put(&mount, root, "b", "456").await;
+    assert_eq!(errno(mount.fsyncdir().await), libc::EDQUOT);
+    assert_eq!(mount.list(root).await, ["a"]);
+    let space = mount.statfs(root).await;
+    assert_eq!((space.total_bytes, space.available_bytes), (4, 1));
+    assert_eq!((space.total_inodes, space.free_inodes), (10, 8));
+
+    mount.unlink(root, b"a").await.unwrap();
+    put(&mount, root, "b", "456").await;
+    mount.fsyncdir().await.unwrap();
+    assert_eq!(mount.list(root).await, ["b"]);
+}
+
+#[tokio::test]
+async fn write_once_policy_applies_to_open_inodes_and_stops_background_commits() {
+    let cluster = LocalCluster::start().await;
+    let options = MountOptions {
+        commit_interval: Duration::from_millis(20),
+        ..options()
+    };
+    let mount = Mount::with(&cluster, options).await;
+    let other = Mount::new(&cluster).await;
+    let (root, id) = subvolume(&cluster, &mount).await;
+    let ino = put(&mount, root, "old", "x").await;
+    let _reader = mount.open_inode(ino, libc::O_RDONLY).await.unwrap();
+    let policy = SubvolumePolicy {
+        write_once: true,
+        ..SubvolumePolicy::default()
+    };
+    propose(&cluster, SubvolumeChange::SetPolicy { id, policy }).await;
+    let reopened = mount.open_inode(ino, libc::O_WRONLY).await;
+    assert_eq!(errno(reopened), libc::EPERM);
+
+    let flags = CREATE | libc::O_APPEND;
+    let log = mount.create_as(root, "log", 0o644, flags, ROOT_USER);
+    let log = log.await.unwrap();
+    log.append("a").await.unwrap();
+    assert_eq!(errno(create(&other, root, "log").await), libc::EPERM);
+    log.fsync().await.unwrap();
+    log.append("b").await.unwrap();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let seen = other.open_inode(log.ino, libc::O_RDONLY).await.unwrap();
+    assert_eq!(seen.content().await.unwrap(), "a");
+    let ino = log.ino;
+    log.close().await.unwrap();
+    let seen = other.open_inode(ino, libc::O_RDONLY).await.unwrap();
+    assert_eq!(seen.content().await.unwrap(), "ab");
+}

@@ -1,0 +1,286 @@
+//! Per-directory settings: `policy set`, `policy list` and `policy clear`.
+//!
+//! JSON: `set` and `clear` print the [subvolume], and `list` an array of those
+//! that have a policy.
+
+use std::{ffi::OsString, time::Duration};
+
+use clap::{ArgGroup, Args, Subcommand};
+use dfs_common::units::HumanDuration;
+use dfs_proto::v1::{SetPolicyRequest, SettingUpdate, SubvolumeInfo, SubvolumePolicy};
+
+use super::{quota::set_to, subvolume, trash};
+use crate::{
+    connection::Connection,
+    context::Context,
+    error::CliError,
+    format::{Align, Table, escape, pluralize},
+    help::examples,
+    output::Output,
+    path::cluster_path,
+    status::ClusterStatus,
+};
+
+/// `dfsctl policy`.
+#[derive(Args, Debug)]
+pub struct PolicyArgs {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: PolicyCommand,
+}
+
+/// Subcommands of `dfsctl policy`.
+#[derive(Subcommand, Debug)]
+pub enum PolicyCommand {
+    /// Change settings for everything in a directory
+    ///
+    /// Makes the directory a subvolume. The settings apply to existing files too; replicas are
+    /// added or deleted in the background. A setting that is not given stays unchanged.
+    #[command(after_help = examples![
+        "dfsctl policy set /scratch --replicas 2 --trash-retention 0",
+        "dfsctl policy set /archive --write-once",
+    ])]
+    Set(SetArgs),
+    /// List all policies
+    #[command(after_help = examples!["dfsctl policy list"])]
+    List,
+    /// Return to the settings of the cluster
+    #[command(after_help = examples![
+        "dfsctl policy clear /scratch",
+        "dfsctl policy clear /archive --write-once",
+    ])]
+    Clear(ClearArgs),
+}
+
+/// `dfsctl policy set`.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("settings").required(true).multiple(true))]
+pub struct SetArgs {
+    /// Directory
+    #[arg(value_name = "PATH")]
+    pub path: OsString,
+    /// Number of replicas of each chunk
+    #[arg(
+        long,
+        value_name = "N",
+        group = "settings",
+        value_parser = clap::value_parser!(u32).range(1..=16)
+    )]
+    pub replicas: Option<u32>,
+    /// Reject changes to the content of a file after its creator has closed it
+    #[arg(long, group = "settings")]
+    pub write_once: bool,
+    /// How long the trash keeps entries, such as 12h or 7d; 0 keeps nothing
+    #[arg(long, value_name = "TIME", group = "settings")]
+    pub trash_retention: Option<HumanDuration>,
+    /// Do not ask before deleting replicas or trash entries
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
+/// `dfsctl policy clear`.
+#[derive(Args, Debug)]
+pub struct ClearArgs {
+    /// Directory
+    #[arg(value_name = "PATH")]
+    pub path: OsString,
+    /// Clear only the number of replicas
+    #[arg(long)]
+    pub replicas: bool,
+    /// Only turn write-once off
+    #[arg(long)]
+    pub write_once: bool,
+    /// Clear only the trash retention
+    #[arg(long)]
+    pub trash_retention: bool,
+    /// Do not ask before deleting replicas or trash entries
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
+pub(super) fn run(context: &Context, args: &PolicyArgs) -> Result<(), CliError> {
+    let out = context.out;
+    context.with_client(async |dfs| match &args.command {
+        PolicyCommand::Set(args) => set(out, dfs, args).await,
+        PolicyCommand::List => {
+            let mut subvolumes = dfs.admin().list_subvolumes().await?;
+            subvolumes.retain(|info| info.policy.unwrap_or_default() != SubvolumePolicy::default());
+            subvolume::print_all(out, subvolumes, table_lines)
+        }
+        PolicyCommand::Clear(args) => clear(out, dfs, args).await,
+    })
+}
+
+async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
+    let info = subvolume::find_or_create(out, dfs, &cluster_path(&args.path)?).await?;
+    let request = SetPolicyRequest {
+        subvolume: info.id,
+        replicas: args.replicas.map(|replicas| set_to(replicas.into())),
+        write_once: args.write_once.then_some(true),
+        // The leader rejects a retention that is too long.
+        trash_retention_ns: args
+            .trash_retention
+            .map(|time| set_to(time.0.as_nanos().try_into().unwrap_or(u64::MAX))),
+    };
+    if !args.yes {
+        confirm_change(out, dfs, &info, &request).await?;
+    }
+    apply(out, dfs, &info, request).await
+}
+
+async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), CliError> {
+    let info = subvolume::find(dfs, &cluster_path(&args.path)?).await?;
+    let mut request = clear_request(&info);
+    if args.replicas || args.write_once || args.trash_retention {
+        request.replicas.take_if(|_| !args.replicas);
+        request.write_once.take_if(|_| !args.write_once);
+        request
+            .trash_retention_ns
+            .take_if(|_| !args.trash_retention);
+    }
+    if !args.yes {
+        confirm_change(out, dfs, &info, &request).await?;
+    }
+    apply(out, dfs, &info, request).await
+}
+
+/// The request that clears the whole policy of a subvolume.
+pub(super) fn clear_request(info: &SubvolumeInfo) -> SetPolicyRequest {
+    SetPolicyRequest {
+        subvolume: info.id,
+        replicas: Some(SettingUpdate::default()),
+        write_once: Some(false),
+        trash_retention_ns: Some(SettingUpdate::default()),
+    }
+}
+
+async fn apply(
+    out: Output,
+    dfs: &Connection,
+    before: &SubvolumeInfo,
+    request: SetPolicyRequest,
+) -> Result<(), CliError> {
+    let after = dfs.admin().set_policy(request).await?;
+    subvolume::print_one(out, &after, table_lines)?;
+    if after.effective_replicas > before.effective_replicas {
+        let nodes = dfs.admin().cluster_status().await?.nodes.len();
+        if nodes < after.effective_replicas as usize {
+            out.note(format!(
+                "the cluster has only {nodes} storage nodes, so these files stay under-replicated \
+                 until more are added"
+            ));
+        }
+    }
+    let has_data = after.usage.unwrap_or_default().bytes > 0;
+    if has_data && after.effective_replicas > before.effective_replicas {
+        out.note("run `dfsctl wait replicated` to wait until all replicas are created");
+    }
+    Ok(())
+}
+
+/// Asks for confirmation if `request` would delete replicas or trash entries of the subvolume.
+///
+/// # Errors
+/// As [`trash::confirm`].
+pub(super) async fn confirm_change(
+    out: Output,
+    dfs: &Connection,
+    info: &SubvolumeInfo,
+    request: &SetPolicyRequest,
+) -> Result<(), CliError> {
+    let mut losses = Vec::new();
+    if let Some(update) = request.replicas {
+        let replicas = match update.value {
+            Some(replicas) => replicas,
+            None => {
+                let status = ClusterStatus::new(dfs.admin().cluster_status().await?);
+                status.settings.replication.into()
+            }
+        };
+        let excess = u64::from(info.effective_replicas).saturating_sub(replicas);
+        if excess > 0 && (info.usage.unwrap_or_default().bytes > 0 || info.snapshots > 0) {
+            let replicas = pluralize(excess, "replica");
+            let path = escape(&info.path);
+            losses.push(format!("{replicas} of each chunk in {path}"));
+        }
+    }
+    if let Some(update) = request.trash_retention_ns {
+        let retention = match update.value {
+            Some(ns) => Duration::from_nanos(ns),
+            None => dfs.admin().trash_retention(None).await?.0,
+        };
+        let expiring = trash::count_expiring(dfs, &info.path, retention).await?;
+        if !expiring.is_empty() {
+            losses.push(format!("{expiring} in the trash"));
+        }
+    }
+    if losses.is_empty() {
+        return Ok(());
+    }
+    trash::confirm(out, &losses.join(" and ")).await
+}
+
+fn table_lines(subvolumes: &[SubvolumeInfo]) -> Vec<String> {
+    let mut table = Table::new(&[
+        ("PATH", Align::Left),
+        ("REPLICAS", Align::Left),
+        ("WRITE-ONCE", Align::Left),
+        ("TRASH RETENTION", Align::Left),
+    ]);
+    for info in subvolumes {
+        let policy = info.policy.unwrap_or_default();
+        let retention = match info.effective_trash_retention_ns.unsigned_abs() {
+            0 => "0".to_owned(),
+            ns => HumanDuration(Duration::from_nanos(ns)).to_string(),
+        };
+        table.row(vec![
+            escape(&info.path),
+            format!("{}{}", info.effective_replicas, origin(policy.replicas)),
+            if policy.write_once { "yes" } else { "no" }.to_owned(),
+            format!("{retention}{}", origin(policy.trash_retention_ns)),
+        ]);
+    }
+    table.lines()
+}
+
+/// Marks a value that the policy does not set.
+fn origin<T>(setting: Option<T>) -> &'static str {
+    setting.map_or(" (cluster)", |_| "")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_marks_settings_of_the_cluster() {
+        let archive = SubvolumeInfo {
+            path: "/archive".into(),
+            policy: Some(SubvolumePolicy {
+                write_once: true,
+                ..SubvolumePolicy::default()
+            }),
+            effective_replicas: 3,
+            effective_trash_retention_ns: 86_400_000_000_000,
+            ..SubvolumeInfo::default()
+        };
+        let scratch = SubvolumeInfo {
+            path: "/scratch".into(),
+            policy: Some(SubvolumePolicy {
+                replicas: Some(2),
+                write_once: false,
+                trash_retention_ns: Some(0),
+            }),
+            effective_replicas: 2,
+            ..SubvolumeInfo::default()
+        };
+        assert_eq!(
+            table_lines(&[archive, scratch]),
+            [
+                "PATH      REPLICAS     WRITE-ONCE  TRASH RETENTION",
+                "/archive  3 (cluster)  yes         1d (cluster)",
+                "/scratch  2            no          0",
+            ]
+        );
+    }
+}

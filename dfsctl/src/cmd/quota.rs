@@ -1,0 +1,243 @@
+//! Limits on the space that a directory uses: `quota set`, `quota list`, `quota clear`, and `du`.
+//!
+//! JSON: `set` and `clear` print the [subvolume], and `list` an array of those
+//! that have a quota. `du` prints `{path, path_hex?, bytes, inodes, approximate}`.
+
+use std::ffi::OsString;
+
+use clap::{ArgGroup, Args, Subcommand};
+use dfs_common::units::ByteSize;
+use dfs_proto::v1::{Quota, SetQuotaRequest, SettingUpdate, SubvolumeInfo, Usage};
+use serde::Serialize;
+
+use super::subvolume;
+use crate::{
+    connection::{Connection, stat_path},
+    context::{Context, PathContext as _},
+    error::CliError,
+    format::{Align, Table, bytes, escape, percent, pluralize},
+    help::examples,
+    json::NameField,
+    output::Output,
+    path::cluster_path,
+};
+
+/// `dfsctl quota`.
+#[derive(Args, Debug)]
+pub struct QuotaArgs {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: QuotaCommand,
+}
+
+/// Subcommands of `dfsctl quota`.
+#[derive(Subcommand, Debug)]
+pub enum QuotaCommand {
+    /// Limit the bytes or inodes of a directory
+    ///
+    /// Makes the directory a subvolume. A limit that is not given stays unchanged. A limit below
+    /// the current usage deletes nothing, but prevents growth.
+    #[command(after_help = examples![
+        "dfsctl quota set /teams/vision --bytes 10T --inodes 5000000",
+    ])]
+    Set(SetArgs),
+    /// List all quotas with their usage
+    #[command(after_help = examples!["dfsctl quota list"])]
+    List,
+    /// Remove the limits of a directory
+    #[command(after_help = examples![
+        "dfsctl quota clear /teams/vision",
+        "dfsctl quota clear /teams/vision --inodes",
+    ])]
+    Clear(ClearArgs),
+}
+
+/// `dfsctl quota set`.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("limits").required(true).multiple(true))]
+pub struct SetArgs {
+    /// Directory
+    #[arg(value_name = "PATH")]
+    pub path: OsString,
+    /// Limit on file content, such as 500G; counts one replica and no holes
+    #[arg(long, value_name = "SIZE", group = "limits")]
+    pub bytes: Option<ByteSize>,
+    /// Limit on the number of files, directories and other inodes
+    #[arg(long, value_name = "N", group = "limits")]
+    pub inodes: Option<u64>,
+}
+
+/// `dfsctl quota clear`.
+#[derive(Args, Debug)]
+pub struct ClearArgs {
+    /// Directory
+    #[arg(value_name = "PATH")]
+    pub path: OsString,
+    /// Remove only the limit on bytes
+    #[arg(long)]
+    pub bytes: bool,
+    /// Remove only the limit on inodes
+    #[arg(long)]
+    pub inodes: bool,
+}
+
+/// `dfsctl du`.
+#[derive(Args, Debug)]
+pub struct DuArgs {
+    /// Directory or file; outside a dfs mount, `.` is the root of the cluster
+    #[arg(value_name = "PATH", default_value = ".")]
+    pub path: OsString,
+}
+
+pub(super) fn run(context: &Context, args: &QuotaArgs) -> Result<(), CliError> {
+    let out = context.out;
+    context.with_client(async |dfs| match &args.command {
+        QuotaCommand::Set(args) => set(out, dfs, args).await,
+        QuotaCommand::List => {
+            let mut subvolumes = dfs.admin().list_subvolumes().await?;
+            subvolumes.retain(|info| info.quota.unwrap_or_default() != Quota::default());
+            subvolume::print_all(out, subvolumes, table_lines)
+        }
+        QuotaCommand::Clear(args) => clear(out, dfs, args).await,
+    })
+}
+
+async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
+    let info = subvolume::find_or_create(out, dfs, &cluster_path(&args.path)?).await?;
+    let request = SetQuotaRequest {
+        subvolume: info.id,
+        bytes: args.bytes.map(|size| set_to(size.0)),
+        inodes: args.inodes.map(set_to),
+    };
+    let info = dfs.admin().set_quota(request).await?;
+    let usage = info.usage.unwrap_or_default();
+    let quota = info.quota.unwrap_or_default();
+    if quota.bytes.is_some_and(|limit| usage.bytes > limit)
+        || quota.inodes.is_some_and(|limit| usage.inodes > limit)
+    {
+        out.warn(format!(
+            "{} already exceeds its quota, and cannot grow until files are deleted",
+            escape(&info.path)
+        ));
+    }
+    subvolume::print_one(out, &info, table_lines)
+}
+
+/// The update that gives a setting this value.
+pub(super) fn set_to(value: u64) -> SettingUpdate {
+    SettingUpdate { value: Some(value) }
+}
+
+async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), CliError> {
+    let info = subvolume::find(dfs, &cluster_path(&args.path)?).await?;
+    let clears_all = !args.bytes && !args.inodes;
+    let request = SetQuotaRequest {
+        subvolume: info.id,
+        bytes: (clears_all || args.bytes).then(SettingUpdate::default),
+        inodes: (clears_all || args.inodes).then(SettingUpdate::default),
+    };
+    subvolume::print_one(out, &dfs.admin().set_quota(request).await?, table_lines)
+}
+
+fn table_lines(subvolumes: &[SubvolumeInfo]) -> Vec<String> {
+    let mut table = Table::new(&[
+        ("PATH", Align::Left),
+        ("USED", Align::Right),
+        ("LIMIT", Align::Right),
+        ("%", Align::Right),
+        ("INODES", Align::Right),
+        ("LIMIT", Align::Right),
+        ("%", Align::Right),
+    ]);
+    for info in subvolumes {
+        let usage = info.usage.unwrap_or_default();
+        let quota = info.quota.unwrap_or_default();
+        let mut row = vec![escape(&info.path)];
+        row.extend(limit_cells(usage.bytes, quota.bytes, bytes));
+        row.extend(limit_cells(usage.inodes, quota.inodes, |n| n.to_string()));
+        table.row(row);
+    }
+    table.lines()
+}
+
+/// The usage, the limit, and the usage in percent of the limit.
+fn limit_cells(used: u64, limit: Option<u64>, format: fn(u64) -> String) -> [String; 3] {
+    match limit {
+        None => [format(used), "-".to_owned(), "-".to_owned()],
+        Some(0) => [format(used), format(0), "100".to_owned()],
+        Some(limit) => [
+            format(used),
+            format(limit),
+            percent(used, limit).to_string(),
+        ],
+    }
+}
+
+/// The output of `du --json`.
+#[derive(Serialize)]
+struct UsageJson {
+    #[serde(flatten)]
+    path: NameField,
+    bytes: u64,
+    inodes: u64,
+    approximate: bool,
+}
+
+pub(super) fn du(context: &Context, args: &DuArgs) -> Result<(), CliError> {
+    let out = context.out;
+    let path = cluster_path(&args.path)?;
+    let response = context.with_client(async |dfs| {
+        let attr = stat_path(dfs, &path, "cannot measure").await?;
+        let spinner = out.spinner();
+        let on_progress = |usage| spinner.set_message(format!("{} so far", describe_usage(usage)));
+        let response = dfs.admin().disk_usage(attr.ino, on_progress).await;
+        response.context("cannot measure", &path)
+    })?;
+    let usage = response.usage.unwrap_or_default();
+    if out.json {
+        return out.print_json(&UsageJson {
+            path: NameField::path(&path),
+            bytes: usage.bytes,
+            inodes: usage.inodes,
+            approximate: response.approximate,
+        });
+    }
+    if response.approximate {
+        out.warn("the tree has too many hard links to track; some files are counted repeatedly");
+    }
+    out.line(format!("/{}: {}", escape(&path), describe_usage(usage)))
+}
+
+fn describe_usage(usage: Usage) -> String {
+    let inodes = pluralize(usage.inodes, "inode");
+    format!("{} in {inodes}", bytes(usage.bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_shows_usage_against_each_limit() {
+        let info = |path: &'static str, bytes, inodes| SubvolumeInfo {
+            path: path.into(),
+            usage: Some(Usage {
+                bytes: 3 << 40,
+                inodes: 1_250_000,
+            }),
+            quota: Some(Quota { bytes, inodes }),
+            ..SubvolumeInfo::default()
+        };
+        assert_eq!(
+            table_lines(&[
+                info("/teams/vision", Some(10 << 40), Some(5_000_000)),
+                info("/frozen", Some(0), None),
+            ]),
+            [
+                "PATH              USED     LIMIT    %   INODES    LIMIT   %",
+                "/teams/vision  3.0 TiB  10.0 TiB   30  1250000  5000000  25",
+                "/frozen        3.0 TiB       0 B  100  1250000        -   -",
+            ]
+        );
+    }
+}

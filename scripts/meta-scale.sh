@@ -1,0 +1,24 @@
+#!/usr/bin/env bash
+# Measures how a real metadata node scales. The results are in docs/scaling.md.
+#
+#   scripts/meta-scale.sh [FILES]
+#       Loads one-chunk files (default: 10,000,000, which needs 16 GB in TMPDIR or /var/tmp). Prints the rates, the time
+#       of a restart, and the latency during a node death and a snapshot transfer. Fails if dfs-meta reaches 600 MiB of
+#       memory with --cache-size 256M, or if the store takes more than 800 bytes per file.
+#   scripts/meta-scale.sh --peers [--nodes N] [--clients N]
+#       Prints the leader's CPU time and memory with 1,000 idle storage nodes and 10,000 idle clients.
+. "$(dirname "$0")/lib.sh"
+
+case ${1:-} in
+-h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;;
+--peers) set -- peers "${@:2}" ;;
+'') set -- files 10000000 ;;
+[0-9]*) set -- files "$@" ;;
+*) die "unknown option $1; see $0 --help" ;;
+esac
+need_toolchain
+[ -n "${NO_BUILD:-}" ] || build_all --quiet --locked
+
+ulimit -n "$(ulimit -Hn)"
+# /tmp is often in memory.
+TMPDIR=${TMPDIR:-/var/tmp} exec "$BIN/dfs-scale" "$@"

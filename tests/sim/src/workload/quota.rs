@@ -1,0 +1,144 @@
+//! The quota workload. Every client creates and unlinks files in a subvolume that is usually full.
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_common::InodeId;
+use dfs_tests::rng::Rng;
+use dfs_vfs::Error;
+use tokio::time::sleep;
+
+use super::{WorkloadState, trace};
+use crate::{
+    mount::Mount,
+    oracle::{
+        pattern,
+        quota::{CreateOutcome, QuotaFile},
+    },
+};
+
+/// Creates and unlinks files from the time that the quota is set until the workload stops.
+pub(super) async fn work(mount: Mount, seed: u64, shared: Arc<WorkloadState>) {
+    let mut rng = Rng::new(seed, 300);
+    while !shared.stopped() {
+        sleep(Duration::from_millis(rng.range(200, 1600))).await;
+        let Some(dir) = shared.lock().quota_dir else {
+            continue;
+        };
+        let (operation, result) = if rng.once_in(4) {
+            let result = check_and_unlink(&mount, dir, &mut rng, &shared).await;
+            ("unlink under quota", result)
+        } else {
+            let result = create(&mount, dir, &mut rng, &shared).await;
+            ("create under quota", result)
+        };
+        if let Err(error) = result {
+            shared.record_failure(operation, &error);
+        }
+    }
+}
+
+/// Creates a file. `EDQUOT` is an expected outcome, not an error.
+async fn create(
+    mount: &Mount,
+    dir: InodeId,
+    rng: &mut Rng,
+    shared: &WorkloadState,
+) -> Result<(), Error> {
+    let id = shared.next_value();
+    // With these sizes, either limit can be reached first.
+    let length = rng.range(1000, 10_000);
+    let mut file = QuotaFile {
+        length,
+        outcome: CreateOutcome::Unknown,
+    };
+    shared.lock().quota_history.files.insert(id, file);
+    file.outcome = match write_file(mount, dir, id, length, rng).await {
+        Ok(()) => CreateOutcome::Committed,
+        Err(error) if error.errno() == libc::EDQUOT => CreateOutcome::Rejected,
+        Err(error) => return Err(error),
+    };
+    trace(&format!("file {id} under the quota: {file:?}"));
+    shared.lock().quota_history.files.insert(id, file);
+    Ok(())
+}
+
+async fn write_file(
+    mount: &Mount,
+    dir: InodeId,
+    id: u64,
+    length: u64,
+    rng: &mut Rng,
+) -> Result<(), Error> {
+    let bytes = pattern(id, length as usize);
+    let (head, tail) = bytes.split_at(bytes.len() / 2);
+    let (_, handle) = mount.create(dir, id.to_string().as_bytes()).await?;
+    let mut written = mount.write_at(handle, 0, head).await;
+    // Other mounts use up the remaining quota in the meantime.
+    sleep(Duration::from_millis(rng.range(5, 600))).await;
+    if written.is_ok() {
+        written = mount.write_at(handle, head.len() as u64, tail).await;
+    }
+    let closed = mount.close(handle).await;
+    written.and(closed)
+}
+
+/// Checks and unlinks a random file. Fails if another client unlinks it first.
+async fn check_and_unlink(
+    mount: &Mount,
+    dir: InodeId,
+    rng: &mut Rng,
+    shared: &WorkloadState,
+) -> Result<(), Error> {
+    let files = list(mount, dir, shared).await?;
+    if files.is_empty() {
+        return Ok(());
+    }
+    let (id, ino) = *rng.pick(&files);
+    check_complete(mount, id, ino, shared).await?;
+    shared.lock().quota_history.unlinked.insert(id);
+    mount.fs.unlink(dir, id.to_string().as_bytes()).await
+}
+
+/// Records the final listing, and checks all its files.
+pub(super) async fn audit(mount: &Mount, shared: &WorkloadState) -> Result<(), Error> {
+    let Some(dir) = shared.lock().quota_dir else {
+        return Ok(());
+    };
+    for (id, ino) in list(mount, dir, shared).await? {
+        check_complete(mount, id, ino, shared).await?;
+    }
+    Ok(())
+}
+
+/// Records a listing, and returns the id and the inode of each file.
+async fn list(
+    mount: &Mount,
+    dir: InodeId,
+    shared: &WorkloadState,
+) -> Result<Vec<(u64, InodeId)>, Error> {
+    let mut files = Vec::new();
+    for (name, ino) in mount.list(dir).await? {
+        let id = String::from_utf8_lossy(&name).parse();
+        files.push((id.expect("all names are numbers"), ino));
+    }
+    let ids = files.iter().map(|(id, _)| *id).collect();
+    shared.lock().quota_history.listings.push(ids);
+    Ok(files)
+}
+
+async fn check_complete(
+    mount: &Mount,
+    id: u64,
+    ino: InodeId,
+    shared: &WorkloadState,
+) -> Result<(), Error> {
+    let bytes = mount.read_file(ino).await?.bytes;
+    let file = shared.lock().quota_history.files.get(&id).copied();
+    if file.is_some_and(|file| bytes != pattern(id, file.length as usize)) {
+        shared.record_violation(format!(
+            "file {id} under the quota is incomplete or corrupt: {} bytes for {file:?}",
+            bytes.len()
+        ));
+    }
+    Ok(())
+}

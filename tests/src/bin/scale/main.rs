@@ -1,0 +1,59 @@
+//! `dfs-scale`: measures real `dfs-meta` processes with many files, or with many peers. It plays the
+//! clients and the storage nodes through the real RPCs, but stores no chunk data. Used by
+//! scripts/meta-scale.sh.
+//!
+//! Only memory and disk usage can fail a run. Timings depend on the machine, and are just printed.
+
+mod client;
+mod files;
+mod peers;
+mod storage_node;
+mod writer;
+
+use std::fmt::Display;
+
+use anyhow::Result;
+use clap::{Parser, Subcommand};
+
+/// Measures how a metadata node scales.
+#[derive(Parser)]
+struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Load one-chunk files, then restart the node, lose a storage node and add a member
+    Files {
+        /// Number of files
+        #[arg(value_parser = clap::value_parser!(u64).range(10_000..))]
+        files: u64,
+    },
+    /// Measure the leader's CPU time and memory with idle storage nodes and clients
+    Peers {
+        /// Number of storage nodes
+        #[arg(long, default_value_t = 1000)]
+        nodes: u16,
+        /// Number of client sessions
+        #[arg(long, default_value_t = 10_000)]
+        clients: u64,
+    },
+}
+
+/// The test harness blocks the main thread at times. Background tasks run on the workers.
+#[tokio::main]
+async fn main() -> Result<()> {
+    match Args::parse().command {
+        Command::Files { files } => files::measure(files).await,
+        Command::Peers { nodes, clients } => peers::measure(nodes, clients).await,
+    }
+}
+
+fn print_row(label: &str, value: impl Display) {
+    println!("    {label:<52} {value:>12}");
+}
+
+fn print_decimal(label: &str, value: f64) {
+    print_row(label, format!("{value:.2}"));
+}

@@ -1,0 +1,107 @@
+//! A storage node without data. It sends heartbeats and reports every repair job as successful, but
+//! never responds to the request for a full chunk report.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Result, ensure};
+use dfs_common::{
+    NodeId, Uuid,
+    credential::{AccessScope, Role},
+};
+use dfs_proto::{WIRE_VERSION, convert::id_bytes, v1};
+use dfs_rpc::leader::LeaderClient;
+use dfs_tests::cluster::Cluster;
+use tokio::time::sleep;
+
+use crate::client::{call, connect};
+
+const CAPACITY_BYTES: u64 = 1 << 44;
+const INCARNATION: u64 = 1;
+/// The shortest interval between heartbeats while the leader has more commands.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(crate) struct SimulatedStorageNode {
+    leader: Arc<LeaderClient>,
+    id: NodeId,
+    chunk_count: u64,
+    interval: Duration,
+}
+
+impl SimulatedStorageNode {
+    /// Registers a node. `chunk_count` must be at least the number of replicas that the node will
+    /// have, or the leader concludes that it has lost a volume.
+    pub(crate) async fn register(cluster: &Cluster, number: u16, chunk_count: u64) -> Result<Self> {
+        let name = format!("storage-{number}");
+        let addresses = vec![cluster.meta_address(1)];
+        let issuer = cluster.issuer();
+        let credentials = issuer.issue(&name, Role::Storage, AccessScope::default(), addresses)?;
+        let leader = connect(&credentials)?;
+        let [high, low] = number.to_be_bytes();
+        let request = v1::RegisterNodeRequest {
+            node_uuid: id_bytes(Uuid::random().as_bytes()),
+            name,
+            address: format!("10.1.{high}.{low}:4000"),
+            rack: format!("rack-{}", number % 50),
+            capacity_bytes: CAPACITY_BYTES,
+            chunk_count,
+            incarnation: INCARNATION,
+            wire_version: WIRE_VERSION,
+            ..Default::default()
+        };
+        let registered = call!(leader, register_node, request).await?;
+        Ok(Self {
+            leader,
+            id: NodeId(registered.node_id),
+            chunk_count,
+            interval: Duration::from_millis(registered.heartbeat_ms),
+        })
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// Returns only with an error.
+    pub(crate) async fn run(self) -> Result<()> {
+        loop {
+            let request = v1::HeartbeatRequest {
+                node_id: self.id.0,
+                incarnation: INCARNATION,
+                capacity_bytes: CAPACITY_BYTES,
+                chunk_count: self.chunk_count,
+                ..Default::default()
+            };
+            let commands = call!(self.leader, heartbeat, request).await?;
+            ensure!(
+                !commands.register_again,
+                "the leader has forgotten node {}",
+                self.id
+            );
+            if !commands.repair.is_empty() {
+                self.complete(commands.repair).await?;
+            }
+            sleep(if commands.more {
+                BUSY_INTERVAL
+            } else {
+                self.interval
+            })
+            .await;
+        }
+    }
+
+    async fn complete(&self, jobs: Vec<v1::RepairJob>) -> Result<()> {
+        let outcomes = jobs.into_iter().map(|job| v1::RepairOutcome {
+            job_id: job.job_id,
+            chunk_id: job.chunk_id,
+            target: job.target,
+            ..Default::default()
+        });
+        let request = v1::ReportRepairResultRequest {
+            node_id: self.id.0,
+            outcomes: outcomes.collect(),
+            incarnation: INCARNATION,
+        };
+        call!(self.leader, report_repair_result, request).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,228 @@
+//! Quotas, policies and the boundaries of subvolumes, as seen through mounts.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::Write as _,
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    thread,
+};
+
+use anyhow::{Result, ensure};
+use dfs_tests::{
+    Cluster, Mount,
+    files::{self, CHUNK},
+    wait,
+};
+use rustix::fs::{StatVfsMountFlags, statvfs};
+
+/// Starts a cluster with the directory `/v`.
+fn start() -> Result<Cluster> {
+    let cluster = Cluster::builder()
+        .expect_log("quota")
+        .expect_log("write-once")
+        .start()?;
+    cluster.dfsctl_ok(&["mkdir", "/v"])?;
+    Ok(cluster)
+}
+
+fn limit_bytes(cluster: &Cluster, bytes: usize) -> Result<()> {
+    cluster.dfsctl_ok(&["quota", "set", "/v", "--bytes", &bytes.to_string()])?;
+    Ok(())
+}
+
+fn mount_subtree(cluster: &Cluster, path: &str) -> Result<Mount> {
+    let source = format!("{}:{path}", cluster.meta_addresses());
+    let point = cluster.dir().join("subtree");
+    Mount::start(cluster, &source, &point, "", cluster.log("subtree"))
+}
+
+/// Writes files of `data` until the quota is reached, and returns their number.
+fn fill(dir: &Path, writer: usize, data: &[u8]) -> Result<usize> {
+    for count in 0..100 {
+        match files::write(&dir.join(format!("{writer}-{count}")), data) {
+            Ok(()) => {}
+            Err(error) if error.raw_os_error() == Some(libc::EDQUOT) => return Ok(count),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    anyhow::bail!("writer {writer} has never reached the quota")
+}
+
+#[test]
+fn eight_writers_on_two_mounts_never_exceed_the_quota() -> Result<()> {
+    const FILE_BYTES: usize = 300_000;
+    const FILES: usize = 40;
+    let mut cluster = start()?;
+    limit_bytes(&cluster, FILES * FILE_BYTES + FILE_BYTES / 2)?;
+    let mounts = [cluster.mount()?, cluster.mount()?];
+    let data = files::noise(1, FILE_BYTES);
+    let written: Result<usize> = thread::scope(|scope| {
+        let writers: Vec<_> = (0..8)
+            .map(|writer| {
+                let dir = mounts[writer % 2].join("v");
+                let data = &data;
+                scope.spawn(move || fill(&dir, writer, data))
+            })
+            .collect();
+        writers
+            .into_iter()
+            .map(|writer| writer.join().expect("the writer does not panic"))
+            .sum()
+    });
+    let written = written?;
+    ensure!(written == FILES, "{written} files were acknowledged");
+    let fresh = cluster.mount()?;
+    let names = files::names(&fresh.join("v"))?;
+    ensure!(names.len() == FILES, "{names:?}");
+    for name in names {
+        ensure!(fs::read(fresh.join("v").join(name))? == data);
+    }
+    cluster.finish(mounts.into_iter().chain([fresh]))
+}
+
+#[test]
+fn writer_gets_edquot_early_and_leaves_nothing_visible() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 2 * CHUNK)?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    let chunk = files::noise(1, CHUNK);
+    let mut file = File::create(mount.join("v/huge"))?;
+    let written = (0..32).try_for_each(|_| file.write_all(&chunk));
+    ensure!(files::errno(written) == libc::EDQUOT);
+    ensure!(files::errno(files::close(file)) == libc::EDQUOT);
+    ensure!(files::names(&other.join("v"))?.is_empty());
+    ensure!(files::names(&mount.join("v"))?.is_empty());
+
+    files::write(&mount.join("v/f"), &files::noise(2, 2 * CHUNK))?;
+    files::write(&mount.join("v/f"), &files::noise(3, 2 * CHUNK))?;
+    ensure!(files::errno(files::write(&mount.join("v/g"), b"x")) == libc::EDQUOT);
+    fs::remove_file(mount.join("v/f"))?;
+    files::write(&mount.join("v/g"), &chunk)?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn inode_quota_fails_creation() -> Result<()> {
+    let mut cluster = start()?;
+    // The root of the subvolume counts.
+    cluster.dfsctl_ok(&["quota", "set", "/v", "--inodes", "2"])?;
+    let mount = cluster.mount()?;
+    files::write(&mount.join("v/f"), b"1")?;
+    ensure!(files::errno(File::create(mount.join("v/g"))) == libc::EDQUOT);
+    ensure!(files::errno(fs::create_dir(mount.join("v/d"))) == libc::EDQUOT);
+    files::write(&mount.join("v/f"), b"2")?;
+    fs::remove_file(mount.join("v/f"))?;
+    fs::create_dir(mount.join("v/d"))?;
+    cluster.finish([mount])
+}
+
+#[test]
+fn df_shows_the_quota() -> Result<()> {
+    let mut cluster = start()?;
+    cluster.dfsctl_ok(&[
+        "quota", "set", "/v", "--bytes", "8388608", "--inodes", "100",
+    ])?;
+    let mount = cluster.mount()?;
+    let subtree = mount_subtree(&cluster, "/v")?;
+    files::write(&subtree.join("f"), &files::noise(1, 1 << 20))?;
+    for path in [subtree.path().to_owned(), mount.join("v/f")] {
+        let stats = statvfs(&path)?;
+        ensure!(stats.f_blocks * stats.f_frsize == 8 << 20);
+        ensure!(stats.f_bavail * stats.f_frsize == 7 << 20);
+        ensure!((stats.f_files, stats.f_ffree) == (100, 98));
+    }
+    let stats = statvfs(mount.path())?;
+    ensure!(stats.f_blocks * stats.f_frsize > 8 << 20);
+    cluster.finish([mount, subtree])
+}
+
+#[test]
+fn write_once_policy_holds_on_every_mount() -> Result<()> {
+    let mut cluster = start()?;
+    cluster.dfsctl_ok(&["policy", "set", "/v", "--write-once"])?;
+    let mounts = [cluster.mount()?, cluster.mount()?];
+    let mut file = File::create(mounts[0].join("v/f"))?;
+    file.write_all(b"a")?;
+    file.sync_all()?;
+    file.write_all(b"b")?;
+    files::close(file)?;
+    for mount in &mounts {
+        let path = mount.join("v/f");
+        ensure!(files::errno(OpenOptions::new().append(true).open(&path)) == libc::EPERM);
+        ensure!(files::errno(File::create(&path)) == libc::EPERM);
+        ensure!(fs::read(&path)? == b"ab");
+    }
+    fs::rename(mounts[1].join("v/f"), mounts[1].join("v/g"))?;
+    fs::remove_file(mounts[1].join("v/g"))?;
+    files::write(&mounts[1].join("outside"), b"1")?;
+    files::write(&mounts[1].join("outside"), b"2")?;
+    cluster.finish(mounts)
+}
+
+#[test]
+fn rename_and_link_across_subvolumes_fail_with_exdev() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, CHUNK)?;
+    let mount = cluster.mount()?;
+    let inside = mount.join("v/f");
+    let outside = mount.join("f");
+    let mut uncommitted = File::create(&outside)?;
+    uncommitted.write_all(b"data")?;
+    ensure!(files::errno(fs::rename(&outside, &inside)) == libc::EXDEV);
+    files::close(uncommitted)?;
+    ensure!(files::errno(fs::hard_link(&outside, &inside)) == libc::EXDEV);
+    let ino = fs::metadata(&outside)?.ino();
+    files::sh("mv \"$1\" \"$2\"", &[&outside, &inside])?;
+    ensure!(fs::read(&inside)? == b"data" && !outside.exists());
+    ensure!(fs::metadata(&inside)?.ino() != ino);
+    cluster.finish([mount])
+}
+
+#[test]
+fn replica_policy_applies_to_new_and_existing_data() -> Result<()> {
+    let mut cluster = start()?;
+    cluster.dfsctl_ok(&["policy", "set", "/v", "--replicas", "1"])?;
+    let mount = cluster.mount()?;
+    files::write(&mount.join("v/f"), &files::noise(1, 2 * CHUNK))?;
+    ensure!(cluster.count_replicas()? == 2);
+    files::write(&mount.join("outside"), &files::noise(2, CHUNK))?;
+    wait::until("the file outside has three replicas", || {
+        cluster.count_replicas().is_ok_and(|count| count == 5)
+    })?;
+    cluster.wait_healthy()?;
+    cluster.dfsctl_ok(&["policy", "set", "/v", "--replicas", "2"])?;
+    wait::until("the existing chunks have two replicas", || {
+        cluster.count_replicas().is_ok_and(|count| count == 7)
+    })?;
+    cluster.finish([mount])
+}
+
+#[test]
+fn snapshot_is_visible_at_once_and_can_be_mounted() -> Result<()> {
+    let mut cluster = start()?;
+    let mount = cluster.mount()?;
+    let data = files::noise(1, CHUNK);
+    files::write(&mount.join("v/f"), &data)?;
+    for name in ["one", "two"] {
+        let snapshot = mount.join("v/.snapshot").join(name);
+        ensure!(!snapshot.exists());
+        cluster.dfsctl_ok(&["snapshot", "create", "/v", name])?;
+        ensure!(fs::read(snapshot.join("f"))? == data);
+        ensure!(files::names(&mount.join("v/.snapshot"))?.contains(&name.into()));
+    }
+    ensure!(files::names(&mount.join("v"))? == ["f"]);
+    let old = mount.join("v/.snapshot/one/f");
+    ensure!(files::errno(File::create(&old)) == libc::EROFS);
+    files::sh("cp \"$1\" \"$2\"", &[&old, &mount.join("copy")])?;
+    ensure!(fs::read(mount.join("copy"))? == data);
+    ensure!(cluster.count_replicas()? <= 3, "the copy shares its chunk");
+
+    fs::remove_file(mount.join("v/f"))?;
+    let snapshot = mount_subtree(&cluster, "/v/.snapshot/one")?;
+    ensure!(fs::read(snapshot.join("f"))? == data);
+    let flags = statvfs(snapshot.path())?.f_flag;
+    ensure!(flags.contains(StatVfsMountFlags::RDONLY));
+    cluster.finish([mount, snapshot])
+}

@@ -3,7 +3,7 @@
 /// The hidden directory in the root of a subvolume that contains its snapshots.
 pub const SNAPSHOT_DIRECTORY: &[u8] = b".snapshot";
 
-/// What the named inodes of a subvolume occupy. Snapshots and unlinked files do not count.
+/// The space and inodes that a subvolume uses. Snapshots and unlinked files do not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Usage {
     /// Bytes of file content, without holes and counting one replica.

@@ -329,7 +329,7 @@ fn apply_edits(
     Ok(editor.finish())
 }
 
-/// What a commit requires of the remaining quota. A file without a name is not part of the usage,
+/// The remaining quota that a commit requires. A file without a name is not part of the usage,
 /// so all of it must fit if it grows.
 fn growth(
     target: &CommitTarget<'_>,

@@ -64,7 +64,7 @@ pub(crate) fn get(state: &MetaState, id: InodeId) -> Option<TrashEntry> {
     state.tables.get::<Trash>(&id)
 }
 
-/// What becomes of an inode without a name.
+/// The destination of an unlinked inode: the trash or garbage.
 pub(crate) enum Retirement {
     Trash(TrashEntry),
     Garbage(GarbageEntry),

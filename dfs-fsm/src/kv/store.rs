@@ -1,4 +1,4 @@
-//! What the state machine requires of a store.
+//! The interface between the state machine and a store.
 
 use std::{fmt, ops::Bound, sync::Arc};
 

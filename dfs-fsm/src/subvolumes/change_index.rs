@@ -19,7 +19,7 @@ impl Table for ChangeIndex {
     type Value = u32;
 }
 
-/// What happened to a version of a record.
+/// The start or the end of the lifetime of a record version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::FromRepr)]
 #[repr(u8)]
 pub(crate) enum ChangeEvent {

@@ -46,7 +46,7 @@ impl HistoryScope {
     };
 }
 
-/// What a change did with the previous version of a record.
+/// Whether a change has copied the previous version of a record to the history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OldVersion {
     Dropped,

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// What an inode number denotes.
+/// The tree that an inode number refers to.
 pub(crate) enum InodeView<'a> {
     /// An inode of the current tree.
     Live,

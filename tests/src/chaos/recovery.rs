@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::Value;
 
-use super::{checker, nemesis::Nemesis, worker::WorkerKind, workers};
+use super::{checker, nemesis::Nemesis, quota, snapshots, worker::WorkerKind, workers};
 use crate::{cluster::alive, files, wait};
 
 /// Timeout for all nodes and mounts to be up and all metadata nodes to catch up.
@@ -162,6 +162,13 @@ impl Nemesis {
     fn remove_workload_files(&mut self) -> Result<()> {
         if !self.report.findings.is_empty() {
             return Ok(());
+        }
+        // `rmdir` refuses the root of a subvolume.
+        for root in [quota::ROOT, snapshots::ROOT] {
+            let args = ["subvolume", "remove", &format!("/{root}"), "--yes"];
+            if let Err(error) = self.cluster.dfsctl_ok(&args) {
+                self.record_finding(format!("cannot remove the subvolume /{root}: {error:#}"));
+            }
         }
         let path = self.mount_path();
         // A directory in which a killed mount has reserved a name cannot be removed until that

@@ -400,6 +400,8 @@ impl SubvolumeAdministrator {
 
         // Snapshots are taken in the meantime, with the tree in place and in the trash.
         pause(rng, 5, 1000).await;
+        // Only a subvolume whose conversion has finished can have a snapshot.
+        let was_converted = !self.progress.lock().retained.is_empty();
         let client = &mount.client;
         client.remove_tree(parent, name.as_bytes()).await?;
         self.shared.lock().removed_trees += 1;
@@ -413,9 +415,12 @@ impl SubvolumeAdministrator {
         }
 
         // This fails if the trash is disabled or the entry has expired.
-        client
-            .restore_from_trash(top, parent, name.as_bytes())
-            .await?;
+        let restored = client.restore_from_trash(top, parent, name.as_bytes());
+        match restored.await {
+            // A tree that was removed before the conversion reached it is not in the subvolume.
+            Err(error) if error.code() == ErrorCode::CrossDevice && !was_converted => return Ok(()),
+            result => result?,
+        };
         let mut ino = parent;
         for component in [name.as_str(), "dir", "file"] {
             ino = match client.lookup(ino, component.as_bytes()).await {

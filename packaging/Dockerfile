@@ -1,4 +1,4 @@
-# An image with all four programs, from the tarball that scripts/package.sh builds:
+# An image with all programs, from the tarball that scripts/package.sh builds:
 #
 #   docker build -f packaging/Dockerfile -t dfs target/debian
 #
@@ -10,6 +10,8 @@ ADD dfs-*-linux-*.tar.gz /unpacked/
 RUN mv /unpacked/dfs-* /dfs
 
 FROM $BASE
+# The Helm chart uses curl to store the join tokens in Kubernetes Secrets.
+RUN apt-get update && apt-get install -y --no-install-recommends curl && rm -rf /var/lib/apt/lists/*
 COPY --from=unpacked /dfs/bin/ /usr/bin/
 COPY --from=unpacked /dfs/sbin/ /usr/sbin/
 COPY --from=unpacked /dfs/share/doc/ /usr/share/doc/

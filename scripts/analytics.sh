@@ -30,7 +30,7 @@ mount_as() {
 check() { timeout --verbose -k 5 120 "$PYTHON" "scripts/analytics/$1.py" "${@:2}"; }
 
 begun=$SECONDS
-"$BIN/dfsctl" dev up -m 3 -s 3 --dir "$dir/cluster" >/dev/null
+"$BIN/dfsctl" dev up --no-console -m 3 -s 3 --dir "$dir/cluster" >/dev/null
 # shellcheck source=/dev/null # written by dfsctl
 . "$dir/cluster/env"
 PATH=$BIN:$PATH

@@ -123,7 +123,7 @@ P
 
 dfs() {
     fresh
-    "$ctl" dev up -m 1 -s 4 --heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s --dir "$base/fs/dfs" --mount "$base/fs/mnt" >/dev/null
+    "$ctl" dev up --no-console -m 1 -s 4 --heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s --dir "$base/fs/dfs" --mount "$base/fs/mnt" >/dev/null
     # shellcheck disable=SC1091 # written by dev up
     . "$base/fs/dfs/env"
     fill "$base/fs/mnt"

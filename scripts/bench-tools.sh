@@ -87,7 +87,7 @@ measure() {
 }
 
 fresh
-"$ctl" dev up -m 1 -s 3 --dir "$base/fs/dfs" --mount "$base/fs/mnt" >/dev/null
+"$ctl" dev up --no-console -m 1 -s 3 --dir "$base/fs/dfs" --mount "$base/fs/mnt" >/dev/null
 measure dfs "$base/fs/mnt" "'$ctl' dev stop mount --dir '$base/fs/dfs' >/dev/null && '$ctl' dev start mount --dir '$base/fs/dfs' >/dev/null"
 "$ctl" dev down --dir "$base/fs/dfs" >/dev/null
 systems=(dfs)

@@ -26,7 +26,7 @@ leave() {
 }
 trap leave EXIT
 
-"$ctl" dev up -m 1 -s 3 --dir "$data/c" --mount "$places/mnt" >/dev/null
+"$ctl" dev up --no-console -m 1 -s 3 --dir "$data/c" --mount "$places/mnt" >/dev/null
 mkdir "$places/mnt/big"
 # shellcheck source=/dev/null # written by the cluster
 . "$data/c/env"

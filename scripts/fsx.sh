@@ -45,7 +45,7 @@ copy_file_range = 4
 TOML
 
 # Range copies leave staging inodes behind, which keep overwritten chunks on disk until they are garbage-collected.
-"$BIN/dfsctl" dev up --dir "$dir/cluster" --mount "$dir/mnt" --meta-arg=--gc-grace=5s >/dev/null
+"$BIN/dfsctl" dev up --no-console --dir "$dir/cluster" --mount "$dir/mnt" --meta-arg=--gc-grace=5s >/dev/null
 begun=$SECONDS
 pids=()
 for seed in "${seeds[@]}"; do

@@ -85,9 +85,9 @@ need_cargo_tool() {
     cargo install --locked --quiet --debug "$2"
 }
 
-# Installs DuckDB, PyArrow and Polars from PyPI into a virtual environment, and sets PYTHON to its interpreter. The
-# environment is kept in PYTHON_VENV, by default target/venv.
-need_analytics_tools() {
+# need_python_packages REQUIREMENT...: installs packages from PyPI into a virtual environment, and sets PYTHON to its
+# interpreter. The environment is kept in PYTHON_VENV, by default target/venv.
+need_python_packages() {
     local venv=${PYTHON_VENV:-$TARGET/venv}
     PYTHON=$venv/bin/python
     if [ ! -x "$venv/bin/pip" ]; then
@@ -95,7 +95,23 @@ need_analytics_tools() {
         python3 -c 'import ensurepip' 2>/dev/null || install_pkg python3-venv
         python3 -m venv "$venv"
     fi
-    "$PYTHON" -m pip install --quiet --disable-pip-version-check duckdb==1.4.2 pyarrow==22.0.0 polars==1.35.2
+    "$PYTHON" -m pip install --quiet --disable-pip-version-check "$@"
+}
+
+need_analytics_tools() { need_python_packages duckdb==1.4.2 pyarrow==22.0.0 polars==1.35.2; }
+
+# Installs Playwright and Chromium. Sets PYTHON, and exports CHROMIUM unless the browser is Playwright's own build.
+need_browser_tools() {
+    need_python_packages playwright==1.66.1
+    [ -z "${CHROMIUM:-}" ] || return 0
+    if grep -qs '^ID\(_LIKE\)\?=.*ubuntu' /etc/os-release; then
+        # Ubuntu's chromium package installs a snap, which does not run in a container.
+        "$PYTHON" -m playwright install --with-deps --only-shell chromium >/dev/null
+    else
+        need_pkg chromium chromium
+        CHROMIUM=$(command -v chromium)
+        export CHROMIUM
+    fi
 }
 
 # docs/semantics.md refers to the tests of this version of pjdfstest.
@@ -112,11 +128,11 @@ need_fsx() {
     cargo install --locked --quiet --version 0.3.0 fsx
 }
 
-# Builds the four programs. In the test profiles it builds the whole workspace instead, because a different selection
+# Builds the five programs. In the test profiles it builds the whole workspace instead, because a different selection
 # of packages would resolve different features and compile the dependencies a second time.
 build() {
     if [ "$BUILD_PROFILE" = release ]; then
-        build_packages -p dfs-meta -p dfs-storage -p dfs-fuse -p dfsctl "$@"
+        build_packages -p dfs-meta -p dfs-storage -p dfs-fuse -p dfsctl -p dfs-csi "$@"
     else
         build_all "$@"
     fi

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Builds the Debian packages dfs-client, dfs-meta and dfs-storage, and a tarball of the same files, into target/debian.
+# Builds the Debian packages dfs-client, dfs-meta and dfs-storage, and a tarball of their files and dfs-csi, into target/debian.
 #
 #   scripts/package.sh             build the programs (BUILD_PROFILE, default release) and package them
-#   scripts/package.sh --bin DIR   package dfsctl, mount-dfs, dfs-meta and dfs-storage from DIR
+#   scripts/package.sh --bin DIR   package dfsctl, mount-dfs, dfs-meta, dfs-storage and dfs-csi from DIR
 #
 # The packages require the C library of this machine or a newer one, so build them on the oldest release that you deploy.
 # DEBFULLNAME and DEBEMAIL name the maintainer. packaging/Dockerfile builds an image from the tarball.
@@ -73,6 +73,8 @@ package dfs-storage dfs-storage dfs-storage
 say "Creating the tarball"
 for deb in "$out"/*.deb; do dpkg-deb --extract "$deb" "$work/root"; done
 cp LICENSE-APACHE LICENSE-MIT "$work/root/usr/share/doc/dfs-client/"
+# The CSI driver runs only in containers, so it has no package.
+strip --remove-section=.comment -o "$work/root/usr/bin/dfs-csi" "$bin/dfs-csi"
 # Where /usr/sbin is a link to /usr/bin, extracting the symbolic link would replace the program that it points to.
 ln -f "$work/root/usr/bin/mount.dfs" "$work/root/usr/sbin/mount.dfs"
 mv "$work/root/usr" "$work/dfs-$version"

@@ -53,7 +53,7 @@ allow_remount = false
 entries = [["daemon", "daemon"], ["bin", "bin"]]
 TOML
 
-"$BIN/dfsctl" dev up --dir "$dir/cluster" --mount "$dir/mnt" >/dev/null
+"$BIN/dfsctl" dev up --no-console --dir "$dir/cluster" --mount "$dir/mnt" >/dev/null
 umask 022
 mkdir "$dir/mnt/pjdfstest"
 chmod 755 "$dir/mnt" "$dir/mnt/pjdfstest"

@@ -36,7 +36,7 @@ can_mount || die "without FUSE there is nothing to mount; dfsctl dev up without 
 say "Building (the first time takes a few minutes)"
 build
 
-say "Starting one metadata node, three storage nodes and a mount"
+say "Starting one metadata node, three storage nodes, a mount and the web console"
 "$BIN/dfsctl" dev up --dir "$dir" --mount "$mount"
 
 say "Copying real files in and out"
@@ -60,7 +60,9 @@ note "SHA-256 of README.md: $(getfattr --only-values -n user.dfs.sha256 "$tree/R
 (. "$dir/env" && "$BIN/dfsctl" wait replicated --timeout 30s)
 
 say "Your cluster is running"
+console=$(. "$dir/env" && printf %s "${DFS_CONSOLE_URL:-off; start it with: dfsctl dev up --dir $dir --console}")
 cat <<TEXT
+    web console         $console
     your files          ls $mount
     cluster health      . $dir/env && dfsctl status
     kill a node         dfsctl dev kill storage-2 --dir $dir    (files stay readable and writable)

@@ -6,7 +6,7 @@
 #   scripts/test.sh               the full gate
 #   scripts/test.sh quick         the edit-test loop, unoptimized: fmt, clippy, unit tests and a cluster smoke test
 #   scripts/test.sh STEP...       only these steps of the gate: fmt clippy deny doc build test sim posix analytics
-#                                 quickstart containers bench scale tools
+#                                 console dashboard quickstart containers bench scale tools
 if [ "$*" = quick ]; then
     BUILD_PROFILE=dev
     set -- fmt clippy build unit smoke
@@ -14,7 +14,7 @@ fi
 : "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib.sh"
 
-steps=(fmt clippy deny doc build test sim posix analytics quickstart containers bench scale)
+steps=(fmt clippy deny doc build test sim posix analytics console dashboard quickstart containers bench scale)
 other_steps=(unit smoke tools)
 
 nextest() {
@@ -62,6 +62,7 @@ step_test() {
     need_pkg rsync rsync
     need_pkg setfacl acl
     need_pkg openssl openssl
+    need_pkg tmux tmux
     PATH=$PATH:/usr/sbin need_pkg tcpdump tcpdump
     PATH=$PATH:/usr/sbin:/sbin need_pkg setcap libcap2-bin
     # Everyday programs that some tests run on a mount. On a developer's machine they may be missing; the tests then
@@ -115,6 +116,16 @@ step_posix() {
 step_analytics() {
     can_mount || return 0
     scripts/analytics.sh
+}
+
+step_console() {
+    can_mount || return 0
+    scripts/console.sh
+}
+
+step_dashboard() {
+    can_mount || return 0
+    scripts/dashboard.sh
 }
 
 step_sim() { scripts/sim.sh 50; }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use dfs_common::{
     Attr, ChunkId, ClusterId, ErrorCode, InodeId, Layout, SetAttr, commit::NameReservation,
-    id::Pin, name,
+    id::Pin, load::LoadReport, name,
 };
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
@@ -26,9 +26,9 @@ use tokio::time::Instant;
 
 use crate::{
     ChangeSet, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome,
-    CreateOutcome, DirEntry, DirPage, Error, FilePage, ListedFile, LockClient, MknodOptions,
-    NamespaceChange, NewFile, Options, PinGuard, RenameFlags, SavedSession, StatFs, WatchCursor,
-    XattrMode,
+    CreateOutcome, DirEntry, DirPage, Error, FilePage, InodeName, ListedFile, LockClient,
+    MknodOptions, NamespaceChange, NewFile, Options, PinGuard, RenameFlags, SavedSession, StatFs,
+    WatchCursor, XattrMode,
     budget::ClientMemory,
     cache::{CacheWarmup, DiskCache, DiskCacheStatus},
     file::{FileRegistry, NewFileLocation},
@@ -207,6 +207,31 @@ impl Client {
             operation: "refresh the credentials".to_owned(),
             source,
         })
+    }
+
+    /// Sends `report` to the leader, which shows it in `dfsctl top`, and returns the time until the
+    /// leader wants the next one. Gives up after [`Options::rpc_timeout`].
+    ///
+    /// # Errors
+    /// No session is open, or no leader responds in time.
+    pub async fn report_load(&self, report: &LoadReport) -> Result<Duration, Error> {
+        let operation = "report the load";
+        let meta = &self.inner.meta;
+        let session = meta.sessions.live_session();
+        let session =
+            session.ok_or_else(|| Error::rejected(ErrorCode::SessionExpired, operation))?;
+        let request = convert::load::report_to_wire(session.id, report);
+        let deadline = Instant::now() + meta.options.rpc_timeout;
+        // Not `call_until`, whose retries would trigger session renewals.
+        let response = meta.leader.call(deadline, |channel| {
+            let request = request.clone();
+            async move { metadata_service(channel).report_load(request).await }
+        });
+        let response = response.await.map_err(|source| Error::Leader {
+            operation: operation.to_owned(),
+            source,
+        })?;
+        Ok(Duration::from_millis(response.interval_ms.into()))
     }
 
     /// Closes the session and stops all background tasks. Uncommitted writes are lost. Takes at
@@ -394,6 +419,33 @@ impl Client {
                 .await?
                 .attr,
         )
+    }
+
+    /// Returns the first names of `inodes` (at most [`NAME_REQUEST_INODES_MAX`]) and of their
+    /// ancestors, in no particular order. Inodes without a name are omitted, and so are names in
+    /// directories that the credential may not list.
+    ///
+    /// # Errors
+    /// There are too many inodes, or the deadline expired.
+    ///
+    /// [`NAME_REQUEST_INODES_MAX`]: dfs_common::name::NAME_REQUEST_INODES_MAX
+    pub async fn names(&self, inodes: &[InodeId]) -> Result<Vec<InodeName>, Error> {
+        let request = v1::GetNamesRequest {
+            inodes: inodes.iter().map(|ino| ino.0).collect(),
+        };
+        let response = self
+            .inner
+            .meta
+            .call("get the names of inodes", request, |c, q| async move {
+                metadata_service(c).get_names(q).await
+            })
+            .await?;
+        let names = response.names.into_iter().map(|entry| InodeName {
+            ino: InodeId(entry.ino),
+            parent: InodeId(entry.parent),
+            name: entry.name.into(),
+        });
+        Ok(names.collect())
     }
 
     /// Lists up to `limit` (at most 4096) directory entries after the name `after` (empty for the

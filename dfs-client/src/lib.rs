@@ -80,8 +80,8 @@ pub mod inode {
     pub use crate::read::{FileReader, ReadStats};
     pub use crate::session_resume::{RESERVED_RECORD_KINDS, SavedSession};
     pub use crate::types::{
-        CreateOutcome, DirEntry, DirPage, FilePage, ListedFile, MknodOptions, NamespaceChange,
-        NewFile, RenameFlags, StatFs, XattrMode,
+        CreateOutcome, DirEntry, DirPage, FilePage, InodeName, ListedFile, MknodOptions,
+        NamespaceChange, NewFile, RenameFlags, StatFs, XattrMode,
     };
     pub use crate::watch::{ChangeSet, WatchCursor};
 }

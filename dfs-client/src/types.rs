@@ -110,6 +110,17 @@ pub struct DirEntry {
     pub attr: Option<Attr>,
 }
 
+/// A name of an inode.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct InodeName {
+    /// The inode.
+    pub ino: InodeId,
+    /// The directory that contains the name.
+    pub parent: InodeId,
+    /// The name, without `/`.
+    pub name: Vec<u8>,
+}
+
 /// A page of a directory, in byte order of the names.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DirPage {

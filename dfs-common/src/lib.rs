@@ -12,6 +12,7 @@ pub mod disk_report;
 pub mod error;
 pub mod id;
 pub mod layout;
+pub mod load;
 pub mod lock;
 pub mod name;
 pub mod node;

@@ -6,6 +6,8 @@ use crate::error::ErrorCode;
 pub const NAME_MAX: usize = 255;
 /// Longest path and symbolic link target in bytes, as on Linux (PATH_MAX).
 pub const PATH_MAX: usize = 4096;
+/// Maximum number of inodes in one request for their names.
+pub const NAME_REQUEST_INODES_MAX: usize = 256;
 
 /// Checks the name of a new entry.
 ///

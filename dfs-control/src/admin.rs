@@ -599,6 +599,17 @@ impl AdminClient {
         .await
     }
 
+    /// Returns the current load by client, directory and storage node, and optionally its history.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn load(&self, request: v1::GetLoadRequest) -> Result<v1::GetLoadResponse, Error> {
+        self.call("get the cluster load", request, |c, q| async move {
+            admin_service(c).get_load(q).await
+        })
+        .await
+    }
+
     /// Lists the cluster events that match `request`.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 //! Each mount listens on a Unix socket in a run directory, named after the mount's device number. A
 //! client sends one line ([`STATUS_REQUEST`], [`ABORT_REQUEST`] or [`UPGRADE_REQUEST`]) and
 //! receives one line of JSON ([`MountStatus`], [`AbortResponse`] or [`UpgradeResponse`]).
-//! [`WARMUP_REQUEST`] starts a longer exchange.
+//! [`WARMUP_REQUEST`] and [`TRACE_REQUEST`] start longer exchanges.
 
 use std::{
     env, fs, io,
@@ -27,6 +27,12 @@ pub const UPGRADE_REQUEST: &str = "upgrade";
 pub const WARMUP_REQUEST: &str = "warmup";
 /// Maximum number of files in one line of a warmup.
 pub const WARMUP_BATCH_MAX: usize = 1024;
+
+/// Starts a trace of the mount's operations. The mount responds with [`TraceMessage::Ready`] or
+/// [`TraceMessage::Refused`]. The client then sends a [`TraceFilter`] line, and receives
+/// [`TraceMessage`] lines. It ends the trace by shutting down its sending side, and can then read the
+/// operations that are still queued.
+pub const TRACE_REQUEST: &str = "trace";
 
 /// A dfs mount in the kernel's mount table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -257,6 +263,73 @@ pub enum WarmupState {
         /// The next step, if there is one.
         hint: Option<String>,
     },
+}
+
+/// Selects the operations of a trace. An operation must meet all conditions.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TraceFilter {
+    /// Minimum duration, in microseconds.
+    pub min_duration_us: u64,
+    /// Process ids; empty for all.
+    pub pids: Vec<u32>,
+    /// Names of operations; empty for all.
+    pub operations: Vec<String>,
+}
+
+/// A line that a mount sends after a [`TRACE_REQUEST`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TraceMessage {
+    /// The mount records operations from now on, and waits for the filter.
+    Ready {
+        /// The names of all operations.
+        operations: Vec<String>,
+    },
+    /// The mount cannot start a trace, and closes the connection.
+    Refused {
+        /// The cause.
+        error: String,
+    },
+    /// An operation has completed.
+    Operation(TracedOperation),
+    /// Operations were discarded, before filtering, because the queue of the trace was full.
+    Dropped {
+        /// Number of operations since the previous such message.
+        operations: u64,
+    },
+}
+
+/// A completed operation. Paths are relative to the root of the mount, which is `.`, and bytes that
+/// are not UTF-8 are replaced with U+FFFD. `<inode N>` replaces the part of a path that is unknown.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TracedOperation {
+    /// Start of the operation, in nanoseconds since the Unix epoch.
+    pub start_ns: i64,
+    /// Time until the mount had the result, in microseconds.
+    pub duration_us: u64,
+    /// Id of the calling process; 0 if the kernel made the request itself or the mount cannot see the
+    /// process.
+    pub pid: u32,
+    /// Name of the calling process, if known.
+    pub process: Option<String>,
+    /// Name of the operation, such as `read`.
+    pub operation: String,
+    /// The file or directory.
+    pub path: String,
+    /// The destination of `rename`, `link` or `copy_file_range`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The name of the extended attribute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub xattr: Option<String>,
+    /// Position in the file, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
+    /// Bytes transferred or allocated (requested, after an error), or the new size for `setattr`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<u64>,
+    /// The symbolic errno, such as `ENOENT`; `None` on success.
+    pub error: Option<String>,
 }
 
 /// An in-flight operation.

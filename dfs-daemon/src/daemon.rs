@@ -176,19 +176,34 @@ impl Daemon {
         options: &DaemonOptions,
         serve: impl AsyncFnOnce(ShutdownSignal) -> Result<(), E>,
     ) -> ExitCode {
+        self.run_with(
+            &options.log,
+            options.log_format,
+            options.worker_threads,
+            serve,
+        )
+    }
+
+    /// Like [`Daemon::run`], for a program that has no [`DaemonOptions`] because it does not listen
+    /// on a TCP port.
+    pub fn run_with<E: Into<Box<dyn Error>>>(
+        &self,
+        log_filter: &str,
+        log_format: LogFormat,
+        worker_threads: Option<u16>,
+        serve: impl AsyncFnOnce(ShutdownSignal) -> Result<(), E>,
+    ) -> ExitCode {
         self.run_main(|armed| {
             let filter =
-                logging::parse_filter(&options.log, self.quiet_crates).map_err(StartError::from)?;
-            logging::init(filter, options.log_format, LogOutput::Stderr);
+                logging::parse_filter(log_filter, self.quiet_crates).map_err(StartError::from)?;
+            logging::init(filter, log_format, LogOutput::Stderr);
             if let Some(armed) = armed {
                 tracing::warn!("{armed}");
             }
             if let Err(error) = rlimit::raise_open_file_limit() {
                 tracing::warn!(%error, "cannot raise the open file limit");
             }
-            let threads = options
-                .worker_threads
-                .unwrap_or_else(self.default_worker_threads);
+            let threads = worker_threads.unwrap_or_else(self.default_worker_threads);
             let mut builder = runtime::builder(threads, self.single_worker_scheduler);
             builder.thread_name(self.name);
             if let Some(threads) = self.max_blocking_threads {

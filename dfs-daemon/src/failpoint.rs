@@ -216,6 +216,31 @@ pub enum Failpoint {
     InitStaged,
     /// `dfsctl join`: the configuration is written, but the credentials are not.
     JoinConfigured,
+    /// CSI controller: the record of a volume names tokens that are not registered. A new volume
+    /// also has no directory.
+    CsiVolumeRecorded,
+    /// CSI controller: the directory of a volume exists, but is not a subvolume.
+    CsiDirectoryCreated,
+    /// CSI controller: part of a volume's source is cloned.
+    CsiCloneAdvanced,
+    /// CSI controller: a volume has its content and its tokens, but its record is not marked as
+    /// ready.
+    CsiTokensCreated,
+    /// CSI controller: a volume is ready, but the temporary snapshot of its source still exists.
+    CsiVolumeReady,
+    /// CSI controller: a volume is marked as deleted, but its tokens and credentials are valid.
+    CsiVolumeRetired,
+    /// CSI controller: the tokens of a volume are revoked, but the credentials of a deleted volume
+    /// are not, or the successors of replaced tokens are not recorded.
+    CsiTokensRevoked,
+    /// CSI controller: a deleted volume is no longer a subvolume, but its directory exists.
+    CsiSubvolumeRemoved,
+    /// CSI controller: the directory of a deleted volume is removed, but its record is not.
+    CsiDirectoryRemoved,
+    /// CSI controller: a snapshot has a record, but was not taken.
+    CsiSnapshotRecorded,
+    /// CSI controller: a snapshot is deleted, but its record is not.
+    CsiSnapshotDeleted,
 }
 
 impl Failpoint {

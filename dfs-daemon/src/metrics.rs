@@ -1,4 +1,4 @@
-//! The Prometheus endpoint, and the metrics that all processes share.
+//! The Prometheus endpoint, the health probes, and the metrics that all processes share.
 //!
 //! Stats that a process maintains anyway are read at scrape time ([`register_collector`]). Only
 //! events that would otherwise be lost are counted as they happen ([`RpcMetricsLayer`]). Label
@@ -7,18 +7,28 @@
 mod collector;
 mod rpc;
 
-use std::{fmt, future::Future, hash::Hash, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    future::{Future, ready},
+    hash::Hash,
+    net::SocketAddr,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::{
+    Router,
     http::{StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse as _, Response},
+    routing::get,
 };
 pub use collector::{MetricWriter, register_collector};
 pub use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
     registry::Registry,
 };
-pub use rpc::{InflightRpc, RpcMetricsLayer};
+pub use rpc::{InflightRpc, RpcMetricsLayer, RpcObserver};
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
@@ -54,13 +64,43 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(67);
 /// Serves `registry` at `http://ADDRESS/metrics` until `stop` completes. Metrics are not essential,
 /// so a failed bind is retried indefinitely instead of being fatal.
 pub async fn serve(address: SocketAddr, registry: Registry, stop: impl Future<Output = ()>) {
+    serve_routes(address, metrics_route(registry), stop).await;
+}
+
+/// Like [`serve`], and also serves two probes for orchestrators. `/livez` responds with status 200
+/// while the runtime is responsive. `/readyz` responds with 200 if `readiness` succeeds, and
+/// otherwise with 503 and the reason. `readiness` must not block.
+pub async fn serve_with_probes(
+    address: SocketAddr,
+    registry: Registry,
+    readiness: impl Fn() -> Result<(), &'static str> + Clone + Send + Sync + 'static,
+    stop: impl Future<Output = ()>,
+) {
+    let respond_ready = move || {
+        ready(match readiness() {
+            Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
+            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+        })
+    };
+    let routes = metrics_route(registry)
+        .route("/livez", get(|| ready("alive\n")))
+        .route("/readyz", get(respond_ready));
+    serve_routes(address, routes, stop).await;
+}
+
+fn metrics_route(registry: Registry) -> Router {
+    let registry = Arc::new(Mutex::new(registry));
+    Router::new().route("/metrics", get(move || scrape(Arc::clone(&registry))))
+}
+
+async fn serve_routes(address: SocketAddr, routes: Router, stop: impl Future<Output = ()>) {
     let mut stop = pin!(stop);
     let listener = tokio::select! {
         listener = listen(address) => listener,
         () = &mut stop => return,
     };
     tracing::info!(%address, "serving metrics");
-    if let Err(error) = serve_on(listener, registry, stop).await {
+    if let Err(error) = serve_on(listener, routes, stop).await {
         tracing::warn!(%address, %error, "the metrics server has stopped");
     }
 }
@@ -87,15 +127,13 @@ async fn listen(address: SocketAddr) -> Listener {
 
 async fn serve_on(
     listener: Listener,
-    registry: Registry,
+    routes: Router,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let registry = Arc::new(Mutex::new(registry));
-    let route = axum::routing::get(move || scrape(Arc::clone(&registry)));
     tonic::transport::Server::builder()
         .accept_http1(true)
         .max_concurrent_streams(STREAMS_MAX)
-        .add_routes(Routes::from(axum::Router::new().route("/metrics", route)))
+        .add_routes(Routes::from(routes))
         .serve_with_incoming_shutdown(
             transport::incoming_plain(listener, CONNECTION_AGE_MAX),
             stop,

@@ -295,6 +295,13 @@ impl MetaState {
         Some(inode::get(self, ino)?.name?.parent)
     }
 
+    /// The first name of an inode, with its directory; `None` without one.
+    #[must_use]
+    pub fn name_of(&self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
+        let entry = inode::get(self, ino)?.name?;
+        Some((entry.parent, entry.name))
+    }
+
     /// Path of an inode by its first name; `None` without one, and for the root. In a removed tree,
     /// it is the path before the removal.
     #[must_use]

@@ -11,6 +11,7 @@ mod dispatch;
 mod inflight;
 mod lazy_task;
 mod notify;
+mod observer;
 mod operation;
 mod quiesce;
 mod replies;
@@ -44,7 +45,9 @@ pub(crate) use dispatch::{Dispatcher, ReplayPolicy, RequestPolicy, TRANSFER_TIME
 use inflight::RequestContext;
 pub(crate) use inflight::{BlockedRequest, InflightRequests};
 pub(crate) use notify::KernelNotifier;
+use observer::{BytesCopied, BytesWritten, ObservedRequest};
 use operation::Operation;
+pub(crate) use operation::operation_names;
 pub(crate) use quiesce::QuiesceGate;
 use replies::stale_if_missing;
 pub(crate) use stats::RequestStats;
@@ -126,17 +129,23 @@ impl FuseAdapter {
         }
     }
 
+    /// Starts to observe a request for `ino`.
+    fn begin(&self, operation: Operation, ino: INodeNo, req: &Request) -> ObservedRequest {
+        let context = RequestContext::new(operation, ino, req);
+        self.dispatcher.observer().begin(context)
+    }
+
     /// Acquires or releases `lock`, depending on the operation of `request`.
     fn change_lock(
         &self,
-        request: RequestContext,
+        request: ObservedRequest,
         fh: FileHandle,
         lock: LockRequest,
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        let ino = fs.inode(request.ino.0);
-        let wait = match request.operation {
+        let ino = fs.inode(request.context().ino.0);
+        let wait = match request.context().operation {
             Operation::SetlkWait => LockWait::Block,
             Operation::Setlk => LockWait::Fail,
             _ => {
@@ -166,7 +175,7 @@ impl FuseAdapter {
     /// Runs `work`, which creates and opens a file.
     fn run_create(
         &self,
-        request: RequestContext,
+        request: ObservedRequest,
         work: impl Future<Output = Result<(AttrReply, OpenReply), Error>> + Send + 'static,
         reply: ReplyCreate,
     ) {
@@ -244,17 +253,20 @@ impl Filesystem for FuseAdapter {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEntry) {
+        let request = self.begin(Operation::Lookup, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         if let Some(attr_reply) = fs.take_cached_entry(fs.inode(parent.0), &entry) {
-            return self.dispatcher.run(
-                RequestContext::new(Operation::Lookup, parent, req),
-                async { Ok(attr_reply) },
-                move |outcome| match outcome {
-                    Ok(attr_reply) => replies::send_entry(&fs, &attr_reply, reply),
-                    Err(errno) => reply.error(errno),
-                },
-            );
+            return self
+                .dispatcher
+                .run(
+                    request,
+                    async { Ok(attr_reply) },
+                    move |outcome| match outcome {
+                        Ok(attr_reply) => replies::send_entry(&fs, &attr_reply, reply),
+                        Err(errno) => reply.error(errno),
+                    },
+                );
         }
         let caller = convert::caller(req);
         let work = async move {
@@ -274,10 +286,8 @@ impl Filesystem for FuseAdapter {
             }
         };
         let fs = Arc::clone(&self.fs);
-        self.dispatcher.run(
-            RequestContext::new(Operation::Lookup, parent, req),
-            work,
-            move |outcome| match outcome {
+        self.dispatcher
+            .run(request, work, move |outcome| match outcome {
                 // Another mount changed the name during the request, and the invalidation has
                 // already been sent.
                 Ok(Some((attr_reply, true))) => {
@@ -301,15 +311,14 @@ impl Filesystem for FuseAdapter {
                     reply.error(Errno::ENOMEM)
                 }
                 Err(errno) => reply.error(errno),
-            },
-        );
+            });
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = Arc::clone(&self.fs);
         let work = async move { fs.getattr(fs.inode(ino.0)).await };
         self.dispatcher.run(
-            RequestContext::new(Operation::Getattr, ino, req),
+            self.begin(Operation::Getattr, ino, req),
             work,
             replies::attr(reply),
         );
@@ -326,7 +335,7 @@ impl Filesystem for FuseAdapter {
     ) {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
-            RequestContext::new(Operation::Statx, ino, req),
+            self.begin(Operation::Statx, ino, req),
             async move { fs.statx(fs.inode(ino.0)).await },
             |outcome| match outcome {
                 Ok(found) => reply.statx(&found.ttl, &convert::statx_attr(&found.attr)),
@@ -365,7 +374,7 @@ impl Filesystem for FuseAdapter {
         let caller = convert::caller(req);
         let handle = fh.map(|fh| fh.0);
         self.dispatcher.run(
-            RequestContext::new(Operation::Setattr, ino, req),
+            self.begin(Operation::Setattr, ino, req).with_size(size),
             async move {
                 fs.setattr(fs.inode(ino.0), handle, size, change, caller)
                     .await
@@ -377,7 +386,7 @@ impl Filesystem for FuseAdapter {
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
-            RequestContext::new(Operation::Readlink, ino, req),
+            self.begin(Operation::Readlink, ino, req),
             async move { fs.readlink(fs.inode(ino.0)).await },
             |outcome| match outcome {
                 Ok(target) => reply.data(&target),
@@ -397,6 +406,7 @@ impl Filesystem for FuseAdapter {
         owner: Owner,
         reply: ReplyEntry,
     ) {
+        let request = self.begin(Operation::Mknod, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let kind = convert::node_kind(mode);
@@ -416,11 +426,8 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.dispatcher.run(
-            RequestContext::new(Operation::Mknod, parent, req),
-            work,
-            replies::entry(&self.fs, reply),
-        );
+        self.dispatcher
+            .run(request, work, replies::entry(&self.fs, reply));
     }
 
     fn mkdir(
@@ -433,31 +440,34 @@ impl Filesystem for FuseAdapter {
         _owner: Owner,
         reply: ReplyEntry,
     ) {
+        let request = self.begin(Operation::Mkdir, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let caller = convert::creator(req, umask);
         self.dispatcher.run(
-            RequestContext::new(Operation::Mkdir, parent, req),
+            request,
             async move { fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await },
             replies::entry(&self.fs, reply),
         );
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
+        let request = self.begin(Operation::Unlink, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         self.dispatcher.run(
-            RequestContext::new(Operation::Unlink, parent, req),
+            request,
             async move { fs.unlink(fs.inode(parent.0), &entry).await },
             replies::empty(reply),
         );
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
+        let request = self.begin(Operation::Rmdir, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         self.dispatcher.run(
-            RequestContext::new(Operation::Rmdir, parent, req),
+            request,
             async move { fs.rmdir(fs.inode(parent.0), &entry).await },
             replies::empty(reply),
         );
@@ -472,12 +482,13 @@ impl Filesystem for FuseAdapter {
         _owner: Owner,
         reply: ReplyEntry,
     ) {
+        let request = self.begin(Operation::Symlink, parent, req).with_name(link);
         let fs = Arc::clone(&self.fs);
         let link = name(link);
         let caller = convert::caller(req);
         let target = name(target.as_os_str());
         self.dispatcher.run(
-            RequestContext::new(Operation::Symlink, parent, req),
+            request,
             async move { fs.symlink(fs.inode(parent.0), &link, &target, caller).await },
             replies::entry(&self.fs, reply),
         );
@@ -494,6 +505,10 @@ impl Filesystem for FuseAdapter {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
+        let request = self
+            .begin(Operation::Rename, parent, req)
+            .with_name(entry)
+            .with_target(self.fs.inode(newparent.0), Some(newname));
         let fs = Arc::clone(&self.fs);
         let from = name(entry);
         let to = name(newname);
@@ -512,11 +527,14 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.dispatcher.run(
-            RequestContext::new(Operation::Rename, parent, req),
-            work,
-            replies::empty(reply),
-        );
+        let load = Arc::clone(self.dispatcher.observer().load());
+        let source = self.fs.inode(parent.0);
+        self.dispatcher.run(request, work, move |outcome| {
+            if outcome.is_ok() && parent != newparent {
+                load.record_move_from(source);
+            }
+            replies::empty(reply)(outcome);
+        });
     }
 
     fn link(
@@ -527,6 +545,9 @@ impl Filesystem for FuseAdapter {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
+        let request = self
+            .begin(Operation::Link, ino, req)
+            .with_target(self.fs.inode(newparent.0), Some(newname));
         let fs = Arc::clone(&self.fs);
         let entry = name(newname);
         let work = async move {
@@ -534,14 +555,11 @@ impl Filesystem for FuseAdapter {
                 .await
         };
         let fs = Arc::clone(&self.fs);
-        self.dispatcher.run(
-            RequestContext::new(Operation::Link, ino, req),
-            work,
-            move |outcome| match outcome {
+        self.dispatcher
+            .run(request, work, move |outcome| match outcome {
                 Ok(attr_reply) => replies::send_entry(&fs, &attr_reply, reply),
                 Err(errno) => reply.error(stale_if_missing(errno)),
-            },
-        );
+            });
     }
 
     fn open(
@@ -564,7 +582,7 @@ impl Filesystem for FuseAdapter {
         let work = async move { fs.open(fs.inode(ino.0), mode, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run_with_cleanup(
-            RequestContext::new(Operation::Open, ino, req),
+            self.begin(Operation::Open, ino, req),
             None,
             work,
             move |opened| async move { fs.release_orphan_handle(opened.handle).await },
@@ -590,12 +608,13 @@ impl Filesystem for FuseAdapter {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
+        let request = self.begin(Operation::Create, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let open = OpenMode::from_flags(flags);
         let caller = convert::creator(req, umask);
         self.run_create(
-            RequestContext::new(Operation::Create, parent, req),
+            request,
             async move {
                 fs.create(fs.inode(parent.0), &entry, mode, open, caller)
                     .await
@@ -619,7 +638,7 @@ impl Filesystem for FuseAdapter {
         let open = OpenMode::from_flags(flags);
         let caller = convert::creator(req, umask);
         self.run_create(
-            RequestContext::new(Operation::Tmpfile, parent, req),
+            self.begin(Operation::Tmpfile, parent, req).with_entries(),
             async move { fs.tmpfile(fs.inode(parent.0), mode, open, caller).await },
             reply,
         );
@@ -639,7 +658,8 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let stats = Arc::clone(&self.stats);
         self.dispatcher.run(
-            RequestContext::new(Operation::Read, ino, req),
+            self.begin(Operation::Read, ino, req)
+                .with_range(offset, size.into()),
             async move { fs.read(fh.0, offset, size as usize).await },
             move |outcome| match outcome {
                 Ok(pieces) => stats.reply_data(&pieces, reply),
@@ -670,10 +690,12 @@ impl Filesystem for FuseAdapter {
         } else {
             (Operation::Write, WriteOffset::At(offset))
         };
-        let request = RequestContext::new(operation, ino, req);
+        let mut request = self
+            .begin(operation, ino, req)
+            .with_range(offset, length.into());
         let clears_set_id =
             write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && self.fs.has_set_id(fh.0);
-        let unanswered = if self.dispatcher.is_unsafe_replay(request) {
+        let unanswered = if self.dispatcher.is_unsafe_replay(request.context()) {
             // This write is going to fail. Make the next fsync or close report the error too.
             self.fs.fail_handle(fh.0, &Error::OutcomeUnknown);
             Some(reply)
@@ -682,10 +704,16 @@ impl Filesystem for FuseAdapter {
         } else {
             // This copies directly from the request buffer, and nearly always succeeds.
             self.dispatcher.try_run_now(
-                request,
+                &mut request,
                 reply,
-                || self.fs.try_write(fh.0, position, data),
-                |outcome, reply| self.stats.reply_written(outcome.map(|()| length), reply),
+                || {
+                    Some(
+                        self.fs
+                            .try_write(fh.0, position, data)?
+                            .map(|()| BytesWritten(length)),
+                    )
+                },
+                |outcome, reply| self.stats.reply_written(outcome, reply),
             )
         };
         let Some(reply) = unanswered else {
@@ -699,10 +727,11 @@ impl Filesystem for FuseAdapter {
             if clears_set_id {
                 fs.clear_set_id(fs.inode(ino.0), caller).await?;
             }
-            fs.write(fh.0, position, &data).await
+            fs.write(fh.0, position, &data).await?;
+            Ok(BytesWritten(length))
         };
         self.dispatcher.run(request, work, move |outcome| {
-            stats.reply_written(outcome.map(|()| length), reply);
+            stats.reply_written(outcome, reply);
         });
     }
 
@@ -717,7 +746,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let caller = convert::caller(req);
         self.dispatcher.run(
-            RequestContext::new(Operation::Flush, ino, req),
+            self.begin(Operation::Flush, ino, req),
             async move { fs.flush(fh.0, lock_owner.0, caller).await },
             replies::empty(reply),
         );
@@ -747,7 +776,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let work = async move { fs.test_lock(fs.inode(ino.0), request).await };
         self.dispatcher.run(
-            RequestContext::new(Operation::Getlk, ino, req),
+            self.begin(Operation::Getlk, ino, req),
             work,
             move |outcome| match outcome {
                 Ok(Some(conflict)) => reply.locked(
@@ -788,7 +817,7 @@ impl Filesystem for FuseAdapter {
         } else {
             LockWait::Fail
         };
-        let request = RequestContext::new(lock_operation(typ, wait), ino, req);
+        let request = self.begin(lock_operation(typ, wait), ino, req);
         self.change_lock(request, fh, lock, reply);
     }
 
@@ -816,7 +845,7 @@ impl Filesystem for FuseAdapter {
         } else {
             LockWait::Fail
         };
-        let request = RequestContext::new(lock_operation(typ, wait), ino, req);
+        let request = self.begin(lock_operation(typ, wait), ino, req);
         self.change_lock(request, fh, lock, reply);
     }
 
@@ -830,7 +859,7 @@ impl Filesystem for FuseAdapter {
     ) {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
-            RequestContext::new(Operation::Fsync, ino, req),
+            self.begin(Operation::Fsync, ino, req),
             async move { fs.fsync(fh.0).await },
             replies::empty(reply),
         );
@@ -852,18 +881,20 @@ impl Filesystem for FuseAdapter {
             Ok(())
         };
         self.dispatcher.run(
-            RequestContext::new(Operation::Release, ino, req),
+            self.begin(Operation::Release, ino, req),
             work,
             replies::empty(reply),
         );
     }
 
-    fn opendir(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        match self.fs.opendir(self.fs.inode(ino.0)) {
+    fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        let request = self.begin(Operation::Opendir, ino, req).with_entries();
+        let open = || self.fs.opendir(self.fs.inode(ino.0));
+        match self.dispatcher.run_ungated(request, open) {
             Ok((handle, listing)) => {
                 reply.opened(FileHandle(handle), convert::listing_flags(listing))
             }
-            Err(error) => reply.error(Errno::from_i32(error.errno())),
+            Err(errno) => reply.error(errno),
         }
     }
 
@@ -891,11 +922,12 @@ impl Filesystem for FuseAdapter {
             Ok((outcome, reply))
         };
         let stats = Arc::clone(&self.stats);
-        let request = RequestContext::new(Operation::Readdir, ino, req);
+        let request = self.begin(Operation::Readdir, ino, req).with_entries();
+        let context = request.context();
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
                 Ok((Ok(()), reply)) => reply.ok(),
-                Ok((Err(error), reply)) => reply.error(stats.record_error(request, &error)),
+                Ok((Err(error), reply)) => reply.error(stats.record_error(context, &error)),
                 // After a timeout the future still owns the reply, which sends EIO when dropped.
                 Err(_) => {}
             });
@@ -910,6 +942,8 @@ impl Filesystem for FuseAdapter {
         mut reply: ReplyDirectoryPlus,
     ) {
         let fs = Arc::clone(&self.fs);
+        let load = Arc::clone(self.dispatcher.observer().load());
+        let dir = fs.inode(ino.0);
         let work = async move {
             let outcome = fs
                 .readdir(fh.0, offset, true, |entry| {
@@ -918,6 +952,10 @@ impl Filesystem for FuseAdapter {
                         return false;
                     };
                     let name = OsStr::from_bytes(entry.name);
+                    // The kernel sends no lookup for these entries.
+                    if name != "." && name != ".." {
+                        load.record_parent(entry.ino, dir);
+                    }
                     let attr = convert::attr(&attr_reply.attr);
                     reply.add(
                         INodeNo(entry.ino.0),
@@ -932,25 +970,30 @@ impl Filesystem for FuseAdapter {
             Ok((outcome, reply))
         };
         let stats = Arc::clone(&self.stats);
-        let request = RequestContext::new(Operation::Readdirplus, ino, req);
+        let request = self.begin(Operation::Readdirplus, ino, req).with_entries();
+        let context = request.context();
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
                 Ok((Ok(()), reply)) => reply.ok(),
-                Ok((Err(error), reply)) => reply.error(stats.record_error(request, &error)),
+                Ok((Err(error), reply)) => reply.error(stats.record_error(context, &error)),
                 Err(_) => {}
             });
     }
 
     fn releasedir(
         &self,
-        _req: &Request,
-        _ino: INodeNo,
+        req: &Request,
+        ino: INodeNo,
         fh: FileHandle,
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        self.fs.releasedir(fh.0);
-        reply.ok();
+        let request = self.begin(Operation::Releasedir, ino, req).with_entries();
+        let outcome = self.dispatcher.run_ungated(request, || {
+            self.fs.releasedir(fh.0);
+            Ok(())
+        });
+        replies::empty(reply)(outcome);
     }
 
     fn fsyncdir(
@@ -963,7 +1006,7 @@ impl Filesystem for FuseAdapter {
     ) {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
-            RequestContext::new(Operation::Fsyncdir, ino, req),
+            self.begin(Operation::Fsyncdir, ino, req).with_entries(),
             async move { fs.fsyncdir().await },
             replies::empty(reply),
         );
@@ -973,7 +1016,7 @@ impl Filesystem for FuseAdapter {
     fn syncfs(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
-            RequestContext::new(Operation::Syncfs, ino, req),
+            self.begin(Operation::Syncfs, ino, req),
             async move { fs.syncfs().await },
             replies::empty(reply),
         );
@@ -982,7 +1025,7 @@ impl Filesystem for FuseAdapter {
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
-            RequestContext::new(Operation::Statfs, ino, req),
+            self.begin(Operation::Statfs, ino, req),
             async move { Ok(fs.statfs(fs.inode(ino.0)).await) },
             |outcome| match outcome {
                 Ok(space) => convert::reply_statfs(&space, reply),
@@ -1001,6 +1044,7 @@ impl Filesystem for FuseAdapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
+        let request = self.begin(Operation::Setxattr, ino, req).with_xattr(key);
         let fs = Arc::clone(&self.fs);
         let key = name(key);
         let value = value.to_vec();
@@ -1013,18 +1057,16 @@ impl Filesystem for FuseAdapter {
             fs.setxattr(fs.inode(ino.0), &key, &value, mode, caller)
                 .await
         };
-        self.dispatcher.run(
-            RequestContext::new(Operation::Setxattr, ino, req),
-            work,
-            replies::empty_for_inode(reply),
-        );
+        self.dispatcher
+            .run(request, work, replies::empty_for_inode(reply));
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, key: &OsStr, size: u32, reply: ReplyXattr) {
+        let request = self.begin(Operation::Getxattr, ino, req).with_xattr(key);
         let fs = Arc::clone(&self.fs);
         let key = name(key);
         self.dispatcher.run(
-            RequestContext::new(Operation::Getxattr, ino, req),
+            request,
             async move { fs.getxattr(fs.inode(ino.0), &key).await },
             replies::xattr(size, reply),
         );
@@ -1035,29 +1077,28 @@ impl Filesystem for FuseAdapter {
         let caller = convert::caller(req);
         let work = async move { fs.listxattr(fs.inode(ino.0), caller).await };
         self.dispatcher.run(
-            RequestContext::new(Operation::Listxattr, ino, req),
+            self.begin(Operation::Listxattr, ino, req),
             work,
             replies::xattr(size, reply),
         );
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, key: &OsStr, reply: ReplyEmpty) {
+        let request = self.begin(Operation::Removexattr, ino, req).with_xattr(key);
         let fs = Arc::clone(&self.fs);
         let key = name(key);
         let work = async move { fs.removexattr(fs.inode(ino.0), &key).await };
-        self.dispatcher.run(
-            RequestContext::new(Operation::Removexattr, ino, req),
-            work,
-            replies::empty_for_inode(reply),
-        );
+        self.dispatcher
+            .run(request, work, replies::empty_for_inode(reply));
     }
 
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
+        let request = self.begin(Operation::Access, ino, req);
         // With default_permissions (implied by allow_other) the kernel checks permissions and never
         // sends this request. Otherwise the caller is the mounting user, who may do everything
         // except execute a file that has no execute bit.
         if !mask.contains(AccessFlags::X_OK) {
-            return reply.ok();
+            return replies::empty(reply)(self.dispatcher.run_ungated(request, || Ok(())));
         }
         let fs = Arc::clone(&self.fs);
         let work = async move {
@@ -1069,11 +1110,8 @@ impl Filesystem for FuseAdapter {
                 Err(Error::NotExecutable)
             }
         };
-        self.dispatcher.run(
-            RequestContext::new(Operation::Access, ino, req),
-            work,
-            replies::empty_for_inode(reply),
-        );
+        self.dispatcher
+            .run(request, work, replies::empty_for_inode(reply));
     }
 
     fn fallocate(
@@ -1095,7 +1133,8 @@ impl Filesystem for FuseAdapter {
                 .await
         };
         self.dispatcher.run(
-            RequestContext::new(Operation::Fallocate, ino, req),
+            self.begin(Operation::Fallocate, ino, req)
+                .with_range(offset, length),
             work,
             replies::empty(reply),
         );
@@ -1121,7 +1160,7 @@ impl Filesystem for FuseAdapter {
             fs.seek(fh.0, offset, seek_target).await
         };
         self.dispatcher.run(
-            RequestContext::new(Operation::Lseek, ino, req),
+            self.begin(Operation::Lseek, ino, req),
             work,
             |outcome| match outcome {
                 Ok(at) => {
@@ -1138,7 +1177,7 @@ impl Filesystem for FuseAdapter {
         ino_in: INodeNo,
         fh_in: FileHandle,
         offset_in: u64,
-        _ino_out: INodeNo,
+        ino_out: INodeNo,
         fh_out: FileHandle,
         offset_out: u64,
         len: u64,
@@ -1151,12 +1190,17 @@ impl Filesystem for FuseAdapter {
         let work = async move {
             fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, caller)
                 .await
+                .map(BytesCopied)
         };
         self.dispatcher.run(
-            RequestContext::new(Operation::CopyFileRange, ino_in, req),
+            self.begin(Operation::CopyFileRange, ino_in, req)
+                .with_target(self.fs.inode(ino_out.0), None)
+                .with_range(offset_in, len),
             work,
             |outcome| match outcome {
-                Ok(copied) => reply.written(u32::try_from(copied).expect("at most COPY_BYTES_MAX")),
+                Ok(BytesCopied(copied)) => {
+                    reply.written(u32::try_from(copied).expect("at most COPY_BYTES_MAX"))
+                }
                 Err(errno) => reply.error(errno),
             },
         );

@@ -1,8 +1,8 @@
 //! `mount.dfs`: mounts a dfs cluster through FUSE.
 //!
 //! The file system itself is the `dfs-vfs` crate. This program adds the FUSE adapter (`fuse`),
-//! mounting and takeover (`mount`, `daemon`), the status socket, the metrics endpoint and the
-//! helper of umount(8).
+//! mounting and takeover (`mount`, `daemon`), the status socket, load reports, traces, the metrics
+//! endpoint and the helper of umount(8).
 //!
 //! Exit codes follow mount(8): 0 once mounted (in the background) or unmounted (in the foreground),
 //! 1 for a usage error, 32 if mounting failed.
@@ -10,9 +10,11 @@
 mod config;
 mod daemon;
 mod fuse;
+mod load;
 mod metrics;
 mod mount;
 mod status;
+mod trace;
 mod umount;
 mod warmup;
 

@@ -33,7 +33,7 @@ use dfs_client::Client;
 use dfs_common::InodeId;
 use dfs_control::mount_control::{
     self, ABORT_REQUEST, AbortResponse, CacheMode, DiskCacheReport, InflightOperation, MountStatus,
-    ReadReport, STATUS_REQUEST, UPGRADE_REQUEST, UpgradeResponse, WARMUP_REQUEST,
+    ReadReport, STATUS_REQUEST, TRACE_REQUEST, UPGRADE_REQUEST, UpgradeResponse, WARMUP_REQUEST,
 };
 use dfs_vfs::{CheckpointEntry, FileSystem, LeaseState};
 use tokio::{runtime::Handle, time::timeout};
@@ -41,6 +41,7 @@ use tokio::{runtime::Handle, time::timeout};
 use crate::{
     fuse::{InflightRequests, QuiesceGate, RequestStats, TRANSFER_TIME_FACTOR},
     mount::channel::{ServerEvent, SupervisorChannel},
+    trace::{self, TraceHub},
     warmup,
 };
 
@@ -61,6 +62,7 @@ pub(crate) struct StatusSource {
     pub(crate) fs: Arc<FileSystem>,
     pub(crate) inflight: Arc<InflightRequests>,
     pub(crate) stats: Arc<RequestStats>,
+    pub(crate) traces: Arc<TraceHub>,
     pub(crate) started: Instant,
     pub(crate) gate: Arc<QuiesceGate>,
     /// The channel to the supervisor, if there is one.
@@ -239,6 +241,16 @@ fn handle_connection(
             caller.set_nonblocking(true)?;
             runtime.spawn(warmup::serve(caller, source.dfs.clone()));
             return Ok(());
+        }
+        TRACE_REQUEST => {
+            let fs = Arc::clone(&source.fs);
+            return trace::start(
+                caller,
+                &source.traces,
+                fs,
+                source.dfs.clone(),
+                runtime.clone(),
+            );
         }
         UPGRADE_REQUEST => {
             if !source.is_upgrading.swap(true, Ordering::SeqCst) {

@@ -27,6 +27,7 @@
 //! | `events` | unproposed events | proposes them |
 //! | `security` | certificate issuer, last refreshes, session addresses | rotates capability keys, prunes expired tokens |
 //! | `redundancy` | redundancy statistics, repair candidates, risks | scans the chunks that may need work |
+//! | `load` | load of clients, directories and nodes, and its history | expires measurements, completes samples |
 //!
 //! `heartbeat`, `registration`, `reports`, `node_admin`, `replication` and `stats` have no
 //! state; they coordinate several components for one kind of request.
@@ -58,6 +59,7 @@ pub mod excess_replicas;
 pub mod gc;
 pub mod heartbeat;
 pub mod liveness;
+pub(crate) mod load;
 mod locks;
 mod lost_replicas;
 pub mod node_admin;
@@ -100,6 +102,7 @@ use self::{
     excess_replicas::ReplicaTrimmer,
     gc::{GarbageCollector, GcStatus},
     liveness::LivenessMonitor,
+    load::LoadMonitor,
     locks::LockManager,
     lost_replicas::LostReplicaTracker,
     orphans::OrphanCollector,
@@ -149,6 +152,7 @@ pub(crate) struct Leader {
     redundancy: Arc<RedundancyMonitor>,
     security: SecurityManager,
     subvolumes: SubvolumeManager,
+    load: LoadMonitor,
 }
 
 impl Leader {
@@ -215,6 +219,7 @@ impl Leader {
             redundancy,
             security: SecurityManager::new(&term),
             subvolumes: SubvolumeManager::new(&term),
+            load: LoadMonitor::new(term.settings().heartbeat, Instant::now()),
             term,
             events,
             volumes,
@@ -268,6 +273,9 @@ impl Leader {
         tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));
         tasks.periodic("snapshot_schedules", |leader| {
             Box::pin(leader.subvolumes.run_schedules())
+        });
+        tasks.periodic("load", |leader| {
+            infallible(|| leader.load.tick(Instant::now(), leader.term.now_ns()))
         });
         tasks.continuous("reservations", |leader| {
             Box::pin(leader.reservations.resolve_proposals())
@@ -370,6 +378,10 @@ impl Leader {
 
     pub(crate) fn subvolumes(&self) -> &SubvolumeManager {
         &self.subvolumes
+    }
+
+    pub(crate) fn load(&self) -> &LoadMonitor {
+        &self.load
     }
 
     /// Ends the term, as the loss of the quorum does.

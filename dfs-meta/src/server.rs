@@ -114,9 +114,11 @@ impl MetaServer {
         let rpc_metrics = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, node.handle(), control.clone());
         if let Some(address) = config.daemon.metrics_listen {
-            tokio::spawn(metrics::serve(
+            let raft = node.handle();
+            tokio::spawn(metrics::serve_with_probes(
                 address,
                 registry,
+                move || raft.check_ready(),
                 cancel.clone().cancelled_owned(),
             ));
         }

@@ -3,6 +3,7 @@
 
 pub mod commit;
 pub mod disk;
+pub mod load;
 pub mod security;
 pub mod subvolume;
 

@@ -50,6 +50,12 @@ impl TokenSecret {
         Self(rand::random())
     }
 
+    /// Wraps a secret that was derived from a key. The bytes must be unpredictable.
+    #[must_use]
+    pub fn from_bytes(bytes: [u8; 16]) -> Self {
+        Self(bytes)
+    }
+
     /// Returns the value of [`v1::TokenRecord::secret_sha256`].
     #[must_use]
     pub fn sha256(&self) -> [u8; 32] {

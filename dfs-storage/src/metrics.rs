@@ -1,12 +1,28 @@
 //! Prometheus metrics of a storage node. Volume stats come from the last heartbeat, so a hung disk
 //! cannot block a scrape.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use dfs_common::disk_report::{DiskReport, ScrubPass};
 use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
 
 use crate::{engine::IoCounters, node::StorageNode};
+
+/// Maximum age of the last heartbeat response on a node that reports itself as ready. It equals the
+/// default `--dead-timeout`.
+const READY_HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// Succeeds if `node` has registered and the leader responds to its heartbeats.
+pub(crate) fn check_ready(node: &StorageNode) -> Result<(), &'static str> {
+    let (_, last_response) = node.last_heartbeat();
+    match last_response {
+        None => Err("this node has not registered with the metadata leader yet"),
+        Some(time) if time.elapsed() > READY_HEARTBEAT_AGE_MAX => {
+            Err("the metadata leader does not respond to heartbeats")
+        }
+        Some(_) => Ok(()),
+    }
+}
 
 /// Registers the metrics of `node`.
 pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {

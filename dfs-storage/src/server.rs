@@ -211,12 +211,15 @@ impl StorageServer {
             node.init_membership(membership);
         }
         let mut registry = metrics::registry();
-        let rpc_metrics = RpcMetricsLayer::new(&mut registry);
+        let rpc_metrics =
+            RpcMetricsLayer::new(&mut registry).with_observer(node.stats().request_observer());
         crate::metrics::register(&mut registry, &node);
         if let Some(address) = config.daemon.metrics_listen {
-            tokio::spawn(metrics::serve(
+            let probed = node.clone();
+            tokio::spawn(metrics::serve_with_probes(
                 address,
                 registry,
+                move || crate::metrics::check_ready(&probed),
                 node.tasks().stop_token().cancelled_owned(),
             ));
         }

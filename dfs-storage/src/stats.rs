@@ -1,9 +1,17 @@
 //! Transfer counters, for metrics and heartbeats.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
 };
+
+use dfs_common::load::{LoadCounters, OperationLoad};
+use dfs_daemon::metrics::RpcObserver;
+use parking_lot::Mutex;
+use tonic::Code;
 
 /// Transfer counters since process start.
 #[derive(Debug, Default)]
@@ -12,6 +20,7 @@ pub struct TransferStats {
     bytes_read: AtomicU64,
     repair_bytes: AtomicU64,
     streams: Arc<AtomicU32>,
+    requests: Arc<RequestCounters>,
 }
 
 impl TransferStats {
@@ -39,6 +48,21 @@ impl TransferStats {
         self.streams.load(Ordering::Relaxed)
     }
 
+    /// Returns the observer that counts the requests of the node's servers.
+    pub(crate) fn request_observer(&self) -> Arc<dyn RpcObserver> {
+        self.requests.clone()
+    }
+
+    /// Returns the load since process start, and the time that it covers.
+    pub(crate) fn load(&self) -> (LoadCounters, Duration) {
+        let counters = LoadCounters {
+            read_bytes: self.bytes_read(),
+            written_bytes: self.bytes_written(),
+            ..self.requests.counters.lock().clone()
+        };
+        (counters, self.requests.since.elapsed())
+    }
+
     pub(crate) fn record_write(&self, bytes: u64) {
         self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -56,6 +80,42 @@ impl TransferStats {
     pub(crate) fn stream_guard(&self) -> StreamGuard {
         self.streams.fetch_add(1, Ordering::Relaxed);
         StreamGuard(self.streams.clone())
+    }
+}
+
+/// The number, latency and failures of the requests that the node has served.
+#[derive(Debug)]
+struct RequestCounters {
+    since: Instant,
+    counters: Mutex<LoadCounters>,
+}
+
+impl Default for RequestCounters {
+    fn default() -> Self {
+        Self {
+            since: Instant::now(),
+            counters: Mutex::default(),
+        }
+    }
+}
+
+impl RpcObserver for RequestCounters {
+    fn record_rpc(&self, latency: Duration, code: Code) {
+        // The other codes are caused by the caller, for example by cancelling a hedged read.
+        let is_failure = matches!(
+            code,
+            Code::Unknown
+                | Code::DeadlineExceeded
+                | Code::ResourceExhausted
+                | Code::Internal
+                | Code::Unavailable
+                | Code::DataLoss
+        );
+        self.counters.lock().record(OperationLoad {
+            latency: Some(latency),
+            is_failure,
+            ..OperationLoad::default()
+        });
     }
 }
 

@@ -159,6 +159,11 @@ impl FileSystem {
         }
     }
 
+    /// Returns the directory and name of a file that this mount has created and not committed yet.
+    pub fn uncommitted_name(&self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
+        self.mount.uncommitted_names.lock().name_of(ino)
+    }
+
     /// The cache lease, which provides TTLs and sends invalidations.
     pub fn cache(&self) -> &CacheLease {
         &self.mount.cache

@@ -35,6 +35,10 @@ impl UncommittedNames {
         self.by_inode.get(&ino).map(|(dir, _)| *dir)
     }
 
+    pub(crate) fn name_of(&self, ino: InodeId) -> Option<Dentry> {
+        self.by_inode.get(&ino).cloned()
+    }
+
     /// Removes the name of a file and returns it.
     pub(crate) fn remove(&mut self, ino: InodeId) -> Option<Dentry> {
         let dentry = self.by_inode.remove(&ino)?;

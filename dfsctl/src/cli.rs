@@ -9,8 +9,8 @@ use dfs_daemon::{logging::LogFormat, manual::Shell};
 
 use crate::{
     cmd::{
-        ca, clients, clone, cluster, credential, dev, events, explain, fs, fsck, meta, mount,
-        namespace, node,
+        bench, ca, clients, clone, cluster, console, credential, dev, doctor, events, explain, fs,
+        fsck, meta, mount, namespace, node,
         policy::{self, PolicyCommand},
         quota::{self, QuotaCommand},
         rebalance,
@@ -18,7 +18,7 @@ use crate::{
         replication, scrub, setup,
         snapshot::{self, SnapshotCommand},
         subvolume::{self, SubvolumeCommand},
-        token, transfer,
+        token, top, transfer,
         trash::{self, TrashCommand},
         wait, warmup,
     },
@@ -207,6 +207,23 @@ pub enum Command {
     /// seconds.
     #[command(after_help = examples!["dfsctl status", "dfsctl status --json --meta meta-1:4001"])]
     Status(cluster::StatusArgs),
+    /// Show the live load by client, directory and storage node
+    ///
+    /// Keys: 1 to 4 or Tab select the view, s and S the sort column, r reverses the order, the
+    /// arrow keys scroll, p pauses and q quits. Without a terminal, or with --once or --json, prints
+    /// the current load and exits.
+    #[command(after_help = examples!["dfsctl top", "dfsctl top --once --view directories --sort write"])]
+    Top(top::TopArgs),
+    /// Serve the web console
+    ///
+    /// Prints the URL to open, which contains the login token, and runs until it is interrupted.
+    /// Anyone with the URL acts with the credentials of this command. The console uses plain HTTP,
+    /// so reach it from other machines through an SSH tunnel or a TLS proxy.
+    #[command(after_help = examples![
+        "dfsctl console",
+        "dfsctl console --listen 127.0.0.1:8080 --token-file console.token",
+    ])]
+    Console(console::ConsoleArgs),
     /// Show used and available space
     ///
     /// Sizes count every replica. STORABLE is the amount of file data that still fits.
@@ -273,6 +290,16 @@ pub enum Command {
     /// up a mount.
     #[command(after_help = examples!["dfsctl warmup /mnt/dfs/datasets/train"])]
     Warmup(warmup::WarmupArgs),
+    /// Measure the throughput and latency of a directory
+    ///
+    /// Tests large files, small files and metadata operations in a temporary directory below PATH,
+    /// in about a minute. Writes include fsync, and reads bypass the page cache and are verified.
+    /// Works on any file system and needs no credentials.
+    ///
+    /// The files are removed, also after Ctrl-C or an error. On dfs, the small ones stay in the
+    /// trash unless admin credentials are available.
+    #[command(after_help = examples!["dfsctl bench /mnt/dfs", "dfsctl bench /mnt/dfs --threads 16 --json"])]
+    Bench(bench::BenchArgs),
     /// Monitor and control the re-replication of lost replicas
     #[command(after_help = examples!["dfsctl repair status", "dfsctl repair limits --rate 200M"])]
     Repair(repair::RepairArgs),
@@ -325,6 +352,15 @@ pub enum Command {
     /// Show or rotate the certificate authority
     #[command(after_help = examples!["dfsctl ca show", "dfsctl ca rotate"])]
     Ca(ca::CaArgs),
+    /// Check this machine and its connection to the cluster
+    ///
+    /// Checks FUSE, kernel features, limits, disks, credentials, ports, clocks and mounts, and prints
+    /// the next step for each problem. Works without credentials, without a cluster and with hung
+    /// mounts. A support bundle adds status, events, options and logs, but no keys or tokens.
+    ///
+    /// Exits with 9 if a check warns and with 5 if a check fails.
+    #[command(after_help = examples!["dfsctl doctor", "dfsctl doctor --bundle /tmp/dfs-support.tar.gz"])]
+    Doctor(doctor::DoctorArgs),
     /// Run a development cluster on this machine
     #[command(after_help = examples![
         "dfsctl dev up --mount /tmp/dfs",
@@ -429,6 +465,9 @@ impl Command {
                 TrashCommand::Retention(_) => vec![],
             },
             Self::Status(_)
+            | Self::Top(_)
+            | Self::Bench(_)
+            | Self::Console(_)
             | Self::Df(_)
             | Self::Events(_)
             | Self::Wait(_)
@@ -445,6 +484,7 @@ impl Command {
             | Self::Credential(_)
             | Self::Clients(_)
             | Self::Ca(_)
+            | Self::Doctor(_)
             | Self::Dev(_)
             | Self::Completion { .. }
             | Self::Help(_) => vec![],

@@ -1,11 +1,14 @@
 //! The commands, one module for each group.
 
+pub mod bench;
 pub mod ca;
 pub mod clients;
 pub mod clone;
 pub mod cluster;
+pub mod console;
 pub mod credential;
 pub mod dev;
+pub mod doctor;
 pub mod events;
 pub mod explain;
 pub mod fs;
@@ -24,6 +27,7 @@ pub mod setup;
 pub mod snapshot;
 pub mod subvolume;
 pub mod token;
+pub mod top;
 pub mod transfer;
 pub mod trash;
 pub mod wait;
@@ -43,6 +47,9 @@ use crate::{
 /// # Errors
 /// An error for the user, with the exit code of the process.
 pub fn run(mut cli: Cli) -> Result<(), CliError> {
+    if matches!(&cli.command, Command::Top(args) if args.conflicts_with_logs(&cli.global)) {
+        cli.global.log = "off".to_owned();
+    }
     context::init_logging(&cli.global)?;
     let context = Context::new(cli.global, &mut cli.command)?;
     match cli.command {
@@ -63,6 +70,8 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Policy(args) => policy::run(&context, &args),
         Command::Subvolume(args) => subvolume::run(&context, &args),
         Command::Status(_) => cluster::status(&context),
+        Command::Top(args) => top::run(&context, &args),
+        Command::Console(args) => console::run(&context, &args),
         Command::Df(_) => cluster::df(&context),
         Command::Du(args) => quota::du(&context, &args),
         Command::Fsck(args) => fsck::run(&context, &args),
@@ -72,6 +81,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Meta(args) => meta::run(&context, &args),
         Command::Mount(args) => mount::run(&context, &args),
         Command::Warmup(args) => warmup::run(&context, &args),
+        Command::Bench(args) => bench::run(&context, &args),
         Command::Repair(args) => repair::run(&context, &args),
         Command::Scrub(args) => scrub::run(&context, &args),
         Command::Rebalance(args) => rebalance::run(&context, &args),
@@ -83,6 +93,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Credential(args) => credential::run(&context, &args),
         Command::Clients(args) => clients::run(&context, &args),
         Command::Ca(args) => ca::run(&context, &args),
+        Command::Doctor(args) => doctor::run(&context, &args),
         Command::Dev(args) => dev::run(&context, args),
         Command::Completion { shell } => {
             context.out.line(completion_script(crate::command(), shell))

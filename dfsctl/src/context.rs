@@ -120,7 +120,9 @@ impl Context {
         self.runtime().block_on(session)
     }
 
-    fn client_options(&self) -> Result<Options, CliError> {
+    /// # Errors
+    /// There are no credentials or no metadata addresses.
+    pub(crate) fn client_options(&self) -> Result<Options, CliError> {
         let args = &self.global.client;
         let description = format!("dfsctl on {}, pid {}", host_name(), std::process::id());
         let options = args.options(description).map_err(|error| {
@@ -222,7 +224,8 @@ fn explain_denial(error: CliError, options: &Options) -> CliError {
     error.hint(hint)
 }
 
-async fn interrupted() -> CliError {
+/// Waits for SIGINT, SIGTERM or SIGHUP.
+pub(crate) async fn interrupted() -> CliError {
     use tokio::signal::unix::{SignalKind, signal};
     let (Ok(mut int), Ok(mut term)) = (
         signal(SignalKind::interrupt()),

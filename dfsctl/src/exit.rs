@@ -41,11 +41,11 @@ pub const HELP: &str = r#"Exit codes:
   3  The object was not found.
   4  The object already exists.
   5  Health is ERR (status), the state was not reached (wait, ca), or a file (fsck, explain)
-     or a process (dev, mount) is not healthy.
+     or a process (dev, mount) is not healthy, or a check failed (doctor).
   6  The cluster is unreachable or did not respond in time.
   7  Some chunks have no good replica (fsck, explain).
   8  Nothing wrong was found, but some storage nodes were unreachable (fsck, explain, scrub).
-  9  Health is WARN (status).
+  9  Health is WARN (status), or a check has a warning (doctor).
   10 The credential or token is unknown, expired or revoked, or does not allow the operation.
 
 Errors are written to standard error. With --json they have this form:

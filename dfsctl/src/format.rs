@@ -3,7 +3,7 @@
 //! Names can be any bytes. They are escaped as by `ls -b`, so that a name cannot move the cursor
 //! or end a line.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use comfy_table::presets;
 use dfs_common::Timestamp;
@@ -17,7 +17,8 @@ pub(crate) use dfs_common::{
     units::format_utc,
 };
 
-/// Escapes control characters, backslashes and bytes that are not UTF-8.
+/// Escapes control characters, including those that reorder bidirectional text, backslashes, and
+/// bytes that are not UTF-8.
 #[must_use]
 pub(crate) fn escape(name: &[u8]) -> String {
     let mut out = String::with_capacity(name.len());
@@ -28,7 +29,7 @@ pub(crate) fn escape(name: &[u8]) -> String {
                 '\t' => out.push_str("\\t"),
                 '\r' => out.push_str("\\r"),
                 '\\' => out.push_str("\\\\"),
-                c if c.is_control() => {
+                c if c.is_control() || is_layout_control(c) => {
                     let mut bytes = [0; 4];
                     c.encode_utf8(&mut bytes)
                         .bytes()
@@ -45,6 +46,44 @@ pub(crate) fn escape(name: &[u8]) -> String {
     out
 }
 
+/// Whether `c` is a bidirectional formatting character (Unicode Standard Annex #9, section 2), or
+/// the line or paragraph separator.
+fn is_layout_control(c: char) -> bool {
+    matches!(
+        c,
+        '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+    )
+}
+
+/// The inverse of [`escape`]. A backslash that does not start an escape sequence stands for itself.
+#[must_use]
+pub(crate) fn unescape(text: &str) -> Vec<u8> {
+    let mut name = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    loop {
+        let (byte, length) = match *rest {
+            [] => return name,
+            [b'\\', b'n', ..] => (b'\n', 2),
+            [b'\\', b't', ..] => (b'\t', 2),
+            [b'\\', b'r', ..] => (b'\r', 2),
+            [b'\\', b'\\', ..] => (b'\\', 2),
+            [
+                b'\\',
+                high @ b'0'..=b'3',
+                middle @ b'0'..=b'7',
+                low @ b'0'..=b'7',
+                ..,
+            ] => (
+                ((high - b'0') << 6) | ((middle - b'0') << 3) | (low - b'0'),
+                4,
+            ),
+            [byte, ..] => (byte, 1),
+        };
+        name.push(byte);
+        rest = &rest[length..];
+    }
+}
+
 /// Formats `path` as one word of a shell command.
 #[must_use]
 pub(crate) fn quote_path(path: &Path) -> String {
@@ -56,6 +95,37 @@ pub(crate) fn quote_path(path: &Path) -> String {
 pub(crate) fn format_age(now_ns: i64, at_ns: i64) -> String {
     let age_ms = now_ns.saturating_sub(at_ns).max(0).unsigned_abs() / 1_000_000;
     format!("{} ago", format_duration_ms(age_ms))
+}
+
+/// Formats a latency with three significant digits, such as `850 µs` or `12.3 ms`.
+#[must_use]
+pub(crate) fn format_latency(latency: Duration) -> String {
+    let microseconds = latency.as_secs_f64() * 1e6;
+    match microseconds {
+        ..999.5 => format!("{} µs", three_digits(microseconds)),
+        ..999_500.0 => format!("{} ms", three_digits(microseconds / 1e3)),
+        _ => format!("{} s", three_digits(microseconds / 1e6)),
+    }
+}
+
+/// Formats a number of events per second in at most five columns: `0.4`, `1234`, `12.3k`, `1.23M`.
+#[must_use]
+pub(crate) fn format_rate(rate: f64) -> String {
+    match rate {
+        0.0 => "0".to_owned(),
+        ..9.95 => format!("{rate:.1}"),
+        ..9_999.5 => format!("{rate:.0}"),
+        ..999_500.0 => format!("{}k", three_digits(rate / 1e3)),
+        _ => format!("{}M", three_digits(rate / 1e6)),
+    }
+}
+
+fn three_digits(value: f64) -> String {
+    match value {
+        ..9.995 => format!("{value:.2}"),
+        ..99.95 => format!("{value:.1}"),
+        _ => format!("{value:.0}"),
+    }
 }
 
 /// Lower-case hexadecimal digits, two for each byte.
@@ -162,6 +232,33 @@ mod tests {
         assert_eq!(escape("gr\u{fc}n".as_bytes()), "gr\u{fc}n");
         assert_eq!(escape(b"a\nb\\c\x1b[0m\xff"), "a\\nb\\\\c\\033[0m\\377");
         assert_eq!(escape("\u{85}".as_bytes()), "\\302\\205");
+    }
+
+    #[test]
+    fn names_cannot_reorder_text() {
+        assert_eq!(escape("a\u{202e}b".as_bytes()), "a\\342\\200\\256b");
+    }
+
+    #[test]
+    fn unescape_inverts_escape() {
+        for first in 0..=u8::MAX {
+            for second in 0..=u8::MAX {
+                let name = [first, second, b'0', b'1', b'2'];
+                assert_eq!(unescape(&escape(&name)), name);
+            }
+        }
+        assert_eq!(unescape("a\\b\\400\\"), b"a\\b\\400\\");
+    }
+
+    #[test]
+    fn rounding_moves_to_the_next_unit() {
+        let latency = |nanoseconds| format_latency(Duration::from_nanos(nanoseconds));
+        assert_eq!(latency(999_400), "999 µs");
+        assert_eq!(latency(999_600), "1.00 ms");
+        assert_eq!(latency(99_960_000), "100 ms");
+        assert_eq!(format_rate(9.96), "10");
+        assert_eq!(format_rate(9_999.6), "10.0k");
+        assert_eq!(format_rate(999_600.0), "1.00M");
     }
 
     #[test]

@@ -22,15 +22,15 @@ use crate::format::{bytes, format_duration_ms, format_utc, pluralize, pluralize_
 /// after the loss of another node.
 const LOW_PERCENT: u64 = 10;
 /// A file system with this many free bytes is not low, however large it is.
-const AMPLE_FREE_BYTES: u64 = 5 << 30;
+pub(crate) const AMPLE_FREE_BYTES: u64 = 5 << 30;
 /// A file system with this many free inodes is not low, however many it has.
-const AMPLE_FREE_INODES: u64 = 100_000;
+pub(crate) const AMPLE_FREE_INODES: u64 = 100_000;
 /// Free bytes below which the WAL of a metadata node is about to run out of space.
-const METADATA_FULL_BYTES: u64 = 1 << 20;
+pub(crate) const METADATA_FULL_BYTES: u64 = 1 << 20;
 /// Log entries by which a follower may lag. Far more than are in flight under load.
 const LAG_MAX_ENTRIES: u64 = 10_000;
 /// Tolerated clock offset. Smaller offsets are indistinguishable from message latency.
-const CLOCK_SKEW_MAX_MS: u64 = 10_000;
+pub(crate) const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 /// Median sync latency from which a disk is slow even if the other disks are no faster.
 const SLOW_SYNC_MS: u64 = 2_000;
 /// Median sync latency from which a disk is slow if it is also an outlier.
@@ -823,7 +823,7 @@ fn check_disk_space(
 }
 
 /// Returns whether `free` is below both [`LOW_PERCENT`] of `total` and `ample`.
-fn is_low(free: u64, total: u64, ample: u64) -> bool {
+pub(crate) fn is_low(free: u64, total: u64, ample: u64) -> bool {
     free < ample && u128::from(free) * 100 < u128::from(total) * u128::from(LOW_PERCENT)
 }
 

@@ -30,7 +30,13 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Directories", &["snapshot", "quota, policy", "subvolume"]),
     (
         "Monitoring",
-        &["status", "df, du", "events", "explain, fsck", "wait"],
+        &[
+            "status, top",
+            "console",
+            "df, du",
+            "events, wait",
+            "explain, fsck",
+        ],
     ),
     (
         "Administration",
@@ -39,12 +45,30 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Security", &["token, credential", "clients", "ca"]),
     (
         "This machine",
-        &["init, join", "mount, warmup", "dev", "completion"],
+        &[
+            "init, join",
+            "mount, warmup",
+            "doctor, bench",
+            "dev, completion",
+        ],
     ),
 ];
 
 /// Summaries of the commands that share a row, so that the top-level help fits on one screen.
-const SHARED_SUMMARIES: [(&str, &str); 11] = [
+const SHARED_SUMMARIES: &[(&str, &str)] = &[
+    ("status, top", "Show cluster health, or the live load"),
+    (
+        "events, wait",
+        "Show the event log, wait for a healthy cluster",
+    ),
+    (
+        "doctor, bench",
+        "Check this machine, measure the speed of a mount",
+    ),
+    (
+        "dev, completion",
+        "Run a local cluster, print shell completions",
+    ),
     (
         "ls, stat, cat",
         "List a directory, show a file's attributes or content",

@@ -21,6 +21,7 @@ pub mod status;
 pub mod help;
 
 mod connection;
+mod console;
 mod context;
 mod format;
 mod json;

@@ -241,6 +241,12 @@ pub(crate) fn join_path(directory: &[u8], name: &[u8]) -> Vec<u8> {
     }
 }
 
+/// The names in `path`, from the root down.
+pub(crate) fn components(path: &[u8]) -> Vec<&[u8]> {
+    let names = path.split(|byte| *byte == b'/');
+    names.filter(|name| !name.is_empty()).collect()
+}
+
 /// Adds the leading slash to a path that has none.
 pub(crate) fn from_root(path: &[u8]) -> Vec<u8> {
     [b"/", path.strip_prefix(b"/").unwrap_or(path)].concat()

@@ -355,6 +355,15 @@ impl ClusterStatus {
     /// Describes the impact of the next node failure.
     #[must_use]
     pub fn describe_fault_tolerance(&self) -> String {
+        format!(
+            "{}; {}",
+            self.describe_storage_fault_tolerance(),
+            self.describe_meta_fault_tolerance()
+        )
+    }
+
+    /// Number of metadata nodes that can fail before the quorum is lost.
+    pub(crate) fn tolerated_meta_failures(&self) -> usize {
         let reachable_voters = self
             .meta
             .members
@@ -367,16 +376,18 @@ impl ClusterStatus {
             .iter()
             .filter(|m| m.role != "learner")
             .count();
-        let tolerated_failures = reachable_voters.saturating_sub(voters / 2 + 1);
-        let meta = match tolerated_failures {
+        reachable_voters.saturating_sub(voters / 2 + 1)
+    }
+
+    pub(crate) fn describe_meta_fault_tolerance(&self) -> String {
+        match self.tolerated_meta_failures() {
             0 => "the cluster stops if one more metadata node fails".to_owned(),
             1 => "one more metadata node can fail safely".to_owned(),
             n => format!("{n} more metadata nodes can fail safely"),
-        };
-        format!("{}; {meta}", self.describe_storage_fault_tolerance())
+        }
     }
 
-    fn describe_storage_fault_tolerance(&self) -> String {
+    pub(crate) fn describe_storage_fault_tolerance(&self) -> String {
         if self.chunks.unwrap_or_default().total == 0 {
             return "no data is stored yet".to_owned();
         }
@@ -486,24 +497,31 @@ impl ClusterStatus {
         format!("health is {}: {}", self.health.level, messages.join("; "))
     }
 
+    /// Number of storage nodes in `state`.
+    pub(crate) fn count_nodes(&self, state: v1::NodeState) -> usize {
+        self.nodes.iter().filter(|node| node.state == state).count()
+    }
+
+    /// Used and total raw bytes. Dead nodes are excluded: their space is unusable, and a node that
+    /// rejoined with an empty disk would count twice.
+    pub(crate) fn used_and_total_bytes(&self) -> (u64, u64) {
+        let serving = self.nodes.iter().filter(|node| node.is_serving());
+        serving.fold((0, 0), |(used, total), node| {
+            (
+                node.used_bytes.saturating_add(used),
+                node.capacity_bytes.saturating_add(total),
+            )
+        })
+    }
+
     fn describe_storage(&self) -> String {
-        let count = |state| self.nodes.iter().filter(|node| node.state == state).count();
+        let count = |state| self.count_nodes(state);
         let others: String = [v1::NodeState::Draining, v1::NodeState::Maintenance]
             .into_iter()
             .filter(|state| count(*state) > 0)
             .map(|state| format!(", {} {}", count(state), state_name(state)))
             .collect();
-        // Dead nodes are excluded: their space is unusable, and a node that rejoined with an empty
-        // disk would count twice.
-        let sum = |field: fn(&StorageNodeStatus) -> u64| {
-            self.nodes
-                .iter()
-                .filter(|node| node.is_serving())
-                .map(field)
-                .fold(0, u64::saturating_add)
-        };
-        let used = sum(|node| node.used_bytes);
-        let capacity = sum(|node| node.capacity_bytes);
+        let (used, capacity) = self.used_and_total_bytes();
         format!(
             "{} alive, {} suspect, {} dead{}; {} of {} used ({} %)",
             count(v1::NodeState::Alive),

@@ -30,7 +30,7 @@ mount_client() {
 case $verb in
 start)
     mkdir -p "$dir/mnt"
-    "$BIN/dfsctl" dev up -m 1 -s 3 --dir "$dir/cluster" --data-encryption $encryption >/dev/null
+    "$BIN/dfsctl" dev up --no-console -m 1 -s 3 --dir "$dir/cluster" --data-encryption $encryption >/dev/null
     mount_client $options
     ;;
 remount)

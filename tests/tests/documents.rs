@@ -41,7 +41,7 @@ fn cluster_tests() -> Result<BTreeSet<String>> {
     tests_below("tests/tests/cluster")
 }
 
-/// The synchronous tests below a directory of the repository, as `module::name`.
+/// The tests below a directory of the repository, as `module::name`.
 fn tests_below(directory: &str) -> Result<BTreeSet<String>> {
     let mut tests = BTreeSet::new();
     let root = bins::repository().join(directory);
@@ -51,10 +51,11 @@ fn tests_below(directory: &str) -> Result<BTreeSet<String>> {
         let text = fs::read_to_string(&path)?;
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
-            if line.trim() == "#[test]" {
+            if matches!(line.trim(), "#[test]" | "#[tokio::test]") {
                 let signature = lines.next().context("a test has a function")?;
                 let name = signature
                     .trim()
+                    .trim_start_matches("async ")
                     .trim_start_matches("fn ")
                     .split('(')
                     .next()
@@ -148,6 +149,21 @@ fn every_health_check_is_documented_with_its_level() -> Result<()> {
         let row = format!("| `{code}` | {} |", code.level());
         ensure!(text.contains(&row), "no row starts with {row}");
     }
+    Ok(())
+}
+
+#[test]
+fn every_doctor_check_is_documented() -> Result<()> {
+    let text = fs::read_to_string(document("operations/diagnostics.md"))?;
+    let codes: BTreeSet<String> = dfsctl::cmd::doctor::DoctorCode::VARIANTS
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let documented = first_column(&text, "### Checks")?;
+    ensure!(
+        documented == codes,
+        "documented: {documented:?}, codes: {codes:?}"
+    );
     Ok(())
 }
 
@@ -339,6 +355,7 @@ fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
     let (table, _) = rest.split_once("\n\n").context("the end of the table")?;
     let mut tests = cluster_tests()?;
     tests.extend(tests_below("dfs-storage/tests/it")?);
+    tests.extend(tests_below("dfs-csi/tests/controller")?);
     let known: BTreeSet<&str> = Failpoint::ALL.iter().map(|point| point.name()).collect();
     let mut named = BTreeSet::new();
     for row in table.lines().skip(1) {
@@ -383,13 +400,18 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
     };
     let code = read(&[
         "dfs-client/src",
+        "dfs-csi/src",
         "dfs-fuse/src",
         "dfs-vfs/src",
         "dfs-meta/src",
         "dfs-storage/src",
         "dfsctl/src",
     ])?;
-    let tests = read(&["tests/tests/cluster", "dfs-storage/tests/it"])?;
+    let tests = read(&[
+        "tests/tests/cluster",
+        "dfs-csi/tests/controller",
+        "dfs-storage/tests/it",
+    ])?;
     for point in Failpoint::ALL {
         ensure!(
             code.contains(&format!("Failpoint::{point:?}")),

@@ -1,9 +1,11 @@
 //! Server-side RPC counts and latencies.
 
 use std::{
+    fmt,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -14,12 +16,19 @@ use tower::{Layer, Service};
 
 use super::{Counter, Family, LatencyFamily, Registry, latency_family};
 
+/// Receives the result of every RPC that an [`RpcMetricsLayer`] measures.
+pub trait RpcObserver: fmt::Debug + Send + Sync {
+    /// Records an RPC that has ended with the status `code`.
+    fn record_rpc(&self, latency: Duration, code: Code);
+}
+
 /// A layer for [`tonic::transport::Server::layer`] that counts RPCs by method and status and
 /// measures their latency. Clones share the counters.
 #[derive(Clone, Debug)]
 pub struct RpcMetricsLayer {
     requests: Family<[(&'static str, String); 2], Counter>,
     durations: LatencyFamily<[(&'static str, String); 1]>,
+    observer: Option<Arc<dyn RpcObserver>>,
 }
 
 impl RpcMetricsLayer {
@@ -28,6 +37,7 @@ impl RpcMetricsLayer {
         let metrics = Self {
             requests: Family::default(),
             durations: latency_family(),
+            observer: None,
         };
         registry.register(
             "dfs_rpc_requests",
@@ -37,6 +47,13 @@ impl RpcMetricsLayer {
         let help = "Time from the request to the end of the response, by method";
         registry.register("dfs_rpc_duration_seconds", help, metrics.durations.clone());
         metrics
+    }
+
+    /// Also passes every RPC to `observer`.
+    #[must_use]
+    pub fn with_observer(mut self, observer: Arc<dyn RpcObserver>) -> Self {
+        self.observer = Some(observer);
+        self
     }
 
     /// Starts measuring an RPC of `method`, such as `StorageService/GetChunk`.
@@ -120,6 +137,10 @@ impl InflightRpc {
 
 impl Drop for InflightRpc {
     fn drop(&mut self) {
+        let latency = self.started.elapsed();
+        if let Some(observer) = &self.metrics.observer {
+            observer.record_rpc(latency, self.code);
+        }
         // Unknown method names must not create new time series.
         let method = if self.code == Code::Unimplemented {
             "other".to_owned()
@@ -130,7 +151,7 @@ impl Drop for InflightRpc {
         self.metrics
             .durations
             .get_or_create(&labels)
-            .observe(self.started.elapsed().as_secs_f64());
+            .observe(latency.as_secs_f64());
         let [method] = labels;
         self.metrics
             .requests

@@ -28,6 +28,7 @@ use tracing::Instrument as _;
 use super::{
     inflight::{InflightGuard, InflightRequests, RequestContext},
     lazy_task,
+    observer::{ObservedRequest, RequestObserver, RequestOutcome, RequestOutput},
     operation::Operation,
     quiesce::QuiesceGate,
     signals,
@@ -74,6 +75,7 @@ pub(crate) struct Dispatcher {
     dfs: Client,
     runtime: Handle,
     stats: Arc<RequestStats>,
+    observer: RequestObserver,
     inflight: Arc<InflightRequests>,
     gate: Arc<QuiesceGate>,
     policy: RequestPolicy,
@@ -91,6 +93,7 @@ impl Dispatcher {
         policy: RequestPolicy,
     ) -> Self {
         Self {
+            observer: RequestObserver::new(&fs, dfs.clone()),
             fs,
             dfs,
             runtime: Handle::current(),
@@ -111,6 +114,40 @@ impl Dispatcher {
         &self.inflight
     }
 
+    /// The observer of all requests.
+    pub(crate) fn observer(&self) -> &RequestObserver {
+        &self.observer
+    }
+
+    /// Records a request that was received at `started` and whose reply is about to be sent.
+    fn record_completion(
+        &self,
+        request: &mut ObservedRequest,
+        started: Instant,
+        outcome: RequestOutcome<'_>,
+    ) {
+        let latency = started.elapsed();
+        self.stats
+            .record_latency(request.context().operation, latency);
+        self.observer.finish(request, latency, outcome);
+    }
+
+    /// Calls `work`, which never blocks and is allowed during a takeover, and returns its result.
+    pub(super) fn run_ungated<T>(
+        &self,
+        mut request: ObservedRequest,
+        work: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Errno> {
+        self.stats.count_request();
+        let started = Instant::now();
+        let result = work();
+        let outcome = result
+            .as_ref()
+            .map_or_else(RequestOutcome::Failed, |_| RequestOutcome::Success);
+        self.record_completion(&mut request, started, outcome);
+        result.map_err(|error| self.stats.record_error(request.context(), &error))
+    }
+
     /// Whether a previous server may already have executed this non-idempotent request.
     pub(super) fn is_unsafe_replay(&self, request: RequestContext) -> bool {
         request.is_resent()
@@ -122,9 +159,9 @@ impl Dispatcher {
     /// `send`. Returns `reply` if `work` returns `None` or a takeover is in progress.
     ///
     /// This path takes only microseconds, so it creates the request's span only to log an error.
-    pub(super) fn try_run_now<T, R>(
+    pub(super) fn try_run_now<T: RequestOutput, R>(
         &self,
-        request: RequestContext,
+        observed: &mut ObservedRequest,
         reply: R,
         work: impl FnOnce() -> Option<Result<T, Error>>,
         send: impl FnOnce(Result<T, Errno>, R),
@@ -134,29 +171,32 @@ impl Dispatcher {
         let Some(_active) = self.gate.try_enter() else {
             return Some(reply);
         };
+        let request = observed.context();
         let _runtime = self.runtime.enter();
         let started = Instant::now();
         let outcome = match catch_unwind(AssertUnwindSafe(|| request.id.sync_scope(work))) {
             Ok(None) => return Some(reply),
-            Ok(Some(outcome)) => outcome.map_err(|error| {
-                let _span = request.span().entered();
-                self.stats.record_error(request, &error)
-            }),
+            Ok(Some(outcome)) => {
+                self.record_completion(observed, started, RequestOutcome::of(&outcome));
+                outcome.map_err(|error| {
+                    let _span = request.span().entered();
+                    self.stats.record_error(request, &error)
+                })
+            }
             Err(_) => {
                 tracing::error!(parent: request.span(), "request handler panicked");
                 Err(Errno::EIO)
             }
         };
         self.stats.count_request();
-        self.stats.record_latency(request.operation, started);
         send(outcome, reply);
         None
     }
 
     /// Starts `work` on this thread, and passes its result to `reply`. Never blocks.
-    pub(super) fn run<T: Send + 'static>(
+    pub(super) fn run<T: RequestOutput + Send + 'static>(
         self: &Arc<Self>,
-        request: RequestContext,
+        request: ObservedRequest,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
         reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
@@ -167,18 +207,19 @@ impl Dispatcher {
     /// to `cleanup`. `stop_waiting` is set when a lock wait should end.
     pub(super) fn run_with_cleanup<T, C>(
         self: &Arc<Self>,
-        request: RequestContext,
+        observed: ObservedRequest,
         stop_waiting: Option<Arc<AtomicBool>>,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
         cleanup: impl FnOnce(T) -> C + Send + 'static,
         reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) where
-        T: Send + 'static,
+        T: RequestOutput + Send + 'static,
         C: Future<Output = ()> + Send + 'static,
     {
+        let request = observed.context();
         // The future is large; box it so that the wrappers do not copy it.
         let future =
-            Arc::clone(self).execute(request, stop_waiting, Box::pin(work), cleanup, reply);
+            Arc::clone(self).execute(observed, stop_waiting, Box::pin(work), cleanup, reply);
         let future = Box::pin(request.id.scope(future).instrument(request.span()));
         if catch_unwind(AssertUnwindSafe(|| lazy_task::start(&self.runtime, future))).is_err() {
             // Dropping the reply has sent EIO. The mount continues.
@@ -186,14 +227,15 @@ impl Dispatcher {
         }
     }
 
-    async fn execute<T, C: Future<Output = ()>>(
+    async fn execute<T: RequestOutput, C: Future<Output = ()>>(
         self: Arc<Self>,
-        request: RequestContext,
+        mut observed: ObservedRequest,
         stop_waiting: Option<Arc<AtomicBool>>,
         work: Pin<Box<impl Future<Output = Result<T, Error>>>>,
         cleanup: impl FnOnce(T) -> C,
         reply: impl FnOnce(Result<T, Errno>),
     ) {
+        let request = observed.context();
         tracing::trace!(pid = request.pid, "request received");
         self.stats.count_request();
         let started = Instant::now();
@@ -233,7 +275,10 @@ impl Dispatcher {
                 }
             }
         };
-        self.stats.record_latency(request.operation, started);
+        let outcome = completion
+            .as_ref()
+            .map_or_else(RequestOutcome::Failed, RequestOutcome::of);
+        self.record_completion(&mut observed, started, outcome);
         let error = match completion {
             Ok(outcome) => {
                 if outcome
@@ -380,7 +425,7 @@ mod tests {
         work: impl Future<Output = Result<(), Error>> + Send + 'static,
     ) -> oneshot::Receiver<i32> {
         let (sender, errno) = oneshot::channel();
-        dispatcher.run(request, work, |outcome| {
+        dispatcher.run(dispatcher.observer().begin(request), work, |outcome| {
             let code = outcome.map_or_else(|errno| errno.code(), |()| 0);
             sender.send(code).expect("awaited");
         });
@@ -438,7 +483,8 @@ mod tests {
         let dispatcher = dispatcher(OutagePolicy::Hard).await;
         assert!(dispatcher.gate().close(Duration::from_secs(60)).await);
         let append = request(Operation::Append);
-        let unanswered = dispatcher.try_run_now(append, (), || Some(Ok(())), |_, ()| {});
+        let mut observed = dispatcher.observer().begin(append);
+        let unanswered = dispatcher.try_run_now(&mut observed, (), || Some(Ok(())), |_, ()| {});
         assert!(unanswered.is_some());
         let mut errno = run(&dispatcher, append, async { Ok(()) });
         assert!(errno.try_recv().is_err());

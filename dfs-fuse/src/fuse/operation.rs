@@ -1,9 +1,16 @@
 //! FUSE operations and the properties that determine their timeout, retry and cancellation
 //! behaviour.
 
+use strum::VariantArray;
+
+/// Returns the names of all operations.
+pub(crate) fn operation_names() -> impl Iterator<Item = &'static str> {
+    Operation::VARIANTS.iter().map(|operation| operation.name())
+}
+
 /// A FUSE operation. Writes and locks are subdivided, because their variants have different
 /// properties.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 pub(super) enum Operation {
     Lookup,
     Getattr,
@@ -36,8 +43,10 @@ pub(super) enum Operation {
     /// Waits for a lock. Has no deadline; any signal interrupts it.
     SetlkWait,
     Unlock,
+    Opendir,
     Readdir,
     Readdirplus,
+    Releasedir,
     Statfs,
     Setxattr,
     Getxattr,
@@ -95,8 +104,10 @@ impl Operation {
             Self::Setlk => ("setlk", &[TransfersData]),
             Self::SetlkWait => ("setlkw", &[]),
             Self::Unlock => ("unlock", &[TransfersData]),
+            Self::Opendir => ("opendir", &[]),
             Self::Readdir => ("readdir", &[OwnsReply]),
             Self::Readdirplus => ("readdirplus", &[OwnsReply]),
+            Self::Releasedir => ("releasedir", &[]),
             Self::Statfs => ("statfs", &[]),
             Self::Setxattr => ("setxattr", &[NotIdempotent]),
             Self::Getxattr => ("getxattr", &[TransfersData]),

@@ -4,7 +4,7 @@ use std::{
     fmt,
     io::IoSlice,
     sync::atomic::{AtomicU64, Ordering},
-    time::{Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use dfs_vfs::Error;
 use fuser::{Errno, ReplyData, ReplyWrite};
 use parking_lot::Mutex;
 
-use super::{inflight::RequestContext, operation::Operation};
+use super::{inflight::RequestContext, observer::BytesWritten, operation::Operation};
 
 /// Request statistics of this server process.
 #[derive(Debug)]
@@ -99,12 +99,12 @@ impl RequestStats {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records the latency of a request received at `started`.
-    pub(super) fn record_latency(&self, operation: Operation, started: Instant) {
+    /// Records the latency of a request.
+    pub(super) fn record_latency(&self, operation: Operation, latency: Duration) {
         let label = [("operation", operation.name())];
         self.latency
             .get_or_create(&label)
-            .observe(started.elapsed().as_secs_f64());
+            .observe(latency.as_secs_f64());
     }
 
     /// Replies to a read.
@@ -122,9 +122,9 @@ impl RequestStats {
     }
 
     /// Replies to a write with the number of bytes written, or with its error.
-    pub(super) fn reply_written(&self, outcome: Result<u32, Errno>, reply: ReplyWrite) {
+    pub(super) fn reply_written(&self, outcome: Result<BytesWritten, Errno>, reply: ReplyWrite) {
         match outcome {
-            Ok(length) => {
+            Ok(BytesWritten(length)) => {
                 self.written_bytes.inc_by(length.into());
                 reply.written(length);
             }

@@ -267,6 +267,7 @@ impl MountContext<'_> {
             fs: Arc::clone(fs),
             inflight: Arc::clone(dispatcher.inflight()),
             stats: Arc::clone(&self.stats),
+            traces: Arc::clone(dispatcher.observer().traces()),
             started: Instant::now(),
             gate: Arc::clone(dispatcher.gate()),
             supervisor: self.supervisor.cloned(),

@@ -28,12 +28,17 @@ use dfs_proto::status::RpcError;
 use dfs_rpc::staleness::{LogPosition, ReadBound};
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::{RaftHandle, core::RaftNodeState};
+use super::{
+    RaftHandle,
+    core::{Phase, RaftNodeState},
+};
 
 /// Pause between confirmations: a quarter of the smallest staleness bound.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time that a read waits for entries that its client has seen on another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum staleness of a node that reports itself as ready. It spans an election.
+const READY_STALENESS_MAX: Duration = Duration::from_secs(5);
 /// The age is increased by this fraction, in case the local clock runs slowly.
 const DRIFT_MARGIN_DIVISOR: u32 = 16;
 
@@ -85,6 +90,19 @@ pub(super) async fn check(core: &RaftNodeState, bound: ReadBound) -> Result<(), 
         }
     }
     Ok(())
+}
+
+/// Succeeds if this node counts towards the quorum and has recently caught up with a leader.
+pub(super) fn check_ready(core: &RaftNodeState) -> Result<(), &'static str> {
+    let me = core.settings.me.raft_id;
+    let is_member = *core.phase.borrow() == Phase::Member;
+    if !is_member || !core.membership().voter_ids().any(|voter| voter == me) {
+        return Err("this node is not a voter yet");
+    }
+    match core.freshness.staleness() {
+        Some(staleness) if staleness <= READY_STALENESS_MAX => Ok(()),
+        Some(_) | None => Err("this node has not caught up with a leader"),
+    }
 }
 
 /// On the leader, returns an index that covers every change acknowledged before the call.

@@ -164,6 +164,15 @@ impl RaftHandle {
         catch_store_fault(|| self.read_local(f))
     }
 
+    /// Checks that this node is a voter that has recently caught up with a leader, so that another
+    /// voter may be restarted.
+    ///
+    /// # Errors
+    /// The reason why the node is not ready.
+    pub fn check_ready(&self) -> Result<(), &'static str> {
+        freshness::check_ready(&self.core)
+    }
+
     /// Returns the receipt for reads of this node's state that have finished.
     #[must_use]
     pub fn read_receipt(&self) -> ReadReceipt {

@@ -1,11 +1,16 @@
 //! Namespace reads.
 
-use dfs_common::{ErrorCode, InodeId, SubvolumeId};
+use std::collections::BTreeSet;
+
+use dfs_common::{ErrorCode, InodeId, SubvolumeId, name::NAME_REQUEST_INODES_MAX};
 use dfs_fsm::{AccessChecker, ApplyError, READDIR_MAX, ReplicaClass, StorageNode};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, access};
+use super::{MetaService, access, invalid};
+
+/// Maximum number of names in a response to `GetNames`.
+const NAMES_MAX: usize = 4096;
 
 pub(super) async fn handle_lookup(
     service: &MetaService,
@@ -35,6 +40,43 @@ pub(super) async fn handle_get_attr(
     Ok(v1::AttrResponse {
         attr: Some((&attr).into()),
     })
+}
+
+/// Returns only names that `ReadDir` would return too.
+pub(super) async fn handle_get_names(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::GetNamesRequest,
+) -> Result<v1::GetNamesResponse, RpcError> {
+    if request.inodes.len() > NAME_REQUEST_INODES_MAX {
+        return Err(invalid(format!(
+            "cannot get the names of {} inodes: the limit is {NAME_REQUEST_INODES_MAX}",
+            request.inodes.len()
+        )));
+    }
+    let credential = caller.credential().clone();
+    service
+        .scan_state(move |state| {
+            let checker = AccessChecker::new(state, &credential);
+            let mut visited = BTreeSet::new();
+            let mut names = Vec::new();
+            for mut ino in request.inodes.into_iter().map(InodeId) {
+                while names.len() < NAMES_MAX
+                    && visited.insert(ino)
+                    && let Some((parent, name)) = state.name_of(ino)
+                    && checker.check_listable(parent).is_ok()
+                {
+                    names.push(v1::InodeName {
+                        ino: ino.0,
+                        parent: parent.0,
+                        name: name.into(),
+                    });
+                    ino = parent;
+                }
+            }
+            v1::GetNamesResponse { names }
+        })
+        .await
 }
 
 pub(super) async fn handle_read_dir(

@@ -2,6 +2,8 @@
 //!
 //! A node's record belongs to the credential that has registered it: see [`bound_incarnation`].
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use dfs_common::{
     ChunkId, ChunkRef, CredentialId, ErrorCode, NodeId, Uuid, checksum::sha256,
@@ -21,6 +23,7 @@ use crate::leader::{
     chunk_reports::schedule::{ReportPage, ReportedReplica},
     compaction::{CompactionOrder, CompactionReport},
     heartbeat::{self, Heartbeat, NodeCommands},
+    load::NodeCounters,
     registration::{self, NodeRegistration},
     repair::planner::FailureCause,
     reports::{self, RepairResult},
@@ -100,11 +103,20 @@ pub(super) async fn handle_node_starting(
 pub(super) async fn handle_heartbeat(
     service: &MetaService,
     caller: &Caller,
-    request: v1::HeartbeatRequest,
+    mut request: v1::HeartbeatRequest,
 ) -> Result<v1::HeartbeatResponse, RpcError> {
+    let load = NodeCounters {
+        incarnation: request.incarnation,
+        uptime: Duration::from_millis(request.uptime_ms),
+        counters: convert::load::counters(request.load.take())?,
+    };
     let request = heartbeat(caller, request)?;
+    let node = request.node;
     let leader = service.controller.leader().await?;
     let commands = heartbeat::handle(&leader, request).await?;
+    if !commands.register_again {
+        leader.load().record_node(node, load, Instant::now());
+    }
     Ok(commands_to_wire(service, commands))
 }
 

@@ -32,7 +32,7 @@ pub fn access(path: &str) -> Option<Access> {
             "OpenSession" | "RenewSession" | "CloseSession" | "Lookup" | "GetAttr" | "ReadDir"
             | "ReadLink" | "GetXattr" | "ListXattr" | "StatFs" | "Watch" | "Mutate" | "Lock"
             | "ReserveName" | "Abandon" | "GetLayout" | "GetLayouts" | "AllocateChunks"
-            | "ListFiles",
+            | "ListFiles" | "GetNames" | "ReportLoad",
         )
         | ("AdminService", "ListTrash") => FILE_USERS,
         ("MetadataService", "GetChunkLocations" | "ReportCorruption") => {
@@ -64,7 +64,8 @@ pub fn access(path: &str) -> Option<Access> {
             | "DeleteSnapshot"
             | "ListSnapshots"
             | "DiffSnapshots"
-            | "DiskUsage",
+            | "DiskUsage"
+            | "GetLoad",
         )
         | (
             "SecurityService",

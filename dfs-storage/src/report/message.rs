@@ -60,6 +60,7 @@ pub(super) fn heartbeat(
     let member = node.member()?;
     let report = node.changes().next_report();
     let listed = listed.and_then(|listed| listed.to_wire(node));
+    let (load, uptime) = node.stats().load();
     Ok(HeartbeatRequest {
         node_id: member.node.0,
         incarnation: node.incarnation(),
@@ -80,6 +81,8 @@ pub(super) fn heartbeat(
             .collect(),
         disk_events: report.events.iter().map(Into::into).collect(),
         now_ns: unix_now_ns(),
+        load: Some((&load).into()),
+        uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
         ..HeartbeatRequest::default()
     })
 }

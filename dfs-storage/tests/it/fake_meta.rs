@@ -193,6 +193,8 @@ unused! {
     lookup(LookupRequest) -> AttrResponse;
     get_attr(GetAttrRequest) -> AttrResponse;
     read_dir(ReadDirRequest) -> ReadDirResponse;
+    get_names(GetNamesRequest) -> GetNamesResponse;
+    report_load(ReportLoadRequest) -> ReportLoadResponse;
     read_link(ReadLinkRequest) -> ReadLinkResponse;
     get_xattr(GetXattrRequest) -> GetXattrResponse;
     list_xattr(ListXattrRequest) -> ListXattrResponse;

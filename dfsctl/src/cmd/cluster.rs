@@ -70,18 +70,33 @@ pub(super) async fn complete_status(
     dfs: &Connection,
     wire: ClusterStatusResponse,
 ) -> ClusterStatus {
-    let requests = wire
-        .members
+    let responses = member_statuses(dfs, &reachable_addresses(&wire)).await;
+    ClusterStatus::with_member_status(wire, &responses)
+}
+
+/// The addresses of the metadata nodes that the leader can reach.
+pub(crate) fn reachable_addresses(wire: &ClusterStatusResponse) -> Vec<String> {
+    wire.members
         .iter()
         .filter(|member| member.reachable)
-        .map(|member| timeout(MEMBERS_TIMEOUT, dfs.admin().meta_status(&member.address)));
-    let responses: Vec<_> = join_all(requests)
+        .map(|member| member.address.clone())
+        .collect()
+}
+
+/// Queries the metadata nodes concurrently, and returns the responses that arrive in time.
+pub(crate) async fn member_statuses(
+    dfs: &Connection,
+    addresses: &[String],
+) -> Vec<MetaStatusResponse> {
+    let requests = addresses
+        .iter()
+        .map(|address| timeout(MEMBERS_TIMEOUT, dfs.admin().meta_status(address)));
+    join_all(requests)
         .await
         .into_iter()
         .flatten()
         .flatten()
-        .collect();
-    ClusterStatus::with_member_status(wire, &responses)
+        .collect()
 }
 
 /// The leader's status, or an error after [`LEADER_TIMEOUT`].

@@ -301,7 +301,7 @@ impl CredentialInfo {
     }
 }
 
-pub(super) fn parse_credential(
+pub(crate) fn parse_credential(
     wire: Option<v1::Credential>,
 ) -> Result<Credential, dfs_client::Error> {
     let wire = wire.ok_or(dfs_client::Error::MissingField {

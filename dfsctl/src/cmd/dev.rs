@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! DIR/cluster.json      names, ports and options of the processes
-//! DIR/env               environment variables, to be sourced by a shell
-//! DIR/credentials/      NAME.pem for each process, and admin.pem; mode 0700
+//! DIR/env               environment variables, to be sourced by a shell; mode 0600
+//! DIR/credentials/      NAME.pem for each process, admin.pem and console.token; mode 0700
 //! DIR/data/NAME/        data directory of each process
 //! DIR/log/NAME.log      its standard output and error, appended
 //! DIR/run/NAME.pid      its pid
@@ -15,10 +15,11 @@
 //! itself (`probe`).
 //!
 //! JSON: `up`, `status` and `down` print `{dir, running, replication, meta_addrs, leader, mount:
-//! {path, mounted, responding} or null, processes: [{name, state, pid, address, resident_bytes,
-//! log}]}`, where `state` is `running`, `paused` or `dead`. `start`, `stop`, `kill`, `pause` and
-//! `resume` print one element of `processes`.
+//! {path, mounted, responding} or null, console_url or null, processes: [{name, state, pid,
+//! address, resident_bytes, log}]}`, where `state` is `running`, `paused` or `dead`. `start`,
+//! `stop`, `kill`, `pause` and `resume` print one element of `processes`.
 
+mod console;
 mod credentials;
 mod down;
 mod launch;
@@ -100,7 +101,7 @@ pub struct ProcessArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterDirArgs,
-    /// meta-N, storage-N or mount
+    /// meta-N, storage-N, mount or console
     #[arg(value_name = "NAME")]
     pub name: ProcessName,
 }
@@ -126,6 +127,12 @@ pub struct UpArgs {
     /// Forget an earlier --mount
     #[arg(long, conflicts_with = "mount")]
     pub no_mount: bool,
+    /// Do not run the web console
+    #[arg(long)]
+    pub no_console: bool,
+    /// Forget an earlier --no-console
+    #[arg(long, conflicts_with = "no_console")]
+    pub console: bool,
     /// Replication factor, at most S [default: 3]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replication: Option<u32>,

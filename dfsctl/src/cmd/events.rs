@@ -181,7 +181,8 @@ fn print_events(context: &Context, is_stream: bool, events: &[Event]) -> Result<
         .print_json(&events.iter().map(EventJson::new).collect::<Vec<_>>())
 }
 
-fn severity(event: &Event) -> &'static str {
+/// The name of the event's severity.
+pub(crate) fn severity(event: &Event) -> &'static str {
     match event.severity() {
         Severity::Info | Severity::Unspecified => "info",
         Severity::Warning => "warning",
@@ -207,7 +208,7 @@ fn format_event(event: &Event) -> String {
 
 /// An event in the `--json` output.
 #[derive(Serialize)]
-struct EventJson<'a> {
+pub(super) struct EventJson<'a> {
     number: u64,
     /// RFC 3339, in whole seconds.
     time: String,
@@ -219,7 +220,7 @@ struct EventJson<'a> {
 }
 
 impl<'a> EventJson<'a> {
-    fn new(event: &'a Event) -> Self {
+    pub(super) fn new(event: &'a Event) -> Self {
         let fields = event.fields.iter().map(|field| {
             let value = match &field.value {
                 Some(FieldValue::Text(text)) => json!(text),

@@ -18,7 +18,7 @@
 
 mod backup;
 mod membership;
-mod releases;
+pub(crate) mod releases;
 
 use std::{ffi::OsString, path::PathBuf};
 

@@ -1,4 +1,5 @@
-//! Mounts of this machine: `mount list`, `mount status`, `mount abort` and `mount upgrade`.
+//! Mounts of this machine: `mount list`, `mount status`, `mount trace`, `mount abort` and
+//! `mount upgrade`.
 //!
 //! These commands do not contact the cluster. The kernel lists the mounts, and each mount reports
 //! its state over a control socket, even while the cluster is unreachable.
@@ -7,6 +8,8 @@
 //! `state` is `serving`, `upgrading`, `disconnected`, `not-responding`, `dead` or `unknown`, and
 //! `report` is the status response of the mount. `abort` prints `{path, operations, detached}`, and
 //! `upgrade` prints `{path, before: {pid, version}, now: {pid, version}}`.
+
+mod trace;
 
 use std::{
     io,
@@ -75,6 +78,16 @@ pub enum MountCommand {
     /// Show in-flight operations, memory use and the last error of mounts
     #[command(after_help = examples!["dfsctl mount status /mnt/dfs"])]
     Status(StatusArgs),
+    /// Print each operation of a mount with its process, path and duration
+    ///
+    /// Ends with a summary by operation. Requests that the kernel serves from its caches do not reach
+    /// the mount and are not shown.
+    #[command(after_help = examples![
+        "dfsctl mount trace /mnt/dfs",
+        "dfsctl mount trace /mnt/dfs --op flush,fsync --min-duration 10ms",
+        "dfsctl mount trace /mnt/dfs --summary --duration 30s",
+    ])]
+    Trace(trace::TraceArgs),
     /// Fail all pending operations of a mount with EIO
     ///
     /// The mount stays in place and works again when the cluster does.
@@ -125,6 +138,7 @@ pub(super) fn run(context: &Context, args: &MountArgs) -> Result<(), CliError> {
     match &args.command {
         MountCommand::List => list(context, &dirs),
         MountCommand::Status(args) => status(context, &dirs, args),
+        MountCommand::Trace(args) => trace::run(context, &dirs, args),
         MountCommand::Abort(args) => abort(context, &dirs, args),
         MountCommand::Upgrade(args) => upgrade(context, &dirs, args),
     }
@@ -132,7 +146,7 @@ pub(super) fn run(context: &Context, args: &MountArgs) -> Result<(), CliError> {
 
 /// State of a mount.
 #[derive(Debug)]
-enum MountState {
+pub(super) enum MountState {
     /// The mount responded.
     Responding(Box<MountStatus>),
     /// The process exists but does not respond.
@@ -155,8 +169,13 @@ impl MountState {
         }
     }
 
+    /// The error of a command that needs a response from the mount at `path`.
+    fn error(&self, path: &Path) -> CliError {
+        CliError::local(self.describe(path)).hint(self.advice(path).unwrap_or_default())
+    }
+
     /// A sentence that says what the mount at `path` is doing.
-    fn describe(&self, path: &Path) -> String {
+    pub(super) fn describe(&self, path: &Path) -> String {
         let state = match self.name() {
             "unknown" => "in an unknown state",
             "not-responding" => "not responding",
@@ -165,7 +184,7 @@ impl MountState {
         format!("the mount at {} is {state}", path.display())
     }
 
-    fn advice(&self, path: &Path) -> Option<String> {
+    pub(super) fn advice(&self, path: &Path) -> Option<String> {
         let path = path.display();
         match self {
             Self::Responding(report) if report.is_upgrading => Some(TAKEOVER_HINT.to_owned()),
@@ -192,7 +211,7 @@ impl MountState {
 }
 
 /// Mounts in the order of the mount table. Bind mounts of the same file system are listed once.
-fn find_mounts(path: Option<&Path>) -> Result<Vec<MountEntry>, CliError> {
+pub(super) fn find_mounts(path: Option<&Path>) -> Result<Vec<MountEntry>, CliError> {
     let mut all = mount_control::list_mounts()
         .map_err(|error| CliError::io("cannot read the mount table", &error))?;
     if let Some(path) = path {
@@ -231,61 +250,71 @@ async fn send_request<T: DeserializeOwned>(
     }
 }
 
+/// Connects to the control socket of a mount, and also returns the socket's path.
+async fn connect(
+    dirs: &[PathBuf],
+    mount: &MountEntry,
+) -> Result<(UnixStream, PathBuf), MountState> {
+    let mut last_state = MountState::Unknown(
+        "cannot find the control socket of the mount; check --run-dir".to_owned(),
+    );
+    for dir in dirs {
+        let path = mount_control::socket(dir, mount.device);
+        match UnixStream::connect(&path).await {
+            Ok(stream) => return Ok((stream, path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                last_state = MountState::Dead;
+            }
+            Err(error) => last_state = MountState::Unknown(format!("{}: {error}", path.display())),
+        }
+    }
+    Err(last_state)
+}
+
 async fn try_request<T: DeserializeOwned>(
     dirs: &[PathBuf],
     mount: &MountEntry,
     request: &str,
 ) -> Result<T, MountState> {
-    let sockets = dirs
-        .iter()
-        .map(|dir| mount_control::socket(dir, mount.device));
-    let mut last_state = MountState::Unknown(
-        "cannot find the control socket of the mount; check --run-dir".to_owned(),
-    );
-    for path in sockets {
-        let mut stream = match UnixStream::connect(&path).await {
-            Ok(stream) => stream,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                last_state = MountState::Dead;
-                continue;
-            }
-            Err(error) => {
-                last_state = MountState::Unknown(format!("{}: {error}", path.display()));
-                continue;
-            }
-        };
-        let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
-        let exchange = async {
-            stream.write_all(format!("{request}\n").as_bytes()).await?;
-            let mut text = String::new();
-            stream.read_to_string(&mut text).await?;
-            serde_json::from_str(&text).map_err(io::Error::from)
-        };
-        let limit = if request == UPGRADE_REQUEST {
-            UPGRADE_TIMEOUT
-        } else {
-            RESPONSE_TIMEOUT
-        };
-        return match timeout(limit, exchange).await {
-            Ok(Ok(response)) => Ok(response),
-            // The process exited during the request.
-            Ok(Err(error)) if PEER_EXITED.contains(&error.kind()) => Err(MountState::Dead),
-            Ok(Err(error)) => Err(MountState::Unknown(format!(
-                "invalid response from {}: {error}",
-                path.display()
-            ))),
-            Err(_) => Err(MountState::Unresponsive(pid)),
-        };
+    let (mut stream, path) = connect(dirs, mount).await?;
+    let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+    let exchange = async {
+        stream.write_all(format!("{request}\n").as_bytes()).await?;
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await?;
+        serde_json::from_str(&text).map_err(io::Error::from)
+    };
+    let limit = if request == UPGRADE_REQUEST {
+        UPGRADE_TIMEOUT
+    } else {
+        RESPONSE_TIMEOUT
+    };
+    match timeout(limit, exchange).await {
+        Ok(Ok(response)) => Ok(response),
+        // The process exited during the request.
+        Ok(Err(error)) if PEER_EXITED.contains(&error.kind()) => Err(MountState::Dead),
+        Ok(Err(error)) => Err(MountState::Unknown(format!(
+            "invalid response from {}: {error}",
+            path.display()
+        ))),
+        Err(_) => Err(MountState::Unresponsive(pid)),
     }
-    Err(last_state)
 }
 
-async fn state(dirs: &[PathBuf], mount: &MountEntry) -> MountState {
+pub(super) async fn state(dirs: &[PathBuf], mount: &MountEntry) -> MountState {
     send_request(dirs, mount, STATUS_REQUEST).await.map_or_else(
         |state| state,
         |report| MountState::Responding(Box::new(report)),
     )
+}
+
+/// Returns the status of a mount, or `None` if it does not respond or this user may not query it.
+/// Uses the run directory in `DFS_RUN_DIR`, or else the default ones.
+pub(super) async fn query_status(mount: &MountEntry) -> Option<MountStatus> {
+    let dirs = std::env::var_os("DFS_RUN_DIR")
+        .map_or_else(mount_control::run_dirs, |dir| vec![dir.into()]);
+    send_request(&dirs, mount, STATUS_REQUEST).await.ok()
 }
 
 fn states(
@@ -305,7 +334,7 @@ fn states(
 
 /// A mount in the output of `mount list --json` and `mount status --json`.
 #[derive(Serialize)]
-struct MountJson<'a> {
+pub(super) struct MountJson<'a> {
     path: String,
     source: &'a str,
     device: u32,
@@ -317,7 +346,7 @@ struct MountJson<'a> {
 }
 
 impl<'a> MountJson<'a> {
-    fn new(mount: &'a MountEntry, state: &'a MountState) -> Self {
+    pub(super) fn new(mount: &'a MountEntry, state: &'a MountState) -> Self {
         let (pid, report) = match state {
             MountState::Responding(report) => (Some(report.pid.into()), Some(&**report)),
             MountState::Unresponsive(pid) => (pid.map(i64::from), None),
@@ -543,8 +572,7 @@ fn abort(context: &Context, dirs: &[PathBuf], args: &AbortArgs) -> Result<(), Cl
     if let Err(state) = &response
         && !args.detach
     {
-        let error = CliError::local(state.describe(&mount.path));
-        return Err(error.hint(state.advice(&mount.path).unwrap_or_default()));
+        return Err(state.error(&mount.path));
     }
     if args.detach {
         detach(&mount.path)?;
@@ -570,10 +598,7 @@ fn upgrade(context: &Context, dirs: &[PathBuf], args: &UpgradeArgs) -> Result<()
     let mount = find_mounts(Some(&args.path))?
         .pop()
         .expect("find fails if there is no such mount");
-    let state_error = |state: &MountState| {
-        let error = CliError::local(state.describe(&mount.path));
-        error.hint(state.advice(&mount.path).unwrap_or_default())
-    };
+    let state_error = |state: &MountState| state.error(&mount.path);
     let (before, now) = context.block_on(async {
         let before = send_request::<MountStatus>(dirs, &mount, STATUS_REQUEST).await.map_err(|state| state_error(&state))?;
         if before.is_upgrading {

@@ -191,7 +191,7 @@ fn format_short_entry(entry: &ListedEntry) -> String {
 }
 
 /// The target of a symbolic link; `None` for other kinds of inode.
-async fn link_target(
+pub(crate) async fn link_target(
     dfs: &Connection,
     path: &[u8],
     attr: &Attr,
@@ -436,7 +436,7 @@ impl AttrJson {
     }
 }
 
-pub(super) fn kind_name(kind: FileKind) -> &'static str {
+pub(crate) fn kind_name(kind: FileKind) -> &'static str {
     match kind {
         FileKind::File => "file",
         FileKind::Directory => "directory",
@@ -449,7 +449,7 @@ pub(super) fn kind_name(kind: FileKind) -> &'static str {
 }
 
 /// File type and permissions in the format of `ls -l`.
-fn mode_text(attr: &Attr) -> String {
+pub(crate) fn mode_text(attr: &Attr) -> String {
     let kind = match attr.kind {
         FileKind::File => '-',
         FileKind::Directory => 'd',

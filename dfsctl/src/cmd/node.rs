@@ -321,7 +321,7 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
 }
 
 /// Formats a number of chunks with their size.
-fn describe_totals(totals: Option<v1::ChunkTotals>) -> String {
+pub(crate) fn describe_totals(totals: Option<v1::ChunkTotals>) -> String {
     let totals = totals.unwrap_or_default();
     format!(
         "{} ({})",
@@ -398,7 +398,7 @@ fn unrepaired_line(impact: &v1::NodeImpact) -> Option<String> {
 }
 
 /// Prefix for counts that are lower bounds.
-fn lower_bound_prefix(is_partial: bool) -> &'static str {
+pub(crate) fn lower_bound_prefix(is_partial: bool) -> &'static str {
     if is_partial { "at least " } else { "" }
 }
 
@@ -418,7 +418,8 @@ fn copy_lines(impact: &v1::NodeImpact, is_dry_run: bool) -> Vec<String> {
     )]
 }
 
-fn done_line(action: NodeAction, name: &str, node: Option<&v1::NodeStatus>) -> String {
+/// Describes an applied change, and the next step if there is one.
+pub(crate) fn done_line(action: NodeAction, name: &str, node: Option<&v1::NodeStatus>) -> String {
     // Ending a drain does not end a maintenance, and vice versa.
     match (action, node.map(v1::NodeStatus::admin)) {
         (NodeAction::Undrain, Some(v1::AdminState::Maintenance)) => {

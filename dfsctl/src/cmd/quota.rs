@@ -208,7 +208,7 @@ pub(super) fn du(context: &Context, args: &DuArgs) -> Result<(), CliError> {
     out.line(format!("/{}: {}", escape(&path), describe_usage(usage)))
 }
 
-fn describe_usage(usage: Usage) -> String {
+pub(crate) fn describe_usage(usage: Usage) -> String {
     let inodes = pluralize(usage.inodes, "inode");
     format!("{} in {inodes}", bytes(usage.bytes))
 }

@@ -30,7 +30,7 @@ use crate::{
     help::examples,
     json::{ArrayWriter, NameField},
     output::Output,
-    path::{cluster_path, from_root, join_path},
+    path::{cluster_path, components, from_root, join_path},
 };
 
 /// `dfsctl snapshot`.
@@ -186,7 +186,7 @@ impl SnapshotCommand {
     }
 }
 
-fn parse_name(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_name(text: &str) -> Result<String, &'static str> {
     match name::check(text.as_bytes()) {
         Ok(()) => Ok(text.to_owned()),
         Err(_) => Err("expected a file name, without slashes"),
@@ -207,11 +207,7 @@ pub(super) fn run(context: &Context, args: &SnapshotArgs) -> Result<(), CliError
 
 async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
-    let id = SubvolumeId(subvolume::find_or_create(out, dfs, &path).await?.id);
-    let snapshot = match &args.name {
-        Some(name) => dfs.admin().create_snapshot(id, name).await?,
-        None => create_with_time(dfs, id, "").await?,
-    };
+    let snapshot = create_snapshot(out, dfs, &path, args.name.as_deref()).await?;
     if out.json {
         return out.print_json(&SnapshotJson::new(&snapshot));
     }
@@ -221,6 +217,24 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
     let directory = join_path(&path, SNAPSHOT_DIRECTORY);
     let path = join_path(&directory, snapshot.name.as_bytes());
     out.line(format!("created /{}", escape(&path)))
+}
+
+/// Takes a snapshot of the directory `path`, which becomes a subvolume if it is not one. The default
+/// name is the cluster time.
+///
+/// # Errors
+/// As [`subvolume::find_or_create`], or the name is in use.
+pub(crate) async fn create_snapshot(
+    out: Output,
+    dfs: &Connection,
+    path: &[u8],
+    name: Option<&str>,
+) -> Result<SnapshotInfo, CliError> {
+    let id = SubvolumeId(subvolume::find_or_create(out, dfs, path).await?.id);
+    match name {
+        Some(name) => Ok(dfs.admin().create_snapshot(id, name).await?),
+        None => create_with_time(dfs, id, "").await,
+    }
 }
 
 /// Takes a snapshot named `prefix` followed by the cluster time, and by a counter if that name is
@@ -246,7 +260,7 @@ async fn create_with_time(
 }
 
 /// The request for the snapshots of a subvolume, without their exclusive sizes.
-fn list_request(info: &SubvolumeInfo) -> ListSnapshotsRequest {
+pub(crate) fn list_request(info: &SubvolumeInfo) -> ListSnapshotsRequest {
     ListSnapshotsRequest {
         subvolume: info.id,
         ..ListSnapshotsRequest::default()
@@ -336,58 +350,25 @@ async fn restore(out: Output, dfs: &Connection, args: &RestoreArgs) -> Result<()
     let path = cluster_path(&args.path)?;
     let shown = escape(&from_root(&path));
     let name = escape(args.name.as_bytes());
-    // The path may have been deleted, so it is matched by name, not by inode.
-    let subvolumes = dfs.admin().list_subvolumes().await?;
-    let containing = subvolumes.iter().find_map(|info| {
-        let below = components(&path)
-            .strip_prefix(&components(&info.path)[..])?
-            .to_vec();
-        Some((info, below))
-    });
-    let Some((info, below)) = containing else {
-        let message = format!("cannot restore {shown}: it is not in a subvolume");
-        return Err(CliError::not_found(message)
-            .hint("`dfsctl subvolume list` shows the directories that can have snapshots"));
-    };
-    let snapshot = find(dfs, info, &args.name, list_request(info)).await?;
-    // Report a wrong path before the prompt, and resolve it again after the prompt.
-    resolve_entry(dfs, info, &snapshot, &below).await?;
-    if below.is_empty() && exceeds_quota(info, &snapshot) {
-        let message = format!("cannot restore {shown}: snapshot {name} is larger than the quota");
-        return Err(CliError::from_code(ErrorCode::QuotaExceeded, message)
-            .hint("raise the quota with `dfsctl quota set`; nothing was changed"));
-    }
+    let plan = RestorePlan::new(dfs, &path, &args.name).await?;
     if !args.yes {
         let consequence = format!("all changes to {shown} since snapshot {name} would be undone");
         let question = format!("undo all changes to {shown} since snapshot {name}?");
         trash::ask(out, &question, &consequence).await?;
     }
-    let entry = resolve_entry(dfs, info, &snapshot, &below).await?;
-
-    let safety = create_with_time(dfs, SubvolumeId(info.id), "before-restore-").await?;
+    let prepared = plan.prepare(dfs).await?;
+    let safety_snapshot = prepared.safety_snapshot();
     out.note(format!(
-        "saved the current state as snapshot {}",
-        safety.name
+        "saved the current state as snapshot {safety_snapshot}"
     ));
     let spinner = out.spinner();
     let progress = |stats| spinner.set_message(describe_restore(stats));
-    let restored = restore_snapshot(dfs.client(), entry, progress).await;
+    let restored = prepared.run(dfs, progress).await;
     spinner.finish_and_clear();
-    let stats = restored.map_err(|error| {
-        let remedy = match error.code() {
-            ErrorCode::QuotaExceeded => {
-                "raise the quota or delete removed trees with `dfsctl trash empty`, and "
-            }
-            _ => "",
-        };
-        CliError::from(error).hint(format!(
-            "the restore is incomplete; {remedy}run the command again, or restore snapshot {} to undo it",
-            safety.name
-        ))
-    })?;
+    let stats = restored?;
     if out.json {
         return out.print_json(&RestoreJson {
-            safety_snapshot: &safety.name,
+            safety_snapshot,
             stats,
         });
     }
@@ -400,16 +381,128 @@ async fn restore(out: Output, dfs: &Connection, args: &RestoreArgs) -> Result<()
     ))
 }
 
+/// A validated request to restore a path from a snapshot. Creating one changes nothing.
+pub(crate) struct RestorePlan {
+    subvolume: SubvolumeInfo,
+    snapshot: SnapshotInfo,
+    /// The path to restore, relative to the root of the subvolume.
+    relative_path: Vec<u8>,
+}
+
+impl RestorePlan {
+    /// Plans to restore the cluster path `path` from the snapshot `name` of its subvolume.
+    ///
+    /// # Errors
+    /// The path is not in the snapshot, its parent directory no longer exists, or the snapshot
+    /// exceeds the quota.
+    pub(crate) async fn new(dfs: &Connection, path: &[u8], name: &str) -> Result<Self, CliError> {
+        let shown = escape(&from_root(path));
+        // The path may have been deleted, so it is matched by name, not by inode.
+        let subvolumes = dfs.admin().list_subvolumes().await?;
+        let containing = subvolumes.into_iter().find_map(|info| {
+            let relative_path = components(path)
+                .strip_prefix(&components(&info.path)[..])?
+                .join(&b'/');
+            Some((info, relative_path))
+        });
+        let Some((subvolume, relative_path)) = containing else {
+            let message = format!("cannot restore {shown}: it is not in a subvolume");
+            return Err(CliError::not_found(message)
+                .hint("`dfsctl subvolume list` shows the directories that can have snapshots"));
+        };
+        let snapshot = find(dfs, &subvolume, name, list_request(&subvolume)).await?;
+        let plan = Self {
+            subvolume,
+            snapshot,
+            relative_path,
+        };
+        plan.resolve(dfs).await?;
+        if plan.relative_path.is_empty() && exceeds_quota(&plan.subvolume, &plan.snapshot) {
+            let name = escape(name.as_bytes());
+            let message =
+                format!("cannot restore {shown}: snapshot {name} is larger than the quota");
+            return Err(CliError::from_code(ErrorCode::QuotaExceeded, message)
+                .hint("raise the quota with `dfsctl quota set`; nothing was changed"));
+        }
+        Ok(plan)
+    }
+
+    pub(crate) fn subvolume(&self) -> &SubvolumeInfo {
+        &self.subvolume
+    }
+
+    pub(crate) fn snapshot(&self) -> &SnapshotInfo {
+        &self.snapshot
+    }
+
+    /// Looks up the path in the snapshot and in the live tree.
+    ///
+    /// # Errors
+    /// The path is not in the snapshot, or its parent directory no longer exists.
+    pub(crate) async fn resolve(&self, dfs: &Connection) -> Result<RestoreEntry, CliError> {
+        let below = components(&self.relative_path);
+        resolve_entry(dfs, &self.subvolume, &self.snapshot, &below).await
+    }
+
+    /// Saves the current state as a snapshot. Resolves the path again, because the tree may have
+    /// changed while the user was confirming.
+    ///
+    /// # Errors
+    /// As [`Self::resolve`], or the snapshot cannot be created.
+    pub(crate) async fn prepare(&self, dfs: &Connection) -> Result<PreparedRestore, CliError> {
+        let entry = self.resolve(dfs).await?;
+        let id = SubvolumeId(self.subvolume.id);
+        let safety = create_with_time(dfs, id, "before-restore-").await?;
+        Ok(PreparedRestore {
+            entry,
+            safety_snapshot: safety.name,
+        })
+    }
+}
+
+/// A restore that can be undone, because the current state has been saved as a snapshot.
+pub(crate) struct PreparedRestore {
+    entry: RestoreEntry,
+    safety_snapshot: String,
+}
+
+impl PreparedRestore {
+    /// The name of the snapshot of the state before the restore.
+    pub(crate) fn safety_snapshot(&self) -> &str {
+        &self.safety_snapshot
+    }
+
+    /// Restores the path. `progress` receives cumulative statistics. Not cancel safe: dropping the
+    /// future leaves the tree partly restored.
+    ///
+    /// # Errors
+    /// As [`restore_snapshot`]. The hint says how to complete or undo the restore.
+    pub(crate) async fn run(
+        &self,
+        dfs: &Connection,
+        progress: impl FnMut(RestoreStats),
+    ) -> Result<RestoreStats, CliError> {
+        let restored = restore_snapshot(dfs.client(), self.entry.clone(), progress).await;
+        restored.map_err(|error| {
+            let remedy = match error.code() {
+                ErrorCode::QuotaExceeded => {
+                    "raise the quota or delete removed trees with `dfsctl trash empty`, and "
+                }
+                _ => "",
+            };
+            CliError::from(error).hint(format!(
+                "the restore is incomplete; {remedy}run the command again, or restore snapshot {} to undo it",
+                self.safety_snapshot
+            ))
+        })
+    }
+}
+
 fn exceeds_quota(subvolume: &SubvolumeInfo, snapshot: &SnapshotInfo) -> bool {
     let quota = subvolume.quota.unwrap_or_default();
     let usage = snapshot.usage.unwrap_or_default();
     quota.bytes.is_some_and(|limit| usage.bytes > limit)
         || quota.inodes.is_some_and(|limit| usage.inodes > limit)
-}
-
-fn components(path: &[u8]) -> Vec<&[u8]> {
-    let names = path.split(|byte| *byte == b'/');
-    names.filter(|name| !name.is_empty()).collect()
 }
 
 /// Follows the names `below` from the root of the subvolume, in the snapshot and in the live tree.
@@ -474,7 +567,7 @@ async fn look_up(
     }
 }
 
-fn describe_restore(stats: RestoreStats) -> String {
+pub(crate) fn describe_restore(stats: RestoreStats) -> String {
     format!(
         "{} removed, {} created, {} updated",
         stats.removed, stats.created, stats.updated
@@ -632,6 +725,16 @@ fn schedule_lines(subvolumes: &[SubvolumeInfo]) -> Vec<String> {
     table.lines()
 }
 
+/// The schedule that took the snapshot; `None` if a user took it.
+pub(crate) fn period_name(snapshot: &SnapshotInfo) -> Option<&'static str> {
+    match snapshot.period() {
+        SnapshotPeriod::Unspecified => None,
+        SnapshotPeriod::Hourly => Some("hourly"),
+        SnapshotPeriod::Daily => Some("daily"),
+        SnapshotPeriod::Weekly => Some("weekly"),
+    }
+}
+
 #[derive(Serialize)]
 struct SnapshotJson<'a> {
     name: &'a str,
@@ -651,12 +754,7 @@ impl<'a> SnapshotJson<'a> {
             name: &snapshot.name,
             id: snapshot.id,
             created_ns: snapshot.created_ns,
-            period: match snapshot.period() {
-                SnapshotPeriod::Unspecified => None,
-                SnapshotPeriod::Hourly => Some("hourly"),
-                SnapshotPeriod::Daily => Some("daily"),
-                SnapshotPeriod::Weekly => Some("weekly"),
-            },
+            period: period_name(snapshot),
             bytes: usage.bytes,
             inodes: usage.inodes,
             exclusive_bytes: snapshot.exclusive_bytes,

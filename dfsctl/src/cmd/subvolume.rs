@@ -105,7 +105,7 @@ async fn remove(out: Output, dfs: &Connection, args: &RemoveArgs) -> Result<(), 
 ///
 /// # Errors
 /// There is no such directory, or it is not the root of a subvolume.
-pub(super) async fn find(dfs: &Connection, path: &[u8]) -> Result<SubvolumeInfo, CliError> {
+pub(crate) async fn find(dfs: &Connection, path: &[u8]) -> Result<SubvolumeInfo, CliError> {
     let (_, info) = look_up(dfs, path).await?;
     info.ok_or_else(|| {
         CliError::not_found(format!(
@@ -120,7 +120,7 @@ pub(super) async fn find(dfs: &Connection, path: &[u8]) -> Result<SubvolumeInfo,
 ///
 /// # Errors
 /// Subvolumes would be nested, or the conversion is blocked.
-pub(super) async fn find_or_create(
+pub(crate) async fn find_or_create(
     out: Output,
     dfs: &Connection,
     path: &[u8],
@@ -143,7 +143,7 @@ pub(super) async fn find_or_create(
 }
 
 /// Returns the directory at `path`, and the subvolume whose root it is.
-async fn look_up(
+pub(crate) async fn look_up(
     dfs: &Connection,
     path: &[u8],
 ) -> Result<(InodeId, Option<SubvolumeInfo>), CliError> {
@@ -225,7 +225,7 @@ pub(super) fn print_all(
     out.lines(&table(&subvolumes))
 }
 
-fn state_name(info: &SubvolumeInfo) -> &'static str {
+pub(crate) fn state_name(info: &SubvolumeInfo) -> &'static str {
     if !info.converting {
         "ready"
     } else if info.conversion_blocked.is_empty() {

@@ -143,7 +143,7 @@ pub(super) fn run(context: &Context, args: &TrashArgs) -> Result<(), CliError> {
 
 /// The time `ago` before now, in nanoseconds since the Unix epoch. Uses cluster time, like the
 /// timestamps of trash entries and events, because the local clock may be wrong.
-pub(super) async fn before_now(dfs: &Connection, ago: Duration) -> Result<i64, CliError> {
+pub(crate) async fn before_now(dfs: &Connection, ago: Duration) -> Result<i64, CliError> {
     // Unlike the cluster status, a refresh is open to every role.
     dfs.client()
         .refresh_credentials(dfs.options().deadline)
@@ -250,7 +250,7 @@ fn entry_line(entry: &TrashEntry) -> String {
     }
 }
 
-pub(super) fn reason(entry: &TrashEntry) -> &'static str {
+pub(crate) fn reason(entry: &TrashEntry) -> &'static str {
     match entry.reason() {
         TrashReason::Removed => "removed",
         TrashReason::Replaced => "replaced",
@@ -410,6 +410,17 @@ fn warn_skipped(context: &Context, skipped: &[(OsString, CliError)]) {
         .for_each(|(_, error)| context.out.warn(&error.message));
 }
 
+/// Returns the entry `id`, if it is in the trash.
+pub(crate) async fn find_by_id(dfs: &Connection, id: u64) -> Result<Option<TrashEntry>, CliError> {
+    let filter = TrashFilter {
+        id,
+        ..TrashFilter::default()
+    };
+    let page = dfs.admin().list_trash(filter, None, 1).await?;
+    // A filter with id 0 matches every entry.
+    Ok(page.entries.into_iter().find(|entry| entry.id == id))
+}
+
 /// Finds an entry by id, or the newest one of the file at a path.
 async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntry, CliError> {
     let not_found_error = || {
@@ -422,14 +433,7 @@ async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntry, CliErr
         .to_str()
         .and_then(|text| text.parse::<u64>().ok())
     {
-        let filter = TrashFilter {
-            id,
-            ..TrashFilter::default()
-        };
-        let page = dfs.admin().list_trash(filter, None, 1).await?;
-        // A filter with id 0 matches every entry.
-        let entry = page.entries.into_iter().find(|entry| entry.id == id);
-        return entry.ok_or_else(|| {
+        return find_by_id(dfs, id).await?.ok_or_else(|| {
             not_found_error().hint(format!(
                 "`dfsctl trash list` shows the ids; for a file named {id}, write ./{id}"
             ))
@@ -504,7 +508,7 @@ fn is_owned_by_caller(entry: &TrashEntry) -> bool {
 
 /// Chooses the owner and mode of directories that a restore recreates. The trash does not keep
 /// their original attributes.
-struct DirOwnership {
+pub(crate) struct DirOwnership {
     /// For each directory, the common owner of the files below it and the group of the first file;
     /// `None` if the owners differ.
     owners: HashMap<Vec<u8>, Option<(u32, u32)>>,
@@ -535,7 +539,7 @@ impl DirOwnership {
 
     /// Creates the ownership for a single file restored to `path`. Only the parent directory gets
     /// the file's owner, because higher directories may be shared.
-    fn of_parent(path: &[u8], entry: &TrashEntry) -> Self {
+    pub(crate) fn of_parent(path: &[u8], entry: &TrashEntry) -> Self {
         let parent = path
             .iter()
             .rposition(|byte| *byte == b'/')
@@ -553,7 +557,7 @@ impl DirOwnership {
 
     /// Returns the mode, user and group for `dir`. A directory that contains only another user's
     /// files is private to that user. All other directories belong to the caller.
-    fn mode_and_owner(&self, dir: &[u8]) -> (u32, (u32, u32)) {
+    pub(crate) fn mode_and_owner(&self, dir: &[u8]) -> (u32, (u32, u32)) {
         match self.owners.get(dir) {
             Some(Some(owner)) if owner.0 != self.caller.0 => (0o700, *owner),
             _ => (self.mode, self.caller),
@@ -562,7 +566,7 @@ impl DirOwnership {
 }
 
 /// Restores a file. If `parents` is given, also creates its missing parent directories.
-async fn restore_one(
+pub(crate) async fn restore_one(
     dfs: &Connection,
     entry: &TrashEntry,
     to: &OsStr,
@@ -600,6 +604,17 @@ async fn restore_one(
              removed",
             escape(&path)
         ))),
+        Err(error) if error.code() == ErrorCode::CrossDevice => Err(CliError::from_code(
+            ErrorCode::CrossDevice,
+            format!(
+                "cannot restore /{}: it was not in this subvolume when it was removed",
+                escape(&path)
+            ),
+        )
+        .hint(
+            "use --to PATH in its former subvolume, or outside all subvolumes if it had none; \
+             then move it with mv(1)",
+        )),
         restored => restored.context("cannot restore", &path),
     }
 }
@@ -795,7 +810,7 @@ pub(super) async fn count_expiring(
 }
 
 /// Drops all matching entries from the trash. With `dry_run`, only counts them.
-async fn purge(
+pub(super) async fn purge(
     dfs: &Connection,
     filter: &TrashFilter,
     dry_run: bool,

@@ -13,6 +13,9 @@ pub struct StorageNodeStatus {
     pub id: u32,
     /// Name of the node.
     pub name: String,
+    /// `NAME@UUID_PREFIX`, which distinguishes a dead node from a replacement with the same name.
+    #[serde(skip)]
+    pub qualified_name: String,
     /// `host:port`.
     pub address: String,
     /// Failure domain.
@@ -137,6 +140,7 @@ impl StorageNodeStatus {
         let admin = wire.admin();
         Self {
             id: wire.node_id,
+            qualified_name: format!("{}@{:.8}", wire.name, hex(&wire.node_uuid)),
             name: wire.name,
             address: wire.address,
             rack: wire.rack,
@@ -172,7 +176,7 @@ impl StorageNodeStatus {
     }
 
     /// Whether the replicas on this node count as live.
-    pub(super) fn is_serving(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         matches!(
             self.state,
             v1::NodeState::Alive

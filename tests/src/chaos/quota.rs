@@ -10,7 +10,7 @@ use super::worker::{Worker, errno};
 use crate::{Cluster, files};
 
 /// The subvolume, in the root directory.
-const ROOT: &str = "quota";
+pub(super) const ROOT: &str = "quota";
 /// Size of every file, in bytes.
 const FILE_BYTES: usize = 100_000;
 /// Number of files that fit into the quota.

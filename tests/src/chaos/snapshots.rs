@@ -20,7 +20,7 @@ use super::worker::{MountDir, Worker};
 use crate::{Cluster, Output, bins, files, program};
 
 /// The subvolume, in the root directory.
-const ROOT: &str = "snapshots";
+pub(super) const ROOT: &str = "snapshots";
 /// The sizes of the files of a generation, in bytes.
 const FILE_SIZES: [usize; 3] = [3000, 70_000, 600_000];
 /// Maximum number of acknowledged snapshots that the worker keeps.

@@ -2,6 +2,8 @@
 
 use std::{
     fs,
+    io::{Read as _, Write as _},
+    net::{TcpListener, TcpStream},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
@@ -135,6 +137,69 @@ fn ensure_no_logged_errors(dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Splits the login URL of the console into its address and its request target.
+fn split_url(url: &str) -> Result<(&str, &str)> {
+    let rest = url.strip_prefix("http://").context("an HTTP URL")?;
+    Ok(rest.split_at(rest.find('/').context("a path")?))
+}
+
+fn http_status(address: &str, target: &str) -> Result<u16> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(wait::SEEN_WITHIN))?;
+    let request = format!("GET {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response.split(' ').nth(1).context("a status")?.parse()?)
+}
+
+/// Checks that the URL in `DIR/env` logs in to the console, and returns it.
+fn working_console_url(dev: &DevCluster) -> Result<String> {
+    let url = dev.with_env("printenv DFS_CONSOLE_URL")?.trim().to_owned();
+    let (address, target) = split_url(&url)?;
+    ensure!(http_status(address, "/")? == 401);
+    // After the login, the status is 503 while the cluster is unreachable.
+    let status = http_status(address, target)?;
+    ensure!(matches!(status, 200 | 303 | 503), "{status}");
+    Ok(url)
+}
+
+#[test]
+fn console_is_a_managed_process_with_a_stable_url() -> Result<()> {
+    let dev = DevCluster::new()?;
+    let output = dev.run_ok("up", &["-s", "1"])?;
+    let url = working_console_url(&dev)?;
+    ensure!(output.contains(&url), "{output}");
+    for file in ["env", "log/console.log", "credentials/console.token"] {
+        let mode = fs::metadata(dev.root().join(file))?.permissions().mode();
+        ensure!(mode & 0o077 == 0, "{file} has mode {mode:o}");
+    }
+
+    let pid = dev.pid("console").context("the console runs")?;
+    ensure!(dev.run_ok("up", &[])?.contains(&url));
+    ensure!(dev.pid("console") == Some(pid), "a second `up` keeps it");
+    dev.run_ok("kill", &["console"])?;
+    ensure!(dev.run("status", &[])?.code == 5);
+    dev.run_ok("start", &["console"])?;
+    ensure!(working_console_url(&dev)? == url);
+
+    dev.run_ok("up", &["--no-console"])?;
+    dev.run_ok("up", &[])?;
+    ensure!(dev.pid("console").is_none());
+    ensure!(dev.with_env("printf %s \"${DFS_CONSOLE_URL-unset}\"")? == "unset");
+    dev.run_ok("up", &["--console"])?;
+    let url = working_console_url(&dev)?;
+
+    // The console starts without a cluster, and moves if its port is taken.
+    dev.run_ok("down", &[])?;
+    ensure!(dev.pids().is_empty());
+    let _squatter = TcpListener::bind(split_url(&url)?.0)?;
+    dev.run_ok("start", &["console"])?;
+    ensure!(working_console_url(&dev)? != url);
+    dev.run_ok("down", &[])?;
+    ensure_no_logged_errors(&dev.root())
+}
+
 #[test]
 fn up_use_down_up() -> Result<()> {
     let dev = DevCluster::new()?;
@@ -143,7 +208,7 @@ fn up_use_down_up() -> Result<()> {
         output_text.contains(&dev.mount().display().to_string()),
         "prints what to do next: {output_text}"
     );
-    ensure!(dev.pids().len() == 8, "{:?}", dev.pids());
+    ensure!(dev.pids().len() == 9, "{:?}", dev.pids());
     let bytes = files::noise(1, 5_000_000);
     files::write(&dev.mount().join("f"), &bytes)?;
     ensure!(

@@ -8,6 +8,7 @@ use dfs_common::{
     commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, IdentityMapping, NOBODY, Role},
     id::Pin,
+    load::{LATENCY_BUCKETS, REPORT_DIRECTORIES_MAX},
 };
 use dfs_fsm::Command;
 use dfs_proto::{
@@ -116,6 +117,30 @@ fn lock_request(session_id: u64, lock: v1::FileLock, action: v1::LockAction) -> 
     }
 }
 
+/// Reports the greatest possible load for `dirs`, and for the directory of `file`.
+fn load_report(session_id: u64, dirs: &[u64], file: u64) -> v1::ReportLoadRequest {
+    let counters = Some(v1::LoadCounters {
+        operations: u64::MAX,
+        read_bytes: u64::MAX,
+        written_bytes: u64::MAX,
+        errors: u64::MAX,
+        latency_sum_us: u64::MAX,
+        latency_buckets: vec![u32::MAX; LATENCY_BUCKETS],
+    });
+    let directories = dirs.iter().map(|ino| v1::DirectoryCounters {
+        ino: *ino,
+        counters: counters.clone(),
+    });
+    v1::ReportLoadRequest {
+        session_id,
+        duration_ms: 1,
+        total: counters.clone(),
+        directories: directories.collect(),
+        unattributed: counters,
+        unattributed_sample: vec![file],
+    }
+}
+
 async fn create(client: &mut TestClient, op: Op) -> u64 {
     let response = client.mutate(op).await.expect("creates");
     response.attr.expect("present").ino
@@ -220,6 +245,26 @@ impl Attacker {
                 ..Default::default()
             }
         );
+        let names = send!(
+            log,
+            meta,
+            get_names,
+            v1::GetNamesRequest {
+                inodes: vec![ino, self.file]
+            }
+        );
+        let names = names.expect("hidden names are omitted").names;
+        assert_eq!(
+            Vec::from_iter(names.iter().map(|name| name.ino)),
+            [self.file]
+        );
+        send!(
+            log,
+            meta,
+            report_load,
+            load_report(session, &[ino, self.dir], ino)
+        )
+        .expect("hidden directories are ignored");
         send!(log, meta, read_link, v1::ReadLinkRequest { ino });
         let name = bytes("user.SECRET");
         send!(log, meta, get_xattr, v1::GetXattrRequest { ino, name });
@@ -412,6 +457,7 @@ impl Attacker {
                 ..Default::default()
             }
         );
+        send!(log, meta, report_load, load_report(session_id, &[], locked));
         for seq in [1, 2, 1000] {
             let op = Some(mkdir(InodeId::ROOT.0, "planted", 0));
             send!(
@@ -686,6 +732,44 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
         ..Default::default()
     };
     assert_eq!(send!(log, meta, report_corruption, request), None);
+
+    let session = attacker.client.session;
+    let mut malformed = [(); 3].map(|()| load_report(session, &[dir], file));
+    malformed[0].duration_ms = 0;
+    malformed[1]
+        .total
+        .as_mut()
+        .expect("present")
+        .latency_buckets
+        .push(1);
+    malformed[2] = load_report(session, &[dir; REPORT_DIRECTORIES_MAX + 1], file);
+    for request in malformed {
+        assert_eq!(
+            code(meta.report_load(request).await),
+            ErrorCode::InvalidArgument
+        );
+    }
+    let request = load_report(session, &[root, secret_dir, dir], secret_file);
+    send!(log, meta, report_load, request).expect("reports");
+    let request = v1::GetLoadRequest::default();
+    assert_eq!(
+        code(admin.get_load(request).await),
+        ErrorCode::PermissionDenied
+    );
+    let load = cluster
+        .admin()
+        .get_load(request)
+        .await
+        .expect("allowed")
+        .into_inner();
+    assert_eq!(
+        Vec::from_iter(load.clients.iter().map(|row| row.session_id)),
+        [session]
+    );
+    assert_eq!(
+        Vec::from_iter(load.directories.iter().map(|row| &row.path)),
+        ["/a"]
+    );
 
     // The credential service returns nothing about files.
     for path in dfs_proto::METHODS {

@@ -30,6 +30,7 @@ pub(super) fn ensure_for_process(
         ProcessName::Meta(_) => Role::Meta,
         ProcessName::Storage(_) => Role::Storage,
         ProcessName::Mount => Role::Client,
+        ProcessName::Console => Role::Admin,
     };
     ensure(layout, spec, &name.to_string(), role).map(drop)
 }

@@ -29,7 +29,8 @@ pub(super) fn run(context: &Context, dir_args: &ClusterDirArgs) -> Result<(), Cl
     let _lock = layout.lock(context.out)?;
     let (layout, spec) = ClusterDir::open_existing(layout.dir())?;
     let mut stopped_count = 0;
-    for group in [vec![ProcessName::Mount], spec.storages(), spec.metas()] {
+    let clients = vec![ProcessName::Console, ProcessName::Mount];
+    for group in [clients, spec.storages(), spec.metas()] {
         let group: Vec<_> = group.into_iter().filter(|name| spec.has(*name)).collect();
         stopped_count += stop_all(&layout, &spec, &group, context.out)?;
     }

@@ -1,7 +1,10 @@
 //! Starts processes, waits until they are ready, and rolls back on failure.
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io,
+    net::{Ipv4Addr, TcpStream},
+    os::unix::fs::OpenOptionsExt as _,
     path::Path,
     thread,
     time::{Duration, Instant},
@@ -24,6 +27,8 @@ use crate::{context::Context, error::CliError, exit::ExitStatus, output::Output}
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a mount may take to respond.
 pub(super) const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of one attempt to connect to the console.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Last lines of the log to show when a process failed.
 const TAIL_LINES: usize = 20;
 /// How long a process may take to exit during a rollback.
@@ -92,6 +97,16 @@ impl<'a> Launcher<'a> {
         credentials::ensure_for_process(self.layout, spec, name)?;
         let program = spec.program(name, self.layout, self.programs.executable(name)?);
         let log = self.layout.log(name);
+        if name == ProcessName::Console {
+            // The console prints its URL, which contains the login token.
+            let created = File::options()
+                .create(true)
+                .append(true)
+                .mode(0o600)
+                .open(&log);
+            created
+                .map_err(|error| CliError::io(format!("cannot open {}", log.display()), &error))?;
+        }
         let pid_file = self.layout.pid_file(name);
         let started = process::start(&program, self.layout.dir(), &log, &pid_file);
         let message = || format!("cannot start {name} ({})", program.executable.display());
@@ -232,6 +247,17 @@ impl<'a> Launcher<'a> {
             is_mounted(point) && mounts::responds(point, MOUNT_TIMEOUT)
         })
     }
+
+    /// Waits until the console accepts connections.
+    pub(super) fn wait_for_console(&mut self, spec: &ClusterSpec) -> Result<(), CliError> {
+        let Some(port) = spec.console_port else {
+            return Ok(());
+        };
+        let address = (Ipv4Addr::LOCALHOST, port).into();
+        self.wait_until("console did not respond", |_| {
+            TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()
+        })
+    }
 }
 
 /// Whether a dfs file system is mounted at `point`.
@@ -250,8 +276,8 @@ fn startup_error(message: String, name: ProcessName, started: &ChildProcess) -> 
     CliError::local(format!("{message}; {tail}"))
 }
 
-/// Assigns a new port to each stopped storage node whose port was taken by another process.
-/// Metadata nodes cannot change their port.
+/// Assigns a new port to each stopped storage node or console whose port was taken by another
+/// process. Metadata nodes cannot change their port.
 ///
 /// Returns the ports of all processes that will be started, reserved against other dfsctl
 /// processes.
@@ -277,26 +303,21 @@ pub(super) fn reserve_ports(
             reserved.push(reservation);
             continue;
         }
-        let ProcessName::Storage(n) = *name else {
+        if matches!(name, ProcessName::Meta(_)) {
             return Err(CliError::local(format!("cannot start {name}: port {port} is in use")).hint(format!(
                 "the port of a metadata node cannot change; find the other process with `ss \
                  -ltnp 'sport = :{port}'`, stop it, and try again"
             )));
-        };
-        let used_ports: Vec<u16> = spec
-            .meta_ports
-            .iter()
-            .chain(&spec.storage_ports)
-            .copied()
-            .collect();
-        let fresh = ports::choose(1, &used_ports)
+        }
+        let fresh = ports::choose(1, &spec.ports())
             .map_err(|error| CliError::io("cannot choose a port", &error))?;
         for fresh in fresh {
             out.warn(format!(
                 "port {port} is in use, so {name} moves to port {}",
                 fresh.port()
             ));
-            if let Some(slot) = spec.storage_ports.get_mut((n - 1) as usize) {
+            let mut movable = spec.storage_ports.iter_mut().chain(&mut spec.console_port);
+            if let Some(slot) = movable.find(|slot| **slot == port) {
                 *slot = fresh.port();
             }
             reserved.push(fresh);

@@ -2,9 +2,9 @@
 
 use std::{
     ffi::OsString,
-    fs::{self, DirBuilder, Permissions},
-    io,
-    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
+    fs::{self, DirBuilder, File, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -13,6 +13,7 @@ use std::{
 use dfs_daemon::atomic_file::{self, DirLock};
 
 use super::{
+    console,
     credentials::ADMIN,
     process::{find_program, shell_quote},
     spec::{ClusterSpec, ProcessName},
@@ -74,6 +75,8 @@ impl Executables {
                 .mount
                 .clone()
                 .ok_or_else(|| CliError::not_found("cannot find the program mount.dfs")),
+            ProcessName::Console => std::env::current_exe()
+                .map_err(|error| CliError::io("cannot find the program dfsctl", &error)),
         }
     }
 }
@@ -181,6 +184,11 @@ impl ClusterDir {
         credentials_file(&self.dir, name)
     }
 
+    /// Login token of the web console.
+    pub(super) fn console_token_file(&self) -> PathBuf {
+        self.credentials_dir().join("console.token")
+    }
+
     /// Data directory of a process.
     pub(super) fn data(&self, name: ProcessName) -> PathBuf {
         self.dir.join("data").join(name.to_string())
@@ -195,15 +203,15 @@ impl ClusterDir {
         self.dir.join("run").join(format!("{name}.pid"))
     }
 
-    /// Writes the environment that a shell needs to use the cluster.
+    /// Writes the environment that a shell needs to use the cluster. Only the owner can read the
+    /// file, because the URL of the console contains the login token.
     pub(super) fn write_env(&self, spec: &ClusterSpec) -> Result<(), CliError> {
         let programs = std::env::current_exe()
             .ok()
             .and_then(|exe| exe.parent().map(Path::to_owned));
-        let path = self.env_file();
-        let written =
-            atomic_file::write_file(&path, &env_text(spec, &self.dir, programs.as_deref()));
-        written.map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
+        let console_url = console::ensure_url(self, spec)?;
+        let text = env_text(spec, &self.dir, console_url.as_deref(), programs.as_deref());
+        write_private_file(&self.env_file(), &text)
     }
 
     /// Removes the data and credentials of a cluster that never served, so that a new one can be
@@ -223,6 +231,22 @@ impl ClusterDir {
     }
 }
 
+/// Atomically replaces `path` with a file that has mode 0600 from its creation on.
+pub(super) fn write_private_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
+    let tmp = atomic_file::tmp_sibling(path);
+    atomic_file::remove_file(&tmp)
+        .and_then(|()| {
+            File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&tmp)
+        })
+        .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
+        .and_then(|()| atomic_file::rename(&tmp, path))
+        .map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
+}
+
 fn credentials_file(dir: &Path, name: &str) -> PathBuf {
     dir.join(CREDENTIALS_DIR).join(format!("{name}.pem"))
 }
@@ -234,7 +258,12 @@ fn no_cluster(dir: &Path) -> CliError {
 
 /// Content of the environment file, in POSIX shell syntax. Sourcing it twice does not extend `PATH`
 /// twice.
-fn env_text(spec: &ClusterSpec, dir: &Path, programs: Option<&Path>) -> Vec<u8> {
+fn env_text(
+    spec: &ClusterSpec,
+    dir: &Path,
+    console_url: Option<&str>,
+    programs: Option<&Path>,
+) -> Vec<u8> {
     let quoted = |word: &str| shell_quote(word.as_ref());
     let mut text =
         OsString::from("# Written by dfsctl dev up. Use: . ./env\nexport DFS_META_ADDRS=");
@@ -249,6 +278,13 @@ fn env_text(spec: &ClusterSpec, dir: &Path, programs: Option<&Path>) -> Vec<u8> 
             text.push(quoted(mount));
         }
         None => text.push("\nunset DFS_MOUNT"),
+    }
+    match console_url {
+        Some(url) => {
+            text.push("\nexport DFS_CONSOLE_URL=");
+            text.push(quoted(url));
+        }
+        None => text.push("\nunset DFS_CONSOLE_URL"),
     }
     if let Some(programs) = programs {
         let directory = shell_quote(programs.as_os_str());
@@ -273,7 +309,11 @@ mod tests {
     fn run_with_env_file(spec: &ClusterSpec, programs: &Path, script: &str) -> String {
         let dir = tempfile::tempdir().expect("tmp");
         let file = dir.path().join("env");
-        fs::write(&file, env_text(spec, Path::new("/cluster"), Some(programs))).expect("write");
+        fs::write(
+            &file,
+            env_text(spec, Path::new("/cluster"), None, Some(programs)),
+        )
+        .expect("write");
         let output = Command::new("/bin/sh")
             .args(["-c", &format!(". \"$1\"; . \"$1\"; {script}"), "sh"])
             .arg(&file)

@@ -242,6 +242,7 @@ pub(super) fn start(
         .env_remove("DFS_META_ADDRS")
         .env_remove("DFS_CREDENTIALS")
         .env_remove("DFS_MOUNT")
+        .env_remove("DFS_CONSOLE_URL")
         .env_remove("DFS_CONFIG");
     command.env_remove(dfs_daemon::failpoint::VARIABLE);
     // The log is a file, but tracing writes color codes by default.

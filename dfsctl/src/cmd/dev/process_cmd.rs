@@ -37,6 +37,7 @@ impl LockedProcess {
             let error = CliError::not_found(format!("the cluster has no process {}", args.name));
             return Err(match args.name {
                 ProcessName::Mount => error.hint("run `dfsctl dev up --mount PATH` to add a mount"),
+                ProcessName::Console => error.hint("run `dfsctl dev up --console` to add it"),
                 _ => error.hint(format!("its processes are {}", names.join(", "))),
             });
         }
@@ -101,6 +102,10 @@ pub(super) fn start(context: &Context, args: &ProcessArgs) -> Result<(), CliErro
     let reserved = reserve_ports(&mut target.spec, &target.layout, &[name], context.out)?;
     target.spec.served = true;
     target.spec.save(&target.layout.spec_file())?;
+    if name == ProcessName::Console {
+        // The port may have changed.
+        target.layout.write_env(&target.spec)?;
+    }
     let programs = Executables::find(name == ProcessName::Mount)?;
     let mut launch = Launcher::new(context, &target.layout, programs, START_TIMEOUT);
     let started = start_and_wait(context, &mut launch, &target.spec, &target.layout, name);
@@ -150,6 +155,7 @@ fn start_and_wait(
         }
         ProcessName::Storage(_) => launch.wait_for_storage_nodes(spec, &probe, &[name], false),
         ProcessName::Mount => launch.wait_for_mount(spec),
+        ProcessName::Console => launch.wait_for_console(spec),
     }
 }
 

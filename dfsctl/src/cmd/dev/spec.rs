@@ -33,11 +33,13 @@ pub enum ProcessName {
     Storage(u32),
     /// The process that serves the mount.
     Mount,
+    /// The web console.
+    Console,
 }
 
 /// The text does not name a process.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0:?} is not a process of a local cluster: expected meta-N, storage-N or mount")]
+#[error("{0:?} is not a process of a local cluster: expected meta-N, storage-N, mount or console")]
 pub struct ParseNameError(String);
 
 impl fmt::Display for ProcessName {
@@ -46,6 +48,7 @@ impl fmt::Display for ProcessName {
             Self::Meta(n) => write!(f, "meta-{n}"),
             Self::Storage(n) => write!(f, "storage-{n}"),
             Self::Mount => f.write_str("mount"),
+            Self::Console => f.write_str("console"),
         }
     }
 }
@@ -67,6 +70,7 @@ impl FromStr for ProcessName {
             Some(("meta", n)) => number(n).map(Self::Meta),
             Some(("storage", n)) => number(n).map(Self::Storage),
             None if text == "mount" => Ok(Self::Mount),
+            None if text == "console" => Ok(Self::Console),
             _ => Err(error()),
         }
     }
@@ -84,6 +88,8 @@ pub(super) struct ClusterSpec {
     pub(super) meta_ports: Vec<u16>,
     /// Port of each storage node.
     pub(super) storage_ports: Vec<u16>,
+    /// Port of the web console; `None` if the cluster has no console.
+    pub(super) console_port: Option<u16>,
     /// Number of data directories of each storage node.
     pub(super) disks: u32,
     /// Mount point, absolute.
@@ -244,7 +250,8 @@ impl ClusterSpec {
         let mut options = ProcessOptions::default();
         options.update(args);
         options.check()?;
-        let reserved = ports::choose(metas + storages as usize, &[]);
+        let nodes = metas + storages as usize;
+        let reserved = ports::choose(nodes + usize::from(!args.no_console), &[]);
         let reserved = reserved.map_err(|error| CliError::io("cannot choose ports", &error))?;
         let port_numbers: Vec<u16> = reserved.iter().map(ReservedPort::port).collect();
         let spec = Self {
@@ -252,7 +259,8 @@ impl ClusterSpec {
             served: false,
             replication: requested_replication.min(storages),
             meta_ports: port_numbers[..metas].to_vec(),
-            storage_ports: port_numbers[metas..].to_vec(),
+            storage_ports: port_numbers[metas..nodes].to_vec(),
+            console_port: port_numbers.get(nodes).copied(),
             disks: args.disks.unwrap_or(1),
             mount: mount_point(args)?,
             options,
@@ -292,6 +300,13 @@ impl ClusterSpec {
             None if args.no_mount => self.mount = None,
             None => {}
         }
+        if args.no_console {
+            self.console_port = None;
+        } else if args.console && self.console_port.is_none() {
+            let chosen = ports::choose(1, &self.ports())
+                .map_err(|error| CliError::io("cannot choose a port", &error))?;
+            self.console_port = chosen.first().map(ReservedPort::port);
+        }
         let changed = self.options.update(args);
         self.options.check()?;
         Ok(changed)
@@ -315,6 +330,7 @@ impl ClusterSpec {
             .into_iter()
             .chain(self.storages())
             .chain(mount)
+            .chain(self.console_port.map(|_| ProcessName::Console))
             .collect()
     }
 
@@ -332,17 +348,24 @@ impl ClusterSpec {
             .collect()
     }
 
-    /// Port of a node; `None` for the mount and for nodes that do not exist.
+    /// The ports of all processes.
+    pub(super) fn ports(&self) -> Vec<u16> {
+        let names = self.names().into_iter();
+        names.filter_map(|name| self.port(name)).collect()
+    }
+
+    /// Port of a process; `None` for the mount and for processes that do not exist.
     pub(super) fn port(&self, name: ProcessName) -> Option<u16> {
         let (ports, n) = match name {
             ProcessName::Meta(n) => (&self.meta_ports, n),
             ProcessName::Storage(n) => (&self.storage_ports, n),
             ProcessName::Mount => return None,
+            ProcessName::Console => return self.console_port,
         };
         ports.get(n.checked_sub(1)? as usize).copied()
     }
 
-    /// Address of a node.
+    /// Address of a node or of the console.
     pub(super) fn address(&self, name: ProcessName) -> Option<String> {
         self.port(name).map(|port| format!("127.0.0.1:{port}"))
     }
@@ -367,6 +390,9 @@ impl ClusterSpec {
                 vec!["--data-dir".into(), self.data_dirs(name, layout)]
             }
             ProcessName::Mount => self.mount_arguments(),
+            ProcessName::Console => {
+                vec!["--token-file".into(), layout.console_token_file().into()]
+            }
         };
         ProcessMatcher { arguments }
     }
@@ -452,6 +478,14 @@ impl ClusterSpec {
                     words.extend(["-o".into(), options.mount_options.join(",").into()]);
                 }
                 words.extend(["-f".into(), "--supervise".into()]);
+            }
+            ProcessName::Console => {
+                push_flag("--listen", self.address(name).unwrap_or_default().into());
+                push_flag("--token-file", layout.console_token_file().into());
+                push_flag("--meta", self.meta_addresses().join(",").into());
+                let file = layout.credentials_file(&name.to_string());
+                push_flag("--credentials", file.into());
+                words.insert(0, "console".into());
             }
         }
         CommandLine {

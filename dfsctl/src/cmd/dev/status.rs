@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use serde::Serialize;
 
 use super::{
-    ClusterDirArgs,
+    ClusterDirArgs, console,
     launch::is_mounted,
     layout::ClusterDir,
     mounts,
@@ -34,6 +34,8 @@ pub(super) struct DevStatus {
     leader: Option<String>,
     /// State of the mount; `null` if the cluster has none.
     mount: Option<MountStatus>,
+    /// Login URL of the web console; `null` if the cluster has none.
+    console_url: Option<String>,
     processes: Vec<ProcessStatus>,
 }
 
@@ -114,6 +116,7 @@ impl DevStatus {
             meta_addrs: spec.meta_addresses(),
             leader,
             mount,
+            console_url: console::url(layout, spec)?,
             processes,
         })
     }
@@ -152,6 +155,9 @@ impl DevStatus {
             };
             lines.push(format!("{} is {state}", mount.path));
         }
+        if let Some(url) = &self.console_url {
+            lines.push(format!("web console: {url}"));
+        }
         lines
     }
 }
@@ -166,7 +172,9 @@ impl ProcessStatus {
         };
         let address = match name {
             ProcessName::Mount => spec.mount.clone(),
-            ProcessName::Meta(_) | ProcessName::Storage(_) => spec.address(name),
+            ProcessName::Meta(_) | ProcessName::Storage(_) | ProcessName::Console => {
+                spec.address(name)
+            }
         };
         Self {
             name: name.to_string(),

@@ -4,7 +4,8 @@
 use std::{path::Path, time::Instant};
 
 use super::{
-    UpArgs,
+    UpArgs, console,
+    down::stop_all,
     launch::{Launcher, reserve_ports},
     layout::{ClusterDir, Executables},
     ports::ReservedPort,
@@ -57,7 +58,7 @@ pub(super) fn run(context: &Context, args: &UpArgs) -> Result<(), CliError> {
     }
     context
         .out
-        .lines(&summary_lines(&layout, &spec, &status, start_time))
+        .lines(&summary_lines(&layout, &spec, &status, start_time)?)
 }
 
 /// Loads or creates the specification, and reserves the ports of the processes to start.
@@ -95,6 +96,9 @@ fn spec(
             CliError::local(format!("the cluster is mounted at {mounted}"))
                 .hint("run `dfsctl dev stop mount` first to mount it elsewhere"),
         );
+    }
+    if args.no_console {
+        stop_all(layout, &spec, &[ProcessName::Console], context.out)?;
     }
     if changed && any_running {
         context.out.note(
@@ -148,6 +152,10 @@ fn bring_up(
         launch.ensure_running(spec, ProcessName::Mount)?;
         launch.wait_for_mount(spec)?;
     }
+    if spec.has(ProcessName::Console) {
+        launch.ensure_running(spec, ProcessName::Console)?;
+        launch.wait_for_console(spec)?;
+    }
     probe
         .cluster()
         .ok_or_else(|| CliError::unreachable("the metadata leader stopped responding"))
@@ -158,7 +166,7 @@ fn summary_lines(
     spec: &ClusterSpec,
     status: &ClusterStatus,
     start_time: Instant,
-) -> Vec<String> {
+) -> Result<Vec<String>, CliError> {
     let show = |path: &Path| shell_quote(path.as_os_str()).to_string_lossy().into_owned();
     let leader = status.meta.leader.as_deref().unwrap_or("unknown");
     let mut lines = vec![format!(
@@ -171,6 +179,9 @@ fn summary_lines(
     )];
     if let Some(mount) = &spec.mount {
         lines.push(format!("it is mounted at {}", show(Path::new(mount))));
+    }
+    if let Some(url) = console::url(layout, spec)? {
+        lines.push(format!("web console: {url}"));
     }
     lines.push("next steps:".into());
     let dir = show(layout.dir());
@@ -189,7 +200,7 @@ fn summary_lines(
     }
     lines.push("  dfsctl status".into());
     lines.push(format!("  dfsctl dev down --dir {dir}"));
-    lines
+    Ok(lines)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::format::escape;
 
 /// Describes the versions of the responding nodes. Empty if all nodes responded and run the same
 /// version.
-pub(super) fn lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
+pub(crate) fn lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
     let Some(view) = nodes
         .iter()
         .find(|node| node.role == "leader")

@@ -36,7 +36,14 @@ use crate::{
 const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliError> {
-    let token = read_token(&args.token)?;
+    let mut token = read_token(&args.token)?;
+    // The token lists the voters at the time of its creation. Other addresses are safe to use,
+    // because the token also names the authority that must have certified them.
+    for address in &context.global.client.meta {
+        if !token.meta_addresses.contains(address) {
+            token.meta_addresses.push(address.clone());
+        }
+    }
     let machine = Machine::new(&args.node)?;
     let given_file = context.global.client.credentials.as_deref();
     let given_file = given_file.map(absolute).transpose()?;

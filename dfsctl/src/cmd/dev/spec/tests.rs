@@ -12,6 +12,7 @@ pub(in crate::cmd::dev) fn spec() -> ClusterSpec {
         replication: 3,
         meta_ports: vec![11_001, 11_002],
         storage_ports: vec![12_001, 12_002, 12_003],
+        console_port: None,
         disks: 1,
         mount: None,
         options: ProcessOptions::default(),
@@ -52,6 +53,7 @@ fn names_round_trip_and_nothing_else_parses() {
         ProcessName::Meta(1),
         ProcessName::Storage(12),
         ProcessName::Mount,
+        ProcessName::Console,
     ] {
         assert_eq!(name.to_string().parse(), Ok(name));
     }
@@ -226,6 +228,7 @@ fn matcher_arguments_are_part_of_command_line() {
     let layout = ClusterDir::create(dir.path()).expect("home");
     let mut spec = spec();
     spec.mount = Some("/mnt/x".into());
+    spec.console_port = Some(13_001);
     for name in spec.names() {
         let line = spec.program(name, &layout, "/bin/x".into()).arguments;
         let matcher_args = spec.matcher(name, &layout).arguments;

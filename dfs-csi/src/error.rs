@@ -1,0 +1,128 @@
+//! The errors of CSI calls, and their mapping to the gRPC codes of the specification.
+
+use dfs_common::ErrorCode;
+use tonic::{Code, Status};
+
+/// Messages quote the request and are sent in an HTTP/2 header, whose size is limited.
+const MESSAGE_CHARS_MAX: usize = 600;
+
+/// The reason why a CSI call failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CsiError {
+    /// A required field is absent or empty.
+    #[error("{0} is required")]
+    MissingField(&'static str),
+    /// A field has a value that the driver does not support.
+    #[error("{0}")]
+    InvalidArgument(String),
+    /// No volume has this id, or the volume is not completely created.
+    #[error("volume {0:?} does not exist")]
+    VolumeNotFound(String),
+    /// No snapshot has this id.
+    #[error("snapshot {0:?} does not exist")]
+    SnapshotNotFound(String),
+    /// The name belongs to an object that differs from the requested one in this respect.
+    #[error("the name is in use with a different {0}")]
+    NameConflict(&'static str),
+    /// The size of the volume or of its source exceeds the requested limit.
+    #[error("the volume needs {needed_bytes} bytes, but limit_bytes is {limit_bytes}")]
+    CapacityOutOfRange {
+        /// The smallest possible capacity.
+        needed_bytes: u64,
+        /// The limit of the request.
+        limit_bytes: u64,
+    },
+    /// Another call for the same volume or snapshot has not finished.
+    #[error("another operation on it is in progress; retry later")]
+    OperationPending,
+    /// The limit on concurrent operations is reached.
+    #[error("too many operations are in progress; retry later")]
+    Overloaded,
+    /// The task of the operation has panicked, or was cancelled by a shutdown.
+    #[error("the operation was interrupted; see the log of the plugin")]
+    Interrupted,
+    /// A volume is being created from the snapshot.
+    #[error("a volume is being created from it; retry later")]
+    SnapshotInUse,
+    /// The pagination token was not issued by this driver.
+    #[error("starting_token is invalid; list again from the start")]
+    InvalidPageToken,
+    /// The tokens in a volume's record were not derived from the key of this plugin.
+    #[error(
+        "its tokens were derived from another driver key; restart the controller and the node \
+         plugins with the same --key-file"
+    )]
+    KeyMismatch,
+    /// The driver's files in the cluster were modified by hand.
+    #[error("{path} is damaged: {reason}")]
+    Damaged {
+        /// The record or directory in the cluster.
+        path: String,
+        /// The first problem.
+        reason: String,
+    },
+    /// The cluster has its maximum number of subvolumes or snapshots.
+    #[error(transparent)]
+    LimitReached(dfs_client::Error),
+    /// A request to the cluster failed.
+    #[error(transparent)]
+    Cluster(#[from] dfs_client::Error),
+}
+
+impl CsiError {
+    /// Returns the gRPC code that the CSI specification assigns to the error.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        match self {
+            Self::MissingField(_) | Self::InvalidArgument(_) => Code::InvalidArgument,
+            Self::VolumeNotFound(_) | Self::SnapshotNotFound(_) => Code::NotFound,
+            Self::NameConflict(_) => Code::AlreadyExists,
+            Self::CapacityOutOfRange { .. } => Code::OutOfRange,
+            Self::OperationPending | Self::InvalidPageToken => Code::Aborted,
+            Self::Overloaded | Self::Interrupted | Self::KeyMismatch => Code::Unavailable,
+            Self::SnapshotInUse => Code::FailedPrecondition,
+            Self::LimitReached(_) => Code::ResourceExhausted,
+            Self::Damaged { .. } => Code::Internal,
+            Self::Cluster(error) => cluster_code(error.code()),
+        }
+    }
+
+    /// Returns whether the sidecars assume that the call may still take effect, and therefore retry
+    /// it even if its object is no longer wanted. After any other error, nothing may be left behind.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self.code(), Code::Unavailable | Code::Aborted)
+    }
+
+    /// Converts the error to a status with the message `cannot ACTION: CAUSE`.
+    #[must_use]
+    pub fn into_status(self, action: &str) -> Status {
+        let message = format!("cannot {action}: {self}");
+        let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
+        Status::new(self.code(), message)
+    }
+}
+
+/// `NotFound`, `AlreadyExists` and `InvalidArgument` are not passed on, because in CSI they describe
+/// the request, and callers do not retry them unchanged.
+fn cluster_code(code: ErrorCode) -> Code {
+    match code {
+        ErrorCode::NotLeader
+        | ErrorCode::Unavailable
+        | ErrorCode::Indeterminate
+        | ErrorCode::TimedOut
+        | ErrorCode::Overloaded
+        | ErrorCode::NotEnoughNodes
+        | ErrorCode::NoSpaceYet
+        | ErrorCode::SessionExpired => Code::Unavailable,
+        // Another controller has changed a record, or the session of a crashed one still holds name
+        // reservations.
+        ErrorCode::PreconditionFailed | ErrorCode::AlreadyExists | ErrorCode::NotEmpty => {
+            Code::Aborted
+        }
+        ErrorCode::NoSpace | ErrorCode::QuotaExceeded | ErrorCode::TooLarge => {
+            Code::ResourceExhausted
+        }
+        _ => Code::Internal,
+    }
+}

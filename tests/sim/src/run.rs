@@ -8,7 +8,11 @@ use std::{
 };
 
 use dfs_common::{ChunkId, InodeId, node::NodeState};
-use dfs_fsm::{FileExtent, MetaState, StorageNode, check::check, kv::MemoryStore};
+use dfs_fsm::{
+    FileExtent, MetaState, StorageNode,
+    check::check,
+    kv::{MemoryStore, StoreFault, catch_fault},
+};
 use parking_lot::Mutex;
 
 use crate::{
@@ -308,8 +312,16 @@ impl Run {
         while world.now() < end {
             world.script_at(end.min(world.now() + 100 * MS));
             world.run();
-            self.count_compactions();
-            self.check_quotas();
+            let observed = catch_fault(|| {
+                self.count_compactions();
+                self.check_quotas();
+            });
+            match observed {
+                // After an injected disk error, the store of a leader is unreadable until the node
+                // has stopped.
+                Ok(()) | Err(StoreFault::Unavailable(_)) => {}
+                Err(fault @ StoreFault::Corrupt(_)) => self.violations.push(fault.to_string()),
+            }
         }
     }
 

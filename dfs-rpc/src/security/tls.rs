@@ -22,13 +22,16 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError,
     ServerConfig, SignatureScheme,
     client::{
-        Resumption,
+        ResolvesClientCert, Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     crypto::{CryptoProvider, ring, verify_tls13_signature},
     pki_types::{CertificateDer, ServerName, UnixTime},
-    server::danger::{ClientCertVerified, ClientCertVerifier},
-    sign::SingleCertAndKey,
+    server::{
+        ClientHello, ResolvesServerCert,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
+    sign::CertifiedKey,
     version::TLS13,
 };
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, ReadBuf};
@@ -241,9 +244,8 @@ impl Dialer {
             .dangerous()
             .with_custom_certificate_verifier(verifier.clone());
         let mut config = match &self.identity {
-            ClientIdentity::Member(credentials) => builder.with_client_cert_resolver(Arc::new(
-                SingleCertAndKey::from(credentials.certified_key()),
-            )),
+            ClientIdentity::Member(credentials) => builder
+                .with_client_cert_resolver(Arc::new(CertificateResolver(credentials.clone()))),
             ClientIdentity::Anonymous(_) => builder.with_no_client_auth(),
         };
         config.resumption = Resumption::disabled();
@@ -302,6 +304,27 @@ impl Dialer {
             return Err(untrusted(format!("it is {found}; check the address")));
         }
         Ok(server)
+    }
+}
+
+/// Presents the certificates that are current when they are sent. A handshake can stall for seconds,
+/// and the authority of those from its start may have been retired by then.
+#[derive(Debug)]
+struct CertificateResolver(Credentials);
+
+impl ResolvesClientCert for CertificateResolver {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.0.certified_key())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+impl ResolvesServerCert for CertificateResolver {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.0.certified_key())
     }
 }
 
@@ -373,12 +396,11 @@ pub(crate) async fn accept(
     encryption: DataEncryption,
     cutoff: &Arc<ConnectionCutoff>,
 ) -> io::Result<AcceptedStream> {
-    let key = SingleCertAndKey::from(credentials.certified_key());
     let mut config = ServerConfig::builder_with_provider(provider().clone())
         .with_protocol_versions(&[&TLS13])
         .expect("the provider supports TLS 1.3")
         .with_client_cert_verifier(Arc::new(KeyPossessionVerifier))
-        .with_cert_resolver(Arc::new(key));
+        .with_cert_resolver(Arc::new(CertificateResolver(credentials.clone())));
     // A resumed session would skip the verification of the certificates.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});

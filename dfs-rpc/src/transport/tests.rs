@@ -210,6 +210,52 @@ async fn rotation_locks_out_only_peers_that_missed_it() {
 }
 
 #[tokio::test]
+async fn handshake_that_stalls_during_a_rotation_succeeds() {
+    let old = issuer();
+    let server = issue(&old, Role::Meta);
+    let client = issue(&old, Role::Client);
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("bound");
+    let client_socket = tokio::net::TcpStream::connect(address)
+        .await
+        .expect("connected");
+    let (server_socket, _) = listener.accept().await.expect("accepted");
+    let dialer = Dialer::to_meta(&client);
+    let client_cutoff = Arc::default();
+    let server_cutoff = Arc::default();
+    let mut connecting =
+        Box::pin(dialer.handshake(Box::new(client_socket), Protocol::Grpc, &client_cutoff));
+    let mut accepting = Box::pin(tls::accept(
+        Box::new(server_socket),
+        &server,
+        &[Protocol::Grpc],
+        DataEncryption::On,
+        &server_cutoff,
+    ));
+    // Both sides start with the old certificates. The server has not seen the ClientHello.
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(accepting.as_mut().poll(&mut context).is_pending());
+    assert!(connecting.as_mut().poll(&mut context).is_pending());
+
+    let mut bundle = old.bundle().clone();
+    bundle
+        .authorities
+        .push(generate_authority().expect("generated"));
+    let both = CertificateIssuer::from_bundle(bundle.clone()).expect("complete");
+    bundle.authorities.remove(0);
+    let new = CertificateIssuer::from_bundle(bundle).expect("complete");
+    for credentials in [&server, &client] {
+        renew(credentials, &both, wall_clock_ns()).await;
+        renew(credentials, &new, wall_clock_ns()).await;
+    }
+
+    let (connected, accepted) = tokio::join!(connecting, accepting);
+    assert_eq!(connected.err().map(|error| format!("{error:?}")), None);
+    let peer = accepted.expect("the handshake completes").client;
+    peer.expect("the server trusts the client");
+}
+
+#[tokio::test]
 async fn accept_pauses_when_out_of_descriptors() {
     let fails = |errno| Err(io::Error::from_raw_os_error(errno));
     let accepted = [fails(libc::ECONNABORTED), fails(libc::EMFILE), Ok(7)];

@@ -3,7 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ChunkRef, ClusterId, ErrorCode, FileId, NodeId, credential::Capability};
+use dfs_common::{
+    ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId, UploadId, credential::Capability,
+};
 use dfs_proto::{
     convert,
     status::RpcError,
@@ -24,14 +26,14 @@ const MIN_BYTES_PER_S: u64 = 1 << 20;
 /// The inputs of a new chunk's id.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChunkIdParts {
-    pub(crate) file_id: FileId,
+    pub(crate) upload_id: UploadId,
     pub(crate) index: u64,
     pub(crate) attempt: u64,
 }
 
 impl ChunkIdParts {
     pub(crate) fn chunk_id(self) -> ChunkId {
-        ChunkId::derive(self.file_id, self.index, self.attempt)
+        ChunkId::derive(self.upload_id, self.index, self.attempt)
     }
 }
 
@@ -86,7 +88,7 @@ pub(crate) async fn put(
     let header = v1::PutChunkHeader {
         cluster_id: convert::id_bytes(put.cluster_id.as_bytes()),
         chunk_id: convert::id_bytes(put.id.chunk_id().as_bytes()),
-        file_id: convert::id_bytes(put.id.file_id.as_bytes()),
+        upload_id: convert::id_bytes(put.id.upload_id.as_bytes()),
         length,
         sha256: convert::id_bytes(&put.checksums.sha256),
         block_crc32c: put.checksums.block_crcs.clone(),

@@ -23,7 +23,7 @@ use std::{
 };
 
 use dfs_common::{
-    Attr, ErrorCode, FileId, InodeId, SessionId, SubvolumeId,
+    Attr, ErrorCode, InodeId, SessionId, SubvolumeId, UploadId,
     commit::{INODE_LEASE_MAX, NameReservation},
     id::Pin,
 };
@@ -1023,10 +1023,10 @@ impl MetaClient {
         }
     }
 
-    /// Asks the leader, in the background, to delete the uncommitted chunks of `file_id`. No commit
+    /// Asks the leader, in the background, to delete the uncommitted chunks of `upload_id`. No commit
     /// of theirs may be unresolved.
-    pub(crate) fn abandon_upload(self: &Arc<Self>, session: &Arc<Session>, file_id: FileId) {
-        session.reservations.abandon_upload(file_id);
+    pub(crate) fn abandon_upload(self: &Arc<Self>, session: &Arc<Session>, upload_id: UploadId) {
+        session.reservations.abandon_upload(upload_id);
         self.spawn_abandon(session);
     }
 

@@ -1,4 +1,4 @@
-//! Identifiers. Each kind has its own type, so that a chunk id cannot be passed as a file id.
+//! Identifiers. Each kind has its own type, so that a chunk id cannot be passed as an upload id.
 //!
 //! Identifiers are never reused: numeric ids only increase, and the others contain random bits or
 //! are a hash of such bits.
@@ -98,7 +98,7 @@ bytes_id!(
 bytes_id!(
     /// Identifies the chunks that one writer uploads for one commit: the inode number (big endian)
     /// followed by 64 random bits. Never reused.
-    FileId, 16
+    UploadId, 16
 );
 bytes_id!(
     /// Identifies a credential: the first 16 bytes of the SHA-256 of its public key.
@@ -214,7 +214,7 @@ impl CredentialId {
     }
 }
 
-impl FileId {
+impl UploadId {
     /// A fresh identifier for chunks of the file `ino`.
     #[must_use]
     pub fn generate(ino: InodeId) -> Self {
@@ -235,7 +235,7 @@ pub enum Pin {
     /// An open file, which survives being unlinked.
     Inode(InodeId),
     /// Chunks that are stored but not committed yet.
-    Upload(FileId),
+    Upload(UploadId),
 }
 
 /// Identifies one chunk. Ids are ordered bytewise and consist of:
@@ -244,7 +244,7 @@ pub enum Pin {
 /// |---|---|
 /// | 0..2 | shard: uniform, but equal for nearby chunks of nearby inodes |
 /// | 2..8 | the inode that the chunk was written for (big endian) |
-/// | 8..40 | name: SHA-256 of (file id, index, attempt) |
+/// | 8..40 | name: SHA-256 of (upload id, index, attempt) |
 ///
 /// The first 8 bytes make the chunks of consecutively created files adjacent in sorted tables.
 /// Many chunks share them, so use [`ChunkId::name`] wherever a uniform value is needed. The text
@@ -266,29 +266,29 @@ impl ChunkId {
     /// 2^6 consecutive chunks of a file share a shard.
     const INDEX_GROUP_BITS: u32 = 6;
 
-    /// The id of chunk `index` of `file_id` in attempt `attempt`. Each attempt has a new
+    /// The id of chunk `index` of `upload_id` in attempt `attempt`. Each attempt has a new
     /// id, because the bytes stored under an id never change. `attempt` must be random: storage
     /// nodes accept it as proof that a client has named the chunk.
     #[must_use]
-    pub fn derive(file_id: FileId, index: u64, attempt: u64) -> Self {
+    pub fn derive(upload_id: UploadId, index: u64, attempt: u64) -> Self {
         let mut input = [0; 32];
-        input[..16].copy_from_slice(&file_id.0);
+        input[..16].copy_from_slice(&upload_id.0);
         input[16..24].copy_from_slice(&index.to_be_bytes());
         input[24..].copy_from_slice(&attempt.to_be_bytes());
 
-        let ino = file_id.ino();
+        let ino = upload_id.ino();
         let mut group = [0; 16];
         group[..8].copy_from_slice(&(ino.0 >> Self::INODE_GROUP_BITS).to_be_bytes());
         group[8..].copy_from_slice(&(index >> Self::INDEX_GROUP_BITS).to_be_bytes());
         Self::from_hashes(&sha256(&group), ino, sha256(&input))
     }
 
-    /// The id of the chunk that the compaction job with `file_id` writes. No input of
+    /// The id of the chunk that the compaction job with `upload_id` writes. No input of
     /// [`ChunkId::derive`] yields it, so no client can store a chunk under it.
     #[must_use]
-    pub fn of_compaction(file_id: FileId) -> Self {
-        let name = sha256(&file_id.0);
-        Self::from_hashes(&name, file_id.ino(), name)
+    pub fn of_compaction(upload_id: UploadId) -> Self {
+        let name = sha256(&upload_id.0);
+        Self::from_hashes(&name, upload_id.ino(), name)
     }
 
     fn from_hashes(shard_hash: &[u8; 32], ino: InodeId, name: [u8; 32]) -> Self {
@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn hexadecimal_round_trips() {
-        let id = ChunkId::derive(FileId([7; 16]), 3, 0);
+        let id = ChunkId::derive(UploadId([7; 16]), 3, 0);
         assert_eq!(id.to_string().parse::<ChunkId>().as_ref(), Ok(&id));
         assert_eq!(ChunkId::from_slice(id.as_bytes()), Some(id));
     }
@@ -402,7 +402,7 @@ mod tests {
     #[test]
     fn malformed_text_is_rejected() {
         for text in ["", "00", "zz", &"+f".repeat(16), &"é".repeat(16)] {
-            assert!(text.parse::<FileId>().is_err(), "{text:?}");
+            assert!(text.parse::<UploadId>().is_err(), "{text:?}");
         }
     }
 
@@ -416,7 +416,7 @@ mod tests {
     }
 
     fn chunk_of(ino: u64, index: u64) -> ChunkId {
-        ChunkId::derive(FileId::generate(InodeId(ino)), index, rand::random())
+        ChunkId::derive(UploadId::generate(InodeId(ino)), index, rand::random())
     }
 
     #[test]
@@ -446,9 +446,9 @@ mod tests {
 
     #[test]
     fn chunk_ids_differ_by_each_part() {
-        let a = ChunkId::derive(FileId([1; 16]), 0, 0);
-        assert_ne!(a, ChunkId::derive(FileId([2; 16]), 0, 0));
-        assert_ne!(a, ChunkId::derive(FileId([1; 16]), 1, 0));
-        assert_ne!(a, ChunkId::derive(FileId([1; 16]), 0, 1));
+        let a = ChunkId::derive(UploadId([1; 16]), 0, 0);
+        assert_ne!(a, ChunkId::derive(UploadId([2; 16]), 0, 0));
+        assert_ne!(a, ChunkId::derive(UploadId([1; 16]), 1, 0));
+        assert_ne!(a, ChunkId::derive(UploadId([1; 16]), 0, 1));
     }
 }

@@ -25,8 +25,8 @@ pub mod units;
 pub use attr::{Attr, FileKind, SetAttr, SetTime, XattrPresence};
 pub use error::ErrorCode;
 pub use id::{
-    ChunkId, ClusterId, CredentialId, FileId, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId,
-    Uuid,
+    ChunkId, ClusterId, CredentialId, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId,
+    UploadId, Uuid,
 };
 pub use layout::{ChunkRef, ChunkSlice, Extent, Layout};
 pub use time::Timestamp;

@@ -9,8 +9,8 @@ pub mod subvolume;
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkId, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, FileKind, InodeId, Layout,
-    NodeId, SessionId, SetAttr, SetTime, SubvolumeId, Timestamp, XattrPresence,
+    Attr, ChunkId, ChunkRef, ChunkSlice, ErrorCode, Extent, FileKind, InodeId, Layout, NodeId,
+    SessionId, SetAttr, SetTime, SubvolumeId, Timestamp, UploadId, XattrPresence,
     credential::Capability,
     id::Pin,
     layout::Replicas,
@@ -42,8 +42,8 @@ pub fn chunk_id(bytes: &[u8]) -> Result<ChunkId, RpcError> {
 ///
 /// # Errors
 /// Fails if the length is wrong.
-pub fn file_id(bytes: &[u8]) -> Result<FileId, RpcError> {
-    FileId::from_slice(bytes).ok_or_else(|| malformed("file id"))
+pub fn upload_id(bytes: &[u8]) -> Result<UploadId, RpcError> {
+    UploadId::from_slice(bytes).ok_or_else(|| malformed("upload id"))
 }
 
 /// Parses a 32-byte value.
@@ -249,13 +249,13 @@ pub fn pins_to_wire(pins: impl IntoIterator<Item = Pin>) -> v1::PinSet {
 /// Parses a set of pins. An absent one is empty.
 ///
 /// # Errors
-/// Fails if a file id is malformed.
+/// Fails if an upload id is malformed.
 pub fn pins(wire: Option<&v1::PinSet>) -> Result<Vec<Pin>, RpcError> {
     let Some(wire) = wire else {
         return Ok(Vec::new());
     };
     let inodes = wire.inodes.iter().map(|ino| Ok(Pin::Inode(InodeId(*ino))));
-    let uploads = wire.uploads.iter().map(|id| file_id(id).map(Pin::Upload));
+    let uploads = wire.uploads.iter().map(|id| upload_id(id).map(Pin::Upload));
     inodes.chain(uploads).collect()
 }
 

@@ -25,7 +25,7 @@ use std::{fmt, io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use dfs_common::{
-    ChunkId, ErrorCode, FileId,
+    ChunkId, ErrorCode, UploadId,
     checksum::{self, BLOCK_BYTES, BlockMismatch},
     error::is_resource_exhausted,
 };
@@ -50,7 +50,7 @@ pub struct ChunkInfo {
     /// Chunk id.
     pub id: ChunkId,
     /// The upload that the chunk belongs to.
-    pub file_id: FileId,
+    pub upload_id: UploadId,
     /// Length in bytes, at most 64 MiB and never 0.
     pub length: u32,
     /// SHA-256 of the data.
@@ -68,7 +68,7 @@ impl ChunkInfo {
         let length = u32::try_from(bytes.len()).expect("a chunk is at most 64 MiB");
         Self {
             id,
-            file_id: FileId([0; 16]),
+            upload_id: UploadId([0; 16]),
             length,
             sha256,
             block_crcs,
@@ -82,7 +82,7 @@ impl ChunkInfo {
     pub fn entry(&self) -> ChunkEntry {
         ChunkEntry {
             id: self.id,
-            file_id: self.file_id,
+            upload_id: self.upload_id,
             length: self.length,
         }
     }
@@ -159,7 +159,7 @@ pub struct ChunkEntry {
     /// Chunk id.
     pub id: ChunkId,
     /// The upload that the chunk belongs to.
-    pub file_id: FileId,
+    pub upload_id: UploadId,
     /// Length in bytes.
     pub length: u32,
 }

@@ -4,7 +4,7 @@ pub mod protobuf;
 
 use std::{env, fs, path::PathBuf};
 
-use dfs_common::{ChunkId, FileId, checksum};
+use dfs_common::{ChunkId, UploadId, checksum};
 use dfs_storage::engine::ChunkInfo;
 
 /// Adds `input` to the corpus in the directory `$DFS_FUZZ_CORPUS`, if that is set. Seeds are
@@ -24,7 +24,7 @@ pub fn add_seed(input: &[u8]) {
 pub fn chunk_info(id: ChunkId, data: &[u8]) -> ChunkInfo {
     ChunkInfo {
         id,
-        file_id: FileId([1; 16]),
+        upload_id: UploadId([1; 16]),
         length: data.len() as u32,
         sha256: checksum::sha256(data),
         block_crcs: checksum::block_crcs(data),

@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use dfs_common::{ChunkId, FileId, checksum::sha256, credential::Capability, layout::Replicas};
+use dfs_common::{ChunkId, UploadId, checksum::sha256, credential::Capability, layout::Replicas};
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
@@ -29,7 +29,7 @@ impl TestChunk {
         let mut data = vec![0; len];
         StdRng::seed_from_u64(number).fill_bytes(&mut data);
         let chunk = ChunkRef {
-            id: ChunkId::derive(FileId([1; 16]), number, 0),
+            id: ChunkId::derive(UploadId([1; 16]), number, 0),
             length: len as u32,
             sha256: sha256(&data),
             replicas: Replicas::new(),

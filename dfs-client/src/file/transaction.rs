@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
-    Attr, ChunkRef, FileId, InodeId, SetAttr, SetTime, Timestamp,
+    Attr, ChunkRef, InodeId, SetAttr, SetTime, Timestamp, UploadId,
     commit::{FileCommit, NewInode},
     id::Pin,
 };
@@ -38,7 +38,7 @@ pub(super) struct Transaction {
 
 impl Transaction {
     pub(super) fn new(shared: &Arc<ClientInner>, session: Arc<Session>, ino: InodeId) -> Self {
-        let file_id = FileId::generate(ino);
+        let upload_id = UploadId::generate(ino);
         Self {
             changes: Changes::new(shared.budget.clone(), shared.settings().chunk_size),
             attrs: SetAttr::default(),
@@ -48,10 +48,10 @@ impl Transaction {
             uploads: Arc::new(UploadGroup {
                 shared: shared.clone(),
                 session,
-                file_id,
+                upload_id,
                 cancel: CancellationToken::new(),
                 cleanup: Mutex::new(Cleanup::None),
-                _pin: shared.meta.sessions.pin(Pin::Upload(file_id)),
+                _pin: shared.meta.sessions.pin(Pin::Upload(upload_id)),
             }),
         }
     }
@@ -144,12 +144,12 @@ pub(super) enum Cleanup {
     Abandon,
 }
 
-/// The chunks of one transaction, which share a file id. They stay pinned as long as an upload or
+/// The chunks of one transaction, which share an upload id. They stay pinned as long as an upload or
 /// the commit holds a reference, even if the transaction has been discarded.
 pub(super) struct UploadGroup {
     shared: Arc<ClientInner>,
     session: Arc<Session>,
-    file_id: FileId,
+    upload_id: UploadId,
     cancel: CancellationToken,
     cleanup: Mutex<Cleanup>,
     _pin: PinGuard,
@@ -181,7 +181,7 @@ impl UploadGroup {
             &self.shared,
             Retry::Forever,
             request,
-            self.file_id,
+            self.upload_id,
             chunk.index.into(),
             &chunk.data,
         );
@@ -192,7 +192,9 @@ impl UploadGroup {
 impl Drop for UploadGroup {
     fn drop(&mut self) {
         if *self.cleanup.get_mut() == Cleanup::Abandon {
-            self.shared.meta.abandon_upload(&self.session, self.file_id);
+            self.shared
+                .meta
+                .abandon_upload(&self.session, self.upload_id);
         }
     }
 }

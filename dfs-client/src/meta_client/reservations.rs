@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use dfs_common::{FileId, InodeId, SubvolumeId, commit::NameReservation};
+use dfs_common::{InodeId, SubvolumeId, UploadId, commit::NameReservation};
 use dfs_proto::{convert, v1};
 use parking_lot::Mutex;
 
@@ -24,7 +24,7 @@ struct TableState {
     next_serial: u64,
     /// Abandoned work that the leader has not acknowledged yet, oldest first.
     abandoned_names: Vec<NameReservation>,
-    abandoned_uploads: Vec<FileId>,
+    abandoned_uploads: Vec<UploadId>,
 }
 
 impl ReservationTable {
@@ -36,8 +36,8 @@ impl ReservationTable {
         self.state.lock().held.values().map(Into::into).collect()
     }
 
-    pub(super) fn abandon_upload(&self, file_id: FileId) {
-        self.state.lock().abandoned_uploads.push(file_id);
+    pub(super) fn abandon_upload(&self, upload_id: UploadId) {
+        self.state.lock().abandoned_uploads.push(upload_id);
     }
 
     /// Returns whether the leader may still hold an abandoned reservation that matches `filter`.

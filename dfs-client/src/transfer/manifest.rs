@@ -19,7 +19,7 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkRef, CredentialId, FileId, NodeId, Timestamp, checksum, credential::Capability,
+    ChunkRef, CredentialId, NodeId, Timestamp, UploadId, checksum, credential::Capability,
 };
 use dfs_daemon::atomic_file;
 use serde::{Deserialize, Serialize};
@@ -176,7 +176,7 @@ impl UploadManifest {
     }
 
     /// Adds a stored chunk durably, if the manifest can be written.
-    pub(super) fn add(&mut self, index: u64, upload_id: FileId, chunk: &ChunkRef) {
+    pub(super) fn add(&mut self, index: u64, upload_id: UploadId, chunk: &ChunkRef) {
         let Some(file) = &mut self.file else { return };
         let mut write = || {
             let mut text = Vec::new();
@@ -236,7 +236,7 @@ fn warn_unwritable(path: &Path, error: &io::Error) {
      remaining chunks again");
 }
 
-fn append(text: &mut Vec<u8>, index: u64, upload_id: FileId, chunk: &ChunkRef) -> io::Result<()> {
+fn append(text: &mut Vec<u8>, index: u64, upload_id: UploadId, chunk: &ChunkRef) -> io::Result<()> {
     let line = ManifestEntry {
         index,
         upload_id: upload_id.to_string(),
@@ -256,7 +256,7 @@ fn append(text: &mut Vec<u8>, index: u64, upload_id: FileId, chunk: &ChunkRef) -
 pub(super) struct ResumeState {
     /// Chunks by index, each with the id of the run that stored it. The caller must check that they
     /// still exist and still match the local file.
-    pub(super) stored: BTreeMap<u64, (FileId, ChunkRef)>,
+    pub(super) stored: BTreeMap<u64, (UploadId, ChunkRef)>,
     /// A notice for the user about what could not be resumed.
     pub(super) notice: Option<String>,
 }
@@ -341,7 +341,7 @@ fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
     Ok(ResumeState { stored, notice })
 }
 
-fn parse(line: &str) -> Option<(u64, (FileId, ChunkRef))> {
+fn parse(line: &str) -> Option<(u64, (UploadId, ChunkRef))> {
     let line: ManifestEntry = serde_json::from_str(line).ok()?;
     let chunk = ChunkRef {
         id: line.chunk_id.parse().ok()?,
@@ -367,10 +367,10 @@ mod tests {
         }
     }
 
-    fn stored(chunks: &[(u64, ChunkRef)]) -> BTreeMap<u64, (FileId, ChunkRef)> {
+    fn stored(chunks: &[(u64, ChunkRef)]) -> BTreeMap<u64, (UploadId, ChunkRef)> {
         let entries = chunks.iter().cloned();
         entries
-            .map(|(index, chunk)| (index, (FileId([1; 16]), chunk)))
+            .map(|(index, chunk)| (index, (UploadId([1; 16]), chunk)))
             .collect()
     }
 
@@ -405,7 +405,7 @@ mod tests {
         let path = path(&dir.path().join("m"), &source, b"a");
         let (mut manifest, _) =
             UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
-        manifest.add(0, FileId([1; 16]), &chunk(1, 100));
+        manifest.add(0, UploadId([1; 16]), &chunk(1, 100));
         let (manifest, previous) =
             UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(
@@ -430,9 +430,9 @@ mod tests {
                     .notice
                     .is_some_and(|notice| notice.contains("no interrupted upload"))
         );
-        manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        manifest.add(2, FileId([1; 16]), &chunk(2, 50));
-        manifest.add(1, FileId([1; 16]), &chunk(3, 100));
+        manifest.add(0, UploadId([1; 16]), &chunk(1, 100));
+        manifest.add(2, UploadId([1; 16]), &chunk(2, 50));
+        manifest.add(1, UploadId([1; 16]), &chunk(3, 100));
         assert!(lists_chunks(&path));
         let text = fs::read(&path).expect("read");
         fs::write(&path, &text[..text.len() - 9]).expect("write");
@@ -457,16 +457,16 @@ mod tests {
         let (_dir, path, header) = setup();
         let (mut manifest, _) =
             UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
-        manifest.add(0, FileId([1; 16]), &chunk(1, 100));
+        manifest.add(0, UploadId([1; 16]), &chunk(1, 100));
         let file = manifest.file.replace(
             OpenOptions::new()
                 .write(true)
                 .open("/dev/full")
                 .expect("exists"),
         );
-        manifest.add(1, FileId([1; 16]), &chunk(2, 100));
+        manifest.add(1, UploadId([1; 16]), &chunk(2, 100));
         assert!(manifest.file.is_none() && file.is_some());
-        manifest.add(2, FileId([1; 16]), &chunk(3, 50));
+        manifest.add(2, UploadId([1; 16]), &chunk(3, 50));
         let (_, previous) =
             UploadManifest::open(&path, &header, UploadMode::Resume).expect("opens");
         assert_eq!(previous.stored, stored(&[(0, chunk(1, 100))]));
@@ -477,8 +477,8 @@ mod tests {
         let (_dir, path, header) = setup();
         let (mut manifest, _) =
             UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
-        manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        manifest.add(0, FileId([1; 16]), &chunk(2, 99));
+        manifest.add(0, UploadId([1; 16]), &chunk(1, 100));
+        manifest.add(0, UploadId([1; 16]), &chunk(2, 99));
         let changed = ManifestHeader {
             mtime: Timestamp::default(),
             inode: 7,
@@ -507,7 +507,7 @@ mod tests {
         let (_dir, path, header) = setup();
         let (mut manifest, _) =
             UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
-        manifest.add(0, FileId([1; 16]), &chunk(1, 100));
+        manifest.add(0, UploadId([1; 16]), &chunk(1, 100));
         let elsewhere = ManifestHeader {
             cluster_id: "d".into(),
             ..header.clone()
@@ -537,7 +537,7 @@ mod tests {
         let (_dir, path, header) = setup();
         let (mut manifest, _) =
             UploadManifest::open(&path, &header, UploadMode::Restart).expect("opens");
-        manifest.add(0, FileId([1; 16]), &chunk(1, 100));
+        manifest.add(0, UploadId([1; 16]), &chunk(1, 100));
         assert_eq!(fs::metadata(&path).expect("exists").mode() & 0o777, 0o600);
         let rejoined = ManifestHeader {
             credential: CredentialId([2; 16]).to_string(),

@@ -14,8 +14,8 @@ use std::{
 };
 
 use dfs_common::{
-    Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, FileId, InodeId, NodeId, SetAttr, SetTime,
-    SubvolumeId, checksum,
+    Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SetAttr, SetTime, SubvolumeId,
+    UploadId, checksum,
     commit::{Edit, FileCommit},
     id::Pin,
     layout::Replicas,
@@ -131,8 +131,8 @@ pub async fn upload(
 
     // Each run has its own id, because it may store different bytes for the same window. A new file
     // has no inode number yet.
-    let upload_id = FileId::generate(existing.map_or(InodeId(0), |attr| attr.ino));
-    let previous_ids: BTreeSet<FileId> = previous.stored.values().map(|(id, _)| *id).collect();
+    let upload_id = UploadId::generate(existing.map_or(InodeId(0), |attr| attr.ino));
+    let previous_ids: BTreeSet<UploadId> = previous.stored.values().map(|(id, _)| *id).collect();
     let previous_pins: Vec<Pin> = previous_ids.into_iter().map(Pin::Upload).collect();
     let _pins: Vec<_> = previous_pins
         .iter()
@@ -189,7 +189,7 @@ struct FileUpload<'a, P> {
     /// Allocated bytes of the file that is being replaced, which the commit frees in the quota.
     replaced_bytes: u64,
     chunk_size: u32,
-    upload_id: FileId,
+    upload_id: UploadId,
     manifest: Arc<Mutex<UploadManifest>>,
     progress: P,
 }

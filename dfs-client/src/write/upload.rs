@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ChunkRef, ErrorCode, FileId, NodeId};
+use dfs_common::{ChunkRef, ErrorCode, NodeId, UploadId};
 use dfs_proto::status::RpcError;
 use dfs_rpc::AttemptLog;
 use dfs_rpc::{backoff::Backoff, stall_timeout::StallTimeout};
@@ -37,7 +37,7 @@ struct ChunkUpload<'a> {
     no_space: bool,
 }
 
-/// Stores `data` as chunk `index` of `file_id`. Every attempt uses a new chunk id: the bytes of an
+/// Stores `data` as chunk `index` of `upload_id`. Every attempt uses a new chunk id: the bytes of an
 /// id never change, and after a lost response it is unknown which nodes have them.
 ///
 /// # Errors
@@ -46,11 +46,19 @@ struct ChunkUpload<'a> {
 pub(crate) async fn store(
     shared: &Arc<ClientInner>,
     request: PlacementRequest,
-    file_id: FileId,
+    upload_id: UploadId,
     index: u64,
     data: &Bytes,
 ) -> Result<ChunkRef, Error> {
-    store_with_retry(shared, Retry::UntilDeadline, request, file_id, index, data).await
+    store_with_retry(
+        shared,
+        Retry::UntilDeadline,
+        request,
+        upload_id,
+        index,
+        data,
+    )
+    .await
 }
 
 /// Like [`store`], but `retry` decides what happens at the deadline.
@@ -58,15 +66,15 @@ pub(crate) async fn store_with_retry(
     shared: &Arc<ClientInner>,
     retry: Retry,
     request: PlacementRequest,
-    file_id: FileId,
+    upload_id: UploadId,
     index: u64,
     data: &Bytes,
 ) -> Result<ChunkRef, Error> {
     let sums = shared.hash_pool.checksums(data).await;
     loop {
-        match store_until_deadline(shared, request, file_id, index, data, &sums).await {
+        match store_until_deadline(shared, request, upload_id, index, data, &sums).await {
             Err(error) if error.is_upload_outage() && shared.meta.keeps_retrying(retry) => {
-                tracing::warn!(%error, ino = %file_id.ino(), "upload is stalled; retrying");
+                tracing::warn!(%error, ino = %upload_id.ino(), "upload is stalled; retrying");
                 tokio::time::sleep(ROUND_DELAY).await;
             }
             result => return result,
@@ -77,7 +85,7 @@ pub(crate) async fn store_with_retry(
 async fn store_until_deadline(
     shared: &Arc<ClientInner>,
     request: PlacementRequest,
-    file_id: FileId,
+    upload_id: UploadId,
     index: u64,
     data: &Bytes,
     sums: &ChunkChecksums,
@@ -103,7 +111,7 @@ async fn store_until_deadline(
     };
     loop {
         let id = ChunkIdParts {
-            file_id,
+            upload_id,
             index,
             attempt: rand::random(),
         };

@@ -12,7 +12,7 @@ use dfs_client::{
     Client, ClusterFile, CreateOutcome, Error, NewFile, Options, RenameFlags, XattrMode,
     transfer::{self, UploadMode, UploadSummary},
 };
-use dfs_common::{ErrorCode, FileId, InodeId, id::Pin};
+use dfs_common::{ErrorCode, InodeId, UploadId, id::Pin};
 use dfs_control::AdminClient;
 use dfs_proto::{convert, v1};
 use parking_lot::Mutex;
@@ -163,7 +163,7 @@ async fn resumed_upload_pins_and_reuses_stored_chunks() {
     assert!(dfs.resolve(b"f").await.is_err());
 
     let upload_id = entries[0]["upload_id"].as_str().expect("a string");
-    let pin = Pin::Upload(upload_id.parse::<FileId>().expect("an id"));
+    let pin = Pin::Upload(upload_id.parse::<UploadId>().expect("an id"));
     let renewals_before = cluster.meta().calls("RenewSession");
     cluster
         .meta()

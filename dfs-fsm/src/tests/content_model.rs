@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use dfs_common::{
-    ChunkId, ChunkRef, FileId, InodeId, NodeId, SessionId,
+    ChunkId, ChunkRef, InodeId, NodeId, SessionId, UploadId,
     commit::{Edit, FileCommit},
 };
 use proptest::{prelude::*, sample::Index};
@@ -154,7 +154,7 @@ impl ContentModel {
     }
 
     fn store(&mut self, values: Vec<Value>) -> ChunkRef {
-        let id = ChunkId::derive(FileId([1; 16]), self.chunks.len() as u64, 0);
+        let id = ChunkId::derive(UploadId([1; 16]), self.chunks.len() as u64, 0);
         let length = values.len() as u32;
         self.chunks.insert(id, values);
         ChunkRef {

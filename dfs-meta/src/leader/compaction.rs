@@ -22,7 +22,7 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkId, ChunkRef, ChunkSlice, ErrorCode, FileId, InodeId, NodeId, node::NodeLiveness,
+    ChunkId, ChunkRef, ChunkSlice, ErrorCode, InodeId, NodeId, UploadId, node::NodeLiveness,
 };
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, MetaState, codec::index_chunks};
@@ -47,8 +47,8 @@ use crate::blocking::{PlannerMutex, allow_blocking};
 pub struct CompactionOrder {
     /// Id of the job.
     pub id: u64,
-    /// The new chunk is chunk 0 of this file id.
-    pub file_id: FileId,
+    /// The new chunk is chunk 0 of this upload id.
+    pub upload_id: UploadId,
     /// The content of the new chunk, in order.
     pub slices: Vec<ChunkSlice>,
     /// The chunks that `slices` refer to. Replicas on responsive nodes come first.
@@ -213,7 +213,7 @@ impl Compactor {
     }
 
     async fn commit(&self, job: CompactionJob, chunk: ChunkRef) -> Result<(), RpcError> {
-        if chunk.id != ChunkId::of_compaction(job.file_id) {
+        if chunk.id != ChunkId::of_compaction(job.upload_id) {
             return Err(RpcError::new(
                 ErrorCode::InvalidArgument,
                 format!("chunk {} does not belong to the job", chunk.id),
@@ -230,8 +230,8 @@ impl Compactor {
         Ok(())
     }
 
-    /// Returns the file ids whose orphan chunks must not be deleted, because a job may commit them.
-    pub(super) fn uploads(&self) -> BTreeSet<FileId> {
+    /// Returns the upload ids whose orphan chunks must not be deleted, because a job may commit them.
+    pub(super) fn uploads(&self) -> BTreeSet<UploadId> {
         self.planner.lock().uploads()
     }
 
@@ -285,7 +285,7 @@ fn order(job: &CompactionJob, metadata: &MetaState, now: Instant) -> CompactionO
     });
     CompactionOrder {
         id: job.id,
-        file_id: job.file_id,
+        upload_id: job.upload_id,
         slices: extents.iter().map(|extent| extent.data).collect(),
         sources,
         targets: job.targets.to_vec(),

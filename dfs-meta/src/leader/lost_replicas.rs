@@ -283,7 +283,7 @@ impl LostReplicaTracker {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::FileId;
+    use dfs_common::UploadId;
 
     use super::*;
 
@@ -292,7 +292,7 @@ mod tests {
         let mut lost = LostReplicaTable::default();
         let now = Instant::now();
         let ids: Vec<ChunkId> = (0..=2 * CHECK_BATCH_MAX as u64)
-            .map(|n| ChunkId::derive(FileId([1; 16]), n, 0))
+            .map(|n| ChunkId::derive(UploadId([1; 16]), n, 0))
             .collect();
         assert_eq!(lost.insert(NodeId(1), &ids, now), ids.len());
         let batch = lost.next_batch();

@@ -21,7 +21,7 @@ use std::{
     time::Instant,
 };
 
-use dfs_common::{ChunkId, FileId, NodeId, SessionId, id::Pin, node::NodeLiveness};
+use dfs_common::{ChunkId, NodeId, SessionId, UploadId, id::Pin, node::NodeLiveness};
 use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
 use dfs_proto::status::RpcError;
@@ -47,7 +47,7 @@ const MESSAGES_MAX: usize = 1 << 16;
 /// orphans wait for their next lookup or for the grace period.
 enum WriterMessage {
     Committed(Vec<ChunkId>),
-    Abandoned(FileId, UploadOwnership),
+    Abandoned(UploadId, UploadOwnership),
 }
 
 struct OrphanState {
@@ -113,7 +113,7 @@ impl OrphanCollector {
 
     /// Reports that `session` will never commit `upload`, so that its orphans can be deleted
     /// without a grace period. Never waits for a planner.
-    pub(crate) fn notify_abandoned(&self, session: SessionId, upload: FileId) {
+    pub(crate) fn notify_abandoned(&self, session: SessionId, upload: UploadId) {
         let was_pinned = self.sessions.unpin_upload(session, upload);
         // A hostile client could pin another client's upload before that client does.
         let is_trusted = self.term.read_local(|metadata| {

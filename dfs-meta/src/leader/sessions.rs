@@ -4,7 +4,7 @@ pub mod table;
 
 use std::{sync::Arc, time::Instant};
 
-use dfs_common::{FileId, InodeId, SessionId, commit::NameReservation, id::Pin, lock::Lock};
+use dfs_common::{InodeId, SessionId, UploadId, commit::NameReservation, id::Pin, lock::Lock};
 use dfs_fsm::{AccessChecker, Command, MetaState};
 use dfs_proto::status::RpcError;
 use parking_lot::{Mutex, MutexGuard};
@@ -151,7 +151,7 @@ impl SessionManager {
     }
 
     /// Removes the pin of `session` on an upload. Returns whether the session had the pin.
-    pub(super) fn unpin_upload(&self, session: SessionId, upload: FileId) -> bool {
+    pub(super) fn unpin_upload(&self, session: SessionId, upload: UploadId) -> bool {
         self.state.lock().table.unpin(session, Pin::Upload(upload))
     }
 

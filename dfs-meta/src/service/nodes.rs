@@ -216,7 +216,7 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
 fn compaction_to_wire(order: &CompactionOrder) -> v1::CompactionJob {
     v1::CompactionJob {
         job_id: order.id,
-        file_id: id_bytes(order.file_id.as_bytes()),
+        upload_id: id_bytes(order.upload_id.as_bytes()),
         slices: order.slices.iter().copied().map(Into::into).collect(),
         sources: order.sources.iter().map(Into::into).collect(),
         targets: convert::replicas_to_wire(&order.targets),
@@ -354,7 +354,7 @@ fn chunk_entries(wire: Vec<v1::ChunkEntry>) -> Result<Vec<ReportedReplica>, RpcE
             let chunk = convert::chunk_id(&entry.chunk_id)?;
             Ok(ReportedReplica {
                 chunk,
-                file: convert::file_id(&entry.file_id)?,
+                file: convert::upload_id(&entry.upload_id)?,
                 length: entry.length,
             })
         })

@@ -77,7 +77,7 @@ pub(super) async fn handle_abandon(
     let uploads = request
         .uploads
         .iter()
-        .map(|id| convert::file_id(id))
+        .map(|id| convert::upload_id(id))
         .collect::<Result<Vec<_>, _>>()?;
     let session = SessionId(request.session_id);
     let leader = service.controller.leader().await?;

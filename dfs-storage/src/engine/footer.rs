@@ -4,7 +4,7 @@
 //! | chunk data | CRC32C of each 4 KiB block, u32 LE | trailer, 116 bytes |
 //!
 //! trailer: magic "dfschunk" | version u32 | block bytes u32 | length u32 | reserved u32
-//!          | chunk id 40 | file id 16 | SHA-256 32 | CRC32C of the footer up to here, u32
+//!          | chunk id 40 | upload id 16 | SHA-256 32 | CRC32C of the footer up to here, u32
 //! ```
 //!
 //! All integers are little endian. The footer follows the data so that a chunk can be written
@@ -12,7 +12,7 @@
 //! footer is corrupt.
 
 use dfs_common::{
-    ChunkId, FileId,
+    ChunkId, UploadId,
     checksum::{self, BLOCK_BYTES},
     layout::CHUNK_SIZE_MAX,
 };
@@ -71,7 +71,7 @@ pub fn encode(info: &ChunkInfo) -> Vec<u8> {
         out.extend_from_slice(&number.to_le_bytes());
     }
     out.extend_from_slice(info.id.as_bytes());
-    out.extend_from_slice(info.file_id.as_bytes());
+    out.extend_from_slice(info.upload_id.as_bytes());
     out.extend_from_slice(&info.sha256);
     let crc = checksum::crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
@@ -131,7 +131,7 @@ pub fn decode(footer: &[u8], id: ChunkId, file_size: u64) -> Result<ChunkInfo, F
     }
     Ok(ChunkInfo {
         id,
-        file_id: FileId(trailer[64..80].try_into().expect("16 bytes")),
+        upload_id: UploadId(trailer[64..80].try_into().expect("16 bytes")),
         length: number(trailer, 16),
         sha256: trailer[80..112].try_into().expect("32 bytes"),
         block_crcs: table.chunks_exact(4).map(|crc| number(crc, 0)).collect(),
@@ -147,7 +147,7 @@ mod tests {
     fn info(length: u32) -> ChunkInfo {
         ChunkInfo {
             id: ChunkId([3; ChunkId::LEN]),
-            file_id: FileId([4; 16]),
+            upload_id: UploadId([4; 16]),
             length,
             sha256: [5; 32],
             block_crcs: (0..checksum::block_count(u64::from(length)) as u32).collect(),

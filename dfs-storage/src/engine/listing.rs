@@ -289,7 +289,7 @@ fn open(
     match opened {
         Ok((_, info)) => Ok(OpenOutcome::Valid(ChunkEntry {
             id,
-            file_id: info.file_id,
+            upload_id: info.upload_id,
             length: info.length,
         })),
         Err(EngineError::Missing(_)) => Ok(OpenOutcome::Deleted),

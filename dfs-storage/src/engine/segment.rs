@@ -202,7 +202,7 @@ impl SegmentStore {
             } else {
                 page.chunks.push(ChunkEntry {
                     id: entry.id,
-                    file_id: entry.file_id,
+                    upload_id: entry.upload_id,
                     length: entry.length,
                 });
             }

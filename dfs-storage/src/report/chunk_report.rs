@@ -401,14 +401,14 @@ impl ChangeTracker {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{FileId, disk_report::DiskEventKind};
+    use dfs_common::{UploadId, disk_report::DiskEventKind};
 
     use super::*;
 
     fn entry(n: u8) -> ChunkEntry {
         ChunkEntry {
             id: ChunkId([n; ChunkId::LEN]),
-            file_id: FileId([0; 16]),
+            upload_id: UploadId([0; 16]),
             length: 1,
         }
     }

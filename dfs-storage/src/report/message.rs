@@ -137,7 +137,7 @@ fn wire_entries(chunks: &[ChunkEntry]) -> Vec<v1::ChunkEntry> {
         .iter()
         .map(|entry| v1::ChunkEntry {
             chunk_id: id_bytes(entry.id.as_bytes()),
-            file_id: id_bytes(entry.file_id.as_bytes()),
+            upload_id: id_bytes(entry.upload_id.as_bytes()),
             length: entry.length,
         })
         .collect()

@@ -99,9 +99,9 @@ impl Requester {
             })?;
         }
         // The receipt allows reading the chunk, so knowing a chunk id must not suffice to write it.
-        if info.id != ChunkId::derive(info.file_id, header.index, header.attempt) {
+        if info.id != ChunkId::derive(info.upload_id, header.index, header.attempt) {
             let message = format!(
-                "cannot store chunk {}: its id is not derived from its file id",
+                "cannot store chunk {}: its id is not derived from its upload id",
                 info.id
             );
             let error = RpcError::new(ErrorCode::PermissionDenied, message);

@@ -375,7 +375,7 @@ impl<'a> StreamMemory<'a> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::FileId;
+    use dfs_common::UploadId;
 
     use super::*;
 
@@ -414,7 +414,7 @@ mod tests {
     fn ranges_are_block_aligned_and_validated() {
         let info = ChunkInfo {
             id: ChunkId([1; ChunkId::LEN]),
-            file_id: FileId([0; 16]),
+            upload_id: UploadId([0; 16]),
             length: 200_000,
             sha256: [0; 32],
             block_crcs: (0..49).collect(),

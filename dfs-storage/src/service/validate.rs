@@ -79,7 +79,7 @@ pub(super) fn put_header(
     }
     Ok(ChunkInfo {
         id: chunk_id(&header.chunk_id)?,
-        file_id: convert::file_id(&header.file_id)?,
+        upload_id: convert::upload_id(&header.upload_id)?,
         length: header.length,
         sha256: convert::sha256(&header.sha256)?,
         block_crcs: header.block_crc32c.clone(),

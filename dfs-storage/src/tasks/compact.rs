@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
-    ChunkId, ChunkRef, ChunkSlice, ErrorCode, FileId, NodeId,
+    ChunkId, ChunkRef, ChunkSlice, ErrorCode, NodeId, UploadId,
     checksum::{self, BLOCK_BYTES, BlockVerifier},
     credential::Capability,
     layout::CHUNK_SIZE_MAX,
@@ -161,7 +161,7 @@ impl SourceRead {
 
 /// A validated compaction job.
 struct CompactionTask {
-    file_id: FileId,
+    upload_id: UploadId,
     /// Length of the new chunk in bytes.
     length: usize,
     reads: Vec<SourceRead>,
@@ -202,7 +202,7 @@ impl CompactionTask {
             .into_iter()
             .map(|node| (NodeId(node.node_id), node.address));
         Ok(Self {
-            file_id: convert::file_id(&wire.file_id)?,
+            upload_id: convert::upload_id(&wire.upload_id)?,
             length,
             reads: reads.into_values().collect(),
             targets: wire.targets.into_iter().map(NodeId).collect(),
@@ -356,7 +356,7 @@ impl CompactionTask {
 
     async fn upload(&self, node: &Arc<StorageNode>, data: Bytes) -> Result<ChunkRef, RpcError> {
         let member = node.member()?;
-        let id = ChunkId::of_compaction(self.file_id);
+        let id = ChunkId::of_compaction(self.upload_id);
         let length = self.length as u32;
         let content = data.clone();
         let (sha256, block_crc32c) = node
@@ -376,7 +376,7 @@ impl CompactionTask {
         let header = v1::PutChunkHeader {
             cluster_id: id_bytes(member.cluster.as_bytes()),
             chunk_id: id_bytes(id.as_bytes()),
-            file_id: id_bytes(self.file_id.as_bytes()),
+            upload_id: id_bytes(self.upload_id.as_bytes()),
             length,
             sha256: id_bytes(&sha256),
             block_crc32c,

@@ -153,7 +153,7 @@ async fn restore(
         failed_reads.remove(&id);
         node.changes().record_added(ChunkEntry {
             id,
-            file_id: info.file_id,
+            upload_id: info.upload_id,
             length: info.length,
         });
         node.changes().wake();

@@ -408,7 +408,7 @@ fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> PutChunkHeader
     PutChunkHeader {
         cluster_id: convert::id_bytes(cluster_id),
         chunk_id: convert::id_bytes(info.id.as_bytes()),
-        file_id: convert::id_bytes(info.file_id.as_bytes()),
+        upload_id: convert::id_bytes(info.upload_id.as_bytes()),
         length: info.length,
         sha256: convert::id_bytes(&info.sha256),
         block_crc32c: info.block_crcs.clone(),

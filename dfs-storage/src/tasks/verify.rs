@@ -216,7 +216,7 @@ impl VerifyQueue {
                 if task.is_some_and(|task| task.suspect) {
                     node.changes().record_added(ChunkEntry {
                         id,
-                        file_id: info.file_id,
+                        upload_id: info.upload_id,
                         length: info.length,
                     });
                 }

@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use dfs_common::{ChunkId, FileId};
+use dfs_common::{ChunkId, UploadId};
 
 use super::Volume;
 use crate::{
@@ -209,7 +209,7 @@ impl VolumeSet {
                 .into_iter()
                 .map(|id| ChunkEntry {
                     id,
-                    file_id: FileId([0; 16]),
+                    upload_id: UploadId([0; 16]),
                     length: 0,
                 })
                 .collect(),
@@ -388,7 +388,7 @@ mod tests {
     fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> ChunkPage {
         let entry = |n: &u8| ChunkEntry {
             id: ChunkId([*n; ChunkId::LEN]),
-            file_id: FileId([0; 16]),
+            upload_id: UploadId([0; 16]),
             length: 1,
         };
         let rest: Vec<_> = ids

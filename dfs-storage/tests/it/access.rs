@@ -167,9 +167,9 @@ async fn receipt_is_only_for_a_chunk_that_the_caller_has_named_and_stored() {
         Err(DENIED)
     );
 
-    // The chunk id is known, but its file id is not.
+    // The chunk id is known, but its upload id is not.
     let forged = PutChunkHeader {
-        file_id: Bytes::from_static(&[1; 16]),
+        upload_id: Bytes::from_static(&[1; 16]),
         ..a.header(id, &data, &[], 1)
     };
     let error = put_raw(a.channel(), &forged, data.clone()).await;

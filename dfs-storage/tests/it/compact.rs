@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt as _;
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, FileId, checksum::sha256};
+use dfs_common::{ChunkId, ChunkRef, ErrorCode, UploadId, checksum::sha256};
 use dfs_proto::{
     convert::id_bytes,
     v1::{self, compaction_result::Outcome},
@@ -15,7 +15,7 @@ use crate::{
     meta::start_registered_node,
 };
 
-const FILE: FileId = FileId([3; 16]);
+const FILE: UploadId = UploadId([3; 16]);
 /// A node that does not respond.
 const ABSENT: u32 = 9;
 
@@ -53,7 +53,7 @@ impl Cluster {
             });
         v1::CompactionJob {
             job_id: 1,
-            file_id: id_bytes(FILE.as_bytes()),
+            upload_id: id_bytes(FILE.as_bytes()),
             slices: slices.collect(),
             sources,
             targets: vec![1, 2],

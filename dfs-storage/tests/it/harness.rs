@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use clap::FromArgMatches as _;
 use dfs_common::{
-    ChunkId, ClusterId, FileId, NodeId,
+    ChunkId, ClusterId, NodeId, UploadId,
     checksum::{block_crcs, sha256},
     credential::{AccessScope, Role},
     disk_report::{ScrubAction, ScrubCommand},
@@ -124,13 +124,13 @@ pub(crate) fn content(length: usize, seed: u64) -> Bytes {
 }
 
 pub(crate) fn chunk_id(n: u64) -> ChunkId {
-    ChunkId::derive(FileId([9; 16]), n, 0)
+    ChunkId::derive(UploadId([9; 16]), n, 0)
 }
 
 pub(crate) fn info(id: ChunkId, data: &[u8]) -> ChunkInfo {
     ChunkInfo {
         id,
-        file_id: FileId([9; 16]),
+        upload_id: UploadId([9; 16]),
         length: data.len() as u32,
         sha256: sha256(data),
         block_crcs: block_crcs(data),
@@ -242,7 +242,7 @@ impl TestNode {
         PutChunkHeader {
             cluster_id: id_bytes(CLUSTER.as_bytes()),
             chunk_id: id_bytes(id.as_bytes()),
-            file_id: id_bytes(info.file_id.as_bytes()),
+            upload_id: id_bytes(info.upload_id.as_bytes()),
             length: info.length,
             sha256: id_bytes(&info.sha256),
             block_crc32c: info.block_crcs,

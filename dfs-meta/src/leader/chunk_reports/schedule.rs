@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, FileId, NodeId};
+use dfs_common::{ChunkId, NodeId, UploadId};
 
 use crate::leader::LeaderError;
 
@@ -66,7 +66,7 @@ pub struct ReportedReplica {
     /// The chunk.
     pub chunk: ChunkId,
     /// The upload that stored the replica.
-    pub file: FileId,
+    pub file: UploadId,
     /// Its length in bytes.
     pub length: u32,
 }
@@ -97,7 +97,7 @@ pub struct PageDiff {
 enum ReportPurpose {
     /// Find lost replicas. Only chunk ids are listed.
     Rescan,
-    /// Compare ids, lengths and file ids.
+    /// Compare ids, lengths and upload ids.
     Full,
 }
 
@@ -485,7 +485,7 @@ mod tests {
     fn replica(chunk: ChunkId) -> ReportedReplica {
         ReportedReplica {
             chunk,
-            file: FileId([9; 16]),
+            file: UploadId([9; 16]),
             length: 1,
         }
     }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkId, ChunkRef, FileId, InodeId, NodeId, SubvolumeId, credential::Capability,
+    ChunkId, ChunkRef, InodeId, NodeId, SubvolumeId, UploadId, credential::Capability,
     layout::Replicas,
 };
 use dfs_fsm::{FileExtent, FileState, MetaState, codec::index_chunks};
@@ -53,7 +53,7 @@ pub(super) struct CompactionJob {
     pub(super) id: u64,
     pub(super) ino: InodeId,
     /// Names the new chunk.
-    pub(super) file_id: FileId,
+    pub(super) upload_id: UploadId,
     pub(super) sources: Vec<FileExtent>,
     /// The chunks of `sources` in order of first use, as they were when the job was planned. Their
     /// records disappear if the extents are overwritten.
@@ -311,7 +311,7 @@ impl CompactionPlanner {
         let job = CompactionJob {
             id: self.last_job_id,
             ino,
-            file_id: FileId::generate(ino),
+            upload_id: UploadId::generate(ino),
             chunks: source_chunks(metadata, &sources),
             sources,
             targets,
@@ -393,9 +393,9 @@ impl CompactionPlanner {
         }
     }
 
-    /// Returns the file ids of the new chunks that may still be committed.
-    pub(super) fn uploads(&self) -> BTreeSet<FileId> {
-        self.jobs.values().map(|(job, _)| job.file_id).collect()
+    /// Returns the upload ids of the new chunks that may still be committed.
+    pub(super) fn uploads(&self) -> BTreeSet<UploadId> {
+        self.jobs.values().map(|(job, _)| job.upload_id).collect()
     }
 
     /// Removes the chunks that a job may still read from `chunks`.

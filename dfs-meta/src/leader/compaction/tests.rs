@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use dfs_common::{
-    ChunkId, ChunkRef, ChunkSlice, ClusterId, Extent, FileId, FileKind, InodeId, NodeId, SessionId,
-    Uuid,
+    ChunkId, ChunkRef, ChunkSlice, ClusterId, Extent, FileKind, InodeId, NodeId, SessionId,
+    UploadId, Uuid,
     commit::{Edit, FileCommit},
     credential::Capability,
     layout::Replicas,
@@ -105,7 +105,7 @@ impl Cluster {
     }
 
     fn store(&mut self, length: u32) -> ChunkRef {
-        let id = ChunkId::derive(FileId([1; 16]), self.chunks.len() as u64, 0);
+        let id = ChunkId::derive(UploadId([1; 16]), self.chunks.len() as u64, 0);
         self.chunks.push(id);
         ChunkRef {
             id,
@@ -393,7 +393,7 @@ fn result_is_accepted_once_and_only_from_the_running_job() {
 
     let expired = cluster.wait_for_jobs().remove(0);
     let node = expired.targets[0];
-    assert!(cluster.planner.uploads().contains(&expired.file_id));
+    assert!(cluster.planner.uploads().contains(&expired.upload_id));
     cluster.now += lease;
     assert!(
         cluster
@@ -403,7 +403,7 @@ fn result_is_accepted_once_and_only_from_the_running_job() {
     );
 
     let lost = cluster.wait_for_jobs().remove(0);
-    assert!(!cluster.planner.uploads().contains(&expired.file_id));
+    assert!(!cluster.planner.uploads().contains(&expired.upload_id));
     cluster.planner.cancel_lost(node, &[], cluster.now);
     assert!(cluster.planner.accept(lost.id, node, cluster.now).is_none());
 
@@ -419,5 +419,5 @@ fn result_is_accepted_once_and_only_from_the_running_job() {
     // The new chunk stays protected for as long as the proposal takes.
     planner.expire(now + lease);
     planner.cancel_lost(node, &[], now + lease);
-    assert!(planner.uploads().contains(&job.file_id));
+    assert!(planner.uploads().contains(&job.upload_id));
 }

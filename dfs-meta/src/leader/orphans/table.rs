@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, FileId, NodeId};
+use dfs_common::{ChunkId, NodeId, UploadId};
 use lru::LruCache;
 
 /// Number of abandoned uploads, and of committed chunks, that are remembered. Replicas that are
@@ -18,7 +18,7 @@ const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 const OVERFLOW_KEYS_MAX: usize = 1 << 14;
 
 /// Key of the shared overflow counter. No upload has this id.
-const OTHER_UPLOADS: FileId = FileId([0; FileId::LEN]);
+const OTHER_UPLOADS: UploadId = UploadId([0; UploadId::LEN]);
 
 /// Delay before the first lookup of an orphan; doubled each time up to [`RECHECK_DELAY_MAX`]. Most
 /// chunks are orphans only briefly, because their node reports them before the writer commits.
@@ -29,7 +29,7 @@ const RECHECK_DELAY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 struct Orphan {
-    upload: FileId,
+    upload: UploadId,
     first_seen: Instant,
     /// When its upload was last seen pinned. The grace period starts here.
     grace_start: Instant,
@@ -75,7 +75,7 @@ pub struct DueOrphan {
     /// The chunk.
     pub chunk: ChunkId,
     /// The upload that stored it.
-    pub upload: FileId,
+    pub upload: UploadId,
     /// When it was first reported to this leader.
     pub first_seen: Instant,
     /// The state of the orphan chunk.
@@ -100,8 +100,8 @@ pub struct OrphanTable {
     due: BTreeSet<(Instant, ChunkId, NodeId)>,
     /// Replicas that overflowed the table since their node's last full chunk report began. The next
     /// report finds them again.
-    overflow: BTreeMap<(FileId, NodeId), OverflowCount>,
-    abandoned: LruCache<FileId, UploadOwnership>,
+    overflow: BTreeMap<(UploadId, NodeId), OverflowCount>,
+    abandoned: LruCache<UploadId, UploadOwnership>,
     /// Whether uploads were abandoned since the last [`Self::take_due`].
     has_newly_abandoned: bool,
     /// Recently committed chunks that may have replicas besides those that the commit listed.
@@ -124,7 +124,7 @@ impl OrphanTable {
     }
 
     /// Adds a replica that `node` reported and that no file references.
-    pub fn insert(&mut self, node: NodeId, chunk: ChunkId, upload: FileId, now: Instant) {
+    pub fn insert(&mut self, node: NodeId, chunk: ChunkId, upload: UploadId, now: Instant) {
         if self.contains(node, chunk) {
             return;
         }
@@ -171,7 +171,7 @@ impl OrphanTable {
     pub fn uncommitted_on(
         &self,
         node: NodeId,
-        may_commit: impl Fn(FileId, Instant) -> bool,
+        may_commit: impl Fn(UploadId, Instant) -> bool,
     ) -> UncommittedReplicas {
         let chunks = self
             .replicas
@@ -204,7 +204,7 @@ impl OrphanTable {
     }
 
     /// Records that a session has abandoned `upload`, and makes its replicas due.
-    pub fn abandoned(&mut self, upload: FileId, ownership: UploadOwnership) {
+    pub fn abandoned(&mut self, upload: UploadId, ownership: UploadOwnership) {
         // A retry of the request finds the pin already removed.
         if self.abandoned.peek(&upload) != Some(&UploadOwnership::Verified) {
             self.abandoned.put(upload, ownership);
@@ -234,7 +234,7 @@ impl OrphanTable {
     pub fn take_overflowed_node(
         &mut self,
         is_eligible: impl Fn(NodeId) -> bool,
-        is_in_progress: impl Fn(FileId) -> bool,
+        is_in_progress: impl Fn(UploadId) -> bool,
     ) -> Option<NodeId> {
         if self.replicas.len() > self.capacity / 2 {
             return None;
@@ -348,8 +348,8 @@ fn reschedule(
 mod tests {
     use super::*;
 
-    fn file(n: u8) -> FileId {
-        FileId([n; 16])
+    fn file(n: u8) -> UploadId {
+        UploadId([n; 16])
     }
 
     const GRACE: Duration = Duration::from_secs(600);
@@ -469,7 +469,7 @@ mod tests {
         let now = Instant::now();
         let mut orphans = OrphanTable::new(0);
         for n in 1..=OVERFLOW_KEYS_MAX as u128 + 5 {
-            orphans.insert(NODE, CHUNK, FileId(n.to_be_bytes()), now);
+            orphans.insert(NODE, CHUNK, UploadId(n.to_be_bytes()), now);
         }
         assert_eq!(orphans.overflow.len(), OVERFLOW_KEYS_MAX + 1);
         assert_eq!(orphans.overflow(), OVERFLOW_KEYS_MAX as u64 + 5);

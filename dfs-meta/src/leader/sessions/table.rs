@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{FileId, InodeId, SessionId, id::Pin};
+use dfs_common::{InodeId, SessionId, UploadId, id::Pin};
 
 use crate::leader::LeaderError;
 
@@ -29,7 +29,7 @@ struct SessionEntry {
     pins: HashSet<Pin>,
     /// The uploads among `pins`, each with the time of the last report that lacked it. The upload
     /// began after that time.
-    uploads: HashMap<FileId, Instant>,
+    uploads: HashMap<UploadId, Instant>,
 }
 
 impl SessionEntry {
@@ -113,7 +113,7 @@ impl PinSnapshot {
     /// Returns whether an upload that had stored a chunk by `stored_by` may still be committed. A
     /// pin arrives up to one renewal late, so this holds until every session has reported since.
     #[must_use]
-    pub fn may_commit(&self, upload: FileId, stored_by: Instant) -> bool {
+    pub fn may_commit(&self, upload: UploadId, stored_by: Instant) -> bool {
         self.is_pinned(Pin::Upload(upload))
             || !self.is_complete
             || self.oldest_report < stored_by + TRANSIT_MAX
@@ -585,7 +585,7 @@ mod tests {
         let stored = start + Duration::from_secs(10);
         let later = stored + 2 * TRANSIT_MAX;
         let last = later + Duration::from_secs(10);
-        let upload = FileId::generate(InodeId(7));
+        let upload = UploadId::generate(InodeId(7));
         let known = [SessionId(1), SessionId(2)];
         let mut sessions = SessionTable::new(LEASE, start);
         sessions.opened(known[0], vec![], stored).expect("small");

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt::Debug};
 
 use bytes::Bytes;
 use dfs_common::{
-    ChunkId, ErrorCode, FileId, InodeId, SessionId,
+    ChunkId, ErrorCode, InodeId, SessionId, UploadId,
     commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, IdentityMapping, NOBODY, Role},
     id::Pin,
@@ -321,7 +321,7 @@ impl Attacker {
         let abandon = v1::AbandonRequest {
             session_id: session,
             reservations: vec![ino],
-            uploads: vec![id_bytes(FileId::generate(InodeId(ino)).as_bytes())],
+            uploads: vec![id_bytes(UploadId::generate(InodeId(ino)).as_bytes())],
         };
         send!(self.transcript, self.client.meta, abandon, abandon);
         self.transcript.outcomes.clone()

@@ -8,7 +8,7 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkId, CredentialId, ErrorCode, FileId, InodeId, Uuid,
+    ChunkId, CredentialId, ErrorCode, InodeId, UploadId, Uuid,
     commit::{FileCommit, NewLink},
     credential::{AccessScope, Role},
     id::Pin,
@@ -480,13 +480,13 @@ impl TestClient {
     }
 
     /// Reserves a name in the root directory, and returns a pinned upload for the file.
-    pub(super) async fn create(&mut self, name: &str) -> FileId {
-        let upload = FileId::generate(self.reserve(name).await.expect("reserves"));
+    pub(super) async fn create(&mut self, name: &str) -> UploadId {
+        let upload = UploadId::generate(self.reserve(name).await.expect("reserves"));
         self.renew(false, &[Pin::Upload(upload)], &[]).await;
         upload
     }
 
-    pub(super) async fn abandon(&mut self, inodes: &[InodeId], uploads: &[FileId]) {
+    pub(super) async fn abandon(&mut self, inodes: &[InodeId], uploads: &[UploadId]) {
         self.reservations
             .retain(|ino, _| !inodes.contains(&InodeId(*ino)));
         let request = v1::AbandonRequest {
@@ -498,7 +498,7 @@ impl TestClient {
     }
 
     /// Commits a single-chunk file with the given replicas.
-    pub(super) async fn commit(&mut self, file: FileId, chunk: ChunkId, replicas: &[u32]) {
+    pub(super) async fn commit(&mut self, file: UploadId, chunk: ChunkId, replicas: &[u32]) {
         self.try_commit(file, chunk, replicas)
             .await
             .expect("commits");
@@ -506,7 +506,7 @@ impl TestClient {
 
     pub(super) async fn try_commit(
         &mut self,
-        file: FileId,
+        file: UploadId,
         chunk: ChunkId,
         replicas: &[u32],
     ) -> Result<(), RpcError> {
@@ -517,7 +517,7 @@ impl TestClient {
     /// upload.
     pub(super) async fn commit_chunks(
         &mut self,
-        upload: FileId,
+        upload: UploadId,
         chunks: &[ChunkId],
         replicas: &[u32],
     ) -> Result<(), RpcError> {

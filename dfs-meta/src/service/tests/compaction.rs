@@ -96,7 +96,7 @@ impl Scenario {
         assert_eq!((job.nodes.len(), job.write_quorum), (3, 3));
 
         let chunk = ChunkRef {
-            id: ChunkId::of_compaction(convert::file_id(&job.file_id).expect("valid")),
+            id: ChunkId::of_compaction(convert::upload_id(&job.upload_id).expect("valid")),
             length: 3 * SOURCE_BYTES,
             sha256: [1; 32],
             replicas: [1, 2, 3].map(NodeId).into(),
@@ -106,7 +106,7 @@ impl Scenario {
             let request = v1::HeartbeatRequest {
                 added: vec![v1::ChunkEntry {
                     chunk_id: id_bytes(chunk.id.as_bytes()),
-                    file_id: job.file_id.clone(),
+                    upload_id: job.upload_id.clone(),
                     length: chunk.length,
                 }],
                 compacting: vec![job.job_id],

@@ -1,7 +1,7 @@
 //! Commits, layouts and the users of a file.
 
 use dfs_common::{
-    ChunkId, ErrorCode, FileId, InodeId, NodeId,
+    ChunkId, ErrorCode, InodeId, NodeId, UploadId,
     commit::{FileCommit, NewLink},
     id::Pin,
     node::NodeLiveness,
@@ -121,7 +121,7 @@ async fn file_users_are_derived_from_pins() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let ino = InodeId(7);
     let _reader = TestClient::open_with(&cluster, 1, &[Pin::Inode(ino)]).await;
-    let upload = Pin::Upload(FileId::generate(ino));
+    let upload = Pin::Upload(UploadId::generate(ino));
     let _writer = TestClient::open_with(&cluster, 2, &[Pin::Inode(ino), upload]).await;
     let _other = TestClient::open_with(&cluster, 3, &[Pin::Inode(InodeId(8))]).await;
     let request = v1::FileUsersRequest { ino: ino.0 };

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, FileId, id::Pin};
+use dfs_common::{ChunkId, ErrorCode, UploadId, id::Pin};
 use dfs_proto::{
     WIRE_VERSION,
     convert::{chunk_id, id_bytes},
@@ -119,7 +119,7 @@ impl FakeStorageNode {
     fn chunk_entry(chunk: &ChunkId) -> v1::ChunkEntry {
         v1::ChunkEntry {
             chunk_id: id_bytes(chunk.as_bytes()),
-            file_id: vec![7; 16].into(),
+            upload_id: vec![7; 16].into(),
             length: 100,
         }
     }
@@ -347,7 +347,7 @@ impl FakeStorageNodes {
         client: &mut TestClient,
         name: &str,
         replica_count: usize,
-    ) -> (FileId, ChunkId) {
+    ) -> (UploadId, ChunkId) {
         let file = client.create(name).await;
         let chunk = ChunkId::derive(file, 0, 0);
         let replica_nodes: Vec<u32> = self
@@ -369,7 +369,7 @@ impl FakeStorageNodes {
     async fn commit(
         &mut self,
         client: &mut TestClient,
-        (file, chunk): (FileId, ChunkId),
+        (file, chunk): (UploadId, ChunkId),
         replica_nodes: &[u32],
         unresponsive: &[u32],
     ) {

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::FileExt as _, path::Path, time::Duration};
 
-use dfs_common::{ChunkId, ClusterId, FileId, InodeId, SessionId, Uuid, commit::NewLink};
+use dfs_common::{ChunkId, ClusterId, InodeId, SessionId, UploadId, Uuid, commit::NewLink};
 use dfs_fsm::{
     ClusterSettings, Command, CommandBatch, FEATURE_VERSION_MAX, FsOp, MetaState, kv::catch_fault,
 };
@@ -94,7 +94,7 @@ fn files(data_dir: &Path) -> Vec<String> {
 /// Creates a cluster, and commits and unlinks a large file.
 fn commands() -> Vec<Command> {
     let name = b"large".to_vec();
-    let file_id = FileId([3; 16]);
+    let upload_id = UploadId([3; 16]);
     let register = |n: u8| Command::RegisterNode {
         uuid: Uuid([n; 16]),
         name: format!("storage-{n}"),
@@ -111,7 +111,7 @@ fn commands() -> Vec<Command> {
     };
     let parent = InodeId::ROOT;
     let chunks: Vec<_> = (0..LARGE_FILE_CHUNKS)
-        .map(|index| ChunkId::derive(file_id, index, 0))
+        .map(|index| ChunkId::derive(upload_id, index, 0))
         .collect();
     let file = new_file(InodeId(2), parent, &name, NewLink::Exclusive);
     let files = vec![append_chunks(file, &chunks, &[1, 2, 3])];

@@ -5,8 +5,8 @@
 //! sealed:   | record | record | ... | footer |
 //!
 //! record: salt u64 | mark 4 | header CRC32C u32 | length u32 | batch offset u32 | stored at i64
-//!         | chunk id 40 | file id 16 | SHA-256 32 | CRC32C of each 4 KiB block, u32 | data
-//! footer: for each record: chunk id 40 | file id 16 | stored at i64 | offset u32 | length u32
+//!         | chunk id 40 | upload id 16 | SHA-256 32 | CRC32C of each 4 KiB block, u32 | data
+//! footer: for each record: chunk id 40 | upload id 16 | stored at i64 | offset u32 | length u32
 //!         for each record: mark 4
 //!         salt u64 | number of records u32 | CRC32C of the first table u32
 //! ```
@@ -27,7 +27,7 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut as _};
-use dfs_common::{ChunkId, FileId, checksum};
+use dfs_common::{ChunkId, UploadId, checksum};
 
 use crate::engine::{ChunkInfo, PACKED_BYTES_LIMIT};
 
@@ -100,7 +100,7 @@ impl RecordState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) struct RecordEntry {
     pub(in crate::engine) id: ChunkId,
-    pub(in crate::engine) file_id: FileId,
+    pub(in crate::engine) upload_id: UploadId,
     /// When the chunk was first stored on the volume, in nanoseconds since the Unix epoch.
     pub(in crate::engine) stored_ns: i64,
     /// Offset of the header in the segment.
@@ -194,7 +194,7 @@ pub(super) fn encode_record(
     batch.put_u32_le(batch_offset);
     batch.put_i64_le(stored_ns);
     batch.put_slice(info.id.as_bytes());
-    batch.put_slice(info.file_id.as_bytes());
+    batch.put_slice(info.upload_id.as_bytes());
     batch.put_slice(&info.sha256);
     for crc in &info.block_crcs {
         batch.put_u32_le(*crc);
@@ -205,7 +205,7 @@ pub(super) fn encode_record(
     batch.put_slice(data);
     RecordEntry {
         id: info.id,
-        file_id: info.file_id,
+        upload_id: info.upload_id,
         stored_ns,
         offset,
         length: info.length,
@@ -233,7 +233,7 @@ pub(super) fn decode_header(bytes: &[u8], salt: u64, offset: u32) -> Option<Reco
     let batch_offset = fields.get_u32_le();
     let stored_ns = fields.get_i64_le();
     let id = ChunkId(take_array(&mut fields));
-    let file_id = FileId(take_array(&mut fields));
+    let upload_id = UploadId(take_array(&mut fields));
     let sha256 = take_array(&mut fields);
     let block_crcs = header[FIXED_HEADER_BYTES..]
         .chunks_exact(4)
@@ -242,14 +242,14 @@ pub(super) fn decode_header(bytes: &[u8], salt: u64, offset: u32) -> Option<Reco
     Some(RecordHeader {
         info: ChunkInfo {
             id,
-            file_id,
+            upload_id,
             length,
             sha256,
             block_crcs,
         },
         entry: RecordEntry {
             id,
-            file_id,
+            upload_id,
             stored_ns,
             offset,
             length,
@@ -302,7 +302,7 @@ pub(super) fn encode_footer(salt: u64, records: &[RecordEntry]) -> Vec<u8> {
     let mut footer = Vec::with_capacity(records.len() * (ENTRY_BYTES + 4) + TRAILER_BYTES);
     for record in records {
         footer.put_slice(record.id.as_bytes());
-        footer.put_slice(record.file_id.as_bytes());
+        footer.put_slice(record.upload_id.as_bytes());
         footer.put_i64_le(record.stored_ns);
         footer.put_u32_le(record.offset);
         footer.put_u32_le(record.length);
@@ -342,7 +342,7 @@ pub(super) fn decode_footer(footer: &[u8], offset: u64) -> Option<Vec<RecordEntr
     let records: Vec<RecordEntry> = (0..count)
         .map(|_| RecordEntry {
             id: ChunkId(take_array(&mut entries)),
-            file_id: FileId(take_array(&mut entries)),
+            upload_id: UploadId(take_array(&mut entries)),
             stored_ns: entries.get_i64_le(),
             offset: entries.get_u32_le(),
             length: entries.get_u32_le(),
@@ -375,7 +375,7 @@ mod tests {
         let mut batch = Vec::new();
         let mut entries = Vec::new();
         for data in chunks {
-            let id = ChunkId::derive(FileId([1; 16]), (segment.len() + batch.len()) as u64, 0);
+            let id = ChunkId::derive(UploadId([1; 16]), (segment.len() + batch.len()) as u64, 0);
             let info = ChunkInfo::of(id, data);
             entries.push(encode_record(
                 &mut batch,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use dfs_common::{
-    ChunkId, ChunkRef, ChunkSlice, CredentialId, FileId, InodeId, NodeId, Timestamp,
+    ChunkId, ChunkRef, ChunkSlice, CredentialId, InodeId, NodeId, Timestamp, UploadId,
     checksum::sha256,
     commit::{Edit, FileCommit, NewInode, NewLink},
 };
@@ -66,7 +66,7 @@ impl FileWriter {
 
     fn file(&self, parent: InodeId, ino: InodeId, index: u64) -> v1::FileCommit {
         let now_ns = wall_clock_ns();
-        let id = ChunkId::derive(FileId::generate(ino), 0, 0);
+        let id = ChunkId::derive(UploadId::generate(ino), 0, 0);
         let expires_ns = now_ns + CAPABILITY_LIFETIME_NS;
         let first_node = ino.0 as usize % self.nodes.len();
         let nodes = self.nodes.iter().cycle().skip(first_node);

@@ -20,11 +20,11 @@ fn long_grace_periods() -> LeaderSettings {
 
 impl FakeStorageNode {
     /// Stores a chunk of `upload`, which the next heartbeat reports.
-    fn put(&mut self, upload: FileId, index: u64) -> ChunkId {
+    fn put(&mut self, upload: UploadId, index: u64) -> ChunkId {
         let chunk = ChunkId::derive(upload, index, 0);
         self.stored.insert(chunk);
         self.added.push(v1::ChunkEntry {
-            file_id: id_bytes(upload.as_bytes()),
+            upload_id: id_bytes(upload.as_bytes()),
             ..Self::chunk_entry(&chunk)
         });
         chunk
@@ -65,7 +65,7 @@ async fn orphan_outlives_its_grace_period_while_its_upload_may_be_pinned() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
-    let upload = FileId::generate(client.reserve("f").await.expect("reserves"));
+    let upload = UploadId::generate(client.reserve("f").await.expect("reserves"));
     let chunk = nodes.0[0].put(upload, 0);
     nodes.0[1].put(upload, 0);
 
@@ -108,7 +108,7 @@ async fn upload_of_another_session_cannot_be_abandoned() {
     let mut other = TestClient::open(&cluster, 2).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 1).await;
     let pinned = writer.create("f").await;
-    let unreported = FileId::generate(pinned.ino());
+    let unreported = UploadId::generate(pinned.ino());
     let pinned_chunk = nodes.0[0].put(pinned, 0);
     let unreported_chunk = nodes.0[0].put(unreported, 0);
     other.renew(false, &[Pin::Upload(pinned)], &[]).await;
@@ -205,7 +205,7 @@ async fn drain_waits_for_a_pin_that_has_not_been_reported_yet() {
     let cluster = TestCluster::start(long_grace_periods()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
-    let upload = FileId::generate(client.allocate_inode().await);
+    let upload = UploadId::generate(client.allocate_inode().await);
     nodes.0[0].put(upload, 0);
     nodes.heartbeat_round(&[]).await;
     let drain = v1::ChangeNodeRequest {

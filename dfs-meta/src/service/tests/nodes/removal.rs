@@ -79,7 +79,7 @@ async fn uncommitted_chunks_block_removal_of_draining_node() {
     };
     let first = &mut nodes.0[0];
     let held = v1::ChunkEntry {
-        file_id: id_bytes(file.as_bytes()),
+        upload_id: id_bytes(file.as_bytes()),
         ..FakeStorageNode::chunk_entry(&chunk)
     };
     let report = v1::HeartbeatRequest {

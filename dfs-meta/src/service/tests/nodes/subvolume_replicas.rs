@@ -33,7 +33,7 @@ impl Scenario {
         let subvolume = response.expect("marks").into_inner().subvolume;
 
         let ino = client.allocate_inode().await;
-        let inside = ChunkId::derive(FileId::generate(ino), 0, 0);
+        let inside = ChunkId::derive(UploadId::generate(ino), 0, 0);
         let mut replicas = Vec::new();
         for node in &mut nodes.0[..3] {
             node.stored.insert(inside);

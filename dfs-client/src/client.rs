@@ -14,12 +14,12 @@ use dfs_common::{
     Attr, ChunkId, ClusterId, ErrorCode, InodeId, Layout, SetAttr, commit::NameReservation,
     id::Pin, load::LoadReport, name,
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, NodeAddress},
     v1::{self, mutate_request::Op},
 };
 use dfs_rpc::{leader::metadata_service, security::Dialer, stall_timeout::StallTimeout};
+use dfs_sys::failpoint::{self, Failpoint};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;

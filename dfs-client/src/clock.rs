@@ -16,7 +16,7 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use dfs_common::Timestamp;
-use dfs_daemon::clock::{boot_now_ns, unix_now_ns};
+use dfs_sys::clock::{boot_now_ns, unix_now_ns};
 
 /// Offset before the first response from a leader.
 const UNKNOWN: i64 = i64::MIN;

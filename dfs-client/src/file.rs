@@ -29,8 +29,8 @@ use dfs_common::{
     id::Pin,
     layout::FILE_SIZE_MAX,
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_rpc::request_id;
+use dfs_sys::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{

@@ -7,12 +7,12 @@ use dfs_common::{
     Attr, ErrorCode, InodeId, SessionId,
     lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, LockAction},
     v1,
 };
 use dfs_rpc::leader::metadata_service;
+use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 

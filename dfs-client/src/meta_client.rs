@@ -27,7 +27,6 @@ use dfs_common::{
     commit::{INODE_LEASE_MAX, NameReservation},
     id::Pin,
 };
-use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::{
     convert,
     status::RpcError,
@@ -41,6 +40,7 @@ use dfs_rpc::{
     staleness::STALENESS_RANGE,
     transport::Channel,
 };
+use dfs_sys::clock::boot_now_ns;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use rand::Rng as _;

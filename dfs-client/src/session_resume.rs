@@ -17,7 +17,7 @@ use dfs_common::{
     InodeId, SessionId, Uuid,
     lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
 };
-use dfs_daemon::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
+use dfs_sys::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Number of record kinds, starting at 0, that are reserved for the client. Users of this crate may

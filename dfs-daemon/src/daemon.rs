@@ -18,11 +18,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
     config::{self, ParseError},
-    failpoint,
     logging::{self, LogFilterError, LogFormat, LogOutput},
-    rlimit,
     runtime::{self, SingleWorkerScheduler},
 };
+use dfs_sys::{failpoint, rlimit};
 
 /// How long the exit waits for blocking threads. A hung disk must not keep the process alive.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);

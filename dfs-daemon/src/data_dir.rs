@@ -17,7 +17,7 @@ use std::{
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::atomic_file::{self, DirLock};
+use dfs_sys::atomic_file::{self, DirLock};
 
 /// Name of the identity file.
 pub const IDENTITY_FILE: &str = "IDENTITY";

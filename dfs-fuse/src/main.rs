@@ -31,10 +31,10 @@ use anyhow::Context as _;
 use clap::{CommandFactory as _, error::ErrorKind};
 use dfs_daemon::{
     config::ParseError,
-    failpoint,
     logging::{self, LogOutput},
     manual::{self, ManSection},
 };
+use dfs_sys::failpoint;
 
 use config::{Args, UsageError};
 use daemon::{ProcessRole, StartupReport};

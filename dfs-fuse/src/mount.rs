@@ -21,7 +21,7 @@ use channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState};
 use dfs_client::{Client, SavedSession};
 use dfs_common::{ErrorCode, FileKind, InodeId};
 use dfs_control::mount_control;
-use dfs_daemon::record_file::RecordFile;
+use dfs_sys::record_file::RecordFile;
 use server::{MountContext, RunningMount};
 pub(crate) use supervisor::run as supervise;
 use tokio::{

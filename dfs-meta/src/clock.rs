@@ -5,7 +5,7 @@
 //! cluster time (of garbage and trash entries) therefore grow under every leader, and the error of
 //! one wrong clock eventually disappears.
 
-use dfs_daemon::clock::unix_now_ns;
+use dfs_sys::clock::unix_now_ns;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

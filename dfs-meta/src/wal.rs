@@ -41,7 +41,7 @@ use std::{
 };
 
 use codec::CodecError;
-use dfs_daemon::{
+use dfs_sys::{
     atomic_file,
     failpoint::{self, Failpoint},
 };

@@ -29,7 +29,7 @@ use dfs_common::{
     checksum::{self, BLOCK_BYTES, BlockMismatch},
     error::is_resource_exhausted,
 };
-use dfs_daemon::atomic_file;
+use dfs_sys::atomic_file;
 
 use dfs_proto::status::RpcError;
 

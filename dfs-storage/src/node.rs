@@ -10,12 +10,12 @@ use std::{
 };
 
 use dfs_common::{ChunkId, ErrorCode, disk_report::DiskReport};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 use dfs_rpc::{
     security::{Credentials, Dialer},
     transport::ChannelPool,
 };
+use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 

@@ -5,7 +5,6 @@ use std::{
 };
 
 use dfs_daemon::{
-    atomic_file,
     data_dir::DataDirError,
     metrics::{self, RpcMetricsLayer},
 };
@@ -17,6 +16,7 @@ use dfs_rpc::{
     security::{Credentials, CredentialsError, Dialer},
     transport::{self, Listener},
 };
+use dfs_sys::atomic_file;
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout, timeout_at},

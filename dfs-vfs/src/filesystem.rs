@@ -26,7 +26,7 @@ use dfs_common::{
     lock::{Lock, LockClass, LockMode},
     subvolume::SNAPSHOT_DIRECTORY,
 };
-use dfs_daemon::{
+use dfs_sys::{
     failpoint::{self, Failpoint},
     record_file::InheritedRecords,
 };

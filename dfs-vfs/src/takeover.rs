@@ -20,7 +20,7 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use dfs_common::{Attr, InodeId, Timestamp, lock::LockClass};
-use dfs_daemon::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
+use dfs_sys::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
 
 use crate::{
     descriptor::Access,

@@ -32,7 +32,8 @@ mod secret;
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
-use dfs_daemon::{config::ParseError, failpoint};
+use dfs_daemon::config::ParseError;
+use dfs_sys::failpoint;
 
 use crate::{
     cli::{Cli, Command},

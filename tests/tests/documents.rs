@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
-use dfs_daemon::failpoint::Failpoint;
+use dfs_sys::failpoint::Failpoint;
 use dfs_tests::bins;
 use dfsctl::health::CheckCode;
 use strum::VariantArray as _;

@@ -16,7 +16,7 @@ use dfs_common::{
     ChunkId, ChunkRef,
     checksum::{self, BLOCK_BYTES},
 };
-use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_sys::failpoint::{self, Failpoint};
 use rustix::fs::{Advice, fadvise};
 
 const TAG_BYTES: usize = 16;

@@ -24,7 +24,7 @@ const NAMES_MAX: usize = 1 << 18;
 #[derive(Debug, Default)]
 struct OwnedDirectory {
     name_hashes: BTreeSet<u64>,
-    /// End of the lease, according to [`boot_now_ns`](dfs_daemon::clock::boot_now_ns).
+    /// End of the lease, according to [`boot_now_ns`](dfs_sys::clock::boot_now_ns).
     leased_until_ns: u64,
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use dfs_common::{ClusterId, SessionId};
-use dfs_daemon::clock::boot_now_ns;
+use dfs_sys::clock::boot_now_ns;
 use parking_lot::Mutex;
 
 use super::{

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{Attr, ErrorCode, FileKind};
-use dfs_daemon::atomic_file;
+use dfs_sys::atomic_file;
 
 use super::{local_io_error, run_blocking};
 use crate::{Client, ClusterFile, Error, LocalFileError, Seek, TransferError};

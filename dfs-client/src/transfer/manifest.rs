@@ -21,7 +21,7 @@ use std::{
 use dfs_common::{
     ChunkRef, CredentialId, NodeId, Timestamp, UploadId, checksum, credential::Capability,
 };
-use dfs_daemon::atomic_file;
+use dfs_sys::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::{

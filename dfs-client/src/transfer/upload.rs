@@ -22,9 +22,9 @@ use dfs_common::{
     name,
     text::pluralize,
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::v1;
 use dfs_rpc::leader::metadata_service;
+use dfs_sys::failpoint::{self, Failpoint};
 use futures::{TryStreamExt as _, future, stream};
 use parking_lot::Mutex;
 

@@ -11,11 +11,11 @@ use dfs_common::{
     commit::{Edit, FileCommit, NewInode, NewLink},
     id::Pin,
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{self, commit_result, mutate_request::Op},
 };
+use dfs_sys::failpoint::{self, Failpoint};
 
 use crate::{
     Error,

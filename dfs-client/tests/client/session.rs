@@ -17,8 +17,8 @@ use dfs_common::{
     lock::{LockClass, LockMode},
 };
 use dfs_control::AdminClient;
-use dfs_daemon::record_file::RecordFile;
 use dfs_proto::v1;
+use dfs_sys::record_file::RecordFile;
 use tokio::{
     runtime::Runtime,
     time::{sleep, timeout},

@@ -31,8 +31,8 @@ use dfs_control::{
     AdminClient,
     restore::{RestoreEntry, restore_snapshot},
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{convert::security::credential_id, v1};
+use dfs_sys::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::{Mutex, MutexGuard};
 

@@ -23,7 +23,7 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use dfs_client::Dfs;
 use dfs_common::disk_report::FileSystemUsage;
-use dfs_daemon::atomic_file::{self, DirLock};
+use dfs_sys::atomic_file::{self, DirLock};
 use tokio::runtime::Handle;
 
 use super::{

@@ -5,7 +5,7 @@ use std::{os::fd::AsFd as _, path::Path, sync::Arc, time::Instant};
 use anyhow::{Context as _, ensure};
 use dfs_client::Client;
 use dfs_common::InodeId;
-use dfs_daemon::record_file::{InheritedRecords, RecordFile};
+use dfs_sys::record_file::{InheritedRecords, RecordFile};
 use dfs_vfs::{CheckpointLog, CloseMode, FileSystem, MountOptions};
 use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 

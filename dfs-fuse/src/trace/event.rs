@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use dfs_common::InodeId;
 use dfs_control::mount_control::{TraceFilter, TracedOperation};
-use dfs_daemon::clock::unix_now_ns;
+use dfs_sys::clock::unix_now_ns;
 
 use super::names::NameTable;
 

@@ -24,9 +24,9 @@ use std::{
 use dfs_common::{
     ChunkId, ChunkRef, ChunkSlice, ErrorCode, InodeId, NodeId, UploadId, node::NodeLiveness,
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, MetaState, codec::index_chunks};
 use dfs_proto::{convert::NodeAddress, status::RpcError};
+use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
 
 pub(crate) use self::planner::CompactionStats;

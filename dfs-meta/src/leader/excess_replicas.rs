@@ -34,9 +34,9 @@ use dfs_common::{
     ChunkId, NodeId,
     node::{NodeLiveness, NodeState},
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, EventKind, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_sys::failpoint::{self, Failpoint};
 
 use self::planner::{TrimPlanner, VerifiedTrim};
 use super::{

@@ -30,9 +30,9 @@ use std::{
 };
 
 use dfs_common::{InodeId, id::Pin, node::NodeLiveness};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{CLOCK_JUMP_MIN_NS, ClusterSettings, Command, CommandReply, EventKind, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

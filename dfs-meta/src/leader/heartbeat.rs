@@ -20,9 +20,9 @@ use dfs_common::{
     disk_report::{DiskEvent, DiskEventKind, DiskReport, ScrubCommand},
     node::NodeLiveness,
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, CommandReply, EventKind, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
     COMMAND_CHUNKS_MAX, Leader,

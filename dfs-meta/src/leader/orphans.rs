@@ -22,9 +22,9 @@ use std::{
 };
 
 use dfs_common::{ChunkId, NodeId, SessionId, UploadId, id::Pin, node::NodeLiveness};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
 use dfs_proto::status::RpcError;
+use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::mpsc;
 

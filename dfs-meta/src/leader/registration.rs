@@ -1,9 +1,9 @@
 //! Startup, registration and shutdown of storage nodes.
 
 use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, CommandReply, StorageNode};
 use dfs_proto::status::RpcError;
+use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
     Leader, LeaderError,

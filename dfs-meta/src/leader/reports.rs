@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use dfs_common::{ChunkId, ErrorCode, NodeId};
-use dfs_daemon::{
+use dfs_fsm::{Command, CommandReply, EventKind};
+use dfs_proto::status::RpcError;
+use dfs_sys::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
-use dfs_fsm::{Command, CommandReply, EventKind};
-use dfs_proto::status::RpcError;
 
 use super::{Leader, repair::planner::FailureCause};
 

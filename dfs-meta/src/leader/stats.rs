@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dfs_common::SessionId;
-use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::StorageNode;
+use dfs_sys::clock::unix_now_ns;
 
 use super::{Leader, gc::policy::PinnedGarbage};
 

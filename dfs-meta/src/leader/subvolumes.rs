@@ -10,9 +10,9 @@ mod schedule;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dfs_common::{ErrorCode, SubvolumeId, subvolume::SnapshotSchedule};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{ApplyError, Command, MetaState, Subvolume, SubvolumeChange};
 use dfs_proto::status::RpcError;
+use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

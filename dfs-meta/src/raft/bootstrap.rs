@@ -36,10 +36,10 @@
 use std::{sync::Arc, time::Duration};
 
 use dfs_common::ClusterId;
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{Command, SecurityChange};
 use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 use dfs_rpc::transport::check_address;
+use dfs_sys::failpoint::{self, Failpoint};
 use futures::future::join_all;
 use openraft::{
     RaftLogReader as _,

@@ -23,9 +23,9 @@ use std::{
 };
 
 use dfs_common::ErrorCode;
-use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
 use dfs_rpc::staleness::{LogPosition, ReadBound};
+use dfs_sys::clock::boot_now_ns;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::{

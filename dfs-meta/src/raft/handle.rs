@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dfs_common::{ClusterId, CredentialId, ErrorCode, SessionId, disk_report::FileSystemUsage};
-use dfs_daemon::atomic_file;
 use dfs_fsm::{ApplyResult, Command, MetaState, kv::catch_fault};
 use dfs_proto::status::RpcError;
 use dfs_rpc::{
     security::Credentials,
     staleness::{ReadBound, ReadReceipt},
 };
+use dfs_sys::atomic_file;
 use futures::future::join_all;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::{mpsc, watch};

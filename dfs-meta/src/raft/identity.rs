@@ -14,8 +14,8 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use dfs_common::ClusterId;
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
+use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
     RaftNodeError,

@@ -42,8 +42,8 @@ use std::{
 };
 
 use dfs_common::ErrorCode;
-use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
+use dfs_sys::clock::boot_now_ns;
 use openraft::{
     ReadPolicy,
     errors::{LinearizableReadError, RaftError},

@@ -20,11 +20,11 @@ use std::{
 };
 
 use dfs_common::{ClusterId, ErrorCode};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{HandshakeRequest, HandshakeResponse},
 };
+use dfs_sys::failpoint::{self, Failpoint};
 use futures::future::join_all;
 use openraft::{
     ChangeMembers,

@@ -7,9 +7,9 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::ErrorCode;
-use dfs_daemon::clock::boot_now_ns;
 use dfs_fsm::decode_exact;
 use dfs_proto::status::RpcError;
+use dfs_sys::clock::boot_now_ns;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
 use openraft::{
     LogIdOptionExt as _, RaftNetworkFactory, RaftNetworkV2,

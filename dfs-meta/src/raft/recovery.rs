@@ -27,13 +27,13 @@ use dfs_common::{
     credential::{AccessScope, CREDENTIAL_NAME_MAX, Role},
     units::format_utc,
 };
-use dfs_daemon::{
-    backup::{self, BackupError},
+use dfs_daemon::backup::{self, BackupError};
+use dfs_fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, kv::catch_fault};
+use dfs_rpc::security::{AuthorityError, CertificateIssuer, CredentialsError};
+use dfs_sys::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
-use dfs_fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, kv::catch_fault};
-use dfs_rpc::security::{AuthorityError, CertificateIssuer, CredentialsError};
 use openraft::{Membership, storage::RaftLogStorage as _};
 
 use super::{

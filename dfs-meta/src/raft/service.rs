@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_common::{ClusterId, ErrorCode};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::MetaState;
 use dfs_proto::{
     WIRE_VERSION,
@@ -21,6 +20,7 @@ use dfs_proto::{
     },
 };
 use dfs_rpc::transport::check_address;
+use dfs_sys::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, stream::BoxStream};
 use openraft::{
     EntryPayload, LogIdOptionExt as _, Membership, RaftLogReader as _,

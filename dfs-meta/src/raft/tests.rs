@@ -16,9 +16,10 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, Uuid, credential::Role};
-use dfs_daemon::{clock::boot_now_ns, metrics};
+use dfs_daemon::metrics;
 use dfs_fsm::Command;
 use dfs_proto::v1::{HandshakeRequest, SnapshotPart};
+use dfs_sys::clock::boot_now_ns;
 use futures::future::join_all;
 use group::{Group, TIMEOUT, open_session, restart};
 use openraft::{async_runtime::WatchReceiver as _, raft::VoteRequest};

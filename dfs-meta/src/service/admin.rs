@@ -5,7 +5,6 @@ use dfs_common::{
     disk_report::{DiskReport, FileSystemUsage},
     node::NodeLiveness,
 };
-use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::{
     AdminState, ChunkTotals, ClusterCounters, Command, MetaState, PendingDeleteStats, StorageNode,
 };
@@ -15,6 +14,7 @@ use dfs_proto::{
     v1,
 };
 use dfs_rpc::security::Caller;
+use dfs_sys::clock::unix_now_ns;
 
 use super::{
     MetaService, audit_trail, drain::misplaced_to_wire, repair::repair_progress_to_wire, security,

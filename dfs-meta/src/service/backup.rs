@@ -6,10 +6,11 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use dfs_daemon::{backup, clock::unix_now_ns};
+use dfs_daemon::backup;
 use dfs_fsm::{Command, EventKind, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_sys::clock::unix_now_ns;
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;

@@ -7,7 +7,6 @@ use dfs_common::{
     commit::{FileCommit, NewLink},
     node::NodeState,
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{
     AccessChecker, ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, FsOp, MetaState,
 };
@@ -16,6 +15,7 @@ use dfs_proto::{
     v1::{self, commit_result, mutate_request},
 };
 use dfs_rpc::security::Caller;
+use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{MetaService, access, capabilities::authorize_commit, invalid};
 use crate::leader::{

@@ -1,7 +1,6 @@
 //! Scrub status and control.
 
 use dfs_common::{NodeId, disk_report::ScrubAction, text::pluralize};
-use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::StorageNode;
 use dfs_proto::{
     convert::{disk::scrub_action, state_to_wire},
@@ -9,6 +8,7 @@ use dfs_proto::{
     v1,
 };
 use dfs_rpc::security::Caller;
+use dfs_sys::clock::unix_now_ns;
 
 use super::{MetaService, audit_trail};
 use crate::leader::volumes::NodeScrubStatus;

@@ -3,11 +3,11 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use dfs_common::SessionId;
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::{
     CommandBatch, Invalidation, MetaState,
     kv::{StoreFault, StoreView, WriteBatch, catch_fault},
 };
+use dfs_sys::failpoint::{self, Failpoint};
 use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
 

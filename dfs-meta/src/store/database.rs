@@ -27,8 +27,8 @@ use std::{
     sync::Arc,
 };
 
-use dfs_daemon::atomic_file;
 use dfs_fsm::kv::{StoreFault, StoreView, TableId, WriteBatch};
+use dfs_sys::atomic_file;
 use parking_lot::RwLock;
 use redb::{ReadableDatabase as _, TableDefinition};
 use tokio::sync::watch;

@@ -19,13 +19,13 @@ use std::{
     sync::Arc,
 };
 
-use dfs_daemon::{
-    atomic_file,
-    failpoint::{self, Failpoint},
-};
 use dfs_fsm::{
     MetaState, decode_exact,
     kv::{StoreFault, StoreView, catch_fault},
+};
+use dfs_sys::{
+    atomic_file,
+    failpoint::{self, Failpoint},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -23,9 +23,9 @@ use std::{
 };
 
 use dfs_common::ClusterId;
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_fsm::MetaState;
 use dfs_rpc::sim_hooks::spawn_blocking;
+use dfs_sys::failpoint::{self, Failpoint};
 use futures::{Stream, StreamExt as _};
 use openraft::{
     RaftSnapshotBuilder,

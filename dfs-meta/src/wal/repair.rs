@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use dfs_daemon::{
+use dfs_sys::{
     atomic_file,
     failpoint::{self, Failpoint},
 };

@@ -28,7 +28,7 @@ use dfs_common::{
     ChunkId,
     checksum::{BLOCK_BYTES, Sha256},
 };
-use dfs_daemon::atomic_file;
+use dfs_sys::atomic_file;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -349,7 +349,7 @@ impl FileEngine {
         offset: u32,
     ) -> Option<Arc<ChunkInfo>> {
         let chunk = self.shared.open_chunks.lock().get(&id)?.clone();
-        let is_read = dfs_daemon::page_cache::read_exact_at(&chunk.file, buffer, offset.into());
+        let is_read = dfs_sys::page_cache::read_exact_at(&chunk.file, buffer, offset.into());
         let info = is_read.then(|| chunk.info.clone());
         // The chunk may have been deleted meanwhile, and closing its file then frees its blocks.
         if let Some(last) = Arc::into_inner(chunk) {

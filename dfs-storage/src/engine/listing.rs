@@ -8,7 +8,7 @@ use std::{
 };
 
 use dfs_common::ChunkId;
-use dfs_daemon::atomic_file;
+use dfs_sys::atomic_file;
 
 use super::{ChunkEntry, ChunkPage, EngineError, file_per_chunk, shard, shard::ShardTree};
 use crate::io_pool::IoSlot;

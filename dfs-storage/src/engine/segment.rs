@@ -29,7 +29,7 @@ use std::{
 };
 
 use dfs_common::ChunkId;
-use dfs_daemon::{
+use dfs_sys::{
     atomic_file,
     clock::unix_now_ns,
     failpoint::{self, Failpoint},

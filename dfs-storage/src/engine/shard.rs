@@ -21,7 +21,7 @@ use std::{
 };
 
 use dfs_common::ChunkId;
-use dfs_daemon::{
+use dfs_sys::{
     atomic_file,
     failpoint::{self, Failpoint},
 };

@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use dfs_daemon::atomic_file::statvfs;
+use dfs_sys::atomic_file::statvfs;
 
 use super::EngineError;
 

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::checksum::BlockVerifier;
-use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
     ChunkInfo, ChunkWriter, EngineError, WriteOutcome,

@@ -22,7 +22,6 @@ use dfs_common::{
     ChunkId, ErrorCode,
     disk_report::{DiskReport, ScrubCommand},
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     WIRE_VERSION, convert,
     status::RpcError,
@@ -32,6 +31,7 @@ use dfs_rpc::{
     backoff::{Backoff, BackoffPolicy},
     leader::LeaderClient,
 };
+use dfs_sys::failpoint::{self, Failpoint};
 use tokio::{
     sync::mpsc,
     task::JoinHandle,

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, NodeId, disk_report::DiskReport};
-use dfs_daemon::{atomic_file, clock::unix_now_ns};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
     v1::{self, ChunkReportPage, HeartbeatRequest, QuarantinedReplica},
 };
+use dfs_sys::{atomic_file, clock::unix_now_ns};
 
 use crate::{
     engine::{ChunkEngine as _, ChunkEntry, ChunkPage, EngineError, SpaceUsage},

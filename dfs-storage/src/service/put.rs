@@ -19,7 +19,6 @@ use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::capability_to_wire,
     status::RpcError,
@@ -32,6 +31,7 @@ use dfs_rpc::{
     stream::{self, ChunkStreamReader},
     transport::Channel,
 };
+use dfs_sys::failpoint::{self, Failpoint};
 use http::Response;
 use parking_lot::Mutex;
 use tokio::{

@@ -6,7 +6,6 @@
 use std::{slice, sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{PutChunkHeader, ReplicateChunkResponse},
@@ -17,6 +16,7 @@ use dfs_rpc::{
     stall_timeout::TrafficCounter,
     stream::{self, BodySender, ChunkStreamReader},
 };
+use dfs_sys::failpoint::{self, Failpoint};
 use http::Response;
 use tokio::{
     sync::{Notify, mpsc},

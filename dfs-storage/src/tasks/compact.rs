@@ -17,7 +17,6 @@ use dfs_common::{
     credential::Capability,
     layout::CHUNK_SIZE_MAX,
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -28,6 +27,7 @@ use dfs_rpc::{
     stall_timeout::TrafficCounter,
     stream::{self, ChunkStreamReader, StreamItem},
 };
+use dfs_sys::failpoint::{self, Failpoint};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::time::timeout;

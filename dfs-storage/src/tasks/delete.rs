@@ -12,7 +12,7 @@ use std::{
 };
 
 use dfs_common::ChunkId;
-use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;

@@ -17,7 +17,6 @@ use std::{
 };
 
 use dfs_common::{ChunkId, node::NodeState};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, NodeAddress, id_bytes},
     status::RpcError,
@@ -25,6 +24,7 @@ use dfs_proto::{
 };
 use dfs_rpc::leader::LeaderClient;
 use dfs_rpc::with_timeout;
+use dfs_sys::failpoint::{self, Failpoint};
 use tokio::time::{Instant, sleep};
 
 use crate::{

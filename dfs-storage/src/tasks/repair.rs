@@ -22,13 +22,13 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, NodeId};
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{PutChunkHeader, RepairJob, RepairOutcome},
 };
 use dfs_rpc::stream::MESSAGE_BYTES;
+use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, mpsc},

@@ -23,7 +23,7 @@ use dfs_common::{
     ChunkId,
     disk_report::{ScrubAction, ScrubCommand, ScrubReport, ScrubState},
 };
-use dfs_daemon::clock::unix_now_ns;
+use dfs_sys::clock::unix_now_ns;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 

@@ -20,9 +20,9 @@ use std::{
 };
 
 use dfs_common::{ClusterId, NodeId, Uuid};
-use dfs_daemon::{
+use dfs_daemon::data_dir::{self, AsText, DataDir, DataDirError};
+use dfs_sys::{
     atomic_file,
-    data_dir::{self, AsText, DataDir, DataDirError},
     failpoint::{self, Failpoint},
 };
 use serde::{Deserialize, Serialize};

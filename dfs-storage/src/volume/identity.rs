@@ -3,10 +3,8 @@
 use std::{io, sync::Arc};
 
 use dfs_common::Uuid;
-use dfs_daemon::{
-    data_dir::DataDirError,
-    failpoint::{self, Failpoint},
-};
+use dfs_daemon::data_dir::DataDirError;
+use dfs_sys::failpoint::{self, Failpoint};
 
 use crate::{
     io_pool::IoPool,

@@ -8,10 +8,8 @@ use std::{
 };
 
 use dfs_common::{Uuid, error::is_resource_exhausted};
-use dfs_daemon::{
-    atomic_file,
-    data_dir::{self, DataDirError},
-};
+use dfs_daemon::data_dir::{self, DataDirError};
+use dfs_sys::atomic_file;
 
 use super::dir::VolumeIdentity;
 

@@ -13,12 +13,12 @@ use std::{
 };
 
 use dfs_common::{ChunkId, ErrorCode};
-use dfs_daemon::failpoint;
 use dfs_storage::engine::{
     ChunkEngine as _, EngineError, IoCounters, OnUnreadable, PACKED_BYTES_LIMIT, PackOutcome,
     VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome,
     inspect::{self, ReplicaKind},
 };
+use dfs_sys::failpoint;
 
 use crate::harness::{chunk_id, content, flip_byte, info, locate};
 

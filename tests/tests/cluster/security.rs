@@ -266,7 +266,7 @@ fn idle_connections_do_not_exhaust_descriptors() -> Result<()> {
     let mut mount = cluster.mount()?;
     files::write(&mount.join("before"), b"before")?;
 
-    dfs_daemon::rlimit::raise_open_file_limit()?;
+    dfs_sys::rlimit::raise_open_file_limit()?;
     let runtime = Runtime::new()?;
     let hostile = issue(&cluster, Role::Client)?;
     let mut authenticated = Vec::new();

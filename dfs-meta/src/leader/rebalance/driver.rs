@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Instant};
 
 use dfs_common::{ChunkId, NodeId, node::NodeState};
-use dfs_daemon::clock::unix_now_ns;
 use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceChange, RebalanceState};
 use dfs_proto::status::RpcError;
+use dfs_sys::clock::unix_now_ns;
 
 use super::{
     placement_audit::{MisplacedCount, PlacementAudit, Topology},

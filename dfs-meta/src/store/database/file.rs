@@ -7,7 +7,7 @@ use std::{
     os::unix::fs::{FileExt, MetadataExt as _},
 };
 
-use dfs_daemon::page_cache;
+use dfs_sys::page_cache;
 
 use crate::blocking::allow_blocking;
 

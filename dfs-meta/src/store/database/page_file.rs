@@ -36,8 +36,8 @@ use std::{
 };
 
 use dfs_common::checksum::{crc32c, crc32c_of};
-use dfs_daemon::atomic_file;
 use dfs_fsm::kv::StoreFault;
+use dfs_sys::atomic_file;
 use parking_lot::{Mutex, RwLock};
 use redb::BackendError;
 use tokio::sync::watch;

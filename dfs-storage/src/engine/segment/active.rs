@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_daemon::{
+use dfs_sys::{
     atomic_file,
     failpoint::{self, Failpoint},
 };

@@ -6,7 +6,7 @@ use dfs_common::{
     ChunkId,
     disk_report::{DiskEvent, DiskEventKind, ScrubPass},
 };
-use dfs_daemon::{
+use dfs_sys::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_daemon::atomic_file::{self, DirLock};
+use dfs_sys::atomic_file::{self, DirLock};
 
 use super::{
     console,

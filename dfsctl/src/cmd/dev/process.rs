@@ -244,7 +244,7 @@ pub(super) fn start(
         .env_remove("DFS_MOUNT")
         .env_remove("DFS_CONSOLE_URL")
         .env_remove("DFS_CONFIG");
-    command.env_remove(dfs_daemon::failpoint::VARIABLE);
+    command.env_remove(dfs_sys::failpoint::VARIABLE);
     // The log is a file, but tracing writes color codes by default.
     command.env("NO_COLOR", "1");
     // SAFETY: setsid is async-signal-safe and touches no memory of the parent.
@@ -273,7 +273,7 @@ pub(super) fn start(
 
 /// Replaces the file atomically, so that readers never see a partial number.
 fn write_pid(path: &Path, pid: u32) -> io::Result<()> {
-    let tmp = dfs_daemon::atomic_file::tmp_sibling(path);
+    let tmp = dfs_sys::atomic_file::tmp_sibling(path);
     fs::write(&tmp, format!("{pid}\n"))?;
     fs::rename(tmp, path)
 }

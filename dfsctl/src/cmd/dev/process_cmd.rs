@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use dfs_daemon::atomic_file::DirLock;
+use dfs_sys::atomic_file::DirLock;
 
 use super::{
     ProcessArgs,

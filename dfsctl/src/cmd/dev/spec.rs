@@ -9,8 +9,8 @@ use std::{
 };
 
 use dfs_common::units::HumanDuration;
-use dfs_daemon::atomic_file;
 use dfs_rpc::security::CERTIFICATE_LIFETIME_DEFAULT;
+use dfs_sys::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::{

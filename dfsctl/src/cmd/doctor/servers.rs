@@ -12,8 +12,8 @@ use std::{
 };
 
 use dfs_common::credential::Role;
-use dfs_daemon::atomic_file;
 use dfs_rpc::security::wall_clock_ns;
+use dfs_sys::atomic_file;
 use futures::future::join_all;
 use rustix::fs::StatVfsMountFlags;
 

@@ -11,9 +11,9 @@ use std::{
 
 use dfs_client::transfer::is_stdout;
 use dfs_common::{ErrorCode, units::format_utc};
-use dfs_daemon::{
+use dfs_daemon::backup::{self, BackupHeader};
+use dfs_sys::{
     atomic_file,
-    backup::{self, BackupHeader},
     failpoint::{self, Failpoint},
 };
 use serde_json::json;

@@ -7,14 +7,14 @@
 use std::path::{Path, PathBuf};
 
 use dfs_common::credential::{AccessScope, Role, check_credential_name};
-use dfs_daemon::{
-    atomic_file,
-    failpoint::{self, Failpoint},
-};
 use dfs_proto::{convert::security::role_to_wire, v1};
 use dfs_rpc::{
     join::{JoinToken, TokenSecret},
     security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials, wall_clock_ns},
+};
+use dfs_sys::{
+    atomic_file,
+    failpoint::{self, Failpoint},
 };
 use serde_json::json;
 

@@ -11,8 +11,8 @@ use dfs_common::{
     checksum::sha256,
     credential::{Role, check_credential_name},
 };
-use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_rpc::{join::JoinToken, security::Credentials};
+use dfs_sys::failpoint::{self, Failpoint};
 use serde_json::json;
 
 use super::{

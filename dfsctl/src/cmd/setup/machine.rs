@@ -11,8 +11,8 @@ use std::{
 
 use dfs_common::credential::{CREDENTIAL_NAME_MAX, Role};
 use dfs_control::config::user_credentials_path;
-use dfs_daemon::atomic_file;
 use dfs_rpc::security::Credentials;
+use dfs_sys::atomic_file;
 
 use super::NodeArgs;
 use crate::{

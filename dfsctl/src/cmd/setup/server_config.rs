@@ -12,7 +12,8 @@ use std::{
 };
 
 use dfs_common::{credential::Role, ports};
-use dfs_daemon::{atomic_file, data_dir::IDENTITY_FILE};
+use dfs_daemon::data_dir::IDENTITY_FILE;
+use dfs_sys::atomic_file;
 use toml::{Table, Value};
 
 use super::{

@@ -1,92 +1,138 @@
 #!/usr/bin/env bash
-# Runs the same workloads on dfs and its peers, one after the other, and regenerates docs/benchmarks.md and
-# docs/benchmarks.svg. Needs root, FUSE and 10 GiB below /var/tmp. Nothing else should run on the machine.
+# Measures dfs and its peers. Needs root, FUSE and 10 GiB below /var/tmp. Nothing else should run on the machine.
 #
-#   scripts/bench.sh [--smoke] [SYSTEM...]
+#   scripts/bench.sh [BENCHMARK] [OPTION...] [SYSTEM...]
 #
-#   SYSTEM    dfs-remote, dfs-default, moosefs, glusterfs, ceph or seaweedfs; by default all of them
-#   --smoke   tiny sizes, to check the scripts; by default only dfs
+# BENCHMARK
+#   compare        the workloads of docs/benchmarks.md (the default); a run of all systems regenerates that page
+#   tools          tar, ls -lR, du, find, rsync and rm on a source tree
+#     --copies N     how often the tree is unpacked (4)
+#   repair         re-replication after a storage node dies; dfs-default and moosefs only
+#     --files N      files of 64 MiB (16)
+#     --small N      additional files of 4 to 64 KiB (0)
+#     --hang         stop the node with SIGSTOP instead of killing it, so that no connection breaks
+#     --ram          use a RAM disk, to measure the systems and not the disk
+#     --warm         lock the source replicas in the page cache
+#   directory      listing a very large directory; dfs-default only
+#     --entries N    its size (1000000)
 #
-# Results are written to target/bench. Only a full run of all systems updates docs/.
-. "$(dirname "$0")/lib.sh"
+# SYSTEM           dfs-remote, dfs-default, moosefs, glusterfs, ceph or seaweedfs; for `tools` also ext4
+#   --runs N       repetitions of `repair` and `directory` (3)
+#   --unsynced     run MooseFS with Debian's defaults, which acknowledge data that is only in the page cache
+#   --smoke        tiny sizes, to check the scripts
+# shellcheck disable=SC2034 # the benchmarks read the options
+. "$(dirname "$0")/lib/common.sh"
+. scripts/bench/disk.sh
 
 all_systems=(dfs-remote dfs-default moosefs glusterfs ceph seaweedfs)
+benchmark=compare
 systems=()
 scale=full
-for argument; do
-    case $argument in
+runs=3
+copies=4
+files=16
+small_files=0
+signal=KILL
+place=disk
+warm=
+entries=1000000
+
+# number OPTION VALUE: prints the value.
+number() {
+    [[ ${2:-} =~ ^[0-9]+$ ]] || die "$1 needs a number; see $0 --help"
+    echo "$2"
+}
+
+while [ $# -gt 0 ]; do
+    case $1 in
+    compare | tools | repair | directory) benchmark=$1 ;;
+    --runs) runs=$(number "$@") && shift ;;
+    --copies) copies=$(number "$@") && shift ;;
+    --files) files=$(number "$@") && shift ;;
+    --small) small_files=$(number "$@") && shift ;;
+    --entries) entries=$(number "$@") && shift ;;
+    --hang) signal=STOP ;;
+    --ram) place=ram ;;
+    --warm) warm=1 ;;
+    --unsynced) export BENCH_SYNC=no ;;
     --smoke) scale=smoke ;;
-    -h | --help) sed -n '2,10s/^# \{0,1\}//p' "$0" && exit ;;
-    *)
-        [[ " ${all_systems[*]} " = *" $argument "* ]] || die "unknown argument $argument; see $0 --help"
-        systems+=("$argument")
-        ;;
-    esac
+    -h | --help) sed -n '2,22s/^# \{0,1\}//p' "$0" && exit ;;
+    -*) die "unknown option $1; see $0 --help" ;;
+    *) systems+=("$1") ;;
+    esac || exit
+    shift
 done
-if [ ${#systems[@]} = 0 ]; then
-    if [ $scale = smoke ]; then systems=(dfs-remote dfs-default); else systems=("${all_systems[@]}"); fi
-fi
+[ $scale = full ] || runs=1
+
+# Sets supported_systems and default_systems, and defines run_benchmark.
+# shellcheck source=scripts/bench/compare.sh
+. "scripts/bench/$benchmark.sh"
+[ ${#systems[@]} != 0 ] || systems=("${default_systems[@]}")
+for system in "${systems[@]}"; do
+    [[ " ${supported_systems[*]} " = *" $system "* ]] ||
+        die "cannot run the benchmark $benchmark on $system: expected some of ${supported_systems[*]}"
+done
 
 # Prints the script that starts, remounts and stops a system.
-driver() {
-    case $1 in
-    dfs-*) echo "$ROOT/scripts/bench/dfs.sh" ;;
-    *) echo "$ROOT/scripts/peers/$1.sh" ;;
-    esac
+driver() { echo "$ROOT/scripts/bench/systems/${1%%-*}.sh"; }
+
+# with_timeout SECONDS COMMAND...: runs in the background, because the shell handles a signal only during `wait`.
+with_timeout() {
+    timeout --verbose -k 5 "$@" &
+    helper=$!
+    wait $helper || die "${*:2} failed"
+    helper=
+}
+
+# start_system SYSTEM GIB ram|disk: starts a system on a new disk, and sets `dir`. Its mount is at $dir/mnt.
+start_system() {
+    if [ $scale = smoke ]; then mkdir -p "$base/fs"; else fresh_disk "$base/fs" "$2" "$3"; fi
+    running=$1
+    dir=$base/fs/$1
+    with_timeout 180 "$(driver "$running")" start "$dir"
+}
+
+drop_page_cache() {
+    sync
+    echo 3 >/proc/sys/vm/drop_caches
+}
+
+# Empties the caches of the mount and of the kernel.
+remount_system() {
+    with_timeout 120 "$(driver "$running")" remount "$dir"
+    drop_page_cache
+}
+
+stop_system() {
+    with_timeout 120 "$(driver "$running")" stop "$dir"
+    running=
+}
+
+cleanup() {
+    local mount
+    [ -z "$helper" ] || kill "$helper" 2>/dev/null || true
+    for mount in "$base"/fs/*/mnt-*; do
+        ! is_mounted "$mount" || umount --lazy --no-canonicalize "$mount" || true
+    done
+    [ -z "$running" ] || timeout -k 5 120 "$(driver "$running")" stop "$dir" || true
+    drop_disk || true
+    rm -rf --one-file-system "$base"
 }
 
 [ "$(id -u)" = 0 ] || die "cold measurements need root to drop the page cache"
 need_toolchain
 can_mount || die "the benchmark needs FUSE"
+need_pkg python3 python3
+need_pkg pgrep procps
 need_pkg mkfs.ext4 e2fsprogs
-need_pkg fio fio
-need_analytics_tools
 for system in "${systems[@]}"; do
     [[ $system = dfs-* ]] || "$(driver "$system")" install
 done
 build
 
 base=$(mktemp -d -p /var/tmp --suffix=.dfs-bench)
-results=$TARGET/bench
+# The system that is running, and the id of a background process that must not outlive the script.
 running=
-job=
-cleanup() {
-    [ -z "$job" ] || kill "$job" 2>/dev/null || true
-    [ -z "$running" ] || timeout -k 5 120 "$(driver "$running")" stop "$base/fs/$running" || true
-    drop_disk || true
-    rm -rf --one-file-system "$base"
-}
+helper=
 trap cleanup EXIT
-
-# with_timeout SECONDS COMMAND...: runs in the background, because the shell handles a signal only during `wait`.
-with_timeout() {
-    timeout --verbose -k 5 "$@" &
-    job=$!
-    wait $job || die "${*:2} failed"
-    job=
-}
-
-rm -rf "$results"
-mkdir -p "$results"
-begun=$SECONDS
-with_timeout 120 "$PYTHON" scripts/bench/workloads.py prepare --scale $scale --inputs "$base/inputs"
-
-for system in "${systems[@]}"; do
-    say "$system"
-    if [ $scale = smoke ]; then mkdir -p "$base/fs"; else fresh_disk "$base/fs" 8 disk; fi
-    driver=$(driver "$system")
-    dir=$base/fs/$system
-    running=$system
-    with_timeout 180 "$driver" start "$dir"
-    with_timeout 300 "$PYTHON" scripts/bench/workloads.py run --scale $scale --inputs "$base/inputs" \
-        --system "$system" --driver "$driver" --dir "$dir" --output "$results/$system.json"
-    with_timeout 120 "$driver" stop "$dir"
-    running=
-done
-
-say "Results, after $((SECONDS - begun)) s"
-"$PYTHON" scripts/bench/report.py "$results"
-if [ $scale = full ] && [ "${systems[*]}" = "${all_systems[*]}" ]; then
-    cp "$results"/benchmarks.{md,svg} docs/
-    note "updated docs/benchmarks.md and docs/benchmarks.svg"
-fi
+run_benchmark

@@ -5,7 +5,7 @@
 #   scripts/quickstart.sh --down [--dir DIR]         unmounts and stops; the data stays
 #
 # The script is idempotent: processes that are already running are left alone.
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/lib/common.sh"
 
 dir=$ROOT/.dfs
 mount=

@@ -11,8 +11,8 @@
 #
 # The base image is debian or ubuntu of this machine's release, so that the programs find the C library that they were built
 # with: a local image if there is one, else a pulled one, else one created with debootstrap.
-. "$(dirname "$0")/lib.sh"
-. scripts/base-image.sh
+. "$(dirname "$0")/lib/common.sh"
+. scripts/lib/base-image.sh
 
 usage() { sed -n '2,15s/^# \{0,1\}//p' "$0"; }
 

@@ -12,7 +12,7 @@ if [ "$*" = quick ]; then
     set -- fmt clippy build unit smoke
 fi
 : "${BUILD_PROFILE:=gate}"
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/lib/common.sh"
 
 steps=(fmt clippy deny doc build test sim posix analytics console dashboard quickstart containers bench scale)
 other_steps=(unit smoke tools)
@@ -109,26 +109,26 @@ step_test_and_sim() {
 step_posix() {
     can_mount || return 0
     [ "$(id -u)" = 0 ] || missing "pjdfstest needs root to switch users" || return 0
-    scripts/pjdfstest.sh
-    scripts/fsx.sh 1500 1 2 3 4
+    scripts/suites/pjdfstest.sh
+    scripts/suites/fsx.sh 1500 1 2 3 4
 }
 
 step_analytics() {
     can_mount || return 0
-    scripts/analytics.sh
+    scripts/suites/analytics.sh
 }
 
 step_console() {
     can_mount || return 0
-    scripts/console.sh
+    scripts/suites/console.sh
 }
 
 step_dashboard() {
     can_mount || return 0
-    scripts/dashboard.sh
+    scripts/suites/dashboard.sh
 }
 
-step_sim() { scripts/sim.sh 50; }
+step_sim() { scripts/suites/sim.sh 50; }
 
 step_quickstart() {
     can_mount || return 0
@@ -144,7 +144,7 @@ step_quickstart() {
 
 step_containers() {
     need_docker || return 0
-    scripts/test-cluster.sh
+    scripts/suites/containers.sh
 }
 
 step_bench() {
@@ -153,7 +153,7 @@ step_bench() {
     scripts/bench.sh --smoke
 }
 
-step_scale() { scripts/meta-scale.sh 1000000; }
+step_scale() { scripts/suites/scale.sh 1000000; }
 
 for step; do
     [[ " ${steps[*]} ${other_steps[*]} " = *" $step "* ]] || die "unknown step $step; expected quick, or some of: ${steps[*]}"

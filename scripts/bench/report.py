@@ -104,8 +104,8 @@ scripts/bench.sh                       # install the peers, measure all systems,
 scripts/bench.sh dfs-remote moosefs    # measure only these, and write the results to target/bench
 ```
 
-Other scripts measure re-replication (`scripts/bench-repair.sh`), everyday tools on a large tree (`scripts/bench-tools.sh`), very large
-directories (`scripts/big-directory.sh`) and metadata scale (`scripts/meta-scale.sh`).
+The same script measures re-replication (`scripts/bench.sh repair`), everyday tools on a large tree (`tools`) and very large
+directories (`directory`); `--help` lists the options. [Scaling](scaling.md) measures the metadata nodes.
 """
 
 

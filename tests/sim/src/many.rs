@@ -154,7 +154,7 @@ impl SeedRunner<'_> {
             self.started.elapsed().as_secs_f64()
         );
         for seed in &totals.failed_seeds {
-            println!("  reproduce with: scripts/sim.sh --reproduce {seed}");
+            println!("  reproduce with: scripts/suites/sim.sh --reproduce {seed}");
         }
         totals.failed_seeds.is_empty()
     }

@@ -1,5 +1,5 @@
 //! `dfs-chaos`: runs real clusters under faults, round after round, and prints a summary. Used by
-//! scripts/chaos.sh.
+//! scripts/suites/chaos.sh.
 
 use std::{
     process::ExitCode,
@@ -93,7 +93,7 @@ fn run(minutes: f64, mut settings: ChaosSettings) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     println!(
-        "reproduce the schedule with: scripts/chaos.sh 1 --seed {} --rounds 1",
+        "reproduce the schedule with: scripts/suites/chaos.sh 1 --seed {} --rounds 1",
         first + total.rounds.max(1) - 1
     );
     Ok(ExitCode::from(VIOLATED))

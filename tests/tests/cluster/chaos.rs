@@ -46,7 +46,7 @@ fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
         .context("DFS_CHAOS_SEED")?;
     let seed = seed.unwrap_or(SEED);
     let report = run_chaos_round(seed, 40, None)
-        .with_context(|| format!("again: scripts/chaos.sh 1 --seed {seed} --rounds 1"))?;
+        .with_context(|| format!("again: scripts/suites/chaos.sh 1 --seed {seed} --rounds 1"))?;
     let missing_kind = GUARANTEED_FAULTS
         .into_iter()
         .find(|kind| seed == SEED && !report.faults.contains_key(*kind));

@@ -1,5 +1,5 @@
 //! Costs of small files and small writes, as counts that do not depend on the machine.
-//! `DFS_TEST_FULL_SIZE=1` selects larger workloads with the same bounds (scripts/soak.sh).
+//! `DFS_TEST_FULL_SIZE=1` selects larger workloads with the same bounds (scripts/suites/soak.sh).
 
 use std::{
     collections::BTreeMap,

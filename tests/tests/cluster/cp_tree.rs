@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::{Cluster, files};
 
 /// A tree that exists on every Debian machine: several megabytes in a thousand files or more,
-/// including links. `DFS_TEST_TREE` selects another one (scripts/soak.sh).
+/// including links. `DFS_TEST_TREE` selects another one (scripts/suites/soak.sh).
 fn real_tree() -> Result<PathBuf> {
     if let Some(tree) = std::env::var_os("DFS_TEST_TREE") {
         return Ok(tree.into());

@@ -1,5 +1,5 @@
 //! Memory usage stays below its limit regardless of the amount copied. `DFS_TEST_BIG_GIB=5` uses a
-//! larger file (scripts/soak.sh).
+//! larger file (scripts/suites/soak.sh).
 
 use anyhow::{Result, ensure};
 use dfs_tests::{Cluster, files};

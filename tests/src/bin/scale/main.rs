@@ -1,6 +1,6 @@
 //! `dfs-scale`: measures real `dfs-meta` processes with many files, or with many peers. It plays the
 //! clients and the storage nodes through the real RPCs, but stores no chunk data. Used by
-//! scripts/meta-scale.sh.
+//! scripts/suites/scale.sh.
 //!
 //! Only memory and disk usage can fail a run. Timings depend on the machine, and are just printed.
 

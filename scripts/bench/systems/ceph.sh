@@ -2,8 +2,8 @@
 # Runs CephFS from Debian's packages for comparison: one monitor, manager and MDS, three BlueStore OSDs in sparse files,
 # three replicas, and one ceph-fuse mount. Authentication is off, and close() does not wait for the OSDs.
 #
-#   scripts/peers/ceph.sh install | version | start DIR | remount DIR | stop DIR
-. "$(dirname "$0")/common.sh"
+#   scripts/bench/systems/ceph.sh install | version | start DIR | remount DIR | stop DIR
+. "$(dirname "$0")/peer.sh"
 
 export CEPH_CONF=$dir/ceph.conf
 

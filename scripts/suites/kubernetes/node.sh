@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Runs a single-node Kubernetes for scripts/test-kubernetes.sh, which starts it as process 1 of new PID, mount, network, UTS,
+# Runs a single-node Kubernetes for scripts/suites/kubernetes.sh, which starts it as process 1 of new PID, mount, network, UTS,
 # IPC and cgroup namespaces. Everything ends with this process.
 #
-#   kubernetes-node.sh DIR     DIR holds images.tar, and receives the state, the logs and the file kubeconfig
+#   node.sh DIR     DIR holds images.tar, and receives the state, the logs and the file kubeconfig
 #
 # There is no kube-proxy: the API server listens on the address of its Service, and all other Services are headless. dnsmasq
 # serves their EndpointSlices in place of CoreDNS.
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../../lib/common.sh"
 
-[ $$ = 1 ] || die "this script changes mounts and the network; run scripts/test-kubernetes.sh instead"
+[ $$ = 1 ] || die "this script changes mounts and the network; run scripts/suites/kubernetes.sh instead"
 work=$1
 node_ip=10.200.0.1
 api_ip=10.96.0.1

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Builds the fuzz targets in fuzz/ and runs them concurrently with libFuzzer. Not part of CI.
 #
-#   scripts/fuzz.sh [SECONDS=600] [TARGET...]     targets: rpc, wal, segment, footer; default: all
+#   scripts/suites/fuzz.sh [SECONDS=600] [TARGET...]     targets: rpc, wal, segment, footer; default: all
 #
 # Logs, corpora and failing inputs are kept in target/fuzz. To repeat a failure, run the command that is printed.
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../lib/common.sh"
 
 seconds=${1:-600}
 [ $# -eq 0 ] || shift

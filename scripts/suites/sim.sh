@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Runs the deterministic simulation: whole clusters with faults, in virtual time. Each run is determined by its seed.
 #
-#   scripts/sim.sh [N=500] [--from SEED] [--jobs J]     seeds SEED to SEED+N-1, J at a time (default: one per processor)
-#   scripts/sim.sh --reproduce SEED                     a single seed, with a trace of everything that happens
+#   scripts/suites/sim.sh [N=500] [--from SEED] [--jobs J]     seeds SEED to SEED+N-1, J at a time (default: one per processor)
+#   scripts/suites/sim.sh --reproduce SEED                     a single seed, with a trace of everything that happens
 #
 # Exit code 0: all guarantees held. 3: some were violated; each violation is reported with its seed.
 : "${BUILD_PROFILE:=gate}"
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../lib/common.sh"
 
 need_toolchain
 build_all --quiet

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Installs the Helm chart on a real single-node Kubernetes, and tests the cluster and the CSI driver. Needs root and Docker.
 #
-#   scripts/test-kubernetes.sh [--bin DIR] [--keep]
-#   scripts/test-kubernetes.sh --down
+#   scripts/suites/kubernetes.sh [--bin DIR] [--keep]
+#   scripts/suites/kubernetes.sh --down
 #
 #   --bin DIR   use dfsctl, mount-dfs, dfs-meta, dfs-storage and dfs-csi from DIR instead of building them
 #   --keep      leave Kubernetes running; `target/kubernetes/run/enter kubectl get pods` runs a command on its node
@@ -10,8 +10,8 @@
 #
 # Kubernetes comes from conda-forge and runs in its own namespaces. The CSI sidecars are distributed only as images, so this
 # script takes their place: it calls the controller with grpcurl and creates the PersistentVolumes.
-. "$(dirname "$0")/lib.sh"
-. scripts/base-image.sh
+. "$(dirname "$0")/../lib/common.sh"
+. scripts/lib/base-image.sh
 
 usage() { sed -n '2,12s/^# \{0,1\}//p' "$0"; }
 
@@ -83,7 +83,7 @@ start_kubernetes() {
         # The inner shell becomes process 1, so that only the processes of the namespace are in the new cgroups.
         # shellcheck disable=SC2016,SC2046
         exec setsid unshare --pid --fork --mount-proc --net --uts --ipc bash -c \
-            'for root in "${@:3}"; do echo 0 >"$root/$1/cgroup.procs"; done; exec unshare --cgroup scripts/kubernetes-node.sh "$2"' \
+            'for root in "${@:3}"; do echo 0 >"$root/$1/cgroup.procs"; done; exec unshare --cgroup scripts/suites/kubernetes/node.sh "$2"' \
             - $cgroup "$work" $(cgroup_roots)
     ) </dev/null >"$work/node.log" 2>&1 &
     eventually 10 "the node's first process starts" pgrep --parent $! --exact 'bash|kubernetes-node'

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Measures how a real metadata node scales. The results are in docs/scaling.md.
 #
-#   scripts/meta-scale.sh [FILES]
+#   scripts/suites/scale.sh [FILES]
 #       Loads one-chunk files (default: 10,000,000, which needs 16 GB in TMPDIR or /var/tmp). Prints the rates, the time
 #       of a restart, and the latency during a node death and a snapshot transfer. Fails if dfs-meta reaches 600 MiB of
 #       memory with --cache-size 256M, or if the store takes more than 800 bytes per file.
-#   scripts/meta-scale.sh --peers [--nodes N] [--clients N]
+#   scripts/suites/scale.sh --peers [--nodes N] [--clients N]
 #       Prints the leader's CPU time and memory with 1,000 idle storage nodes and 10,000 idle clients.
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../lib/common.sh"
 
 case ${1:-} in
 -h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;;

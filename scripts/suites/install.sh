@@ -2,15 +2,15 @@
 # Checks the packages in target/debian, and follows docs/operations/install.md in containers that run systemd: three
 # metadata nodes, four storage nodes and a client. Run scripts/package.sh first.
 #
-#   scripts/test-install.sh [--keep]     --keep leaves the containers running; the next run removes them
-. "$(dirname "$0")/lib.sh"
-. scripts/base-image.sh
+#   scripts/suites/install.sh [--keep]     --keep leaves the containers running; the next run removes them
+. "$(dirname "$0")/../lib/common.sh"
+. scripts/lib/base-image.sh
 
 keep=
 case $* in
 "") ;;
 --keep) keep=1 ;;
-*) die "usage: scripts/test-install.sh [--keep]" ;;
+*) die "usage: scripts/suites/install.sh [--keep]" ;;
 esac
 
 page=docs/operations/install.md

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The base image for containers that run programs built on this machine. To be sourced after lib.sh.
+# The base image for containers that run programs built on this machine. To be sourced after common.sh.
 
 release() { (. /etc/os-release && printf '%s %s' "$ID" "${VERSION_CODENAME:-}"); }
 

@@ -3,16 +3,16 @@
 # namespace). Afterwards the cluster must recover, and everything acknowledged must be present and unchanged. Needs root
 # and FUSE.
 #
-#   scripts/chaos.sh MINUTES [--seed S] [--round SECONDS] [--rounds PER_CLUSTER] [--quiet]
+#   scripts/suites/chaos.sh MINUTES [--seed S] [--round SECONDS] [--rounds PER_CLUSTER] [--quiet]
 #
 # S determines the schedule of faults of the first round, S+1 that of the second, and so on. The schedule is printed.
 # Exit code 0: all guarantees held. 3: some were violated; logs and data are kept, and the command to repeat the run is
 # printed.
 : "${BUILD_PROFILE:=gate}"
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../lib/common.sh"
 
-[ $# -gt 0 ] || die "usage: scripts/chaos.sh MINUTES [--seed S]"
-[ "$(id -u)" = 0 ] || die "network namespaces and loop mounts need root: sudo scripts/chaos.sh $*"
+[ $# -gt 0 ] || die "usage: scripts/suites/chaos.sh MINUTES [--seed S]"
+[ "$(id -u)" = 0 ] || die "network namespaces and loop mounts need root: sudo scripts/suites/chaos.sh $*"
 can_mount || die "the mounts need FUSE"
 need_toolchain
 need_pkg ip iproute2

@@ -2,10 +2,10 @@
 # Runs the file system exerciser fsx on a mount of a new cluster on this machine. It makes random writes, truncations,
 # memory mappings, range copies, holes and reads in one file, and checks the result of each read.
 #
-#   scripts/fsx.sh [OPERATIONS=1000000] [SEED...]     OPERATIONS per seed; default: seeds 1 to 4, concurrently
+#   scripts/suites/fsx.sh [OPERATIONS=1000000] [SEED...]     OPERATIONS per seed; default: seeds 1 to 4, concurrently
 #
 # After a failure, the seed and the last operations are printed. The same seed repeats the same operations.
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../lib/common.sh"
 
 operations=${1:-1000000}
 [ $# -eq 0 ] || shift
@@ -58,7 +58,7 @@ for i in "${!seeds[@]}"; do
     wait "${pids[$i]}" || {
         failed=1
         tail -n 40 "$dir/${seeds[$i]}/out" >&2
-        note "fsx failed: scripts/fsx.sh $operations ${seeds[$i]}"
+        note "fsx failed: scripts/suites/fsx.sh $operations ${seeds[$i]}"
     }
 done
 [ -z "$failed" ] || die "fsx read different data than it wrote"

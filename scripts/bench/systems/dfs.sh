@@ -2,11 +2,14 @@
 # Runs dfs for scripts/bench.sh, with the interface of the peer scripts: one metadata node, three storage nodes, three
 # replicas, and one mount at DIR/mnt.
 #
-#   scripts/bench/dfs.sh version | start DIR | remount DIR [MOUNT_OPTION] | stop DIR
+#   scripts/bench/systems/dfs.sh version | start DIR | remount DIR [MOUNT_OPTION] | stop DIR
 #
 # The last component of DIR selects the configuration: dfs-default, or dfs-remote for a client that reads over TCP
 # without data encryption, as the clients of the peers do.
-. "$(dirname "$0")/../lib.sh"
+#
+#   BENCH_SERVERS=N   number of storage nodes (default 3)
+#   BENCH_REPAIR=1    declare a storage node dead after five seconds
+. "$(dirname "$0")/../../lib/common.sh"
 
 verb=${1:?expected version, start, remount or stop}
 if [ "$verb" = version ]; then
@@ -30,7 +33,10 @@ mount_client() {
 case $verb in
 start)
     mkdir -p "$dir/mnt"
-    "$BIN/dfsctl" dev up --no-console -m 1 -s 3 --dir "$dir/cluster" --data-encryption $encryption >/dev/null
+    timeouts=()
+    [ -z "${BENCH_REPAIR:-}" ] || timeouts=(--heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s)
+    "$BIN/dfsctl" dev up --no-console -m 1 -s "${BENCH_SERVERS:-3}" --dir "$dir/cluster" --data-encryption $encryption \
+        "${timeouts[@]}" >/dev/null
     mount_client $options
     ;;
 remount)

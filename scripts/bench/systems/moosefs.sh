@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
 # Runs MooseFS from Debian's packages for comparison: one master, three chunk servers, three replicas, one mount.
 #
-#   scripts/peers/moosefs.sh install | version | start DIR | remount DIR | stop DIR
+#   scripts/bench/systems/moosefs.sh install | version | start DIR | remount DIR | stop DIR
 #
 # It is configured to give the same guarantees as dfs: chunk servers sync before they acknowledge a close
 # (HDD_FSYNC_BEFORE_CLOSE), and the master syncs its change log (CHANGELOG_SAVE_MODE = 2). Neither is the default.
 #
-#   PEER_SERVERS=N   number of chunk servers (default 3)
-#   PEER_SYNC=no     use Debian's default configuration, without the two syncs
-#   PEER_FAST=1      repair as fast as possible: no delay after the start, many concurrent transfers, and servers that
-#                    hang time out after two seconds
-. "$(dirname "$0")/common.sh"
+#   BENCH_SERVERS=N   number of chunk servers (default 3)
+#   BENCH_SYNC=no     use Debian's default configuration, without the two syncs
+#   BENCH_REPAIR=1    repair as fast as possible: no delay after the start, many concurrent transfers, and servers that
+#                     hang time out after two seconds
+. "$(dirname "$0")/peer.sh"
 
 master=$address
-servers=${PEER_SERVERS:-3}
-sync=${PEER_SYNC:-yes}
+servers=${BENCH_SERVERS:-3}
+sync=${BENCH_SYNC:-yes}
 
 install_peer() {
     have mfsmaster && have mfschunkserver && have mfsmount && have mfscli ||
@@ -30,7 +30,7 @@ write_config() {
     printf '%s\n' "DATA_PATH = $dir/master" "EXPORTS_FILENAME = $dir/etc/exports" "TOPOLOGY_FILENAME = $dir/etc/topology" \
         "MATOML_LISTEN_HOST = $master" "MATOCS_LISTEN_HOST = $master" "MATOCL_LISTEN_HOST = $master" \
         "CHANGELOG_SAVE_MODE = $([ "$sync" = no ] && echo 0 || echo 2)" >"$dir/etc/master.cfg"
-    [ -z "${PEER_FAST:-}" ] || printf '%s\n' "REPLICATIONS_DELAY_INIT = 0" "CHUNKS_LOOP_MIN_TIME = 1" \
+    [ -z "${BENCH_REPAIR:-}" ] || printf '%s\n' "REPLICATIONS_DELAY_INIT = 0" "CHUNKS_LOOP_MIN_TIME = 1" \
         "CHUNKS_LOOP_MAX_CPS = 10000000" "CHUNKS_WRITE_REP_LIMIT = 20,20,20,20" "CHUNKS_READ_REP_LIMIT = 20,20,20,20" \
         "MATOCS_TIMEOUT = 2" >>"$dir/etc/master.cfg"
     for i in $(seq "$servers"); do

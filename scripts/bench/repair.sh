@@ -1,80 +1,23 @@
-#!/usr/bin/env bash
-# Measures re-replication: one metadata node, four storage nodes, three replicas, and one storage node dies. The time
-# runs from the moment the node is declared dead until every chunk has three replicas again.
-#
-#   scripts/bench-repair.sh [--peer moosefs [--unsynced]] [--ram] [--warm] [--files N] [--small N] [--hang] [--runs N]
-#
-#   --peer moosefs   also MooseFS, set to repair as fast as it can (needs root and Debian's packages)
-#   --unsynced       MooseFS counts a replica that is only in the page cache, as it does by default
-#   --ram            on a 16 GiB RAM disk, to measure the systems and not the disk
-#   --warm           lock the source replicas in the page cache
-#   --files N        large files, of 64 MiB (16)
-#   --small N        additional small files, of 4 to 64 KiB (0)
-#   --hang           the node hangs (SIGSTOP) instead of being killed: no connection breaks
-#   --runs N         repeat everything, and end with the medians (1)
-. "$(dirname "$0")/lib.sh"
+# shellcheck shell=bash disable=SC2154,SC2034 # scripts/bench.sh sets and reads the variables
+# Re-replication: one metadata node, four storage nodes, three replicas, and one storage node dies. The time runs from
+# the moment the node is declared dead until every chunk has three replicas again. Sourced by scripts/bench.sh.
 
-peer=
-files=16
-small=0
-signal=KILL
-runs=1
-place=disk
-warm=
-while [ $# -gt 0 ]; do
-    case $1 in
-    --peer) peer=${2:?--peer needs a name} && shift ;;
-    --files) files=${2:?--files needs a number} && shift ;;
-    --small) small=${2:?--small needs a number} && shift ;;
-    --runs) runs=${2:?--runs needs a number} && shift ;;
-    --hang) signal=STOP ;;
-    --ram) place=ram ;;
-    --warm) warm=1 ;;
-    --unsynced) export PEER_SYNC=no ;;
-    -h | --help) sed -n '2,14s/^# \{0,1\}//p' "$0" && exit ;;
-    *) die "unknown option $1; see $0 --help" ;;
-    esac
-    shift
-done
-[ -z "$peer" ] || [ "$peer" = moosefs ] || die "known peers: moosefs"
-[ "$(id -u)" = 0 ] || die "cold measurements need root to drop the page cache"
-need_toolchain
-need_pkg python3 python3
-need_pkg mkfs.ext4 e2fsprogs
-can_mount || die "the benchmark needs FUSE"
-[ -n "${NO_BUILD:-}" ] || build
-
-base=$(mktemp -d -p /var/tmp --suffix=.dfs-repair)
-ctl="$BIN/dfsctl"
-hung=
-holder=
+supported_systems=(dfs-default moosefs)
+default_systems=(dfs-default)
+export BENCH_SERVERS=4 BENCH_REPAIR=1
 
 # Ends the process that keeps the chunks in the page cache.
 unlock_pages() {
-    [ -z "$holder" ] || { kill "$holder" && wait "$holder"; } 2>/dev/null || true
-    holder=
+    [ -z "$helper" ] || { kill "$helper" && wait "$helper"; } 2>/dev/null || true
+    helper=
 }
-
-cleanup() {
-    unlock_pages
-    [ -z "$hung" ] || kill -KILL "$hung" 2>/dev/null || true
-    "$ctl" dev down --dir "$base/fs/dfs" >/dev/null 2>&1 || true
-    [ -z "$peer" ] || scripts/peers/moosefs.sh stop "$base/fs/peer" || true
-    drop_disk || true
-    rm -rf "$base"
-}
-trap cleanup EXIT
-
-# Space for four replicas of the data, plus half as much again, which the servers keep free.
-fresh() { fresh_disk "$base/fs" $((8 + files / 2)) "$place"; }
 
 # settle PATTERN: ensures that the written data is on the disk and, with --warm, that the files of chunks, whose names
 # match PATTERN, are in the page cache until `unlock_pages`. Otherwise a system that bypasses the page cache when it writes
 # would have to read everything back from the disk that it is writing to. They are locked there, because some virtual
 # machines give back pages that were not used for seconds.
 settle() {
-    sync
-    echo 3 >/proc/sys/vm/drop_caches
+    drop_page_cache
     [ -n "$warm" ] || return 0
     local locked
     exec {locked}< <(
@@ -94,14 +37,14 @@ print("locked", flush=True)
 signal.pause()
 P
     )
-    holder=$!
+    helper=$!
     read -r -u "$locked" || die "the chunks do not fit into memory: use fewer files, or leave out --warm"
     exec {locked}<&-
 }
 
 # fill DIR: writes the same data for each system.
 fill() {
-    python3 - "$1" "$files" "$small" <<'P'
+    python3 - "$1" "$files" "$small_files" <<'P'
 import os, random, sys
 root, files, small = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 noise = random.Random(1).randbytes(64 << 20)
@@ -121,21 +64,15 @@ P
     sync
 }
 
-dfs() {
-    fresh
-    "$ctl" dev up --no-console -m 1 -s 4 --heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s --dir "$base/fs/dfs" --mount "$base/fs/mnt" >/dev/null
+repair_dfs() {
     # shellcheck disable=SC1091 # written by dev up
-    . "$base/fs/dfs/env"
-    fill "$base/fs/mnt"
-    "$ctl" wait replicated --quiet --timeout 5m >/dev/null
+    . "$dir/cluster/env"
+    "$BIN/dfsctl" wait replicated --quiet --timeout 5m >/dev/null
     settle '*.chunk *.seg'
-    local killed=$EPOCHREALTIME
-    if [ $signal = KILL ]; then
-        "$ctl" dev kill storage-1 --dir "$base/fs/dfs" >/dev/null
-    else
-        "$ctl" dev pause storage-1 --dir "$base/fs/dfs" >/dev/null
-    fi
-    python3 - "$base/fs/dfs" "$signal" "$killed" <<'P' | tee -a "$base/results"
+    local killed=$EPOCHREALTIME verb=kill
+    [ "$signal" = KILL ] || verb=pause
+    "$BIN/dfsctl" dev $verb storage-1 --dir "$dir/cluster" >/dev/null
+    python3 - "$dir/cluster" "$signal" "$killed" <<'P' | tee -a "$base/results"
 import datetime, glob, json, re, sys, time
 home, signal, killed = sys.argv[1:]
 logs = glob.glob(home + "/**/meta-1*.log", recursive=True) or sys.exit("no log of meta-1 below " + home)
@@ -163,24 +100,18 @@ took = done - dead
 print(json.dumps(dict(fs="dfs", signal=signal, copies=copies, mb=round(bytes_ / 1e6, 1), seconds=round(took, 2),
                       mb_s=round(bytes_ / 1e6 / took, 1), copies_s=round(copies / took, 1), from_failure_s=round(done - begun, 2))))
 P
-    unlock_pages
-    "$ctl" dev down --dir "$base/fs/dfs" >/dev/null 2>&1 || true
 }
 
-moosefs() {
-    fresh
-    PEER_SERVERS=4 PEER_FAST=1 scripts/peers/moosefs.sh start "$base/fs/peer"
-    fill "$base/fs/peer/mnt"
+repair_moosefs() {
     sleep 5
     settle 'chunk_*.mfs'
     # Choose the server whose share is closest to a quarter of the data, because that is the share of each dfs node.
     local server pid
-    server=$(for i in 1 2 3 4; do du -s "$base/fs/peer/server$i/chunks" | sed "s/\\s.*/ $i/"; done |
+    server=$(for i in 1 2 3 4; do du -s "$dir/server$i/chunks" | sed "s/\\s.*/ $i/"; done |
         awk '{ held[$2] = $1; all += $1 }
              END { for (i in held) { off = held[i] - all / 4; off *= off; if (!best || off < least) { best = i; least = off } } print best }')
-    pid=$(pgrep -f "mfschunkserver -c $base/fs/peer/etc/server$server.cfg" | head -n 1)
-    [ $signal = KILL ] || hung=$pid
-    python3 - "$pid" "$signal" "$base/fs/peer" "$server" <<'P' | tee -a "$base/results"
+    pid=$(pgrep -f "mfschunkserver -c $dir/etc/server$server.cfg" | head -n 1)
+    python3 - "$pid" "$signal" "$dir" "$server" <<'P' | tee -a "$base/results"
 import json, os, re, signal, sys, time
 pid, name, base, gone = int(sys.argv[1]), sys.argv[2], sys.argv[3], int(sys.argv[4])
 # An incomplete replica has the version 0.
@@ -217,22 +148,29 @@ took = t - begun
 print(json.dumps(dict(fs="moosefs", signal=name, copies=len(lost), mb=round(size / 1e6, 1), seconds=round(took, 2),
                       mb_s=round(size / 1e6 / took, 1), copies_s=round(len(lost) / took, 1), from_failure_s=round(t, 2))))
 P
-    unlock_pages
-    [ -z "$hung" ] || kill -KILL "$hung" 2>/dev/null || true
-    hung=
-    scripts/peers/moosefs.sh stop "$base/fs/peer"
 }
 
-for run in $(seq "$runs"); do
-    say "run $run: $files files of 64 MiB, $small of 4 to 64 KiB, SIG$signal"
-    # Alternate the order, because a disk may be slower after an earlier run.
-    [ $((run % 2)) = 0 ] || dfs
-    [ -z "$peer" ] || moosefs
-    [ $((run % 2)) = 1 ] || dfs
-done
+run_benchmark() {
+    local run system reversed
+    [ "$scale" = full ] || files=1
+    for run in $(seq "$runs"); do
+        say "run $run: $files files of 64 MiB, $small_files of 4 to 64 KiB, SIG$signal"
+        reversed=()
+        for system in "${systems[@]}"; do
+            # Space for four replicas of the data, plus half as much again, which the servers keep free.
+            start_system "$system" $((8 + files / 2)) "$place"
+            fill "$dir/mnt"
+            "repair_${system%-default}"
+            unlock_pages
+            stop_system
+            reversed=("$system" "${reversed[@]}")
+        done
+        # Alternate the order, because a disk may be slower after an earlier run.
+        systems=("${reversed[@]}")
+    done
 
-say "minimum, median and maximum of $runs runs"
-python3 - "$base/results" <<'P'
+    say "minimum, median and maximum of $runs runs"
+    python3 - "$base/results" <<'P'
 import json, statistics, sys
 results = [json.loads(line) for line in open(sys.argv[1])]
 for fs in sorted({result["fs"] for result in results}):
@@ -241,3 +179,4 @@ for fs in sorted({result["fs"] for result in results}):
         if samples:
             print(f"    {fs:8} {key:15} {min(samples):8.2f} {statistics.median(samples):8.2f} {max(samples):8.2f}")
 P
+}

@@ -2,8 +2,8 @@
 # Tests every query of the Grafana dashboard, and the alerting rules, against a real Prometheus that scrapes a new
 # cluster on this machine while the cluster is under load and its nodes fail.
 #
-#   scripts/dashboard.sh
-. "$(dirname "$0")/lib.sh"
+#   scripts/suites/dashboard.sh
+. "$(dirname "$0")/../lib/common.sh"
 
 # Unpacks the distribution's package below the target directory. Installing it would start a system service.
 need_prometheus() {
@@ -46,4 +46,4 @@ any_port=127.0.0.1:0
     --mount-opt metrics_listen=$any_port --mount-opt short_circuit=off >/dev/null
 # shellcheck source=/dev/null # written by dfsctl
 . "$dir/cluster/env"
-timeout --verbose -k 5 300 python3 scripts/dashboard/check.py deploy/grafana/dfs.json docs/operations/examples/alerts.yml "$dir"
+timeout --verbose -k 5 300 python3 scripts/suites/dashboard/check.py deploy/grafana/dfs.json docs/operations/examples/alerts.yml "$dir"

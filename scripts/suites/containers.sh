@@ -2,7 +2,7 @@
 # shellcheck disable=SC2016 # the scripts in single quotes run in the client container
 # End-to-end test of the cluster in containers: starts it, writes and reads through the client's mount, kills a storage
 # container and a metadata container, and stops the cluster. Needs a Docker engine and /dev/fuse.
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../lib/common.sh"
 
 need_docker || die "no Docker engine"
 # At the end, everything with this project name is removed. In CI it can only be left over from an earlier run.

@@ -2,8 +2,8 @@
 # Tests DuckDB, PyArrow, Polars and data loaders on a new cluster on this machine: their results, the recipes in
 # docs/analytics.md, the bytes that a Parquet scan fetches, and queries during a leader election.
 #
-#   scripts/analytics.sh
-. "$(dirname "$0")/lib.sh"
+#   scripts/suites/analytics.sh
+. "$(dirname "$0")/../lib/common.sh"
 
 can_mount || die "without FUSE there is nothing to test"
 need_analytics_tools
@@ -26,8 +26,8 @@ mount_as() {
     mount.dfs "$dir/mnt/$1" -o "$2"
 }
 
-# check NAME ARGUMENT...: runs scripts/analytics/NAME.py.
-check() { timeout --verbose -k 5 120 "$PYTHON" "scripts/analytics/$1.py" "${@:2}"; }
+# check NAME ARGUMENT...: runs scripts/suites/analytics/NAME.py.
+check() { timeout --verbose -k 5 120 "$PYTHON" "scripts/suites/analytics/$1.py" "${@:2}"; }
 
 begun=$SECONDS
 "$BIN/dfsctl" dev up --no-console -m 3 -s 3 --dir "$dir/cluster" >/dev/null

@@ -2,10 +2,10 @@
 # Runs SeaweedFS for comparison: one master, three volume servers, a filer, three replicas, and one mount without a
 # disk cache. close() does not wait for the disks.
 #
-#   scripts/peers/seaweedfs.sh install | version | start DIR | remount DIR | stop DIR
+#   scripts/bench/systems/seaweedfs.sh install | version | start DIR | remount DIR | stop DIR
 #
 # Uses `weed` from PATH. Debian has no package, so otherwise conda-forge's is installed below target/ with micromamba.
-. "$(dirname "$0")/common.sh"
+. "$(dirname "$0")/peer.sh"
 
 prefix=$TARGET/seaweedfs
 PATH=$PATH:$prefix/bin

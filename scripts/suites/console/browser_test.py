@@ -1,4 +1,4 @@
-"""Tests the web console of a `dfsctl dev up` cluster in headless Chromium. Run it through scripts/console.sh.
+"""Tests the web console of a `dfsctl dev up` cluster in headless Chromium. Run it through scripts/suites/console.sh.
 
 The steps share one cluster and run in order. Every change that the console makes is verified outside the console, with
 dfsctl or on the mount.
@@ -21,7 +21,7 @@ PHONE = {"width": 375, "height": 740}
 # An upper bound for a busy machine. Most conditions hold within a few seconds.
 TIMEOUT_S = 60
 
-# Must match --chunk-size in scripts/console.sh.
+# Must match --chunk-size in scripts/suites/console.sh.
 CHUNK_BYTES = 256 << 10
 # Each of these is more than one page.
 MODEL_CHUNKS = 40

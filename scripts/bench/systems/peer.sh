@@ -7,7 +7,7 @@
 #
 # A peer script defines install_peer, print_version, start_servers and mount_client, and then calls run_verb. All state
 # is below DIR, and the mount point is DIR/mnt.
-. "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../lib/common.sh"
 
 verb=${1:-}
 [ "$verb" = install ] || [ "$verb" = version ] || [ $# = 2 ] ||

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Tests the web console in headless Chromium, on a new cluster on this machine.
 #
-#   scripts/console.sh                      run the test
-#   scripts/console.sh --screenshots DIR    also save every page in DIR: light, dark and at phone width
-. "$(dirname "$0")/lib.sh"
+#   scripts/suites/console.sh                      run the test
+#   scripts/suites/console.sh --screenshots DIR    also save every page in DIR: light, dark and at phone width
+. "$(dirname "$0")/../lib/common.sh"
 
 options=()
 if [ $# -gt 0 ]; then
-    [ $# = 2 ] && [ "$1" = --screenshots ] || die "usage: scripts/console.sh [--screenshots DIR]"
-    # lib.sh has left the caller's working directory.
+    [ $# = 2 ] && [ "$1" = --screenshots ] || die "usage: scripts/suites/console.sh [--screenshots DIR]"
+    # common.sh has left the caller's working directory.
     options=(--screenshots "$(cd "$OLDPWD" && realpath -m "$2")")
 fi
 
@@ -31,6 +31,6 @@ begun=$SECONDS
 . "$dir/cluster/env"
 PATH=$BIN:$PATH
 
-timeout --verbose -k 5 900 "$PYTHON" -B scripts/console/browser_test.py "$dir/cluster" "$dir/mnt" "${options[@]}"
+timeout --verbose -k 5 900 "$PYTHON" -B scripts/suites/console/browser_test.py "$dir/cluster" "$dir/mnt" "${options[@]}"
 
 note "console: all checks passed in $((SECONDS - begun)) s"

@@ -2,8 +2,8 @@
 # Runs GlusterFS from Debian's packages for comparison: one replicated volume of three bricks with default options, and
 # one FUSE mount. close() does not wait for the disks.
 #
-#   scripts/peers/glusterfs.sh install | version | start DIR | remount DIR | stop DIR
-. "$(dirname "$0")/common.sh"
+#   scripts/bench/systems/glusterfs.sh install | version | start DIR | remount DIR | stop DIR
+. "$(dirname "$0")/peer.sh"
 
 install_peer() { have glusterd && have glusterfs || install_servers glusterfs-server glusterfs-client; }
 

@@ -2,9 +2,9 @@
 # Runs the long versions of some tests, which take too long for every change: a file of 5 GiB while the memory of every
 # process is monitored, a copy of all of /usr/share, and repeated tests of failures.
 #
-#   scripts/soak.sh [ROUNDS=5]
+#   scripts/suites/soak.sh [ROUNDS=5]
 : "${BUILD_PROFILE:=gate}"
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../lib/common.sh"
 
 rounds=${1:-5}
 need_toolchain

@@ -2,10 +2,10 @@
 # Runs the POSIX test suite pjdfstest on a mount of a new cluster on this machine. Needs root, because the tests switch
 # users.
 #
-#   scripts/pjdfstest.sh [TEST_PATTERN...]      all tests, or those whose names contain a pattern
+#   scripts/suites/pjdfstest.sh [TEST_PATTERN...]      all tests, or those whose names contain a pattern
 #
 # docs/semantics.md lists the tests that are skipped, and the reasons.
-. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/../lib/common.sh"
 
 [ "$(id -u)" = 0 ] || die "pjdfstest changes users, so only root can run it: sudo $0"
 can_mount || die "without FUSE there is nothing to test"

@@ -332,6 +332,7 @@ impl ClusterFile {
             generation: 0,
             data_version: 0,
             allocated_bytes: 0,
+            allocated_blocks: 0,
             xattrs: XattrPresence::default(),
             subvolume: inherited.subvolume,
             write_once: inherited.write_once,
@@ -405,8 +406,8 @@ impl ClusterFile {
     }
 
     /// Returns the attributes, including uncommitted changes. While there are any,
-    /// `allocated_bytes` is an upper bound. `generation` and `data_version` describe the committed
-    /// state, and are 0 before the first commit.
+    /// `allocated_bytes` and `allocated_blocks` are upper bounds. `generation` and `data_version`
+    /// describe the committed state, and are 0 before the first commit.
     #[must_use]
     pub fn attr(&self) -> Attr {
         self.state().attr()

@@ -5,6 +5,8 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use dfs_common::layout::blocks_spanned;
+
 /// `length` bytes of `source`, starting at `offset` in the source.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Mapping<S> {
@@ -31,6 +33,7 @@ pub(crate) enum Lookup<'a, S> {
 pub(crate) struct RangeMap<S> {
     ranges: BTreeMap<u64, Mapping<S>>,
     bytes: u64,
+    blocks: u64,
 }
 
 impl<S> Default for RangeMap<S> {
@@ -38,6 +41,7 @@ impl<S> Default for RangeMap<S> {
         Self {
             ranges: BTreeMap::new(),
             bytes: 0,
+            blocks: 0,
         }
     }
 }
@@ -51,6 +55,11 @@ impl<S: Clone + PartialEq> RangeMap<S> {
     /// Returns the total length of all ranges.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns the number of file blocks that the ranges overlap. A block counts once per range.
+    pub(crate) fn blocks(&self) -> u64 {
+        self.blocks
     }
 
     /// Returns the start and the mapping of each range, in ascending order.
@@ -73,27 +82,27 @@ impl<S: Clone + PartialEq> RangeMap<S> {
     }
 
     /// Maps the range that begins at `start`, replacing whatever it overlaps.
-    pub(crate) fn insert(&mut self, start: u64, mut mapping: Mapping<S>) {
+    pub(crate) fn insert(&mut self, mut start: u64, mut mapping: Mapping<S>) {
         if mapping.length == 0 {
             return;
         }
         let end = start + mapping.length;
         self.remove(start..end);
-        self.bytes += mapping.length;
         if let Some(next) = self.ranges.get(&end)
             && mapping.is_continued_by(next)
         {
-            mapping.length += next.length;
-            self.ranges.remove(&end);
+            mapping.length += self.take(end).length;
         }
-        if let Some((previous_start, previous)) = self.ranges.range_mut(..start).next_back()
+        if let Some((&previous_start, previous)) = self.ranges.range(..start).next_back()
             && previous_start + previous.length == start
             && previous.is_continued_by(&mapping)
         {
-            previous.length += mapping.length;
-            return;
+            let previous = self.take(previous_start);
+            start = previous_start;
+            mapping.offset = previous.offset;
+            mapping.length += previous.length;
         }
-        self.ranges.insert(start, mapping);
+        self.put(start, mapping);
     }
 
     pub(crate) fn remove(&mut self, range: Range<u64>) {
@@ -102,16 +111,16 @@ impl<S: Clone + PartialEq> RangeMap<S> {
         }
         self.split_at(range.start);
         self.split_at(range.end);
-        while let Some((&start, mapping)) = self.ranges.range(range.clone()).next() {
-            self.bytes -= mapping.length;
-            self.ranges.remove(&start);
+        while let Some((&start, _)) = self.ranges.range(range.clone()).next() {
+            self.take(start);
         }
     }
 
     fn split_at(&mut self, at: u64) {
-        if let Some((start, head)) = self.ranges.range_mut(..at).next_back()
-            && at - start < head.length
+        if let Some((&start, whole)) = self.ranges.range(..at).next_back()
+            && at - start < whole.length
         {
+            let mut head = self.take(start);
             let head_length = at - start;
             let tail = Mapping {
                 source: head.source.clone(),
@@ -119,8 +128,22 @@ impl<S: Clone + PartialEq> RangeMap<S> {
                 length: head.length - head_length,
             };
             head.length = head_length;
-            self.ranges.insert(at, tail);
+            self.put(start, head);
+            self.put(at, tail);
         }
+    }
+
+    fn put(&mut self, start: u64, mapping: Mapping<S>) {
+        self.bytes += mapping.length;
+        self.blocks += blocks_spanned(start..start + mapping.length);
+        self.ranges.insert(start, mapping);
+    }
+
+    fn take(&mut self, start: u64) -> Mapping<S> {
+        let mapping = self.ranges.remove(&start).expect("a range starts here");
+        self.bytes -= mapping.length;
+        self.blocks -= blocks_spanned(start..start + mapping.length);
+        mapping
     }
 }
 

@@ -65,6 +65,8 @@ pub struct Attr {
     pub data_version: u64,
     /// Bytes of a regular file that are not holes.
     pub allocated_bytes: u64,
+    /// Number of [blocks](crate::layout::FILE_BLOCK_BYTES) that contain any of those bytes.
+    pub allocated_blocks: u64,
     /// Whether the inode has ACLs or file capabilities.
     pub xattrs: XattrPresence,
     /// The subvolume that the inode belongs to.

@@ -1,11 +1,23 @@
 //! Where the bytes of a file are stored.
 
+use std::ops::Range;
+
 use smallvec::SmallVec;
 
 use crate::{
     credential::Capability,
     id::{ChunkId, NodeId},
 };
+
+/// The unit in which a mount reports holes and `st_blocks`, as ext4 does. Programs rely on it: GNU
+/// tar writes a corrupt archive if a hole does not start at a multiple of 512 bytes.
+pub const FILE_BLOCK_BYTES: u64 = 4 << 10;
+
+/// Returns the number of blocks of [`FILE_BLOCK_BYTES`] that a non-empty byte range overlaps.
+#[must_use]
+pub fn blocks_spanned(range: Range<u64>) -> u64 {
+    range.end.div_ceil(FILE_BLOCK_BYTES) - range.start / FILE_BLOCK_BYTES
+}
 
 /// Default chunk size in bytes: 4 MiB amortizes one metadata entry and one RPC over about 2 ms of
 /// disk time.

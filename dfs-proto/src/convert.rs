@@ -277,6 +277,7 @@ impl From<&Attr> for v1::Attr {
             generation: attr.generation,
             data_version: attr.data_version,
             allocated_bytes: attr.allocated_bytes,
+            allocated_blocks: attr.allocated_blocks,
             has_access_acl: attr.xattrs.has_access_acl,
             has_default_acl: attr.xattrs.has_default_acl,
             has_capability: attr.xattrs.has_capability,
@@ -306,6 +307,7 @@ impl TryFrom<v1::Attr> for Attr {
             generation: wire.generation,
             data_version: wire.data_version,
             allocated_bytes: wire.allocated_bytes,
+            allocated_blocks: wire.allocated_blocks,
             xattrs: XattrPresence {
                 has_access_acl: wire.has_access_acl,
                 has_default_acl: wire.has_default_acl,

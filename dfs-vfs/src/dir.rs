@@ -543,6 +543,7 @@ pub(crate) fn placeholder_attr(ino: InodeId) -> Attr {
         generation: 0,
         data_version: 0,
         allocated_bytes: 0,
+        allocated_blocks: 0,
         xattrs: XattrPresence::default(),
         subvolume: dfs_common::SubvolumeId::NONE,
         write_once: false,

@@ -1360,11 +1360,11 @@ impl FileSystem {
         Ok(outcome?)
     }
 
-    /// Finds the next data or hole at or after `offset`.
+    /// Finds the next data or hole at or after `offset`, in whole blocks.
     pub async fn seek(&self, handle: u64, offset: u64, target: Seek) -> Result<u64, Error> {
         let open = self.handle(handle)?;
         let file = self.readable(handle, &open).await?;
-        file.seek(offset, target)
+        crate::holes::seek(&file, offset, target)
             .boxed()
             .await?
             .ok_or(Error::SeekOutOfRange)

@@ -40,6 +40,7 @@ mod error;
 mod file_state;
 mod filesystem;
 mod handles;
+mod holes;
 mod layout_cache;
 mod locks;
 mod open_inode;

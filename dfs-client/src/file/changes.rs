@@ -18,6 +18,7 @@ use bytes::Bytes;
 use dfs_common::{
     ChunkRef, ChunkSlice, Extent, InodeId,
     commit::{Edit, FileCommit},
+    layout::FILE_BLOCK_BYTES,
 };
 
 use crate::{
@@ -143,6 +144,15 @@ impl Changes {
         let kept = base_allocated.min(self.kept_bytes(base_size));
         kept.saturating_add(self.dirty_bytes())
             .min(self.size(base_size))
+    }
+
+    /// Returns an upper bound of the blocks that contain data.
+    pub(super) fn allocated_blocks(&self, base_size: u64, base_blocks: u64) -> u64 {
+        let kept = base_blocks.min(self.kept_bytes(base_size).div_ceil(FILE_BLOCK_BYTES));
+        // The maps hold appended data at a block boundary, but it may start within a block.
+        let misaligned = u64::from(self.appended_bytes > 0);
+        let blocks = kept + self.buffered.blocks() + self.sealed.blocks() + misaligned;
+        blocks.min(self.size(base_size).div_ceil(FILE_BLOCK_BYTES))
     }
 
     /// Returns the number of bytes of the file that are written or cloned by these changes.

@@ -103,6 +103,9 @@ impl Transaction {
         attr.allocated_bytes = self
             .changes
             .allocated_bytes(attr.size, attr.allocated_bytes);
+        attr.allocated_blocks = self
+            .changes
+            .allocated_blocks(attr.size, attr.allocated_blocks);
         attr.size = self.changes.size(attr.size);
         attr.mode = self.attrs.mode.map_or(attr.mode, |mode| mode & 0o7777);
         attr.uid = self.attrs.uid.unwrap_or(attr.uid);

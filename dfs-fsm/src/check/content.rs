@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{ChunkId, InodeId, layout::FILE_SIZE_MAX};
+use dfs_common::{
+    ChunkId, InodeId,
+    layout::{FILE_BLOCK_BYTES, FILE_SIZE_MAX},
+};
 
 use super::{CurrentTree, Violations};
 use crate::{
@@ -63,10 +66,22 @@ pub(super) fn check_file(
     );
     let bytes = extents.iter().map(|extent| u64::from(extent.length)).sum();
     violations.require_eq(
-        format_args!("extents and allocated bytes of {ino}"),
-        (file.extents, file.allocated_bytes),
-        (extents.len() as u64, bytes),
+        format_args!("extents, allocated bytes and allocated blocks of {ino}"),
+        (file.extents, file.allocated_bytes, file.allocated_blocks),
+        (extents.len() as u64, bytes, count_blocks(extents)),
     );
+}
+
+/// Counts the blocks that sorted extents overlap.
+fn count_blocks(extents: &[FileExtent]) -> u64 {
+    let mut blocks = 0;
+    let mut counted_end = 0;
+    for extent in extents {
+        let end = extent.end().div_ceil(FILE_BLOCK_BYTES);
+        blocks += end.saturating_sub(counted_end.max(extent.offset / FILE_BLOCK_BYTES));
+        counted_end = end;
+    }
+    blocks
 }
 
 /// The references to one chunk.

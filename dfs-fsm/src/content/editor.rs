@@ -3,7 +3,10 @@
 //! The editor changes only the tables, so the caller can undo a failed commit by restoring them.
 //! Each operation costs O(log n) per extent that it changes.
 
-use dfs_common::{InodeId, layout::FILE_SIZE_MAX};
+use dfs_common::{
+    InodeId,
+    layout::{FILE_BLOCK_BYTES, FILE_SIZE_MAX},
+};
 
 use super::extent::{self, Extents, FileExtent};
 use crate::{
@@ -143,6 +146,19 @@ impl<'a> ContentEditor<'a> {
         self.insert(extent);
     }
 
+    /// Counts the blocks in which only `extent` has data.
+    fn exclusive_blocks(&self, extent: FileExtent) -> u64 {
+        let mut start = extent.offset - extent.offset % FILE_BLOCK_BYTES;
+        let mut end = extent.end().next_multiple_of(FILE_BLOCK_BYTES);
+        if self.overlapping(start, extent.offset).next().is_some() {
+            start += FILE_BLOCK_BYTES;
+        }
+        if self.overlapping(extent.end(), end).next().is_some() {
+            end -= FILE_BLOCK_BYTES;
+        }
+        end.saturating_sub(start) / FILE_BLOCK_BYTES
+    }
+
     fn insert(&mut self, extent: FileExtent) {
         // The key is vacant, so there is nothing to preserve.
         let key = (self.ino, extent.offset);
@@ -151,6 +167,7 @@ impl<'a> ContentEditor<'a> {
         self.content.size = self.content.size.max(extent.end());
         self.content.extents += 1;
         self.content.allocated_bytes += u64::from(extent.length);
+        self.content.allocated_blocks += self.exclusive_blocks(extent);
     }
 
     fn remove(&mut self, extent: FileExtent) {
@@ -161,6 +178,7 @@ impl<'a> ContentEditor<'a> {
         self.changes.remove(extent, self.file_state);
         self.content.extents -= 1;
         self.content.allocated_bytes -= u64::from(extent.length);
+        self.content.allocated_blocks -= self.exclusive_blocks(extent);
     }
 }
 

@@ -107,6 +107,9 @@ pub(crate) struct FileContent {
     /// The session that may modify the file despite the write-once policy.
     #[prost(uint64, optional, tag = "6")]
     pub(crate) writer: Option<u64>,
+    /// See [`Attr::allocated_blocks`].
+    #[prost(uint64, tag = "7")]
+    pub(crate) allocated_blocks: u64,
 }
 
 impl FileContent {
@@ -233,6 +236,7 @@ impl Inode {
             generation: self.generation,
             data_version: 0,
             allocated_bytes: 0,
+            allocated_blocks: 0,
             xattrs: XattrPresence::from_fn(|name| self.xattrs.contains_key(name)),
             subvolume: subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id),
             write_once: subvolume.is_some_and(|subvolume| subvolume.policy.write_once),
@@ -242,6 +246,7 @@ impl Inode {
                 attr.size = content.size;
                 attr.data_version = content.data_version;
                 attr.allocated_bytes = content.allocated_bytes;
+                attr.allocated_blocks = content.allocated_blocks;
             }
             InodeKind::Directory { subdirs } if self.nlink > 0 => {
                 attr.nlink = subdirs.saturating_add(2);

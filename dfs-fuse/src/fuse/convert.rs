@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use dfs_common::{Attr, FileKind, SetTime, Timestamp, lock::LockMode};
+use dfs_common::{Attr, FileKind, SetTime, Timestamp, layout::FILE_BLOCK_BYTES, lock::LockMode};
 use dfs_vfs::{CacheMode, Caller, FileSystemSpace, ListingCacheMode, OpenReply};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, StatxAttr, TimeOrNow};
 
@@ -115,7 +115,7 @@ pub(super) fn attr(attr: &Attr) -> FileAttr {
     FileAttr {
         ino: INodeNo(attr.ino.0),
         size: attr.size,
-        blocks: attr.allocated_bytes.div_ceil(512),
+        blocks: attr.allocated_blocks * (FILE_BLOCK_BYTES / 512),
         atime: system_time(attr.atime),
         mtime: system_time(attr.mtime),
         ctime: system_time(attr.ctime),

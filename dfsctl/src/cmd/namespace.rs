@@ -505,6 +505,7 @@ mod tests {
             btime: Timestamp::from_ns(9),
             data_version: 1,
             allocated_bytes: 3,
+            allocated_blocks: 1,
             xattrs: dfs_common::XattrPresence::default(),
             subvolume: dfs_common::SubvolumeId::NONE,
             write_once: false,

@@ -199,11 +199,11 @@ fn one_byte_at_a_huge_offset_takes_one_block() -> Result<()> {
         files::close(file)?;
         let file = File::open(reader.join(&name))?;
         let attr = file.metadata()?;
-        ensure!((attr.len(), attr.blocks()) == (offset + 1, 1), "{attr:?}");
+        ensure!((attr.len(), attr.blocks()) == (offset + 1, 8), "{attr:?}");
         let mut tail = [1; 3];
         file.read_exact_at(&mut tail, offset - 2)?;
         ensure!(tail == *b"\0\0x", "at {offset}: {tail:?}");
-        ensure!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0))? == offset);
+        ensure!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0))? == offset / 4096 * 4096);
     }
     cluster.finish([writer, reader])
 }

@@ -141,12 +141,14 @@ fn holes_are_punched_found_and_take_no_space() -> Result<()> {
     ensure!(fs::read(&path)? == expected);
     let file = File::open(&path)?;
     let chunk = CHUNK as i64;
-    ensure!(seek(&file, 0, libc::SEEK_HOLE)? == 4_190_000);
-    ensure!(seek(&file, chunk + 5, libc::SEEK_DATA)? == 8_490_000);
+    // Only the blocks that lie entirely within the punched range are a hole.
+    let hole = 1023 * 4096..2072 * 4096;
+    ensure!(seek(&file, 0, libc::SEEK_HOLE)? == hole.start);
+    ensure!(seek(&file, chunk + 5, libc::SEEK_DATA)? == hole.end);
     ensure!(seek(&file, 8_490_000, libc::SEEK_HOLE)? == 4 * chunk);
     let blocks = file.metadata()?.blocks();
     ensure!(
-        blocks == (4 * CHUNK as u64 - 4_300_000).div_ceil(512),
+        blocks == u64::try_from(4 * chunk - (hole.end - hole.start))? / 512,
         "{blocks} blocks"
     );
     ensure!(files::errno(seek(&file, 4 * chunk, libc::SEEK_DATA)) == libc::ENXIO);

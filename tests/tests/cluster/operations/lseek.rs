@@ -1,9 +1,11 @@
 //! lseek(2).
 
+use std::os::fd::OwnedFd;
+
 use anyhow::{Result, ensure};
 use dfs_tests::files::{self, CHUNK};
 use rustix::{
-    fs::{OFlags, SeekFrom, ftruncate, seek},
+    fs::{OFlags, SeekFrom, fstat, fsync, ftruncate, seek},
     io::Errno,
 };
 
@@ -44,7 +46,7 @@ fn data_and_holes_before_and_after_the_close() -> Result<()> {
     let writer = open(&path, OFlags::CREATE | OFlags::RDWR)?;
     write_all(&writer, &files::noise(1, CHUNK), 2 * chunk)?;
     ftruncate(&writer, size)?;
-    let check = |handle: &std::os::fd::OwnedFd| -> Result<()> {
+    let check = |handle: &OwnedFd| -> Result<()> {
         ensure!(seek(handle, SeekFrom::Data(0))? == 2 * chunk);
         ensure!(seek(handle, SeekFrom::Data(2 * chunk + 17))? == 2 * chunk + 17);
         ensure!(seek(handle, SeekFrom::Hole(0))? == 0);
@@ -74,6 +76,72 @@ fn data_and_holes_before_and_after_the_close() -> Result<()> {
             open(&mount.join("empty"), OFlags::RDONLY)?,
             SeekFrom::Hole(0),
         ),
+    )?;
+    cluster.finish([mount])
+}
+
+const BLOCK: u64 = 4096;
+
+/// Returns the start and end of each range of data.
+fn data_ranges(file: &OwnedFd) -> Result<Vec<(u64, u64)>> {
+    let mut ranges = Vec::new();
+    let mut end = 0;
+    loop {
+        let start = match seek(file, SeekFrom::Data(end)) {
+            Err(Errno::NXIO) => return Ok(ranges),
+            start => start?,
+        };
+        end = seek(file, SeekFrom::Hole(start))?;
+        ranges.push((start, end));
+    }
+}
+
+fn ensure_blocks(file: &OwnedFd, ranges: &[(u64, u64)], blocks: u64) -> Result<()> {
+    let found = (data_ranges(file)?, u64::try_from(fstat(file)?.st_blocks)?);
+    ensure!(found == (ranges.to_vec(), blocks * 8), "{found:?}");
+    Ok(())
+}
+
+#[test]
+fn holes_are_whole_blocks() -> Result<()> {
+    let (cluster, mut mount) = start_with_mount()?;
+    let file = open(&mount.join("sparse"), OFlags::CREATE | OFlags::RDWR)?;
+    write_all(&file, &[1; 100], 10)?;
+    write_all(&file, &[2; 100], 3 * BLOCK - 50)?;
+    write_all(&file, &[3; 100], 9 * BLOCK + 7)?;
+    let size = 9 * BLOCK + 107;
+    let ranges = [(0, BLOCK), (2 * BLOCK, 4 * BLOCK), (9 * BLOCK, size)];
+    ensure_blocks(&file, &ranges, 4)?;
+    ensure!(seek(&file, SeekFrom::Data(500))? == 500);
+    ensure!(seek(&file, SeekFrom::Hole(500))? == BLOCK);
+    ensure!(seek(&file, SeekFrom::Hole(BLOCK + 1))? == BLOCK + 1);
+    ensure_errno(Errno::NXIO, seek(&file, SeekFrom::Data(size)))?;
+    fsync(&file)?;
+    ensure_blocks(&file, &ranges, 4)?;
+    // Uncommitted data joins two committed ranges.
+    write_all(&file, b"x", BLOCK + 2000)?;
+    let ranges = [(0, 4 * BLOCK), (9 * BLOCK, size)];
+    ensure_blocks(&file, &ranges, 5)?;
+    // A second range within a block adds nothing.
+    write_all(&file, b"y", 1000)?;
+    drop(file);
+
+    // A file with some data in every block is not sparse.
+    let file = open(&mount.join("dense"), OFlags::CREATE | OFlags::RDWR)?;
+    for block in 0..20 {
+        write_all(&file, b"z", block * BLOCK + 1000)?;
+    }
+    let dense = [(0, 19 * BLOCK + 1001)];
+    ensure_blocks(&file, &dense, 20)?;
+    drop(file);
+
+    mount.remount()?;
+    ensure_blocks(&open(&mount.join("sparse"), OFlags::RDONLY)?, &ranges, 5)?;
+    ensure_blocks(&open(&mount.join("dense"), OFlags::RDONLY)?, &dense, 20)?;
+    files::sh(
+        "set -e; cd \"$1\"; mkdir out; tar --sparse -c sparse dense | tar -x -C out; \
+         cmp sparse out/sparse; cmp dense out/dense",
+        &[mount.path()],
     )?;
     cluster.finish([mount])
 }

@@ -36,6 +36,8 @@ pub struct Mount {
     pub kind: String,
     /// The mount source.
     pub source: String,
+    /// Options of this mount, such as `rw,nosuid`.
+    pub flags: String,
     /// Superblock options.
     pub options: String,
 }
@@ -45,6 +47,12 @@ impl Mount {
     #[must_use]
     pub fn is_dfs(&self) -> bool {
         self.kind == DFS || (self.kind.starts_with("fuse") && self.source.starts_with("dfs"))
+    }
+
+    /// Whether [`Mount::flags`] contains `flag`.
+    #[must_use]
+    pub fn has_flag(&self, flag: &str) -> bool {
+        self.flags.split(',').any(|found| found == flag)
     }
 }
 
@@ -79,6 +87,7 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
         device: (major?, minor?),
         root: PathBuf::from(OsString::from_vec(unescape(words.get(3)?))),
         path: PathBuf::from(OsString::from_vec(unescape(words.get(4)?))),
+        flags: text(5)?.into_owned(),
         kind: text(fs_type_index)?.into_owned(),
         source: String::from_utf8_lossy(&unescape(words.get(fs_type_index + 1)?)).into_owned(),
         options: String::from_utf8_lossy(&unescape(

@@ -185,7 +185,7 @@ Mount options (-o):
   ro[,stale=TIME]       Mount read-only; with stale, metadata may be TIME old and needs no leader
   write_once            Allow new files, but no changes to committed files
   allow_other           Allow access by other users (the default for root)
-  suid, dev             Honor set-user-ID bits and device files (off by default)
+  allow_suid, allow_dev Honor set-user-ID bits and device files (off by default)
   attr_timeout=TIME     Maximum staleness of cached names and attributes [default: 1s]
   commit_interval=TIME  Interval between commits of open files [default: 5s]
   visibility=live       Show new files to other mounts before they are closed
@@ -210,6 +210,7 @@ const AFTER_HELP: &str = "\
 Mount options (-o):
   Every long option is also a mount option: --attr-timeout 5 is -o attr_timeout=5.
   Aliases: ro, rw, noallow_other, mem (--memory), timeout (--deadline).
+  allow_suid and allow_dev mean suid and dev, which mount(8) does not pass on.
   Passed to the kernel: remount, [no]suid, [no]dev, [no]exec, [no]atime, [no]symfollow, sync, async.
   Ignored: defaults, _netdev, nofail, [no]auto, user, x-* and other options meant for mount(8).
 
@@ -273,13 +274,13 @@ pub(crate) enum OutagePolicy {
 }
 
 /// Flags passed to mount(2).
-///
-/// The default is `nosuid,nodev`: otherwise any client of the cluster could gain root on every
-/// other client.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct MountFlags {
-    pub(crate) no_dev: bool,
-    pub(crate) no_suid: bool,
+    /// Whether device files can be opened. Without an option, a remount keeps the setting, and a
+    /// new mount denies it: otherwise any client of the cluster could gain root on every other.
+    pub(crate) dev: Option<bool>,
+    /// Whether set-user-ID bits take effect. The default is as for `dev`.
+    pub(crate) suid: Option<bool>,
     pub(crate) no_exec: bool,
     pub(crate) no_atime: bool,
     /// Do not follow symbolic links.
@@ -288,20 +289,6 @@ pub(crate) struct MountFlags {
     pub(crate) sync: bool,
     /// Change the flags of an existing mount.
     pub(crate) remount: bool,
-}
-
-impl Default for MountFlags {
-    fn default() -> Self {
-        Self {
-            no_dev: true,
-            no_suid: true,
-            no_exec: false,
-            no_atime: false,
-            no_symfollow: false,
-            sync: false,
-            remount: false,
-        }
-    }
 }
 
 /// An invalid command line.
@@ -554,10 +541,11 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
 
 fn apply_kernel_flag(key: &str, flags: &mut MountFlags) -> bool {
     match key {
-        "nodev" => flags.no_dev = true,
-        "dev" => flags.no_dev = false,
-        "nosuid" => flags.no_suid = true,
-        "suid" => flags.no_suid = false,
+        "nodev" => flags.dev = Some(false),
+        "nosuid" => flags.suid = Some(false),
+        // mount(8) removes `dev` and `suid`, which are the defaults of other file systems.
+        "dev" | "allow_dev" => flags.dev = Some(true),
+        "suid" | "allow_suid" => flags.suid = Some(true),
         "noexec" => flags.no_exec = true,
         "exec" => flags.no_exec = false,
         "noatime" => flags.no_atime = true,
@@ -717,8 +705,8 @@ mod tests {
             .expect("valid arguments")
             .mount_flags;
         let all = MountFlags {
-            no_dev: true,
-            no_suid: true,
+            dev: Some(false),
+            suid: Some(false),
             no_exec: true,
             no_atime: true,
             no_symfollow: true,
@@ -732,8 +720,8 @@ mod tests {
         assert_eq!(
             flags,
             MountFlags {
-                no_dev: false,
-                no_suid: false,
+                dev: Some(true),
+                suid: Some(true),
                 ..MountFlags::default()
             },
             "the last option wins"

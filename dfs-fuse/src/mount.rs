@@ -21,6 +21,7 @@ use channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState};
 use dfs_client::{Client, SavedSession};
 use dfs_common::{ErrorCode, FileKind, InodeId};
 use dfs_control::mount_control;
+use dfs_daemon::mount_table;
 use dfs_sys::record_file::RecordFile;
 use server::{MountContext, RunningMount};
 pub(crate) use supervisor::run as supervise;
@@ -270,14 +271,20 @@ fn receive_command(supervisor: &SupervisorChannel) -> anyhow::Result<Option<Take
 /// The path is not a dfs mount, or mount(2) fails.
 pub(crate) fn change_flags(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
     let display_path = mountpoint.display();
-    let mounted_device = mount_control::device_at(mountpoint)
+    let mounts = mount_table::read()
         .with_context(|| format!("cannot determine what is mounted on {display_path}"))?;
-    if mounted_device.is_some() {
-        // A remount ignores the source, and therefore needs no credentials.
-        device::change_flags(&request(args, mountpoint))
-    } else {
+    let visible = mounts.iter().rfind(|mount| mount.path == mountpoint);
+    let Some(current) = visible.filter(|mount| mount.kind == mount_table::DFS) else {
         bail!("{display_path} is not a dfs mount; drop `remount` to mount it")
-    }
+    };
+    // A remount ignores the source, and therefore needs no credentials.
+    let mut request = request(args, mountpoint);
+    request.flags.dev.get_or_insert(!current.has_flag("nodev"));
+    request
+        .flags
+        .suid
+        .get_or_insert(!current.has_flag("nosuid"));
+    device::change_flags(&request)
 }
 
 /// The parameters of mount(2) according to the command line alone.

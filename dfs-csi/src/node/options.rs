@@ -124,6 +124,8 @@ mod tests {
     fn options_outside_the_allow_list_are_rejected() {
         for flag in [
             "suid",
+            "allow_suid",
+            "allow_dev",
             "dev",
             "remount",
             "credentials=/etc/dfs/admin.pem",

@@ -149,8 +149,8 @@ pub(crate) fn change_flags(request: &MountRequest) -> anyhow::Result<()> {
 fn flags(request: &MountRequest) -> libc::c_ulong {
     [
         (request.read_only, libc::MS_RDONLY),
-        (request.flags.no_dev, libc::MS_NODEV),
-        (request.flags.no_suid, libc::MS_NOSUID),
+        (request.flags.dev != Some(true), libc::MS_NODEV),
+        (request.flags.suid != Some(true), libc::MS_NOSUID),
         (request.flags.no_exec, libc::MS_NOEXEC),
         (request.flags.no_atime, libc::MS_NOATIME),
         (request.flags.no_symfollow, MS_NOSYMFOLLOW),
@@ -246,8 +246,8 @@ mod tests {
             allow_other: false,
             default_permissions: true,
             flags: MountFlags {
-                no_dev: false,
-                no_suid: false,
+                dev: Some(true),
+                suid: Some(true),
                 ..MountFlags::default()
             },
         }

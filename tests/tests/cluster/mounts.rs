@@ -506,6 +506,34 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
     files::run("mount", &["-T", text(&fstab), "-a"])?;
     files::run("umount", &[text(&mount_point)])?;
     ensure!(!is_mounted(&mount_point), "`mount -a` has mounted again");
+    // mount(8) removes `suid` and `dev`, but passes on their aliases.
+    let restrictions = || -> Result<(bool, bool)> {
+        let line = mount_options(&mount_point)?;
+        Ok((line.contains("nosuid"), line.contains("nodev")))
+    };
+    let options = format!("allow_suid,allow_dev,{credentials}");
+    files::run(
+        "mount",
+        &["-t", "dfs", "-o", &options, &source, text(&mount_point)],
+    )?;
+    ensure!(restrictions()? == (false, false));
+    for (options, expected) in [
+        ("remount,ro", (false, false)),
+        ("remount,nosuid", (true, false)),
+        ("remount,rw", (true, false)),
+        ("remount,allow_suid,nodev", (false, true)),
+    ] {
+        files::run("mount", &["-o", options, text(&mount_point)])?;
+        ensure!(restrictions()? == expected, "{options}");
+    }
+    files::run("umount", &[text(&mount_point)])?;
+    fs::write(
+        &fstab,
+        format!("dfs:/ {escaped_path} dfs allow_dev,{credentials} 0 0\n"),
+    )?;
+    files::run("mount", &["-T", text(&fstab), text(&mount_point)])?;
+    ensure!(restrictions()? == (true, false));
+    files::run("umount", &[text(&mount_point)])?;
     let unknown = cluster::run(
         Path::new("mount"),
         &["-t", "dfs", &source, text(&mount_point), "-o", "colour=red"],

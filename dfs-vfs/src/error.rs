@@ -31,7 +31,7 @@ pub enum Error {
     /// EINVAL: the named argument is not valid.
     #[error("invalid argument: {0}")]
     InvalidArgument(&'static str),
-    /// ENOSPC, as on ext4: an access control list has too many entries.
+    /// E2BIG, as the kernel returns for still larger ones: an access control list has too many entries.
     #[error("the access control list has too many entries")]
     AclTooLarge,
     /// EOPNOTSUPP: dfs does not implement the named feature.
@@ -117,7 +117,7 @@ impl Error {
             Self::Cancelled => libc::ETIMEDOUT,
             Self::Interrupted => libc::EINTR,
             Self::InvalidArgument(_) => libc::EINVAL,
-            Self::AclTooLarge => libc::ENOSPC,
+            Self::AclTooLarge => libc::E2BIG,
             Self::Unsupported(_) => libc::EOPNOTSUPP,
             Self::BadHandle(_) | Self::NotWritable => libc::EBADF,
             Self::NotExecutable | Self::AccessDenied => libc::EACCES,
@@ -144,7 +144,7 @@ impl Error {
     /// Whether the error indicates a fault and deserves a warning. A missing name does not; a lost
     /// replica or a full disk does.
     pub fn is_unexpected(&self) -> bool {
-        matches!(self.errno(), libc::EIO | libc::ENOSPC) && !matches!(self, Self::AclTooLarge)
+        matches!(self.errno(), libc::EIO | libc::ENOSPC)
     }
 
     /// Whether the inode or name does not exist.

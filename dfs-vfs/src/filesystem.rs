@@ -684,6 +684,9 @@ impl FileSystem {
         if name == ACCESS_ACL_XATTR {
             return Box::pin(self.set_access_acl(ino, value, caller)).await;
         }
+        if name == DEFAULT_ACL_XATTR {
+            decode_acl(value)?;
+        }
         // A later commit of an earlier write or chown(2) would remove the capabilities again.
         if name == CAPABILITY_XATTR
             && let Some(inode) = self.mount.open_inode(ino)

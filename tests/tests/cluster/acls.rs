@@ -281,3 +281,45 @@ fn inodes_without_acls_need_no_requests_for_them() -> Result<()> {
     ensure!(requests("GetXattr")? < 1.0);
     cluster.finish([writer, reader])
 }
+
+/// Encodes a valid ACL of `entries` entries, most of which name users.
+fn acl_with_entries(entries: u32) -> Vec<u8> {
+    let users = (1..=entries - 4).map(|uid| (0x02, uid));
+    let others = [0x04, 0x10, 0x20].map(|tag| (tag, u32::MAX));
+    let mut value = 2_u32.to_le_bytes().to_vec();
+    for (tag, id) in [(0x01_u16, u32::MAX)]
+        .into_iter()
+        .chain(users)
+        .chain(others)
+    {
+        value.extend(tag.to_le_bytes());
+        value.extend(4_u16.to_le_bytes());
+        value.extend(id.to_le_bytes());
+    }
+    value
+}
+
+#[test]
+fn oversized_acl_is_rejected() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    let dir = mount.join("d");
+    fs::create_dir(&dir)?;
+    for name in ["system.posix_acl_access", "system.posix_acl_default"] {
+        let largest = acl_with_entries(500);
+        rustix::fs::setxattr(&dir, name, &largest, XattrFlags::empty())?;
+        // The kernel itself rejects an ACL that exceeds a page.
+        for entries in [501, 600] {
+            let value = acl_with_entries(entries);
+            let result = rustix::fs::setxattr(&dir, name, &value, XattrFlags::empty());
+            ensure!(
+                result == Err(rustix::io::Errno::TOOBIG),
+                "{entries}: {result:?}"
+            );
+        }
+        let mut value = [0; 8192];
+        let length = rustix::fs::getxattr(&dir, name, &mut value[..])?;
+        ensure!(value[..length] == largest, "{name}");
+    }
+    cluster.finish([mount])
+}

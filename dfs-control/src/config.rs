@@ -5,7 +5,6 @@ use std::{env, path::PathBuf};
 use clap::Args;
 use dfs_client::{Credentials, CredentialsError, Options};
 use dfs_common::units::{ByteSize, HumanDuration};
-use dfs_rpc::backoff::BackoffPolicy;
 
 /// The machine's credentials files, which `dfsctl init` and `dfsctl join` write.
 const ADMIN_CREDENTIALS: &str = "/etc/dfs/admin.pem";
@@ -39,57 +38,14 @@ pub struct ClientArgs {
         env = "DFS_RPC_TIMEOUT",
         value_name = "TIME",
         default_value = "10s",
-        global = true
+        global = true,
+        hide = true
     )]
     pub rpc_timeout: HumanDuration,
-    /// Timeout for establishing a connection
-    #[arg(
-        long,
-        env = "DFS_CONNECT_TIMEOUT",
-        value_name = "TIME",
-        default_value = "2s",
-        global = true
-    )]
-    pub connect_timeout: HumanDuration,
-    /// Maximum attempts per operation; 0 retries until the deadline
-    #[arg(
-        long,
-        env = "DFS_RETRY_ATTEMPTS",
-        value_name = "COUNT",
-        default_value_t = 0,
-        global = true
-    )]
-    pub retry_attempts: u32,
-    /// Upper bound of the first retry delay
-    #[arg(
-        long,
-        env = "DFS_RETRY_BACKOFF_MIN",
-        value_name = "TIME",
-        default_value = "100ms",
-        global = true
-    )]
-    pub retry_backoff_min: HumanDuration,
-    /// Upper bound of all retry delays
-    #[arg(
-        long,
-        env = "DFS_RETRY_BACKOFF_MAX",
-        value_name = "TIME",
-        default_value = "5s",
-        global = true
-    )]
-    pub retry_backoff_max: HumanDuration,
     /// Concurrent chunk uploads per file
     #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", default_value_t = 4, global = true,
-          value_parser = clap::value_parser!(u16).range(1..=64))]
+          hide = true, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub parallel_uploads: u16,
-    /// Concurrent chunk downloads per file
-    #[arg(long, env = "DFS_PARALLEL_DOWNLOADS", value_name = "COUNT", default_value_t = 4, global = true,
-          value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub parallel_downloads: u16,
-    /// Buffer size for local file I/O (4K to 4M)
-    #[arg(long, env = "DFS_FRAME_SIZE", value_name = "SIZE", default_value = "1M", global = true,
-          value_parser = parse_frame_size)]
-    pub frame_size: ByteSize,
     /// Memory for write buffers and read-ahead, shared by all open files (at least 16M)
     #[arg(long, env = "DFS_MEMORY", value_name = "SIZE", default_value = "256M", global = true,
           value_parser = parse_memory)]
@@ -143,16 +99,8 @@ impl ClientArgs {
             description: description.into(),
             deadline: self.deadline.0,
             rpc_timeout: self.rpc_timeout.0,
-            connect_timeout: self.connect_timeout.0,
-            retry: BackoffPolicy {
-                initial: self.retry_backoff_min.0,
-                max: self.retry_backoff_max.0.max(self.retry_backoff_min.0),
-            },
-            retry_attempts_max: (self.retry_attempts > 0).then_some(self.retry_attempts),
             memory_bytes: self.memory.0,
             parallel_uploads: self.parallel_uploads.into(),
-            parallel_downloads: self.parallel_downloads.into(),
-            frame_bytes: usize::try_from(self.frame_size.0).unwrap_or(1 << 20),
             read_ahead_max_bytes: self.read_ahead.0,
             local_host: self.local_host.clone(),
             short_circuit: self.short_circuit,
@@ -183,17 +131,6 @@ fn parse_on_off(text: &str) -> Result<bool, &'static str> {
         "on" => Ok(true),
         "off" => Ok(false),
         _ => Err("expected on or off"),
-    }
-}
-
-fn parse_frame_size(text: &str) -> Result<ByteSize, String> {
-    let size: ByteSize = text
-        .parse()
-        .map_err(|error: dfs_common::units::ParseUnitError| error.to_string())?;
-    if (4 << 10..=4 << 20).contains(&size.0) {
-        Ok(size)
-    } else {
-        Err(format!("{size} is not between 4K and 4M"))
     }
 }
 
@@ -261,7 +198,6 @@ mod tests {
     fn errors_name_the_invalid_value() {
         for (flag, value) in [
             ("--meta", "nonsense"),
-            ("--frame-size", "1K"),
             ("--memory", "1M"),
             ("--deadline", "5"),
         ] {

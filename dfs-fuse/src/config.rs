@@ -120,7 +120,7 @@ pub(crate) struct Args {
     #[arg(long, env = "DFS_SOFT", overrides_with = "hard")]
     soft: bool,
     /// Number of I/O threads; one handles about 2 GB/s [default: half of the cores, at most 16]
-    #[arg(long, env = "DFS_WORKER_THREADS", value_name = "N",
+    #[arg(long, env = "DFS_WORKER_THREADS", value_name = "N", hide = true,
           value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) worker_threads: Option<u16>,
     /// Keep data that was read in this local directory, also across remounts
@@ -837,10 +837,10 @@ mod tests {
     fn help_is_short_and_help_all_is_complete() {
         let help = message("--help");
         assert!(
-            help.lines().count() <= 32 && !help.contains("--rpc-timeout"),
+            help.lines().count() <= 32 && !help.contains("--read-ahead"),
             "{help}"
         );
-        assert!(message("--help-all").contains("--rpc-timeout"));
+        assert!(message("--help-all").contains("--read-ahead"));
     }
 
     #[test]

@@ -47,27 +47,9 @@ pub struct Config {
     /// much again
     #[arg(long, default_value = "128M", value_name = "SIZE")]
     pub memory: ByteSize,
-    /// Disk I/O threads; most of them are usually blocked in fsync
-    #[arg(long, default_value_t = 32, value_name = "N",
-          value_parser = clap::value_parser!(u16).range(1..=1024))]
-    pub blocking_threads: u16,
-    /// Maximum concurrent outgoing repairs, even if `dfsctl repair limits` allows more; chunks with
-    /// one replica left have a separate allowance of the same size
-    #[arg(long, default_value_t = 64, value_name = "N",
-          value_parser = clap::value_parser!(u16).range(1..=256))]
-    pub repair_streams: u16,
     /// Abort a transfer with a peer or client that makes no progress for this long
     #[arg(long, default_value = "10s", value_name = "TIME")]
     pub stall_timeout: HumanDuration,
-    /// Timeout of one request to a metadata node
-    #[arg(long, default_value = "3s", value_name = "TIME")]
-    pub rpc_timeout: HumanDuration,
-    /// Initial delay between retries of a metadata request
-    #[arg(long, default_value = "100ms", value_name = "TIME")]
-    pub backoff_initial: HumanDuration,
-    /// Maximum delay between retries of a metadata request
-    #[arg(long, default_value = "2s", value_name = "TIME")]
-    pub backoff_max: HumanDuration,
     /// Encrypt the connections to this node; with off, peers are still authenticated, but chunks
     /// travel in clear text
     #[arg(long, default_value = "on", value_name = "on|off", value_parser = parse_encryption)]
@@ -157,13 +139,8 @@ impl Config {
                 self.scrub_interval
             ));
         }
-        for (option, span) in [
-            ("--stall-timeout", self.stall_timeout),
-            ("--rpc-timeout", self.rpc_timeout),
-        ] {
-            if span.0.is_zero() {
-                return Err(format!("{option} must not be 0"));
-            }
+        if self.stall_timeout.0.is_zero() {
+            return Err("--stall-timeout must not be 0".into());
         }
         Ok(())
     }

@@ -51,6 +51,16 @@ use crate::{
     zombie_probe,
 };
 
+/// Number of disk I/O threads. Most of them are usually blocked in fsync.
+const IO_THREADS: usize = 32;
+
+/// Timeout of one request to a metadata node, and the delays between retries.
+const META_RPC_TIMEOUT: Duration = Duration::from_secs(3);
+const META_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(100),
+    max: Duration::from_secs(2),
+};
+
 /// Grace period for requests in progress at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
@@ -147,14 +157,10 @@ impl StorageServer {
     }
 
     async fn start_with(config: &Config, credentials: Credentials) -> Result<Self, ServerError> {
-        let backoff = BackoffPolicy {
-            initial: config.backoff_initial.0,
-            max: config.backoff_max.0,
-        };
         let meta = LeaderClient::new(
             &config.meta,
             Dialer::to_meta(&credentials),
-            LeaderOptions::new(config.rpc_timeout.0, backoff),
+            LeaderOptions::new(META_RPC_TIMEOUT, META_BACKOFF),
         )
         .map_err(ServerError::Meta)?;
         let listen_error = |source| ServerError::Listen {
@@ -195,7 +201,7 @@ impl StorageServer {
             verify_reads: config.verify_reads,
             ..TransferLimits::default()
         };
-        let pool = IoPool::new(config.blocking_threads.into());
+        let pool = IoPool::new(IO_THREADS);
 
         let node = Arc::new(StorageNode::new(
             config.name.clone(),
@@ -234,7 +240,7 @@ impl StorageServer {
             rack: config.rack.clone(),
         };
         let deletes = DeleteQueue::start(&node);
-        let repairs = RepairRunner::new(node.clone(), config.repair_streams.into());
+        let repairs = RepairRunner::new(node.clone());
         node.verify_queue().start(&node);
         for scrubber in node.scrubbers() {
             scrubber.start(&node);

@@ -35,14 +35,11 @@ const SETTINGS: &[&str] = &[
     "attr_timeout",
     "commit_interval",
     "mem",
-    "parallel_downloads",
-    "parallel_uploads",
     "read_ahead",
     "short_circuit",
     "stale",
     "timeout",
     "visibility",
-    "worker_threads",
 ];
 
 /// A mount option that is not on the allow-list.

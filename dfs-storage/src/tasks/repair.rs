@@ -64,13 +64,13 @@ const SYNC_OVERLAP_DELAY: Duration = Duration::from_millis(30);
 const READ_AHEAD: usize = 2;
 /// Number of streams per priority until the leader sets it.
 const STREAMS_DEFAULT: u32 = 4;
+/// Maximum number of streams per priority, whatever the leader sets.
+const STREAMS_MAX: u32 = 64;
 
 /// Schedules and executes repair jobs.
 #[derive(Clone, Debug)]
 pub struct RepairRunner {
     node: Arc<StorageNode>,
-    /// Local upper bound on the number of streams.
-    streams_max: u32,
     queue: Arc<Mutex<JobQueue>>,
 }
 
@@ -221,17 +221,15 @@ impl Drop for RunningRepair {
 }
 
 impl RepairRunner {
-    /// Creates a runner with at most `streams_max` streams each for normal and urgent jobs.
+    /// Creates a runner without jobs.
     #[must_use]
-    pub fn new(node: Arc<StorageNode>, streams_max: u32) -> Self {
-        let streams_max = streams_max.max(1);
+    pub fn new(node: Arc<StorageNode>) -> Self {
         let queue = JobQueue {
-            streams: STREAMS_DEFAULT.min(streams_max),
+            streams: STREAMS_DEFAULT,
             ..JobQueue::default()
         };
         Self {
             node,
-            streams_max,
             queue: Arc::new(Mutex::new(queue)),
         }
     }
@@ -245,7 +243,7 @@ impl RepairRunner {
     pub fn submit(&self, jobs: &[RepairJob], streams: u32) {
         let mut queue = self.queue();
         if streams > 0 {
-            queue.streams = streams.min(self.streams_max);
+            queue.streams = streams.min(STREAMS_MAX);
         }
         for wire in jobs {
             match RepairTask::parse(wire) {

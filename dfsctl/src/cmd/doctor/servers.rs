@@ -394,9 +394,9 @@ mod tests {
 
     #[test]
     fn flags_and_files_yield_the_same_options() {
-        let flags = "--data-dir /a --verify-reads --data-dir=/b --repair-streams 2";
+        let flags = "--data-dir /a --verify-reads --data-dir=/b --worker-threads 2";
         let flags: Vec<_> = flags.split(' ').map(str::to_owned).collect();
-        let file = "data_dir = ['/a', '/b']\nverify-reads = true\nrepair-streams = 2";
+        let file = "data_dir = ['/a', '/b']\nverify-reads = true\nworker-threads = 2";
         assert_eq!(parse_flags(&flags), parse_config(file).expect("valid"));
     }
 

@@ -171,3 +171,36 @@ async fn write_file(node: Arc<StorageNode>, write: QueuedWrite) {
     let result = written.await;
     write.complete(&node, result);
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use dfs_common::ChunkId;
+    use dfs_rpc::memory_budget::MemoryBudget;
+
+    use super::*;
+    use crate::engine::ChunkInfo;
+
+    #[test]
+    fn queued_write_does_not_keep_a_stopped_node_alive() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().build().expect("starts");
+        // Nothing here yields, so the commit task is dropped before it has run.
+        let node = runtime.block_on(async {
+            let node = StorageNode::with_one_volume(dir.path());
+            let info = ChunkInfo::of(ChunkId([1; ChunkId::LEN]), b"x");
+            let guard = Arc::new(WriteGuard::begin(&node, info.id).expect("begins"));
+            let chunk = WholeChunk::new(info, Bytes::from_static(b"x")).expect("intact");
+            let memory = Arc::new(MemoryBudget::new(1 << 20).force(1));
+            drop(store(&node, chunk, guard, memory));
+            Arc::downgrade(&node)
+        });
+        drop(runtime);
+        assert_eq!(
+            node.strong_count(),
+            0,
+            "the node keeps its directory locked"
+        );
+    }
+}

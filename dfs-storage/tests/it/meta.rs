@@ -411,6 +411,26 @@ async fn ids_are_listed_without_opening_files() {
     assert_eq!((page.chunks.len(), page.last), (3, true));
 }
 
+/// The node cannot list such a replica. If the metadata does not record it either, the leader never
+/// orders its deletion.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_report_quarantines_a_replica_with_a_corrupt_footer() {
+    let (meta, address) = FakeMeta::start().await;
+    let node = start_registered_node(&meta, address).await;
+    node.put_local(1, &content(300_000, 1)).await;
+    std::fs::write(node.file(chunk_id(1)), b"no footer").expect("write");
+    let request = ChunkReportRequest {
+        limit: 10,
+        report_id: 3,
+        ..Default::default()
+    };
+    assert!(page_sent(&meta, request).await.chunks.is_empty());
+    eventually("the replica is quarantined", || {
+        !node.file(chunk_id(1)).exists() && node.quarantined() == 1
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repairs_send_chunk_files_and_report_results() {
     repairs_send_replicas_and_report_results(3_000_000).await;

@@ -31,7 +31,7 @@ use dfs_rpc::{
     transport::{self, Channel},
     with_timeout,
 };
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};

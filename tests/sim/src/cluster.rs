@@ -20,7 +20,7 @@ use dfs_rpc::{
     sim_hooks::{SimConnecting, SimHooks, SimIncoming},
 };
 use dfs_storage::engine::inspect::{self, ReplicaLocation};
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{

@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 
 use crate::world::RealIoGuard;
 
@@ -330,6 +330,18 @@ impl Disks {
             undo_unsynced(&path, state, rng);
         }
         format!("{undone} directory changes undone, {torn} files not synced")
+    }
+
+    /// Undoes all unsynced directory changes in `disk`, which is the worst case of
+    /// [`Disks::crash`].
+    pub(crate) fn undo_dir_changes(&mut self, disk: &Path) {
+        let _bypass = RealIoGuard::new();
+        let changes = self
+            .changes
+            .extract_if(.., |entry| entry.change.is_on(disk));
+        for entry in changes.collect::<Vec<_>>().into_iter().rev() {
+            self.undo(entry.change);
+        }
     }
 
     fn undo(&mut self, change: DirChange) {

@@ -6,7 +6,7 @@
 use std::{fs, os::unix::fs::FileExt as _};
 
 use dfs_storage::engine::inspect::ReplicaKind;
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 
 use crate::{
     cluster::{Role, SimCluster},

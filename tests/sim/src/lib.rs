@@ -17,4 +17,6 @@ mod stale_reader;
 mod workload;
 mod world;
 
-pub use run::{Defect, RunReport, RunSettings, SubvolumeCounts, directory, make_repeatable, run};
+pub use run::{
+    Defect, RunReport, RunSettings, Scenario, SubvolumeCounts, directory, make_repeatable, run,
+};

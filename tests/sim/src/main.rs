@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Parser;
-use dfs_sim::{Defect, RunSettings, make_repeatable, run};
+use dfs_sim::{Defect, RunSettings, Scenario, make_repeatable, run};
 
 /// Runs the simulated cluster with many seeds.
 #[derive(Parser)]
@@ -18,10 +18,10 @@ struct Args {
     #[arg(long, default_value_t = 1)]
     from: u64,
     /// Run only this seed, and print its trace
-    #[arg(long, value_name = "SEED")]
+    #[arg(long, value_name = "SEED", group = "seed")]
     reproduce: Option<u64>,
     /// Run only this seed, and print its summary
-    #[arg(long, value_name = "SEED", conflicts_with = "reproduce")]
+    #[arg(long, value_name = "SEED", group = "seed")]
     only: Option<u64>,
     /// Number of seeds to run in parallel
     #[arg(long, default_value_t = 2)]
@@ -29,6 +29,9 @@ struct Args {
     /// Inject a bug, to check that the simulation detects it
     #[arg(long, value_enum)]
     defect: Option<Defect>,
+    /// With --only or --reproduce: inject these scripted faults instead of random ones
+    #[arg(long, value_enum, requires = "seed", conflicts_with = "defect")]
+    scenario: Option<Scenario>,
     /// Print a line for every seed
     #[arg(long)]
     verbose: bool,
@@ -80,6 +83,7 @@ fn run_seed(seed: u64, args: &Args) -> anyhow::Result<bool> {
         seed,
         keep_trace: args.reproduce.is_some(),
         defect: args.defect,
+        scenario: args.scenario,
     });
     if args.reproduce.is_some() {
         report.trace.iter().for_each(|line| println!("{line}"));

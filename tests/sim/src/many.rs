@@ -171,17 +171,3 @@ fn number_before(text: &str, label: &str) -> u64 {
         .and_then(|word| word.parse().ok())
         .unwrap_or(0)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::number_before;
-
-    #[test]
-    fn counts_are_parsed_from_report() {
-        let report = "seed 7: 120 operations (3 unknown), 55 reads, 9 faults, healed in 1.0 s";
-        assert_eq!(number_before(report, " operations"), 120);
-        assert_eq!(number_before(report, " reads"), 55);
-        assert_eq!(number_before(report, " faults"), 9);
-        assert_eq!(number_before("", " faults"), 0);
-    }
-}

@@ -16,7 +16,7 @@ use std::{
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use dfs_rpc::sim_hooks::{SimConnecting, SimConnection, SimIncoming};
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::mpsc,

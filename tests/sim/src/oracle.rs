@@ -10,7 +10,7 @@ pub(crate) mod ranges;
 pub(crate) mod snapshots;
 pub(crate) mod staleness;
 
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 
 /// Returns `length` bytes, at least 8, that start with `id` and are determined by it.
 pub(crate) fn pattern(id: u64, length: usize) -> Vec<u8> {

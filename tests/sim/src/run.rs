@@ -1,5 +1,7 @@
 //! A single run: start, chaos, recovery and evaluation.
 
+mod scenario;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, fs,
@@ -22,6 +24,8 @@ use crate::{
     shim, workload,
     world::{MS, Ns, SECOND, World},
 };
+
+pub use scenario::Scenario;
 
 /// A bug that is injected on purpose, to check that the simulation detects it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -59,6 +63,8 @@ pub struct RunSettings {
     pub keep_trace: bool,
     /// Defect to inject.
     pub defect: Option<Defect>,
+    /// Scripted faults that replace the random ones.
+    pub scenario: Option<Scenario>,
 }
 
 /// How often a run has exercised the features of subvolumes.
@@ -254,7 +260,10 @@ fn run_on_this_thread(settings: &RunSettings) -> RunReport {
 impl Run {
     fn new(world: &World, settings: &RunSettings, root: &Path) -> Self {
         let (settings, seed) = (settings.clone(), settings.seed);
-        let cluster = SimCluster::new(world, seed, root, [3, 4, 3], settings.defect);
+        let counts = settings
+            .scenario
+            .map_or([3, 4, 3], Scenario::process_counts);
+        let cluster = SimCluster::new(world, seed, root, counts, settings.defect);
         let mut faults = FaultInjector::new(seed, &cluster);
         // These defects show only after specific faults, which would be rare among all the others.
         faults.mix = match settings.defect {
@@ -296,7 +305,10 @@ impl Run {
     }
 
     fn execute(&mut self, world: &World) {
-        if self.start(world) {
+        if let Some(scenario) = self.settings.scenario {
+            let outcome = scenario.play(self, world);
+            self.violations.extend(outcome.err());
+        } else if self.start(world) {
             self.chaos(world);
             self.recover_and_audit(world);
         }
@@ -480,20 +492,7 @@ impl Run {
                 RECOVERY_TIMEOUT / SECOND
             ));
         }
-        // End the clients before the final reads, so that no unrecorded change can interfere.
-        for at in self.cluster.with_role(Role::Client) {
-            world.kill(self.cluster.processes[at].node, false);
-        }
-        let credentials = self.cluster.first_client_credentials();
-        let shared = self.cluster.shared.clone();
-        let seed = self.settings.seed;
-        let audited = self.on_client(world, AUDIT_TIMEOUT, async move {
-            workload::audit(&credentials, seed, &shared).await
-        });
-        if let Err(error) = audited {
-            self.violations
-                .push(format!("the final read failed: {error}"));
-        }
+        self.audit(world);
         let agree = self.wait_for(world, 10 * SECOND, |run| {
             run.find_state_divergence().is_none()
         });
@@ -506,6 +505,23 @@ impl Run {
         // The slow-clock defect must be detected by its effects on clients, not by a late election.
         if self.settings.defect.is_none() {
             self.check_election(world);
+        }
+    }
+
+    /// Kills the clients, so that no unrecorded change can interfere, and reads everything.
+    fn audit(&mut self, world: &World) {
+        for at in self.cluster.with_role(Role::Client) {
+            world.kill(self.cluster.processes[at].node, false);
+        }
+        let credentials = self.cluster.first_client_credentials();
+        let shared = self.cluster.shared.clone();
+        let seed = self.settings.seed;
+        let audited = self.on_client(world, AUDIT_TIMEOUT, async move {
+            workload::audit(&credentials, seed, &shared).await
+        });
+        if let Err(error) = audited {
+            self.violations
+                .push(format!("the final read failed: {error}"));
         }
     }
 

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use dfs_client::Credentials;
 use dfs_common::{InodeId, SetAttr};
 use dfs_rpc::staleness::STALENESS_RANGE;
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 use dfs_vfs::Error;
 use tokio::time::sleep;
 

@@ -14,7 +14,7 @@ use std::{
 
 use dfs_client::{Credentials, MknodOptions, RenameFlags};
 use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr};
-use dfs_tests::{
+use dfs_test_model::{
     history::{self, Call, Object, Operation, Outcome, Verdict},
     rng::Rng,
 };
@@ -140,6 +140,11 @@ impl WorkloadRecords {
     /// The files that several clients change in place.
     pub(crate) fn shared_files(&self) -> Vec<InodeId> {
         [self.range_files.as_slice(), &self.logs].concat()
+    }
+
+    /// The directories whose entries several clients change.
+    pub(crate) fn shared_directories(&self) -> Vec<InodeId> {
+        self.directories.clone()
     }
 
     /// The number of recorded operations, and how many of them have an unknown result.
@@ -363,7 +368,11 @@ pub(crate) async fn prepare(
     mount.unmount().await
 }
 
-async fn make_dir(mount: &Mount, parent: InodeId, name: String) -> Result<InodeId, Error> {
+pub(crate) async fn make_dir(
+    mount: &Mount,
+    parent: InodeId,
+    name: String,
+) -> Result<InodeId, Error> {
     let created = mount
         .fs
         .mkdir(parent, name.as_bytes(), 0o755, CALLER)

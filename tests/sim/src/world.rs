@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{disk::Disks, net::Net};

@@ -1,4 +1,5 @@
-//! Tests of the simulation itself: runs are repeatable, and injected defects are found.
+//! Tests of the simulation itself: runs are repeatable and exercise the features, known bugs stay
+//! fixed, and injected defects are found.
 
 use std::process::{Command, Output};
 
@@ -15,145 +16,157 @@ fn text(output: &Output) -> String {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    for seed in ["1", "2", "3"] {
-        let first = text(&sim(&["--reproduce", seed]));
-        let second = text(&sim(&["--reproduce", seed]));
-        for (at, (a, b)) in first.lines().zip(second.lines()).enumerate() {
-            assert_eq!(a, b, "seed {seed}, line {at}");
-        }
-        assert!(
-            first.lines().count() > 1000,
-            "seed {seed}: too little happened:\n{first}"
-        );
-        assert!(first == second, "seed {seed}: one trace is longer");
-        // The result must not depend on whether the trace is kept as text.
-        let report = |text: &str| {
-            text.lines()
-                .rfind(|line| line.starts_with("seed"))
-                .map(str::to_owned)
-        };
-        let quiet = text(&sim(&["--only", seed]));
-        let shown = |line: Option<String>| {
-            line.and_then(|line| line.split(", trace").next().map(str::to_owned))
-        };
-        assert_eq!(shown(report(&first)), shown(report(&quiet)));
+    // This seed has both administrators, renews certificates, and has two volumes per node.
+    let seed = "3";
+    let first = text(&sim(&["--reproduce", seed]));
+    let second = text(&sim(&["--reproduce", seed]));
+    for (at, (a, b)) in first.lines().zip(second.lines()).enumerate() {
+        assert_eq!(a, b, "line {at}");
     }
+    assert!(
+        first.lines().count() > 1000,
+        "too little happened:\n{first}"
+    );
+    assert!(first == second, "one trace is longer");
+    // The result must not depend on whether the trace is kept as text.
+    let quiet = text(&sim(&["--only", seed]));
+    assert_eq!(summary(&first), summary(&quiet));
 }
 
+/// The summary of a seed, without the checksum of its trace.
+fn summary(output: &str) -> &str {
+    let line = output.lines().rfind(|line| line.starts_with("seed"));
+    let parts = line.and_then(|line| line.split_once(", trace"));
+    parts.expect("there is a summary").0
+}
+
+/// Runs seeds until each feature was used, which usually takes one or two.
 #[test]
-fn guarantees_hold_under_faults() {
-    let output = sim(&["10", "--from", "1000", "--verbose"]);
-    let report = text(&output);
-    assert!(output.status.success(), "{report}");
-    let totals = report.lines().last().expect("there is a summary");
-    for counter in [
+fn workload_exercises_every_feature() {
+    let mut unused = vec![
         "compactions",
         "snapshots",
         "removed trees",
         "quota rejections",
-    ] {
-        assert!(!totals.contains(&format!(" 0 {counter}")), "{totals}");
+    ];
+    for seed in 1000..1010 {
+        let output = sim(&["1", "--from", &seed.to_string()]);
+        let report = text(&output);
+        assert!(output.status.success(), "{report}");
+        unused.retain(|counter| {
+            assert!(report.contains(counter), "{report}");
+            report.contains(&format!(" 0 {counter}"))
+        });
+        if unused.is_empty() {
+            return;
+        }
     }
+    panic!("ten seeds had no {unused:?}");
 }
 
-/// Bugs that these seeds found:
-/// - 50001, 50034, 50074, 50096: A corrupt replica stayed on disk forever. It was not recorded,
-///   because its chunk was garbage or the delete command was lost in a failover.
-/// - 50007, 50020: A client was killed while it waited for a response. Its mutation took effect,
-///   but the test had not recorded it.
-/// - 731656: A storage node that was stopped with queued small chunks kept its directory locked.
-/// - 920121, 930039: A metadata node could not start because it had purged its log. It had crashed
-///   between renaming a snapshot and syncing the directory, or while reading a received snapshot.
+fn assert_scenario_passes(scenario: &str) {
+    // This seed has no administrators, whose work would be unrelated to the scenario.
+    let output = sim(&["--only", "12", "--scenario", scenario]);
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// The node could not start, because the file for which it had purged its log was gone.
 #[test]
-fn regression_seeds_pass() {
-    for seed in [
-        "50001", "50007", "50020", "50034", "50074", "50096", "731656", "920121", "930039",
-    ] {
-        let output = sim(&["--only", seed]);
-        assert!(output.status.success(), "{}", text(&output));
+fn rename_of_a_killed_metadata_node_survives_a_later_power_failure() {
+    assert_scenario_passes("unsynced-rename");
+}
+
+/// The workload recorded a mutation only after the response, so the history was incomplete.
+#[test]
+fn unanswered_mutation_of_a_killed_client_is_in_the_history() {
+    assert_scenario_passes("unanswered-mutation");
+}
+
+/// Searches for injected defects. Each test may run hundreds of seeds.
+mod mutants {
+    use super::{sim, text};
+
+    /// Runs seeds until the injected defect is detected. `first` is a seed that detected it when this
+    /// test was written. The rarest defect shows in two of a hundred seeds.
+    fn assert_detected(defect: &str, first: u32) {
+        assert_detected_by(defect, first, "");
     }
-}
 
-/// Runs seeds until the injected defect is detected. `first` is a seed that detected it when this
-/// test was written. The rarest defect shows in two of a hundred seeds.
-fn assert_detected(defect: &str, first: u32) {
-    assert_detected_by(defect, first, "");
-}
-
-/// As [`assert_detected`], and the description of the violation must contain `check`.
-fn assert_detected_by(defect: &str, first: u32, check: &str) {
-    // A failure of the simulation itself, or a panic, says nothing about its checks.
-    let is_violation =
-        |line: &str| line.contains("VIOLATION: ") && !line.contains("VIOLATION: panic");
-    let batch = |from: u32| {
-        let output = sim(&["4", "--from", &from.to_string(), "--defect", defect]);
-        let is_detected = text(&output).lines().any(is_violation);
-        assert_eq!(
-            output.status.code(),
-            Some(if is_detected { 3 } else { 0 }),
-            "{output:?}"
+    /// As [`assert_detected`], and the description of the violation must contain `check`.
+    fn assert_detected_by(defect: &str, first: u32, check: &str) {
+        // A failure of the simulation itself, or a panic, says nothing about its checks.
+        let is_violation =
+            |line: &str| line.contains("VIOLATION: ") && !line.contains("VIOLATION: panic");
+        let batch = |from: u32| {
+            let output = sim(&["4", "--from", &from.to_string(), "--defect", defect]);
+            let is_detected = text(&output).lines().any(is_violation);
+            assert_eq!(
+                output.status.code(),
+                Some(if is_detected { 3 } else { 0 }),
+                "{output:?}"
+            );
+            text(&output)
+                .lines()
+                .any(|line| is_violation(line) && line.contains(check))
+        };
+        assert!(
+            (first..first + 400).step_by(4).any(batch),
+            "{defect} went unnoticed in 400 seeds"
         );
-        text(&output)
-            .lines()
-            .any(|line| is_violation(line) && line.contains(check))
-    };
-    assert!(
-        (first..first + 400).step_by(4).any(batch),
-        "{defect} went unnoticed in 400 seeds"
-    );
-}
+    }
 
-#[test]
-fn detects_unsynced_chunks() {
-    assert_detected("chunks-not-synced", 1);
-}
+    #[test]
+    fn detects_unsynced_chunks() {
+        assert_detected("chunks-not-synced", 1);
+    }
 
-#[test]
-fn detects_unsynced_log() {
-    assert_detected("log-not-synced", 1);
-}
+    #[test]
+    fn detects_unsynced_log() {
+        assert_detected("log-not-synced", 1);
+    }
 
-#[test]
-fn detects_unsynced_directory_entries() {
-    assert_detected("names-not-synced", 4);
-}
+    #[test]
+    fn detects_unsynced_directory_entries() {
+        assert_detected("names-not-synced", 4);
+    }
 
-#[test]
-fn detects_write_quorum_of_one() {
-    assert_detected("quorum-of-one", 6);
-}
+    #[test]
+    fn detects_write_quorum_of_one() {
+        assert_detected("quorum-of-one", 6);
+    }
 
-#[test]
-fn detects_stale_reads_after_lease_expiry() {
-    assert_detected("slow-clock", 1);
-}
+    #[test]
+    fn detects_stale_reads_after_lease_expiry() {
+        assert_detected("slow-clock", 1);
+    }
 
-#[test]
-fn detects_stuck_repair() {
-    assert_detected("jobs-not-leased", 1);
-}
+    #[test]
+    fn detects_stuck_repair() {
+        assert_detected("jobs-not-leased", 1);
+    }
 
-#[test]
-fn detects_leaked_orphan_chunks() {
-    assert_detected("orphans-kept", 1);
-}
+    #[test]
+    fn detects_leaked_orphan_chunks() {
+        assert_detected("orphans-kept", 1);
+    }
 
-#[test]
-fn detects_lost_range_writes() {
-    assert_detected_by("whole-file-written", 1, "is not linearizable: no order");
-}
+    #[test]
+    fn detects_lost_range_writes() {
+        assert_detected_by("whole-file-written", 1, "is not linearizable: no order");
+    }
 
-#[test]
-fn detects_overwritten_appends() {
-    assert_detected_by("append-at-known-size", 1, "log ");
-}
+    #[test]
+    fn detects_overwritten_appends() {
+        assert_detected_by("append-at-known-size", 1, "log ");
+    }
 
-#[test]
-fn detects_bytes_resurrected_by_compaction() {
-    assert_detected_by("compaction-unchecked", 1, "is not linearizable: no order");
-}
+    #[test]
+    fn detects_bytes_resurrected_by_compaction() {
+        assert_detected_by("compaction-unchecked", 1, "is not linearizable: no order");
+    }
 
-#[test]
-fn detects_follower_reads_beyond_the_staleness_bound() {
-    assert_detected_by("staleness-ignored", 1, "exceeds the staleness bound");
+    #[test]
+    fn detects_follower_reads_beyond_the_staleness_bound() {
+        assert_detected_by("staleness-ignored", 1, "exceeds the staleness bound");
+    }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 
 use super::{pattern, pattern_id};
 use crate::world::Ns;

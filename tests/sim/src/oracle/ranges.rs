@@ -4,7 +4,7 @@
 //! history must be linearizable with each commit as one step that changes only its own cells and
 //! increments the data version. Compaction is not part of the model, so it must be invisible.
 //!
-//! The search is that of [`dfs_tests::history`]. The data versions that reads return prune it.
+//! The search is that of [`dfs_test_model::history`]. The data versions that reads return prune it.
 
 use std::{collections::BTreeSet, ops::Range};
 

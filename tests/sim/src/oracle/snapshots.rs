@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_tests::history::{self, Call, Object, Operation, Outcome, Verdict};
+use dfs_test_model::history::{self, Call, Object, Operation, Outcome, Verdict};
 
 use super::{
     logs::{self, LogHistory, LogRead},

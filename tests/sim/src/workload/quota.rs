@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use dfs_common::InodeId;
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 use dfs_vfs::Error;
 use tokio::time::sleep;
 

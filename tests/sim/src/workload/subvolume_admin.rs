@@ -17,7 +17,7 @@ use dfs_proto::{
     v1::{self, admin_service_client::AdminServiceClient},
 };
 use dfs_rpc::{leader::LeaderClient, transport::Channel};
-use dfs_tests::rng::Rng;
+use dfs_test_model::rng::Rng;
 use dfs_vfs::Error;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};

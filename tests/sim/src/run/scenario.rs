@@ -1,0 +1,137 @@
+//! Scripted faults that reproduce bugs which random faults have found.
+//!
+//! A seed finds its bug only with the code on which it first failed. A scenario instead waits for
+//! the state in which the fault matters, so it works with any seed and on changed code.
+
+use dfs_common::InodeId;
+
+use super::{Run, STARTUP_TIMEOUT};
+use crate::{
+    cluster::{ProcessProbe, Role},
+    mount::Mount,
+    workload,
+    world::{MS, SECOND, ScheduledCrash, World},
+};
+
+/// A sequence of faults.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Scenario {
+    /// A metadata node is killed between a rename and the directory sync. Its successor purges the
+    /// log, and then loses power.
+    UnsyncedRename,
+    /// A client is killed after its mutation was applied, and before the response arrives.
+    UnansweredMutation,
+}
+
+impl Scenario {
+    /// The numbers of metadata nodes, storage nodes and clients.
+    pub(super) fn process_counts(self) -> [u32; 3] {
+        match self {
+            // Without peers, a node cannot hide the loss of its store by copying theirs.
+            Self::UnsyncedRename => [1, 0, 1],
+            Self::UnansweredMutation => [1, 3, 1],
+        }
+    }
+
+    /// Starts the cluster of `run` and injects the faults. The error describes a violation.
+    pub(super) fn play(self, run: &mut Run, world: &World) -> Result<(), String> {
+        match self {
+            Self::UnsyncedRename => kill_at_each_directory_sync(run, world),
+            Self::UnansweredMutation => kill_client_before_response(run, world),
+        }
+    }
+}
+
+/// Enough log entries for a checkpoint and a purge.
+const DIRECTORIES: u32 = 220;
+
+/// Kills a new metadata node at each directory sync of its first start in turn.
+fn kill_at_each_directory_sync(run: &mut Run, world: &World) -> Result<(), String> {
+    let meta = run.cluster.with_role(Role::Meta)[0];
+    let node = run.cluster.processes[meta].node;
+    for syncs in 0.. {
+        world.machine(node).pending_crash = Some(ScheduledCrash {
+            operations_left: syncs,
+            dir_syncs_only: true,
+            power_loss: false,
+        });
+        let describe = |error| format!("after a kill at directory sync {syncs}: {error}");
+        start_and_wait(run, world, meta).map_err(describe)?;
+        if world.machine(node).pending_crash.is_some() {
+            assert!(syncs > 0, "the node has synced no directory");
+            break;
+        }
+        purge_log_and_lose_power(run, world, meta).map_err(describe)?;
+        cut_power(run, world, meta);
+        world.disks().wipe(&run.cluster.disk(meta));
+    }
+    Ok(())
+}
+
+/// Checks that the only metadata node keeps its state through a power failure after a purge.
+fn purge_log_and_lose_power(run: &mut Run, world: &World, meta: usize) -> Result<(), String> {
+    let credentials = run.cluster.first_client_credentials();
+    run.on_client(world, STARTUP_TIMEOUT, async move {
+        let mount = Mount::connect(&credentials, "writer").await?;
+        for number in 1..=DIRECTORIES {
+            workload::make_dir(&mount, InodeId::ROOT, number.to_string()).await?;
+        }
+        mount.unmount().await
+    })?;
+    let is_purged = run.wait_for(world, 10 * SECOND, |run| {
+        let leader = run.cluster.leader();
+        leader.is_some_and(|leader| leader.status().purged_index > 0)
+    });
+    assert!(is_purged, "the log was not purged");
+    cut_power(run, world, meta);
+    start_and_wait(run, world, meta)?;
+    let leader = run.cluster.leader().expect("the node leads");
+    let last = DIRECTORIES.to_string();
+    leader
+        .read_local(|state| state.lookup(InodeId::ROOT, last.as_bytes()))
+        .map(drop)
+        .map_err(|code| format!("an acknowledged directory is lost: {code}"))
+}
+
+/// Starts the only metadata node, again after a crash, and waits until it leads.
+fn start_and_wait(run: &mut Run, world: &World, meta: usize) -> Result<(), String> {
+    run.cluster.start(world, meta);
+    if run.wait_for(world, STARTUP_TIMEOUT, |run| run.cluster.leader().is_some()) {
+        Ok(())
+    } else {
+        Err("the metadata node does not start".into())
+    }
+}
+
+/// Cuts the power of a node, which loses all its unsynced directory changes.
+fn cut_power(run: &Run, world: &World, index: usize) {
+    let process = &run.cluster.processes[index];
+    world.kill(process.node, true);
+    *process.probe() = ProcessProbe::default();
+    world.disks().undo_dir_changes(&run.cluster.disk(index));
+}
+
+/// Kills the client as soon as a shared directory has its first entry. The histories must explain
+/// that entry, although the client never learned of it.
+fn kill_client_before_response(run: &mut Run, world: &World) -> Result<(), String> {
+    if !run.start(world) {
+        // The violation is recorded already.
+        return Ok(());
+    }
+    let [meta, client] = [Role::Meta, Role::Client]
+        .map(|role| run.cluster.processes[run.cluster.with_role(role)[0]].node);
+    world.net().slow_down(meta, client, 20 * MS);
+    let leader = run.cluster.leader().ok_or("there is no leader")?;
+    let directories = run.cluster.shared.lock().shared_directories();
+    let is_empty = |dir: &InodeId| {
+        let page = leader.read_local(|state| state.readdir(*dir, b"", 1));
+        page.expect("the directory exists").entries.is_empty()
+    };
+    let deadline = world.now() + 60 * SECOND;
+    while directories.iter().all(is_empty) {
+        assert!(world.now() < deadline, "the client has created no entry");
+        run.wait(world, MS);
+    }
+    run.audit(world);
+    Ok(())
+}

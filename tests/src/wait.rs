@@ -16,9 +16,10 @@ pub const TIMEOUT: Duration = Duration::from_secs(180);
 /// would not detect a missing invalidation.
 pub const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
-/// Interval between checks of a condition: short compared to the waits, but long compared to the
-/// cost of a check.
-const STEP: Duration = Duration::from_millis(20);
+/// Shortest interval between two checks of a condition.
+const INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// Longest interval between two checks. Every state that a test must observe lasts longer.
+const INTERVAL_MAX: Duration = Duration::from_millis(400);
 
 /// Waits until `condition` holds.
 ///
@@ -55,14 +56,44 @@ pub fn some_within<T>(
     limit: Duration,
     mut poll: impl FnMut() -> Option<T>,
 ) -> Result<T> {
-    let end = Instant::now() + limit;
+    let start = Instant::now();
     loop {
+        let cpu_before = cpu_time();
         if let Some(value) = poll() {
             return Ok(value);
         }
-        if Instant::now() >= end {
+        let waited = start.elapsed();
+        if waited >= limit {
             bail!("{what}: not within {limit:?}");
         }
-        thread::sleep(STEP);
+        thread::sleep(interval(cpu_time().saturating_sub(cpu_before), waited).min(limit - waited));
     }
+}
+
+/// The pause after a check that took `cpu_time`.
+///
+/// Many checks start `dfsctl`, and repeating those at the shortest interval would occupy half a
+/// processor. Their interval grows with the time `waited`, so that a wait ends at most a quarter
+/// late. Cheap checks keep the shortest interval.
+fn interval(cpu_time: Duration, waited: Duration) -> Duration {
+    (cpu_time * 30)
+        .min(waited / 4)
+        .clamp(INTERVAL_MIN, INTERVAL_MAX)
+}
+
+/// CPU time of the calling thread and of the children that this process has waited for.
+fn cpu_time() -> Duration {
+    let mut micros = 0;
+    for who in [libc::RUSAGE_THREAD, libc::RUSAGE_CHILDREN] {
+        // SAFETY: all zeros are a valid rusage, and getrusage(2) writes only to that structure.
+        let usage = unsafe {
+            let mut usage: libc::rusage = std::mem::zeroed();
+            libc::getrusage(who, &raw mut usage);
+            usage
+        };
+        for time in [usage.ru_utime, usage.ru_stime] {
+            micros += time.tv_sec * 1_000_000 + time.tv_usec;
+        }
+    }
+    Duration::from_micros(micros.unsigned_abs())
 }

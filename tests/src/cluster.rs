@@ -551,17 +551,12 @@ impl Cluster {
                 process.start()?;
             }
         }
-        self.wait_alive(self.storages.len())?;
+        let storages = self.storages.len();
         // A majority is enough to form the cluster. A node that joins a moment later must catch up
         // before the cluster can tolerate a failure.
-        wait::until("all metadata nodes have joined", || {
-            self.status().is_ok_and(|status| {
-                let members = status["meta"]["members"]
-                    .as_array()
-                    .cloned()
-                    .unwrap_or_default();
-                members.iter().all(|member| member["reachable"] == true)
-            })
+        self.wait_for_status("all nodes are up", |status| {
+            let mut members = status["meta"]["members"].as_array().into_iter().flatten();
+            alive(status) == storages && members.all(|member| member["reachable"] == true)
         })
     }
 
@@ -612,8 +607,14 @@ impl Cluster {
     /// # Errors
     /// This does not happen in time.
     pub fn wait_alive(&mut self, count: usize) -> Result<()> {
+        let what = format!("{count} storage nodes are alive");
+        self.wait_for_status(&what, |status| alive(status) == count)
+    }
+
+    /// Waits until `condition` holds for the status document. Fails at once if a node has exited.
+    fn wait_for_status(&mut self, what: &str, condition: impl Fn(&Value) -> bool) -> Result<()> {
         let mut last = String::new();
-        let waited = wait::until_some(&format!("{count} storage nodes are alive"), || {
+        let waited = wait::until_some(what, || {
             // Without this check, the loop would keep waiting for a dead process.
             if let Some((process, status)) = self
                 .processes
@@ -629,7 +630,7 @@ impl Cluster {
             match self.status() {
                 Ok(status) => {
                     last = status.to_string();
-                    (alive(&status) == count).then_some(Ok(()))
+                    condition(&status).then_some(Ok(()))
                 }
                 Err(error) => {
                     last = error.to_string();
@@ -782,22 +783,22 @@ impl Cluster {
                 process.stop()?;
             }
         }
-        self.check_logs()?;
+        for entry in fs::read_dir(self.dir().join("log"))? {
+            self.check_log(&entry?.path())?;
+        }
         self.finished = true;
         Ok(())
     }
 
-    fn check_logs(&self) -> Result<()> {
-        for entry in fs::read_dir(self.dir().join("log"))? {
-            let path = entry?.path();
-            let lines = logs::unexpected(&path, &self.expected);
-            ensure!(
-                lines.is_empty(),
-                "unexpected in {}:\n{}",
-                path.display(),
-                lines.join("\n")
-            );
-        }
+    /// Checks that a log contains only what the test has announced.
+    pub(crate) fn check_log(&self, path: &Path) -> Result<()> {
+        let lines = logs::unexpected(path, &self.expected);
+        ensure!(
+            lines.is_empty(),
+            "unexpected in {}:\n{}",
+            path.display(),
+            lines.join("\n")
+        );
         Ok(())
     }
 }

@@ -49,6 +49,7 @@ fn tests_below(directory: &str) -> Result<BTreeSet<String>> {
         let module = path.strip_prefix(&root)?.iter().next().context("a file")?;
         let module = module.to_string_lossy().trim_end_matches(".rs").to_owned();
         let text = fs::read_to_string(&path)?;
+        tests.extend(cases_in(&text).map(|name| format!("{module}::{name}")));
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
             if matches!(line.trim(), "#[test]" | "#[tokio::test]") {
@@ -65,6 +66,15 @@ fn tests_below(directory: &str) -> Result<BTreeSet<String>> {
         }
     }
     Ok(tests)
+}
+
+/// The names of the functions in a source file that run as cases on a shared cluster.
+fn cases_in(source: &str) -> impl Iterator<Item = &str> {
+    source.split(" fn ").filter_map(|function| {
+        let (name, parameters) = function.split_once('(')?;
+        let is_case = parameters.trim_start().starts_with("case: &mut Case");
+        is_case.then_some(name)
+    })
 }
 
 #[test]
@@ -112,7 +122,10 @@ fn every_operation_of_the_protocol_has_a_file_of_tests() -> Result<()> {
             bins::repository().join(format!("tests/tests/cluster/operations/{operation}.rs"));
         let tests =
             fs::read_to_string(&path).with_context(|| format!("{} is missing", path.display()))?;
-        ensure!(tests.contains("#[test]"), "{operation} has no test");
+        ensure!(
+            tests.contains("#[test]") || cases_in(&tests).next().is_some(),
+            "{operation} has no test"
+        );
     }
     Ok(())
 }

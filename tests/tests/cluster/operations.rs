@@ -1,5 +1,8 @@
 //! The operations of the FUSE protocol as seen by programs: effects, errors, and limits of the
 //! arguments. There is one module per operation, named after it.
+//!
+//! Most tests are cases that share a cluster with those of related operations. The compiler reports
+//! a case that is in none of the lists below as unused.
 
 mod access;
 mod copy_file_range;
@@ -55,7 +58,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use dfs_tests::{Cluster, Mount};
+use dfs_tests::{Case, Cluster, Mount, shared};
 use rustix::{
     fs::{Mode, OFlags},
     io::Errno,
@@ -64,10 +67,167 @@ use rustix::{
 /// A user and group id other than those of root and of the owner.
 const OTHER_USER_ID: u32 = 4711;
 
-/// A cluster with one mount. It makes no background commits, so tests decide when data is committed.
+/// No background commits, so that tests decide when data is committed.
+const MOUNT_OPTIONS: &str = "commit_interval=0";
+
+#[test]
+fn names() -> Result<()> {
+    shared::run(&[
+        &lookup::missing_names_fail,
+        &lookup::dot_and_dotdot_resolve,
+        &lookup::negative_lookup_is_invalidated_by_create,
+        &lookup::replaced_name_resolves_to_new_inode,
+        &lookup::file_handle_opens_on_a_mount_that_never_saw_the_name,
+        &mkdir::invalid_creations_fail,
+        &mkdir::mode_owner_group_and_parent_attributes,
+        &mkdir::concurrent_mkdir_has_one_winner,
+        &rmdir::invalid_removals_fail,
+        &rmdir::parent_link_count_decreases,
+        &rmdir::uncommitted_file_blocks_rmdir_but_open_handle_does_not,
+        &mknod::pipes_and_sockets_carry_bytes,
+        &mknod::devices_and_plain_files,
+        &mknod::invalid_arguments_fail,
+        &symlink::invalid_creations_fail,
+        &symlink::owner_mode_size_and_target,
+        &readlink::target_round_trips_exactly,
+        &readlink::non_symlink_returns_einval,
+        &link::invalid_links_fail,
+        &link::link_updates_nlink_and_ctime,
+        &link::committed_file_can_be_linked_while_written,
+        &link::a_new_file_gets_a_second_name_before_it_is_closed,
+        &unlink::invalid_removals_fail,
+        &unlink::removes_only_the_name,
+        &unlink::unlinked_committed_file_stays_writable,
+        &unlink::file_unlinked_on_another_mount_stays_writable,
+        &unlink::unlinking_uncommitted_file_frees_its_name,
+        &rename::invalid_renames_fail,
+        &rename::rename_to_same_inode_is_a_no_op,
+        &rename::parent_times_and_link_counts,
+        &forget::inode_numbers_are_stable_after_forget,
+        &forget::an_open_file_stays_when_its_name_is_forgotten,
+    ])
+}
+
+#[test]
+fn listings() -> Result<()> {
+    shared::run(&[
+        &opendir::non_directory_or_unreadable_directory_fails,
+        &opendir::directory_handle_survives_rename_and_rmdir,
+        &readdir::each_entry_has_its_kind_and_inode,
+        &readdir::rewinddir_shows_new_entries,
+        &readdir::seekdir_position_survives_removals,
+        &readdir::removing_while_listing_removes_everything,
+        &readdirplus::attributes_of_a_listing_are_those_of_stat,
+        &readdirplus::listing_shows_uncommitted_size_locally,
+        &releasedir::abandoned_listings_do_not_leak,
+    ])
+}
+
+#[test]
+fn attributes() -> Result<()> {
+    shared::run(&[
+        &access::mode_bits_apply_to_non_root_users,
+        &access::root_needs_an_execute_bit,
+        &access::directory_without_search_permission_hides_entries,
+        &access::read_only_mount_returns_erofs,
+        &getattr::every_file_type_is_reported,
+        &getattr::uncommitted_size_is_visible_only_locally,
+        &getattr::an_open_file_without_a_name_has_no_links,
+        &setattr::requires_owner_or_root,
+        &setattr::chown_clears_setid_bits,
+        &setattr::nanosecond_times_utime_now_and_omit,
+        &setattr::sizes_by_path_and_by_descriptor,
+        &setattr::change_by_user_outside_the_group_clears_set_group_id,
+        &statx::birth_time_is_reported_and_never_changes,
+        &statfs::reports_fuse_magic,
+        &getxattr::returns_value_size_or_erange,
+        &getxattr::directories_symlinks_and_other_users,
+        &setxattr::create_and_replace_flags,
+        &setxattr::invalid_arguments_fail,
+        &listxattr::all_names_and_no_others,
+        &removexattr::attribute_is_removed_once,
+    ])
+}
+
+#[test]
+fn handles() -> Result<()> {
+    shared::run(&[
+        &create::owner_mode_and_umask,
+        &create::creator_can_write_regardless_of_mode,
+        &create::invalid_creations_fail,
+        &create::an_existing_file_is_opened_and_keeps_its_mode,
+        &open::invalid_opens_fail,
+        &open::access_mode_is_enforced,
+        &open::o_trunc_is_visible_locally_at_once_and_remotely_at_close,
+        &open::local_tar_sees_uncommitted_appends,
+        &open::writer_reads_own_data_through_second_open,
+        &open::programs_run_from_the_mount_and_are_busy_meanwhile,
+        &tmpfile::unnamed_file_is_invisible_until_linked,
+        &flush::each_close_commits_dirty_data,
+        &flush::closing_clean_file_changes_nothing,
+        &flush::two_writers_on_one_mount_share_what_they_write,
+        &fsync::sync_commits_and_writes_continue,
+        &fsync::o_sync_commits_each_write,
+        &fsync::any_descriptor_can_be_synced,
+        &syncfs::syncfs_does_not_publish_private_files,
+        &release::last_close_releases_flock,
+    ])
+}
+
+#[test]
+fn data() -> Result<()> {
+    shared::run(&[
+        &read::reads_at_across_and_past_eof,
+        &read::invalid_reads_fail,
+        &read::read_during_write_or_truncate_by_another_handle,
+        &write::writes_across_chunk_boundaries,
+        &write::appending_ignores_the_offset,
+        &write::appending_can_be_switched_off_and_on,
+        &write::invalid_and_empty_writes,
+        &write::with_rwf_dsync_one_write_is_durable,
+        &write::pwritev_keeps_order_and_gaps_read_as_zeros,
+        &lseek::seek_set_cur_and_end,
+        &lseek::data_and_holes_before_and_after_the_close,
+        &lseek::holes_are_whole_blocks,
+        &fallocate::ranges_of_every_kind,
+        &fallocate::invalid_arguments_fail,
+        &copy_file_range::invalid_copies_fail,
+        &copy_file_range::within_one_file_and_over_its_end,
+        &copy_file_range::to_and_from_another_file_system,
+        &ioctl::unsupported_ioctls_fail,
+        &poll::file_is_always_ready,
+    ])
+}
+
+#[test]
+fn locks() -> Result<()> {
+    shared::run(&[
+        &flock::shared_and_exclusive_locks_of_two_descriptors,
+        &flock::a_waiter_gets_the_lock_when_it_becomes_free,
+        &getlk::lock_holder_and_range_are_reported,
+        &setlk::record_locks_need_the_right_descriptor_and_a_file,
+        &interrupt::handled_signal_ends_lock_wait_with_eintr,
+    ])
+}
+
+#[test]
+fn mounting() -> Result<()> {
+    shared::run(&[
+        &init::kernel_checks_permissions_and_sends_large_requests,
+        &destroy::busy_mount_survives_umount,
+        &destroy::mapped_writes_survive_unmount,
+        &destroy::umount_leaves_only_committed_data,
+    ])
+}
+
+fn start_mount(case: &mut Case) -> Result<Mount> {
+    case.mount_with(MOUNT_OPTIONS)
+}
+
+/// A cluster with one mount, for a test that needs access to the servers.
 fn start_with_mount() -> Result<(Cluster, Mount)> {
     let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount_with("commit_interval=0")?;
+    let mount = cluster.mount_with(MOUNT_OPTIONS)?;
     Ok((cluster, mount))
 }
 

@@ -4,18 +4,16 @@
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{Access, access},
     io::Errno,
 };
 
-use super::{
-    as_other_user, ensure_denied_to_other_user, ensure_errno, start_with_mount, write_file,
-};
+use super::{as_other_user, ensure_denied_to_other_user, ensure_errno, start_mount, write_file};
 
-#[test]
-fn mode_bits_apply_to_non_root_users() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn mode_bits_apply_to_non_root_users(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     for (mode, readable, writable, executable) in [
@@ -32,12 +30,11 @@ fn mode_bits_apply_to_non_root_users() -> Result<()> {
             ensure!(is_granted == allowed, "{test} with {mode:o}: {is_granted}");
         }
     }
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn root_needs_an_execute_bit() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn root_needs_an_execute_bit(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o000))?;
@@ -47,12 +44,11 @@ fn root_needs_an_execute_bit() -> Result<()> {
     access(&path, Access::EXEC_OK)?;
     ensure_errno(Errno::NOENT, access(mount.join("missing"), Access::EXISTS))?;
     ensure_errno(Errno::NOTDIR, access(path.join("below"), Access::EXISTS))?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn directory_without_search_permission_hides_entries() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn directory_without_search_permission_hides_entries(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     write_file(&dir.join("f"), b"x")?;
@@ -61,16 +57,14 @@ fn directory_without_search_permission_hides_entries() -> Result<()> {
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o711))?;
     ensure!(as_other_user("cat \"$1\"/f", &dir)?.stdout == b"x");
     ensure_denied_to_other_user("Permission denied", "ls \"$1\"", &dir)?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn read_only_mount_returns_erofs() -> Result<()> {
-    let mut cluster = dfs_tests::Cluster::builder().start()?;
-    let mount = cluster.mount()?;
+pub(super) fn read_only_mount_returns_erofs(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
-    let read_only = cluster.mount_with("ro")?;
+    let read_only = case.mount_with("ro")?;
     access(read_only.join("f"), Access::READ_OK)?;
     ensure_errno(Errno::ROFS, access(read_only.join("f"), Access::WRITE_OK))?;
-    cluster.finish([mount, read_only])
+    case.finish([mount, read_only])
 }

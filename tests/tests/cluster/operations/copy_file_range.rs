@@ -6,17 +6,19 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::files::{self, CHUNK};
+use dfs_tests::{
+    Case,
+    files::{self, CHUNK},
+};
 use rustix::{
     fs::{OFlags, copy_file_range},
     io::Errno,
 };
 
-use super::{ensure_errno, open, read_content, start_with_mount, write_file};
+use super::{ensure_errno, open, read_content, start_mount, write_file};
 
-#[test]
-fn invalid_copies_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_copies_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let from = mount.join("from");
     let to = mount.join("to");
     write_file(&from, &files::noise(1, 100_000))?;
@@ -55,12 +57,11 @@ fn invalid_copies_fail() -> Result<()> {
         Errno::INVAL,
         copy_file_range(&read_write, Some(&mut 0), &read_write, Some(&mut 10), 100),
     )?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn within_one_file_and_over_its_end() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn within_one_file_and_over_its_end(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     let mut expected = files::noise(2, CHUNK + 1000);
     write_file(&path, &expected)?;
@@ -83,12 +84,11 @@ fn within_one_file_and_over_its_end() -> Result<()> {
     );
     drop(read_write);
     ensure!(fs::read(&path)? == expected, "after it was closed");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn to_and_from_another_file_system() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn to_and_from_another_file_system(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let here = tempfile::NamedTempFile::new()?;
     let expected = files::noise(3, 300_000);
     fs::write(here.path(), &expected)?;
@@ -103,5 +103,5 @@ fn to_and_from_another_file_system() -> Result<()> {
         &mut File::create(copied_back.path())?,
     )?;
     ensure!(fs::read(copied_back.path())? == expected);
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -6,20 +6,20 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{Mode, OFlags},
     io::Errno,
 };
 
 use super::{
-    OTHER_USER_ID, as_other_user, ensure_errno, open, read_content, start_with_mount, write_all,
+    OTHER_USER_ID, as_other_user, ensure_errno, open, read_content, start_mount, write_all,
 };
 
 const NEW: OFlags = OFlags::CREATE.union(OFlags::RDWR);
 
-#[test]
-fn owner_mode_and_umask() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn owner_mode_and_umask(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     fs::set_permissions(&dir, Permissions::from_mode(0o777))?;
@@ -43,24 +43,22 @@ fn owner_mode_and_umask() -> Result<()> {
     fs::set_permissions(&dir, Permissions::from_mode(0o2777))?;
     ensure!(as_other_user(": > \"$1\"/of-group", &dir)?.status.success());
     ensure!(fs::metadata(dir.join("of-group"))?.gid() == 99);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn creator_can_write_regardless_of_mode() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn creator_can_write_regardless_of_mode(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     let created = rustix::fs::open(&path, NEW | OFlags::EXCL, Mode::empty())?;
     write_all(&created, b"mine", 0)?;
     ensure!(read_content(&created)? == b"mine");
     drop(created);
     ensure!(fs::read(&path)? == b"mine" && fs::metadata(&path)?.mode() & 0o7777 == 0);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn invalid_creations_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_creations_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     fs::create_dir(mount.join("d"))?;
     super::write_file(&mount.join("f"), b"x")?;
     symlink("nowhere", mount.join("dangling"))?;
@@ -84,17 +82,16 @@ fn invalid_creations_fail() -> Result<()> {
         Errno::NOENT,
         rustix::fs::openat(&handle, "f", NEW, Mode::RWXU),
     )?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn an_existing_file_is_opened_and_keeps_its_mode() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn an_existing_file_is_opened_and_keeps_its_mode(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     super::write_file(&path, b"old")?;
     fs::set_permissions(&path, Permissions::from_mode(0o640))?;
     let again = rustix::fs::open(&path, NEW, Mode::from_raw_mode(0o777))?;
     ensure!(read_content(&again)? == b"old" && fs::metadata(&path)?.mode() & 0o7777 == 0o640);
     drop(again);
-    cluster.finish([mount])
+    case.finish([mount])
 }

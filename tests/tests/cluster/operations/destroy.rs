@@ -4,16 +4,15 @@ use std::fs::{self, File};
 
 use anyhow::{Result, ensure};
 use dfs_tests::{
-    Mount,
+    Case, Mount,
     files::{self, CHUNK},
 };
 use std::io::Write as _;
 
-use super::{start_with_mount, write_file};
+use super::{start_mount, start_with_mount, write_file};
 
-#[test]
-fn busy_mount_survives_umount() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
+pub(super) fn busy_mount_survives_umount(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     let mut open = File::create(&path)?;
     open.write_all(b"first ")?;
@@ -28,20 +27,19 @@ fn busy_mount_survives_umount() -> Result<()> {
     open.write_all(b"second")?;
     files::close(open)?;
     ensure!(fs::read(&path)? == b"first second");
-    let other = cluster.mount()?;
+    let other = case.mount()?;
     ensure!(fs::read(other.join("f"))? == b"first second");
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn mapped_writes_survive_unmount() -> Result<()> {
+pub(super) fn mapped_writes_survive_unmount(case: &mut Case) -> Result<()> {
     const PROGRAM: &str = "\
 import mmap, sys
 with open(sys.argv[1], 'r+b') as file:
     memory = mmap.mmap(file.fileno(), 0)
 memory[:] = b'x' * len(memory)
 memory.close()";
-    let (cluster, mut mount) = start_with_mount()?;
+    let mut mount = start_mount(case)?;
     for round in 0..5 {
         let path = mount.join(round.to_string());
         write_file(&path, &files::noise(round, 5 * CHUNK))?;
@@ -49,12 +47,9 @@ memory.close()";
         files::run("umount", &[&mount.path().display().to_string()])?;
         mount.process_mut().wait_exit()?;
         mount.start_again()?;
-        ensure!(
-            fs::read(&path)?.iter().all(|byte| *byte == b'x'),
-            "round {round}"
-        );
+        ensure!(fs::read(&path)? == vec![b'x'; 5 * CHUNK], "round {round}");
     }
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
 #[test]
@@ -80,9 +75,8 @@ fn sigterm_does_not_unmount_a_later_mount() -> Result<()> {
     cluster.finish([second])
 }
 
-#[test]
-fn umount_leaves_only_committed_data() -> Result<()> {
-    let (cluster, mut mount) = start_with_mount()?;
+pub(super) fn umount_leaves_only_committed_data(case: &mut Case) -> Result<()> {
+    let mut mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
     mount.stop()?;
     ensure!(
@@ -91,5 +85,5 @@ fn umount_leaves_only_committed_data() -> Result<()> {
     );
     mount.start_again()?;
     ensure!(files::names(mount.path())? == ["f"]);
-    cluster.finish([mount])
+    case.finish([mount])
 }

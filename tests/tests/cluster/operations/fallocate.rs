@@ -3,21 +3,23 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use dfs_tests::files::{self, CHUNK};
+use dfs_tests::{
+    Case,
+    files::{self, CHUNK},
+};
 use rustix::{
     fs::{FallocateFlags, OFlags, fallocate},
     io::Errno,
 };
 
-use super::{ensure_errno, open, read_content, start_with_mount, write_file};
+use super::{ensure_errno, open, read_content, start_mount, write_file};
 
 const KEEP: FallocateFlags = FallocateFlags::KEEP_SIZE;
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(KEEP);
 const ZERO: FallocateFlags = FallocateFlags::ZERO_RANGE;
 
-#[test]
-fn ranges_of_every_kind() -> Result<()> {
-    let (cluster, mut mount) = start_with_mount()?;
+pub(super) fn ranges_of_every_kind(case: &mut Case) -> Result<()> {
+    let mut mount = start_mount(case)?;
     let path = mount.join("f");
     let length = CHUNK + 5000;
     let mut expected = files::noise(1, length);
@@ -55,12 +57,11 @@ fn ranges_of_every_kind() -> Result<()> {
     drop(read_write);
     mount.remount()?;
     ensure!(fs::read(&path)? == expected);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn invalid_arguments_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_arguments_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"content")?;
     let read_write = open(&path, OFlags::RDWR)?;
@@ -85,5 +86,5 @@ fn invalid_arguments_fail() -> Result<()> {
         fallocate(open(&path, OFlags::RDONLY)?, FallocateFlags::empty(), 0, 10),
     )?;
     ensure!(read_content(&read_write)? == b"content");
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{FlockOperation, OFlags, flock},
     io::Errno,
 };
 
-use super::{ensure_errno, open, start_with_mount, write_file};
+use super::{ensure_errno, open, start_mount, write_file};
 
-#[test]
-fn shared_and_exclusive_locks_of_two_descriptors() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn shared_and_exclusive_locks_of_two_descriptors(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let one = open(&path, OFlags::RDONLY)?;
@@ -31,12 +31,11 @@ fn shared_and_exclusive_locks_of_two_descriptors() -> Result<()> {
     flock(&two, shared)?;
     flock(&one, shared)?;
     drop((one, two));
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn a_waiter_gets_the_lock_when_it_becomes_free() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn a_waiter_gets_the_lock_when_it_becomes_free(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let one = open(&path, OFlags::RDWR)?;
@@ -52,5 +51,5 @@ fn a_waiter_gets_the_lock_when_it_becomes_free() -> Result<()> {
         flock(&one, FlockOperation::Unlock)?;
         Ok(receiver.recv_timeout(Duration::from_secs(10))??)
     })?;
-    cluster.finish([mount])
+    case.finish([mount])
 }

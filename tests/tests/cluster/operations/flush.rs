@@ -3,14 +3,14 @@
 use std::{fs, os::unix::fs::MetadataExt};
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::fs::OFlags;
 
-use super::{open, start_with_mount, write_all, write_file};
+use super::{open, start_mount, write_all, write_file};
 
-#[test]
-fn each_close_commits_dirty_data() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn each_close_commits_dirty_data(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let path = mount.join("f");
     let first = open(&path, OFlags::CREATE | OFlags::WRONLY)?;
     for round in 0..3_u8 {
@@ -20,12 +20,11 @@ fn each_close_commits_dirty_data() -> Result<()> {
         ensure!(fs::read(other.join("f"))? == expected, "round {round}");
     }
     drop(first);
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn closing_clean_file_changes_nothing() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn closing_clean_file_changes_nothing(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"content")?;
     let before = fs::metadata(&path)?;
@@ -48,12 +47,11 @@ fn closing_clean_file_changes_nothing() -> Result<()> {
         );
     }
     ensure!(fs::read(&path)? == b"content");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn two_writers_on_one_mount_share_what_they_write() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn two_writers_on_one_mount_share_what_they_write(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"........")?;
     let one = open(&path, OFlags::RDWR)?;
@@ -66,5 +64,5 @@ fn two_writers_on_one_mount_share_what_they_write() -> Result<()> {
     write_all(&two, b"ef", 6)?;
     drop(two);
     ensure!(fs::read(&path)? == b"ab..cdef");
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -3,18 +3,18 @@
 use std::{fs, os::unix::fs::MetadataExt};
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::fs::OFlags;
 
-use super::{open, read_content, start_with_mount, write_file};
+use super::{open, read_content, start_mount, write_file};
 
 /// Makes the kernel drop all unused names and inodes.
 fn forget() -> Result<()> {
     Ok(fs::write("/proc/sys/vm/drop_caches", "2")?)
 }
 
-#[test]
-fn inode_numbers_are_stable_after_forget() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn inode_numbers_are_stable_after_forget(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     let paths: Vec<_> = (0..200).map(|i| dir.join(i.to_string())).collect();
@@ -35,12 +35,11 @@ fn inode_numbers_are_stable_after_forget() -> Result<()> {
     for path in &paths {
         ensure!(fs::read(path)? == path.as_os_str().as_encoded_bytes());
     }
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn an_open_file_stays_when_its_name_is_forgotten() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn an_open_file_stays_when_its_name_is_forgotten(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"kept")?;
     let reader = open(&path, OFlags::RDONLY)?;
@@ -53,5 +52,5 @@ fn an_open_file_stays_when_its_name_is_forgotten() -> Result<()> {
     ensure!(fs::read(mount.join("new"))? == b"being written");
     drop(reader);
     forget()?;
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -3,15 +3,17 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use dfs_tests::files::{self, CHUNK};
+use dfs_tests::{
+    Case,
+    files::{self, CHUNK},
+};
 use rustix::fs::{OFlags, fdatasync, fsync};
 
-use super::{open, start_with_mount, write_all, write_file};
+use super::{open, start_mount, write_all, write_file};
 
-#[test]
-fn sync_commits_and_writes_continue() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn sync_commits_and_writes_continue(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let mut expected = files::noise(1, CHUNK + 100);
     let writer = open(&mount.join("f"), OFlags::CREATE | OFlags::WRONLY)?;
     write_all(&writer, &expected, 0)?;
@@ -26,13 +28,12 @@ fn sync_commits_and_writes_continue() -> Result<()> {
     fdatasync(&writer)?;
     drop(writer);
     ensure!(fs::read(other.join("f"))? == expected);
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn o_sync_commits_each_write() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn o_sync_commits_each_write(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     for (name, flag) in [("sync", OFlags::SYNC), ("dsync", OFlags::DSYNC)] {
         let writer = open(&mount.join(name), OFlags::CREATE | OFlags::WRONLY | flag)?;
         write_all(&writer, b"first", 0)?;
@@ -41,12 +42,11 @@ fn o_sync_commits_each_write() -> Result<()> {
         ensure!(fs::read(other.join(name))? == b"first second", "{name}");
         drop(writer);
     }
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn any_descriptor_can_be_synced() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn any_descriptor_can_be_synced(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let reader = open(&path, OFlags::RDONLY)?;
@@ -59,5 +59,5 @@ fn any_descriptor_can_be_synced() -> Result<()> {
     write_all(&writer, b"y", 0)?;
     fsync(&writer)?;
     drop(writer);
-    cluster.finish([mount])
+    case.finish([mount])
 }

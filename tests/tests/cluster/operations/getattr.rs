@@ -3,14 +3,13 @@
 use std::{fs, os::unix::fs::symlink};
 
 use anyhow::{Result, ensure};
-use dfs_tests::files::CHUNK;
+use dfs_tests::{Case, files::CHUNK};
 use rustix::fs::{FileType, Mode, OFlags, fstat, lstat, mknodat, stat};
 
-use super::{open, start_with_mount, write_all, write_file};
+use super::{open, start_mount, write_all, write_file};
 
-#[test]
-fn every_file_type_is_reported() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn every_file_type_is_reported(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let at = |name: &str| mount.join(name);
     fs::create_dir(at("dir"))?;
     fs::create_dir(at("dir/below"))?;
@@ -56,13 +55,12 @@ fn every_file_type_is_reported() -> Result<()> {
         );
     }
     ensure!(lstat(at("device"))?.st_rdev == rustix::fs::makedev(1, 3));
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn uncommitted_size_is_visible_only_locally() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn uncommitted_size_is_visible_only_locally(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let path = mount.join("f");
     write_file(&path, b"old")?;
     ensure!(stat(other.join("f"))?.st_size == 3);
@@ -82,12 +80,11 @@ fn uncommitted_size_is_visible_only_locally() -> Result<()> {
     drop(writer);
     let size = i64::try_from(3 + 2 * CHUNK)?;
     ensure!(fstat(open(&other.join("f"), OFlags::RDONLY)?)?.st_size == size);
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn an_open_file_without_a_name_has_no_links() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn an_open_file_without_a_name_has_no_links(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"content")?;
     let reader = open(&path, OFlags::RDONLY)?;
@@ -106,5 +103,5 @@ fn an_open_file_without_a_name_has_no_links() -> Result<()> {
     fs::remove_file(&path)?;
     ensure!(fstat(&again)?.st_nlink == 1);
     drop((reader, again));
-    cluster.finish([mount])
+    case.finish([mount])
 }

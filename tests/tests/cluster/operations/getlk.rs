@@ -3,10 +3,11 @@
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use dfs_tests::Case;
 use rustix::fs::OFlags;
 use std::io::{BufRead, BufReader};
 
-use super::{open, start_with_mount, write_file};
+use super::{open, start_mount, write_file};
 
 /// A Python program that locks ranges as `sqlite3` does, reports when it has them, and holds them
 /// until its standard input ends.
@@ -19,9 +20,8 @@ print('held', flush=True)
 sys.stdin.read()
 ";
 
-#[test]
-fn lock_holder_and_range_are_reported() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn lock_holder_and_range_are_reported(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, &[0; 1000])?;
     let mut holder = Command::new("python3")
@@ -88,5 +88,5 @@ fn lock_holder_and_range_are_reported() -> Result<()> {
         i32::from(get_lock(libc::F_WRLCK, 0, 0)?.l_type) == libc::F_UNLCK,
         "the locks are released when the holder exits"
     );
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -3,16 +3,16 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{XattrFlags, getxattr, getxattr_query, lgetxattr, setxattr},
     io::Errno,
 };
 
-use super::{ensure_denied_to_other_user, ensure_errno, start_with_mount, write_file};
+use super::{ensure_denied_to_other_user, ensure_errno, start_mount, write_file};
 
-#[test]
-fn returns_value_size_or_erange() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn returns_value_size_or_erange(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let get = |name: &str, buffer: usize| {
@@ -36,12 +36,11 @@ fn returns_value_size_or_erange() -> Result<()> {
         Errno::NOENT,
         getxattr(mount.join("missing"), "user.a", &mut [0_u8; 8][..]),
     )?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn directories_symlinks_and_other_users() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn directories_symlinks_and_other_users(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     let link = mount.join("l");
     fs::create_dir(&dir)?;
@@ -60,5 +59,5 @@ fn directories_symlinks_and_other_users() -> Result<()> {
     fs::set_permissions(&dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
     let script = "python3 -c 'import os, sys; os.getxattr(sys.argv[1], \"user.a\")' \"$1\"";
     ensure_denied_to_other_user("Permission denied", script, &dir)?;
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -3,14 +3,13 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::wait;
+use dfs_tests::{Case, wait};
 
-use super::start_with_mount;
+use super::start_mount;
 
-#[test]
-fn kernel_checks_permissions_and_sends_large_requests() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let read_only = cluster.mount_with("ro")?;
+pub(super) fn kernel_checks_permissions_and_sends_large_requests(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let read_only = case.mount_with("ro")?;
     for (at, is_read_only) in [(&mount, false), (&read_only, true)] {
         let table = fs::read_to_string("/proc/self/mountinfo")?;
         let path = at.path().to_str().context("a path in UTF-8")?;
@@ -40,5 +39,5 @@ fn kernel_checks_permissions_and_sends_large_requests() -> Result<()> {
                 .is_ok_and(|text| text.trim().parse::<u64>().is_ok_and(|kib| kib >= 1024))
         })?;
     }
-    cluster.finish([mount, read_only])
+    case.finish([mount, read_only])
 }

@@ -1,14 +1,13 @@
 //! Signals that arrive while a request waits. The module `hangs` tests killing a blocked process.
 
 use anyhow::{Result, ensure};
-use dfs_tests::files;
+use dfs_tests::{Case, files};
 use rustix::fs::{FlockOperation, OFlags, flock};
 
-use super::{open, start_with_mount, write_file};
+use super::{open, start_mount, write_file};
 
-#[test]
-fn handled_signal_ends_lock_wait_with_eintr() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn handled_signal_ends_lock_wait_with_eintr(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let holder = open(&path, OFlags::RDONLY)?;
@@ -26,5 +25,5 @@ print(*result)
     let stdout = files::sh(script, &[&path])?;
     ensure!(stdout == "-1 EINTR\n", "{stdout}");
     drop(holder);
-    cluster.finish([mount])
+    case.finish([mount])
 }

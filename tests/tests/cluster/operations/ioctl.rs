@@ -3,14 +3,13 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use dfs_tests::files;
+use dfs_tests::{Case, files};
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{ensure_errno, open, start_with_mount, write_file};
+use super::{ensure_errno, open, start_mount, write_file};
 
-#[test]
-fn unsupported_ioctls_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn unsupported_ioctls_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let from = mount.join("from");
     let to = mount.join("to");
     let expected = files::noise(1, 200_000);
@@ -27,5 +26,5 @@ fn unsupported_ioctls_fail() -> Result<()> {
     // cp(1) tries an ioctl first.
     files::sh("cp --reflink=auto \"$1\" \"$2\"", &[&from, &to])?;
     ensure!(fs::read(&to)? == expected);
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -3,20 +3,20 @@
 use std::{fs, os::unix::fs::symlink};
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{AtFlags, CWD, OFlags, link, linkat, lstat, stat},
     io::Errno,
 };
 
 use super::{
-    ensure_denied_to_other_user, ensure_errno, open, start_gated_script, start_with_mount,
-    write_all, write_file,
+    ensure_denied_to_other_user, ensure_errno, open, start_gated_script, start_mount, write_all,
+    write_file,
 };
 
-#[test]
-fn invalid_links_fail() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn invalid_links_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let f = mount.join("f");
     let d = mount.join("d");
     write_file(&f, b"x")?;
@@ -35,12 +35,11 @@ fn invalid_links_fail() -> Result<()> {
     // `protected_hardlinks`.
     ensure_denied_to_other_user("ermi", "ln \"$1\"/f \"$1\"/e", mount.path())?;
     ensure!(stat(&f)?.st_nlink == 1);
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn link_updates_nlink_and_ctime() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn link_updates_nlink_and_ctime(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let f = mount.join("f");
     let g = mount.join("g");
     write_file(&f, b"x")?;
@@ -65,13 +64,12 @@ fn link_updates_nlink_and_ctime() -> Result<()> {
         AtFlags::SYMLINK_FOLLOW,
     )?;
     ensure!(stat(mount.join("n"))?.st_ino == after.st_ino && stat(&f)?.st_nlink == 3);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn committed_file_can_be_linked_while_written() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn committed_file_can_be_linked_while_written(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let f = mount.join("f");
     let g = mount.join("g");
     write_file(&f, b"old")?;
@@ -84,12 +82,11 @@ fn committed_file_can_be_linked_while_written() -> Result<()> {
     ensure!(read.stdout == b"newnewold", "{read:?}");
     drop(writer);
     ensure!(fs::read(other.join("g"))? == b"new" && fs::read(other.join("f"))? == b"new");
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn a_new_file_gets_a_second_name_before_it_is_closed() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn a_new_file_gets_a_second_name_before_it_is_closed(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let f = mount.join("f");
     let g = mount.join("g");
     let writer = open(&f, OFlags::CREATE | OFlags::RDWR)?;
@@ -98,5 +95,5 @@ fn a_new_file_gets_a_second_name_before_it_is_closed() -> Result<()> {
     fs::remove_file(&f)?;
     drop(writer);
     ensure!(fs::read(&g)? == b"new" && stat(&g)?.st_nlink == 1);
-    cluster.finish([mount])
+    case.finish([mount])
 }

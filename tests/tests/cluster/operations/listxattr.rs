@@ -1,16 +1,16 @@
 //! listxattr(2).
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{XattrFlags, listxattr, listxattr_query, removexattr, setxattr},
     io::Errno,
 };
 
-use super::{as_other_user, ensure_errno, start_with_mount, write_file};
+use super::{as_other_user, ensure_errno, start_mount, write_file};
 
-#[test]
-fn all_names_and_no_others() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn all_names_and_no_others(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let list = || -> Result<Vec<String>> {
@@ -52,5 +52,5 @@ fn all_names_and_no_others() -> Result<()> {
         removexattr(&path, &name)?;
     }
     ensure!(list()? == expected);
-    cluster.finish([mount])
+    case.finish([mount])
 }

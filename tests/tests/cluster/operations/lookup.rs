@@ -3,17 +3,16 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use dfs_tests::{files, wait};
+use dfs_tests::{Case, files, wait};
 use rustix::{
     fs::{CWD, RenameFlags, renameat_with, stat},
     io::Errno,
 };
 
-use super::{ensure_errno, start_with_mount, write_file};
+use super::{ensure_errno, start_mount, write_file};
 
-#[test]
-fn missing_names_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn missing_names_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
     ensure_errno(Errno::NOENT, stat(mount.join("missing")))?;
     ensure_errno(Errno::NOENT, stat(mount.join("missing/below")))?;
@@ -21,12 +20,11 @@ fn missing_names_fail() -> Result<()> {
     ensure_errno(Errno::NOTDIR, stat(mount.join("f/below")))?;
     ensure_errno(Errno::NOTDIR, stat(mount.join("f/")))?;
     ensure_errno(Errno::NAMETOOLONG, stat(mount.join("n".repeat(256))))?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn dot_and_dotdot_resolve() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn dot_and_dotdot_resolve(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     fs::create_dir_all(mount.join("a/b"))?;
     let inode = |name: &str| stat(mount.join(name)).map(|attr| attr.st_ino);
     ensure!(
@@ -36,13 +34,12 @@ fn dot_and_dotdot_resolve() -> Result<()> {
     );
     fs::rename(mount.join("a/b"), mount.join("c"))?;
     ensure!(inode("c/..")? == inode("")?, "after a move as well");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn negative_lookup_is_invalidated_by_create() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn negative_lookup_is_invalidated_by_create(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     for (creator, observer) in [(&mount, &mount), (&other, &mount), (&mount, &other)] {
         let created = creator.join("f");
         let observed_path = observer.join("f");
@@ -56,13 +53,12 @@ fn negative_lookup_is_invalidated_by_create() -> Result<()> {
             stat(&observed_path).is_err_and(|error| error == Errno::NOENT)
         })?;
     }
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn replaced_name_resolves_to_new_inode() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn replaced_name_resolves_to_new_inode(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     write_file(&mount.join("a"), b"a")?;
     write_file(&mount.join("b"), b"b")?;
     let inode = |name: &str| stat(mount.join(name)).map(|attr| attr.st_ino);
@@ -79,13 +75,12 @@ fn replaced_name_resolves_to_new_inode() -> Result<()> {
         (inode("a"), inode("b")) == (Ok(b), Ok(a))
     })?;
     ensure!(fs::read(mount.join("a"))? == b"b");
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn file_handle_opens_on_a_mount_that_never_saw_the_name() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn file_handle_opens_on_a_mount_that_never_saw_the_name(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     fs::create_dir_all(mount.join("a/b"))?;
     write_file(&mount.join("a/b/f"), b"content")?;
     write_file(&mount.join("removed"), b"x")?;
@@ -105,5 +100,5 @@ print(libc.open_by_handle_at(there, removed, 0), errno.errorcode.get(ctypes.get_
 ' \"$1\" \"$2\"";
     let stdout = files::sh(script, &[mount.path(), other.path()])?;
     ensure!(stdout == "b'content'\n['f']\n-1 ESTALE\n", "{stdout}");
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }

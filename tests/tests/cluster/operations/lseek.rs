@@ -3,17 +3,19 @@
 use std::os::fd::OwnedFd;
 
 use anyhow::{Result, ensure};
-use dfs_tests::files::{self, CHUNK};
+use dfs_tests::{
+    Case,
+    files::{self, CHUNK},
+};
 use rustix::{
     fs::{OFlags, SeekFrom, fstat, fsync, ftruncate, seek},
     io::Errno,
 };
 
-use super::{ensure_errno, open, start_with_mount, write_all, write_file};
+use super::{ensure_errno, open, start_mount, write_all, write_file};
 
-#[test]
-fn seek_set_cur_and_end() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn seek_set_cur_and_end(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, &[5; 1000])?;
     let handle = open(&path, OFlags::RDONLY)?;
@@ -34,12 +36,11 @@ fn seek_set_cur_and_end() -> Result<()> {
     ensure!(seek(&writer, SeekFrom::End(0))? == 2000);
     drop(writer);
     ensure!(seek(open(&path, OFlags::RDONLY)?, SeekFrom::End(0))? == 2000);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn data_and_holes_before_and_after_the_close() -> Result<()> {
-    let (cluster, mut mount) = start_with_mount()?;
+pub(super) fn data_and_holes_before_and_after_the_close(case: &mut Case) -> Result<()> {
+    let mut mount = start_mount(case)?;
     let path = mount.join("f");
     let chunk = CHUNK as u64;
     let size = 6 * CHUNK as u64 + 100;
@@ -77,7 +78,7 @@ fn data_and_holes_before_and_after_the_close() -> Result<()> {
             SeekFrom::Hole(0),
         ),
     )?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
 const BLOCK: u64 = 4096;
@@ -102,9 +103,8 @@ fn ensure_blocks(file: &OwnedFd, ranges: &[(u64, u64)], blocks: u64) -> Result<(
     Ok(())
 }
 
-#[test]
-fn holes_are_whole_blocks() -> Result<()> {
-    let (cluster, mut mount) = start_with_mount()?;
+pub(super) fn holes_are_whole_blocks(case: &mut Case) -> Result<()> {
+    let mut mount = start_mount(case)?;
     let file = open(&mount.join("sparse"), OFlags::CREATE | OFlags::RDWR)?;
     write_all(&file, &[1; 100], 10)?;
     write_all(&file, &[2; 100], 3 * BLOCK - 50)?;
@@ -143,5 +143,5 @@ fn holes_are_whole_blocks() -> Result<()> {
          cmp sparse out/sparse; cmp dense out/dense",
         &[mount.path()],
     )?;
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -6,19 +6,19 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{Mode, OFlags, mkdir, mkdirat, stat},
     io::Errno,
 };
 
 use super::{
-    OTHER_USER_ID, as_other_user, ensure_denied_to_other_user, ensure_errno, open,
-    start_with_mount, write_file,
+    OTHER_USER_ID, as_other_user, ensure_denied_to_other_user, ensure_errno, open, start_mount,
+    write_file,
 };
 
-#[test]
-fn invalid_creations_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_creations_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     symlink("nowhere", mount.join("dangling"))?;
@@ -35,12 +35,11 @@ fn invalid_creations_fail() -> Result<()> {
     let removed = open(&mount.join("d"), OFlags::RDONLY)?;
     fs::remove_dir(mount.join("d"))?;
     ensure_errno(Errno::NOENT, mkdirat(&removed, "below", Mode::RWXU))?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn mode_owner_group_and_parent_attributes() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn mode_owner_group_and_parent_attributes(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let top = mount.join("top");
     fs::create_dir(&top)?;
     chown(&top, None, Some(99))?;
@@ -62,13 +61,12 @@ fn mode_owner_group_and_parent_attributes() -> Result<()> {
     ensure!(after.st_nlink == before.st_nlink + 1);
     ensure!((after.st_mtime, after.st_mtime_nsec) > (before.st_mtime, before.st_mtime_nsec));
     ensure!(after.st_ctime >= after.st_mtime);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn concurrent_mkdir_has_one_winner() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn concurrent_mkdir_has_one_winner(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     for round in 0..10 {
         let name = format!("d{round}");
         let created = std::thread::scope(|scope| {
@@ -95,5 +93,5 @@ fn concurrent_mkdir_has_one_winner() -> Result<()> {
             "{created:?}"
         );
     }
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }

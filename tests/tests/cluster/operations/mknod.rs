@@ -11,16 +11,16 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{CWD, FileType, Mode, OFlags, lstat, makedev, mknodat},
     io::Errno,
 };
 
-use super::{ensure_errno, open, start_with_mount, write_file};
+use super::{ensure_errno, open, start_mount, write_file};
 
-#[test]
-fn pipes_and_sockets_carry_bytes() -> Result<()> {
-    let (cluster, mut mount) = start_with_mount()?;
+pub(super) fn pipes_and_sockets_carry_bytes(case: &mut Case) -> Result<()> {
+    let mut mount = start_mount(case)?;
     let pipe = mount.join("pipe");
     let socket = mount.join("socket");
     mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
@@ -46,12 +46,11 @@ fn pipes_and_sockets_carry_bytes() -> Result<()> {
         UnixStream::connect(&socket)
             .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     );
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn devices_and_plain_files() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn devices_and_plain_files(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     for (name, kind, device) in [
         ("null", FileType::CharacterDevice, makedev(1, 3)),
         ("large", FileType::BlockDevice, makedev(4000, 1_000_000)),
@@ -69,12 +68,11 @@ fn devices_and_plain_files() -> Result<()> {
     ensure!(lstat(mount.join("null"))?.st_size == 0);
     fs::write(mount.join("plain"), b"content")?;
     ensure!(fs::read(mount.join("plain"))? == b"content");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn invalid_arguments_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_arguments_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
     let make = |name: &str| mknodat(CWD, mount.join(name), FileType::Fifo, Mode::RUSR, 0);
     ensure_errno(Errno::EXIST, make("f"))?;
@@ -85,5 +83,5 @@ fn invalid_arguments_fail() -> Result<()> {
         mknodat(CWD, mount.join("d"), FileType::Directory, Mode::RUSR, 0).is_err(),
         "directories are made by mkdir"
     );
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -8,20 +8,19 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Mount, wait};
+use dfs_tests::{Case, Mount, wait};
 use rustix::{
     fs::{CWD, FileType, Mode, OFlags, fstat, mknodat},
     io::Errno,
 };
 
 use super::{
-    ensure_denied_to_other_user, ensure_errno, open, read_content, start_gated_script,
-    start_with_mount, write_all, write_file,
+    ensure_denied_to_other_user, ensure_errno, open, read_content, start_gated_script, start_mount,
+    write_all, write_file,
 };
 
-#[test]
-fn invalid_opens_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_opens_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     symlink("f", mount.join("link"))?;
@@ -46,12 +45,11 @@ fn invalid_opens_fail() -> Result<()> {
     fs::set_permissions(mount.join("f"), Permissions::from_mode(0o640))?;
     ensure_denied_to_other_user("Permission denied", "cat \"$1\"", &mount.join("f"))?;
     ensure_denied_to_other_user("ermission denied", "echo more >> \"$1\"", &mount.join("f"))?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn access_mode_is_enforced() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn access_mode_is_enforced(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"content")?;
     let reader = open(&path, OFlags::RDONLY)?;
@@ -63,13 +61,14 @@ fn access_mode_is_enforced() -> Result<()> {
     ensure_errno(Errno::BADF, rustix::io::pread(&place, &mut buffer[..], 0))?;
     ensure!(fstat(&place)?.st_size == 7);
     ensure!(read_content(&reader)? == b"content");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn o_trunc_is_visible_locally_at_once_and_remotely_at_close() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn o_trunc_is_visible_locally_at_once_and_remotely_at_close(
+    case: &mut Case,
+) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let path = mount.join("f");
     write_file(&path, b"old content")?;
     let reader = open(&other.join("f"), OFlags::RDONLY)?;
@@ -84,13 +83,12 @@ fn o_trunc_is_visible_locally_at_once_and_remotely_at_close() -> Result<()> {
     // Truncated by open and closed without a write.
     drop(open(&path, OFlags::WRONLY | OFlags::TRUNC)?);
     ensure!(fs::read(&path)?.is_empty() && fs::read(other.join("f"))?.is_empty());
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn local_tar_sees_uncommitted_appends() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn local_tar_sees_uncommitted_appends(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     write_file(&mount.join("log"), b"one")?;
     let tar = |mount: &Mount| start_gated_script("exec tar -C \"$1\" -cf - log", &[mount.path()]);
     let backups = [(tar(&mount)?, "one more"), (tar(&other)?, "one")];
@@ -108,12 +106,11 @@ fn local_tar_sees_uncommitted_appends() -> Result<()> {
         ensure!(content.trim_end_matches('\0') == expected, "{content:?}");
     }
     drop(writer);
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn writer_reads_own_data_through_second_open() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn writer_reads_own_data_through_second_open(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"old content")?;
     let writer = open(&path, OFlags::WRONLY | OFlags::TRUNC)?;
@@ -125,12 +122,11 @@ fn writer_reads_own_data_through_second_open() -> Result<()> {
     ensure!(thread::scope(|scope| scope.spawn(read).join()).expect("it does not panic")? == b"new");
     drop(writer);
     ensure!(read_content(&reader)? == b"new");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn programs_run_from_the_mount_and_are_busy_meanwhile() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn programs_run_from_the_mount_and_are_busy_meanwhile(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let program = mount.join("sleep");
     let script = mount.join("script");
     fs::copy("/bin/sleep", &program)?;
@@ -151,5 +147,5 @@ fn programs_run_from_the_mount_and_are_busy_meanwhile() -> Result<()> {
     );
     fs::set_permissions(&script, Permissions::from_mode(0o755))?;
     ensure!(Command::new(&script).output()?.stdout == b"from the mount\n");
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -6,32 +6,31 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{Dir, Mode, OFlags, fstat, openat},
     io::Errno,
 };
 
 use super::{
-    ensure_denied_to_other_user, ensure_errno, open, read_content, start_with_mount, write_file,
+    ensure_denied_to_other_user, ensure_errno, open, read_content, start_mount, write_file,
 };
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 
-#[test]
-fn non_directory_or_unreadable_directory_fails() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn non_directory_or_unreadable_directory_fails(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     ensure_errno(Errno::NOTDIR, open(&mount.join("f"), DIRECTORY))?;
     ensure_errno(Errno::NOENT, open(&mount.join("missing"), DIRECTORY))?;
     fs::set_permissions(mount.join("d"), Permissions::from_mode(0o711))?;
     ensure_denied_to_other_user("Permission denied", "ls \"$1\"", &mount.join("d"))?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn directory_handle_survives_rename_and_rmdir() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn directory_handle_survives_rename_and_rmdir(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     write_file(&dir.join("f"), b"x")?;
@@ -60,5 +59,5 @@ fn directory_handle_survives_rename_and_rmdir() -> Result<()> {
     let replaced = open(&dir, DIRECTORY)?;
     fs::rename(mount.join("new"), &dir)?;
     ensure!(fstat(&replaced)?.st_nlink == 0);
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -1,13 +1,12 @@
 //! poll(2), select(2), epoll(7): a file is always ready.
 
 use anyhow::{Result, ensure};
-use dfs_tests::files;
+use dfs_tests::{Case, files};
 
-use super::{start_with_mount, write_file};
+use super::{start_mount, write_file};
 
-#[test]
-fn file_is_always_ready() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn file_is_always_ready(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     // Prints the read, write and exception counts of select(), then the event count of epoll. On a
@@ -22,5 +21,5 @@ print(len(epoll.poll(10)))
 ' \"$1\"";
     let stdout = files::sh(script, &[&path])?;
     ensure!(stdout == "1 1 0\n1\n", "{stdout}");
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -3,17 +3,19 @@
 use std::{io::IoSliceMut, os::fd::OwnedFd};
 
 use anyhow::{Result, ensure};
-use dfs_tests::files::{self, CHUNK};
+use dfs_tests::{
+    Case,
+    files::{self, CHUNK},
+};
 use rustix::{
     fs::{OFlags, ftruncate},
     io::{Errno, pread, preadv},
 };
 
-use super::{ensure_errno, open, read_content, start_with_mount, write_all, write_file};
+use super::{ensure_errno, open, read_content, start_mount, write_all, write_file};
 
-#[test]
-fn reads_at_across_and_past_eof() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn reads_at_across_and_past_eof(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     let expected = files::noise(1, CHUNK + 1000);
     write_file(&path, &expected)?;
@@ -45,12 +47,11 @@ fn reads_at_across_and_past_eof() -> Result<()> {
         )?;
         ensure!(count == 8 && one == expected[7..10] && two == expected[10..15]);
     }
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn invalid_reads_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_reads_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let mut buffer = [0_u8; 8];
@@ -66,12 +67,11 @@ fn invalid_reads_fail() -> Result<()> {
         Errno::INVAL,
         pread(open(&path, OFlags::RDONLY)?, &mut buffer[..], 1 << 63),
     )?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn read_during_write_or_truncate_by_another_handle() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn read_during_write_or_truncate_by_another_handle(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"0123456789")?;
     let reader = open(&path, OFlags::RDONLY)?;
@@ -95,5 +95,5 @@ fn read_during_write_or_truncate_by_another_handle() -> Result<()> {
     );
     drop(read_write);
     ensure!(at(&open(&path, OFlags::RDONLY)?)? == b"012AB5\0\0");
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, fs, os::unix::fs::symlink};
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::fs::{CWD, Dir, FileType, Mode, OFlags, SeekFrom, lstat, mknodat, seek, stat};
 
-use super::{open, start_with_mount, write_file};
+use super::{open, start_mount, write_file};
 
 /// Name, type and inode of all entries from the current position of the descriptor.
 fn entries(handle: &std::os::fd::OwnedFd) -> Result<BTreeMap<String, (FileType, u64)>> {
@@ -22,9 +23,8 @@ fn entries(handle: &std::os::fd::OwnedFd) -> Result<BTreeMap<String, (FileType, 
     Ok(all)
 }
 
-#[test]
-fn each_entry_has_its_kind_and_inode() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn each_entry_has_its_kind_and_inode(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir_all(dir.join("directory"))?;
     write_file(&dir.join("file"), b"x")?;
@@ -64,12 +64,11 @@ fn each_entry_has_its_kind_and_inode() -> Result<()> {
     }
     ensure!(found[".."].1 == stat(mount.path())?.st_ino);
     drop(writer);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn rewinddir_shows_new_entries() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn rewinddir_shows_new_entries(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     let handle = open(&dir, OFlags::RDONLY)?;
@@ -80,12 +79,11 @@ fn rewinddir_shows_new_entries() -> Result<()> {
     fs::rename(dir.join("f"), dir.join("g"))?;
     seek(&handle, SeekFrom::Start(0))?;
     ensure!(entries(&handle)?.into_keys().collect::<Vec<_>>() == [".", "..", "g"]);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn seekdir_position_survives_removals() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn seekdir_position_survives_removals(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     for i in 0..500 {
@@ -127,12 +125,11 @@ fn seekdir_position_survives_removals() -> Result<()> {
             expected.len()
         );
     }
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn removing_while_listing_removes_everything() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn removing_while_listing_removes_everything(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     for i in 0..700 {
@@ -147,5 +144,5 @@ fn removing_while_listing_removes_everything() -> Result<()> {
         }
     }
     fs::remove_dir(&dir)?;
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -8,10 +8,10 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::{files, wait};
+use dfs_tests::{Case, files, wait};
 use rustix::fs::OFlags;
 
-use super::{open, start_with_mount, write_all, write_file};
+use super::{open, start_mount, write_all, write_file};
 
 type Attributes = (u64, u32, u64, u64, i64, i64);
 
@@ -34,9 +34,8 @@ fn listed(dir: &Path) -> Result<BTreeMap<String, Attributes>> {
     Ok(all)
 }
 
-#[test]
-fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
+pub(super) fn attributes_of_a_listing_are_those_of_stat(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     for i in 0..300_usize {
@@ -45,7 +44,7 @@ fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
     fs::create_dir_all(dir.join("sub/below"))?;
     symlink("target", dir.join("link"))?;
     fs::hard_link(dir.join("f7"), dir.join("f7-again"))?;
-    let mut other = cluster.mount()?;
+    let mut other = case.mount()?;
     let elsewhere = other.join("d");
     // Attributes from the listing (cold), from the kernel's cache (warm), and requested one by one
     // must be the same.
@@ -67,13 +66,12 @@ fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
     }
     ensure!(stat_results == cold && cold.len() == 303);
     ensure!(cold["f7"].2 == 2 && cold["sub"].2 == 3);
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn listing_shows_uncommitted_size_locally() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn listing_shows_uncommitted_size_locally(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     write_file(&dir.join("old"), b"12345")?;
@@ -102,5 +100,5 @@ fn listing_shows_uncommitted_size_locally() -> Result<()> {
     wait::until("the other mount lists the new file", || {
         files::names(&other.join("d")).is_ok_and(|names| names.len() == 2)
     })?;
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }

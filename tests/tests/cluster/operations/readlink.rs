@@ -3,13 +3,13 @@
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt, os::unix::fs::symlink};
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{fs::readlink, io::Errno};
 
-use super::{ensure_errno, start_with_mount, write_file};
+use super::{ensure_errno, start_mount, write_file};
 
-#[test]
-fn target_round_trips_exactly() -> Result<()> {
-    let (cluster, mut mount) = start_with_mount()?;
+pub(super) fn target_round_trips_exactly(case: &mut Case) -> Result<()> {
+    let mut mount = start_mount(case)?;
     let long = vec![b'x'; 4095];
     let targets: [&[u8]; 7] = [
         b"f",
@@ -35,16 +35,15 @@ fn target_round_trips_exactly() -> Result<()> {
         }
         mount.remount()?;
     }
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn non_symlink_returns_einval() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn non_symlink_returns_einval(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
     ensure_errno(Errno::INVAL, readlink(mount.join("f"), Vec::new()))?;
     ensure_errno(Errno::INVAL, readlink(mount.path(), Vec::new()))?;
     ensure_errno(Errno::NOENT, readlink(mount.join("missing"), Vec::new()))?;
     ensure_errno(Errno::NOTDIR, readlink(mount.join("f/below"), Vec::new()))?;
-    cluster.finish([mount])
+    case.finish([mount])
 }

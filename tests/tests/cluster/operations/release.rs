@@ -4,12 +4,13 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{
+    Case,
     files::{self, CHUNK},
     wait,
 };
 use rustix::fs::{FlockOperation, OFlags, flock};
 
-use super::{open, read_content, start_with_mount, write_file};
+use super::{open, read_content, start_mount, write_file};
 
 #[test]
 fn unlinked_file_is_readable_until_release_then_freed() -> Result<()> {
@@ -41,9 +42,8 @@ fn unlinked_file_is_readable_until_release_then_freed() -> Result<()> {
     cluster.finish([mount])
 }
 
-#[test]
-fn last_close_releases_flock() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn last_close_releases_flock(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let first = open(&path, OFlags::RDWR)?;
@@ -61,5 +61,5 @@ fn last_close_releases_flock() -> Result<()> {
         flock(&contender, FlockOperation::NonBlockingLockExclusive).is_ok()
     })?;
     drop(contender);
-    cluster.finish([mount])
+    case.finish([mount])
 }

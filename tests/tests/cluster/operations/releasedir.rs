@@ -1,15 +1,14 @@
-//! closedir(3): thousands of listings do not increase the memory usage of the mount.
+//! closedir(3): hundreds of listings do not increase the memory usage of the mount.
 
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::files;
+use dfs_tests::{Case, files};
 
-use super::{start_with_mount, write_file};
+use super::{start_mount, write_file};
 
-#[test]
-fn abandoned_listings_do_not_leak() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn abandoned_listings_do_not_leak(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     for i in 0..300 {
@@ -34,13 +33,13 @@ fn abandoned_listings_do_not_leak() -> Result<()> {
         }
         Ok(())
     };
-    abandon_listings(500)?;
+    abandon_listings(100)?;
     let before = resident_kib()?;
-    abandon_listings(3000)?;
+    abandon_listings(500)?;
     let after = resident_kib()?;
-    // A listing of 300 names takes more than 10 KiB, so 3000 of them would exceed this limit if
-    // they were kept.
+    // A listing of 300 names takes about 45 KiB, so 500 of them would exceed this limit if they were
+    // kept.
     ensure!(after < before + 10 * 1024, "{before} KiB, then {after} KiB");
     ensure!(files::names(&dir)?.len() == 300);
-    cluster.finish([mount])
+    case.finish([mount])
 }

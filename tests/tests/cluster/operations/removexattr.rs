@@ -1,17 +1,17 @@
 //! removexattr(2).
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{XattrFlags, getxattr, removexattr, setxattr, stat},
     io::Errno,
 };
 
-use super::{ensure_denied_to_other_user, ensure_errno, start_with_mount, write_file};
+use super::{ensure_denied_to_other_user, ensure_errno, start_mount, write_file};
 
-#[test]
-fn attribute_is_removed_once() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn attribute_is_removed_once(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     setxattr(&path, "user.a", b"v", XattrFlags::empty())?;
@@ -29,5 +29,5 @@ fn attribute_is_removed_once() -> Result<()> {
     ensure_errno(Errno::NOENT, removexattr(mount.join("missing"), "user.a"))?;
     // Attributes provided by the mount itself cannot be removed.
     ensure_errno(Errno::PERM, removexattr(&path, "user.dfs.sha256"))?;
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }

@@ -4,19 +4,19 @@
 use std::{fs, os::unix::fs::symlink};
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{CWD, OFlags, RenameFlags, rename, renameat_with, stat},
     io::Errno,
 };
 
 use super::{
-    ensure_denied_to_other_user, ensure_errno, open, read_content, start_with_mount, write_file,
+    ensure_denied_to_other_user, ensure_errno, open, read_content, start_mount, write_file,
 };
 
-#[test]
-fn invalid_renames_fail() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn invalid_renames_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let at = |name: &str| mount.join(name);
     write_file(&at("f"), b"f")?;
     fs::create_dir_all(at("empty"))?;
@@ -52,12 +52,11 @@ fn invalid_renames_fail() -> Result<()> {
     ensure_errno(Errno::INVAL, with("f", "x", RenameFlags::WHITEOUT))?;
     ensure_denied_to_other_user("ermission denied", "mv \"$1\"/f \"$1\"/x", mount.path())?;
     ensure!(dfs_tests::files::names(mount.path())? == ["empty", "f", "full"]);
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn rename_to_same_inode_is_a_no_op() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn rename_to_same_inode_is_a_no_op(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let at = |name: &str| mount.join(name);
     write_file(&at("f"), b"f")?;
     fs::hard_link(at("f"), at("g"))?;
@@ -72,12 +71,11 @@ fn rename_to_same_inode_is_a_no_op() -> Result<()> {
     // Renaming a symbolic link moves the link, not its target.
     rename(at("link"), at("moved"))?;
     ensure!(fs::read_link(at("moved"))?.as_os_str() == "f" && at("f").exists());
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn parent_times_and_link_counts() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn parent_times_and_link_counts(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let from = mount.join("from");
     let to = mount.join("to");
     fs::create_dir_all(from.join("d"))?;
@@ -95,5 +93,5 @@ fn parent_times_and_link_counts() -> Result<()> {
     );
     rename(from.join("replaced"), to.join("replaced"))?;
     ensure!(fs::read(to.join("replaced"))? == b"new" && read_content(&reader)? == b"old");
-    cluster.finish([mount])
+    case.finish([mount])
 }

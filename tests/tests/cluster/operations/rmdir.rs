@@ -3,18 +3,16 @@
 use std::{fs, os::unix::fs::symlink};
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{OFlags, rmdir, stat},
     io::Errno,
 };
 
-use super::{
-    ensure_denied_to_other_user, ensure_errno, open, start_with_mount, write_all, write_file,
-};
+use super::{ensure_denied_to_other_user, ensure_errno, open, start_mount, write_all, write_file};
 
-#[test]
-fn invalid_removals_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_removals_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let at = |name: &str| mount.join(name);
     write_file(&at("f"), b"x")?;
     fs::create_dir_all(at("full/below"))?;
@@ -33,12 +31,11 @@ fn invalid_removals_fail() -> Result<()> {
     }
     ensure_denied_to_other_user("ermission denied", "rmdir \"$1\"", &at("full/below"))?;
     ensure!(at("full/below").is_dir());
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn parent_link_count_decreases() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn parent_link_count_decreases(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let top = mount.join("top");
     fs::create_dir_all(top.join("a"))?;
     fs::create_dir_all(top.join("b"))?;
@@ -48,12 +45,13 @@ fn parent_link_count_decreases() -> Result<()> {
     ensure!((before.st_nlink, after.st_nlink) == (4, 3));
     ensure!((after.st_mtime, after.st_mtime_nsec) > (before.st_mtime, before.st_mtime_nsec));
     ensure_errno(Errno::NOENT, stat(top.join("a")))?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn uncommitted_file_blocks_rmdir_but_open_handle_does_not() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn uncommitted_file_blocks_rmdir_but_open_handle_does_not(
+    case: &mut Case,
+) -> Result<()> {
+    let mount = start_mount(case)?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     let writer = open(&dir.join("f"), OFlags::CREATE | OFlags::WRONLY)?;
@@ -65,5 +63,5 @@ fn uncommitted_file_blocks_rmdir_but_open_handle_does_not() -> Result<()> {
     let handle = open(&dir, OFlags::RDONLY)?;
     rmdir(&dir)?;
     ensure!(rustix::fs::fstat(&handle)?.st_nlink == 0);
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{
         AtFlags, CWD, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, ftruncate, stat,
@@ -16,12 +17,11 @@ use rustix::{
 
 use super::{
     OTHER_USER_ID, as_other_user, ensure_denied_to_other_user, ensure_errno, open, read_content,
-    start_with_mount, write_all, write_file,
+    start_mount, write_all, write_file,
 };
 
-#[test]
-fn requires_owner_or_root() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn requires_owner_or_root(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
@@ -56,12 +56,11 @@ fn requires_owner_or_root() -> Result<()> {
         (attr.uid(), attr.gid(), attr.mode() & 0o7777, attr.mtime())
             == (OTHER_USER_ID, OTHER_USER_ID, 0o600, 978_307_200)
     );
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn chown_clears_setid_bits() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn chown_clears_setid_bits(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let mode = || fs::metadata(&path).map(|attr| attr.mode() & 0o7777);
@@ -72,13 +71,12 @@ fn chown_clears_setid_bits() -> Result<()> {
         ensure!(mode()? == after, "{before:o}: {:o}", mode()?);
         chown(&path, Some(0), Some(0))?;
     }
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn nanosecond_times_utime_now_and_omit() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn nanosecond_times_utime_now_and_omit(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     symlink("f", mount.join("link"))?;
@@ -128,12 +126,11 @@ fn nanosecond_times_utime_now_and_omit() -> Result<()> {
         Errno::NOENT,
         set(&mount.join("missing"), (0, 0), (0, 0), AtFlags::empty()),
     )?;
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn sizes_by_path_and_by_descriptor() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn sizes_by_path_and_by_descriptor(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"0123456789")?;
     let truncate = |at: &std::path::Path, size: i64| -> rustix::io::Result<()> {
@@ -162,12 +159,11 @@ fn sizes_by_path_and_by_descriptor() -> Result<()> {
     write_all(&writer, b"C", 7)?;
     drop(writer);
     ensure!(fs::read(&path)? == b"01234A\0C");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn change_by_user_outside_the_group_clears_set_group_id() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn change_by_user_outside_the_group_clears_set_group_id(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"xx")?;
     for script in [
@@ -181,5 +177,5 @@ fn change_by_user_outside_the_group_clears_set_group_id() -> Result<()> {
         ensure!(output.status.success(), "{output:?}");
         ensure!(fs::metadata(&path)?.mode() & 0o7777 == 0o666, "{script}");
     }
-    cluster.finish([mount])
+    case.finish([mount])
 }

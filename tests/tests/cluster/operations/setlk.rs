@@ -1,16 +1,16 @@
 //! fcntl(2) with F_SETLK on a single mount. The module `locks` tests locks between mounts.
 
 use anyhow::Result;
+use dfs_tests::Case;
 use rustix::{
     fs::{FlockOperation, OFlags, fcntl_lock},
     io::Errno,
 };
 
-use super::{ensure_errno, open, start_with_mount, write_file};
+use super::{ensure_errno, open, start_mount, write_file};
 
-#[test]
-fn record_locks_need_the_right_descriptor_and_a_file() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn record_locks_need_the_right_descriptor_and_a_file(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let exclusive = FlockOperation::NonBlockingLockExclusive;
@@ -28,5 +28,5 @@ fn record_locks_need_the_right_descriptor_and_a_file() -> Result<()> {
     fcntl_lock(&read_write, exclusive)?;
     fcntl_lock(&read_write, shared)?;
     fcntl_lock(open(&path, OFlags::RDWR)?, exclusive)?;
-    cluster.finish([mount])
+    case.finish([mount])
 }

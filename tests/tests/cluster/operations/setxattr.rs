@@ -3,17 +3,17 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{
     fs::{CWD, FileType, Mode, XattrFlags, getxattr, mknodat, setxattr, stat},
     io::Errno,
 };
 
-use super::{ensure_denied_to_other_user, ensure_errno, start_with_mount, write_file};
+use super::{ensure_denied_to_other_user, ensure_errno, start_mount, write_file};
 
-#[test]
-fn create_and_replace_flags() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn create_and_replace_flags(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let set = |value: &[u8], flags| setxattr(&path, "user.a", value, flags);
@@ -30,12 +30,11 @@ fn create_and_replace_flags() -> Result<()> {
     let after = stat(&path)?;
     ensure!((after.st_ctime, after.st_ctime_nsec) > (before.st_ctime, before.st_ctime_nsec));
     ensure!((after.st_mtime, after.st_mtime_nsec) == (before.st_mtime, before.st_mtime_nsec));
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn invalid_arguments_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_arguments_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let set = |name: &str, size: usize| setxattr(&path, name, &vec![1; size], XattrFlags::empty());
@@ -65,5 +64,5 @@ fn invalid_arguments_fail() -> Result<()> {
     )?;
     fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o666))?;
     ensure_denied_to_other_user("not permitted", &script.replace("NAME", "trusted.a"), &path)?;
-    cluster.finish([mount])
+    case.finish([mount])
 }

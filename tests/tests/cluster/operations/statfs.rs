@@ -2,12 +2,13 @@
 
 use anyhow::{Result, ensure};
 use dfs_tests::{
+    Case,
     files::{self, CHUNK},
     wait,
 };
 use rustix::fs::statvfs;
 
-use super::{start_with_mount, write_file};
+use super::{start_mount, write_file};
 
 #[test]
 fn reports_usable_capacity() -> Result<()> {
@@ -48,11 +49,10 @@ fn reports_usable_capacity() -> Result<()> {
     cluster.finish([mount])
 }
 
-#[test]
-fn reports_fuse_magic() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn reports_fuse_magic(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     // FUSE_SUPER_MAGIC.
     ensure!(rustix::fs::statfs(mount.path())?.f_type == 0x6573_5546);
     ensure!(files::sh("df -T \"$1\"", &[mount.path()])?.contains("fuse.dfs"));
-    cluster.finish([mount])
+    case.finish([mount])
 }

@@ -6,13 +6,13 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 
-use super::{start_with_mount, write_file};
+use super::{start_mount, write_file};
 
-#[test]
-fn birth_time_is_reported_and_never_changes() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn birth_time_is_reported_and_never_changes(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let path = mount.join("f");
     write_file(&path, b"x")?;
     let born = fs::metadata(&path)?.created()?;
@@ -26,5 +26,5 @@ fn birth_time_is_reported_and_never_changes() -> Result<()> {
     write_file(&path, b"rewritten")?;
     File::open(&path)?.set_modified(SystemTime::UNIX_EPOCH)?;
     ensure!(fs::metadata(other.join("f"))?.created()? == born);
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }

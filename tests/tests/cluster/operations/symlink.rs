@@ -6,16 +6,16 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_tests::Case;
 use rustix::{fs::symlink, io::Errno};
 
 use super::{
-    OTHER_USER_ID, as_other_user, ensure_denied_to_other_user, ensure_errno, start_with_mount,
+    OTHER_USER_ID, as_other_user, ensure_denied_to_other_user, ensure_errno, start_mount,
     write_file,
 };
 
-#[test]
-fn invalid_creations_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_creations_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     write_file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     make("nowhere", mount.join("dangling"))?;
@@ -34,13 +34,12 @@ fn invalid_creations_fail() -> Result<()> {
     )?;
     ensure_errno(Errno::NOENT, symlink("", mount.join("l")))?;
     ensure_denied_to_other_user("Permission denied", "ln -s t \"$1\"/l", mount.path())?;
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn owner_mode_size_and_target() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn owner_mode_size_and_target(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     fs::set_permissions(&dir, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
@@ -59,5 +58,5 @@ fn owner_mode_size_and_target() -> Result<()> {
     make("g", dir.join("aside"))?;
     fs::rename(dir.join("aside"), dir.join("l"))?;
     ensure!(fs::read(dir.join("l"))? == b"next");
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }

@@ -3,15 +3,14 @@
 use std::{fs, os::fd::AsRawFd as _};
 
 use anyhow::{Result, ensure};
-use dfs_tests::files;
+use dfs_tests::{Case, files};
 use rustix::fs::{AtFlags, CWD, OFlags, fstat, fsync, linkat};
 
-use super::{open, read_content, start_with_mount, write_all};
+use super::{open, read_content, start_mount, write_all};
 
-#[test]
-fn unnamed_file_is_invisible_until_linked() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn unnamed_file_is_invisible_until_linked(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let dropped = open(mount.path(), OFlags::TMPFILE | OFlags::RDWR)?;
     let linked = open(mount.path(), OFlags::TMPFILE | OFlags::RDWR)?;
     for file in [&dropped, &linked] {
@@ -26,5 +25,5 @@ fn unnamed_file_is_invisible_until_linked() -> Result<()> {
     drop((dropped, linked));
     ensure!(files::names(other.path())? == ["f"]);
     ensure!(fs::read(other.join("f"))? == b"content");
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }

@@ -6,20 +6,19 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::wait;
+use dfs_tests::{Case, wait};
 use rustix::{
     fs::{CWD, FileType, Mode, OFlags, mknodat, stat, unlink},
     io::Errno,
 };
 
 use super::{
-    as_other_user, ensure_denied_to_other_user, ensure_errno, open, read_content, start_with_mount,
+    as_other_user, ensure_denied_to_other_user, ensure_errno, open, read_content, start_mount,
     write_all, write_file,
 };
 
-#[test]
-fn invalid_removals_fail() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_removals_fail(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let at = |name: &str| mount.join(name);
     write_file(&at("f"), b"x")?;
     fs::create_dir(at("d"))?;
@@ -39,13 +38,12 @@ fn invalid_removals_fail() -> Result<()> {
             .status
             .success()
     );
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn removes_only_the_name() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn removes_only_the_name(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let at = |name: &str| mount.join(name);
     write_file(&at("f"), b"f")?;
     fs::hard_link(at("f"), at("g"))?;
@@ -66,12 +64,11 @@ fn removes_only_the_name() -> Result<()> {
     ensure_errno(Errno::NOENT, unlink(at("g")))?;
     ensure!(read_content(&here)? == b"f" && read_content(&there)? == b"f");
     ensure!(dfs_tests::files::names(mount.path())?.is_empty());
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn unlinked_committed_file_stays_writable() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn unlinked_committed_file_stays_writable(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     for how in ["unlink", "rename over"] {
         for flags in [OFlags::WRONLY, OFlags::RDWR] {
@@ -112,13 +109,12 @@ fn unlinked_committed_file_stays_writable() -> Result<()> {
         }
     }
     ensure!(dfs_tests::files::names(mount.path())?.is_empty());
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn file_unlinked_on_another_mount_stays_writable() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn file_unlinked_on_another_mount_stays_writable(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     write_file(&other.join("f"), b"content")?;
     let writer = open(&mount.join("f"), OFlags::WRONLY)?;
     let reader = open(&other.join("f"), OFlags::RDONLY)?;
@@ -130,12 +126,11 @@ fn file_unlinked_on_another_mount_stays_writable() -> Result<()> {
     })?;
     drop((writer, reader));
     ensure!(dfs_tests::files::names(other.path())?.is_empty());
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn unlinking_uncommitted_file_frees_its_name() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn unlinking_uncommitted_file_frees_its_name(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     let writer = open(&path, OFlags::CREATE | OFlags::RDWR)?;
     write_all(&writer, b"first", 0)?;
@@ -145,5 +140,5 @@ fn unlinking_uncommitted_file_frees_its_name() -> Result<()> {
     ensure!(read_content(&writer)? == b"first goes on");
     drop(writer);
     ensure!(fs::read(&path)? == b"second");
-    cluster.finish([mount])
+    case.finish([mount])
 }

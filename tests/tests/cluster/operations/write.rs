@@ -3,17 +3,19 @@
 use std::{fs, io::IoSlice};
 
 use anyhow::{Result, ensure};
-use dfs_tests::files::{self, CHUNK};
+use dfs_tests::{
+    Case,
+    files::{self, CHUNK},
+};
 use rustix::{
     fs::{OFlags, fcntl_setfl, fstat, stat},
     io::{Errno, pwrite, pwritev, write},
 };
 
-use super::{ensure_errno, open, read_content, start_with_mount, write_all, write_file};
+use super::{ensure_errno, open, read_content, start_mount, write_all, write_file};
 
-#[test]
-fn writes_across_chunk_boundaries() -> Result<()> {
-    let (cluster, mut mount) = start_with_mount()?;
+pub(super) fn writes_across_chunk_boundaries(case: &mut Case) -> Result<()> {
+    let mut mount = start_mount(case)?;
     let mut expected = vec![0; 3 * CHUNK];
     let path = mount.join("f");
     let writer = open(&path, OFlags::CREATE | OFlags::RDWR)?;
@@ -33,12 +35,11 @@ fn writes_across_chunk_boundaries() -> Result<()> {
     drop(writer);
     mount.remount()?;
     ensure!(fs::read(&path)? == expected, "after the remount");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn appending_ignores_the_offset() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn appending_ignores_the_offset(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"one ")?;
     let first = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
@@ -50,12 +51,11 @@ fn appending_ignores_the_offset() -> Result<()> {
     pwrite(&second, b"!", 0)?;
     drop((first, second));
     ensure!(fs::read(&path)? == b"one two three four!");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn appending_can_be_switched_off_and_on() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn appending_can_be_switched_off_and_on(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"0123")?;
     let writer = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
@@ -65,12 +65,11 @@ fn appending_can_be_switched_off_and_on() -> Result<()> {
     write(&writer, b"!")?;
     drop(writer);
     ensure!(fs::read(&path)? == b"x123!");
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn invalid_and_empty_writes() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn invalid_and_empty_writes(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, b"content")?;
     ensure_errno(Errno::BADF, pwrite(open(&path, OFlags::RDONLY)?, b"x", 0))?;
@@ -81,13 +80,12 @@ fn invalid_and_empty_writes() -> Result<()> {
     ensure!(fstat(&writer)?.st_mtime_nsec == before.st_mtime_nsec);
     drop(writer);
     ensure!(fs::read(&path)? == b"content" && stat(&path)?.st_mtime_nsec == before.st_mtime_nsec);
-    cluster.finish([mount])
+    case.finish([mount])
 }
 
-#[test]
-fn with_rwf_dsync_one_write_is_durable() -> Result<()> {
-    let (mut cluster, mount) = start_with_mount()?;
-    let other = cluster.mount()?;
+pub(super) fn with_rwf_dsync_one_write_is_durable(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
+    let other = case.mount()?;
     let writer = open(&mount.join("f"), OFlags::CREATE | OFlags::WRONLY)?;
     rustix::io::pwritev2(
         &writer,
@@ -103,12 +101,11 @@ fn with_rwf_dsync_one_write_is_durable() -> Result<()> {
     );
     drop(writer);
     ensure!(fs::read(other.join("f"))? == b"second");
-    cluster.finish([mount, other])
+    case.finish([mount, other])
 }
 
-#[test]
-fn pwritev_keeps_order_and_gaps_read_as_zeros() -> Result<()> {
-    let (cluster, mount) = start_with_mount()?;
+pub(super) fn pwritev_keeps_order_and_gaps_read_as_zeros(case: &mut Case) -> Result<()> {
+    let mount = start_mount(case)?;
     let path = mount.join("f");
     let writer = open(&path, OFlags::CREATE | OFlags::WRONLY)?;
     let pieces = [IoSlice::new(b"ab"), IoSlice::new(b""), IoSlice::new(b"cde")];
@@ -119,5 +116,5 @@ fn pwritev_keeps_order_and_gaps_read_as_zeros() -> Result<()> {
     expected[3..8].copy_from_slice(b"abcde");
     expected[CHUNK + 10..].copy_from_slice(b"far");
     ensure!(fs::read(&path)? == expected);
-    cluster.finish([mount])
+    case.finish([mount])
 }

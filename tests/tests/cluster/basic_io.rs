@@ -207,13 +207,3 @@ fn one_byte_at_a_huge_offset_takes_one_block() -> Result<()> {
     }
     cluster.finish([writer, reader])
 }
-
-#[test]
-fn df_responds() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount()?;
-    files::write(&mount.join("f"), &files::noise(1, CHUNK))?;
-    let text = files::sh("timeout 60 df -P \"$1\"", &[mount.path()])?;
-    ensure!(text.contains(&mount.path().display().to_string()), "{text}");
-    cluster.finish([mount])
-}

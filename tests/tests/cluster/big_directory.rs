@@ -1,4 +1,4 @@
-//! A directory with 100,000 entries.
+//! Directories whose listings have several pages. `DFS_TEST_FULL_SIZE=1` selects 100,000 entries.
 
 use std::{
     collections::HashSet,
@@ -9,14 +9,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::Cluster;
+use dfs_tests::{Cluster, size::scaled};
 
-const ENTRIES: usize = 100_000;
 /// Number of dfsctl processes that create entries concurrently. On a mount, the kernel would create
 /// only one entry of a directory at a time.
 const FILLERS: usize = 8;
 /// Entries that each process creates.
-const ENTRIES_PER_PROCESS: usize = 1000;
+const ENTRIES_PER_PROCESS: usize = 500;
 
 /// The name with number `i`. The names have different lengths, so that the pages of a listing end
 /// at varying positions.
@@ -24,13 +23,14 @@ fn name(i: usize) -> String {
     format!("{:0width$}", i, width = 6 + i % 40)
 }
 
-fn fill(cluster: &Cluster, dir: &str) -> Result<()> {
+/// Creates the entries with the numbers below `count`, a multiple of [`ENTRIES_PER_PROCESS`].
+fn fill(cluster: &Cluster, dir: &str, count: usize) -> Result<()> {
     let next = &AtomicUsize::new(0);
     thread::scope(|scope| {
         let filler = || -> Result<()> {
             loop {
                 let from = next.fetch_add(ENTRIES_PER_PROCESS, Ordering::Relaxed);
-                if from >= ENTRIES {
+                if from >= count {
                     return Ok(());
                 }
                 let paths: Vec<String> = (from..from + ENTRIES_PER_PROCESS)
@@ -60,18 +60,20 @@ fn list_entry_numbers(dir: &Path) -> Result<HashSet<usize>> {
 }
 
 #[test]
-fn lists_100k_entries() -> Result<()> {
+fn lists_every_entry() -> Result<()> {
+    // A page has at most 4,096 entries.
+    let count = scaled(9000, 100_000);
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let dir = mount.join("big");
     fs::create_dir(&dir)?;
-    fill(&cluster, "/big")?;
-    ensure!(list_entry_numbers(&dir)?.len() == ENTRIES);
+    fill(&cluster, "/big", count)?;
+    ensure!(list_entry_numbers(&dir)?.len() == count);
     mount.remount()?;
-    ensure!(list_entry_numbers(&dir)?.len() == ENTRIES, "after remount");
+    ensure!(list_entry_numbers(&dir)?.len() == count, "after remount");
     let text = cluster.dfsctl_ok(&["ls", "/big"])?;
     ensure!(
-        text.lines().count() == ENTRIES,
+        text.lines().count() == count,
         "dfsctl ls lists {} lines",
         text.lines().count()
     );
@@ -84,9 +86,7 @@ fn listing_during_changes_shows_each_stable_entry_once() -> Result<()> {
     let mount = cluster.mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
-    for i in 0..5000 {
-        fs::create_dir(dir.join(i.to_string()))?;
-    }
+    fill(&cluster, "/d", 5000)?;
     let stop = AtomicUsize::new(0);
     thread::scope(|scope| -> Result<()> {
         let changer = scope.spawn(|| -> std::io::Result<()> {

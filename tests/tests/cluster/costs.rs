@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_tests::{Builder, Cluster, Mount, files, rng::Rng, wait};
+use dfs_tests::{Builder, Cluster, Mount, files, rng::Rng, size::scaled, wait};
 
 use crate::{
     coherence::wait_leased,
@@ -20,13 +20,6 @@ use crate::{
 const STORAGE_NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 const DISK_WRITTEN: &str = "dfs_storage_disk_written_bytes_total";
 const BLOCK: usize = 4096;
-
-fn scaled(default: u64, full: u64) -> u64 {
-    match std::env::var_os("DFS_TEST_FULL_SIZE") {
-        Some(_) => full,
-        None => default,
-    }
-}
 
 /// A cluster in which each storage node has a replica of every chunk.
 struct MeteredCluster {

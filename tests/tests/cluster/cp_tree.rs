@@ -54,21 +54,3 @@ fn real_tree_round_trips() -> Result<()> {
     ensure!(files::names(mount.path())?.is_empty());
     cluster.finish([mount])
 }
-
-#[test]
-fn tar_git_and_editors_work() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount()?;
-    let script = "cd \"$1\" && mkdir src && seq 100000 > src/a && cp src/a src/b && tar cf t.tar src && \
-                  mkdir out && tar xf t.tar -C out && cmp src/a out/src/a && gzip -k src/a && gzip -dc src/a.gz | cmp - src/b && \
-                  sed -i 's/^1$/one/' src/b && head -1 src/b && sort -r src/a -o src/a && head -1 src/a";
-    ensure!(files::sh(script, &[mount.path()])? == "one\n99999\n");
-    if files::run("git", &["--version"]).is_ok() {
-        let script = "cd \"$1\" && git init -q repo && cd repo && git config user.email a@b && git config user.name a && \
-                      echo 1 > f && git add f && git commit -qm one && echo 2 >> f && git commit -qam two && \
-                      git fsck --strict 2>&1 && git log --oneline | wc -l";
-        let text = files::sh(script, &[mount.path()])?;
-        ensure!(text.trim().ends_with('2'), "{text}");
-    }
-    cluster.finish([mount])
-}

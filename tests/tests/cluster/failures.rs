@@ -6,7 +6,7 @@ use std::{
     io::Write,
     path::{Path, PathBuf},
     process::{Child, Command},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicU32, Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -31,7 +31,7 @@ fn make_tree(dir: &Path) -> Result<()> {
         for f in 0..80 {
             fs::write(sub.join(format!("f{f}")), files::noise(d * 1000 + f, 5000))?;
         }
-        fs::write(sub.join("large"), files::noise(d + 77, 3 * CHUNK + 999))?;
+        fs::write(sub.join("large"), files::noise(d + 77, CHUNK + 999))?;
     }
     Ok(())
 }
@@ -56,8 +56,8 @@ fn wait_copy_in_progress(copy: &mut Child, to: &Path) -> Result<()> {
 }
 
 /// Reads all files of a tree repeatedly until stopped, and compares each with its original.
-fn read_loop(source: &Path, copy: &Path, stop: &AtomicBool) -> Result<u32> {
-    let mut rounds = 0;
+/// Counts the complete passes in `rounds`.
+fn read_loop(source: &Path, copy: &Path, stop: &AtomicBool, rounds: &AtomicU32) -> Result<()> {
     while !stop.load(Ordering::Relaxed) {
         for d in 0..10 {
             for name in ["f1", "f33", "large"] {
@@ -70,9 +70,9 @@ fn read_loop(source: &Path, copy: &Path, stop: &AtomicBool) -> Result<u32> {
                 );
             }
         }
-        rounds += 1;
+        rounds.fetch_add(1, Ordering::Relaxed);
     }
-    Ok(rounds)
+    Ok(())
 }
 
 /// A fault to inject.
@@ -98,19 +98,18 @@ fn copy_and_read_with_faults(
     mount.remount()?;
 
     let stop = AtomicBool::new(false);
+    let rounds = AtomicU32::new(0);
     thread::scope(|scope| -> Result<()> {
-        let reader = scope.spawn(|| read_loop(&source, &target, &stop));
+        let reader = scope.spawn(|| read_loop(&source, &target, &stop, &rounds));
         let outcome = during_reads(cluster);
-        let started_at = Instant::now();
-        // Continue reading for a while after the fault, including files that have not been read
-        // before.
-        wait::until("the reader has run for five seconds", || {
-            started_at.elapsed() > Duration::from_secs(5) || reader.is_finished()
-        })?;
+        // The second of these rounds begins after the fault.
+        let goal = rounds.load(Ordering::Relaxed) + 2;
+        let continued = wait::until("the reader completes two more rounds", || {
+            rounds.load(Ordering::Relaxed) >= goal || reader.is_finished()
+        });
         stop.store(true, Ordering::Relaxed);
-        let rounds = reader.join().expect("reader does not panic")?;
-        ensure!(rounds > 0, "the reader completed no round");
-        outcome
+        reader.join().expect("reader does not panic")?;
+        outcome.and(continued)
     })?;
     files::same_tree(&source, &target)
 }
@@ -467,7 +466,6 @@ fn damaged_bytes_on_disk_are_never_returned() -> Result<()> {
         let count = files::sh(script, &[&cluster.data_dir(name)])?;
         ensure!(count.trim() != "0", "no chunk files below {name}");
     }
-    files::sh("sync; echo 3 > /proc/sys/vm/drop_caches || true", &[])?;
     mount.start_again()?;
     ensure!(
         fs::read(mount.join("f"))? == bytes,

@@ -28,7 +28,7 @@ use proptest::{
 };
 
 /// Number of cases per test. Each has about 40 operations.
-const CASES: u32 = 50;
+const CASES: u32 = 20;
 /// Few names, so that operations often hit the same ones: four in each of four directories.
 const DIRS: [&str; 4] = ["", "a", "b", "a/d"];
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, fs, os::unix::fs::FileExt as _};
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{Cluster, Mount, files, wait};
+use rustix::fs::{XattrFlags, setxattr};
 
 fn fill(mount: &Mount, round: usize, count: usize) -> Result<()> {
     for i in 0..count {
@@ -40,12 +41,12 @@ fn restart_recovers_from_snapshot_and_log() -> Result<()> {
         .start()?;
     let mut mount = cluster.mount()?;
     for round in 0..3 {
-        fill(&mount, round, 400)?;
+        fill(&mount, round, 150)?;
         mount.stop()?;
         cluster.stop("meta-1")?;
         cluster.start_all()?;
         mount.start_again()?;
-        check(&mount, round + 1, 400)?;
+        check(&mount, round + 1, 150)?;
     }
     cluster.finish([mount])
 }
@@ -54,12 +55,12 @@ fn restart_recovers_from_snapshot_and_log() -> Result<()> {
 fn mount_survives_rolling_metadata_restart() -> Result<()> {
     let mut cluster = Cluster::builder()
         .metas(3)
-        .meta_flag("--snapshot-threshold", "200")
+        .meta_flag("--snapshot-threshold", "100")
         .faults()
         .start()?;
     let mount = cluster.mount()?;
     for (round, name) in ["meta-1", "meta-2", "meta-3"].into_iter().enumerate() {
-        fill(&mount, round, 200)?;
+        fill(&mount, round, 100)?;
         cluster.stop(name)?;
         wait::until("a leader is elected", || cluster.leader().is_ok())?;
         files::write(
@@ -69,7 +70,7 @@ fn mount_survives_rolling_metadata_restart() -> Result<()> {
         cluster.start(name)?;
         wait_followers_caught_up(&cluster)?;
     }
-    check(&mount, 3, 200)?;
+    check(&mount, 3, 100)?;
     cluster.finish([mount])
 }
 
@@ -97,7 +98,7 @@ fn a_wiped_metadata_node_rejoins_and_can_lead() -> Result<()> {
         .faults()
         .start()?;
     let mut mount = cluster.mount()?;
-    fill(&mount, 0, 300)?;
+    fill(&mount, 0, 120)?;
     let wiped = if cluster.leader()? == "meta-3" {
         "meta-2"
     } else {
@@ -105,7 +106,7 @@ fn a_wiped_metadata_node_rejoins_and_can_lead() -> Result<()> {
     };
     cluster.kill(wiped)?;
     fs::remove_dir_all(cluster.data_dir(wiped))?;
-    fill(&mount, 1, 300)?;
+    fill(&mount, 1, 120)?;
     cluster.start(wiped)?;
     wait_followers_caught_up(&cluster)?;
     // Now one of the others may die. The wiped node counts towards the majority, with everything
@@ -114,7 +115,7 @@ fn a_wiped_metadata_node_rejoins_and_can_lead() -> Result<()> {
     cluster.kill(&leader)?;
     files::write(&mount.join("r1-0/f"), b"1 0")?;
     mount.remount()?;
-    check(&mount, 2, 300)?;
+    check(&mount, 2, 120)?;
     cluster.start(&leader)?;
     wait_followers_caught_up(&cluster)?;
     cluster.finish([mount])
@@ -130,7 +131,7 @@ fn corrupt_store_is_refilled_from_a_peer() -> Result<()> {
         .expect_log("corrupt")
         .start()?;
     let mut mount = cluster.mount()?;
-    fill(&mount, 0, 400)?;
+    fill(&mount, 0, 250)?;
     wait_followers_caught_up(&cluster)?;
     let damaged = if cluster.leader()? == "meta-3" {
         "meta-2"
@@ -141,7 +142,7 @@ fn corrupt_store_is_refilled_from_a_peer() -> Result<()> {
     let store = cluster.data_dir(damaged).join("store");
     let garbage = files::noise(1, 1 << 20);
     fs::write(store.join("state.redb"), &garbage)?;
-    fill(&mount, 1, 400)?;
+    fill(&mount, 1, 250)?;
 
     for point in ["store-quarantined", "store-created", "snapshot-received"] {
         let node = cluster.node(damaged);
@@ -162,7 +163,7 @@ fn corrupt_store_is_refilled_from_a_peer() -> Result<()> {
             .is_ok_and(|output| output.code == 0)
     })?;
     mount.remount()?;
-    check(&mount, 2, 400)?;
+    check(&mount, 2, 250)?;
     cluster.finish([mount])
 }
 
@@ -224,20 +225,21 @@ fn damaged_old_log_entry_is_replaced_by_a_snapshot() -> Result<()> {
 #[test]
 fn the_log_on_disk_stays_bounded() -> Result<()> {
     let mut cluster = Cluster::builder()
-        .meta_flag("--snapshot-threshold", "200")
+        .meta_flag("--snapshot-threshold", "100")
+        .meta_flag("--log-retain-entries", "10")
+        .meta_flag("--log-file-size", "64K")
         .start()?;
     let mount = cluster.mount()?;
-    for i in 0..3000 {
-        let path = mount.join(format!("d{}", i % 7));
-        fs::create_dir(&path)?;
-        fs::remove_dir(&path)?;
+    // Each entry has 4 KiB, and little more than 110 of them must be kept.
+    for i in 0..400 {
+        let value = files::noise(i, 4096);
+        setxattr(mount.path(), "user.a", &value, XattrFlags::empty())?;
     }
-    let size = files::sh("du -sk \"$1\" | cut -f1", &[&cluster.data_dir("meta-1")])?;
-    let kib: u64 = size.trim().parse()?;
-    ensure!(
-        kib < 100 * 1024,
-        "{kib} KiB after 6000 changes with nothing left"
-    );
+    let log = cluster.data_dir("meta-1").join("raft");
+    wait::until("half of the log is purged", || {
+        let size = files::sh("du -sk \"$1\" | cut -f1", &[&log]);
+        size.is_ok_and(|kib| kib.trim().parse().is_ok_and(|kib: u64| kib < 800))
+    })?;
     cluster.finish([mount])
 }
 

@@ -9,18 +9,20 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::{
-    Cluster, Output, bins, cluster, crash,
-    files::{self, CHUNK},
-    process, wait,
-};
+use dfs_tests::{Builder, Cluster, Output, bins, cluster, crash, files, process, wait};
 use serde_json::Value;
 
+/// Chunk size of the clusters, in bytes.
+const CHUNK: usize = 1 << 20;
 /// Number of chunks of the uploaded file.
-const CHUNKS: u64 = 60;
+const CHUNKS: u64 = 40;
 /// Most chunks that may have been sent but not recorded when the client is killed. Uploads send one
 /// chunk at a time.
 const IN_FLIGHT: u64 = 1;
+
+fn builder() -> Builder {
+    Cluster::builder().meta_flag("--chunk-size", &CHUNK.to_string())
+}
 
 /// An upload of a file to `/big`, which can be interrupted.
 struct UploadFixture {
@@ -167,7 +169,7 @@ fn ensure_no_duplicates(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn resumed_upload_sends_only_missing_chunks() -> Result<()> {
-    let cluster = Cluster::builder().start()?;
+    let cluster = builder().start()?;
     let case = UploadFixture::new(&cluster)?;
     let manifest_entries = case.run_until_crash(&cluster)?;
     let summary = case.resume_ok(&cluster)?;
@@ -187,9 +189,7 @@ fn resumed_upload_sends_only_missing_chunks() -> Result<()> {
 
 #[test]
 fn upload_resumes_after_session_expiry() -> Result<()> {
-    let cluster = Cluster::builder()
-        .meta_flag("--session-lease", "10s")
-        .start()?;
+    let cluster = builder().meta_flag("--session-lease", "10s").start()?;
     let case = UploadFixture::new(&cluster)?;
     let manifest_entries = case.run_until_crash(&cluster)?;
     wait::until("the session ends", || {
@@ -209,7 +209,7 @@ fn upload_resumes_after_session_expiry() -> Result<()> {
 
 #[test]
 fn upload_resumes_after_failover_and_full_restart() -> Result<()> {
-    let mut cluster = Cluster::builder().metas(3).faults().start()?;
+    let mut cluster = builder().metas(3).faults().start()?;
     let case = UploadFixture::new(&cluster)?;
     let manifest_entries = case.run_until_crash(&cluster)?;
     let leader = cluster.leader()?;
@@ -236,7 +236,7 @@ fn upload_resumes_after_failover_and_full_restart() -> Result<()> {
 
 #[test]
 fn upload_commits_despite_concurrent_unlink_or_replace() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
+    let mut cluster = builder().start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("big"), b"old")?;
     for is_replaced in [false, true] {
@@ -275,7 +275,7 @@ fn upload_commits_despite_concurrent_unlink_or_replace() -> Result<()> {
 
 #[test]
 fn changed_source_is_reported_and_resent() -> Result<()> {
-    let cluster = Cluster::builder().start()?;
+    let cluster = builder().start()?;
     let case = UploadFixture::new(&cluster)?;
     let manifest_entries = case.run_until_crash(&cluster)?;
     // Changes the first chunk and extends the file.
@@ -307,7 +307,7 @@ fn changed_source_is_reported_and_resent() -> Result<()> {
 
 #[test]
 fn source_change_is_detected_despite_same_mtime() -> Result<()> {
-    let cluster = Cluster::builder().start()?;
+    let cluster = builder().start()?;
     let case = UploadFixture::new(&cluster)?;
     let manifest_entries = case.run_until_crash(&cluster)?;
     let before = fs::metadata(&case.source)?.modified()?;
@@ -332,8 +332,8 @@ fn source_change_is_detected_despite_same_mtime() -> Result<()> {
 
 #[test]
 fn foreign_or_torn_manifest_is_rejected() -> Result<()> {
-    let one = Cluster::builder().start()?;
-    let other = Cluster::builder().start()?;
+    let one = builder().start()?;
+    let other = builder().start()?;
     let case = UploadFixture::new(&one)?;
     case.run_until_crash(&one)?;
     let rejected = case.resume(&other)?;

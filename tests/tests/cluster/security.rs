@@ -25,7 +25,7 @@ use dfs_rpc::{
     stream,
     transport::{self, Channel},
 };
-use dfs_tests::{Cluster, bins, files, process, program, wait};
+use dfs_tests::{Cluster, bins, files, process, program, size::scaled, wait};
 use tokio::runtime::Runtime;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -385,10 +385,8 @@ fn packet_capture_shows_no_names_and_no_content() -> Result<()> {
 /// `DFS_TEST_FULL_SIZE=1` runs this for five minutes with certificates that last one minute.
 #[test]
 fn workload_outlives_its_certificates() -> Result<()> {
-    let (lifetime, duration) = match std::env::var_os("DFS_TEST_FULL_SIZE") {
-        Some(_) => (Duration::from_secs(60), Duration::from_secs(300)),
-        None => (Duration::from_secs(24), Duration::from_secs(30)),
-    };
+    let lifetime = Duration::from_secs(scaled(24, 60));
+    let duration = Duration::from_secs(scaled(30, 300));
     let mut cluster = Cluster::builder()
         .metas(3)
         .certificate_lifetime(lifetime)

@@ -448,15 +448,16 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
                 fs::metadata(out).is_ok_and(|meta| meta.len() >= length)
             })?;
             let tail_output = fs::read(out)?;
-            let first = tail_output
-                .iter()
-                .zip(lines.as_bytes())
-                .position(|(tail_output, line)| tail_output != line);
+            let first_difference = || {
+                let mut pairs = tail_output.iter().zip(lines.as_bytes());
+                pairs.position(|(printed, written)| printed != written)
+            };
             ensure!(
                 tail_output == lines.as_bytes(),
-                "round {round}: {} bytes of {length}, wrong from {first:?} on, {:?}",
+                "round {round}: {} bytes of {length}, wrong from {:?} on, {:?}",
                 tail_output.len(),
-                first.map(|at| String::from_utf8_lossy(
+                first_difference(),
+                first_difference().map(|at| String::from_utf8_lossy(
                     &tail_output[at..tail_output.len().min(at + 40)]
                 ))
             );

@@ -11,4 +11,4 @@ pub mod restore;
 
 mod admin;
 
-pub use admin::AdminClient;
+pub use admin::{AdminClient, AdminRequest};

@@ -11,7 +11,7 @@
 mod attributes;
 mod walk;
 
-use std::{collections::HashMap, ffi::OsStr, os::unix::ffi::OsStrExt as _};
+use std::{collections::HashMap, ffi::OsStr, fmt, os::unix::ffi::OsStrExt as _};
 
 use dfs_client::{Client, Error, transfer};
 use dfs_common::{Attr, FileKind, InodeId};
@@ -48,6 +48,16 @@ pub struct RestoreStats {
     pub created: u64,
     /// Number of existing inodes whose attributes were reset.
     pub updated: u64,
+}
+
+impl fmt::Display for RestoreStats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} removed, {} created, {} updated",
+            self.removed, self.created, self.updated
+        )
+    }
 }
 
 /// Makes `root.live` and everything below it equal to `root.source`: content, holes, modes, owners,

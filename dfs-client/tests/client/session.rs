@@ -134,7 +134,7 @@ async fn frozen_leader_is_abandoned_and_the_new_one_learns_reservations() {
         ALWAYS,
     );
     AdminClient::new(&other)
-        .transfer_leader(None)
+        .send(v1::TransferLeaderRequest::default())
         .await
         .expect("transferred");
     let result = timeout(TEST_TIMEOUT, mkdir(&other, "f"))
@@ -300,7 +300,7 @@ fn next_process_resumes_the_session_without_its_leftovers() {
         let open = put(&dfs, "open", b"").await;
         let reserved = create(&dfs, "f").await;
         while AdminClient::new(&dfs)
-            .list_open_clients(open.ino())
+            .send(v1::FileUsersRequest { ino: open.ino().0 })
             .await
             .expect("listed")
             .users
@@ -370,7 +370,7 @@ fn next_process_resumes_the_session_without_its_leftovers() {
         );
         let unpinned = async {
             while !AdminClient::new(&dfs)
-                .list_open_clients(open_ino)
+                .send(v1::FileUsersRequest { ino: open_ino.0 })
                 .await
                 .expect("listed")
                 .users

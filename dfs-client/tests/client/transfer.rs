@@ -225,7 +225,10 @@ async fn upload_resumes_after_its_commit() {
     let dfs = cluster.connect().await;
     // Without a trash, replacing the content releases its chunks at once.
     AdminClient::new(&cluster.connect_admin().await)
-        .trash_retention(Some(Duration::ZERO))
+        .send(v1::TrashRetentionRequest {
+            set: true,
+            retention_ms: 0,
+        })
         .await
         .expect("set");
     let file = LocalFile::new(3);

@@ -271,7 +271,7 @@ impl Provisioner {
             }
         }
         // Listed after the records, so that the tokens of a new volume do not seem to be unknown.
-        let tokens = self.admin.list_tokens().await?.tokens;
+        let tokens = self.admin.send(v1::ListTokensRequest {}).await?.tokens;
         let valid: HashSet<&[u8]> = tokens
             .iter()
             .filter(|token| !token.revoked)
@@ -446,7 +446,12 @@ impl Provisioner {
     async fn revoke_access(&self, record: &VolumeRecord) -> Result<(), CsiError> {
         self.revoke_tokens(record).await?;
         let path = self.scope_path(&record.id)?;
-        for status in self.admin.list_credentials().await?.credentials {
+        for status in self
+            .admin
+            .send(v1::ListCredentialsRequest {})
+            .await?
+            .credentials
+        {
             let credential = status.credential.unwrap_or_default();
             let scope = credential.scope.unwrap_or_default();
             if !status.revoked
@@ -476,17 +481,8 @@ impl Provisioner {
             subtree: true,
             ..Default::default()
         };
-        let mut cursor = None;
-        loop {
-            cursor = self
-                .admin
-                .empty_trash(filter.clone(), cursor, false)
-                .await?
-                .next;
-            if cursor.is_none() {
-                return Ok(());
-            }
-        }
+        self.admin.empty_trash(filter, false).await?;
+        Ok(())
     }
 
     /// Raises the quota of a volume to the minimum of `range`, and returns the capacity. A volume

@@ -24,6 +24,7 @@ use dfs_csi::{
     record::VolumeRecord,
 };
 use dfs_local_cluster::{ClusterOptions, LocalCluster};
+use dfs_proto::v1;
 use dfs_rpc::join::JoinToken;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
@@ -268,12 +269,18 @@ impl Fixture {
             assert!(names.is_empty(), "{directory} contains {names:?}");
         }
         assert_eq!(self.admin.list_subvolumes().await.expect("listed"), []);
-        for token in self.admin.list_tokens().await.expect("listed").tokens {
+        for token in self
+            .admin
+            .send(v1::ListTokensRequest {})
+            .await
+            .expect("listed")
+            .tokens
+        {
             assert!(token.revoked, "{token:?}");
         }
         for status in self
             .admin
-            .list_credentials()
+            .send(v1::ListCredentialsRequest {})
             .await
             .expect("listed")
             .credentials
@@ -284,13 +291,17 @@ impl Fixture {
                 .is_some_and(|c| c.name == "mount");
             assert_eq!(status.revoked, is_mount, "{status:?}");
         }
-        let filter = dfs_proto::v1::TrashFilter {
+        let filter = v1::TrashFilter {
             path: "/csi/volumes/".into(),
             ..Default::default()
         };
         let trash = self
             .admin
-            .list_trash(filter, None, 100)
+            .send(v1::ListTrashRequest {
+                filter: Some(filter),
+                after: None,
+                limit: 100,
+            })
             .await
             .expect("listed");
         assert_eq!(trash.entries, []);

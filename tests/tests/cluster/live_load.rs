@@ -61,7 +61,7 @@ impl LoadReader {
         wait::until_some(what, || {
             let response = work()
                 .map_err(anyhow::Error::from)
-                .and_then(|()| Ok(self.runtime.block_on(self.admin.load(request))?));
+                .and_then(|()| Ok(self.runtime.block_on(self.admin.send(request))?));
             Some(response).filter(|response| response.as_ref().map_or(true, &condition))
         })?
     }

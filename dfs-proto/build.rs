@@ -10,6 +10,7 @@ use std::{
 const SERIALIZED: &[(&str, &[&str])] = &[
     ("ChunkCounts", &[]),
     ("ChunkTotals", &[]),
+    ("DetectorSettings", &[]),
     ("FileUser", &[]),
     ("MembershipProgress", &["done"]),
     (
@@ -19,14 +20,18 @@ const SERIALIZED: &[(&str, &[&str])] = &[
     ("MisplacedChunks", &[]),
     ("NodeImpact", &["lost_paths", "endangered_paths"]),
     ("NodeUtilization", &["node_id"]),
+    ("Quota", &[]),
     ("RebalanceResponse", &[]),
     ("RepairFailure", &["chunk_id", "node_id", "code"]),
     ("RepairLimits", &[]),
     ("RepairNode", &["node_id"]),
     ("RepairProgress", &[]),
+    ("ReplicaHistogramBucket", &[]),
     ("RestoreInfo", &[]),
     ("SetReplicationResponse", &[]),
-    ("TrashEntry", &["path", "parent", "reason", "mtime"]),
+    ("SnapshotSchedule", &[]),
+    ("SpaceUsage", &[]),
+    ("Usage", &[]),
 ];
 
 /// Messages that contain secrets. `convert::security` implements `Debug` for them.

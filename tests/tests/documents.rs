@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
+use dfs_admin::health::CheckCode;
 use dfs_sys::failpoint::Failpoint;
 use dfs_tests::bins;
-use dfsctl::health::CheckCode;
 use strum::VariantArray as _;
 
 // mount.dfs is a program without a library. All its options are in one file.

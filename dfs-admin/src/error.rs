@@ -1,13 +1,13 @@
 //! The error type of all dfsctl commands: what failed, on which object, and what to do next.
 
-use std::{fmt, io, process::ExitCode};
+use std::{fmt, io};
 
 use dfs_common::ErrorCode;
 use serde_json::json;
 
 use crate::{
     exit::{self, ExitStatus},
-    output::print_stderr,
+    format::escape,
 };
 
 /// The error of a command, as presented to the user.
@@ -22,7 +22,6 @@ pub struct CliError {
     pub message: String,
     /// What to do next.
     pub hint: Option<String>,
-    /// Whether the reader of standard output has closed the pipe. In this case nothing is printed.
     is_broken_pipe: bool,
 }
 
@@ -113,30 +112,54 @@ impl CliError {
         self
     }
 
-    /// Prints the error to standard error and returns the exit code. If standard output is a closed
-    /// pipe, the process terminates silently with SIGPIPE, as is usual in a pipeline.
+    /// Whether the reader of standard output has closed the pipe. Such an error is not printed.
     #[must_use]
-    pub fn report(&self, json: bool) -> ExitCode {
-        if self.is_broken_pipe {
-            // SAFETY: restores the default handler of a signal and sends it to this process; no
-            // memory is involved.
-            unsafe {
-                libc::signal(libc::SIGPIPE, libc::SIG_DFL);
-                libc::raise(libc::SIGPIPE);
-            }
-        } else if json {
-            print_stderr(self.to_json());
-        } else {
-            print_stderr(format!("dfsctl: {}", self.message));
-            if let Some(hint) = &self.hint {
-                print_stderr(format!("hint: {hint}"));
-            }
-        }
-        ExitCode::from(self.exit as u8)
+    pub fn is_broken_pipe(&self) -> bool {
+        self.is_broken_pipe
     }
 
-    fn to_json(&self) -> serde_json::Value {
+    /// The document that `--json` prints to standard error.
+    #[must_use]
+    pub fn to_json(&self) -> serde_json::Value {
         json!({ "error": { "code": self.code, "message": self.message, "hint": self.hint } })
+    }
+}
+
+impl From<dfs_client::Error> for CliError {
+    fn from(error: dfs_client::Error) -> Self {
+        client_error(&error, error.to_string())
+    }
+}
+
+/// Reports an error of the client library with `message`.
+fn client_error(source: &dfs_client::Error, message: String) -> CliError {
+    let mut error = CliError::from_code(source.code(), message);
+    if matches!(source, dfs_client::Error::LocalFile(_)) {
+        // Hints and credentials concern objects in the cluster and do not apply to local files.
+        error.hint = None;
+        if error.exit == ExitStatus::Denied {
+            error.exit = ExitStatus::Failed;
+        }
+    }
+    error
+}
+
+/// Reports an error of the client library with the action and the path of a command.
+pub trait PathContext<T> {
+    /// `action` is a phrase such as `cannot remove`; `path` starts at the root and has no leading
+    /// slash.
+    ///
+    /// # Errors
+    /// The same error with a better message.
+    fn context(self, action: &str, path: &[u8]) -> Result<T, CliError>;
+}
+
+impl<T> PathContext<T> for Result<T, dfs_client::Error> {
+    fn context(self, action: &str, path: &[u8]) -> Result<T, CliError> {
+        self.map_err(|error| {
+            let cause = error.brief();
+            client_error(&error, format!("{action} /{}: {cause}", escape(path)))
+        })
     }
 }
 
@@ -149,6 +172,45 @@ mod tests {
         let json = CliError::from_code(ErrorCode::NotFound, "no file /a").to_json();
         assert_eq!(json["error"]["code"], "not_found");
         assert_eq!(json["error"]["message"], "no file /a");
+    }
+
+    #[test]
+    fn errors_include_path_and_keep_code() {
+        let failed = |code| {
+            Err::<(), _>(dfs_client::Error::rejected(
+                code,
+                "look up \"x\" in inode 7",
+            ))
+        };
+        let error = failed(ErrorCode::NotFound)
+            .context("cannot remove", b"a/x\n")
+            .expect_err("failed");
+        assert_eq!(error.message, "cannot remove /a/x\\n: not found");
+        assert_eq!(error.exit, ExitStatus::NotFound);
+        let error = failed(ErrorCode::TimedOut)
+            .context("cannot remove", b"a")
+            .expect_err("failed");
+        assert_eq!(
+            error.message,
+            "cannot remove /a: cannot look up \"x\" in inode 7: timed out"
+        );
+    }
+
+    #[test]
+    fn local_errors_have_no_cluster_hint() {
+        let error = dfs_client::Error::rejected(ErrorCode::IsDirectory, "download /x");
+        assert!(
+            CliError::from(error)
+                .hint
+                .is_some_and(|hint| hint.contains("download -r"))
+        );
+        assert_eq!(
+            CliError::from(dfs_client::Error::from(
+                dfs_client::LocalFileError::DestinationIsDirectory { path: "/x".into() }
+            ))
+            .hint,
+            None
+        );
     }
 
     #[test]

@@ -13,9 +13,9 @@ const UNCOMMITTED_BYTES_MIN: u64 = 8 << 20;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct ReclaimableSpace {
     /// Chunks that snapshots reference, but no file with a name. `files` is 0.
-    pub snapshots: SpaceUsage,
+    pub snapshots: v1::SpaceUsage,
     /// Chunks that only the trash references.
-    pub trash: SpaceUsage,
+    pub trash: v1::SpaceUsage,
     /// How long the trash keeps content, in milliseconds.
     pub trash_retention_ms: u64,
     /// Files that the current leader evicted from the trash early to free space.
@@ -24,7 +24,7 @@ pub struct ReclaimableSpace {
     pub trash_under_replicated: u64,
     /// Chunks of removed and replaced content that wait for the grace period to end or for clients
     /// to close it.
-    pub garbage: SpaceUsage,
+    pub garbage: v1::SpaceUsage,
     /// Garbage that is past its grace period but still open in clients.
     pub pinned: PinnedFiles,
     /// Replicas that storage nodes have yet to delete.
@@ -34,21 +34,6 @@ pub struct ReclaimableSpace {
     /// Bytes on storage nodes that belong to no file and to none of the categories above: uploads
     /// in progress, and data left by crashed writers.
     pub uncommitted_bytes: u64,
-}
-
-/// Space usage of one category.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct SpaceUsage {
-    /// Number of files.
-    pub files: u64,
-    /// Chunks that nothing else references.
-    pub chunks: u64,
-    /// Logical size of these chunks in bytes.
-    pub bytes: u64,
-    /// Number of replicas of these chunks.
-    pub replicas: u64,
-    /// Size of all replicas in bytes.
-    pub replica_bytes: u64,
 }
 
 /// Unlinked files kept because clients have them open.
@@ -79,25 +64,6 @@ pub struct PendingDeletes {
     pub bytes: u64,
 }
 
-impl From<v1::SpaceUsage> for SpaceUsage {
-    fn from(wire: v1::SpaceUsage) -> Self {
-        let v1::SpaceUsage {
-            files,
-            chunks,
-            bytes,
-            replicas,
-            replica_bytes,
-        } = wire;
-        Self {
-            files,
-            chunks,
-            bytes,
-            replicas,
-            replica_bytes,
-        }
-    }
-}
-
 impl From<v1::ReclaimableSpace> for ReclaimableSpace {
     fn from(wire: v1::ReclaimableSpace) -> Self {
         let trash_chunks = wire.trash_chunks.unwrap_or_default();
@@ -113,12 +79,12 @@ impl From<v1::ReclaimableSpace> for ReclaimableSpace {
                 bytes: deletes.bytes,
             });
         Self {
-            snapshots: wire.snapshots.unwrap_or_default().into(),
-            trash: wire.trash.unwrap_or_default().into(),
+            snapshots: wire.snapshots.unwrap_or_default(),
+            trash: wire.trash.unwrap_or_default(),
             trash_retention_ms: wire.trash_retention_ms,
             trash_evicted: wire.trash_evicted,
             trash_under_replicated: trash_chunks.under_replicated + trash_chunks.missing,
-            garbage: wire.garbage.unwrap_or_default().into(),
+            garbage: wire.garbage.unwrap_or_default(),
             pinned: PinnedFiles {
                 files: pinned.files,
                 bytes: pinned.bytes,

@@ -204,10 +204,7 @@ fn json_has_documented_fields() {
 
 #[test]
 fn chunk_counts_are_null_without_leader() {
-    let unreachable_member = MetaNodeStatus {
-        reachable: false,
-        ..MetaNodeStatus::new(member(1, false, false))
-    };
+    let unreachable_member = MetaNodeStatus::without_leader("meta-1", "h:1", None);
     let json = serde_json::to_value(ClusterStatus::without_leader(vec![unreachable_member], &[]))
         .expect("serializes");
     assert_eq!(json["health"], "ERR");

@@ -1,8 +1,8 @@
 //! The definition of cluster health, as a pure function of the status data.
 //!
 //! The servers report measurements, and [`evaluate`] is the only place that judges them. It runs in
-//! dfsctl because the leader knows neither the disks nor the clocks of its followers, and because
-//! a cluster without a leader has a health level too.
+//! the client because the leader knows neither the disks nor the clocks of its followers, and
+//! because a cluster without a leader has a health level too.
 
 #[cfg(test)]
 mod tests;
@@ -11,8 +11,8 @@ use std::{cmp::Reverse, fmt};
 
 use dfs_common::{credential::Credential, disk_report::FileSystemUsage};
 use dfs_proto::v1::{
-    AdminState, ClusterStatusResponse, DiskReport, MetaStatusResponse, NodeState, NodeStatus,
-    ScrubState,
+    AdminState, ClusterStatusResponse, DiskReport, MetaMember, MetaStatusResponse, MisplacedChunks,
+    NodeState, NodeStatus, ScrubState,
 };
 use serde::Serialize;
 
@@ -22,15 +22,15 @@ use crate::format::{bytes, format_duration_ms, format_utc, pluralize, pluralize_
 /// after the loss of another node.
 const LOW_PERCENT: u64 = 10;
 /// A file system with this many free bytes is not low, however large it is.
-pub(crate) const AMPLE_FREE_BYTES: u64 = 5 << 30;
+pub const AMPLE_FREE_BYTES: u64 = 5 << 30;
 /// A file system with this many free inodes is not low, however many it has.
-pub(crate) const AMPLE_FREE_INODES: u64 = 100_000;
+pub const AMPLE_FREE_INODES: u64 = 100_000;
 /// Free bytes below which the WAL of a metadata node is about to run out of space.
-pub(crate) const METADATA_FULL_BYTES: u64 = 1 << 20;
+pub const METADATA_FULL_BYTES: u64 = 1 << 20;
 /// Log entries by which a follower may lag. Far more than are in flight under load.
 const LAG_MAX_ENTRIES: u64 = 10_000;
 /// Tolerated clock offset. Smaller offsets are indistinguishable from message latency.
-pub(crate) const CLOCK_SKEW_MAX_MS: u64 = 10_000;
+pub const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 /// Median sync latency from which a disk is slow even if the other disks are no faster.
 const SLOW_SYNC_MS: u64 = 2_000;
 /// Median sync latency from which a disk is slow if it is also an outlier.
@@ -277,12 +277,17 @@ pub fn evaluate(
     }
 }
 
-fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
-    let voters = status.members.iter().filter(|member| member.voter);
+/// Returns whether the leader that reports `members` reaches a majority of the voters.
+pub fn has_quorum(members: &[MetaMember]) -> bool {
+    let voters = members.iter().filter(|member| member.voter);
     let reachable = voters
         .clone()
         .filter(|member| member.reachable || member.leader);
-    if reachable.count() * 2 <= voters.count() {
+    reachable.count() * 2 > voters.count()
+}
+
+fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    if !has_quorum(&status.members) {
         checks.add(
             CheckCode::NoMetadataQuorum,
             CLUSTER,
@@ -451,18 +456,24 @@ fn check_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
             "wait until the metadata leader has scanned the affected chunks",
         );
     }
-    if let Some(misplaced) = status.misplaced.filter(|misplaced| misplaced.chunks > 0) {
+    if let Some(message) = describe_misplaced(status.misplaced) {
         checks.add(
             CheckCode::ChunksMisplaced,
             CLUSTER,
-            format!(
-                "the replicas of {} share a failure domain (as of {} UTC)",
-                pluralize(misplaced.chunks, "chunk"),
-                format_utc(misplaced.at_ns)
-            ),
+            message,
             "run `dfsctl rebalance start` to move them apart",
         );
     }
+}
+
+/// Describes the result of a placement audit; `None` if no chunk is known to be misplaced.
+pub fn describe_misplaced(misplaced: Option<MisplacedChunks>) -> Option<String> {
+    let misplaced = misplaced.filter(|misplaced| misplaced.chunks > 0)?;
+    Some(format!(
+        "the replicas of {} share a failure domain (as of {} UTC)",
+        pluralize(misplaced.chunks, "chunk"),
+        format_utc(misplaced.at_ns)
+    ))
 }
 
 fn repair_next_step(status: &ClusterStatusResponse) -> &'static str {
@@ -605,21 +616,17 @@ fn check_storage_node(checks: &mut CheckList, status: &ClusterStatusResponse, no
             format!(
                 "{name} is dead{}: {}",
                 format_since(node),
-                format_last_seen(node)
+                format_last_seen(node.last_seen_ms)
             ),
             format!("start dfs-storage on {name}, or run `dfsctl node remove {name}`"),
         );
     }
-    if !is_serving(node) {
+    if !is_serving(node.state()) {
         return;
     }
     if is_unexpectedly_suspect(node) {
-        let cause = if node.last_seen_ms < status.detector.unwrap_or_default().suspect_ms {
-            // The leader still receives its heartbeats.
-            "it has just stopped, or other storage nodes cannot reach it".to_owned()
-        } else {
-            format_last_seen(node)
-        };
+        let suspect_ms = status.detector.unwrap_or_default().suspect_ms;
+        let cause = describe_suspicion(node.last_seen_ms, suspect_ms);
         checks.add(
             CheckCode::StorageNodeSuspect,
             name,
@@ -659,7 +666,7 @@ fn check_admin_state(checks: &mut CheckList, status: &ClusterStatusResponse, nod
                 format_utc(node.maintenance_until_ns)
             );
             if node.state() == NodeState::Suspect {
-                message += &format!(" and was {}", format_last_seen(node));
+                message += &format!(" and was {}", format_last_seen(node.last_seen_ms));
             }
             checks.add(
                 CheckCode::StorageNodeInMaintenance,
@@ -701,7 +708,7 @@ fn check_drain(checks: &mut CheckList, status: &ClusterStatusResponse, node: &No
 
 fn check_disks(checks: &mut CheckList, status: &ClusterStatusResponse) {
     let reclaimable_per_mille = reclaimable_per_mille(status);
-    let nodes = status.nodes.iter().filter(|node| is_serving(node));
+    let nodes = status.nodes.iter().filter(|node| is_serving(node.state()));
     let mut latencies_ms: Vec<u64> = nodes
         .clone()
         .flat_map(|node| &node.disks)
@@ -822,8 +829,8 @@ fn check_disk_space(
     }
 }
 
-/// Returns whether `free` is below both [`LOW_PERCENT`] of `total` and `ample`.
-pub(crate) fn is_low(free: u64, total: u64, ample: u64) -> bool {
+/// Returns whether `free` is below both 10 % of `total` and `ample`.
+pub fn is_low(free: u64, total: u64, ample: u64) -> bool {
     free < ample && u128::from(free) * 100 < u128::from(total) * u128::from(LOW_PERCENT)
 }
 
@@ -868,9 +875,9 @@ fn is_writable(disk: &DiskReport) -> bool {
     !disk.failed && !disk.read_only
 }
 
-/// Returns whether the replicas on `node` count as live.
-fn is_serving(node: &NodeStatus) -> bool {
-    match node.state() {
+/// Returns whether the replicas on a node in `state` count as live.
+pub(crate) fn is_serving(state: NodeState) -> bool {
+    match state {
         NodeState::Alive | NodeState::Suspect | NodeState::Draining | NodeState::Maintenance => {
             true
         }
@@ -885,7 +892,7 @@ fn is_unexpectedly_suspect(node: &NodeStatus) -> bool {
 /// Returns whether replicas on `node` count as live although they may be lost.
 fn has_uncertain_replicas(node: &NodeStatus) -> bool {
     (is_unexpectedly_suspect(node) && node.chunk_count > 0)
-        || (is_serving(node) && node.rescan_pending)
+        || (is_serving(node.state()) && node.rescan_pending)
 }
 
 fn describe_inodes(usage: FileSystemUsage) -> String {
@@ -897,8 +904,17 @@ fn describe_inodes(usage: FileSystemUsage) -> String {
     )
 }
 
-fn format_last_seen(node: &NodeStatus) -> String {
-    format!("last seen {} ago", format_duration_ms(node.last_seen_ms))
+/// Explains why a node is suspect. `suspect_ms` is the suspect timeout.
+pub(crate) fn describe_suspicion(last_seen_ms: u64, suspect_ms: u64) -> String {
+    if last_seen_ms < suspect_ms {
+        // The leader still receives its heartbeats.
+        return "it has just stopped, or other storage nodes cannot reach it".to_owned();
+    }
+    format_last_seen(last_seen_ms)
+}
+
+pub(crate) fn format_last_seen(last_seen_ms: u64) -> String {
+    format!("last seen {} ago", format_duration_ms(last_seen_ms))
 }
 
 /// Returns ` since TIME UTC` for the node's state, or an empty string if the time is unknown.

@@ -4,7 +4,10 @@ use dfs_common::disk_report::FileSystemUsage;
 use dfs_proto::v1;
 use serde::{Serialize, Serializer};
 
-use crate::format::{bytes, format_duration_ms, hex, pluralize};
+use crate::{
+    format::{bytes, hex, pluralize},
+    health,
+};
 
 /// A storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -167,7 +170,7 @@ impl StorageNodeStatus {
 
     /// Describes the impact of this node's failure; empty if the node is not serving.
     #[must_use]
-    pub(crate) fn describe_failure_impact(&self) -> String {
+    pub fn describe_failure_impact(&self) -> String {
         if self.is_serving() {
             self.failure_impact.describe()
         } else {
@@ -176,29 +179,22 @@ impl StorageNodeStatus {
     }
 
     /// Whether the replicas on this node count as live.
-    pub(crate) fn is_serving(&self) -> bool {
-        matches!(
-            self.state,
-            v1::NodeState::Alive
-                | v1::NodeState::Suspect
-                | v1::NodeState::Draining
-                | v1::NodeState::Maintenance
-        )
+    pub fn is_serving(&self) -> bool {
+        health::is_serving(self.state)
     }
 
     /// Explains why the node is suspect or dead. `suspect_ms` is the suspect timeout.
     #[must_use]
-    pub(crate) fn describe_liveness(&self, suspect_ms: u64) -> String {
-        if self.state == v1::NodeState::Suspect && self.last_seen_ms < suspect_ms {
-            // The leader still receives its heartbeats.
-            return "it has just stopped, or other storage nodes cannot reach it".to_owned();
+    pub fn describe_liveness(&self, suspect_ms: u64) -> String {
+        match self.state {
+            v1::NodeState::Suspect => health::describe_suspicion(self.last_seen_ms, suspect_ms),
+            _ => health::format_last_seen(self.last_seen_ms),
         }
-        format!("last seen {} ago", format_duration_ms(self.last_seen_ms))
     }
 
     /// The state as a table cell, followed by the admin state in parentheses if that differs.
     #[must_use]
-    pub(crate) fn state_label(&self) -> String {
+    pub fn state_label(&self) -> String {
         let state = state_name(self.state);
         let admin = admin_name(self.admin);
         let label = if self.state == v1::NodeState::Alive {
@@ -216,7 +212,14 @@ impl StorageNodeStatus {
     }
 }
 
-fn serialize_state<S: Serializer>(state: &v1::NodeState, serializer: S) -> Result<S::Ok, S::Error> {
+/// Serializes a node state as its [`state_name`], for use with `#[serde(serialize_with)]`.
+///
+/// # Errors
+/// The serializer failed.
+pub fn serialize_state<S: Serializer>(
+    state: &v1::NodeState,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(state_name(*state))
 }
 
@@ -227,7 +230,8 @@ fn serialize_admin<S: Serializer>(
     serializer.serialize_str(admin_name(*admin))
 }
 
-pub(crate) fn state_name(state: v1::NodeState) -> &'static str {
+/// The name of a node state.
+pub fn state_name(state: v1::NodeState) -> &'static str {
     match state {
         v1::NodeState::Unspecified => "unknown",
         v1::NodeState::Alive => "alive",

@@ -1,22 +1,29 @@
 //! The `dfsctl status --json` document and its text form. Health is evaluated in
 //! [`crate::health`].
 
+mod meta;
 mod node;
 mod space;
 
-use dfs_proto::v1;
-use serde::Serialize;
+use std::time::Duration;
 
-pub(crate) use node::state_name;
-pub use node::{DiskStatus, FailureImpact, StorageNodeStatus};
-pub use space::ReclaimableSpace;
+use dfs_proto::v1;
+use futures::future::join_all;
+use serde::Serialize;
+use tokio::time::timeout;
 
 use crate::{
-    format::{
-        bytes, escape, format_duration_ms, format_utc, hex, percent, pluralize, pluralize_with_verb,
-    },
+    connection::Connection,
+    format::{bytes, escape, format_duration_ms, hex, percent, pluralize, pluralize_with_verb},
     health::{self, ClusterHealth, HealthLevel},
 };
+
+pub use meta::{MetaGroupStatus, MetaNodeStatus, describe_releases};
+pub use node::{DiskStatus, FailureImpact, StorageNodeStatus, serialize_state, state_name};
+pub use space::ReclaimableSpace;
+
+/// How long to wait for the metadata nodes to report on themselves.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The document of `dfsctl status --json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -37,9 +44,9 @@ pub struct ClusterStatus {
     pub chunks: Option<ChunkCounts>,
     /// Histogram of the same chunks by number of live replicas. The last bucket, `live == 4`,
     /// counts chunks with four or more.
-    pub replicas: Vec<ReplicaBucket>,
+    pub replicas: Vec<v1::ReplicaHistogramBucket>,
     /// Chunks whose replicas share a failure domain; `null` until the first placement audit ends.
-    pub misplaced: Option<MisplacedChunks>,
+    pub misplaced: Option<v1::MisplacedChunks>,
     /// Repair progress.
     pub repair: RepairProgress,
     /// Unreferenced data that awaits garbage collection.
@@ -53,54 +60,7 @@ pub struct ClusterStatus {
     /// Number of files with data that is stored but not committed yet.
     pub files_being_written: u64,
     /// Settings of the cluster.
-    pub settings: ClusterSettings,
-}
-
-/// Metadata nodes.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct MetaGroupStatus {
-    /// Name of the leader.
-    pub leader: Option<String>,
-    /// Whether a majority of the voters is reachable.
-    pub quorum: bool,
-    /// All members of the Raft group.
-    pub members: Vec<MetaNodeStatus>,
-}
-
-/// One metadata node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct MetaNodeStatus {
-    /// Name of the node.
-    pub name: String,
-    /// `host:port`.
-    pub address: String,
-    /// `leader`, `follower`, `learner`, or `unknown` if the node does not respond. If there is no
-    /// leader, this is the self-reported role. It can then also be `candidate` or `isolated` (a
-    /// former leader that lost its quorum).
-    pub role: String,
-    /// Number of log entries by which the node is behind the leader.
-    pub lag: u64,
-    /// Whether the node responds to the leader or, without a leader, to dfsctl.
-    pub reachable: bool,
-    /// Id of the node in the Raft group.
-    pub raft_id: u64,
-    /// Index of the last log entry that the leader knows to be replicated on the node.
-    pub matched_index: u64,
-    /// Free bytes on the disk of its data directory; `null` if unknown.
-    pub disk_free_bytes: Option<u64>,
-    /// Size of that disk in bytes; `null` if unknown.
-    pub disk_bytes: Option<u64>,
-}
-
-/// One bucket of the replica histogram.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct ReplicaBucket {
-    /// Number of live replicas; 4 means more than three.
-    pub live: u32,
-    /// Number of chunks.
-    pub chunks: u64,
-    /// Logical size of these chunks in bytes.
-    pub bytes: u64,
+    pub settings: v1::DetectorSettings,
 }
 
 /// Chunks that files reference.
@@ -122,37 +82,6 @@ pub struct ChunkCounts {
     pub unreadable: u64,
     /// Chunks counted in `full` that must be moved off draining nodes.
     pub moving: u64,
-}
-
-/// Chunks whose replicas share a rack or host although other failure domains have free space.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-pub struct MisplacedChunks {
-    /// Number of chunks.
-    pub chunks: u64,
-    /// Time of the placement audit, in nanoseconds since the Unix epoch.
-    pub at_ns: i64,
-}
-
-impl From<v1::MisplacedChunks> for MisplacedChunks {
-    fn from(wire: v1::MisplacedChunks) -> Self {
-        Self {
-            chunks: wire.chunks,
-            at_ns: wire.at_ns,
-        }
-    }
-}
-
-impl MisplacedChunks {
-    /// Describes the misplaced chunks; `None` if there are none.
-    pub(crate) fn describe(self) -> Option<String> {
-        let Self { chunks, at_ns } = self;
-        let chunks = Some(chunks).filter(|chunks| *chunks > 0)?;
-        Some(format!(
-            "the replicas of {} share a failure domain (as of {} UTC)",
-            pluralize(chunks, "chunk"),
-            format_utc(at_ns)
-        ))
-    }
 }
 
 /// Progress of the repair.
@@ -221,42 +150,20 @@ pub struct GarbageTotals {
     pub chunks: u64,
 }
 
-/// Settings of the cluster.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct ClusterSettings {
-    /// Replication factor.
-    pub replication: u32,
-    /// Durable replicas required before a write is acknowledged.
-    pub write_quorum: u32,
-    /// Size of a chunk in bytes.
-    pub chunk_size: u32,
-    /// Milliseconds between heartbeats.
-    pub heartbeat_ms: u64,
-    /// Milliseconds without a heartbeat after which a storage node is suspect.
-    pub suspect_ms: u64,
-    /// Milliseconds without a heartbeat after which a storage node is dead.
-    pub dead_ms: u64,
-}
-
-impl From<v1::DetectorSettings> for ClusterSettings {
-    fn from(wire: v1::DetectorSettings) -> Self {
-        Self {
-            replication: wire.replication,
-            write_quorum: wire.write_quorum,
-            chunk_size: wire.chunk_size,
-            heartbeat_ms: wire.heartbeat_ms,
-            suspect_ms: wire.suspect_ms,
-            dead_ms: wire.dead_ms,
-        }
-    }
-}
-
 impl ClusterStatus {
     /// Converts the leader's status response. The disks and clocks of the metadata nodes remain
     /// unknown and are not checked.
     #[must_use]
     pub fn new(wire: v1::ClusterStatusResponse) -> Self {
         Self::with_member_status(wire, &[])
+    }
+
+    /// Requests the leader's status and converts it with [`Self::new`].
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn fetch(dfs: &Connection) -> Result<Self, dfs_client::Error> {
+        Ok(Self::new(dfs.admin().cluster_status().await?))
     }
 
     /// Converts the leader's status response and the responses of the metadata nodes about
@@ -270,27 +177,14 @@ impl ClusterStatus {
         let writable_nodes = health::writable_node_count(&wire);
         let repair = RepairProgress::new(&wire);
         let chunks = wire.chunks.unwrap_or_default();
-        let members: Vec<_> = wire
-            .members
-            .into_iter()
-            .map(|member| (member.voter, MetaNodeStatus::new(member)))
-            .collect();
-        let voters = members.iter().filter(|(voter, _)| *voter).count();
-        let reachable = members
-            .iter()
-            .filter(|(voter, member)| *voter && member.reachable)
-            .count();
+        let meta = MetaGroupStatus::new(&wire, responses);
         let mut nodes: Vec<_> = wire.nodes.into_iter().map(StorageNodeStatus::new).collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut status = Self {
+        Self {
             health,
             writable_nodes,
             cluster_id: hex(&wire.cluster_id),
-            meta: MetaGroupStatus {
-                leader: Some(wire.leader).filter(|leader| !leader.is_empty()),
-                quorum: reachable * 2 > voters,
-                members: members.into_iter().map(|(_, member)| member).collect(),
-            },
+            meta,
             nodes,
             chunks: Some(ChunkCounts {
                 total: chunks.total,
@@ -302,16 +196,8 @@ impl ClusterStatus {
                 unreadable: wire.unreadable,
                 moving: chunks.moving,
             }),
-            replicas: wire
-                .replica_histogram
-                .into_iter()
-                .map(|bucket| ReplicaBucket {
-                    live: bucket.live,
-                    chunks: bucket.chunks,
-                    bytes: bucket.bytes,
-                })
-                .collect(),
-            misplaced: wire.misplaced.map(Into::into),
+            replicas: wire.replica_histogram,
+            misplaced: wire.misplaced,
             repair,
             garbage: GarbageTotals {
                 bytes: wire.garbage_bytes,
@@ -321,17 +207,8 @@ impl ClusterStatus {
             inodes: wire.inodes,
             sessions: wire.sessions,
             files_being_written: wire.files_being_written,
-            settings: wire.detector.unwrap_or_default().into(),
-        };
-        for member in &mut status.meta.members {
-            if let Some(response) = responses
-                .iter()
-                .find(|response| response.raft_id == member.raft_id)
-            {
-                member.record_disk_usage(response);
-            }
+            settings: wire.detector.unwrap_or_default(),
         }
-        status
     }
 
     /// The status when there is no leader. Contains only the state of the metadata nodes that were
@@ -358,36 +235,12 @@ impl ClusterStatus {
         format!(
             "{}; {}",
             self.describe_storage_fault_tolerance(),
-            self.describe_meta_fault_tolerance()
+            self.meta.describe_fault_tolerance()
         )
     }
 
-    /// Number of metadata nodes that can fail before the quorum is lost.
-    pub(crate) fn tolerated_meta_failures(&self) -> usize {
-        let reachable_voters = self
-            .meta
-            .members
-            .iter()
-            .filter(|m| m.reachable && m.role != "learner")
-            .count();
-        let voters = self
-            .meta
-            .members
-            .iter()
-            .filter(|m| m.role != "learner")
-            .count();
-        reachable_voters.saturating_sub(voters / 2 + 1)
-    }
-
-    pub(crate) fn describe_meta_fault_tolerance(&self) -> String {
-        match self.tolerated_meta_failures() {
-            0 => "the cluster stops if one more metadata node fails".to_owned(),
-            1 => "one more metadata node can fail safely".to_owned(),
-            n => format!("{n} more metadata nodes can fail safely"),
-        }
-    }
-
-    pub(crate) fn describe_storage_fault_tolerance(&self) -> String {
+    /// Describes the impact of the next failure of a storage node.
+    pub fn describe_storage_fault_tolerance(&self) -> String {
         if self.chunks.unwrap_or_default().total == 0 {
             return "no data is stored yet".to_owned();
         }
@@ -428,7 +281,7 @@ impl ClusterStatus {
 
     /// Formats the replica histogram, omitting empty buckets.
     fn describe_replicas(&self) -> String {
-        let describe_bucket = |bucket: &ReplicaBucket| {
+        let describe_bucket = |bucket: &v1::ReplicaHistogramBucket| {
             let replica_label = match bucket.live {
                 1 => "1 replica".to_owned(),
                 4 => "more than 3 replicas".to_owned(),
@@ -475,12 +328,9 @@ impl ClusterStatus {
         };
         let mut lines = vec![format!("health {level}: {description}")];
         for check in &self.health.checks {
-            let message = escape(check.message.as_bytes());
+            let message = escape(&check.message);
             lines.push(format!("  {:<4}  {}: {message}", check.level, check.code));
-            lines.push(format!(
-                "        next step: {}",
-                escape(check.next_step.as_bytes())
-            ));
+            lines.push(format!("        next step: {}", escape(&check.next_step)));
         }
         lines
     }
@@ -492,19 +342,19 @@ impl ClusterStatus {
             .health
             .checks
             .iter()
-            .map(|check| escape(check.message.as_bytes()))
+            .map(|check| escape(&check.message))
             .collect();
         format!("health is {}: {}", self.health.level, messages.join("; "))
     }
 
     /// Number of storage nodes in `state`.
-    pub(crate) fn count_nodes(&self, state: v1::NodeState) -> usize {
+    pub fn count_nodes(&self, state: v1::NodeState) -> usize {
         self.nodes.iter().filter(|node| node.state == state).count()
     }
 
     /// Used and total raw bytes. Dead nodes are excluded: their space is unusable, and a node that
     /// rejoined with an empty disk would count twice.
-    pub(crate) fn used_and_total_bytes(&self) -> (u64, u64) {
+    pub fn used_and_total_bytes(&self) -> (u64, u64) {
         let serving = self.nodes.iter().filter(|node| node.is_serving());
         serving.fold((0, 0), |(used, total), node| {
             (
@@ -537,12 +387,7 @@ impl ClusterStatus {
     /// Label and text of each line of the detailed status.
     #[must_use]
     pub fn details(&self) -> Vec<(&'static str, String)> {
-        let reachable_count = self
-            .meta
-            .members
-            .iter()
-            .filter(|member| member.reachable)
-            .count();
+        let reachable_count = self.meta.reachable_count();
         let leader = self.meta.leader.as_deref().unwrap_or("no node");
         let mut details = vec![(
             "metadata",
@@ -623,34 +468,36 @@ impl ClusterStatus {
     }
 }
 
-impl MetaNodeStatus {
-    fn new(wire: v1::MetaMember) -> Self {
-        let role = if wire.leader {
-            "leader"
-        } else if wire.voter {
-            "follower"
-        } else {
-            "learner"
-        };
-        Self {
-            role: role.into(),
-            reachable: wire.reachable || wire.leader,
-            name: wire.name,
-            address: wire.address,
-            lag: wire.lag,
-            raft_id: wire.raft_id,
-            matched_index: wire.matched_index,
-            disk_free_bytes: None,
-            disk_bytes: None,
-        }
-    }
+/// Combines the leader's response with the responses of the reachable metadata nodes. The disk and
+/// clock of a node that does not respond remain unknown.
+pub async fn complete_status(dfs: &Connection, wire: v1::ClusterStatusResponse) -> ClusterStatus {
+    let responses = member_statuses(dfs, &reachable_addresses(&wire)).await;
+    ClusterStatus::with_member_status(wire, &responses)
+}
 
-    pub(crate) fn record_disk_usage(&mut self, response: &v1::MetaStatusResponse) {
-        if response.disk_bytes > 0 {
-            self.disk_free_bytes = Some(response.disk_free_bytes);
-            self.disk_bytes = Some(response.disk_bytes);
-        }
-    }
+/// The addresses of the metadata nodes that the leader can reach.
+pub fn reachable_addresses(wire: &v1::ClusterStatusResponse) -> Vec<String> {
+    wire.members
+        .iter()
+        .filter(|member| member.reachable)
+        .map(|member| member.address.clone())
+        .collect()
+}
+
+/// Queries the metadata nodes concurrently, and returns the responses that arrive in time.
+pub async fn member_statuses(
+    dfs: &Connection,
+    addresses: &[String],
+) -> Vec<v1::MetaStatusResponse> {
+    let requests = addresses
+        .iter()
+        .map(|address| timeout(MEMBERS_TIMEOUT, dfs.admin().meta_status(address)));
+    join_all(requests)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect()
 }
 
 #[cfg(test)]

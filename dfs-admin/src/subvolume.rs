@@ -1,0 +1,222 @@
+//! Subvolumes: directories with their own snapshots, quota and policy.
+
+use std::time::Duration;
+
+use dfs_common::{ErrorCode, FileKind, InodeId};
+use dfs_proto::v1;
+use serde::Serialize;
+use tokio::time::sleep;
+
+use crate::{
+    connection::Connection,
+    error::{CliError, PathContext as _},
+    files::stat_path,
+    format::escape,
+    json::NameField,
+};
+
+/// Interval between requests for the progress of a conversion.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The progress of turning a directory into a subvolume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum ConversionState {
+    /// The conversion is complete.
+    Ready,
+    /// The leader is converting the files.
+    Converting,
+    /// The conversion has stopped at a file that cannot be converted.
+    Blocked,
+}
+
+/// A subvolume, as `dfsctl subvolume list --json` prints it.
+#[derive(Clone, Debug, Serialize)]
+pub struct SubvolumeView {
+    /// Absolute path of the root directory.
+    #[serde(flatten)]
+    pub path: NameField,
+    /// Id of the subvolume.
+    pub id: u32,
+    /// The root directory.
+    #[serde(skip)]
+    pub root: InodeId,
+    /// Whether the conversion is complete.
+    pub state: ConversionState,
+    /// Why the conversion is blocked.
+    pub blocked: Option<String>,
+    /// The fields `bytes` and `inodes`.
+    #[serde(flatten)]
+    pub usage: v1::Usage,
+    /// Number of snapshots.
+    pub snapshots: u64,
+    /// Limits on the usage.
+    pub quota: v1::Quota,
+    /// Settings that override those of the cluster.
+    pub policy: PolicyView,
+    /// Number of periodic snapshots that are kept.
+    pub schedule: v1::SnapshotSchedule,
+    /// The replication factor of the policy, or else of the cluster.
+    #[serde(skip)]
+    pub effective_replicas: u32,
+    /// The trash retention of the policy, or else of the cluster.
+    #[serde(skip)]
+    pub effective_trash_retention: Duration,
+}
+
+/// The policy of a subvolume. A setting that is `None` is taken from the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct PolicyView {
+    /// Replication factor.
+    pub replicas: Option<u32>,
+    /// Whether files are immutable once their creator has closed them.
+    pub write_once: bool,
+    /// How long the trash keeps entries, in milliseconds.
+    pub trash_retention_ms: Option<i64>,
+}
+
+impl From<v1::SubvolumeInfo> for SubvolumeView {
+    fn from(info: v1::SubvolumeInfo) -> Self {
+        let policy = info.policy.unwrap_or_default();
+        let blocked = Some(info.conversion_blocked).filter(|reason| !reason.is_empty());
+        let retention_ns = info.effective_trash_retention_ns.unsigned_abs();
+        Self {
+            path: NameField::path(&info.path),
+            id: info.id,
+            root: InodeId(info.root),
+            state: match (info.converting, &blocked) {
+                (false, _) => ConversionState::Ready,
+                (true, None) => ConversionState::Converting,
+                (true, Some(_)) => ConversionState::Blocked,
+            },
+            blocked,
+            usage: info.usage.unwrap_or_default(),
+            snapshots: info.snapshots,
+            quota: info.quota.unwrap_or_default(),
+            policy: PolicyView {
+                replicas: policy.replicas,
+                write_once: policy.write_once,
+                trash_retention_ms: policy.trash_retention_ns.map(|ns| ns / 1_000_000),
+            },
+            schedule: info.schedule.unwrap_or_default(),
+            effective_replicas: info.effective_replicas,
+            effective_trash_retention: Duration::from_nanos(retention_ns),
+        }
+    }
+}
+
+impl SubvolumeView {
+    /// Whether `usage` is above one of the limits of the quota.
+    pub fn is_over_quota(&self, usage: v1::Usage) -> bool {
+        self.quota.bytes.is_some_and(|limit| usage.bytes > limit)
+            || self.quota.inodes.is_some_and(|limit| usage.inodes > limit)
+    }
+}
+
+/// Lists all subvolumes, sorted by path.
+///
+/// # Errors
+/// The deadline expired.
+pub async fn list(dfs: &Connection) -> Result<Vec<SubvolumeView>, CliError> {
+    let mut subvolumes = dfs.admin().list_subvolumes().await?;
+    subvolumes.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(subvolumes.into_iter().map(Into::into).collect())
+}
+
+/// Returns the subvolume that contains `ino`, if there is one.
+///
+/// # Errors
+/// The deadline expired.
+pub async fn containing(dfs: &Connection, ino: InodeId) -> Result<Option<SubvolumeView>, CliError> {
+    Ok(dfs.admin().subvolume_of(ino).await?.map(Into::into))
+}
+
+/// Returns the directory at `path`, and the subvolume whose root it is.
+///
+/// # Errors
+/// There is no such directory, or it is inside a subvolume.
+pub async fn look_up(
+    dfs: &Connection,
+    path: &[u8],
+) -> Result<(InodeId, Option<SubvolumeView>), CliError> {
+    let attr = stat_path(dfs, path, "cannot find").await?;
+    let info = dfs.admin().subvolume_of(attr.ino).await;
+    match info.context("cannot find", path)? {
+        Some(info) if info.root != attr.ino.0 => {
+            let root = escape(&info.path);
+            let message = format!(
+                "cannot use /{}: it is inside the subvolume {root}, and subvolumes cannot be \
+                 nested",
+                escape(path)
+            );
+            Err(CliError::usage(message).hint(format!("use {root} instead")))
+        }
+        None if attr.kind != FileKind::Directory => {
+            let message = format!("cannot use /{}: it is not a directory", escape(path));
+            Err(CliError::from_code(ErrorCode::NotDirectory, message))
+        }
+        info => Ok((attr.ino, info.map(Into::into))),
+    }
+}
+
+/// Returns the subvolume whose root is the directory at `path`.
+///
+/// # Errors
+/// There is no such directory, or it is not the root of a subvolume.
+pub async fn find(dfs: &Connection, path: &[u8]) -> Result<SubvolumeView, CliError> {
+    let (_, info) = look_up(dfs, path).await?;
+    info.ok_or_else(|| {
+        CliError::not_found(format!(
+            "/{} is not a subvolume, so it has no snapshots, quota or policy",
+            escape(path)
+        ))
+        .hint("`dfsctl subvolume list` shows the subvolumes")
+    })
+}
+
+/// What [`find_or_create`] reports.
+#[derive(Clone, Copy, Debug)]
+pub enum ConversionProgress<'a> {
+    /// An ordinary directory has become a subvolume.
+    Started,
+    /// The conversion is still running. The usage counts the files converted so far.
+    Running(&'a SubvolumeView),
+}
+
+/// Like [`find`], but makes an ordinary directory a subvolume, and waits for the conversion.
+///
+/// # Errors
+/// Subvolumes would be nested, or the conversion is blocked.
+pub async fn find_or_create(
+    dfs: &Connection,
+    path: &[u8],
+    on_progress: impl Fn(ConversionProgress<'_>),
+) -> Result<SubvolumeView, CliError> {
+    let (root, existing) = look_up(dfs, path).await?;
+    let is_new = existing.is_none();
+    let mut subvolume = match existing {
+        Some(subvolume) if subvolume.state == ConversionState::Ready => subvolume,
+        // Repeating the request retries a blocked conversion.
+        _ => dfs.admin().create_subvolume(root).await?.into(),
+    };
+    if is_new {
+        on_progress(ConversionProgress::Started);
+    }
+    while subvolume.state != ConversionState::Ready {
+        let path = &subvolume.path;
+        if let Some(reason) = &subvolume.blocked {
+            return Err(CliError::from_code(ErrorCode::CrossDevice, reason).hint(format!(
+                "run this command again afterwards, or cancel with `dfsctl subvolume remove {path}`"
+            )));
+        }
+        on_progress(ConversionProgress::Running(&subvolume));
+        sleep(POLL_INTERVAL).await;
+        subvolume = containing(dfs, root).await?.ok_or_else(|| {
+            CliError::not_found(format!(
+                "subvolume {path} was removed during its conversion"
+            ))
+        })?;
+    }
+    Ok(subvolume)
+}

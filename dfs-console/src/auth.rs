@@ -1,0 +1,131 @@
+//! Login and protection against cross-site request forgery (CSRF).
+//!
+//! [`authenticate`] runs before every page handler. A request is logged in if its query string or
+//! its cookie has the login token. A request that may change something must also come from the
+//! console's own origin and carry the CSRF token. `SameSite` cookies alone are not enough, because
+//! all ports of a host belong to the same site.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::{
+    body::{Body, to_bytes},
+    extract::{Request, State},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    middleware::Next,
+    response::{Html, IntoResponse, Response},
+};
+
+use crate::{
+    console::Console,
+    layout,
+    page::{Page, PageError},
+    token::SecretToken,
+    url::{PageUrl, parse_form},
+};
+
+/// Maximum size of a request body. Forms send only the CSRF token.
+const BODY_BYTES_MAX: usize = 4096;
+
+#[derive(Template)]
+#[template(path = "login.html")]
+struct LoginPage {
+    is_token_wrong: bool,
+}
+
+/// Middleware that rejects requests without a login, and forged requests.
+pub(crate) async fn authenticate(
+    State(console): State<Arc<Console>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let login_token = console.login_token();
+    let url = PageUrl::from(request.uri());
+    let token = url.text("token");
+    let is_safe = request.method().is_safe();
+    let is_login = is_safe && login_token.matches(token.as_bytes());
+    if !is_login && !has_valid_cookie(login_token, request.headers()) {
+        let page = LoginPage {
+            is_token_wrong: !token.is_empty(),
+        };
+        return (StatusCode::UNAUTHORIZED, Html(page.to_string())).into_response();
+    }
+
+    if !is_safe {
+        let body = std::mem::take(request.body_mut());
+        if !is_same_origin(request.headers()) || !has_csrf_token(console.csrf_token(), body).await {
+            let error = PageError::new(
+                StatusCode::FORBIDDEN,
+                "cannot perform the action: the request does not come from a current page of this \
+                 console",
+                "go back, reload the preview and confirm it again",
+            );
+            return layout::render(&console, &url, &Page::from(error), None);
+        }
+    }
+
+    // Handlers build links from the URL, which must not spread the token.
+    match url.without("token").to_string().parse() {
+        Ok(uri) => *request.uri_mut() = uri,
+        Err(_) => return StatusCode::URI_TOO_LONG.into_response(),
+    }
+    let cookie = format!(
+        "{}={}; Path=/; HttpOnly; SameSite=Lax",
+        cookie_name(request.headers()),
+        login_token.as_str()
+    );
+    let mut response = next.run(request).await;
+    if is_login {
+        let cookie = HeaderValue::from_str(&cookie).expect("the name and the token are ASCII");
+        response.headers_mut().insert(header::SET_COOKIE, cookie);
+    }
+    response
+}
+
+/// Cookies are not separated by port, so the name contains the port that the browser connects to.
+fn cookie_name(headers: &HeaderMap) -> String {
+    let port = header_text(headers, "host")
+        .and_then(|host| host.rsplit_once(':'))
+        .and_then(|(_, port)| port.parse::<u16>().ok());
+    format!("dfs_console_{}", port.unwrap_or(80))
+}
+
+/// Returns false if the browser reports that another origin has sent the request.
+///
+/// Browsers omit `Sec-Fetch-Site` for plain HTTP to a remote host, and send `Origin: null` for the
+/// console's own forms because of its referrer policy. The CSRF token decides in that case.
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    if let Some(site) = headers.get("sec-fetch-site") {
+        return site == "same-origin";
+    }
+    match header_text(headers, "origin") {
+        None | Some("null") => true,
+        Some(origin) => origin
+            .split_once("://")
+            .is_some_and(|(_, host)| Some(host) == header_text(headers, "host")),
+    }
+}
+
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
+fn has_valid_cookie(token: &SecretToken, headers: &HeaderMap) -> bool {
+    let expected_name = cookie_name(headers);
+    headers
+        .get_all(header::COOKIE)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(';'))
+        .filter_map(|cookie| cookie.trim().split_once('='))
+        .any(|(name, value)| name == expected_name && token.matches(value.as_bytes()))
+}
+
+/// Consumes `body`, and returns whether it is a form with the CSRF token.
+async fn has_csrf_token(token: &SecretToken, body: Body) -> bool {
+    to_bytes(body, BODY_BYTES_MAX).await.is_ok_and(|form| {
+        parse_form(&form)
+            .iter()
+            .any(|(name, value)| name == "csrf" && token.matches(value))
+    })
+}

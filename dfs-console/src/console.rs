@@ -1,0 +1,90 @@
+//! The state that all requests share.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use dfs_admin::{connection::Connection, status::ClusterStatus};
+
+use crate::{
+    monitor::{ClusterData, ClusterMonitor},
+    page::PageError,
+    restore_jobs::RestoreJobs,
+    token::SecretToken,
+};
+
+/// The connection to the cluster, the copy of its status, and the secrets of a running console.
+pub(crate) struct Console {
+    dfs: Connection,
+    login_token: SecretToken,
+    /// Independent of `login_token`, because browsers send the cookie to every port of the host.
+    csrf_token: SecretToken,
+    monitor: ClusterMonitor,
+    restores: Arc<RestoreJobs>,
+}
+
+impl Console {
+    /// Creates a console for the cluster of `dfs`, without contacting it.
+    pub(crate) fn new(dfs: Connection, login_token: SecretToken) -> Arc<Self> {
+        Arc::new(Self {
+            dfs,
+            login_token,
+            csrf_token: SecretToken::generate(),
+            monitor: ClusterMonitor::default(),
+            restores: Arc::default(),
+        })
+    }
+
+    pub(crate) fn login_token(&self) -> &SecretToken {
+        &self.login_token
+    }
+
+    /// The value for the `csrf` field of forms.
+    pub(crate) fn csrf_token(&self) -> &SecretToken {
+        &self.csrf_token
+    }
+
+    pub(crate) fn monitor(&self) -> &ClusterMonitor {
+        &self.monitor
+    }
+
+    pub(crate) fn restores(&self) -> &Arc<RestoreJobs> {
+        &self.restores
+    }
+
+    /// The addresses of all known metadata nodes. Works without a leader.
+    pub(crate) fn meta_addresses(&self) -> Vec<String> {
+        self.dfs.admin().meta_addresses()
+    }
+
+    /// Returns the connection for requests to the cluster.
+    ///
+    /// # Errors
+    /// The last poll has failed, so a request would only wait for its timeout.
+    pub(crate) fn connection(&self) -> Result<&Connection, PageError> {
+        match self.monitor.latest().error {
+            Some(error) => Err(PageError::unavailable(error)),
+            None => Ok(&self.dfs),
+        }
+    }
+
+    /// Returns the data of the last successful poll, however old it is.
+    ///
+    /// # Errors
+    /// The leader has never responded.
+    pub(crate) fn data(&self) -> Result<Arc<ClusterData>, PageError> {
+        let poll = self.monitor.latest();
+        poll.data.ok_or_else(|| match poll.error {
+            Some(error) => PageError::unavailable(error),
+            None => PageError::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the metadata leader has not responded yet",
+                "wait; this page retries automatically",
+            ),
+        })
+    }
+
+    /// Returns the status from [`Self::data`].
+    pub(crate) fn status(&self) -> Result<Arc<ClusterStatus>, PageError> {
+        Ok(self.data()?.status.clone())
+    }
+}

@@ -1,0 +1,159 @@
+//! The web console: an HTTP server that renders the views of [`dfs_admin`] as HTML. `dfsctl console`
+//! runs it with [`serve`].
+//!
+//! A request for a page passes through `auth`, which checks the login and rejects forged
+//! requests, and `layout`, which limits the handler's duration and frames its result. Pages about
+//! the state of the cluster read the copy in `monitor` instead of querying the leader.
+//!
+//! Templates are in `templates/` and escape every value; `|safe` is applied only to the output of
+//! other templates. `assets/` is embedded in the binary. See `docs/adr/0030-web-console.md`.
+
+mod action;
+mod auth;
+mod chart;
+mod clients;
+mod console;
+mod events;
+mod files;
+mod layout;
+mod links;
+mod metadata;
+mod monitor;
+mod nodes;
+mod overview;
+mod page;
+mod pager;
+mod replica_map;
+mod restore_jobs;
+mod restore_preview;
+mod snapshots;
+mod subvolumes;
+mod token;
+mod trash;
+mod url;
+mod widgets;
+
+#[cfg(test)]
+mod tests;
+
+use std::{io, sync::Arc};
+
+use axum::{
+    Router,
+    http::{HeaderValue, StatusCode, header},
+    middleware,
+    response::Response,
+    routing::{MethodRouter, get},
+};
+use dfs_admin::connection::Connection;
+use tokio::net::TcpListener;
+
+use crate::{
+    console::Console,
+    layout::PageServer,
+    page::{Page, PageError},
+};
+
+pub use crate::token::SecretToken;
+
+/// Headers of every response. The policy allows no inline script or style, and no other host.
+const SECURITY_HEADERS: [(&str, &str); 7] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+         connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    ),
+    ("x-frame-options", "DENY"),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "no-referrer"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// Polls the cluster of `dfs` and serves requests on `listener` until the future is dropped. Anyone
+/// who presents `login_token` acts with the credentials of `dfs`.
+///
+/// An action may open a session, so the caller should close `dfs` afterwards.
+///
+/// # Errors
+/// The listener has failed.
+pub async fn serve(
+    dfs: &Connection,
+    login_token: SecretToken,
+    listener: TcpListener,
+) -> io::Result<()> {
+    let console = Console::new(dfs.clone(), login_token);
+    tokio::select! {
+        result = axum::serve(listener, router(&console)).into_future() => result,
+        never = console.monitor().run(dfs) => match never {},
+    }
+}
+
+fn router(console: &Arc<Console>) -> Router {
+    let server = Arc::new(PageServer::new(console.clone()));
+    let pages = pages()
+        .layer(middleware::from_fn_with_state(server, layout::serve_page))
+        .layer(middleware::from_fn_with_state(
+            console.clone(),
+            auth::authenticate,
+        ))
+        .with_state(console.clone());
+    assets()
+        .merge(pages)
+        .layer(middleware::map_response(add_security_headers))
+}
+
+/// The routes that need a login.
+fn pages() -> Router<Arc<Console>> {
+    Router::new()
+        .merge(overview::routes())
+        .merge(nodes::routes())
+        .merge(metadata::routes())
+        .merge(clients::routes())
+        .merge(files::routes())
+        .merge(subvolumes::routes())
+        .merge(snapshots::routes())
+        .merge(trash::routes())
+        .merge(events::routes())
+        // Static pages request this to update their frame.
+        .route("/frame", get(async || Page::empty()))
+        .fallback(async || {
+            PageError::new(
+                StatusCode::NOT_FOUND,
+                "the console has no page at this address",
+                "check the address",
+            )
+        })
+}
+
+/// The routes that need no login, because the login page uses them. They reveal nothing about the
+/// cluster.
+fn assets() -> Router {
+    Router::new()
+        .route(
+            "/assets/console.css",
+            asset("text/css", include_str!("../assets/console.css")),
+        )
+        .route(
+            "/assets/console.js",
+            asset("text/javascript", include_str!("../assets/console.js")),
+        )
+        .route(
+            "/assets/logo.svg",
+            asset("image/svg+xml", include_str!("../assets/logo.svg")),
+        )
+}
+
+fn asset(content_type: &'static str, content: &'static str) -> MethodRouter {
+    get(move || async move { ([(header::CONTENT_TYPE, content_type)], content) })
+}
+
+async fn add_security_headers(mut response: Response) -> Response {
+    for (name, value) in SECURITY_HEADERS {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    response
+}

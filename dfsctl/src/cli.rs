@@ -1,16 +1,16 @@
 //! The command line: global options and top-level commands.
 
-use std::{ffi::OsString, path::PathBuf, str::FromStr};
+use std::{ffi::OsString, str::FromStr};
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Parser, Subcommand};
+use dfs_admin::error::CliError;
 use dfs_common::ChunkId;
-use dfs_control::config::ClientArgs;
-use dfs_daemon::{logging::LogFormat, manual::Shell};
+use dfs_daemon::manual::Shell;
 
 use crate::{
     cmd::{
-        bench, ca, clients, clone, cluster, console, credential, dev, doctor, events, explain, fs,
-        fsck, meta, mount, namespace, node,
+        bench, ca, clients, clone, console, credential, dev, doctor, events, explain, fs, fsck,
+        meta, mount, namespace, node,
         policy::{self, PolicyCommand},
         quota::{self, QuotaCommand},
         rebalance,
@@ -22,8 +22,9 @@ use crate::{
         trash::{self, TrashCommand},
         wait, warmup,
     },
+    global_args::GlobalArgs,
     help::{HelpArgs, examples},
-    path::PathChange,
+    mount_path::{MountedCluster, PathChange, PathTranslator},
 };
 
 /// Manage a dfs cluster and its files
@@ -36,54 +37,6 @@ pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
-}
-
-/// Options that every command accepts.
-#[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "General")]
-pub struct GlobalArgs {
-    /// TOML file with defaults for the global options
-    #[arg(long, env = "DFS_CONFIG", value_name = "FILE", global = true)]
-    pub config: Option<PathBuf>,
-    /// Print results, and errors on standard error, as JSON
-    #[arg(long, global = true)]
-    pub json: bool,
-    /// Do not print progress bars and notes
-    #[arg(short, long, global = true)]
-    pub quiet: bool,
-    /// Log level, or a filter such as `dfs_client=debug`
-    #[arg(
-        long,
-        env = "DFS_LOG",
-        value_name = "FILTER",
-        default_value = "warn",
-        global = true
-    )]
-    pub log: String,
-    /// Log format
-    #[arg(
-        long,
-        env = "DFS_LOG_FORMAT",
-        value_enum,
-        default_value = "text",
-        global = true
-    )]
-    pub log_format: LogFormat,
-    /// Directory for the state of resumable uploads [default: $XDG_STATE_HOME/dfs/uploads]
-    #[arg(long, env = "DFS_MANIFEST_DIR", value_name = "DIR", global = true)]
-    pub manifest_dir: Option<PathBuf>,
-    /// Directory for downloads without --out
-    #[arg(
-        long,
-        env = "DFS_OUTPUT_DIR",
-        value_name = "DIR",
-        default_value = ".",
-        global = true
-    )]
-    pub output_dir: PathBuf,
-    /// Cluster addresses and client tuning.
-    #[command(flatten)]
-    pub client: ClientArgs,
 }
 
 /// The top-level commands.
@@ -206,7 +159,7 @@ pub enum Command {
     /// Exits with 0 for OK, 9 for WARN and 5 for ERR, or with 6 if no leader responds within 10
     /// seconds.
     #[command(after_help = examples!["dfsctl status", "dfsctl status --json --meta meta-1:4001"])]
-    Status(cluster::StatusArgs),
+    Status,
     /// Show the live load by client, directory and storage node
     ///
     /// Keys: 1 to 4 or Tab select the view, s and S the sort column, r reverses the order, the
@@ -228,7 +181,7 @@ pub enum Command {
     ///
     /// Sizes count every replica. STORABLE is the amount of file data that still fits.
     #[command(after_help = examples!["dfsctl df"])]
-    Df(cluster::DfArgs),
+    Df,
     /// Show the bytes and inodes that a directory uses
     ///
     /// Counts like a quota: one replica, no holes, no snapshots, and a hard-linked file once. The
@@ -383,8 +336,25 @@ pub enum Command {
 }
 
 impl Command {
+    /// Replaces the path arguments below a dfs mount with cluster paths, and returns these mounts.
+    ///
+    /// # Errors
+    /// A path must not be modified.
+    pub(crate) fn translate_paths(&mut self) -> Result<Vec<MountedCluster>, CliError> {
+        let translator = PathTranslator::new();
+        for (path, change) in self.changed_paths() {
+            translator.check_change(path, change)?;
+        }
+        let paths = self.paths_mut().into_iter();
+        let mut mounts: Vec<_> = paths
+            .filter_map(|path| translator.translate(path))
+            .collect();
+        mounts.dedup();
+        Ok(mounts)
+    }
+
     /// The path arguments that the command modifies.
-    pub(crate) fn changed_paths(&self) -> Vec<(&OsString, PathChange)> {
+    fn changed_paths(&self) -> Vec<(&OsString, PathChange)> {
         use PathChange::{Remove, Write};
         match self {
             Self::Upload(args) => vec![(&args.name, Write)],
@@ -409,7 +379,7 @@ impl Command {
     }
 
     /// The arguments that are cluster paths or path prefixes. Chunk ids and trash ids are omitted.
-    pub(crate) fn paths_mut(&mut self) -> Vec<&mut OsString> {
+    fn paths_mut(&mut self) -> Vec<&mut OsString> {
         match self {
             Self::Upload(args) => vec![&mut args.name],
             Self::Download(args) => vec![&mut args.name],
@@ -434,7 +404,7 @@ impl Command {
                 PolicyCommand::List => vec![],
             },
             Self::Subvolume(args) => match &mut args.command {
-                SubvolumeCommand::Create(args) => vec![&mut args.path],
+                SubvolumeCommand::Create { path } => vec![path],
                 SubvolumeCommand::Remove(args) => vec![&mut args.path],
                 SubvolumeCommand::List => vec![],
             },
@@ -442,12 +412,10 @@ impl Command {
             Self::Fsck(args) => vec![&mut args.path],
             Self::Explain(args) => unless_id::<ChunkId>(&mut args.path).into_iter().collect(),
             Self::Repair(args) => match &mut args.command {
-                RepairCommand::Now(args) => args
-                    .what
-                    .iter_mut()
-                    .filter_map(unless_id::<ChunkId>)
-                    .collect(),
-                RepairCommand::Status | RepairCommand::Queue(_) | RepairCommand::Limits(_) => {
+                RepairCommand::Now { what } => {
+                    what.iter_mut().filter_map(unless_id::<ChunkId>).collect()
+                }
+                RepairCommand::Status | RepairCommand::Queue | RepairCommand::Limits(_) => {
                     vec![]
                 }
             },
@@ -464,11 +432,11 @@ impl Command {
                 TrashCommand::Empty(args) => args.path.iter_mut().collect(),
                 TrashCommand::Retention(_) => vec![],
             },
-            Self::Status(_)
+            Self::Status
             | Self::Top(_)
             | Self::Bench(_)
             | Self::Console(_)
-            | Self::Df(_)
+            | Self::Df
             | Self::Events(_)
             | Self::Wait(_)
             | Self::Meta(_)

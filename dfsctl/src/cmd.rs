@@ -33,12 +33,14 @@ pub mod trash;
 pub mod wait;
 pub mod warmup;
 
+mod conversion;
+
+use dfs_admin::error::CliError;
 use dfs_daemon::manual::completion_script;
 
 use crate::{
     cli::{Cli, Command},
     context::{self, Context},
-    error::CliError,
     help,
 };
 
@@ -51,7 +53,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         cli.global.log = "off".to_owned();
     }
     context::init_logging(&cli.global)?;
-    let context = Context::new(cli.global, &mut cli.command)?;
+    let context = Context::new(cli.global, cli.command.translate_paths()?)?;
     match cli.command {
         Command::Upload(args) => transfer::upload(&context, &args),
         Command::Download(args) => transfer::download(&context, &args),
@@ -69,10 +71,10 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Quota(args) => quota::run(&context, &args),
         Command::Policy(args) => policy::run(&context, &args),
         Command::Subvolume(args) => subvolume::run(&context, &args),
-        Command::Status(_) => cluster::status(&context),
+        Command::Status => cluster::status(&context),
         Command::Top(args) => top::run(&context, &args),
         Command::Console(args) => console::run(&context, &args),
-        Command::Df(_) => cluster::df(&context),
+        Command::Df => cluster::df(&context),
         Command::Du(args) => quota::du(&context, &args),
         Command::Fsck(args) => fsck::run(&context, &args),
         Command::Explain(args) => explain::run(&context, &args),

@@ -3,19 +3,21 @@
 
 use std::{ffi::CStr, mem::MaybeUninit, pin::Pin, time::Duration};
 
+use dfs_admin::{
+    connection::Connection,
+    error::CliError,
+    exit::{self, ExitStatus},
+};
 use dfs_client::Options;
 use dfs_common::{ClusterId, ErrorCode, credential::Role};
+use dfs_control::AdminRequest;
 use dfs_daemon::logging::{self, LogOutput};
 use tokio::runtime::Runtime;
 
 use crate::{
-    cli::{Command, GlobalArgs},
-    connection::Connection,
-    error::CliError,
-    exit::{self, ExitStatus},
-    format::escape,
+    global_args::GlobalArgs,
+    mount_path::{MountedCluster, PathTranslator},
     output::Output,
-    path::{MountedCluster, PathTranslator},
 };
 
 /// Timeout for closing the session. A session that is not closed expires with its lease.
@@ -36,28 +38,21 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Creates the context and translates the paths of `command` below a dfs mount to cluster
-    /// paths. If no metadata address was given, takes the addresses of the mount that contains the
-    /// first such path, or else the working directory.
+    /// Creates the context. `mounts` contain the path arguments of the command. If no metadata
+    /// address was given, takes the addresses of the first one, or else of the mount that contains
+    /// the working directory.
     ///
     /// # Errors
-    /// A path must not be modified, or the threads of the runtime cannot be started.
-    pub(crate) fn new(mut global: GlobalArgs, command: &mut Command) -> Result<Self, CliError> {
-        let translator = PathTranslator::new();
-        for (path, change) in command.changed_paths() {
-            translator.check_change(path, change)?;
-        }
-        let mut mounts: Vec<MountedCluster> = command
-            .paths_mut()
-            .into_iter()
-            .filter_map(|path| translator.translate(path))
-            .collect();
-        mounts.dedup();
+    /// The threads of the runtime cannot be started.
+    pub(crate) fn new(
+        mut global: GlobalArgs,
+        mounts: Vec<MountedCluster>,
+    ) -> Result<Self, CliError> {
         if global.client.meta.is_empty()
             && let Some(cluster) = mounts
                 .first()
                 .cloned()
-                .or_else(|| translator.working_dir_cluster())
+                .or_else(|| PathTranslator::new().working_dir_cluster())
         {
             global.client.meta = cluster.addresses;
         }
@@ -118,6 +113,14 @@ impl Context {
             result
         });
         self.runtime().block_on(session)
+    }
+
+    /// Connects to the cluster for a single request.
+    ///
+    /// # Errors
+    /// As [`Context::with_client`].
+    pub(crate) fn send<Q: AdminRequest>(&self, request: Q) -> Result<Q::Response, CliError> {
+        self.with_client(async |dfs| Ok(dfs.admin().send(request).await?))
     }
 
     /// # Errors
@@ -260,44 +263,6 @@ fn ignores_sighup() -> bool {
     current_action.sa_sigaction == libc::SIG_IGN
 }
 
-impl From<dfs_client::Error> for CliError {
-    fn from(error: dfs_client::Error) -> Self {
-        client_error(&error, error.to_string())
-    }
-}
-
-/// Reports an error of the client library with `message`.
-fn client_error(source: &dfs_client::Error, message: String) -> CliError {
-    let mut error = CliError::from_code(source.code(), message);
-    if matches!(source, dfs_client::Error::LocalFile(_)) {
-        // Hints and credentials concern objects in the cluster and do not apply to local files.
-        error.hint = None;
-        if error.exit == ExitStatus::Denied {
-            error.exit = ExitStatus::Failed;
-        }
-    }
-    error
-}
-
-/// Reports an error of the client library with the action and the path of a command.
-pub(crate) trait PathContext<T> {
-    /// `action` is a phrase such as `cannot remove`; `path` starts at the root and has no leading
-    /// slash.
-    ///
-    /// # Errors
-    /// The same error with a better message.
-    fn context(self, action: &str, path: &[u8]) -> Result<T, CliError>;
-}
-
-impl<T> PathContext<T> for Result<T, dfs_client::Error> {
-    fn context(self, action: &str, path: &[u8]) -> Result<T, CliError> {
-        self.map_err(|error| {
-            let cause = error.brief();
-            client_error(&error, format!("{action} /{}: {cause}", escape(path)))
-        })
-    }
-}
-
 /// The name of this machine.
 pub(crate) fn host_name() -> String {
     let mut buffer = [0u8; 256];
@@ -310,24 +275,6 @@ pub(crate) fn host_name() -> String {
         || "unknown host".into(),
         |name| name.to_string_lossy().into_owned(),
     )
-}
-
-/// User and group id for files that this process creates.
-pub(crate) fn owner() -> (u32, u32) {
-    // SAFETY: these calls cannot fail.
-    unsafe { (libc::geteuid(), libc::getegid()) }
-}
-
-/// Permission bits of a new file or directory after applying the umask of this process.
-pub(crate) fn apply_umask(mode: u32) -> u32 {
-    // The umask can only be read by setting it. No other thread creates files at this time.
-    // SAFETY: these calls cannot fail.
-    let mask = unsafe {
-        let mask = libc::umask(0o022);
-        libc::umask(mask);
-        mask
-    };
-    mode & !mask
 }
 
 /// Starts logging to standard error.
@@ -370,44 +317,5 @@ mod tests {
                 assert_eq!(interrupted.await.message, "the command was interrupted");
             }
         }
-    }
-
-    #[test]
-    fn errors_include_path_and_keep_code() {
-        let failed = |code| {
-            Err::<(), _>(dfs_client::Error::rejected(
-                code,
-                "look up \"x\" in inode 7",
-            ))
-        };
-        let error = failed(ErrorCode::NotFound)
-            .context("cannot remove", b"a/x\n")
-            .expect_err("failed");
-        assert_eq!(error.message, "cannot remove /a/x\\n: not found");
-        assert_eq!(error.exit, ExitStatus::NotFound);
-        let error = failed(ErrorCode::TimedOut)
-            .context("cannot remove", b"a")
-            .expect_err("failed");
-        assert_eq!(
-            error.message,
-            "cannot remove /a: cannot look up \"x\" in inode 7: timed out"
-        );
-    }
-
-    #[test]
-    fn local_errors_have_no_cluster_hint() {
-        let error = dfs_client::Error::rejected(ErrorCode::IsDirectory, "download /x");
-        assert!(
-            CliError::from(error)
-                .hint
-                .is_some_and(|hint| hint.contains("download -r"))
-        );
-        assert_eq!(
-            CliError::from(dfs_client::Error::from(
-                dfs_client::LocalFileError::DestinationIsDirectory { path: "/x".into() }
-            ))
-            .hint,
-            None
-        );
     }
 }

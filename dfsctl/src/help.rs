@@ -5,8 +5,9 @@
 //! `dfsctl help`.
 
 use clap::{Arg, ArgAction, Args, Command};
+use dfs_admin::{error::CliError, exit};
 
-use crate::{cli::GlobalArgs, error::CliError, exit};
+use crate::global_args::GlobalArgs;
 
 /// Formats command lines as the `Examples:` section of a help screen, for use as `after_help`.
 macro_rules! examples {

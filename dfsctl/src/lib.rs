@@ -1,45 +1,39 @@
 //! dfsctl as a library: the definition of the command line ([`command`]) and its execution
 //! ([`run`]).
 //!
-//! `cli` and `help` define the command line, and `cmd` has one module for each group of commands.
-//! `context` owns the connection, `path` translates path arguments, `output`, `format` and `json`
-//! print results, `exit` and `error` report errors, and `secret` hides join tokens.
+//! `cli`, `global_args` and `help` define the command line, and `cmd` has one module for each group
+//! of commands. `context` owns the connection, `mount_path` translates path arguments, `output` and
+//! `table` print results and errors, and `secret` hides join tokens. What the web console also
+//! needs is in [`dfs_admin`].
 //!
 //! # JSON
 //!
 //! The output of `--json` is stable: fields are added, never renamed or removed. A name that is not
 //! UTF-8 is printed as text with replacement characters, and its exact bytes are in `KEY_hex`. The
-//! shapes are documented at the commands in [`cmd`] and at [`status::ClusterStatus`].
+//! shapes are documented at the commands in [`cmd`] and at the views in [`dfs_admin`].
 
 pub mod cli;
 pub mod cmd;
-pub mod error;
-pub mod exit;
-pub mod health;
-pub mod status;
-
+pub mod global_args;
 pub mod help;
 
-mod connection;
-mod console;
 mod context;
 mod format;
-mod json;
+mod mount_path;
 mod output;
-mod path;
 mod secret;
+mod table;
 
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
+use dfs_admin::{error::CliError, exit::ExitStatus};
 use dfs_daemon::config::ParseError;
 use dfs_sys::failpoint;
 
 use crate::{
     cli::{Cli, Command},
-    error::CliError,
-    exit::ExitStatus,
-    output::print_stderr,
+    output::{print_stderr, report_error},
 };
 
 /// Definition of the whole command line.
@@ -63,7 +57,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     match failpoint::arm() {
         Ok(None) => {}
         Ok(Some(armed)) => eprintln!("dfsctl: warning: {armed}"),
-        Err(error) => return CliError::usage(error).report(json_wanted),
+        Err(error) => return report_error(&CliError::usage(error), json_wanted),
     }
     let cli = match dfs_daemon::config::parse(command(), args) {
         Ok(matches) => from_matches(&matches).map_err(ParseError::Clap),
@@ -74,7 +68,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
             let json = cli.global.json;
             match cmd::run(cli) {
                 Ok(()) => ExitCode::from(ExitStatus::Ok as u8),
-                Err(error) => error.report(json),
+                Err(error) => report_error(&error, json),
             }
         }
         Err(error) => report_parse_error(error, json_wanted),
@@ -112,11 +106,10 @@ fn report_parse_error(error: ParseError, json: bool) -> ExitCode {
             // The first paragraph describes the error; the others repeat the usage.
             let text = error.to_string();
             let first = text.split("\n\n").next().unwrap_or_default();
-            CliError::usage(first.trim_start_matches("error: "))
-                .hint("try --help")
-                .report(json)
+            let error = CliError::usage(first.trim_start_matches("error: "));
+            report_error(&error.hint("try --help"), json)
         }
-        ParseError::File(error) => CliError::usage(error).report(json),
+        ParseError::File(error) => report_error(&CliError::usage(error), json),
     }
 }
 
@@ -197,11 +190,11 @@ mod tests {
             "events --follow --since 10m --kind node-state,repair-progress -n 5",
             "meta status",
             "repair status",
-            "repair queue --limit 5",
+            "repair queue",
             "repair now",
             "repair now /a",
             "repair limits",
-            "repair limits --streams 2 --total 20 --rate 100M",
+            "repair limits --streams 2 --rate 100M",
             "repair limits --rate 0",
             "replication",
             "replication set 3",

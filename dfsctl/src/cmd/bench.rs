@@ -29,6 +29,7 @@ use std::{
 };
 
 use clap::Args;
+use dfs_admin::{error::CliError, format::quote_path, path::cluster_path};
 use dfs_common::units::{ByteSize, HumanDuration};
 use dfs_proto::v1::TrashFilter;
 use indicatif::ProgressBar;
@@ -39,13 +40,9 @@ use self::{
     runner::BenchRunner,
     workload::{BenchTest, WorkloadLimits},
 };
-use super::trash::{self, EmptyArgs, TrashArgs, TrashCommand};
 use crate::{
-    cli::Command,
     context::{Context, interrupted},
-    error::CliError,
-    format::quote_path,
-    path::cluster_path,
+    mount_path::PathTranslator,
 };
 
 /// The longest duration of one test.
@@ -215,27 +212,19 @@ fn run_tests(
 
 /// Permanently deletes the trash entries below `directory`, a local path on a dfs mount.
 fn purge_trash(context: &Context, directory: &Path) -> Result<(), CliError> {
-    // A context for `dfsctl trash empty` translates the path and selects the cluster of the mount.
-    let mut command = Command::Trash(TrashArgs {
-        command: TrashCommand::Empty(EmptyArgs {
-            older_than: None,
-            yes: true,
-            path: Some(directory.into()),
-        }),
-    });
+    let mut path = directory.as_os_str().to_owned();
+    let mounts = Vec::from_iter(PathTranslator::new().translate(&mut path));
+    // Without addresses, the context selects the cluster of the mount.
     let mut global = context.global.clone();
     global.client.meta.clear();
-    let context = Context::new(global, &mut command)?;
-    for path in command.paths_mut() {
-        let filter = TrashFilter {
-            path: cluster_path(path)?.into(),
-            subtree: true,
-            ..TrashFilter::default()
-        };
-        context.with_client(async |dfs| {
-            let purge = timeout(PURGE_TIMEOUT, trash::purge(dfs, &filter, false)).await;
-            purge.map_err(|_| CliError::unreachable("cannot empty the trash: timed out"))?
-        })?;
-    }
+    let filter = TrashFilter {
+        path: cluster_path(&path)?.into(),
+        subtree: true,
+        ..TrashFilter::default()
+    };
+    Context::new(global, mounts)?.with_client(async |dfs| {
+        let purge = timeout(PURGE_TIMEOUT, dfs.admin().empty_trash(filter, false)).await;
+        Ok(purge.map_err(|_| CliError::unreachable("cannot empty the trash: timed out"))??)
+    })?;
     Ok(())
 }

@@ -12,6 +12,11 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    error::CliError,
+    format::{escape, format_utc, hex, pluralize},
+};
 use dfs_common::units::HumanDuration;
 use dfs_proto::v1;
 use dfs_rpc::security::{AuthorityInfo, generate_authority, import_authority};
@@ -20,14 +25,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::credential::CredentialInfo;
-use crate::{
-    connection::Connection,
-    context::Context,
-    error::CliError,
-    format::{Align, Table, escape, format_utc, hex, pluralize},
-    help::examples,
-    output::Output,
-};
+use crate::{context::Context, help::examples, output::Output, table::Table};
 
 /// Interval between checks whether the credentials have been renewed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -47,7 +45,11 @@ pub struct CaArgs {
 pub enum CaCommand {
     /// Show the trusted authorities; there are two during a rotation
     #[command(after_help = examples!["dfsctl ca show", "dfsctl ca show --pem"])]
-    Show(ShowArgs),
+    Show {
+        /// Print the certificates in PEM format
+        #[arg(long)]
+        pem: bool,
+    },
     /// Replace the authority without interrupting the cluster
     ///
     /// Adds a new authority, waits until all credentials have a certificate from it, and retires
@@ -64,7 +66,11 @@ pub enum CaCommand {
     ///
     /// Exits with 5 and lists the credentials that have no certificate from the new authority.
     #[command(after_help = examples!["dfsctl ca retire", "dfsctl ca retire --force"])]
-    Retire(RetireArgs),
+    Retire {
+        /// Proceed although credentials are not ready; their machines must join again
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 /// An authority that the operator provides.
@@ -110,14 +116,6 @@ pub(super) fn parse_certificate_lifetime(text: &str) -> Result<HumanDuration, St
     Ok(lifetime)
 }
 
-/// `dfsctl ca show`.
-#[derive(Args, Debug)]
-pub struct ShowArgs {
-    /// Print the certificates in PEM format
-    #[arg(long)]
-    pub pem: bool,
-}
-
 /// `dfsctl ca rotate`.
 #[derive(Args, Debug)]
 pub struct RotateArgs {
@@ -127,14 +125,6 @@ pub struct RotateArgs {
     /// How long to wait for the renewals
     #[arg(long, value_name = "TIME", default_value = "15s")]
     pub timeout: HumanDuration,
-}
-
-/// `dfsctl ca retire`.
-#[derive(Args, Debug)]
-pub struct RetireArgs {
-    /// Proceed although credentials are not ready; their machines must join again
-    #[arg(long)]
-    pub force: bool,
 }
 
 #[derive(Serialize)]
@@ -148,8 +138,9 @@ struct TrustedAuthority {
 impl TrustedAuthority {
     /// Returns the authorities, oldest first.
     async fn fetch_all(dfs: &Connection) -> Result<Vec<Self>, CliError> {
-        let authorities = dfs.admin().list_authorities().await?;
-        authorities
+        let response = dfs.admin().send(v1::ListAuthoritiesRequest {}).await?;
+        response
+            .authorities
             .iter()
             .map(|authority| Self::parse(&authority.certificate))
             .collect()
@@ -186,10 +177,19 @@ enum PendingPolicy {
 
 pub(super) fn run(context: &Context, args: &CaArgs) -> Result<(), CliError> {
     match &args.command {
-        CaCommand::Show(args) => show(context, args),
+        CaCommand::Show { pem } => {
+            let authorities =
+                context.with_client(async |dfs| TrustedAuthority::fetch_all(dfs).await)?;
+            let lines = if *pem {
+                pem_lines(&authorities)
+            } else {
+                table_lines(&authorities)
+            };
+            context.out.print(&authorities, &lines)
+        }
         CaCommand::Rotate(args) => rotate(context, args),
-        CaCommand::Retire(args) => {
-            let policy = if args.force {
+        CaCommand::Retire { force } => {
+            let policy = if *force {
                 PendingPolicy::CutOff
             } else {
                 PendingPolicy::Wait(Duration::ZERO)
@@ -200,38 +200,38 @@ pub(super) fn run(context: &Context, args: &CaArgs) -> Result<(), CliError> {
     }
 }
 
-fn show(context: &Context, args: &ShowArgs) -> Result<(), CliError> {
-    let authorities = context.with_client(async |dfs| TrustedAuthority::fetch_all(dfs).await)?;
-    if context.out.json {
-        return context.out.print_json(&authorities);
-    }
-    if args.pem {
-        return authorities
-            .iter()
-            .try_for_each(|authority| context.out.line(authority.pem.trim_end()));
-    }
-    let headers = ["STATE", "SUBJECT", "EXPIRES (UTC)", "SHA-256 FINGERPRINT"];
-    let mut table = Table::new(&headers.map(|header| (header, Align::Left)));
-    for (index, authority) in authorities.iter().enumerate() {
-        let is_newest = index + 1 == authorities.len();
-        table.row(vec![
-            if is_newest { "current" } else { "retiring" }.to_owned(),
-            escape(authority.subject.as_bytes()),
-            format_utc(authority.expires_ns),
-            authority.fingerprint.clone(),
-        ]);
-    }
-    context.out.lines(&table.lines())
+fn pem_lines(authorities: &[TrustedAuthority]) -> Vec<String> {
+    let lines = authorities.iter().flat_map(|ca| ca.pem.lines());
+    lines.map(str::to_owned).collect()
+}
+
+fn table_lines(authorities: &[TrustedAuthority]) -> Vec<String> {
+    let newest = authorities.last().map(|authority| &authority.fingerprint);
+    Table::new(authorities)
+        .left("STATE", |ca| {
+            if Some(&ca.fingerprint) == newest {
+                "current"
+            } else {
+                "retiring"
+            }
+        })
+        .left("SUBJECT", |ca| escape(&ca.subject))
+        .left("EXPIRES (UTC)", |ca| format_utc(ca.expires_ns))
+        .left("SHA-256 FINGERPRINT", |ca| &ca.fingerprint)
+        .lines()
 }
 
 fn rotate(context: &Context, args: &RotateArgs) -> Result<(), CliError> {
     let authority = args.authority.load_or_generate()?;
     let status = context.with_client(async |dfs| {
-        let is_rotating = dfs.admin().list_authorities().await?.len() > 1;
+        let is_rotating = TrustedAuthority::fetch_all(dfs).await?.len() > 1;
         if is_rotating && args.authority.ca_cert.is_none() {
             context.out.note("continuing the rotation in progress");
         } else {
-            dfs.admin().add_authority(authority).await?;
+            let authority = Some(authority);
+            dfs.admin()
+                .send(v1::AddAuthorityRequest { authority })
+                .await?;
             context
                 .out
                 .note("added the new authority; waiting for the renewals ...");
@@ -283,7 +283,7 @@ async fn finish_rotation(
     })?;
     let force = policy == PendingPolicy::CutOff;
     dfs.admin()
-        .retire_authorities(v1::RetireAuthoritiesRequest { force })
+        .send(v1::RetireAuthoritiesRequest { force })
         .await?;
     status.retired = true;
     Ok(status)
@@ -291,19 +291,17 @@ async fn finish_rotation(
 
 fn report(out: Output, status: &RotationStatus) -> Result<(), CliError> {
     let pending = pluralize(status.pending.len() as u64, "credential");
-    if out.json {
-        out.print_json(status)?;
-    } else {
-        if !status.pending.is_empty() {
-            out.lines(&CredentialInfo::table(&status.pending))?;
-        }
-        if status.retired {
-            out.line(format!(
-                "the only trusted authority is {}",
-                status.authority
-            ))?;
-        }
+    let mut lines = Vec::new();
+    if !status.pending.is_empty() {
+        lines = CredentialInfo::table(&status.pending);
     }
+    if status.retired {
+        lines.push(format!(
+            "the only trusted authority is {}",
+            status.authority
+        ));
+    }
+    out.print(status, &lines)?;
     if !status.retired {
         return Err(CliError::unhealthy(format!(
             "cannot retire the old authority yet: it is needed by {pending}"

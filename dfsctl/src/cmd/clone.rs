@@ -5,18 +5,18 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
 use clap::Args;
+use dfs_admin::{
+    error::{CliError, PathContext},
+    files::stat_path,
+    format::{bytes, escape, pluralize},
+    path::{cluster_path, join_path, parent_and_name, to_path},
+};
 use dfs_client::transfer::CloneStats;
 use dfs_common::{ErrorCode, FileKind};
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
 use super::fs::check_parent;
-use crate::{
-    connection::stat_path,
-    context::{Context, PathContext},
-    error::CliError,
-    format::{bytes, escape, pluralize},
-    path::{cluster_path, join_path, parent_and_name, to_path},
-};
+use crate::context::Context;
 
 /// `dfsctl clone`.
 #[derive(Args, Debug)]

@@ -1,59 +1,44 @@
 //! Cluster overview: `status`, `node list` and `df`.
 //!
-//! JSON: `status` prints [`crate::status::ClusterStatus`]; `node list` prints the array of its
+//! JSON: `status` prints [`ClusterStatus`]; `node list` prints the array of its
 //! `nodes`; `df` prints `{capacity_bytes, used_bytes, available_bytes, replication, storable_bytes,
 //! inodes}`. All sizes count every replica, except `storable_bytes`.
 
 use std::time::Duration;
 
-use clap::Args;
-use dfs_proto::v1::{ClusterStatusResponse, MetaStatusResponse};
-use futures::future::join_all;
-use serde_json::json;
-use tokio::time::timeout;
-
-use super::meta::{MetaProbe, probe_all};
-use crate::{
-    connection::Connection,
-    context::Context,
+use dfs_admin::{
+    connection::{Connection, with_leader_timeout},
     error::CliError,
     exit::ExitStatus,
-    format::format_duration_ms,
-    format::{Align, Table, bytes, escape, percent},
+    format::{bytes, escape, format_duration_ms, percent},
     health::HealthLevel,
-    status::{ClusterStatus, MetaNodeStatus, StorageNodeStatus},
+    status::{ClusterStatus, MetaNodeStatus, StorageNodeStatus, complete_status},
+};
+use futures::future::join_all;
+use serde::Serialize;
+
+use crate::{
+    context::Context,
+    table::{Table, detail_lines},
 };
 
 /// How long `status` waits for a leader. An election takes less than 2 s, so a longer wait
 /// indicates a problem that the user should see.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long `status` waits for the metadata nodes to report on themselves.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// `dfsctl status`.
-#[derive(Args, Debug)]
-pub struct StatusArgs {}
-
-/// `dfsctl df`.
-#[derive(Args, Debug)]
-pub struct DfArgs {}
 
 /// # Errors
 /// Also fails if the health level is not `OK`, which sets the exit code.
 pub(super) fn status(context: &Context) -> Result<(), CliError> {
-    let (status, error) = context.with_client(async |dfs| match query_leader(dfs).await {
-        Ok(wire) => Ok((complete_status(dfs, wire).await, None)),
-        Err(error) if error.exit == ExitStatus::Unreachable => Ok((
-            status_without_leader(dfs, &dfs.options().meta).await,
-            Some(error),
-        )),
-        Err(error) => Err(error),
+    let (status, error) = context.with_client(async |dfs| {
+        match with_leader_timeout(LEADER_TIMEOUT, dfs.admin().cluster_status()).await {
+            Ok(wire) => Ok((complete_status(dfs, wire).await, None)),
+            Err(error) if error.exit == ExitStatus::Unreachable => {
+                Ok((status_without_leader(dfs).await, Some(error)))
+            }
+            Err(error) => Err(error),
+        }
     })?;
-    if context.out.json {
-        context.out.print_json(&status)?;
-    } else {
-        context.out.lines(&status_lines(&status))?;
-    }
+    context.out.print(&status, &status_lines(&status))?;
     if let Some(error) = error {
         return Err(error);
     }
@@ -64,162 +49,58 @@ pub(super) fn status(context: &Context) -> Result<(), CliError> {
     }
 }
 
-/// Combines the leader's response with the responses of the reachable metadata nodes. The disk and
-/// clock of a node that does not respond remain unknown.
-pub(super) async fn complete_status(
-    dfs: &Connection,
-    wire: ClusterStatusResponse,
-) -> ClusterStatus {
-    let responses = member_statuses(dfs, &reachable_addresses(&wire)).await;
-    ClusterStatus::with_member_status(wire, &responses)
-}
-
-/// The addresses of the metadata nodes that the leader can reach.
-pub(crate) fn reachable_addresses(wire: &ClusterStatusResponse) -> Vec<String> {
-    wire.members
-        .iter()
-        .filter(|member| member.reachable)
-        .map(|member| member.address.clone())
-        .collect()
-}
-
-/// Queries the metadata nodes concurrently, and returns the responses that arrive in time.
-pub(crate) async fn member_statuses(
-    dfs: &Connection,
-    addresses: &[String],
-) -> Vec<MetaStatusResponse> {
-    let requests = addresses
-        .iter()
-        .map(|address| timeout(MEMBERS_TIMEOUT, dfs.admin().meta_status(address)));
-    join_all(requests)
-        .await
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect()
-}
-
-/// The leader's status, or an error after [`LEADER_TIMEOUT`].
-async fn query_leader(dfs: &Connection) -> Result<ClusterStatusResponse, CliError> {
-    match timeout(LEADER_TIMEOUT, dfs.admin().cluster_status()).await {
-        Ok(response) => Ok(response?),
-        Err(_) => Err(CliError::unreachable(format!(
-            "no metadata leader responded within {} s",
-            LEADER_TIMEOUT.as_secs()
-        ))),
-    }
-}
-
 /// Queries each metadata node directly. Used when there is no leader.
-async fn status_without_leader(dfs: &Connection, addresses: &[String]) -> ClusterStatus {
-    let probes = probe_all(dfs, addresses).await;
-    let responses: Vec<_> = probes
-        .iter()
-        .filter_map(|probe| probe.result.as_ref().ok().cloned())
-        .collect();
-    let member = |response: MetaProbe| {
-        let address = response.address;
-        let response = response.result.ok();
-        let reachable = response.is_some();
-        let response = response.unwrap_or_else(|| MetaStatusResponse {
-            name: "?".into(),
-            role: "unknown".into(),
-            ..MetaStatusResponse::default()
-        });
-        // A former leader that has not yet noticed the loss of its quorum or the election of a
-        // successor.
-        let role = if response.role == "leader" {
-            "isolated".into()
-        } else {
-            response.role.clone()
-        };
-        let mut member = MetaNodeStatus {
-            reachable,
-            role,
-            raft_id: response.raft_id,
-            matched_index: response.last_log_index,
-            lag: 0,
-            name: response.name.clone(),
-            address,
-            disk_free_bytes: None,
-            disk_bytes: None,
-        };
-        member.record_disk_usage(&response);
-        member
-    };
-    ClusterStatus::without_leader(probes.into_iter().map(member).collect(), &responses)
+async fn status_without_leader(dfs: &Connection) -> ClusterStatus {
+    let requests = dfs.options().meta.iter().map(async |address| {
+        let response = dfs.admin().meta_status(address).await.ok();
+        (
+            MetaNodeStatus::without_leader("?", address, response.as_ref()),
+            response,
+        )
+    });
+    let (members, responses): (Vec<_>, Vec<_>) = join_all(requests).await.into_iter().unzip();
+    let responses: Vec<_> = responses.into_iter().flatten().collect();
+    ClusterStatus::without_leader(members, &responses)
 }
 
 fn status_lines(status: &ClusterStatus) -> Vec<String> {
-    let mut lines = status.summary();
-    lines.push(String::new());
-    let mut details_table = Table::bare(&[Align::Left, Align::Left]);
-    status
-        .details()
-        .into_iter()
-        .for_each(|(subject, description)| details_table.row(vec![subject.into(), description]));
-    lines.extend(details_table.lines());
-    lines.push(String::new());
-    let mut members = Table::new(&[
-        ("METADATA", Align::Left),
-        ("ADDRESS", Align::Left),
-        ("ROLE", Align::Left),
-        ("REACHABLE", Align::Left),
-        ("LAG", Align::Right),
-    ]);
-    for member in &status.meta.members {
-        members.row(vec![
-            escape(member.name.as_bytes()),
-            escape(member.address.as_bytes()),
-            member.role.clone(),
-            if member.reachable { "yes" } else { "NO" }.into(),
-            member.lag.to_string(),
-        ]);
-    }
-    lines.extend(members.lines());
+    let members = Table::new(&status.meta.members)
+        .left("METADATA", |node| escape(&node.name))
+        .left("ADDRESS", |node| escape(&node.address))
+        .left("ROLE", |node| &node.role)
+        .left(
+            "REACHABLE",
+            |node| if node.reachable { "yes" } else { "NO" },
+        )
+        .right("LAG", |node| node.lag);
+    let mut sections = vec![
+        status.summary(),
+        detail_lines(&status.details()),
+        members.lines(),
+    ];
     if !status.nodes.is_empty() {
-        lines.push(String::new());
-        lines.extend(node_lines(&status.nodes));
+        sections.push(node_lines(&status.nodes));
     }
-    lines
+    sections.join(&String::new())
 }
 
 fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
-    let mut table = Table::new(&[
-        ("STORAGE", Align::Left),
-        ("ADDRESS", Align::Left),
-        ("RACK", Align::Left),
-        ("STATE", Align::Left),
-        ("USED", Align::Right),
-        ("CAPACITY", Align::Right),
-        ("%", Align::Right),
-        ("CHUNKS", Align::Right),
-        ("LAST SEEN", Align::Right),
-        ("IF IT FAILS", Align::Left),
-    ]);
-    for node in nodes {
-        table.row(vec![
-            escape(node.name.as_bytes()),
-            escape(node.address.as_bytes()),
-            escape(node.rack.as_bytes()),
-            node.state_label(),
-            bytes(node.used_bytes),
-            bytes(node.capacity_bytes),
-            percent(node.used_bytes, node.capacity_bytes).to_string(),
-            node.chunk_count.to_string(),
-            format_duration_ms(node.last_seen_ms),
-            node.describe_failure_impact(),
-        ]);
-    }
-    table.lines()
+    Table::new(nodes)
+        .left("STORAGE", |node| escape(&node.name))
+        .left("ADDRESS", |node| escape(&node.address))
+        .left("RACK", |node| escape(&node.rack))
+        .left("STATE", StorageNodeStatus::state_label)
+        .right("USED", |node| bytes(node.used_bytes))
+        .right("CAPACITY", |node| bytes(node.capacity_bytes))
+        .right("%", |node| percent(node.used_bytes, node.capacity_bytes))
+        .right("CHUNKS", |node| node.chunk_count)
+        .right("LAST SEEN", |node| format_duration_ms(node.last_seen_ms))
+        .left("IF IT FAILS", StorageNodeStatus::describe_failure_impact)
+        .lines()
 }
 
 pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
-    let status = context
-        .with_client(async |dfs| Ok(ClusterStatus::new(dfs.admin().cluster_status().await?)))?;
-    if context.out.json {
-        return context.out.print_json(&status.nodes);
-    }
+    let status = context.with_client(async |dfs| Ok(ClusterStatus::fetch(dfs).await?))?;
     let mut lines = node_lines(&status.nodes);
     // Omit the disk table if every node has a single working disk, because it would repeat the node
     // table.
@@ -229,72 +110,61 @@ pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
         lines.push(String::new());
         lines.extend(disk_lines(&status.nodes));
     }
-    context.out.lines(&lines)
+    context.out.print(&status.nodes, &lines)
 }
 
 fn disk_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
-    let mut table = Table::new(&[
-        ("STORAGE", Align::Left),
-        ("DISK", Align::Left),
-        ("USED", Align::Right),
-        ("CAPACITY", Align::Right),
-        ("%", Align::Right),
-        ("CHUNKS", Align::Right),
-        ("STATE", Align::Left),
-    ]);
-    for node in nodes {
-        for disk in &node.disks {
-            let reason = escape(disk.reason.as_bytes());
-            table.row(vec![
-                escape(node.name.as_bytes()),
-                escape(disk.path.as_bytes()),
-                bytes(disk.used_bytes),
-                bytes(disk.capacity_bytes),
-                percent(disk.used_bytes, disk.capacity_bytes).to_string(),
-                disk.chunk_count.to_string(),
-                if disk.failed {
-                    format!("FAILED: {reason}")
-                } else if disk.read_only {
-                    "READ-ONLY".into()
-                } else {
-                    "ok".into()
-                },
-            ]);
-        }
-    }
-    table.lines()
+    let disks: Vec<_> = nodes
+        .iter()
+        .flat_map(|node| node.disks.iter().map(move |disk| (node, disk)))
+        .collect();
+    Table::new(&disks)
+        .left("STORAGE", |(node, _)| escape(&node.name))
+        .left("DISK", |(_, disk)| escape(&disk.path))
+        .right("USED", |(_, disk)| bytes(disk.used_bytes))
+        .right("CAPACITY", |(_, disk)| bytes(disk.capacity_bytes))
+        .right("%", |(_, disk)| {
+            percent(disk.used_bytes, disk.capacity_bytes)
+        })
+        .right("CHUNKS", |(_, disk)| disk.chunk_count)
+        .left("STATE", |(_, disk)| match (disk.failed, disk.read_only) {
+            (true, _) => format!("FAILED: {}", escape(&disk.reason)),
+            (false, true) => "READ-ONLY".into(),
+            (false, false) => "ok".into(),
+        })
+        .lines()
+}
+
+/// The space of the cluster. All sizes count every replica, except `storable_bytes`.
+#[derive(Serialize)]
+struct CapacityView {
+    capacity_bytes: u64,
+    used_bytes: u64,
+    available_bytes: u64,
+    replication: u32,
+    storable_bytes: u64,
+    inodes: u64,
 }
 
 pub(super) fn df(context: &Context) -> Result<(), CliError> {
     let space = context.with_client(async |dfs| Ok(dfs.statfs().await?))?;
-    let storable = space.available_bytes / u64::from(space.replication.max(1));
-    if context.out.json {
-        return context.out.print_json(&json!({
-            "capacity_bytes": space.capacity_bytes,
-            "used_bytes": space.used_bytes,
-            "available_bytes": space.available_bytes,
-            "replication": space.replication,
-            "storable_bytes": storable,
-            "inodes": space.inodes,
-        }));
-    }
-    let mut table = Table::new(&[
-        ("CAPACITY", Align::Right),
-        ("USED", Align::Right),
-        ("AVAILABLE", Align::Right),
-        ("USE%", Align::Right),
-        ("REPLICAS", Align::Right),
-        ("STORABLE", Align::Right),
-        ("INODES", Align::Right),
-    ]);
-    table.row(vec![
-        bytes(space.capacity_bytes),
-        bytes(space.used_bytes),
-        bytes(space.available_bytes),
-        format!("{} %", percent(space.used_bytes, space.capacity_bytes)),
-        space.replication.to_string(),
-        bytes(storable),
-        space.inodes.to_string(),
-    ]);
-    context.out.lines(&table.lines())
+    let view = CapacityView {
+        capacity_bytes: space.capacity_bytes,
+        used_bytes: space.used_bytes,
+        available_bytes: space.available_bytes,
+        replication: space.replication,
+        storable_bytes: space.available_bytes / u64::from(space.replication.max(1)),
+        inodes: space.inodes,
+    };
+    let table = Table::new(std::slice::from_ref(&view))
+        .right("CAPACITY", |view| bytes(view.capacity_bytes))
+        .right("USED", |view| bytes(view.used_bytes))
+        .right("AVAILABLE", |view| bytes(view.available_bytes))
+        .right("USE%", |view| {
+            format!("{} %", percent(view.used_bytes, view.capacity_bytes))
+        })
+        .right("REPLICAS", |view| view.replication)
+        .right("STORABLE", |view| bytes(view.storable_bytes))
+        .right("INODES", |view| view.inodes);
+    context.out.print(&view, &table.lines())
 }

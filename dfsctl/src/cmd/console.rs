@@ -5,15 +5,12 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Args;
+use dfs_admin::{connection::Connection, error::CliError};
+use dfs_console::SecretToken;
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::{
-    connection::Connection,
-    console::{Console, SecretToken},
-    context::{Context, interrupted},
-    error::CliError,
-};
+use crate::context::{Context, interrupted};
 
 /// `dfsctl console`.
 #[derive(Args, Debug)]
@@ -41,10 +38,10 @@ pub(super) fn run(context: &Context, args: &ConsoleArgs) -> Result<(), CliError>
             .local_addr()
             .map_err(|error| CliError::io("cannot get the listening address", &error))?;
         let url = format!("http://{address}/?token={}", token.as_str());
-        let console = Console::new(Connection::new(options).await?, token);
+        let dfs = Connection::new(options).await?;
         let serve = async {
             print_url(context, &url, address)?;
-            let result = console.serve(listener).await;
+            let result = dfs_console::serve(&dfs, token, listener).await;
             result.map_err(|error| CliError::io(format!("cannot serve on {address}"), &error))
         };
         let result = tokio::select! {
@@ -53,17 +50,15 @@ pub(super) fn run(context: &Context, args: &ConsoleArgs) -> Result<(), CliError>
             _ = interrupted() => Ok(()),
             result = serve => result,
         };
-        console.close().await;
+        dfs.close().await;
         result
     })
 }
 
 fn print_url(context: &Context, url: &str, address: SocketAddr) -> Result<(), CliError> {
-    if context.out.json {
-        context.out.print_json(&json!({ "url": url }))?;
-    } else {
-        context.out.line(url)?;
-    }
+    context
+        .out
+        .print(&json!({ "url": url }), &[url.to_owned()])?;
     if !address.ip().is_loopback() {
         context.out.warn(format!(
             "{address} is not a loopback address, and the console uses plain HTTP: anyone who can \

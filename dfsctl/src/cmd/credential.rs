@@ -10,6 +10,12 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    credential::CredentialView,
+    error::CliError,
+    format::{escape, format_age, format_utc},
+};
 use dfs_common::credential::{AccessScope, Credential, IdentityMapping, Role, SubtreePath};
 use dfs_proto::v1;
 use dfs_rpc::security::{CertificateIssuer, Credentials};
@@ -17,13 +23,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::setup::{check_replaceable, default_name};
-use crate::{
-    connection::Connection,
-    context::Context,
-    error::CliError,
-    format::{Align, Table, escape, format_age, format_utc},
-    help::examples,
-};
+use crate::{context::Context, help::examples, table::Table};
 
 /// Number of digits from which the start of an id selects a credential.
 const ID_PREFIX_MIN: usize = 12;
@@ -52,7 +52,11 @@ pub enum CredentialCommand {
         "dfsctl credential revoke web-1",
         "dfsctl credential revoke 3f2a9c1e07b4",
     ])]
-    Revoke(RevokeArgs),
+    Revoke {
+        /// Id from `dfsctl credential list`, or a unique name
+        #[arg(value_name = "ID|NAME")]
+        credential: String,
+    },
     /// Issue credentials on a metadata node, without a token
     ///
     /// Uses the node's copy of the certificate authority, so it needs neither a running cluster nor
@@ -117,14 +121,6 @@ fn parse_role(text: &str) -> Result<Role, &'static str> {
         .map_err(|_| "expected meta, storage, client or admin")
 }
 
-/// `dfsctl credential revoke`.
-#[derive(Args, Debug)]
-pub struct RevokeArgs {
-    /// Id from `dfsctl credential list`, or a unique name
-    #[arg(value_name = "ID|NAME")]
-    pub credential: String,
-}
-
 /// `dfsctl credential issue`.
 #[derive(Args, Debug)]
 pub struct IssueArgs {
@@ -156,9 +152,10 @@ pub(super) enum Validity {
 }
 
 impl Validity {
-    /// The validity of something that is not revoked.
-    pub(super) fn at(now_ns: i64, expires_ns: i64) -> Self {
-        if now_ns > expires_ns {
+    pub(super) fn at(now_ns: i64, expires_ns: i64, is_revoked: bool) -> Self {
+        if is_revoked {
+            Self::Revoked
+        } else if now_ns > expires_ns {
             Self::Expired
         } else {
             Self::Valid
@@ -166,62 +163,11 @@ impl Validity {
     }
 }
 
-#[derive(Debug, Serialize)]
-pub(super) struct ScopeJson {
-    path: String,
-    read_only: bool,
-    root_squash: bool,
-    uid: Option<u32>,
-    gid: Option<u32>,
-}
-
-impl ScopeJson {
-    pub(super) fn new(scope: &AccessScope) -> Self {
-        let (uid, gid) = match scope.identity {
-            IdentityMapping::Fixed { uid, gid } => (Some(uid), Some(gid)),
-            IdentityMapping::Trusted | IdentityMapping::RootSquash => (None, None),
-        };
-        Self {
-            path: scope.path.to_string(),
-            read_only: scope.read_only,
-            root_squash: scope.identity == IdentityMapping::RootSquash,
-            uid,
-            gid,
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct CredentialJson {
-    id: String,
-    name: String,
-    role: Role,
-    scope: ScopeJson,
-}
-
-impl CredentialJson {
-    pub(super) fn new(credential: &Credential) -> Self {
-        Self {
-            id: credential.id.to_string(),
-            name: credential.name.clone(),
-            role: credential.role,
-            scope: ScopeJson::new(&credential.scope),
-        }
-    }
-}
-
-fn serialize_credential<S: serde::Serializer>(
-    credential: &Credential,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    CredentialJson::new(credential).serialize(serializer)
-}
-
 /// A credential and its status, as the leader reports it.
 #[derive(Debug, Serialize)]
 pub(super) struct CredentialInfo {
-    #[serde(flatten, serialize_with = "serialize_credential")]
-    credential: Credential,
+    #[serde(flatten)]
+    credential: CredentialView,
     state: Validity,
     created_ns: i64,
     expires_ns: i64,
@@ -236,14 +182,14 @@ pub(super) struct CredentialInfo {
 impl CredentialInfo {
     /// Returns all credentials, sorted by role and name.
     pub(super) async fn fetch_all(dfs: &Connection) -> Result<Vec<Self>, CliError> {
-        let response = dfs.admin().list_credentials().await?;
+        let response = dfs.admin().send(v1::ListCredentialsRequest {}).await?;
         let now_ns = response.now_ns;
         let statuses = response.credentials.into_iter();
         let mut all = statuses
             .map(|status| Self::new(status, now_ns))
             .collect::<Result<Vec<_>, _>>()?;
         all.sort_by_cached_key(|info| {
-            let Credential { role, name, .. } = &info.credential;
+            let Credential { role, name, .. } = &*info.credential;
             (*role as u8, name.clone(), info.created_ns)
         });
         Ok(all)
@@ -251,12 +197,8 @@ impl CredentialInfo {
 
     fn new(status: v1::CredentialStatus, now_ns: i64) -> Result<Self, dfs_client::Error> {
         Ok(Self {
-            credential: parse_credential(status.credential)?,
-            state: if status.revoked {
-                Validity::Revoked
-            } else {
-                Validity::at(now_ns, status.expires_ns)
-            },
+            credential: status.credential.try_into()?,
+            state: Validity::at(now_ns, status.expires_ns, status.revoked),
             created_ns: status.created_ns,
             expires_ns: status.expires_ns,
             has_newest_authority: status.has_newest_authority,
@@ -272,42 +214,24 @@ impl CredentialInfo {
     }
 
     pub(super) fn table(all: &[Self]) -> Vec<String> {
-        let headers = [
-            "ID",
-            "NAME",
-            "ROLE",
-            "ACCESS",
-            "STATE",
-            "EXPIRES (UTC)",
-            "LAST SEEN",
-            "FROM",
-        ];
-        let mut table = Table::new(&headers.map(|header| (header, Align::Left)));
-        for info in all {
-            let credential = &info.credential;
-            table.row(vec![
-                credential.id.short(),
-                credential.name.clone(),
-                credential.role.to_string(),
-                describe_scope(credential.role, &credential.scope),
-                info.state.to_string(),
-                format_utc(info.expires_ns),
-                info.last_seen_ns
-                    .map_or_else(|| "-".to_owned(), |at_ns| format_age(info.now_ns, at_ns)),
-                escape(info.last_address.as_deref().unwrap_or("-").as_bytes()),
-            ]);
-        }
-        table.lines()
+        Table::new(all)
+            .left("ID", |info| info.credential.id.short())
+            .left("NAME", |info| &info.credential.name)
+            .left("ROLE", |info| info.credential.role)
+            .left("ACCESS", |info| {
+                describe_scope(info.credential.role, &info.credential.scope)
+            })
+            .left("STATE", |info| info.state)
+            .left("EXPIRES (UTC)", |info| format_utc(info.expires_ns))
+            .left("LAST SEEN", |info| match info.last_seen_ns {
+                Some(at_ns) => format_age(info.now_ns, at_ns),
+                None => "-".to_owned(),
+            })
+            .left("FROM", |info| {
+                escape(info.last_address.as_deref().unwrap_or("-"))
+            })
+            .lines()
     }
-}
-
-pub(crate) fn parse_credential(
-    wire: Option<v1::Credential>,
-) -> Result<Credential, dfs_client::Error> {
-    let wire = wire.ok_or(dfs_client::Error::MissingField {
-        field: "credential",
-    })?;
-    Ok(Credential::try_from(wire)?)
 }
 
 /// Describes the files that a role can use. Servers use none.
@@ -321,26 +245,23 @@ pub(super) fn describe_scope(role: Role, scope: &AccessScope) -> String {
 pub(super) fn run(context: &Context, args: &CredentialArgs) -> Result<(), CliError> {
     match &args.command {
         CredentialCommand::List => list(context),
-        CredentialCommand::Revoke(args) => revoke(context, args),
+        CredentialCommand::Revoke { credential } => revoke(context, credential),
         CredentialCommand::Issue(args) => issue(context, args),
     }
 }
 
 fn list(context: &Context) -> Result<(), CliError> {
     let all = context.with_client(async |dfs| CredentialInfo::fetch_all(dfs).await)?;
-    if context.out.json {
-        return context.out.print_json(&all);
-    }
-    context.out.lines(&CredentialInfo::table(&all))
+    context.out.print(&all, &CredentialInfo::table(&all))
 }
 
-fn revoke(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {
+fn revoke(context: &Context, selector: &str) -> Result<(), CliError> {
     let (id, credential) = context.with_client(async |dfs| {
         let all = CredentialInfo::fetch_all(dfs).await?;
-        let (id, credential) = match select(&all, &args.credential) {
+        let (id, credential) = match select(&all, selector) {
             Ok(credential) => (credential.id, Some(credential.clone())),
             // A credential that was issued offline is not recorded until its first refresh.
-            Err(error) => (args.credential.parse().map_err(|_| error)?, None),
+            Err(error) => (selector.parse().map_err(|_| error)?, None),
         };
         dfs.admin().revoke_credential(id).await?;
         Ok((id, credential))
@@ -355,13 +276,11 @@ fn revoke(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {
         ),
         Some(_) => {}
     }
-    if context.out.json {
-        return context
-            .out
-            .print_json(&json!({ "revoked": id.to_string() }));
-    }
     let description = credential.map_or_else(|| id.to_string(), |known| known.to_string());
-    context.out.line(format!("revoked {description}"))
+    let text = format!("revoked {description}");
+    context
+        .out
+        .print(&json!({ "revoked": id.to_string() }), &[text])
 }
 
 /// Finds a credential by id or else by name. A machine that has joined again leaves credentials with
@@ -418,17 +337,15 @@ fn issue(context: &Context, args: &IssueArgs) -> Result<(), CliError> {
         .and_then(|issuer| issuer.issue(&name, role, scope, node.meta_addresses()))
         .map_err(CliError::local)?;
     issued.save(&args.out).map_err(CliError::local)?;
-    let credential = issued.credential();
-    if context.out.json {
-        return context.out.print_json(&CredentialJson::new(&credential));
-    }
-    context.out.line(format!(
+    let credential = CredentialView(issued.credential());
+    let text = format!(
         "wrote {} {} with the id {} to {}",
         credential.role,
         credential.name,
         credential.id,
         args.out.display()
-    ))
+    );
+    context.out.print(&credential, &[text])
 }
 
 #[cfg(test)]
@@ -436,16 +353,16 @@ mod tests {
     use dfs_common::CredentialId;
 
     use super::*;
-    use crate::exit::ExitStatus;
+    use dfs_admin::exit::ExitStatus;
 
     fn info(id_byte: u8, name: &str, state: Validity) -> CredentialInfo {
         CredentialInfo {
-            credential: Credential {
+            credential: CredentialView(Credential {
                 id: CredentialId([id_byte; 16]),
                 name: name.to_owned(),
                 role: Role::Client,
                 scope: AccessScope::default(),
-            },
+            }),
             state,
             created_ns: 1,
             expires_ns: 2,

@@ -34,16 +34,17 @@ mod status;
 mod up;
 
 pub(in crate::cmd) use process::find_program;
-pub(crate) use process::shell_quote;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use dfs_admin::error::CliError;
 use dfs_common::units::{ByteSize, HumanDuration};
 
-pub use self::spec::{ParseNameError, ProcessName};
 use super::ca::parse_certificate_lifetime;
-use crate::{context::Context, error::CliError, help::examples};
+use crate::{context::Context, help::examples};
+
+pub use self::spec::{ParseNameError, ProcessName};
 
 /// `dfsctl dev`.
 #[derive(Args, Debug)]

@@ -23,10 +23,10 @@ use std::{
 };
 
 use clap::Args;
+use dfs_admin::error::CliError;
 use dfs_control::mount_control::{self, MountEntry};
 use futures::future::join_all;
 
-pub use self::report::DoctorCode;
 use self::{
     bundle::SupportBundle,
     cluster::ClusterFindings,
@@ -35,7 +35,9 @@ use self::{
     servers::LocalServer,
 };
 use super::mount::{self, MountState};
-use crate::{context::Context, error::CliError, path::PathTranslator};
+use crate::{context::Context, mount_path::PathTranslator};
+
+pub use self::report::DoctorCode;
 
 /// Timeout of one step that reads local files, which blocks if a disk hangs.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(5);

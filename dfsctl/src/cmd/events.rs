@@ -1,25 +1,21 @@
 //! `events`: prints the event log of the cluster.
 //!
-//! JSON: an array of `{number, time, time_ns, kind, severity, text, fields}`, oldest first; with
-//! `--follow`, one such object per line. `fields` is an object whose keys depend on the kind;
-//! `severity` is `info`, `warning` or `error`.
+//! JSON: an array of [`EventView`], oldest first; with `--follow`, one such object per line.
 
 use std::{str::FromStr, time::Duration};
 
 use clap::Args;
-use dfs_common::units::HumanDuration;
-use dfs_proto::v1::{Event, ListEventsRequest, Severity, event_field::Value as FieldValue};
-use serde::Serialize;
-use serde_json::{Map, Value, json};
-
-use super::trash::before_now;
-use crate::{
+use dfs_admin::{
     connection::Connection,
-    context::Context,
     error::CliError,
+    event::{EventSeverity, EventView},
     exit::ExitStatus,
     format::{escape, format_utc, parse_utc},
 };
+use dfs_common::units::HumanDuration;
+use dfs_proto::v1::{Event, ListEventsRequest};
+
+use crate::{context::Context, output::Output};
 
 /// Maximum duration of one long poll.
 const EVENT_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -79,7 +75,7 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
         let since_ns = match args.since {
             None => 0,
             Some(StartTime::At(at_ns)) => at_ns,
-            Some(StartTime::Ago(duration)) => before_now(dfs, duration).await?,
+            Some(StartTime::Ago(duration)) => dfs.before_now(duration).await?,
         };
         let request = |after, newest, limit| ListEventsRequest {
             after,
@@ -93,7 +89,7 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
         let mut next = 0;
         if limit == 0 || limit > PAGE {
             loop {
-                let page = dfs.admin().list_events(request(next, false, PAGE)).await?;
+                let page = dfs.admin().send(request(next, false, PAGE)).await?;
                 let is_last = page.events.len() < PAGE as usize;
                 events.extend(page.events);
                 next = page.next;
@@ -101,28 +97,26 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
                     break;
                 }
             }
-            let excess = if limit == 0 {
-                0
-            } else {
-                events.len().saturating_sub(limit as usize)
-            };
-            events.drain(..excess);
+            if limit > 0 {
+                events.drain(..events.len().saturating_sub(limit as usize));
+            }
         } else {
-            let page = dfs.admin().list_events(request(0, true, limit)).await?;
+            let page = dfs.admin().send(request(0, true, limit)).await?;
             events = page.events;
             next = page.next;
         }
-        print_events(context, args.follow, &events)?;
         if args.follow {
-            follow(context, dfs, request(next, false, PAGE)).await
-        } else {
-            Ok(())
+            print_stream(context.out, &events)?;
+            return follow(context.out, dfs, request(next, false, PAGE)).await;
         }
+        let events: Vec<_> = events.iter().map(EventView::from).collect();
+        let lines: Vec<_> = events.iter().map(format_event).collect();
+        context.out.print(&events, &lines)
     })
 }
 
 async fn follow(
-    context: &Context,
+    out: Output,
     dfs: &Connection,
     mut request: ListEventsRequest,
 ) -> Result<(), CliError> {
@@ -131,31 +125,27 @@ async fn follow(
     request.wait_ms = u64::try_from(wait.as_millis()).unwrap_or(1000);
     let mut is_disconnected = false;
     loop {
-        match dfs
-            .admin()
-            .list_events(request.clone())
-            .await
-            .map_err(CliError::from)
-        {
+        let response = dfs.admin().send(request.clone()).await;
+        match response.map_err(CliError::from) {
             Ok(page) => {
                 if is_disconnected {
-                    context.out.note("the metadata leader is responding again");
+                    out.note("the metadata leader is responding again");
                     is_disconnected = false;
                 }
                 if page.oldest > request.after + 1 && request.after > 0 {
-                    context.out.warn(format!(
+                    out.warn(format!(
                         "events {} to {} have expired",
                         request.after + 1,
                         page.oldest - 1
                     ));
                 }
                 request.after = page.next;
-                print_events(context, true, &page.events)?;
+                print_stream(out, &page.events)?;
             }
             // Keep retrying: events matter most during an outage.
             Err(error) if error.exit == ExitStatus::Unreachable => {
                 if !is_disconnected {
-                    context.out.warn(format!("{error}; waiting for a leader"));
+                    out.warn(format!("{error}; waiting for a leader"));
                     is_disconnected = true;
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -165,80 +155,25 @@ async fn follow(
     }
 }
 
-fn print_events(context: &Context, is_stream: bool, events: &[Event]) -> Result<(), CliError> {
-    if !context.out.json {
-        return context
-            .out
-            .lines(&events.iter().map(format_event).collect::<Vec<_>>());
-    }
-    if is_stream {
-        return events
-            .iter()
-            .try_for_each(|event| context.out.print_json(&EventJson::new(event)));
-    }
-    context
-        .out
-        .print_json(&events.iter().map(EventJson::new).collect::<Vec<_>>())
+fn print_stream(out: Output, events: &[Event]) -> Result<(), CliError> {
+    let mut events = events.iter().map(EventView::from);
+    events.try_for_each(|event| out.print(&event, &[format_event(&event)]))
 }
 
-/// The name of the event's severity.
-pub(crate) fn severity(event: &Event) -> &'static str {
-    match event.severity() {
-        Severity::Info | Severity::Unspecified => "info",
-        Severity::Warning => "warning",
-        Severity::Error => "error",
-    }
-}
-
-fn format_event(event: &Event) -> String {
-    let marker = match event.severity() {
-        Severity::Info | Severity::Unspecified => ' ',
-        Severity::Warning => '-',
-        Severity::Error => '!',
+fn format_event(event: &EventView) -> String {
+    let marker = match event.severity {
+        EventSeverity::Info => ' ',
+        EventSeverity::Warning => '-',
+        EventSeverity::Error => '!',
     };
     let millis = event.time_ns.rem_euclid(1_000_000_000) / 1_000_000;
-    let text = escape(event.text.as_bytes());
+    let text = escape(&event.text);
     format!(
         "{:>5}  {}.{millis:03}  {marker} {:<18}  {text}",
-        event.seq,
+        event.number,
         format_utc(event.time_ns),
         event.kind
     )
-}
-
-/// An event in the `--json` output.
-#[derive(Serialize)]
-pub(super) struct EventJson<'a> {
-    number: u64,
-    /// RFC 3339, in whole seconds.
-    time: String,
-    time_ns: i64,
-    kind: &'a str,
-    severity: &'static str,
-    text: &'a str,
-    fields: Map<String, Value>,
-}
-
-impl<'a> EventJson<'a> {
-    pub(super) fn new(event: &'a Event) -> Self {
-        let fields = event.fields.iter().map(|field| {
-            let value = match &field.value {
-                Some(FieldValue::Text(text)) => json!(text),
-                Some(FieldValue::Number(number)) => json!(number),
-                None => Value::Null,
-            };
-            (field.key.clone(), value)
-        });
-        Self {
-            number: event.seq,
-            time: format!("{}Z", format_utc(event.time_ns).replace(' ', "T")),
-            time_ns: event.time_ns,
-            kind: &event.kind,
-            severity: severity(event),
-            text: &event.text,
-            fields: fields.collect(),
-        }
-    }
 }
 
 #[cfg(test)]

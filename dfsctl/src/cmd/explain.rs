@@ -1,11 +1,12 @@
 //! `explain`: diagnoses why a file is slow or unavailable, and suggests what to do.
 //!
 //! JSON: `{path, ino, kind, size, allocated_bytes, nlink, verdict, reasons, advice, extents, chunks,
-//! users: [{client, session_id, writing}], trash: [{id, size, reason, at_ns, expires_ns}], nodes:
+//! users: [{client, session_id, writing}], trash: [TRASH_ENTRY], nodes:
 //! [{node, state, last_seen_ms, replicas, response_ms, read_ms, verified_ns}], unreachable,
 //! findings: [{offset, chunk, health, good, missing, corrupt, unreachable, unrecorded}], layout:
 //! [{offset, length, chunk, chunk_offset, nodes}]}`. `layout` is present only with `--chunks`. For
-//! a chunk id, the output is the same object as in `repair queue`.
+//! a chunk id, the output is the same object as in `repair queue`. A trash entry is a
+//! [`TrashEntryView`].
 //!
 //! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
 //! is the oldest last-scrub time of the file's replicas on the node, or `null` if the
@@ -14,30 +15,36 @@
 use std::{collections::BTreeMap, ffi::OsString, time::Duration};
 
 use clap::Args;
+use dfs_admin::{
+    connection::Connection,
+    error::{CliError, PathContext},
+    files::stat_path,
+    format::{
+        bytes, escape, format_duration_ms, format_file_time, format_utc, kind_name, pluralize,
+        pluralize_with_verb,
+    },
+    json::NameField,
+    path::{cluster_path, from_root},
+    status::{ClusterStatus, StorageNodeStatus, state_name},
+    trash::TrashEntryView,
+};
 use dfs_common::{Attr, ChunkId, ChunkRef, FileKind, Layout, NodeId};
 use dfs_control::fsck::{ChunkFinding, ChunkHealth, Fsck, FsckTarget, LayoutPager};
-use dfs_proto::v1::{self, FileUser, TrashEntry};
-use serde::Serialize;
+use dfs_proto::v1::{self, FileUser};
+use serde::{Serialize, Serializer};
+use serde_json::json;
 
 use super::{
     fsck::{FindingJson, FsckTotals, UnreachableJson, describe_finding, describe_replicas},
     repair, trash,
 };
 use crate::{
-    connection::{Connection, stat_path},
-    context::{Context, PathContext},
-    error::CliError,
-    format::format_duration_ms,
-    format::{
-        Align, Table, bytes, escape, format_file_time, format_utc, pluralize, pluralize_with_verb,
-    },
-    json::NameField,
-    path::cluster_path,
-    status::{ClusterStatus, StorageNodeStatus, state_name},
+    context::Context,
+    table::{Table, detail_lines},
 };
 
-/// A node is reported as slow if a replica stat or a block read takes longer than this.
-const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
+/// A node is reported as slow if a replica stat or a block read takes more milliseconds.
+const SLOW_MS: f64 = 250.0;
 /// Maximum number of trash entries to examine, newest first.
 const TRASH_ENTRIES_MAX: usize = 100;
 /// Maximum number of trash entries to print as text.
@@ -77,49 +84,76 @@ enum Verdict {
 }
 
 /// The diagnosis of a file.
+#[derive(Serialize)]
 struct FileDiagnosis {
-    path: Vec<u8>,
+    #[serde(flatten)]
+    path: NameField,
+    #[serde(flatten, serialize_with = "serialize_attr")]
     attr: Attr,
-    extents: u64,
-    /// Every extent of the file; only collected with `--chunks`.
-    layout: Option<Vec<ExtentRow>>,
-    /// The sessions that have the file open.
-    users: Vec<FileUser>,
-    /// Trash entries that match the path or the inode, newest first.
-    trash_entries: Vec<TrashEntry>,
-    nodes: Vec<ReplicaNode>,
-    fsck_summary: FsckTotals,
     verdict: Verdict,
     reasons: Vec<String>,
     advice: Vec<String>,
+    chunks: u64,
+    extents: u64,
+    /// The sessions that have the file open.
+    users: Vec<FileUser>,
+    /// Trash entries that match the path or the inode, newest first.
+    trash: Vec<TrashEntryView>,
+    nodes: Vec<ReplicaNode>,
+    unreachable: Vec<UnreachableJson>,
+    findings: Vec<FindingJson>,
+    /// Every extent of the file; only collected with `--chunks`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    layout: Option<Vec<ExtentRow>>,
+    #[serde(skip)]
+    fsck_summary: FsckTotals,
+}
+
+fn serialize_attr<S: Serializer>(attr: &Attr, serializer: S) -> Result<S::Ok, S::Error> {
+    let fields = json!({
+        "ino": attr.ino.0,
+        "kind": kind_name(attr.kind),
+        "size": attr.size,
+        "nlink": attr.nlink,
+        "allocated_bytes": attr.allocated_bytes,
+    });
+    fields.serialize(serializer)
 }
 
 /// A node that stores replicas of the file.
+#[derive(Serialize)]
 struct ReplicaNode {
+    #[serde(flatten, serialize_with = "serialize_node")]
     node: StorageNodeStatus,
     replicas: u64,
-    response_time: Option<Duration>,
+    response_ms: Option<f64>,
     /// Time to send one block.
-    read_time: Option<Duration>,
+    read_ms: Option<f64>,
     /// The oldest last-verification time of the file's replicas on this node.
     verified_ns: Option<i64>,
 }
 
+fn serialize_node<S: Serializer>(
+    node: &StorageNodeStatus,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let state = state_name(node.state);
+    json!({ "node": node.name, "state": state, "last_seen_ms": node.last_seen_ms })
+        .serialize(serializer)
+}
+
 impl ReplicaNode {
-    /// For a slow node: which operation was slow, and the probable cause.
-    fn describe_slowness(&self) -> String {
+    /// Which operation was slow, and the probable cause; `None` if the node is fast.
+    fn describe_slowness(&self) -> Option<String> {
         let name = &self.node.name;
-        match (self.response_time, self.read_time) {
-            (Some(response_time), _) if response_time > SLOW_THRESHOLD => {
-                format!(
-                    "{name} took {} ms to respond: the node or its network is busy",
-                    response_time.as_millis()
-                )
-            }
-            (_, read_time) => {
-                let ms = read_time.unwrap_or_default().as_millis();
-                format!("{name} took {ms} ms to send one block: its disk is slow or busy")
-            }
+        match (self.response_ms, self.read_ms) {
+            (Some(ms), _) if ms > SLOW_MS => Some(format!(
+                "{name} took {ms:.0} ms to respond: the node or its network is busy"
+            )),
+            (_, Some(ms)) if ms > SLOW_MS => Some(format!(
+                "{name} took {ms:.0} ms to send one block: its disk is slow or busy"
+            )),
+            _ => None,
         }
     }
 }
@@ -130,18 +164,15 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
         .to_str()
         .and_then(|text| text.parse::<ChunkId>().ok())
     {
-        return explain_chunk(context, chunk);
+        return context
+            .with_client(async |dfs| repair::explain_chunk(context.out, dfs, chunk).await);
     }
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
         let attr = stat_path(dfs, &path, "cannot explain").await?;
         let fsck = Fsck::new(dfs.client(), args.verify).await?;
-        let diagnosis = FileDiagnosis::gather(dfs, path.clone(), attr, &fsck, args).await?;
-        if context.out.json {
-            context.out.print_json(&diagnosis.json(&fsck))?;
-        } else {
-            context.out.lines(&diagnosis.lines(&fsck))?;
-        }
+        let diagnosis = FileDiagnosis::gather(dfs, &path, attr, &fsck, args).await?;
+        context.out.print(&diagnosis, &diagnosis.lines(&fsck))?;
         let problem = diagnosis
             .reasons
             .first()
@@ -154,51 +185,24 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
     })
 }
 
-fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
-    let (found, names) = context.with_client(async |dfs| {
-        Ok((
-            dfs.admin().find_chunks(&[chunk]).await?,
-            repair::NodeNames::fetch(dfs).await?,
-        ))
-    })?;
-    let Some(chunk_info) = found.chunks.first() else {
-        return Err(CliError::not_found(format!("no file has a chunk {chunk}"))
-            .hint("it may have been deleted with its file; see `dfsctl events`"));
-    };
-    if context.out.json {
-        return context
-            .out
-            .print_json(&repair::ChunkJson::new(chunk_info, &names));
-    }
-    context
-        .out
-        .lines(&repair::chunk_lines(&found.chunks, &names))?;
-    let path = escape(&chunk_info.path);
-    if !path.is_empty() {
-        context.out.note(format!(
-            "run `dfsctl explain {path}` for details about the file"
-        ));
-    } else if found.paths_incomplete {
-        context.out.note(repair::PATHS_INCOMPLETE_NOTE);
-    }
-    Ok(())
-}
-
 impl FileDiagnosis {
     async fn gather(
         dfs: &Connection,
-        path: Vec<u8>,
+        path: &[u8],
         attr: Attr,
         fsck: &Fsck,
         args: &ExplainArgs,
     ) -> Result<Self, CliError> {
-        let status = ClusterStatus::new(dfs.admin().cluster_status().await?);
+        let status = ClusterStatus::fetch(dfs).await?;
         let mut diagnosis = Self {
-            path,
+            path: NameField::path(path),
+            chunks: 0,
             extents: 0,
+            unreachable: vec![],
+            findings: vec![],
             layout: args.chunks.then(Vec::new),
             users: vec![],
-            trash_entries: vec![],
+            trash: vec![],
             nodes: vec![],
             fsck_summary: FsckTotals::default(),
             verdict: Verdict::NotAFile,
@@ -212,15 +216,21 @@ impl FileDiagnosis {
                 .push("only regular files have chunks".into());
             return Ok(diagnosis);
         }
-        let absolute = [b"/", &diagnosis.path[..]].concat();
+
         // Former content of a hard-linked file may be in the trash under another path, so also
         // search by inode.
         let hard_linked_ino = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
-        diagnosis.trash_entries =
-            trash::former_content(dfs, &absolute, hard_linked_ino, TRASH_ENTRIES_MAX).await?;
-        let open_clients = dfs.admin().list_open_clients(diagnosis.attr.ino).await?;
-        diagnosis.users = open_clients.users;
-        diagnosis.check_chunks(dfs, fsck, &status).await?;
+        diagnosis.trash =
+            trash::former_content(dfs, &from_root(path), hard_linked_ino, TRASH_ENTRIES_MAX)
+                .await?;
+        let request = v1::FileUsersRequest {
+            ino: diagnosis.attr.ino.0,
+        };
+        diagnosis.users = dfs.admin().send(request).await?.users;
+        diagnosis.check_chunks(dfs, path, fsck, &status).await?;
+        diagnosis.chunks = diagnosis.fsck_summary.stats.chunks;
+        diagnosis.unreachable = UnreachableJson::list(fsck);
+        diagnosis.findings = FindingJson::list(fsck, &diagnosis.fsck_summary);
         diagnosis.verdict = diagnosis.verdict();
         diagnosis.reasons = diagnosis.reasons(fsck, &status);
         diagnosis.advice = diagnosis.advice(fsck);
@@ -231,6 +241,7 @@ impl FileDiagnosis {
     async fn check_chunks(
         &mut self,
         dfs: &Connection,
+        path: &[u8],
         fsck: &Fsck,
         status: &ClusterStatus,
     ) -> Result<(), CliError> {
@@ -238,7 +249,7 @@ impl FileDiagnosis {
         // For each node, chunks from which to read a block.
         let mut samples: Vec<ChunkRef> = Vec::new();
         let mut pager = LayoutPager::new(dfs.client(), self.attr.ino);
-        while let Some(page) = pager.next().await.context("cannot explain", &self.path)? {
+        while let Some(page) = pager.next().await.context("cannot explain", path)? {
             self.extents += page.layout.extents.len() as u64;
             for chunk in &page.layout.chunks {
                 let mut is_sample = false;
@@ -254,7 +265,7 @@ impl FileDiagnosis {
             }
         }
         let target = FsckTarget {
-            path: self.path.clone(),
+            path: path.to_vec(),
             ino: self.attr.ino,
         };
         let total = &mut self.fsck_summary;
@@ -268,16 +279,12 @@ impl FileDiagnosis {
         for node in &status.nodes {
             let id = NodeId(node.id);
             if let Some(replicas) = replica_counts.get(&id) {
-                let node = node.clone();
-                let response_time = response_times.get(&id).copied();
-                let verified_ns = verified.get(&id).copied().filter(|ns| *ns > 0);
-                let read_time = read_times.get(&id).copied();
                 self.nodes.push(ReplicaNode {
-                    node,
+                    node: node.clone(),
                     replicas: *replicas,
-                    response_time,
-                    read_time,
-                    verified_ns,
+                    response_ms: response_times.get(&id).copied().map(millis),
+                    read_ms: read_times.get(&id).copied().map(millis),
+                    verified_ns: verified.get(&id).copied().filter(|ns| *ns > 0),
                 });
             }
         }
@@ -286,16 +293,11 @@ impl FileDiagnosis {
 
     /// Nodes that are not serving replicas that the file needs.
     fn unavailable_nodes(&self) -> impl Iterator<Item = &ReplicaNode> {
-        let FsckTotals {
-            lost,
-            unknown,
-            unconfirmed,
-            under_replicated,
-            ..
-        } = self.fsck_summary;
+        let totals = &self.fsck_summary;
         // The metadata still lists a dead node's replicas, in case the node returns. Report the
         // node only while the file is degraded.
-        let is_degraded = lost + unknown + unconfirmed + under_replicated > 0;
+        let is_degraded =
+            totals.lost + totals.unknown + totals.unconfirmed + totals.under_replicated > 0;
         self.nodes
             .iter()
             .filter(move |entry| match entry.node.state {
@@ -306,34 +308,21 @@ impl FileDiagnosis {
             })
     }
 
-    fn slow_nodes(&self) -> impl Iterator<Item = &ReplicaNode> {
-        self.nodes.iter().filter(|entry| {
-            entry
-                .response_time
-                .max(entry.read_time)
-                .is_some_and(|latency| latency > SLOW_THRESHOLD)
-        })
+    fn slowness_reasons(&self) -> impl Iterator<Item = String> {
+        self.nodes.iter().filter_map(ReplicaNode::describe_slowness)
     }
 
     fn verdict(&self) -> Verdict {
-        let FsckTotals {
-            lost,
-            unknown,
-            unconfirmed,
-            under_replicated,
-            missing_replicas,
-            corrupt_replicas,
-            ..
-        } = self.fsck_summary;
-        if lost > 0 {
+        let totals = &self.fsck_summary;
+        if totals.lost > 0 {
             Verdict::Unavailable
-        } else if unknown > 0 {
+        } else if totals.unknown > 0 {
             Verdict::Unknown
-        } else if under_replicated + missing_replicas + corrupt_replicas > 0 {
+        } else if totals.under_replicated + totals.missing_replicas + totals.corrupt_replicas > 0 {
             Verdict::AtRisk
-        } else if unconfirmed > 0
+        } else if totals.unconfirmed > 0
             || self.unavailable_nodes().next().is_some()
-            || self.slow_nodes().next().is_some()
+            || self.slowness_reasons().next().is_some()
         {
             Verdict::Slow
         } else {
@@ -353,7 +342,7 @@ impl FileDiagnosis {
                 state_name(node.state)
             ));
         }
-        reasons.extend(self.slow_nodes().map(ReplicaNode::describe_slowness));
+        reasons.extend(self.slowness_reasons());
         if !status.meta.quorum {
             reasons.push(
                 "the metadata leader cannot reach a majority of the metadata nodes".to_owned(),
@@ -374,24 +363,16 @@ impl FileDiagnosis {
 
     /// The problems of the chunks and their replicas.
     fn chunk_reasons(&self, fsck: &Fsck) -> Vec<String> {
-        let FsckTotals {
-            lost,
-            unknown,
-            unconfirmed,
-            under_replicated,
-            missing_replicas,
-            corrupt_replicas,
-            ..
-        } = self.fsck_summary;
+        let totals = &self.fsck_summary;
         let mut reasons = Vec::new();
-        if lost > 0 {
+        if totals.lost > 0 {
             reasons.push(format!(
                 "{} lost (no good replica), so reads of that data fail with EIO",
-                pluralize_with_verb(lost, "chunk")
+                pluralize_with_verb(totals.lost, "chunk")
             ));
         }
-        if unknown > 0 {
-            let unknown = pluralize_with_verb(unknown, "chunk");
+        if totals.unknown > 0 {
+            let unknown = pluralize_with_verb(totals.unknown, "chunk");
             reasons.push(match fsck.unreachable().is_empty() {
                 true => {
                     format!("{unknown} stored only in replicas that the metadata does not list")
@@ -399,23 +380,23 @@ impl FileDiagnosis {
                 false => format!("{unknown} stored only on unreachable nodes"),
             });
         }
-        if unconfirmed > 0 {
-            let unconfirmed = pluralize(unconfirmed, "chunk");
+        if totals.unconfirmed > 0 {
+            let unconfirmed = pluralize(totals.unconfirmed, "chunk");
             reasons.push(format!(
                 "{unconfirmed} may be under-replicated: some nodes are unreachable"
             ));
         }
-        if under_replicated > 0 {
+        if totals.under_replicated > 0 {
             reasons.push(format!(
                 "{} under-replicated",
-                pluralize_with_verb(under_replicated, "chunk")
+                pluralize_with_verb(totals.under_replicated, "chunk")
             ));
         }
-        if missing_replicas + corrupt_replicas > 0 {
+        if totals.missing_replicas + totals.corrupt_replicas > 0 {
             reasons.push(format!(
                 "{} missing and {} corrupt",
-                pluralize_with_verb(missing_replicas, "replica"),
-                pluralize_with_verb(corrupt_replicas, "replica")
+                pluralize_with_verb(totals.missing_replicas, "replica"),
+                pluralize_with_verb(totals.corrupt_replicas, "replica")
             ));
         }
         reasons
@@ -423,15 +404,9 @@ impl FileDiagnosis {
 
     /// Suggested actions for the problems of the file.
     fn advice(&self, fsck: &Fsck) -> Vec<String> {
-        let FsckTotals {
-            lost,
-            unknown,
-            missing_replicas,
-            corrupt_replicas,
-            ..
-        } = self.fsck_summary;
+        let totals = &self.fsck_summary;
         let mut advice: Vec<String> = Vec::new();
-        if lost > 0 {
+        if totals.lost > 0 {
             advice.push(
                 "bring the failed nodes or disks back online, or restore the file from a \
                  backup"
@@ -444,18 +419,18 @@ impl FileDiagnosis {
                     .into(),
             );
         }
-        if unknown > 0 && fsck.unreachable().is_empty() {
+        if totals.unknown > 0 && fsck.unreachable().is_empty() {
             advice.push("use `--verify` to check whether these replicas are intact".into());
         }
 
-        let has_repairable_chunks = lost == 0
+        let has_repairable_chunks = totals.lost == 0
             || self
                 .fsck_summary
                 .findings
                 .iter()
                 .any(|(_, finding)| is_repairable(finding));
-        if missing_replicas + corrupt_replicas > 0 && has_repairable_chunks {
-            let subject = if lost > 0 {
+        if totals.missing_replicas + totals.corrupt_replicas > 0 && has_repairable_chunks {
+            let subject = if totals.lost > 0 {
                 "the bad replicas of chunks that still have a good one"
             } else {
                 "the bad replicas"
@@ -464,7 +439,7 @@ impl FileDiagnosis {
                 "{subject} were reported and are being replaced; see `dfsctl repair status`"
             ));
         }
-        let alternative = if lost > 0 {
+        let alternative = if totals.lost > 0 {
             ""
         } else {
             ", or let repair replace its replicas"
@@ -477,71 +452,15 @@ impl FileDiagnosis {
     }
 
     fn lines(&self, fsck: &Fsck) -> Vec<String> {
-        let mut lines = vec![format!("/{}: {}", escape(&self.path), self.verdict)];
-        lines.extend(
-            self.reasons
-                .iter()
-                .map(|reason| format!("  - {}", escape(reason.as_bytes()))),
-        );
-        lines.extend(
-            self.advice
-                .iter()
-                .map(|advice| format!("  > {}", escape(advice.as_bytes()))),
-        );
+        let mut lines = vec![format!("{}: {}", self.path, self.verdict)];
+        for reason in &self.reasons {
+            lines.push(format!("  - {}", escape(reason)));
+        }
+        for advice in &self.advice {
+            lines.push(format!("  > {}", escape(advice)));
+        }
         lines.push(String::new());
-        let mut details = Table::bare(&[Align::Left, Align::Left]);
-        let mut row = |key: &str, value: String| details.row(vec![key.into(), value]);
-        row(
-            "inode",
-            format!(
-                "{}, {}",
-                self.attr.ino,
-                pluralize(u64::from(self.attr.nlink), "link")
-            ),
-        );
-        row(
-            "size",
-            format!("{} ({})", self.attr.size, bytes(self.attr.size)),
-        );
-        row(
-            "modified",
-            format!("{} UTC", format_file_time(self.attr.mtime)),
-        );
-        if self.attr.kind == FileKind::File {
-            row(
-                "content",
-                format!(
-                    "{} in {} and {}",
-                    bytes(self.attr.allocated_bytes),
-                    pluralize(self.extents, "extent"),
-                    pluralize(self.fsck_summary.stats.chunks, "chunk")
-                ),
-            );
-        }
-        for user in &self.users {
-            let client = escape(user.client.as_bytes());
-            let role = if user.writing { "writer" } else { "open in" };
-            row(role, format!("{client} (session {})", user.session_id));
-        }
-        for entry in self.trash_entries.iter().take(TRASH_ENTRIES_SHOWN) {
-            let size = bytes(entry.size);
-            let reason = trash::reason(entry);
-            let at = format_utc(entry.at_ns);
-            row(
-                "trash",
-                format!("id {}, {size}, {reason} {at} UTC", entry.id),
-            );
-        }
-        if let Some(more @ 1..) = self.trash_entries.len().checked_sub(TRASH_ENTRIES_SHOWN) {
-            row(
-                "",
-                format!(
-                    "and {more} more; see `dfsctl trash list --prefix /{}`",
-                    escape(&self.path)
-                ),
-            );
-        }
-        lines.extend(details.lines());
+        lines.extend(detail_lines(&self.details()));
         if !self.nodes.is_empty() {
             lines.push(String::new());
             lines.extend(self.node_lines());
@@ -573,83 +492,56 @@ impl FileDiagnosis {
         lines
     }
 
-    fn node_lines(&self) -> Vec<String> {
-        let mut table = Table::new(&[
-            ("STORAGE", Align::Left),
-            ("STATE", Align::Left),
-            ("LAST SEEN", Align::Right),
-            ("REPLICAS", Align::Right),
-            ("RESPONSE TIME", Align::Right),
-            ("BLOCK READ TIME", Align::Right),
-            ("LAST VERIFIED (UTC)", Align::Left),
-        ]);
-        let time = |latency: &Option<Duration>| {
-            latency.map_or_else(
-                || "-".into(),
-                |latency| format!("{:.1} ms", millis(latency)),
-            )
-        };
-        for ReplicaNode {
-            node,
-            replicas,
-            response_time,
-            read_time,
-            verified_ns,
-        } in &self.nodes
-        {
-            table.row(vec![
-                escape(node.name.as_bytes()),
-                if node.state == v1::NodeState::Alive {
-                    state_name(node.state).to_owned()
-                } else {
-                    state_name(node.state).to_uppercase()
-                },
-                format_duration_ms(node.last_seen_ms),
-                replicas.to_string(),
-                time(response_time),
-                time(read_time),
-                verified_ns.map_or_else(|| "when written".into(), format_utc),
-            ]);
+    fn details(&self) -> Vec<(&'static str, String)> {
+        let attr = &self.attr;
+        let links = pluralize(attr.nlink.into(), "link");
+        let mut details = vec![
+            ("inode", format!("{}, {links}", attr.ino)),
+            ("size", format!("{} ({})", attr.size, bytes(attr.size))),
+            ("modified", format!("{} UTC", format_file_time(attr.mtime))),
+        ];
+        if attr.kind == FileKind::File {
+            let size = bytes(attr.allocated_bytes);
+            let extents = pluralize(self.extents, "extent");
+            let chunks = pluralize(self.chunks, "chunk");
+            details.push(("content", format!("{size} in {extents} and {chunks}")));
         }
-        table.lines()
+        for user in &self.users {
+            let client = escape(&user.client);
+            let role = if user.writing { "writer" } else { "open in" };
+            details.push((role, format!("{client} (session {})", user.session_id)));
+        }
+        for entry in self.trash.iter().take(TRASH_ENTRIES_SHOWN) {
+            let size = bytes(entry.size);
+            let at = format_utc(entry.at_ns);
+            let text = format!("id {}, {size}, {} {at} UTC", entry.id, entry.reason);
+            details.push(("trash", text));
+        }
+        if let Some(more @ 1..) = self.trash.len().checked_sub(TRASH_ENTRIES_SHOWN) {
+            let command = format!("dfsctl trash list --prefix {}", self.path);
+            details.push(("", format!("and {more} more; see `{command}`")));
+        }
+        details
     }
 
-    fn json(&self, fsck: &Fsck) -> DiagnosisJson<'_> {
-        let trash = self.trash_entries.iter().map(|entry| TrashEntryJson {
-            id: entry.id,
-            size: entry.size,
-            reason: trash::reason(entry),
-            at_ns: entry.at_ns,
-            expires_ns: entry.expires_ns,
-        });
-        let nodes = self.nodes.iter().map(|entry| ReplicaNodeJson {
-            node: &entry.node.name,
-            state: state_name(entry.node.state).to_owned(),
-            last_seen_ms: entry.node.last_seen_ms,
-            replicas: entry.replicas,
-            response_ms: entry.response_time.map(millis),
-            read_ms: entry.read_time.map(millis),
-            verified_ns: entry.verified_ns,
-        });
-        DiagnosisJson {
-            path: NameField::path(&self.path),
-            ino: self.attr.ino.0,
-            kind: super::namespace::kind_name(self.attr.kind),
-            size: self.attr.size,
-            nlink: self.attr.nlink,
-            allocated_bytes: self.attr.allocated_bytes,
-            verdict: self.verdict,
-            reasons: &self.reasons,
-            advice: &self.advice,
-            chunks: self.fsck_summary.stats.chunks,
-            extents: self.extents,
-            users: &self.users,
-            trash: trash.collect(),
-            nodes: nodes.collect(),
-            unreachable: UnreachableJson::list(fsck),
-            findings: FindingJson::list(fsck, &self.fsck_summary),
-            layout: self.layout.as_deref(),
-        }
+    fn node_lines(&self) -> Vec<String> {
+        let time = |ms: Option<f64>| ms.map_or("-".into(), |ms| format!("{ms:.1} ms"));
+        Table::new(&self.nodes)
+            .left("STORAGE", |entry| escape(&entry.node.name))
+            .left("STATE", |entry| match entry.node.state {
+                v1::NodeState::Alive => "alive".to_owned(),
+                state => state_name(state).to_uppercase(),
+            })
+            .right("LAST SEEN", |entry| {
+                format_duration_ms(entry.node.last_seen_ms)
+            })
+            .right("REPLICAS", |entry| entry.replicas)
+            .right("RESPONSE TIME", |entry| time(entry.response_ms))
+            .right("BLOCK READ TIME", |entry| time(entry.read_ms))
+            .left("LAST VERIFIED (UTC)", |entry| {
+                entry.verified_ns.map_or("when written".into(), format_utc)
+            })
+            .lines()
     }
 }
 
@@ -679,23 +571,13 @@ impl ExtentRow {
 }
 
 fn extent_lines(rows: &[ExtentRow]) -> Vec<String> {
-    let mut table = Table::new(&[
-        ("OFFSET", Align::Right),
-        ("LENGTH", Align::Right),
-        ("CHUNK", Align::Left),
-        ("CHUNK OFFSET", Align::Right),
-        ("NODES", Align::Left),
-    ]);
-    for row in rows {
-        table.row(vec![
-            row.offset.to_string(),
-            row.length.to_string(),
-            row.chunk.clone(),
-            row.chunk_offset.to_string(),
-            escape(row.nodes.join(", ").as_bytes()),
-        ]);
-    }
-    table.lines()
+    Table::new(rows)
+        .right("OFFSET", |row| row.offset)
+        .right("LENGTH", |row| row.length)
+        .left("CHUNK", |row| &row.chunk)
+        .right("CHUNK OFFSET", |row| row.chunk_offset)
+        .left("NODES", |row| escape(&row.nodes.join(", ")))
+        .lines()
 }
 
 /// Whether a chunk has bad replicas and a good one to replace them from.
@@ -706,48 +588,4 @@ fn is_repairable(finding: &ChunkFinding) -> bool {
 
 fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
-}
-
-/// The output of `explain --json`.
-#[derive(Serialize)]
-struct DiagnosisJson<'a> {
-    #[serde(flatten)]
-    path: NameField,
-    ino: u64,
-    kind: &'static str,
-    size: u64,
-    nlink: u32,
-    allocated_bytes: u64,
-    verdict: Verdict,
-    reasons: &'a [String],
-    advice: &'a [String],
-    chunks: u64,
-    extents: u64,
-    users: &'a [FileUser],
-    trash: Vec<TrashEntryJson>,
-    nodes: Vec<ReplicaNodeJson<'a>>,
-    unreachable: Vec<UnreachableJson>,
-    findings: Vec<FindingJson>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    layout: Option<&'a [ExtentRow]>,
-}
-
-#[derive(Serialize)]
-struct TrashEntryJson {
-    id: u64,
-    size: u64,
-    reason: &'static str,
-    at_ns: i64,
-    expires_ns: i64,
-}
-
-#[derive(Serialize)]
-struct ReplicaNodeJson<'a> {
-    node: &'a str,
-    state: String,
-    last_seen_ms: u64,
-    replicas: u64,
-    response_ms: Option<f64>,
-    read_ms: Option<f64>,
-    verified_ns: Option<i64>,
 }

@@ -1,21 +1,19 @@
 //! Commands that modify the namespace: `mkdir`, `rm` and `mv`. They print only errors and notes.
 
-use std::{
-    ffi::{OsStr, OsString},
-    os::unix::ffi::OsStrExt,
-};
+use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
 use clap::Args;
-use dfs_client::fs::DirBuilder;
-use dfs_common::{ErrorCode, FileKind, SubvolumeId};
-
-use crate::{
-    connection::{Connection, stat_path},
-    context::{Context, PathContext, apply_umask, owner},
-    error::CliError,
+use dfs_admin::{
+    connection::Connection,
+    error::{CliError, PathContext},
+    files::{apply_umask, create_dir_all, owner, stat_path},
     format::escape,
     path::{cluster_path, join_path, parent_and_name, to_path},
 };
+use dfs_client::fs::DirBuilder;
+use dfs_common::{ErrorCode, FileKind, SubvolumeId};
+
+use crate::context::Context;
 
 /// `dfsctl mkdir`.
 #[derive(Args, Debug)]
@@ -110,42 +108,6 @@ pub(super) async fn check_parent<T>(
 fn path_depth(path: &[u8]) -> usize {
     let names = path.split(|byte| *byte == b'/');
     names.filter(|name| !name.is_empty()).count()
-}
-
-/// Creates a directory and its missing parents. `access` maps the path of each directory to its
-/// mode, user and group. Concurrent creation by another client is not an error.
-pub(super) async fn create_dir_all(
-    dfs: &Connection,
-    path: &OsStr,
-    access: impl Fn(&[u8]) -> (u32, (u32, u32)),
-) -> Result<(), CliError> {
-    let path = cluster_path(path)?;
-    let mut prefix = Vec::new();
-    for name in path.split(|b| *b == b'/').filter(|name| !name.is_empty()) {
-        prefix = join_path(&prefix, name);
-        let dir = to_path(&prefix);
-        let (mode, (uid, gid)) = access(&prefix);
-        match DirBuilder::new()
-            .mode(mode)
-            .owner(uid, gid)
-            .create(dfs, &dir)
-            .await
-        {
-            Err(error) if error.code() == ErrorCode::AlreadyExists => {
-                let existing = dfs.symlink_metadata(&dir).await;
-                if !existing.context("cannot create", &path)?.is_dir() {
-                    let message = format!(
-                        "cannot create /{}: {} is not a directory",
-                        escape(&path),
-                        escape(name)
-                    );
-                    return Err(CliError::from_code(ErrorCode::NotDirectory, message));
-                }
-            }
-            created => created.context("cannot create", &path)?,
-        }
-    }
-    Ok(())
 }
 
 pub(super) fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {

@@ -10,19 +10,20 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use clap::Args;
+use dfs_admin::{
+    connection::Connection,
+    error::CliError,
+    files::stat_path,
+    format::{bytes, escape, pluralize, pluralize_with_verb},
+    json::NameField,
+    path::{cluster_path, to_path},
+};
 use dfs_common::{FileKind, NodeId, node::NodeState};
 use dfs_control::fsck::{ChunkFinding, ChunkHealth, Fsck, FsckEvent, FsckStats, FsckTarget};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
-use crate::{
-    connection::{Connection, stat_path},
-    context::Context,
-    error::CliError,
-    format::{bytes, escape, pluralize, pluralize_with_verb},
-    json::NameField,
-    path::{cluster_path, to_path},
-};
+use crate::context::Context;
 
 /// Files that are checked together.
 const BATCH_FILES: usize = 256;

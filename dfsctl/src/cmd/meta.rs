@@ -18,24 +18,24 @@
 
 mod backup;
 mod membership;
-pub(crate) mod releases;
 
 use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    error::CliError,
+    format::{bytes, escape, hex, pluralize},
+    health::has_quorum,
+    status::describe_releases,
+};
 use dfs_common::units::format_utc;
-use dfs_proto::v1::MetaStatusResponse;
+use dfs_proto::v1::{MetaStatusResponse, TriggerSnapshotRequest};
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::{
-    connection::Connection,
-    context::Context,
-    error::CliError,
-    format::{Align, Table, bytes, escape, hex, pluralize},
-    help::examples,
-};
+use crate::{context::Context, help::examples, table::Table};
 
 /// `dfsctl meta`.
 #[derive(Args, Debug)]
@@ -56,16 +56,41 @@ pub enum MetaCommand {
     Snapshot,
     /// Add a metadata node that was started with --join
     #[command(after_help = examples!["dfsctl meta add meta-4 10.0.0.4:4001"])]
-    Add(AddArgs),
+    Add {
+        /// Name the node was started with
+        #[arg(value_name = "NAME")]
+        name: String,
+        /// Address at which other nodes reach it
+        #[arg(value_name = "HOST:PORT")]
+        address: String,
+    },
     /// Remove a metadata node permanently
     #[command(after_help = examples!["dfsctl meta remove meta-2"])]
-    Remove(RemoveArgs),
+    Remove {
+        /// Name of the node to remove
+        #[arg(value_name = "NAME")]
+        name: String,
+    },
     /// Replace a dead metadata node with a new one, in one step
     #[command(after_help = examples!["dfsctl meta replace meta-2 meta-4 10.0.0.4:4001"])]
-    Replace(ReplaceArgs),
+    Replace {
+        /// Name of the node to replace
+        #[arg(value_name = "OLD")]
+        old: String,
+        /// Name of the new node
+        #[arg(value_name = "NEW")]
+        name: String,
+        /// Address of the new node
+        #[arg(value_name = "HOST:PORT")]
+        address: String,
+    },
     /// Transfer leadership to another metadata node
     #[command(after_help = examples!["dfsctl meta transfer-leader meta-3"])]
-    TransferLeader(TransferLeaderArgs),
+    TransferLeader {
+        /// New leader [default: the node with the most up-to-date log]
+        #[arg(value_name = "NAME")]
+        to: Option<String>,
+    },
     /// Back up the metadata to a file while the cluster runs
     #[command(after_help = examples![
         "dfsctl meta backup /backups/dfs-meta.bak",
@@ -76,54 +101,28 @@ pub enum MetaCommand {
     #[command(after_help = examples![
         "dfsctl meta restore --from meta.bak --data-dir /var/lib/dfs --name meta-1 --advertise m1:4001",
     ])]
-    Restore(RestoreArgs),
+    Restore {
+        /// Options of `dfs-meta restore`: --from FILE --data-dir DIR --name NAME --advertise HOST:PORT
+        #[arg(
+            value_name = "OPTION",
+            trailing_var_arg = true,
+            allow_hyphen_values = true
+        )]
+        options: Vec<OsString>,
+    },
     /// Resume garbage collection after a restore
     ///
     /// After a restore, chunks that were written after the backup are kept as orphans. This command
     /// allows their deletion.
     #[command(after_help = examples!["dfsctl meta restore-finish --dry-run"])]
-    RestoreFinish(RestoreFinishArgs),
-}
-
-/// `dfsctl meta add`.
-#[derive(Args, Debug)]
-pub struct AddArgs {
-    /// Name the node was started with
-    #[arg(value_name = "NAME")]
-    pub name: String,
-    /// Address at which other nodes reach it
-    #[arg(value_name = "HOST:PORT")]
-    pub address: String,
-}
-
-/// `dfsctl meta remove`.
-#[derive(Args, Debug)]
-pub struct RemoveArgs {
-    /// Name of the node to remove
-    #[arg(value_name = "NAME")]
-    pub name: String,
-}
-
-/// `dfsctl meta replace`.
-#[derive(Args, Debug)]
-pub struct ReplaceArgs {
-    /// Name of the node to replace
-    #[arg(value_name = "OLD")]
-    pub old: String,
-    /// Name of the new node
-    #[arg(value_name = "NEW")]
-    pub name: String,
-    /// Address of the new node
-    #[arg(value_name = "HOST:PORT")]
-    pub address: String,
-}
-
-/// `dfsctl meta transfer-leader`.
-#[derive(Args, Debug)]
-pub struct TransferLeaderArgs {
-    /// New leader [default: the node with the most up-to-date log]
-    #[arg(value_name = "NAME")]
-    pub to: Option<String>,
+    RestoreFinish {
+        /// Show what would be deleted without changing anything
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// `dfsctl meta backup`.
@@ -140,77 +139,39 @@ pub struct BackupArgs {
     pub force: bool,
 }
 
-/// `dfsctl meta restore`.
-#[derive(Args, Debug)]
-pub struct RestoreArgs {
-    /// Options of `dfs-meta restore`: --from FILE --data-dir DIR --name NAME --advertise HOST:PORT
-    #[arg(
-        value_name = "OPTION",
-        trailing_var_arg = true,
-        allow_hyphen_values = true
-    )]
-    pub options: Vec<OsString>,
-}
-
-/// `dfsctl meta restore-finish`.
-#[derive(Args, Debug)]
-pub struct RestoreFinishArgs {
-    /// Show what would be deleted without changing anything
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Do not ask for confirmation
-    #[arg(long)]
-    pub yes: bool,
-}
-
-/// The outcome of a status request to one metadata node.
-pub(super) struct MetaProbe {
-    /// Address of the node.
-    pub(super) address: String,
-    /// Its status, or the error.
-    pub(super) result: Result<MetaStatusResponse, dfs_client::Error>,
-}
-
 pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
     match &args.command {
         MetaCommand::Status => status(context),
-        MetaCommand::Snapshot => {
-            let index =
-                context.with_client(async |dfs| Ok(dfs.admin().trigger_snapshot().await?))?;
-            if context.out.json {
-                return context.out.print_json(&json!({ "applied_index": index }));
-            }
-            context.out.line(format!(
-                "the leader's snapshot covers the log up to entry {index}"
-            ))
-        }
-        MetaCommand::Add(AddArgs { name, address }) => {
-            membership::add(context, name, address, None)
-        }
-        MetaCommand::Replace(ReplaceArgs { old, name, address }) => {
+        MetaCommand::Snapshot => snapshot(context),
+        MetaCommand::Add { name, address } => membership::add(context, name, address, None),
+        MetaCommand::Replace { old, name, address } => {
             membership::add(context, name, address, Some(old))
         }
-        MetaCommand::Remove(RemoveArgs { name }) => membership::remove(context, name),
-        MetaCommand::TransferLeader(TransferLeaderArgs { to }) => {
-            membership::transfer_leader(context, to.as_deref())
-        }
+        MetaCommand::Remove { name } => membership::remove(context, name),
+        MetaCommand::TransferLeader { to } => membership::transfer_leader(context, to.as_deref()),
         MetaCommand::Backup(args) if args.verify => backup::verify(context, &args.file),
         MetaCommand::Backup(args) => backup::backup(context, args),
-        MetaCommand::Restore(RestoreArgs { options }) => backup::restore(context.out, options),
-        MetaCommand::RestoreFinish(RestoreFinishArgs { dry_run, yes }) => {
+        MetaCommand::Restore { options } => backup::restore(context.out, options),
+        MetaCommand::RestoreFinish { dry_run, yes } => {
             backup::restore_finish(context, *dry_run, *yes)
         }
     }
+}
+
+fn snapshot(context: &Context) -> Result<(), CliError> {
+    let index = context.send(TriggerSnapshotRequest {})?.applied_index;
+    let text = format!("the leader's snapshot covers the log up to entry {index}");
+    context
+        .out
+        .print(&json!({ "applied_index": index }), &[text])
 }
 
 fn status(context: &Context) -> Result<(), CliError> {
     let probes = context.with_client(async |dfs| {
         let mut probes = probe_all(dfs, &dfs.options().meta).await;
         // Also query the members whose addresses were not given.
-
-        let mut others: Vec<String> = probes
-            .iter()
-            .filter_map(|probe| probe.result.as_ref().ok())
+        let mut others: Vec<String> = responses(&probes)
+            .into_iter()
             .flat_map(|node| &node.members)
             .map(|member| member.address.clone())
             .filter(|address| probes.iter().all(|probe| probe.address != *address))
@@ -220,23 +181,17 @@ fn status(context: &Context) -> Result<(), CliError> {
         probes.extend(probe_all(dfs, &others).await);
         Ok(probes)
     })?;
-    if context.out.json {
-        context
-            .out
-            .print_json(&probes.iter().map(ProbeJson::new).collect::<Vec<_>>())?;
-    } else {
-        context.out.lines(&lines(&probes))?;
-    }
-    if probes.iter().all(|probe| probe.result.is_err()) {
+    context.out.print(&probes, &lines(&probes))?;
+    let nodes = responses(&probes);
+    if nodes.is_empty() {
         return Err(CliError::unreachable("no metadata node responds").hint(
             "check --meta or DFS_META_ADDRS, and that dfs-meta is running at these addresses",
         ));
     }
 
-    if !probes
+    if !nodes
         .iter()
-        .filter_map(|probe| probe.result.as_ref().ok())
-        .any(leads_quorum)
+        .any(|node| node.role == "leader" && has_quorum(&node.members))
     {
         return Err(CliError::unhealthy(
             "the cluster is unavailable: there is no metadata leader with a quorum",
@@ -251,37 +206,47 @@ fn status(context: &Context) -> Result<(), CliError> {
 }
 
 /// Queries all nodes concurrently, so that unreachable ones cost only one timeout in total.
-pub(super) async fn probe_all(dfs: &Connection, addresses: &[String]) -> Vec<MetaProbe> {
-    join_all(addresses.iter().map(async |address| MetaProbe {
-        address: address.clone(),
-        result: dfs.admin().meta_status(address).await,
+async fn probe_all(dfs: &Connection, addresses: &[String]) -> Vec<MetaProbe> {
+    join_all(addresses.iter().map(async |address| {
+        let result = dfs.admin().meta_status(address).await;
+        MetaProbe {
+            address: address.clone(),
+            reachable: result.is_ok(),
+            error: result.as_ref().err().map(ToString::to_string),
+            node: result.ok().map(MetaNodeView::from),
+        }
     }))
     .await
 }
 
-/// One element of the output of `meta status --json`.
+fn responses(probes: &[MetaProbe]) -> Vec<&MetaStatusResponse> {
+    let nodes = probes.iter().filter_map(|probe| probe.node.as_ref());
+    nodes.map(|node| &node.status).collect()
+}
+
+/// The outcome of a status request to one metadata node.
 #[derive(Serialize)]
-struct ProbeJson<'a> {
-    address: &'a str,
+struct MetaProbe {
+    address: String,
     reachable: bool,
     error: Option<String>,
     #[serde(flatten)]
-    status: Option<NodeJson<'a>>,
+    node: Option<MetaNodeView>,
 }
 
 #[derive(Serialize)]
-struct NodeJson<'a> {
+struct MetaNodeView {
     #[serde(flatten)]
-    status: &'a MetaStatusResponse,
-    leader: Option<&'a str>,
+    status: MetaStatusResponse,
+    leader: Option<String>,
     cluster_id: String,
-    members: Vec<MemberJson<'a>>,
+    members: Vec<MemberView>,
 }
 
 #[derive(Serialize)]
-struct MemberJson<'a> {
-    name: &'a str,
-    address: &'a str,
+struct MemberView {
+    name: String,
+    address: String,
     voter: bool,
     leader: bool,
     /// Known only to the leader.
@@ -290,51 +255,31 @@ struct MemberJson<'a> {
     lag: Option<u64>,
 }
 
-impl<'a> ProbeJson<'a> {
-    fn new(probe: &'a MetaProbe) -> Self {
-        Self {
-            address: &probe.address,
-            reachable: probe.result.is_ok(),
-            error: probe.result.as_ref().err().map(ToString::to_string),
-            status: probe.result.as_ref().ok().map(NodeJson::new),
-        }
-    }
-}
-
-impl<'a> NodeJson<'a> {
-    fn new(status: &'a MetaStatusResponse) -> Self {
+impl From<MetaStatusResponse> for MetaNodeView {
+    fn from(status: MetaStatusResponse) -> Self {
         let is_leader = status.role == "leader";
-        let members = status.members.iter().map(|member| MemberJson {
-            name: &member.name,
-            address: &member.address,
+        let members = status.members.iter().map(|member| MemberView {
+            name: member.name.clone(),
+            address: member.address.clone(),
             voter: member.voter,
             leader: member.leader,
             reachable: is_leader.then_some(member.reachable),
             lag: is_leader.then_some(member.lag),
         });
         Self {
-            status,
-            leader: Some(status.leader.as_str()).filter(|leader| !leader.is_empty()),
+            leader: Some(status.leader.clone()).filter(|leader| !leader.is_empty()),
             cluster_id: hex(&status.cluster_id),
             members: members.collect(),
+            status,
         }
     }
 }
 
-/// Whether `node` is a leader that reaches a majority of the voters.
-fn leads_quorum(node: &MetaStatusResponse) -> bool {
-    let voters = node.members.iter().filter(|member| member.voter);
-    let reachable_voters = voters
-        .clone()
-        .filter(|member| member.reachable || member.leader);
-    node.role == "leader" && reachable_voters.count() * 2 > voters.count()
-}
-
 /// Describes the membership as seen by the leader.
-fn membership_lines(probes: &[MetaProbe]) -> Vec<String> {
-    let nodes = probes.iter().filter_map(|probe| probe.result.as_ref().ok());
+fn membership_lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
     // A partitioned former leader may not know of its successor.
     let leader = nodes
+        .iter()
         .filter(|node| node.role == "leader")
         .max_by_key(|node| (node.epoch, node.term));
     let Some(leader) = leader else {
@@ -361,7 +306,7 @@ fn membership_lines(probes: &[MetaProbe]) -> Vec<String> {
         ),
     }];
     for member in leader.members.iter().filter(|member| !member.voter) {
-        let name = escape(member.name.as_bytes());
+        let name = escape(&member.name);
         let lag = pluralize(member.lag, "log entry");
         lines.push(format!(
             "{name} is a learner and is {lag} behind; run `dfsctl meta add` again, or `dfsctl \
@@ -388,61 +333,52 @@ fn membership_lines(probes: &[MetaProbe]) -> Vec<String> {
 }
 
 fn lines(probes: &[MetaProbe]) -> Vec<String> {
-    let mut table = Table::new(&[
-        ("NAME", Align::Left),
-        ("ADDRESS", Align::Left),
-        ("ROLE", Align::Left),
-        ("LEADER", Align::Left),
-        ("TERM", Align::Right),
-        ("LOG", Align::Right),
-        ("APPLIED", Align::Right),
-        ("SNAPSHOT", Align::Right),
-        ("PURGED", Align::Right),
-        ("DISK", Align::Right),
-        ("FREE", Align::Right),
-    ]);
-    let mut errors = vec![];
+    let table = Table::new(probes)
+        .left("NAME", cell_or("?", |node| escape(&node.name)))
+        .left("ADDRESS", |probe| escape(&probe.address))
+        .left("ROLE", cell_or("UNREACHABLE", |node| node.role.clone()))
+        .left(
+            "LEADER",
+            cell_or("", |node| match node.leader.as_str() {
+                "" => "none".into(),
+                leader => escape(leader),
+            }),
+        )
+        .right("TERM", cell_or("", |node| node.term))
+        .right("LOG", cell_or("", |node| node.last_log_index))
+        .right("APPLIED", cell_or("", |node| node.applied_index))
+        .right("SNAPSHOT", cell_or("", |node| node.snapshot_index))
+        .right("PURGED", cell_or("", |node| node.purged_index))
+        .right("DISK", cell_or("", |node| bytes(node.log_disk_bytes)))
+        .right(
+            "FREE",
+            cell_or("", |node| match node.disk_bytes {
+                0 => "?".into(),
+                _ => bytes(node.disk_free_bytes),
+            }),
+        );
+    let mut lines = table.lines();
     for probe in probes {
-        let address = escape(probe.address.as_bytes());
-        match &probe.result {
-            Err(error) => {
-                table.row(vec!["?".into(), address.clone(), "UNREACHABLE".into()]);
-                errors.push(format!("{address}: {error}"));
-            }
-            Ok(node) => table.row(vec![
-                escape(node.name.as_bytes()),
-                address,
-                node.role.clone(),
-                if node.leader.is_empty() {
-                    "none".into()
-                } else {
-                    escape(node.leader.as_bytes())
-                },
-                node.term.to_string(),
-                node.last_log_index.to_string(),
-                node.applied_index.to_string(),
-                node.snapshot_index.to_string(),
-                node.purged_index.to_string(),
-                bytes(node.log_disk_bytes),
-                if node.disk_bytes == 0 {
-                    "?".into()
-                } else {
-                    bytes(node.disk_free_bytes)
-                },
-            ]),
+        if let Some(error) = &probe.error {
+            lines.push(format!("{}: {error}", escape(&probe.address)));
         }
     }
-    let mut lines = table.lines();
-    lines.extend(errors);
     lines.push(String::new());
-    lines.extend(membership_lines(probes));
-    lines.extend(releases::lines(
-        &probes
-            .iter()
-            .filter_map(|probe| probe.result.as_ref().ok())
-            .collect::<Vec<_>>(),
-    ));
+    let nodes = responses(probes);
+    lines.extend(membership_lines(&nodes));
+    lines.extend(describe_releases(&nodes));
     lines
+}
+
+/// A column that shows `unreachable` for a node that did not respond.
+fn cell_or<C: ToString>(
+    unreachable: &str,
+    cell: fn(&MetaStatusResponse) -> C,
+) -> impl Fn(&MetaProbe) -> String {
+    move |probe| match &probe.node {
+        Some(node) => cell(&node.status).to_string(),
+        None => unreachable.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -460,25 +396,21 @@ mod tests {
                 ..MetaMember::default()
             };
             let members = reachable.iter().map(member).collect();
-            let node = MetaStatusResponse {
+            MetaStatusResponse {
                 role: "leader".into(),
                 term,
                 members,
                 ..MetaStatusResponse::default()
-            };
-            MetaProbe {
-                address: String::new(),
-                result: Ok(node),
             }
         };
         let expected =
             ["the leader reaches 2 of 3 voters; 0 more can fail without stopping the cluster"];
-        let mut probes = [
+        let mut nodes = [
             leader(5, &[true, false, false]),
             leader(6, &[false, true, true]),
         ];
-        assert_eq!(membership_lines(&probes), expected);
-        probes.reverse();
-        assert_eq!(membership_lines(&probes), expected);
+        assert_eq!(membership_lines(&nodes.each_ref()), expected);
+        nodes.reverse();
+        assert_eq!(membership_lines(&nodes.each_ref()), expected);
     }
 }

@@ -19,6 +19,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, format_utc, pluralize},
+};
 use dfs_common::units::HumanDuration;
 use dfs_control::mount_control::{
     self, ABORT_REQUEST, AbortResponse, CacheMode, MountEntry, MountStatus, STATUS_REQUEST,
@@ -34,8 +38,7 @@ use tokio::{
 
 use crate::{
     context::Context,
-    error::CliError,
-    format::{Align, Table, bytes, format_utc, pluralize},
+    format::{Align, Table},
     help::examples,
 };
 

@@ -9,10 +9,18 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
     io::{self, Write},
-    os::unix::ffi::{OsStrExt as _, OsStringExt as _},
+    os::unix::ffi::OsStrExt as _,
 };
 
 use clap::Args;
+use dfs_admin::{
+    connection::Connection,
+    error::{CliError, PathContext},
+    files::{link_target, stat_path},
+    format::{bytes, escape, file_time_ns, format_file_time, kind_name, mode_text, pluralize},
+    json::NameField,
+    path::{cluster_path, from_root, join_path, to_path},
+};
 use dfs_common::{Attr, FileKind, Layout, node::NodeState};
 use dfs_control::fsck::LayoutPager;
 use dfs_proto::convert::NodeAddress;
@@ -20,13 +28,9 @@ use futures::TryStreamExt as _;
 use serde::Serialize;
 
 use crate::{
-    connection::{Connection, stat_path},
-    context::{Context, PathContext},
-    error::CliError,
-    format::{Align, Table, bytes, escape, file_time_ns, format_file_time, pluralize},
-    json::{ArrayWriter, NameField},
-    output::Output,
-    path::{cluster_path, from_root, join_path, to_path},
+    context::Context,
+    format::{Align, Table},
+    output::{ArrayWriter, Output},
 };
 
 /// Entries that are printed together.
@@ -188,24 +192,6 @@ fn format_short_entry(entry: &ListedEntry) -> String {
         ""
     };
     format!("{}{slash}", escape(&entry.name))
-}
-
-/// The target of a symbolic link; `None` for other kinds of inode.
-pub(crate) async fn link_target(
-    dfs: &Connection,
-    path: &[u8],
-    attr: &Attr,
-) -> Result<Option<Vec<u8>>, CliError> {
-    if attr.kind != FileKind::Symlink {
-        return Ok(None);
-    }
-    let target = dfs.read_link(to_path(path)).await;
-    Ok(Some(
-        target
-            .context("cannot read", path)?
-            .into_os_string()
-            .into_vec(),
-    ))
 }
 
 pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
@@ -434,48 +420,6 @@ impl AttrJson {
             target: target.map(|target| NameField::new("target", &target)),
         }
     }
-}
-
-pub(crate) fn kind_name(kind: FileKind) -> &'static str {
-    match kind {
-        FileKind::File => "file",
-        FileKind::Directory => "directory",
-        FileKind::Symlink => "symlink",
-        FileKind::Fifo => "fifo",
-        FileKind::Socket => "socket",
-        FileKind::CharDevice => "char device",
-        FileKind::BlockDevice => "block device",
-    }
-}
-
-/// File type and permissions in the format of `ls -l`.
-pub(crate) fn mode_text(attr: &Attr) -> String {
-    let kind = match attr.kind {
-        FileKind::File => '-',
-        FileKind::Directory => 'd',
-        FileKind::Symlink => 'l',
-        FileKind::Fifo => 'p',
-        FileKind::Socket => 's',
-        FileKind::CharDevice => 'c',
-        FileKind::BlockDevice => 'b',
-    };
-    let mut text = String::from(kind);
-    for (shift, special, set, unset) in [
-        (6, 0o4000, 's', 'S'),
-        (3, 0o2000, 's', 'S'),
-        (0, 0o1000, 't', 'T'),
-    ] {
-        let bits = attr.mode >> shift;
-        text.push(if bits & 4 != 0 { 'r' } else { '-' });
-        text.push(if bits & 2 != 0 { 'w' } else { '-' });
-        text.push(match (attr.mode & special != 0, bits & 1 != 0) {
-            (true, true) => set,
-            (true, false) => unset,
-            (false, true) => 'x',
-            (false, false) => '-',
-        });
-    }
-    text
 }
 
 #[cfg(test)]

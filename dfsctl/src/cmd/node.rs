@@ -1,27 +1,23 @@
 //! Administration of storage nodes: `node list`, `node drain`, `node undrain`, `node maintenance`
 //! and `node remove`.
 //!
-//! JSON: `{node, action, dry_run, done, impact, blockers, warnings}`. `node` is as in `dfsctl node
-//! list --json`. `impact` is the effect that losing the node would have had before the change:
-//! `{stored, under_replicated, endangered, lost, to_copy, free_bytes, targets, lost_paths,
-//! lost_files, endangered_paths, endangered_files, files_incomplete, partial}`, where each of the
-//! first five is `{chunks, bytes}`. If a path is not UTF-8, `lost_paths_hex` or
-//! `endangered_paths_hex` has the bytes of all paths. With `--dry-run` the exit code is that of the
-//! real command.
+//! JSON: `list` prints an array of [`dfs_admin::status::StorageNodeStatus`], and the other commands
+//! a [`NodeChangeView`]. Its `impact` is `{stored, under_replicated, endangered, lost, to_copy,
+//! free_bytes, targets, lost_paths, lost_files, endangered_paths, endangered_files,
+//! files_incomplete, partial}`, where each of the first five is `{chunks, bytes}`. If a path is not
+//! UTF-8, `lost_paths_hex` or `endangered_paths_hex` has the bytes of all paths. With `--dry-run`
+//! the exit code is that of the real command.
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, describe_totals, escape, lower_bound_prefix, pluralize},
+    node_change::NodeChangeView,
+};
 use dfs_common::{ErrorCode, units::HumanDuration};
 use dfs_proto::v1::{self, NodeAction};
-use serde::Serialize;
 
-use crate::{
-    context::Context,
-    error::CliError,
-    format::{bytes, escape, format_utc, pluralize},
-    help::examples,
-    json::NameListField,
-    status,
-};
+use crate::{context::Context, help::examples};
 
 /// `dfsctl node`.
 #[derive(Args, Debug)]
@@ -135,28 +131,22 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
             ..args.selector.request(NodeAction::Remove)
         },
     };
-    let response = context
-        .with_client(async |dfs| Ok(dfs.admin().set_admin_state(request.clone()).await?))?;
-    if context.out.json {
-        context
-            .out
-            .print_json(&NodeChangeJson::new(&request, &response))?;
-    } else {
-        context.out.lines(&lines(&request, &response))?;
-    }
+    let change = NodeChangeView::new(&request, context.send(request.clone())?);
+    context.out.print(&change, &lines(&change))?;
     let is_rejected =
-        request.action() == NodeAction::Remove && !request.force && !response.blockers.is_empty();
-    if response.applied || !is_rejected {
+        change.action == NodeAction::Remove && !request.force && !change.blockers.is_empty();
+    if change.done || !is_rejected {
         return Ok(());
     }
-    let name = name_of(&response);
+    let node = &change.node;
+    let name = escape(&node.name);
     let outcome = if request.dry_run {
         "would not be removed"
     } else {
         "was not removed"
     };
-    let node = response.node.clone().unwrap_or_default();
-    let next_step = match (node.state(), node.admin()) {
+
+    let next_step = match (node.state, node.admin) {
         (v1::NodeState::Dead, _) => {
             "restart it or, if other replicas exist, wait until repair has replaced its \
              replicas"
@@ -168,13 +158,9 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
         _ => format!("run `dfsctl node drain {name}` first"),
     };
     // A replacement node may have the same name, so the hint repeats the user's argument.
-    let argument = escape(request.node.as_bytes());
-    let is_unresponsive = matches!(node.state(), v1::NodeState::Suspect | v1::NodeState::Dead);
-    let loses_data = response
-        .impact
-        .as_ref()
-        .and_then(|impact| impact.lost)
-        .is_some_and(|lost| lost.chunks > 0);
+    let argument = escape(&request.node);
+    let is_unresponsive = matches!(node.state, v1::NodeState::Suspect | v1::NodeState::Dead);
+    let loses_data = change.impact.lost.is_some_and(|lost| lost.chunks > 0);
     let precondition = if loses_data && !is_unresponsive {
         "once it is stopped, "
     } else {
@@ -182,7 +168,7 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
     };
     Err(CliError::from_code(
         ErrorCode::NotPermitted,
-        format!("{name} {outcome}: it {}", response.blockers.join("; it ")),
+        format!("{name} {outcome}: it {}", change.blockers.join("; it ")),
     )
     .hint(format!(
         "{next_step}; {precondition}`dfsctl node remove {argument} --force` removes it anyway, even if data \
@@ -190,127 +176,54 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
     )))
 }
 
-fn name_of(response: &v1::ChangeNodeResponse) -> String {
-    escape(
-        response
-            .node
-            .as_ref()
-            .map_or(&[][..], |node| node.name.as_bytes()),
-    )
-}
-
-fn action_name(action: NodeAction) -> &'static str {
-    match action {
-        NodeAction::Unspecified => "unknown",
-        NodeAction::Drain => "drain",
-        NodeAction::Undrain => "undrain",
-        NodeAction::Maintenance => "maintenance",
-        NodeAction::EndMaintenance => "end-maintenance",
-        NodeAction::Remove => "remove",
-    }
-}
-
-/// The output of the commands that change a node, with `--json`.
-#[derive(Serialize)]
-struct NodeChangeJson<'a> {
-    node: Option<status::StorageNodeStatus>,
-    action: &'static str,
-    dry_run: bool,
-    done: bool,
-    impact: Option<ImpactJson<'a>>,
-    blockers: &'a [String],
-    warnings: &'a [String],
-}
-
-#[derive(Serialize)]
-struct ImpactJson<'a> {
-    #[serde(flatten)]
-    totals: &'a v1::NodeImpact,
-    #[serde(flatten)]
-    lost_paths: NameListField<'a>,
-    #[serde(flatten)]
-    endangered_paths: NameListField<'a>,
-}
-
-impl<'a> NodeChangeJson<'a> {
-    fn new(request: &v1::ChangeNodeRequest, response: &'a v1::ChangeNodeResponse) -> Self {
-        Self {
-            node: response.node.clone().map(status::StorageNodeStatus::new),
-            action: action_name(request.action()),
-            dry_run: request.dry_run,
-            done: response.applied,
-            impact: response.impact.as_ref().map(|impact| ImpactJson {
-                totals: impact,
-                lost_paths: NameListField::new("lost_paths", &impact.lost_paths),
-                endangered_paths: NameListField::new("endangered_paths", &impact.endangered_paths),
-            }),
-            blockers: &response.blockers,
-            warnings: &response.warnings,
-        }
-    }
-}
-
-fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> Vec<String> {
-    let name = name_of(response);
-    let impact = response.impact.clone().unwrap_or_default();
+fn lines(change: &NodeChangeView) -> Vec<String> {
+    let name = escape(&change.node.name);
+    let impact = &change.impact;
     let mut lines = Vec::new();
     // Another node may be in maintenance already.
     let endangers = [impact.lost, impact.endangered]
         .into_iter()
         .flatten()
         .any(|totals| totals.chunks > 0);
-    let shows_impact = match request.action() {
+    let shows_impact = match change.action {
         NodeAction::Undrain => false,
         NodeAction::Remove => true,
-        NodeAction::Maintenance => request.dry_run || endangers,
-        _ => request.dry_run,
+        NodeAction::Maintenance => change.dry_run || endangers,
+        _ => change.dry_run,
     };
     if shows_impact {
-        lines.extend(impact_lines(&name, &impact));
-        if response
-            .node
-            .as_ref()
-            .is_some_and(|node| node.state() == v1::NodeState::Dead)
-        {
-            lines.extend(unrepaired_line(&impact));
+        lines.extend(impact_lines(&name, impact));
+        if change.node.state == v1::NodeState::Dead {
+            lines.extend(unrepaired_line(impact));
         }
     }
-    if matches!(request.action(), NodeAction::Drain) {
-        lines.extend(copy_lines(&impact, request.dry_run));
-        lines.extend(
-            response
-                .blockers
-                .iter()
-                .map(|reason| format!("  ! the drain is blocked: {reason}")),
-        );
+    if change.action == NodeAction::Drain {
+        lines.push(copy_line(impact, change.dry_run));
+        for reason in &change.blockers {
+            lines.push(format!("  ! the drain is blocked: {reason}"));
+        }
     }
-    lines.extend(
-        response
-            .warnings
-            .iter()
-            .map(|warning| format!("  ! {warning}")),
-    );
+    for warning in &change.warnings {
+        lines.push(format!("  ! {warning}"));
+    }
     // With --force, the blockers describe what was lost.
-    if request.action() == NodeAction::Remove && (request.dry_run || response.applied) {
-        let subject = if response.applied {
+    if change.action == NodeAction::Remove && (change.dry_run || change.done) {
+        let subject = if change.done {
             "removed although it"
         } else {
             &name
         };
-        lines.extend(
-            response
-                .blockers
-                .iter()
-                .map(|reason| format!("  ! {subject} {reason}")),
-        );
+        for reason in &change.blockers {
+            lines.push(format!("  ! {subject} {reason}"));
+        }
     }
-    if request.dry_run {
+    if change.dry_run {
         lines.push("nothing was changed".to_owned());
-    } else if response.applied {
-        lines.push(done_line(request.action(), &name, response.node.as_ref()));
+    } else if change.done {
+        lines.push(change.describe_result());
     }
     // Too few nodes and too little space have the same remedy.
-    if request.action() == NodeAction::Drain && !response.blockers.is_empty() {
+    if change.action == NodeAction::Drain && !change.blockers.is_empty() {
         lines.push(
             "add a storage node so that the drain can finish, or lower the replication factor \
              with `dfsctl replication set`"
@@ -320,39 +233,23 @@ fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> 
     lines
 }
 
-/// Formats a number of chunks with their size.
-pub(crate) fn describe_totals(totals: Option<v1::ChunkTotals>) -> String {
-    let totals = totals.unwrap_or_default();
-    format!(
-        "{} ({})",
-        pluralize(totals.chunks, "chunk"),
-        bytes(totals.bytes)
-    )
-}
-
 /// Describes the effect of losing the node.
 fn impact_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
-    let mut lines = vec![
-        format!(
-            "{name} stores {}, including the trash; losing it now would leave:",
-            describe_totals(impact.stored)
-        ),
-        format!(
-            "  under-replicated  {}{}",
-            lower_bound_prefix(impact.partial),
-            describe_totals(impact.under_replicated)
-        ),
-        format!(
-            "  endangered        {}{}",
-            lower_bound_prefix(impact.partial),
-            describe_totals(impact.endangered)
-        ),
-        format!(
-            "  lost              {}{}",
-            lower_bound_prefix(impact.partial),
-            describe_totals(impact.lost)
-        ),
-    ];
+    let mut lines = vec![format!(
+        "{name} stores {}, including the trash; losing it now would leave:",
+        describe_totals(impact.stored)
+    )];
+    let at_least = lower_bound_prefix(impact.partial);
+    for (label, totals) in [
+        ("under-replicated", impact.under_replicated),
+        ("endangered", impact.endangered),
+        ("lost", impact.lost),
+    ] {
+        lines.push(format!(
+            "  {label:<18}{at_least}{}",
+            describe_totals(totals)
+        ));
+    }
     let kinds = [
         ("LOST", impact.lost, impact.lost_files, &impact.lost_paths),
         (
@@ -397,66 +294,20 @@ fn unrepaired_line(impact: &v1::NodeImpact) -> Option<String> {
     ))
 }
 
-/// Prefix for counts that are lower bounds.
-pub(crate) fn lower_bound_prefix(is_partial: bool) -> &'static str {
-    if is_partial { "at least " } else { "" }
-}
-
 /// Describes how much a drain has to copy, and whether there is enough space.
-fn copy_lines(impact: &v1::NodeImpact, is_dry_run: bool) -> Vec<String> {
+fn copy_line(impact: &v1::NodeImpact, is_dry_run: bool) -> String {
     let action = if is_dry_run {
         "would be copied"
     } else {
         "will be copied"
     };
-    vec![format!(
+    format!(
         "{}{} {action} to {} with {} free",
         lower_bound_prefix(impact.partial),
         describe_totals(impact.to_copy),
         pluralize(impact.targets.into(), "other node"),
         bytes(impact.free_bytes)
-    )]
-}
-
-/// Describes an applied change, and the next step if there is one.
-pub(crate) fn done_line(action: NodeAction, name: &str, node: Option<&v1::NodeStatus>) -> String {
-    // Ending a drain does not end a maintenance, and vice versa.
-    match (action, node.map(v1::NodeStatus::admin)) {
-        (NodeAction::Undrain, Some(v1::AdminState::Maintenance)) => {
-            return format!(
-                "{name} is not being drained; run `dfsctl node maintenance {name} --end` to \
-                 end its maintenance"
-            );
-        }
-        (NodeAction::EndMaintenance, Some(v1::AdminState::Draining | v1::AdminState::Drained)) => {
-            return format!(
-                "{name} is not in maintenance; run `dfsctl node undrain {name}` to return it \
-                 to service"
-            );
-        }
-        _ => {}
-    }
-    match action {
-        NodeAction::Drain => {
-            format!(
-                "{name} is being drained; when `dfsctl status` shows it as drained, run \
-                 `dfsctl node remove {name}`"
-            )
-        }
-        NodeAction::Undrain => format!("{name} is in service"),
-        NodeAction::Maintenance => {
-            let until_ns = node.map_or(0, |node| node.maintenance_until_ns);
-            format!(
-                "{name} is in maintenance until {} UTC",
-                format_utc(until_ns)
-            )
-        }
-        NodeAction::EndMaintenance => format!("{name} is in service"),
-        NodeAction::Remove => format!(
-            "{name} was removed; its data directory cannot be used again and may be deleted"
-        ),
-        NodeAction::Unspecified => String::new(),
-    }
+    )
 }
 
 #[cfg(test)]
@@ -475,7 +326,7 @@ mod tests {
             ..Default::default()
         };
         let text = |impact: &v1::NodeImpact| {
-            [impact_lines("s", impact), copy_lines(impact, true)]
+            [impact_lines("s", impact), vec![copy_line(impact, true)]]
                 .concat()
                 .join("\n")
         };
@@ -500,13 +351,13 @@ mod tests {
                 endangered: Some(v1::ChunkTotals { chunks, bytes: 0 }),
                 ..Default::default()
             };
-            lines(
+            lines(&NodeChangeView::new(
                 &request,
-                &v1::ChangeNodeResponse {
+                v1::ChangeNodeResponse {
                     impact: Some(impact),
                     ..Default::default()
                 },
-            )
+            ))
             .join("\n")
         };
         assert!(
@@ -533,14 +384,14 @@ mod tests {
                 to_copy: Some(v1::ChunkTotals { chunks, bytes: 0 }),
                 ..Default::default()
             };
-            lines(
+            lines(&NodeChangeView::new(
                 &request,
-                &v1::ChangeNodeResponse {
+                v1::ChangeNodeResponse {
                     node,
                     impact: Some(impact),
                     ..Default::default()
                 },
-            )
+            ))
             .join("\n")
         };
         assert!(text(v1::NodeState::Dead, 38).contains("not repaired yet  38 chunks"));
@@ -556,7 +407,7 @@ mod tests {
         };
         let mut response = v1::ChangeNodeResponse::default();
         assert!(
-            !lines(&request, &response)
+            !lines(&NodeChangeView::new(&request, response.clone()))
                 .concat()
                 .contains("add a storage node")
         );
@@ -564,7 +415,7 @@ mod tests {
             .blockers
             .push("every chunk needs 3 replicas".into());
         assert!(
-            lines(&request, &response)
+            lines(&NodeChangeView::new(&request, response.clone()))
                 .concat()
                 .contains("add a storage node")
         );
@@ -591,9 +442,9 @@ mod tests {
             impact: Some(impact),
             ..Default::default()
         };
-        let json = json!(NodeChangeJson::new(
+        let json = json!(NodeChangeView::new(
             &v1::ChangeNodeRequest::default(),
-            &response
+            response
         ));
         assert_eq!(
             json["impact"]["lost_paths"],

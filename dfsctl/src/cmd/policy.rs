@@ -1,25 +1,24 @@
 //! Per-directory settings: `policy set`, `policy list` and `policy clear`.
 //!
-//! JSON: `set` and `clear` print the [subvolume], and `list` an array of those
+//! JSON: `set` and `clear` print the [`SubvolumeView`], and `list` an array of those
 //! that have a policy.
 
-use std::{ffi::OsString, time::Duration};
+use std::{ffi::OsString, slice, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
-use dfs_common::units::HumanDuration;
-use dfs_proto::v1::{SetPolicyRequest, SettingUpdate, SubvolumeInfo, SubvolumePolicy};
-
-use super::{quota::set_to, subvolume, trash};
-use crate::{
+use dfs_admin::{
     connection::Connection,
-    context::Context,
     error::CliError,
-    format::{Align, Table, escape, pluralize},
-    help::examples,
-    output::Output,
+    format::pluralize,
     path::cluster_path,
     status::ClusterStatus,
+    subvolume::{self, PolicyView, SubvolumeView},
 };
+use dfs_common::units::HumanDuration;
+use dfs_proto::v1::{SetPolicyRequest, SettingUpdate, TrashRetentionRequest};
+
+use super::{conversion::find_or_create, quota::set_to, trash};
+use crate::{context::Context, help::examples, output::Output, table::Table};
 
 /// `dfsctl policy`.
 #[derive(Args, Debug)]
@@ -103,16 +102,16 @@ pub(super) fn run(context: &Context, args: &PolicyArgs) -> Result<(), CliError> 
     context.with_client(async |dfs| match &args.command {
         PolicyCommand::Set(args) => set(out, dfs, args).await,
         PolicyCommand::List => {
-            let mut subvolumes = dfs.admin().list_subvolumes().await?;
-            subvolumes.retain(|info| info.policy.unwrap_or_default() != SubvolumePolicy::default());
-            subvolume::print_all(out, subvolumes, table_lines)
+            let mut subvolumes = subvolume::list(dfs).await?;
+            subvolumes.retain(|info| info.policy != PolicyView::default());
+            out.print(&subvolumes, &table_lines(&subvolumes))
         }
         PolicyCommand::Clear(args) => clear(out, dfs, args).await,
     })
 }
 
 async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
-    let info = subvolume::find_or_create(out, dfs, &cluster_path(&args.path)?).await?;
+    let info = find_or_create(out, dfs, &cluster_path(&args.path)?).await?;
     let request = SetPolicyRequest {
         subvolume: info.id,
         replicas: args.replicas.map(|replicas| set_to(replicas.into())),
@@ -145,7 +144,7 @@ async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), Cl
 }
 
 /// The request that clears the whole policy of a subvolume.
-pub(super) fn clear_request(info: &SubvolumeInfo) -> SetPolicyRequest {
+pub(super) fn clear_request(info: &SubvolumeView) -> SetPolicyRequest {
     SetPolicyRequest {
         subvolume: info.id,
         replicas: Some(SettingUpdate::default()),
@@ -157,11 +156,11 @@ pub(super) fn clear_request(info: &SubvolumeInfo) -> SetPolicyRequest {
 async fn apply(
     out: Output,
     dfs: &Connection,
-    before: &SubvolumeInfo,
+    before: &SubvolumeView,
     request: SetPolicyRequest,
 ) -> Result<(), CliError> {
-    let after = dfs.admin().set_policy(request).await?;
-    subvolume::print_one(out, &after, table_lines)?;
+    let after = SubvolumeView::from(dfs.admin().set_policy(request).await?);
+    out.print_change(&after, &table_lines(slice::from_ref(&after)))?;
     if after.effective_replicas > before.effective_replicas {
         let nodes = dfs.admin().cluster_status().await?.nodes.len();
         if nodes < after.effective_replicas as usize {
@@ -170,10 +169,9 @@ async fn apply(
                  until more are added"
             ));
         }
-    }
-    let has_data = after.usage.unwrap_or_default().bytes > 0;
-    if has_data && after.effective_replicas > before.effective_replicas {
-        out.note("run `dfsctl wait replicated` to wait until all replicas are created");
+        if after.usage.bytes > 0 {
+            out.note("run `dfsctl wait replicated` to wait until all replicas are created");
+        }
     }
     Ok(())
 }
@@ -181,35 +179,34 @@ async fn apply(
 /// Asks for confirmation if `request` would delete replicas or trash entries of the subvolume.
 ///
 /// # Errors
-/// As [`trash::confirm`].
+/// As [`Output::confirm`].
 pub(super) async fn confirm_change(
     out: Output,
     dfs: &Connection,
-    info: &SubvolumeInfo,
+    info: &SubvolumeView,
     request: &SetPolicyRequest,
 ) -> Result<(), CliError> {
     let mut losses = Vec::new();
     if let Some(update) = request.replicas {
         let replicas = match update.value {
             Some(replicas) => replicas,
-            None => {
-                let status = ClusterStatus::new(dfs.admin().cluster_status().await?);
-                status.settings.replication.into()
-            }
+            None => ClusterStatus::fetch(dfs).await?.settings.replication.into(),
         };
         let excess = u64::from(info.effective_replicas).saturating_sub(replicas);
-        if excess > 0 && (info.usage.unwrap_or_default().bytes > 0 || info.snapshots > 0) {
+        if excess > 0 && (info.usage.bytes > 0 || info.snapshots > 0) {
             let replicas = pluralize(excess, "replica");
-            let path = escape(&info.path);
-            losses.push(format!("{replicas} of each chunk in {path}"));
+            losses.push(format!("{replicas} of each chunk in {}", info.path));
         }
     }
     if let Some(update) = request.trash_retention_ns {
         let retention = match update.value {
             Some(ns) => Duration::from_nanos(ns),
-            None => dfs.admin().trash_retention(None).await?.0,
+            None => {
+                let trash = dfs.admin().send(TrashRetentionRequest::default()).await?;
+                Duration::from_millis(trash.retention_ms)
+            }
         };
-        let expiring = trash::count_expiring(dfs, &info.path, retention).await?;
+        let expiring = trash::count_expiring(dfs, info.path.as_bytes(), retention).await?;
         if !expiring.is_empty() {
             losses.push(format!("{expiring} in the trash"));
         }
@@ -217,30 +214,30 @@ pub(super) async fn confirm_change(
     if losses.is_empty() {
         return Ok(());
     }
-    trash::confirm(out, &losses.join(" and ")).await
+    out.confirm(&losses.join(" and ")).await
 }
 
-fn table_lines(subvolumes: &[SubvolumeInfo]) -> Vec<String> {
-    let mut table = Table::new(&[
-        ("PATH", Align::Left),
-        ("REPLICAS", Align::Left),
-        ("WRITE-ONCE", Align::Left),
-        ("TRASH RETENTION", Align::Left),
-    ]);
-    for info in subvolumes {
-        let policy = info.policy.unwrap_or_default();
-        let retention = match info.effective_trash_retention_ns.unsigned_abs() {
-            0 => "0".to_owned(),
-            ns => HumanDuration(Duration::from_nanos(ns)).to_string(),
-        };
-        table.row(vec![
-            escape(&info.path),
-            format!("{}{}", info.effective_replicas, origin(policy.replicas)),
-            if policy.write_once { "yes" } else { "no" }.to_owned(),
-            format!("{retention}{}", origin(policy.trash_retention_ns)),
-        ]);
-    }
-    table.lines()
+fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
+    Table::new(subvolumes)
+        .left("PATH", |info| &info.path)
+        .left("REPLICAS", |info| {
+            format!(
+                "{}{}",
+                info.effective_replicas,
+                origin(info.policy.replicas)
+            )
+        })
+        .left("WRITE-ONCE", |info| {
+            if info.policy.write_once { "yes" } else { "no" }
+        })
+        .left("TRASH RETENTION", |info| {
+            let origin = origin(info.policy.trash_retention_ms);
+            match info.effective_trash_retention {
+                Duration::ZERO => format!("0{origin}"),
+                retention => format!("{}{origin}", HumanDuration(retention)),
+            }
+        })
+        .lines()
 }
 
 /// Marks a value that the policy does not set.
@@ -250,6 +247,8 @@ fn origin<T>(setting: Option<T>) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::v1::{SubvolumeInfo, SubvolumePolicy};
+
     use super::*;
 
     #[test]
@@ -275,7 +274,7 @@ mod tests {
             ..SubvolumeInfo::default()
         };
         assert_eq!(
-            table_lines(&[archive, scratch]),
+            table_lines(&[archive.into(), scratch.into()]),
             [
                 "PATH      REPLICAS     WRITE-ONCE  TRASH RETENTION",
                 "/archive  3 (cluster)  yes         1d (cluster)",

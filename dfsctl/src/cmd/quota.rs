@@ -1,26 +1,26 @@
 //! Limits on the space that a directory uses: `quota set`, `quota list`, `quota clear`, and `du`.
 //!
-//! JSON: `set` and `clear` print the [subvolume], and `list` an array of those
+//! JSON: `set` and `clear` print the [`SubvolumeView`], and `list` an array of those
 //! that have a quota. `du` prints `{path, path_hex?, bytes, inodes, approximate}`.
 
-use std::ffi::OsString;
+use std::{ffi::OsString, slice};
 
 use clap::{ArgGroup, Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    error::{CliError, PathContext as _},
+    files::stat_path,
+    format::{bytes, describe_usage, percent},
+    json::NameField,
+    path::cluster_path,
+    subvolume::{self, SubvolumeView},
+};
 use dfs_common::units::ByteSize;
-use dfs_proto::v1::{Quota, SetQuotaRequest, SettingUpdate, SubvolumeInfo, Usage};
+use dfs_proto::v1::{Quota, SetQuotaRequest, SettingUpdate, Usage};
 use serde::Serialize;
 
-use super::subvolume;
-use crate::{
-    connection::{Connection, stat_path},
-    context::{Context, PathContext as _},
-    error::CliError,
-    format::{Align, Table, bytes, escape, percent, pluralize},
-    help::examples,
-    json::NameField,
-    output::Output,
-    path::cluster_path,
-};
+use super::conversion::find_or_create;
+use crate::{context::Context, help::examples, output::Output, table::Table};
 
 /// `dfsctl quota`.
 #[derive(Args, Debug)]
@@ -94,33 +94,29 @@ pub(super) fn run(context: &Context, args: &QuotaArgs) -> Result<(), CliError> {
     context.with_client(async |dfs| match &args.command {
         QuotaCommand::Set(args) => set(out, dfs, args).await,
         QuotaCommand::List => {
-            let mut subvolumes = dfs.admin().list_subvolumes().await?;
-            subvolumes.retain(|info| info.quota.unwrap_or_default() != Quota::default());
-            subvolume::print_all(out, subvolumes, table_lines)
+            let mut subvolumes = subvolume::list(dfs).await?;
+            subvolumes.retain(|info| info.quota != Quota::default());
+            out.print(&subvolumes, &table_lines(&subvolumes))
         }
         QuotaCommand::Clear(args) => clear(out, dfs, args).await,
     })
 }
 
 async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
-    let info = subvolume::find_or_create(out, dfs, &cluster_path(&args.path)?).await?;
+    let info = find_or_create(out, dfs, &cluster_path(&args.path)?).await?;
     let request = SetQuotaRequest {
         subvolume: info.id,
         bytes: args.bytes.map(|size| set_to(size.0)),
         inodes: args.inodes.map(set_to),
     };
-    let info = dfs.admin().set_quota(request).await?;
-    let usage = info.usage.unwrap_or_default();
-    let quota = info.quota.unwrap_or_default();
-    if quota.bytes.is_some_and(|limit| usage.bytes > limit)
-        || quota.inodes.is_some_and(|limit| usage.inodes > limit)
-    {
+    let info = SubvolumeView::from(dfs.admin().set_quota(request).await?);
+    if info.is_over_quota(info.usage) {
         out.warn(format!(
             "{} already exceeds its quota, and cannot grow until files are deleted",
-            escape(&info.path)
+            info.path
         ));
     }
-    subvolume::print_one(out, &info, table_lines)
+    out.print_change(&info, &table_lines(slice::from_ref(&info)))
 }
 
 /// The update that gives a setting this value.
@@ -136,50 +132,42 @@ async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), Cl
         bytes: (clears_all || args.bytes).then(SettingUpdate::default),
         inodes: (clears_all || args.inodes).then(SettingUpdate::default),
     };
-    subvolume::print_one(out, &dfs.admin().set_quota(request).await?, table_lines)
+    let info = SubvolumeView::from(dfs.admin().set_quota(request).await?);
+    out.print_change(&info, &table_lines(slice::from_ref(&info)))
 }
 
-fn table_lines(subvolumes: &[SubvolumeInfo]) -> Vec<String> {
-    let mut table = Table::new(&[
-        ("PATH", Align::Left),
-        ("USED", Align::Right),
-        ("LIMIT", Align::Right),
-        ("%", Align::Right),
-        ("INODES", Align::Right),
-        ("LIMIT", Align::Right),
-        ("%", Align::Right),
-    ]);
-    for info in subvolumes {
-        let usage = info.usage.unwrap_or_default();
-        let quota = info.quota.unwrap_or_default();
-        let mut row = vec![escape(&info.path)];
-        row.extend(limit_cells(usage.bytes, quota.bytes, bytes));
-        row.extend(limit_cells(usage.inodes, quota.inodes, |n| n.to_string()));
-        table.row(row);
-    }
-    table.lines()
+fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
+    Table::new(subvolumes)
+        .left("PATH", |info| &info.path)
+        .right("USED", |info| bytes(info.usage.bytes))
+        .right("LIMIT", |info| info.quota.bytes.map_or("-".into(), bytes))
+        .right("%", |info| percent_cell(info.usage.bytes, info.quota.bytes))
+        .right("INODES", |info| info.usage.inodes)
+        .right("LIMIT", |info| {
+            info.quota.inodes.map_or("-".into(), |n| n.to_string())
+        })
+        .right("%", |info| {
+            percent_cell(info.usage.inodes, info.quota.inodes)
+        })
+        .lines()
 }
 
-/// The usage, the limit, and the usage in percent of the limit.
-fn limit_cells(used: u64, limit: Option<u64>, format: fn(u64) -> String) -> [String; 3] {
+/// The usage in percent of the limit.
+fn percent_cell(used: u64, limit: Option<u64>) -> String {
     match limit {
-        None => [format(used), "-".to_owned(), "-".to_owned()],
-        Some(0) => [format(used), format(0), "100".to_owned()],
-        Some(limit) => [
-            format(used),
-            format(limit),
-            percent(used, limit).to_string(),
-        ],
+        None => "-".to_owned(),
+        Some(0) => "100".to_owned(),
+        Some(limit) => percent(used, limit).to_string(),
     }
 }
 
-/// The output of `du --json`.
+/// The result of `du`.
 #[derive(Serialize)]
-struct UsageJson {
+struct TreeUsageView {
     #[serde(flatten)]
     path: NameField,
-    bytes: u64,
-    inodes: u64,
+    #[serde(flatten)]
+    usage: Usage,
     approximate: bool,
 }
 
@@ -193,28 +181,22 @@ pub(super) fn du(context: &Context, args: &DuArgs) -> Result<(), CliError> {
         let response = dfs.admin().disk_usage(attr.ino, on_progress).await;
         response.context("cannot measure", &path)
     })?;
-    let usage = response.usage.unwrap_or_default();
-    if out.json {
-        return out.print_json(&UsageJson {
-            path: NameField::path(&path),
-            bytes: usage.bytes,
-            inodes: usage.inodes,
-            approximate: response.approximate,
-        });
-    }
-    if response.approximate {
+    let view = TreeUsageView {
+        path: NameField::path(&path),
+        usage: response.usage.unwrap_or_default(),
+        approximate: response.approximate,
+    };
+    if view.approximate {
         out.warn("the tree has too many hard links to track; some files are counted repeatedly");
     }
-    out.line(format!("/{}: {}", escape(&path), describe_usage(usage)))
-}
-
-pub(crate) fn describe_usage(usage: Usage) -> String {
-    let inodes = pluralize(usage.inodes, "inode");
-    format!("{} in {inodes}", bytes(usage.bytes))
+    let text = format!("{}: {}", view.path, describe_usage(view.usage));
+    out.print(&view, &[text])
 }
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::v1::SubvolumeInfo;
+
     use super::*;
 
     #[test]
@@ -230,8 +212,8 @@ mod tests {
         };
         assert_eq!(
             table_lines(&[
-                info("/teams/vision", Some(10 << 40), Some(5_000_000)),
-                info("/frozen", Some(0), None),
+                info("/teams/vision", Some(10 << 40), Some(5_000_000)).into(),
+                info("/frozen", Some(0), None).into(),
             ]),
             [
                 "PATH              USED     LIMIT    %   INODES    LIMIT   %",

@@ -7,16 +7,15 @@
 //! until the first placement audit ends.
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, escape, format_utc, pluralize},
+    health::describe_misplaced,
+};
 use dfs_proto::v1::{self, RebalanceAction};
 use serde::Serialize;
 
-use crate::{
-    context::Context,
-    error::CliError,
-    format::{Align, Table, bytes, escape, format_utc, pluralize},
-    help::examples,
-    status::MisplacedChunks,
-};
+use crate::{context::Context, help::examples, table::Table};
 
 /// `dfsctl rebalance`.
 #[derive(Args, Debug)]
@@ -46,23 +45,22 @@ pub(super) fn run(context: &Context, args: &RebalanceArgs) -> Result<(), CliErro
         RebalanceCommand::Stop => RebalanceAction::Stop,
         RebalanceCommand::Status => RebalanceAction::Status,
     };
-    let response = context.with_client(async |dfs| Ok(dfs.admin().rebalance(action).await?))?;
-    if !context.out.json {
-        return context.out.lines(&lines(&response));
-    }
-    context.out.print_json(&RebalanceJson {
-        balanced: response.nodes.iter().all(|node| node.balanced),
-        status: &response,
-    })
+    let status = context.send(v1::RebalanceRequest {
+        action: action.into(),
+    })?;
+    let view = RebalanceView {
+        balanced: status.nodes.iter().all(|node| node.balanced),
+        status,
+    };
+    context.out.print(&view, &lines(&view.status))
 }
 
-/// The output of all subcommands with `--json`.
 #[derive(Serialize)]
-struct RebalanceJson<'a> {
+struct RebalanceView {
     /// Whether every node is balanced.
     balanced: bool,
     #[serde(flatten)]
-    status: &'a v1::RebalanceResponse,
+    status: v1::RebalanceResponse,
 }
 
 fn lines(response: &v1::RebalanceResponse) -> Vec<String> {
@@ -85,36 +83,22 @@ fn lines(response: &v1::RebalanceResponse) -> Vec<String> {
             format_utc(response.ended_ns)
         ),
     }];
-    if let Some(warning) = response
-        .misplaced
-        .map(MisplacedChunks::from)
-        .and_then(MisplacedChunks::describe)
-    {
+    if let Some(warning) = describe_misplaced(response.misplaced) {
         lines.push(if response.running {
             warning
         } else {
             format!("{warning}; run `dfsctl rebalance start` to move them apart")
         });
     }
-    let mut table = Table::new(&[
-        ("STORAGE", Align::Left),
-        ("STORED", Align::Right),
-        ("CAPACITY", Align::Right),
-        ("USE%", Align::Right),
-        ("BALANCED", Align::Left),
-    ]);
-    for node in &response.nodes {
-        table.row(vec![
-            escape(node.name.as_bytes()),
-            bytes(node.bytes),
-            bytes(node.capacity_bytes),
-            format!(
-                "{:.2} %",
-                node.bytes as f64 * 100.0 / node.capacity_bytes.max(1) as f64
-            ),
-            if node.balanced { "yes" } else { "NO" }.into(),
-        ]);
-    }
+    let table = Table::new(&response.nodes)
+        .left("STORAGE", |node| escape(&node.name))
+        .right("STORED", |node| bytes(node.bytes))
+        .right("CAPACITY", |node| bytes(node.capacity_bytes))
+        .right("USE%", |node| {
+            let percent = node.bytes as f64 * 100.0 / node.capacity_bytes.max(1) as f64;
+            format!("{percent:.2} %")
+        })
+        .left("BALANCED", |node| if node.balanced { "yes" } else { "NO" });
     lines.extend(table.lines());
     lines
 }

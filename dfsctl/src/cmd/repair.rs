@@ -15,27 +15,37 @@
 use std::{collections::BTreeMap, ffi::OsString};
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    error::{CliError, PathContext},
+    exit::code_name,
+    files::stat_path,
+    format::{bytes, escape, format_duration_ms, hex, pluralize, pluralize_with_verb},
+    json::NameField,
+    path::cluster_path,
+};
 use dfs_common::{ChunkId, ErrorCode, FileKind, units::ByteSize};
 use dfs_control::fsck::LayoutPager;
-use dfs_proto::v1::{self, RepairWait};
+use dfs_proto::{
+    convert,
+    v1::{self, RepairWait},
+};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::{
-    connection::{Connection, stat_path},
-    context::{Context, PathContext},
-    error::CliError,
-    format::format_duration_ms,
-    format::{Align, Table, bytes, escape, hex, pluralize, pluralize_with_verb},
+    context::Context,
     help::examples,
-    json::NameField,
-    path::cluster_path,
+    output::Output,
+    table::{Table, detail_lines},
 };
 
 /// Maximum number of failures to print.
 const FAILURES_SHOWN: u32 = 20;
+/// Maximum number of chunks in the output of `repair queue`.
+const QUEUE_CHUNKS_SHOWN: u32 = 20;
 /// Note printed when the path lookup for a chunk was cut short.
-pub(super) const PATHS_INCOMPLETE_NOTE: &str =
+const PATHS_INCOMPLETE_NOTE: &str =
     "the search for paths was cut short, so a chunk without a path may still belong to a file";
 /// Chunk ids per request.
 const CHUNKS_PER_CALL: usize = 1024;
@@ -55,14 +65,18 @@ pub enum RepairCommand {
     #[command(after_help = examples!["dfsctl repair status"])]
     Status,
     /// List under-replicated chunks, most endangered first, and why each one is waiting
-    #[command(after_help = examples!["dfsctl repair queue --limit 100"])]
-    Queue(QueueArgs),
+    #[command(after_help = examples!["dfsctl repair queue"])]
+    Queue,
     /// Retry failed repairs now, for one file or chunk or for all
     #[command(after_help = examples![
         "dfsctl repair now",
         "dfsctl repair now /datasets/train.parquet",
     ])]
-    Now(NowArgs),
+    Now {
+        /// File path or chunk id [default: all chunks]
+        #[arg(value_name = "PATH|CHUNK")]
+        what: Option<OsString>,
+    },
     /// Show or change the repair limits
     ///
     /// Chunks with one replica left get the same number of additional streams and are exempt from
@@ -74,158 +88,98 @@ pub enum RepairCommand {
     Limits(LimitsArgs),
 }
 
-/// `dfsctl repair queue`.
-#[derive(Args, Debug)]
-pub struct QueueArgs {
-    /// Maximum number of chunks to show
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=4096))]
-    pub limit: u32,
-}
-
-/// `dfsctl repair now`.
-#[derive(Args, Debug)]
-pub struct NowArgs {
-    /// File path or chunk id [default: all chunks]
-    #[arg(value_name = "PATH|CHUNK")]
-    pub what: Option<OsString>,
-}
-
 /// `dfsctl repair limits`.
 #[derive(Args, Debug)]
 pub struct LimitsArgs {
     /// Concurrent transfers per storage node; small chunks share a stream
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub streams: Option<u32>,
-    /// Concurrent transfers in the whole cluster
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65536))]
-    pub total: Option<u32>,
     /// Bytes per second across all storage nodes; 0 for no limit
     #[arg(long, value_name = "SIZE")]
     pub rate: Option<ByteSize>,
 }
 
 pub(super) fn run(context: &Context, args: &RepairArgs) -> Result<(), CliError> {
-    match &args.command {
-        RepairCommand::Status => status(context),
-        RepairCommand::Queue(args) => queue(context, args),
-        RepairCommand::Now(args) => now(context, args),
-        RepairCommand::Limits(args) => limits(context, args),
-    }
+    let out = context.out;
+    context.with_client(async |dfs| match &args.command {
+        RepairCommand::Status => status(out, dfs).await,
+        RepairCommand::Queue => queue(out, dfs).await,
+        RepairCommand::Now { what } => now(out, dfs, what.as_ref()).await,
+        RepairCommand::Limits(args) => limits(out, dfs, args).await,
+    })
 }
 
-fn status(context: &Context) -> Result<(), CliError> {
-    let (status, names) = context.with_client(async |dfs| {
-        Ok((
-            dfs.admin().repair_status(FAILURES_SHOWN).await?,
-            NodeNames::fetch(dfs).await?,
-        ))
-    })?;
-    if context.out.json {
-        return context
-            .out
-            .print_json(&RepairStatusJson::new(&status, &names));
-    }
-    context.out.lines(&status_lines(&status, &names))
-}
-
-/// The output of `repair status --json`.
 #[derive(Serialize)]
-struct RepairStatusJson<'a> {
+struct RepairStatusView {
     #[serde(flatten)]
     progress: v1::RepairProgress,
     #[serde(flatten)]
     chunks: v1::ChunkCounts,
     limits: v1::RepairLimits,
-    nodes: &'a [v1::RepairNode],
-    failures: Vec<FailureJson<'a>>,
+    nodes: Vec<v1::RepairNode>,
+    failures: Vec<RepairFailureView>,
 }
 
-impl<'a> RepairStatusJson<'a> {
-    fn new(status: &'a v1::RepairStatusResponse, names: &NodeNames) -> Self {
-        Self {
-            progress: status.progress.unwrap_or_default(),
-            chunks: status.chunks.unwrap_or_default(),
-            limits: status.limits.unwrap_or_default(),
-            nodes: &status.nodes,
-            failures: status
-                .failures
-                .iter()
-                .map(|failure| FailureJson::new(failure, names))
-                .collect(),
-        }
-    }
+async fn status(out: Output, dfs: &Connection) -> Result<(), CliError> {
+    let request = v1::RepairStatusRequest {
+        failures_limit: FAILURES_SHOWN,
+    };
+    let wire = dfs.admin().send(request).await?;
+    let names = NodeNames::fetch(dfs).await?;
+    let failures = wire.failures.into_iter();
+    let status = RepairStatusView {
+        progress: wire.progress.unwrap_or_default(),
+        chunks: wire.chunks.unwrap_or_default(),
+        limits: wire.limits.unwrap_or_default(),
+        nodes: wire.nodes,
+        failures: failures
+            .map(|failure| RepairFailureView::new(failure, &names))
+            .collect(),
+    };
+    out.print(&status, &status_lines(&status))
 }
 
-fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<String> {
-    let progress = status.progress.unwrap_or_default();
-    let chunks = status.chunks.unwrap_or_default();
-    let limits = status.limits.unwrap_or_default();
-    let mut lines = vec![headline(&progress), String::new()];
-    let mut details = Table::bare(&[Align::Left, Align::Left]);
-    let mut row = |label: &str, value: String| details.row(vec![label.into(), value]);
-    row("missing", pluralize(chunks.missing, "chunk"));
-    row("endangered", pluralize(chunks.endangered, "chunk"));
-    row(
-        "degraded",
-        pluralize(
-            chunks.under_replicated - chunks.endangered.min(chunks.under_replicated),
-            "chunk",
-        ),
+fn status_lines(status: &RepairStatusView) -> Vec<String> {
+    let RepairStatusView {
+        progress, chunks, ..
+    } = status;
+    let degraded = chunks.under_replicated.saturating_sub(chunks.endangered);
+    let running = format!(
+        "{} ({} urgent), {}",
+        pluralize(progress.active_replicas, "replica"),
+        progress.active_urgent,
+        bytes(progress.active_bytes)
     );
-    row(
-        "running",
-        format!(
-            "{} ({} urgent), {}",
-            pluralize(progress.active_replicas, "replica"),
-            progress.active_urgent,
-            bytes(progress.active_bytes)
+    let excess = pluralize(progress.over_replicated, "chunk");
+    let details = detail_lines(&[
+        ("missing", pluralize(chunks.missing, "chunk")),
+        ("endangered", pluralize(chunks.endangered, "chunk")),
+        ("degraded", pluralize(degraded, "chunk")),
+        ("running", running),
+        (
+            "over-replicated",
+            format!("{excess}, {} being trimmed", progress.trimming),
         ),
-    );
-    row(
-        "over-replicated",
-        format!(
-            "{}, {} being trimmed",
-            pluralize(progress.over_replicated, "chunk"),
-            progress.trimming
-        ),
-    );
-    row("limits", describe_limits(limits));
-    lines.extend(details.lines());
+        ("limits", describe_limits(status.limits)),
+    ]);
+    let mut sections = vec![vec![headline(progress)], details];
     if !status.nodes.is_empty() {
-        let mut table = Table::new(&[
-            ("STORAGE", Align::Left),
-            ("SENDING", Align::Right),
-            ("BYTES", Align::Right),
-            ("RECEIVING", Align::Right),
-            ("BYTES", Align::Right),
-        ]);
-        for node in &status.nodes {
-            table.row(vec![
-                escape(node.name.as_bytes()),
-                node.sending.to_string(),
-                bytes(node.sending_bytes),
-                node.receiving.to_string(),
-                bytes(node.receiving_bytes),
-            ]);
-        }
-        lines.push(String::new());
-        lines.extend(table.lines());
+        let table = Table::new(&status.nodes)
+            .left("STORAGE", |node| escape(&node.name))
+            .right("SENDING", |node| node.sending)
+            .right("BYTES", |node| bytes(node.sending_bytes))
+            .right("RECEIVING", |node| node.receiving)
+            .right("BYTES", |node| bytes(node.receiving_bytes));
+        sections.push(table.lines());
     }
     if !status.failures.is_empty() {
-        lines.push(String::new());
-        lines.push(
-            "these repairs failed and will be retried (`dfsctl repair now` retries \
-             immediately):"
-                .into(),
-        );
-        lines.extend(
-            status
-                .failures
-                .iter()
-                .map(|failure| describe_failure(failure, names)),
-        );
+        let heading =
+            "these repairs failed and will be retried (`dfsctl repair now` retries immediately):";
+        let mut lines = vec![heading.to_owned()];
+        lines.extend(status.failures.iter().map(RepairFailureView::describe));
+        sections.push(lines);
     }
-    lines
+    sections.join(&String::new())
 }
 
 fn headline(progress: &v1::RepairProgress) -> String {
@@ -262,100 +216,111 @@ fn headline(progress: &v1::RepairProgress) -> String {
     }
 }
 
-/// Names of the storage nodes, by id.
-pub(super) struct NodeNames(BTreeMap<u32, String>);
-
-impl NodeNames {
-    pub(super) async fn fetch(dfs: &Connection) -> Result<Self, CliError> {
-        let nodes = dfs.admin().cluster_status().await?.nodes.into_iter();
-        Ok(Self(
-            nodes
-                .map(|node| (node.node_id, escape(node.name.as_bytes())))
-                .collect(),
-        ))
+async fn queue(out: Output, dfs: &Connection) -> Result<(), CliError> {
+    let request = v1::RepairQueueRequest {
+        limit: QUEUE_CHUNKS_SHOWN,
+        ..Default::default()
+    };
+    let page = dfs.admin().send(request).await?;
+    let chunks = chunk_views(dfs, page.chunks).await?;
+    let view = json!({
+        "total": page.total,
+        "end": page.end,
+        "paths_incomplete": page.paths_incomplete,
+        "chunks": chunks,
+    });
+    if chunks.is_empty() {
+        return out.print(&view, &["no chunk is under-replicated".into()]);
     }
-
-    fn name_of(&self, id: u32) -> String {
-        self.0
-            .get(&id)
-            .cloned()
-            .unwrap_or_else(|| "a removed node".to_owned())
-    }
-}
-
-fn queue(context: &Context, args: &QueueArgs) -> Result<(), CliError> {
-    let (page, names) = context.with_client(async |dfs| {
-        Ok((
-            dfs.admin().repair_queue(args.limit, None).await?,
-            NodeNames::fetch(dfs).await?,
-        ))
-    })?;
-    if context.out.json {
-        return context.out.print_json(&json!({
-            "total": page.total, "end": page.end, "paths_incomplete": page.paths_incomplete,
-            "chunks": page.chunks.iter().map(|chunk| ChunkJson::new(chunk, &names)).collect::<Vec<_>>(),
-        }));
-    }
-    if page.chunks.is_empty() {
-        return context.out.line("no chunk is under-replicated");
-    }
-    let mut lines = chunk_lines(&page.chunks, &names);
-    let shown = page.chunks.len() as u64;
+    let mut lines = chunk_lines(&chunks);
     if !page.end {
-        lines.push(format!(
-            "and {} more",
-            pluralize(page.total.saturating_sub(shown), "chunk")
-        ));
+        let more = page.total.saturating_sub(chunks.len() as u64);
+        lines.push(format!("and {} more", pluralize(more, "chunk")));
     }
-    context.out.lines(&lines)?;
+    out.print(&view, &lines)?;
     if page.paths_incomplete {
-        context.out.note(PATHS_INCOMPLETE_NOTE);
+        out.note(PATHS_INCOMPLETE_NOTE);
     }
     Ok(())
 }
 
-fn now(context: &Context, args: &NowArgs) -> Result<(), CliError> {
-    let (mut response, names) = context.with_client(async |dfs| {
-        let names = NodeNames::fetch(dfs).await?;
-        let Some(target) = &args.what else {
-            return Ok((dfs.admin().repair_now(&[]).await?, names));
-        };
-        let mut combined = v1::RepairNowResponse::default();
-        let selected_chunks = selected_chunks(dfs, target).await?;
-        for batch in selected_chunks.chunks(CHUNKS_PER_CALL) {
-            let response = dfs.admin().repair_now(batch).await?;
-            combined.backoffs_cleared += response.backoffs_cleared;
-            combined.chunks.extend(response.chunks);
-            combined.active_replicas = response.active_replicas;
-            combined.missing_replicas = response.missing_replicas;
-        }
-        if !selected_chunks.is_empty() && combined.chunks.is_empty() {
-            return Err(CliError::not_found("no file has this chunk")
-                .hint("it may have been deleted with its file"));
-        }
-        Ok((combined, names))
-    })?;
-    if context.out.json {
-        return context.out.print_json(&json!({
-            "backoffs_cleared": response.backoffs_cleared, "active_replicas": response.active_replicas, "missing_replicas": response.missing_replicas,
-            "chunks": response.chunks.iter().map(|chunk| ChunkJson::new(chunk, &names)).collect::<Vec<_>>(),
-        }));
+/// Prints the replication state of a chunk, whether or not it is queued for repair.
+pub(super) async fn explain_chunk(
+    out: Output,
+    dfs: &Connection,
+    id: ChunkId,
+) -> Result<(), CliError> {
+    let request = v1::RepairQueueRequest {
+        chunk_ids: vec![convert::id_bytes(id.as_bytes())],
+        ..Default::default()
+    };
+    let found = dfs.admin().send(request).await?;
+    let chunks = chunk_views(dfs, found.chunks).await?;
+    let Some(chunk) = chunks.first() else {
+        return Err(CliError::not_found(format!("no file has a chunk {id}"))
+            .hint("it may have been deleted with its file; see `dfsctl events`"));
+    };
+    out.print(chunk, &chunk_lines(&chunks))?;
+    let path = &chunk.path;
+    if !path.as_bytes().is_empty() {
+        out.note(format!(
+            "run `dfsctl explain {path}` for details about the file"
+        ));
+    } else if found.paths_incomplete {
+        out.note(PATHS_INCOMPLETE_NOTE);
     }
+    Ok(())
+}
+
+async fn now(out: Output, dfs: &Connection, what: Option<&OsString>) -> Result<(), CliError> {
+    let response = match what {
+        // A request without chunks selects all.
+        None => dfs.admin().send(v1::RepairNowRequest::default()).await?,
+        Some(target) => retry_chunks(dfs, &selected_chunks(dfs, target).await?).await?,
+    };
+    let mut chunks = chunk_views(dfs, response.chunks).await?;
+    let view = json!({
+        "backoffs_cleared": response.backoffs_cleared,
+        "active_replicas": response.active_replicas,
+        "missing_replicas": response.missing_replicas,
+        "chunks": chunks,
+    });
     let mut lines = vec![format!(
         "cleared {}; replicas being created: {} of {} missing",
         pluralize(response.backoffs_cleared, "retry backoff"),
         response.active_replicas,
         response.missing_replicas
     )];
-    response
-        .chunks
-        .retain(|chunk| chunk.wait() != RepairWait::Satisfied);
-    if !response.chunks.is_empty() {
-        lines.extend(chunk_lines(&response.chunks, &names));
-    } else if args.what.is_some() {
+    chunks.retain(|chunk| chunk.state != "satisfied");
+    if !chunks.is_empty() {
+        lines.extend(chunk_lines(&chunks));
+    } else if what.is_some() {
         lines.push("it is fully replicated".into());
     }
-    context.out.lines(&lines)
+    out.print(&view, &lines)
+}
+
+async fn retry_chunks(
+    dfs: &Connection,
+    ids: &[ChunkId],
+) -> Result<v1::RepairNowResponse, CliError> {
+    let mut combined = v1::RepairNowResponse::default();
+    for batch in ids.chunks(CHUNKS_PER_CALL) {
+        let chunk_ids = batch
+            .iter()
+            .map(|id| convert::id_bytes(id.as_bytes()))
+            .collect();
+        let response = dfs.admin().send(v1::RepairNowRequest { chunk_ids }).await?;
+        combined.backoffs_cleared += response.backoffs_cleared;
+        combined.chunks.extend(response.chunks);
+        combined.active_replicas = response.active_replicas;
+        combined.missing_replicas = response.missing_replicas;
+    }
+    if !ids.is_empty() && combined.chunks.is_empty() {
+        return Err(CliError::not_found("no file has this chunk")
+            .hint("it may have been deleted with its file"));
+    }
+    Ok(combined)
 }
 
 /// The chunks of a file given by its path, or the chunk given by its id.
@@ -382,18 +347,14 @@ async fn selected_chunks(dfs: &Connection, target: &OsString) -> Result<Vec<Chun
     Ok(chunks)
 }
 
-fn limits(context: &Context, args: &LimitsArgs) -> Result<(), CliError> {
+async fn limits(out: Output, dfs: &Connection, args: &LimitsArgs) -> Result<(), CliError> {
     let request = v1::SetRepairLimitsRequest {
         streams_per_node: args.streams,
-        streams_total: args.total,
         bytes_per_s: args.rate.map(|rate| rate.0),
+        ..Default::default()
     };
-    let limits =
-        context.with_client(async |dfs| Ok(dfs.admin().set_repair_limits(request).await?))?;
-    if context.out.json {
-        return context.out.print_json(&limits);
-    }
-    context.out.line(describe_limits(limits))
+    let limits = dfs.admin().send(request).await?.limits.unwrap_or_default();
+    out.print(&limits, &[describe_limits(limits)])
 }
 
 fn describe_limits(limits: v1::RepairLimits) -> String {
@@ -409,142 +370,149 @@ fn describe_limits(limits: v1::RepairLimits) -> String {
     )
 }
 
-/// A chunk of the repair queue in the `--json` output.
+/// Names of the storage nodes, by id.
+struct NodeNames(BTreeMap<u32, String>);
+
+impl NodeNames {
+    async fn fetch(dfs: &Connection) -> Result<Self, CliError> {
+        let nodes = dfs.admin().cluster_status().await?.nodes.into_iter();
+        Ok(Self(
+            nodes
+                .map(|node| (node.node_id, escape(&node.name)))
+                .collect(),
+        ))
+    }
+
+    fn name_of(&self, id: u32) -> String {
+        self.0
+            .get(&id)
+            .cloned()
+            .unwrap_or_else(|| "a removed node".to_owned())
+    }
+}
+
+/// The replication state of a chunk.
 #[derive(Serialize)]
-pub(super) struct ChunkJson<'a> {
+struct QueuedChunkView {
     chunk_id: String,
     length: u32,
     live: u32,
     replication: u32,
     nodes: Vec<String>,
     state: &'static str,
+    /// `state` in words.
+    #[serde(skip)]
+    reason: &'static str,
     source: Option<String>,
     target: Option<String>,
-    failure: Option<FailureJson<'a>>,
+    failure: Option<RepairFailureView>,
     #[serde(flatten)]
     path: NameField,
 }
 
-impl<'a> ChunkJson<'a> {
-    pub(super) fn new(chunk: &'a v1::QueuedChunk, names: &NodeNames) -> Self {
+impl QueuedChunkView {
+    fn new(chunk: v1::QueuedChunk, names: &NodeNames) -> Self {
+        let (state, reason) = match chunk.wait() {
+            RepairWait::Unspecified => ("unknown", "unknown"),
+            RepairWait::Next => ("next", "next in the queue"),
+            RepairWait::Running => ("running", "copying"),
+            RepairWait::Grace => ("grace", "new, probably still replicating"),
+            RepairWait::NoSource => ("no_source", "NO SOURCE: no live node has a replica"),
+            RepairWait::NoTarget => ("no_target", "NO TARGET: no other live node has free space"),
+            RepairWait::Backoff => ("backoff", "backing off after a failure"),
+            RepairWait::Busy => ("busy", "waiting for a free stream"),
+            RepairWait::Throttled => ("throttled", "throttled by the rate limit"),
+            RepairWait::Satisfied => ("satisfied", "fully replicated"),
+        };
         Self {
             chunk_id: format_chunk_id(&chunk.chunk_id, |id| id.to_string()),
             length: chunk.length,
             live: chunk.live,
             replication: chunk.target_replication,
             nodes: chunk.replicas.iter().map(|id| names.name_of(*id)).collect(),
-            state: wait_name(chunk.wait()),
+            state,
+            reason,
             source: (chunk.source != 0).then(|| names.name_of(chunk.source)),
             target: (chunk.target != 0).then(|| names.name_of(chunk.target)),
             failure: chunk
                 .failure
-                .as_ref()
-                .map(|failure| FailureJson::new(failure, names)),
+                .map(|failure| RepairFailureView::new(failure, names)),
             path: NameField::nullable("path", &chunk.path),
         }
     }
-}
 
-pub(super) fn chunk_lines(chunks: &[v1::QueuedChunk], names: &NodeNames) -> Vec<String> {
-    let mut table = Table::new(&[
-        ("CHUNK", Align::Left),
-        ("SIZE", Align::Right),
-        ("REPLICAS", Align::Right),
-        ("NODES", Align::Left),
-        ("STATE", Align::Left),
-        ("FILE", Align::Left),
-    ]);
-    for chunk in chunks {
-        let nodes: Vec<String> = chunk.replicas.iter().map(|id| names.name_of(*id)).collect();
-        table.row(vec![
-            format_chunk_id(&chunk.chunk_id, |id| id.to_string()),
-            bytes(chunk.length.into()),
-            format!("{}/{}", chunk.live, chunk.target_replication),
-            nodes.join(", "),
-            describe_wait(chunk, names),
-            escape(&chunk.path),
-        ]);
-    }
-    table.lines()
-}
-
-fn describe_wait(chunk: &v1::QueuedChunk, names: &NodeNames) -> String {
-    let reason = match chunk.wait() {
-        RepairWait::Unspecified => "unknown",
-        RepairWait::Next => "next in the queue",
-        RepairWait::Running => {
-            return format!(
-                "copying from {} to {}",
-                names.name_of(chunk.source),
-                names.name_of(chunk.target)
-            );
+    fn describe_state(&self) -> String {
+        let reason = self.reason;
+        match (self.state, &self.source, &self.target, &self.failure) {
+            ("running", Some(source), Some(target), _) => {
+                format!("{reason} from {source} to {target}")
+            }
+            (.., Some(failure)) => format!("{reason}; {}", failure.describe()),
+            _ => reason.to_owned(),
         }
-        RepairWait::Grace => "new, probably still replicating",
-        RepairWait::NoSource => "NO SOURCE: no live node has a replica",
-        RepairWait::NoTarget => "NO TARGET: no other live node has free space",
-        RepairWait::Backoff => "backing off after a failure",
-        RepairWait::Busy => "waiting for a free stream",
-        RepairWait::Throttled => "throttled by the rate limit",
-        RepairWait::Satisfied => "fully replicated",
-    };
-    match &chunk.failure {
-        Some(failure) => format!("{reason}; {}", describe_failure(failure, names)),
-        None => reason.into(),
     }
 }
 
-fn wait_name(wait: RepairWait) -> &'static str {
-    match wait {
-        RepairWait::Unspecified => "unknown",
-        RepairWait::Next => "next",
-        RepairWait::Running => "running",
-        RepairWait::Grace => "grace",
-        RepairWait::NoSource => "no_source",
-        RepairWait::NoTarget => "no_target",
-        RepairWait::Backoff => "backoff",
-        RepairWait::Busy => "busy",
-        RepairWait::Throttled => "throttled",
-        RepairWait::Satisfied => "satisfied",
-    }
+async fn chunk_views(
+    dfs: &Connection,
+    chunks: Vec<v1::QueuedChunk>,
+) -> Result<Vec<QueuedChunkView>, CliError> {
+    let names = NodeNames::fetch(dfs).await?;
+    let view = |chunk| QueuedChunkView::new(chunk, &names);
+    Ok(chunks.into_iter().map(view).collect())
 }
 
-/// A failed repair in the `--json` output.
+fn chunk_lines(chunks: &[QueuedChunkView]) -> Vec<String> {
+    Table::new(chunks)
+        .left("CHUNK", |chunk| &chunk.chunk_id)
+        .right("SIZE", |chunk| bytes(chunk.length.into()))
+        .right("REPLICAS", |chunk| {
+            format!("{}/{}", chunk.live, chunk.replication)
+        })
+        .left("NODES", |chunk| chunk.nodes.join(", "))
+        .left("STATE", QueuedChunkView::describe_state)
+        .left("FILE", |chunk| &chunk.path)
+        .lines()
+}
+
+/// A failed repair.
 #[derive(Serialize)]
-struct FailureJson<'a> {
+struct RepairFailureView {
     chunk_id: String,
     node: String,
     code: &'static str,
     #[serde(flatten)]
-    details: &'a v1::RepairFailure,
+    details: v1::RepairFailure,
 }
 
-impl<'a> FailureJson<'a> {
-    fn new(failure: &'a v1::RepairFailure, names: &NodeNames) -> Self {
+impl RepairFailureView {
+    fn new(failure: v1::RepairFailure, names: &NodeNames) -> Self {
         Self {
             chunk_id: format_chunk_id(&failure.chunk_id, |id| id.to_string()),
             node: names.name_of(failure.node_id),
-            code: ErrorCode::from_wire(failure.code).map_or("unknown", crate::exit::code_name),
+            code: ErrorCode::from_wire(failure.code).map_or("unknown", code_name),
             details: failure,
         }
+    }
+
+    fn describe(&self) -> String {
+        let failure = &self.details;
+        format!(
+            "copying chunk {} {} {} failed {} ago ({}), next retry in {}: {}",
+            format_chunk_id(&failure.chunk_id, |id| id.short()),
+            if failure.is_source { "from" } else { "to" },
+            self.node,
+            format_duration_ms(failure.ago_ms),
+            pluralize(failure.failures.into(), "time"),
+            format_duration_ms(failure.retry_in_ms),
+            escape(&failure.message)
+        )
     }
 }
 
 /// Formats a chunk id of a response with `format`, or in hexadecimal if its length is wrong.
 fn format_chunk_id(id: &[u8], format: fn(ChunkId) -> String) -> String {
     ChunkId::from_slice(id).map_or_else(|| hex(id), format)
-}
-
-fn describe_failure(failure: &v1::RepairFailure, names: &NodeNames) -> String {
-    format!(
-        "copying chunk {} {} {} failed {} ago ({}), next retry in {}: {}",
-        format_chunk_id(&failure.chunk_id, |id| id.short()),
-        if failure.is_source { "from" } else { "to" },
-        names.name_of(failure.node_id),
-        format_duration_ms(failure.ago_ms),
-        pluralize(failure.failures.into(), "time"),
-        format_duration_ms(failure.retry_in_ms),
-        escape(failure.message.as_bytes())
-    )
 }
 
 #[cfg(test)]
@@ -558,7 +526,7 @@ mod tests {
                 path: path.to_vec().into(),
                 ..Default::default()
             };
-            json!(ChunkJson::new(&chunk, &NodeNames(BTreeMap::new())))
+            json!(QueuedChunkView::new(chunk, &NodeNames(BTreeMap::new())))
         };
         assert_eq!(json(b"a\\b\n")["path"], "a\\b\n");
         assert_eq!(json(b"\xff")["path_hex"], "ff");

@@ -4,17 +4,16 @@
 //! warnings}`: how much has to be copied after the change, and the free space on the storage nodes.
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    error::CliError,
+    format::{bytes, pluralize},
+    status::ClusterStatus,
+};
 use dfs_proto::v1;
 use serde_json::json;
 
-use super::trash::confirm;
-use crate::{
-    context::Context,
-    error::CliError,
-    format::{bytes, pluralize},
-    help::examples,
-    status::ClusterStatus,
-};
+use crate::{context::Context, help::examples, output::Output};
 
 /// `dfsctl replication`.
 #[derive(Args, Debug)]
@@ -56,61 +55,37 @@ pub struct SetArgs {
 }
 
 pub(super) fn run(context: &Context, args: &ReplicationArgs) -> Result<(), CliError> {
-    match &args.command {
-        Some(ReplicationCommand::Set(args)) => set(context, args),
-        None => show(context),
-    }
+    let out = context.out;
+    context.with_client(async |dfs| match &args.command {
+        Some(ReplicationCommand::Set(args)) => set(out, dfs, args).await,
+        None => show(out, dfs).await,
+    })
 }
 
-fn show(context: &Context) -> Result<(), CliError> {
-    let settings = context.with_client(async |dfs| {
-        Ok(ClusterStatus::new(dfs.admin().cluster_status().await?).settings)
-    })?;
+async fn show(out: Output, dfs: &Connection) -> Result<(), CliError> {
+    let settings = ClusterStatus::fetch(dfs).await?.settings;
     let replication = settings.replication;
     let write_quorum = settings.write_quorum;
-    if context.out.json {
-        return context
-            .out
-            .print_json(&json!({ "replication": replication, "write_quorum": write_quorum }));
-    }
-    context.out.line(describe(replication, write_quorum))
+    let view = json!({ "replication": replication, "write_quorum": write_quorum });
+    out.print(&view, &[describe(replication, write_quorum)])
 }
 
-fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
-    let SetArgs {
-        replicas,
-        write_quorum,
-        dry_run,
-        yes,
-    } = *args;
-    let request = |dry_run| v1::SetReplicationRequest {
+async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
+    let replicas = args.replicas;
+    let mut request = v1::SetReplicationRequest {
         replication: replicas,
-        write_quorum,
-        dry_run,
+        write_quorum: args.write_quorum,
+        dry_run: true,
     };
-    let (old_replication, response) = context.with_client(async |dfs| {
-        let preview = dfs.admin().set_replication(request(true)).await?;
-        let old_replication = preview.replication;
-        if dry_run {
-            return Ok((old_replication, preview));
+    let mut response = dfs.admin().send(request).await?;
+    let old_replication = response.replication;
+    if !args.dry_run {
+        if replicas < old_replication && !args.yes {
+            let excess = pluralize((old_replication - replicas).into(), "replica");
+            out.confirm(&format!("{excess} of each chunk")).await?;
         }
-        if replicas < old_replication && !yes {
-            confirm(
-                context.out,
-                &format!(
-                    "{} of each chunk",
-                    pluralize((old_replication - replicas).into(), "replica")
-                ),
-            )
-            .await?;
-        }
-        Ok((
-            old_replication,
-            dfs.admin().set_replication(request(false)).await?,
-        ))
-    })?;
-    if context.out.json {
-        return context.out.print_json(&response);
+        request.dry_run = false;
+        response = dfs.admin().send(request).await?;
     }
     let mut lines = vec![describe(response.replication, response.write_quorum)];
     if replicas > old_replication {
@@ -120,19 +95,16 @@ fn set(context: &Context, args: &SetArgs) -> Result<(), CliError> {
             bytes(response.free_bytes)
         ));
     }
-    lines.extend(
-        response
-            .warnings
-            .iter()
-            .map(|warning| format!("  ! {warning}")),
-    );
-    if dry_run {
+    for warning in &response.warnings {
+        lines.push(format!("  ! {warning}"));
+    }
+    if args.dry_run {
         lines.push("nothing was changed".to_owned());
     } else if replicas > old_replication {
         lines
             .push("run `dfsctl wait replicated` to wait until all replicas are created".to_owned());
     }
-    context.out.lines(&lines)
+    out.print(&response, &lines)
 }
 
 fn describe(replication: u32, write_quorum: u32) -> String {

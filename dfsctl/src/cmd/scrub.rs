@@ -10,24 +10,25 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    error::CliError,
+    format::{bytes, escape, format_duration_ms, format_utc, hex, pluralize, pluralize_with_verb},
+    status::{serialize_state, state_name},
+};
 use dfs_common::{
     ErrorCode,
-    disk_report::{DiskReport, ScrubAction, ScrubPass, ScrubState},
-    node::NodeState,
+    disk_report::{ScrubAction, ScrubPass},
 };
-use dfs_proto::{convert, v1};
+use dfs_proto::{
+    convert,
+    v1::{self, NodeState, ScrubState},
+};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    connection::Connection,
-    context::Context,
-    error::CliError,
-    format::format_duration_ms,
-    format::{Align, Table, bytes, escape, format_utc, pluralize, pluralize_with_verb},
-    help::examples,
-};
+use crate::{context::Context, help::examples, output::Output, table::Table};
 
 /// How long to wait for all nodes to accept a command: enough for several heartbeats and a leader
 /// change.
@@ -69,193 +70,55 @@ pub struct NodeList {
 }
 
 pub(super) fn run(context: &Context, args: &ScrubArgs) -> Result<(), CliError> {
-    match &args.command {
-        ScrubCommand::Status(nodes) => status(context, nodes),
-        ScrubCommand::Start(nodes) => run_command(context, ScrubAction::Start, nodes),
-        ScrubCommand::Pause(nodes) => run_command(context, ScrubAction::Pause, nodes),
-        ScrubCommand::Resume(nodes) => run_command(context, ScrubAction::Resume, nodes),
-    }
+    let out = context.out;
+    context.with_client(async |dfs| match &args.command {
+        ScrubCommand::Status(selection) => {
+            let nodes = fetch_nodes(dfs, selection).await?;
+            out.print(&json!({ "nodes": nodes }), &lines(&nodes))
+        }
+        ScrubCommand::Start(nodes) => control(out, dfs, ScrubAction::Start, nodes).await,
+        ScrubCommand::Pause(nodes) => control(out, dfs, ScrubAction::Pause, nodes).await,
+        ScrubCommand::Resume(nodes) => control(out, dfs, ScrubAction::Resume, nodes).await,
+    })
 }
 
 /// A storage node with its disks.
-struct ScrubNode {
+#[derive(Serialize)]
+struct ScrubNodeView {
+    #[serde(skip)]
     id: u32,
+    #[serde(rename = "node")]
     name: String,
+    #[serde(serialize_with = "serialize_state")]
     state: NodeState,
     reported: u64,
+    #[serde(skip)]
     accepted_command: u64,
+    #[serde(skip)]
     pending_command: u64,
-    disks: Vec<DiskReport>,
+    disks: Vec<ScrubDiskView>,
 }
 
-impl TryFrom<v1::ScrubNode> for ScrubNode {
-    type Error = CliError;
-
-    fn try_from(wire: v1::ScrubNode) -> Result<Self, CliError> {
-        let malformed =
-            |error: dfs_proto::status::RpcError| CliError::from_code(error.code, error.message);
-        Ok(Self {
+impl From<v1::ScrubNode> for ScrubNodeView {
+    fn from(wire: v1::ScrubNode) -> Self {
+        Self {
+            state: wire.state(),
             id: wire.node_id,
             name: wire.name,
-            state: convert::state(wire.state).map_err(malformed)?,
             reported: wire.pending_verifications,
             accepted_command: wire.applied_command,
             pending_command: wire.pending_command,
-            disks: wire
-                .disks
-                .into_iter()
-                .map(TryInto::try_into)
-                .collect::<Result<_, _>>()
-                .map_err(malformed)?,
-        })
-    }
-}
-
-/// The current state of the selected nodes.
-async fn fetch_nodes(dfs: &Connection, selection: &NodeList) -> Result<Vec<ScrubNode>, CliError> {
-    let all = dfs
-        .admin()
-        .scrub_status()
-        .await?
-        .nodes
-        .into_iter()
-        .map(ScrubNode::try_from)
-        .collect::<Result<Vec<_>, _>>()?;
-
-    if let Some(unknown) = selection
-        .nodes
-        .iter()
-        .find(|word| !all.iter().any(|node| node.name == **word))
-    {
-        return Err(
-            CliError::not_found(format!("there is no storage node {unknown}"))
-                .hint("`dfsctl node list` shows the names"),
-        );
-    }
-    let is_selected = |node: &ScrubNode| {
-        if selection.nodes.is_empty() {
-            node.state != NodeState::Decommissioned
-        } else {
-            selection.nodes.contains(&node.name)
-        }
-    };
-    Ok(all.into_iter().filter(is_selected).collect())
-}
-
-fn status(context: &Context, selection: &NodeList) -> Result<(), CliError> {
-    let nodes = context.with_client(async |dfs| fetch_nodes(dfs, selection).await)?;
-    if context.out.json {
-        return context
-            .out
-            .print_json(&json!({ "nodes": nodes.iter().map(NodeJson::new).collect::<Vec<_>>() }));
-    }
-    context.out.lines(&lines(&nodes))
-}
-
-fn lines(nodes: &[ScrubNode]) -> Vec<String> {
-    let mut table = Table::new(&[
-        ("STORAGE", Align::Left),
-        ("DISK", Align::Left),
-        ("SCRUB", Align::Left),
-        ("DONE", Align::Right),
-        ("RATE", Align::Right),
-        ("ETA", Align::Right),
-        ("BAD", Align::Right),
-        ("LAST FULL PASS (UTC)", Align::Left),
-        ("QUARANTINE", Align::Right),
-    ]);
-    for node in nodes {
-        for disk in &node.disks {
-            table.row(disk_row(node, disk));
-        }
-    }
-    let mut lines = table.lines();
-    for node in nodes {
-        let name = escape(node.name.as_bytes());
-        if node.disks.is_empty() {
-            lines.push(format!(
-                "{name} ({}) has not reported its disks yet",
-                node.state
-            ));
-        }
-        if node.reported > 0 {
-            let replicas = pluralize_with_verb(node.reported, "replica");
-            lines.push(format!(
-                "{name}: {replicas} reported as corrupt and awaiting verification"
-            ));
-        }
-    }
-    lines
-}
-
-fn disk_row(node: &ScrubNode, disk: &DiskReport) -> Vec<String> {
-    let scrub = &disk.scrub;
-    let is_running = scrub.started_ns != 0;
-    let state_text = match scrub.state {
-        _ if disk.failure.is_some() => "DISK FAILED".to_owned(),
-        ScrubState::Waiting => format!("next {}", format_utc(scrub.next_ns)),
-        state => state_name(state).to_owned(),
-    };
-    let last = scrub.last.map_or_else(
-        || "-".to_owned(),
-        |pass| {
-            format!(
-                "{}, {}, {} bad",
-                format_utc(pass.ended_ns),
-                pluralize(pass.chunks, "chunk"),
-                pass.bad
-            )
-        },
-    );
-    let when_running = |text: String| if is_running { text } else { "-".to_owned() };
-    vec![
-        escape(node.name.as_bytes()),
-        escape(disk.path.as_bytes()),
-        state_text,
-        when_running(format!("{:.1} %", scrub.progress * 100.0)),
-        when_running(format!("{}/s", bytes(scrub.bytes_per_s as u64))),
-        scrub.eta_ms.map_or_else(|| "-".into(), format_duration_ms),
-        when_running(scrub.corrupt.to_string()),
-        last,
-        format!("{} ({})", disk.quarantined.0, bytes(disk.quarantined.1)),
-    ]
-}
-
-fn state_name(state: ScrubState) -> &'static str {
-    match state {
-        ScrubState::Off => "off",
-        ScrubState::Waiting => "waiting",
-        ScrubState::Running => "running",
-        ScrubState::Paused => "paused",
-    }
-}
-
-/// A node in the output of `scrub status --json`.
-#[derive(Serialize)]
-struct NodeJson<'a> {
-    node: &'a str,
-    state: String,
-    reported: u64,
-    disks: Vec<DiskJson<'a>>,
-}
-
-impl<'a> NodeJson<'a> {
-    fn new(node: &'a ScrubNode) -> Self {
-        Self {
-            node: &node.name,
-            state: node.state.to_string(),
-            reported: node.reported,
-            disks: node.disks.iter().map(DiskJson::new).collect(),
+            disks: wire.disks.into_iter().map(Into::into).collect(),
         }
     }
 }
 
 #[derive(Serialize)]
-struct DiskJson<'a> {
+struct ScrubDiskView {
     disk_id: String,
-    path: &'a str,
+    path: String,
     failed: bool,
-    reason: Option<&'a str>,
+    reason: Option<String>,
     scrub: &'static str,
     started_ns: i64,
     chunks: u64,
@@ -270,15 +133,20 @@ struct DiskJson<'a> {
     quarantined_bytes: u64,
 }
 
-impl<'a> DiskJson<'a> {
-    fn new(disk: &'a DiskReport) -> Self {
-        let scrub = &disk.scrub;
+impl From<v1::DiskReport> for ScrubDiskView {
+    fn from(disk: v1::DiskReport) -> Self {
+        let scrub = disk.scrub.unwrap_or_default();
         Self {
-            disk_id: disk.id.to_string(),
-            path: &disk.path,
-            failed: disk.failure.is_some(),
-            reason: disk.failure.as_deref(),
-            scrub: state_name(scrub.state),
+            disk_id: hex(&disk.disk_id),
+            path: disk.path,
+            failed: disk.failed,
+            reason: disk.failed.then_some(disk.reason),
+            scrub: match scrub.state() {
+                ScrubState::Unspecified | ScrubState::Off => "off",
+                ScrubState::Waiting => "waiting",
+                ScrubState::Running => "running",
+                ScrubState::Paused => "paused",
+            },
             started_ns: scrub.started_ns,
             chunks: scrub.chunks,
             bytes: scrub.bytes,
@@ -287,46 +155,123 @@ impl<'a> DiskJson<'a> {
             bytes_per_s: scrub.bytes_per_s as u64,
             eta_ms: scrub.eta_ms,
             next_ns: scrub.next_ns,
-            last: scrub.last,
-            quarantined_replicas: disk.quarantined.0,
-            quarantined_bytes: disk.quarantined.1,
+            last: scrub.last.map(Into::into),
+            quarantined_replicas: disk.quarantined_replicas,
+            quarantined_bytes: disk.quarantined_bytes,
         }
     }
 }
 
-fn run_command(
-    context: &Context,
+impl ScrubDiskView {
+    /// A cell that has a value only during a pass.
+    fn while_running(&self, cell: String) -> String {
+        if self.started_ns == 0 {
+            "-".to_owned()
+        } else {
+            cell
+        }
+    }
+}
+
+/// The current state of the selected nodes.
+async fn fetch_nodes(
+    dfs: &Connection,
+    selection: &NodeList,
+) -> Result<Vec<ScrubNodeView>, CliError> {
+    let response = dfs.admin().send(v1::ScrubStatusRequest {}).await?;
+    let all: Vec<ScrubNodeView> = response.nodes.into_iter().map(Into::into).collect();
+    if let Some(unknown) = selection
+        .nodes
+        .iter()
+        .find(|word| !all.iter().any(|node| node.name == **word))
+    {
+        return Err(
+            CliError::not_found(format!("there is no storage node {unknown}"))
+                .hint("`dfsctl node list` shows the names"),
+        );
+    }
+    let is_selected = |node: &ScrubNodeView| {
+        if selection.nodes.is_empty() {
+            node.state != NodeState::Decommissioned
+        } else {
+            selection.nodes.contains(&node.name)
+        }
+    };
+    Ok(all.into_iter().filter(is_selected).collect())
+}
+
+fn lines(nodes: &[ScrubNodeView]) -> Vec<String> {
+    let disks: Vec<_> = nodes
+        .iter()
+        .flat_map(|node| node.disks.iter().map(move |disk| (node, disk)))
+        .collect();
+    let mut lines = Table::new(&disks)
+        .left("STORAGE", |(node, _)| escape(&node.name))
+        .left("DISK", |(_, disk)| escape(&disk.path))
+        .left("SCRUB", |(_, disk)| match disk.scrub {
+            _ if disk.failed => "DISK FAILED".to_owned(),
+            "waiting" => format!("next {}", format_utc(disk.next_ns)),
+            state => state.to_owned(),
+        })
+        .right("DONE", |(_, disk)| {
+            disk.while_running(format!("{:.1} %", disk.done * 100.0))
+        })
+        .right("RATE", |(_, disk)| {
+            disk.while_running(format!("{}/s", bytes(disk.bytes_per_s)))
+        })
+        .right("ETA", |(_, disk)| {
+            disk.eta_ms.map_or("-".into(), format_duration_ms)
+        })
+        .right("BAD", |(_, disk)| disk.while_running(disk.bad.to_string()))
+        .left("LAST FULL PASS (UTC)", |(_, disk)| {
+            disk.last.map_or("-".into(), describe_pass)
+        })
+        .right("QUARANTINE", |(_, disk)| {
+            let size = bytes(disk.quarantined_bytes);
+            format!("{} ({size})", disk.quarantined_replicas)
+        })
+        .lines();
+    for node in nodes {
+        let name = escape(&node.name);
+        if node.disks.is_empty() {
+            lines.push(format!(
+                "{name} ({}) has not reported its disks yet",
+                state_name(node.state)
+            ));
+        }
+        if node.reported > 0 {
+            let replicas = pluralize_with_verb(node.reported, "replica");
+            lines.push(format!(
+                "{name}: {replicas} reported as corrupt and awaiting verification"
+            ));
+        }
+    }
+    lines
+}
+
+fn describe_pass(pass: ScrubPass) -> String {
+    let chunks = pluralize(pass.chunks, "chunk");
+    format!("{}, {chunks}, {} bad", format_utc(pass.ended_ns), pass.bad)
+}
+
+async fn control(
+    out: Output,
+    dfs: &Connection,
     action: ScrubAction,
     selection: &NodeList,
 ) -> Result<(), CliError> {
-    let (command_id, accepted, remaining) =
-        context.with_client(async |dfs| send_command(dfs, action, selection).await)?;
-    let names = |nodes: &[ScrubNode]| {
-        nodes
-            .iter()
-            .map(|node| node.name.clone())
-            .collect::<Vec<_>>()
+    let (command_id, accepted, remaining) = send_command(dfs, action, selection).await?;
+    let accepted: Vec<&str> = accepted.iter().map(|node| node.name.as_str()).collect();
+    let not_accepted: Vec<&str> = remaining.iter().map(|node| node.name.as_str()).collect();
+    let verb = match action {
+        ScrubAction::Start => "started",
+        ScrubAction::Pause => "paused",
+        ScrubAction::Resume => "resumed",
     };
-    if context.out.json {
-        context.out.print_json(
-            &json!({ "command_id": command_id, "accepted": names(&accepted), "not_accepted": names(&remaining) }),
-        )?;
-    } else {
-        let action_text = match action {
-            ScrubAction::Start => "started scrubbing",
-            ScrubAction::Pause => "paused scrubbing",
-            ScrubAction::Resume => "resumed scrubbing",
-        };
-        let accepted_names: Vec<String> = accepted
-            .iter()
-            .map(|node| escape(node.name.as_bytes()))
-            .collect();
-        if !accepted_names.is_empty() {
-            context
-                .out
-                .line(format!("{action_text} on {}", accepted_names.join(", ")))?;
-        }
-    }
+    let text = format!("{verb} scrubbing on {}", escape(&accepted.join(", ")));
+    let view =
+        json!({ "command_id": command_id, "accepted": accepted, "not_accepted": not_accepted });
+    out.print(&view, (!accepted.is_empty()).then_some(text).as_slice())?;
     if remaining.is_empty() {
         return Ok(());
     }
@@ -338,7 +283,7 @@ fn run_command(
     };
     let remaining: Vec<String> = remaining
         .iter()
-        .map(|n| format!("{} ({})", escape(n.name.as_bytes()), n.state))
+        .map(|n| format!("{} ({})", escape(&n.name), state_name(n.state)))
         .collect();
     Err(CliError::incomplete(format!(
         "the command was not accepted{timeout_text} by {}",
@@ -356,7 +301,7 @@ async fn send_command(
     dfs: &Connection,
     action: ScrubAction,
     selection: &NodeList,
-) -> Result<(u64, Vec<ScrubNode>, Vec<ScrubNode>), CliError> {
+) -> Result<(u64, Vec<ScrubNodeView>, Vec<ScrubNodeView>), CliError> {
     let ids: Vec<u32> = fetch_nodes(dfs, selection)
         .await?
         .iter()
@@ -371,11 +316,15 @@ async fn send_command(
         )
         .hint("the selected nodes have been removed from the cluster"));
     }
-    let command_id = dfs.admin().control_scrub(action, &ids).await?;
+    let request = |node_ids| v1::ControlScrubRequest {
+        action: convert::disk::scrub_action_to_wire(action).into(),
+        node_ids,
+    };
+    let command_id = dfs.admin().send(request(ids.clone())).await?.seq;
     let mut pending_command_id = command_id;
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     loop {
-        let nodes: Vec<ScrubNode> = fetch_nodes(dfs, selection)
+        let nodes: Vec<ScrubNodeView> = fetch_nodes(dfs, selection)
             .await?
             .into_iter()
             .filter(|node| ids.contains(&node.id))
@@ -395,7 +344,7 @@ async fn send_command(
             .all(|node| node.pending_command != pending_command_id)
         {
             let waiting: Vec<u32> = remaining.iter().map(|node| node.id).collect();
-            pending_command_id = dfs.admin().control_scrub(action, &waiting).await?;
+            pending_command_id = dfs.admin().send(request(waiting)).await?.seq;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -403,51 +352,40 @@ async fn send_command(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{Uuid, disk_report::ScrubReport};
 
     use super::*;
 
     #[test]
     fn each_disk_is_one_row() {
-        let disk = |failure: Option<&str>, scrub| DiskReport {
-            id: Uuid([1; 16]),
+        let disk = |failed| v1::DiskReport {
             path: "/d\n".into(),
-            failure: failure.map(Into::into),
-            read_only: false,
-            capacity_bytes: 0,
-            used_bytes: 0,
-            chunk_count: 0,
-            quarantined: (2, 8 << 20),
-            file_system: None,
-            sync_latency_ms: 0,
-            scrub,
+            failed,
+            reason: "EIO".into(),
+            quarantined_replicas: 2,
+            quarantined_bytes: 8 << 20,
+            scrub: Some(v1::ScrubReport {
+                state: ScrubState::Running.into(),
+                started_ns: 1,
+                progress: 0.25,
+                corrupt: 2,
+                eta_ms: Some(90_000),
+                last: Some(v1::ScrubPass {
+                    corrupt: 3,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }),
+            ..Default::default()
         };
-        let id = 1;
-        let accepted_command = 0;
-        let pending_command = 0;
-        let reported = 1;
-        let node = |disks| ScrubNode {
-            id,
-            name: "s".into(),
-            state: NodeState::Alive,
-            reported,
-            accepted_command,
-            pending_command,
-            disks,
+        let node = |disks| {
+            ScrubNodeView::from(v1::ScrubNode {
+                name: "s".into(),
+                pending_verifications: 1,
+                disks,
+                ..Default::default()
+            })
         };
-        let running = ScrubReport {
-            state: ScrubState::Running,
-            started_ns: 1,
-            progress: 0.25,
-            corrupt: 2,
-            eta_ms: Some(90_000),
-            ..ScrubReport::default()
-        };
-        let text = lines(&[
-            node(vec![disk(None, running), disk(Some("EIO"), running)]),
-            node(vec![]),
-        ])
-        .join("\n");
+        let text = lines(&[node(vec![disk(false), disk(true)]), node(vec![])]).join("\n");
         for word in [
             "25.0 %",
             "90 s",
@@ -460,7 +398,8 @@ mod tests {
         ] {
             assert!(text.contains(word), "{word}: {text}");
         }
-        let json = json!(DiskJson::new(&disk(Some("EIO"), running)));
+        let json = json!(ScrubDiskView::from(disk(true)));
+        assert_eq!(json["last"]["bad"], 3);
         assert_eq!(
             (&json["failed"], &json["reason"], &json["scrub"]),
             (&json!(true), &json!("EIO"), &json!("running"))

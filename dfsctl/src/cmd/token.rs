@@ -6,9 +6,15 @@
 //! ID}`.
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    credential::ScopeView,
+    error::{CliError, PathContext as _},
+    format::{format_utc, hex},
+};
 use dfs_common::{
     ErrorCode,
-    credential::{AccessScope, Role, SubtreePath},
+    credential::{Role, SubtreePath},
     units::HumanDuration,
 };
 use dfs_proto::{convert::security, v1};
@@ -16,16 +22,8 @@ use dfs_rpc::join::{JoinToken, TOKEN_PREFIX, TokenSecret};
 use serde::Serialize;
 use serde_json::json;
 
-use super::credential::{GrantArgs, ScopeJson, Validity, describe_scope};
-use crate::{
-    connection::Connection,
-    context::{Context, PathContext as _},
-    error::CliError,
-    format::{Align, Table, format_utc, hex},
-    help::examples,
-    output::Output,
-    secret::SecretArg,
-};
+use super::credential::{GrantArgs, Validity, describe_scope};
+use crate::{context::Context, help::examples, output::Output, secret::SecretArg, table::Table};
 
 /// Number of bytes of the secret's hash that form the id of a token.
 const ID_BYTES: usize = 6;
@@ -57,7 +55,11 @@ pub enum TokenCommand {
     ///
     /// Machines that have already joined keep their credentials; see `dfsctl credential revoke`.
     #[command(after_help = examples!["dfsctl token revoke 3f2a9c1e07b4"])]
-    Revoke(RevokeArgs),
+    Revoke {
+        /// Id from `dfsctl token list`, or the token itself
+        #[arg(value_name = "ID")]
+        id: SecretArg,
+    },
 }
 
 /// `dfsctl token create`.
@@ -71,46 +73,28 @@ pub struct CreateArgs {
     pub ttl: HumanDuration,
 }
 
-/// `dfsctl token revoke`.
-#[derive(Args, Debug)]
-pub struct RevokeArgs {
-    /// Id from `dfsctl token list`, or the token itself
-    #[arg(value_name = "ID")]
-    pub id: SecretArg,
-}
-
 #[derive(Serialize)]
 struct TokenInfo {
     id: String,
     role: Role,
-    scope: ScopeJson,
+    scope: ScopeView,
     state: Validity,
     created_ns: i64,
     expires_ns: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    #[serde(skip)]
-    access: String,
 }
 
 impl TokenInfo {
     fn new(record: v1::TokenRecord, now_ns: i64) -> Result<Self, dfs_client::Error> {
-        let role = security::role(record.role)?;
-        let id = token_id(&record.secret_sha256);
-        let scope: AccessScope = security::scope(record.scope)?;
         Ok(Self {
-            id,
-            role,
-            scope: ScopeJson::new(&scope),
-            state: if record.revoked {
-                Validity::Revoked
-            } else {
-                Validity::at(now_ns, record.expires_ns)
-            },
+            id: token_id(&record.secret_sha256),
+            role: security::role(record.role)?,
+            scope: ScopeView(security::scope(record.scope)?),
+            state: Validity::at(now_ns, record.expires_ns, record.revoked),
             created_ns: record.created_ns,
             expires_ns: record.expires_ns,
             token: None,
-            access: describe_scope(role, &scope),
         })
     }
 }
@@ -123,7 +107,7 @@ pub(super) fn run(context: &Context, args: &TokenArgs) -> Result<(), CliError> {
     match &args.command {
         TokenCommand::Create(args) => create(context, args),
         TokenCommand::List => list(context),
-        TokenCommand::Revoke(args) => revoke(context, args),
+        TokenCommand::Revoke { id } => revoke(context, id),
     }
 }
 
@@ -185,32 +169,24 @@ async fn warn_unless_directory(
 }
 
 fn list(context: &Context) -> Result<(), CliError> {
-    let response = context.with_client(async |dfs| Ok(dfs.admin().list_tokens().await?))?;
+    let response = context.send(v1::ListTokensRequest {})?;
     let now_ns = response.now_ns;
     let records = response.tokens.into_iter();
     let mut tokens = records
         .map(|record| TokenInfo::new(record, now_ns))
         .collect::<Result<Vec<_>, _>>()?;
     tokens.sort_by_key(|token| token.created_ns);
-    if context.out.json {
-        return context.out.print_json(&tokens);
-    }
-    let headers = ["ID", "ROLE", "ACCESS", "STATE", "EXPIRES (UTC)"];
-    let mut table = Table::new(&headers.map(|header| (header, Align::Left)));
-    for token in tokens {
-        table.row(vec![
-            token.id,
-            token.role.to_string(),
-            token.access,
-            token.state.to_string(),
-            format_utc(token.expires_ns),
-        ]);
-    }
-    context.out.lines(&table.lines())
+    let table = Table::new(&tokens)
+        .left("ID", |token| &token.id)
+        .left("ROLE", |token| token.role)
+        .left("ACCESS", |token| describe_scope(token.role, &token.scope.0))
+        .left("STATE", |token| token.state)
+        .left("EXPIRES (UTC)", |token| format_utc(token.expires_ns));
+    context.out.print(&tokens, &table.lines())
 }
 
-fn revoke(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {
-    let id = match args.id.reveal() {
+fn revoke(context: &Context, id_or_token: &SecretArg) -> Result<(), CliError> {
+    let id = match id_or_token.reveal() {
         text if text.starts_with(TOKEN_PREFIX) => {
             let token: JoinToken = text.parse().map_err(CliError::usage)?;
             token_id(&token.secret.sha256())
@@ -218,7 +194,12 @@ fn revoke(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {
         id => id.to_ascii_lowercase(),
     };
     context.with_client(async |dfs| {
-        let mut tokens = dfs.admin().list_tokens().await?.tokens.into_iter();
+        let mut tokens = dfs
+            .admin()
+            .send(v1::ListTokensRequest {})
+            .await?
+            .tokens
+            .into_iter();
         let token = tokens
             .find(|token| token_id(&token.secret_sha256) == id)
             .ok_or_else(|| {
@@ -227,10 +208,8 @@ fn revoke(context: &Context, args: &RevokeArgs) -> Result<(), CliError> {
             })?;
         Ok(dfs.admin().revoke_token(token.secret_sha256).await?)
     })?;
-    if context.out.json {
-        return context.out.print_json(&json!({ "revoked": id }));
-    }
-    context.out.line(format!("revoked the token {id}"))?;
+    let text = format!("revoked the token {id}");
+    context.out.print(&json!({ "revoked": id }), &[text])?;
     context
         .out
         .note("machines that have joined with it keep their credentials");

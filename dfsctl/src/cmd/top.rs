@@ -24,6 +24,7 @@ use std::{
 };
 
 use clap::Args;
+use dfs_admin::{connection::Connection, error::CliError, exit::ExitStatus};
 use dfs_common::units::HumanDuration;
 use futures::{StreamExt as _, stream};
 use ratatui::crossterm::event::Event;
@@ -32,7 +33,6 @@ use tokio::{
     time::{self, MissedTickBehavior},
 };
 
-pub use self::table::{SortColumn, View};
 use self::{
     sample::ClusterSample,
     screen::Screen,
@@ -40,13 +40,12 @@ use self::{
     table::{LoadTable, SortOrder},
 };
 use crate::{
-    cli::GlobalArgs,
-    connection::Connection,
     context::Context,
-    error::CliError,
-    exit::ExitStatus,
     format::{Align, Table},
+    global_args::GlobalArgs,
 };
+
+pub use self::table::{SortColumn, View};
 
 /// Time without a response after which the screen reports the cluster as unreachable. An election
 /// takes less than 2 s.

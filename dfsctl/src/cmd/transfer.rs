@@ -17,6 +17,15 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
+use dfs_admin::{
+    connection::Connection,
+    error::{CliError, PathContext},
+    exit::ExitStatus,
+    files::stat_path,
+    format::{bytes, escape, file_time_ns, format_file_time},
+    json::NameField,
+    path::{cluster_path, from_root, parent_and_name, to_path},
+};
 use dfs_client::{fs::DirEntry, transfer::UploadMode};
 use dfs_common::{Attr, InodeId};
 use futures::TryStreamExt as _;
@@ -26,14 +35,8 @@ use serde_json::json;
 
 use super::fs::check_parent;
 use crate::{
-    connection::{Connection, stat_path},
-    context::{Context, PathContext},
-    error::CliError,
-    exit::ExitStatus,
-    format::{bytes, escape, file_time_ns, format_file_time},
-    json::{ArrayWriter, NameField},
-    output::Output,
-    path::{cluster_path, from_root, parent_and_name, to_path},
+    context::Context,
+    output::{ArrayWriter, Output},
 };
 
 /// Files that are printed together.

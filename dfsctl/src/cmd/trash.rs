@@ -1,47 +1,46 @@
 //! Removed and replaced content: `trash list`, `trash restore`, `trash empty` and `trash
 //! retention`.
 //!
-//! JSON: `list` prints an array of `{id, path, path_hex?, reason, at_ns, expires_ns, size, mode,
-//! uid, gid, mtime_ns, ino, tree}`, sorted by path and then oldest first. `restore` prints
-//! `{restored: [{id, path, path_hex?}], skipped: [{path, path_hex?, code, message}]}`. `empty`
-//! prints `{files, bytes, trees}`; `retention` prints `{retention_ms, files, evicted: {files, bytes,
-//! trees}}`. A removed tree counts as one file of 0 bytes.
+//! JSON: `list` prints an array of [`TrashEntryView`], sorted by path and then oldest first.
+//! `restore` prints `{restored, skipped: [{path, path_hex?, code, message}]}`, where `restored` lists
+//! the entries with their new paths. `empty` prints `{files, bytes, trees}`; `retention` prints
+//! `{retention_ms, files, evicted: {files, bytes, trees}}`. A removed tree counts as one file of 0
+//! bytes.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     ffi::{OsStr, OsString},
     fmt,
-    io::{self, BufRead, IsTerminal, Write},
     os::unix::ffi::{OsStrExt, OsStringExt},
     pin::pin,
     time::Duration,
 };
 
 use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::{Connection, time_before},
+    error::CliError,
+    exit::{ExitStatus, code_name},
+    files::{owner, stat_path},
+    format::{bytes, escape, pluralize, pluralize_with_verb},
+    json::NameField,
+    path::cluster_path,
+    trash::{DirOwnership, TrashEntryView, find_by_id, list_page, restore_one},
+};
 use dfs_common::{
     ErrorCode, FileKind, InodeId,
     units::{HumanDuration, format_utc},
 };
-use dfs_proto::{
-    convert,
-    v1::{TrashCursor, TrashEntry, TrashFilter, TrashReason},
-};
+use dfs_proto::v1::{EmptyTrashResponse, TrashCursor, TrashFilter, TrashRetentionRequest};
 use futures::{StreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressFinish};
 use serde::Serialize;
 use serde_json::json;
 
-use super::fs::create_dir_all;
 use crate::{
-    connection::{Connection, stat_path},
-    context::{Context, PathContext, apply_umask, owner},
-    error::CliError,
-    exit::ExitStatus,
-    format::{bytes, escape, file_time_ns, pluralize, pluralize_with_verb},
+    context::Context,
     help::examples,
-    json::{ArrayWriter, NameField},
-    output::Output,
-    path::{cluster_path, parent_and_name, to_path},
+    output::{ArrayWriter, Output},
 };
 
 /// Entries per request.
@@ -133,69 +132,38 @@ pub struct RetentionArgs {
 }
 
 pub(super) fn run(context: &Context, args: &TrashArgs) -> Result<(), CliError> {
-    match &args.command {
-        TrashCommand::List(args) => list(context, args),
-        TrashCommand::Restore(args) => restore(context, args),
-        TrashCommand::Empty(args) => empty(context, args),
-        TrashCommand::Retention(args) => retention(context, args),
-    }
-}
-
-/// The time `ago` before now, in nanoseconds since the Unix epoch. Uses cluster time, like the
-/// timestamps of trash entries and events, because the local clock may be wrong.
-pub(crate) async fn before_now(dfs: &Connection, ago: Duration) -> Result<i64, CliError> {
-    // Unlike the cluster status, a refresh is open to every role.
-    dfs.client()
-        .refresh_credentials(dfs.options().deadline)
-        .await?;
-    Ok(before(dfs.options().credentials.cluster_time_ns(), ago))
-}
-
-/// The time `ago` before `now_ns`. At least 1, because 0 means no limit.
-fn before(now_ns: i64, ago: Duration) -> i64 {
-    now_ns
-        .saturating_sub(i64::try_from(ago.as_nanos()).unwrap_or(i64::MAX))
-        .max(1)
-}
-
-fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
     let out = context.out;
-    let path = args
-        .prefix
-        .as_deref()
-        .unwrap_or_default()
-        .as_bytes()
-        .to_vec();
-    context.with_client(async |dfs| {
-        let since_ns = match args.since {
-            Some(HumanDuration(ago)) => before_now(dfs, ago).await?,
-            None => 0,
-        };
-        let filter = TrashFilter {
-            path: path.into(),
-            since_ns,
-            ..TrashFilter::default()
-        };
-        if out.json {
-            let mut array = ArrayWriter::new(out);
-            for_each_page(dfs, filter, |entries| {
-                let elements: Result<Vec<_>, _> = entries.iter().map(EntryJson::new).collect();
-                array.extend(elements?)
-            })
-            .await?;
-            return array.finish();
-        }
-        // Printed only after the first response, so that an error leaves no partial output.
-        let mut heading = Some(HEADING.to_owned());
-        for_each_page(dfs, filter, |entries| {
-            let lines = heading
-                .take()
-                .into_iter()
-                .chain(entries.iter().map(entry_line));
-            out.lines(&lines.collect::<Vec<_>>())
-        })
-        .await
+    context.with_client(async |dfs| match &args.command {
+        TrashCommand::List(args) => list(out, dfs, args).await,
+        TrashCommand::Restore(args) => restore(out, dfs, args).await,
+        TrashCommand::Empty(args) => empty(out, dfs, args).await,
+        TrashCommand::Retention(args) => retention(out, dfs, args).await,
     })
+}
+
+async fn list(out: Output, dfs: &Connection, args: &ListArgs) -> Result<(), CliError> {
+    let prefix = args.prefix.clone().unwrap_or_default();
+    let filter = TrashFilter {
+        path: prefix.into_vec().into(),
+        since_ns: match args.since {
+            Some(HumanDuration(ago)) => dfs.before_now(ago).await?,
+            None => 0,
+        },
+        ..TrashFilter::default()
+    };
+    if out.json {
+        let mut array = ArrayWriter::new(out);
+        for_each_page(dfs, filter, |entries| array.extend(entries)).await?;
+        return array.finish();
+    }
+    // Printed only after the first response, so that an error leaves no partial output.
+    let mut heading = Some(HEADING.to_owned());
+    for_each_page(dfs, filter, |entries| {
+        let mut lines = Vec::from_iter(heading.take());
+        lines.extend(entries.iter().map(entry_line));
+        out.lines(&lines)
+    })
+    .await
 }
 
 /// Returns the newest `limit` trash entries, newest first, for `path` (with a leading slash) and
@@ -206,12 +174,8 @@ pub(super) async fn former_content(
     path: &[u8],
     ino: Option<InodeId>,
     limit: usize,
-) -> Result<Vec<TrashEntry>, CliError> {
-    let at_path = TrashFilter {
-        path: path.to_vec().into(),
-        subtree: true,
-        ..TrashFilter::default()
-    };
+) -> Result<Vec<TrashEntryView>, CliError> {
+    let at_path = subtree_filter(path);
     let of_file = ino.map(|ino| TrashFilter {
         ino: ino.0,
         ..TrashFilter::default()
@@ -221,7 +185,7 @@ pub(super) async fn former_content(
         for_each_page(dfs, filter, |entries| {
             for entry in entries
                 .into_iter()
-                .filter(|entry| entry.path == path || ino == Some(InodeId(entry.ino)))
+                .filter(|entry| entry.path.as_bytes() == path || ino == Some(InodeId(entry.ino)))
             {
                 found.insert((entry.at_ns, entry.id), entry);
                 if found.len() > limit {
@@ -238,11 +202,11 @@ pub(super) async fn former_content(
 const HEADING: &str = "TIME (UTC)           REASON            SIZE            ID  PATH";
 
 /// The columns have fixed widths, so that they line up across pages.
-fn entry_line(entry: &TrashEntry) -> String {
+fn entry_line(entry: &TrashEntryView) -> String {
     let at = format_utc(entry.at_ns);
     let id = entry.id;
-    let path = escape(&entry.path);
-    let reason = reason(entry);
+    let path = &entry.path;
+    let reason = entry.reason;
     if entry.tree {
         format!("{at}  {reason:<8}  {:>12}  {id:>12}  {path}/", "tree")
     } else {
@@ -250,101 +214,107 @@ fn entry_line(entry: &TrashEntry) -> String {
     }
 }
 
-pub(crate) fn reason(entry: &TrashEntry) -> &'static str {
-    match entry.reason() {
-        TrashReason::Removed => "removed",
-        TrashReason::Replaced => "replaced",
-        TrashReason::Unspecified => "unknown",
+/// Selects the entries at or below `path`.
+fn subtree_filter(path: &[u8]) -> TrashFilter {
+    TrashFilter {
+        path: path.to_vec().into(),
+        subtree: true,
+        ..TrashFilter::default()
     }
-}
-
-/// An element of the output of `trash list --json`.
-#[derive(Serialize)]
-struct EntryJson<'a> {
-    #[serde(flatten)]
-    path: NameField,
-    reason: &'static str,
-    mtime_ns: i128,
-    #[serde(flatten)]
-    details: &'a TrashEntry,
-}
-
-impl<'a> EntryJson<'a> {
-    fn new(entry: &'a TrashEntry) -> Result<Self, CliError> {
-        let mtime = convert::timestamp(entry.mtime).map_err(dfs_client::Error::from)?;
-        Ok(Self {
-            path: NameField::new("path", &entry.path),
-            reason: reason(entry),
-            mtime_ns: file_time_ns(mtime),
-            details: entry,
-        })
-    }
-}
-
-/// A restored file in the output of `trash restore --json`.
-#[derive(Serialize)]
-struct RestoredJson {
-    id: u64,
-    #[serde(flatten)]
-    path: NameField,
-}
-
-/// A file that `trash restore --json` left in the trash.
-#[derive(Serialize)]
-struct SkippedJson<'a> {
-    #[serde(flatten)]
-    path: NameField,
-    code: &'static str,
-    message: &'a str,
 }
 
 /// Fetches all pages and calls `on_page` with the entries of each page.
 async fn for_each_page(
     dfs: &Connection,
     filter: TrashFilter,
-    mut on_page: impl FnMut(Vec<TrashEntry>) -> Result<(), CliError>,
+    mut on_page: impl FnMut(Vec<TrashEntryView>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let mut after: Option<TrashCursor> = None;
     loop {
-        let page = dfs.admin().list_trash(filter.clone(), after, PAGE).await?;
-        on_page(page.entries)?;
-        match page.next {
+        let (entries, next) = list_page(dfs, filter.clone(), after, PAGE).await?;
+        on_page(entries)?;
+        match next {
             Some(next) => after = Some(next),
             None => return Ok(()),
         }
     }
 }
 
-fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
-    let (restored_files, skipped) = context.with_client(async |dfs| {
-        if args.recursive {
-            return restore_below(context, dfs, args).await;
-        }
-        let entry = find(dfs, &args.what).await?;
-        let to = args
-            .to
-            .clone()
-            .unwrap_or_else(|| OsString::from_vec(entry.path.to_vec()));
-        let ownership = DirOwnership::of_parent(&cluster_path(&to)?, &entry);
-        restore_one(dfs, &entry, &to, args.parents.then_some(&ownership)).await?;
-        Ok((vec![(entry, to)], vec![]))
-    })?;
-    report_restored(context, args, &restored_files, &skipped)?;
-    if (args.recursive || args.parents)
-        && restored_files
+/// The result of `trash restore`.
+#[derive(Default, Serialize)]
+struct TrashRestoreView {
+    /// The entries, with the paths to which they were restored.
+    restored: Vec<TrashEntryView>,
+    skipped: Vec<SkippedEntryView>,
+}
+
+/// An entry that stays in the trash.
+#[derive(Serialize)]
+struct SkippedEntryView {
+    #[serde(flatten)]
+    path: NameField,
+    code: &'static str,
+    message: String,
+}
+
+impl TrashRestoreView {
+    /// Number of entries that were skipped for another reason than an existing file.
+    fn failures(&self) -> u64 {
+        let exists = code_name(ErrorCode::AlreadyExists);
+        self.skipped
             .iter()
-            .any(|(entry, _)| !entry.tree && !is_owned_by_caller(entry))
-    {
-        context.out.note(
-            "recreated directories are accessible only to the owner of their files; check \
-             their permissions",
+            .filter(|entry| entry.code != exists)
+            .count() as u64
+    }
+
+    fn warn_skipped(&self, out: Output) {
+        for entry in &self.skipped {
+            out.warn(&entry.message);
+        }
+    }
+
+    fn describe_counts(&self) -> String {
+        let trees = self.restored.iter().filter(|entry| entry.tree).count() as u64;
+        let files = pluralize(self.restored.len() as u64 - trees, "file");
+        match trees {
+            0 => files,
+            _ => format!("{} and {files}", pluralize(trees, "tree")),
+        }
+    }
+}
+
+async fn restore(out: Output, dfs: &Connection, args: &RestoreArgs) -> Result<(), CliError> {
+    let mut result = TrashRestoreView::default();
+    let description = if args.recursive {
+        result = restore_below(out, dfs, args).await?;
+        result.describe_counts()
+    } else {
+        let mut entry = find(dfs, &args.what).await?;
+        let original = OsStr::from_bytes(entry.path.as_bytes());
+        let to = args.to.as_deref().unwrap_or(original);
+        let ownership = DirOwnership::of_parent(&cluster_path(to)?, &entry);
+        restore_one(dfs, &entry, to, args.parents.then_some(&ownership)).await?;
+        let description = format!(
+            "{}: {}, {} at {} UTC",
+            escape(to.as_bytes()),
+            entry.describe_size(),
+            entry.reason,
+            format_utc(entry.at_ns)
+        );
+        entry.path = NameField::path(to.as_bytes());
+        result.restored.push(entry);
+        description
+    };
+    result.warn_skipped(out);
+    out.print_change(&result, &[format!("restored {description}")])?;
+    let is_foreign_file = |entry: &TrashEntryView| !entry.tree && entry.uid != owner().0;
+    if (args.recursive || args.parents) && result.restored.iter().any(is_foreign_file) {
+        out.note(
+            "recreated directories are accessible only to the owner of their files; check their \
+             permissions",
         );
     }
-    match skipped
-        .iter()
-        .filter(|(_, error)| error.exit != ExitStatus::AlreadyExists)
-        .count() as u64
-    {
+    match result.failures() {
         0 => Ok(()),
         n => Err(
             CliError::local(format!("cannot restore {}", pluralize(n, "file")))
@@ -353,76 +323,8 @@ fn restore(context: &Context, args: &RestoreArgs) -> Result<(), CliError> {
     }
 }
 
-fn report_restored(
-    context: &Context,
-    args: &RestoreArgs,
-    restored_files: &[(TrashEntry, OsString)],
-    skipped: &[(OsString, CliError)],
-) -> Result<(), CliError> {
-    if context.out.json {
-        let restored = restored_files.iter().map(|(entry, to)| RestoredJson {
-            id: entry.id,
-            path: NameField::path(to.as_bytes()),
-        });
-        let skipped = skipped.iter().map(|(path, error)| SkippedJson {
-            path: NameField::path(path.as_bytes()),
-            code: error.code,
-            message: &error.message,
-        });
-        return context.out.print_json(
-            &json!({ "restored": restored.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>() }),
-        );
-    }
-    warn_skipped(context, skipped);
-    if context.out.quiet {
-        return Ok(());
-    }
-    if args.recursive {
-        let trees = restored_files
-            .iter()
-            .filter(|(entry, _)| entry.tree)
-            .count() as u64;
-        let files = pluralize(restored_files.len() as u64 - trees, "file");
-        return context.out.line(match trees {
-            0 => format!("restored {files}"),
-            _ => format!("restored {} and {files}", pluralize(trees, "tree")),
-        });
-    }
-    restored_files.iter().try_for_each(|(entry, to)| {
-        let at = format_utc(entry.at_ns);
-        let to = escape(to.as_bytes());
-        let content = if entry.tree {
-            "tree".to_owned()
-        } else {
-            bytes(entry.size)
-        };
-        let reason = reason(entry);
-        context
-            .out
-            .line(format!("restored {to}: {content}, {reason} at {at} UTC"))
-    })
-}
-
-/// Prints why each file stays in the trash.
-fn warn_skipped(context: &Context, skipped: &[(OsString, CliError)]) {
-    skipped
-        .iter()
-        .for_each(|(_, error)| context.out.warn(&error.message));
-}
-
-/// Returns the entry `id`, if it is in the trash.
-pub(crate) async fn find_by_id(dfs: &Connection, id: u64) -> Result<Option<TrashEntry>, CliError> {
-    let filter = TrashFilter {
-        id,
-        ..TrashFilter::default()
-    };
-    let page = dfs.admin().list_trash(filter, None, 1).await?;
-    // A filter with id 0 matches every entry.
-    Ok(page.entries.into_iter().find(|entry| entry.id == id))
-}
-
 /// Finds an entry by id, or the newest one of the file at a path.
-async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntry, CliError> {
+async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntryView, CliError> {
     let not_found_error = || {
         CliError::not_found(format!(
             "{} is not in the trash",
@@ -448,24 +350,19 @@ async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntry, CliErr
         Err(_) => None,
     };
     if let Some(entry) = former_content(dfs, &absolute, file, 1).await?.pop() {
-        return Ok(TrashEntry {
-            path: absolute.into(),
+        return Ok(TrashEntryView {
+            path: NameField::path(&path),
             ..entry
         });
     }
     if let Some(tree) = enclosing_tree(dfs, &absolute).await? {
         return Err(not_found_error().hint(format!(
             "it may be in a removed tree; run `dfsctl trash restore {}` to restore {}",
-            tree.id,
-            escape(&tree.path)
+            tree.id, tree.path
         )));
     }
     let mut descendant_count = 0;
-    let filter = TrashFilter {
-        path: path.clone().into(),
-        subtree: true,
-        ..TrashFilter::default()
-    };
+    let filter = subtree_filter(&path);
     for_each_page(dfs, filter, |entries| {
         descendant_count += entries.len() as u64;
         Ok(())
@@ -482,17 +379,13 @@ async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntry, CliErr
 }
 
 /// Returns the newest removed tree whose path is an ancestor of the absolute `path`.
-async fn enclosing_tree(dfs: &Connection, path: &[u8]) -> Result<Option<TrashEntry>, CliError> {
+async fn enclosing_tree(dfs: &Connection, path: &[u8]) -> Result<Option<TrashEntryView>, CliError> {
     let top_directory = path.split(|byte| *byte == b'/').nth(1).unwrap_or_default();
-    let filter = TrashFilter {
-        path: top_directory.to_vec().into(),
-        subtree: true,
-        ..TrashFilter::default()
-    };
-    let mut newest: Option<TrashEntry> = None;
+    let filter = subtree_filter(top_directory);
+    let mut newest: Option<TrashEntryView> = None;
     for_each_page(dfs, filter, |entries| {
         let enclosing = entries.into_iter().filter(|entry| {
-            let below = path.strip_prefix(&entry.path[..]);
+            let below = path.strip_prefix(entry.path.as_bytes());
             entry.tree && below.is_some_and(|below| below.starts_with(b"/"))
         });
         newest = enclosing.chain(newest.take()).max_by_key(|tree| tree.at_ns);
@@ -502,156 +395,32 @@ async fn enclosing_tree(dfs: &Connection, path: &[u8]) -> Result<Option<TrashEnt
     Ok(newest)
 }
 
-fn is_owned_by_caller(entry: &TrashEntry) -> bool {
-    entry.uid == owner().0
-}
-
-/// Chooses the owner and mode of directories that a restore recreates. The trash does not keep
-/// their original attributes.
-pub(crate) struct DirOwnership {
-    /// For each directory, the common owner of the files below it and the group of the first file;
-    /// `None` if the owners differ.
-    owners: HashMap<Vec<u8>, Option<(u32, u32)>>,
-    caller: (u32, u32),
-    mode: u32,
-}
-
-impl DirOwnership {
-    fn new(entries: &[TrashEntry]) -> Self {
-        let mut owners: HashMap<Vec<u8>, Option<(u32, u32)>> = HashMap::new();
-        for entry in entries {
-            let owner = Some((entry.uid, entry.gid));
-            let path = entry.path.strip_prefix(b"/").unwrap_or(&entry.path);
-            for (at, _) in path.iter().enumerate().filter(|(_, byte)| **byte == b'/') {
-                match owners.get_mut(&path[..at]) {
-                    Some(known) if known.is_some_and(|(uid, _)| uid == entry.uid) => {}
-                    Some(known) => *known = None,
-                    None => drop(owners.insert(path[..at].to_vec(), owner)),
-                }
-            }
-        }
-        Self {
-            owners,
-            caller: owner(),
-            mode: apply_umask(0o777),
-        }
-    }
-
-    /// Creates the ownership for a single file restored to `path`. Only the parent directory gets
-    /// the file's owner, because higher directories may be shared.
-    pub(crate) fn of_parent(path: &[u8], entry: &TrashEntry) -> Self {
-        let parent = path
-            .iter()
-            .rposition(|byte| *byte == b'/')
-            .map(|at| path[..at].to_vec());
-        let owners = parent
-            .map(|dir| (dir, Some((entry.uid, entry.gid))))
-            .into_iter()
-            .collect();
-        Self {
-            owners,
-            caller: owner(),
-            mode: apply_umask(0o777),
-        }
-    }
-
-    /// Returns the mode, user and group for `dir`. A directory that contains only another user's
-    /// files is private to that user. All other directories belong to the caller.
-    pub(crate) fn mode_and_owner(&self, dir: &[u8]) -> (u32, (u32, u32)) {
-        match self.owners.get(dir) {
-            Some(Some(owner)) if owner.0 != self.caller.0 => (0o700, *owner),
-            _ => (self.mode, self.caller),
-        }
-    }
-}
-
-/// Restores a file. If `parents` is given, also creates its missing parent directories.
-pub(crate) async fn restore_one(
-    dfs: &Connection,
-    entry: &TrashEntry,
-    to: &OsStr,
-    parents: Option<&DirOwnership>,
-) -> Result<(), CliError> {
-    let (parent, _) = parent_and_name(to)?;
-    let path = cluster_path(to)?;
-    match dfs.symlink_metadata(to_path(&parent)).await {
-        Err(error)
-            if error.code() == ErrorCode::NotFound
-                && let Some(ownership) = parents =>
-        {
-            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| {
-                ownership.mode_and_owner(dir)
-            })
-            .await?;
-        }
-        Err(error) if error.code() == ErrorCode::NotFound => {
-            return Err(CliError::not_found(format!(
-                "cannot restore /{}: its parent directory does not exist",
-                escape(&path)
-            ))
-            .hint("use --parents to recreate it, or --to PATH to restore elsewhere"));
-        }
-        found => found.map(drop).context("cannot find", &parent)?,
-    }
-    match dfs.restore_from_trash(entry.id, to_path(&path)).await {
-        Err(error) if error.code() == ErrorCode::AlreadyExists => Err(CliError::from_code(
-            ErrorCode::AlreadyExists,
-            format!("cannot restore /{}: it already exists", escape(&path)),
-        )
-        .hint("use --to PATH to restore under another name, or rename the existing file")),
-        Err(error) if error.code() == ErrorCode::NotFound => Err(CliError::not_found(format!(
-            "cannot restore /{}: it is no longer in the trash, or its parent directory was \
-             removed",
-            escape(&path)
-        ))),
-        Err(error) if error.code() == ErrorCode::CrossDevice => Err(CliError::from_code(
-            ErrorCode::CrossDevice,
-            format!(
-                "cannot restore /{}: it was not in this subvolume when it was removed",
-                escape(&path)
-            ),
-        )
-        .hint(
-            "use --to PATH in its former subvolume, or outside all subvolumes if it had none; \
-             then move it with mv(1)",
-        )),
-        restored => restored.context("cannot restore", &path),
-    }
-}
-
-/// The restored files with their new paths, and those that stay in the trash with the reason.
-type RestoreOutcome = (Vec<(TrashEntry, OsString)>, Vec<(OsString, CliError)>);
-
 /// Whether `sorted_entries` has entries below the path of `entry`. If so, the path was a file at
 /// one time and a directory at another, or it is a removed tree. The entry is then restored first.
-fn has_descendants(entry: &TrashEntry, sorted_entries: &[TrashEntry]) -> bool {
-    let below = [&entry.path[..], b"/"].concat();
-    let next = sorted_entries.partition_point(|other| other.path < below);
+fn has_descendants(entry: &TrashEntryView, sorted_entries: &[TrashEntryView]) -> bool {
+    let below = [entry.path.as_bytes(), b"/"].concat();
+    let next = sorted_entries.partition_point(|other| other.path.as_bytes() < &below[..]);
     sorted_entries
         .get(next)
-        .is_some_and(|other| other.path.starts_with(&below))
+        .is_some_and(|other| other.path.as_bytes().starts_with(&below))
 }
 
 /// Restores the newest entry of every path below a directory. A file is skipped and reported if
 /// its path is in use, or if it cannot be restored, for example because one of its parent
 /// directories is now a file.
 async fn restore_below(
-    context: &Context,
+    out: Output,
     dfs: &Connection,
     args: &RestoreArgs,
-) -> Result<RestoreOutcome, CliError> {
+) -> Result<TrashRestoreView, CliError> {
     let path = cluster_path(&args.what)?;
-    let filter = TrashFilter {
-        path: path.clone().into(),
-        subtree: true,
-        ..TrashFilter::default()
-    };
+    let filter = subtree_filter(&path);
     // The newest entry of a path comes last, possibly on the next page.
-    let mut newest: Vec<TrashEntry> = Vec::new();
+    let mut newest: Vec<TrashEntryView> = Vec::new();
     for_each_page(dfs, filter, |entries| {
         for entry in entries {
             match newest.last_mut() {
-                Some(last) if last.path == entry.path => *last = entry,
+                Some(last) if last.path.as_bytes() == entry.path.as_bytes() => *last = entry,
                 Some(_) | None => newest.push(entry),
             }
         }
@@ -665,9 +434,8 @@ async fn restore_below(
         ));
         return Err(missing.hint("see `dfsctl trash list`"));
     }
-    let mut restored_files = Vec::new();
-    let mut skipped = Vec::new();
-    let bar = match context.out.shows_progress() {
+    let mut result = TrashRestoreView::default();
+    let bar = match out.shows_progress() {
         true => ProgressBar::new(newest.len() as u64).with_finish(ProgressFinish::AndClear),
         false => ProgressBar::hidden(),
     };
@@ -682,88 +450,74 @@ async fn restore_below(
         .partition(|(_, has_descendants)| *has_descendants);
     for (entries, in_flight) in [(ancestors, 1), (others, RESTORES_IN_FLIGHT_MAX)] {
         let restored = stream::iter(entries).map(async |(entry, _)| {
-            let to = OsString::from_vec(entry.path.to_vec());
-            let restored = restore_one(dfs, &entry, &to, Some(&ownership)).await;
-            (entry, to, restored)
+            let to = OsStr::from_bytes(entry.path.as_bytes());
+            let restored = restore_one(dfs, &entry, to, Some(&ownership)).await;
+            (entry, restored)
         });
         let mut restored = pin!(restored.buffered(in_flight));
-        while let Some((entry, to, restored)) = restored.next().await {
+        while let Some((entry, restored)) = restored.next().await {
             bar.inc(1);
             match restored {
-                Ok(()) => restored_files.push((entry, to)),
+                Ok(()) => result.restored.push(entry),
                 // If the cluster is unreachable, the remaining files would fail too.
                 Err(error) if error.exit == ExitStatus::Unreachable => {
                     bar.finish_and_clear();
-                    warn_skipped(context, &skipped);
+                    result.warn_skipped(out);
                     return Err(error);
                 }
-                Err(error) => skipped.push((to, error)),
+                Err(error) => result.skipped.push(SkippedEntryView {
+                    path: entry.path,
+                    code: error.code,
+                    message: error.message,
+                }),
             }
         }
     }
     bar.finish_and_clear();
-    if restored_files.is_empty()
-        && skipped
-            .iter()
-            .all(|(_, error)| error.exit == ExitStatus::AlreadyExists)
-    {
-        warn_skipped(context, &skipped);
+    if result.restored.is_empty() && result.failures() == 0 {
+        result.warn_skipped(out);
         return Err(CliError::from_code(
             ErrorCode::AlreadyExists,
             format!(
                 "nothing was restored: {} already present",
-                pluralize_with_verb(skipped.len() as u64, "file")
+                pluralize_with_verb(result.skipped.len() as u64, "file")
             ),
         )
         .hint("use --to PATH to restore individual files under another name"));
     }
-    Ok((restored_files, skipped))
+    Ok(result)
 }
 
-/// A filter for entries older than `ago` at `now_ns`. It has an upper bound even without `ago`, so
-/// that entries that arrive during the confirmation prompt are not deleted.
-fn removed_before(now_ns: i64, ago: Option<HumanDuration>) -> TrashFilter {
-    let until_ns = before(now_ns, ago.map_or(Duration::ZERO, |HumanDuration(ago)| ago));
+/// A filter for the entries at or below `path` that are older than `ago` at `now_ns`. Entries that
+/// arrive later, for example during the confirmation prompt, do not match.
+fn removed_before(path: &[u8], now_ns: i64, ago: Duration) -> TrashFilter {
     TrashFilter {
-        subtree: true,
-        until_ns,
-        ..TrashFilter::default()
+        until_ns: time_before(now_ns, ago),
+        ..subtree_filter(path)
     }
 }
 
-fn empty(context: &Context, args: &EmptyArgs) -> Result<(), CliError> {
-    let path = args
-        .path
-        .as_deref()
-        .map(cluster_path)
-        .transpose()?
-        .unwrap_or_default();
-    let out = context.out;
-    let deleted = context.with_client(async |dfs| {
-        let now_ns = dfs.admin().cluster_status().await?.now_ns;
-        let filter = TrashFilter {
-            path: path.into(),
-            ..removed_before(now_ns, args.older_than)
-        };
-        if !args.yes {
-            let matching = purge(dfs, &filter, true).await?;
-            if matching.is_empty() {
-                return Ok(matching);
-            }
-            confirm(out, &matching.to_string()).await?;
+async fn empty(out: Output, dfs: &Connection, args: &EmptyArgs) -> Result<(), CliError> {
+    let path = args.path.as_deref().map(cluster_path).transpose()?;
+    let ago = args.older_than.map_or(Duration::ZERO, |time| time.0);
+    let now_ns = dfs.admin().cluster_status().await?.now_ns;
+    let filter = removed_before(&path.unwrap_or_default(), now_ns, ago);
+    let mut totals = TrashTotals::default();
+    if !args.yes {
+        totals = dfs.admin().empty_trash(filter.clone(), true).await?.into();
+        if !totals.is_empty() {
+            out.confirm(&totals.to_string()).await?;
         }
-        purge(dfs, &filter, false).await
-    })?;
-    if out.json {
-        return out.print_json(&deleted);
     }
-    if out.quiet {
-        return Ok(());
+    if args.yes || !totals.is_empty() {
+        totals = dfs.admin().empty_trash(filter, false).await?.into();
     }
-    if deleted.is_empty() {
-        return out.line("there is nothing to delete");
-    }
-    out.line(format!("deleted {deleted}"))
+    let text = if totals.is_empty() {
+        "there is nothing to delete".to_owned()
+    } else {
+        format!("deleted {totals}")
+    };
+    out.print_change(&totals, &[text])
 }
 
 /// The number and size of some trash entries.
@@ -774,6 +528,16 @@ pub(super) struct TrashTotals {
     /// The size of a tree is not known.
     bytes: u64,
     trees: u64,
+}
+
+impl From<EmptyTrashResponse> for TrashTotals {
+    fn from(wire: EmptyTrashResponse) -> Self {
+        Self {
+            files: wire.files,
+            bytes: wire.bytes,
+            trees: wire.trees,
+        }
+    }
 }
 
 impl TrashTotals {
@@ -802,165 +566,43 @@ pub(super) async fn count_expiring(
     retention: Duration,
 ) -> Result<TrashTotals, CliError> {
     let now_ns = dfs.admin().cluster_status().await?.now_ns;
-    let filter = TrashFilter {
-        path: path.to_vec().into(),
-        ..removed_before(now_ns, Some(HumanDuration(retention)))
-    };
-    purge(dfs, &filter, true).await
+    let filter = removed_before(path, now_ns, retention);
+    Ok(dfs.admin().empty_trash(filter, true).await?.into())
 }
 
-/// Drops all matching entries from the trash. With `dry_run`, only counts them.
-pub(super) async fn purge(
-    dfs: &Connection,
-    filter: &TrashFilter,
-    dry_run: bool,
-) -> Result<TrashTotals, CliError> {
-    let mut totals = TrashTotals::default();
-    let mut after = None;
-    loop {
-        let page = dfs
-            .admin()
-            .empty_trash(filter.clone(), after, dry_run)
-            .await?;
-        totals.files += page.files;
-        totals.bytes = totals.bytes.saturating_add(page.bytes);
-        totals.trees += page.trees;
-        match page.next {
-            Some(next) => after = Some(next),
-            None => return Ok(totals),
+async fn retention(out: Output, dfs: &Connection, args: &RetentionArgs) -> Result<(), CliError> {
+    let mut expiring = TrashTotals::default();
+    let mut request = TrashRetentionRequest::default();
+    if let Some(HumanDuration(time)) = args.time {
+        expiring = count_expiring(dfs, b"", time).await?;
+        if !expiring.is_empty() && !args.yes {
+            out.confirm(&expiring.to_string()).await?;
         }
+        request.set = true;
+        request.retention_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     }
-}
-
-/// Asks the user to confirm the deletion of `what`.
-///
-/// # Errors
-/// The user declined, or standard input is not a terminal.
-pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
-    let question = format!("permanently delete {what}?");
-    let consequence = format!("{what} would be deleted permanently");
-    ask(out, &question, &consequence).await
-}
-
-/// Asks the user `question`. Without a terminal, fails with the message `consequence`.
-///
-/// # Errors
-/// As [`confirm`].
-pub(super) async fn ask(out: Output, question: &str, consequence: &str) -> Result<(), CliError> {
-    if out.json || !io::stdin().is_terminal() {
-        return Err(CliError::usage(consequence).hint("add --yes to confirm"));
-    }
-    let prompted = write!(io::stderr(), "{question} [y/N] ").and_then(|()| io::stderr().flush());
-    prompted.map_err(|error| CliError::io("cannot prompt for confirmation", &error))?;
-    // Read in a separate thread, so that Ctrl-C can interrupt the prompt.
-    let read = || -> io::Result<String> {
-        let mut response = String::new();
-        io::stdin().lock().read_line(&mut response)?;
-        Ok(response)
-    };
-    let response = tokio::task::spawn_blocking(read)
-        .await
-        .map_err(io::Error::other)
-        .flatten();
-    match response
-        .map_err(|error| CliError::io("cannot read the confirmation", &error))?
-        .trim()
-    {
-        "y" | "Y" | "yes" => Ok(()),
-        _ => Err(CliError::local("nothing was deleted")),
-    }
-}
-
-fn retention(context: &Context, args: &RetentionArgs) -> Result<(), CliError> {
-    let (expiring, (retention, files)) = context.with_client(async |dfs| {
-        let mut expiring = TrashTotals::default();
-        if let Some(time) = args.time {
-            expiring = count_expiring(dfs, b"", time.0).await?;
-            if !expiring.is_empty() && !args.yes {
-                confirm(context.out, &expiring.to_string()).await?;
-            }
-        }
-        Ok((
-            expiring,
-            dfs.admin()
-                .trash_retention(args.time.map(|time| time.0))
-                .await?,
-        ))
-    })?;
-    if context.out.json {
-        let ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        return context
-            .out
-            .print_json(&json!({ "retention_ms": ms, "files": files, "evicted": expiring }));
-    }
+    let trash = dfs.admin().send(request).await?;
+    let mut lines = Vec::new();
     if !expiring.is_empty() {
-        context.out.line(format!("deleting {expiring}"))?;
+        lines.push(format!("deleting {expiring}"));
     }
     // The leader's count still includes the entries that it is about to drop.
-    let kept = pluralize(files.saturating_sub(expiring.files), "file");
-    match retention {
-        Duration::ZERO => context
-            .out
-            .line(format!("the trash is disabled and contains {kept}")),
-        time => context.out.line(format!(
+    let kept = pluralize(trash.files.saturating_sub(expiring.files), "file");
+    lines.push(match trash.retention_ms {
+        0 => format!("the trash is disabled and contains {kept}"),
+        ms => format!(
             "the trash keeps entries for {} and contains {kept}",
-            HumanDuration(time)
-        )),
-    }
+            HumanDuration(Duration::from_millis(ms))
+        ),
+    });
+    let view =
+        json!({ "retention_ms": trash.retention_ms, "files": trash.files, "evicted": expiring });
+    out.print(&view, &lines)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn recreated_directories_belong_to_owner_of_their_files() {
-        let entry = |path: &'static str, uid| TrashEntry {
-            path: path.into(),
-            uid,
-            gid: uid,
-            ..TrashEntry::default()
-        };
-        let own = (0, 0);
-        let mode = 0o755;
-        let entries = [
-            entry("/home/ann/x/f", 7),
-            entry("/home/ann/y", 7),
-            entry("/home/bob/f", 8),
-            entry("/home/own/f", 0),
-        ];
-        let entries = [
-            &entries[..],
-            &[TrashEntry {
-                gid: 9,
-                ..entry("/home/ann/z", 7)
-            }],
-        ]
-        .concat();
-        let ownership = DirOwnership {
-            caller: own,
-            mode,
-            ..DirOwnership::new(&entries)
-        };
-        let of = |dir: &str| ownership.mode_and_owner(dir.as_bytes());
-        assert_eq!([of("home"), of("home/own")], [(mode, own); 2]);
-        assert_eq!(
-            [of("home/ann"), of("home/ann/x"), of("home/bob")],
-            [7, 7, 8].map(|id| (0o700, (id, id)))
-        );
-        let single = DirOwnership {
-            caller: own,
-            mode,
-            ..DirOwnership::of_parent(b"srv/a/f", &entry("f", 7))
-        };
-        assert_eq!(
-            [
-                single.mode_and_owner(b"srv"),
-                single.mode_and_owner(b"srv/a")
-            ],
-            [(mode, own), (0o700, (7, 7))]
-        );
-    }
 
     #[test]
     fn trees_are_not_described_as_empty_files() {
@@ -979,13 +621,8 @@ mod tests {
 
     #[test]
     fn empty_ignores_entries_added_after_the_prompt() {
-        let until_ns = |ago: Option<u64>| {
-            let ago = ago.map(|seconds| HumanDuration(Duration::from_secs(seconds)));
-            removed_before(5_000_000_000, ago).until_ns
-        };
-        assert_eq!(
-            [None, Some(2), Some(9)].map(until_ns),
-            [5_000_000_000, 3_000_000_000, 1]
-        );
+        let until_ns =
+            |seconds| removed_before(b"", 5_000_000_000, Duration::from_secs(seconds)).until_ns;
+        assert_eq!([0, 2, 9].map(until_ns), [5_000_000_000, 3_000_000_000, 1]);
     }
 }

@@ -5,13 +5,16 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use dfs_admin::{
+    error::CliError,
+    exit::ExitStatus,
+    health::HealthLevel,
+    status::{ClusterStatus, complete_status},
+};
 use dfs_common::units::HumanDuration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::cluster::complete_status;
-use crate::{
-    context::Context, error::CliError, exit::ExitStatus, health::HealthLevel, status::ClusterStatus,
-};
+use crate::context::Context;
 
 /// Interval between status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -112,20 +115,16 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
             sleep(POLL_INTERVAL).await;
         }
     })?;
-    if context.out.json
-        && let Some(status) = &last_status
-    {
-        context.out.print_json(status)?;
+    if let Some(status) = &last_status {
+        // After a timeout, the error describes the health.
+        let lines = if failure.is_none() {
+            status.summary()
+        } else {
+            Vec::new()
+        };
+        context.out.print_change(status, &lines)?;
     }
-    match failure {
-        Some(failure) => Err(failure),
-        None if context.out.json || context.out.quiet => Ok(()),
-        None => context.out.lines(
-            &last_status
-                .map(|status| status.summary())
-                .unwrap_or_default(),
-        ),
-    }
+    failure.map_or(Ok(()), Err)
 }
 
 fn timeout_error(
@@ -148,7 +147,7 @@ fn timeout_error(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::ExitStatus;
+    use dfs_admin::exit::ExitStatus;
 
     #[test]
     fn timeout_is_unhealthy_only_if_leader_responded() {

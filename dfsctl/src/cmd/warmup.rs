@@ -15,17 +15,17 @@ use std::{
 };
 
 use clap::Args;
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, pluralize},
+};
 use dfs_control::mount_control::{
     self, MountEntry, WARMUP_BATCH_MAX, WARMUP_REQUEST, WarmupResponse, WarmupState,
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
-use crate::{
-    context::Context,
-    error::CliError,
-    format::{bytes, pluralize},
-};
+use crate::context::Context;
 
 /// Timeout of one response. A working mount sends several per second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,6 +7,11 @@ use std::{
     time::Duration,
 };
 
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, escape, format_latency, format_rate, percent, pluralize},
+    json::NameField,
+};
 use dfs_control::mount_control::{self, MountEntry, ReadReport};
 use serde::{Serialize, Serializer};
 
@@ -17,9 +22,7 @@ use super::{
 };
 use crate::{
     cmd::mount,
-    error::CliError,
-    format::{Align, Table, bytes, escape, format_latency, format_rate, percent, pluralize},
-    json::NameField,
+    format::{Align, Table},
 };
 
 /// The kind of file system under test.

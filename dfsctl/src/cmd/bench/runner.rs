@@ -13,11 +13,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin::error::CliError;
+
 use super::{
     data::ContentGenerator,
     workload::{BenchTest, OperationStats, TestDeadline, ThreadWorkload, WorkloadLimits, failed},
 };
-use crate::error::CliError;
 
 /// The work of all threads in one test.
 pub(super) struct Measurement {

@@ -15,16 +15,16 @@ use std::{
     time::Instant,
 };
 
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, pluralize, quote_path},
+};
 use rustix::fs::{Advice, Dir, fadvise, statvfs};
 use serde::Serialize;
 
 use super::{
     data::{BLOCK_BYTES, ContentGenerator},
     histogram::LatencyHistogram,
-};
-use crate::{
-    error::CliError,
-    format::{bytes, pluralize, quote_path},
 };
 
 /// Size of one sequential read or write.

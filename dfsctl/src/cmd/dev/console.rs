@@ -5,11 +5,12 @@
 
 use std::{fs, io};
 
+use dfs_admin::error::CliError;
+
 use super::{
     layout::{ClusterDir, write_private_file},
     spec::{ClusterSpec, ProcessName},
 };
-use crate::error::CliError;
 
 /// Returns the login URL, or `None` if the cluster has no console. Creates the token if it is
 /// missing, so the caller must hold the lock of the cluster.

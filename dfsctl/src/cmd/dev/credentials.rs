@@ -5,6 +5,7 @@
 
 use std::{fs, path::PathBuf, time::SystemTime};
 
+use dfs_admin::error::CliError;
 use dfs_common::credential::{AccessScope, Role};
 use dfs_rpc::security::{CertificateIssuer, Credentials, wall_clock_ns};
 
@@ -12,7 +13,6 @@ use super::{
     layout::ClusterDir,
     spec::{ClusterSpec, ProcessName},
 };
-use crate::error::CliError;
 
 /// The name of the administrator's credential.
 pub(super) const ADMIN: &str = "admin";

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin::{error::CliError, format::pluralize};
 use dfs_daemon::mount_table::Mount;
 
 use super::{
@@ -17,7 +18,7 @@ use super::{
     spec::{ClusterSpec, ProcessName},
     status::DevStatus,
 };
-use crate::{context::Context, error::CliError, format::pluralize, output::Output};
+use crate::{context::Context, output::Output};
 
 /// How long a process may take to exit cleanly.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);

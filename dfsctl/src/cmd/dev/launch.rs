@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin::{error::CliError, exit::ExitStatus};
 use dfs_daemon::mount_table::Mount;
 
 use super::{
@@ -21,7 +22,7 @@ use super::{
     process::{self, ChildProcess, Signal},
     spec::{ClusterSpec, ProcessName},
 };
-use crate::{context::Context, error::CliError, exit::ExitStatus, output::Output};
+use crate::{context::Context, output::Output};
 
 /// Interval between checks whether the processes are ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

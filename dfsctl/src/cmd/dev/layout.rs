@@ -10,15 +10,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin::{error::CliError, format::shell_quote};
 use dfs_sys::atomic_file::{self, DirLock};
 
 use super::{
     console,
     credentials::ADMIN,
-    process::{find_program, shell_quote},
+    process::find_program,
     spec::{ClusterSpec, ProcessName},
 };
-use crate::{error::CliError, output::Output};
+use crate::output::Output;
 
 /// How long to wait for another dfsctl; longer than any start or stop takes.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(90);
@@ -363,14 +364,14 @@ mod tests {
             ClusterDir::open_existing(dir.path())
                 .expect_err("empty")
                 .exit,
-            crate::exit::ExitStatus::NotFound
+            dfs_admin::exit::ExitStatus::NotFound
         );
         let missing = dir.path().join("no");
         assert_eq!(
             ClusterDir::open_existing(&missing)
                 .expect_err("missing")
                 .exit,
-            crate::exit::ExitStatus::NotFound
+            dfs_admin::exit::ExitStatus::NotFound
         );
     }
 }

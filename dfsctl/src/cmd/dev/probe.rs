@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
+use dfs_admin::{connection::Connection, error::CliError, status::ClusterStatus};
 use dfs_client::Options;
-use dfs_proto::v1;
+use dfs_proto::v1::{self, NodeState};
 
 use super::{credentials, layout::ClusterDir, spec::ClusterSpec};
-use dfs_proto::v1::NodeState;
-
-use crate::{connection::Connection, context::Context, error::CliError, status::ClusterStatus};
+use crate::context::Context;
 
 /// Timeout of a request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

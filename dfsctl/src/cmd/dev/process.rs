@@ -8,12 +8,12 @@
 //! check, so that they cannot hit another process if the pid is reused.
 
 use std::{
-    ffi::{OsStr, OsString},
+    ffi::OsString,
     fs::{self, File, OpenOptions},
     io::{self, Read, Seek, SeekFrom},
     os::{
         fd::{AsRawFd, FromRawFd, OwnedFd},
-        unix::{ffi::OsStringExt, process::CommandExt},
+        unix::process::CommandExt,
     },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -326,7 +326,7 @@ fn tail(log: &Path, from: u64, count: usize) -> io::Result<Vec<String>> {
     let lines: Vec<_> = text.lines().collect();
     Ok(lines[lines.len().saturating_sub(count)..]
         .iter()
-        .map(|line| crate::format::escape(line.as_bytes()))
+        .map(|line| dfs_admin::format::escape(line.as_bytes()))
         .collect())
 }
 
@@ -349,25 +349,6 @@ pub(in crate::cmd) fn find_program(names: &[&str]) -> Option<PathBuf> {
 fn is_executable(path: &Path) -> bool {
     use std::os::unix::fs::PermissionsExt as _;
     fs::metadata(path).is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
-}
-
-/// Quotes `word` for a shell, if necessary.
-#[must_use]
-pub(crate) fn shell_quote(word: &OsStr) -> OsString {
-    let bytes = word.as_encoded_bytes();
-    let plain = |b: &u8| b.is_ascii_alphanumeric() || b"/._-:,=+@%".contains(b);
-    if !bytes.is_empty() && bytes.iter().all(plain) {
-        return word.to_owned();
-    }
-    let mut quoted = vec![b'\''];
-    for byte in bytes {
-        match byte {
-            b'\'' => quoted.extend_from_slice(b"'\\''"),
-            byte => quoted.push(*byte),
-        }
-    }
-    quoted.push(b'\'');
-    OsString::from_vec(quoted)
 }
 
 #[cfg(test)]
@@ -497,18 +478,5 @@ mod tests {
         fs::write(&log, "old\nnew 1\nnew 2\nnew 3\n").expect("write");
         assert_eq!(tail(&log, 4, 2).expect("reads"), ["new 2", "new 3"]);
         assert_eq!(tail(&log, 4, 9).expect("reads").len(), 3);
-    }
-
-    #[test]
-    fn quoting_for_a_shell() {
-        assert_eq!(
-            shell_quote(OsStr::new("/plain/path-1.x")),
-            "/plain/path-1.x"
-        );
-        assert_eq!(
-            shell_quote(OsStr::new("it's a $HOME")),
-            "'it'\\''s a $HOME'"
-        );
-        assert_eq!(shell_quote(OsStr::new("")), "''");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{fs, time::Duration};
 
+use dfs_admin::error::CliError;
 use dfs_sys::atomic_file::DirLock;
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
     spec::{ClusterSpec, ProcessName},
     status::ProcessStatus,
 };
-use crate::{context::Context, error::CliError};
+use crate::context::Context;
 
 /// How long a started process may take to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(30);

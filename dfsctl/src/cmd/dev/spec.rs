@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use dfs_admin::{error::CliError, format::pluralize};
 use dfs_common::units::HumanDuration;
 use dfs_rpc::security::CERTIFICATE_LIFETIME_DEFAULT;
 use dfs_sys::atomic_file;
@@ -19,7 +20,7 @@ use super::{
     ports::{self, ReservedPort},
     process::ProcessMatcher,
 };
-use crate::{error::CliError, format::pluralize, output::Output};
+use crate::output::Output;
 
 /// Version of the file format. Other versions are rejected.
 const VERSION: u32 = 2;

@@ -2,6 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
+use dfs_admin::{error::CliError, format::bytes};
 use serde::Serialize;
 
 use super::{
@@ -15,8 +16,7 @@ use super::{
 };
 use crate::{
     context::Context,
-    error::CliError,
-    format::{Align, Table, bytes},
+    format::{Align, Table},
 };
 
 /// The document of `dfsctl dev status --json`.

@@ -3,6 +3,12 @@
 
 use std::{path::Path, time::Instant};
 
+use dfs_admin::{
+    error::CliError,
+    format::{pluralize, shell_quote},
+    status::ClusterStatus,
+};
+
 use super::{
     UpArgs, console,
     down::stop_all,
@@ -10,11 +16,10 @@ use super::{
     layout::{ClusterDir, Executables},
     ports::ReservedPort,
     probe::Probe,
-    process::shell_quote,
     spec::{ClusterSpec, ProcessName},
     status::DevStatus,
 };
-use crate::{context::Context, error::CliError, format::pluralize, status::ClusterStatus};
+use crate::context::Context;
 
 /// # Errors
 /// The cluster did not start. All processes started by this call are stopped again.

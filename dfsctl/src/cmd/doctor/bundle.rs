@@ -13,6 +13,7 @@ use std::{
     process::Stdio,
 };
 
+use dfs_admin::{error::CliError, event::EventView, format::format_utc};
 use dfs_common::units::{ByteSize, HumanDuration};
 use dfs_rpc::security::wall_clock_ns;
 use flate2::{Compression, write::GzEncoder};
@@ -30,10 +31,8 @@ use super::{
     servers::{LocalServer, OptionValues},
 };
 use crate::{
-    cmd::{events::EventJson, mount::MountJson},
+    cmd::mount::MountJson,
     context::{Context, host_name},
-    error::CliError,
-    format::format_utc,
 };
 
 /// The directory that the archive unpacks to.
@@ -141,7 +140,7 @@ impl SupportBundle {
         }
         match &findings.cluster.events {
             Ok(events) => {
-                let events: Vec<_> = events.iter().map(EventJson::new).collect();
+                let events: Vec<_> = events.iter().map(EventView::from).collect();
                 bundle.add_json("events.json", "dfsctl events --json", &events)?;
             }
             Err(reason) => bundle.omit("events.json", reason),

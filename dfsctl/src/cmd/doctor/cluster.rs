@@ -11,6 +11,12 @@ use std::{
     time::Duration,
 };
 
+use dfs_admin::{
+    connection::Connection,
+    format::{format_duration_ms, pluralize},
+    health::{CLOCK_SKEW_MAX_MS, CheckCode, HealthLevel},
+    status::{ClusterStatus, complete_status},
+};
 use dfs_client::Options;
 use dfs_common::{ErrorCode, credential::Role};
 use dfs_control::config::ClientArgs;
@@ -27,14 +33,7 @@ use super::{
     report::{Check, DoctorCode},
     servers::LocalServer,
 };
-use crate::{
-    cmd::cluster::complete_status,
-    connection::Connection,
-    context::host_name,
-    format::{format_duration_ms, pluralize},
-    health::{CLOCK_SKEW_MAX_MS, CheckCode, HealthLevel},
-    status::ClusterStatus,
-};
+use crate::context::host_name;
 
 /// Timeout of a request to the leader, including retries. An election takes less than 2 s.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -204,10 +203,8 @@ impl ClusterChecker {
             newest: true,
             ..v1::ListEventsRequest::default()
         };
-        let (status, events) = tokio::join!(
-            dfs.admin().cluster_status(),
-            dfs.admin().list_events(request)
-        );
+        let (status, events) =
+            tokio::join!(dfs.admin().cluster_status(), dfs.admin().send(request));
         let wire = match status {
             Ok(wire) => wire,
             Err(error) => {

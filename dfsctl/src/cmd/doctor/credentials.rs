@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use dfs_admin::format::{format_utc, quote_path};
 use dfs_client::{Credentials, CredentialsError};
 use dfs_common::credential::Role;
 
@@ -13,7 +14,6 @@ use super::{
     report::{Check, DoctorCode},
     run_blocking, stat_small_file,
 };
-use crate::format::{format_utc, quote_path};
 
 /// An intact credentials file.
 pub(super) struct LoadedCredentials {

@@ -5,6 +5,7 @@ use std::{
     os::unix::fs::MetadataExt as _,
 };
 
+use dfs_admin::format::bytes;
 use dfs_common::credential::Role;
 use procfs::{Current as _, Meminfo};
 use rustix::{
@@ -18,7 +19,7 @@ use super::{
     run_blocking,
     servers::LocalServer,
 };
-use crate::{cmd::dev::find_program, format::bytes};
+use crate::cmd::dev::find_program;
 
 const FUSE_DEVICE: &str = "/dev/fuse";
 /// Lowest adequate open file limit of a server, which admits a connection per two descriptors.

@@ -2,9 +2,8 @@
 
 use std::{fmt::Display, path::Path};
 
+use dfs_admin::format::{escape, pluralize};
 use serde::Serialize;
-
-use crate::format::{escape, pluralize};
 
 /// Number of passed checks with one code above which the text report prints only their count.
 const PASSED_ROWS_MAX: usize = 8;

@@ -11,6 +11,10 @@ use std::{
     time::Duration,
 };
 
+use dfs_admin::{
+    format::bytes,
+    health::{AMPLE_FREE_BYTES, AMPLE_FREE_INODES, METADATA_FULL_BYTES, is_low},
+};
 use dfs_common::credential::Role;
 use dfs_rpc::security::wall_clock_ns;
 use dfs_sys::atomic_file;
@@ -22,10 +26,6 @@ use super::{
     processes::LocalProcess,
     report::{Check, DoctorCode},
     run_blocking, stat_small_file,
-};
-use crate::{
-    format::bytes,
-    health::{AMPLE_FREE_BYTES, AMPLE_FREE_INODES, METADATA_FULL_BYTES, is_low},
 };
 
 /// Option values by long option name. Lists are joined with commas.

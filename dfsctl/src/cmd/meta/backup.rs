@@ -9,9 +9,14 @@ use std::{
     process::Command,
 };
 
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, pluralize},
+};
 use dfs_client::transfer::is_stdout;
 use dfs_common::{ErrorCode, units::format_utc};
 use dfs_daemon::backup::{self, BackupHeader};
+use dfs_proto::v1::FinishRestoreRequest;
 use dfs_sys::{
     atomic_file,
     failpoint::{self, Failpoint},
@@ -19,13 +24,7 @@ use dfs_sys::{
 use serde_json::json;
 
 use super::BackupArgs;
-use crate::{
-    cmd::{dev::find_program, trash::confirm},
-    context::Context,
-    error::CliError,
-    format::{Align, Table, bytes, pluralize},
-    output::Output,
-};
+use crate::{cmd::dev::find_program, context::Context, output::Output, table::detail_lines};
 
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -119,58 +118,44 @@ pub(super) fn verify(context: &Context, file: &Path) -> Result<(), CliError> {
 }
 
 fn print(out: Output, file: &Path, header: &BackupHeader, length: u64) -> Result<(), CliError> {
-    if out.json {
-        let file = file.display().to_string();
-        return out.print_json(&json!({ "file": file, "bytes": length, "backup": header }));
-    }
-    let mut details = Table::bare(&[Align::Left, Align::Left]);
-    let mut row = |label: &str, value: String| details.row(vec![label.to_owned(), value]);
-    row(
-        "backup",
-        format!("{}, {}, intact", file.display(), bytes(length)),
+    let file = file.display().to_string();
+    let as_of = format!(
+        "{} UTC, entry {} of term {}",
+        format_utc(header.created_ns),
+        header.last_index,
+        header.last_term
     );
-    row(
-        "cluster",
-        format!("{}, epoch {}", header.cluster_id, header.epoch),
+    let contents = [
+        pluralize(header.inodes, "inode"),
+        pluralize(header.chunks, "chunk"),
+        pluralize(header.nodes, "storage node"),
+    ];
+    let settings = format!(
+        "replication factor {}, write quorum {}, chunk size {}",
+        header.replication,
+        header.write_quorum,
+        bytes(u64::from(header.chunk_size))
     );
-    row(
-        "as of",
-        format!(
-            "{} UTC, entry {} of term {}",
-            format_utc(header.created_ns),
-            header.last_index,
-            header.last_term
+    let mut details = vec![
+        ("backup", format!("{file}, {}, intact", bytes(length))),
+        (
+            "cluster",
+            format!("{}, epoch {}", header.cluster_id, header.epoch),
         ),
-    );
-    row(
-        "created by",
-        format!("{}, dfs {}", header.created_by, header.version),
-    );
-    row(
-        "contents",
-        format!(
-            "{}, {}, {}",
-            pluralize(header.inodes, "inode"),
-            pluralize(header.chunks, "chunk"),
-            pluralize(header.nodes, "storage node")
+        ("as of", as_of),
+        (
+            "created by",
+            format!("{}, dfs {}", header.created_by, header.version),
         ),
-    );
-    row(
-        "settings",
-        format!(
-            "replication factor {}, write quorum {}, chunk size {}",
-            header.replication,
-            header.write_quorum,
-            bytes(u64::from(header.chunk_size))
-        ),
-    );
+        ("contents", contents.join(", ")),
+        ("settings", settings),
+    ];
     if header.pending > 0 {
-        row(
-            "excluded",
-            format!("{} being written", pluralize(header.pending, "file")),
-        );
+        let files = pluralize(header.pending, "file");
+        details.push(("excluded", format!("{files} being written")));
     }
-    out.lines(&details.lines())
+    let view = json!({ "file": file, "bytes": length, "backup": header });
+    out.print(&view, &detail_lines(&details))
 }
 
 /// Runs `dfs-meta`, because only that program knows the format of its data directory.
@@ -196,15 +181,19 @@ pub(super) fn restore(out: Output, options: &[OsString]) -> Result<(), CliError>
 /// Resumes garbage collection after a restore, and reports what will be deleted.
 pub(super) fn restore_finish(context: &Context, dry_run: bool, yes: bool) -> Result<(), CliError> {
     let restored = context.with_client(async |dfs| {
+        let finish = async |dry_run| {
+            let response = dfs.admin().send(FinishRestoreRequest { dry_run }).await?;
+            Ok::<_, CliError>(response.restored.filter(|_| response.was_restored))
+        };
         if !dry_run
             && !yes
-            && let Some(restored) = dfs.admin().finish_backup_restore(true).await?
+            && let Some(restored) = finish(true).await?
         {
             let replicas = pluralize(restored.orphan_chunks, "orphan replica");
             let description = format!("at least {replicas} written after the backup");
-            confirm(context.out, &description).await?;
+            context.out.confirm(&description).await?;
         }
-        Ok(dfs.admin().finish_backup_restore(dry_run).await?)
+        finish(dry_run).await
     })?;
     if context.out.json {
         return context.out.print_json(

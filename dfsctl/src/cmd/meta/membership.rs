@@ -2,11 +2,14 @@
 
 use std::{cell::RefCell, time::Duration};
 
-use dfs_proto::v1::MembershipProgress;
+use dfs_admin::error::CliError;
+use dfs_proto::v1::{
+    MembershipProgress, RemoveMetaNodeRequest, TransferLeaderRequest, TransferLeaderResponse,
+};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 
-use crate::{context::Context, error::CliError};
+use crate::context::Context;
 
 pub(super) fn add(
     context: &Context,
@@ -44,15 +47,12 @@ pub(super) fn add(
             .hint("`dfsctl meta status` shows the progress; run the same command again to resume"),
         None => error,
     })?;
-    if out.json {
-        return out.print_json(&json!({ "added": name, "address": address, "replaced": replaced }));
+    let mut text = format!("{name} at {address} is now a metadata node");
+    if let Some(old) = replaced {
+        text += &format!(" and has replaced {old}");
     }
-    match replaced {
-        Some(old) => out.line(format!(
-            "{name} at {address} is now a metadata node and has replaced {old}"
-        ))?,
-        None => out.line(format!("{name} at {address} is now a metadata node"))?,
-    }
+    let view = json!({ "added": name, "address": address, "replaced": replaced });
+    out.print(&view, &[text])?;
     out.note(
         "running clients and storage nodes discover it within 20 seconds; also add its \
          address to fstab, storage.toml and the meta.toml of the other nodes",
@@ -65,16 +65,17 @@ pub(super) fn add(
 }
 
 pub(super) fn remove(context: &Context, name: &str) -> Result<(), CliError> {
-    let voters = context.with_client(async |dfs| Ok(dfs.admin().remove_meta_node(name).await?))?;
-    if context.out.json {
-        return context
-            .out
-            .print_json(&json!({ "removed": name, "voters": voters }));
-    }
-    context.out.line(format!(
+    let request = RemoveMetaNodeRequest {
+        name: name.to_owned(),
+    };
+    let voters = context.send(request)?.voters;
+    let text = format!(
         "{name} is no longer a metadata node; remaining: {}",
         voters.join(", ")
-    ))?;
+    );
+    context
+        .out
+        .print(&json!({ "removed": name, "voters": voters }), &[text])?;
     if voters.len().is_multiple_of(2) {
         context.out.warn(format!(
             "{} metadata nodes tolerate no more failures than {}",
@@ -86,18 +87,13 @@ pub(super) fn remove(context: &Context, name: &str) -> Result<(), CliError> {
 }
 
 pub(super) fn transfer_leader(context: &Context, to: Option<&str>) -> Result<(), CliError> {
-    let (leader, pause) =
-        context.with_client(async |dfs| Ok(dfs.admin().transfer_leader(to).await?))?;
-    if context.out.json {
-        let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
-        return context
-            .out
-            .print_json(&json!({ "leader": leader, "pause_us": pause_us }));
-    }
-    context.out.line(format!(
-        "{leader} is now the leader, after a pause of {:.1} ms",
-        pause.as_secs_f64() * 1000.0
-    ))
+    let to = to.unwrap_or_default().to_owned();
+    let TransferLeaderResponse { leader, pause_us } = context.send(TransferLeaderRequest { to })?;
+    let pause_ms = pause_us as f64 / 1000.0;
+    let text = format!("{leader} is now the leader, after a pause of {pause_ms:.1} ms");
+    context
+        .out
+        .print(&json!({ "leader": leader, "pause_us": pause_us }), &[text])
 }
 
 fn bar(context: &Context) -> ProgressBar {

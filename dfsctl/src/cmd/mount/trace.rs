@@ -10,6 +10,10 @@ use std::{
 };
 
 use clap::Args;
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, escape, format_duration_ms, format_latency, pluralize},
+};
 use dfs_common::units::HumanDuration;
 use dfs_control::mount_control::{
     MountEntry, TRACE_REQUEST, TraceFilter, TraceMessage, TracedOperation,
@@ -25,8 +29,7 @@ use tokio::{
 use super::{MountState, RESPONSE_TIMEOUT, connect, find_mounts};
 use crate::{
     context::{Context, interrupted},
-    error::CliError,
-    format::{Align, Table, bytes, escape, format_duration_ms, format_latency, pluralize},
+    format::{Align, Table},
     output::Output,
 };
 

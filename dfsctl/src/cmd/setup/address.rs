@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
+use dfs_admin::error::CliError;
 use dfs_rpc::transport::check_advertised;
 
-use crate::{context::host_name, error::CliError};
+use crate::context::host_name;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), which only a default route matches.
 const DEFAULT_ROUTE_TARGETS: [&str; 2] = ["203.0.113.1:9", "[2001:db8::1]:9"];

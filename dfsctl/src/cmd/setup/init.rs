@@ -6,6 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
+use dfs_admin::{error::CliError, format::hex};
 use dfs_common::credential::{AccessScope, Role, check_credential_name};
 use dfs_proto::{convert::security::role_to_wire, v1};
 use dfs_rpc::{
@@ -23,7 +24,7 @@ use super::{
     machine::{Machine, ServiceStart, absolute, prepare_file, write_error},
     server_config::ServerConfig,
 };
-use crate::{context::Context, error::CliError, format::hex};
+use crate::context::Context;
 
 /// Lifetime of the tokens that `init` prints.
 const TOKEN_TTL_NS: i64 = 24 * 60 * 60 * 1_000_000_000;

@@ -7,6 +7,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use dfs_admin::{
+    credential::CredentialView,
+    error::CliError,
+    exit::ExitStatus,
+    format::{escape, quote_path},
+};
 use dfs_common::{
     checksum::sha256,
     credential::{Role, check_credential_name},
@@ -23,14 +29,7 @@ use super::{
     },
     server_config::ServerConfig,
 };
-use crate::{
-    cmd::credential::CredentialJson,
-    context::Context,
-    error::CliError,
-    exit::ExitStatus,
-    format::{escape, quote_path},
-    secret::SecretArg,
-};
+use crate::{context::Context, secret::SecretArg};
 
 /// Maximum length of a token on standard input.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;
@@ -264,7 +263,7 @@ fn print_json(
     start: Option<&ServiceStart>,
 ) -> Result<(), CliError> {
     context.out.print_json(&json!({
-        "credential": CredentialJson::new(&credentials.credential()),
+        "credential": CredentialView(credentials.credential()),
         "credentials": file.to_string_lossy(),
         "config": config.map(Path::to_string_lossy),
         "started": start == Some(&ServiceStart::Started),

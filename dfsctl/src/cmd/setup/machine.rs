@@ -9,17 +9,14 @@ use std::{
     process::{Command, Stdio},
 };
 
+use dfs_admin::{error::CliError, files::owner, format::quote_path};
 use dfs_common::credential::{CREDENTIAL_NAME_MAX, Role};
 use dfs_control::config::user_credentials_path;
 use dfs_rpc::security::Credentials;
 use dfs_sys::atomic_file;
 
 use super::NodeArgs;
-use crate::{
-    context::{host_name, owner},
-    error::CliError,
-    format::quote_path,
-};
+use crate::context::host_name;
 
 const CONFIG_DIR: &str = "etc/dfs";
 const STATE_DIR: &str = "var/lib/dfs";

@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use dfs_admin::error::CliError;
 use dfs_common::{credential::Role, ports};
 use dfs_daemon::data_dir::IDENTITY_FILE;
 use dfs_sys::atomic_file;
@@ -24,7 +25,6 @@ use super::{
         write_error,
     },
 };
-use crate::error::CliError;
 
 /// The options of a metadata or storage node, by their names on its command line.
 #[derive(Debug)]

@@ -4,6 +4,11 @@
 //! the 16 named colors are used, on the default background, so that light and dark themes both work,
 //! and no information is conveyed by color alone.
 
+use dfs_admin::{
+    exit::ExitStatus,
+    format::{bytes, escape, format_duration_ms, format_rate, format_utc, pluralize},
+    health::HealthLevel,
+};
 use dfs_proto::v1::NodeState;
 use ratatui::{
     Frame,
@@ -18,11 +23,6 @@ use super::{
     sample::ClusterSample,
     state::TopState,
     table::{LoadRow, LoadTable, SortColumn, SortOrder, View},
-};
-use crate::{
-    exit::ExitStatus,
-    format::{bytes, escape, format_duration_ms, format_rate, format_utc, pluralize},
-    health::HealthLevel,
 };
 
 /// The smallest usable terminal.
@@ -449,7 +449,7 @@ mod tests {
     use ratatui::{Terminal, backend::TestBackend, crossterm::event::KeyCode};
 
     use super::*;
-    use crate::{error::CliError, status::ClusterStatus};
+    use dfs_admin::{error::CliError, status::ClusterStatus};
 
     /// A sample in which directory `/d/N` has N operations per second.
     fn sample(directory_count: u32) -> ClusterSample {

@@ -2,19 +2,17 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use dfs_proto::v1::{GetLoadRequest, GetLoadResponse, Load};
-use serde::Serialize;
-use serde_json::{Value, json};
-use tokio::time::timeout;
-
-use crate::{
-    cmd::cluster::complete_status,
+use dfs_admin::{
     connection::Connection,
     error::CliError,
     health::ClusterHealth,
     json::NameField,
-    status::{ClusterStatus, StorageNodeStatus, state_name},
+    status::{ClusterStatus, StorageNodeStatus, complete_status, state_name},
 };
+use dfs_proto::v1::{GetLoadRequest, GetLoadResponse, Load};
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::time::timeout;
 
 /// The leader's responses to one refresh.
 pub(super) struct ClusterSample {
@@ -28,7 +26,7 @@ impl ClusterSample {
     pub(super) async fn fetch(dfs: &Connection, limit: Duration) -> Result<Self, CliError> {
         let admin = dfs.admin();
         let requests = futures::future::try_join(
-            admin.load(GetLoadRequest::default()),
+            admin.send(GetLoadRequest::default()),
             admin.cluster_status(),
         );
         let (load, status) = timeout(limit, requests).await.map_err(|_| {

@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use dfs_admin::error::CliError;
 use dfs_proto::v1::Load;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use strum::VariantArray;
@@ -11,7 +12,6 @@ use super::{
     sample::ClusterSample,
     table::{LoadTable, SortColumn, SortOrder, View},
 };
-use crate::error::CliError;
 
 /// Number of refreshes that are kept for the sparklines; enough for a terminal of 1,000 columns.
 const HISTORY_MAX: usize = 256;

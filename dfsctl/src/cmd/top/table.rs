@@ -3,10 +3,10 @@
 use std::{cmp::Ordering, time::Duration};
 
 use clap::ValueEnum;
+use dfs_admin::format::{bytes, escape, format_latency, format_rate};
 use dfs_proto::v1::{Load, NodeState};
 
 use super::sample::ClusterSample;
-use crate::format::{bytes, escape, format_latency, format_rate};
 
 /// The tables that `dfsctl top` shows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, strum::Display, strum::VariantArray)]

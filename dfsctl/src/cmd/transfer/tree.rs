@@ -11,6 +11,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin::{
+    error::CliError,
+    exit,
+    format::{bytes, escape, pluralize},
+    json::NameField,
+    path::{join_path, to_path},
+};
 use dfs_client::transfer::{TreeEvent, TreeStats};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
@@ -18,12 +25,7 @@ use serde::Serialize;
 use super::for_each_page;
 use crate::{
     context::Context,
-    error::CliError,
-    exit,
-    format::{bytes, escape, pluralize},
-    json::NameField,
     output::{Output, print_stderr},
-    path::{join_path, to_path},
 };
 
 /// Maximum number of errors in the JSON output. Further ones are only counted.

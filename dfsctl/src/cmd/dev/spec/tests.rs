@@ -140,7 +140,7 @@ fn invalid_timeouts_are_rejected() {
                 .merge_args(&up(words), Path::new("/d"))
                 .expect_err(words),
         ] {
-            assert_eq!(error.exit, crate::exit::ExitStatus::Usage, "{words}");
+            assert_eq!(error.exit, dfs_admin::exit::ExitStatus::Usage, "{words}");
             assert!(error.message.contains(expected_flag), "{words}: {error}");
         }
     }

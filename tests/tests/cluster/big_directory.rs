@@ -62,7 +62,7 @@ fn list_entry_numbers(dir: &Path) -> Result<HashSet<usize>> {
 #[test]
 fn lists_every_entry() -> Result<()> {
     // A page has at most 4,096 entries.
-    let count = scaled(9000, 100_000);
+    let count = scaled(5000, 100_000);
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let dir = mount.join("big");
@@ -86,7 +86,8 @@ fn listing_during_changes_shows_each_stable_entry_once() -> Result<()> {
     let mount = cluster.mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
-    fill(&cluster, "/d", 5000)?;
+    // A mount fetches 2,048 entries at a time.
+    fill(&cluster, "/d", 3000)?;
     let stop = AtomicUsize::new(0);
     thread::scope(|scope| -> Result<()> {
         let changer = scope.spawn(|| -> std::io::Result<()> {
@@ -103,7 +104,7 @@ fn listing_during_changes_shows_each_stable_entry_once() -> Result<()> {
         let outcome = (0..10).try_for_each(|_| {
             let seen = list_entry_numbers(&dir)?;
             ensure!(
-                (0..5000).all(|i| seen.contains(&i)),
+                (0..3000).all(|i| seen.contains(&i)),
                 "an unchanged entry is missing from the listing"
             );
             Ok(())

@@ -167,7 +167,7 @@ fn statx_after_listing_needs_no_request_per_entry() -> Result<()> {
 fn small_files_use_few_inodes_and_little_space() -> Result<()> {
     const WRITERS: u64 = 8;
     let case = MeteredCluster::start(Cluster::builder())?;
-    let count = scaled(2400, 100_000);
+    let count = scaled(800, 100_000);
     let before = case.disk_usage("storage-1")?;
     let write_files = |writer: u64| -> Result<()> {
         let dir = case.mount.join(writer.to_string());
@@ -209,7 +209,7 @@ fn small_files_use_few_inodes_and_little_space() -> Result<()> {
 #[test]
 fn small_synced_write_stores_at_most_16_kib_per_replica() -> Result<()> {
     let case = MeteredCluster::start(Cluster::builder().meta_flag("--compaction-rate", "0"))?;
-    let count = scaled(200, 5000);
+    let count = scaled(100, 5000);
     let mut content = files::noise(0, 2 * files::CHUNK);
     let path = case.mount.join("f");
     files::write(&path, &content)?;

@@ -9,12 +9,16 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::{
-    Cluster, Mount, Output,
-    files::{self, CHUNK},
-    wait,
-};
+use dfs_tests::{Builder, Cluster, Mount, Output, files, wait};
 use serde_json::Value;
+
+/// Chunk size of [`small_chunks`], in bytes.
+const CHUNK: usize = 1 << 20;
+
+/// A cluster whose chunks are smaller than by default, since only their number matters here.
+fn small_chunks() -> Builder {
+    Cluster::builder().meta_flag("--chunk-size", &CHUNK.to_string())
+}
 
 /// Writes `count` files of one to three chunks.
 fn store(mount: &Mount, count: u64) -> Result<()> {
@@ -154,7 +158,7 @@ fn preview_reports_write_impact_for_empty_node() -> Result<()> {
 
 #[test]
 fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
-    let builder = Cluster::builder()
+    let builder = small_chunks()
         .storages(5)
         .faults()
         .expect_log("was removed from the cluster and cannot rejoin");
@@ -242,7 +246,7 @@ fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
 #[test]
 fn uncommitted_chunks_block_drain() -> Result<()> {
     // With the full quorum, the commit will list every replica.
-    let mut cluster = Cluster::builder()
+    let mut cluster = small_chunks()
         .storages(4)
         .meta_flag("--write-quorum", "3")
         .start()?;
@@ -284,7 +288,8 @@ fn open_unlinked_file_survives_node_removal() -> Result<()> {
     }
     cluster.wait_alive(3)?;
     let mount = cluster.mount()?;
-    let content = files::noise(1, 12 * CHUNK);
+    // Far more than the first read fetches ahead.
+    let content = files::noise(1, 12 * files::CHUNK);
     files::write(&mount.join("f"), &content)?;
     cluster.wait_healthy()?;
     let mut file = File::open(mount.join("f"))?;
@@ -317,7 +322,7 @@ fn open_unlinked_file_survives_node_removal() -> Result<()> {
 
 #[test]
 fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
-    let builder = Cluster::builder()
+    let builder = small_chunks()
         .metas(3)
         .storages(4)
         .faults()
@@ -329,7 +334,7 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
     let mount = cluster.mount()?;
     store(&mount, 18)?;
     cluster.wait_healthy()?;
-    cluster.dfsctl_ok(&["repair", "limits", "--rate", "2M"])?;
+    cluster.dfsctl_ok(&["repair", "limits", "--rate", "512K"])?;
     cluster.dfsctl_ok(&["node", "drain", "storage-2"])?;
     let remaining_chunks = |cluster: &Cluster| {
         node_status(cluster, "storage-2").ok()?["drain_remaining_chunks"].as_u64()
@@ -391,7 +396,7 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
 
 #[test]
 fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
-    let builder = Cluster::builder()
+    let builder = small_chunks()
         .faults()
         .expect_log("was removed from the cluster and cannot rejoin");
     let mut cluster = builder
@@ -548,7 +553,7 @@ fn repaired_chunk_count(cluster: &Cluster) -> Result<u64> {
 #[test]
 fn maintenance_defers_repair_until_it_expires() -> Result<()> {
     // If another node were suspect for a moment, there would be something to repair.
-    let builder = Cluster::builder()
+    let builder = small_chunks()
         .storages(4)
         .faults()
         .meta_flag("--suspect-timeout", "5s")
@@ -663,7 +668,7 @@ fn store_one(mount: &Mount, i: u64) -> Result<()> {
 /// nothing is lost.
 #[test]
 fn rebalance_fills_new_node() -> Result<()> {
-    let builder = Cluster::builder()
+    let builder = small_chunks()
         .metas(3)
         .storages(4)
         .faults()
@@ -708,7 +713,7 @@ fn rebalance_fills_new_node() -> Result<()> {
         before["running"] == false && before["balanced"] == false && before["started_ns"] == 0,
         "{before}"
     );
-    cluster.dfsctl_ok(&["repair", "limits", "--rate", "16M"])?;
+    cluster.dfsctl_ok(&["repair", "limits", "--rate", "4M"])?;
     cluster.dfsctl_ok(&["rebalance", "start"])?;
     wait::until("some chunks have moved", || {
         status(&cluster).is_ok_and(|status| status["chunks"].as_u64() > Some(0))
@@ -716,7 +721,7 @@ fn rebalance_fills_new_node() -> Result<()> {
     let in_progress = status(&cluster)?;
     ensure!(
         in_progress["running"] == true && in_progress["balanced"] == false,
-        "a quarter of 16 MiB/s moves 50 MiB in no time: {in_progress}"
+        "at a quarter of 4 MiB/s, moving 13 MiB takes seconds: {in_progress}"
     );
 
     // While the new node is unresponsive, the others are balanced among themselves. The rebalance
@@ -807,7 +812,7 @@ fn rebalance_fills_new_node() -> Result<()> {
 /// All replicas are in one rack when another one is added, and later the nodes get other racks.
 #[test]
 fn replicas_spread_to_new_racks() -> Result<()> {
-    let builder = Cluster::builder()
+    let builder = small_chunks()
         .storages(5)
         .faults()
         .meta_flag("--trim-grace", "1s");

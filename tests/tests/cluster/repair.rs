@@ -9,12 +9,16 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::{
-    Cluster, Mount,
-    files::{self, CHUNK},
-    wait,
-};
+use dfs_tests::{Builder, Cluster, Mount, files, wait};
 use serde_json::Value;
+
+/// Chunk size of [`small_chunks`], in bytes.
+const CHUNK: usize = 1 << 20;
+
+/// A cluster whose chunks are smaller than by default, since only their number matters here.
+fn small_chunks() -> Builder {
+    Cluster::builder().meta_flag("--chunk-size", &CHUNK.to_string())
+}
 
 /// Large and small files with `chunks` chunks in total.
 struct StoredFiles {
@@ -71,7 +75,7 @@ fn repair_status(cluster: &Cluster) -> Result<Value> {
 
 #[test]
 fn excess_replicas_are_trimmed_when_node_returns() -> Result<()> {
-    let builder = Cluster::builder()
+    let builder = small_chunks()
         .storages(4)
         .meta_flag("--trim-grace", "1s")
         .meta_flag("--gc-grace", "1s");
@@ -122,7 +126,7 @@ fn excess_replicas_are_trimmed_when_node_returns() -> Result<()> {
 #[test]
 fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
     // Timeouts so long that this test cannot depend on the failure detector.
-    let builder = Cluster::builder().storages(4).faults();
+    let builder = small_chunks().storages(4).faults();
     let mut cluster = builder
         .meta_flag("--suspect-timeout", "60s")
         .meta_flag("--dead-timeout", "120s")
@@ -175,11 +179,11 @@ fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
 
 #[test]
 fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
-    let mut cluster = Cluster::builder().metas(3).storages(4).faults().start()?;
+    let mut cluster = small_chunks().metas(3).storages(4).faults().start()?;
     let mount = cluster.mount()?;
     let stored = store(&mount, 12, 10)?;
     cluster.wait_healthy()?;
-    cluster.dfsctl_ok(&["repair", "limits", "--rate", "2M", "--streams", "2"])?;
+    cluster.dfsctl_ok(&["repair", "limits", "--rate", "512K", "--streams", "2"])?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
     wait::until("a new leader is elected", || {
@@ -188,7 +192,7 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
     cluster.start(&leader)?;
     let limits: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "limits", "--json"])?)?;
     ensure!(
-        limits["bytes_per_s"] == 2 << 20 && limits["streams_per_node"] == 2,
+        limits["bytes_per_s"] == 512 << 10 && limits["streams_per_node"] == 2,
         "{limits}"
     );
 
@@ -199,7 +203,7 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
     let started_at = Instant::now();
     let before = missing_bytes(&repair_status(&cluster)?);
     ensure!(
-        before > 16 << 20,
+        before > 4 * CHUNK as u64,
         "{before} bytes to repair are too few for this test"
     );
     wait::until("the repair reports a rate", || {
@@ -212,7 +216,7 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
         || {
             cluster.status().is_ok_and(|status| {
                 let repair_stat = |key: &str| status["repair"][key].as_u64().unwrap_or(0);
-                let at_limit_ms = repair_stat("missing_bytes") * 1000 / (2 << 20);
+                let at_limit_ms = repair_stat("missing_bytes") * 1000 / (512 << 10);
                 repair_stat("bytes_per_s") > 0
                     && at_limit_ms > 0
                     && repair_stat("eta_ms") > at_limit_ms / 2
@@ -231,7 +235,7 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
     })?;
     let after = missing_bytes(&repair_status(&cluster)?);
     let allowed_bytes =
-        started_at.elapsed().as_secs_f64() * f64::from(2 << 20) + f64::from(3 * (4 << 20));
+        started_at.elapsed().as_secs_f64() * f64::from(512 << 10) + (3 * CHUNK) as f64;
     ensure!(
         (before - after) as f64 <= allowed_bytes,
         "{} bytes in {:?}",
@@ -249,7 +253,7 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
 
     // A large chunk now takes minutes, so the repair outlasts the reads on any machine. This mount
     // has nothing cached.
-    cluster.dfsctl_ok(&["repair", "limits", "--rate", "16K"])?;
+    cluster.dfsctl_ok(&["repair", "limits", "--rate", "4K"])?;
     stored.read_all(&fresh)?;
     ensure!(
         missing_bytes(&repair_status(&cluster)?) > 0,
@@ -269,7 +273,7 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
 
 #[test]
 fn blocked_repair_reports_reason_and_resumes() -> Result<()> {
-    let mut cluster = Cluster::builder().faults().start()?;
+    let mut cluster = small_chunks().faults().start()?;
     let mount = cluster.mount()?;
     let stored = store(&mount, 1, 3)?;
     cluster.wait_healthy()?;
@@ -315,13 +319,13 @@ fn blocked_repair_reports_reason_and_resumes() -> Result<()> {
 /// Checks the repair order when two nodes die in succession.
 #[test]
 fn chunks_with_one_replica_are_repaired_first() -> Result<()> {
-    let mut cluster = Cluster::builder().storages(5).faults().start()?;
+    let mut cluster = small_chunks().storages(5).faults().start()?;
     let mount = cluster.mount()?;
     let stored = store(&mount, 16, 20)?;
     cluster.wait_healthy()?;
     // Slow enough that much is left to copy when the second node dies. The limit does not apply to
     // endangered chunks.
-    cluster.dfsctl_ok(&["repair", "limits", "--rate", "1M"])?;
+    cluster.dfsctl_ok(&["repair", "limits", "--rate", "256K"])?;
     cluster.kill("storage-1")?;
     wait_state(&cluster, "storage-1", "dead")?;
     cluster.kill("storage-2")?;

@@ -30,11 +30,15 @@ fn json(case: &CrashFixture, command: &[&str]) -> Result<Value> {
 fn subvolume_work_resumes_after_each_crash_point() -> Result<()> {
     let mut case = CrashFixture::start(builder())?;
     case.write_many(2)?;
-    fs::create_dir(case.mount.join("v"))?;
+    // An upload commits many files at once, which is much faster than creating them on the mount.
+    let source = case.cluster.scratch()?;
     for n in 0..EMPTY_FILES {
-        files::close(File::create_new(case.mount.join(format!("v/{n}")))?)?;
+        File::create_new(source.join(n.to_string()))?;
     }
-    files::write_noise(&case.mount.join("v/data"), 1, 100_000)?;
+    files::write_noise(&source.join("data"), 1, 100_000)?;
+    let source = source.display().to_string();
+    case.cluster
+        .dfsctl_ok(&["upload", "-r", "--file", &source, "--name", "/v"])?;
 
     crash_after(
         &mut case,

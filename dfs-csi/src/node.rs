@@ -4,6 +4,7 @@
 //! processes run outside of the plugin's container, so the plugin can be restarted, deleted or
 //! upgraded while applications use their volumes. See `docs/adr/0031-csi-mounts-outlive-the-plugin.md`.
 
+mod args;
 mod control;
 mod credentials;
 mod error;
@@ -16,10 +17,9 @@ mod program;
 mod sandbox;
 mod service;
 
-use std::{future, path::PathBuf, sync::Arc, thread, time::Duration};
+use std::{future, sync::Arc, thread, time::Duration};
 
 use anyhow::Context as _;
-use clap::{Args, builder::NonEmptyStringValueParser};
 use dfs_client::Dfs;
 use tokio::{runtime::Handle, task::spawn_blocking};
 use tonic::transport::Server;
@@ -32,6 +32,7 @@ use crate::{
     layout::{Layout, ObjectId},
     registration,
 };
+pub use args::NodeArgs;
 use manager::MountManager;
 use service::NodeService;
 
@@ -41,45 +42,6 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 /// can pause the mount's requests.
 const ADOPTION_BACKOFF_MIN: Duration = Duration::from_secs(5);
 const ADOPTION_BACKOFF_MAX: Duration = Duration::from_secs(60 * 60);
-
-/// The options that only the node plugin has.
-#[derive(Clone, Debug, Args)]
-pub struct NodeArgs {
-    /// Name of the Kubernetes node
-    #[arg(long, env = "DFS_CSI_NODE_ID", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
-    node_id: String,
-    /// Register with the kubelet through this directory, normally
-    /// /var/lib/kubelet/plugins_registry
-    #[arg(long, env = "DFS_CSI_REGISTRATION_DIR", value_name = "DIR")]
-    registration_dir: Option<PathBuf>,
-    /// Directory on the node for the programs, credentials and logs of mounts
-    #[arg(
-        long,
-        env = "DFS_CSI_STATE_DIR",
-        value_name = "DIR",
-        default_value = "/var/lib/dfs-csi"
-    )]
-    state_dir: PathBuf,
-    /// The mount program; existing mounts are upgraded if they run another one
-    #[arg(
-        long,
-        env = "DFS_CSI_MOUNT_PROGRAM",
-        value_name = "FILE",
-        default_value = "/usr/sbin/mount.dfs"
-    )]
-    mount_program: PathBuf,
-    /// Default options of new mounts, such as mem=128M
-    #[arg(long, env = "DFS_CSI_MOUNT_OPTIONS", value_name = "OPTION[=VALUE],...")]
-    mount_options: Vec<String>,
-    /// A process of the node, whose namespaces and cgroups mounts use instead of the plugin's
-    #[arg(
-        long,
-        env = "DFS_CSI_HOST_PID",
-        value_name = "PID",
-        default_value_t = 1
-    )]
-    host_pid: u32,
-}
 
 /// Serves the identity and node services on `endpoint` until `shutdown` completes. `dfs` needs read
 /// access to the volume records.

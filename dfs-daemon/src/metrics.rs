@@ -5,12 +5,12 @@
 //! values come from small fixed sets or from the configuration, never from user data.
 
 mod collector;
+mod latency;
 mod rpc;
 
 use std::{
     fmt,
     future::{Future, ready},
-    hash::Hash,
     net::SocketAddr,
     pin::pin,
     sync::Arc,
@@ -24,6 +24,7 @@ use axum::{
     routing::get,
 };
 pub use collector::{MetricWriter, register_collector};
+pub use latency::{LatencyFamily, latency_family, latency_histogram};
 pub use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
     registry::Registry,
@@ -36,13 +37,6 @@ use dfs_rpc::{
     sim_hooks,
     transport::{self, Listener},
 };
-
-/// Upper bounds of the latency buckets in seconds, from an in-memory response to a mount's
-/// deadline. The buckets are coarse (a factor of about three), because each one is a time series
-/// per operation.
-const LATENCIES_S: [f64; 12] = [
-    0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0,
-];
 
 /// Content type of the OpenMetrics text format.
 const TEXT_FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -161,21 +155,6 @@ async fn scrape(registry: Arc<Mutex<Registry>>) -> Response {
 pub fn encode_text(registry: &Registry) -> Result<String, fmt::Error> {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).map(|()| text)
-}
-
-/// An empty histogram of latencies in seconds.
-#[must_use]
-pub fn latency_histogram() -> Histogram {
-    Histogram::new(LATENCIES_S)
-}
-
-/// A family of latency histograms in seconds.
-pub type LatencyFamily<L> = Family<L, Histogram, fn() -> Histogram>;
-
-/// Creates an empty family of latency histograms.
-#[must_use]
-pub fn latency_family<L: Clone + Eq + Hash>() -> LatencyFamily<L> {
-    Family::new_with_constructor(latency_histogram)
 }
 
 /// Creates a registry with the metrics that every process exports: its version and resident memory.

@@ -27,7 +27,7 @@ use dfs_sys::atomic_file::{self, DirLock};
 use tokio::runtime::Handle;
 
 use super::{
-    NodeArgs,
+    args::NodeArgs,
     control::{ControlSocket, UpgradeOutcome},
     credentials::CredentialSource,
     error::NodeError,

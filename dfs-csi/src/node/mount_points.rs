@@ -34,14 +34,13 @@ impl MountPoint {
     fn parse(line: &[u8]) -> Option<Self> {
         let mount = mount_table::parse(line).pop()?;
         let line = String::from_utf8_lossy(line);
-        let mut fields = line.split(' ').skip(5).take_while(|field| *field != "-");
-        let options: Vec<&str> = fields.next()?.split(',').collect();
+        let mut fields = line.split(' ').skip(6).take_while(|field| *field != "-");
         Some(Self {
-            mount,
             flags: BindFlags {
-                read_only: options.contains(&"ro"),
-                no_exec: options.contains(&"noexec"),
+                read_only: mount.has_flag("ro"),
+                no_exec: mount.has_flag("noexec"),
             },
+            mount,
             is_shared: fields.any(|field| field.starts_with("shared:")),
         })
     }

@@ -32,7 +32,7 @@ struct FnCollector<F>(F);
 
 impl<F> fmt::Debug for FnCollector<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Figures")
+        f.write_str("FnCollector")
     }
 }
 

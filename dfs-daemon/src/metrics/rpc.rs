@@ -11,10 +11,14 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body::{Frame, SizeHint};
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
 use tonic::{Code, body::Body};
 use tower::{Layer, Service};
 
-use super::{Counter, Family, LatencyFamily, Registry, latency_family};
+use super::latency::{LatencyFamily, latency_family};
 
 /// Receives the result of every RPC that an [`RpcMetricsLayer`] measures.
 pub trait RpcObserver: fmt::Debug + Send + Sync {

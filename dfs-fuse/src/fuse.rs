@@ -12,7 +12,6 @@ mod inflight;
 mod lazy_task;
 mod notify;
 mod observer;
-mod operation;
 mod quiesce;
 mod replies;
 mod signals;
@@ -41,16 +40,15 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
+use self::{
+    inflight::RequestContext,
+    observer::{BytesCopied, BytesWritten, ObservedRequest},
+    replies::stale_if_missing,
+};
+use crate::operation::Operation;
 pub(crate) use dispatch::{Dispatcher, ReplayPolicy, RequestPolicy, TRANSFER_TIME_FACTOR};
-use inflight::RequestContext;
-pub(crate) use inflight::{BlockedRequest, InflightRequests};
+pub(crate) use inflight::BlockedRequest;
 pub(crate) use notify::KernelNotifier;
-use observer::{BytesCopied, BytesWritten, ObservedRequest};
-use operation::Operation;
-pub(crate) use operation::operation_names;
-pub(crate) use quiesce::QuiesceGate;
-use replies::stale_if_missing;
-pub(crate) use stats::RequestStats;
 
 /// Maximum bytes copied per copy_file_range(2) request, whose reply has a 32-bit count.
 const COPY_BYTES_MAX: u64 = 2 << 30;
@@ -95,34 +93,30 @@ pub(crate) enum ReadMode {
 pub(crate) struct FuseAdapter {
     fs: Arc<FileSystem>,
     dispatcher: Arc<Dispatcher>,
-    stats: Arc<RequestStats>,
     lock_scope: LockScope,
     permission_checks: PermissionChecks,
     read_mode: ReadMode,
 }
 
-/// The lock operation that `l_type` and the blocking flag of a request select.
-fn lock_operation(lock_type: i32, wait: LockWait) -> Operation {
-    match wait {
-        _ if lock_type == libc::F_UNLCK => Operation::Unlock,
-        LockWait::Block => Operation::SetlkWait,
-        LockWait::Fail => Operation::Setlk,
+/// The lock operation that `l_type` and the `sleep` flag of a request select.
+fn lock_operation(lock_type: i32, sleep: bool) -> Operation {
+    match (lock_type, sleep) {
+        (libc::F_UNLCK, _) => Operation::Unlock,
+        (_, true) => Operation::SetlkWait,
+        (_, false) => Operation::Setlk,
     }
 }
 
 impl FuseAdapter {
     pub(crate) fn new(
-        fs: Arc<FileSystem>,
         dispatcher: Arc<Dispatcher>,
-        stats: Arc<RequestStats>,
         lock_scope: LockScope,
         permission_checks: PermissionChecks,
         read_mode: ReadMode,
     ) -> Self {
         Self {
-            fs,
+            fs: Arc::clone(dispatcher.fs()),
             dispatcher,
-            stats,
             lock_scope,
             permission_checks,
             read_mode,
@@ -257,16 +251,8 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         if let Some(attr_reply) = fs.take_cached_entry(fs.inode(parent.0), &entry) {
-            return self
-                .dispatcher
-                .run(
-                    request,
-                    async { Ok(attr_reply) },
-                    move |outcome| match outcome {
-                        Ok(attr_reply) => replies::send_entry(&fs, &attr_reply, reply),
-                        Err(errno) => reply.error(errno),
-                    },
-                );
+            let send = replies::entry(&fs, reply);
+            return self.dispatcher.run(request, async { Ok(attr_reply) }, send);
         }
         let caller = convert::caller(req);
         let work = async move {
@@ -656,15 +642,11 @@ impl Filesystem for FuseAdapter {
         reply: ReplyData,
     ) {
         let fs = Arc::clone(&self.fs);
-        let stats = Arc::clone(&self.stats);
         self.dispatcher.run(
             self.begin(Operation::Read, ino, req)
                 .with_range(offset, size.into()),
             async move { fs.read(fh.0, offset, size as usize).await },
-            move |outcome| match outcome {
-                Ok(pieces) => stats.reply_data(&pieces, reply),
-                Err(errno) => reply.error(errno),
-            },
+            replies::data(reply),
         );
     }
 
@@ -713,14 +695,13 @@ impl Filesystem for FuseAdapter {
                             .map(|()| BytesWritten(length)),
                     )
                 },
-                |outcome, reply| self.stats.reply_written(outcome, reply),
+                replies::send_written,
             )
         };
         let Some(reply) = unanswered else {
             return;
         };
         let fs = Arc::clone(&self.fs);
-        let stats = Arc::clone(&self.stats);
         let caller = convert::caller(req);
         let data = data.to_vec();
         let work = async move {
@@ -731,7 +712,7 @@ impl Filesystem for FuseAdapter {
             Ok(BytesWritten(length))
         };
         self.dispatcher.run(request, work, move |outcome| {
-            stats.reply_written(outcome, reply);
+            replies::send_written(outcome, reply);
         });
     }
 
@@ -812,12 +793,7 @@ impl Filesystem for FuseAdapter {
             end,
             pid,
         };
-        let wait = if sleep {
-            LockWait::Block
-        } else {
-            LockWait::Fail
-        };
-        let request = self.begin(lock_operation(typ, wait), ino, req);
+        let request = self.begin(lock_operation(typ, sleep), ino, req);
         self.change_lock(request, fh, lock, reply);
     }
 
@@ -840,12 +816,7 @@ impl Filesystem for FuseAdapter {
             end: LOCK_RANGE_END,
             pid,
         };
-        let wait = if sleep {
-            LockWait::Block
-        } else {
-            LockWait::Fail
-        };
-        let request = self.begin(lock_operation(typ, wait), ino, req);
+        let request = self.begin(lock_operation(typ, sleep), ino, req);
         self.change_lock(request, fh, lock, reply);
     }
 
@@ -921,13 +892,11 @@ impl Filesystem for FuseAdapter {
                 .await;
             Ok((outcome, reply))
         };
-        let stats = Arc::clone(&self.stats);
         let request = self.begin(Operation::Readdir, ino, req).with_entries();
-        let context = request.context();
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
                 Ok((Ok(()), reply)) => reply.ok(),
-                Ok((Err(error), reply)) => reply.error(stats.record_error(context, &error)),
+                Ok((Err(error), reply)) => reply.error(replies::errno(&error)),
                 // After a timeout the future still owns the reply, which sends EIO when dropped.
                 Err(_) => {}
             });
@@ -969,13 +938,11 @@ impl Filesystem for FuseAdapter {
                 .await;
             Ok((outcome, reply))
         };
-        let stats = Arc::clone(&self.stats);
         let request = self.begin(Operation::Readdirplus, ino, req).with_entries();
-        let context = request.context();
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
                 Ok((Ok(()), reply)) => reply.ok(),
-                Ok((Err(error), reply)) => reply.error(stats.record_error(context, &error)),
+                Ok((Err(error), reply)) => reply.error(replies::errno(&error)),
                 Err(_) => {}
             });
     }

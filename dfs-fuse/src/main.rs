@@ -7,12 +7,14 @@
 //! Exit codes follow mount(8): 0 once mounted (in the background) or unmounted (in the foreground),
 //! 1 for a usage error, 32 if mounting failed.
 
+mod channel;
 mod config;
 mod daemon;
 mod fuse;
 mod load;
 mod metrics;
 mod mount;
+mod operation;
 mod status;
 mod trace;
 mod umount;
@@ -36,9 +38,9 @@ use dfs_daemon::{
 };
 use dfs_sys::failpoint;
 
+use channel::{ServerEvent, SupervisorChannel};
 use config::{Args, UsageError};
 use daemon::{ProcessRole, StartupReport};
-use mount::channel::{ServerEvent, SupervisorChannel};
 
 const EXIT_USAGE: u8 = 1;
 const EXIT_FAILED: u8 = 32;

@@ -35,14 +35,13 @@ use dfs_control::mount_control::{
     self, ABORT_REQUEST, AbortResponse, CacheMode, DiskCacheReport, InflightOperation, MountStatus,
     ReadReport, STATUS_REQUEST, TRACE_REQUEST, UPGRADE_REQUEST, UpgradeResponse, WARMUP_REQUEST,
 };
-use dfs_vfs::{CheckpointEntry, FileSystem, LeaseState};
+use dfs_vfs::{CheckpointEntry, LeaseState};
 use tokio::{runtime::Handle, time::timeout};
 
 use crate::{
-    fuse::{InflightRequests, QuiesceGate, RequestStats, TRANSFER_TIME_FACTOR},
-    mount::channel::{ServerEvent, SupervisorChannel},
-    trace::{self, TraceHub},
-    warmup,
+    channel::{ServerEvent, SupervisorChannel},
+    fuse::{BlockedRequest, Dispatcher, TRANSFER_TIME_FACTOR},
+    trace, warmup,
 };
 
 /// Timeout of the reachability probe: longer than any healthy response, but short enough for
@@ -55,17 +54,10 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of requests listed in a report.
 const OPERATIONS_MAX: usize = 1000;
 
-/// The state from which the status report and the metrics are built.
-#[derive(Clone)]
-pub(crate) struct StatusSource {
-    pub(crate) dfs: Client,
-    pub(crate) fs: Arc<FileSystem>,
-    pub(crate) inflight: Arc<InflightRequests>,
-    pub(crate) stats: Arc<RequestStats>,
-    pub(crate) traces: Arc<TraceHub>,
-    pub(crate) started: Instant,
-    pub(crate) gate: Arc<QuiesceGate>,
-    /// The channel to the supervisor, if there is one.
+/// The place of this server among those of its mount.
+#[derive(Default)]
+pub(crate) struct ServerInfo {
+    /// The channel to the supervisor, if another server can take over.
     pub(crate) supervisor: Option<Arc<SupervisorChannel>>,
     /// Number of previous servers of this mount.
     pub(crate) predecessors: u64,
@@ -73,8 +65,15 @@ pub(crate) struct StatusSource {
     pub(crate) upgrade_error: Option<String>,
     /// The error that prevented opening the log file, if any.
     pub(crate) log_error: Option<String>,
-    /// Whether an upgrade is in progress.
-    pub(crate) is_upgrading: Arc<AtomicBool>,
+}
+
+/// Handles the requests of the status socket.
+struct StatusService {
+    dispatcher: Arc<Dispatcher>,
+    info: ServerInfo,
+    runtime: Handle,
+    started: Instant,
+    is_upgrading: AtomicBool,
 }
 
 /// The bound socket; dropping it removes the socket file.
@@ -154,8 +153,7 @@ fn prepare_run_dir(run_dir: &Path) -> anyhow::Result<()> {
 
 /// Whether `uid` is root or the mounting user.
 fn is_trusted(uid: u32) -> bool {
-    // SAFETY: geteuid(2) only returns a number and never fails.
-    uid == 0 || uid == unsafe { libc::geteuid() }
+    uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
 /// Returns the effective uid with which the peer has connected. rustix cannot represent a peer in
@@ -193,9 +191,16 @@ pub(crate) fn serve(
     run_dir: &Path,
     device: u32,
     is_mounted: impl FnOnce() -> bool,
-    source: StatusSource,
+    dispatcher: Arc<Dispatcher>,
+    info: ServerInfo,
 ) -> anyhow::Result<Option<StatusSocket>> {
-    let runtime = Handle::current();
+    let service = Arc::new(StatusService {
+        dispatcher,
+        info,
+        runtime: Handle::current(),
+        started: Instant::now(),
+        is_upgrading: AtomicBool::new(false),
+    });
     let Some((socket, listener)) = StatusSocket::open(run_dir, device, is_mounted)? else {
         return Ok(None);
     };
@@ -203,9 +208,7 @@ pub(crate) fn serve(
         .name("status".into())
         .spawn(move || {
             for caller in listener.incoming() {
-                if let Err(error) =
-                    caller.and_then(|caller| handle_connection(caller, &runtime, &source))
-                {
+                if let Err(error) = caller.and_then(|caller| service.handle_connection(caller)) {
                     tracing::debug!(%error, "cannot serve a status request");
                 }
             }
@@ -214,147 +217,181 @@ pub(crate) fn serve(
     Ok(Some(socket))
 }
 
-fn handle_connection(
-    mut caller: UnixStream,
-    runtime: &Handle,
-    source: &StatusSource,
-) -> io::Result<()> {
-    // The socket gets its mode only after bind(2), so a permissive umask leaves it open briefly.
-    if !is_trusted(peer_uid(&caller)?) {
-        return Err(io::ErrorKind::PermissionDenied.into());
-    }
-    caller.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
-    caller.set_write_timeout(Some(CONNECTION_TIMEOUT))?;
-    let mut request = String::new();
-    BufReader::new((&caller).take(64)).read_line(&mut request)?;
-    let text = match request.trim() {
-        STATUS_REQUEST => serde_json::to_string(&report(runtime, source))?,
-        ABORT_REQUEST => {
-            let operations = source.inflight.abort() as u64;
-            tracing::warn!(
-                operations,
-                "an administrator aborted the requests in flight"
-            );
-            serde_json::to_string(&AbortResponse { operations })?
+impl StatusService {
+    fn handle_connection(self: &Arc<Self>, mut caller: UnixStream) -> io::Result<()> {
+        // The socket gets its mode only after bind(2), so a permissive umask leaves it open
+        // briefly.
+        if !is_trusted(peer_uid(&caller)?) {
+            return Err(io::ErrorKind::PermissionDenied.into());
         }
-        WARMUP_REQUEST => {
-            caller.set_nonblocking(true)?;
-            runtime.spawn(warmup::serve(caller, source.dfs.clone()));
-            return Ok(());
-        }
-        TRACE_REQUEST => {
-            let fs = Arc::clone(&source.fs);
-            return trace::start(
-                caller,
-                &source.traces,
-                fs,
-                source.dfs.clone(),
-                runtime.clone(),
-            );
-        }
-        UPGRADE_REQUEST => {
-            if !source.is_upgrading.swap(true, Ordering::SeqCst) {
-                return begin_upgrade(caller, runtime.clone(), source.clone())
-                    .inspect_err(|_| source.is_upgrading.store(false, Ordering::SeqCst));
+        caller.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
+        caller.set_write_timeout(Some(CONNECTION_TIMEOUT))?;
+        let dfs = self.dispatcher.client();
+        let mut request = String::new();
+        BufReader::new((&caller).take(64)).read_line(&mut request)?;
+        let text = match request.trim() {
+            STATUS_REQUEST => serde_json::to_string(&self.report())?,
+            ABORT_REQUEST => {
+                let operations = self.dispatcher.inflight().abort() as u64;
+                tracing::warn!(
+                    operations,
+                    "an administrator aborted the requests in flight"
+                );
+                serde_json::to_string(&AbortResponse { operations })?
             }
-            serde_json::to_string(&UpgradeResponse {
-                error: Some("another upgrade is in progress".to_owned()),
-            })?
-        }
-        other => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                format!("unknown request {other:?}"),
-            ));
-        }
-    };
-    caller.write_all(text.as_bytes())?;
-    caller.write_all(b"\n")
-}
-
-/// Starts the upgrade thread, which responds to the caller.
-fn begin_upgrade(caller: UnixStream, runtime: Handle, source: StatusSource) -> io::Result<()> {
-    thread::Builder::new()
-        .name("upgrade".into())
-        .spawn(move || {
-            if let Err(error) = upgrade(&caller, &runtime, &source) {
-                tracing::debug!(%error, "cannot send the response to an upgrade request");
+            WARMUP_REQUEST => {
+                caller.set_nonblocking(true)?;
+                self.runtime.spawn(warmup::serve(caller, dfs.clone()));
+                return Ok(());
             }
-        })
-        .map(drop)
-}
-
-/// Exits so that a new server takes over the mount. Returns only if that is impossible.
-fn upgrade(mut caller: &UnixStream, runtime: &Handle, source: &StatusSource) -> io::Result<()> {
-    let outcome = runtime.block_on(prepare_upgrade(source));
-    if outcome.is_err() {
-        source.is_upgrading.store(false, Ordering::SeqCst);
-    }
-    let error_text = outcome.as_ref().err().map(|error| format!("{error:#}"));
-    if let Some(why) = &error_text {
-        tracing::info!(why, "upgrade rejected");
-    }
-    let mut text = serde_json::to_vec(&UpgradeResponse { error: error_text })?;
-    text.push(b'\n');
-    let written = caller.write_all(&text);
-    if outcome.is_ok() {
-        tracing::info!("exiting for upgrade");
-        // Exit without running destructors, which would remove the checkpoint records that the next
-        // server needs.
-        // SAFETY: ends the process; nothing after it runs.
-        unsafe { libc::_exit(0) };
-    }
-    written
-}
-
-/// Quiesces the mount, commits all dirty data and notifies the supervisor. The returned checkpoint
-/// entries must stay alive until the process exits.
-async fn prepare_upgrade(source: &StatusSource) -> anyhow::Result<Vec<CheckpointEntry>> {
-    let supervisor = source.supervisor.as_deref().context(
-        "the mount has no supervisor: it runs in the foreground without --supervise, or Linux \
-         is older than 6.9",
-    )?;
-    let binary = std::env::current_exe().context("cannot determine the path of mount.dfs")?;
-    let binary = installed_binary(&binary);
-    // Bounds each step even on a hard mount.
-    let deadline = source.dfs.options().deadline;
-    // Avoid blocking requests for an upgrade that is bound to fail.
-    timeout(deadline, source.dfs.getattr(InodeId::ROOT))
-        .await
-        .context("the cluster is unreachable")?
-        .context("the cluster is unreachable")?;
-    if !source.gate.close(QUIESCE_TIMEOUT).await {
-        bail!("requests are still in progress after {QUIESCE_TIMEOUT:?}");
-    }
-    let outcome = async {
-        let save = async {
-            source
-                .fs
-                .commit_all()
-                .await
-                .context("cannot commit the files that are open for writing")?;
-            source
-                .fs
-                .checkpoint_listings()
-                .await
-                .context("cannot checkpoint the open directories")
+            TRACE_REQUEST => {
+                let fs = Arc::clone(self.dispatcher.fs());
+                return trace::start(
+                    caller,
+                    self.dispatcher.observer().traces(),
+                    fs,
+                    dfs.clone(),
+                    self.runtime.clone(),
+                );
+            }
+            UPGRADE_REQUEST => {
+                if !self.is_upgrading.swap(true, Ordering::SeqCst) {
+                    return Arc::clone(self)
+                        .begin_upgrade(caller)
+                        .inspect_err(|_| self.is_upgrading.store(false, Ordering::SeqCst));
+                }
+                serde_json::to_string(&UpgradeResponse {
+                    error: Some("another upgrade is in progress".to_owned()),
+                })?
+            }
+            other => {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidInput,
+                    format!("unknown request {other:?}"),
+                ));
+            }
         };
-        let listings = source
-            .dfs
-            .stall_timeout(deadline * TRANSFER_TIME_FACTOR)
-            .wait(save)
+        caller.write_all(text.as_bytes())?;
+        caller.write_all(b"\n")
+    }
+
+    /// Starts the upgrade thread, which responds to the caller.
+    fn begin_upgrade(self: Arc<Self>, caller: UnixStream) -> io::Result<()> {
+        thread::Builder::new()
+            .name("upgrade".into())
+            .spawn(move || {
+                if let Err(error) = self.upgrade(&caller) {
+                    tracing::debug!(%error, "cannot send the response to an upgrade request");
+                }
+            })
+            .map(drop)
+    }
+
+    /// Exits so that a new server takes over the mount. Returns only if that is impossible.
+    fn upgrade(&self, mut caller: &UnixStream) -> io::Result<()> {
+        let outcome = self.runtime.block_on(self.prepare_upgrade());
+        if outcome.is_err() {
+            self.is_upgrading.store(false, Ordering::SeqCst);
+        }
+        let error_text = outcome.as_ref().err().map(|error| format!("{error:#}"));
+        if let Some(why) = &error_text {
+            tracing::info!(why, "upgrade rejected");
+        }
+        let mut text = serde_json::to_vec(&UpgradeResponse { error: error_text })?;
+        text.push(b'\n');
+        let written = caller.write_all(&text);
+        if outcome.is_ok() {
+            tracing::info!("exiting for upgrade");
+            // Exit without running destructors, which would remove the checkpoint records that the
+            // next server needs. SAFETY: ends the process; nothing after it runs.
+            unsafe { libc::_exit(0) };
+        }
+        written
+    }
+
+    /// Quiesces the mount, commits all dirty data and notifies the supervisor. The returned
+    /// checkpoint entries must stay alive until the process exits.
+    async fn prepare_upgrade(&self) -> anyhow::Result<Vec<CheckpointEntry>> {
+        let supervisor = self.info.supervisor.as_deref().context(
+            "the mount has no supervisor: it runs in the foreground without --supervise, or Linux \
+         is older than 6.9",
+        )?;
+        let binary = std::env::current_exe().context("cannot determine the path of mount.dfs")?;
+        let binary = installed_binary(&binary);
+        let dfs = self.dispatcher.client();
+        let fs = self.dispatcher.fs();
+        // Bounds each step even on a hard mount.
+        let deadline = dfs.options().deadline;
+        // Avoid blocking requests for an upgrade that is bound to fail.
+        timeout(deadline, dfs.getattr(InodeId::ROOT))
             .await
-            .context("cannot save the open files and directories")??;
-        supervisor
-            .send(&ServerEvent::Upgrade(binary), &[])
-            .context("the supervisor has exited")?;
-        Ok(listings)
+            .context("the cluster is unreachable")?
+            .context("the cluster is unreachable")?;
+        if !self.dispatcher.gate().close(QUIESCE_TIMEOUT).await {
+            bail!("requests are still in progress after {QUIESCE_TIMEOUT:?}");
+        }
+        let outcome = async {
+            let save = async {
+                fs.commit_all()
+                    .await
+                    .context("cannot commit the files that are open for writing")?;
+                fs.checkpoint_listings()
+                    .await
+                    .context("cannot checkpoint the open directories")
+            };
+            let listings = dfs
+                .stall_timeout(deadline * TRANSFER_TIME_FACTOR)
+                .wait(save)
+                .await
+                .context("cannot save the open files and directories")??;
+            supervisor
+                .send(&ServerEvent::Upgrade(binary), &[])
+                .context("the supervisor has exited")?;
+            Ok(listings)
+        }
+        .await;
+        if outcome.is_err() {
+            self.dispatcher.gate().open();
+        }
+        outcome
     }
-    .await;
-    if outcome.is_err() {
-        source.gate.open();
+
+    fn report(&self) -> MountStatus {
+        let dfs = self.dispatcher.client();
+        let unreachable = probe(&self.runtime, dfs);
+        let waiting = self.dispatcher.inflight().blocked();
+        let (memory_used_bytes, memory_peak_bytes) = dfs.memory_usage();
+        let (requests, rejected, failed) = self.dispatcher.observer().stats().counts();
+        MountStatus {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            pid: process::id(),
+            is_supervised: self.info.supervisor.is_some(),
+            predecessors: self.info.predecessors,
+            is_upgrading: self.is_upgrading.load(Ordering::SeqCst),
+            upgrade_error: self.info.upgrade_error.clone(),
+            log_error: self.info.log_error.clone(),
+            uptime_s: self.started.elapsed().as_secs(),
+            metadata_node: dfs.follower_read_node(),
+            is_reachable: unreachable.is_none(),
+            unreachable,
+            operations_in_flight: waiting.len() as u64,
+            operations: waiting
+                .into_iter()
+                .take(OPERATIONS_MAX)
+                .map(operation)
+                .collect(),
+            memory_used_bytes,
+            memory_peak_bytes,
+            memory_max_bytes: dfs.options().memory_bytes,
+            requests,
+            rejected,
+            failed,
+            last_error: self.dispatcher.observer().stats().last_error(),
+            reads: read_report(dfs),
+            disk_cache: disk_cache_report(dfs),
+            cache: cache(self.dispatcher.fs().cache().lease_state()),
+        }
     }
-    outcome
 }
 
 /// Path of the installed binary, which may have replaced the running one.
@@ -362,42 +399,6 @@ fn installed_binary(binary: &Path) -> PathBuf {
     let text = binary.as_os_str().as_bytes();
     let text = text.strip_suffix(b" (deleted)").unwrap_or(text);
     PathBuf::from(OsStr::from_bytes(text))
-}
-
-fn report(runtime: &Handle, source: &StatusSource) -> MountStatus {
-    let unreachable = probe(runtime, &source.dfs);
-    let waiting = source.inflight.blocked();
-    let (memory_used_bytes, memory_peak_bytes) = source.dfs.memory_usage();
-    let (requests, rejected, failed) = source.stats.counts();
-    MountStatus {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        pid: process::id(),
-        is_supervised: source.supervisor.is_some(),
-        predecessors: source.predecessors,
-        is_upgrading: source.is_upgrading.load(Ordering::SeqCst),
-        upgrade_error: source.upgrade_error.clone(),
-        log_error: source.log_error.clone(),
-        uptime_s: source.started.elapsed().as_secs(),
-        metadata_node: source.dfs.follower_read_node(),
-        is_reachable: unreachable.is_none(),
-        unreachable,
-        operations_in_flight: waiting.len() as u64,
-        operations: waiting
-            .into_iter()
-            .take(OPERATIONS_MAX)
-            .map(operation)
-            .collect(),
-        memory_used_bytes,
-        memory_peak_bytes,
-        memory_max_bytes: source.dfs.options().memory_bytes,
-        requests,
-        rejected,
-        failed,
-        last_error: source.stats.last_error(),
-        reads: read_report(&source.dfs),
-        disk_cache: disk_cache_report(&source.dfs),
-        cache: cache(source.fs.cache().lease_state()),
-    }
 }
 
 fn read_report(dfs: &Client) -> ReadReport {
@@ -438,7 +439,7 @@ fn cache(lease_state: LeaseState) -> CacheMode {
     }
 }
 
-fn operation(waiting: crate::fuse::BlockedRequest) -> InflightOperation {
+fn operation(waiting: BlockedRequest) -> InflightOperation {
     let age_ms = u64::try_from(waiting.age.as_millis()).unwrap_or(u64::MAX);
     InflightOperation {
         name: waiting.operation.to_owned(),

@@ -36,7 +36,7 @@ use self::{
     hub::{TRACES_MAX, TraceSubscription},
     names::NameTable,
 };
-use crate::fuse::operation_names;
+use crate::operation::operation_names;
 
 /// Maximum number of events that are processed together.
 const BATCH_EVENTS: usize = 1024;
@@ -159,7 +159,7 @@ impl PathResolver {
         let mut messages = Vec::new();
         for event in batch {
             if event.matches(filter) {
-                messages.push(TraceMessage::Operation(event.to_wire(&self.names)));
+                messages.push(TraceMessage::Operation(self.names.to_wire(event)));
             }
             self.names.apply(event, now);
         }

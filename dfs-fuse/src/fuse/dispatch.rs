@@ -29,12 +29,10 @@ use super::{
     inflight::{InflightGuard, InflightRequests, RequestContext},
     lazy_task,
     observer::{ObservedRequest, RequestObserver, RequestOutcome, RequestOutput},
-    operation::Operation,
     quiesce::QuiesceGate,
-    signals,
-    stats::RequestStats,
+    replies, signals,
 };
-use crate::config::OutagePolicy;
+use crate::{config::OutagePolicy, operation::Operation};
 
 /// Timeout of an operation that transfers chunks, as a multiple of the RPC deadline. It may need
 /// many RPCs.
@@ -74,9 +72,8 @@ pub(crate) struct Dispatcher {
     fs: Arc<FileSystem>,
     dfs: Client,
     runtime: Handle,
-    stats: Arc<RequestStats>,
     observer: RequestObserver,
-    inflight: Arc<InflightRequests>,
+    inflight: InflightRequests,
     gate: Arc<QuiesceGate>,
     policy: RequestPolicy,
 }
@@ -86,22 +83,24 @@ async fn no_cleanup<T>(_: T) {}
 
 impl Dispatcher {
     /// Creates a dispatcher on the current runtime.
-    pub(crate) fn new(
-        fs: Arc<FileSystem>,
-        dfs: Client,
-        stats: Arc<RequestStats>,
-        policy: RequestPolicy,
-    ) -> Self {
+    pub(crate) fn new(fs: Arc<FileSystem>, dfs: Client, policy: RequestPolicy) -> Self {
         Self {
             observer: RequestObserver::new(&fs, dfs.clone()),
             fs,
             dfs,
             runtime: Handle::current(),
-            stats,
-            inflight: Arc::default(),
+            inflight: InflightRequests::default(),
             gate: Arc::default(),
             policy,
         }
+    }
+
+    pub(crate) fn fs(&self) -> &Arc<FileSystem> {
+        &self.fs
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.dfs
     }
 
     /// The gate that every request passes.
@@ -110,7 +109,7 @@ impl Dispatcher {
     }
 
     /// The requests that are currently blocked.
-    pub(crate) fn inflight(&self) -> &Arc<InflightRequests> {
+    pub(crate) fn inflight(&self) -> &InflightRequests {
         &self.inflight
     }
 
@@ -119,33 +118,20 @@ impl Dispatcher {
         &self.observer
     }
 
-    /// Records a request that was received at `started` and whose reply is about to be sent.
-    fn record_completion(
-        &self,
-        request: &mut ObservedRequest,
-        started: Instant,
-        outcome: RequestOutcome<'_>,
-    ) {
-        let latency = started.elapsed();
-        self.stats
-            .record_latency(request.context().operation, latency);
-        self.observer.finish(request, latency, outcome);
-    }
-
     /// Calls `work`, which never blocks and is allowed during a takeover, and returns its result.
     pub(super) fn run_ungated<T>(
         &self,
         mut request: ObservedRequest,
         work: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Errno> {
-        self.stats.count_request();
         let started = Instant::now();
         let result = work();
         let outcome = result
             .as_ref()
             .map_or_else(RequestOutcome::Failed, |_| RequestOutcome::Success);
-        self.record_completion(&mut request, started, outcome);
-        result.map_err(|error| self.stats.record_error(request.context(), &error))
+        self.observer
+            .finish(&mut request, started.elapsed(), outcome);
+        result.map_err(|error| replies::errno(&error))
     }
 
     /// Whether a previous server may already have executed this non-idempotent request.
@@ -177,18 +163,16 @@ impl Dispatcher {
         let outcome = match catch_unwind(AssertUnwindSafe(|| request.id.sync_scope(work))) {
             Ok(None) => return Some(reply),
             Ok(Some(outcome)) => {
-                self.record_completion(observed, started, RequestOutcome::of(&outcome));
-                outcome.map_err(|error| {
-                    let _span = request.span().entered();
-                    self.stats.record_error(request, &error)
-                })
+                let _span = outcome.is_err().then(|| request.span().entered());
+                self.observer
+                    .finish(observed, started.elapsed(), RequestOutcome::of(&outcome));
+                outcome.map_err(|error| replies::errno(&error))
             }
             Err(_) => {
                 tracing::error!(parent: request.span(), "request handler panicked");
                 Err(Errno::EIO)
             }
         };
-        self.stats.count_request();
         send(outcome, reply);
         None
     }
@@ -237,7 +221,6 @@ impl Dispatcher {
     ) {
         let request = observed.context();
         tracing::trace!(pid = request.pid, "request received");
-        self.stats.count_request();
         let started = Instant::now();
         // Held until the reply is sent. Lock waits are exempt: they may last forever, and they
         // continue in the next server.
@@ -278,7 +261,8 @@ impl Dispatcher {
         let outcome = completion
             .as_ref()
             .map_or_else(RequestOutcome::Failed, RequestOutcome::of);
-        self.record_completion(&mut observed, started, outcome);
+        self.observer
+            .finish(&mut observed, started.elapsed(), outcome);
         let error = match completion {
             Ok(outcome) => {
                 if outcome
@@ -287,7 +271,7 @@ impl Dispatcher {
                 {
                     self.invalidate_after_unknown_outcome(request);
                 }
-                return reply(outcome.map_err(|error| self.stats.record_error(request, &error)));
+                return reply(outcome.map_err(|error| replies::errno(&error)));
             }
             Err(error) => error,
         };
@@ -296,7 +280,7 @@ impl Dispatcher {
             stop_waiting.store(true, Ordering::Relaxed);
         }
         self.invalidate_after_unknown_outcome(request);
-        reply(Err(self.stats.record_error(request, &error)));
+        reply(Err(replies::errno(&error)));
         if request.operation.survives_cancellation() {
             if let Ok(unclaimed) = gated_work.await {
                 cleanup(unclaimed).await;
@@ -405,7 +389,7 @@ mod tests {
             outage,
             replay: ReplayPolicy::IdempotentOnly,
         };
-        Arc::new(Dispatcher::new(fs, dfs, Arc::default(), policy))
+        Arc::new(Dispatcher::new(fs, dfs, policy))
     }
 
     fn request(operation: Operation) -> RequestContext {

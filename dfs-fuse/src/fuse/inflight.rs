@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tracing::Span;
 
-use super::operation::Operation;
+use crate::operation::Operation;
 
 /// `FUSE_UNIQUE_RESEND` of include/uapi/linux/fuse.h.
 const RESENT_BIT: u64 = 1 << 63;

@@ -1,4 +1,4 @@
-//! Passes each completed request to the load recorder and to the attached traces.
+//! Passes each completed request to the statistics, the load recorder and the attached traces.
 
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc, time::Duration};
 
@@ -9,9 +9,10 @@ use dfs_vfs::{AttrReply, Error, FileSystem, FileSystemSpace, OpenReply};
 use fuser::{INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 use tokio::task::JoinHandle;
 
-use super::{inflight::RequestContext, operation::Operation};
+use super::{inflight::RequestContext, stats::RequestStats};
 use crate::{
     load::{self, LoadRecorder, LoadSubject},
+    operation::Operation,
     trace::{TraceEvent, TraceHub, TracedPath},
 };
 
@@ -170,6 +171,7 @@ impl ObservedRequest {
 /// Observes the requests of one mount, and owns the task that reports their load.
 pub(crate) struct RequestObserver {
     root: InodeId,
+    stats: RequestStats,
     load: Arc<LoadRecorder>,
     traces: Arc<TraceHub>,
     reporter: JoinHandle<()>,
@@ -182,10 +184,15 @@ impl RequestObserver {
         let load = Arc::new(LoadRecorder::new(root));
         Self {
             root,
+            stats: RequestStats::default(),
             reporter: tokio::spawn(load::report_while_active(Arc::clone(&load), dfs)),
             load,
             traces: Arc::default(),
         }
+    }
+
+    pub(crate) fn stats(&self) -> &RequestStats {
+        &self.stats
     }
 
     pub(super) fn load(&self) -> &Arc<LoadRecorder> {
@@ -198,6 +205,7 @@ impl RequestObserver {
 
     /// Starts to observe a request that has just been received.
     pub(super) fn begin(&self, context: RequestContext) -> ObservedRequest {
+        self.stats.count_request();
         let ino = match context.ino {
             INodeNo::ROOT => self.root,
             INodeNo(number) => InodeId(number),
@@ -216,8 +224,8 @@ impl RequestObserver {
         }
     }
 
-    /// Records a completed request. Call it before sending the reply, so that the request precedes
-    /// all that depend on it.
+    /// Records a completed request. Call it in the request's span, and before sending the reply, so
+    /// that the request precedes all that depend on it.
     pub(super) fn finish(
         &self,
         request: &mut ObservedRequest,
@@ -234,13 +242,17 @@ impl RequestObserver {
         match (outcome, request.subject) {
             (RequestOutcome::Read(bytes), _) => load.read_bytes = bytes,
             (RequestOutcome::Written(bytes), _) => load.written_bytes = bytes,
-            (RequestOutcome::Failed(error), _) => load.is_failure = error.is_unexpected(),
+            (RequestOutcome::Failed(error), _) => {
+                load.is_failure = error.is_unexpected();
+                self.stats.record_error(request.context, error);
+            }
             (RequestOutcome::Inode(ino), LoadSubject::Directory(dir)) => {
                 self.load.record_parent(ino, dir);
                 entry = Some(ino);
             }
             _ => {}
         }
+        self.stats.record(operation, latency, load);
         self.load.record(request.subject, load);
 
         let Some(mut event) = request.trace.take() else {

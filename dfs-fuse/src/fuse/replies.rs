@@ -1,11 +1,18 @@
 //! Builds the callbacks that send the result of a request to the kernel.
 
-use std::sync::Arc;
+use std::{io::IoSlice, sync::Arc};
 
-use dfs_vfs::{AttrReply, FileSystem};
-use fuser::{Errno, Generation, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr};
+use bytes::Bytes;
+use dfs_vfs::{AttrReply, Error, FileSystem};
+use fuser::{
+    Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr,
+};
 
-use super::convert;
+use super::{convert, observer::BytesWritten};
+
+pub(super) fn errno(error: &Error) -> Errno {
+    Errno::from_i32(error.errno())
+}
 
 /// Maps ENOENT to ESTALE for operations on an inode. The name may refer to a new inode by now, for
 /// example after an editor on another mount saved the file. ESTALE makes the kernel repeat the
@@ -77,5 +84,26 @@ pub(super) fn xattr(
             Ok(_) | Err(_) => reply.error(Errno::ERANGE),
         },
         Err(errno) => reply.error(stale_if_missing(errno)),
+    }
+}
+
+/// Replies to a read.
+pub(super) fn data(reply: ReplyData) -> impl FnOnce(Result<Vec<Bytes>, Errno>) + Send + 'static {
+    move |outcome| match outcome.as_deref() {
+        Ok([]) => reply.data(&[]),
+        Ok([whole]) => reply.data(whole),
+        Ok(pieces) => {
+            let slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+            reply.data_vectored(&slices);
+        }
+        Err(errno) => reply.error(*errno),
+    }
+}
+
+/// Sends the result of a write.
+pub(super) fn send_written(outcome: Result<BytesWritten, Errno>, reply: ReplyWrite) {
+    match outcome {
+        Ok(BytesWritten(length)) => reply.written(length),
+        Err(errno) => reply.error(errno),
     }
 }

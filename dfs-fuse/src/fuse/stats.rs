@@ -2,19 +2,18 @@
 
 use std::{
     fmt,
-    io::IoSlice,
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, SystemTime},
 };
 
-use bytes::Bytes;
+use dfs_common::load::OperationLoad;
 use dfs_control::mount_control::LastError;
 use dfs_daemon::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
 use dfs_vfs::Error;
-use fuser::{Errno, ReplyData, ReplyWrite};
 use parking_lot::Mutex;
 
-use super::{inflight::RequestContext, observer::BytesWritten, operation::Operation};
+use super::inflight::RequestContext;
+use crate::operation::Operation;
 
 /// Request statistics of this server process.
 #[derive(Debug)]
@@ -94,74 +93,44 @@ impl RequestStats {
         );
     }
 
-    /// Counts a request.
+    /// Counts a request that has been received.
     pub(super) fn count_request(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records the latency of a request.
-    pub(super) fn record_latency(&self, operation: Operation, latency: Duration) {
+    /// Records a completed request.
+    pub(super) fn record(&self, operation: Operation, latency: Duration, load: OperationLoad) {
         let label = [("operation", operation.name())];
         self.latency
             .get_or_create(&label)
             .observe(latency.as_secs_f64());
+        self.read_bytes.inc_by(load.read_bytes);
+        self.written_bytes.inc_by(load.written_bytes);
     }
 
-    /// Replies to a read.
-    pub(super) fn reply_data(&self, pieces: &[Bytes], reply: ReplyData) {
-        self.read_bytes
-            .inc_by(pieces.iter().map(|piece| piece.len() as u64).sum());
-        match pieces {
-            [] => reply.data(&[]),
-            [whole] => reply.data(whole),
-            pieces => {
-                let slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
-                reply.data_vectored(&slices);
-            }
-        }
-    }
-
-    /// Replies to a write with the number of bytes written, or with its error.
-    pub(super) fn reply_written(&self, outcome: Result<BytesWritten, Errno>, reply: ReplyWrite) {
-        match outcome {
-            Ok(BytesWritten(length)) => {
-                self.written_bytes.inc_by(length.into());
-                reply.written(length);
-            }
-            Err(errno) => reply.error(errno),
-        }
-    }
-
-    /// Counts and logs the error of a request, and returns its errno. Request errors are logged
-    /// only here, inside the request's span.
-    pub(super) fn record_error(&self, request: RequestContext, error: &Error) -> Errno {
+    /// Counts and logs the error of a request. Request errors are logged only here.
+    pub(super) fn record_error(&self, request: RequestContext, error: &Error) {
         let operation = request.operation.name();
-        let ino = request.ino.0;
         let outcome = if error.is_unexpected() {
+            self.failed.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(%error, "request failed");
+            *self.last_error.lock() = Some(LastError {
+                operation: operation.to_owned(),
+                ino: request.ino.0,
+                text: error.to_string(),
+                at_s: SystemTime::UNIX_EPOCH
+                    .elapsed()
+                    .unwrap_or_default()
+                    .as_secs(),
+            });
             "failed"
         } else {
+            self.rejected.fetch_add(1, Ordering::Relaxed);
+            tracing::debug!(%error, errno = error.errno(), "request rejected");
             "rejected"
         };
         self.errors
             .get_or_create(&[("operation", operation), ("outcome", outcome)])
             .inc();
-        if error.is_unexpected() {
-            self.failed.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(%error, "request failed");
-            let at = SystemTime::now()
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .unwrap_or_default();
-            let last_error = LastError {
-                operation: operation.to_owned(),
-                ino,
-                text: error.to_string(),
-                at_s: at.as_secs(),
-            };
-            *self.last_error.lock() = Some(last_error);
-        } else {
-            self.rejected.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(%error, errno = error.errno(), "request rejected");
-        }
-        Errno::from_i32(error.errno())
     }
 }

@@ -6,48 +6,29 @@ use std::{
     ffi::CString,
     fs::{File, OpenOptions},
     io,
-    os::{
-        fd::{AsRawFd as _, OwnedFd},
-        unix::ffi::OsStrExt as _,
-    },
-    path::{Path, PathBuf},
+    os::fd::{AsRawFd as _, OwnedFd},
+    path::Path,
 };
 
 use anyhow::{Context as _, anyhow, bail};
+use dfs_control::mount_control;
+use rustix::{
+    io::Errno,
+    mount::UnmountFlags,
+    process::{getgid, getuid},
+};
+use tokio::task::spawn_blocking;
 
-use super::fusermount;
-use crate::config::MountFlags;
+use super::{
+    fusermount,
+    request::{MountRequest, is_root},
+};
 
 const DEVICE: &str = "/dev/fuse";
-
-/// From `linux/mount.h`; since Linux 5.10.
-const MS_NOSYMFOLLOW: libc::c_ulong = 256;
-
-/// Parameters of mount(2).
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct MountRequest {
-    /// Absolute path of the directory.
-    pub(crate) mountpoint: PathBuf,
-    /// The source shown in the mount table.
-    pub(crate) source: String,
-    pub(crate) read_only: bool,
-    pub(crate) allow_other: bool,
-    pub(crate) default_permissions: bool,
-    pub(crate) flags: MountFlags,
-}
-
-pub(crate) fn is_root() -> bool {
-    // SAFETY: geteuid(2) only returns a number and never fails.
-    unsafe { libc::geteuid() == 0 }
-}
-
-/// Opens `/dev/fuse`.
-///
-/// # Errors
-/// The device does not exist or is not accessible to this user.
-pub(super) fn open() -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).open(DEVICE)
-}
+/// Kernel read-ahead, KiB. The default of 128 costs a sequential reader a third of its throughput.
+/// A smaller value would not help columnar readers: the kernel treats a read that exceeds it as the
+/// start of a stream, and reads ahead by the size of that read.
+const READ_AHEAD_KIB: u32 = 1024;
 
 /// Mounts, and returns the `/dev/fuse` descriptor. Uses mount(2) if permitted, otherwise
 /// fusermount3.
@@ -55,7 +36,7 @@ pub(super) fn open() -> io::Result<File> {
 /// # Errors
 /// Mounting fails; the message suggests a remedy.
 pub(crate) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
-    match open() {
+    match OpenOptions::new().read(true).write(true).open(DEVICE) {
         Ok(device) => match mount(request, &device) {
             Ok(()) => Ok(device.into()),
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::attach(request),
@@ -80,10 +61,8 @@ pub(crate) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
 }
 
 fn mount(request: &MountRequest, device: &File) -> io::Result<()> {
-    let text =
-        |bytes: &[u8]| CString::new(bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL));
-    // SAFETY: both calls only return a number and never fail.
-    let (uid, gid) = unsafe { (libc::getuid(), libc::getgid()) };
+    let uid = getuid().as_raw();
+    let gid = getgid().as_raw();
     // The root is a directory, whatever the mount point is. Its other mode bits come from the
     // cluster.
     let mut data = format!(
@@ -96,24 +75,16 @@ fn mount(request: &MountRequest, device: &File) -> io::Result<()> {
     if request.default_permissions {
         data.push_str(",default_permissions");
     }
-    let source = text(request.source.as_bytes())?;
-    let target = text(request.mountpoint.as_os_str().as_bytes())?;
-    let data = text(data.as_bytes())?;
-    // SAFETY: all pointers are to NUL-terminated strings that live across the call.
-    let outcome = unsafe {
-        libc::mount(
-            source.as_ptr(),
-            target.as_ptr(),
-            c"fuse.dfs".as_ptr(),
-            flags(request),
-            data.as_ptr().cast(),
-        )
-    };
-    if outcome == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    let data = CString::new(data)?;
+    let flags = request.kernel_flags();
+    rustix::mount::mount(
+        &request.source,
+        &request.mountpoint,
+        c"fuse.dfs",
+        flags,
+        &*data,
+    )?;
+    Ok(())
 }
 
 /// Changes the flags of an existing mount.
@@ -121,152 +92,94 @@ fn mount(request: &MountRequest, device: &File) -> io::Result<()> {
 /// # Errors
 /// mount(2) fails.
 pub(crate) fn change_flags(request: &MountRequest) -> anyhow::Result<()> {
-    let target = CString::new(request.mountpoint.as_os_str().as_bytes())
-        .context("the mount point contains a NUL byte")?;
-    let flags = flags(request) | libc::MS_REMOUNT;
-    // SAFETY: the pointers are null, which means none, or to a NUL-terminated string that lives
-    // across the call.
-    let outcome = unsafe {
-        libc::mount(
-            std::ptr::null(),
-            target.as_ptr(),
-            std::ptr::null(),
-            flags,
-            std::ptr::null(),
-        )
-    };
-    if outcome == 0 {
-        return Ok(());
+    rustix::mount::mount_remount(&request.mountpoint, request.kernel_flags(), "").with_context(
+        || {
+            let hint = if is_root() { "" } else { " (requires root)" };
+            format!(
+                "cannot change the flags of {}{hint}",
+                request.mountpoint.display()
+            )
+        },
+    )
+}
+
+/// Device number of the new mount. It is read from the mount table, not with stat(2): a process
+/// that waits for its own FUSE reply can be neither killed nor unmounted.
+pub(super) fn device_of(mountpoint: &Path) -> anyhow::Result<u64> {
+    // Old kernels skip lines of the mount table during concurrent unmounts.
+    for _ in 0..10 {
+        if let Some(minor) =
+            mount_control::device_at(mountpoint).context("cannot read the mount table")?
+        {
+            return Ok(libc::makedev(0, minor));
+        }
     }
-    let error = io::Error::last_os_error();
-    let hint = if is_root() { "" } else { " (requires root)" };
-    Err(anyhow!(error).context(format!(
-        "cannot change the flags of {}{hint}",
-        request.mountpoint.display()
-    )))
+    bail!("cannot find the new mount in the mount table")
 }
 
-fn flags(request: &MountRequest) -> libc::c_ulong {
-    [
-        (request.read_only, libc::MS_RDONLY),
-        (request.flags.dev != Some(true), libc::MS_NODEV),
-        (request.flags.suid != Some(true), libc::MS_NOSUID),
-        (request.flags.no_exec, libc::MS_NOEXEC),
-        (request.flags.no_atime, libc::MS_NOATIME),
-        (request.flags.no_symfollow, MS_NOSYMFOLLOW),
-        (request.flags.sync, libc::MS_SYNCHRONOUS),
-    ]
-    .into_iter()
-    .filter_map(|(is_set, flag)| is_set.then_some(flag))
-    .fold(0, |all, flag| all | flag)
+/// Raises the read-ahead, which is 128 KiB by default and can only be changed by root.
+pub(super) fn set_read_ahead(device: u64) {
+    let path = format!(
+        "/sys/class/bdi/{}:{}/read_ahead_kb",
+        libc::major(device),
+        libc::minor(device)
+    );
+    if let Err(error) = std::fs::write(&path, READ_AHEAD_KIB.to_string()) {
+        tracing::debug!(path, %error, "cannot set the kernel's read-ahead");
+    }
 }
 
-/// Unmounts, lazily if the mount is busy. If no server is running, pending requests fail.
+/// Whether a FUSE server still answers the requests of a mount.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ServerState {
+    Running,
+    Dead,
+}
+
+/// Unmounts `mountpoint`, lazily if it is busy. Pending requests of a dead server fail.
+///
+/// If `expected_device` is given, no other device is unmounted: another file system may have been
+/// mounted over this one, or in its place after `umount -l`.
 ///
 /// # Errors
 /// Both umount2(2) and fusermount3 fail.
-pub(crate) fn detach(mountpoint: &Path, is_served: bool) -> anyhow::Result<()> {
+pub(super) async fn detach(
+    mountpoint: &Path,
+    expected_device: Option<u64>,
+    server: ServerState,
+) -> anyhow::Result<()> {
+    let mounted = mount_control::device_at(mountpoint).context("cannot read the mount table")?;
+    if expected_device.is_some_and(|expected| mounted != Some(libc::minor(expected))) {
+        tracing::info!("not unmounting: another file system is now mounted there");
+        return Ok(());
+    }
+    let path = mountpoint.to_owned();
+    spawn_blocking(move || unmount(&path, server))
+        .await
+        .context("the unmount thread panicked")?
+}
+
+fn unmount(mountpoint: &Path, server: ServerState) -> anyhow::Result<()> {
+    let unmount = |flags| rustix::mount::unmount(mountpoint, flags | UnmountFlags::NOFOLLOW);
     // Threads of a dead server that are stuck in the kernel keep the connection open, so
     // applications would wait forever. MNT_FORCE (root only) aborts the connection even if the
     // mount is busy.
-    let is_forced = !is_served && unmount(mountpoint, libc::MNT_FORCE).is_ok();
-    let outcome = match if is_forced {
-        Ok(())
-    } else {
-        unmount(mountpoint, 0)
-    } {
-        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
+    if server == ServerState::Dead && unmount(UnmountFlags::FORCE).is_ok() {
+        return Ok(());
+    }
+    let outcome = match unmount(UnmountFlags::empty()) {
+        Err(Errno::BUSY) => {
             tracing::info!("the mount is busy; unmounting lazily");
-            unmount(mountpoint, libc::MNT_DETACH)
+            unmount(UnmountFlags::DETACH)
         }
         outcome => outcome,
     };
     match outcome {
-        Ok(()) => Ok(()),
-        // Already unmounted.
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
-        Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::detach(mountpoint),
+        // EINVAL means that it is already unmounted.
+        Ok(()) | Err(Errno::INVAL) => Ok(()),
+        Err(Errno::PERM) => fusermount::detach(mountpoint),
         Err(error) => {
             Err(error).with_context(|| format!("cannot unmount {}", mountpoint.display()))
         }
-    }
-}
-
-fn unmount(mountpoint: &Path, flags: libc::c_int) -> io::Result<()> {
-    let Ok(path) = CString::new(mountpoint.as_os_str().as_bytes()) else {
-        return Err(io::Error::from_raw_os_error(libc::EINVAL));
-    };
-    // SAFETY: the pointer is to a NUL-terminated string that lives across the call.
-    let outcome = unsafe { libc::umount2(path.as_ptr(), flags | libc::UMOUNT_NOFOLLOW) };
-    if outcome == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
-}
-
-/// Formats the mount options for fusermount3.
-pub(super) fn option_text(request: &MountRequest) -> anyhow::Result<String> {
-    if request.source.contains(['\\', '\n', '"']) {
-        bail!("the cluster address contains characters that are not allowed in the mount table");
-    }
-    if request.flags.no_symfollow {
-        bail!("only root can mount with nosymfollow; remove the option");
-    }
-    // Commas separate options, so a comma in a value must be escaped.
-    let mut options = vec![
-        format!("fsname={}", request.source.replace(',', "\\,")),
-        "subtype=dfs".to_owned(),
-    ];
-    let flags = request.flags;
-    for (is_set, name) in [
-        (request.read_only, "ro"),
-        (request.allow_other, "allow_other"),
-        (request.default_permissions, "default_permissions"),
-        (flags.no_exec, "noexec"),
-        (flags.no_atime, "noatime"),
-        (flags.sync, "sync"),
-    ] {
-        if is_set {
-            options.push(name.to_owned());
-        }
-    }
-    Ok(options.join(","))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn request() -> MountRequest {
-        MountRequest {
-            mountpoint: "/m".into(),
-            source: "a:1,b:2".into(),
-            read_only: true,
-            allow_other: false,
-            default_permissions: true,
-            flags: MountFlags {
-                dev: Some(true),
-                suid: Some(true),
-                ..MountFlags::default()
-            },
-        }
-    }
-
-    #[test]
-    fn options_for_fusermount_escape_commas() {
-        let text = option_text(&request()).expect("good");
-        assert_eq!(text, "fsname=a:1\\,b:2,subtype=dfs,ro,default_permissions");
-    }
-
-    #[test]
-    fn flags_for_mount() {
-        assert_eq!(flags(&request()), libc::MS_RDONLY);
-        let flags = flags(&MountRequest {
-            flags: MountFlags::default(),
-            read_only: false,
-            ..request()
-        });
-        assert_eq!(flags, libc::MS_NODEV | libc::MS_NOSUID);
     }
 }

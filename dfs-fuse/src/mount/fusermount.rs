@@ -17,10 +17,8 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 
-use super::{
-    channel::receive_with_descriptors,
-    device::{MountRequest, option_text},
-};
+use super::request::MountRequest;
+use crate::channel::receive_with_descriptors;
 
 const PROGRAMS: [&str; 2] = ["fusermount3", "fusermount"];
 
@@ -35,7 +33,7 @@ fn not_installed() -> anyhow::Error {
 /// # Errors
 /// fusermount3 is not installed or fails; the message contains its output.
 pub(super) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
-    let options = option_text(request)?;
+    let options = request.option_text()?;
     for program in PROGRAMS {
         let (ours, theirs) =
             UnixStream::pair().context("cannot create a socket for fusermount3")?;

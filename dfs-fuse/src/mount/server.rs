@@ -1,55 +1,142 @@
 //! Starts the FUSE server on a new mount, or on one taken over from a previous server.
 
-use std::{os::fd::AsFd as _, path::Path, sync::Arc, time::Instant};
+use std::{
+    os::fd::{AsFd as _, OwnedFd},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use dfs_client::Client;
-use dfs_common::InodeId;
+use dfs_common::{ErrorCode, FileKind, InodeId};
+use dfs_control::mount_control;
 use dfs_sys::record_file::{InheritedRecords, RecordFile};
 use dfs_vfs::{CheckpointLog, CloseMode, FileSystem, MountOptions};
 use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 
 use super::{
-    channel::{FORMAT, MountInfo, ServerEvent, SupervisorChannel, TakeoverState},
-    detach, device, device_of, find_root, open_socket, request, sessions, set_read_ahead,
+    device::{self, ServerState, detach, device_of, set_read_ahead},
+    request::{MountRequest, is_root},
+    sessions,
+    shutdown::ShutdownSignals,
     target::MountTarget,
 };
 use crate::{
-    config::{Args, Visibility},
+    channel::{FORMAT, MountInfo, ServerEvent, SupervisorChannel, TakeoverState},
+    config::{Args, OutagePolicy, Visibility},
     fuse::{
-        Dispatcher, FuseAdapter, KernelNotifier, LockScope, PermissionChecks, QuiesceGate,
-        ReadMode, ReplayPolicy, RequestPolicy, RequestStats,
+        Dispatcher, FuseAdapter, KernelNotifier, LockScope, PermissionChecks, ReadMode,
+        ReplayPolicy, RequestPolicy, TRANSFER_TIME_FACTOR,
     },
-    status::{StatusSocket, StatusSource},
+    metrics,
+    status::{self, ServerInfo, StatusSocket},
 };
 
 /// Handle numbers reserved for each server process; more than it can ever use.
 const HANDLES_PER_PROCESS: u64 = 1 << 40;
+/// How long to wait for the kernel to release the mount after unmounting. Afterwards the server
+/// exits anyway, and files that are still open return ENOTCONN.
+const KERNEL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for outstanding requests after the unmount, before the final commit.
+const LAST_OPERATIONS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Receives the result of the FUSE session when the mount ends.
 type SessionResult = oneshot::Receiver<std::io::Result<()>>;
 
-/// Everything needed to start serving a mount.
-pub(super) struct MountContext<'a> {
-    pub(super) args: &'a Args,
-    pub(super) mountpoint: &'a Path,
-    pub(super) dfs: &'a Client,
-    pub(super) stats: Arc<RequestStats>,
-    pub(super) supervisor: Option<&'a Arc<SupervisorChannel>>,
-}
-
 /// A mount that is being served.
 pub(super) struct RunningMount {
-    pub(super) ended: SessionResult,
+    ended: SessionResult,
     /// Device number of the mount.
-    pub(super) device: u64,
-    /// The gate that all requests pass.
-    pub(super) gate: Arc<QuiesceGate>,
-    pub(super) fs: Arc<FileSystem>,
+    device: u64,
+    dispatcher: Arc<Dispatcher>,
     _socket: Option<StatusSocket>,
 }
 
-impl MountContext<'_> {
+impl RunningMount {
+    /// Waits for an unmount, or unmounts when a signal arrives. Returns how long the final commits
+    /// may stall; `None` for no limit.
+    pub(super) async fn serve_until_unmounted(
+        &mut self,
+        args: &Args,
+        mountpoint: &Path,
+        stop: &mut ShutdownSignals,
+    ) -> anyhow::Result<Option<Duration>> {
+        let deadline = args.client.deadline.0;
+        tokio::select! {
+            outcome = &mut self.ended => {
+                outcome.unwrap_or(Ok(())).context("the FUSE session failed")?;
+                Ok(match args.outage_policy() {
+                    OutagePolicy::Soft => Some(deadline * TRANSFER_TIME_FACTOR),
+                    OutagePolicy::Hard => None,
+                })
+            }
+            signal = stop.recv() => {
+                tracing::info!(signal, "unmounting");
+                detach(mountpoint, Some(self.device), ServerState::Running).await?;
+                let _ = timeout(KERNEL_RELEASE_TIMEOUT, &mut self.ended).await;
+                // systemd and others do not wait long.
+                Ok(Some(deadline))
+            }
+        }
+    }
+
+    /// Commits queued closes and all other dirty data after the unmount. Without a `limit`, only a
+    /// signal ends the wait.
+    pub(super) async fn drain(
+        &self,
+        limit: Option<Duration>,
+        stop: &mut ShutdownSignals,
+    ) -> anyhow::Result<()> {
+        // The kernel does not wait for the last WRITE and RELEASE requests of memory mappings.
+        if !self.dispatcher.gate().close(LAST_OPERATIONS_TIMEOUT).await {
+            tracing::warn!("requests are still waiting for the cluster after the unmount");
+        }
+        let commit = self.dispatcher.fs().shutdown();
+        let outcome = match limit {
+            Some(limit) => match self
+                .dispatcher
+                .client()
+                .stall_timeout(limit)
+                .wait(commit)
+                .await
+            {
+                Ok(outcome) => outcome.map_err(anyhow::Error::from),
+                Err(error) => Err(error.into()),
+            },
+            None => tokio::select! {
+                outcome = commit => outcome.map_err(anyhow::Error::from),
+                signal = stop.recv() => Err(anyhow!("received {signal}")),
+            },
+        };
+        tracing::info!(stats = %self.dispatcher.observer().stats(), "unmounted");
+        outcome.context("unmounted, but cannot commit all written data")
+    }
+}
+
+/// Starts serving a mount.
+pub(super) struct MountStarter<'a> {
+    args: &'a Args,
+    mountpoint: &'a Path,
+    dfs: &'a Client,
+    supervisor: Option<&'a Arc<SupervisorChannel>>,
+}
+
+impl<'a> MountStarter<'a> {
+    pub(super) fn new(
+        args: &'a Args,
+        mountpoint: &'a Path,
+        dfs: &'a Client,
+        supervisor: Option<&'a Arc<SupervisorChannel>>,
+    ) -> Self {
+        Self {
+            args,
+            mountpoint,
+            dfs,
+            supervisor,
+        }
+    }
+
     /// Creates a new mount and starts serving it.
     ///
     /// # Errors
@@ -69,12 +156,11 @@ impl MountContext<'_> {
         let fs = self.file_system(root, checkpoint.clone());
         fs.prime_statfs_cache().await;
         let dispatcher = self.dispatcher(&fs, ReplayPolicy::IdempotentOnly);
-        let adapter = self.adapter(&fs, &dispatcher);
-        let mut status = self.status_source(&fs, &dispatcher, 0);
-        let request = device::MountRequest {
+        let adapter = self.adapter(&dispatcher);
+        let request = MountRequest {
             source: target.source,
             read_only: target.read_only || root.is_snapshot(),
-            ..request(self.args, self.mountpoint)
+            ..MountRequest::new(self.args, self.mountpoint)
         };
         let mount = move || -> anyhow::Result<_> {
             let connection = device::attach(&request)?;
@@ -89,10 +175,14 @@ impl MountContext<'_> {
         let ended = self.serve(&fs, session)?;
         let outcome = device_of(self.mountpoint);
         if outcome.is_err() {
-            detach(self.mountpoint, None, true).await?;
+            detach(self.mountpoint, None, ServerState::Running).await?;
         }
         let device = outcome?;
         set_read_ahead(device);
+        let mut info = ServerInfo {
+            log_error: self.args.log_error.clone(),
+            ..ServerInfo::default()
+        };
         if let (Some(supervisor), Some(checkpoint)) = (self.supervisor, checkpoint) {
             if sessions::can_resend(&init) {
                 let mount_info = MountInfo {
@@ -109,17 +199,16 @@ impl MountContext<'_> {
                 supervisor
                     .send(&ServerEvent::Mounted(mount_info), &descriptors)
                     .context("the supervisor has exited")?;
+                info.supervisor = Some(Arc::clone(supervisor));
             } else {
                 tracing::info!("mount takeover is disabled: it requires Linux 6.9");
-                status.supervisor = None;
             }
         }
         Ok(RunningMount {
             ended,
             device,
-            gate: Arc::clone(dispatcher.gate()),
-            fs,
-            _socket: open_socket(self.args, device, &connection, status),
+            _socket: self.open_socket(device, &connection, &dispatcher, info),
+            dispatcher,
         })
     }
 
@@ -151,9 +240,7 @@ impl MountContext<'_> {
             ReplayPolicy::IdempotentOnly
         };
         let dispatcher = self.dispatcher(&fs, replay);
-        let adapter = self.adapter(&fs, &dispatcher);
-        let mut status = self.status_source(&fs, &dispatcher, mount_info.generation);
-        status.upgrade_error.clone_from(&mount_info.upgrade_error);
+        let adapter = self.adapter(&dispatcher);
         let (session, init_reply) = sessions::start(adapter, &connection, &mount_info.init)?;
         sessions::check_init_reply(&mount_info.init_reply, &init_reply)?;
         // Must precede the first read, or the kernel would send that request twice.
@@ -178,16 +265,18 @@ impl MountContext<'_> {
         spawn_blocking(move || inherited.invalidate_after_takeover())
             .await
             .context("the cache invalidation thread panicked")?;
-        tracing::info!(mountpoint = %self.mountpoint.display(), lives = mount_info.generation + 1, "took over the mount");
-        let device = mount_info.device;
-        let gate = Arc::clone(dispatcher.gate());
-        let socket = open_socket(self.args, device, &connection, status);
+        tracing::info!(mountpoint = %self.mountpoint.display(), generation = mount_info.generation + 1, "took over the mount");
+        let info = ServerInfo {
+            supervisor: self.supervisor.cloned(),
+            predecessors: mount_info.generation,
+            upgrade_error: mount_info.upgrade_error,
+            log_error: self.args.log_error.clone(),
+        };
         Ok(RunningMount {
             ended,
-            device,
-            gate,
-            fs,
-            _socket: socket,
+            device: mount_info.device,
+            _socket: self.open_socket(mount_info.device, &connection, &dispatcher, info),
+            dispatcher,
         })
     }
 
@@ -221,22 +310,16 @@ impl MountContext<'_> {
             outage: self.args.outage_policy(),
             replay,
         };
-        let stats = Arc::clone(&self.stats);
-        Arc::new(Dispatcher::new(
-            Arc::clone(fs),
-            self.dfs.clone(),
-            stats,
-            policy,
-        ))
+        Arc::new(Dispatcher::new(Arc::clone(fs), self.dfs.clone(), policy))
     }
 
-    fn adapter(&self, fs: &Arc<FileSystem>, dispatcher: &Arc<Dispatcher>) -> FuseAdapter {
+    fn adapter(&self, dispatcher: &Arc<Dispatcher>) -> FuseAdapter {
         let lock_scope = if self.args.local_locks {
             LockScope::Local
         } else {
             LockScope::Cluster
         };
-        let permission_checks = if self.args.checks_permissions(super::device::is_root()) {
+        let permission_checks = if self.args.checks_permissions(is_root()) {
             PermissionChecks::Enforced
         } else {
             PermissionChecks::Skipped
@@ -247,35 +330,40 @@ impl MountContext<'_> {
             ReadMode::Buffered
         };
         FuseAdapter::new(
-            Arc::clone(fs),
             Arc::clone(dispatcher),
-            Arc::clone(&self.stats),
             lock_scope,
             permission_checks,
             read_mode,
         )
     }
 
-    fn status_source(
+    /// Opens the status socket and, if configured, the metrics endpoint. The mount works without
+    /// them, so failures are only logged.
+    fn open_socket(
         &self,
-        fs: &Arc<FileSystem>,
-        dispatcher: &Dispatcher,
-        predecessors: u64,
-    ) -> StatusSource {
-        StatusSource {
-            dfs: self.dfs.clone(),
-            fs: Arc::clone(fs),
-            inflight: Arc::clone(dispatcher.inflight()),
-            stats: Arc::clone(&self.stats),
-            traces: Arc::clone(dispatcher.observer().traces()),
-            started: Instant::now(),
-            gate: Arc::clone(dispatcher.gate()),
-            supervisor: self.supervisor.cloned(),
-            predecessors,
-            upgrade_error: None,
-            log_error: self.args.log_error.clone(),
-            is_upgrading: Arc::default(),
+        device: u64,
+        connection: &OwnedFd,
+        dispatcher: &Arc<Dispatcher>,
+        info: ServerInfo,
+    ) -> Option<StatusSocket> {
+        if let Some(address) = self.args.metrics_listen {
+            tokio::spawn(metrics::serve(
+                address,
+                Arc::clone(dispatcher),
+                info.predecessors,
+            ));
         }
+        let run_dir = self.args.run_dir.clone();
+        let run_dir = run_dir.unwrap_or_else(|| mount_control::run_dir(is_root()));
+        let is_mounted = || sessions::is_connected(connection);
+        let dispatcher = Arc::clone(dispatcher);
+        let socket = status::serve(&run_dir, libc::minor(device), is_mounted, dispatcher, info);
+        socket.unwrap_or_else(|error| {
+            tracing::warn!(
+                "cannot open the status socket, so `dfsctl mount` cannot query this mount: {error:#}"
+            );
+            None
+        })
     }
 
     /// Starts the request threads and background tasks.
@@ -295,4 +383,36 @@ impl MountContext<'_> {
             .context("cannot start the request threads")?;
         Ok(ended)
     }
+}
+
+/// Resolves the cluster directory that becomes the root of the mount.
+async fn find_root(dfs: &Client, names: &[String]) -> anyhow::Result<InodeId> {
+    let mut ino = InodeId::ROOT;
+    for (i, name) in names.iter().enumerate() {
+        let path = || format!("/{}", names[..=i].join("/"));
+        let attr = dfs
+            .lookup(ino, name.as_bytes())
+            .await
+            .map_err(|error| match error.code() {
+                ErrorCode::NotFound => anyhow!(
+                    "{} does not exist in the cluster; create it (dfsctl mkdir {0}), or mount an \
+                 existing directory",
+                    path()
+                ),
+                _ => anyhow!("cannot find {} in the cluster: {error}", path()),
+            })?;
+        if attr.kind != FileKind::Directory {
+            bail!(
+                "{} is not a directory in the cluster ({:?}): only directories can be mounted",
+                path(),
+                attr.kind
+            );
+        }
+        ino = attr.ino;
+    }
+    // Check before mounting, to avoid creating an unresponsive mount.
+    dfs.getattr(ino)
+        .await
+        .map_err(|error| anyhow!("cannot read the directory to be mounted: {error}"))?;
+    Ok(ino)
 }

@@ -15,8 +15,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use fuser::{Config, Session, SessionACL};
 
-use super::channel::seqpacket_pair;
-use crate::fuse::FuseAdapter;
+use crate::{channel::seqpacket_pair, fuse::FuseAdapter};
 
 /// `FUSE_MIN_READ_BUFFER` of include/uapi/linux/fuse.h.
 const READ_MIN: usize = 8192;

@@ -43,11 +43,12 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 
 use super::{
-    ShutdownSignals,
-    channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState},
-    detach, sessions,
+    device::{ServerState, detach},
+    sessions,
+    shutdown::ShutdownSignals,
 };
 use crate::{
+    channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState},
     config::Args,
     daemon::{self, StartupReport},
 };
@@ -282,7 +283,7 @@ impl Supervisor {
         let device = takeover.info.device;
         // Closing the descriptors aborts all requests. Otherwise unmounting could block on a reply.
         drop(takeover);
-        detach(&self.mountpoint, Some(device), false).await
+        detach(&self.mountpoint, Some(device), ServerState::Dead).await
     }
 
     /// Rolls back a failed upgrade to `binary`, and passes the reason to the next server for its
@@ -488,7 +489,7 @@ mod tests {
     use std::{fs, process::Command};
 
     use super::*;
-    use crate::mount::channel::{FORMAT, MountInfo};
+    use crate::channel::{FORMAT, MountInfo};
 
     /// A supervisor whose server has died. Its next servers are shells that run `script`, with the
     /// command in `$order` and their sequence number in `$life`. They send events with `say`.

@@ -3,10 +3,8 @@
 use std::{fs, time::Duration};
 
 use dfs_common::InodeId;
-use dfs_control::mount_control::{TraceFilter, TracedOperation};
+use dfs_control::mount_control::TraceFilter;
 use dfs_sys::clock::unix_now_ns;
-
-use super::names::NameTable;
 
 /// An inode, or a name in a directory.
 #[derive(Clone, Debug)]
@@ -54,7 +52,7 @@ impl TraceEvent {
         }
     }
 
-    fn duration_us(&self) -> u64 {
+    pub(super) fn duration_us(&self) -> u64 {
         u64::try_from(self.duration.as_micros()).unwrap_or(u64::MAX)
     }
 
@@ -63,25 +61,6 @@ impl TraceEvent {
             && (filter.pids.is_empty() || filter.pids.contains(&self.pid))
             && (filter.operations.is_empty()
                 || filter.operations.iter().any(|name| name == self.operation))
-    }
-
-    pub(super) fn to_wire(&self, names: &NameTable) -> TracedOperation {
-        TracedOperation {
-            start_ns: self.start_ns,
-            duration_us: self.duration_us(),
-            pid: self.pid,
-            process: self.process.clone(),
-            operation: self.operation.to_owned(),
-            path: names.path(&self.path),
-            target: self.target.as_ref().map(|target| names.path(target)),
-            xattr: self
-                .xattr
-                .as_deref()
-                .map(|name| String::from_utf8_lossy(name).into_owned()),
-            offset: self.offset,
-            size: self.size,
-            error: self.errno.map(errno_name),
-        }
     }
 }
 
@@ -101,7 +80,7 @@ fn process_name(pid: u32) -> Option<String> {
     Some(String::from_utf8_lossy(line.strip_suffix(b"\n")?).into_owned())
 }
 
-fn errno_name(errno: i32) -> String {
+pub(super) fn errno_name(errno: i32) -> String {
     macro_rules! name_among {
         ($($name:ident)*) => {
             match errno {

@@ -8,7 +8,7 @@ use std::sync::{
 use parking_lot::RwLock;
 use tokio::sync::mpsc;
 
-use super::TraceEvent;
+use super::event::TraceEvent;
 
 /// Maximum number of concurrent traces of a mount.
 pub(super) const TRACES_MAX: usize = 4;

@@ -9,8 +9,9 @@ use std::{
 };
 
 use dfs_common::InodeId;
+use dfs_control::mount_control::TracedOperation;
 
-use super::{TraceEvent, TracedPath};
+use super::event::{TraceEvent, TracedPath, errno_name};
 
 /// Age at which a name is checked with the leader again.
 const NAME_TTL: Duration = Duration::from_secs(2);
@@ -126,6 +127,26 @@ impl NameTable {
         if self.inodes.len() >= INODES_MAX {
             self.inodes.clear();
             self.by_dentry.clear();
+        }
+    }
+
+    /// Converts an event, with paths in place of its inode numbers.
+    pub(super) fn to_wire(&self, event: &TraceEvent) -> TracedOperation {
+        TracedOperation {
+            start_ns: event.start_ns,
+            duration_us: event.duration_us(),
+            pid: event.pid,
+            process: event.process.clone(),
+            operation: event.operation.to_owned(),
+            path: self.path(&event.path),
+            target: event.target.as_ref().map(|target| self.path(target)),
+            xattr: event
+                .xattr
+                .as_deref()
+                .map(|name| String::from_utf8_lossy(name).into_owned()),
+            offset: event.offset,
+            size: event.size,
+            error: event.errno.map(errno_name),
         }
     }
 

@@ -171,7 +171,7 @@ impl SupervisorChannel {
 
 /// Receives one message into `buffer`. Returns its length, which is 0 at the end of the stream, and
 /// the descriptors that accompany it.
-pub(super) fn receive_with_descriptors(
+pub(crate) fn receive_with_descriptors(
     socket: BorrowedFd<'_>,
     buffer: &mut [u8],
 ) -> io::Result<(usize, Vec<OwnedFd>)> {
@@ -194,7 +194,7 @@ pub(super) fn receive_with_descriptors(
 }
 
 /// Creates a pair of sockets that preserve message boundaries.
-pub(super) fn seqpacket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
+pub(crate) fn seqpacket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(
         AddressFamily::UNIX,
         SocketType::SEQPACKET,

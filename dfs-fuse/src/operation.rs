@@ -11,7 +11,7 @@ pub(crate) fn operation_names() -> impl Iterator<Item = &'static str> {
 /// A FUSE operation. Writes and locks are subdivided, because their variants have different
 /// properties.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     Lookup,
     Getattr,
     Statx,
@@ -125,27 +125,27 @@ impl Operation {
     }
 
     /// The name in logs and reports.
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         self.describe().0
     }
 
     /// Whether cached names or attributes may be stale if the outcome of the operation is unknown.
-    pub(super) fn changes_names(self) -> bool {
+    pub(crate) fn changes_names(self) -> bool {
         self.has(Property::ChangesNames)
     }
 
     /// Whether the operation can safely be executed twice.
-    pub(super) fn is_idempotent(self) -> bool {
+    pub(crate) fn is_idempotent(self) -> bool {
         !self.has(Property::NotIdempotent)
     }
 
     /// Whether the operation may transfer chunks, which takes longer than one RPC.
-    pub(super) fn transfers_data(self) -> bool {
+    pub(crate) fn transfers_data(self) -> bool {
         self.has(Property::TransfersData)
     }
 
     /// Whether the operation continues in the background after cancellation.
-    pub(super) fn survives_cancellation(self) -> bool {
+    pub(crate) fn survives_cancellation(self) -> bool {
         !self.has(Property::OwnsReply)
     }
 }

@@ -85,7 +85,7 @@ pub struct ScrubReport {
 }
 
 /// Statistics of a completed scrub pass.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct ScrubPass {
     /// Start time.
     pub started_ns: i64,

@@ -10,35 +10,46 @@ use dfs_rpc::memory_budget::{MemoryBudget, WaitLimit};
 
 /// When a request that is waiting for memory is rejected. The number of waiters also bounds the
 /// data that the transport has buffered for them.
-pub const WAIT_LIMIT: WaitLimit = WaitLimit {
+pub(crate) const WAIT_LIMIT: WaitLimit = WaitLimit {
     timeout: Duration::from_secs(10),
     waiters: 64,
 };
 
 /// Bytes of `--memory` per record in the segment indexes of a node. A record takes about 160 bytes,
 /// so full indexes add about half of `--memory` to the memory for data in flight.
-pub const MEMORY_PER_PACKED_RECORD: u64 = 256;
+pub(crate) const MEMORY_PER_PACKED_RECORD: u64 = 256;
 
 /// The memory budgets of a storage node.
 #[derive(Debug)]
-pub struct NodeBudgets {
-    /// Chunks uploaded by clients.
-    pub uploads: MemoryBudget,
-    /// Replicas received from other storage nodes.
-    pub replicas: MemoryBudget,
-    /// Chunks being read.
-    pub reads: MemoryBudget,
+pub(crate) struct NodeBudgets {
+    uploads: MemoryBudget,
+    replicas: MemoryBudget,
+    reads: MemoryBudget,
 }
 
 impl NodeBudgets {
     /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads.
-    #[must_use]
-    pub fn new(total: u64) -> Self {
+    pub(crate) fn new(total: u64) -> Self {
         let write_budget_bytes = total / 8 * 3;
         Self {
             uploads: MemoryBudget::new(write_budget_bytes),
             replicas: MemoryBudget::new(write_budget_bytes),
             reads: MemoryBudget::new(total - 2 * write_budget_bytes),
         }
+    }
+
+    /// Returns the budget for chunks that clients upload.
+    pub(crate) fn uploads(&self) -> &MemoryBudget {
+        &self.uploads
+    }
+
+    /// Returns the budget for replicas received from other storage nodes.
+    pub(crate) fn replicas(&self) -> &MemoryBudget {
+        &self.replicas
+    }
+
+    /// Returns the budget for chunks being read.
+    pub(crate) fn reads(&self) -> &MemoryBudget {
+        &self.reads
     }
 }

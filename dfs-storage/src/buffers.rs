@@ -10,19 +10,19 @@ use dfs_rpc::memory_budget::MemoryPermit;
 use dfs_rpc::stream::MESSAGE_BYTES;
 use parking_lot::Mutex;
 
-use crate::service::access::RequestSlot;
+use crate::request_limit::RequestSlot;
 
 /// A pool of read buffers that retains at most `free_max` idle ones.
 #[derive(Debug)]
-pub struct BufferPool {
+pub(crate) struct BufferPool {
     free: Mutex<Vec<Box<[u8]>>>,
     free_max: usize,
 }
 
 /// A read buffer, returned to its pool on drop.
 #[derive(Debug)]
-pub struct ReadBuffer {
-    bytes: Option<Box<[u8]>>,
+pub(crate) struct ReadBuffer {
+    bytes: Box<[u8]>,
     length: usize,
     pool: Option<Arc<BufferPool>>,
     _guard: BufferGuard,
@@ -30,18 +30,17 @@ pub struct ReadBuffer {
 
 /// Resources that are released when a buffer is dropped.
 #[derive(Debug)]
-pub struct BufferGuard {
+pub(crate) struct BufferGuard {
     /// Memory charged to a budget; `None` if the caller bounds its memory in another way.
-    pub permit: Option<MemoryPermit>,
+    pub(crate) permit: Option<MemoryPermit>,
     /// Shared by all buffers of a stream, so its refcount is the number of buffers in flight. The
     /// request counts as in progress until the transport has dropped the last one.
-    pub stream: Arc<RequestSlot>,
+    pub(crate) _stream: Arc<RequestSlot>,
 }
 
 impl BufferPool {
     /// Creates a pool that retains at most `free_max` idle buffers of 1 MiB.
-    #[must_use]
-    pub fn new(free_max: usize) -> Arc<Self> {
+    pub(crate) fn new(free_max: usize) -> Arc<Self> {
         Arc::new(Self {
             free: Mutex::default(),
             free_max,
@@ -50,10 +49,9 @@ impl BufferPool {
 
     /// Returns a buffer of `length` bytes with unspecified content. Only lengths above 256 KiB and
     /// up to 1 MiB use the pool; for smaller ones, a new allocation wastes less memory.
-    #[must_use]
-    pub fn acquire(self: &Arc<Self>, length: usize, guard: BufferGuard) -> ReadBuffer {
+    pub(crate) fn acquire(self: &Arc<Self>, length: usize, guard: BufferGuard) -> ReadBuffer {
         if length > MESSAGE_BYTES || length <= MESSAGE_BYTES / 4 {
-            let bytes = Some(vec![0; length].into_boxed_slice());
+            let bytes = vec![0; length].into_boxed_slice();
             return ReadBuffer {
                 bytes,
                 length,
@@ -64,7 +62,7 @@ impl BufferPool {
         let bytes = self.free.lock().pop();
         let bytes = bytes.unwrap_or_else(|| vec![0; MESSAGE_BYTES].into_boxed_slice());
         ReadBuffer {
-            bytes: Some(bytes),
+            bytes,
             length,
             pool: Some(self.clone()),
             _guard: guard,
@@ -74,35 +72,28 @@ impl BufferPool {
 
 impl ReadBuffer {
     /// Returns the content for writing.
-    pub fn as_mut_slice(&mut self) -> &mut [u8] {
-        &mut self
-            .bytes
-            .as_mut()
-            .expect("the buffer is present until drop")[..self.length]
+    pub(crate) fn as_mut_slice(&mut self) -> &mut [u8] {
+        &mut self.bytes[..self.length]
     }
 
     /// Converts the buffer to [`Bytes`]. It returns to the pool when the last reference is dropped.
-    #[must_use]
-    pub fn freeze(self) -> Bytes {
+    pub(crate) fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
 }
 
 impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
-        &self
-            .bytes
-            .as_ref()
-            .expect("the buffer is present until drop")[..self.length]
+        &self.bytes[..self.length]
     }
 }
 
 impl Drop for ReadBuffer {
     fn drop(&mut self) {
-        if let (Some(pool), Some(bytes)) = (self.pool.take(), self.bytes.take()) {
+        if let Some(pool) = &self.pool {
             let mut free = pool.free.lock();
             if free.len() < pool.free_max {
-                free.push(bytes);
+                free.push(std::mem::take(&mut self.bytes));
             }
         }
     }
@@ -117,7 +108,7 @@ mod tests {
         let pool = BufferPool::new(1);
         let guard = || BufferGuard {
             permit: None,
-            stream: Arc::default(),
+            _stream: Arc::default(),
         };
         let mut buffer = pool.acquire(MESSAGE_BYTES - 5, guard());
         buffer.as_mut_slice()[0] = 7;

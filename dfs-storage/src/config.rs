@@ -50,6 +50,9 @@ pub struct Config {
     /// Abort a transfer with a peer or client that makes no progress for this long
     #[arg(long, default_value = "10s", value_name = "TIME")]
     pub stall_timeout: HumanDuration,
+    /// Interval between health probes of a disk; shortened by tests
+    #[arg(long, default_value = "5s", value_name = "TIME", hide = true)]
+    pub probe_interval: HumanDuration,
     /// Encrypt the connections to this node; with off, peers are still authenticated, but chunks
     /// travel in clear text
     #[arg(long, default_value = "on", value_name = "on|off", value_parser = parse_encryption)]
@@ -138,6 +141,9 @@ impl Config {
                 "--scrub-interval must be 0 or at least 1s, not {}",
                 self.scrub_interval
             ));
+        }
+        if self.probe_interval.0.is_zero() {
+            return Err("--probe-interval must not be 0".into());
         }
         if self.stall_timeout.0.is_zero() {
             return Err("--stall-timeout must not be 0".into());

@@ -15,8 +15,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::EngineError;
-
 /// The reason that a job produced no result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IoPoolError {
@@ -33,8 +31,7 @@ pub enum IoPoolError {
 
 impl IoPoolError {
     /// Returns the error code for the RPC response.
-    #[must_use]
-    pub fn code(self) -> ErrorCode {
+    pub(crate) fn code(self) -> ErrorCode {
         match self {
             Self::Abandoned | Self::ShuttingDown => ErrorCode::Unavailable,
             Self::Panicked => ErrorCode::Internal,
@@ -51,7 +48,7 @@ impl From<IoPoolError> for RpcError {
 /// Runs blocking jobs on tokio's blocking threads with bounded concurrency, in FIFO order. Clones
 /// share the pool.
 #[derive(Clone, Debug)]
-pub struct IoPool {
+pub(crate) struct IoPool {
     permits: Arc<Semaphore>,
     threads: usize,
 }
@@ -63,7 +60,7 @@ thread_local! {
 
 /// The slot that a running job occupies in the pool.
 #[derive(Debug)]
-pub struct IoSlot {
+pub(crate) struct IoSlot {
     permit: Mutex<Option<OwnedSemaphorePermit>>,
     abandoned: CancellationToken,
     /// When the job last made progress.
@@ -72,20 +69,19 @@ pub struct IoSlot {
 
 impl IoSlot {
     /// Returns the slot of the calling job, or `None` outside the pool.
-    #[must_use]
-    pub fn current() -> Option<Arc<Self>> {
+    pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT_SLOT.with_borrow(Clone::clone)
     }
 
     /// Runs `part` of the job that owns `slot` on a dedicated helper thread. The slot stays
     /// occupied afterwards.
-    pub fn share<T>(slot: Option<Arc<Self>>, part: impl FnOnce() -> T) -> T {
+    pub(crate) fn share<T>(slot: Option<Arc<Self>>, part: impl FnOnce() -> T) -> T {
         CURRENT_SLOT.set(slot);
         part()
     }
 
     /// Revokes the slot of a job that may never finish, and fails its caller.
-    pub fn abandon(&self) {
+    pub(crate) fn abandon(&self) {
         self.abandoned.cancel();
         self.release();
     }
@@ -125,8 +121,7 @@ impl Drop for SlotGuard {
 
 impl IoPool {
     /// Creates a pool of `threads` threads.
-    #[must_use]
-    pub fn new(threads: usize) -> Self {
+    pub(crate) fn new(threads: usize) -> Self {
         let threads = threads.max(1);
         Self {
             permits: Arc::new(Semaphore::new(threads)),
@@ -135,16 +130,16 @@ impl IoPool {
     }
 
     /// Returns the fraction of threads in use, 0 to 1.
-    #[must_use]
-    pub fn utilization(&self) -> f64 {
+    pub(crate) fn utilization(&self) -> f64 {
         1.0 - self.permits.available_permits() as f64 / self.threads as f64
     }
 
-    /// Runs `work`. A job that has started runs to completion even if the caller is cancelled.
+    /// Runs `work` in the caller's span. A job that has started runs to completion even if the
+    /// caller is cancelled.
     ///
     /// # Errors
     /// See [`IoPoolError`].
-    pub async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, IoPoolError> {
@@ -162,9 +157,10 @@ impl IoPool {
             abandoned: abandoned.clone(),
             last_progress,
         });
+        let span = tracing::Span::current();
         let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
             let _guard = SlotGuard::begin(slot);
-            work()
+            span.in_scope(work)
         });
         let done = tokio::select! {
             // Checked first: a simultaneous result comes from a volume that is now offline.
@@ -180,17 +176,6 @@ impl IoPool {
                 IoPoolError::ShuttingDown
             }
         })
-    }
-
-    /// Like [`IoPool::run`], for a job that can fail with an [`EngineError`].
-    ///
-    /// # Errors
-    /// The error of the job, or [`EngineError::Pool`].
-    pub async fn try_run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> Result<T, EngineError> + Send + 'static,
-    ) -> Result<T, EngineError> {
-        self.run(work).await?
     }
 }
 

@@ -1,28 +1,38 @@
 //! The dfs storage node: stores chunks on local disks, forwards uploads to the other replicas as
 //! they arrive, serves reads, and reports its chunks to the metadata leader.
 //!
+//! Each layer uses only those above it:
+//!
 //! | module | responsibility |
 //! |---|---|
 //! | [`engine`] | segments and chunk files on one volume |
 //! | [`volume`] | data directories, their identity and health |
+//! | [`scrub`], [`chunk_report`], `verify_queue` | progress of the scrub, and pending work |
+//! | [`node`] | the components that services and tasks share |
 //! | [`service`] | gRPC services and the upload pipeline |
-//! | [`report`] | registration, heartbeats and chunk reports |
-//! | [`tasks`] | deletion, repair, verification, scrub, quarantine, segment maintenance, volume monitoring |
-//! | [`node`], [`server`] | shared state, startup and shutdown |
+//! | `tasks` | deletion, repair, compaction, verification, scrub and the maintenance of volumes |
+//! | [`report`] | registration and heartbeats |
+//! | [`server`] | startup and shutdown |
 
-pub mod budget;
-pub mod buffers;
+mod budget;
+mod buffers;
+pub mod chunk_report;
 pub mod config;
 pub mod engine;
-pub mod io_pool;
+mod io_pool;
 mod metrics;
 pub mod node;
 mod parallel;
 pub mod report;
+mod request_limit;
+pub mod scrub;
 pub mod server;
 pub mod service;
 pub mod stats;
-pub mod task_group;
-pub mod tasks;
+mod task_group;
+mod tasks;
+#[cfg(test)]
+mod test_support;
+mod verify_queue;
 pub mod volume;
 mod zombie_probe;

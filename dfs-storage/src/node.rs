@@ -22,17 +22,15 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     budget::NodeBudgets,
     buffers::BufferPool,
-    engine::{ChunkEngine, EngineError},
+    chunk_report::{CorruptReplica, ReportTracker},
+    engine::{EngineError, VolumeEngine},
     io_pool::IoPool,
-    report::{
-        chunk_report::{ChangeTracker, CorruptReplica},
-        outbox::Outbox,
-    },
-    service::{access::RequestLimiter, group_commit::CommitQueue, inflight_writes::InflightWrites},
+    request_limit::RequestLimiter,
+    scrub::Scrubber,
     stats::TransferStats,
     task_group::TaskGroup,
-    tasks::{scrub::Scrubber, verify::VerifyQueue},
-    volume::{Volume, VolumeSet, dir::NodeMembership},
+    verify_queue::VerifyQueue,
+    volume::{ReadVerification, Volume, dir::NodeMembership, set::VolumeSet},
 };
 
 /// Maximum number of idle 1 MiB read buffers.
@@ -42,28 +40,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of cached connections. A node eventually talks to every other storage node.
 const PEERS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 
-/// Timeouts and options for chunk transfers.
+/// Options for chunk transfers.
 #[derive(Clone, Copy, Debug)]
-pub struct TransferLimits {
+pub(crate) struct TransferOptions {
     /// How long a peer or client may make no progress before the transfer is aborted.
-    pub stall: Duration,
-    /// The stall timeout while other requests are waiting for the transfer's memory.
-    pub stall_contended: Duration,
-    /// Maximum time from the last byte of an upload to its response.
-    pub response: Duration,
+    pub(crate) stall: Duration,
     /// Whether the node verifies block checksums before sending data. Clients always verify them.
-    pub verify_reads: bool,
-}
-
-impl Default for TransferLimits {
-    fn default() -> Self {
-        Self {
-            stall: Duration::from_secs(10),
-            stall_contended: Duration::from_secs(2),
-            response: Duration::from_secs(30),
-            verify_reads: false,
-        }
-    }
+    pub(crate) verification: ReadVerification,
 }
 
 /// The components of a running storage node.
@@ -83,27 +66,22 @@ pub struct StorageNode {
     request_limiter: RequestLimiter,
     buffers: Arc<BufferPool>,
     peers: ChannelPool,
-    changes: ChangeTracker,
+    changes: ReportTracker,
     last_heartbeat: Mutex<(Vec<DiskReport>, Option<Instant>)>,
-    outbox: Outbox,
     stats: TransferStats,
-    limits: TransferLimits,
+    transfers: TransferOptions,
     tasks: TaskGroup,
-    writes: InflightWrites,
-    commit_queue: CommitQueue,
 }
 
 impl StorageNode {
     /// Creates a node with the volumes of `scrubbers`.
-    #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         name: String,
         credentials: Credentials,
         scrubbers: Vec<Arc<Scrubber>>,
         pool: IoPool,
         memory: u64,
-        limits: TransferLimits,
-        outbox: Outbox,
+        transfers: TransferOptions,
     ) -> Self {
         let volumes = Arc::new(VolumeSet::new(
             scrubbers
@@ -126,14 +104,11 @@ impl StorageNode {
             request_limiter: RequestLimiter::default(),
             buffers: BufferPool::new(IDLE_BUFFERS_MAX),
             peers: ChannelPool::new(PEERS_MAX, dialer, CONNECT_TIMEOUT),
-            changes: ChangeTracker::new(),
+            changes: ReportTracker::default(),
             last_heartbeat: Mutex::default(),
-            outbox,
             stats: TransferStats::default(),
-            limits,
+            transfers,
             tasks: TaskGroup::default(),
-            writes: InflightWrites::default(),
-            commit_queue: CommitQueue::default(),
         }
     }
 
@@ -169,7 +144,7 @@ impl StorageNode {
 
     /// Returns the changes to report in heartbeats.
     #[must_use]
-    pub fn changes(&self) -> &ChangeTracker {
+    pub fn changes(&self) -> &ReportTracker {
         &self.changes
     }
 
@@ -199,24 +174,12 @@ impl StorageNode {
         &self.buffers
     }
 
-    pub(crate) fn outbox(&self) -> &Outbox {
-        &self.outbox
-    }
-
-    pub(crate) fn limits(&self) -> &TransferLimits {
-        &self.limits
+    pub(crate) fn transfers(&self) -> &TransferOptions {
+        &self.transfers
     }
 
     pub(crate) fn tasks(&self) -> &TaskGroup {
         &self.tasks
-    }
-
-    pub(crate) fn writes(&self) -> &InflightWrites {
-        &self.writes
-    }
-
-    pub(crate) fn commit_queue(&self) -> &CommitQueue {
-        &self.commit_queue
     }
 
     /// Returns the membership, or `None` before the first registration.
@@ -284,19 +247,35 @@ impl StorageNode {
         })
     }
 
-    /// Runs `work` on the node's chunk store, on the I/O pool.
+    /// Runs `work` on the I/O pool.
+    pub(crate) async fn run_io<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&VolumeSet) -> Result<T, EngineError> + Send + 'static,
+    ) -> Result<T, EngineError> {
+        let volumes = self.volumes.clone();
+        self.pool.run(move || work(&volumes)).await?
+    }
+
+    /// Runs `work` on the engine of `volume`, on the I/O pool.
+    pub(crate) async fn with_engine<T: Send + 'static>(
+        &self,
+        volume: &Arc<Volume>,
+        work: impl FnOnce(&VolumeEngine) -> Result<T, EngineError> + Send + 'static,
+    ) -> Result<T, EngineError> {
+        let volume = volume.clone();
+        self.run_io(move |_| volume.with_engine(work)).await
+    }
+
+    /// Runs `work` on the I/O pool for a request.
     ///
     /// # Errors
-    /// The engine or pool error, as an RPC error.
-    pub async fn with_engine<T: Send + 'static>(
+    /// The engine or pool error, converted by [`Self::to_rpc_error`].
+    pub async fn with_volumes<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&dyn ChunkEngine) -> Result<T, EngineError> + Send + 'static,
+        work: impl FnOnce(&VolumeSet) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, RpcError> {
-        let volumes = self.volumes.clone();
-        self.pool
-            .try_run(move || work(&*volumes))
-            .await
-            .map_err(|error| self.to_rpc_error(error))
+        let result = self.run_io(work).await;
+        result.map_err(|error| self.to_rpc_error(error))
     }
 
     /// Converts an engine error to an RPC error, and logs I/O errors locally.
@@ -371,45 +350,6 @@ impl StorageNode {
 }
 
 #[cfg(test)]
-impl StorageNode {
-    /// Creates a node with one volume in `dir`.
-    pub(crate) fn with_one_volume(dir: &std::path::Path) -> Arc<Self> {
-        let name = "storage-1";
-        let (path, opened) = crate::volume::node_dirs::NodeDirs::open(&[dir.into()], name)
-            .expect("opens")
-            .dirs
-            .remove(0);
-        let limits = crate::volume::VolumeLimits {
-            share: 1,
-            ..Default::default()
-        };
-        let volume = Arc::new(Volume::open(path, opened, limits));
-        let scrubber = Scrubber::open(
-            volume,
-            crate::tasks::scrub::ScrubSettings {
-                interval: None,
-                tranquility: 1.0,
-            },
-        );
-        let pool = IoPool::new(1);
-        let outbox = Outbox::new().0;
-        let role = dfs_common::credential::Role::Storage;
-        let credentials = dfs_rpc::security::CertificateIssuer::generate(Duration::from_secs(3600))
-            .and_then(|issuer| issuer.issue(name, role, Default::default(), Vec::new()))
-            .expect("issued");
-        Arc::new(Self::new(
-            name.into(),
-            credentials,
-            vec![Arc::new(scrubber)],
-            pool,
-            1 << 20,
-            TransferLimits::default(),
-            outbox,
-        ))
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use std::{
         io::{self, Read as _, Seek as _},
@@ -421,7 +361,7 @@ mod tests {
     #[test]
     fn descriptor_exhaustion_is_not_logged_as_disk_failure() {
         let dir = tempfile::tempdir().expect("tmp");
-        let node = StorageNode::with_one_volume(dir.path());
+        let node = crate::test_support::node_with_one_volume(dir.path());
         for (errno, level) in [(libc::EMFILE, "WARN"), (libc::EROFS, "ERROR")] {
             let log = Arc::new(tempfile::tempfile().expect("tmp"));
             let subscriber = tracing_subscriber::fmt()

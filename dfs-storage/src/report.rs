@@ -1,8 +1,6 @@
-//! Everything that a storage node reports to the metadata leader: registration, heartbeats, chunk
-//! reports and repair results.
+//! Everything that a storage node reports about itself to the metadata leader: registration,
+//! heartbeats and chunk reports.
 
-pub mod chunk_report;
 pub mod heartbeat;
 mod message;
-pub mod outbox;
 pub mod startup_ping;

@@ -21,29 +21,24 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, timeout, timeout_at},
 };
+use tracing::{Instrument as _, Span};
 
 use crate::{
     budget::MEMORY_PER_PACKED_RECORD,
     config::Config,
-    engine,
+    engine::{self, VolumeLimits},
     io_pool::IoPool,
-    node::{StorageNode, TransferLimits},
+    node::{StorageNode, TransferOptions},
     parallel,
     report::{
         heartbeat::{FatalError, HeartbeatTask, Registration},
-        outbox::Outbox,
         startup_ping,
     },
-    service::{self, short_circuit::DescriptorServer},
-    tasks::{
-        delete::DeleteQueue,
-        quarantine,
-        repair::RepairRunner,
-        scrub::{self, Scrubber},
-        segments, volume_monitor,
-    },
+    scrub::{self, Scrubber},
+    service::{self, short_circuit::DescriptorServer, write_path::WritePath},
+    tasks::{self, quarantine, segments, verify, volume_monitor},
     volume::{
-        Volume, VolumeLimits,
+        ReadVerification, Volume,
         dir::VolumeDirError,
         identity::NodeIdentity,
         node_dirs::{NodeDirs, hung_error},
@@ -194,23 +189,21 @@ impl StorageServer {
                 .expect("opening does not panic")?;
         let listener = bound_socket.listen().await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
-        let (outbox, queues) = Outbox::new();
-        let limits = TransferLimits {
+        let transfers = TransferOptions {
             stall: config.stall_timeout.0,
-            stall_contended: (config.stall_timeout.0 / 5).max(Duration::from_millis(1)),
-            verify_reads: config.verify_reads,
-            ..TransferLimits::default()
+            verification: if config.verify_reads {
+                ReadVerification::Verify
+            } else {
+                ReadVerification::Skip
+            },
         };
-        let pool = IoPool::new(IO_THREADS);
-
         let node = Arc::new(StorageNode::new(
             config.name.clone(),
             credentials.clone(),
             scrubbers,
-            pool,
+            IoPool::new(IO_THREADS),
             config.memory.0,
-            limits,
-            outbox,
+            transfers,
         ));
         let identity = NodeIdentity::new(uuid, membership, node.volumes().clone());
         if let Some(membership) = membership {
@@ -231,38 +224,28 @@ impl StorageServer {
         }
         let meta = Arc::new(meta);
         let leader = meta.clone();
-        node.tasks().spawn_until_stop(async move {
-            match refresh::keep_fresh(&credentials, &leader).await {}
-        });
-        queues.run(&node, &meta);
+        node.tasks()
+            .spawn_job(tracing::error_span!("credentials"), async move {
+                match refresh::keep_fresh(&credentials, &leader).await {}
+            });
         let registration = Registration {
             address: advertised_address(config, address),
             rack: config.rack.clone(),
         };
-        let deletes = DeleteQueue::start(&node);
-        let repairs = RepairRunner::new(node.clone());
-        node.verify_queue().start(&node);
-        for scrubber in node.scrubbers() {
-            scrubber.start(&node);
-        }
-        volume_monitor::start(&node, uuid);
+        verify::start(&node);
+        tasks::scrub::start(&node);
+        volume_monitor::start(&node, uuid, config.probe_interval.0);
         segments::start(&node);
         let limits = quarantine::QuarantineLimits {
             retention: config.quarantine_retention.0,
             bytes: config.quarantine_size.0,
         };
         quarantine::start(&node, &meta, limits);
-        let heartbeat = HeartbeatTask::new(
-            node.clone(),
-            meta.clone(),
-            identity,
-            registration,
-            deletes,
-            repairs,
-        );
+        let writes = Arc::new(WritePath::new(node.clone()));
+        let heartbeat = HeartbeatTask::new(writes.clone(), meta.clone(), identity, registration);
         tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
-            serve_task: serve(&node, listener, config, rpc_metrics),
+            serve_task: serve(&writes, listener, config, rpc_metrics),
             heartbeat: spawn_heartbeat(&node, heartbeat),
             node,
             meta,
@@ -384,9 +367,10 @@ fn open_volumes(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, S
     let limits = volume_limits(config, &dirs);
     let (paths, dirs): (Vec<_>, Vec<_>) = dirs.dirs.into_iter().unzip();
     let specs: Vec<(PathBuf, VolumeLimits)> = paths.into_iter().zip(limits).collect();
+    let probe_interval = config.probe_interval.0;
     let open = move |(path, limits), dir| {
         Arc::new(Scrubber::open(
-            Arc::new(Volume::open(path, dir, limits)),
+            Arc::new(Volume::open(path, dir, limits, probe_interval)),
             settings,
         ))
     };
@@ -456,22 +440,23 @@ fn advertised_address(config: &Config, address: SocketAddr) -> String {
 }
 
 fn serve(
-    node: &Arc<StorageNode>,
+    writes: &Arc<WritePath>,
     listener: Listener,
     config: &Config,
     rpc_metrics: RpcMetricsLayer,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
+    let node = writes.node();
     let stop = node.tasks().stop_token();
     let descriptors = start_descriptor_server(node, config);
     let server = transport::server()
         .layer(rpc_metrics.clone())
-        .add_service(service::StorageRouter::new(node.clone(), descriptors))
-        .add_service(service::ReplicationRouter::new(node.clone()));
+        .add_service(service::StorageRouter::new(writes.clone(), descriptors))
+        .add_service(service::ReplicationRouter::new(writes.clone()));
     let framed_node = node.clone();
     let serve_framed = move |connection| {
         let task =
             service::read_blocks::serve(framed_node.clone(), connection, rpc_metrics.clone());
-        framed_node.tasks().spawn_until_stop(task);
+        framed_node.tasks().spawn_job(Span::none(), task);
     };
     let encryption = config.data_encryption;
     let incoming =
@@ -496,11 +481,8 @@ fn spawn_heartbeat(
     heartbeat: HeartbeatTask,
 ) -> JoinHandle<Option<FatalError>> {
     let stop = node.tasks().stop_token();
-    tokio::spawn(async move {
-        match stop.run_until_cancelled(heartbeat.run()).await {
-            Some(Err(fatal)) => Some(fatal),
-            Some(Ok(never)) => match never {},
-            None => None,
-        }
-    })
+    let task = heartbeat
+        .run()
+        .instrument(tracing::error_span!("heartbeat"));
+    tokio::spawn(async move { stop.run_until_cancelled(task).await?.err() })
 }

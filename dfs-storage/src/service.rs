@@ -4,18 +4,19 @@
 //! server would copy the data. All other RPCs go to the generated server. The wire protocol is the
 //! same.
 
-pub mod access;
+pub(crate) mod access;
 mod control;
 pub(crate) mod get;
-pub mod group_commit;
-pub mod inflight_writes;
-pub mod ingest;
+mod group_commit;
+mod inflight_writes;
+mod ingest;
 pub(crate) mod put;
 pub(crate) mod read_blocks;
 mod replica;
 pub mod replicate;
-pub mod short_circuit;
+pub(crate) mod short_circuit;
 mod validate;
+pub(crate) mod write_path;
 
 use std::{
     convert::Infallible,
@@ -31,9 +32,7 @@ use http::{Request, Response};
 use tonic::{body::Body, server::NamedService};
 use tower_service::Service;
 
-use crate::node::StorageNode;
-use access::Requester;
-use short_circuit::DescriptorServer;
+use self::{access::Requester, short_circuit::DescriptorServer, write_path::WritePath};
 
 /// Maximum size of a unary request in bytes: twice that of the largest `StatChunks`.
 const UNARY_REQUEST_BYTES_MAX: usize = 512 << 10;
@@ -42,19 +41,18 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infalli
 
 /// `dfs.v1.StorageService`.
 #[derive(Clone, Debug)]
-pub struct StorageRouter {
-    node: Arc<StorageNode>,
+pub(crate) struct StorageRouter {
+    writes: Arc<WritePath>,
     control: StorageServiceServer<control::ControlService>,
 }
 
 impl StorageRouter {
-    /// Creates the service for `node`. Without `descriptors`, it refuses short-circuit reads.
-    #[must_use]
-    pub fn new(node: Arc<StorageNode>, descriptors: Option<Arc<DescriptorServer>>) -> Self {
-        let control = control::ControlService::new(node.clone(), descriptors);
+    /// Creates the service. Without `descriptors`, it refuses short-circuit reads.
+    pub(crate) fn new(writes: Arc<WritePath>, descriptors: Option<Arc<DescriptorServer>>) -> Self {
+        let control = control::ControlService::new(writes.node().clone(), descriptors);
         let control =
             StorageServiceServer::new(control).max_decoding_message_size(UNARY_REQUEST_BYTES_MAX);
-        Self { node, control }
+        Self { writes, control }
     }
 }
 
@@ -72,7 +70,7 @@ impl Service<Request<Body>> for StorageRouter {
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let node = self.node.clone();
+        let writes = self.writes.clone();
         let requester = match Requester::of(request.extensions()) {
             Ok(requester) => requester,
             Err(error) => return Box::pin(async { Ok(stream::error_response(error)) }),
@@ -81,14 +79,12 @@ impl Service<Request<Body>> for StorageRouter {
             "/dfs.v1.StorageService/PutChunk" => {
                 let traffic = traffic(&request);
                 Box::pin(async move {
-                    Ok(put::put_chunk(node, requester, request.into_body(), traffic).await)
+                    Ok(put::put_chunk(&writes, requester, request.into_body(), traffic).await)
                 })
             }
-            "/dfs.v1.StorageService/GetChunk" => {
-                Box::pin(
-                    async move { Ok(get::get_chunk(node, requester, request.into_body()).await) },
-                )
-            }
+            "/dfs.v1.StorageService/GetChunk" => Box::pin(async move {
+                Ok(get::get_chunk(writes.node(), requester, request.into_body()).await)
+            }),
             _ => Box::pin(self.control.call(request)),
         }
     }
@@ -105,15 +101,14 @@ fn traffic(request: &Request<Body>) -> TrafficCounter {
 
 /// `dfs.v1.ReplicationService`.
 #[derive(Clone, Debug)]
-pub struct ReplicationRouter {
-    node: Arc<StorageNode>,
+pub(crate) struct ReplicationRouter {
+    writes: Arc<WritePath>,
 }
 
 impl ReplicationRouter {
-    /// Creates the service for `node`.
-    #[must_use]
-    pub fn new(node: Arc<StorageNode>) -> Self {
-        Self { node }
+    /// Creates the service.
+    pub(crate) fn new(writes: Arc<WritePath>) -> Self {
+        Self { writes }
     }
 }
 
@@ -131,12 +126,12 @@ impl Service<Request<Body>> for ReplicationRouter {
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let node = self.node.clone();
+        let writes = self.writes.clone();
         Box::pin(async move {
             Ok(match request.uri().path() {
-                crate::service::replicate::PATH => {
+                replicate::PATH => {
                     let traffic = traffic(&request);
-                    replica::replicate_chunk(&node, request.into_body(), traffic).await
+                    replica::replicate_chunk(&writes, request.into_body(), traffic).await
                 }
                 _ => tonic::Status::unimplemented("unknown method").into_http(),
             })

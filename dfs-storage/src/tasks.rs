@@ -3,10 +3,10 @@
 //! All queues are bounded. The leader repeats commands that were dropped.
 
 pub(crate) mod compact;
-pub mod delete;
-pub mod quarantine;
-pub mod repair;
-pub mod scrub;
-pub mod segments;
-pub mod verify;
-pub mod volume_monitor;
+pub(crate) mod delete;
+pub(crate) mod quarantine;
+pub(crate) mod repair;
+pub(crate) mod scrub;
+pub(crate) mod segments;
+pub(crate) mod verify;
+pub(crate) mod volume_monitor;

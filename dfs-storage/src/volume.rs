@@ -1,19 +1,19 @@
 //! Volumes: the data directories of a storage node, normally one per disk.
 //!
 //! A [`Volume`] is either online or offline. I/O errors and periodic probes move it between the two
-//! states, and an offline volume never blocks I/O on the others. [`VolumeSet`] presents the online
-//! volumes as one chunk store.
+//! states, and an offline volume never blocks I/O on the others. [`set::VolumeSet`] presents the
+//! online volumes as one chunk store.
 //!
 //! An online volume becomes read-only when its file system does. It then serves reads, and rejects
 //! writes and deletions until it is opened again.
 
 pub mod dir;
 mod health;
-pub mod identity;
+pub(crate) mod identity;
 pub mod node_dirs;
 mod probe;
 mod recent_syncs;
-mod set;
+pub mod set;
 
 use std::{
     path::{Path, PathBuf},
@@ -25,33 +25,34 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, Uuid};
+use dfs_common::{
+    ChunkId, Uuid,
+    disk_report::{DiskEvent, DiskEventKind},
+};
 use dfs_daemon::{
     data_dir::{self, DataDirError},
     metrics::{self, Histogram},
 };
 use dfs_rpc::sim_hooks;
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock};
 use tokio::{runtime::Handle, sync::Notify, time::Instant};
 
-pub use self::{
-    health::HealthAction,
-    probe::{ProbeError, ProbeKind, Severity},
-    set::{SharedPlacement, VolumeSet},
-};
 use self::{
+    dir::{LockedDir, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity},
     health::VolumeHealth,
     probe::{DiskAccess, probe_dir},
     recent_syncs::RecentSyncs,
 };
-pub use crate::engine::VolumeLimits;
+pub use self::{
+    health::HealthAction,
+    probe::{ProbeError, ProbeKind, Severity},
+};
 use crate::{
     engine::{
-        ChunkEngine as _, ChunkInfo, ChunkWriter, EngineError, IoCounters, PackOutcome,
-        StoredChunk, VolumeEngine, WholeChunk, WriteOutcome, file_per_chunk::evict_page_cache,
+        ChunkFileWriter, ChunkInfo, EngineError, IoCounters, PackOutcome, StoredChunk,
+        VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome, evict_page_cache,
     },
     io_pool::IoSlot,
-    volume::dir::{LockedDir, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity},
 };
 
 /// Time without progress after which a call is considered hung, even if probes succeed. Part of a
@@ -99,7 +100,7 @@ struct CallGuard<'a>(&'a Volume, Option<Arc<IoSlot>>);
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         let Some(slot) = &self.1 else { return };
-        let mut calls = self.0.calls();
+        let mut calls = self.0.calls.lock();
         if let Some(at) = calls.iter().position(|(call, _)| Arc::ptr_eq(call, slot)) {
             calls.swap_remove(at);
         }
@@ -165,12 +166,13 @@ impl Volume {
     }
 
     /// Opens the volume at `path`. If `dir` is an error or its chunks cannot be read, the volume
-    /// starts offline. Blocks.
+    /// starts offline. `probe_interval` determines how fast its health is judged. Blocks.
     #[must_use]
     pub fn open(
         path: PathBuf,
         dir: Result<VolumeDir, VolumeDirError>,
         limits: VolumeLimits,
+        probe_interval: Duration,
     ) -> Self {
         let (id, id_known) = dir
             .as_ref()
@@ -189,7 +191,11 @@ impl Volume {
             online: opened.map(Arc::new),
             lost_chunks: 0,
         };
-        let health = Mutex::new(VolumeHealth::new(state.online.is_ok(), Instant::now()));
+        let health = Mutex::new(VolumeHealth::new(
+            state.online.is_ok(),
+            probe_interval,
+            Instant::now(),
+        ));
 
         Self {
             path,
@@ -204,18 +210,6 @@ impl Volume {
         }
     }
 
-    fn state(&self) -> RwLockReadGuard<'_, VolumeState> {
-        self.state.read()
-    }
-
-    fn state_mut(&self) -> RwLockWriteGuard<'_, VolumeState> {
-        self.state.write()
-    }
-
-    fn calls(&self) -> MutexGuard<'_, Vec<(Arc<IoSlot>, Instant)>> {
-        self.calls.lock()
-    }
-
     fn offline_error(&self, reason: &str) -> EngineError {
         EngineError::VolumeOffline {
             path: self.path.clone(),
@@ -224,7 +218,8 @@ impl Volume {
     }
 
     fn online(&self) -> Result<Arc<OnlineVolume>, EngineError> {
-        self.state()
+        self.state
+            .read()
             .online
             .as_ref()
             .map(Arc::clone)
@@ -233,7 +228,7 @@ impl Volume {
 
     /// Checks that the volume has been online continuously since `online` was obtained.
     fn check_online(&self, online: &Arc<OnlineVolume>) -> Result<(), EngineError> {
-        match &self.state().online {
+        match &self.state.read().online {
             Ok(current) if Arc::ptr_eq(current, online) => Ok(()),
             Ok(_) => Err(self.offline_error("it was offline during the operation")),
             Err(reason) => Err(self.offline_error(reason)),
@@ -244,7 +239,8 @@ impl Volume {
     /// volume state, so that [`Self::take_offline`] cannot miss the job.
     fn enter(&self) -> CallGuard<'_> {
         let slot = IoSlot::current();
-        self.calls()
+        self.calls
+            .lock()
             .extend(slot.clone().map(|slot| (slot, Instant::now())));
         CallGuard(self, slot)
     }
@@ -268,7 +264,16 @@ impl Volume {
     /// yet.
     #[must_use]
     pub fn id(&self) -> Uuid {
-        self.state().id
+        self.state.read().id
+    }
+
+    /// Returns an event about this volume, for the leader.
+    pub(crate) fn event(&self, kind: DiskEventKind) -> DiskEvent {
+        DiskEvent {
+            id: self.id(),
+            path: self.path.display().to_string(),
+            kind,
+        }
     }
 
     /// Returns the path of the data directory.
@@ -304,7 +309,7 @@ impl Volume {
     /// Returns the reason that the volume is offline, or `None` if it is online.
     #[must_use]
     pub fn offline_reason(&self) -> Option<String> {
-        self.state().online.as_ref().err().cloned()
+        self.state.read().online.as_ref().err().cloned()
     }
 
     /// Returns whether the volume is online, but cannot store or delete chunks.
@@ -335,7 +340,7 @@ impl Volume {
     /// Returns the number of chunks that the volume had when it went offline.
     #[must_use]
     pub fn lost_chunks(&self) -> u64 {
-        self.state().lost_chunks
+        self.state.read().lost_chunks
     }
 
     /// Runs `work` on the engine of this volume and records I/O errors.
@@ -360,16 +365,12 @@ impl Volume {
         match &result {
             Err(error) if error.is_read_only() => online.set_read_only(&self.path),
             Err(error) if error.is_disk_error() => {
-                self.health().record_error(Instant::now());
+                self.health.lock().record_error(Instant::now());
                 self.io_error.notify_one();
             }
             Ok(_) | Err(_) => {}
         }
         result
-    }
-
-    fn health(&self) -> MutexGuard<'_, VolumeHealth> {
-        self.health.lock()
     }
 
     /// Waits for the next I/O error on this volume.
@@ -397,15 +398,12 @@ impl Volume {
     /// Starts writing a chunk file.
     ///
     /// # Errors
-    /// See [`crate::engine::ChunkEngine::begin`].
-    pub(super) fn begin(
-        self: &Arc<Self>,
-        info: ChunkInfo,
-    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
+    /// See [`VolumeEngine::begin`].
+    pub(super) fn begin(self: &Arc<Self>, info: ChunkInfo) -> Result<ChunkWriter, EngineError> {
         self.check_not_read_only()?;
         let online = self.online()?;
         let inner = self.call(&online, || online.engine.begin(info))?;
-        Ok(Box::new(MonitoredHandle::new(inner, self, online)))
+        Ok(ChunkWriter(MonitoredHandle::new(inner, self, online)))
     }
 
     /// Deletes a chunk and returns whether it existed.
@@ -424,14 +422,13 @@ impl Volume {
     /// Opens a chunk.
     ///
     /// # Errors
-    /// See [`crate::engine::ChunkEngine::open`].
-    pub(super) fn open_chunk(
-        self: &Arc<Self>,
-        id: ChunkId,
-    ) -> Result<Arc<dyn StoredChunk>, EngineError> {
+    /// See [`VolumeEngine::open_chunk`].
+    pub(super) fn open_chunk(self: &Arc<Self>, id: ChunkId) -> Result<ChunkReader, EngineError> {
         let online = self.online()?;
-        let inner = self.call(&online, || online.engine.open(id))?;
-        Ok(Arc::new(MonitoredHandle::new(inner, self, online)))
+        let inner = self.call(&online, || online.engine.open_chunk(id))?;
+        Ok(ChunkReader(Arc::new(MonitoredHandle::new(
+            inner, self, online,
+        ))))
     }
 
     /// See [`VolumeEngine::read_cached`].
@@ -442,7 +439,7 @@ impl Volume {
         offset: u32,
     ) -> Option<Arc<ChunkInfo>> {
         // Borrowed rather than cloned, because dropping the last reference does disk I/O.
-        let state = self.state();
+        let state = self.state.read();
         let online = state.online.as_ref().ok()?;
         online.engine.read_cached(id, buffer, offset)
     }
@@ -493,7 +490,7 @@ impl Volume {
         let identity = data_dir::identify::<VolumeIdentity>(&self.path)
             .map_err(ProbeError::InvalidIdentity)?
             .ok_or(ProbeError::Empty)?;
-        let state = self.state();
+        let state = self.state.read();
         if identity.node_uuid() != node || (state.id_known && identity.volume_id() != state.id) {
             return Err(ProbeError::Replaced);
         }
@@ -537,7 +534,7 @@ impl Volume {
         // Measure from the start of the call at the earliest, because the job may have waited for
         // another volume first. A job on several volumes records progress for all of them, but it
         // is soon blocked on the hung volume alone.
-        let is_hung = self.calls().iter().any(|(slot, since)| {
+        let is_hung = self.calls.lock().iter().any(|(slot, since)| {
             let last_progress = slot.last_progress().max(*since);
             now.saturating_duration_since(last_progress) >= HUNG_CALL_TIMEOUT
         });
@@ -545,24 +542,27 @@ impl Volume {
             Ok(()) if is_hung => Err(ProbeError::CallHung(HUNG_CALL_TIMEOUT)),
             probe_result => probe_result,
         };
-        self.health().evaluate_probe(probe_result, now)
+        self.health.lock().evaluate_probe(probe_result, now)
     }
 
     /// Records a failed attempt to bring the volume online.
     pub fn record_failed_recovery(&self) {
-        self.health().record_failed_recovery(Instant::now());
+        self.health.lock().record_failed_recovery(Instant::now());
     }
 
     /// Takes the volume offline. Its chunks are no longer found, and calls in progress are
     /// abandoned.
     pub fn take_offline(&self, reason: &str) {
-        let mut state = self.state_mut();
+        let mut state = self.state.write();
         if let Ok(online) = &state.online {
             state.lost_chunks = online.engine.counts().0;
             state.online = Err(reason.to_owned());
         }
         drop(state);
-        self.calls().drain(..).for_each(|(slot, _)| slot.abandon());
+        self.calls
+            .lock()
+            .drain(..)
+            .for_each(|(slot, _)| slot.abandon());
     }
 
     /// Brings the volume online for the node with uuid `node`. Blocks while counting chunks.
@@ -585,7 +585,7 @@ impl Volume {
         let dir = locked.into_dir(node, name, membership)?;
         let id = dir.volume_id();
         let online = Self::start(dir, self.limits, &self.counters)?;
-        let mut state = self.state_mut();
+        let mut state = self.state.write();
         state.id = id;
         state.id_known = true;
         state.online = Ok(Arc::new(online));
@@ -659,39 +659,61 @@ impl<T: Send + 'static> Drop for MonitoredHandle<T> {
 
 const PRESENT: &str = "present until dropped or finished";
 
-impl ChunkWriter for MonitoredHandle<Box<dyn ChunkWriter>> {
-    fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
-        let Self {
-            inner,
-            volume,
-            online,
-        } = self;
-        volume.call(online, || inner.as_mut().expect(PRESENT).append(pieces))
+/// A chunk file being written on a volume. Dropping the writer discards the data.
+pub(crate) struct ChunkWriter(MonitoredHandle<ChunkFileWriter>);
+
+impl ChunkWriter {
+    /// See [`ChunkFileWriter::append`].
+    pub(crate) fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
+        let handle = &mut self.0;
+        let append = || handle.inner.as_mut().expect(PRESENT).append(pieces);
+        handle.volume.call(&handle.online, append)
     }
 
-    fn finish(mut self: Box<Self>) -> Result<WriteOutcome, EngineError> {
-        let Self {
-            inner,
-            volume,
-            online,
-        } = &mut *self;
+    /// See [`ChunkFileWriter::finish`].
+    pub(crate) fn finish(mut self) -> Result<WriteOutcome, EngineError> {
+        let handle = &mut self.0;
         // `inner` is taken only if the volume is online. Otherwise it is cleaned up like an aborted
         // write.
+        let finish = || handle.inner.take().expect(PRESENT).finish();
         let started = Instant::now();
-        let outcome = volume.call(online, || inner.take().expect(PRESENT).finish())?;
-        volume.record_sync(started.elapsed());
+        let outcome = handle.volume.call(&handle.online, finish)?;
+        handle.volume.record_sync(started.elapsed());
         Ok(outcome)
     }
 }
 
-impl StoredChunk for MonitoredHandle<Arc<dyn StoredChunk>> {
-    fn info(&self) -> &ChunkInfo {
-        self.inner.as_ref().expect(PRESENT).info()
+/// Whether a read verifies the block checksums.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadVerification {
+    Verify,
+    /// Leave it to the receiver of the data.
+    Skip,
+}
+
+/// A chunk that is open for reading on a volume. Clones share the open file.
+#[derive(Clone)]
+pub(crate) struct ChunkReader(Arc<MonitoredHandle<Arc<StoredChunk>>>);
+
+impl ChunkReader {
+    fn chunk(&self) -> &StoredChunk {
+        self.0.inner.as_ref().expect(PRESENT)
     }
 
-    fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
-        self.volume.call(&self.online, || {
-            self.inner.as_ref().expect(PRESENT).read_at(buffer, offset)
+    pub(crate) fn info(&self) -> &ChunkInfo {
+        self.chunk().info()
+    }
+
+    /// Fills `buffer` with the whole blocks at `offset`.
+    pub(crate) fn read_at(
+        &self,
+        buffer: &mut [u8],
+        offset: u32,
+        verification: ReadVerification,
+    ) -> Result<(), EngineError> {
+        self.0.volume.call(&self.0.online, || match verification {
+            ReadVerification::Verify => self.chunk().read_verified_at(buffer, offset),
+            ReadVerification::Skip => self.chunk().read_at(buffer, offset),
         })
     }
 }
@@ -701,23 +723,12 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::{io_pool::IoPool, volume::node_dirs::NodeDirs};
+    use crate::{io_pool::IoPool, test_support::open_volume};
 
     #[tokio::test]
     async fn call_that_makes_progress_is_not_hung() {
         let dir = tempfile::tempdir().expect("tmp");
-        let (path, opened) = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
-            .expect("opens")
-            .dirs
-            .remove(0);
-        let volume = Arc::new(Volume::open(
-            path,
-            opened,
-            VolumeLimits {
-                share: 1,
-                ..VolumeLimits::default()
-            },
-        ));
+        let (volume, _) = open_volume(dir.path());
         let chunks = dir.path().join("chunks/00/00");
         fs::create_dir_all(&chunks).expect("mkdir");
         fs::write(chunks.join(format!("{}.chunk", ChunkId::MIN)), "damaged").expect("writes");
@@ -754,17 +765,7 @@ mod tests {
     #[tokio::test]
     async fn hung_call_takes_volume_offline_despite_good_probes() {
         let dir = tempfile::tempdir().expect("tmp");
-        let NodeDirs { uuid, dirs, .. } =
-            NodeDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
-        let (path, opened) = dirs.into_iter().next().expect("there is one entry");
-        let volume = Arc::new(Volume::open(
-            path,
-            opened,
-            VolumeLimits {
-                share: 1,
-                ..VolumeLimits::default()
-            },
-        ));
+        let (volume, uuid) = open_volume(dir.path());
         let (started_tx, started_rx) = tokio::sync::oneshot::channel();
         let (release, release_rx) = std::sync::mpsc::channel::<()>();
         let pool = IoPool::new(1);
@@ -807,19 +808,8 @@ mod tests {
     #[test]
     fn deleted_chunk_is_not_closed_on_runtime_thread() {
         let dir = tempfile::tempdir().expect("tmp");
-        let (path, opened) = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
-            .expect("opens")
-            .dirs
-            .remove(0);
-        let volume = Arc::new(Volume::open(
-            path,
-            opened,
-            VolumeLimits {
-                share: 1,
-                ..VolumeLimits::default()
-            },
-        ));
-        let info = ChunkInfo::of(ChunkId([1; ChunkId::LEN]), b"x");
+        let (volume, _) = open_volume(dir.path());
+        let info = crate::test_support::chunk_info(ChunkId([1; ChunkId::LEN]), b"x");
         let mut writer = volume.begin(info.clone()).expect("begins");
         writer.append(&[Bytes::from_static(b"x")]).expect("appends");
         writer.finish().expect("finishes");
@@ -859,17 +849,7 @@ mod tests {
     #[test]
     fn offline_volume_must_pass_write_probe() {
         let dir = tempfile::tempdir().expect("tmp");
-        let NodeDirs { uuid, dirs, .. } =
-            NodeDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
-        let (path, opened) = dirs.into_iter().next().expect("there is one entry");
-        let volume = Volume::open(
-            path,
-            opened,
-            VolumeLimits {
-                share: 1,
-                ..VolumeLimits::default()
-            },
-        );
+        let (volume, uuid) = open_volume(dir.path());
         volume.take_offline("EIO");
         volume.probe(uuid, ProbeKind::Write).expect("healthy");
         // A directory at the path of the probe file makes the write test fail.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::PAGE_BYTES;
+use super::chunk::PAGE_BYTES;
 
 /// The writes and syncs of one volume's chunk files and segments since process start.
 #[derive(Debug, Default)]

@@ -17,35 +17,12 @@ use dfs_common::{
     layout::CHUNK_SIZE_MAX,
 };
 
-use super::ChunkInfo;
+use super::{chunk::ChunkInfo, error::FooterError};
 
 /// Length of the trailer in bytes.
 pub const TRAILER_BYTES: usize = 116;
 const MAGIC: [u8; 8] = *b"dfschunk";
 const VERSION: u32 = 2;
-
-/// The footer is invalid, or does not match the file.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum FooterError {
-    /// The file is too short for its footer.
-    #[error("the file of {0} bytes is truncated")]
-    Truncated(u64),
-    /// The magic number is missing.
-    #[error("the file does not end in a chunk footer")]
-    NoMagic,
-    /// The footer was written by another version of dfs.
-    #[error("unsupported footer version {0}")]
-    Version(u32),
-    /// The footer's own checksum is wrong.
-    #[error("footer checksum mismatch")]
-    Checksum,
-    /// The fields are inconsistent with each other or with the file size.
-    #[error("the footer does not match the file size of {0} bytes")]
-    Size(u64),
-    /// The footer belongs to another chunk.
-    #[error("the footer belongs to chunk {0}")]
-    OtherChunk(ChunkId),
-}
 
 /// Length of the footer for a chunk of `length` bytes.
 #[must_use]

@@ -13,13 +13,16 @@ use std::{
 use dfs_common::ChunkId;
 
 use super::{
-    EngineError, file_per_chunk, listing, quarantine,
+    error::EngineError,
+    listing,
+    quarantine::{self, QUARANTINE_DIR},
     segment::{
         SEGMENTS_DIR,
         format::{RecordAddress, RecordState},
         read,
     },
     shard,
+    stored_chunk::StoredChunk,
 };
 
 /// How a replica is stored.
@@ -54,8 +57,7 @@ pub fn replicas(dir: &Path) -> io::Result<Vec<ReplicaLocation>> {
     let mut found = BTreeMap::new();
     let chunks = dir.join("chunks");
     for id in listing::ids(&chunks, None, usize::MAX).map_err(io::Error::other)? {
-        let leaf = shard::leaf_dir(&chunks, id.0[0], shard::leaf_of(id));
-        if let Some(location) = locate_file(id, leaf.join(format!("{id}.chunk")))? {
+        if let Some(location) = locate_file(id, shard::chunk_path(&chunks, id))? {
             found.insert(id, location);
         }
     }
@@ -77,7 +79,7 @@ pub fn replicas(dir: &Path) -> io::Result<Vec<ReplicaLocation>> {
 /// # Errors
 /// The quarantine directory cannot be read.
 pub fn quarantined(dir: &Path) -> io::Result<Vec<ReplicaLocation>> {
-    let files = match quarantine::list(&dir.join("quarantine")) {
+    let files = match quarantine::list(&dir.join(QUARANTINE_DIR)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         listed => listed?,
     };
@@ -127,8 +129,8 @@ fn locate_record(id: ChunkId, path: PathBuf, address: RecordAddress) -> ReplicaL
 
 /// Returns `None` if the file no longer exists.
 fn locate_file(id: ChunkId, path: PathBuf) -> io::Result<Option<ReplicaLocation>> {
-    let length = match file_per_chunk::open_file(&path, id) {
-        Ok((_, info)) => info.length.into(),
+    let length = match StoredChunk::open_file(&path, id) {
+        Ok(chunk) => chunk.info().length.into(),
         Err(EngineError::Missing(_)) => return Ok(None),
         Err(_) => match path.symlink_metadata() {
             Ok(metadata) => metadata.len(),

@@ -10,7 +10,12 @@ use std::{
 use dfs_common::ChunkId;
 use dfs_sys::atomic_file;
 
-use super::{ChunkEntry, ChunkPage, EngineError, file_per_chunk, shard, shard::ShardTree};
+use super::{
+    chunk::{ChunkEntry, ChunkPage},
+    error::{EngineError, is_file_error},
+    shard::{self, ShardTree},
+    stored_chunk::StoredChunk,
+};
 use crate::io_pool::IoSlot;
 
 /// Number of threads for the startup scan. `stat` blocks on a cold cache, so more threads than
@@ -40,7 +45,7 @@ const OPEN_ATTEMPTS: usize = 4;
 static SCAN_PROGRESS: AtomicU64 = AtomicU64::new(0);
 
 /// Returns a counter that increases while a startup scan makes progress.
-pub fn scan_progress() -> u64 {
+pub(crate) fn scan_progress() -> u64 {
     SCAN_PROGRESS.load(Ordering::Relaxed)
 }
 
@@ -278,20 +283,15 @@ fn open(
     id: ChunkId,
     permission_errors: &AtomicUsize,
 ) -> Result<OpenOutcome, EngineError> {
-    let dir = shard::leaf_dir(root, id.0[0], shard::leaf_of(id));
-    let path = dir.join(format!("{id}.chunk"));
-    let open = || file_per_chunk::open_file(&path, id);
+    let path = shard::chunk_path(root, id);
+    let open = || StoredChunk::open_file(&path, id);
     // A chunk that is omitted from the page counts as lost, so retry transient errors.
     let opened = (1..OPEN_ATTEMPTS).fold(open(), |opened, _| match opened {
         Err(EngineError::Io { .. }) => open(),
         done => done,
     });
     match opened {
-        Ok((_, info)) => Ok(OpenOutcome::Valid(ChunkEntry {
-            id,
-            upload_id: info.upload_id,
-            length: info.length,
-        })),
+        Ok(chunk) => Ok(OpenOutcome::Valid(chunk.info().entry())),
         Err(EngineError::Missing(_)) => Ok(OpenOutcome::Deleted),
         Err(EngineError::Corrupt { .. }) => Ok(OpenOutcome::Damaged(id)),
         // One unreadable sector must not hide all other chunks. Other errors (out of descriptors or
@@ -304,7 +304,11 @@ fn open(
         Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
             if permission_errors.fetch_add(1, Ordering::Relaxed) >= PERMISSION_ERRORS_MAX {
                 let cause = io::Error::other("permission denied for many chunk files");
-                return Err(EngineError::io("list", dir, cause));
+                return Err(EngineError::io(
+                    "list",
+                    path.parent().unwrap_or(root),
+                    cause,
+                ));
             }
             tracing::error!(path = %path.display(), "cannot read a chunk file: permission denied; the replica is reported as missing \
              until its owner is corrected");
@@ -312,17 +316,6 @@ fn open(
         }
         Err(error) => Err(error),
     }
-}
-
-/// Returns whether an error may be limited to one file, such as a bad sector or inode.
-pub(super) fn is_file_error(error: &io::Error) -> bool {
-    // ext4 and XFS return EBADMSG for a metadata checksum error, EUCLEAN for inconsistent metadata
-    // and ENODATA for a bad sector under metadata. Permission errors are excluded because they do
-    // not indicate damage.
-    matches!(
-        error.raw_os_error(),
-        Some(libc::EIO | libc::EISDIR | libc::EBADMSG | libc::EUCLEAN | libc::ENODATA)
-    )
 }
 
 #[cfg(test)]

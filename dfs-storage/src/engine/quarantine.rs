@@ -24,7 +24,14 @@ use dfs_sys::{
     failpoint::{self, Failpoint},
 };
 
-use super::segment::format::{self, RecordAddress};
+use super::{
+    error::EngineError,
+    segment::format::{self, RecordAddress},
+    space::saturating_sub,
+};
+
+/// Name of the quarantine directory within a data directory.
+pub(super) const QUARANTINE_DIR: &str = "quarantine";
 
 /// A replica in quarantine.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,22 +66,15 @@ pub(super) struct Quarantine {
 }
 
 impl Quarantine {
-    /// Opens the quarantine in `dir`, which must exist.
-    pub(super) fn open(dir: PathBuf) -> io::Result<Self> {
-        let quarantine = Self {
+    /// Opens the quarantine in `dir`, which is created if necessary.
+    pub(super) fn open(dir: PathBuf) -> Result<Self, EngineError> {
+        atomic_file::create_dir_all(&dir).map_err(|e| EngineError::io("create", &dir, e))?;
+        let files = list(&dir).map_err(|e| EngineError::io("list", &dir, e))?;
+        Ok(Self {
             dir,
-            replicas: AtomicU64::new(0),
-            bytes: AtomicU64::new(0),
-        };
-        let files = quarantine.list()?;
-        quarantine
-            .replicas
-            .store(files.len() as u64, Ordering::Relaxed);
-        quarantine.bytes.store(
-            files.iter().map(|replica| replica.bytes).sum(),
-            Ordering::Relaxed,
-        );
-        Ok(quarantine)
+            replicas: AtomicU64::new(files.len() as u64),
+            bytes: AtomicU64::new(files.iter().map(|replica| replica.bytes).sum()),
+        })
     }
 
     /// Returns the number of quarantined replicas and their total bytes.
@@ -157,16 +157,16 @@ impl Quarantine {
     }
 
     /// Lists all quarantined replicas, oldest first.
-    pub(super) fn list(&self) -> io::Result<Vec<QuarantinedFile>> {
-        list(&self.dir)
+    pub(super) fn list(&self) -> Result<Vec<QuarantinedFile>, EngineError> {
+        list(&self.dir).map_err(|e| EngineError::io("list", &self.dir, e))
     }
 
     /// Deletes a quarantined replica. Idempotent.
-    pub(super) fn remove(&self, replica: &QuarantinedFile) -> io::Result<()> {
+    pub(super) fn remove(&self, replica: &QuarantinedFile) -> Result<(), EngineError> {
         match fs::remove_file(&replica.path) {
             Ok(()) => {}
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(e) => return Err(e),
+            Err(e) => return Err(EngineError::io("remove", &replica.path, e)),
         }
         self.subtract_from_stats(replica);
         Ok(())
@@ -174,13 +174,8 @@ impl Quarantine {
 
     /// Subtracts a replica that has left the quarantine from the counters.
     pub(super) fn subtract_from_stats(&self, replica: &QuarantinedFile) {
-        let sub = |value: &AtomicU64, amount: u64| {
-            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
-                Some(current.saturating_sub(amount))
-            });
-        };
-        sub(&self.replicas, 1);
-        sub(&self.bytes, replica.bytes);
+        saturating_sub(&self.replicas, 1);
+        saturating_sub(&self.bytes, replica.bytes);
     }
 }
 

@@ -36,6 +36,7 @@ use dfs_sys::{
 };
 use parking_lot::Mutex;
 
+pub use self::index::SegmentTask;
 use self::{
     active::{ActiveSegment, SpacePolicy},
     format::{DELETED_MARK, RecordAddress, RecordEntry, RecordState, SegmentName},
@@ -43,25 +44,19 @@ use self::{
     read::{RecordContent, RecordFile, SegmentContents, SegmentState},
 };
 use super::{
-    ChunkEntry, ChunkInfo, ChunkPage, EngineError, IoCounters, OnUnreadable, StoredChunk,
-    VerifyOutcome, WholeChunk, listing,
+    chunk::{ChunkEntry, ChunkInfo, ChunkPage, OnUnreadable, VerifyOutcome, WholeChunk},
+    counters::IoCounters,
+    error::{EngineError, is_file_error},
+    listing,
     quarantine::{Quarantine, QuarantinedFile},
     space::SpaceTracker,
+    stored_chunk::{StoredChunk, advise},
 };
 
 /// Name of the directory of segments within a data directory.
 pub(super) const SEGMENTS_DIR: &str = "segments";
 /// Maximum bytes of records per write. New chunks wait for at most one such write of a rewrite.
 const BATCH_BYTES_MAX: u32 = 2 << 20;
-
-/// Background work on the segment with the given number.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SegmentTask {
-    /// Write the footer, so that startup need not scan the segment.
-    Seal(u32),
-    /// Copy the live records to the active segment and remove the file.
-    Reclaim(u32),
-}
 
 #[derive(Debug)]
 struct Appender {
@@ -127,13 +122,13 @@ impl SegmentStore {
         let path = name.path(&self.dir);
         let loaded = File::open(&path).and_then(|file| {
             // After a failed sync, the page cache may hold records that are not on the disk.
-            read::advise(&file, 0, 0, libc::POSIX_FADV_DONTNEED);
+            advise(&file, 0, 0, libc::POSIX_FADV_DONTNEED);
             read::read_contents(&file, name.salt)
         });
         let contents = match loaded {
             Ok(contents) => contents,
             // One bad inode must not fail the volume.
-            Err(error) if listing::is_file_error(&error) => SegmentContents {
+            Err(error) if is_file_error(&error) => SegmentContents {
                 records: Vec::new(),
                 state: SegmentState::Unreadable,
                 file_bytes: 0,
@@ -236,12 +231,9 @@ impl SegmentStore {
     }
 
     /// Opens a chunk and verifies its header. Returns `None` if the chunk is not in the index.
-    pub(super) fn open_chunk(
-        &self,
-        id: ChunkId,
-    ) -> Option<Result<Arc<dyn StoredChunk>, EngineError>> {
+    pub(super) fn open_chunk(&self, id: ChunkId) -> Option<Result<StoredChunk, EngineError>> {
         let (_, opened) = self.with_record(id, RecordFile::into_chunk)?;
-        Some(opened.map(|chunk| Arc::new(chunk) as Arc<dyn StoredChunk>))
+        Some(opened)
     }
 
     /// Verifies a chunk in full. Returns `None` if the chunk is not in the index.

@@ -26,7 +26,7 @@ use dfs_sys::{
     failpoint::{self, Failpoint},
 };
 
-use super::IoCounters;
+use super::counters::IoCounters;
 
 /// The tree of chunk directories.
 #[derive(Debug)]
@@ -89,9 +89,7 @@ impl ShardTree {
 
     /// Returns the path of a chunk file.
     pub(super) fn file(&self, id: ChunkId) -> PathBuf {
-        let mut path = self.leaf(id);
-        path.push(format!("{id}.chunk"));
-        path
+        chunk_path(&self.root, id)
     }
 
     fn leaf(&self, id: ChunkId) -> PathBuf {
@@ -180,6 +178,11 @@ pub(super) fn leaf_of(id: ChunkId) -> u8 {
 
 fn index(top: u8, leaf: u8) -> usize {
     usize::from(top) << 4 | usize::from(leaf & 0xf)
+}
+
+/// Path of a chunk file.
+pub(super) fn chunk_path(root: &Path, id: ChunkId) -> PathBuf {
+    leaf_dir(root, id.0[0], leaf_of(id)).join(format!("{id}.chunk"))
 }
 
 /// Path of a second-level directory.

@@ -5,7 +5,6 @@
 //! together.
 
 use std::{
-    io,
     path::PathBuf,
     sync::{
         Arc,
@@ -15,7 +14,7 @@ use std::{
 
 use dfs_sys::atomic_file::statvfs;
 
-use super::EngineError;
+use super::error::EngineError;
 
 /// Upper bound of the default reserve, in bytes; enough for the logs and directories of any node.
 const RESERVE_MAX: u64 = 1 << 30;
@@ -80,13 +79,8 @@ impl SpaceTracker {
 
     pub(super) fn remove(&self, bytes: u64, chunks: u64) {
         // Files added externally were never counted, so the counters must saturate at zero.
-        let sub = |value: &AtomicU64, amount: u64| {
-            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
-                Some(current.saturating_sub(amount))
-            });
-        };
-        sub(&self.used, bytes);
-        sub(&self.chunks, chunks);
+        saturating_sub(&self.used, bytes);
+        saturating_sub(&self.chunks, chunks);
     }
 
     /// Sets the total size of the segments and the number of chunks in them.
@@ -103,8 +97,9 @@ impl SpaceTracker {
         )
     }
 
-    pub(super) fn usage(&self) -> io::Result<SpaceUsage> {
-        let fs_stats = statvfs(&self.dir)?;
+    pub(super) fn usage(&self) -> Result<SpaceUsage, EngineError> {
+        let fs_stats = statvfs(&self.dir)
+            .map_err(|e| EngineError::io("query the free space of", &self.dir, e))?;
         let total = fs_stats.f_blocks * fs_stats.f_frsize;
         let (chunks, used) = self.counts();
         let inodes = InodeCounts {
@@ -132,9 +127,7 @@ impl SpaceTracker {
 
     /// Reserves `bytes` for a write.
     pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Result<Reservation, EngineError> {
-        let usage = self
-            .usage()
-            .map_err(|e| EngineError::io("query the free space of", &self.dir, e))?;
+        let usage = self.usage()?;
         if usage.available_bytes < bytes {
             return Err(EngineError::NoSpace {
                 path: self.dir.clone(),
@@ -148,6 +141,13 @@ impl SpaceTracker {
             bytes,
         })
     }
+}
+
+/// Subtracts `amount` from `counter`, down to zero at most.
+pub(super) fn saturating_sub(counter: &AtomicU64, amount: u64) {
+    let _ = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
+        Some(current.saturating_sub(amount))
+    });
 }
 
 /// Inode counts of a file system. `total` is 0 if the file system has no inode limit.

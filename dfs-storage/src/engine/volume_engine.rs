@@ -15,11 +15,15 @@ use std::{
 use dfs_common::ChunkId;
 
 use super::{
-    ChunkEngine, ChunkInfo, ChunkPage, ChunkWriter, EngineError, IoCounters, OnUnreadable,
-    SpaceUsage, StoredChunk, VerifyOutcome, WholeChunk, WriteOutcome,
-    file_per_chunk::FileEngine,
-    quarantine::QuarantinedFile,
+    chunk::{ChunkInfo, ChunkPage, OnUnreadable, VerifyOutcome, WholeChunk, WriteOutcome},
+    counters::IoCounters,
+    error::EngineError,
+    file_store::FileStore,
+    quarantine::{QUARANTINE_DIR, Quarantine, QuarantinedFile},
     segment::{SEGMENTS_DIR, SegmentStore, SegmentTask, format},
+    space::{SpaceTracker, SpaceUsage},
+    stored_chunk::StoredChunk,
+    writer::ChunkFileWriter,
 };
 
 /// Space and memory limits of a volume.
@@ -51,8 +55,10 @@ pub enum PackOutcome {
 /// The chunk store of one volume.
 #[derive(Debug)]
 pub struct VolumeEngine {
-    files: FileEngine,
+    files: Arc<FileStore>,
     segments: SegmentStore,
+    space: Arc<SpaceTracker>,
+    quarantine: Arc<Quarantine>,
     packed_records_max: usize,
     /// Whether segments were found removed externally.
     segments_removed: AtomicBool,
@@ -69,17 +75,26 @@ impl VolumeEngine {
         limits: VolumeLimits,
         counters: Arc<IoCounters>,
     ) -> Result<Self, EngineError> {
+        let space = Arc::new(SpaceTracker::new(
+            dir.into(),
+            limits.capacity,
+            limits.reserve,
+            limits.share,
+        ));
+        let quarantine = Arc::new(Quarantine::open(dir.join(QUARANTINE_DIR))?);
         // This also syncs the file system, which the segment store requires.
-        let files = FileEngine::open(dir, limits, counters.clone())?;
+        let files = FileStore::open(dir, space.clone(), quarantine.clone(), counters.clone())?;
         let segments = SegmentStore::open(
             dir.join(SEGMENTS_DIR),
-            files.space().clone(),
-            files.quarantine().clone(),
+            space.clone(),
+            quarantine.clone(),
             counters,
         )?;
         Ok(Self {
-            files,
+            files: Arc::new(files),
             segments,
+            space,
+            quarantine,
             packed_records_max: limits.packed_records,
             segments_removed: AtomicBool::new(false),
         })
@@ -89,7 +104,7 @@ impl VolumeEngine {
     /// `None` if the chunk is in a segment.
     ///
     /// # Errors
-    /// See [`ChunkEngine::open`].
+    /// See [`Self::open_chunk`].
     pub fn export_file(
         &self,
         id: ChunkId,
@@ -218,7 +233,7 @@ impl VolumeEngine {
     /// Returns the number of chunks and the bytes that they occupy, without I/O.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
-        self.files.space().counts()
+        self.space.counts()
     }
 
     /// Returns the number of chunks in segments, without I/O.
@@ -240,7 +255,7 @@ impl VolumeEngine {
         Ok(ids)
     }
 
-    /// See [`FileEngine::unreadable`].
+    /// Returns the error that prevents listing the chunk files, if any.
     pub fn unreadable(&self) -> Option<&str> {
         self.files.unreadable()
     }
@@ -248,7 +263,7 @@ impl VolumeEngine {
     /// Returns the number of quarantined replicas and their total bytes.
     #[must_use]
     pub fn quarantine_size(&self) -> (u64, u64) {
-        self.files.quarantine_size()
+        self.quarantine.size()
     }
 
     /// Lists the quarantined replicas, oldest first.
@@ -256,7 +271,7 @@ impl VolumeEngine {
     /// # Errors
     /// An I/O error.
     pub fn quarantined(&self) -> Result<Vec<QuarantinedFile>, EngineError> {
-        self.files.quarantined()
+        self.quarantine.list()
     }
 
     /// Deletes a quarantined replica.
@@ -264,7 +279,7 @@ impl VolumeEngine {
     /// # Errors
     /// An I/O error.
     pub fn remove_quarantined(&self, replica: &QuarantinedFile) -> Result<(), EngineError> {
-        self.files.remove_quarantined(replica)
+        self.quarantine.remove(replica)
     }
 
     /// Verifies a quarantined replica again, and restores it if it is intact. Returns `None` if the
@@ -313,7 +328,7 @@ impl VolumeEngine {
         }
     }
 
-    /// Verifies a chunk like [`ChunkEngine::verify`] and quarantines it if two reads find it
+    /// Verifies a chunk like [`Self::verify`] and quarantines it if two reads find it
     /// corrupt. `on_unreadable` decides what happens to a replica that cannot be read.
     ///
     /// # Errors
@@ -328,35 +343,55 @@ impl VolumeEngine {
             outcome => Ok(outcome),
         }
     }
-}
 
-impl ChunkEngine for VolumeEngine {
-    /// Starts writing a chunk file, whatever the length. Small chunks should go through
-    /// [`VolumeEngine::pack`] first.
-    fn begin(&self, info: ChunkInfo) -> Result<Box<dyn ChunkWriter>, EngineError> {
+    /// Starts writing a chunk file, whatever the length, and reserves its space. Small chunks
+    /// should go through [`Self::pack`] first.
+    ///
+    /// # Errors
+    /// [`EngineError::NoSpace`] if the chunk does not fit, or an I/O error.
+    pub fn begin(&self, info: ChunkInfo) -> Result<ChunkFileWriter, EngineError> {
         if self.compare_with_record(&info)? == Some(PackOutcome::Conflict) {
             return Err(EngineError::Conflict(info.id));
         }
-        self.files.begin(info)
+        ChunkFileWriter::create(self.files.clone(), &self.space, info)
     }
 
-    fn open(&self, id: ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError> {
-        self.segments
-            .open_chunk(id)
-            .unwrap_or_else(|| self.files.open(id))
+    /// Opens a chunk for reading.
+    ///
+    /// # Errors
+    /// The chunk is missing, its footer or header is invalid, or an I/O error occurred.
+    pub fn open_chunk(&self, id: ChunkId) -> Result<Arc<StoredChunk>, EngineError> {
+        match self.segments.open_chunk(id) {
+            Some(packed) => packed.map(Arc::new),
+            None => self.files.open_chunk(id),
+        }
     }
 
-    fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+    /// Reads the whole chunk, bypassing the page cache, and verifies every block and the SHA-256.
+    ///
+    /// # Errors
+    /// The chunk is missing or corrupt, or an I/O error occurred.
+    pub fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
         self.segments
             .verify(id)
             .unwrap_or_else(|| self.files.verify(id))
     }
 
-    fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
+    /// Deletes a chunk and returns whether it existed. The deletion is not synced, so a power
+    /// failure may undo it.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
         Ok(self.segments.delete(id) | self.files.delete(id)?)
     }
 
-    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+    /// Lists at most `limit` chunks with ids above `after`, in id order. Memory use is bounded by
+    /// `limit` and the size of one directory.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
         let pages = vec![
             self.files.list(after, limit)?,
             self.segments.list(after, limit),
@@ -364,7 +399,11 @@ impl ChunkEngine for VolumeEngine {
         Ok(ChunkPage::merge(pages, limit))
     }
 
-    fn usage(&self) -> Result<SpaceUsage, EngineError> {
-        self.files.usage()
+    /// Returns the current space usage.
+    ///
+    /// # Errors
+    /// `statvfs` failed.
+    pub fn usage(&self) -> Result<SpaceUsage, EngineError> {
+        self.space.usage()
     }
 }

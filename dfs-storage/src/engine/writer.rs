@@ -14,11 +14,12 @@ use dfs_common::checksum::BlockVerifier;
 use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
-    ChunkInfo, ChunkWriter, EngineError, WriteOutcome,
+    chunk::{ChunkInfo, WriteOutcome},
     direct::{self, DIRECT_BYTES_MIN, DirectWriter},
-    file_per_chunk::EngineInner,
+    error::EngineError,
+    file_store::FileStore,
     footer,
-    space::Reservation,
+    space::{Reservation, SpaceTracker},
 };
 
 /// Maximum number of slices per `writev` (`IOV_MAX` on Linux).
@@ -42,36 +43,39 @@ impl Drop for TmpFile {
     }
 }
 
-/// Writes one chunk.
+/// A chunk file being written. Dropping the writer discards the data.
 #[derive(Debug)]
-pub(super) struct ChunkFileWriter {
-    shared: Arc<EngineInner>,
+pub struct ChunkFileWriter {
+    store: Arc<FileStore>,
     info: ChunkInfo,
     file: File,
     /// Present if the file bypasses the page cache.
     direct: Option<DirectWriter>,
     tmp: TmpFile,
-    verifier: Option<BlockVerifier>,
+    verifier: BlockVerifier,
     written: u64,
     _reservation: Reservation,
 }
 
 impl ChunkFileWriter {
-    pub(super) fn create(shared: Arc<EngineInner>, info: ChunkInfo) -> Result<Self, EngineError> {
-        let reservation = shared.space.reserve(footer::file_bytes(info.length))?;
-        let path = shared
-            .tmp
-            .join(format!("{}-{:08x}", info.id, rand::random::<u32>()));
+    /// Creates the temporary file of a chunk, and reserves the chunk's space.
+    pub(super) fn create(
+        store: Arc<FileStore>,
+        space: &Arc<SpaceTracker>,
+        info: ChunkInfo,
+    ) -> Result<Self, EngineError> {
+        let reservation = space.reserve(footer::file_bytes(info.length))?;
+        let path = store.tmp_path(info.id);
         let use_direct_io = info.length >= DIRECT_BYTES_MIN;
         let (file, direct) =
             create_file(&path, use_direct_io).map_err(|e| EngineError::io("create", &path, e))?;
-        let verifier = Some(BlockVerifier::new(info.block_crcs.clone()));
+        let verifier = BlockVerifier::new(info.block_crcs.clone());
         let tmp = TmpFile {
             path,
             committed: false,
         };
         Ok(Self {
-            shared,
+            store,
             info,
             file,
             direct,
@@ -84,7 +88,7 @@ impl ChunkFileWriter {
 
     fn write_all(&mut self, pieces: &[Bytes]) -> io::Result<()> {
         if let Some(direct_writer) = &mut self.direct {
-            return direct_writer.write(&self.file, &self.shared.direct, pieces);
+            return direct_writer.write(&self.file, self.store.direct_buffers(), pieces);
         }
         for group in pieces.chunks(SLICES_MAX) {
             let mut slices: Vec<_> = group.iter().map(|piece| IoSlice::new(piece)).collect();
@@ -101,36 +105,28 @@ impl ChunkFileWriter {
         }
         Ok(())
     }
-}
 
-fn create_file(path: &Path, use_direct_io: bool) -> io::Result<(File, Option<DirectWriter>)> {
-    if use_direct_io && let Some(file) = direct::create(path)? {
-        return Ok((file, Some(DirectWriter::default())));
+    fn length_error(&self) -> EngineError {
+        EngineError::Length {
+            id: self.info.id,
+            expected: self.info.length.into(),
+            found: self.written,
+        }
     }
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(path)
-        .map(|file| (file, None))
-}
 
-impl ChunkWriter for ChunkFileWriter {
-    fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
+    /// Appends data. Each block is verified when it is complete.
+    ///
+    /// # Errors
+    /// A block checksum does not match, the data exceeds the declared length, or an I/O error
+    /// occurred. The writer must not be used afterwards.
+    pub fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
         let id = self.info.id;
         self.written += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
         if self.written > u64::from(self.info.length) {
-            return Err(EngineError::Length {
-                id,
-                expected: self.info.length.into(),
-                found: self.written,
-            });
+            return Err(self.length_error());
         }
-        let verifier = self
-            .verifier
-            .as_mut()
-            .expect("taken only by finish, which consumes the writer");
         for piece in pieces {
-            verifier
+            self.verifier
                 .update(piece)
                 .map_err(|mismatch| EngineError::CorruptInTransit { id, mismatch })?;
         }
@@ -138,17 +134,17 @@ impl ChunkWriter for ChunkFileWriter {
             .map_err(|e| EngineError::io("write", &self.tmp.path, e))
     }
 
-    fn finish(mut self: Box<Self>) -> Result<WriteOutcome, EngineError> {
+    /// Makes the chunk durable and visible.
+    ///
+    /// # Errors
+    /// The data is incomplete, the id exists with different content, or an I/O error occurred.
+    /// Nothing becomes visible in that case.
+    pub fn finish(mut self) -> Result<WriteOutcome, EngineError> {
         let id = self.info.id;
         if self.written != u64::from(self.info.length) {
-            return Err(EngineError::Length {
-                id,
-                expected: self.info.length.into(),
-                found: self.written,
-            });
+            return Err(self.length_error());
         }
-        let verifier = self.verifier.take().expect("finish runs once");
-        verifier
+        self.verifier
             .finish()
             .map_err(|mismatch| EngineError::CorruptInTransit { id, mismatch })?;
         let io_error = |action| {
@@ -162,13 +158,24 @@ impl ChunkWriter for ChunkFileWriter {
         }
         .map_err(io_error("write the footer of"))?;
         failpoint::hit(Failpoint::ChunkWritten);
-        let counters = &self.shared.counters;
+        let counters = self.store.counters();
         counters.record_write(0, footer::file_bytes(self.info.length));
         counters.record_data_sync();
         self.file.sync_data().map_err(io_error("sync"))?;
         failpoint::hit(Failpoint::ChunkSynced);
-        let outcome = self.shared.commit(&self.tmp.path, &self.info)?;
+        let outcome = self.store.commit(&self.tmp.path, &self.info)?;
         self.tmp.committed = outcome == WriteOutcome::Created;
         Ok(outcome)
     }
+}
+
+fn create_file(path: &Path, use_direct_io: bool) -> io::Result<(File, Option<DirectWriter>)> {
+    if use_direct_io && let Some(file) = direct::create(path)? {
+        return Ok((file, Some(DirectWriter::default())));
+    }
+    OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .open(path)
+        .map(|file| (file, None))
 }

@@ -37,11 +37,13 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, sleep_until, timeout},
 };
+use tracing::Span;
 
 use super::message::{self, ListedPage};
 use crate::{
-    engine::{ChunkEngine as _, SpaceUsage},
+    engine::SpaceUsage,
     node::StorageNode,
+    service::write_path::WritePath,
     tasks::{
         compact::CompactionRunner, delete::DeleteQueue, repair::RepairRunner,
         volume_monitor::report_missing,
@@ -88,15 +90,15 @@ pub enum FatalError {
 
 /// The address and topology that the node registers.
 #[derive(Clone, Debug)]
-pub struct Registration {
+pub(crate) struct Registration {
     /// `host:port` advertised to clients and other nodes.
-    pub address: String,
+    pub(crate) address: String,
     /// Failure domain; may be empty.
-    pub rack: String,
+    pub(crate) rack: String,
 }
 
 /// The task that registers the node and sends its heartbeats.
-pub struct HeartbeatTask {
+pub(crate) struct HeartbeatTask {
     node: Arc<StorageNode>,
     meta: Arc<LeaderClient>,
     identity: NodeIdentity,
@@ -129,16 +131,14 @@ pub struct HeartbeatTask {
 }
 
 impl HeartbeatTask {
-    /// Creates the task; [`Self::run`] starts it.
-    #[must_use]
-    pub fn new(
-        node: Arc<StorageNode>,
+    /// Creates the task, and starts the executors of the leader's commands.
+    pub(crate) fn new(
+        writes: Arc<WritePath>,
         meta: Arc<LeaderClient>,
         identity: NodeIdentity,
         registration: Registration,
-        deletes: DeleteQueue,
-        repairs: RepairRunner,
     ) -> Self {
+        let node = writes.node().clone();
         let last_scrub_command = node
             .scrubbers()
             .iter()
@@ -146,13 +146,13 @@ impl HeartbeatTask {
             .max()
             .unwrap_or(0);
         Self {
-            compactions: CompactionRunner::new(Arc::clone(&node)),
+            compactions: CompactionRunner::new(writes),
+            deletes: DeleteQueue::start(&node),
+            repairs: RepairRunner::start(node.clone(), meta.clone()),
             node,
             meta,
             identity,
             registration,
-            deletes,
-            repairs,
             interval: INTERVAL_BOUNDS.1,
             term: (0, 0),
             leader_incarnation: 0,
@@ -174,7 +174,7 @@ impl HeartbeatTask {
     ///
     /// # Errors
     /// A condition that requires the node to stop.
-    pub async fn run(mut self) -> Result<std::convert::Infallible, FatalError> {
+    pub(crate) async fn run(mut self) -> Result<std::convert::Infallible, FatalError> {
         loop {
             self.node.renew_incarnation();
             self.register().await?;
@@ -220,11 +220,7 @@ impl HeartbeatTask {
                                  full; free up space there"
                             );
                         }
-                        sleep(
-                            Duration::from_millis(response.heartbeat_ms)
-                                .clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1),
-                        )
-                        .await;
+                        sleep(heartbeat_interval(&response)).await;
                     }
                     joined => return joined,
                 },
@@ -280,8 +276,7 @@ impl HeartbeatTask {
             return Err(FatalError::Renumbered(membership.node));
         }
 
-        self.interval = Duration::from_millis(response.heartbeat_ms)
-            .clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1);
+        self.interval = heartbeat_interval(response);
         self.failing = false;
         self.has_registered = true;
         self.page = None;
@@ -312,34 +307,24 @@ impl HeartbeatTask {
                 return;
             }
             let start = Instant::now();
+            next_heartbeat = start + self.interval;
             match self.send_heartbeat().await {
+                Ok(response) if self.check_deposed(&response) => {}
                 Ok(response) => {
-                    if self.check_deposed(&response) {
-                        next_heartbeat = start + self.interval;
-                        sleep(HEARTBEAT_GAP_MIN).await;
-                        continue;
-                    }
                     self.failing = false;
                     self.node.record_heartbeat_response();
                     if response.register_again || self.is_new_epoch(&response) {
                         tracing::info!(
-                            "the metadata leader does not know this incarnation; registering \
-                         again"
+                            "the metadata leader does not know this incarnation; registering again"
                         );
                         return;
-                    } else {
-                        next_heartbeat = if response.more {
-                            start
-                        } else {
-                            start + self.interval
-                        };
-                        self.dispatch_commands(response);
                     }
+                    if response.more {
+                        next_heartbeat = start;
+                    }
+                    self.dispatch_commands(response);
                 }
-                Err(error) => {
-                    self.log_failure("heartbeat failed; retrying", &error);
-                    next_heartbeat = start + self.interval;
-                }
+                Err(error) => self.log_failure("heartbeat failed; retrying", &error),
             }
             sleep(HEARTBEAT_GAP_MIN).await;
         }
@@ -352,10 +337,7 @@ impl HeartbeatTask {
         let full_report_due = self.node.changes().take_full_report_due();
         let mut request =
             message::heartbeat(&self.node, self.usage, &unreachable, self.page.as_ref())?;
-        request.verified = confirmed
-            .iter()
-            .map(|id| convert::id_bytes(id.as_bytes()))
-            .collect();
+        request.verified = message::wire_ids(&confirmed);
         request.disks = self.disks.iter().map(Into::into).collect();
         let (applied, saved) = &mut self.scrub_seq;
         // The leader repeats a command until the node reports that it is persisted.
@@ -457,7 +439,7 @@ impl HeartbeatTask {
         let lock = self.save_addresses_lock.clone();
         let addresses = addresses.to_vec();
         // Write in the background, because heartbeats must not wait for a hung disk.
-        self.node.tasks().spawn_until_stop(async move {
+        self.node.tasks().spawn_job(Span::current(), async move {
             let _guard = lock.lock().await;
             for volume in node.volumes().iter() {
                 let volume = volume.clone();
@@ -480,22 +462,11 @@ impl HeartbeatTask {
     fn dispatch_commands(&mut self, response: HeartbeatResponse) {
         self.update_meta_addresses(&response.meta_addresses);
         self.node.changes().acknowledge(response.acked_seq);
-        self.deletes.submit(
-            response
-                .delete
-                .iter()
-                .filter_map(|id| convert::chunk_id(id).ok()),
-            self.term,
-        );
+        self.deletes.submit(chunk_ids(&response.delete), self.term);
         self.repairs
             .submit(&response.repair, response.repair_streams);
         self.compactions.submit(response.compact);
-        self.node.verify_queue().submit(
-            response
-                .verify
-                .iter()
-                .filter_map(|id| convert::chunk_id(id).ok()),
-        );
+        self.node.verify_queue().submit(chunk_ids(&response.verify));
         if let Some(command) = response.scrub {
             self.apply_scrub_command(command);
         }
@@ -547,10 +518,10 @@ impl HeartbeatTask {
         let ids_only = request.ids_only;
         let node = self.node.clone();
         let pages = self.pages.0.clone();
-        self.node.tasks().spawn_until_stop(async move {
-            let volumes = node.volumes().clone();
+        let span = tracing::error_span!(parent: None, "chunk_report", report_id);
+        self.node.tasks().spawn_job(span, async move {
             let page = node
-                .with_engine(move |_| {
+                .with_volumes(move |volumes| {
                     if ids_only {
                         volumes.list_ids_only(after, limit)
                     } else {
@@ -596,8 +567,8 @@ impl HeartbeatTask {
             let node = self.node.clone();
             let scrubbers = self.node.scrubbers().to_vec();
             tokio::spawn(async move {
-                node.with_engine(move |engine| {
-                    Ok((engine.usage()?, message::disk_reports(&scrubbers)))
+                node.with_volumes(move |volumes| {
+                    Ok((volumes.usage()?, message::disk_reports(&scrubbers)))
                 })
                 .await
             })
@@ -647,6 +618,15 @@ fn is_permanent(code: ErrorCode) -> bool {
             // The node was decommissioned.
             | ErrorCode::NotPermitted
     )
+}
+
+/// Parses chunk ids, and skips malformed ones.
+fn chunk_ids(wire: &[bytes::Bytes]) -> impl Iterator<Item = ChunkId> {
+    wire.iter().filter_map(|id| convert::chunk_id(id).ok())
+}
+
+fn heartbeat_interval(response: &RegisterNodeResponse) -> Duration {
+    Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1)
 }
 
 fn membership(response: &RegisterNodeResponse) -> Result<NodeMembership, RpcError> {

@@ -12,10 +12,10 @@ use dfs_proto::{
 use dfs_sys::{atomic_file, clock::unix_now_ns};
 
 use crate::{
-    engine::{ChunkEngine as _, ChunkEntry, ChunkPage, EngineError, SpaceUsage},
+    chunk_report::CorruptReplica,
+    engine::{ChunkEntry, ChunkPage, EngineError, SpaceUsage},
     node::StorageNode,
-    report::chunk_report::CorruptReplica,
-    tasks::scrub::Scrubber,
+    scrub::Scrubber,
 };
 
 /// A full-report page requested by the leader.
@@ -52,7 +52,6 @@ impl ListedPage {
 
 pub(super) fn heartbeat(
     node: &StorageNode,
-
     usage: SpaceUsage,
     unreachable: &[NodeId],
     listed: Option<&ListedPage>,
@@ -143,6 +142,6 @@ fn wire_entries(chunks: &[ChunkEntry]) -> Vec<v1::ChunkEntry> {
         .collect()
 }
 
-fn wire_ids(ids: &[ChunkId]) -> Vec<Bytes> {
+pub(super) fn wire_ids(ids: &[ChunkId]) -> Vec<Bytes> {
     ids.iter().map(|id| id_bytes(id.as_bytes())).collect()
 }

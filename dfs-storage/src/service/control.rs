@@ -33,106 +33,6 @@ impl ControlService {
     pub(super) fn new(node: Arc<StorageNode>, descriptors: Option<Arc<DescriptorServer>>) -> Self {
         Self { node, descriptors }
     }
-
-    async fn delete(
-        &self,
-        request: v1::DeleteChunkRequest,
-    ) -> Result<v1::DeleteChunkResponse, RpcError> {
-        validate::destination(&self.node, &request.cluster_id, request.node_id)?;
-        let id = validate::chunk_id(&request.chunk_id)?;
-        let existed = self
-            .node
-            .with_engine(move |engine| engine.delete(id))
-            .await?;
-        if existed {
-            self.node.changes().record_removed(id);
-        }
-        Ok(v1::DeleteChunkResponse { existed })
-    }
-
-    async fn verify(
-        &self,
-        request: v1::VerifyChunkRequest,
-    ) -> Result<v1::VerifyChunkResponse, RpcError> {
-        validate::destination(&self.node, &request.cluster_id, request.node_id)?;
-        let id = validate::chunk_id(&request.chunk_id)?;
-        let info = self
-            .node
-            .with_engine(move |engine| match engine.verify(id) {
-                // The error is limited to this replica, so report it as corrupt.
-                Err(error) if error.is_file_error() => Err(EngineError::corrupt(
-                    id,
-                    Corruption::Unreadable(Box::new(error)),
-                )),
-                verified => verified,
-            })
-            .await
-            .inspect_err(|error| self.node.on_read_error(id, error))?;
-        Ok(v1::VerifyChunkResponse {
-            length: info.length,
-            sha256: Bytes::copy_from_slice(&info.sha256),
-        })
-    }
-
-    async fn stat(
-        &self,
-        requester: &Requester,
-        request: v1::StatChunksRequest,
-    ) -> Result<v1::StatChunksResponse, RpcError> {
-        if request.chunk_ids.len() > STAT_MAX {
-            return Err(RpcError::new(
-                ErrorCode::InvalidArgument,
-                format!("cannot stat more than {STAT_MAX} chunks in one request"),
-            ));
-        }
-        let ids = request
-            .chunk_ids
-            .iter()
-            .map(|id| convert::chunk_id(id))
-            .collect::<Result<Vec<_>, _>>()?;
-        for (index, id) in ids.iter().enumerate() {
-            let capability = request
-                .capabilities
-                .get(index)
-                .map_or(&[][..], Bytes::as_ref);
-            requester.check_read(&self.node, "StatChunks", *id, capability)?;
-        }
-        let node = self.node.clone();
-
-        let found = self
-            .node
-            .with_engine(move |_| {
-                ids.into_iter()
-                    .map(|id| stat_chunk(&node, id))
-                    .collect::<Result<Vec<_>, _>>()
-            })
-            .await?;
-        let (present, verified_ns) = found
-            .into_iter()
-            .map(|found| (found.is_some(), found.unwrap_or(0)))
-            .unzip();
-        Ok(v1::StatChunksResponse {
-            present,
-            verified_ns,
-        })
-    }
-
-    async fn status(&self) -> Result<v1::NodeStatusResponse, RpcError> {
-        let usage = self.node.with_engine(|engine| engine.usage()).await?;
-        let member = self.node.membership();
-        Ok(v1::NodeStatusResponse {
-            node_id: member.map_or(0, |member| member.node.0),
-            cluster_id: member
-                .map(|member| Bytes::copy_from_slice(member.cluster.as_bytes()))
-                .unwrap_or_default(),
-            name: self.node.name().to_owned(),
-            capacity_bytes: usage.capacity_bytes,
-            used_bytes: usage.used_bytes,
-            chunk_count: usage.chunks,
-            bytes_written: self.node.stats().bytes_written(),
-            bytes_read: self.node.stats().bytes_read(),
-        })
-    }
 }
 
 /// Like [`StorageNode::stat_chunk`], but reports an unreadable replica as missing rather than
@@ -145,10 +45,6 @@ fn stat_chunk(node: &StorageNode, id: ChunkId) -> Result<Option<i64>, EngineErro
         }
         found => found,
     }
-}
-
-fn to_response<T>(result: Result<T, RpcError>) -> Result<Response<T>, Status> {
-    result.map(Response::new).map_err(Status::from)
 }
 
 /// The error for streaming RPCs, which are intercepted before they reach the generated server.
@@ -189,21 +85,49 @@ impl StorageService for ControlService {
         };
         let request = request.into_inner();
         let opened = descriptors.open_chunk(&self.node, &requester, request);
-        to_response(opened.await)
+        Ok(Response::new(opened.await?))
     }
 
     async fn delete_chunk(
         &self,
         request: Request<v1::DeleteChunkRequest>,
     ) -> Result<Response<v1::DeleteChunkResponse>, Status> {
-        to_response(self.delete(request.into_inner()).await)
+        let request = request.into_inner();
+        validate::destination(&self.node, &request.cluster_id, request.node_id)?;
+        let id = validate::chunk_id(&request.chunk_id)?;
+        let existed = self
+            .node
+            .with_volumes(move |volumes| volumes.delete(id))
+            .await?;
+        if existed {
+            self.node.changes().record_removed(id);
+        }
+        Ok(Response::new(v1::DeleteChunkResponse { existed }))
     }
 
     async fn verify_chunk(
         &self,
         request: Request<v1::VerifyChunkRequest>,
     ) -> Result<Response<v1::VerifyChunkResponse>, Status> {
-        to_response(self.verify(request.into_inner()).await)
+        let request = request.into_inner();
+        validate::destination(&self.node, &request.cluster_id, request.node_id)?;
+        let id = validate::chunk_id(&request.chunk_id)?;
+        let info = self
+            .node
+            .with_volumes(move |volumes| match volumes.verify(id) {
+                // The error is limited to this replica, so report it as corrupt.
+                Err(error) if error.is_file_error() => Err(EngineError::corrupt(
+                    id,
+                    Corruption::Unreadable(Box::new(error)),
+                )),
+                verified => verified,
+            })
+            .await
+            .inspect_err(|error| self.node.on_read_error(id, error))?;
+        Ok(Response::new(v1::VerifyChunkResponse {
+            length: info.length,
+            sha256: Bytes::copy_from_slice(&info.sha256),
+        }))
     }
 
     async fn stat_chunks(
@@ -211,13 +135,62 @@ impl StorageService for ControlService {
         request: Request<v1::StatChunksRequest>,
     ) -> Result<Response<v1::StatChunksResponse>, Status> {
         let requester = Requester::of(request.extensions())?;
-        to_response(self.stat(&requester, request.into_inner()).await)
+        let request = request.into_inner();
+        if request.chunk_ids.len() > STAT_MAX {
+            return Err(RpcError::new(
+                ErrorCode::InvalidArgument,
+                format!("cannot stat more than {STAT_MAX} chunks in one request"),
+            )
+            .into());
+        }
+        let ids = request
+            .chunk_ids
+            .iter()
+            .map(|id| convert::chunk_id(id).map_err(RpcError::from))
+            .collect::<Result<Vec<_>, _>>()?;
+        for (index, id) in ids.iter().enumerate() {
+            let capability = request
+                .capabilities
+                .get(index)
+                .map_or(&[][..], Bytes::as_ref);
+            requester.check_read(&self.node, "StatChunks", *id, capability)?;
+        }
+        let node = self.node.clone();
+        let found = self
+            .node
+            .with_volumes(move |_| {
+                ids.into_iter()
+                    .map(|id| stat_chunk(&node, id))
+                    .collect::<Result<Vec<_>, _>>()
+            })
+            .await?;
+        let (present, verified_ns) = found
+            .into_iter()
+            .map(|found| (found.is_some(), found.unwrap_or(0)))
+            .unzip();
+        Ok(Response::new(v1::StatChunksResponse {
+            present,
+            verified_ns,
+        }))
     }
 
     async fn node_status(
         &self,
         _: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusResponse>, Status> {
-        to_response(self.status().await)
+        let usage = self.node.with_volumes(|volumes| volumes.usage()).await?;
+        let member = self.node.membership();
+        Ok(Response::new(v1::NodeStatusResponse {
+            node_id: member.map_or(0, |member| member.node.0),
+            cluster_id: member
+                .map(|member| Bytes::copy_from_slice(member.cluster.as_bytes()))
+                .unwrap_or_default(),
+            name: self.node.name().to_owned(),
+            capacity_bytes: usage.capacity_bytes,
+            used_bytes: usage.used_bytes,
+            chunk_count: usage.chunks,
+            bytes_written: self.node.stats().bytes_written(),
+            bytes_read: self.node.stats().bytes_read(),
+        }))
     }
 }

@@ -21,15 +21,14 @@ use http::Response;
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
-use super::{
-    access::{RequestSlot, Requester},
-    validate,
-};
+use super::{access::Requester, validate};
 use crate::{
     budget::WAIT_LIMIT,
     buffers::BufferGuard,
-    engine::{ChunkEngine as _, ChunkInfo, EngineError, StoredChunk},
+    engine::{ChunkInfo, EngineError},
     node::StorageNode,
+    request_limit::RequestSlot,
+    volume::ChunkReader,
 };
 
 /// Maximum size of a range that is read by a single I/O job.
@@ -46,11 +45,11 @@ pub(super) const RESERVED_BYTES: u32 = 64 << 10;
 const MEMORY_WAIT: Duration = Duration::from_millis(20);
 
 pub(super) async fn get_chunk(
-    node: Arc<StorageNode>,
+    node: &Arc<StorageNode>,
     requester: Requester,
     body: Body,
 ) -> Response<Body> {
-    match handle(&node, &requester, body).await {
+    match handle(node, &requester, body).await {
         Ok(body) => stream::response(body),
         Err(error) => stream::error_response(error),
     }
@@ -64,7 +63,7 @@ pub(crate) async fn handle(
     let slot = Arc::new(requester.admit(node)?);
     let mut reader = MessageReader::new(body);
     let request = timeout(
-        node.limits().stall,
+        node.transfers().stall,
         stream::read_message::<GetChunkRequest>(&mut reader),
     )
     .await
@@ -103,16 +102,12 @@ pub(crate) async fn handle(
     let task_node = node.clone();
     node.tasks().spawn(request_id::propagate(async move {
         let _guard = task_node.stats().stream_guard();
-        if let Err(error) = send_range(&task_node, slot, chunk, range, header, &mut sender).await {
-            match error {
-                SendError::Closed => {}
-                SendError::Failed(error) => {
-                    let _ = sender.fail(error).await;
-                }
-            }
-            return;
-        }
-        let _ = sender.finish().await;
+        // Sending fails only if the client has disconnected.
+        let _ = match send_range(&task_node, slot, chunk, range, header, &mut sender).await {
+            Ok(StreamEnd::Complete) => sender.finish().await,
+            Ok(StreamEnd::Closed) => Ok(()),
+            Err(error) => sender.fail(error).await,
+        };
     }));
     Ok(body)
 }
@@ -183,7 +178,7 @@ impl BlockRange {
 }
 
 enum OpenedChunk {
-    Large(Arc<dyn StoredChunk>, BlockRange),
+    Large(ChunkReader, BlockRange),
     /// The range has been read and the chunk closed on the I/O pool, which saves a thread switch.
     Small(GetChunkHeader, Bytes),
 }
@@ -196,24 +191,23 @@ fn open_and_read_small(
     offset: u32,
     length: u32,
 ) -> Result<OpenedChunk, EngineError> {
-    let chunk = node.volumes().open(id)?;
+    let chunk = node.volumes().open_chunk(id)?;
     let range = BlockRange::aligned(chunk.info(), offset, length)?;
     let requested_bytes = Some(range.length).filter(|length| *length <= SMALL_BYTES);
     let Some(permit) =
-        requested_bytes.and_then(|length| node.budgets().reads.try_acquire(length.into()))
+        requested_bytes.and_then(|length| node.budgets().reads().try_acquire(length.into()))
     else {
         return Ok(OpenedChunk::Large(chunk, range));
     };
     let guard = BufferGuard {
         permit: Some(permit),
-        stream: slot,
+        _stream: slot,
     };
     let mut buffer = node.buffers().acquire(range.length as usize, guard);
-    read(
-        chunk.as_ref(),
-        range.offset,
+    chunk.read_at(
         buffer.as_mut_slice(),
-        node.limits().verify_reads,
+        range.offset,
+        node.transfers().verification,
     )?;
     Ok(OpenedChunk::Small(
         range.header(chunk.info()),
@@ -221,74 +215,54 @@ fn open_and_read_small(
     ))
 }
 
-pub(super) fn read(
-    chunk: &dyn StoredChunk,
-    offset: u32,
-    buffer: &mut [u8],
-    verify: bool,
-) -> Result<(), EngineError> {
-    chunk.read_at(buffer, offset)?;
-    if verify {
-        let info = chunk.info();
-        info.verify_blocks(offset, buffer)
-            .map_err(|mismatch| EngineError::corrupt(info.id, mismatch))?;
-    }
-    Ok(())
-}
-
-enum SendError {
+/// How a stream ended without an error.
+enum StreamEnd {
+    Complete,
+    /// The client disconnected.
     Closed,
-    Failed(RpcError),
 }
 
 async fn send_range(
     node: &Arc<StorageNode>,
     slot: Arc<RequestSlot>,
-    chunk: Arc<dyn StoredChunk>,
+    chunk: ChunkReader,
     range: BlockRange,
     header: GetChunkHeader,
     sender: &mut BodySender,
-) -> Result<(), SendError> {
+) -> Result<StreamEnd, RpcError> {
     let mut header = Some(header);
-    let mut memory = StreamMemory::new(&node.budgets().reads, slot);
-    let stall = node.limits().stall * READER_STALL_FACTOR;
+    let mut memory = StreamMemory::new(node.budgets().reads(), slot);
+    let stall = node.transfers().stall * READER_STALL_FACTOR;
     let mut offset = range.offset;
     let end = range.offset + range.length;
-    let verify = node.limits().verify_reads;
+    let verification = node.transfers().verification;
     while offset < end {
         let requested_bytes = (end - offset).min(MESSAGE_BYTES as u32);
-        let (length, guard) = memory
-            .acquire(requested_bytes, stall)
-            .await
-            .map_err(SendError::Failed)?;
+        let (length, guard) = memory.acquire(requested_bytes, stall).await?;
         let weak_permit = guard.permit.as_ref().map(MemoryPermit::downgrade);
         let mut buffer = node.buffers().acquire(length as usize, guard);
         let io_chunk = chunk.clone();
         let read_job = node.pool().run(move || {
-            read(io_chunk.as_ref(), offset, buffer.as_mut_slice(), verify).map(|()| buffer)
+            io_chunk
+                .read_at(buffer.as_mut_slice(), offset, verification)
+                .map(|()| buffer)
         });
         let buffer = read_job
             .await
-            .map_err(|error| {
-                weak_permit.iter().for_each(WeakPermit::release);
-                SendError::Failed(error.into())
-            })?
-            .map_err(|error| SendError::Failed(handle_read_error(node, chunk.info().id, error)))?;
+            .inspect_err(|_| weak_permit.iter().for_each(WeakPermit::release))?
+            .map_err(|error| handle_read_error(node, chunk.info().id, error))?;
         match timeout(stall, sender.send(header.take().as_ref(), buffer.freeze())).await {
             Ok(Ok(())) => {}
-            Ok(Err(StreamClosed)) => return Err(SendError::Closed),
+            Ok(Err(StreamClosed)) => return Ok(StreamEnd::Closed),
             Err(_) => {
                 let message = format!("the client accepted no data for {stall:?}");
-                return Err(SendError::Failed(RpcError::new(
-                    ErrorCode::TimedOut,
-                    message,
-                )));
+                return Err(RpcError::new(ErrorCode::TimedOut, message));
             }
         }
         node.stats().record_read(length.into());
         offset += length;
     }
-    Ok(())
+    Ok(StreamEnd::Complete)
 }
 
 /// Allocates memory for the messages of one stream.
@@ -367,7 +341,7 @@ impl<'a> StreamMemory<'a> {
             length,
             BufferGuard {
                 permit: Some(permit),
-                stream: self.in_flight.clone(),
+                _stream: self.in_flight.clone(),
             },
         ))
     }

@@ -15,10 +15,10 @@ use dfs_rpc::memory_budget::MemoryPermit;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::inflight_writes::WriteGuard;
 use crate::{
     engine::{EngineError, PackOutcome, WholeChunk, WriteOutcome},
     node::StorageNode,
-    service::{inflight_writes::WriteGuard, ingest},
 };
 
 /// Bytes of chunks after which a batch is complete.
@@ -34,22 +34,67 @@ struct QueuedWrite {
 }
 
 impl QueuedWrite {
-    fn complete(self, node: &StorageNode, result: Result<WriteOutcome, RpcError>) {
+    fn complete(self, result: Result<WriteOutcome, RpcError>) {
         let entry = self.chunk.info().entry();
-        let result = result.map(|outcome| ingest::record_stored(node, entry, &self.guard, outcome));
+        let result = result.map(|outcome| self.guard.record_stored(entry, outcome));
         // The replica is reported even if the writer is no longer waiting.
         let _ = self.result.send(result);
     }
 }
 
 /// The small chunks that are waiting to be stored on this node.
-#[derive(Debug, Default)]
-pub struct CommitQueue {
+#[derive(Debug)]
+pub(crate) struct CommitQueue {
+    node: Arc<StorageNode>,
     /// `None` while no commit task is running.
     writes: Mutex<Option<VecDeque<QueuedWrite>>>,
 }
 
 impl CommitQueue {
+    pub(crate) fn new(node: Arc<StorageNode>) -> Self {
+        Self {
+            node,
+            writes: Mutex::default(),
+        }
+    }
+
+    /// Stores a small chunk on this node and records it for the next chunk report. The returned
+    /// future resolves when the chunk is durable, or with the error of the engine.
+    ///
+    /// The write starts with the call, and completes even if the future is dropped.
+    pub(crate) fn store(
+        self: &Arc<Self>,
+        chunk: WholeChunk,
+        guard: Arc<WriteGuard>,
+        memory: Arc<MemoryPermit>,
+    ) -> impl Future<Output = Result<(), RpcError>> + use<> {
+        let (result, receiver) = oneshot::channel();
+        let mut writes = self.writes.lock();
+        let is_idle = writes.is_none();
+        writes.get_or_insert_default().push_back(QueuedWrite {
+            chunk,
+            guard,
+            _memory: memory,
+            result,
+        });
+        drop(writes);
+        if is_idle {
+            let task = CommitTask {
+                queue: self.clone(),
+                is_finished: false,
+            };
+            self.node.tasks().spawn(task.run());
+        }
+        async move {
+            receiver.await.unwrap_or_else(|_| {
+                Err(RpcError::new(
+                    ErrorCode::Unavailable,
+                    "the storage node is shutting down",
+                ))
+            })
+        }
+    }
+
     /// Takes the next batch. If there is none, the calling commit task must end.
     fn next_batch(&self) -> Option<Vec<QueuedWrite>> {
         let mut writes = self.writes.lock();
@@ -67,90 +112,52 @@ impl CommitQueue {
     }
 }
 
-/// Stores a small chunk on this node and records it for the next chunk report. The returned future
-/// resolves when the chunk is durable, or with the error of the engine.
-///
-/// The write starts with the call, and completes even if the future is dropped.
-pub fn store(
-    node: &Arc<StorageNode>,
-    chunk: WholeChunk,
-    guard: Arc<WriteGuard>,
-    memory: Arc<MemoryPermit>,
-) -> impl Future<Output = Result<(), RpcError>> + use<> {
-    let (result, receiver) = oneshot::channel();
-    let mut writes = node.commit_queue().writes.lock();
-    let is_idle = writes.is_none();
-    writes.get_or_insert_default().push_back(QueuedWrite {
-        chunk,
-        guard,
-        _memory: memory,
-        result,
-    });
-    drop(writes);
-    if is_idle {
-        CommitTask::spawn(node);
-    }
-    async move {
-        receiver.await.unwrap_or_else(|_| {
-            Err(RpcError::new(
-                ErrorCode::Unavailable,
-                "the storage node is shutting down",
-            ))
-        })
-    }
-}
-
 /// The task that empties the queue.
 struct CommitTask {
-    node: Arc<StorageNode>,
+    queue: Arc<CommitQueue>,
     is_finished: bool,
 }
 
 impl CommitTask {
-    fn spawn(node: &Arc<StorageNode>) {
-        let task = Self {
-            node: node.clone(),
-            is_finished: false,
-        };
-        node.tasks().spawn(task.run());
-    }
-
     async fn run(mut self) {
-        commit_until_idle(&self.node).await;
+        commit_until_idle(&self.queue).await;
         self.is_finished = true;
     }
 }
 
 impl Drop for CommitTask {
-    /// Fails the queued writes if the task is cancelled. They refer to the node, and would keep it
-    /// and the locks on its directories alive.
+    /// Fails the queued writes if the task is cancelled or panics, so that the next write starts a
+    /// new task.
     fn drop(&mut self) {
         if !self.is_finished {
-            let writes = self.node.commit_queue().writes.lock().take();
+            let writes = self.queue.writes.lock().take();
             drop(writes);
         }
     }
 }
 
-async fn commit_until_idle(node: &Arc<StorageNode>) {
-    while let Some(batch) = node.commit_queue().next_batch() {
+async fn commit_until_idle(queue: &CommitQueue) {
+    let node = &queue.node;
+    while let Some(batch) = queue.next_batch() {
         let chunks: Vec<WholeChunk> = batch.iter().map(|write| write.chunk.clone()).collect();
-        let volumes = node.volumes().clone();
-        let outcomes = match node.with_engine(move |_| volumes.pack(&chunks)).await {
+        let outcomes = match node
+            .with_volumes(move |volumes| volumes.pack(&chunks))
+            .await
+        {
             Ok(outcomes) => outcomes,
             Err(error) => {
                 for write in batch {
-                    write.complete(node, Err(error.clone()));
+                    write.complete(Err(error.clone()));
                 }
                 continue;
             }
         };
         for (write, outcome) in batch.into_iter().zip(outcomes) {
             match outcome {
-                PackOutcome::Packed(outcome) => write.complete(node, Ok(outcome)),
+                PackOutcome::Packed(outcome) => write.complete(Ok(outcome)),
                 PackOutcome::Conflict => {
                     let error = node.to_rpc_error(EngineError::Conflict(write.chunk.info().id));
-                    write.complete(node, Err(error));
+                    write.complete(Err(error));
                 }
                 // Each file needs its own syncs, which must not delay the next batch.
                 PackOutcome::NeedsFile => node.tasks().spawn(write_file(node.clone(), write)),
@@ -160,16 +167,15 @@ async fn commit_until_idle(node: &Arc<StorageNode>) {
 }
 
 async fn write_file(node: Arc<StorageNode>, write: QueuedWrite) {
-    let volumes = node.volumes().clone();
     let placement = write.guard.placement().clone();
     let chunk = write.chunk.clone();
-    let written = node.with_engine(move |_| {
-        let mut writer = volumes.begin_on(&placement, chunk.info().clone())?;
+    let written = node.with_volumes(move |volumes| {
+        let mut writer = volumes.begin(&placement, chunk.info().clone())?;
         writer.append(std::slice::from_ref(chunk.data()))?;
         writer.finish()
     });
     let result = written.await;
-    write.complete(&node, result);
+    write.complete(result);
 }
 
 #[cfg(test)]
@@ -179,7 +185,10 @@ mod tests {
     use dfs_rpc::memory_budget::MemoryBudget;
 
     use super::*;
-    use crate::engine::ChunkInfo;
+    use crate::{
+        service::write_path::WritePath,
+        test_support::{chunk_info, node_with_one_volume},
+    };
 
     #[test]
     fn queued_write_does_not_keep_a_stopped_node_alive() {
@@ -188,13 +197,13 @@ mod tests {
         let runtime = builder.enable_all().build().expect("starts");
         // Nothing here yields, so the commit task is dropped before it has run.
         let node = runtime.block_on(async {
-            let node = StorageNode::with_one_volume(dir.path());
-            let info = ChunkInfo::of(ChunkId([1; ChunkId::LEN]), b"x");
-            let guard = Arc::new(WriteGuard::begin(&node, info.id).expect("begins"));
+            let writes = WritePath::new(node_with_one_volume(dir.path()));
+            let info = chunk_info(ChunkId([1; ChunkId::LEN]), b"x");
+            let guard = Arc::new(writes.inflight().begin(info.id).expect("begins"));
             let chunk = WholeChunk::new(info, Bytes::from_static(b"x")).expect("intact");
             let memory = Arc::new(MemoryBudget::new(1 << 20).force(1));
-            drop(store(&node, chunk, guard, memory));
-            Arc::downgrade(&node)
+            drop(writes.commits().store(chunk, guard, memory));
+            Arc::downgrade(writes.node())
         });
         drop(runtime);
         assert_eq!(

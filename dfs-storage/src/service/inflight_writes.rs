@@ -12,10 +12,14 @@ use std::{collections::HashMap, sync::Arc};
 
 use dfs_common::{ChunkId, ErrorCode};
 use dfs_proto::status::RpcError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::{node::StorageNode, volume::SharedPlacement};
+use crate::{
+    engine::{ChunkEntry, WriteOutcome},
+    node::StorageNode,
+    volume::set::SharedPlacement,
+};
 
 #[derive(Debug, Default)]
 struct InflightChunk {
@@ -27,74 +31,82 @@ struct InflightChunk {
 }
 
 /// The in-flight writes of a node.
-#[derive(Debug, Default)]
-pub struct InflightWrites {
+#[derive(Debug)]
+pub(crate) struct InflightWrites {
+    node: Arc<StorageNode>,
     entries: Mutex<HashMap<ChunkId, InflightChunk>>,
 }
 
 /// Registers an in-flight write until dropped.
 #[derive(Debug)]
-pub struct WriteGuard {
-    node: Arc<StorageNode>,
+pub(crate) struct WriteGuard {
+    writes: Arc<InflightWrites>,
     id: ChunkId,
     placement: SharedPlacement,
 }
 
 impl InflightWrites {
-    fn entries(&self) -> MutexGuard<'_, HashMap<ChunkId, InflightChunk>> {
-        self.entries.lock()
+    pub(crate) fn new(node: Arc<StorageNode>) -> Self {
+        Self {
+            node,
+            entries: Mutex::default(),
+        }
     }
-}
 
-impl WriteGuard {
-    /// Registers a write of `id` on `node`.
+    /// Registers a write of `id`.
     ///
     /// # Errors
     /// [`ErrorCode::Unavailable`] while the replica of a failed write is being deleted.
-    pub fn begin(node: &Arc<StorageNode>, id: ChunkId) -> Result<Self, RpcError> {
-        let mut entries = node.writes().entries();
+    pub(crate) fn begin(self: &Arc<Self>, id: ChunkId) -> Result<WriteGuard, RpcError> {
+        let mut entries = self.entries.lock();
         let entry = entries.entry(id).or_default();
         if entry.removing {
             let message = format!("a failed write of chunk {id} is being cleaned up");
             return Err(RpcError::new(ErrorCode::Unavailable, message));
         }
         entry.guards += 1;
-        Ok(Self {
-            node: node.clone(),
+        Ok(WriteGuard {
+            writes: self.clone(),
             id,
             placement: entry.placement.clone(),
         })
     }
+}
 
+impl WriteGuard {
     /// Returns the volume shared by all writes of this chunk.
     pub(crate) fn placement(&self) -> &SharedPlacement {
         &self.placement
     }
 
     fn set(&self, change: impl FnOnce(&mut InflightChunk)) {
+        let mut entries = self.writes.entries.lock();
         change(
-            self.node
-                .writes()
-                .entries()
+            entries
                 .get_mut(&self.id)
                 .expect("an entry outlives its guards"),
         );
     }
 
-    /// Records that this write created the replica.
-    pub fn mark_created(&self) {
-        self.set(|entry| entry.created = true);
+    /// Records that the local replica is durable, also in the stats and the next chunk report.
+    pub(crate) fn record_stored(&self, chunk: ChunkEntry, outcome: WriteOutcome) {
+        if outcome == WriteOutcome::Created {
+            self.set(|entry| entry.created = true);
+        }
+        let node = &self.writes.node;
+        node.stats().record_write(chunk.length.into());
+        node.changes().record_added(chunk);
     }
 
     /// Records that the replica is being acknowledged, so it must be kept.
-    pub fn mark_acknowledged(&self) {
+    pub(crate) fn mark_acknowledged(&self) {
         self.set(|entry| entry.acknowledged = true);
     }
 }
 
 impl Drop for WriteGuard {
     fn drop(&mut self) {
-        let mut entries = self.node.writes().entries();
+        let mut entries = self.writes.entries.lock();
         let entry = entries
             .get_mut(&self.id)
             .expect("an entry outlives its guards");
@@ -106,15 +118,16 @@ impl Drop for WriteGuard {
         // the next full chunk report reveals.
         if entry.created && !entry.acknowledged && Handle::try_current().is_ok() {
             entry.removing = true;
-            let node = self.node.clone();
+            let writes = self.writes.clone();
             let id = self.id;
-            self.node.tasks().spawn(async move {
-                match node.with_engine(move |engine| engine.delete(id)).await {
+            self.writes.node.tasks().spawn(async move {
+                let node = &writes.node;
+                match node.with_volumes(move |volumes| volumes.delete(id)).await {
                     Ok(_) => node.changes().record_removed(id),
                     Err(error) => tracing::info!(chunk = %id, %error, "cannot delete the replica of a failed upload; it remains as an orphan \
                      chunk"),
                 }
-                node.writes().entries().remove(&id);
+                writes.entries.lock().remove(&id);
             });
         } else {
             entries.remove(&self.id);

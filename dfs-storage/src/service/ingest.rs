@@ -31,15 +31,16 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
+use super::inflight_writes::WriteGuard;
 use crate::{
-    engine::{ChunkEntry, ChunkInfo, ChunkWriter, WholeChunk, WriteOutcome},
+    engine::{ChunkInfo, WholeChunk},
     node::StorageNode,
-    service::inflight_writes::WriteGuard,
+    volume::ChunkWriter,
 };
 
 /// Target batch size: large enough to amortize a thread switch, and small enough that replication
 /// starts before the primary has half of the chunk.
-pub const BATCH_BYTES: usize = 256 << 10;
+pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Size below which pieces are coalesced. This bounds the per-piece overhead that a sender can
 /// cause.
 const SMALL_PIECE_BYTES: usize = 4 << 10;
@@ -47,7 +48,7 @@ const SMALL_PIECE_BYTES: usize = 4 << 10;
 /// throughput; larger ones add latency at the end of the chunk.
 const WRITE_BYTES_MIN: usize = 2 << 20;
 /// Maximum size of an engine write.
-pub const WRITE_BYTES_MAX: usize = 4 << 20;
+pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
 
 /// How long a write waits for more data, and how often a transfer checks for memory contention.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -64,17 +65,15 @@ const CONTENDED_BATCH_FACTOR: u32 = 6;
 const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;
 
 /// Consecutive pieces of a chunk.
-pub type Batch = Vec<Bytes>;
+pub(super) type Batch = Vec<Bytes>;
 
 /// Returns a queue capacity at which sending the batches of a chunk of `length` bytes never blocks.
-#[must_use]
-pub fn queue_length(length: u32) -> usize {
+pub(crate) fn queue_length(length: u32) -> usize {
     length as usize / BATCH_BYTES + 2
 }
 
 /// Returns the number of bytes in a batch.
-#[must_use]
-pub fn batch_bytes(batch: &[Bytes]) -> usize {
+pub(crate) fn batch_bytes(batch: &[Bytes]) -> usize {
     batch.iter().map(Bytes::len).sum()
 }
 
@@ -115,7 +114,7 @@ impl Batcher {
 ///
 /// # Errors
 /// The wait timed out, or the part could not be read.
-pub async fn with_stall_timeout<T>(
+pub(crate) async fn with_stall_timeout<T>(
     traffic: &TrafficCounter,
     stall: Duration,
     part: impl Future<Output = Result<T, RpcError>>,
@@ -129,7 +128,7 @@ pub async fn with_stall_timeout<T>(
 }
 
 /// Reads the data of one chunk from the network in batches.
-pub struct ChunkReceiver<'a> {
+pub(crate) struct ChunkReceiver<'a> {
     reader: &'a mut ChunkStreamReader<PutChunkHeader>,
     traffic: &'a TrafficCounter,
     stall: Duration,
@@ -140,8 +139,7 @@ pub struct ChunkReceiver<'a> {
 impl<'a> ChunkReceiver<'a> {
     /// Creates a receiver of exactly `length` bytes. Each read has the timeout of
     /// [`with_stall_timeout`].
-    #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         reader: &'a mut ChunkStreamReader<PutChunkHeader>,
         traffic: &'a TrafficCounter,
         length: u32,
@@ -160,7 +158,7 @@ impl<'a> ChunkReceiver<'a> {
     ///
     /// # Errors
     /// The stream failed, stalled, or does not match the declared length.
-    pub async fn next(&mut self) -> Result<Option<Batch>, RpcError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Batch>, RpcError> {
         loop {
             let item = with_stall_timeout(self.traffic, self.stall, self.reader.next()).await?;
             match item {
@@ -200,7 +198,7 @@ impl<'a> ChunkReceiver<'a> {
 ///
 /// # Errors
 /// See [`SlowSenderLimiter::next`] and [`WholeChunk::new`].
-pub async fn receive_whole(
+pub(crate) async fn receive_whole(
     node: &StorageNode,
     mut receiver: ChunkReceiver<'_>,
     info: ChunkInfo,
@@ -222,7 +220,7 @@ pub async fn receive_whole(
 ///
 /// The permit covers the whole chunk, so a few clients on slow links would otherwise hold the
 /// budget for minutes while using almost none of it.
-pub struct SlowSenderLimiter<'a> {
+pub(crate) struct SlowSenderLimiter<'a> {
     budget: &'a MemoryBudget,
     permit: WeakPermit,
     started_at: Instant,
@@ -232,13 +230,12 @@ pub struct SlowSenderLimiter<'a> {
 
 impl<'a> SlowSenderLimiter<'a> {
     /// Creates a limiter for a chunk that starts now, with its `permit` from `budget`.
-    #[must_use]
-    pub fn new(node: &StorageNode, budget: &'a MemoryBudget, permit: WeakPermit) -> Self {
+    pub(crate) fn new(node: &StorageNode, budget: &'a MemoryBudget, permit: WeakPermit) -> Self {
         Self {
             budget,
             permit,
             started_at: Instant::now(),
-            batch_time_max: node.limits().stall * CONTENDED_BATCH_FACTOR,
+            batch_time_max: node.transfers().stall * CONTENDED_BATCH_FACTOR,
             shrunk: false,
         }
     }
@@ -249,7 +246,7 @@ impl<'a> SlowSenderLimiter<'a> {
     /// # Errors
     /// See [`ChunkReceiver::next`]. The batch also times out if it takes far too long while the
     /// budget is contended.
-    pub async fn next(
+    pub(crate) async fn next(
         &mut self,
         receiver: &mut ChunkReceiver<'_>,
         queues: &[mpsc::Sender<Batch>],
@@ -332,7 +329,7 @@ impl WriteBatcher {
 /// takes a single I/O job.
 enum WriteState {
     New(ChunkInfo),
-    Started(Box<dyn ChunkWriter>),
+    Started(Box<ChunkWriter>),
 }
 
 /// Releases a permit that blocked disk or network I/O may still reference.
@@ -345,13 +342,13 @@ pub(crate) fn release_memory(memory: &Mutex<Option<Arc<MemoryPermit>>>) {
 ///
 /// # Errors
 /// The engine failed or the sender aborted. No file is left behind.
-pub async fn write_local(
+pub(crate) async fn write_local(
     node: &Arc<StorageNode>,
     info: ChunkInfo,
     queue: mpsc::Receiver<Batch>,
     guard: &WriteGuard,
     memory: Arc<MemoryPermit>,
-) -> Result<WriteOutcome, RpcError> {
+) -> Result<(), RpcError> {
     // A job on a hung disk never drops its captures, so the mutex allows releasing the permit from
     // outside.
     let memory = Arc::new(Mutex::new(Some(memory)));
@@ -372,11 +369,10 @@ pub async fn write_local(
         };
         let is_last = incoming.remaining == 0;
         let job_memory = memory.clone();
-        let volumes = node.volumes().clone();
         let placement = guard.placement().clone();
-        let step = node.with_engine(move |_| {
+        let step = node.with_volumes(move |volumes| {
             let mut writer = match state {
-                WriteState::New(info) => volumes.begin_on(&placement, info)?,
+                WriteState::New(info) => Box::new(volumes.begin(&placement, info)?),
                 WriteState::Started(writer) => writer,
             };
             writer.append(&batch)?;
@@ -393,22 +389,8 @@ pub async fn write_local(
             ControlFlow::Break(outcome) => break outcome,
         }
     };
-    record_stored(node, entry, guard, outcome);
-    Ok(outcome)
-}
-
-/// Records a durable local replica in its write guard, the stats and the next chunk report.
-pub(super) fn record_stored(
-    node: &StorageNode,
-    entry: ChunkEntry,
-    guard: &WriteGuard,
-    outcome: WriteOutcome,
-) {
-    if outcome == WriteOutcome::Created {
-        guard.mark_created();
-    }
-    node.stats().record_write(entry.length.into());
-    node.changes().record_added(entry);
+    guard.record_stored(entry, outcome);
+    Ok(())
 }
 
 #[cfg(test)]

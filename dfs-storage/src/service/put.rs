@@ -18,7 +18,7 @@
 use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, NodeId};
+use dfs_common::{ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
 use dfs_proto::{
     convert::capability_to_wire,
     status::RpcError,
@@ -40,17 +40,19 @@ use tokio::{
 };
 use tonic::body::Body;
 
-use super::{access::Requester, validate};
+use super::{
+    access::Requester,
+    group_commit::CommitQueue,
+    inflight_writes::WriteGuard,
+    ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
+    replicate::{self, ReceiverTimeouts},
+    validate,
+    write_path::WritePath,
+};
 use crate::{
     budget::WAIT_LIMIT,
-    engine::{ChunkInfo, PACKED_BYTES_LIMIT, WholeChunk},
+    engine::{ChunkInfo, WholeChunk},
     node::StorageNode,
-    service::{
-        group_commit,
-        inflight_writes::WriteGuard,
-        ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
-        replicate::{self, StallPolicy},
-    },
     stats::StreamGuard,
 };
 
@@ -59,14 +61,18 @@ use crate::{
 /// under-replicated until the next heartbeat.
 const STRAGGLER_MIN: Duration = Duration::from_millis(2);
 const STRAGGLER_MAX: Duration = Duration::from_millis(20);
+/// Maximum time from the last byte of an upload to its response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// While other uploads wait for memory, the stall timeout of a replica is divided by this.
+const CONTENDED_STALL_DIVISOR: u32 = 5;
 
 pub(super) async fn put_chunk(
-    node: Arc<StorageNode>,
+    writes: &WritePath,
     requester: Requester,
     body: Body,
     traffic: TrafficCounter,
 ) -> Response<Body> {
-    match handle(&node, &requester, body, &traffic).await {
+    match handle(writes, &requester, body, &traffic).await {
         Ok(response) => stream::unary_response(&response),
         Err(error) => {
             tracing::debug!(%error, "upload failed");
@@ -76,14 +82,16 @@ pub(super) async fn put_chunk(
 }
 
 pub(crate) async fn handle(
-    node: &Arc<StorageNode>,
+    writes: &WritePath,
     requester: &Requester,
     body: Body,
     traffic: &TrafficCounter,
 ) -> Result<PutChunkResponse, RpcError> {
+    let node = writes.node();
     let _slot = requester.admit(node)?;
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
-    let header = ingest::with_stall_timeout(traffic, node.limits().stall, reader.header()).await?;
+    let header =
+        ingest::with_stall_timeout(traffic, node.transfers().stall, reader.header()).await?;
     let info = validate::put_header(node, &header)?;
     let quorum = validate::forwards(node.member()?.node, &header)?;
     requester.check_write(node, &header, &info)?;
@@ -94,23 +102,23 @@ pub(crate) async fn handle(
         .collect::<Result<Vec<_>, _>>()?;
     let permit = node
         .budgets()
-        .uploads
+        .uploads()
         .acquire_within(info.length.into(), WAIT_LIMIT)
         .await?;
-    let limiter = SlowSenderLimiter::new(node, &node.budgets().uploads, permit.downgrade());
+    let limiter = SlowSenderLimiter::new(node, node.budgets().uploads(), permit.downgrade());
     let resources = UploadPermit {
         memory: Arc::new(permit),
         stream: Arc::new(node.stats().stream_guard()),
     };
-    let receiver = ChunkReceiver::new(&mut reader, traffic, info.length, node.limits().stall);
+    let receiver = ChunkReceiver::new(&mut reader, traffic, info.length, node.transfers().stall);
     let id = info.id;
     let upload = if info.length < PACKED_BYTES_LIMIT {
         let chunk = ingest::receive_whole(node, receiver, info.clone(), limiter).await?;
-        let mut upload = PrimaryUpload::new(node, info, quorum, channels.len())?;
-        upload.start_small(chunk, header, channels, resources)?;
+        let mut upload = PrimaryUpload::new(writes, info, quorum, channels.len())?;
+        upload.start_small(writes.commits(), chunk, header, channels, resources)?;
         upload
     } else {
-        let mut upload = PrimaryUpload::new(node, info, quorum, channels.len())?;
+        let mut upload = PrimaryUpload::new(writes, info, quorum, channels.len())?;
         let queues = upload.start_large(header, channels, resources)?;
         upload.receive(receiver, queues, limiter).await?;
         upload
@@ -159,15 +167,15 @@ struct PrimaryUpload {
 impl PrimaryUpload {
     /// Creates an upload that will be forwarded to `forwards` other nodes.
     fn new(
-        node: &Arc<StorageNode>,
+        writes: &WritePath,
         info: ChunkInfo,
         quorum: usize,
         forwards: usize,
     ) -> Result<Self, RpcError> {
-        let guard = Arc::new(WriteGuard::begin(node, info.id)?);
+        let guard = Arc::new(writes.inflight().begin(info.id)?);
         let (outcome_sender, outcomes) = mpsc::channel(1 + forwards);
         Ok(Self {
-            node: node.clone(),
+            node: writes.node().clone(),
             info,
             quorum,
             started_at: Instant::now(),
@@ -183,6 +191,7 @@ impl PrimaryUpload {
     /// Starts storing a small chunk on every replica.
     fn start_small(
         &mut self,
+        commits: &Arc<CommitQueue>,
         chunk: WholeChunk,
         header: PutChunkHeader,
         channels: Vec<Channel>,
@@ -190,7 +199,7 @@ impl PrimaryUpload {
     ) -> Result<(), RpcError> {
         let data = chunk.data().clone();
         let memory = resources.memory.clone();
-        let write = group_commit::store(&self.node, chunk, self.guard.clone(), memory);
+        let write = commits.store(chunk, self.guard.clone(), memory);
         self.spawn_local(write, &resources)?;
         self.spawn_forwards(header, channels, &resources, || {
             ReplicaData::Whole(data.clone())
@@ -212,11 +221,7 @@ impl PrimaryUpload {
         let info = self.info.clone();
         let guard = self.guard.clone();
         let memory = resources.memory.clone();
-        let write = async move {
-            ingest::write_local(&node, info, queue, &guard, memory)
-                .await
-                .map(drop)
-        };
+        let write = async move { ingest::write_local(&node, info, queue, &guard, memory).await };
         self.spawn_local(write, &resources)?;
         self.spawn_forwards(header, channels, &resources, || {
             let (sender, queue) = mpsc::channel(capacity);
@@ -317,7 +322,7 @@ impl PrimaryUpload {
 
     /// Waits until the quorum is reached, unreachable or timed out.
     async fn collect(&mut self) {
-        let deadline = Instant::now() + self.node.limits().response;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         while self.stored.len() < self.quorum {
             if self.is_quorum_unreachable() {
                 return;
@@ -450,9 +455,12 @@ async fn forward(
     data: ReplicaData,
     memory: Arc<MemoryPermit>,
 ) -> Result<(), RpcError> {
-    let policy = StallPolicy {
-        timeout: node.limits().stall,
-        contended: Some((&node.budgets().uploads, node.limits().stall_contended)),
+    let policy = ReceiverTimeouts {
+        timeout: node.transfers().stall,
+        contended: Some((
+            node.budgets().uploads(),
+            node.transfers().stall / CONTENDED_STALL_DIVISOR,
+        )),
     };
     let length = header.length;
     let memory = Mutex::new(Some(memory));

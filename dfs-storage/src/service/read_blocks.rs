@@ -24,14 +24,16 @@ use tonic::{Code, Status};
 use tracing::Instrument as _;
 
 use super::{
-    access::{RequestSlot, Requester},
+    access::Requester,
     get::{self, BlockRange, READER_STALL_FACTOR, RESERVED_BYTES},
     validate,
 };
 use crate::{
     buffers::{BufferGuard, ReadBuffer},
-    engine::{ChunkEngine as _, EngineError},
+    engine::EngineError,
     node::StorageNode,
+    request_limit::RequestSlot,
+    volume::ReadVerification,
 };
 
 const METHOD: &str = "StorageService/ReadBlocks";
@@ -62,7 +64,7 @@ pub(crate) async fn serve(
     metrics: RpcMetricsLayer,
 ) {
     let requester = connection.authorize(READ_BLOCKS_PATH).map(Requester::from);
-    let stall = node.limits().stall * READER_STALL_FACTOR;
+    let stall = node.transfers().stall * READER_STALL_FACTOR;
     loop {
         let request = match timeout(IDLE_TIMEOUT, connection.receive(0)).await {
             Ok(Ok(request)) => request,
@@ -191,7 +193,7 @@ fn acquire_memory(
     if bytes <= RESERVED_BYTES.into() {
         return Ok(None);
     }
-    let permit = node.budgets().reads.try_acquire(bytes).ok_or_else(|| {
+    let permit = node.budgets().reads().try_acquire(bytes).ok_or_else(|| {
         RpcError::new(ErrorCode::Overloaded, "cannot allocate memory for the read")
     })?;
     Ok(Some(permit))
@@ -214,7 +216,7 @@ fn grant(
 fn buffer_for(node: &StorageNode, slot: &Arc<RequestSlot>, range: BlockRange) -> ReadBuffer {
     let guard = BufferGuard {
         permit: None,
-        stream: slot.clone(),
+        _stream: slot.clone(),
     };
     node.buffers().acquire(range.length as usize, guard)
 }
@@ -228,7 +230,7 @@ fn read_cached(
     let buffer = buffer.as_mut_slice();
     let info = node.volumes().read_cached(id, buffer, range.offset)?;
     range.check_aligned(&info).ok()?;
-    if node.limits().verify_reads {
+    if node.transfers().verification == ReadVerification::Verify {
         info.verify_blocks(range.offset, buffer).ok()?;
     }
     Some(range.header(&info))
@@ -239,10 +241,13 @@ fn read_from_disk(
     GrantedRange { id, range }: GrantedRange,
     mut buffer: ReadBuffer,
 ) -> (ChunkId, Result<(GetChunkHeader, Bytes), EngineError>) {
-    let outcome = node.volumes().open(id).and_then(|chunk| {
+    let outcome = node.volumes().open_chunk(id).and_then(|chunk| {
         range.check_aligned(chunk.info())?;
-        let verify = node.limits().verify_reads;
-        get::read(chunk.as_ref(), range.offset, buffer.as_mut_slice(), verify)?;
+        chunk.read_at(
+            buffer.as_mut_slice(),
+            range.offset,
+            node.transfers().verification,
+        )?;
         Ok((range.header(chunk.info()), buffer.freeze()))
     });
     (id, outcome)

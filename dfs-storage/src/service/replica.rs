@@ -5,7 +5,7 @@
 
 use std::{slice, sync::Arc, time::Duration};
 
-use dfs_common::ErrorCode;
+use dfs_common::{ErrorCode, layout::PACKED_BYTES_LIMIT};
 use dfs_proto::{
     status::RpcError,
     v1::{PutChunkHeader, ReplicateChunkResponse},
@@ -24,17 +24,12 @@ use tokio::{
 };
 use tonic::body::Body;
 
-use super::validate;
-use crate::{
-    budget::WAIT_LIMIT,
-    engine::{ChunkInfo, PACKED_BYTES_LIMIT},
-    node::StorageNode,
-    service::{
-        group_commit,
-        inflight_writes::WriteGuard,
-        ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes},
-    },
+use super::{
+    ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes},
+    validate,
+    write_path::WritePath,
 };
+use crate::{budget::WAIT_LIMIT, engine::ChunkInfo, node::StorageNode};
 
 /// Bytes received between two progress acks. On a slow link, an ack is also sent after `ACK_TIME`,
 /// so that the sender's stall timeout does not expire.
@@ -54,11 +49,11 @@ const SENDER_STALL_FACTOR: u32 = 12;
 const RESPONSE_QUEUE: usize = 72;
 
 pub(super) async fn replicate_chunk(
-    node: &Arc<StorageNode>,
+    writes: &Arc<WritePath>,
     body: Body,
     traffic: TrafficCounter,
 ) -> Response<Body> {
-    handle(node, body, traffic).await.unwrap_or_else(|error| {
+    handle(writes, body, traffic).await.unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot receive a replica");
         stream::error_response(error)
     })
@@ -67,14 +62,15 @@ pub(super) async fn replicate_chunk(
 /// Returns the stall timeout for the sending node. The primary forwards a client's data and applies
 /// its own timeout to that client. A dead primary is detected sooner, by the connection.
 fn sender_stall(node: &StorageNode) -> Duration {
-    node.limits().stall * SENDER_STALL_FACTOR
+    node.transfers().stall * SENDER_STALL_FACTOR
 }
 
 async fn handle(
-    node: &Arc<StorageNode>,
+    writes: &Arc<WritePath>,
     body: Body,
     traffic: TrafficCounter,
 ) -> Result<Response<Body>, RpcError> {
+    let node = writes.node();
     let stream_guard = node.stats().stream_guard();
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
     let stall = sender_stall(node);
@@ -83,19 +79,18 @@ async fn handle(
     let length = info.length;
     let permit = node
         .budgets()
-        .replicas
+        .replicas()
         .acquire_within(REPLICA_BYTES_MAX.min(length as usize) as u64, WAIT_LIMIT)
         .await?;
     if length < PACKED_BYTES_LIMIT {
         let receiver = ChunkReceiver::new(&mut reader, &traffic, length, stall);
-        return receive_small(node, receiver, info, permit).await;
+        return receive_small(writes, receiver, info, permit).await;
     }
     // Return the response headers immediately, so that the sender receives acks while it sends.
     let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
-    let task_node = node.clone();
+    let writes = writes.clone();
     node.tasks().spawn(request_id::propagate(async move {
-        let result =
-            receive_large(&task_node, reader, &traffic, info, permit, &mut responses).await;
+        let result = receive_large(&writes, reader, &traffic, info, permit, &mut responses).await;
         send_result(responses, length, result).await;
         drop(stream_guard);
     }));
@@ -117,6 +112,13 @@ async fn send_result(mut responses: BodySender, length: u32, result: Result<(), 
     }
 }
 
+fn progress(received: u32) -> ReplicateChunkResponse {
+    ReplicateChunkResponse {
+        received,
+        done: false,
+    }
+}
+
 fn done(length: u32) -> ReplicateChunkResponse {
     ReplicateChunkResponse {
         received: length,
@@ -125,18 +127,19 @@ fn done(length: u32) -> ReplicateChunkResponse {
 }
 
 async fn receive_small(
-    node: &Arc<StorageNode>,
+    writes: &WritePath,
     receiver: ChunkReceiver<'_>,
     info: ChunkInfo,
     permit: MemoryPermit,
 ) -> Result<Response<Body>, RpcError> {
+    let node = writes.node();
     let length = info.length;
-    let limiter = SlowSenderLimiter::new(node, &node.budgets().replicas, permit.downgrade());
+    let limiter = SlowSenderLimiter::new(node, node.budgets().replicas(), permit.downgrade());
     let chunk = ingest::receive_whole(node, receiver, info, limiter).await?;
-    let guard = Arc::new(WriteGuard::begin(node, chunk.info().id)?);
+    let guard = Arc::new(writes.inflight().begin(chunk.info().id)?);
     // Keep the replica even if the sender disconnects during the write. It may be the only one left.
     guard.mark_acknowledged();
-    let stored = group_commit::store(node, chunk, guard, Arc::new(permit));
+    let stored = writes.commits().store(chunk, guard, Arc::new(permit));
     let mut stored = Box::pin(async move {
         stored.await?;
         failpoint::hit(Failpoint::ReplicaStored);
@@ -148,28 +151,25 @@ async fn receive_small(
     // The disk is slow. Tell the sender that all data has arrived.
     let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
     node.tasks().spawn(request_id::propagate(async move {
-        let received = ReplicateChunkResponse {
-            received: length,
-            done: false,
-        };
-        let _ = responses.send_message(&received).await;
+        let _ = responses.send_message(&progress(length)).await;
         send_result(responses, length, stored.await).await;
     }));
     Ok(stream::response(response_body))
 }
 
 async fn receive_large(
-    node: &Arc<StorageNode>,
+    writes: &WritePath,
     mut reader: ChunkStreamReader<PutChunkHeader>,
     traffic: &TrafficCounter,
     info: ChunkInfo,
     permit: MemoryPermit,
     responses: &mut BodySender,
 ) -> Result<(), RpcError> {
+    let node = writes.node();
     let stall = sender_stall(node);
     let length = info.length;
-    let limiter = SlowSenderLimiter::new(node, &node.budgets().replicas, permit.downgrade());
-    let guard = WriteGuard::begin(node, info.id)?;
+    let limiter = SlowSenderLimiter::new(node, node.budgets().replicas(), permit.downgrade());
+    let guard = writes.inflight().begin(info.id)?;
     let (queue, incoming) = mpsc::channel(QUEUED_BATCHES_MAX);
     let write = ingest::write_local(node, info, incoming, &guard, Arc::new(permit));
     let write_finished = Notify::new();
@@ -183,12 +183,7 @@ async fn receive_large(
         receive_data(receiver, length as usize, queue, limiter, responses).await?;
         // The disk is slow. Tell the sender that all data has arrived.
         if timeout(ACK_TIME, write_finished.notified()).await.is_err() {
-            let _ = responses
-                .send_message(&ReplicateChunkResponse {
-                    received: length,
-                    done: false,
-                })
-                .await;
+            let _ = responses.send_message(&progress(length)).await;
         }
         Ok(())
     };
@@ -196,7 +191,7 @@ async fn receive_large(
     match (written, receive_result) {
         // The replica is complete and durable even if the sender has failed since. It may be the
         // only one left.
-        (Ok(_), _) => {}
+        (Ok(()), _) => {}
         // Return the root cause. A failed write stops the receiver without an error. A failed
         // receiver makes the write report only that the sender aborted.
         (Err(error), Ok(())) | (Err(_), Err(error)) => return Err(error),
@@ -229,10 +224,7 @@ async fn receive_data(
             last_ack_at = Instant::now();
             let received = u32::try_from(received).expect("at most the chunk's length");
             responses
-                .send_message(&ReplicateChunkResponse {
-                    received,
-                    done: false,
-                })
+                .send_message(&progress(received))
                 .await
                 .map_err(|_| RpcError::new(ErrorCode::Unavailable, "the sender disconnected"))?;
         }

@@ -37,10 +37,10 @@ use tokio::{
 };
 use tonic::body::Body;
 
-use crate::service::ingest::{Batch, batch_bytes};
+use super::ingest::batch_bytes;
 
 /// gRPC path of the call.
-pub const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
+pub(super) const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
 /// Maximum number of body frames queued for the connection. The HTTP/2 stream window bounds the
 /// rest.
 const FRAMES: usize = 8;
@@ -50,7 +50,7 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const TOTAL_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Stall timeouts for the receiver of a replica.
-pub struct StallPolicy<'a> {
+pub struct ReceiverTimeouts<'a> {
     /// Maximum time without progress.
     pub timeout: Duration,
     /// A shorter timeout that applies while this budget is contended and the receiver does not have
@@ -58,8 +58,8 @@ pub struct StallPolicy<'a> {
     pub contended: Option<(&'a MemoryBudget, Duration)>,
 }
 
-impl StallPolicy<'_> {
-    fn current_timeout(&self, progress: &Progress) -> Duration {
+impl ReceiverTimeouts<'_> {
+    fn current_timeout(&self, progress: &ReplicaProgress) -> Duration {
         match self.contended {
             Some((budget, limit))
                 if budget.is_contended() && !progress.all_data_acked.load(Ordering::Relaxed) =>
@@ -71,7 +71,7 @@ impl StallPolicy<'_> {
     }
 }
 
-struct Progress {
+struct ReplicaProgress {
     /// Whether the sender is waiting for the receiver, to accept data or to report the result,
     /// rather than for the data source.
     awaiting_receiver: AtomicBool,
@@ -81,7 +81,7 @@ struct Progress {
     last_activity: Mutex<Instant>,
 }
 
-impl Progress {
+impl ReplicaProgress {
     fn new() -> Self {
         Self {
             awaiting_receiver: AtomicBool::new(false),
@@ -121,11 +121,11 @@ impl Progress {
 pub async fn send(
     mut channel: Channel,
     header: PutChunkHeader,
-    queue: mpsc::Receiver<Batch>,
-    policy: StallPolicy<'_>,
+    queue: mpsc::Receiver<Vec<Bytes>>,
+    policy: ReceiverTimeouts<'_>,
     on_progress: impl Fn(u32),
 ) -> Result<(), RpcError> {
-    let progress = Progress::new();
+    let progress = ReplicaProgress::new();
     let length = header.length;
     let (sender, body) = stream::body(FRAMES);
     let exchange = async {
@@ -140,9 +140,11 @@ pub async fn send(
             outcome = &mut receive => return outcome,
             sent = send_data(sender, header, queue, &progress) => match sent {
                 Ok(()) => {}
-                Err(SendError::Aborted) => return Err(RpcError::new(ErrorCode::Unavailable, "the sender aborted")),
+                Err(SendDataError::Aborted) => {
+                    return Err(RpcError::new(ErrorCode::Unavailable, "the sender aborted"));
+                }
                 // The response explains why the receiver closed the stream.
-                Err(SendError::Closed) => {}
+                Err(SendDataError::Closed) => {}
             },
         }
         receive.await
@@ -161,10 +163,10 @@ pub async fn send_whole(
     mut channel: Channel,
     header: &PutChunkHeader,
     data: Bytes,
-    policy: StallPolicy<'_>,
+    policy: ReceiverTimeouts<'_>,
     on_progress: impl Fn(u32),
 ) -> Result<(), RpcError> {
-    let progress = Progress::new();
+    let progress = ReplicaProgress::new();
     progress.set_awaiting_receiver(true);
     let body = stream::buffered_body(header, data, &TrafficCounter::default());
     let exchange = async {
@@ -178,7 +180,7 @@ pub async fn send_whole(
     }
 }
 
-enum SendError {
+enum SendDataError {
     Aborted,
     Closed,
 }
@@ -186,21 +188,21 @@ enum SendError {
 async fn send_data(
     mut sender: BodySender,
     header: PutChunkHeader,
-    mut queue: mpsc::Receiver<Batch>,
-    progress: &Progress,
-) -> Result<(), SendError> {
+    mut queue: mpsc::Receiver<Vec<Bytes>>,
+    progress: &ReplicaProgress,
+) -> Result<(), SendDataError> {
     let length = u64::from(header.length);
     let mut header = Some(header);
     let mut sent = 0;
     while sent < length {
-        let batch = queue.recv().await.ok_or(SendError::Aborted)?;
+        let batch = queue.recv().await.ok_or(SendDataError::Aborted)?;
         sent += batch_bytes(&batch) as u64;
         for piece in batch {
             progress.set_awaiting_receiver(true);
             sender
                 .send::<PutChunkHeader>(header.take().as_ref(), piece)
                 .await
-                .map_err(|_| SendError::Closed)?;
+                .map_err(|_| SendDataError::Closed)?;
         }
         progress.set_awaiting_receiver(false);
     }
@@ -212,7 +214,7 @@ async fn send_data(
 async fn receive(
     responses: Body,
     length: u32,
-    progress: &Progress,
+    progress: &ReplicaProgress,
     on_progress: impl Fn(u32),
 ) -> Result<(), RpcError> {
     let mut responses = MessageReader::new(responses);
@@ -234,7 +236,7 @@ async fn receive(
     ))
 }
 
-async fn watch_for_stall(progress: &Progress, policy: &StallPolicy<'_>) -> RpcError {
+async fn watch_for_stall(progress: &ReplicaProgress, policy: &ReceiverTimeouts<'_>) -> RpcError {
     let mut waited = Duration::ZERO;
     loop {
         sleep(STALL_CHECK_INTERVAL).await;

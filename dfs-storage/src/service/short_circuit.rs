@@ -44,7 +44,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The node's Unix socket and the tickets that can be redeemed on it.
 #[derive(Debug)]
-pub struct DescriptorServer {
+pub(crate) struct DescriptorServer {
     /// Random, so that no other process can bind it first.
     socket_name: String,
     tickets: Mutex<HashMap<OneTimeSecret, PendingDescriptor>>,
@@ -68,8 +68,10 @@ impl DescriptorServer {
             socket_name,
             tickets: Mutex::default(),
         });
-        node.tasks()
-            .spawn_until_stop(server.clone().serve(listener));
+        node.tasks().spawn_job(
+            tracing::error_span!("short_circuit"),
+            server.clone().serve(listener),
+        );
         Ok(server)
     }
 
@@ -88,10 +90,9 @@ impl DescriptorServer {
         validate::destination(node, &request.cluster_id, request.node_id)?;
         let id = validate::chunk_id(&request.chunk_id)?;
         requester.check_read(node, "OpenChunk", id, &request.capability)?;
-        let volumes = node.volumes().clone();
-        let opened = node.pool().try_run(move || volumes.export_file(id)).await;
-        let (file, info) = opened
-            .map_err(|error| node.to_rpc_error(error))
+        let (file, info) = node
+            .with_volumes(move |volumes| volumes.export_file(id))
+            .await
             .inspect_err(|error| node.on_read_error(id, error))?
             .ok_or_else(|| {
                 let message = format!("cannot pass chunk {id}: it is in a segment; use GetChunk");

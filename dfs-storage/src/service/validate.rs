@@ -10,8 +10,8 @@ use crate::{engine::ChunkInfo, node::StorageNode};
 /// Maximum number of forwarding targets per upload.
 const FORWARD_MAX: usize = 15;
 
-fn rejected(code: ErrorCode, message: impl Into<String>) -> RpcError {
-    RpcError::new(code, message)
+fn invalid(message: impl Into<String>) -> RpcError {
+    RpcError::new(ErrorCode::InvalidArgument, message)
 }
 
 /// Checks that the request is addressed to this cluster and node.
@@ -22,13 +22,13 @@ pub(super) fn destination(
 ) -> Result<(), RpcError> {
     let membership = node.member()?;
     if cluster_id != membership.cluster.as_bytes() {
-        return Err(rejected(
+        return Err(RpcError::new(
             ErrorCode::WrongCluster,
             format!("{} belongs to cluster {}", node.name(), membership.cluster),
         ));
     }
     if node_id != membership.node.0 {
-        return Err(rejected(
+        return Err(RpcError::new(
             ErrorCode::WrongNode,
             format!(
                 "this is node {} ({}), but the request is for node {node_id}",
@@ -44,8 +44,7 @@ pub(super) fn destination(
 pub(super) fn chunk_id(bytes: &[u8]) -> Result<ChunkId, RpcError> {
     let id = convert::chunk_id(bytes)?;
     if id.is_zero() {
-        return Err(rejected(
-            ErrorCode::InvalidArgument,
+        return Err(invalid(
             "the zero chunk id denotes a hole and is never stored",
         ));
     }
@@ -59,23 +58,17 @@ pub(super) fn put_header(
 ) -> Result<ChunkInfo, RpcError> {
     destination(node, &header.cluster_id, header.node_id)?;
     if header.length == 0 || header.length > CHUNK_SIZE_MAX {
-        return Err(rejected(
-            ErrorCode::InvalidArgument,
-            format!(
-                "the chunk length must be 1 to {CHUNK_SIZE_MAX} bytes, not {}",
-                header.length
-            ),
-        ));
+        return Err(invalid(format!(
+            "the chunk length must be 1 to {CHUNK_SIZE_MAX} bytes, not {}",
+            header.length
+        )));
     }
     let blocks = checksum::block_count(header.length.into());
     if header.block_crc32c.len() != blocks {
-        return Err(rejected(
-            ErrorCode::InvalidArgument,
-            format!(
-                "received {} block checksums for {blocks} blocks",
-                header.block_crc32c.len()
-            ),
-        ));
+        return Err(invalid(format!(
+            "received {} block checksums for {blocks} blocks",
+            header.block_crc32c.len()
+        )));
     }
     Ok(ChunkInfo {
         id: chunk_id(&header.chunk_id)?,
@@ -90,26 +83,22 @@ pub(super) fn put_header(
 pub(super) fn forwards(local_node: NodeId, header: &PutChunkHeader) -> Result<usize, RpcError> {
     let mut nodes = BTreeSet::from([local_node.0]);
     if header.forward.len() > FORWARD_MAX {
-        return Err(rejected(
-            ErrorCode::InvalidArgument,
-            format!("more than {FORWARD_MAX} forwarding targets"),
-        ));
+        return Err(invalid(format!(
+            "more than {FORWARD_MAX} forwarding targets"
+        )));
     }
     if let Some(duplicate) = header.forward.iter().find(|to| !nodes.insert(to.node_id)) {
-        return Err(rejected(
-            ErrorCode::InvalidArgument,
-            format!("node {} is listed twice", duplicate.node_id),
-        ));
+        return Err(invalid(format!(
+            "node {} is listed twice",
+            duplicate.node_id
+        )));
     }
     let quorum = header.write_quorum as usize;
     if quorum == 0 {
-        return Err(rejected(
-            ErrorCode::InvalidArgument,
-            "the write quorum must not be 0",
-        ));
+        return Err(invalid("the write quorum must not be 0"));
     }
     if quorum > nodes.len() {
-        return Err(rejected(
+        return Err(RpcError::new(
             ErrorCode::NotEnoughNodes,
             format!(
                 "a write quorum of {quorum} cannot be reached with {} nodes",

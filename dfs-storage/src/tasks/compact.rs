@@ -35,7 +35,7 @@ use tokio::time::timeout;
 use crate::{
     budget::WAIT_LIMIT,
     node::StorageNode,
-    service::{access::Requester, get, put},
+    service::{access::Requester, get, put, write_path::WritePath},
 };
 
 /// Maximum number of running jobs and unreported results. The leader assigns fewer.
@@ -46,21 +46,21 @@ const READS_MAX: usize = 8;
 const READ_BYTES_MIN: u64 = 1 << 20;
 const GET_CHUNK_PATH: &str = "/dfs.v1.StorageService/GetChunk";
 
-enum JobState {
+enum CompactionState {
     Running,
     Finished(Outcome),
 }
 
 /// Runs compaction jobs, and keeps their results until a heartbeat has delivered them.
 pub(crate) struct CompactionRunner {
-    node: Arc<StorageNode>,
-    jobs: Arc<Mutex<BTreeMap<u64, JobState>>>,
+    writes: Arc<WritePath>,
+    jobs: Arc<Mutex<BTreeMap<u64, CompactionState>>>,
 }
 
 impl CompactionRunner {
-    pub(crate) fn new(node: Arc<StorageNode>) -> Self {
+    pub(crate) fn new(writes: Arc<WritePath>) -> Self {
         Self {
-            node,
+            writes,
             jobs: Arc::default(),
         }
     }
@@ -74,14 +74,15 @@ impl CompactionRunner {
                 if jobs.len() >= JOBS_MAX || jobs.contains_key(&id) {
                     continue;
                 }
-                jobs.insert(id, JobState::Running);
+                jobs.insert(id, CompactionState::Running);
             }
-            let node = Arc::clone(&self.node);
+            let writes = Arc::clone(&self.writes);
             let jobs = Arc::clone(&self.jobs);
-            self.node.tasks().spawn_until_stop(async move {
-                let outcome = execute(&node, job).await;
-                jobs.lock().insert(id, JobState::Finished(outcome));
-                node.changes().wake();
+            let span = tracing::error_span!(parent: None, "compaction", job = id);
+            self.writes.node().tasks().spawn_job(span, async move {
+                let outcome = execute(&writes, job).await;
+                jobs.lock().insert(id, CompactionState::Finished(outcome));
+                writes.node().changes().wake();
             });
         }
     }
@@ -90,11 +91,13 @@ impl CompactionRunner {
     pub(crate) fn report(&self, heartbeat: &mut v1::HeartbeatRequest) {
         for (id, state) in self.jobs.lock().iter() {
             match state {
-                JobState::Running => heartbeat.compacting.push(*id),
-                JobState::Finished(outcome) => heartbeat.compacted.push(v1::CompactionResult {
-                    job_id: *id,
-                    outcome: Some(outcome.clone()),
-                }),
+                CompactionState::Running => heartbeat.compacting.push(*id),
+                CompactionState::Finished(outcome) => {
+                    heartbeat.compacted.push(v1::CompactionResult {
+                        job_id: *id,
+                        outcome: Some(outcome.clone()),
+                    })
+                }
             }
         }
     }
@@ -108,10 +111,9 @@ impl CompactionRunner {
     }
 }
 
-async fn execute(node: &Arc<StorageNode>, wire: v1::CompactionJob) -> Outcome {
-    let job = wire.job_id;
+async fn execute(writes: &WritePath, wire: v1::CompactionJob) -> Outcome {
     let lease = Duration::from_millis(wire.lease_ms);
-    let work = async { CompactionTask::parse(wire)?.run(node).await };
+    let work = async { CompactionTask::parse(wire)?.run(writes).await };
     let result = timeout(lease, work).await.unwrap_or_else(|_| {
         Err(RpcError::new(
             ErrorCode::TimedOut,
@@ -124,12 +126,8 @@ async fn execute(node: &Arc<StorageNode>, wire: v1::CompactionJob) -> Outcome {
             Outcome::Chunk((&chunk).into())
         }
         Err(error) => {
-            tracing::info!(job, %error, "compaction failed");
-            Outcome::Error(v1::ErrorDetail {
-                code: error.code as u32,
-                message: error.message,
-                leader: String::new(),
-            })
+            tracing::info!(%error, "compaction failed");
+            Outcome::Error(error.into())
         }
     }
 }
@@ -216,7 +214,8 @@ impl CompactionTask {
         address.ok_or_else(|| malformed("the address of a node is missing"))
     }
 
-    async fn run(&self, node: &Arc<StorageNode>) -> Result<ChunkRef, RpcError> {
+    async fn run(&self, writes: &WritePath) -> Result<ChunkRef, RpcError> {
+        let node = writes.node();
         // One reservation covers the result and the reads, so that jobs cannot deadlock.
         let read_bytes = self
             .reads
@@ -225,12 +224,12 @@ impl CompactionTask {
             .fold(READ_BYTES_MIN, u64::max);
         let memory = node
             .budgets()
-            .reads
+            .reads()
             .acquire_within(self.length as u64 + read_bytes, WAIT_LIMIT)
             .await?;
         let data = self.concatenate(node, read_bytes).await?;
         memory.downgrade().shrink_to(self.length as u64);
-        self.upload(node, data).await
+        self.upload(writes, data).await
     }
 
     /// Reads the sources, with at most `read_bytes` in flight, and returns the new chunk's content.
@@ -283,7 +282,10 @@ impl CompactionTask {
         replicas.sort_by_key(|replica| *replica != local);
         let mut last_error = malformed("a source has no replicas");
         for replica in replicas {
-            let attempt = timeout(node.limits().stall, self.read_replica(node, read, replica));
+            let attempt = timeout(
+                node.transfers().stall,
+                self.read_replica(node, read, replica),
+            );
             let error = match attempt.await {
                 Ok(Ok(data)) => return Ok(data),
                 Ok(Err(error)) => error,
@@ -354,7 +356,8 @@ impl CompactionTask {
         Ok(data)
     }
 
-    async fn upload(&self, node: &Arc<StorageNode>, data: Bytes) -> Result<ChunkRef, RpcError> {
+    async fn upload(&self, writes: &WritePath, data: Bytes) -> Result<ChunkRef, RpcError> {
+        let node = writes.node();
         let member = node.member()?;
         let id = ChunkId::of_compaction(self.upload_id);
         let length = self.length as u32;
@@ -387,7 +390,7 @@ impl CompactionTask {
         };
         let traffic = TrafficCounter::default();
         let body = stream::buffered_body(&header, data, &traffic);
-        let response = put::handle(node, &Requester::StorageNode, body, &traffic).await?;
+        let response = put::handle(writes, &Requester::StorageNode, body, &traffic).await?;
         if response.stored.len() < self.write_quorum as usize {
             let failures: Vec<String> = response
                 .failed

@@ -13,11 +13,11 @@ use std::{
 
 use dfs_common::ChunkId;
 use dfs_sys::failpoint::{self, Failpoint};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::{engine::ChunkEngine, node::StorageNode};
+use crate::{node::StorageNode, volume::set::VolumeSet};
 
 /// Maximum queue length.
 const QUEUE_CAPACITY: usize = 65_536;
@@ -43,13 +43,13 @@ struct DeleteCommand {
 
 /// The queue of chunks to delete.
 #[derive(Clone, Debug)]
-pub struct DeleteQueue {
+pub(crate) struct DeleteQueue {
     queue: mpsc::Sender<DeleteCommand>,
-    queued: Arc<Mutex<QueueState>>,
+    queued: Arc<Mutex<DeleteState>>,
 }
 
 #[derive(Debug, Default)]
-struct QueueState {
+struct DeleteState {
     ids: HashSet<ChunkId>,
     /// Failed deletions and the times at which they may be retried.
     retry_after: HashMap<ChunkId, Instant>,
@@ -57,7 +57,7 @@ struct QueueState {
     term: Term,
 }
 
-impl QueueState {
+impl DeleteState {
     fn is_valid(&self, command: &DeleteCommand, now: Instant) -> bool {
         command.term == self.term
             && now.saturating_duration_since(command.received_at) < COMMAND_TTL
@@ -66,25 +66,22 @@ impl QueueState {
 
 impl DeleteQueue {
     /// Spawns the deletion task, which runs until the node stops.
-    #[must_use]
-    pub fn start(node: &Arc<StorageNode>) -> Self {
+    pub(crate) fn start(node: &Arc<StorageNode>) -> Self {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let deletes = Self {
             queue,
             queued: Arc::default(),
         };
-        node.tasks()
-            .spawn_until_stop(deletes.clone().run(receiver, node.clone()));
+        node.tasks().spawn_job(
+            tracing::error_span!("delete"),
+            deletes.clone().run(receiver, node.clone()),
+        );
         deletes
     }
 
-    fn queued(&self) -> MutexGuard<'_, QueueState> {
-        self.queued.lock()
-    }
-
     /// Queues delete commands from the leader of `term`.
-    pub fn submit(&self, ids: impl IntoIterator<Item = ChunkId>, term: Term) {
-        let mut queued = self.queued();
+    pub(crate) fn submit(&self, ids: impl IntoIterator<Item = ChunkId>, term: Term) {
+        let mut queued = self.queued.lock();
         let at = Instant::now();
         queued.term = term;
         queued.retry_after.retain(|_, until| *until > at);
@@ -117,7 +114,7 @@ impl DeleteQueue {
 
             let stop = node.tasks().stop_token();
             match node
-                .with_engine(move |engine| Ok(delete_all(engine, &pending, &deletes, &stop)))
+                .with_volumes(move |volumes| Ok(delete_all(volumes, &pending, &deletes, &stop)))
                 .await
             {
                 Ok((deleted, failed)) => {
@@ -127,7 +124,8 @@ impl DeleteQueue {
                         node.changes().record_deleted(&deleted);
                     }
                     let until = Instant::now() + RETRY_DELAY;
-                    self.queued()
+                    self.queued
+                        .lock()
                         .retry_after
                         .extend(failed.into_iter().map(|id| (id, until)));
                 }
@@ -135,7 +133,7 @@ impl DeleteQueue {
                     tracing::warn!(%error, "cannot delete chunks; the leader will repeat the command")
                 }
             }
-            let mut queued = self.queued();
+            let mut queued = self.queued.lock();
             for id in &batch {
                 queued.ids.remove(id);
             }
@@ -145,7 +143,7 @@ impl DeleteQueue {
 
 /// Returns the deleted chunks and the chunks that failed.
 fn delete_all(
-    engine: &dyn ChunkEngine,
+    volumes: &VolumeSet,
     commands: &[DeleteCommand],
     queue: &DeleteQueue,
     stop: &CancellationToken,
@@ -155,10 +153,10 @@ fn delete_all(
     // Check each command just before executing it, because a deletion can be slow.
     for DeleteCommand { id, .. } in commands
         .iter()
-        .filter(|command| queue.queued().is_valid(command, Instant::now()))
+        .filter(|command| queue.queued.lock().is_valid(command, Instant::now()))
         .copied()
     {
-        match engine.delete(id) {
+        match volumes.delete(id) {
             Ok(_) => deleted.push(id),
             // Shutdown takes the volumes offline. The leader repeats the command after the restart.
             Err(error) if stop.is_cancelled() => {
@@ -187,9 +185,9 @@ mod tests {
             term: (0, 7),
             received_at: at,
         };
-        let mut queued = QueueState {
+        let mut queued = DeleteState {
             term: (0, 7),
-            ..QueueState::default()
+            ..DeleteState::default()
         };
         assert!(queued.is_valid(&command, at + Duration::from_secs(29)));
         assert!(!queued.is_valid(&command, at + COMMAND_TTL));

@@ -28,7 +28,7 @@ use dfs_sys::failpoint::{self, Failpoint};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    engine::{ChunkEntry, EngineError, VolumeEngine, quarantine::QuarantinedFile},
+    engine::{QuarantinedFile, VolumeEngine},
     node::StorageNode,
     volume::Volume,
 };
@@ -50,17 +50,19 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Retention limits of the quarantine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct QuarantineLimits {
+pub(crate) struct QuarantineLimits {
     /// How long replicas are retained.
-    pub retention: Duration,
+    pub(crate) retention: Duration,
     /// Maximum bytes per volume.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// Spawns the maintenance task, which runs until the node stops.
-pub fn start(node: &Arc<StorageNode>, meta: &Arc<LeaderClient>, limits: QuarantineLimits) {
-    node.tasks()
-        .spawn_until_stop(run(node.clone(), meta.clone(), limits));
+pub(crate) fn start(node: &Arc<StorageNode>, meta: &Arc<LeaderClient>, limits: QuarantineLimits) {
+    node.tasks().spawn_job(
+        tracing::error_span!("quarantine"),
+        run(node.clone(), meta.clone(), limits),
+    );
 }
 
 async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: QuarantineLimits) {
@@ -84,23 +86,6 @@ async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: Quarantine
     }
 }
 
-/// Lists the quarantined replicas of a volume, oldest first.
-async fn list(node: &StorageNode, volume: &Arc<Volume>) -> Result<Vec<QuarantinedFile>, RpcError> {
-    with_engine(node, volume, VolumeEngine::quarantined).await
-}
-
-async fn with_engine<T: Send + 'static>(
-    node: &StorageNode,
-    volume: &Arc<Volume>,
-    work: impl FnOnce(&VolumeEngine) -> Result<T, EngineError> + Send + 'static,
-) -> Result<T, RpcError> {
-    let volume = volume.clone();
-    Ok(node
-        .pool()
-        .try_run(move || volume.with_engine(work))
-        .await?)
-}
-
 /// Verifies the quarantined replicas of chunks that no live node has, and restores the intact
 /// replicas. If the node crashes before reporting a restored replica, the next full chunk report
 /// includes it. `failed_reads` holds the time and duration of the last failed read of each chunk.
@@ -111,7 +96,8 @@ async fn restore(
     failed_reads: &mut HashMap<ChunkId, (Instant, Duration)>,
 ) -> Result<(), RpcError> {
     let mut candidates = Vec::new();
-    for replicas in list(node, volume).await?.chunks(LOCATE_BATCH_MAX) {
+    let quarantined = node.with_engine(volume, VolumeEngine::quarantined).await?;
+    for replicas in quarantined.chunks(LOCATE_BATCH_MAX) {
         let located = locate(meta, replicas.iter().map(|replica| replica.id)).await?;
         let lost = located
             .chunks
@@ -141,7 +127,9 @@ async fn restore(
         }
         let id = replica.id;
         let started = Instant::now();
-        let Some(info) = with_engine(node, volume, move |engine| engine.restore(&replica)).await?
+        let Some(info) = node
+            .with_engine(volume, move |engine| engine.restore(&replica))
+            .await?
         else {
             let duration = started.elapsed();
             failed_reads.insert(id, (Instant::now(), duration));
@@ -151,11 +139,7 @@ async fn restore(
         failpoint::hit(Failpoint::ReplicaReinstated);
         tracing::warn!(chunk = %id, "restored an intact replica from quarantine");
         failed_reads.remove(&id);
-        node.changes().record_added(ChunkEntry {
-            id,
-            upload_id: info.upload_id,
-            length: info.length,
-        });
+        node.changes().record_added(info.entry());
         node.changes().wake();
     }
     Ok(())
@@ -168,10 +152,9 @@ async fn purge(
     limits: QuarantineLimits,
     retained: &mut HashSet<ChunkId>,
 ) -> Result<(), RpcError> {
-    let excess = select_purge_batch(
-        select_over_limit(list(node, volume).await?, limits, SystemTime::now()),
-        retained,
-    );
+    let quarantined = node.with_engine(volume, VolumeEngine::quarantined).await?;
+    let excess = select_over_limit(quarantined, limits, SystemTime::now());
+    let mut excess = select_purge_batch(excess, retained);
     if excess.is_empty() {
         return Ok(());
     }
@@ -182,16 +165,19 @@ async fn purge(
     )
     .await?;
     retained.extend(&chunks_to_retain);
-    let volume = volume.clone();
-    node.pool()
-        .run(move || {
-            for replica in excess.iter().filter(|replica| !chunks_to_retain.contains(&replica.id)) {
-                match volume.with_engine(|engine| engine.remove_quarantined(replica)) {
-                    Ok(()) => {
-                        tracing::info!(chunk = %replica.id, "deleted a quarantined replica")
-                    }
-                    Err(error) => {
-                        tracing::warn!(chunk = %replica.id, %error, "cannot delete a quarantined replica") } } } }).await?;
+    excess.retain(|replica| !chunks_to_retain.contains(&replica.id));
+    for replica in excess {
+        let id = replica.id;
+        match node
+            .with_engine(volume, move |engine| engine.remove_quarantined(&replica))
+            .await
+        {
+            Ok(()) => tracing::info!(chunk = %id, "deleted a quarantined replica"),
+            Err(error) => {
+                tracing::warn!(chunk = %id, %error, "cannot delete a quarantined replica")
+            }
+        }
+    }
     Ok(())
 }
 

@@ -8,6 +8,9 @@
 //! run at once, so that no stream is idle until the next heartbeat. A stream also moves on while a
 //! slow target syncs. Small chunks share a stream, because their time is dominated by syncs rather
 //! than transfer.
+//!
+//! A result is dropped if the queue of results is full or the leader stays unreachable. That is
+//! safe, because repair leases expire.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -25,9 +28,9 @@ use dfs_common::{ChunkId, ErrorCode, NodeId};
 use dfs_proto::{
     convert,
     status::RpcError,
-    v1::{PutChunkHeader, RepairJob, RepairOutcome},
+    v1::{PutChunkHeader, RepairJob, RepairOutcome, ReportRepairResultRequest},
 };
-use dfs_rpc::stream::MESSAGE_BYTES;
+use dfs_rpc::{leader::LeaderClient, stream::MESSAGE_BYTES};
 use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
@@ -37,12 +40,11 @@ use tokio::{
 
 use crate::{
     buffers::BufferGuard,
-    engine::{ChunkInfo, EngineError, StoredChunk},
+    engine::ChunkInfo,
     node::StorageNode,
-    service::{
-        access::RequestSlot,
-        replicate::{self, StallPolicy},
-    },
+    request_limit::RequestSlot,
+    service::replicate::{self, ReceiverTimeouts},
+    volume::{ChunkReader, ReadVerification},
 };
 
 /// Maximum number of running and queued jobs. The leader assigns at most 512 normal and 512 urgent
@@ -66,12 +68,19 @@ const READ_AHEAD: usize = 2;
 const STREAMS_DEFAULT: u32 = 4;
 /// Maximum number of streams per priority, whatever the leader sets.
 const STREAMS_MAX: u32 = 64;
+/// Capacity of the queue of results.
+const RESULTS_QUEUED_MAX: usize = 4096;
+/// Maximum number of results per request to the leader.
+const RESULTS_PER_REQUEST: usize = 512;
+/// How long such a request is retried.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Schedules and executes repair jobs.
 #[derive(Clone, Debug)]
-pub struct RepairRunner {
+pub(crate) struct RepairRunner {
     node: Arc<StorageNode>,
     queue: Arc<Mutex<JobQueue>>,
+    results: mpsc::Sender<RepairOutcome>,
 }
 
 /// Running and queued jobs. The arrays are indexed by priority: 0 is normal, 1 is urgent.
@@ -221,9 +230,12 @@ impl Drop for RunningRepair {
 }
 
 impl RepairRunner {
-    /// Creates a runner without jobs.
-    #[must_use]
-    pub fn new(node: Arc<StorageNode>) -> Self {
+    /// Creates a runner without jobs, and spawns the task that sends its results to the leader.
+    pub(crate) fn start(node: Arc<StorageNode>, meta: Arc<LeaderClient>) -> Self {
+        let (results, receiver) = mpsc::channel(RESULTS_QUEUED_MAX);
+        let span = tracing::error_span!("repair_results");
+        node.tasks()
+            .spawn_job(span, send_results(receiver, node.clone(), meta));
         let queue = JobQueue {
             streams: STREAMS_DEFAULT,
             ..JobQueue::default()
@@ -231,6 +243,7 @@ impl RepairRunner {
         Self {
             node,
             queue: Arc::new(Mutex::new(queue)),
+            results,
         }
     }
 
@@ -240,7 +253,7 @@ impl RepairRunner {
 
     /// Queues jobs, and sets the number of streams unless `streams` is 0. Ignores duplicates and
     /// jobs that do not fit.
-    pub fn submit(&self, jobs: &[RepairJob], streams: u32) {
+    pub(crate) fn submit(&self, jobs: &[RepairJob], streams: u32) {
         let mut queue = self.queue();
         if streams > 0 {
             queue.streams = streams.min(STREAMS_MAX);
@@ -262,6 +275,7 @@ impl RepairRunner {
             let Some(job) = self.queue().next() else {
                 return;
             };
+            let span = tracing::error_span!(parent: None, "repair", job = job.id, chunk = %job.chunk, target = %job.target);
             let running = RunningRepair {
                 repairs: self.clone(),
                 job,
@@ -269,7 +283,7 @@ impl RepairRunner {
             };
             self.node
                 .tasks()
-                .spawn_until_stop(async move { running.repairs.execute(&running).await });
+                .spawn_job(span, async move { running.repairs.execute(&running).await });
         }
     }
 
@@ -284,7 +298,7 @@ impl RepairRunner {
                 ))
             });
         if let Err(error) = &result {
-            tracing::info!(job = job.id, chunk = %job.chunk, target = %job.target, %error, "repair failed");
+            tracing::info!(%error, "repair failed");
             if error.code == ErrorCode::Indeterminate {
                 self.node.changes().record_unreachable(job.target);
                 // Each queued job for this target would occupy a stream until its connection times
@@ -301,13 +315,16 @@ impl RepairRunner {
     }
 
     fn report(&self, job: &RepairTask, error: Option<&RpcError>) {
-        self.node.outbox().report_repair(RepairOutcome {
+        let outcome = RepairOutcome {
             job_id: job.id,
             chunk_id: convert::id_bytes(job.chunk.as_bytes()),
             target: job.target.0,
             code: error.map_or(0, |error| error.code as u32),
             message: error.map(|error| error.message.clone()).unwrap_or_default(),
-        });
+        };
+        if self.results.try_send(outcome).is_err() {
+            tracing::debug!("the queue of results is full; dropping one");
+        }
     }
 
     async fn send_replica(&self, running: &RunningRepair) -> Result<(), RpcError> {
@@ -316,7 +333,7 @@ impl RepairRunner {
         let id = job.chunk;
         let chunk = self
             .node
-            .with_engine(move |engine| engine.open(id))
+            .with_volumes(move |volumes| volumes.open_chunk(id))
             .await
             .inspect_err(|error| self.node.on_read_error(id, error))?;
         let info = chunk.info().clone();
@@ -332,8 +349,8 @@ impl RepairRunner {
         let channel = self.node.peers().get(&job.address)?;
         let (queue, batches) = mpsc::channel(READ_AHEAD);
         let header = header(&info, member.cluster.as_bytes(), job.target);
-        let policy = StallPolicy {
-            timeout: self.node.limits().stall,
+        let policy = ReceiverTimeouts {
+            timeout: self.node.transfers().stall,
             contended: None,
         };
         let read = async {
@@ -366,7 +383,7 @@ impl RepairRunner {
     /// attributed to this node.
     async fn read(
         &self,
-        chunk: Arc<dyn StoredChunk>,
+        chunk: ChunkReader,
         queue: &mpsc::Sender<Vec<Bytes>>,
     ) -> Result<(), RpcError> {
         let length = chunk.info().length;
@@ -378,15 +395,12 @@ impl RepairRunner {
                 read_bytes as usize,
                 BufferGuard {
                     permit: None,
-                    stream: stream.clone(),
+                    _stream: stream.clone(),
                 },
             );
             let source = chunk.clone();
-            let read_job = self.node.with_engine(move |_| {
-                source.read_at(buffer.as_mut_slice(), offset)?;
-                let info = source.info();
-                info.verify_blocks(offset, buffer.as_ref())
-                    .map_err(|mismatch| EngineError::corrupt(info.id, mismatch))?;
+            let read_job = self.node.with_volumes(move |_| {
+                source.read_at(buffer.as_mut_slice(), offset, ReadVerification::Verify)?;
                 Ok(buffer)
             });
             let buffer = read_job
@@ -399,6 +413,33 @@ impl RepairRunner {
             offset += read_bytes;
         }
         Ok(())
+    }
+}
+
+/// Sends results as they arrive, batching those that arrive during a request.
+async fn send_results(
+    mut queue: mpsc::Receiver<RepairOutcome>,
+    node: Arc<StorageNode>,
+    meta: Arc<LeaderClient>,
+) {
+    let mut outcomes = Vec::new();
+    while queue.recv_many(&mut outcomes, RESULTS_PER_REQUEST).await > 0 {
+        let outcomes = std::mem::take(&mut outcomes);
+        let Ok(member) = node.member() else { continue };
+        let request = ReportRepairResultRequest {
+            node_id: member.node.0,
+            outcomes,
+            incarnation: node.incarnation(),
+        };
+        let sent = meta
+            .call_metadata(REPORT_TIMEOUT, |mut client| {
+                let request = request.clone();
+                async move { client.report_repair_result(request).await }
+            })
+            .await;
+        if let Err(error) = sent {
+            tracing::info!(%error, jobs = request.outcomes.len(), "cannot report repair results; their leases will expire");
+        }
     }
 }
 

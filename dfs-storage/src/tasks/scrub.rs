@@ -1,395 +1,269 @@
-//! The scrubber: periodically reads and verifies every chunk of a volume.
-//!
-//! ```text
-//!   Waiting ──interval elapsed, or `start`──► Running (in id order) ──end──► Waiting
-//!                                                │ ▲
-//!                                          `pause` `resume`
-//! ```
-//!
-//! Progress is saved in the volume's `SCRUB` file (see [`checkpoint`]), so a restart rereads at
-//! most `SAVE_CHUNKS` chunks. The `pace` module computes the delay between chunks. Reads run on the
-//! I/O pool. Corrupt replicas are quarantined by the engine and reported by the node.
-//!
-//! A command applies to all volumes of a node. Each volume persists the sequence numbers of the
-//! last commands, so a volume that was offline catches up from the others, even after a restart.
+//! The scrub loop of a volume. Corrupt replicas are quarantined by the engine and reported by the
+//! node.
 
-pub mod checkpoint;
-mod pace;
-mod run;
-
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use dfs_common::{
     ChunkId,
-    disk_report::{ScrubAction, ScrubCommand, ScrubReport, ScrubState},
+    disk_report::{DiskEventKind, ScrubPass},
 };
-use dfs_sys::clock::unix_now_ns;
-use parking_lot::{Mutex, MutexGuard};
-use tokio::{sync::Notify, time::Instant};
+use dfs_sys::{
+    clock::unix_now_ns,
+    failpoint::{self, Failpoint},
+};
+use tokio::time::{Instant, sleep};
+use tracing::Instrument as _;
 
-use crate::{node::StorageNode, volume::Volume};
-use checkpoint::{PassProgress, ScrubCheckpoint};
-use pace::ScrubPacer;
+use crate::{
+    engine::{EngineError, OnUnreadable, VerifyOutcome},
+    node::StorageNode,
+    scrub::{ScrubStep, ScrubbedChunk, Scrubber},
+    volume::Volume,
+};
 
 /// Number of chunks between two checkpoints (256 MiB, which takes seconds to reread).
 const SAVE_CHUNKS: u64 = 64;
 /// Maximum time between two checkpoints while a pass makes progress.
 const SAVE_AFTER: Duration = Duration::from_secs(10);
+/// Number of ids per listing.
+const IDS_PER_LISTING: usize = 512;
+/// Retry delay after the volume could not be listed.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Retry delay after a failed checkpoint write. It spans several health windows, so that one bad
+/// file does not take the volume offline. A full disk may also stay full for a long time.
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Scrub schedule and throttling.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub struct ScrubSettings {
-    /// Time between the starts of two passes; `None` to scrub only on request.
-    pub interval: Option<Duration>,
-    /// Delay between chunks, as a multiple of the average time to read one.
-    pub tranquility: f64,
+/// Ids prefetched for the current pass.
+#[derive(Default)]
+struct PrefetchedIds {
+    ids: VecDeque<ChunkId>,
+    /// The chunk id that precedes `ids`.
+    after: Option<ChunkId>,
 }
 
-/// The scrubber of one volume.
-#[derive(Debug)]
-pub struct Scrubber {
-    volume: Arc<Volume>,
-    settings: ScrubSettings,
-    state: Mutex<ScrubberState>,
-    wake: Notify,
+/// Spawns the scrub task of each volume.
+pub(crate) fn start(node: &Arc<StorageNode>) {
+    for scrubber in node.scrubbers() {
+        let span = tracing::error_span!("scrub", disk = %scrubber.volume().path().display());
+        let task = run_until_stop(scrubber.clone(), node.clone());
+        node.tasks().spawn(task.instrument(span));
+    }
 }
 
-#[derive(Debug)]
-struct ScrubberState {
-    checkpoint: ScrubCheckpoint,
-    pace: ScrubPacer,
-    /// Whether the checkpoint must be saved immediately.
-    unsaved: bool,
-    /// Whether the volume had no checkpoint when it last came online.
-    is_new: bool,
-    /// Sequence number of the last persisted command.
-    saved_command: u64,
+async fn run_until_stop(scrubber: Arc<Scrubber>, node: Arc<StorageNode>) {
+    let stop = node.tasks().stop_token();
+    stop.run_until_cancelled(run(&scrubber, &node)).await;
+    // Save the progress, so that a restart does not repeat it.
+    if let Err(error) = save(&scrubber, &node).await {
+        warn_unsaved(&error);
+    }
 }
 
-/// The next step of the scrubber.
-#[derive(Clone, Copy, PartialEq, Debug)]
-enum ScrubStep {
-    /// Sleep for this long, or until a command arrives.
-    Sleep(Duration),
-    /// Verify the chunk after this id.
-    Read(Option<ChunkId>),
-}
-
-/// Maximum sleep time, after which the wall clock is read again because it may have been adjusted.
-const SLEEP_MAX: Duration = Duration::from_secs(60);
-
-impl Scrubber {
-    /// Creates the scrubber of `volume` from its checkpoint. Blocks.
-    #[must_use]
-    pub fn open(volume: Arc<Volume>, settings: ScrubSettings) -> Self {
-        let (checkpoint, is_new) = load(&volume, settings);
-        let pace = ScrubPacer::new(settings.tranquility);
-        let saved = checkpoint.last_command;
-        let state = ScrubberState {
-            checkpoint,
-            pace,
-            unsaved: true,
-            is_new,
-            saved_command: saved,
-        };
-        Self {
-            volume,
-            settings,
-            state: Mutex::new(state),
-            wake: Notify::new(),
+/// Scrubs until cancelled.
+///
+/// # Cancel safety
+/// Cancel safe: chunks that were verified but not recorded are verified again.
+async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
+    let mut prefetched = PrefetchedIds::default();
+    let mut saved_at = Instant::now();
+    let mut unsaved_chunks = 0;
+    let mut failed: Option<Instant> = None;
+    loop {
+        let is_due = scrubber.is_unsaved()
+            || unsaved_chunks >= SAVE_CHUNKS
+            || (unsaved_chunks > 0 && saved_at.elapsed() >= SAVE_AFTER);
+        if is_due && failed.is_none_or(|failed| failed.elapsed() >= SAVE_RETRY_DELAY) {
+            let error = save(scrubber, node).await.err();
+            if let Some(error) = error.as_ref().filter(|_| failed.is_none()) {
+                warn_unsaved(error);
+            }
+            saved_at = Instant::now();
+            unsaved_chunks = 0;
+            failed = error.map(|_| Instant::now());
         }
-    }
-
-    /// Reloads the checkpoint of a volume that is back online, and applies the commands that it
-    /// missed. Blocks.
-    pub fn reload(&self) {
-        let (checkpoint, is_new) = load(&self.volume, self.settings);
-        {
-            let mut state = self.state();
-            // The in-memory state includes all commands received while the volume was offline.
-            let latest = std::mem::replace(&mut state.checkpoint, checkpoint);
-            state.is_new = is_new;
-            state.saved_command = checkpoint.last_command;
-            state.unsaved = true;
-            state.catch_up(&latest);
-        }
-        self.wake.notify_one();
-    }
-
-    /// Returns the sequence number of the last applied command, or 0.
-    pub(crate) fn last_command(&self) -> u64 {
-        self.state().checkpoint.last_command
-    }
-
-    /// Returns whether `seq` is the last command persisted on this volume.
-    pub(crate) fn has_saved(&self, seq: u64) -> bool {
-        self.state().saved_command == seq
-    }
-
-    fn state(&self) -> MutexGuard<'_, ScrubberState> {
-        self.state.lock()
-    }
-
-    /// Returns the volume.
-    #[must_use]
-    pub fn volume(&self) -> &Arc<Volume> {
-        &self.volume
-    }
-
-    /// Applies a command. It is persisted shortly afterwards, or when the volume is back online.
-    pub fn apply_command(&self, ScrubCommand { seq, action }: ScrubCommand) {
-        {
-            let mut state = self.state();
-            match action {
-                ScrubAction::Start => {
-                    state.begin_pass(unix_now_ns());
-                    state.checkpoint.last_start_command = seq;
+        let delay = match scrubber.next_step(unix_now_ns()) {
+            ScrubStep::Sleep(delay) => delay,
+            ScrubStep::Read(cursor) => match step(scrubber, node, cursor, &mut prefetched).await {
+                Ok(pause) => {
+                    unsaved_chunks += 1;
+                    pause
                 }
-                ScrubAction::Pause => state.checkpoint.paused = true,
-                ScrubAction::Resume => state.checkpoint.paused = false,
-            }
-            state.checkpoint.last_command = seq;
-            state.unsaved = true;
-        }
-        tracing::info!(disk = %self.volume.path().display(), ?action, "received a scrub command");
-        self.wake.notify_one();
-    }
-
-    /// Counts a corrupt replica on this volume, whether the scrubber or a reader found it.
-    pub fn record_corrupt(&self) {
-        if let Some(pass) = &mut self.state().checkpoint.pass {
-            pass.bad += 1;
-        }
-    }
-
-    /// Returns the number of chunks on the volume, without I/O; 0 if the volume is offline.
-    fn stored_chunks(&self) -> u64 {
-        self.volume
-            .with_engine(|engine| Ok(engine.counts().0))
-            .unwrap_or(0)
-    }
-
-    /// Returns the current scrub status.
-    #[must_use]
-    pub fn report(&self) -> ScrubReport {
-        let state = self.state();
-        let ScrubCheckpoint {
-            paused,
-            next_ns,
-            pass,
-            last,
-            ..
-        } = &state.checkpoint;
-        let pass = pass.unwrap_or_default();
-        let done_fraction = pass.done_fraction(self.stored_chunks());
-        let running = state.checkpoint.pass.is_some();
-        let scrub_state = match (paused, running, self.settings.interval) {
-            (true, ..) => ScrubState::Paused,
-            (false, true, _) => ScrubState::Running,
-            (false, false, Some(_)) => ScrubState::Waiting,
-            (false, false, None) => ScrubState::Off,
-        };
-        let rate = if scrub_state == ScrubState::Running {
-            state.pace.rate(Instant::now())
-        } else {
-            None
-        };
-        ScrubReport {
-            state: scrub_state,
-            started_ns: pass.started_ns,
-            chunks: pass.chunks,
-            bytes: pass.bytes,
-            corrupt: pass.bad,
-            progress: if running { done_fraction } else { 0.0 },
-            bytes_per_s: rate.map_or(0.0, |rate| rate.bytes_per_s),
-            eta_ms: rate
-                .and_then(|rate| rate.eta(done_fraction))
-                .map(|eta| u64::try_from(eta.as_millis()).unwrap_or(u64::MAX)),
-            next_ns: if self.settings.interval.is_some() && !running {
-                *next_ns
-            } else {
-                0
+                Err(error) => {
+                    tracing::warn!(%error, "scrub step failed; retrying");
+                    RETRY_DELAY
+                }
             },
-            last: *last,
-        }
-    }
-
-    /// Returns the start time of the last pass that covered the chunk, in nanoseconds since the
-    /// Unix epoch, or 0 if there is none. The chunk was intact at or after that time.
-    #[must_use]
-    pub fn verified_ns(&self, id: ChunkId) -> i64 {
-        let state = self.state();
-        let current_pass = state
-            .checkpoint
-            .pass
-            .filter(|pass| pass.cursor.is_some_and(|cursor| id <= cursor));
-        current_pass
-            .map(|pass| pass.started_ns)
-            .or(state.checkpoint.last.map(|pass| pass.started_ns))
-            .unwrap_or(0)
-    }
-
-    fn next_step(&self, now_ns: i64) -> ScrubStep {
-        let mut state = self.state();
-        if state.checkpoint.paused || self.volume.offline_reason().is_some() {
-            return ScrubStep::Sleep(SLEEP_MAX);
-        }
-        if let Some(pass) = state.checkpoint.pass {
-            return ScrubStep::Read(pass.cursor);
-        }
-        let Some(interval) = self.settings.interval else {
-            return ScrubStep::Sleep(SLEEP_MAX);
         };
-        // The interval may have been shortened, or the clock may have been wrong when the pass was
-        // scheduled.
-        let next_ns = state
-            .checkpoint
-            .next_ns
-            .min(now_ns.saturating_add(nanos(interval)));
-        state.checkpoint.next_ns = next_ns;
-        let wait_ns = next_ns.saturating_sub(now_ns);
-        if wait_ns > 0 {
-            return ScrubStep::Sleep(Duration::from_nanos(wait_ns.unsigned_abs()).min(SLEEP_MAX));
+        let delay = if failed.is_some() {
+            delay.min(SAVE_RETRY_DELAY)
+        } else {
+            delay
+        };
+        // Yields to other tasks even if the delay is zero.
+        tokio::select! {
+            () = sleep(delay) => {}
+            // Retry the save immediately after a command, because the leader waits until the
+            // command is persisted.
+            () = scrubber.wait_for_wake() => failed = None,
         }
-        state.begin_pass(now_ns);
-        ScrubStep::Read(None)
     }
+}
 
-    /// Returns the deadline of the pass, if there is one.
-    fn deadline_ns(&self, pass: PassProgress) -> Option<i64> {
-        self.settings
-            .interval
-            .map(|interval| pass.started_ns.saturating_add(nanos(interval)))
+/// Saves the checkpoint, unless the volume is offline: a different disk may be mounted in its
+/// place. A read-only volume is still scrubbed and acknowledges commands, but keeps its checkpoint
+/// only in memory.
+///
+/// # Errors
+/// The checkpoint cannot be written. It stays marked as unsaved.
+async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result<(), EngineError> {
+    if scrubber.volume().offline_reason().is_some() {
+        return Ok(());
     }
-
-    /// Spawns the scrub task.
-    pub fn start(self: &Arc<Self>, node: &Arc<StorageNode>) {
-        let scrubber = self.clone();
-        let node = node.clone();
-        node.clone().tasks().spawn(async move {
-            node.tasks()
-                .stop_token()
-                .run_until_cancelled(run::run(&scrubber, &node))
-                .await;
-            // Save the progress, so that a restart does not repeat it.
-            if let Err(error) = run::save(&scrubber, &node).await {
-                run::warn_unsaved(&scrubber, &error);
-            }
+    let checkpoint = scrubber.begin_save();
+    failpoint::hit(Failpoint::ScrubVerified);
+    let volume = scrubber.volume().clone();
+    node.run_io(move |_| {
+        volume.check_mounted()?;
+        let saved = volume.with_engine(|_| {
+            let path = volume.path();
+            checkpoint
+                .save(path)
+                .map_err(|error| EngineError::io("write the checkpoint in", path, error))
         });
+        match saved {
+            Err(error) if error.is_read_only() => Ok(()),
+            saved => saved,
+        }
+    })
+    .await
+    .inspect_err(|_| scrubber.save_failed())?;
+    if scrubber.save_succeeded(&checkpoint) {
+        // The leader waits until the command is persisted.
+        node.changes().wake();
     }
+    Ok(())
 }
 
-/// Applies to each volume the commands that it missed while it was offline.
-pub(crate) fn catch_up(scrubbers: &[Arc<Scrubber>]) {
-    let latest = scrubbers
-        .iter()
-        .map(|scrubber| scrubber.state().checkpoint)
-        .max_by_key(|applied| applied.last_command);
-    let latest = latest.unwrap_or_default();
-    for scrubber in scrubbers {
-        scrubber.state().catch_up(&latest);
-        scrubber.wake.notify_one();
-    }
+/// Warns that a restart would repeat part of the pass and lose the last commands.
+fn warn_unsaved(error: &EngineError) {
+    tracing::warn!(%error, "cannot write the scrub checkpoint");
 }
 
-/// Loads the checkpoint of a volume. If there is none, returns a new one and `true`.
-fn load(volume: &Volume, settings: ScrubSettings) -> (ScrubCheckpoint, bool) {
-    let now_ns = unix_now_ns();
-    // An offline volume may hang, so it is not read until it is back online.
-    let saved = if volume.offline_reason().is_none() {
-        ScrubCheckpoint::load(volume.path())
-    } else {
-        None
+/// Verifies the chunk after `cursor`, or finishes the pass. Returns the delay before the next step.
+async fn step(
+    scrubber: &Arc<Scrubber>,
+    node: &Arc<StorageNode>,
+    cursor: Option<ChunkId>,
+    prefetched: &mut PrefetchedIds,
+) -> Result<Duration, EngineError> {
+    // List again if the prefetched ids are used up or the cursor has moved: the pass was restarted,
+    // the volume came back with an older checkpoint, or the last step failed.
+    if prefetched.ids.is_empty() || prefetched.after != cursor {
+        let volume = scrubber.volume().clone();
+        let ids = node
+            .run_io(move |_| {
+                let ids = volume.with_engine(|engine| engine.ids(cursor, IDS_PER_LISTING))?;
+                // An empty list ends the pass, unless the disk was unmounted or replaced.
+                if ids.is_empty() {
+                    volume.check_mounted()?;
+                }
+                Ok(ids)
+            })
+            .await?;
+        *prefetched = PrefetchedIds {
+            ids: ids.into(),
+            after: cursor,
+        };
+    }
+    let Some(id) = prefetched.ids.pop_front() else {
+        if let Some(pass) = scrubber.finish_pass() {
+            report_pass(node, scrubber.volume(), pass);
+        }
+        return Ok(Duration::ZERO);
     };
-    if let Some(saved) = saved {
-        return (saved, false);
-    }
-    // Replicas on a new volume were verified when they were written. The first pass is staggered by
-    // volume id, so that nodes started together do not scrub at the same time.
-    let half_interval = settings.interval.unwrap_or_default() / 2;
-    let stagger_fraction = f64::from(volume.id().as_bytes()[0]) / 256.0;
-    let next_ns = now_ns.saturating_add(nanos(
-        half_interval + half_interval.mul_f64(stagger_fraction),
-    ));
-    (
-        ScrubCheckpoint {
-            next_ns,
-            ..ScrubCheckpoint::default()
-        },
-        true,
-    )
+    prefetched.after = Some(id);
+    let started = Instant::now();
+    let volume = scrubber.volume().clone();
+    let outcome = node
+        .pool()
+        .run(move || {
+            volume.with_engine(|engine| engine.verify_or_quarantine(id, OnUnreadable::Fail))
+        })
+        .await?;
+    let duration = started.elapsed();
+    let intact_bytes = match outcome {
+        Ok(VerifyOutcome::Intact(info)) => Some(info.length),
+        Ok(VerifyOutcome::Missing) => None,
+        Ok(VerifyOutcome::Quarantined { reason }) => {
+            node.on_quarantined(scrubber.volume(), id, reason);
+            None
+        }
+        Ok(VerifyOutcome::QuarantineFailed { .. }) => {
+            scrubber.record_corrupt();
+            node.verify_queue().suspect(id);
+            None
+        }
+        Err(error) => {
+            tracing::info!(chunk = %id, %error, "cannot read a replica; verification will be retried");
+            node.verify_queue().suspect(id);
+            None
+        }
+    };
+    let read = ScrubbedChunk {
+        after: cursor,
+        id,
+        intact_bytes,
+        duration,
+    };
+    Ok(scrubber.advance(read, node.pool().utilization()))
 }
 
-impl ScrubberState {
-    /// Applies the commands in `latest` that this volume missed. A new volume needs no pass.
-    fn catch_up(&mut self, latest: &ScrubCheckpoint) {
-        let applied = self.checkpoint.last_command;
-        if latest.last_command <= applied {
-            return;
-        }
-        if latest.last_start_command > applied && !self.is_new {
-            self.begin_pass(unix_now_ns());
-        }
-        self.checkpoint.paused = latest.paused;
-        self.checkpoint.last_command = latest.last_command;
-        self.checkpoint.last_start_command = latest.last_start_command;
-        self.unsaved = true;
-    }
-
-    fn begin_pass(&mut self, now_ns: i64) {
-        self.checkpoint.pass = Some(PassProgress {
-            started_ns: now_ns,
-            ..PassProgress::default()
-        });
-        self.checkpoint.paused = false;
-        self.pace.reset_rate();
-        self.unsaved = true;
-    }
-}
-
-fn nanos(span: Duration) -> i64 {
-    i64::try_from(span.as_nanos()).unwrap_or(i64::MAX)
+fn report_pass(node: &StorageNode, volume: &Volume, pass: ScrubPass) {
+    tracing::info!(
+        chunks = pass.chunks,
+        bytes = pass.bytes,
+        bad = pass.bad,
+        "scrub pass finished"
+    );
+    node.changes()
+        .record_event(volume.event(DiskEventKind::Pass(pass)));
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use dfs_common::disk_report::{ScrubAction, ScrubCommand};
+
     use super::*;
-    use crate::volume::{VolumeLimits, node_dirs::NodeDirs};
+    use crate::scrub::checkpoint::ScrubCheckpoint;
 
-    const DAY: Duration = Duration::from_secs(24 * 3600);
-
-    #[test]
-    fn pass_scheduled_with_wrong_clock_starts_after_one_interval() {
+    #[tokio::test]
+    async fn failed_checkpoint_write_is_retried() {
         let dir = tempfile::tempdir().expect("tmp");
-        let dirs = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
-            .expect("opens")
-            .dirs;
-        let (path, dir) = dirs.into_iter().next().expect("there is one entry");
-        let volume = Arc::new(Volume::open(
-            path,
-            dir,
-            VolumeLimits {
-                share: 1,
-                ..VolumeLimits::default()
-            },
-        ));
-        let scrubber = Scrubber::open(
-            volume,
-            ScrubSettings {
-                interval: Some(DAY),
-                tranquility: 1.0,
-            },
-        );
-        let now_ns = unix_now_ns();
-        scrubber.state().checkpoint.next_ns = now_ns + nanos(DAY * 365);
-        assert_eq!(scrubber.next_step(now_ns), ScrubStep::Sleep(SLEEP_MAX));
-        assert_eq!(
-            scrubber.next_step(now_ns + nanos(DAY) - 1),
-            ScrubStep::Sleep(Duration::from_nanos(1))
-        );
-        assert_eq!(
-            scrubber.next_step(now_ns + nanos(DAY)),
-            ScrubStep::Read(None)
-        );
+        let node = crate::test_support::node_with_one_volume(dir.path());
+        let scrubber = node.scrubbers()[0].clone();
+        // A directory at the path of the temporary file makes the save fail.
+        let obstacle = dir.path().join("SCRUB.tmp");
+        fs::create_dir(&obstacle).expect("mkdir");
+        scrubber.apply_command(ScrubCommand {
+            seq: 1,
+            action: ScrubAction::Pause,
+        });
+        save(&scrubber, &node)
+            .await
+            .expect_err("the temporary path is a directory");
+        assert!(scrubber.is_unsaved() && !scrubber.has_saved(1));
+        fs::remove_dir(&obstacle).expect("rmdir");
+        let is_saved = async {
+            while !scrubber.has_saved(1) {
+                node.changes().wait_for_wake().await;
+            }
+        };
+        tokio::select! {
+            () = run(&scrubber, &node) => {}
+            () = is_saved => {}
+        }
+        assert!(ScrubCheckpoint::load(dir.path()).is_some_and(|saved| saved.paused));
     }
 }

@@ -14,10 +14,11 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const SEAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Spawns a maintenance task for each volume, which runs until the node stops.
-pub fn start(node: &Arc<StorageNode>) {
+pub(crate) fn start(node: &Arc<StorageNode>) {
     for volume in node.volumes().iter() {
+        let span = tracing::error_span!("segments", disk = %volume.path().display());
         node.tasks()
-            .spawn_until_stop(run(node.clone(), volume.clone()));
+            .spawn_job(span, run(node.clone(), volume.clone()));
     }
 }
 
@@ -31,9 +32,10 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
             continue;
         };
         for task in tasks {
-            let job_volume = volume.clone();
-            let job = move || job_volume.with_engine(|engine| engine.maintain(task));
-            match node.pool().try_run(job).await {
+            match node
+                .with_engine(&volume, move |engine| engine.maintain(task))
+                .await
+            {
                 Ok(damaged) => {
                     for id in damaged {
                         node.verify_queue().suspect(id);
@@ -41,7 +43,7 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
                 }
                 Err(_) if !volume.is_writable() => break,
                 Err(error) => {
-                    tracing::warn!(disk = %volume.path().display(), ?task, %error, "segment maintenance failed; it will be retried");
+                    tracing::warn!(?task, %error, "segment maintenance failed; it will be retried");
                 }
             }
         }
@@ -50,22 +52,17 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
 
 /// Seals the segments of all writable volumes at shutdown. Segments that stay unsealed are scanned at
 /// the next start.
-pub async fn seal_all(node: &StorageNode) {
-    let mut jobs = tokio::task::JoinSet::new();
-    for volume in node.volumes().iter() {
-        if !volume.is_writable() {
-            continue;
+pub(crate) async fn seal_all(node: &StorageNode) {
+    let writable = node.volumes().iter().filter(|volume| volume.is_writable());
+    let jobs = writable.map(|volume| async move {
+        if let Err(error) = node.with_engine(volume, VolumeEngine::seal_segments).await {
+            tracing::info!(%error, "cannot seal a segment; the next start will scan it");
         }
-        let volume = volume.clone();
-        let pool = node.pool().clone();
-        jobs.spawn(async move {
-            let job = move || volume.with_engine(VolumeEngine::seal_segments);
-            if let Err(error) = pool.try_run(job).await {
-                tracing::info!(%error, "cannot seal a segment; the next start will scan it");
-            }
-        });
-    }
-    if timeout(SEAL_TIMEOUT, jobs.join_all()).await.is_err() {
+    });
+    if timeout(SEAL_TIMEOUT, futures::future::join_all(jobs))
+        .await
+        .is_err()
+    {
         tracing::info!("sealing the segments timed out; the next start will scan them");
     }
 }

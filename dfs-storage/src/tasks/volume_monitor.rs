@@ -6,39 +6,39 @@
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
-use dfs_common::{
-    ChunkId, Uuid,
-    disk_report::{DiskEvent, DiskEventKind},
-};
+use dfs_common::{ChunkId, Uuid, disk_report::DiskEventKind};
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
 
 use crate::{
-    engine::{ChunkEngine as _, EngineError},
+    engine::EngineError,
     node::StorageNode,
-    tasks::scrub::{Scrubber, catch_up},
-    volume::{HealthAction, ProbeError, ProbeKind, Volume, VolumeError, VolumeSet},
+    scrub::{Scrubber, catch_up},
+    volume::{HealthAction, ProbeError, ProbeKind, Volume, VolumeError, set::VolumeSet},
 };
 
-/// Probe interval of a healthy volume.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval of probes that include a write test.
-const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// Probe interval of an unhealthy volume.
-const UNHEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Probe intervals between two probes that include a write test.
+const INTERVALS_PER_WRITE_PROBE: u32 = 6;
+/// Probes of an unhealthy volume per probe interval.
+const UNHEALTHY_PROBES_PER_INTERVAL: u32 = 5;
 /// Time after which a probe is considered failed. The probe keeps running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Number of ids per listing, across all volumes.
 const IDS_PER_LISTING: usize = 4096;
 
-/// Spawns a monitor for each volume. `uuid` is the uuid of the node.
-pub fn start(node: &Arc<StorageNode>, uuid: Uuid) {
+/// Spawns a monitor for each volume. `uuid` is the uuid of the node, and `interval` the time
+/// between two probes of a healthy volume.
+pub(crate) fn start(node: &Arc<StorageNode>, uuid: Uuid, interval: Duration) {
     for scrubber in node.scrubbers() {
-        node.tasks()
-            .spawn_until_stop(monitor(node.clone(), scrubber.clone(), uuid));
+        let span =
+            tracing::error_span!("volume_monitor", disk = %scrubber.volume().path().display());
+        node.tasks().spawn_job(
+            span,
+            monitor(node.clone(), scrubber.clone(), uuid, interval),
+        );
     }
     // A volume may have recovered while the node was stopped.
     start_dedup(node, None);
@@ -46,18 +46,18 @@ pub fn start(node: &Arc<StorageNode>, uuid: Uuid) {
 
 type ProbeHandle = JoinHandle<Result<(), ProbeError>>;
 
-async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
+async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid, interval: Duration) {
     let volume = scrubber.volume().clone();
     let mut in_flight: Option<ProbeHandle> = None;
-    let mut pause = PROBE_INTERVAL;
+    let mut pause = interval;
     let mut since_write_probe = Duration::ZERO;
     loop {
         let is_suspect = tokio::select! {
-            () = sleep(pause) => pause == UNHEALTHY_PROBE_INTERVAL,
-            () = volume.wait_for_io_error(), if pause == PROBE_INTERVAL => true,
+            () = sleep(pause) => pause < interval,
+            () = volume.wait_for_io_error(), if pause == interval => true,
         };
         since_write_probe += pause;
-        let kind = if is_suspect || since_write_probe >= WRITE_PROBE_INTERVAL {
+        let kind = if is_suspect || since_write_probe >= interval * INTERVALS_PER_WRITE_PROBE {
             since_write_probe = Duration::ZERO;
             ProbeKind::Write
         } else {
@@ -71,9 +71,9 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
             .as_ref()
             .is_err_and(ProbeError::is_disk_failure);
         pause = if is_healthy && volume.offline_reason().is_none() {
-            PROBE_INTERVAL
+            interval
         } else {
-            UNHEALTHY_PROBE_INTERVAL
+            interval / UNHEALTHY_PROBES_PER_INTERVAL
         };
         match volume.evaluate_probe(probe_result) {
             Some(HealthAction::TakeOffline(reason)) => take_offline(&node, &volume, &reason),
@@ -81,7 +81,9 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
             None => {}
         }
         if volume.take_dirs_removed() {
-            tracing::warn!(disk = %volume.path().display(), "chunk directories or segments were removed; requesting a full chunk report");
+            tracing::warn!(
+                "chunk directories or segments were removed; requesting a full chunk report"
+            );
             node.changes().request_full_report();
             report_missing(&node, node.changes().recent_chunks());
         }
@@ -111,9 +113,7 @@ async fn await_probe(
 
 fn take_offline(node: &Arc<StorageNode>, volume: &Volume, reason: &str) {
     volume.take_offline(reason);
-    let path = volume.path().display().to_string();
     tracing::error!(
-        disk = path,
         reason,
         chunks = volume.lost_chunks(),
         "a disk has failed and was taken offline; its chunks are reported as lost"
@@ -127,29 +127,30 @@ fn take_offline(node: &Arc<StorageNode>, volume: &Volume, reason: &str) {
         reason: reason.to_owned(),
         replicas: volume.lost_chunks(),
     };
-    node.changes().record_event(DiskEvent {
-        id: volume.id(),
-        path,
-        kind,
-    });
+    node.changes().record_event(volume.event(kind));
     node.changes().request_full_report();
     report_missing(node, node.changes().recent_chunks());
 }
 
 /// Checks `ids` in the background and reports the missing chunks. A full chunk report cannot reveal
 /// lost chunks of uncommitted files, because the leader has no replica list to compare it with.
-pub fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
+pub(crate) fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
     if ids.is_empty() {
         return;
     }
     let worker = node.clone();
-    node.tasks().spawn_until_stop(async move {
-        let volumes = worker.volumes().clone();
-        let changes = worker.changes().clone();
+    let span = tracing::error_span!(parent: None, "report_missing");
+    node.tasks().spawn_job(span, async move {
+        let checker = worker.clone();
         let check = move || {
             // Report each chunk right after its check, so that the report of a concurrent write
- // comes later.
- for id in ids { if let Ok(None) | Err(EngineError::AllVolumesOffline) = volumes.locate(id) { changes.record_removed(id); } } };
+            // comes later.
+            for id in ids {
+                if let Ok(None) | Err(EngineError::AllVolumesOffline) = checker.volumes().locate(id) {
+                    checker.changes().record_removed(id);
+                }
+            }
+        };
         match worker.pool().run(check).await {
             Ok(()) => worker.changes().wake(),
             Err(error) => tracing::debug!(%error, "cannot check for missing chunks; the full chunk report will reveal them"),
@@ -159,7 +160,6 @@ pub fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
 
 async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: Uuid) {
     let volume = scrubber.volume().clone();
-    let path = volume.path().display().to_string();
     let name = node.name().to_owned();
     let membership = node.membership();
     let recovery = {
@@ -172,20 +172,14 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
     };
     let error = match recovery.await {
         Ok(Ok(())) => {
-            tracing::warn!(
-                disk = path,
-                "a disk is back online; its chunks are available again"
-            );
+            tracing::warn!("a disk is back online; its chunks are available again");
             catch_up(node.scrubbers());
             // The event below makes the leader forget which replicas the node has lost. Drop stale
             // loss reports, so that none is sent after the event. Chunks that are still missing are
             // then reported again.
             node.changes().discard_unsent_losses();
-            node.changes().record_event(DiskEvent {
-                id: volume.id(),
-                path,
-                kind: DiskEventKind::Recovered,
-            });
+            node.changes()
+                .record_event(volume.event(DiskEventKind::Recovered));
             node.changes().request_full_report();
             report_missing(node, node.changes().recently_lost());
             start_dedup(node, Some(volume.id()));
@@ -194,7 +188,7 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
-    tracing::warn!(disk = path, error, "cannot bring a disk back online");
+    tracing::warn!(error, "cannot bring a disk back online");
     volume.record_failed_recovery();
 }
 
@@ -202,8 +196,9 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
 /// monitoring must continue.
 fn start_dedup(node: &Arc<StorageNode>, recovered_volume: Option<Uuid>) {
     if node.volumes().iter().nth(1).is_some() {
+        let span = tracing::error_span!(parent: None, "delete_duplicates");
         node.tasks()
-            .spawn_until_stop(delete_duplicates(node.clone(), recovered_volume));
+            .spawn_job(span, delete_duplicates(node.clone(), recovered_volume));
     }
 }
 
@@ -217,50 +212,37 @@ async fn delete_duplicates(node: Arc<StorageNode>, recovered_volume: Option<Uuid
     let mut dropped = 0_u64;
     let mut last = false;
     while !last {
-        let volumes = node.volumes().clone();
-        let after = cursor;
-        let ids = match node
-            .pool()
-            .run(move || volumes.ids(after, IDS_PER_LISTING))
-            .await
-        {
-            Ok(Ok((ids, is_last))) => {
-                last = is_last;
-                ids
-            }
+        let listing = node.run_io(move |volumes| volumes.ids(cursor, IDS_PER_LISTING));
+        let ids;
+        (ids, last) = match listing.await {
+            Ok(listed) => listed,
             // The remaining duplicates stay until the next start.
-            Ok(Err(error)) => {
-                return tracing::warn!(%error, "cannot list chunks to delete duplicate replicas");
-            }
-            Err(error) => {
-                return tracing::debug!(%error, "cannot list chunks to delete duplicate replicas");
-            }
+            Err(error) => return log_dedup_error(None, &error),
         };
         cursor = ids.last().copied();
-        for id in ids
-            .chunk_by(|a, b| a == b)
-            .filter(|same| same.len() > 1)
-            .map(|same| same[0])
-        {
-            let volumes = node.volumes().clone();
+        for same in ids.chunk_by(ChunkId::eq) {
+            let [id, _, ..] = *same else { continue };
             match node
-                .pool()
-                .run(move || delete_duplicate(&volumes, recovered_volume, id))
+                .run_io(move |volumes| delete_duplicate(volumes, recovered_volume, id))
                 .await
             {
-                Ok(Ok(true)) => dropped += 1,
-                Ok(Ok(false)) => {}
-                Ok(Err(error)) => {
-                    tracing::warn!(chunk = %id, %error, "cannot delete a duplicate replica")
-                }
-                Err(error) => {
-                    tracing::debug!(chunk = %id, %error, "cannot delete a duplicate replica")
-                }
+                Ok(is_deleted) => dropped += u64::from(is_deleted),
+                Err(error) => log_dedup_error(Some(id), &error),
             }
         }
     }
     if dropped > 0 {
         tracing::info!(chunks = dropped, "deleted duplicate replicas");
+    }
+}
+
+fn log_dedup_error(chunk: Option<ChunkId>, error: &EngineError) {
+    let chunk = chunk.map(tracing::field::display);
+    // The pool fails at shutdown, and for a volume whose failure has been logged.
+    if matches!(error, EngineError::Pool(_)) {
+        tracing::debug!(chunk, %error, "cannot delete duplicate replicas");
+    } else {
+        tracing::warn!(chunk, %error, "cannot delete duplicate replicas");
     }
 }
 

@@ -6,7 +6,7 @@
 //! DIR/METADATA   last known addresses of the metadata nodes, one per line (a hint)
 //! DIR/LOCK       locked while a process uses the directory
 //! DIR/PROBE      rewritten periodically to test that writes succeed
-//! DIR/chunks, DIR/tmp   see engine::file_per_chunk
+//! DIR/chunks, DIR/tmp   see engine::file_store
 //! DIR/segments   see engine::segment
 //! ```
 //!
@@ -27,9 +27,9 @@ use dfs_sys::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::probe::PROBE_FILE;
-
 const METADATA: &str = "METADATA";
+/// Rewritten by write probes.
+pub(super) const PROBE_FILE: &str = "PROBE";
 
 /// An error that prevents the use of a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -322,19 +322,6 @@ pub struct VolumeDir {
 }
 
 impl VolumeDir {
-    /// Locks the directory `path`, creating and initializing it if it is new.
-    ///
-    /// # Errors
-    /// The directory cannot be used; the error says what to do.
-    pub fn open(path: &Path, name: &str) -> Result<Self, VolumeDirError> {
-        let locked = LockedDir::create(path)?;
-        let uuid = locked
-            .identity()
-            .map_or_else(Uuid::random, VolumeIdentity::node_uuid);
-        let membership = locked.identity().and_then(VolumeIdentity::membership);
-        locked.into_dir(uuid, name, membership)
-    }
-
     /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
@@ -345,12 +332,6 @@ impl VolumeDir {
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.dir.is_read_only()
-    }
-
-    /// Returns the uuid of the node.
-    #[must_use]
-    pub fn uuid(&self) -> Uuid {
-        self.identity.node_uuid()
     }
 
     /// Returns the uuid of the volume.
@@ -469,17 +450,25 @@ mod tests {
         epoch: 0,
     };
 
+    fn open(path: &Path, name: &str) -> Result<VolumeDir, VolumeDirError> {
+        let mut dirs = crate::volume::node_dirs::NodeDirs::open(&[path.into()], name)?.dirs;
+        dirs.remove(0).1
+    }
+
     #[test]
     fn identity_persists_and_conflicts_are_rejected() {
         let tmp = tempfile::tempdir().expect("tmp");
         let path = tmp.path().join("a/b");
-        let mut dir = VolumeDir::open(&path, "storage-1").expect("fresh");
-        let uuid = dir.uuid();
+        let mut dir = open(&path, "storage-1").expect("fresh");
+        let uuid = dir.identity.node_uuid();
         assert_eq!(dir.membership(), None);
         dir.save_membership(MEMBER).expect("first");
         drop(dir);
-        let mut dir = VolumeDir::open(&path, "renamed").expect("reopens");
-        assert_eq!((dir.uuid(), dir.membership()), (uuid, Some(MEMBER)));
+        let mut dir = open(&path, "renamed").expect("reopens");
+        assert_eq!(
+            (dir.identity.node_uuid(), dir.membership()),
+            (uuid, Some(MEMBER))
+        );
         let other = NodeMembership {
             cluster: ClusterId([2; 16]),
             ..MEMBER
@@ -497,7 +486,7 @@ mod tests {
             Err(VolumeDirError::OtherNode { .. })
         ));
         assert!(matches!(
-            VolumeDir::open(&path, "second"),
+            open(&path, "second"),
             Err(VolumeDirError::Dir(DataDirError::Locked { .. }))
         ));
         // Restored metadata may assign a new id. The old membership is rejected afterwards.
@@ -514,7 +503,7 @@ mod tests {
         save_meta_addresses(&path, &["h:1".into(), "nonsense".into(), "h:2".into()])
             .expect("written");
         drop(dir);
-        let dir = VolumeDir::open(&path, "again").expect("reopens");
+        let dir = open(&path, "again").expect("reopens");
         assert_eq!(
             (dir.membership(), load_meta_addresses(&path)),
             (Some(restored), vec!["h:1".to_owned(), "h:2".to_owned()])
@@ -526,7 +515,7 @@ mod tests {
         let tmp = tempfile::tempdir().expect("tmp");
         fs::write(tmp.path().join("holiday.jpg"), b"x").expect("write");
         assert!(matches!(
-            VolumeDir::open(tmp.path(), "s"),
+            open(tmp.path(), "s"),
             Err(VolumeDirError::Dir(DataDirError::Foreign { .. }))
         ));
         assert_eq!(fs::read_dir(tmp.path()).expect("list").count(), 1);
@@ -552,9 +541,7 @@ mod tests {
         ] {
             let tmp = tempfile::tempdir().expect("tmp");
             fs::write(tmp.path().join(data_dir::IDENTITY_FILE), text).expect("write");
-            let error = VolumeDir::open(tmp.path(), "s")
-                .expect_err("rejected")
-                .to_string();
+            let error = open(tmp.path(), "s").expect_err("rejected").to_string();
             assert!(error.contains(expected), "{error}");
         }
     }
@@ -563,6 +550,6 @@ mod tests {
     fn lost_and_found_is_allowed_in_new_directory() {
         let tmp = tempfile::tempdir().expect("tmp");
         fs::create_dir(tmp.path().join("lost+found")).expect("mkdir");
-        assert!(VolumeDir::open(tmp.path(), "s").is_ok());
+        assert!(open(tmp.path(), "s").is_ok());
     }
 }

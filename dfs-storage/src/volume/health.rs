@@ -2,27 +2,27 @@
 //!
 //! ```text
 //!            missing or replaced in two consecutive probes
-//!   Online ──every probe fails for TOLERANCE ─────────────────────────► Offline
+//!   Online ──every probe fails for two probe intervals ───────────────► Offline
 //!     ▲      errors in BAD_WINDOWS windows although probes succeed        │
-//!     └───────── probes succeed for STEADY, after the hold-down ──────────┘
+//!     └───── probes succeed for one interval, after the hold-down ────────┘
 //! ```
 //!
 //! A loose cable, a path failover or a full queue cause transient errors, so a single error is
-//! tolerated. Permanent conditions are acted on sooner. The hold-down time doubles each time the
-//! volume fails.
+//! tolerated. Permanent conditions are acted on sooner. The hold-down time starts at one probe
+//! interval, and doubles each time the volume fails.
 
 use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{ProbeError, Severity};
+use super::probe::{ProbeError, Severity};
 
 /// Consecutive probes that must report a permanent failure.
 const PERMANENT_PROBES: u32 = 2;
-/// How long all probes must fail. Longer than a path failover and than the disk faults that the
-/// simulation injects.
-const TOLERANCE: Duration = Duration::from_secs(10);
-/// Minimum number of failed probes during `TOLERANCE`.
+/// Probe intervals during which all probes must fail. With the default interval, that is longer
+/// than a path failover and than the disk faults that the simulation injects.
+const TOLERATED_INTERVALS: u32 = 2;
+/// Minimum number of failed probes during that time.
 const FAILED_PROBES: u32 = 5;
 /// Errors are counted in windows of this length.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -30,10 +30,8 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// even if its probes succeed.
 const BAD_WINDOWS: usize = 15;
 const WINDOWS: u32 = 30;
-/// How long probes must succeed before a volume comes back online.
-const STEADY: Duration = Duration::from_secs(5);
-/// Minimum and maximum hold-down time of an offline volume. It doubles with each failure.
-const HOLD_DOWN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
+/// Maximum hold-down time of an offline volume.
+const HOLD_DOWN_MAX: Duration = Duration::from_secs(3600);
 /// Time online after which the hold-down time is reset.
 const HOLD_DOWN_RESET: Duration = Duration::from_secs(24 * 3600);
 
@@ -50,6 +48,7 @@ pub enum HealthAction {
 #[derive(Debug)]
 pub(super) struct VolumeHealth {
     online: bool,
+    probe_interval: Duration,
     state_changed_at: Instant,
     hold_down: Duration,
     /// Start of the current run of successful probes.
@@ -61,11 +60,12 @@ pub(super) struct VolumeHealth {
 }
 
 impl VolumeHealth {
-    pub(super) fn new(online: bool, now: Instant) -> Self {
+    pub(super) fn new(online: bool, probe_interval: Duration, now: Instant) -> Self {
         Self {
             online,
+            probe_interval,
             state_changed_at: now,
-            hold_down: HOLD_DOWN.0,
+            hold_down: probe_interval,
             healthy_since: None,
             failing_since: None,
             failed_probes: 0,
@@ -118,18 +118,18 @@ impl VolumeHealth {
         let healthy_since = *self.healthy_since.get_or_insert(now);
         if self.online {
             if now.saturating_duration_since(self.state_changed_at) >= HOLD_DOWN_RESET {
-                self.hold_down = HOLD_DOWN.0;
+                self.hold_down = self.probe_interval;
             }
             let too_many_errors = self.error_windows.len() >= BAD_WINDOWS;
             return too_many_errors
                 .then(|| self.go_offline(now, "it keeps returning I/O errors".into()));
         }
-        let is_steady = now.saturating_duration_since(healthy_since) >= STEADY;
+        let is_steady = now.saturating_duration_since(healthy_since) >= self.probe_interval;
         let in_hold_down = now.saturating_duration_since(self.state_changed_at) < self.hold_down;
         (is_steady && !in_hold_down).then(|| {
             self.online = true;
             self.state_changed_at = now;
-            self.hold_down = (self.hold_down * 2).min(HOLD_DOWN.1);
+            self.hold_down = (self.hold_down * 2).min(HOLD_DOWN_MAX);
             HealthAction::BringOnline
         })
     }
@@ -141,7 +141,8 @@ impl VolumeHealth {
         if !self.online {
             return None;
         }
-        let is_persistent = now.saturating_duration_since(failing_since) >= TOLERANCE
+        let is_persistent = now.saturating_duration_since(failing_since)
+            >= self.probe_interval * TOLERATED_INTERVALS
             && self.failed_probes >= FAILED_PROBES;
         (self.permanent_probes >= PERMANENT_PROBES || is_persistent)
             .then(|| self.go_offline(now, reason))
@@ -168,6 +169,7 @@ mod tests {
     use std::io;
 
     use super::*;
+    use crate::test_support::PROBE_INTERVAL;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -182,7 +184,7 @@ mod tests {
     #[test]
     fn only_persistent_errors_take_volume_offline() {
         let start = Instant::now();
-        let mut health = VolumeHealth::new(true, start);
+        let mut health = VolumeHealth::new(true, PROBE_INTERVAL, start);
         for second in 0..9 {
             health.record_error(start + SECOND * second);
             assert_eq!(
@@ -207,7 +209,7 @@ mod tests {
     #[test]
     fn few_failed_probes_are_tolerated() {
         let start = Instant::now();
-        let mut health = VolumeHealth::new(true, start);
+        let mut health = VolumeHealth::new(true, PROBE_INTERVAL, start);
         for n in 0..FAILED_PROBES - 1 {
             assert_eq!(
                 health.evaluate_probe(error(), start + SECOND * 60 * n),
@@ -219,7 +221,7 @@ mod tests {
     #[test]
     fn permanent_error_needs_two_probes_and_full_disk_is_healthy() {
         let start = Instant::now();
-        let mut health = VolumeHealth::new(true, start);
+        let mut health = VolumeHealth::new(true, PROBE_INTERVAL, start);
         assert_eq!(health.evaluate_probe(permanent(), start), None);
         assert_eq!(
             health.evaluate_probe(permanent(), start + SECOND),
@@ -227,7 +229,7 @@ mod tests {
                 "a different disk is mounted in its place".into()
             ))
         );
-        let mut health = VolumeHealth::new(true, start);
+        let mut health = VolumeHealth::new(true, PROBE_INTERVAL, start);
         for second in 0..100 {
             assert_eq!(
                 health.evaluate_probe(
@@ -249,7 +251,7 @@ mod tests {
     #[test]
     fn hold_down_doubles_with_each_failure() {
         let start = Instant::now();
-        let mut health = VolumeHealth::new(true, start);
+        let mut health = VolumeHealth::new(true, PROBE_INTERVAL, start);
         let mut now = start;
         let mut offline_seconds = Vec::new();
         for _ in 0..3 {
@@ -272,7 +274,7 @@ mod tests {
     #[test]
     fn frequent_errors_take_volume_offline_despite_good_probes() {
         let start = Instant::now();
-        let mut health = VolumeHealth::new(true, start);
+        let mut health = VolumeHealth::new(true, PROBE_INTERVAL, start);
         let mut offline_second = None;
         for second in 0..400_u32 {
             let now = start + SECOND * second;
@@ -286,7 +288,7 @@ mod tests {
         }
         assert_eq!(offline_second, Some(140));
         // Occasional errors are tolerated.
-        let mut health = VolumeHealth::new(true, start);
+        let mut health = VolumeHealth::new(true, PROBE_INTERVAL, start);
         for minute in 0..300_u32 {
             health.record_error(start + SECOND * 60 * minute);
             assert_eq!(

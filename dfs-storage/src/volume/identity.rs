@@ -6,17 +6,15 @@ use dfs_common::Uuid;
 use dfs_daemon::data_dir::DataDirError;
 use dfs_sys::failpoint::{self, Failpoint};
 
-use crate::{
-    io_pool::IoPool,
-    volume::{
-        VolumeSet,
-        dir::{NodeMembership, VolumeDirError},
-    },
+use super::{
+    dir::{NodeMembership, VolumeDirError},
+    set::VolumeSet,
 };
+use crate::io_pool::IoPool;
 
 /// The identity of a node and the volumes that store it.
 #[derive(Debug)]
-pub struct NodeIdentity {
+pub(crate) struct NodeIdentity {
     uuid: Uuid,
     membership: Option<NodeMembership>,
     volumes: Arc<VolumeSet>,
@@ -24,8 +22,11 @@ pub struct NodeIdentity {
 
 impl NodeIdentity {
     /// Wraps the identity that was read from `volumes`.
-    #[must_use]
-    pub fn new(uuid: Uuid, membership: Option<NodeMembership>, volumes: Arc<VolumeSet>) -> Self {
+    pub(crate) fn new(
+        uuid: Uuid,
+        membership: Option<NodeMembership>,
+        volumes: Arc<VolumeSet>,
+    ) -> Self {
         Self {
             uuid,
             membership,
@@ -34,14 +35,12 @@ impl NodeIdentity {
     }
 
     /// Returns the uuid of the node.
-    #[must_use]
-    pub fn uuid(&self) -> Uuid {
+    pub(crate) fn uuid(&self) -> Uuid {
         self.uuid
     }
 
     /// Returns the membership, if the node has registered before.
-    #[must_use]
-    pub fn membership(&self) -> Option<NodeMembership> {
+    pub(crate) fn membership(&self) -> Option<NodeMembership> {
         self.membership
     }
 
@@ -50,7 +49,7 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// The membership conflicts with an identity file, or no identity file can be written.
-    pub async fn save_membership(
+    pub(crate) async fn save_membership(
         &mut self,
         membership: NodeMembership,
         pool: &IoPool,

@@ -18,13 +18,11 @@ use std::{
 use dfs_common::Uuid;
 use dfs_daemon::{data_dir::DataDirError, mount_table};
 
-use crate::{
-    parallel,
-    volume::dir::{
-        LockedDir, MountPoints, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity,
-        load_meta_addresses,
-    },
+use super::dir::{
+    LockedDir, MountPoints, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity,
+    load_meta_addresses,
 };
+use crate::parallel;
 
 /// The opened data directories of a node.
 #[derive(Debug)]
@@ -582,7 +580,11 @@ mod tests {
             "copied directory"
         );
         let text = fs::read_to_string(copy.join("IDENTITY")).expect("read");
-        let volume_id = VolumeDir::open(&a, "storage-1").expect("opens").volume_id();
+        let (_, dir) = open(std::slice::from_ref(&a))
+            .expect("opens")
+            .dirs
+            .remove(0);
+        let volume_id = dir.expect("usable").volume_id();
         let other = text
             .replace(&volume_id.to_string(), &Uuid::random().to_string())
             .replace(&MEMBER.cluster.to_string(), &ClusterId([2; 16]).to_string());

@@ -11,10 +11,7 @@ use dfs_common::{Uuid, error::is_resource_exhausted};
 use dfs_daemon::data_dir::{self, DataDirError};
 use dfs_sys::atomic_file;
 
-use super::dir::VolumeIdentity;
-
-/// Rewritten by [`ProbeKind::Write`].
-pub(super) const PROBE_FILE: &str = "PROBE";
+use super::dir::{PROBE_FILE, VolumeIdentity};
 
 /// How thorough a probe is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

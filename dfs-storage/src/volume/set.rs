@@ -13,11 +13,11 @@ use std::{
 
 use dfs_common::{ChunkId, UploadId};
 
-use super::Volume;
+use super::{ChunkReader, ChunkWriter, Volume};
 use crate::{
     engine::{
-        ChunkEngine, ChunkEntry, ChunkInfo, ChunkPage, ChunkWriter, EngineError, PackOutcome,
-        SpaceUsage, StoredChunk, VolumeEngine, WholeChunk,
+        ChunkEntry, ChunkInfo, ChunkPage, EngineError, PackOutcome, SpaceUsage, VolumeEngine,
+        WholeChunk,
     },
     io_pool::IoSlot,
 };
@@ -192,7 +192,7 @@ impl VolumeSet {
         Ok((ids, end.is_none()))
     }
 
-    /// Like [`ChunkEngine::list`], but opens no chunk file, so only the ids in the page are valid.
+    /// Like [`Self::list`], but opens no chunk file, so only the ids in the page are valid.
     ///
     /// # Errors
     /// A volume failed.
@@ -251,14 +251,11 @@ impl VolumeSet {
     }
 
     /// Starts writing a chunk file, on the same volume as other writes that share `placement`.
-    ///
-    /// # Errors
-    /// See [`ChunkEngine::begin`].
-    pub fn begin_on(
+    pub(crate) fn begin(
         &self,
         placement: &SharedPlacement,
         info: ChunkInfo,
-    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
+    ) -> Result<ChunkWriter, EngineError> {
         // Reuse the volume that already has the chunk, to avoid a duplicate replica.
         match self.locate(info.id) {
             Ok(Some(volume)) => volume.begin(info),
@@ -280,7 +277,7 @@ impl VolumeSet {
         let mut ranked: Vec<(u64, &Arc<Volume>)> = Vec::with_capacity(self.volumes.len());
         let mut failure = None;
         for volume in self.volumes.iter().filter(|volume| volume.is_writable()) {
-            match volume.with_engine(ChunkEngine::usage) {
+            match volume.with_engine(VolumeEngine::usage) {
                 Ok(usage) => ranked.push((free_ppm(usage), volume)),
                 Err(error) => failure = Some(error),
             }
@@ -304,29 +301,19 @@ impl VolumeSet {
             .try_for_each(|volume| volume.check_not_read_only())?;
         Err(EngineError::AllVolumesOffline)
     }
-}
 
-/// Returns the available space in parts per million of the capacity.
-fn free_ppm(usage: SpaceUsage) -> u64 {
-    let millionths =
-        u128::from(usage.available_bytes) * 1_000_000 / u128::from(usage.capacity_bytes.max(1));
-    u64::try_from(millionths).unwrap_or(u64::MAX)
-}
-
-impl ChunkEngine for VolumeSet {
-    fn begin(&self, info: ChunkInfo) -> Result<Box<dyn ChunkWriter>, EngineError> {
-        self.begin_on(&SharedPlacement::default(), info)
-    }
-
-    fn open(&self, id: ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError> {
+    /// Opens a chunk on the volume that stores it.
+    pub(crate) fn open_chunk(&self, id: ChunkId) -> Result<ChunkReader, EngineError> {
         self.find_chunk(id, |volume| volume.open_chunk(id))
     }
 
-    fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+    /// Calls [`VolumeEngine::verify`] on the volume that stores the chunk.
+    pub(crate) fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
         self.find_chunk(id, |volume| volume.with_engine(|engine| engine.verify(id)))
     }
 
-    fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
+    /// Deletes a chunk and returns whether it existed.
+    pub(crate) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
         let mut existed = false;
         let mut failure = None;
         // The chunk may be on two volumes if one of them failed during concurrent writes, so try
@@ -343,7 +330,11 @@ impl ChunkEngine for VolumeSet {
         }
     }
 
-    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+    /// Lists one page of a full chunk report.
+    ///
+    /// # Errors
+    /// A volume failed.
+    pub fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
         // If all volumes are offline, return an empty list, so that the leader learns of the loss.
         let limit_per_volume = self.page_share(limit);
         Ok(ChunkPage::merge(
@@ -352,10 +343,14 @@ impl ChunkEngine for VolumeSet {
         ))
     }
 
-    fn usage(&self) -> Result<SpaceUsage, EngineError> {
+    /// Returns the total space usage.
+    ///
+    /// # Errors
+    /// A volume failed.
+    pub fn usage(&self) -> Result<SpaceUsage, EngineError> {
         self.online()
             .try_fold(SpaceUsage::default(), |sum, volume| {
-                let mut usage = volume.with_engine(ChunkEngine::usage)?;
+                let mut usage = volume.with_engine(VolumeEngine::usage)?;
                 // Reporting the volume as full instead would make the leader evict trash, which
                 // frees no space here.
                 if volume.is_read_only() {
@@ -374,6 +369,13 @@ impl ChunkEngine for VolumeSet {
     }
 }
 
+/// Returns the available space in parts per million of the capacity.
+fn free_ppm(usage: SpaceUsage) -> u64 {
+    let millionths =
+        u128::from(usage.available_bytes) * 1_000_000 / u128::from(usage.capacity_bytes.max(1));
+    u64::try_from(millionths).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use std::{collections::BTreeSet, time::Duration};
@@ -382,7 +384,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::volume::VolumeLimits;
+    use crate::engine::VolumeLimits;
     use crate::volume::node_dirs::NodeDirs;
 
     fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> ChunkPage {
@@ -439,6 +441,7 @@ mod tests {
                     packed_records: 16,
                     ..VolumeLimits::default()
                 },
+                crate::test_support::PROBE_INTERVAL,
             ))
         };
         VolumeSet::new(dirs.into_iter().map(open).collect())
@@ -448,7 +451,7 @@ mod tests {
     fn unreadable_directory_does_not_block_deletion_on_other_volume() {
         let dir = tempfile::tempdir().expect("tmp");
         let volumes = two_volumes(dir.path());
-        let info = ChunkInfo::of(ChunkId([7; ChunkId::LEN]), b"x");
+        let info = crate::test_support::chunk_info(ChunkId([7; ChunkId::LEN]), b"x");
         for (bad, good) in [(0, 1), (1, 0)] {
             let volumes: Vec<_> = volumes.iter().collect();
             let obstacle = volumes[bad].path().join("chunks/07");
@@ -469,13 +472,20 @@ mod tests {
     }
 
     fn write_file_chunk(volumes: &VolumeSet, id: ChunkId) -> Result<(), EngineError> {
-        let mut writer = volumes.begin(ChunkInfo::of(id, b"x"))?;
+        let mut writer = volumes.begin(
+            &SharedPlacement::default(),
+            crate::test_support::chunk_info(id, b"x"),
+        )?;
         writer.append(&[bytes::Bytes::from_static(b"x")])?;
         writer.finish().map(drop)
     }
 
     fn small_chunk(id: ChunkId) -> WholeChunk {
-        WholeChunk::new(ChunkInfo::of(id, b"x"), bytes::Bytes::from_static(b"x")).expect("valid")
+        WholeChunk::new(
+            crate::test_support::chunk_info(id, b"x"),
+            bytes::Bytes::from_static(b"x"),
+        )
+        .expect("valid")
     }
 
     fn fail_with_erofs(volume: &Volume) {
@@ -514,7 +524,7 @@ mod tests {
             [PackOutcome::NeedsFile, PackOutcome::Packed(_)]
         ));
         let usage = volumes.usage().expect("usage");
-        let writable = second.with_engine(ChunkEngine::usage).expect("usage");
+        let writable = second.with_engine(VolumeEngine::usage).expect("usage");
         assert_eq!((usage.chunks, writable.chunks), (4, 2));
         assert_eq!(usage.used_bytes, writable.used_bytes);
         assert!(volumes.delete(new_file).expect("deleted"));

@@ -5,27 +5,26 @@ use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command, sync::Ar
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
 use dfs_storage::engine::{
-    ChunkEngine as _, EngineError, OnUnreadable, VerifyOutcome, VolumeLimits, WriteOutcome,
-    file_per_chunk::FileEngine,
+    EngineError, OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WriteOutcome,
 };
 use proptest::prelude::*;
 
 use crate::harness::{chunk_file, chunk_id, content, info};
 
-fn try_open(dir: &Path, capacity: Option<u64>) -> Result<FileEngine, EngineError> {
+fn try_open(dir: &Path, capacity: Option<u64>) -> Result<VolumeEngine, EngineError> {
     let limits = VolumeLimits {
         capacity,
         reserve: Some(0),
         ..VolumeLimits::default()
     };
-    FileEngine::open(dir, limits, Arc::default())
+    VolumeEngine::open(dir, limits, Arc::default())
 }
 
-fn open(dir: &Path) -> FileEngine {
+fn open(dir: &Path) -> VolumeEngine {
     try_open(dir, None).expect("opens")
 }
 
-fn store(engine: &FileEngine, id: ChunkId, data: &Bytes) -> Result<WriteOutcome, EngineError> {
+fn store(engine: &VolumeEngine, id: ChunkId, data: &Bytes) -> Result<WriteOutcome, EngineError> {
     let mut writer = engine.begin(info(id, data))?;
     writer.append(std::slice::from_ref(data))?;
     writer.finish()
@@ -59,7 +58,7 @@ let id = chunk_id(1);
             writer.append(group).expect("appends");
         }
         prop_assert_eq!(writer.finish().expect("finishes"), WriteOutcome::Created);
-        let chunk = engine.open(id).expect("opens");
+        let chunk = engine.open_chunk(id).expect("opens");
         prop_assert_eq!(chunk.info(), &info(id, &data));
         let from = from.index(length);
         let mut buffer = vec![0; length - from];
@@ -94,7 +93,7 @@ let id = chunk_id(2);
         let corrupt = |result: Result<_, EngineError>| matches!(result, Err(EngineError::Corrupt { .. }));
         prop_assert!(corrupt(engine.verify(id).map(drop)));
         if truncate || at >= length {
-            prop_assert!(corrupt(engine.open(id).map(drop)));
+            prop_assert!(corrupt(engine.open_chunk(id).map(drop)));
             prop_assert_eq!(engine.list(None, 10).expect("lists").damaged, vec![id]);
             // An intact replica replaces the corrupt one.
             prop_assert_eq!(store(&engine, id, &data).expect("stores"), WriteOutcome::Created);
@@ -154,7 +153,10 @@ fn write_is_idempotent_and_different_content_is_rejected() {
     assert!(engine.verify(id).is_ok());
     assert!(engine.delete(id).expect("deletes"));
     assert!(!engine.delete(id).expect("deletes"));
-    assert!(matches!(engine.open(id), Err(EngineError::Missing(_))));
+    assert!(matches!(
+        engine.open_chunk(id),
+        Err(EngineError::Missing(_))
+    ));
     assert_eq!(engine.usage().expect("usage").used_bytes, 0);
     assert_eq!(tmp_files(tmp.path()), 0);
 }
@@ -238,7 +240,7 @@ fn a_chunk_under_another_name_is_corrupt() {
     .expect("mkdir");
     fs::rename(chunk_file(tmp.path(), chunk_id(1)), target).expect("rename");
     assert!(matches!(
-        engine.open(chunk_id(2)),
+        engine.open_chunk(chunk_id(2)),
         Err(EngineError::Corrupt { .. })
     ));
 }
@@ -361,13 +363,13 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
             .expect("the lookup succeeds"),
         VerifyOutcome::Missing
     );
-    let opened = engine.open(chunk_id(2)).expect("opens");
+    let opened = engine.open_chunk(chunk_id(2)).expect("opens");
     flip(2);
     assert!(
         matches!(engine.verify_or_quarantine(chunk_id(2), OnUnreadable::Fail), Ok(VerifyOutcome::Quarantined { reason }) if reason.contains("block"))
     );
     assert!(
-        matches!(engine.open(chunk_id(2)), Err(EngineError::Missing(_))),
+        matches!(engine.open_chunk(chunk_id(2)), Err(EngineError::Missing(_))),
         "the open-chunk cache is invalidated"
     );
     drop(opened);

@@ -42,9 +42,9 @@ use dfs_storage::{
         ChunkInfo,
         inspect::{self, ReplicaLocation},
     },
+    scrub::Scrubber,
     server::StorageServer,
-    tasks::scrub::Scrubber,
-    volume::dir::{NodeMembership, VolumeDir},
+    volume::{dir::NodeMembership, node_dirs::NodeDirs},
 };
 use futures::StreamExt as _;
 use tempfile::TempDir;
@@ -150,6 +150,8 @@ pub(crate) fn config(dir: &Path, id: u32, meta: &str, extra_args: &[&str]) -> Co
         &name,
         "--listen",
         "127.0.0.1:0",
+        "--probe-interval",
+        "1s",
     ];
     let matches = dfs_storage::config::command()
         .get_matches_from(base.iter().copied().chain(extra_args.iter().copied()));
@@ -160,7 +162,10 @@ impl TestNode {
     /// Starts a node with an existing membership, so that it serves without a metadata server.
     pub(crate) async fn start(id: u32, extra_args: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("tmp");
-        let mut data_dir = VolumeDir::open(dir.path(), "x").expect("fresh");
+        let mut dirs = NodeDirs::open(&[dir.path().into()], "x")
+            .expect("fresh")
+            .dirs;
+        let mut data_dir = dirs.remove(0).1.expect("usable");
         data_dir
             .save_membership(NodeMembership {
                 cluster: CLUSTER,

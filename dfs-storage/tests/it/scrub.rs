@@ -4,9 +4,7 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use dfs_common::disk_report::{ScrubAction, ScrubState};
 use dfs_proto::{convert::id_bytes, v1};
-use dfs_storage::{
-    engine::inspect, server::StorageServer, tasks::scrub::checkpoint::ScrubCheckpoint,
-};
+use dfs_storage::{engine::inspect, scrub::checkpoint::ScrubCheckpoint, server::StorageServer};
 
 use crate::{
     fake_meta::FakeMeta,
@@ -201,7 +199,7 @@ async fn pass_resumes_from_reloaded_checkpoint() {
         .pass
         .as_mut()
         .expect("a pass is in progress")
-        .cursor = Some(chunk_id(order[0]));
+        .cursor = Some(dfs_daemon::data_dir::AsText(chunk_id(order[0])));
     checkpoint.save(node.dir.path()).expect("saved");
     corrupt(&node, order[1]);
     scrubber.reload();
@@ -308,7 +306,7 @@ async fn last_replica_is_restored_when_readable_again(n: u64) {
     let chunks = async || {
         node.server
             .node()
-            .with_engine(|engine| engine.usage())
+            .with_volumes(|volumes| volumes.usage())
             .await
             .expect("usage")
             .chunks

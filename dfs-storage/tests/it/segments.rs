@@ -14,8 +14,8 @@ use std::{
 
 use dfs_common::{ChunkId, ErrorCode};
 use dfs_storage::engine::{
-    ChunkEngine as _, EngineError, IoCounters, OnUnreadable, PACKED_BYTES_LIMIT, PackOutcome,
-    VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome,
+    EngineError, IoCounters, OnUnreadable, PACKED_BYTES_LIMIT, PackOutcome, VerifyOutcome,
+    VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome,
     inspect::{self, ReplicaKind},
 };
 use dfs_sys::failpoint;
@@ -59,7 +59,7 @@ fn delete(engine: &VolumeEngine, numbers: impl IntoIterator<Item = u64>) {
 }
 
 fn assert_readable(engine: &VolumeEngine, n: u64) {
-    let stored = engine.open(chunk_id(n)).expect("opens");
+    let stored = engine.open_chunk(chunk_id(n)).expect("opens");
     let mut data = vec![0; stored.info().length as usize];
     stored.read_at(&mut data, 0).expect("reads");
     assert!(data == content(data.len(), n), "chunk {n}");
@@ -355,7 +355,7 @@ fn write_is_idempotent_and_replaces_only_a_corrupt_record() {
     store(&engine, [1], 1000);
     assert_stores(&engine, [1]);
     assert_eq!(engine.quarantine_size().0, 1);
-    let stored = engine.open(chunk_id(1)).expect("opens");
+    let stored = engine.open_chunk(chunk_id(1)).expect("opens");
     stored
         .read_at(&mut [0; 2], 999)
         .expect_err("beyond the end");
@@ -481,7 +481,7 @@ fn removed_segment_is_detected_and_takes_no_more_writes() {
     fs::remove_file(&segments(tmp.path())[0]).expect("removes");
     engine.pack(&[&chunk(3, 1000)]).expect_err("not durable");
     assert!(matches!(
-        engine.open(chunk_id(0)),
+        engine.open_chunk(chunk_id(0)),
         Err(EngineError::Missing(_))
     ));
     store(&engine, [0, 3], 1000);
@@ -496,7 +496,7 @@ fn readers_are_not_disturbed_by_reclamation() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());
     store(&engine, 0..4, 1000);
-    let opened = engine.open(chunk_id(0)).expect("opens");
+    let opened = engine.open_chunk(chunk_id(0)).expect("opens");
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {

@@ -14,7 +14,7 @@ use dfs_rpc::{
     stream::{self, MessageReader},
     transport::Channel,
 };
-use dfs_storage::service::replicate::{self, StallPolicy};
+use dfs_storage::service::replicate::{self, ReceiverTimeouts};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -433,7 +433,7 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
             .peers()
             .get(&hung.address)
             .expect("an address");
-        let policy = StallPolicy {
+        let policy = ReceiverTimeouts {
             timeout: Duration::from_secs(3600),
             contended: Some((&budget, Duration::from_millis(100))),
         };

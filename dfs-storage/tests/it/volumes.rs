@@ -18,8 +18,8 @@ use dfs_proto::{convert::id_bytes, v1};
 use dfs_rpc::stream::{self, MessageReader};
 use dfs_storage::{
     config::Config,
+    scrub::checkpoint::ScrubCheckpoint,
     server::{ServerError, StorageServer},
-    tasks::scrub::checkpoint::ScrubCheckpoint,
     volume::dir::VolumeDirError,
 };
 
@@ -153,7 +153,7 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
     let page = node
         .server
         .node()
-        .with_engine(|engine| engine.list(None, 100))
+        .with_volumes(|volumes| volumes.list(None, 100))
         .await
         .expect("lists");
     assert_eq!(page.chunks.len(), 6);
@@ -338,7 +338,7 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
     let page = node
         .server
         .node()
-        .with_engine(|engine| engine.list(None, 100))
+        .with_volumes(|volumes| volumes.list(None, 100))
         .await
         .expect("lists");
     assert!(

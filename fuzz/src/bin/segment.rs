@@ -10,7 +10,7 @@ use std::{fs, path::Path, sync::Arc};
 use dfs_common::{ChunkId, checksum};
 use dfs_fuzz::{add_seed, chunk_info, u32_at};
 use dfs_storage::engine::{
-    ChunkEngine as _, OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk,
+    OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk,
 };
 
 const SALT: u64 = 0x1122_3344_5566_7788;
@@ -70,7 +70,7 @@ fn exercise(segment: &[u8], deletions: u8) {
 
     let engine = open(dir.path());
     for info in intact {
-        let chunk = engine.open(info.id).expect("an intact chunk survives");
+        let chunk = engine.open_chunk(info.id).expect("an intact chunk survives");
         let mut data = vec![0; info.length as usize];
         chunk.read_at(&mut data, 0).expect("and is readable");
         assert_eq!(checksum::sha256(&data), info.sha256);

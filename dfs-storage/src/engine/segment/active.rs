@@ -19,7 +19,9 @@ use super::{
     read::{RecordContent, SegmentContents, SegmentState},
 };
 use crate::engine::{
-    EngineError, IoCounters, PAGE_BYTES,
+    chunk::PAGE_BYTES,
+    counters::IoCounters,
+    error::EngineError,
     space::{Reservation, SpaceTracker},
 };
 

@@ -27,9 +27,9 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut as _};
-use dfs_common::{ChunkId, UploadId, checksum};
+use dfs_common::{ChunkId, UploadId, checksum, layout::PACKED_BYTES_LIMIT};
 
-use crate::engine::{ChunkInfo, PACKED_BYTES_LIMIT};
+use crate::engine::chunk::ChunkInfo;
 
 /// Maximum bytes of records in a segment. A rewrite copies at most half of that.
 pub(super) const SEGMENT_BYTES: u32 = 8 << 20;
@@ -376,7 +376,7 @@ mod tests {
         let mut entries = Vec::new();
         for data in chunks {
             let id = ChunkId::derive(UploadId([1; 16]), (segment.len() + batch.len()) as u64, 0);
-            let info = ChunkInfo::of(id, data);
+            let info = crate::test_support::chunk_info(id, data);
             entries.push(encode_record(
                 &mut batch,
                 SALT,

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, ops::Bound};
 use dfs_common::ChunkId;
 
 use super::{
-    SegmentTask,
     format::{self, RecordEntry, RecordState, SegmentName},
     read::{SegmentContents, SegmentState},
 };
@@ -19,6 +18,15 @@ const QUIET_ROUNDS: u64 = 2;
 /// Maintenance rounds before a failed task is retried. Frequent errors would take the volume
 /// offline because of one bad file.
 const RETRY_ROUNDS: u64 = 60;
+
+/// Background work on the segment with the given number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SegmentTask {
+    /// Write the footer, so that startup need not scan the segment.
+    Seal(u32),
+    /// Copy the live records to the active segment and remove the file.
+    Reclaim(u32),
+}
 
 /// The position of a record in the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,15 +3,17 @@
 use std::{
     fs::{self, File},
     io,
-    os::{fd::AsRawFd as _, unix::fs::FileExt as _},
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
 };
 
 use dfs_common::{ChunkId, checksum};
 
-use super::format::{self, RecordAddress, RecordEntry, SEGMENT_BYTES, SegmentName, TRAILER_BYTES};
+use super::format::{self, RecordAddress, RecordEntry, SEGMENT_BYTES, SegmentName};
 use crate::engine::{
-    ChunkInfo, Corruption, EngineError, PAGE_BYTES, StoredChunk, WholeChunk, listing::is_file_error,
+    chunk::{ChunkInfo, PAGE_BYTES, WholeChunk},
+    error::{Corruption, EngineError, is_file_error},
+    stored_chunk::{ReplicaFile, StoredChunk, advise},
 };
 
 /// The state of a segment.
@@ -86,10 +88,10 @@ pub(in crate::engine) fn read_contents(file: &File, salt: u64) -> io::Result<Seg
 }
 
 fn read_footer(file: &File, file_bytes: u64, salt: u64) -> io::Result<Option<Vec<RecordEntry>>> {
-    let Some(trailer_offset) = file_bytes.checked_sub(TRAILER_BYTES as u64) else {
+    let Some(trailer_offset) = file_bytes.checked_sub(format::TRAILER_BYTES as u64) else {
         return Ok(None);
     };
-    let mut trailer = [0; TRAILER_BYTES];
+    let mut trailer = [0; format::TRAILER_BYTES];
     file.read_exact_at(&mut trailer, trailer_offset)?;
     let Some(offset) = format::footer_bytes(&trailer, salt)
         .and_then(|footer_bytes| file_bytes.checked_sub(footer_bytes as u64))
@@ -113,9 +115,7 @@ pub(super) struct RecordContent {
 /// the bytes of a record are never overwritten.
 #[derive(Debug)]
 pub(super) struct RecordFile {
-    file: File,
-    path: PathBuf,
-    id: ChunkId,
+    source: ReplicaFile,
     address: RecordAddress,
 }
 
@@ -126,30 +126,28 @@ impl RecordFile {
         id: ChunkId,
         address: RecordAddress,
     ) -> Result<Self, EngineError> {
-        match File::open(&path) {
-            Ok(file) => Ok(Self {
-                file,
-                path,
-                id,
-                address,
-            }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(EngineError::Missing(id)),
-            Err(error) => Err(EngineError::io("open", path, error)),
-        }
+        let source = ReplicaFile::open(path, id)?;
+        Ok(Self { source, address })
     }
 
     /// Reads and verifies the header.
-    pub(super) fn into_chunk(self) -> Result<PackedChunk, EngineError> {
+    pub(super) fn into_chunk(self) -> Result<StoredChunk, EngineError> {
         let mut header = vec![0; format::header_bytes(self.address.length)];
-        self.read_exact_at(&mut header, self.address.offset.into())?;
+        self.source
+            .read_exact_at(&mut header, self.address.offset.into())?;
         let (info, _) = self.decode_header(&header)?;
-        Ok(PackedChunk { record: self, info })
+        Ok(StoredChunk::new(
+            self.source,
+            self.address.data_offset(),
+            info,
+        ))
     }
 
     /// Reads the record and verifies its header and its blocks.
     pub(super) fn read(&self) -> Result<RecordContent, EngineError> {
         let mut record = vec![0; format::record_bytes(self.address.length) as usize];
-        self.read_exact_at(&mut record, self.address.offset.into())?;
+        self.source
+            .read_exact_at(&mut record, self.address.offset.into())?;
         let (info, stored_ns) = self.decode_header(&record)?;
         let data = bytes::Bytes::from(record).slice(format::header_bytes(info.length)..);
         match WholeChunk::new(info, data) {
@@ -167,71 +165,21 @@ impl RecordFile {
         let end = self.address.data_offset() + u64::from(self.address.length);
         let length = end.next_multiple_of(PAGE_BYTES) - start;
         // Scrub proceeds in id order, so read-ahead would fetch unrelated records.
-        advise(&self.file, 0, 0, libc::POSIX_FADV_RANDOM);
-        advise(&self.file, start, length, libc::POSIX_FADV_DONTNEED);
+        advise(self.source.file(), 0, 0, libc::POSIX_FADV_RANDOM);
+        advise(self.source.file(), start, length, libc::POSIX_FADV_DONTNEED);
         let content = self.read()?;
         if checksum::sha256(content.chunk.data()) != content.chunk.info().sha256 {
-            return Err(EngineError::corrupt(self.id, Corruption::Sha256));
+            return Err(EngineError::corrupt(self.source.id(), Corruption::Sha256));
         }
         Ok(content)
     }
 
     fn decode_header(&self, bytes: &[u8]) -> Result<(ChunkInfo, i64), EngineError> {
         format::decode_header(bytes, self.address.salt, self.address.offset)
-            .filter(|header| header.info.id == self.id && header.info.length == self.address.length)
-            .map(|header| (header.info, header.entry.stored_ns))
-            .ok_or_else(|| EngineError::corrupt(self.id, Corruption::RecordHeader))
-    }
-
-    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), EngineError> {
-        self.file
-            .read_exact_at(buffer, offset)
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => {
-                    EngineError::corrupt(self.id, Corruption::Truncated)
-                }
-                _ => EngineError::io("read", &self.path, error),
+            .filter(|header| {
+                header.info.id == self.source.id() && header.info.length == self.address.length
             })
+            .map(|header| (header.info, header.entry.stored_ns))
+            .ok_or_else(|| EngineError::corrupt(self.source.id(), Corruption::RecordHeader))
     }
-}
-
-/// A record that is open for reading.
-#[derive(Debug)]
-pub(super) struct PackedChunk {
-    record: RecordFile,
-    info: ChunkInfo,
-}
-
-impl StoredChunk for PackedChunk {
-    fn info(&self) -> &ChunkInfo {
-        &self.info
-    }
-
-    fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
-        // The bytes that follow belong to another chunk.
-        let end = u64::from(offset) + buffer.len() as u64;
-        if end > self.info.length.into() {
-            return Err(EngineError::Length {
-                id: self.info.id,
-                expected: end,
-                found: self.info.length.into(),
-            });
-        }
-        let position = self.record.address.data_offset() + u64::from(offset);
-        self.record.read_exact_at(buffer, position)
-    }
-}
-
-/// Calls `posix_fadvise`. A `length` of 0 means to the end of the file.
-pub(super) fn advise(file: &File, offset: u64, length: u64, advice: libc::c_int) {
-    // SAFETY: the descriptor is open for the whole call, which accesses no memory. The call is
-    // advisory, so a failure is harmless.
-    unsafe {
-        libc::posix_fadvise(
-            file.as_raw_fd(),
-            offset as libc::off_t,
-            length as libc::off_t,
-            advice,
-        )
-    };
 }

@@ -1,4 +1,4 @@
-//! An engine that stores each chunk in its own file.
+//! Stores each chunk in its own file.
 //!
 //! ```text
 //! DIR/chunks/xx/0y/<id>.chunk    complete, durable chunks
@@ -16,156 +16,111 @@ use std::{
     fs::{self, File},
     io,
     num::NonZeroUsize,
-    os::{
-        fd::AsRawFd as _,
-        unix::fs::{FileExt as _, MetadataExt as _},
-    },
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
 
-use dfs_common::{
-    ChunkId,
-    checksum::{BLOCK_BYTES, Sha256},
-};
+use dfs_common::ChunkId;
 use dfs_sys::atomic_file;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    ChunkEngine, ChunkInfo, ChunkPage, ChunkWriter, Corruption, EngineError, IoCounters,
-    OnUnreadable, SpaceUsage, StoredChunk, VerifyOutcome, VolumeLimits, WriteOutcome,
+    chunk::{ChunkInfo, ChunkPage, OnUnreadable, VerifyOutcome, WriteOutcome},
+    counters::IoCounters,
     direct::AlignedBufferPool,
-    footer::{self, FooterError, TRAILER_BYTES},
-    listing,
+    error::{EngineError, is_file_error},
+    footer, listing,
     quarantine::{Quarantine, QuarantinedFile},
     shard::ShardTree,
     space::SpaceTracker,
-    writer::ChunkFileWriter,
+    stored_chunk::StoredChunk,
 };
 
 /// Capacity of the open-chunk cache of a volume. Random reads of one file touch many chunks
 /// repeatedly. An entry holds the chunk's checksum table, so the cache takes 1 MiB with chunks of
 /// 4 MiB, and at most 16 MiB.
 const OPEN_CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
-/// Size of the first read from the end of a file. It covers the whole footer of chunks up to 4 MiB.
-const TAIL_BYTES: usize = 4 * 1024 + TRAILER_BYTES;
-/// Read size when verifying a whole chunk.
-const VERIFY_BYTES: usize = 1 << 20;
 const STRIPES: usize = 64;
 /// Maximum verification attempts for a replica whose file is replaced during each attempt.
 const VERIFY_ATTEMPTS: usize = 3;
 
-/// State shared by the engine and its writers.
+/// The chunk files of one volume.
 #[derive(Debug)]
-pub(super) struct EngineInner {
-    pub(super) tmp: PathBuf,
-    pub(super) space: Arc<SpaceTracker>,
-    /// Buffers for direct writes.
-    pub(super) direct: AlignedBufferPool,
+pub(super) struct FileStore {
+    tmp: PathBuf,
     shards: ShardTree,
-    pub(super) counters: Arc<IoCounters>,
-    quarantine: Arc<Quarantine>,
-    stripes: [Mutex<()>; STRIPES],
-    open_chunks: Mutex<LruCache<ChunkId, Arc<ChunkFile>>>,
-    /// Chunks with a corrupt replica that cannot be quarantined.
-    unquarantined: Mutex<HashSet<ChunkId>>,
-}
-
-/// The chunks of one volume, one file per chunk.
-#[derive(Debug)]
-pub struct FileEngine {
-    shared: Arc<EngineInner>,
     /// Device and inode number of the chunk directory.
     root_inode: (u64, u64),
+    space: Arc<SpaceTracker>,
+    quarantine: Arc<Quarantine>,
+    counters: Arc<IoCounters>,
+    direct_buffers: AlignedBufferPool,
+    stripes: [Mutex<()>; STRIPES],
+    open_chunks: Mutex<LruCache<ChunkId, Arc<StoredChunk>>>,
+    /// Chunks with a corrupt replica that cannot be quarantined.
+    unquarantined: Mutex<HashSet<ChunkId>>,
     /// Set when too many chunk directories are unreadable.
     unreadable: OnceLock<String>,
 }
 
-/// An open chunk file.
-#[derive(Debug)]
-struct ChunkFile {
-    file: File,
-    info: Arc<ChunkInfo>,
-}
-
-impl FileEngine {
-    /// Opens the engine in `dir`: creates missing directories, removes temporary files and counts
-    /// the chunks.
-    ///
-    /// # Errors
-    /// A directory cannot be created or read.
-    pub fn open(
+impl FileStore {
+    /// Opens the store in the data directory `dir`: creates missing directories, removes temporary
+    /// files, syncs the file system and counts the chunks.
+    pub(super) fn open(
         dir: &Path,
-        limits: VolumeLimits,
+        space: Arc<SpaceTracker>,
+        quarantine: Arc<Quarantine>,
         counters: Arc<IoCounters>,
     ) -> Result<Self, EngineError> {
         let chunks = dir.join("chunks");
         let tmp = dir.join("tmp");
-        let quarantine = dir.join("quarantine");
-        for dir in [&chunks, &tmp, &quarantine] {
+        for dir in [&chunks, &tmp] {
             atomic_file::create_dir_all(dir).map_err(|e| EngineError::io("create", dir, e))?;
         }
         remove_files(&tmp).map_err(|e| EngineError::io("list", &tmp, e))?;
-
-        let quarantine = Quarantine::open(quarantine.clone())
-            .map_err(|e| EngineError::io("list", &quarantine, e))?;
-        let root_inode =
+        let root =
             fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("stat", &chunks, e))?;
-        let root_inode = (root_inode.dev(), root_inode.ino());
         let shards = ShardTree::new(chunks, counters.clone());
         let count = listing::count(&shards)?;
         if count.foreign > 0 {
             tracing::warn!(dir = %shards.root().display(), files = count.foreign, "ignoring files that are not chunks");
         }
-        let space = Arc::new(SpaceTracker::new(
-            dir.into(),
-            limits.capacity,
-            limits.reserve,
-            limits.share,
-        ));
         space.add(count.bytes, count.chunks);
-        let stripes = std::array::from_fn(|_| Mutex::new(()));
-        let open = Mutex::new(LruCache::new(OPEN_CHUNKS_MAX));
-        let direct = AlignedBufferPool::default();
-        let unquarantined = Mutex::default();
-        let shared = Arc::new(EngineInner {
-            tmp,
-            space,
-            direct,
-            shards,
-            counters,
-            quarantine: Arc::new(quarantine),
-            stripes,
-            open_chunks: open,
-            unquarantined,
-        });
         Ok(Self {
-            shared,
-            root_inode,
+            tmp,
+            shards,
+            root_inode: (root.dev(), root.ino()),
+            space,
+            quarantine,
+            counters,
+            direct_buffers: AlignedBufferPool::default(),
+            stripes: std::array::from_fn(|_| Mutex::new(())),
+            open_chunks: Mutex::new(LruCache::new(OPEN_CHUNKS_MAX)),
+            unquarantined: Mutex::default(),
             unreadable: OnceLock::new(),
         })
     }
 
-    /// Returns the space accounting of the volume.
-    pub(super) fn space(&self) -> &Arc<SpaceTracker> {
-        &self.shared.space
+    /// Returns a new path for a temporary file of chunk `id`.
+    pub(super) fn tmp_path(&self, id: ChunkId) -> PathBuf {
+        self.tmp.join(format!("{id}-{:08x}", rand::random::<u32>()))
     }
 
-    /// Returns the quarantine of the volume.
-    pub(super) fn quarantine(&self) -> &Arc<Quarantine> {
-        &self.shared.quarantine
+    pub(super) fn direct_buffers(&self) -> &AlignedBufferPool {
+        &self.direct_buffers
+    }
+
+    pub(super) fn counters(&self) -> &IoCounters {
+        &self.counters
     }
 
     /// Returns whether the chunk directory is still the one that was opened. Also scans for removed
     /// subdirectories; see [`Self::take_dirs_removed`]. Blocks.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
-    pub fn is_root_unchanged(&self) -> io::Result<bool> {
-        match fs::symlink_metadata(self.shared.shards.root()) {
+    pub(super) fn is_root_unchanged(&self) -> io::Result<bool> {
+        match fs::symlink_metadata(self.shards.root()) {
             Ok(meta) => self
-                .shared
                 .shards
                 .scan_for_removed()
                 .map(|()| (meta.dev(), meta.ino()) == self.root_inode),
@@ -175,27 +130,22 @@ impl FileEngine {
     }
 
     /// Returns whether chunk subdirectories were found externally removed since the last call.
-    pub fn take_dirs_removed(&self) -> bool {
-        self.shared.shards.take_dirs_removed()
-    }
-
-    /// Returns the number of chunks and their total bytes, without I/O.
-    #[must_use]
-    pub fn counts(&self) -> (u64, u64) {
-        self.shared.space.counts()
+    pub(super) fn take_dirs_removed(&self) -> bool {
+        self.shards.take_dirs_removed()
     }
 
     /// Returns at most `limit` chunk ids above `after`, in order. Opens no chunk file.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn ids(&self, after: Option<ChunkId>, limit: usize) -> Result<Vec<ChunkId>, EngineError> {
-        self.record_unreadable(listing::ids(self.shared.shards.root(), after, limit))
+    pub(super) fn ids(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<Vec<ChunkId>, EngineError> {
+        self.record_unreadable(listing::ids(self.shards.root(), after, limit))
     }
 
     /// Returns the error that prevents listing the chunks, if any. It persists until the
     /// engine is reopened, which fails while the directories are unreadable.
-    pub fn unreadable(&self) -> Option<&str> {
+    pub(super) fn unreadable(&self) -> Option<&str> {
         self.unreadable.get().map(String::as_str)
     }
 
@@ -204,52 +154,24 @@ impl FileEngine {
     fn record_unreadable<T>(&self, listed: Result<T, EngineError>) -> Result<T, EngineError> {
         if let Err(error @ EngineError::Io { path, .. }) = &listed
             && error.is_file_error()
-            && path != self.shared.shards.root()
+            && path != self.shards.root()
         {
             self.unreadable.get_or_init(|| error.to_string());
         }
         listed
     }
 
-    /// Returns the number of quarantined replicas and their total bytes.
-    #[must_use]
-    pub fn quarantine_size(&self) -> (u64, u64) {
-        self.shared.quarantine.size()
-    }
-
-    /// Lists the quarantined replicas, oldest first.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn quarantined(&self) -> Result<Vec<QuarantinedFile>, EngineError> {
-        self.shared
-            .quarantine
-            .list()
-            .map_err(|e| EngineError::io("list the quarantine of", &self.shared.tmp, e))
-    }
-
-    /// Deletes a quarantined replica.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn remove_quarantined(&self, replica: &QuarantinedFile) -> Result<(), EngineError> {
-        self.shared
-            .quarantine
-            .remove(replica)
-            .map_err(|e| EngineError::io("delete a quarantined replica in", &self.shared.tmp, e))
-    }
-
     /// Verifies a quarantined replica again, and restores it if it is intact. That is the case if
     /// the read error was transient or an administrator repaired the file. Returns `None` if the
     /// replica is still corrupt or the volume already stores the chunk.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn restore(&self, replica: &QuarantinedFile) -> Result<Option<ChunkInfo>, EngineError> {
-        match verify_file(replica.path(), replica.id) {
-            Ok(info) => Ok(self.shared.restore(replica)?.then_some(info)),
-            Err(EngineError::Missing(_) | EngineError::Corrupt { .. }) => Ok(None),
-            Err(error) if error.is_file_error() => Ok(None),
+    pub(super) fn restore(
+        &self,
+        replica: &QuarantinedFile,
+    ) -> Result<Option<ChunkInfo>, EngineError> {
+        match StoredChunk::verify_file(replica.path(), replica.id) {
+            Ok(info) => Ok(self.move_from_quarantine(replica)?.then_some(info)),
+            Err(EngineError::Missing(_)) => Ok(None),
+            Err(error) if error.is_replica_damage() => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -257,26 +179,20 @@ impl FileEngine {
     /// Opens a chunk file read-only for another process. Bypasses the open-chunk cache, because the
     /// receiver can change the flags of the open file description.
     pub(super) fn export_file(&self, id: ChunkId) -> Result<(File, ChunkInfo), EngineError> {
-        open_file(&self.shared.shards.file(id), id)
+        StoredChunk::open_file(&self.shards.file(id), id).map(StoredChunk::into_parts)
     }
 
     /// Returns whether a file exists for this chunk, intact or not.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn contains(&self, id: ChunkId) -> Result<bool, EngineError> {
-        let path = self.shared.shards.file(id);
+    pub(super) fn contains(&self, id: ChunkId) -> Result<bool, EngineError> {
+        let path = self.shards.file(id);
         path.try_exists()
             .map_err(|e| EngineError::io("stat", path, e))
     }
 
     /// Returns when the chunk was stored, in nanoseconds since the Unix epoch by the local clock,
     /// or `None` if it does not exist.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn stored_ns(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
-        let path = self.shared.shards.file(id);
+    pub(super) fn stored_ns(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
+        let path = self.shards.file(id);
         match fs::metadata(&path) {
             // Chunk files are immutable, so the mtime is the time of the write.
             Ok(metadata) => Ok(Some(
@@ -290,18 +206,15 @@ impl FileEngine {
         }
     }
 
-    /// Verifies a chunk like [`ChunkEngine::verify`] and quarantines it if two reads find it
+    /// Verifies a chunk like [`Self::verify`] and quarantines it if two reads find it
     /// corrupt.
     /// `on_unreadable` decides what happens to a replica that cannot be read.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn verify_or_quarantine(
+    pub(super) fn verify_or_quarantine(
         &self,
         id: ChunkId,
         on_unreadable: OnUnreadable,
     ) -> Result<VerifyOutcome, EngineError> {
-        let path = self.shared.shards.file(id);
+        let path = self.shards.file(id);
         for _ in 0..VERIFY_ATTEMPTS {
             let inode = match fs::symlink_metadata(&path) {
                 Ok(meta) => meta.ino(),
@@ -314,18 +227,17 @@ impl FileEngine {
                 Err(EngineError::Missing(_)) => return Ok(VerifyOutcome::Missing),
                 Err(EngineError::Corrupt { source, .. }) => source.to_string(),
                 Err(EngineError::Io { source, .. })
-                    if on_unreadable == OnUnreadable::Quarantine
-                        && listing::is_file_error(&source) =>
+                    if on_unreadable == OnUnreadable::Quarantine && is_file_error(&source) =>
                 {
                     format!("read failed: {source}")
                 }
                 Err(error) => return Err(error),
             };
-            match self.shared.quarantine_if_unchanged(id, &path, inode) {
+            match self.quarantine_if_unchanged(id, &path, inode) {
                 Ok(true) => return Ok(VerifyOutcome::Quarantined { reason }),
                 Ok(false) => {}
                 Err(error) => {
-                    self.shared.unquarantined.lock().insert(id);
+                    self.unquarantined.lock().insert(id);
                     return Ok(VerifyOutcome::QuarantineFailed {
                         reason: format!("{reason}; quarantine failed: {error}"),
                     });
@@ -348,9 +260,8 @@ impl FileEngine {
         buffer: &mut [u8],
         offset: u32,
     ) -> Option<Arc<ChunkInfo>> {
-        let chunk = self.shared.open_chunks.lock().get(&id)?.clone();
-        let is_read = dfs_sys::page_cache::read_exact_at(&chunk.file, buffer, offset.into());
-        let info = is_read.then(|| chunk.info.clone());
+        let chunk = self.open_chunks.lock().get(&id)?.clone();
+        let info = chunk.read_cached(buffer, offset);
         // The chunk may have been deleted meanwhile, and closing its file then frees its blocks.
         if let Some(last) = Arc::into_inner(chunk) {
             drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(last)));
@@ -358,22 +269,30 @@ impl FileEngine {
         info
     }
 
-    fn open_chunk(&self, id: ChunkId) -> Result<Arc<ChunkFile>, EngineError> {
-        if let Some(chunk) = self.shared.open_chunks.lock().get(&id) {
+    pub(super) fn open_chunk(&self, id: ChunkId) -> Result<Arc<StoredChunk>, EngineError> {
+        if let Some(chunk) = self.open_chunks.lock().get(&id) {
             return Ok(chunk.clone());
         }
-        let _stripe = self.shared.lock_stripe(id);
-        let (file, info) = open_file(&self.shared.shards.file(id), id)?;
-        let chunk = Arc::new(ChunkFile {
-            file,
-            info: info.into(),
-        });
-        self.shared.open_chunks.lock().put(id, chunk.clone());
+        let _stripe = self.lock_stripe(id);
+        let chunk = Arc::new(StoredChunk::open_file(&self.shards.file(id), id)?);
+        self.open_chunks.lock().put(id, chunk.clone());
         Ok(chunk)
     }
-}
 
-impl EngineInner {
+    /// Reads the whole chunk, bypassing the page cache, and verifies every block and the SHA-256.
+    pub(super) fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+        StoredChunk::verify_file(&self.shards.file(id), id)
+    }
+
+    /// Lists one page of a full chunk report.
+    pub(super) fn list(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<ChunkPage, EngineError> {
+        self.record_unreadable(listing::page(self.shards.root(), after, limit))
+    }
+
     fn lock_stripe(&self, id: ChunkId) -> MutexGuard<'_, ()> {
         self.stripes[usize::from(id.name()[0]) % STRIPES].lock()
     }
@@ -386,12 +305,12 @@ impl EngineInner {
         let _stripe = self.lock_stripe(info.id);
         let is_known_corrupt = self.unquarantined.lock().contains(&info.id);
         let mut overwritten_bytes = None;
-        match open_file(&path, info.id) {
+        match StoredChunk::open_file(&path, info.id) {
             Err(EngineError::Missing(_)) => {}
             _ if is_known_corrupt => {
                 overwritten_bytes = self.quarantine_before_replace(info.id, &path)?
             }
-            Ok((_, existing)) if existing == *info => {
+            Ok(existing) if existing.info() == info => {
                 // The file may be from a process that crashed between rename and fsync.
                 self.shards.sync(info.id).map_err(io_error)?;
                 return Ok(WriteOutcome::AlreadyExists);
@@ -458,7 +377,7 @@ impl EngineInner {
     }
 
     /// Moves an intact replica out of quarantine. Returns `false` if the chunk file already exists.
-    fn restore(&self, replica: &QuarantinedFile) -> Result<bool, EngineError> {
+    fn move_from_quarantine(&self, replica: &QuarantinedFile) -> Result<bool, EngineError> {
         let path = self.shards.file(replica.id);
         let _stripe = self.lock_stripe(replica.id);
         if path
@@ -481,15 +400,21 @@ impl EngineInner {
         Ok(true)
     }
 
-    /// Unlinks a chunk file. The caller holds the stripe.
-    fn remove(&self, id: ChunkId, path: &Path) -> Result<(), EngineError> {
-        let io_error = |e| EngineError::io("remove", path, e);
+    /// Unlinks a chunk file, without a sync, and returns whether it existed.
+    pub(super) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
+        let path = self.shards.file(id);
+        let _stripe = self.lock_stripe(id);
         self.open_chunks.lock().pop(&id);
-        let size = fs::symlink_metadata(path).map_err(io_error)?.len();
-        fs::remove_file(path).map_err(io_error)?;
+        let removed = fs::symlink_metadata(&path)
+            .and_then(|meta| fs::remove_file(&path).map(|()| meta.len()));
+        let size = match removed {
+            Ok(size) => size,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            Err(error) => return Err(EngineError::io("remove", path, error)),
+        };
         self.unquarantined.lock().remove(&id);
         self.space.remove(size, 1);
-        Ok(())
+        Ok(true)
     }
 }
 
@@ -510,153 +435,4 @@ fn remove_files(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Evicts a file from the page cache. Best effort: dirty pages stay cached, but their content is
-/// correct.
-pub(crate) fn evict_page_cache(path: &Path) {
-    if let Ok(file) = File::open(path) {
-        drop_pages(&file);
-    }
-}
-
-fn drop_pages(file: &File) {
-    // SAFETY: the descriptor is open for the whole call, which accesses no memory. The call is
-    // advisory, so a failure is harmless.
-    unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
-}
-
-/// Opens a chunk file and verifies its footer.
-pub(super) fn open_file(path: &Path, id: ChunkId) -> Result<(File, ChunkInfo), EngineError> {
-    let file = match File::open(path) {
-        Ok(file) => file,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(EngineError::Missing(id)),
-        Err(e) => return Err(EngineError::io("open", path, e)),
-    };
-    let info = read_footer(&file, id).map_err(|error| match error {
-        ReadFooterError::Invalid(error) => EngineError::corrupt(id, error),
-        ReadFooterError::Io(error) => EngineError::io("read the footer of", path, error),
-    })?;
-    Ok((file, info))
-}
-
-/// Reads and verifies a whole replica, bypassing the page cache.
-fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
-    evict_page_cache(path);
-    let (file, info) = open_file(path, id)?;
-    let chunk = ChunkFile {
-        file,
-        info: info.into(),
-    };
-    let info = &chunk.info;
-    let mut buffer = vec![
-        0;
-        VERIFY_BYTES
-            .min(info.length as usize)
-            .next_multiple_of(BLOCK_BYTES)
-    ];
-    let mut sha256 = Sha256::default();
-    let mut offset = 0;
-    while offset < info.length {
-        let part = &mut buffer[..VERIFY_BYTES.min((info.length - offset) as usize)];
-        chunk.read_at(part, offset)?;
-        info.verify_blocks(offset, part)
-            .map_err(|mismatch| EngineError::corrupt(id, mismatch))?;
-        sha256.update(&*part);
-        offset += u32::try_from(part.len()).expect("at most 1 MiB");
-    }
-    if sha256.finish() != info.sha256 {
-        return Err(EngineError::corrupt(id, Corruption::Sha256));
-    }
-    // Data read only for verification must not evict data that clients need.
-    drop_pages(&chunk.file);
-    Ok(Arc::unwrap_or_clone(chunk.info))
-}
-
-#[derive(Debug, thiserror::Error)]
-enum ReadFooterError {
-    #[error(transparent)]
-    Invalid(#[from] FooterError),
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
-
-fn read_footer(file: &File, id: ChunkId) -> Result<ChunkInfo, ReadFooterError> {
-    let size = file.metadata()?.len();
-    let tail_bytes = usize::try_from(size.min(TAIL_BYTES as u64)).expect("at most TAIL_BYTES");
-    if tail_bytes < TRAILER_BYTES {
-        return Err(FooterError::Truncated(size).into());
-    }
-    let mut tail = vec![0; tail_bytes];
-    file.read_exact_at(&mut tail, size - tail_bytes as u64)?;
-    let footer_bytes = footer::size_from_trailer(&tail[tail_bytes - TRAILER_BYTES..], size)?;
-    if footer_bytes > tail_bytes {
-        tail = vec![0; footer_bytes];
-        file.read_exact_at(&mut tail, size - footer_bytes as u64)?;
-    }
-    Ok(footer::decode(
-        &tail[tail.len() - footer_bytes..],
-        id,
-        size,
-    )?)
-}
-
-impl StoredChunk for ChunkFile {
-    fn info(&self) -> &ChunkInfo {
-        &self.info
-    }
-
-    fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
-        let id = self.info.id;
-        self.file
-            .read_exact_at(buffer, offset.into())
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => EngineError::corrupt(id, Corruption::Truncated),
-                _ => EngineError::Io {
-                    action: "read chunk",
-                    path: id.to_string().into(),
-                    source: error,
-                },
-            })
-    }
-}
-
-impl ChunkEngine for FileEngine {
-    fn begin(&self, info: ChunkInfo) -> Result<Box<dyn ChunkWriter>, EngineError> {
-        Ok(Box::new(ChunkFileWriter::create(
-            self.shared.clone(),
-            info,
-        )?))
-    }
-
-    fn open(&self, id: ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError> {
-        Ok(self.open_chunk(id)?)
-    }
-
-    fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
-        verify_file(&self.shared.shards.file(id), id)
-    }
-
-    fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
-        let _stripe = self.shared.lock_stripe(id);
-        let path = self.shared.shards.file(id);
-        match self.shared.remove(id, &path) {
-            Ok(()) => Ok(true),
-            Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                Ok(false)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
-        self.record_unreadable(listing::page(self.shared.shards.root(), after, limit))
-    }
-
-    fn usage(&self) -> Result<SpaceUsage, EngineError> {
-        self.shared
-            .space
-            .usage()
-            .map_err(|e| EngineError::io("query the free space of", &self.shared.tmp, e))
-    }
 }

@@ -19,7 +19,7 @@ use std::{
 
 use dfs_common::{ChunkId, NodeId, Uuid, disk_report::DiskEvent};
 use lru::LruCache;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::engine::{ChunkEntry, ChunkPage};
@@ -131,26 +131,16 @@ struct TrackerState {
     page_changes: Option<BTreeMap<ChunkId, Change>>,
 }
 
-/// Collects what the next heartbeats report. Clones share the same state.
-#[derive(Clone, Debug, Default)]
-pub struct ChangeTracker {
-    state: Arc<Mutex<TrackerState>>,
-    wake: Arc<Notify>,
+/// Collects what the next heartbeats report.
+#[derive(Debug, Default)]
+pub struct ReportTracker {
+    state: Mutex<TrackerState>,
+    wake: Notify,
 }
 
-impl ChangeTracker {
-    /// Creates an empty tracker.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    fn state(&self) -> MutexGuard<'_, TrackerState> {
-        self.state.lock()
-    }
-
+impl ReportTracker {
     fn record(&self, id: ChunkId, change: Change) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(page_changes) = &mut state.page_changes {
             page_changes.insert(id, change.clone());
         }
@@ -190,7 +180,8 @@ impl ChangeTracker {
     /// Discards unsent reports of missing chunks, because a volume that may store those chunks is
     /// back online.
     pub fn discard_unsent_losses(&self) {
-        self.state()
+        self.state
+            .lock()
             .pending
             .retain(|_, change| *change != Change::Removed);
     }
@@ -198,13 +189,20 @@ impl ChangeTracker {
     /// Returns the recently stored or lost chunks, except those deleted on a command.
     #[must_use]
     pub fn recent_chunks(&self) -> Vec<ChunkId> {
-        self.state().recent.0.iter().map(|(id, _)| *id).collect()
+        self.state
+            .lock()
+            .recent
+            .0
+            .iter()
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    /// Returns the subset of [`ChangeTracker::recent_chunks`] that was lost.
+    /// Returns the subset of [`ReportTracker::recent_chunks`] that was lost.
     #[must_use]
     pub fn recently_lost(&self) -> Vec<ChunkId> {
-        self.state()
+        self.state
+            .lock()
             .recent
             .0
             .iter()
@@ -229,7 +227,7 @@ impl ChangeTracker {
 
     /// Records a disk event and triggers a heartbeat.
     pub fn record_event(&self, event: DiskEvent) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.events.len() >= EVENTS_MAX {
             state.events.remove(0);
         }
@@ -241,25 +239,25 @@ impl ChangeTracker {
     /// Requests a full chunk report, for changes that an incremental report cannot describe.
     /// Triggers a heartbeat.
     pub fn request_full_report(&self) {
-        self.state().full_report_due = true;
+        self.state.lock().full_report_due = true;
         self.wake.notify_one();
     }
 
     /// Restores the request for a full chunk report after a failed heartbeat.
     pub fn restore_full_report_due(&self) {
-        self.state().full_report_due = true;
+        self.state.lock().full_report_due = true;
     }
 
     /// Returns whether a full chunk report was requested since the last call.
     #[must_use]
     pub fn take_full_report_due(&self) -> bool {
-        mem::take(&mut self.state().full_report_due)
+        mem::take(&mut self.state.lock().full_report_due)
     }
 
     /// Records an unreachable peer. If it was not recorded since the last heartbeat, triggers a
     /// heartbeat and returns `true`.
     pub fn record_unreachable(&self, node: NodeId) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let is_new = state.unreachable.len() < UNREACHABLE_MAX && state.unreachable.insert(node);
         drop(state);
         if is_new {
@@ -270,19 +268,19 @@ impl ChangeTracker {
 
     /// Restores an unreachable peer after a failed heartbeat.
     pub fn restore_unreachable(&self, node: NodeId) {
-        self.state().unreachable.insert(node);
+        self.state.lock().unreachable.insert(node);
     }
 
     /// Records replicas verified at the leader's request, and triggers a heartbeat.
     pub fn record_confirmed(&self, ids: Vec<ChunkId>) {
-        self.state().confirmed.extend(ids);
+        self.state.lock().confirmed.extend(ids);
         self.wake.notify_one();
     }
 
     /// Returns the replicas confirmed since the last call.
     #[must_use]
     pub fn take_confirmed(&self) -> Vec<ChunkId> {
-        mem::take(&mut self.state().confirmed)
+        mem::take(&mut self.state.lock().confirmed)
     }
 
     /// Triggers a heartbeat.
@@ -299,7 +297,7 @@ impl ChangeTracker {
     /// with the first pending changes in id order.
     #[must_use]
     pub fn next_report(&self) -> IncrementalReport {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.sent.is_empty() && !(state.pending.is_empty() && state.events.is_empty()) {
             let events = mem::take(&mut state.events);
             let mut report = IncrementalReport {
@@ -330,7 +328,7 @@ impl ChangeTracker {
 
     /// Records that the leader has processed the report with sequence number `seq`.
     pub fn acknowledge(&self, seq: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if seq == state.sent.seq && !state.sent.is_empty() {
             state.sent = IncrementalReport {
                 seq,
@@ -345,20 +343,20 @@ impl ChangeTracker {
 
     /// Starts tracking changes for a full-report page that is about to be listed.
     pub fn start_page(&self) {
-        self.state().page_changes = Some(BTreeMap::new());
+        self.state.lock().page_changes = Some(BTreeMap::new());
     }
 
     /// Stops tracking changes for a full-report page.
     pub fn end_page(&self) {
-        self.state().page_changes = None;
+        self.state.lock().page_changes = None;
     }
 
-    /// Applies the changes made since [`ChangeTracker::start_page`] to `page`.
+    /// Applies the changes made since [`ReportTracker::start_page`] to `page`.
     ///
     /// Call this after taking the incremental report of the same heartbeat, so that the leader can
     /// apply the two in either order.
     pub fn update_page(&self, page: &mut ChunkPage, after: Option<ChunkId>) {
-        let state = self.state();
+        let state = self.state.lock();
         let Some(page_changes) = &state.page_changes else {
             return;
         };
@@ -386,7 +384,7 @@ impl ChangeTracker {
     /// Returns the peers found unreachable since the last call.
     #[must_use]
     pub fn take_unreachable(&self) -> Vec<NodeId> {
-        mem::take(&mut self.state().unreachable)
+        mem::take(&mut self.state.lock().unreachable)
             .into_iter()
             .collect()
     }
@@ -395,7 +393,7 @@ impl ChangeTracker {
     /// required.
     #[must_use]
     pub fn take_overflow(&self) -> bool {
-        mem::take(&mut self.state().overflowed)
+        mem::take(&mut self.state.lock().overflowed)
     }
 }
 
@@ -415,7 +413,7 @@ mod tests {
 
     #[test]
     fn report_is_resent_until_acknowledged() {
-        let changes = ChangeTracker::new();
+        let changes = ReportTracker::default();
         assert_eq!(changes.next_report(), IncrementalReport::default());
         changes.record_added(entry(1));
         let first = changes.next_report();
@@ -443,7 +441,7 @@ mod tests {
 
     #[test]
     fn the_latest_change_of_a_chunk_wins() {
-        let changes = ChangeTracker::new();
+        let changes = ReportTracker::default();
         changes.record_added(entry(1));
         changes.record_deleted(&[entry(1).id]);
         changes.record_removed(entry(2).id);
@@ -457,7 +455,7 @@ mod tests {
 
     #[test]
     fn quarantine_is_not_overwritten_by_removal() {
-        let changes = ChangeTracker::new();
+        let changes = ReportTracker::default();
         let replica = CorruptReplica {
             id: entry(1).id,
             disk: Uuid([1; 16]),
@@ -485,7 +483,7 @@ mod tests {
 
     #[test]
     fn overflow_drops_pending_changes() {
-        let changes = ChangeTracker::new();
+        let changes = ReportTracker::default();
         for n in 0..=PENDING_MAX as u64 {
             let mut id = [0; ChunkId::LEN];
             id[..8].copy_from_slice(&n.to_be_bytes());
@@ -497,12 +495,12 @@ mod tests {
 
     #[test]
     fn page_tracking_is_bounded_and_ends_with_the_page() {
-        let changes = ChangeTracker::new();
+        let changes = ReportTracker::default();
         changes.start_page();
         changes.record_added(entry(1));
         changes.end_page();
         changes.record_added(entry(2));
-        assert!(changes.state().page_changes.is_none());
+        assert!(changes.state.lock().page_changes.is_none());
         // Page tracking stays bounded even if the leader acknowledges every report.
         changes.start_page();
         for n in 0..=PENDING_MAX as u64 {
@@ -511,12 +509,12 @@ mod tests {
             changes.record_removed(ChunkId(id));
             changes.acknowledge(changes.next_report().seq);
         }
-        assert!(changes.take_overflow() && changes.state().page_changes.is_none());
+        assert!(changes.take_overflow() && changes.state.lock().page_changes.is_none());
     }
 
     #[test]
     fn stale_losses_are_not_reported_after_volume_returns() {
-        let changes = ChangeTracker::new();
+        let changes = ReportTracker::default();
         changes.record_removed(entry(1).id);
         let sent = changes.next_report();
         changes.record_removed(entry(2).id);
@@ -548,7 +546,7 @@ mod tests {
 
     #[test]
     fn large_backlog_is_split_across_reports() {
-        let changes = ChangeTracker::new();
+        let changes = ReportTracker::default();
         for n in 0..=REPORT_CHANGES_MAX as u64 {
             let mut id = [0; ChunkId::LEN];
             id[..8].copy_from_slice(&n.to_be_bytes());
@@ -562,7 +560,7 @@ mod tests {
 
     #[test]
     fn page_includes_concurrent_changes() {
-        let changes = ChangeTracker::new();
+        let changes = ReportTracker::default();
         changes.start_page();
         for n in [1, 5, 7] {
             changes.record_added(entry(n));

@@ -6,15 +6,15 @@
 use std::{fs, io, path::Path};
 
 use dfs_common::{ChunkId, disk_report::ScrubPass};
+use dfs_daemon::data_dir::AsText;
 use serde::{Deserialize, Serialize};
 
 use crate::volume;
 
 const FILE: &str = "SCRUB";
-const FORMAT: u32 = 1;
 
 /// Scrub state that survives a restart.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubCheckpoint {
     /// Whether an administrator has paused the scrub.
     pub paused: bool,
@@ -31,12 +31,12 @@ pub struct ScrubCheckpoint {
 }
 
 /// A pass in progress.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PassProgress {
     /// Start time, in nanoseconds since the Unix epoch.
     pub started_ns: i64,
     /// The last chunk verified; `None` before the first one.
-    pub cursor: Option<ChunkId>,
+    pub cursor: Option<AsText<ChunkId>>,
     /// Chunks verified.
     pub chunks: u64,
     /// Bytes verified.
@@ -46,41 +46,17 @@ pub struct PassProgress {
 }
 
 impl PassProgress {
+    /// Returns the last chunk verified.
+    pub(super) fn last_chunk(&self) -> Option<ChunkId> {
+        self.cursor.map(|cursor| cursor.0)
+    }
+
     /// Estimates the completed fraction, 0 to 1, on a volume with `stored_chunks` chunks. The
     /// cursor's position in the id space is no measure, because ids are clustered.
     #[must_use]
     pub fn done_fraction(&self, stored_chunks: u64) -> f64 {
         self.chunks as f64 / stored_chunks.max(self.chunks).max(1) as f64
     }
-}
-
-#[derive(Serialize, Deserialize)]
-struct CheckpointFile {
-    format: u32,
-    paused: bool,
-    next_ns: i64,
-    last_command: u64,
-    last_start_command: u64,
-    pass: Option<PassTable>,
-    last: Option<LastTable>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct PassTable {
-    started_ns: i64,
-    cursor: Option<String>,
-    chunks: u64,
-    bytes: u64,
-    bad: u64,
-}
-
-#[derive(Serialize, Deserialize)]
-struct LastTable {
-    started_ns: i64,
-    ended_ns: i64,
-    chunks: u64,
-    bytes: u64,
-    bad: u64,
 }
 
 impl ScrubCheckpoint {
@@ -96,66 +72,11 @@ impl ScrubCheckpoint {
                 return None;
             }
         };
-        let parsed = Self::parse(&text);
+        let parsed = toml::from_str(&text).ok();
         if parsed.is_none() {
             tracing::warn!(path = %path.display(), "the scrub checkpoint is invalid; restarting the pass");
         }
         parsed
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        let file: CheckpointFile = toml::from_str(text)
-            .ok()
-            .filter(|file: &CheckpointFile| file.format == FORMAT)?;
-        let pass = match file.pass {
-            None => None,
-            Some(PassTable {
-                started_ns,
-                cursor,
-                chunks,
-                bytes,
-                bad,
-            }) => {
-                let cursor = cursor.map(|text| text.parse()).transpose().ok()?;
-                Some(PassProgress {
-                    started_ns,
-                    cursor,
-                    chunks,
-                    bytes,
-                    bad,
-                })
-            }
-        };
-        let last = file.last.map(
-            |LastTable {
-                 started_ns,
-                 ended_ns,
-                 chunks,
-                 bytes,
-                 bad,
-             }| ScrubPass {
-                started_ns,
-                ended_ns,
-                chunks,
-                bytes,
-                bad,
-            },
-        );
-        let CheckpointFile {
-            paused,
-            next_ns,
-            last_command,
-            last_start_command,
-            ..
-        } = file;
-        Some(Self {
-            paused,
-            next_ns,
-            pass,
-            last,
-            last_command,
-            last_start_command,
-        })
     }
 
     /// Durably writes the checkpoint to a data directory.
@@ -163,53 +84,7 @@ impl ScrubCheckpoint {
     /// # Errors
     /// An I/O error. The old checkpoint remains.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
-        let pass = self.pass.map(
-            |PassProgress {
-                 started_ns,
-                 cursor,
-                 chunks,
-                 bytes,
-                 bad,
-             }| PassTable {
-                started_ns,
-                cursor: cursor.map(|id| id.to_string()),
-                chunks,
-                bytes,
-                bad,
-            },
-        );
-        let last = self.last.map(
-            |ScrubPass {
-                 started_ns,
-                 ended_ns,
-                 chunks,
-                 bytes,
-                 bad,
-             }| LastTable {
-                started_ns,
-                ended_ns,
-                chunks,
-                bytes,
-                bad,
-            },
-        );
-        let Self {
-            paused,
-            next_ns,
-            last_command,
-            last_start_command,
-            ..
-        } = *self;
-        let file = CheckpointFile {
-            format: FORMAT,
-            paused,
-            next_ns,
-            last_command,
-            last_start_command,
-            pass,
-            last,
-        };
-        let text = toml::to_string(&file).map_err(io::Error::other)?;
+        let text = toml::to_string(self).map_err(io::Error::other)?;
         volume::dir::write_file(dir, FILE, text.as_bytes())
     }
 }
@@ -224,7 +99,7 @@ mod tests {
         assert_eq!(ScrubCheckpoint::load(tmp.path()), None);
         let pass = PassProgress {
             started_ns: 5,
-            cursor: Some(ChunkId([0x80; ChunkId::LEN])),
+            cursor: Some(AsText(ChunkId([0x80; ChunkId::LEN]))),
             chunks: 1,
             bytes: 2,
             bad: 3,
@@ -249,12 +124,7 @@ mod tests {
             assert_eq!(ScrubCheckpoint::load(tmp.path()), Some(checkpoint));
         }
 
-        for text in [
-            "",
-            "format = 2\npaused = false\nnext_ns = 0\nlast_command = 0\nlast_start_command = 0\n",
-            "\u{0}",
-            "format = 1\npaused = 7\n",
-        ] {
+        for text in ["", "\u{0}", "paused = 7\n"] {
             fs::write(tmp.path().join(FILE), text).expect("write");
             assert_eq!(ScrubCheckpoint::load(tmp.path()), None, "{text:?}");
         }

@@ -1,0 +1,208 @@
+//! Chunks in memory and in listings, and the outcomes of writing and verifying them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dfs_common::{
+    ChunkId, UploadId,
+    checksum::{self, BLOCK_BYTES, BlockMismatch},
+};
+
+use super::error::EngineError;
+
+/// The unit in which the page cache reads and writes files.
+pub(super) const PAGE_BYTES: u64 = 4 << 10;
+
+/// Identity, length and checksums of a chunk. Stored with its data.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ChunkInfo {
+    /// Chunk id.
+    pub id: ChunkId,
+    /// The upload that the chunk belongs to.
+    pub upload_id: UploadId,
+    /// Length in bytes, at most 64 MiB and never 0.
+    pub length: u32,
+    /// SHA-256 of the data.
+    pub sha256: [u8; 32],
+    /// CRC32C of each 4 KiB block.
+    pub block_crcs: Vec<u32>,
+}
+
+impl ChunkInfo {
+    /// Returns the entry of the chunk in a chunk report.
+    #[must_use]
+    pub fn entry(&self) -> ChunkEntry {
+        ChunkEntry {
+            id: self.id,
+            upload_id: self.upload_id,
+            length: self.length,
+        }
+    }
+
+    /// Verifies `bytes`, which start at `offset` (a multiple of 4 KiB) and end at a block boundary
+    /// or at the end of the chunk.
+    ///
+    /// # Errors
+    /// The first mismatching block, indexed from the start of the chunk.
+    pub fn verify_blocks(&self, offset: u32, bytes: &[u8]) -> Result<(), BlockMismatch> {
+        let first_block = offset as usize / BLOCK_BYTES;
+        for (block, block_data) in (first_block..).zip(bytes.chunks(BLOCK_BYTES)) {
+            let found = checksum::crc32c(block_data);
+            let expected = self.block_crcs.get(block).copied().unwrap_or(0);
+            if found != expected {
+                return Err(BlockMismatch {
+                    block,
+                    expected,
+                    found,
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A complete chunk in memory whose data matches its block checksums. Cloning is cheap.
+#[derive(Clone, Debug)]
+pub struct WholeChunk {
+    info: Arc<ChunkInfo>,
+    data: Bytes,
+}
+
+impl WholeChunk {
+    /// Verifies `data` against `info`.
+    ///
+    /// # Errors
+    /// [`EngineError::Length`] or [`EngineError::CorruptInTransit`].
+    pub fn new(info: ChunkInfo, data: Bytes) -> Result<Self, EngineError> {
+        let id = info.id;
+        if data.len() != info.length as usize
+            || info.block_crcs.len() != checksum::block_count(info.length.into())
+        {
+            return Err(EngineError::Length {
+                id,
+                expected: info.length.into(),
+                found: data.len() as u64,
+            });
+        }
+        info.verify_blocks(0, &data)
+            .map_err(|mismatch| EngineError::CorruptInTransit { id, mismatch })?;
+        Ok(Self {
+            info: Arc::new(info),
+            data,
+        })
+    }
+
+    /// Returns the identity and checksums.
+    #[must_use]
+    pub fn info(&self) -> &ChunkInfo {
+        &self.info
+    }
+
+    /// Returns the data.
+    #[must_use]
+    pub fn data(&self) -> &Bytes {
+        &self.data
+    }
+}
+
+/// An entry of a chunk report.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ChunkEntry {
+    /// Chunk id.
+    pub id: ChunkId,
+    /// The upload that the chunk belongs to.
+    pub upload_id: UploadId,
+    /// Length in bytes.
+    pub length: u32,
+}
+
+/// One page of a full chunk report, in id order.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ChunkPage {
+    /// Chunks with a valid footer.
+    pub chunks: Vec<ChunkEntry>,
+    /// Chunks in the same id range with an invalid footer.
+    pub damaged: Vec<ChunkId>,
+    /// Whether this is the last page.
+    pub last: bool,
+}
+
+/// Maximum number of damaged chunks per page. Further damaged chunks appear in a later report,
+/// after the listed chunks are quarantined.
+const DAMAGED_MAX: usize = 1024;
+
+impl ChunkPage {
+    /// Adds a damaged chunk. Damaged chunks do not count against the page limit, so that paging by
+    /// the last valid chunk always makes progress.
+    pub(crate) fn damaged(&mut self, id: ChunkId) {
+        if self.damaged.len() < DAMAGED_MAX {
+            self.damaged.push(id);
+        }
+    }
+
+    /// Merges pages of the same id range from several stores. The result ends where the first
+    /// incomplete page ends.
+    pub(crate) fn merge(pages: Vec<ChunkPage>, limit: usize) -> ChunkPage {
+        let end = pages
+            .iter()
+            .filter(|page| !page.last)
+            .filter_map(|page| page.chunks.last())
+            .map(|entry| entry.id)
+            .min();
+        let mut merged = ChunkPage {
+            last: pages.iter().all(|page| page.last),
+            ..ChunkPage::default()
+        };
+        for page in pages {
+            merged.chunks.extend(page.chunks);
+            page.damaged.into_iter().for_each(|id| merged.damaged(id));
+        }
+        merged.chunks.sort_unstable_by_key(|entry| entry.id);
+        merged.chunks.dedup_by_key(|entry| entry.id);
+        if let Some(end) = end {
+            merged.chunks.retain(|entry| entry.id <= end);
+        }
+        if merged.chunks.len() > limit {
+            merged.chunks.truncate(limit);
+            merged.last = false;
+        }
+        merged
+    }
+}
+
+/// Result of verifying a replica in full.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum VerifyOutcome {
+    /// All block checksums and the SHA-256 match.
+    Intact(ChunkInfo),
+    /// The replica does not exist.
+    Missing,
+    /// The replica was corrupt and has been quarantined.
+    Quarantined {
+        /// Description of the corruption.
+        reason: String,
+    },
+    /// The replica is corrupt but could not be quarantined.
+    QuarantineFailed {
+        /// Description of the corruption and of the quarantine failure.
+        reason: String,
+    },
+}
+
+/// Result of a successful write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteOutcome {
+    /// The chunk was created.
+    Created,
+    /// An identical chunk already existed.
+    AlreadyExists,
+}
+
+/// What verification does with a replica that cannot be read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OnUnreadable {
+    /// Return the I/O error, which may be transient.
+    Fail,
+    /// Treat the replica as corrupt.
+    Quarantine,
+}

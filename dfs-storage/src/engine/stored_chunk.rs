@@ -1,0 +1,197 @@
+//! Reads the data of a replica, which is a range of a chunk file or of a segment.
+
+use std::{
+    fs::File,
+    io,
+    os::{fd::AsRawFd as _, unix::fs::FileExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use dfs_common::{ChunkId, checksum::Sha256};
+
+use super::{
+    chunk::ChunkInfo,
+    error::{Corruption, EngineError},
+    footer,
+};
+
+/// Size of the first read from the end of a file. It covers the whole footer of chunks up to 4 MiB.
+const TAIL_BYTES: usize = 4 * 1024 + footer::TRAILER_BYTES;
+/// Read size when verifying a whole chunk.
+const VERIFY_BYTES: usize = 1 << 20;
+
+/// An open file that holds a replica of one chunk, and possibly those of others.
+#[derive(Debug)]
+pub(super) struct ReplicaFile {
+    file: File,
+    path: PathBuf,
+    id: ChunkId,
+}
+
+impl ReplicaFile {
+    /// Opens the file of chunk `id`. If the file does not exist, the chunk is missing.
+    pub(super) fn open(path: PathBuf, id: ChunkId) -> Result<Self, EngineError> {
+        match File::open(&path) {
+            Ok(file) => Ok(Self { file, path, id }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(EngineError::Missing(id)),
+            Err(error) => Err(EngineError::io("open", path, error)),
+        }
+    }
+
+    pub(super) fn id(&self) -> ChunkId {
+        self.id
+    }
+
+    pub(super) fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Fills `buffer` from `offset` of the file. If the file ends earlier, the replica is corrupt.
+    pub(super) fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), EngineError> {
+        self.file
+            .read_exact_at(buffer, offset)
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => {
+                    EngineError::corrupt(self.id, Corruption::Truncated)
+                }
+                _ => EngineError::io("read", &self.path, error),
+            })
+    }
+
+    /// Reads and verifies the footer of a chunk file.
+    fn read_footer(&self) -> Result<ChunkInfo, EngineError> {
+        let corrupt = |error| EngineError::corrupt(self.id, error);
+        let metadata = self.file.metadata();
+        let size = metadata
+            .map_err(|error| EngineError::io("stat", &self.path, error))?
+            .len();
+        let mut tail = vec![0; size.min(TAIL_BYTES as u64) as usize];
+        let offset = size - tail.len() as u64;
+        self.read_exact_at(&mut tail, offset)?;
+        let trailer = &tail[tail.len().saturating_sub(footer::TRAILER_BYTES)..];
+        let footer_bytes = footer::size_from_trailer(trailer, size).map_err(corrupt)?;
+        if footer_bytes > tail.len() {
+            tail = vec![0; footer_bytes];
+            self.read_exact_at(&mut tail, size - footer_bytes as u64)?;
+        }
+        footer::decode(&tail[tail.len() - footer_bytes..], self.id, size).map_err(corrupt)
+    }
+}
+
+/// A replica that is open for reading. Its footer or header is verified, but its data is not.
+#[derive(Debug)]
+pub struct StoredChunk {
+    source: ReplicaFile,
+    /// Offset of the data in the file.
+    data_offset: u64,
+    info: Arc<ChunkInfo>,
+}
+
+impl StoredChunk {
+    pub(super) fn new(source: ReplicaFile, data_offset: u64, info: ChunkInfo) -> Self {
+        Self {
+            source,
+            data_offset,
+            info: Arc::new(info),
+        }
+    }
+
+    /// Opens a chunk file.
+    pub(super) fn open_file(path: &Path, id: ChunkId) -> Result<Self, EngineError> {
+        let source = ReplicaFile::open(path.to_owned(), id)?;
+        let info = source.read_footer()?;
+        Ok(Self::new(source, 0, info))
+    }
+
+    /// Reads and verifies a whole chunk file, bypassing the page cache.
+    pub(super) fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+        evict_page_cache(path);
+        let chunk = Self::open_file(path, id)?;
+        let length = chunk.info.length as usize;
+        let mut buffer = vec![0; VERIFY_BYTES.min(length)];
+        let mut sha256 = Sha256::default();
+        for offset in (0..length).step_by(VERIFY_BYTES) {
+            let part = &mut buffer[..VERIFY_BYTES.min(length - offset)];
+            chunk.read_verified_at(part, offset as u32)?;
+            sha256.update(&*part);
+        }
+        if sha256.finish() != chunk.info.sha256 {
+            return Err(EngineError::corrupt(id, Corruption::Sha256));
+        }
+        // Data read only for verification must not evict data that clients need.
+        advise(&chunk.source.file, 0, 0, libc::POSIX_FADV_DONTNEED);
+        Ok(chunk.into_parts().1)
+    }
+
+    /// Returns the identity and checksums.
+    #[must_use]
+    pub fn info(&self) -> &ChunkInfo {
+        &self.info
+    }
+
+    pub(super) fn into_parts(self) -> (File, ChunkInfo) {
+        (self.source.file, Arc::unwrap_or_clone(self.info))
+    }
+
+    /// Fills `buffer` with the data at `offset`.
+    ///
+    /// # Errors
+    /// The range exceeds the chunk, the file is truncated ([`EngineError::Corrupt`]), or an I/O
+    /// error occurred.
+    pub fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
+        // In a segment, the bytes that follow belong to another chunk.
+        let end = u64::from(offset) + buffer.len() as u64;
+        if end > self.info.length.into() {
+            return Err(EngineError::Length {
+                id: self.info.id,
+                expected: end,
+                found: self.info.length.into(),
+            });
+        }
+        let position = self.data_offset + u64::from(offset);
+        self.source.read_exact_at(buffer, position)
+    }
+
+    /// Like [`Self::read_at`] for whole blocks, whose checksums it verifies.
+    pub(crate) fn read_verified_at(
+        &self,
+        buffer: &mut [u8],
+        offset: u32,
+    ) -> Result<(), EngineError> {
+        self.read_at(buffer, offset)?;
+        self.info
+            .verify_blocks(offset, buffer)
+            .map_err(|mismatch| EngineError::corrupt(self.info.id, mismatch))
+    }
+
+    /// Fills `buffer` from `offset` if that range is in the page cache. Never blocks. The caller
+    /// must check the range against the returned length.
+    pub(super) fn read_cached(&self, buffer: &mut [u8], offset: u32) -> Option<Arc<ChunkInfo>> {
+        let position = self.data_offset + u64::from(offset);
+        dfs_sys::page_cache::read_exact_at(&self.source.file, buffer, position)
+            .then(|| self.info.clone())
+    }
+}
+
+/// Evicts a file from the page cache. Best effort: dirty pages stay cached, but their content is
+/// correct.
+pub(crate) fn evict_page_cache(path: &Path) {
+    if let Ok(file) = File::open(path) {
+        advise(&file, 0, 0, libc::POSIX_FADV_DONTNEED);
+    }
+}
+
+/// Calls `posix_fadvise`. A `length` of 0 means to the end of the file.
+pub(super) fn advise(file: &File, offset: u64, length: u64, advice: libc::c_int) {
+    // SAFETY: the descriptor is open for the whole call, which accesses no memory. The call is
+    // advisory, so a failure is harmless.
+    unsafe {
+        libc::posix_fadvise(
+            file.as_raw_fd(),
+            offset as libc::off_t,
+            length as libc::off_t,
+            advice,
+        )
+    };
+}

@@ -72,7 +72,7 @@ install_pkg() {
 need_toolchain() {
     # shellcheck disable=SC1091 # written by rustup, if at all
     have cargo || [ ! -f "$HOME/.cargo/env" ] || . "$HOME/.cargo/env"
-    have cargo || die "no Rust toolchain: install one from https://rustup.rs (rustc 1.90 or newer)"
+    have cargo || die "no Rust toolchain: install one from https://rustup.rs (rustc 1.95 or newer)"
     # The linker, and the compiler for the few parts that are not written in Rust.
     have cc || need_pkg cc build-essential
 }

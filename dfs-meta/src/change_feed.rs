@@ -18,24 +18,24 @@ const CAPACITY: usize = 65_536;
 
 /// A client's position in the change feed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct FeedPosition {
+pub(crate) struct FeedPosition {
     /// Random epoch of the feed; 0 for a client that has no position yet.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
     /// Number of changes in the epoch before this position.
-    pub number: u64,
+    pub(crate) number: u64,
 }
 
 /// The changes after a position.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ChangeBatch {
+pub(crate) struct ChangeBatch {
     /// The position for the next request.
-    pub position: FeedPosition,
+    pub(crate) position: FeedPosition,
     /// Some changes are no longer retained, so the client must invalidate its whole cache.
-    pub is_reset: bool,
+    pub(crate) is_reset: bool,
     /// The changes, excluding those made by the requesting session.
-    pub changes: Vec<Invalidation>,
+    pub(crate) changes: Vec<Invalidation>,
     /// Whether the batch reaches the end of the feed.
-    pub is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
 #[derive(Default)]

@@ -18,6 +18,7 @@ pub mod leader;
 mod metrics;
 pub mod offline;
 pub mod raft;
+mod raft_types;
 mod refresh;
 pub mod server;
 pub mod service;
@@ -25,7 +26,6 @@ mod store;
 #[cfg(test)]
 mod test_support;
 mod tree_walker;
-
 mod wal;
 
 pub use store::write_records;

@@ -4,54 +4,65 @@
 //! ```text
 //! RaftHandle ─ propose ─► proposer ─► openraft ─► wal; network ─► peers
 //!     │                                │  ▲  ▲
-//!     ├─ read_linearizable ◄─ lease ───┼──┘  └─── service ◄────── peers
+//!     ├─ read ─► reader ◄─ lease ──────┼──┘  └─── service ◄────── peers
 //!     └─ read_local ◄─ store ◄─ apply ─┘
 //! ```
 //!
 //! openraft provides elections with pre-vote, check-quorum, leader transfer and pipelined
 //! replication. This module adds the read lease, batching, cluster formation, rejoining after data
-//! loss, and identity checks. Only this module, `wal` and `store` depend on openraft.
+//! loss, and identity checks. Only this module, `raft_types`, `wal` and `store` depend on openraft.
+//!
+//! [`RaftNode`] creates the components. Each owns its state and uses only those in earlier rows:
+//!
+//! | component | owns |
+//! |---|---|
+//! | `LocalNode` | settings, data directory, cluster id, and whether this node may vote |
+//! | `Consensus` | the openraft instance and the published [`Leadership`] |
+//! | `Peers` | addresses of the other nodes, and connections to them |
+//! | `ReadLease` | quorum rounds, and the lease that they grant |
+//! | `Proposer`, `StateReader` | the queue of commands and cluster time; the staleness of the state |
+//! | `MemberAdmin`, `Bootstrap` | membership changes; forming or joining a cluster |
 
 mod append_stream;
 mod auto_add;
 mod bootstrap;
-mod error;
-mod latency;
-mod recovery;
-mod refill;
-
-mod core;
+mod consensus;
 mod data_dir;
+mod error;
 mod feature_version;
-mod freshness;
 mod handle;
 mod identity;
+mod latency;
 mod leader_transfer;
+mod leadership;
 mod lease;
+mod local_node;
+mod log_compaction;
 mod members;
 mod network;
 mod node;
+mod peer;
 mod peers;
-
 mod proposer;
+mod reader;
+mod recovery;
+mod refill;
 mod service;
 mod settings;
-
-mod leadership;
 mod snapshot_transfer;
-pub(crate) mod types;
-
+mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub use crate::change_feed::{ChangeBatch, FeedPosition};
+pub use consensus::Leadership;
 pub use data_dir::DataDirError;
 pub use error::RaftNodeError;
-pub use handle::{Leadership, Member, MemberStatus, RaftHandle, RaftStatus};
-pub use members::MembershipProgress;
+pub use handle::{RaftHandle, RaftStatus};
+pub use members::MemberStatus;
+pub(crate) use members::{ProgressSender, report_step};
 pub use node::RaftNode;
 pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
 pub use service::RaftRpcService;
-pub use settings::{LOG_BYTES_MAX, RaftSettings, SNAPSHOT_CATCH_UP_TIME, SettingsError};
+pub use settings::{LOG_BYTES_MAX, Member, RaftSettings, SNAPSHOT_CATCH_UP_TIME, SettingsError};
 
 pub use crate::store::{RecordStreamError, StoreError, StoreSettings, StoreStats};

@@ -179,9 +179,8 @@ impl MetaServer {
         if raft.leadership().borrow().is_leader
             && raft.members().iter().filter(|member| member.voter).count() > 1
         {
-            match tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.transfer_leadership(None))
-                .await
-            {
+            let transfer = raft.member_admin().transfer_leadership(None);
+            match tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, transfer).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
                     tracing::info!(%error, "shutting down without a leader transfer")

@@ -1,6 +1,10 @@
-//! Builders of commands and credentials that the tests of several modules share.
+//! Builders of commands, credentials and servers that the tests of several modules share.
 
-use std::sync::{Arc, LazyLock};
+use std::{
+    path::PathBuf,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use dfs_common::{
     ChunkId, ChunkRef, ChunkSlice, CredentialId, InodeId, NodeId, Timestamp,
@@ -8,9 +12,19 @@ use dfs_common::{
     credential::{AccessScope, Capability, Credential, Role},
 };
 use dfs_fsm::{MetaState, kv::MemoryStore};
-use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
+use dfs_rpc::{
+    security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials, DataEncryption},
+    transport,
+};
+use tokio::{net::TcpListener, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::server::Router;
 
-use crate::store::{decode_block, read_block};
+use crate::{
+    raft::{LOG_BYTES_MAX, Member, RaftSettings},
+    store::{StoreSettings, decode_block, read_block},
+    wal::SEGMENT_BYTES,
+};
 
 /// Length in bytes of every chunk that [`append_chunks`] lists.
 pub(crate) const CHUNK_LENGTH: u32 = 100;
@@ -90,4 +104,49 @@ pub(crate) fn issue(name: &str, role: Role) -> Credentials {
     issuer()
         .issue(name, role, AccessScope::default(), Vec::new())
         .expect("name is valid")
+}
+
+/// Listens on a free loopback port, and returns the member `meta-{id}` with that address.
+pub(crate) async fn listen_as(id: u64) -> (Member, TcpListener) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let member = Member {
+        raft_id: id,
+        name: format!("meta-{id}"),
+        address: listener.local_addr().expect("bound").to_string(),
+    };
+    (member, listener)
+}
+
+/// Returns the settings of a node that forms a cluster by itself.
+pub(crate) fn raft_settings(me: Member, data_dir: PathBuf) -> RaftSettings {
+    RaftSettings {
+        peers: vec![me.clone()],
+        me,
+        join: Vec::new(),
+        data_dir,
+        heartbeat_interval: Duration::from_millis(100),
+        election_timeout_min: Duration::from_millis(800),
+        election_timeout_max: Duration::from_secs(1),
+        store: StoreSettings::default(),
+        snapshot_threshold: 8192,
+        log_retain_entries: 1000,
+        snapshot_catch_up_time: Duration::from_secs(2),
+        log_segment_bytes: SEGMENT_BYTES,
+        log_bytes_max: LOG_BYTES_MAX,
+        feature_version_max: 1,
+        trash_retention: Duration::ZERO,
+        cluster: dfs_fsm::ClusterSettings::default(),
+    }
+}
+
+/// Serves `router` until `cancel` is cancelled. The task ends when all connections have closed.
+pub(crate) fn serve(
+    router: Router,
+    listener: TcpListener,
+    credentials: &Credentials,
+    cancel: &CancellationToken,
+) -> JoinHandle<()> {
+    let incoming = transport::incoming(listener, credentials, DataEncryption::On);
+    let serving = router.serve_with_incoming_shutdown(incoming, cancel.clone().cancelled_owned());
+    tokio::spawn(async { serving.await.expect("serves") })
 }

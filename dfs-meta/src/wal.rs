@@ -49,7 +49,7 @@ use parking_lot::{Mutex, MutexGuard};
 use record::{RECORD_HEADER_BYTES, RecordKind, Records, head, other_version, push, segment_header};
 
 use crate::{
-    raft::types::{Entry, LogId, Vote},
+    raft_types::{Entry, LogId, Vote},
     store::StoreError,
 };
 

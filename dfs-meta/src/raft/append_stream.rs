@@ -17,11 +17,8 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::{
-    network::{decode, encode},
-    peers::Peer,
-    types::TypeConfig,
-};
+use super::peer::{Peer, decode, encode, no_response};
+use crate::raft_types::TypeConfig;
 
 /// Maximum number of unacknowledged requests.
 const WINDOW: usize = 16;
@@ -74,7 +71,7 @@ impl AppendStream {
         futures::stream::unfold(Some(self), |stream| async move {
             let mut stream = stream?;
             let response = stream.next_response().await?;
-            stream.peer.record_result(response.as_ref().err());
+            let response = stream.peer.track(response);
             let stream = matches!(response, Ok(Ok(_))).then_some(stream);
             Some((response, stream))
         })
@@ -107,8 +104,7 @@ impl AppendStream {
                     }
                 }
                 () = tokio::time::sleep_until(deadline), if timeout.is_some() => {
-                    let message = format!("no response within {:?}", timeout.unwrap_or_default());
-                    return Some(Err(RpcError::new(ErrorCode::TimedOut, message)));
+                    return Some(Err(no_response(timeout.unwrap_or_default())));
                 }
             }
         }

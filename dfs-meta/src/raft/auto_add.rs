@@ -5,7 +5,7 @@
 //! once the node is a member. A non-member with such a record was therefore removed, and does not
 //! add itself back.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
 use dfs_proto::{
@@ -14,18 +14,17 @@ use dfs_proto::{
 };
 use dfs_rpc::{leader::admin_service, security::Dialer, transport};
 
-use super::{Member, bootstrap::handshake_all, core::RaftNodeState, peers::CONNECT_TIMEOUT};
+use super::{
+    consensus::unavailable, local_node::LocalNode, peer::CONNECT_TIMEOUT, peers::Peers,
+    settings::Member,
+};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Completes when this node is a voter or was removed.
-pub(super) async fn run(core: &RaftNodeState) {
-    let me = core.settings.me.raft_id;
-    if core.membership().voter_ids().any(|voter| voter == me) {
-        return;
-    }
+pub(super) async fn run(local: Arc<LocalNode>, peers: Arc<Peers>) {
     let mut last_error = None;
-    while let Err(error) = try_add(core).await {
+    while let Err(error) = try_add(&local, &peers).await {
         if last_error.as_ref() != Some(&error) {
             let message = &error.message;
             if matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable) {
@@ -39,24 +38,24 @@ pub(super) async fn run(core: &RaftNodeState) {
     }
 }
 
-async fn try_add(core: &RaftNodeState) -> Result<(), RpcError> {
-    let responses = handshake_all(core).await;
+async fn try_add(local: &LocalNode, peers: &Peers) -> Result<(), RpcError> {
+    let responses = peers.handshake_all().await;
     let (address, leader) = responses
         .iter()
         .find(|(_, response)| response.leading)
-        .ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "no leader responds"))?;
-    check_conflict(&core.settings.me, leader)?;
+        .ok_or_else(|| unavailable("no leader responds"))?;
+    check_conflict(local.me(), leader)?;
     if leader.requester_is_voter {
         return Ok(());
     }
-    if !leader.requester_is_member && core.dir.cluster().is_some() {
+    if !leader.requester_is_member && local.dir().cluster().is_some() {
         tracing::warn!(
             "this node was removed from the cluster and does not add itself back; to add it \
              again, empty its data directory and restart it"
         );
         return Ok(());
     }
-    request_addition(core, address).await?;
+    request_addition(local, address).await?;
     tracing::info!("this node was added to the cluster");
     Ok(())
 }
@@ -90,13 +89,13 @@ fn check_conflict(me: &Member, leader: &HandshakeResponse) -> Result<(), RpcErro
 
 /// Needs no timeout: the leader aborts an addition that stalls, and the connection detects a dead
 /// leader.
-async fn request_addition(core: &RaftNodeState, leader_address: &str) -> Result<(), RpcError> {
-    let dialer = Dialer::to_meta(&core.credentials);
+async fn request_addition(local: &LocalNode, leader_address: &str) -> Result<(), RpcError> {
+    let dialer = Dialer::to_meta(local.credentials());
     let channel = transport::connect(leader_address, &dialer, CONNECT_TIMEOUT)
         .map_err(|error| RpcError::new(ErrorCode::InvalidArgument, error.to_string()))?;
     let request = AddMetaNodeRequest {
-        name: core.settings.me.name.clone(),
-        address: core.settings.me.address.clone(),
+        name: local.me().name.clone(),
+        address: local.me().address.clone(),
         replaces: String::new(),
     };
     let response = admin_service(channel).add_meta_node(request).await?;
@@ -106,8 +105,7 @@ async fn request_addition(core: &RaftNodeState, leader_address: &str) -> Result<
             return Ok(());
         }
     }
-    let message = "the leader did not complete the change";
-    Err(RpcError::new(ErrorCode::Unavailable, message))
+    Err(unavailable("the leader did not complete the change"))
 }
 
 #[cfg(test)]

@@ -33,34 +33,35 @@
 //!
 //! The identity file records that the join is incomplete, so the join restarts after a crash.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dfs_common::ClusterId;
 use dfs_fsm::{Command, SecurityChange};
-use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
-use dfs_rpc::transport::check_address;
+use dfs_proto::v1::HandshakeResponse;
 use dfs_sys::failpoint::{self, Failpoint};
-use futures::future::join_all;
 use openraft::{
-    RaftLogReader as _,
     errors::{InitializeError, RaftError},
     storage::RaftLogStorage as _,
 };
 
 use super::{
-    RaftNodeError,
-    core::{Phase, RaftNodeState},
+    consensus::{Consensus, Raft},
     data_dir::DataDir,
+    error::RaftNodeError,
     feature_version, identity, leadership,
+    lease::ReadLease,
+    local_node::LocalNode,
     network::NetworkFactory,
-    proposer, refill,
-    types::{Raft, Vote},
+    peers::Peers,
+    proposer::Proposer,
+    refill,
+    settings::{Member, RaftSettings},
+    tasks::RaftTasks,
 };
+use crate::{raft_types::Vote, store::StateMachine, wal::LogStore};
 
 /// Interval between two handshake rounds.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout of a handshake. A leader runs a quorum round before it responds.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a leader checks whether its cluster has an id.
 const INIT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of handshake rounds between two progress log messages.
@@ -70,7 +71,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of the data directory at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum StartupState {
+pub(super) enum StartupState {
     /// There is no data.
     Fresh,
     /// The node had not finished joining, or its log is gone.
@@ -81,7 +82,7 @@ pub(crate) enum StartupState {
 
 impl StartupState {
     /// `blank` means that there is no log, vote or checkpoint.
-    pub(crate) fn of(dir: &DataDir, blank: bool) -> Self {
+    pub(super) fn of(dir: &DataDir, blank: bool) -> Self {
         match (dir.is_complete(), blank) {
             (true, true) if dir.cluster().is_some() => Self::Joining,
             (_, true) => Self::Fresh,
@@ -91,58 +92,236 @@ impl StartupState {
     }
 }
 
-/// Starts Raft on an established member.
-pub(crate) async fn resume(core: &Arc<RaftNodeState>) -> Result<(), RaftNodeError> {
-    start_raft(core).await?;
-    become_member(core);
-    core.tasks.spawn(identity::watch(core.clone()));
-    core.tasks.spawn(init_cluster(core.clone()));
-    Ok(())
+/// Takes a node from its opened data directory to full membership.
+pub(super) struct Bootstrap {
+    local: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
+    peers: Arc<Peers>,
+    lease: Arc<ReadLease>,
+    log: LogStore,
+    state_machine: StateMachine,
+    tasks: RaftTasks,
 }
 
-/// Refills the store, and then starts the node as if the store had never been lost.
-pub(crate) async fn refill_and_start(core: Arc<RaftNodeState>, startup: StartupState) {
-    let started = match core.cancel.run_until_cancelled(refill::run(&core)).await {
-        None => return,
-        Some(Ok(())) if startup == StartupState::Established => resume(&core).await,
-        Some(Ok(())) => return form_or_join(core, startup).await,
-        Some(Err(error)) => Err(error),
-    };
-    if let Err(error) = started {
-        core.fail(error);
+impl Bootstrap {
+    pub(super) fn new(
+        local: Arc<LocalNode>,
+        consensus: Arc<Consensus>,
+        peers: Arc<Peers>,
+        lease: Arc<ReadLease>,
+        log: LogStore,
+        state_machine: StateMachine,
+        tasks: RaftTasks,
+    ) -> Self {
+        Self {
+            local,
+            consensus,
+            peers,
+            lease,
+            log,
+            state_machine,
+            tasks,
+        }
     }
-}
 
-/// Forms or joins a cluster on a node that has no data or incomplete data.
-pub(crate) async fn form_or_join(core: Arc<RaftNodeState>, startup: StartupState) {
-    let entered = async {
-        match startup {
-            StartupState::Fresh if core.settings.join.is_empty() && form(&core).await? => {}
-            StartupState::Fresh | StartupState::Joining | StartupState::Established => {
-                join(&core).await?
+    /// Resumes an established member at once. Continues in the background if the node depends on
+    /// other nodes to start.
+    pub(super) async fn start(self, startup: StartupState) -> Result<(), RaftNodeError> {
+        let needs_refill = refill::is_needed(&self.log, &self.state_machine);
+        if startup == StartupState::Established && !needs_refill {
+            return self.enter_cluster(startup).await;
+        }
+        self.tasks.clone().spawn_critical(async move {
+            if needs_refill {
+                self.peers
+                    .add_addresses(self.local.dir().member_addresses());
+                refill::run(&self.peers, &self.log, &self.state_machine).await?;
             }
+            self.enter_cluster(startup).await
+        });
+        Ok(())
+    }
+
+    async fn enter_cluster(&self, startup: StartupState) -> Result<(), RaftNodeError> {
+        let may_form = startup == StartupState::Fresh && self.local.settings().join.is_empty();
+        if startup == StartupState::Established {
+            self.become_full_member(self.start_raft().await?);
+        } else if may_form && self.is_cluster_new().await {
+            self.form().await?;
+        } else {
+            self.join().await?;
         }
-        Ok::<_, RaftNodeError>(())
-    };
-    let entered = tokio::select! {
-        () = core.cancel.cancelled() => return,
-        entered = entered => entered,
-    };
-    match entered {
-        Ok(()) => {
-            core.tasks.spawn(identity::watch(core.clone()));
-            init_cluster(core).await;
+        self.tasks.spawn_critical(identity::watch(
+            self.local.clone(),
+            self.consensus.clone(),
+            self.peers.clone(),
+        ));
+        Ok(())
+    }
+
+    fn become_full_member(&self, raft: &Raft) {
+        self.local.become_full_member();
+        self.tasks
+            .spawn(enable_elections(self.local.clone(), raft.clone()));
+    }
+
+    async fn start_raft(&self) -> Result<&Raft, RaftNodeError> {
+        let settings = self.local.settings();
+        let config = settings.openraft().validate();
+        let config = config.map_err(RaftNodeError::raft)?;
+        let mut log = self.log.clone();
+        if let Some(snapshot) = self.state_machine.applied() {
+            // A state from another node may end in a term that this node has not seen. The leader
+            // of that term was elected, and openraft expects no entry to be ahead of the vote.
+            let leader = snapshot.leader_id;
+            if log.vote().map_or(0, |vote| vote.leader_id.term) < leader.term {
+                let vote = Vote::new_committed(leader.term, leader.node_id);
+                log.save_vote(&vote).await.map_err(RaftNodeError::raft)?;
+            }
+            log.align_with_snapshot(snapshot)
+                .await
+                .map_err(RaftNodeError::raft)?;
         }
-        Err(error) => core.fail(error),
+        let raft = Raft::new(
+            self.local.id(),
+            Arc::new(config),
+            NetworkFactory::new(
+                settings,
+                self.peers.clone(),
+                self.lease.clone(),
+                log.clone(),
+            ),
+            log,
+            self.state_machine.clone(),
+        );
+        let raft = raft.await.map_err(RaftNodeError::raft)?;
+        let raft = self.consensus.set_raft(raft);
+        self.tasks.spawn_critical(leadership::run(
+            raft.clone(),
+            self.local.clone(),
+            self.consensus.clone(),
+            self.peers.clone(),
+            self.lease.watch_confirmed(),
+            self.log.clone(),
+            self.state_machine.clone(),
+        ));
+        Ok(raft)
+    }
+
+    /// Waits until a peer reports a cluster, or a majority of the configured peers has none.
+    async fn is_cluster_new(&self) -> bool {
+        let settings = self.local.settings();
+        let majority = settings.peers.len() / 2 + 1;
+        let mut round = 0;
+        loop {
+            let mut responses = self.peers.handshake_others().await;
+            if responses.iter().any(|(_, response)| response.initialized) {
+                return false;
+            }
+            responses.retain(|(address, response)| is_configured(settings, address, response));
+            let have = responses.len() + 1;
+            if have >= majority {
+                return true;
+            }
+            if round % ROUNDS_PER_LOG_MESSAGE == 0 {
+                tracing::info!(
+                    have,
+                    majority,
+                    "waiting for a majority of the metadata nodes to form the cluster"
+                );
+            }
+            round += 1;
+            tokio::time::sleep(HANDSHAKE_INTERVAL).await;
+        }
+    }
+
+    /// Takes part in forming a new cluster.
+    async fn form(&self) -> Result<(), RaftNodeError> {
+        self.local.update_dir(|dir| dir.set_complete(true)).await?;
+        failpoint::hit(Failpoint::BootstrapStarted);
+        let raft = self.start_raft().await?;
+        self.become_full_member(raft);
+        let founders = &self.local.settings().peers;
+        let first = founders.iter().min_by_key(|peer| peer.raft_id);
+        if let Some(first) = first.filter(|peer| peer.raft_id < self.local.id()) {
+            tracing::info!(
+                first = first.name,
+                address = first.address,
+                "waiting for the node with the lowest id to form the cluster"
+            );
+            return Ok(());
+        }
+        tracing::info!(members = founders.len(), "forming the cluster");
+        let members = founders.iter().map(|peer| (peer.raft_id, peer.to_node()));
+        match raft.initialize(members.collect::<BTreeMap<_, _>>()).await {
+            // Another node's membership arrived first.
+            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            Err(error) => Err(RaftNodeError::raft(error)),
+        }
+    }
+
+    /// Replicates the cluster's data and makes this node a full member once it has caught up.
+    async fn join(&self) -> Result<(), RaftNodeError> {
+        tracing::info!(
+            "this node has no data or incomplete data; it will join after catching up with the \
+             cluster"
+        );
+        self.local.update_dir(|dir| dir.set_complete(false)).await?;
+        failpoint::hit(Failpoint::JoinStarted);
+        let mut round = 0;
+        let raft = loop {
+            let responses = self.peers.handshake_others().await;
+            match find_recovery_leader(self.local.me(), &self.peers, &responses) {
+                Ok(leader) => {
+                    let raft = self.follow(leader).await?;
+                    if catch_up(raft, leader).await {
+                        break raft;
+                    }
+                }
+                Err(missing) => {
+                    if round % ROUNDS_PER_LOG_MESSAGE == 0 {
+                        tracing::info!("waiting to join: {missing}");
+                    }
+                    round += 1;
+                    tokio::time::sleep(HANDSHAKE_INTERVAL).await;
+                }
+            }
+        };
+        failpoint::hit(Failpoint::JoinCaughtUp);
+        self.local.update_dir(|dir| dir.set_complete(true)).await?;
+        self.become_full_member(raft);
+        tracing::info!("this node has caught up and is now a full member");
+        Ok(())
+    }
+
+    /// Step 2 of joining. Starts Raft unless an earlier attempt has.
+    async fn follow(&self, leader: &HandshakeResponse) -> Result<&Raft, RaftNodeError> {
+        if let Some(cluster) = ClusterId::from_slice(&leader.cluster_id) {
+            self.local
+                .adopt_cluster(cluster, leader.epoch, &leader.name)
+                .await?;
+            feature_version::check_peer(self.local.settings(), leader)?;
+        }
+        if let Ok(raft) = self.consensus.raft() {
+            return Ok(raft);
+        }
+        let leader_vote = Vote::new_committed(leader.term, leader.raft_id);
+        let mut log = self.log.clone();
+        if log.vote().is_none_or(|vote| vote < leader_vote) {
+            log.save_vote(&leader_vote)
+                .await
+                .map_err(RaftNodeError::raft)?;
+            failpoint::hit(Failpoint::JoinVoted);
+        }
+        self.start_raft().await
     }
 }
 
 /// Enables elections once all leases granted before the restart have expired, and then lowers the
 /// recorded leader lease to the configured one.
-async fn enable_elections(core: Arc<RaftNodeState>) {
-    let Some(raft) = core.raft.get() else { return };
+async fn enable_elections(local: Arc<LocalNode>, raft: Raft) {
     // A sole voter cannot have granted a lease to another node.
-    let me = core.settings.me.raft_id;
+    let me = local.id();
     let is_sole_voter =
         raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([me]));
     if matches!(is_sole_voter.await, Ok(true)) {
@@ -150,128 +329,28 @@ async fn enable_elections(core: Arc<RaftNodeState>) {
         // This fails only when the node is stopping.
         drop(raft.trigger().elect(false).await);
     }
-    tokio::select! {
-            () = core.cancel.cancelled() => return,
-            () = tokio::time::sleep_until(core.votes_from) => {}
-    }
+    tokio::time::sleep_until(local.votes_from()).await;
     raft.runtime_config().elect(true);
-    let lease = core.settings.leader_lease();
-    if core.dir.leader_lease() > lease
-        && let Err(error) = update_identity(&core, move |dir| dir.set_leader_lease(lease)).await
+    let lease = local.settings().leader_lease();
+    if local.dir().leader_lease() > lease
+        && let Err(error) = local
+            .update_dir(move |dir| dir.set_leader_lease(lease))
+            .await
     {
         tracing::warn!(
-                    %error,
-                    "cannot update the recorded leader lease; after the next restart this node will wait \
-                     longer than necessary before voting"
+            %error,
+            "cannot update the recorded leader lease; after the next restart this node will wait \
+             longer than necessary before voting"
         );
     }
-}
-
-fn become_member(core: &Arc<RaftNodeState>) {
-    core.phase.send_replace(Phase::Member);
-    core.tasks.spawn(enable_elections(core.clone()));
-}
-
-async fn start_raft(core: &Arc<RaftNodeState>) -> Result<Raft, RaftNodeError> {
-    let config = core
-        .settings
-        .openraft()
-        .validate()
-        .map_err(RaftNodeError::raft)?;
-    let mut log = core.log.clone();
-    if let Some(snapshot) = core.state_machine.applied() {
-        // A state from another node may end in a term that this node has not seen. The leader of
-        // that term was elected, and openraft expects no entry to be ahead of the vote.
-        let leader = snapshot.leader_id;
-        let vote = log.read_vote().await.map_err(RaftNodeError::raft)?;
-        if vote.map_or(0, |vote| vote.leader_id.term) < leader.term {
-            log.save_vote(&Vote::new_committed(leader.term, leader.node_id))
-                .await
-                .map_err(RaftNodeError::raft)?;
-        }
-        log.align_with_snapshot(snapshot)
-            .await
-            .map_err(RaftNodeError::raft)?;
-    }
-    let raft = Raft::new(
-        core.settings.me.raft_id,
-        Arc::new(config),
-        NetworkFactory::new(core.clone()),
-        log,
-        core.state_machine.clone(),
-    )
-    .await
-    .map_err(RaftNodeError::raft)?;
-    let raft = core.raft.get_or_init(|| raft).clone();
-    core.tasks
-        .spawn(leadership::run(core.clone(), raft.clone()));
-    Ok(raft)
-}
-
-/// Waits until it is known whether a cluster exists. Returns `true` if none did and this node took
-/// part in forming it.
-async fn form(core: &Arc<RaftNodeState>) -> Result<bool, RaftNodeError> {
-    let majority = core.settings.peers.len() / 2 + 1;
-    let mut round = 0;
-    loop {
-        let mut responses = handshake_others(core).await;
-        if responses.iter().any(|(_, response)| response.initialized) {
-            return Ok(false);
-        }
-        responses.retain(|(address, response)| is_configured(core, address, response));
-        if responses.len() + 1 >= majority {
-            break;
-        }
-        if round % ROUNDS_PER_LOG_MESSAGE == 0 {
-            let have = responses.len() + 1;
-            tracing::info!(
-                have,
-                majority,
-                "waiting for a majority of the metadata nodes to form the cluster"
-            );
-        }
-        round += 1;
-        tokio::time::sleep(HANDSHAKE_INTERVAL).await;
-    }
-    update_identity(core, |dir| dir.set_complete(true)).await?;
-    failpoint::hit(Failpoint::BootstrapStarted);
-    let raft = start_raft(core).await?;
-    become_member(core);
-    let me = core.settings.me.raft_id;
-    if let Some(first) = core
-        .settings
-        .peers
-        .iter()
-        .min_by_key(|peer| peer.raft_id)
-        .filter(|peer| peer.raft_id < me)
-    {
-        tracing::info!(
-            first = first.name,
-            address = first.address,
-            "waiting for the node with the lowest id to form the cluster"
-        );
-    } else {
-        tracing::info!(members = core.settings.peers.len(), "forming the cluster");
-        match raft.initialize(core.initial_members()).await {
-            // Another node's membership arrived first.
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(error) => return Err(RaftNodeError::raft(error)),
-        }
-    }
-    Ok(true)
 }
 
 /// Returns whether the responding node is the one configured at `address`.
-fn is_configured(core: &RaftNodeState, address: &str, response: &HandshakeResponse) -> bool {
-    let Some(peer) = core
-        .settings
-        .peers
-        .iter()
-        .find(|peer| peer.address == *address)
-    else {
+fn is_configured(settings: &RaftSettings, address: &str, response: &HandshakeResponse) -> bool {
+    let Some(peer) = settings.peers.iter().find(|peer| peer.address == *address) else {
         return false;
     };
-    let expected = (response.raft_id, response.name.as_str()) == (peer.raft_id, peer.name.as_str());
+    let expected = response.raft_id == peer.raft_id && response.name == peer.name;
     if !expected {
         tracing::warn!(
             address,
@@ -281,40 +360,6 @@ fn is_configured(core: &RaftNodeState, address: &str, response: &HandshakeRespon
         );
     }
     expected
-}
-
-/// Replicates the cluster's data and makes this node a full member once it has caught up.
-async fn join(core: &Arc<RaftNodeState>) -> Result<(), RaftNodeError> {
-    tracing::info!(
-        "this node has no data or incomplete data; it will join after catching up with the \
-         cluster"
-    );
-    update_identity(core, |dir| dir.set_complete(false)).await?;
-    failpoint::hit(Failpoint::JoinStarted);
-    core.phase.send_replace(Phase::Joining);
-    let mut round = 0;
-    loop {
-        let responses = handshake_others(core).await;
-        match find_recovery_leader(core, &responses) {
-            Ok(leader) => {
-                if catch_up(core, leader).await? {
-                    break;
-                }
-            }
-            Err(missing) => {
-                if round % ROUNDS_PER_LOG_MESSAGE == 0 {
-                    tracing::info!("waiting to join: {missing}");
-                }
-                round += 1;
-                tokio::time::sleep(HANDSHAKE_INTERVAL).await;
-            }
-        }
-    }
-    failpoint::hit(Failpoint::JoinCaughtUp);
-    update_identity(core, |dir| dir.set_complete(true)).await?;
-    become_member(core);
-    tracing::info!("this node has caught up and is now a full member");
-    Ok(())
 }
 
 /// The reason why a node cannot join yet.
@@ -329,12 +374,13 @@ enum JoinBlocker {
     #[error("the cluster has no id yet")]
     NoClusterId,
     #[error("this node is not a member of the cluster yet; run `dfsctl meta add {} {}`", .0.name, .0.address)]
-    NotAdded(super::Member),
+    NotAdded(Member),
 }
 
 /// Step 1 of joining. Returns the leader's response, or the reason to keep waiting.
 fn find_recovery_leader<'a>(
-    core: &RaftNodeState,
+    me: &Member,
+    peers: &Peers,
     responses: &'a [(String, HandshakeResponse)],
 ) -> Result<&'a HandshakeResponse, JoinBlocker> {
     let initialized: Vec<_> = responses
@@ -349,7 +395,7 @@ fn find_recovery_leader<'a>(
         .unwrap_or(0);
     if initialized.is_empty() {
         return Err(JoinBlocker::NoMember {
-            addresses: core.addresses().into_iter().collect(),
+            addresses: peers.addresses().into_iter().collect(),
         });
     }
     let leader = initialized
@@ -375,174 +421,46 @@ fn find_recovery_leader<'a>(
         return Err(JoinBlocker::NoClusterId);
     }
     if !leader.requester_is_member {
-        return Err(JoinBlocker::NotAdded(core.settings.me.clone()));
+        return Err(JoinBlocker::NotAdded(me.clone()));
     }
     Ok(leader)
 }
 
-/// Steps 2 and 3. Returns `false` if the node has not caught up yet and should ask the leader
+/// Step 3 of joining. Returns `false` if the node has not caught up yet and should ask the leader
 /// again.
-async fn catch_up(
-    core: &Arc<RaftNodeState>,
-    leader: &HandshakeResponse,
-) -> Result<bool, RaftNodeError> {
-    if let Some(cluster) = ClusterId::from_slice(&leader.cluster_id) {
-        adopt_cluster(core, cluster, leader.epoch, &leader.name).await?;
-        feature_version::check_peer(core, leader)?;
-    }
-    if core.raft.get().is_none() {
-        let leader_vote = Vote::new_committed(leader.term, leader.raft_id);
-        let mut log = core.log.clone();
-        if log
-            .read_vote()
-            .await
-            .map_err(RaftNodeError::raft)?
-            .is_none_or(|vote| vote < leader_vote)
-        {
-            log.save_vote(&leader_vote)
-                .await
-                .map_err(RaftNodeError::raft)?;
-            failpoint::hit(Failpoint::JoinVoted);
-        }
-        start_raft(core).await?;
-    }
-    let Some(raft) = core.raft.get() else {
-        return Ok(false);
-    };
-    let wait = raft.wait(Some(CATCH_UP_TIMEOUT));
+async fn catch_up(raft: &Raft, leader: &HandshakeResponse) -> bool {
     let target = leader.last_log_index;
     tracing::info!(target, leader = leader.name, "catching up");
-    Ok(wait
+    raft.wait(Some(CATCH_UP_TIMEOUT))
         .applied_index_at_least(Some(target), "joining")
         .await
-        .is_ok())
-}
-
-async fn adopt_cluster(
-    core: &Arc<RaftNodeState>,
-    cluster: ClusterId,
-    epoch: u64,
-    peer: &str,
-) -> Result<(), RaftNodeError> {
-    if core.cluster.get().is_none() {
-        core.cluster.set_epoch(epoch);
-    }
-    let ours = core.cluster.get_or_set(cluster);
-    if ours != cluster {
-        return Err(core
-            .dir
-            .other_cluster(ours, cluster, peer.to_owned())
-            .into());
-    }
-    if core.cluster.epoch() != epoch {
-        return Err(core.dir.stale_epoch(epoch, peer.to_owned()).into());
-    }
-    if core.dir.cluster() != Some(cluster) {
-        update_identity(core, move |dir| dir.set_cluster(cluster, epoch)).await?;
-    }
-    Ok(())
-}
-
-pub(super) async fn update_identity(
-    core: &RaftNodeState,
-    f: impl FnOnce(&DataDir) -> Result<(), super::DataDirError> + Send + 'static,
-) -> Result<(), RaftNodeError> {
-    let dir = core.dir.clone();
-    let updated = dfs_rpc::sim_hooks::spawn_blocking(move || f(&dir)).await;
-    Ok(updated.map_err(RaftNodeError::task)??)
-}
-
-/// Builds this node's handshake request.
-pub(super) fn handshake_request(core: &RaftNodeState) -> HandshakeRequest {
-    let me = &core.settings.me;
-    HandshakeRequest {
-        raft_id: me.raft_id,
-        name: me.name.clone(),
-        address: me.address.clone(),
-        established: *core.phase.borrow() == Phase::Member,
-        cluster_id: core
-            .cluster
-            .get()
-            .map(|id| bytes::Bytes::copy_from_slice(id.as_bytes()))
-            .unwrap_or_default(),
-        epoch: core.cluster.epoch(),
-        membership_changed: false,
-        incarnation: core.incarnation,
-        recorded_address: recorded_address(core),
-    }
-}
-
-/// Returns this node's address in its own copy of the membership, or an empty string.
-pub(super) fn recorded_address(core: &RaftNodeState) -> String {
-    core.membership()
-        .get_node(&core.settings.me.raft_id)
-        .map(|node| node.address.clone())
-        .unwrap_or_default()
-}
-
-/// Like [`handshake_all`], but ignores processes that claim this node's id.
-pub(super) async fn handshake_others(core: &RaftNodeState) -> Vec<(String, HandshakeResponse)> {
-    let mut responses = handshake_all(core).await;
-    responses.retain(|(_, response)| response.raft_id != core.settings.me.raft_id);
-    responses
-}
-
-/// Sends a handshake to every known address. Returns the responses with their addresses, and
-/// records the member addresses they list.
-pub(super) async fn handshake_all(core: &RaftNodeState) -> Vec<(String, HandshakeResponse)> {
-    let asked = core.addresses().into_iter().map(|address| async move {
-        let response = core
-            .peers
-            .at(&address)
-            .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
-            .await
-            .ok()?;
-        // The address may be an alias of this node.
-        let is_me = response.raft_id == core.settings.me.raft_id
-            && response.incarnation == core.incarnation;
-        (!is_me).then_some((address, response))
-    });
-    let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    // A follower's list may be stale, but it leads to a node with a newer one.
-    let named = responses.iter().flat_map(|(_, response)| &response.members);
-    core.add_addresses(
-        named
-            .filter(|member| check_address(&member.address).is_ok())
-            .map(|member| member.address.clone()),
-    );
-
-    responses
+        .is_ok()
 }
 
 /// Proposes a cluster id while this node leads a cluster that has none. The first proposal wins.
-async fn init_cluster(core: Arc<RaftNodeState>) {
-    while core.cluster.get().is_none() {
-        if let Some(raft) = core.raft.get()
-            && core.leading().is_some()
-        {
-            let retention_ns =
-                i64::try_from(core.settings.trash_retention.as_nanos()).unwrap_or(i64::MAX);
+pub(super) async fn init_cluster(
+    local: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
+    proposer: Arc<Proposer>,
+) {
+    let settings = local.settings();
+    let retention_ns = i64::try_from(settings.trash_retention.as_nanos()).unwrap_or(i64::MAX);
+    while local.cluster().id().is_none() {
+        if consensus.leading().is_ok() {
             let mut commands = vec![
                 Command::InitCluster {
                     cluster_id: ClusterId::random(),
-                    settings: core.settings.cluster,
+                    settings: settings.cluster,
                 },
                 Command::SetTrashRetention { retention_ns },
             ];
             // The leader's `security` task reports a malformed bundle.
-            let seed = SecurityChange::try_from(core.credentials.trust_bundle());
+            let seed = SecurityChange::try_from(local.credentials().trust_bundle());
             commands.extend(seed.map(Command::Security));
-            let result = tokio::select! {
-                () = core.cancel.cancelled() => return,
-                result = proposer::init_cluster(&core, raft, commands) => result,
-            };
-            if let Err(error) = result {
+            if let Err(error) = proposer.init_cluster(commands).await {
                 tracing::info!(%error, "cannot initialize the cluster; retrying");
             }
         }
-        tokio::select! {
-            () = core.cancel.cancelled() => return,
-            () = tokio::time::sleep(INIT_CHECK_INTERVAL) => {}
-        }
+        tokio::time::sleep(INIT_CHECK_INTERVAL).await;
     }
 }

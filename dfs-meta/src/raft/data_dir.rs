@@ -16,7 +16,7 @@ use dfs_daemon::data_dir::{self, AsText};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::Member;
+use super::settings::{Member, millis};
 
 /// The directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -247,9 +247,7 @@ impl DataDir {
 
     /// Sets [`DataDir::leader_lease`]. Blocks on the disk.
     pub(crate) fn set_leader_lease(&self, lease: Duration) -> Result<(), DataDirError> {
-        self.update(|identity| {
-            identity.leader_lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)
-        })
+        self.update(|identity| identity.leader_lease_ms = millis(lease))
     }
 
     /// The recorded addresses of the other members.

@@ -2,7 +2,7 @@
 
 use std::{error::Error, path::PathBuf};
 
-use super::{DataDirError, SettingsError};
+use super::{data_dir::DataDirError, settings::SettingsError};
 use crate::store::StoreError;
 
 /// The Raft node cannot start, or must stop.
@@ -36,15 +36,11 @@ pub enum RaftNodeError {
     Raft(#[source] Box<dyn Error + Send + Sync>),
     /// A blocking task panicked or was cancelled.
     #[error("cannot complete a disk operation: {0}")]
-    Task(#[source] Box<dyn Error + Send + Sync>),
+    Task(#[from] tokio::task::JoinError),
 }
 
 impl RaftNodeError {
     pub(super) fn raft(source: impl Error + Send + Sync + 'static) -> Self {
         Self::Raft(Box::new(source))
-    }
-
-    pub(super) fn task(source: impl Error + Send + Sync + 'static) -> Self {
-        Self::Task(Box::new(source))
     }
 }

@@ -18,13 +18,10 @@ use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
-    RaftNodeError,
-    bootstrap::{handshake_all, handshake_request, recorded_address, update_identity},
-    core::{Phase, RaftNodeState},
-    feature_version,
-    settings::RaftSettings,
-    types::{MetaNode, RaftId},
+    consensus::Consensus, error::RaftNodeError, feature_version, local_node::LocalNode,
+    peers::Peers,
 };
+use crate::raft_types::{MetaNode, RaftId};
 
 /// Timeout for a handshake with the old or new address of a node that moved.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -33,20 +30,22 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Check interval while there is a leader; only needed to detect address changes.
 const CHECK_INTERVAL_WITH_LEADER: Duration = Duration::from_secs(30);
 
-/// Stops this node if its data directory belongs to another cluster than its peers, or if it was
+/// Checks the peers periodically.
+///
+/// # Errors
+/// This node must stop: its data directory belongs to another cluster than its peers, or it was
 /// removed.
-pub(crate) async fn watch(core: Arc<RaftNodeState>) {
-    let mut leadership = core.leadership.subscribe();
+pub(super) async fn watch(
+    local: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
+    peers: Arc<Peers>,
+) -> Result<(), RaftNodeError> {
+    let mut leadership = consensus.subscribe();
     let mut responded = HashSet::new();
     let mut foreign_peers = HashSet::new();
     loop {
-        if *core.phase.borrow() == Phase::Member {
-            match check_peers(&core, &mut foreign_peers).await {
-                Ok(ids) => responded.extend(ids),
-                Err(error) => return core.fail(error),
-            }
-        }
-        let others = core.addresses().len();
+        responded.extend(check_peers(&local, &consensus, &peers, &mut foreign_peers).await?);
+        let others = peers.addresses().len();
         let has_leader = leadership.borrow_and_update().leader.is_some();
         let pause = if has_leader && responded.len() >= others {
             CHECK_INTERVAL_WITH_LEADER
@@ -54,9 +53,8 @@ pub(crate) async fn watch(core: Arc<RaftNodeState>) {
             CHECK_INTERVAL
         };
         tokio::select! {
-            () = core.cancel.cancelled() => return,
-            () = core.membership_changed.notified() => {}
-            changed = leadership.changed() => if changed.is_err() { return },
+            () = peers.removal_notice() => {}
+            Ok(()) = leadership.changed() => {}
             () = tokio::time::sleep(pause) => {}
         }
     }
@@ -65,19 +63,21 @@ pub(crate) async fn watch(core: Arc<RaftNodeState>) {
 /// Runs one handshake round. Returns the ids of the responding nodes, or the reason why this node
 /// must stop. Configured peers in another cluster are logged once and added to `foreign_peers`.
 pub(super) async fn check_peers(
-    core: &Arc<RaftNodeState>,
+    local: &LocalNode,
+    consensus: &Consensus,
+    peers: &Peers,
     foreign_peers: &mut HashSet<String>,
 ) -> Result<Vec<RaftId>, RaftNodeError> {
-    let Some(ours) = core.cluster.get().copied() else {
+    let Some(ours) = local.cluster().id() else {
         return Ok(Vec::new());
     };
-    let responses = handshake_all(core).await;
-    check_clusters(core, ours, &responses, foreign_peers)?;
+    let responses = peers.handshake_all().await;
+    check_clusters(local, peers, ours, &responses, foreign_peers)?;
     for (address, response) in responses
         .iter()
         .filter(|(_, response)| cluster_of(response) == Some(ours))
     {
-        check_peer(core, address, response).await?;
+        check_peer(local, consensus, peers, address, response).await?;
     }
     Ok(responses
         .iter()
@@ -85,7 +85,8 @@ pub(super) async fn check_peers(
         .collect())
 }
 
-fn cluster_of(response: &HandshakeResponse) -> Option<ClusterId> {
+/// Returns the cluster of the responding node, if it has one.
+pub(super) fn cluster_of(response: &HandshakeResponse) -> Option<ClusterId> {
     ClusterId::from_slice(&response.cluster_id).filter(|id| !id.is_zero())
 }
 
@@ -95,15 +96,16 @@ fn cluster_of(response: &HandshakeResponse) -> Option<ClusterId> {
 /// A minority of foreign peers is tolerated. Otherwise a machine that left the cluster or lost its
 /// data, and then formed its own cluster, would stop all healthy members.
 fn check_clusters(
-    core: &RaftNodeState,
+    local: &LocalNode,
+    peers: &Peers,
     ours: ClusterId,
     responses: &[(String, HandshakeResponse)],
     foreign_peers: &mut HashSet<String>,
 ) -> Result<(), RaftNodeError> {
-    let RaftSettings { me, peers, .. } = &core.settings;
+    let configured = &local.settings().peers;
     // The address of a former member may have been reused.
     let is_peer = |address: &str, id| {
-        peers
+        configured
             .iter()
             .any(|peer| peer.address == address && peer.raft_id == id)
     };
@@ -127,13 +129,13 @@ fn check_clusters(
         }
         others.push((theirs, format!("{} at {address}", response.name)));
     }
-    let is_known = recorded_address(core) == me.address
+    let is_known = peers.recorded_address() == local.me().address
         && responses
             .iter()
             .any(|(_, response)| cluster_of(response) == Some(ours));
     match others.pop() {
-        Some((theirs, peer)) if others.len() + 1 > peers.len() / 2 && !is_known => {
-            Err(core.dir.other_cluster(ours, theirs, peer).into())
+        Some((theirs, peer)) if others.len() + 1 > configured.len() / 2 && !is_known => {
+            Err(local.dir().other_cluster(ours, theirs, peer).into())
         }
         Some(_) | None => Ok(()),
     }
@@ -141,37 +143,39 @@ fn check_clusters(
 
 /// Handles the handshake response of a node in the same cluster.
 async fn check_peer(
-    core: &Arc<RaftNodeState>,
+    local: &LocalNode,
+    consensus: &Consensus,
+    peers: &Peers,
     address: &str,
     response: &HandshakeResponse,
 ) -> Result<(), RaftNodeError> {
     let peer = || format!("{} at {address}", response.name);
-    let epoch = core.cluster.epoch();
+    let epoch = local.cluster().epoch();
     if response.epoch != epoch {
         return if response.epoch > epoch {
-            Err(core.dir.stale_epoch(response.epoch, peer()).into())
+            Err(local.dir().stale_epoch(response.epoch, peer()).into())
         } else {
             Ok(())
         };
     }
-    feature_version::check_peer(core, response)?;
+    feature_version::check_peer(local.settings(), response)?;
     if response.leading && !response.requester_is_member {
         failpoint::hit(Failpoint::RemovalReceived);
-        update_identity(core, |dir| dir.set_removed()).await?;
-        return Err(core.dir.removed().into());
+        local.update_dir(|dir| dir.set_removed()).await?;
+        return Err(local.dir().removed().into());
     }
     if response.leading && !response.duplicate_address.is_empty() {
         // Otherwise a supervisor would restart this node until it finds the other process briefly
         // down.
-        update_identity(core, |dir| dir.set_removed()).await?;
+        local.update_dir(|dir| dir.set_removed()).await?;
         return Err(RaftNodeError::Replaced {
-            name: core.settings.me.name.clone(),
+            name: local.me().name.clone(),
             address: response.duplicate_address.clone(),
-            data_dir: core.settings.data_dir.clone(),
+            data_dir: local.settings().data_dir.clone(),
         });
     }
-    let node = core.membership().get_node(&response.raft_id).cloned();
-    let is_other = response.raft_id != core.settings.me.raft_id;
+    let node = consensus.membership().get_node(&response.raft_id).cloned();
+    let is_other = response.raft_id != local.id();
     if let Some(node) = node.filter(|node| is_other && node.name == response.name && response.ready)
     {
         let claim = IdentityClaim {
@@ -179,7 +183,7 @@ async fn check_peer(
             address,
             recorded: &response.recorded_address,
         };
-        verify_claim(core, response.raft_id, &node, claim).await;
+        verify_claim(local, peers, response.raft_id, &node, claim).await;
     }
     Ok(())
 }
@@ -202,7 +206,8 @@ pub(super) struct IdentityClaim<'a> {
 /// claim is therefore accepted only if the process knows the member's current address in the
 /// membership and no other process responds there. If one does, its address is returned.
 pub(super) async fn verify_claim(
-    core: &RaftNodeState,
+    local: &LocalNode,
+    peers: &Peers,
     id: RaftId,
     node: &MetaNode,
     claim: IdentityClaim<'_>,
@@ -213,7 +218,7 @@ pub(super) async fn verify_claim(
         recorded,
     } = claim;
     if node.address == address {
-        core.peers.record_address(id, node, address);
+        peers.record_address(id, node, address);
         return None;
     }
     if recorded.is_empty() {
@@ -222,33 +227,24 @@ pub(super) async fn verify_claim(
     // Clear `established` so that the peer does not run this check in turn.
     let probe = || HandshakeRequest {
         established: false,
-        ..handshake_request(core)
+        ..peers.handshake_request()
     };
-    let response = core
-        .peers
+    let response = peers
         .at(&node.address)
         .handshake(probe(), PROBE_TIMEOUT)
         .await
         .ok();
-    let ours = core
-        .cluster
-        .get()
-        .map(|id| id.as_bytes().to_vec())
-        .unwrap_or_default();
+    let ours = local.cluster().id_bytes();
     let has_duplicate = response.is_some_and(|response| {
         let is_other = response.incarnation != incarnation && response.initialized;
-        let is_ours = response.cluster_id == ours && response.epoch == core.cluster.epoch();
+        let is_ours = response.cluster_id == ours && response.epoch == local.cluster().epoch();
         is_other && is_ours && response.raft_id == id && response.name == node.name
     });
     if !has_duplicate && recorded == node.address {
         // Probe the new address first: an unreachable one would cut the member off.
-        let response = core
-            .peers
-            .at(address)
-            .handshake(probe(), PROBE_TIMEOUT)
-            .await;
+        let response = peers.at(address).handshake(probe(), PROBE_TIMEOUT).await;
         if response.is_ok_and(|response| response.incarnation == incarnation) {
-            core.peers.record_address(id, node, address);
+            peers.record_address(id, node, address);
         }
         return None;
     }
@@ -258,6 +254,6 @@ pub(super) async fn verify_claim(
         ignored = address,
         "a process uses the name of a member that has another address; if the member has moved, run `dfsctl meta add` with its new address"
     );
-    core.peers.record_address(id, node, &node.address);
+    peers.record_address(id, node, &node.address);
     has_duplicate.then(|| node.address.clone())
 }

@@ -10,7 +10,6 @@
 
 use std::{
     cmp::Reverse,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -18,10 +17,11 @@ use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
 
 use super::{
-    core::RaftNodeState,
-    members,
-    types::{MetaNode, RaftId, RaftMetrics, StoredMembership},
+    consensus::{Consensus, unavailable},
+    peers::Peers,
+    settings::RaftSettings,
 };
+use crate::raft_types::{MetaNode, RaftId, RaftMetrics, StoredMembership};
 
 /// Timeout for applying the pending entries and replicating them to the target.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
@@ -30,28 +30,41 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A target that has been unresponsive for longer is rejected with a non-retryable error.
 const UNRESPONSIVE_MAX: Duration = Duration::from_secs(5);
 
-/// Transfers the leadership to `target`, or to the most up-to-date voter. Returns the id of the new
-/// leader and how long requests were paused.
-pub(crate) async fn transfer(
-    core: &Arc<RaftNodeState>,
+/// Transfers the leadership to `target`, or to the most up-to-date voter. Returns the name of the
+/// new leader and how long requests were paused. The caller must exclude membership changes.
+pub(super) async fn transfer(
+    settings: &RaftSettings,
+    consensus: &Consensus,
+    peers: &Peers,
     target: Option<RaftId>,
-) -> Result<(RaftId, Duration), RpcError> {
-    let _membership_lock = core
-        .membership_lock
-        .try_lock()
-        .map_err(|_| unavailable("a membership change is in progress"))?;
-    let (_, membership) = core.leading().ok_or_else(|| core.not_leader())?;
-    if target == Some(core.settings.me.raft_id) {
-        return Ok((core.settings.me.raft_id, Duration::ZERO));
-    }
+) -> Result<(String, Duration), RpcError> {
+    let (_, membership) = consensus.leading()?;
+    let candidates = match target {
+        Some(id) if id == settings.me.raft_id => {
+            return Ok((settings.me.name.clone(), Duration::ZERO));
+        }
+        Some(id) => {
+            check_target(settings, peers, &membership, id)?;
+            vec![id]
+        }
+        None => {
+            let mut voters: Vec<_> = membership
+                .voter_ids()
+                .filter(|id| *id != settings.me.raft_id)
+                .filter(|id| peers.has_responded(*id, settings.leader_lease()))
+                .collect();
+            voters.sort_by_key(|id| Reverse(consensus.matched_index(*id)));
+            voters
+        }
+    };
     let mut last_error = unavailable("no other voter is reachable");
-    for id in candidates(core, &membership, target)? {
+    for id in candidates {
         let node = membership.get_node(&id).cloned().unwrap_or_default();
         tracing::info!(to = node.name, "transferring the leadership");
-        match transfer_to(core, id, &node).await {
+        match transfer_to(consensus, peers, id, &node).await {
             Ok(pause) => {
                 tracing::info!(to = node.name, ?pause, "transferred the leadership");
-                return Ok((id, pause));
+                return Ok((node.name, pause));
             }
             // The target may have just died, for example when the whole cluster is stopped.
             Err(error) => {
@@ -59,27 +72,20 @@ pub(crate) async fn transfer(
                 last_error = error;
             }
         }
-        if core.leading().is_none() {
+        if consensus.leading().is_err() {
             break;
         }
     }
     Err(last_error)
 }
 
-/// Returns the voters to try, best first.
-fn candidates(
-    core: &RaftNodeState,
+/// Checks that the node that the caller has chosen can take over.
+fn check_target(
+    settings: &RaftSettings,
+    peers: &Peers,
     membership: &StoredMembership,
-    target: Option<RaftId>,
-) -> Result<Vec<RaftId>, RpcError> {
-    let Some(id) = target else {
-        let mut voters: Vec<_> = membership
-            .voter_ids()
-            .filter(|id| *id != core.settings.me.raft_id && is_reachable(core, *id))
-            .collect();
-        voters.sort_by_key(|id| Reverse(core.matched_index(*id)));
-        return Ok(voters);
-    };
+    id: RaftId,
+) -> Result<(), RpcError> {
     if !membership.voter_ids().any(|voter| voter == id) {
         return Err(RpcError::new(
             ErrorCode::InvalidArgument,
@@ -87,39 +93,35 @@ fn candidates(
         ));
     }
     // A retry helps if the node has just started, but not if it is hung or gone.
-    let limit = UNRESPONSIVE_MAX.max(core.settings.election_timeout_max);
-    if core.peers.last_seen(id).is_some_and(|age| age > limit) {
+    let limit = UNRESPONSIVE_MAX.max(settings.election_timeout_max);
+    let last_seen = peers.contacted(id).and_then(|peer| peer.last_seen());
+    if last_seen.is_some_and(|age| age > limit) {
         return Err(RpcError::new(
             ErrorCode::NotPermitted,
             "the target node does not respond; `dfsctl meta status` shows which nodes do",
         ));
     }
-    if !is_reachable(core, id) {
+    if !peers.has_responded(id, settings.leader_lease()) {
         return Err(unavailable("the target node does not respond"));
     }
-    Ok(vec![id])
-}
-
-fn is_reachable(core: &RaftNodeState, id: RaftId) -> bool {
-    core.peers
-        .last_seen(id)
-        .is_some_and(|age| age < core.settings.leader_lease())
+    Ok(())
 }
 
 /// Returns how long requests were paused.
 async fn transfer_to(
-    core: &RaftNodeState,
+    consensus: &Consensus,
+    peers: &Peers,
     target: RaftId,
     node: &MetaNode,
 ) -> Result<Duration, RpcError> {
-    let raft = core.raft.get().ok_or_else(|| core.not_leader())?;
+    let raft = consensus.raft()?;
     let name = &node.name;
-    let response = members::probe(core, target, node).await;
+    let response = peers.probe(target, node).await;
     if !response.is_some_and(|response| response.ready) {
         return Err(unavailable(format!("{name} is not ready to lead")));
     }
 
-    let _pause = RequestPause::begin(core);
+    let _pause = consensus.pause_requests();
     let start = Instant::now();
     raft.wait(Some(DRAIN_TIMEOUT))
         .metrics(|metrics| is_drained(metrics, target), "drained")
@@ -131,7 +133,7 @@ async fn transfer_to(
         .map_err(|error| unavailable(error.to_string()))?;
 
     // Wait for the published leadership, because the paused requests are redirected by it.
-    let mut leadership = core.leadership.subscribe();
+    let mut leadership = consensus.subscribe();
     let elected = leadership.wait_for(|now| {
         now.leader
             .as_ref()
@@ -152,24 +154,4 @@ fn is_drained(metrics: &RaftMetrics, target: RaftId) -> bool {
     [metrics.last_applied, matched]
         .iter()
         .all(|id| id.map(|id| id.index) >= metrics.last_log_index)
-}
-
-/// Pauses requests until it is dropped, even if the transfer is cancelled.
-struct RequestPause<'a>(&'a RaftNodeState);
-
-impl<'a> RequestPause<'a> {
-    fn begin(core: &'a RaftNodeState) -> Self {
-        core.transferring.send_replace(true);
-        Self(core)
-    }
-}
-
-impl Drop for RequestPause<'_> {
-    fn drop(&mut self) {
-        self.0.transferring.send_replace(false);
-    }
-}
-
-fn unavailable(message: impl Into<String>) -> RpcError {
-    RpcError::new(ErrorCode::Unavailable, message)
 }

@@ -3,7 +3,7 @@
 //! **Basis.** After a node has accepted a message from a leader, it neither votes nor campaigns for
 //! [`RaftSettings::leader_lease`], counted from when it *received* the message. openraft enforces
 //! this while the process runs. A restarted node abstains for the longest lease that it may have
-//! granted, which its identity file records (`RaftNodeState::votes_from`).
+//! granted, which its identity file records (`LocalNode::votes_from`).
 //!
 //! **Consequence.** If a quorum accepted a message that the leader *sent* at time T, no other
 //! leader can be elected before T plus the lease, because any two quorums intersect.
@@ -27,9 +27,8 @@
 //! its interval doubles as the heartbeat timeout and would limit the round-trip time.
 //!
 //! **Leader transfer.** After a transfer request, voters may vote before the lease expires.
-//! The network layer therefore
-//! calls [`ReadLease::revoke`] before it sends any transfer request, including those that openraft
-//! initiates. The lease is never taken again in that term.
+//! The network layer therefore calls [`ReadLease::revoke`] before it sends any transfer request,
+//! including those that openraft initiates. The lease is never taken again in that term.
 //!
 //! **Stalled disk.** A leader whose log has not been flushed for
 //! [`RaftSettings::disk_stall_timeout`] stops its rounds and proposals, so that the followers elect
@@ -41,7 +40,6 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
 use dfs_sys::clock::boot_now_ns;
 use openraft::{
@@ -55,18 +53,27 @@ use tokio::{
 };
 
 use super::{
-    core::RaftNodeState,
+    consensus::{Consensus, Raft, unavailable},
+    peers::Peers,
     settings::RaftSettings,
-    types::{Raft, RaftId, Vote},
+};
+use crate::{
+    raft_types::{RaftId, Vote},
+    wal::LogStore,
 };
 
 /// The period in which this node may serve reads without contacting a quorum.
-#[derive(Debug, Default)]
-pub(crate) struct ReadLease {
-    state: Mutex<LeaseState>,
+pub(super) struct ReadLease {
+    settings: RaftSettings,
+    consensus: Arc<Consensus>,
+    peers: Arc<Peers>,
+    log: LogStore,
+    validity: Mutex<LeaseValidity>,
     /// Locked while a round runs.
     last_round: tokio::sync::Mutex<LastRound>,
     heartbeats: watch::Sender<AcceptedHeartbeats>,
+    /// Whether a quorum has recently confirmed this node as the leader.
+    confirmed: watch::Sender<bool>,
 }
 
 /// For each peer, the term and send time of the latest heartbeat that it accepted.
@@ -103,7 +110,7 @@ impl AcceptedHeartbeats {
 
 /// Times are on the clock of [`boot_now_ns`].
 #[derive(Debug, Default)]
-struct LeaseState {
+struct LeaseValidity {
     /// The term of the last successful round.
     term: u64,
     /// Expiry of the lease from that round.
@@ -119,35 +126,61 @@ struct LastRound {
 }
 
 impl ReadLease {
-    /// Whether no other leader can exist now.
-    pub(crate) fn holds(&self) -> bool {
-        self.holds_at(boot_now_ns())
+    pub(super) fn new(
+        settings: RaftSettings,
+        consensus: Arc<Consensus>,
+        peers: Arc<Peers>,
+        log: LogStore,
+    ) -> Self {
+        Self {
+            settings,
+            consensus,
+            peers,
+            log,
+            validity: Mutex::default(),
+            last_round: tokio::sync::Mutex::default(),
+            heartbeats: watch::Sender::default(),
+            confirmed: watch::Sender::new(false),
+        }
     }
 
     /// Whether no other leader can exist at `now_ns`, on the clock of [`boot_now_ns`].
-    pub(crate) fn holds_at(&self, now_ns: u64) -> bool {
-        let state = self.state.lock();
-        state.term > state.revoked_term && now_ns < state.until_ns
+    pub(super) fn holds_at(&self, now_ns: u64) -> bool {
+        let validity = self.validity.lock();
+        validity.term > validity.revoked_term && now_ns < validity.until_ns
     }
 
     /// Whether the last successful round expired less than `grace` ago.
     fn was_confirmed_within(&self, grace: Duration) -> bool {
-        let state = self.state.lock();
-        state.term > 0 && boot_now_ns() < state.until_ns.saturating_add(nanos(grace))
+        let validity = self.validity.lock();
+        validity.term > 0 && boot_now_ns() < validity.until_ns.saturating_add(nanos(grace))
+    }
+
+    /// Subscribes to whether a quorum has recently confirmed this node as the leader.
+    pub(super) fn watch_confirmed(&self) -> watch::Receiver<bool> {
+        self.confirmed.subscribe()
+    }
+
+    /// Succeeds if the lease holds now, or else if a new round confirms the leadership.
+    pub(super) async fn check(&self) -> Result<(), RpcError> {
+        if self.holds_at(boot_now_ns()) {
+            return Ok(());
+        }
+        self.renew().await
     }
 
     /// Confirms the leadership with a round that starts after this call. Concurrent callers share
     /// one round.
-    pub(crate) async fn renew(&self, core: &RaftNodeState) -> Result<(), RpcError> {
+    pub(super) async fn renew(&self) -> Result<(), RpcError> {
         let requested_ns = boot_now_ns();
         let mut last = self.last_round.lock().await;
         if last.start_ns < requested_ns {
             let start_ns = boot_now_ns();
-            let result = quorum_round(core, start_ns).await;
+            let result = self.quorum_round(start_ns).await;
             if let Ok((term, leader_lease)) = result {
-                let mut state = self.state.lock();
-                state.term = term;
-                state.until_ns = start_ns + nanos(RaftSettings::read_lease(leader_lease));
+                let mut validity = self.validity.lock();
+                validity.term = term;
+                validity.until_ns = start_ns + nanos(RaftSettings::read_lease(leader_lease));
             }
             *last = LastRound {
                 start_ns,
@@ -165,9 +198,118 @@ impl ReadLease {
     }
 
     /// Revokes the lease for the rest of `term`.
-    pub(crate) fn revoke(&self, term: u64) {
-        let mut state = self.state.lock();
-        state.revoked_term = state.revoked_term.max(term);
+    pub(super) fn revoke(&self, term: u64) {
+        let mut validity = self.validity.lock();
+        validity.revoked_term = validity.revoked_term.max(term);
+    }
+
+    /// Fails if the disk of the log is stalled.
+    pub(super) fn check_disk(&self) -> Result<(), RpcError> {
+        if self.log.stall_time() > self.settings.disk_stall_timeout() {
+            let name = &self.settings.me.name;
+            return Err(unavailable(format!("the disk of {name} does not respond")));
+        }
+        Ok(())
+    }
+
+    /// Confirms the leadership with a quorum. Returns the term and the shortest leader lease of any
+    /// voter.
+    async fn quorum_round(&self, start_ns: u64) -> Result<(u64, Duration), RpcError> {
+        let (vote, membership) = self.consensus.leading()?;
+        let raft = self.consensus.raft()?;
+        let me = self.settings.me.raft_id;
+        let own_lease = self.settings.leader_lease();
+        if membership.voter_ids().all(|id| id == me) {
+            // openraft skips the round for a single voter, but learners still need heartbeats.
+            if membership.nodes().count() > 1 {
+                drop(raft.trigger().heartbeat().await);
+            }
+            return Ok((vote.leader_id.term, own_lease));
+        }
+        self.check_disk()?;
+        tokio::time::timeout(own_lease, self.confirm(raft, vote, start_ns))
+            .await
+            .map_err(|_| no_quorum())??;
+        // Read the membership again: the quorum may belong to one that took effect during the round.
+        let (current_vote, current) = self.consensus.leading()?;
+        if current_vote != vote {
+            return Err(self.consensus.not_leader());
+        }
+        let shortest = (membership.voter_ids().chain(current.voter_ids()))
+            .filter_map(|id| self.peers.contacted(id)?.leader_lease())
+            .fold(own_lease, Duration::min);
+        Ok((vote.leader_id.term, shortest))
+    }
+
+    /// Sends heartbeats until a quorum has accepted one that was sent at or after `start_ns`.
+    async fn confirm(&self, raft: &Raft, vote: Vote, start_ns: u64) -> Result<(), RpcError> {
+        let settings = &self.settings;
+        let mut confirmed = std::pin::pin!(async {
+            match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+                Ok(_) => {}
+                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                    return Err(self.consensus.not_leader());
+                }
+                Err(_) => return Err(no_quorum()),
+            }
+            let me = settings.me.raft_id;
+            let term = vote.leader_id.term;
+            let membership = self.consensus.membership();
+            let voter_sets = membership.membership().get_joint_config();
+            let mut heartbeats = self.heartbeats.subscribe();
+            heartbeats
+                .wait_for(|accepted| accepted.has_quorum(voter_sets, me, term, start_ns))
+                .await
+                .map(drop)
+                .map_err(|_| no_quorum())
+        });
+        // Not every heartbeat interval: with a long round trip, the next round would queue behind
+        // the retransmission.
+        let retransmit = (settings.heartbeat_interval * 3).min(settings.rpc_timeout());
+        loop {
+            match tokio::time::timeout(retransmit, &mut confirmed).await {
+                Ok(result) => return result,
+                Err(_) => drop(raft.trigger().heartbeat().await),
+            }
+        }
+    }
+
+    /// Renews the lease while this node leads. Never returns.
+    pub(super) async fn run(self: Arc<Self>) {
+        let mut ticks = tokio::time::interval(self.settings.heartbeat_interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut leadership = self.consensus.subscribe();
+        let stall_timeout = self.settings.disk_stall_timeout();
+        let mut was_stalled = false;
+        let mut last_run = Instant::now();
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                // A new leader cannot serve before a quorum has confirmed it.
+                Ok(()) = leadership.changed() => {}
+            }
+            // If this task did not run, the process was paused and the disk is not to blame.
+            if std::mem::replace(&mut last_run, Instant::now()).elapsed() > stall_timeout / 2 {
+                self.log.reset_stall_timer();
+            }
+            let is_stalled = self.check_disk().is_err();
+            let path = self.settings.data_dir.display();
+            if is_stalled && !was_stalled {
+                tracing::error!(%path, "the disk has not responded for {stall_timeout:?}; check it");
+            } else if was_stalled && !is_stalled {
+                tracing::info!(%path, "the disk responds again");
+            }
+            was_stalled = is_stalled;
+
+            if self.consensus.leading().is_ok()
+                && let Err(error) = self.renew().await
+            {
+                tracing::debug!(%error, "cannot renew the read lease");
+            }
+            let confirmed = self.was_confirmed_within(self.settings.election_timeout_max);
+            self.confirmed
+                .send_if_modified(|was| std::mem::replace(was, confirmed) != confirmed);
+        }
     }
 }
 
@@ -175,122 +317,8 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Confirms the leadership with a quorum. Returns the term and the shortest leader lease of any
-/// voter.
-async fn quorum_round(core: &RaftNodeState, start_ns: u64) -> Result<(u64, Duration), RpcError> {
-    let (Some(raft), Some((vote, membership))) = (core.raft.get(), core.leading()) else {
-        return Err(core.not_leader());
-    };
-    let me = core.settings.me.raft_id;
-    let own_lease = core.settings.leader_lease();
-    if membership.voter_ids().all(|id| id == me) {
-        // openraft skips the round for a single voter, but learners still need heartbeats.
-        if membership.nodes().count() > 1 {
-            drop(raft.trigger().heartbeat().await);
-        }
-        return Ok((vote.leader_id.term, own_lease));
-    }
-    core.check_disk()?;
-    tokio::time::timeout(own_lease, confirm(core, raft, vote, start_ns))
-        .await
-        .map_err(|_| no_quorum())??;
-    // Read the membership again: the quorum may belong to one that took effect during the round.
-    let (_, current) = core
-        .leading()
-        .filter(|(now, _)| *now == vote)
-        .ok_or_else(|| core.not_leader())?;
-    let shortest = (membership.voter_ids().chain(current.voter_ids()))
-        .filter_map(|id| core.peers.leader_lease(id))
-        .fold(own_lease, Duration::min);
-    Ok((vote.leader_id.term, shortest))
-}
-
-/// Sends heartbeats until a quorum has accepted one that was sent at or after `start_ns`.
-async fn confirm(
-    core: &RaftNodeState,
-    raft: &Raft,
-    vote: Vote,
-    start_ns: u64,
-) -> Result<(), RpcError> {
-    let mut confirmed = std::pin::pin!(async {
-        match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(_) => {}
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                return Err(core.not_leader());
-            }
-            Err(_) => return Err(no_quorum()),
-        }
-        let me = core.settings.me.raft_id;
-        let membership = core.membership();
-        let voter_sets = membership.membership().get_joint_config();
-        let mut heartbeats = core.lease.heartbeats.subscribe();
-        heartbeats
-            .wait_for(|accepted| accepted.has_quorum(voter_sets, me, vote.leader_id.term, start_ns))
-            .await
-            .map(drop)
-            .map_err(|_| no_quorum())
-    });
-    // Not every heartbeat interval: with a long round trip, the next round would queue behind the
-    // retransmission.
-    let settings = &core.settings;
-    let retransmit = (settings.heartbeat_interval * 3).min(settings.rpc_timeout());
-    loop {
-        match tokio::time::timeout(retransmit, &mut confirmed).await {
-            Ok(result) => return result,
-            Err(_) => drop(raft.trigger().heartbeat().await),
-        }
-    }
-}
-
 fn no_quorum() -> RpcError {
-    RpcError::new(
-        ErrorCode::Unavailable,
-        "no majority of the metadata nodes responds",
-    )
-}
-
-/// Renews the lease while this node leads, until the node stops.
-pub(crate) async fn run(core: Arc<RaftNodeState>) {
-    let mut ticks = tokio::time::interval(core.settings.heartbeat_interval);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut leadership = core.leadership.subscribe();
-    let stall_timeout = core.settings.disk_stall_timeout();
-    let mut was_stalled = false;
-    let mut last_run = Instant::now();
-    loop {
-        tokio::select! {
-            () = core.cancel.cancelled() => return,
-            _ = ticks.tick() => {}
-            // A new leader cannot serve before a quorum has confirmed it.
-            Ok(()) = leadership.changed() => {}
-        }
-        // If this task did not run, the process was paused and the disk is not to blame.
-        if std::mem::replace(&mut last_run, Instant::now()).elapsed() > stall_timeout / 2 {
-            core.log.reset_stall_timer();
-        }
-        let is_stalled = core.check_disk().is_err();
-        let path = core.dir.path().display();
-        if is_stalled && !was_stalled {
-            tracing::error!(%path, "the disk has not responded for {stall_timeout:?}; check it");
-        } else if was_stalled && !is_stalled {
-            tracing::info!(%path, "the disk responds again");
-        }
-        was_stalled = is_stalled;
-
-        if core.leading().is_some() {
-            let renewed = tokio::select! {
-                () = core.cancel.cancelled() => return,
-                renewed = core.lease.renew(&core) => renewed,
-            };
-            if let Err(error) = renewed {
-                tracing::debug!(%error, "cannot renew the read lease");
-            }
-        }
-        let grace = core.settings.election_timeout_max;
-        let confirmed = core.lease.was_confirmed_within(grace);
-        core.confirmed
-            .send_if_modified(|was| std::mem::replace(was, confirmed) != confirmed);
-    }
+    unavailable("no majority of the metadata nodes responds")
 }
 
 #[cfg(test)]

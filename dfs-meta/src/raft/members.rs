@@ -1,4 +1,5 @@
-//! Membership changes.
+//! Membership changes, and the other operations that must not overlap with them: leader transfers
+//! and raising the feature version.
 //!
 //! The membership, including addresses, is stored in the log. Adding a node takes these steps, each
 //! of which survives a crash:
@@ -8,7 +9,7 @@
 //! | the node waits with `--join` | of the node | it waits again after its restart |
 //! | it is a learner and receives the log | of the node | it continues after its restart; `add` reports no progress |
 //! | | of the leader or the client | it stays a learner; `add` resumes, `remove` removes it |
-//! | joint configuration | of the leader | the next leader completes the change ([`complete_changes`]) |
+//! | joint configuration | of the leader | the next leader completes the change |
 //! | it is a voter | of any node | the change is complete |
 //!
 //! A change is rejected if the reachable voters would not form a quorum afterwards.
@@ -19,26 +20,35 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ClusterId, ErrorCode};
+use dfs_common::{CredentialId, ErrorCode};
+use dfs_fsm::{Command, MetaState};
 use dfs_proto::{
     status::RpcError,
-    v1::{HandshakeRequest, HandshakeResponse},
+    v1::{HandshakeResponse, MembershipProgress},
 };
 use dfs_sys::failpoint::{self, Failpoint};
 use futures::future::join_all;
 use openraft::{
     ChangeMembers,
-    async_runtime::WatchReceiver as _,
     errors::{ChangeMembershipError, ClientWriteError, RaftError},
 };
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, MutexGuard, mpsc};
 
 use super::{
-    Member,
-    bootstrap::{HANDSHAKE_TIMEOUT, handshake_request},
-    core::RaftNodeState,
-    feature_version, leader_transfer,
-    types::{MetaNode, RaftId},
+    consensus::{Consensus, unavailable},
+    feature_version,
+    identity::cluster_of,
+    leader_transfer,
+    lease::ReadLease,
+    local_node::LocalNode,
+    peers::Peers,
+    proposer::Proposer,
+    settings::Member,
+};
+use crate::{
+    raft_types::{MetaNode, RaftId, StoredMembership},
+    store::StateMachine,
+    wal::LogStore,
 };
 
 /// How often the progress of a new member is checked.
@@ -60,257 +70,584 @@ const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the leader checks whether a change has to be completed.
 const COMPLETION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Progress of a membership change.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct MembershipProgress {
-    /// Description of the current step.
-    pub what: String,
-    /// Last index replicated on the new member.
-    pub have: u64,
-    /// Index that the new member must reach.
-    pub want: u64,
+/// The response stream of the client that adds a member. A slow client misses steps.
+pub(crate) type ProgressSender = mpsc::Sender<Result<MembershipProgress, tonic::Status>>;
+
+/// This node's view of a member. Only the leader knows the replication progress.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct MemberStatus {
+    /// Id, name and address of the member.
+    pub member: Member,
+    /// Whether the member is the leader.
+    pub leader: bool,
+    /// Whether the member is a voter.
+    pub voter: bool,
+    /// Highest index known to be replicated on the member; 0 if unknown.
+    pub matched_index: u64,
+    /// Number of entries by which the member is behind the leader.
+    pub lag: u64,
+    /// Whether the member responded within the last election timeout.
+    pub reachable: bool,
+    /// Shortest recent round trip to the member; `None` until there are enough samples.
+    pub round_trip: Option<Duration>,
+    /// Round-trip time above which requests start to fail.
+    pub round_trip_limit: Duration,
 }
 
-/// The leader's effective membership.
-struct CurrentMembership {
-    voters: BTreeSet<RaftId>,
-    nodes: BTreeMap<RaftId, MetaNode>,
+/// Describes and changes the membership of the Raft group.
+pub(crate) struct MemberAdmin {
+    local: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
+    peers: Arc<Peers>,
+    lease: Arc<ReadLease>,
+    proposer: Arc<Proposer>,
+    log: LogStore,
+    state_machine: StateMachine,
+    /// Held during a membership change or a leader transfer.
+    change_lock: Mutex<()>,
 }
 
-impl CurrentMembership {
-    fn of(core: &RaftNodeState) -> Result<Self, RpcError> {
-        let (_, membership) = core.leading().ok_or_else(|| core.not_leader())?;
-        let voters = membership.voter_ids().collect();
-        Ok(Self {
-            voters,
-            nodes: membership
-                .nodes()
-                .map(|(id, node)| (*id, node.clone()))
-                .collect(),
-        })
+impl MemberAdmin {
+    pub(super) fn new(
+        local: Arc<LocalNode>,
+        consensus: Arc<Consensus>,
+        peers: Arc<Peers>,
+        lease: Arc<ReadLease>,
+        proposer: Arc<Proposer>,
+        log: LogStore,
+        state_machine: StateMachine,
+    ) -> Self {
+        Self {
+            local,
+            consensus,
+            peers,
+            lease,
+            proposer,
+            log,
+            state_machine,
+            change_lock: Mutex::default(),
+        }
     }
 
-    fn id_of(&self, name: &str) -> Result<RaftId, RpcError> {
-        let found = self
-            .nodes
-            .iter()
-            .find(|(_, node)| node.name == name)
-            .map(|(id, _)| *id);
-        found.ok_or_else(|| {
-            let names: Vec<_> = self.nodes.values().map(|node| node.name.as_str()).collect();
-            RpcError::new(
-                ErrorCode::NotFound,
-                format!(
-                    "{name} is not a member; the members are {}",
-                    names.join(", ")
-                ),
-            )
-        })
-    }
+    // Status
 
-    fn names(&self, ids: &BTreeSet<RaftId>) -> String {
-        let name = |id: &RaftId| {
-            self.nodes
-                .get(id)
-                .map_or_else(|| format!("#{id}"), |node| node.name.clone())
+    /// All members as this node sees them, sorted by Raft id.
+    pub(super) fn statuses(&self) -> Vec<MemberStatus> {
+        let Some(metrics) = self.consensus.metrics(Clone::clone) else {
+            return Vec::new();
         };
-        ids.iter().map(name).collect::<Vec<_>>().join(", ")
+        let settings = self.local.settings();
+        let last = metrics.last_log_index.unwrap_or(0);
+        let membership = &metrics.membership_config;
+        let describe = |(&id, node): (&RaftId, &MetaNode)| {
+            let is_me = id == self.local.id();
+            let matched_index = if is_me {
+                last
+            } else {
+                self.consensus.matched_index(id)
+            };
+            MemberStatus {
+                member: self.peers.member(id, node),
+                leader: metrics.current_leader == Some(id),
+                voter: membership.voter_ids().any(|voter| voter == id),
+                matched_index,
+                lag: match metrics.replication {
+                    Some(_) => last.saturating_sub(matched_index),
+                    None => 0,
+                },
+                reachable: is_me || self.peers.has_responded(id, settings.election_timeout_max),
+                round_trip: self.peers.contacted(id).and_then(|peer| peer.round_trip()),
+                round_trip_limit: settings.round_trip_limit(),
+            }
+        };
+        membership.nodes().map(describe).collect()
     }
 
-    /// Rejects a change unless a quorum of the voters in `after` responds current. They are probed
-    /// because a change that depends on a node that just died could start but never commit. `fresh`
-    /// has just responded and is not probed.
+    /// The addresses that the voters advertise.
+    pub(super) fn voter_addresses(&self) -> Vec<String> {
+        let membership = self.consensus.membership();
+        membership
+            .voter_ids()
+            .filter_map(|id| Some(self.peers.advertised_address(id, membership.get_node(&id)?)))
+            .collect()
+    }
+
+    /// Asks every member for the id of its credential. Returns the members' names, each with `None`
+    /// if it does not respond within a second.
+    pub(crate) async fn credentials(&self) -> Vec<(String, Option<CredentialId>)> {
+        let membership = self.consensus.membership();
+        let probes = membership.nodes().map(|(id, node)| async move {
+            let credential = if *id == self.local.id() {
+                Some(self.local.credentials().credential().id)
+            } else {
+                let response = self.peers.probe(*id, node).await;
+                response.and_then(|response| CredentialId::from_slice(&response.credential_id))
+            };
+            (node.name.clone(), credential)
+        });
+        join_all(probes).await
+    }
+
+    // Changes
+
+    /// Transfers the leadership to the member `to`, or to the most up-to-date voter. Returns the
+    /// name of the new leader and how long requests were paused.
+    ///
+    /// # Errors
+    /// This node is not the leader, or the target cannot take over.
+    pub(crate) async fn transfer_leadership(
+        &self,
+        to: Option<&str>,
+    ) -> Result<(String, Duration), RpcError> {
+        self.consensus.serving_term()?;
+        let membership = self.consensus.membership();
+        let target = to.map(|name| find(&membership, name)).transpose()?;
+        let _lock = self.change_lock.try_lock().map_err(|_| busy())?;
+        leader_transfer::transfer(self.local.settings(), &self.consensus, &self.peers, target).await
+    }
+
+    /// Makes `new`, which was started with `--join`, a voter, and removes the member `replaces` in
+    /// the same change. Aborts if the receiver of `steps` is dropped before `new` has caught up.
+    ///
+    /// # Errors
+    /// The node was not added; the message gives the cause and the next step.
+    pub(crate) async fn add(
+        &self,
+        new: &Member,
+        replaces: Option<&str>,
+        steps: &ProgressSender,
+    ) -> Result<(), RpcError> {
+        let Member { name, address, .. } = new;
+        let (_lock, current) = self.begin_change().await?;
+        let leaves = replaces.map(|name| find(&current, name)).transpose()?;
+        if leaves == Some(self.local.id()) {
+            return Err(self.step_down().await);
+        }
+        check_identity(&current, new, leaves)?;
+        let known = current.get_node(&new.raft_id);
+        let mut voters: BTreeSet<RaftId> = current.voter_ids().collect();
+        if let Some(node) = known.filter(|_| voters.contains(&new.raft_id)) {
+            return self.move_voter(&current, new, node).await;
+        }
+        report_step(steps, format!("contacting {name} at {address}"));
+        self.check_candidate(&current, new).await?;
+        voters.insert(new.raft_id);
+        voters.retain(|id| Some(*id) != leaves);
+        self.check_quorum(&current, &voters, Some(new.raft_id))
+            .await?;
+        if known != Some(&new.to_node()) {
+            report_step(steps, format!("adding {name} as a learner"));
+            self.set_node(new).await?;
+            failpoint::hit(Failpoint::MemberLearner);
+        }
+        tokio::select! {
+            biased;
+            // The operator may have interrupted the command because of a wrong name. Catching up
+            // can take long and is safe to abandon.
+            () = steps.closed() => {
+                tracing::info!(name, "adding a metadata node was interrupted; it stays a learner");
+                return Err(unavailable(format!("adding {name} was interrupted")));
+            }
+            progress = self.wait_for_catch_up(new, steps) => progress?,
+        }
+        report_step(steps, format!("promoting {name} to voter"));
+        self.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
+        tracing::info!(
+            name,
+            address,
+            replaced = replaces,
+            "a metadata node was added"
+        );
+        if let Some(id) = leaves {
+            self.notify_removed(&current, id);
+        }
+        Ok(())
+    }
+
+    /// Removes a member and returns the names of the remaining voters.
+    ///
+    /// # Errors
+    /// The member was not removed; the message gives the cause and the next step. Removing the
+    /// leader transfers the leadership and returns `NotLeader`, so the caller retries on the new
+    /// leader.
+    pub(crate) async fn remove(&self, name: &str) -> Result<Vec<String>, RpcError> {
+        let (_lock, current) = self.begin_change().await?;
+        let id = find(&current, name)?;
+        let mut voters: BTreeSet<RaftId> = current.voter_ids().collect();
+        if voters.remove(&id) {
+            if voters.is_empty() {
+                return Err(not_permitted(format!(
+                    "{name} is the only metadata node and cannot be removed. Add another one first"
+                )));
+            }
+            self.check_quorum(&current, &voters, None).await?;
+            if id == self.local.id() {
+                return Err(self.step_down().await);
+            }
+            self.change(ChangeMembers::ReplaceAllVoters(voters.clone()))
+                .await?;
+        } else {
+            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])))
+                .await?;
+        }
+        tracing::info!(name, "a metadata node was removed");
+        self.notify_removed(&current, id);
+        Ok(names(&current, &voters))
+    }
+
+    /// Confirms the leadership, excludes other changes, and returns the effective membership.
+    async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Arc<StoredMembership>), RpcError> {
+        self.consensus.admit().await?;
+        self.lease.renew().await?;
+        let lock = self.change_lock.try_lock().map_err(|_| busy())?;
+        let (_, membership) = self.consensus.leading()?;
+        Ok((lock, membership))
+    }
+
+    /// Transfers the leadership because the leader itself is being removed. Returns the error that
+    /// makes the caller retry on the new leader.
+    async fn step_down(&self) -> RpcError {
+        let settings = self.local.settings();
+        match leader_transfer::transfer(settings, &self.consensus, &self.peers, None).await {
+            Ok(_) => self.consensus.not_leader(),
+            Err(error) => error,
+        }
+    }
+
+    fn notify_removed(&self, former: &StoredMembership, id: RaftId) {
+        if let Some(node) = former.get_node(&id) {
+            self.peers.notify_removed(id, node);
+        }
+    }
+
+    /// Rejects a change unless a quorum of the voters in `after` responds and is up to date. They
+    /// are probed because a change that depends on a node that just died could start but never
+    /// commit. `fresh` has just responded and is not probed.
     async fn check_quorum(
         &self,
-        core: &RaftNodeState,
+        current: &StoredMembership,
         after: &BTreeSet<RaftId>,
         fresh: Option<RaftId>,
     ) -> Result<(), RpcError> {
         let asked = after.iter().map(|id| async move {
-            if *id == core.settings.me.raft_id || Some(*id) == fresh {
+            if *id == self.local.id() || Some(*id) == fresh {
                 return Some(*id);
             }
-            let response = probe(core, *id, self.nodes.get(id)?).await?;
-            let is_near = response.last_log_index.saturating_add(LAG_ENTRIES_MAX)
-                >= core.log.last_index().unwrap_or(0);
+            let response = self.peers.probe(*id, current.get_node(id)?).await?;
+            let is_near =
+                response.last_log_index.saturating_add(LAG_ENTRIES_MAX) >= self.last_index();
             (response.ready && is_near).then_some(*id)
         });
         let up: BTreeSet<RaftId> = join_all(asked).await.into_iter().flatten().collect();
         if up.len() > after.len() / 2 {
             return Ok(());
         }
-        let down: BTreeSet<RaftId> = after.difference(&up).copied().collect();
-        Err(RpcError::new(
-            ErrorCode::NotPermitted,
-            format!(
-                "this change would leave only {} of {} voters reachable ({}), which is not a majority; bring {} back first",
-                up.len(),
-                after.len(),
-                self.names(&up),
-                self.names(&down)
-            ),
-        ))
+        Err(not_permitted(format!(
+            "this change would leave only {} of {} voters reachable ({}), which is not a \
+             majority; bring {} back first",
+            up.len(),
+            after.len(),
+            names(current, &up).join(", "),
+            names(current, &(after - &up)).join(", ")
+        )))
     }
-}
 
-/// Sends a handshake to a member. Returns `None` if it does not respond or another node responds at
-/// its address.
-pub(super) async fn probe(
-    core: &RaftNodeState,
-    id: RaftId,
-    node: &MetaNode,
-) -> Option<HandshakeResponse> {
-    let address = core.peers.member(id, Some(node)).address;
-    let response = core
-        .peers
-        .at(&address)
-        .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
-        .await
-        .ok()?;
-    (response.raft_id == id && response.epoch == core.cluster.epoch()).then_some(response)
-}
-
-/// Makes `new` a voter and removes the member `replaces` in the same change. Aborts if the receiver
-/// of `steps` is dropped before `new` has caught up.
-pub(crate) async fn add(
-    core: &Arc<RaftNodeState>,
-    new: Member,
-    replaces: Option<&str>,
-    steps: &mpsc::Sender<MembershipProgress>,
-) -> Result<(), RpcError> {
-    core.wait_for_transfer().await;
-    core.serving()?;
-    core.lease.renew(core).await?;
-    let _membership_lock = core.membership_lock.try_lock().map_err(|_| busy())?;
-    let current = CurrentMembership::of(core)?;
-    let leaves = replaces.map(|name| current.id_of(name)).transpose()?;
-    if leaves == Some(core.settings.me.raft_id) {
-        drop(_membership_lock);
-        return step_down(core).await;
-    }
-    let known = current.nodes.get(&new.raft_id).cloned();
-    check_identity(&current, &new, known.as_ref(), leaves)?;
-    if let Some(node) = known
-        .as_ref()
-        .filter(|_| current.voters.contains(&new.raft_id))
-    {
-        return move_voter(core, &current, &new, node).await;
-    }
-    report_step(
-        steps,
-        format!("contacting {} at {}", new.name, new.address),
-        0,
-        0,
-    )
-    .await;
-    check_candidate(core, &new, known.is_some()).await?;
-    let mut after = current.voters.clone();
-    after.insert(new.raft_id);
-    after.retain(|id| Some(*id) != leaves);
-    current
-        .check_quorum(core, &after, Some(new.raft_id))
-        .await?;
-    let node = MetaNode {
-        name: new.name.clone(),
-        address: new.address.clone(),
-    };
-    if known.as_ref() != Some(&node) {
-        report_step(steps, format!("adding {} as a learner", new.name), 0, 0).await;
-        change(
-            core,
-            ChangeMembers::SetNodes(BTreeMap::from([(new.raft_id, node)])),
-            true,
-        )
-        .await?;
-        failpoint::hit(Failpoint::MemberLearner);
-    }
-    tokio::select! {
-        biased;
-        // The operator may have interrupted the command because of a wrong name. Catching up can
-        // take long and is safe to abandon.
-        () = steps.closed() => {
-            tracing::info!(name = new.name, "adding a metadata node was interrupted; it stays a learner");
-            return Err(RpcError::new(ErrorCode::Unavailable, format!("adding {} was interrupted", new.name)));
-        }
-        progress = wait_for_catch_up(core, &new, steps) => progress?,
-    }
-    report_step(steps, format!("promoting {} to voter", new.name), 0, 0).await;
-    change(core, ChangeMembers::ReplaceAllVoters(after), false).await?;
-    tracing::info!(
-        name = new.name,
-        address = new.address,
-        replaced = replaces,
-        "a metadata node was added"
-    );
-    if let Some(id) = leaves.filter(|id| *id != new.raft_id) {
-        notify_removed(core, id, current.nodes.get(&id));
-    }
-    Ok(())
-}
-
-/// Removes a member. Returns the names of the remaining voters.
-pub(crate) async fn remove(core: &Arc<RaftNodeState>, name: &str) -> Result<Vec<String>, RpcError> {
-    core.wait_for_transfer().await;
-    core.serving()?;
-    core.lease.renew(core).await?;
-    let _membership_lock = core.membership_lock.try_lock().map_err(|_| busy())?;
-    let current = CurrentMembership::of(core)?;
-    let id = current.id_of(name)?;
-    if !current.voters.contains(&id) {
-        change(core, ChangeMembers::RemoveNodes(BTreeSet::from([id])), true).await?;
-    } else {
-        let mut after = current.voters.clone();
-        after.remove(&id);
-        if after.is_empty() {
+    /// Checks that a node can be added. A learner left by an interrupted change may have data.
+    async fn check_candidate(
+        &self,
+        current: &StoredMembership,
+        new: &Member,
+    ) -> Result<(), RpcError> {
+        let Member { name, address, .. } = new;
+        let begun = Instant::now();
+        let response = loop {
+            match self.peers.handshake(address).await {
+                Ok(response) => break response,
+                // The node may still be starting.
+                Err(_) if begun.elapsed() < CANDIDATE_TIMEOUT => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                Err(error) => {
+                    let message = format!(
+                        "cannot reach {address} ({error}): start `dfs-meta --name {name} --listen \
+                         0.0.0.0:PORT --advertise {address} --join ...` there first"
+                    );
+                    return Err(RpcError::new(ErrorCode::TimedOut, message));
+                }
+            }
+        };
+        check_responder(new, &response)?;
+        let cluster = self.local.cluster();
+        let theirs = cluster_of(&response);
+        if response.initialized && theirs != cluster.id() {
             let message = format!(
-                "{name} is the only metadata node and cannot be removed. Add another one first"
+                "{name} belongs to another cluster{}: empty its data directory and start it with \
+                 --join",
+                theirs.map_or_else(String::new, |id| format!(", {id}"))
             );
-            return Err(RpcError::new(ErrorCode::NotPermitted, message));
+            return Err(RpcError::new(ErrorCode::WrongCluster, message));
         }
-        current.check_quorum(core, &after, None).await?;
-        if id == core.settings.me.raft_id {
-            drop(_membership_lock);
-            return step_down(core).await.map(|()| Vec::new());
+        let is_former = response.initialized && response.epoch != cluster.epoch();
+        if (response.ready && current.get_node(&new.raft_id).is_none()) || is_former {
+            return Err(not_permitted(format!(
+                "{name} has data from an earlier membership: empty its data directory and start \
+                 it with --join"
+            )));
         }
-        change(core, ChangeMembers::ReplaceAllVoters(after), false).await?;
+        feature_version::check_candidate(self.feature_version(), &response)
     }
-    tracing::info!(name, "a metadata node was removed");
-    notify_removed(core, id, current.nodes.get(&id));
-    let left = CurrentMembership::of(core)?;
-    Ok(left
-        .voters
-        .iter()
-        .filter_map(|id| left.nodes.get(id))
-        .map(|node| node.name.clone())
-        .collect())
+
+    /// Changes the address of a voter whose machine was replaced or renumbered.
+    async fn move_voter(
+        &self,
+        current: &StoredMembership,
+        new: &Member,
+        node: &MetaNode,
+    ) -> Result<(), RpcError> {
+        let Member { name, address, .. } = new;
+        let old_address = &node.address;
+        if old_address == address {
+            let message = format!("{name} at {address} is already a member");
+            return Err(RpcError::new(ErrorCode::AlreadyExists, message));
+        }
+        if new.raft_id == self.local.id() {
+            return Err(not_permitted(format!(
+                "{name} is the leader, at {old_address}: restart it with --advertise {address} \
+                 instead"
+            )));
+        }
+        let election_timeout = self.local.settings().election_timeout_max;
+        if self.peers.has_responded(new.raft_id, election_timeout) {
+            return Err(not_permitted(format!(
+                "{name} is still running at {old_address}: stop it before moving it to {address}"
+            )));
+        }
+        let response = self.peers.handshake(address).await.map_err(|error| {
+            let message = format!("cannot reach {address}: {error}");
+            RpcError::new(ErrorCode::TimedOut, message)
+        })?;
+        check_responder(new, &response)?;
+        feature_version::check_candidate(self.feature_version(), &response)?;
+        self.check_quorum(current, &current.voter_ids().collect(), None)
+            .await?;
+        self.set_node(new).await
+    }
+
+    /// Waits until the new member has caught up and reports that it is ready.
+    async fn wait_for_catch_up(
+        &self,
+        new: &Member,
+        steps: &ProgressSender,
+    ) -> Result<(), RpcError> {
+        let Member { name, address, .. } = new;
+        let snapshots = || self.peers.get(new.raft_id, &new.to_node()).snapshots();
+        let failed_max = snapshots().failed + SNAPSHOT_ATTEMPTS_MAX;
+        let mut best = 0;
+        let mut since = Instant::now();
+        loop {
+            self.consensus.serving_term()?;
+            let want = self.last_index();
+            let have = self.consensus.matched_index(new.raft_id);
+            drop(steps.try_send(Ok(MembershipProgress {
+                step: format!("replicating the log to {name}"),
+                matched_index: have,
+                target_index: want,
+                done: false,
+            })));
+            if have + CATCH_UP_ENTRIES >= want
+                && let Ok(response) = self.peers.handshake(address).await
+                && response.ready
+            {
+                return Ok(());
+            }
+            let transfers = snapshots();
+            let is_installing = transfers.active > 0 && transfers.failed < failed_max;
+            if have > best || is_installing && self.peers.handshake(address).await.is_ok() {
+                best = have;
+                since = Instant::now();
+            }
+            if since.elapsed() > STALL_TIMEOUT {
+                let message = format!(
+                    "{name} has made no progress for {STALL_TIMEOUT:?} (it has entry {have} of \
+                     {want}) and stays a learner. Check its log, then run the same command again \
+                     or `dfsctl meta remove {name}`"
+                );
+                return Err(RpcError::new(ErrorCode::TimedOut, message));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Adds `member` as a learner, or updates its address.
+    async fn set_node(&self, member: &Member) -> Result<(), RpcError> {
+        let nodes = BTreeMap::from([(member.raft_id, member.to_node())]);
+        self.change(ChangeMembers::SetNodes(nodes)).await
+    }
+
+    /// Commits a change. A voter that it removes does not stay a learner.
+    async fn change(&self, change: ChangeMembers<RaftId, MetaNode>) -> Result<(), RpcError> {
+        let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_));
+        let changing = self.consensus.raft()?.change_membership(change, retain);
+        let changed = tokio::time::timeout(CHANGE_TIMEOUT, changing).await;
+        let changed = changed.map_err(|_| {
+            let message = format!(
+                "the change was not committed within {CHANGE_TIMEOUT:?}; `dfsctl meta status` \
+                 shows whether it took effect"
+            );
+            RpcError::new(ErrorCode::Indeterminate, message)
+        })?;
+        changed.map(drop).map_err(|error| match error {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
+                self.consensus.not_leader()
+            }
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_),
+            )) => busy(),
+            other => unavailable(other.to_string()),
+        })
+    }
+
+    fn last_index(&self) -> u64 {
+        self.log.last_index().unwrap_or(0)
+    }
+
+    fn feature_version(&self) -> u32 {
+        self.state_machine.read_local(MetaState::feature_version)
+    }
+
+    // Background work
+
+    /// While this node leads, completes membership changes that an earlier leader left unfinished,
+    /// records address changes, and raises the feature version after an upgrade. Never returns.
+    pub(super) async fn run(self: Arc<Self>) {
+        let mut ticks = tokio::time::interval(COMPLETION_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            if !self.consensus.is_serving() {
+                continue;
+            }
+            if let Err(error) = self.raise_feature_version().await {
+                tracing::info!(%error, "cannot raise the cluster feature version yet");
+            }
+            if let Err(error) = self.complete_change().await {
+                tracing::info!(%error, "cannot complete a membership change yet");
+            }
+        }
+    }
+
+    async fn complete_change(&self) -> Result<(), RpcError> {
+        let Ok(_lock) = self.change_lock.try_lock() else {
+            return Ok(());
+        };
+        let Ok((_, membership)) = self.consensus.leading() else {
+            return Ok(());
+        };
+        if let [_, .., last] = &membership.membership().get_joint_config()[..] {
+            tracing::info!("completing a membership change");
+            return self
+                .change(ChangeMembers::ReplaceAllVoters(last.clone()))
+                .await;
+        }
+        let mut moved = BTreeMap::new();
+        for (&id, node) in membership.nodes() {
+            let address = self.peers.advertised_address(id, node);
+            // A member proves its identity with its recorded address. A lagging member could move
+            // again before it learns of this change.
+            let is_near = id == self.local.id()
+                || self.consensus.matched_index(id) + CATCH_UP_ENTRIES >= self.last_index();
+            if address != node.address && is_near {
+                let name = node.name.clone();
+                moved.insert(id, MetaNode { name, address });
+            }
+        }
+        if moved.is_empty() {
+            return Ok(());
+        }
+        self.change(ChangeMembers::SetNodes(moved)).await
+    }
+
+    /// On the leader, raises the feature version to the highest one that every member supports.
+    /// Returns the version in effect.
+    ///
+    /// Does nothing if a member is unreachable, because it may come back with any release.
+    ///
+    /// # Errors
+    /// Those of a proposal. The version may or may not have been raised.
+    pub(super) async fn raise_feature_version(&self) -> Result<u32, RpcError> {
+        let current = self.feature_version();
+        let own_max = self.local.settings().feature_version_max;
+        if current >= own_max {
+            return Ok(current);
+        }
+        let Ok((_, membership)) = self.consensus.leading() else {
+            return Ok(current);
+        };
+        let asked = membership.nodes().map(|(id, node)| async move {
+            if *id == self.local.id() {
+                return Some(own_max);
+            }
+            Some(self.peers.probe(*id, node).await?.feature_version_max)
+        });
+        // Poll without the lock, which a leader transfer at shutdown needs. The minimum is `None`
+        // if any member is unreachable.
+        let supported = join_all(asked).await.into_iter().min().flatten();
+        let Some(version) = supported.filter(|version| *version > current) else {
+            return Ok(current);
+        };
+        // The membership must not have changed since the poll.
+        let Ok(_lock) = self.change_lock.try_lock() else {
+            return Ok(current);
+        };
+        if !matches!(self.consensus.leading(), Ok((_, now)) if now == membership) {
+            return Ok(current);
+        }
+        self.proposer
+            .propose(Command::SetFeatureVersion { version })
+            .await?
+            .map_err(|error| RpcError::new(error.code(), error.to_string()))?;
+        tracing::info!(
+            version,
+            was = current,
+            "raised the cluster feature version, which all metadata nodes now support"
+        );
+        Ok(version)
+    }
 }
 
-/// Transfers the leadership because the leader itself is being removed. The caller retries on the
-/// new leader.
-async fn step_down(core: &Arc<RaftNodeState>) -> Result<(), RpcError> {
-    leader_transfer::transfer(core, None).await?;
-    Err(core.not_leader())
+/// Tells the client which step begins. [`MemberAdmin::add`] handles a disconnected client.
+pub(crate) fn report_step(steps: &ProgressSender, step: String) {
+    drop(steps.try_send(Ok(MembershipProgress {
+        step,
+        ..MembershipProgress::default()
+    })));
 }
 
-fn busy() -> RpcError {
-    RpcError::new(
-        ErrorCode::Unavailable,
-        "another membership change is in progress; try again when it is done",
-    )
+fn find(membership: &StoredMembership, name: &str) -> Result<RaftId, RpcError> {
+    if let Some((id, _)) = membership.nodes().find(|(_, node)| node.name == name) {
+        return Ok(*id);
+    }
+    let names: Vec<_> = membership.nodes().map(|(_, node)| &*node.name).collect();
+    let names = names.join(", ");
+    let message = format!("{name} is not a member; the members are {names}");
+    Err(RpcError::new(ErrorCode::NotFound, message))
 }
 
-async fn report_step(steps: &mpsc::Sender<MembershipProgress>, what: String, have: u64, want: u64) {
-    // `add` handles a disconnected client.
-    drop(steps.send(MembershipProgress { what, have, want }).await);
+fn names(membership: &StoredMembership, ids: &BTreeSet<RaftId>) -> Vec<String> {
+    let name = |id: &RaftId| match membership.get_node(id) {
+        Some(node) => node.name.clone(),
+        None => format!("#{id}"),
+    };
+    ids.iter().map(name).collect()
 }
 
 /// Checks that no other member has the same Raft id or address.
 fn check_identity(
-    current: &CurrentMembership,
+    current: &StoredMembership,
     new: &Member,
-    known: Option<&MetaNode>,
     leaves: Option<RaftId>,
 ) -> Result<(), RpcError> {
+    let known = current.get_node(&new.raft_id);
     if let Some(node) = known.filter(|node| node.name != new.name) {
         let message = format!(
             "{} and {} have the same raft id, {}, which is derived from the name: choose \
@@ -320,8 +657,7 @@ fn check_identity(
         return Err(RpcError::new(ErrorCode::InvalidArgument, message));
     }
     let conflicting = current
-        .nodes
-        .iter()
+        .nodes()
         .find(|(id, node)| **id != new.raft_id && node.address == new.address);
     if let Some((_, node)) = conflicting.filter(|(id, _)| Some(**id) != leaves) {
         let message = format!("{} is the address of {}", new.address, node.name);
@@ -337,304 +673,22 @@ fn check_identity(
     Ok(())
 }
 
-/// Checks that a node can be added. If `is_known`, it is a learner left by an interrupted change
-/// and may have data.
-async fn check_candidate(
-    core: &RaftNodeState,
-    new: &Member,
-    is_known: bool,
-) -> Result<(), RpcError> {
-    let Member { name, address, .. } = new;
-    let begun = Instant::now();
-    let response = loop {
-        match core
-            .peers
-            .at(address)
-            .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
-            .await
-        {
-            Ok(response) => break response,
-            // The node may still be starting.
-            Err(_) if begun.elapsed() < CANDIDATE_TIMEOUT => {
-                tokio::time::sleep(POLL_INTERVAL).await
-            }
-            Err(error) => {
-                let message = format!(
-                    "cannot reach {address} ({error}): start `dfs-meta --name {name} --listen \
-                     0.0.0.0:PORT --advertise {address} --join ...` there first"
-                );
-                return Err(RpcError::new(ErrorCode::TimedOut, message));
-            }
-        }
-    };
-    if (response.raft_id, response.name.as_str()) != (new.raft_id, name.as_str()) {
-        let message = format!(
-            "the node at {address} is {}, not {name}: check name and address",
-            response.name
-        );
-        return Err(RpcError::new(ErrorCode::WrongNode, message));
-    }
-    let ours = core.cluster.get().copied();
-    let theirs = ClusterId::from_slice(&response.cluster_id).filter(|id| !id.is_zero());
-    if response.initialized && theirs != ours {
-        let message = format!(
-            "{name} belongs to another cluster{}: empty its data directory and start it with --join",
-            theirs.map_or_else(String::new, |id| format!(", {id}"))
-        );
-        return Err(RpcError::new(ErrorCode::WrongCluster, message));
-    }
-    let is_former = response.initialized && response.epoch != core.cluster.epoch();
-    if (response.ready && !is_known) || is_former {
-        let message = format!(
-            "{name} has data from an earlier membership: empty its data directory and start \
-             it with --join"
-        );
-        return Err(RpcError::new(ErrorCode::NotPermitted, message));
-    }
-    feature_version::check_candidate(core, &response)
-}
-
-/// Changes the address of a voter whose machine was replaced or renumbered.
-async fn move_voter(
-    core: &RaftNodeState,
-    current: &CurrentMembership,
-    new: &Member,
-    node: &MetaNode,
-) -> Result<(), RpcError> {
-    let Member {
-        raft_id,
-        name,
-        address,
-    } = new;
-    if node.address == *address {
-        return Err(RpcError::new(
-            ErrorCode::AlreadyExists,
-            format!("{name} at {address} is already a member"),
-        ));
-    }
-    if *raft_id == core.settings.me.raft_id {
-        let message = format!(
-            "{name} is the leader, at {}: restart it with --advertise {address} instead",
-            node.address
-        );
-        return Err(RpcError::new(ErrorCode::NotPermitted, message));
-    }
-    if core
-        .peers
-        .last_seen(*raft_id)
-        .is_some_and(|age| age < core.settings.election_timeout_max)
-    {
-        let message = format!(
-            "{name} is still running at {}: stop it before moving it to {address}",
-            node.address
-        );
-        return Err(RpcError::new(ErrorCode::NotPermitted, message));
-    }
-    let response = core
-        .peers
-        .at(address)
-        .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
-        .await;
-    let response = response.map_err(|error| {
-        RpcError::new(
-            ErrorCode::TimedOut,
-            format!("cannot reach {address}: {error}"),
-        )
-    })?;
-    if (response.raft_id, response.name.as_str()) != (*raft_id, name.as_str()) {
-        return Err(RpcError::new(
-            ErrorCode::WrongNode,
-            format!("the node at {address} is {}, not {name}", response.name),
-        ));
-    }
-    feature_version::check_candidate(core, &response)?;
-    current.check_quorum(core, &current.voters, None).await?;
-    let moved = MetaNode {
-        name: name.clone(),
-        address: address.clone(),
-    };
-    change(
-        core,
-        ChangeMembers::SetNodes(BTreeMap::from([(*raft_id, moved)])),
-        true,
-    )
-    .await
-}
-
-/// Waits until the new member has caught up and reports that it is ready.
-async fn wait_for_catch_up(
-    core: &RaftNodeState,
-    new: &Member,
-    steps: &mpsc::Sender<MembershipProgress>,
-) -> Result<(), RpcError> {
-    let peer = core.peers.at(&new.address);
-    let node = MetaNode {
-        name: new.name.clone(),
-        address: new.address.clone(),
-    };
-    let failed = core.peers.get(new.raft_id, &node).failed_snapshots();
-    let mut best = 0;
-    let mut since = Instant::now();
-    loop {
-        core.serving()?;
-        let Some(raft) = core.raft.get() else {
-            return Err(core.not_leader());
-        };
-        let want = raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
-        let have = core.matched_index(new.raft_id).unwrap_or(0);
-        report_step(
-            steps,
-            format!("replicating the log to {}", new.name),
-            have,
-            want,
-        )
-        .await;
-        if have + CATCH_UP_ENTRIES >= want
-            && peer
-                .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
-                .await
-                .is_ok_and(|response| response.ready)
-        {
-            return Ok(());
-        }
-
-        let progress = core.peers.get(new.raft_id, &node);
-        let is_installing = progress.is_receiving_snapshot()
-            && progress.failed_snapshots() - failed < SNAPSHOT_ATTEMPTS_MAX;
-        if have > best
-            || is_installing
-                && peer
-                    .handshake(handshake_request(core), HANDSHAKE_TIMEOUT)
-                    .await
-                    .is_ok()
-        {
-            best = have;
-            since = Instant::now();
-        }
-        if since.elapsed() > STALL_TIMEOUT {
-            let message = format!(
-                "{} has made no progress for {STALL_TIMEOUT:?} (it has entry {have} of \
-                 {want}) and stays a learner. Check its log, then run the same command again \
-                 or `dfsctl meta remove {}`",
-                new.name, new.name
-            );
-            return Err(RpcError::new(ErrorCode::TimedOut, message));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-async fn change(
-    core: &RaftNodeState,
-    change: ChangeMembers<RaftId, MetaNode>,
-    retain: bool,
-) -> Result<(), RpcError> {
-    let Some(raft) = core.raft.get() else {
-        return Err(core.not_leader());
-    };
-    let changed =
-        tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change, retain)).await;
-    let changed = changed.map_err(|_| {
-        let message = format!(
-            "the change was not committed within {CHANGE_TIMEOUT:?}; `dfsctl meta status` \
-             shows whether it took effect"
-        );
-        RpcError::new(ErrorCode::Indeterminate, message)
-    })?;
-    changed.map(drop).map_err(|error| match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => core.not_leader(),
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(
-            ChangeMembershipError::InProgress(_),
-        )) => busy(),
-        other => RpcError::new(ErrorCode::Unavailable, other.to_string()),
-    })
-}
-
-/// Notifies a member of its removal. A member that is down detects its removal at startup.
-fn notify_removed(core: &Arc<RaftNodeState>, id: RaftId, node: Option<&MetaNode>) {
-    let Some(address) = node.map(|node| core.peers.member(id, Some(node)).address) else {
-        return;
-    };
-    let core = core.clone();
-    core.clone().tasks.spawn(async move {
-        let request = HandshakeRequest {
-            membership_changed: true,
-            ..handshake_request(&core)
-        };
-        if let Err(error) = core
-            .peers
-            .at(&address)
-            .handshake(request, HANDSHAKE_TIMEOUT)
-            .await
-        {
-            tracing::debug!(address, %error, "cannot notify the removed node");
-        }
-    });
-}
-
-/// Leader task: completes membership changes that an earlier leader left unfinished, records
-/// address changes, and raises the feature version after an upgrade.
-pub(crate) async fn complete_changes(core: Arc<RaftNodeState>) {
-    let mut ticks = tokio::time::interval(COMPLETION_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            () = core.cancel.cancelled() => return,
-            _ = ticks.tick() => {}
-        }
-        if core.serving().is_err() {
-            continue;
-        }
-        let raised = tokio::select! {
-            () = core.cancel.cancelled() => return,
-            raised = feature_version::raise(&core) => raised,
-        };
-        if let Err(error) = raised {
-            tracing::info!(%error, "cannot raise the cluster feature version yet");
-        }
-        let Ok(_membership_lock) = core.membership_lock.try_lock() else {
-            continue;
-        };
-        if let Err(error) = complete(&core).await {
-            tracing::info!(%error, "cannot complete a membership change yet");
-        }
-    }
-}
-
-async fn complete(core: &RaftNodeState) -> Result<(), RpcError> {
-    let Some((_, membership)) = core.leading() else {
-        return Ok(());
-    };
-    let configs = membership.membership().get_joint_config();
-    if let (Some(last), true) = (configs.last(), configs.len() > 1) {
-        tracing::info!("completing a membership change");
-        return change(core, ChangeMembers::ReplaceAllVoters(last.clone()), false).await;
-    }
-    let me = &core.settings.me;
-    let moved = |(id, node): (&RaftId, &MetaNode)| {
-        // A member proves its identity with its recorded address. A lagging member could move again
-        // before it learns of this change.
-        let is_near = |id| {
-            core.matched_index(id).unwrap_or(0) + CATCH_UP_ENTRIES
-                >= core.log.last_index().unwrap_or(0)
-        };
-        let address = match *id == me.raft_id {
-            true => me.address.clone(),
-            false => core.peers.moved(*id, node).filter(|_| is_near(*id))?,
-        };
-        (address != node.address).then(|| {
-            (
-                *id,
-                MetaNode {
-                    name: node.name.clone(),
-                    address,
-                },
-            )
-        })
-    };
-    let moved: BTreeMap<_, _> = membership.nodes().filter_map(moved).collect();
-    if moved.is_empty() {
+/// Checks that the node that responds at the address of `expected` is that node.
+fn check_responder(expected: &Member, response: &HandshakeResponse) -> Result<(), RpcError> {
+    if response.raft_id == expected.raft_id && response.name == expected.name {
         return Ok(());
     }
-    change(core, ChangeMembers::SetNodes(moved), true).await
+    let message = format!(
+        "the node at {} is {}, not {}: check name and address",
+        expected.address, response.name, expected.name
+    );
+    Err(RpcError::new(ErrorCode::WrongNode, message))
+}
+
+fn busy() -> RpcError {
+    unavailable("another membership change is in progress; try again when it is done")
+}
+
+fn not_permitted(message: String) -> RpcError {
+    RpcError::new(ErrorCode::NotPermitted, message)
 }

@@ -5,9 +5,7 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use dfs_common::ErrorCode;
-use dfs_fsm::decode_exact;
 use dfs_proto::status::RpcError;
 use dfs_sys::clock::boot_now_ns;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
@@ -24,12 +22,17 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     append_stream::AppendStream,
-    core::RaftNodeState,
-    peers::{Peer, UnaryRpc},
+    lease::ReadLease,
+    peer::{Peer, UnaryRpc, decode, encode},
+    peers::Peers,
+    settings::RaftSettings,
     snapshot_transfer,
-    types::{MetaNode, RaftId, Snapshot, TypeConfig, Vote},
 };
-use crate::{store::SnapshotData, wal::LogStore};
+use crate::{
+    raft_types::{MetaNode, RaftId, TypeConfig, Vote},
+    store::{Snapshot, SnapshotData},
+    wal::LogStore,
+};
 
 /// Delay after a failed call. It is constant so that a restarted follower catches up promptly.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -37,18 +40,34 @@ const BACKOFF: Duration = Duration::from_millis(100);
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Creates the clients with which openraft calls its peers.
-pub(crate) struct NetworkFactory {
-    core: Arc<RaftNodeState>,
+#[derive(Clone)]
+pub(super) struct NetworkFactory {
+    peers: Arc<Peers>,
+    lease: Arc<ReadLease>,
+    log: LogStore,
+    unary_timeout: Duration,
+    append_timeout: Duration,
 }
 
 impl NetworkFactory {
-    pub(crate) fn new(core: Arc<RaftNodeState>) -> Self {
-        Self { core }
+    pub(super) fn new(
+        settings: &RaftSettings,
+        peers: Arc<Peers>,
+        lease: Arc<ReadLease>,
+        log: LogStore,
+    ) -> Self {
+        Self {
+            peers,
+            lease,
+            log,
+            unary_timeout: settings.election_timeout_max * 2,
+            append_timeout: settings.append_timeout(),
+        }
     }
 
     fn client(&self, target: RaftId, node: &MetaNode, append_mode: AppendMode) -> PeerClient {
         PeerClient {
-            core: self.core.clone(),
+            network: self.clone(),
             target,
             node: node.clone(),
             append_mode,
@@ -78,8 +97,8 @@ enum AppendMode {
 }
 
 /// openraft's client for one peer.
-pub(crate) struct PeerClient {
-    core: Arc<RaftNodeState>,
+pub(super) struct PeerClient {
+    network: NetworkFactory,
     target: RaftId,
     /// The membership entry at the time the client was created.
     node: MetaNode,
@@ -89,9 +108,10 @@ pub(crate) struct PeerClient {
 impl PeerClient {
     /// Returns the peer at its current address. openraft keeps its clients when an address changes.
     fn peer(&self) -> Arc<Peer> {
-        let membership = self.core.membership();
-        let node = membership.get_node(&self.target).unwrap_or(&self.node);
-        self.core.peers.get(self.target, node)
+        let peers = &self.network.peers;
+        peers
+            .find(self.target)
+            .unwrap_or_else(|| peers.get(self.target, &self.node))
     }
 
     /// Makes a unary call.
@@ -105,7 +125,7 @@ impl PeerClient {
     ) -> RpcResult<R> {
         let payload = encode(request).map_err(unreachable)?;
         let peer = self.peer();
-        let timeout = self.core.settings.election_timeout_max * 2;
+        let timeout = self.network.unary_timeout;
         let call = tokio::spawn(async move { peer.call(rpc, payload, timeout).await });
         let response = call.await.map_err(unreachable)?.map_err(unreachable)?;
         decode(&response.payload).map_err(unreachable)
@@ -125,7 +145,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let response = self.call(UnaryRpc::Heartbeat, &request).await?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             let term = request.vote.leader_id.term;
-            self.core.lease.record_heartbeat(self.target, term, sent_ns);
+            self.network
+                .lease
+                .record_heartbeat(self.target, term, sent_ns);
         }
         Ok(response)
     }
@@ -148,7 +170,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 };
                 // openraft neither purges entries that a stream still needs nor switches to a
                 // snapshot until the stream fails. An open stream is ended, and fails when reopened.
-                let log = self.core.log.clone();
+                let log = self.network.log.clone();
                 if needs_unreadable_entry(&log, &first) {
                     let message = "the peer needs a log entry that cannot be read";
                     return Err(unreachable(RpcError::new(ErrorCode::Corrupt, message)));
@@ -158,7 +180,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                         std::future::ready(!needs_unreadable_entry(&log, request))
                     })
                     .boxed();
-                let timeout = self.core.settings.append_timeout();
+                let timeout = self.network.append_timeout;
                 let stream = AppendStream::open(self.peer(), &first, input, timeout)
                     .await
                     .map_err(unreachable)?;
@@ -191,7 +213,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         // After a transfer request, voters may vote before the read lease expires, so revoke the
         // lease first.
-        self.core.lease.revoke(request.from_leader().leader_id.term);
+        self.network
+            .lease
+            .revoke(request.from_leader().leader_id.term);
         self.call(UnaryRpc::TransferLeader, &request).await
     }
 
@@ -226,22 +250,4 @@ fn needs_unreadable_entry(log: &LogStore, request: &AppendEntriesRequest<TypeCon
 
 fn unreachable(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {
     Unreachable::new(&error).into()
-}
-
-/// Encodes the payload of a request or response.
-pub(super) fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
-    postcard::to_allocvec(message)
-        .map(Bytes::from)
-        .map_err(|error| {
-            let message = format!("cannot encode a Raft message: {error}");
-            RpcError::new(ErrorCode::Internal, message)
-        })
-}
-
-/// Decodes the payload of a request or response.
-pub(super) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, RpcError> {
-    decode_exact(payload).map_err(|error| {
-        let message = format!("cannot decode a Raft message: {error}");
-        RpcError::new(ErrorCode::InvalidArgument, message)
-    })
 }

@@ -4,18 +4,25 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use dfs_proto::v1::raft_service_server::RaftServiceServer;
 use dfs_rpc::security::Credentials;
-use tokio::{sync::mpsc, time::Instant};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    RaftHandle, RaftNodeError, auto_add,
-    bootstrap::{self, StartupState},
-    core::RaftNodeState,
+    auto_add,
+    bootstrap::{self, Bootstrap, StartupState},
+    consensus::Consensus,
     data_dir::DataDir,
-    freshness, lease, members, proposer, refill,
+    error::RaftNodeError,
+    handle::RaftHandle,
+    lease::ReadLease,
+    local_node::LocalNode,
+    members::MemberAdmin,
+    peers::Peers,
+    proposer::Proposer,
+    reader::StateReader,
     service::RaftRpcService,
     settings::RaftSettings,
-    snapshot_transfer::SnapshotReceiver,
+    tasks::RaftTasks,
 };
 use crate::{
     store::{OpenedStore, StateMachine, StoreDir, StoreError},
@@ -28,8 +35,13 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(3600);
 
 /// A running node.
 pub struct RaftNode {
-    core: Arc<RaftNodeState>,
-    receiver: Arc<SnapshotReceiver>,
+    local: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
+    peers: Arc<Peers>,
+    log: LogStore,
+    tasks: RaftTasks,
+    handle: RaftHandle,
+    service: RaftRpcService,
 }
 
 impl RaftNode {
@@ -52,43 +64,96 @@ impl RaftNode {
             log,
             state_machine,
             startup,
-        } = opened.map_err(RaftNodeError::task)??;
-        let (proposals, queue) = mpsc::channel(proposer::QUEUE_MAX);
+        } = opened??;
         let votes_from = match startup {
             StartupState::Fresh => Instant::now(),
             StartupState::Joining | StartupState::Established => {
                 Instant::now() + dir.leader_lease()
             }
         };
-        let core = Arc::new(RaftNodeState::new(
-            settings,
+        let local = Arc::new(LocalNode::new(
+            settings.clone(),
             credentials,
             dir,
-            log,
-            state_machine,
             votes_from,
-            proposals,
         ));
-        core.tasks.spawn(run_checkpoints(core.clone()));
-        core.tasks.spawn(proposer::run(core.clone(), queue));
-        core.tasks.spawn(lease::run(core.clone()));
-        core.tasks.spawn(freshness::run(core.clone()));
-        core.tasks.spawn(members::complete_changes(core.clone()));
-        let receiver = Arc::new(SnapshotReceiver::new(core.state_machine.dir().clone()));
-        let node = Self { core, receiver };
-        if refill::is_needed(&node.core) {
-            node.core
-                .tasks
-                .spawn(bootstrap::refill_and_start(node.core.clone(), startup));
-        } else if startup == StartupState::Established {
-            if let Err(error) = bootstrap::resume(&node.core).await {
-                node.stop().await;
-                return Err(error);
-            }
-        } else {
-            node.core
-                .tasks
-                .spawn(bootstrap::form_or_join(node.core.clone(), startup));
+        let consensus = Arc::new(Consensus::new(local.id()));
+        let peers = Arc::new(Peers::new(local.clone(), consensus.clone()));
+        let lease = ReadLease::new(settings, consensus.clone(), peers.clone(), log.clone());
+        let lease = Arc::new(lease);
+        let tasks = RaftTasks::default();
+        let proposer = Proposer::start(
+            consensus.clone(),
+            lease.clone(),
+            log.clone(),
+            state_machine.clone(),
+            &tasks,
+        );
+        let reader = Arc::new(StateReader::new(
+            local.clone(),
+            consensus.clone(),
+            lease.clone(),
+            state_machine.clone(),
+        ));
+        let members = Arc::new(MemberAdmin::new(
+            local.clone(),
+            consensus.clone(),
+            peers.clone(),
+            lease.clone(),
+            proposer.clone(),
+            log.clone(),
+            state_machine.clone(),
+        ));
+
+        tasks.spawn_graceful(|cancel| run_checkpoints(state_machine.clone(), cancel));
+        tasks.spawn(lease.clone().run());
+        tasks.spawn(reader.clone().run(peers.clone()));
+        tasks.spawn(members.clone().run());
+        tasks.spawn(bootstrap::init_cluster(
+            local.clone(),
+            consensus.clone(),
+            proposer.clone(),
+        ));
+
+        let bootstrap = Bootstrap::new(
+            local.clone(),
+            consensus.clone(),
+            peers.clone(),
+            lease.clone(),
+            log.clone(),
+            state_machine.clone(),
+            tasks.clone(),
+        );
+        let service = RaftRpcService::new(
+            local.clone(),
+            consensus.clone(),
+            peers.clone(),
+            lease,
+            reader.clone(),
+            log.clone(),
+            state_machine.clone(),
+        );
+        let handle = RaftHandle::new(
+            local.clone(),
+            consensus.clone(),
+            proposer,
+            reader,
+            members,
+            log.clone(),
+            state_machine,
+        );
+        let node = Self {
+            local,
+            consensus,
+            peers,
+            log,
+            tasks,
+            handle,
+            service,
+        };
+        if let Err(error) = bootstrap.start(startup).await {
+            node.stop().await;
+            return Err(error);
         }
         Ok(node)
     }
@@ -96,23 +161,23 @@ impl RaftNode {
     /// Asks the leader in the background to add this node to the cluster, unless it is a voter or
     /// was removed.
     pub fn request_membership(&self) {
-        let core = self.core.clone();
-        self.core.tasks.spawn(async move {
-            core.cancel.run_until_cancelled(auto_add::run(&core)).await;
-        });
+        if !self.consensus.is_voter() {
+            self.tasks
+                .spawn(auto_add::run(self.local.clone(), self.peers.clone()));
+        }
     }
 
     /// Returns a handle for the rest of the process.
     #[must_use]
     pub fn handle(&self) -> RaftHandle {
-        RaftHandle::new(self.core.clone())
+        self.handle.clone()
     }
 
     /// Returns the gRPC service for other metadata nodes, which the caller must add to its server.
     /// Cancelling `shutdown` ends the replication streams, so that a graceful shutdown completes.
     #[must_use]
     pub fn service(&self, shutdown: CancellationToken) -> RaftServiceServer<RaftRpcService> {
-        RaftRpcService::server(self.core.clone(), self.receiver.clone(), shutdown)
+        self.service.server(shutdown)
     }
 
     /// Waits for a fatal error and returns it.
@@ -120,16 +185,15 @@ impl RaftNode {
     /// # Cancel safety
     /// Cancel safe.
     pub async fn failed(&self) -> Arc<RaftNodeError> {
-        self.core.failed().await
+        self.tasks.failed().await
     }
 
     /// Stops the node. Everything acknowledged is on disk when this returns.
     pub async fn stop(&self) {
-        let core = &self.core;
         let deadline = Instant::now() + STOP_TIMEOUT;
-        core.cancel.cancel();
-        if let Some(raft) = core.raft.get() {
-            match tokio::time::timeout_at(deadline, raft.shutdown()).await {
+        self.tasks.cancel();
+        if let Ok(raft) = self.consensus.raft() {
+            match timeout_at(deadline, raft.shutdown()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "Raft did not shut down cleanly")
@@ -137,14 +201,10 @@ impl RaftNode {
                 Err(_) => tracing::warn!("Raft did not shut down in time"),
             }
         }
-        core.tasks.close();
-        if tokio::time::timeout_at(deadline, core.tasks.wait())
-            .await
-            .is_err()
-        {
+        if timeout_at(deadline, self.tasks.join()).await.is_err() {
             tracing::warn!("some tasks did not stop in time");
         }
-        match tokio::time::timeout_at(deadline, core.log.close()).await {
+        match timeout_at(deadline, self.log.close()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the log was not closed cleanly"),
             Err(_) => tracing::warn!("the log was not closed in time"),
@@ -152,10 +212,11 @@ impl RaftNode {
     }
 }
 
-async fn run_checkpoints(core: Arc<RaftNodeState>) {
-    if let Err(error) = core.state_machine.run_checkpoints(&core.cancel).await {
-        core.fail(error.into());
-    }
+async fn run_checkpoints(
+    state_machine: StateMachine,
+    cancel: CancellationToken,
+) -> Result<(), RaftNodeError> {
+    Ok(state_machine.run_checkpoints(&cancel).await?)
 }
 
 /// The contents of the data directory.
@@ -241,4 +302,33 @@ fn open(settings: &RaftSettings) -> Result<OpenedStorage, RaftNodeError> {
         state_machine,
         startup,
     })
+}
+
+#[cfg(test)]
+mod inspection {
+    //! Gives the tests of whole groups access to the components of a node.
+
+    use super::*;
+
+    impl RaftNode {
+        pub(in crate::raft) fn local(&self) -> &LocalNode {
+            &self.local
+        }
+
+        pub(in crate::raft) fn consensus(&self) -> &Consensus {
+            &self.consensus
+        }
+
+        pub(in crate::raft) fn peers(&self) -> &Peers {
+            &self.peers
+        }
+
+        pub(in crate::raft) fn log(&self) -> &LogStore {
+            &self.log
+        }
+
+        pub(in crate::raft) fn lease(&self) -> &ReadLease {
+            self.service.lease()
+        }
+    }
 }

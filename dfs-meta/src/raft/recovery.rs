@@ -37,11 +37,12 @@ use dfs_sys::{
 use openraft::{Membership, storage::RaftLogStorage as _};
 
 use super::{
-    DataDirError, Member, RaftNodeError,
-    data_dir::DataDir,
-    types::{LeaderId, LogId, MetaNode, SnapshotMeta, StoredMembership, Vote},
+    data_dir::{DataDir, DataDirError},
+    error::RaftNodeError,
+    settings::Member,
 };
 use crate::{
+    raft_types::{LeaderId, LogId, SnapshotMeta, StoredMembership, Vote},
     store::{
         AppliedState, CheckpointHeader, STORE_DIRECTORY, StagedStore, StoreDir, StoreError,
         StoreSettings, read_block,
@@ -127,10 +128,6 @@ impl From<StoreError> for RecoveryError {
     fn from(error: StoreError) -> Self {
         Self::Start(error.into())
     }
-}
-
-fn raft(error: impl std::error::Error + Send + Sync + 'static) -> RecoveryError {
-    RecoveryError::Start(RaftNodeError::raft(error))
 }
 
 /// The position from which the recovered cluster starts.
@@ -449,15 +446,11 @@ async fn bootstrap_single_node(
         .ok_or(RecoveryError::TermOverflow)?;
     failpoint::hit(Failpoint::RecoveryStarted);
     let done_ns = restored.done_ns.max(now_ns);
-    let node = MetaNode {
-        name: me.name.clone(),
-        address: me.address.clone(),
-    };
     let membership = Membership::new(
         vec![BTreeSet::from([me.raft_id])],
-        BTreeMap::from([(me.raft_id, node)]),
+        BTreeMap::from([(me.raft_id, me.to_node())]),
     )
-    .map_err(raft)?;
+    .map_err(RaftNodeError::raft)?;
     let meta = SnapshotMeta {
         last_log_id: Some(last),
         last_membership: StoredMembership::new(Some(last), membership),
@@ -487,10 +480,10 @@ async fn bootstrap_single_node(
     let mut log = LogStore::open(&path)?;
     log.save_vote(&Vote::new(next_term, me.raft_id))
         .await
-        .map_err(raft)?;
+        .map_err(RaftNodeError::raft)?;
     failpoint::hit(Failpoint::RecoveryVoted);
-    log.purge(last).await.map_err(raft)?;
-    log.close().await.map_err(raft)?;
+    log.purge(last).await.map_err(RaftNodeError::raft)?;
+    log.close().await.map_err(RaftNodeError::raft)?;
     failpoint::hit(Failpoint::RecoveryPurged);
     // Derived from the clock, so that the later of two restores from the same backup wins.
     let by_clock = u64::try_from(restored.done_ns / 1_000_000).unwrap_or(0);

@@ -5,15 +5,14 @@
 //! of committed entries, so it is a valid replacement if it reaches the start of the log. Neither a
 //! leader nor a quorum is needed. Raft starts afterwards, as after any restart.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use dfs_proto::{status::RpcError, v1::HandshakeResponse};
-
-use super::{
-    RaftNodeError, bootstrap::handshake_others, core::RaftNodeState, snapshot_transfer,
-    types::MetaNode,
+use super::{error::RaftNodeError, peers::Peers, snapshot_transfer};
+use crate::{
+    raft_types::MetaNode,
+    store::{SnapshotData, StateMachine},
+    wal::LogStore,
 };
-use crate::store::{LoadPermit, SnapshotData};
 
 /// Pause after a round in which no member has provided its state.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,36 +22,44 @@ const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const ROUNDS_PER_LOG_MESSAGE: u32 = 30;
 
 /// Whether there is a gap between the store and the start of the log.
-pub(super) fn is_needed(core: &RaftNodeState) -> bool {
-    core.state_machine.applied().map(|id| id.index) < core.log.purged_index()
+pub(super) fn is_needed(log: &LogStore, state_machine: &StateMachine) -> bool {
+    state_machine.applied().map(|id| id.index) < log.purged_index()
 }
 
 /// Retries until the state of another member is installed.
 ///
 /// # Errors
 /// The received state cannot be installed.
-pub(super) async fn run(core: &Arc<RaftNodeState>) -> Result<(), RaftNodeError> {
-    core.add_addresses(core.dir.member_addresses());
+pub(super) async fn run(
+    peers: &Peers,
+    log: &LogStore,
+    state_machine: &StateMachine,
+) -> Result<(), RaftNodeError> {
     let mut round = 0;
     loop {
         if round % ROUNDS_PER_LOG_MESSAGE == 0 {
             tracing::warn!(
-                addresses = ?core.addresses(),
+                addresses = ?peers.addresses(),
                 "the metadata store is missing or was corrupt; refilling it from another metadata \
                  node. If none of them has its data, restore a backup with `dfs-meta restore`"
             );
         }
         round += 1;
-        let mut responses = handshake_others(core).await;
+        let mut responses = peers.handshake_others().await;
         responses.retain(|(_, response)| response.ready);
         // Followers come first, to keep the load off the leader.
         responses.sort_by_key(|(_, response)| response.leading);
         for (address, response) in responses {
             let peer = &response.name;
-            match fetch(core, address, &response).await {
+            let node = MetaNode {
+                name: peer.clone(),
+                address,
+            };
+            let source = peers.get(response.raft_id, &node);
+            match snapshot_transfer::fetch(&source, state_machine.dir(), log.purged_index()).await {
                 Ok(received) => {
                     let snapshot = SnapshotData::Received(received);
-                    core.state_machine.install(snapshot).await?;
+                    state_machine.install(snapshot).await?;
                     tracing::info!(peer, "refilled the metadata store");
                     return Ok(());
                 }
@@ -67,17 +74,4 @@ pub(super) async fn run(core: &Arc<RaftNodeState>) -> Result<(), RaftNodeError> 
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-}
-
-async fn fetch(
-    core: &RaftNodeState,
-    address: String,
-    response: &HandshakeResponse,
-) -> Result<LoadPermit, RpcError> {
-    let node = MetaNode {
-        name: response.name.clone(),
-        address,
-    };
-    let peer = core.peers.get(response.raft_id, &node);
-    snapshot_transfer::fetch(&peer, core.state_machine.dir(), core.log.purged_index()).await
 }

@@ -7,11 +7,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use dfs_common::{ClusterId, ErrorCode};
 use dfs_fsm::MetaState;
 use dfs_proto::{
     WIRE_VERSION,
+    convert::id_bytes,
     status::RpcError,
     v1::{
         HandshakeMember, HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse,
@@ -23,7 +23,7 @@ use dfs_rpc::transport::check_address;
 use dfs_sys::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, stream::BoxStream};
 use openraft::{
-    EntryPayload, LogIdOptionExt as _, Membership, RaftLogReader as _,
+    EntryPayload, LogIdOptionExt as _, Membership,
     async_runtime::WatchReceiver as _,
     raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest},
 };
@@ -34,16 +34,21 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    bootstrap::recorded_address,
-    core::{Phase, RaftNodeState},
-    freshness,
+    consensus::{Consensus, Raft, unavailable},
     identity::{IdentityClaim, verify_claim},
-    network::{decode, encode},
-    peers::MESSAGE_BYTES_MAX,
+    lease::ReadLease,
+    local_node::LocalNode,
+    peer::{MESSAGE_BYTES_MAX, decode, encode},
+    peers::Peers,
+    reader::StateReader,
+    settings::millis,
     snapshot_transfer::{self, SnapshotReceiver, TransferHeader},
-    types::{LogId, MetaNode, Raft, RaftId, Snapshot, TypeConfig, Vote},
 };
-use crate::{store::SnapshotData, wal::INDEX_MAX};
+use crate::{
+    raft_types::{LogId, MetaNode, RaftId, TypeConfig, Vote},
+    store::{Snapshot, SnapshotData, StateMachine},
+    wal::{INDEX_MAX, LogStore},
+};
 
 /// Largest accepted difference between the term of a message and the local term. A century of
 /// elections stays below it, and it takes 2^32 hostile messages to overflow the term.
@@ -52,31 +57,60 @@ const MAX_TERM_JUMP: u64 = 1 << 32;
 /// The Raft service of a metadata node.
 #[derive(Clone)]
 pub struct RaftRpcService {
-    core: Arc<RaftNodeState>,
+    local: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
+    peers: Arc<Peers>,
+    lease: Arc<ReadLease>,
+    reader: Arc<StateReader>,
+    log: LogStore,
+    state_machine: StateMachine,
     receiver: Arc<SnapshotReceiver>,
     /// Ends the replication streams.
     shutdown: CancellationToken,
 }
 
 impl RaftRpcService {
-    pub(super) fn server(
-        core: Arc<RaftNodeState>,
-        receiver: Arc<SnapshotReceiver>,
-        shutdown: CancellationToken,
-    ) -> RaftServiceServer<Self> {
+    pub(super) fn new(
+        local: Arc<LocalNode>,
+        consensus: Arc<Consensus>,
+        peers: Arc<Peers>,
+        lease: Arc<ReadLease>,
+        reader: Arc<StateReader>,
+        log: LogStore,
+        state_machine: StateMachine,
+    ) -> Self {
+        Self {
+            local,
+            consensus,
+            peers,
+            lease,
+            reader,
+            log,
+            receiver: Arc::new(SnapshotReceiver::new(state_machine.dir().clone())),
+            state_machine,
+            shutdown: CancellationToken::new(),
+        }
+    }
+
+    /// Returns a gRPC server whose replication streams end when `shutdown` is cancelled.
+    pub(super) fn server(&self, shutdown: CancellationToken) -> RaftServiceServer<Self> {
         let service = Self {
-            core,
-            receiver,
             shutdown,
+            ..self.clone()
         };
         RaftServiceServer::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    #[cfg(test)]
+    pub(super) fn lease(&self) -> &ReadLease {
+        &self.lease
+    }
+
     /// Checks that a request is meant for this node, and that the node can handle it.
     fn check_envelope(&self, request: &RaftRequest) -> Result<&Raft, RpcError> {
-        let me = &self.core.settings.me;
+        let me = self.local.me();
         if request.wire_version.abs_diff(WIRE_VERSION) > 1 {
             let message = format!(
                 "{} uses wire version {WIRE_VERSION}, but the request has version {}",
@@ -91,7 +125,7 @@ impl RaftRpcService {
             );
             return Err(RpcError::new(ErrorCode::WrongNode, message));
         }
-        if let Some(ours) = self.core.cluster.get() {
+        if let Some(ours) = self.local.cluster().id() {
             // A founding member may have sent it just before it applied the creation of the cluster.
             if request.cluster_id.is_empty() {
                 return Err(self.unavailable("accepts only requests that name its cluster"));
@@ -105,7 +139,7 @@ impl RaftRpcService {
                 );
                 return Err(RpcError::new(ErrorCode::WrongCluster, message));
             }
-            let epoch = self.core.cluster.epoch();
+            let epoch = self.local.cluster().epoch();
             if request.epoch != epoch {
                 let message = format!(
                     "{} is in epoch {epoch}, but the request is from epoch {}: the metadata was \
@@ -116,11 +150,10 @@ impl RaftRpcService {
             }
         }
         // Otherwise requests would pile up in memory behind the disk.
-        self.core.check_disk()?;
-        self.core
-            .raft
-            .get()
-            .ok_or_else(|| self.unavailable("is starting"))
+        self.lease.check_disk()?;
+        self.consensus
+            .raft()
+            .map_err(|_| self.unavailable("is starting"))
     }
 
     fn decode_append(
@@ -146,61 +179,49 @@ impl RaftRpcService {
         // A transfer overrides only the lease of the leader that began it, which has a lower term.
         // openraft would also let a delayed request override the lease of a rival in its own term.
         vote.leadership_transfer &= vote.vote.leader_id.term > current_term(raft);
-        if !vote.leadership_transfer && Instant::now() < self.core.votes_from {
+        if !vote.leadership_transfer && Instant::now() < self.local.votes_from() {
             return Err(self.unavailable("does not vote until its previous lease has expired"));
         }
         Ok((raft, vote))
     }
 
     fn check_member(&self) -> Result<(), RpcError> {
-        match *self.core.phase.borrow() {
-            Phase::Member => Ok(()),
-            Phase::Starting | Phase::Joining => {
-                Err(self.unavailable("does not vote until it has caught up"))
-            }
+        if !self.local.is_full_member() {
+            return Err(self.unavailable("does not vote until it has caught up"));
         }
+        Ok(())
     }
 
     fn unavailable(&self, predicate: &str) -> RpcError {
-        let message = format!("{} {predicate}", self.core.settings.me.name);
-        RpcError::new(ErrorCode::Unavailable, message)
+        unavailable(format!("{} {predicate}", self.local.me().name))
     }
 
     fn encode_response<T: Serialize>(&self, response: &T) -> Result<RaftResponse, RpcError> {
-        let lease = self.core.settings.leader_lease();
         Ok(RaftResponse {
             payload: encode(response)?,
-            leader_lease_ms: u64::try_from(lease.as_millis()).unwrap_or(u64::MAX),
+            leader_lease_ms: millis(self.local.settings().leader_lease()),
         })
     }
 
     async fn handshake_response(&self, request: &HandshakeRequest) -> HandshakeResponse {
-        let core = &self.core;
-        let me = &core.settings.me;
-        let leader = core.leadership.borrow().leader.clone();
+        let local = &self.local;
         let mut response = HandshakeResponse {
-            cluster_id: core
-                .cluster
-                .get()
-                .map(|id| Bytes::copy_from_slice(id.as_bytes()))
-                .unwrap_or_default(),
-            raft_id: me.raft_id,
-            name: me.name.clone(),
-            initialized: core.cluster.get().is_some(),
-            leader: leader.map(|leader| leader.address).unwrap_or_default(),
-            epoch: core.cluster.epoch(),
-            address: me.address.clone(),
-            ready: *core.phase.borrow() == Phase::Member,
-            incarnation: core.incarnation,
-            recorded_address: recorded_address(core),
-            feature_version: core.state_machine.read_local(MetaState::feature_version),
-            feature_version_max: core.settings.feature_version_max,
-            credential_id: Bytes::copy_from_slice(core.credentials.credential().id.as_bytes()),
+            cluster_id: local.cluster().id_bytes(),
+            raft_id: local.id(),
+            name: local.me().name.clone(),
+            initialized: local.cluster().id().is_some(),
+            epoch: local.cluster().epoch(),
+            ready: local.is_full_member(),
+            incarnation: local.incarnation(),
+            recorded_address: self.peers.recorded_address(),
+            feature_version: self.state_machine.read_local(MetaState::feature_version),
+            feature_version_max: local.settings().feature_version_max,
+            credential_id: id_bytes(local.credentials().credential().id.as_bytes()),
             ..HandshakeResponse::default()
         };
-        let Some(raft) = core.raft.get() else {
+        let Ok(raft) = self.consensus.raft() else {
             // A node that refills its store has voted before, and a joining node counts its term.
-            if let Ok(Some(vote)) = core.log.clone().read_vote().await {
+            if let Some(vote) = self.log.vote() {
                 response.term = vote.leader_id.term;
             }
             return response;
@@ -213,7 +234,7 @@ impl RaftRpcService {
         let Ok((vote, effective, committed)) = state.await else {
             return response;
         };
-        let last = core.log.last_index().unwrap_or(0);
+        let last = self.log.last_index().unwrap_or(0);
         // Before the first leader, the log holds only the initial membership at index 0.
         response.initialized |= vote.committed || last > 0;
         response.term = vote.leader_id.term;
@@ -228,11 +249,7 @@ impl RaftRpcService {
             .map(|(id, node)| HandshakeMember {
                 raft_id: *id,
                 name: node.name.clone(),
-                address: if *id == me.raft_id {
-                    me.address.clone()
-                } else {
-                    core.peers.member(*id, Some(node)).address
-                },
+                address: self.peers.advertised_address(*id, node),
                 voter: effective.voter_ids().any(|voter| voter == *id),
             })
             .collect();
@@ -248,11 +265,11 @@ impl RaftRpcService {
                 address: &request.address,
                 recorded: &request.recorded_address,
             };
-            response.duplicate_address = verify_claim(core, id, node, claim)
+            response.duplicate_address = verify_claim(local, &self.peers, id, node, claim)
                 .await
                 .unwrap_or_default();
         }
-        response.leading = core.serving().is_ok() && core.lease.renew(core).await.is_ok();
+        response.leading = self.consensus.is_serving() && self.lease.renew().await.is_ok();
         response
     }
 }
@@ -270,7 +287,7 @@ fn check_term(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
         let message = format!(
             "cannot accept term {term}: it is implausibly far ahead of the local term {local}"
         );
-        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+        return Err(invalid(message));
     }
     Ok(())
 }
@@ -280,7 +297,7 @@ fn check_leader_vote(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
     check_term(raft, vote)?;
     if !vote.committed {
         let message = format!("cannot accept vote {vote}: its sender was not elected");
-        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+        return Err(invalid(message));
     }
     Ok(())
 }
@@ -296,7 +313,7 @@ fn check_entries(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), RpcErr
         check_log_id(Some(id), &append.vote)?;
         if id.index != previous.next_index() || Some(id) <= previous {
             let message = format!("cannot accept entry {id}: it does not follow its predecessor");
-            return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+            return Err(invalid(message));
         }
         if let EntryPayload::Membership(membership) = &entry.payload {
             check_membership(membership)?;
@@ -311,7 +328,7 @@ fn check_log_id(id: Option<LogId>, vote: &Vote) -> Result<(), RpcError> {
     match id {
         Some(id) if id.index > INDEX_MAX || id.leader_id > vote.leader_id => {
             let message = format!("cannot accept log id {id}: leader {vote} cannot have it");
-            Err(RpcError::new(ErrorCode::InvalidArgument, message))
+            Err(invalid(message))
         }
         Some(_) | None => Ok(()),
     }
@@ -323,13 +340,17 @@ fn check_membership(membership: &Membership<RaftId, MetaNode>) -> Result<(), Rpc
     });
     if !is_valid {
         let message = "cannot accept a membership without voters or with an unknown voter";
-        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+        return Err(invalid(message));
     }
     Ok(())
 }
 
+fn invalid(message: impl Into<String>) -> RpcError {
+    RpcError::new(ErrorCode::InvalidArgument, message)
+}
+
 fn stopped(error: impl std::error::Error) -> RpcError {
-    RpcError::new(ErrorCode::Unavailable, error.to_string())
+    unavailable(error.to_string())
 }
 
 #[tonic::async_trait]
@@ -342,9 +363,10 @@ impl RaftService for RaftRpcService {
         request: Request<Streaming<RaftRequest>>,
     ) -> Result<Response<Self::AppendEntriesStream>, Status> {
         let mut requests = request.into_inner();
-        let first = requests.message().await?.ok_or_else(|| {
-            RpcError::new(ErrorCode::InvalidArgument, "the append stream is empty")
-        })?;
+        let first = requests
+            .message()
+            .await?
+            .ok_or_else(|| invalid("the append stream is empty"))?;
         let (raft, first) = self.decode_append(&first)?;
 
         // An invalid request ends the input. Its error follows the responses to earlier requests.
@@ -379,7 +401,7 @@ impl RaftService for RaftRpcService {
         let (raft, heartbeat) = self.decode_append(request.get_ref())?;
         if !heartbeat.entries.is_empty() {
             let message = "a heartbeat must not carry entries";
-            return Err(RpcError::new(ErrorCode::InvalidArgument, message).into());
+            return Err(invalid(message).into());
         }
         // openraft acknowledges a heartbeat only after all earlier entries are flushed, so a slow
         // fsync would cost the leader its quorum. The acknowledgement only grants the lease, so it
@@ -409,8 +431,7 @@ impl RaftService for RaftRpcService {
         let response = raft.vote(vote).await.map_err(stopped)?;
         if response.vote_granted {
             // A deposed leader may still hold its lease, which must end before the candidate wins.
-            self.core
-                .lease
+            self.lease
                 .revoke(response.vote.leader_id.term.saturating_sub(1));
         }
         Ok(Response::new(self.encode_response(&response)?))
@@ -425,7 +446,7 @@ impl RaftService for RaftRpcService {
         check_leader_vote(raft, transfer.from_leader())?;
         // The target campaigns even while elections are disabled.
         self.check_member()?;
-        if *transfer.to_node_id() == self.core.settings.me.raft_id {
+        if *transfer.to_node_id() == self.local.id() {
             failpoint::hit(Failpoint::LeaderTransferReceived);
         }
         let response = raft
@@ -441,9 +462,7 @@ impl RaftService for RaftRpcService {
     ) -> Result<Response<RaftResponse>, Status> {
         let mut parts = request.into_inner();
         let first = parts.message().await?.and_then(|part| part.header);
-        let envelope = first.ok_or_else(|| {
-            RpcError::new(ErrorCode::InvalidArgument, "the snapshot has no header")
-        })?;
+        let envelope = first.ok_or_else(|| invalid("the snapshot has no header"))?;
         let raft = self.check_envelope(&envelope)?;
         let TransferHeader { vote, checkpoint } = decode(&envelope.payload)?;
         let meta = checkpoint.meta.clone();
@@ -468,7 +487,7 @@ impl RaftService for RaftRpcService {
         request: Request<RaftRequest>,
     ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
         self.check_envelope(request.get_ref())?;
-        let state = self.core.state_machine.published();
+        let state = self.state_machine.published();
         let parts = snapshot_transfer::serve_fetch(request.get_ref(), state)?
             .map(|part| part.map_err(Status::from))
             .take_until(self.shutdown.clone().cancelled_owned());
@@ -480,7 +499,7 @@ impl RaftService for RaftRpcService {
         request: Request<RaftRequest>,
     ) -> Result<Response<ReadIndexResponse>, Status> {
         self.check_envelope(request.get_ref())?;
-        let index = freshness::leader_read_index(&self.core).await?;
+        let index = self.reader.leader_read_index().await?;
         Ok(Response::new(ReadIndexResponse { index }))
     }
 
@@ -490,7 +509,7 @@ impl RaftService for RaftRpcService {
     ) -> Result<Response<HandshakeResponse>, Status> {
         let request = request.into_inner();
         if request.membership_changed {
-            self.core.membership_changed.notify_one();
+            self.peers.record_removal_notice();
         }
         Ok(Response::new(self.handshake_response(&request).await))
     }

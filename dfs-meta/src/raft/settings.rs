@@ -10,7 +10,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use super::{Member, StoreSettings};
+use crate::{raft_types::MetaNode, store::StoreSettings};
 
 /// Default of [`RaftSettings::log_bytes_max`]; far more than a healthy log holds.
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
@@ -21,6 +21,27 @@ const PURGE_BATCH: u64 = 256;
 /// Maximum number of entries in one append request. The log store limits their size.
 const MESSAGE_ENTRIES_MAX: u64 = 256;
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// A metadata node in the membership.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Member {
+    /// Raft node id.
+    pub raft_id: u64,
+    /// Node name, such as `meta-1`.
+    pub name: String,
+    /// `host:port` at which clients and other nodes reach the node.
+    pub address: String,
+}
+
+impl Member {
+    /// Returns the member's entry in the replicated membership.
+    pub(super) fn to_node(&self) -> MetaNode {
+        MetaNode {
+            name: self.name.clone(),
+            address: self.address.clone(),
+        }
+    }
+}
 
 /// Settings of a Raft node.
 #[derive(Clone, Debug)]
@@ -179,7 +200,7 @@ impl RaftSettings {
             allow_log_reversion: Some(true),
             max_payload_entries: MESSAGE_ENTRIES_MAX,
             replication_lag_threshold: self.log_retain_entries,
-            // The module `leadership` triggers snapshots.
+            // The module `log_compaction` triggers snapshots.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.log_retain_entries,
             purge_batch_size: PURGE_BATCH.min(self.log_retain_entries),
@@ -188,6 +209,7 @@ impl RaftSettings {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
+/// Converts a duration to milliseconds, saturating.
+pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

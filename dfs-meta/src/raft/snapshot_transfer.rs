@@ -26,13 +26,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{
-    network::{decode, encode},
-    peers::Peer,
-    types::{TypeConfig, Vote},
+    consensus::unavailable,
+    peer::{Peer, decode, encode},
 };
-use crate::store::{
-    AppliedState, BlockEncoder, Checkpoint, CheckpointHeader, LoadPermit, RecordStreamError,
-    StoreDir, StoreError, run_blocking,
+use crate::{
+    raft_types::{TypeConfig, Vote},
+    store::{
+        AppliedState, BlockEncoder, Checkpoint, CheckpointHeader, LoadPermit, RecordStreamError,
+        StoreDir, StoreError, run_blocking,
+    },
 };
 
 /// Parts read ahead of the network.
@@ -48,13 +50,13 @@ const REJECTION_TTL: Duration = Duration::from_secs(60);
 
 /// The payload of the first part of an `InstallSnapshot` call.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct TransferHeader {
-    pub(crate) vote: Vote,
-    pub(crate) checkpoint: CheckpointHeader,
+pub(super) struct TransferHeader {
+    pub(super) vote: Vote,
+    pub(super) checkpoint: CheckpointHeader,
 }
 
 /// Sends `checkpoint` and waits until the peer has installed it.
-pub(crate) async fn send(
+pub(super) async fn send(
     peer: &Peer,
     vote: Vote,
     checkpoint: Checkpoint,
@@ -64,7 +66,7 @@ pub(crate) async fn send(
         checkpoint: checkpoint.header.clone(),
     };
     // Do not log the retries, ten per second, to a peer that is down or rejects snapshots.
-    if !peer.is_down() && !peer.rejects_snapshots() {
+    if !peer.is_down() && !peer.snapshots().is_rejected {
         tracing::info!(peer = peer.member().name, meta = %checkpoint.header.meta, "sending a snapshot");
     }
     let (parts, stream) = mpsc::channel(QUEUE_PARTS);
@@ -139,7 +141,7 @@ async fn next_block(
 
 /// A fault of the local store also stops this node, so another member takes over.
 fn unreadable(error: StoreError) -> RpcError {
-    RpcError::new(ErrorCode::Unavailable, error.to_string())
+    unavailable(error.to_string())
 }
 
 /// Returns the response to a `FetchSnapshot` request, whose payload is the index that the state
@@ -160,7 +162,7 @@ pub(super) fn serve_fetch(
 fn check_reaches(header: &CheckpointHeader, index_min: Option<u64>) -> Result<(), RpcError> {
     if header.index() < index_min {
         let message = format!("entry {} is not applied yet", index_min.unwrap_or(0));
-        return Err(RpcError::new(ErrorCode::Unavailable, message));
+        return Err(unavailable(message));
     }
     Ok(())
 }
@@ -184,7 +186,7 @@ async fn next_part(parts: &mut Streaming<SnapshotPart>) -> Result<SnapshotPart, 
     let next = timeout(STALL_TIMEOUT, parts.message())
         .await
         .map_err(|_| RpcError::new(ErrorCode::TimedOut, "the snapshot stream stalled"))?;
-    next?.ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "the snapshot stream ended early"))
+    next?.ok_or_else(|| unavailable("the snapshot stream ended early"))
 }
 
 /// Loads the record stream in `parts` into the received file. The state is checked here, because it
@@ -226,7 +228,7 @@ fn unusable(error: StoreError) -> RpcError {
 
 /// Receives snapshots from the leader, one at a time.
 #[derive(Debug)]
-pub(crate) struct SnapshotReceiver {
+pub(super) struct SnapshotReceiver {
     dir: StoreDir,
     /// The last snapshot that this node could not store or read.
     rejected: Mutex<Option<RejectedSnapshot>>,
@@ -242,7 +244,7 @@ struct RejectedSnapshot {
 }
 
 impl SnapshotReceiver {
-    pub(crate) fn new(dir: StoreDir) -> Self {
+    pub(super) fn new(dir: StoreDir) -> Self {
         Self {
             dir,
             rejected: Mutex::default(),
@@ -251,7 +253,7 @@ impl SnapshotReceiver {
 
     /// Receives the rest of a stream whose first part contained `header`. No other snapshot is
     /// received while the result or a clone of it exists.
-    pub(crate) async fn receive(
+    pub(super) async fn receive(
         &self,
         header: CheckpointHeader,
         parts: Streaming<SnapshotPart>,
@@ -267,7 +269,7 @@ impl SnapshotReceiver {
     }
 
     /// Deletes a received snapshot that openraft has ignored. Does nothing if it was installed.
-    pub(crate) async fn discard(&self, received: LoadPermit) {
+    pub(super) async fn discard(&self, received: LoadPermit) {
         let dir = self.dir.clone();
         if let Err(error) = run_blocking(move || dir.discard_received(&received)).await {
             tracing::warn!(%error, "cannot delete an unused snapshot");

@@ -21,23 +21,32 @@ use dfs_fsm::Command;
 use dfs_proto::v1::{HandshakeRequest, SnapshotPart};
 use dfs_sys::clock::boot_now_ns;
 use futures::future::join_all;
-use group::{Group, TIMEOUT, open_session, restart};
+use group::{Group, TIMEOUT, open_session, restart, short_elections, wait_until};
 use openraft::{async_runtime::WatchReceiver as _, raft::VoteRequest};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{
-    RaftHandle, RaftNode, RaftSettings,
-    core::Phase,
-    identity, inspect, leader_transfer,
-    leadership::Compaction,
-    members, rescue,
+    RaftHandle, RaftNode, RaftSettings, identity, inspect, log_compaction::LogCompaction, rescue,
     snapshot_transfer::TransferHeader,
-    types::{LeaderId, LogId, MetaNode, RaftMetrics, Vote},
 };
-use crate::leader;
-use crate::store::CheckpointHeader;
-use crate::test_support::issue;
+use crate::{
+    leader,
+    raft_types::{LeaderId, LogId, MetaNode, Vote},
+    store::CheckpointHeader,
+    test_support::issue,
+};
+
+/// Returns the compaction that would be due on a node with a very long log.
+fn compaction_of_long_log(node: &RaftNode) -> Option<LogCompaction> {
+    LogCompaction::due(
+        node.local().settings(),
+        node.log(),
+        node.peers(),
+        1 << 40,
+        0,
+    )
+}
 
 fn sessions(group: &Group, at: usize) -> usize {
     group
@@ -151,7 +160,7 @@ async fn whole_group_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_follower_receives_snapshot() {
-    let mut group = Group::start_with(3, 200).await;
+    let mut group = Group::start_with(3, |settings| settings.snapshot_threshold = 200).await;
     let lagging = (group.leader().await + 1) % 3;
     group.stop(lagging).await;
     for _ in 0..1500 {
@@ -180,13 +189,13 @@ async fn lagging_follower_receives_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_is_retained_during_snapshot_transfer() {
     let group = Group::start(1).await;
-    let handle = group.handle(group.leader().await).clone();
-    let compaction = || Compaction::due(&handle.core, 1 << 40, 0);
-    assert_eq!(compaction(), Some(Compaction::Snapshot));
+    let node = group.node(group.leader().await);
+    let compaction = || compaction_of_long_log(node);
+    assert_eq!(compaction(), Some(LogCompaction::Snapshot));
     // A peer that accepts connections and never responds.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let peer = handle.core.peers.get(
+    let peer = node.peers().get(
         9,
         &MetaNode {
             name: "meta-9".into(),
@@ -202,7 +211,7 @@ async fn log_is_retained_during_snapshot_transfer() {
             "the peer needs the entries after its snapshot"
         );
     }
-    assert_eq!(compaction(), Some(Compaction::Snapshot));
+    assert_eq!(compaction(), Some(LogCompaction::Snapshot));
     drop(listener);
     peer.install(tokio_stream::empty(), TIMEOUT)
         .await
@@ -214,8 +223,8 @@ async fn log_is_retained_during_snapshot_transfer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_is_not_retained_for_member_that_rejects_snapshots() {
     let group = Group::start(1).await;
-    let handle = group.handle(group.leader().await).clone();
-    let peer = handle.core.peers.get(
+    let node = group.node(group.leader().await);
+    let peer = node.peers().get(
         9,
         &MetaNode {
             name: "meta-9".into(),
@@ -232,12 +241,12 @@ async fn log_is_not_retained_for_member_that_rejects_snapshots() {
             .expect_err("the stream is empty");
         assert_eq!(rejected.code, ErrorCode::InvalidArgument, "{rejected}");
         assert_eq!(
-            Compaction::due(&handle.core, 1 << 40, 0),
-            Some(Compaction::Snapshot),
+            compaction_of_long_log(node),
+            Some(LogCompaction::Snapshot),
             "the peer will reject the next snapshot too"
         );
         assert!(
-            peer.rejects_snapshots() && !peer.is_down(),
+            peer.snapshots().is_rejected && !peer.is_down(),
             "the peer is up"
         );
     }
@@ -247,9 +256,9 @@ async fn log_is_not_retained_for_member_that_rejects_snapshots() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusable_snapshot_is_rejected_by_header_on_retry() {
     let group = Group::start(1).await;
-    let handle = group.handle(group.leader().await).clone();
+    let node = group.node(group.leader().await);
     let me = group.settings(0).me;
-    let peer = handle.core.peers.get(
+    let peer = node.peers().get(
         me.raft_id,
         &MetaNode {
             name: me.name,
@@ -289,16 +298,16 @@ async fn unusable_snapshot_is_rejected_by_header_on_retry() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_of_few_large_entries_is_compacted() {
     let limit = 1 << 20;
-    let group = Group::start_limited(3, 8192, limit).await;
+    let group = Group::start_with(3, |settings| settings.log_bytes_max = limit).await;
     for _ in 0..100 {
         group.open_session_with(&"x".repeat(100 << 10)).await;
     }
     let compaction = timeout(TIMEOUT, async {
         loop {
-            let handle = group.handle(group.leader().await);
-            let bytes = handle.core.log.live_bytes();
+            let leader = group.leader().await;
+            let bytes = group.node(leader).log().live_bytes();
             if bytes <= limit {
-                return (bytes, handle.status());
+                return (bytes, group.handle(leader).status());
             }
             // Any new entry makes the leader check again.
             group.open_session().await;
@@ -316,7 +325,8 @@ async fn log_of_few_large_entries_is_compacted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_follower_catches_up_before_voting() {
     for threshold in [8192, 200] {
-        let mut group = Group::start_with(3, threshold).await;
+        let mut group =
+            Group::start_with(3, |settings| settings.snapshot_threshold = threshold).await;
         for _ in 0..1300 {
             group.open_session().await;
         }
@@ -325,9 +335,8 @@ async fn wiped_follower_catches_up_before_voting() {
         group.stop(wiped).await;
         fs::remove_dir_all(group.path(wiped)).unwrap();
         group.restart(wiped).await;
-        assert_ne!(
-            *group.handle(wiped).core.phase.borrow(),
-            Phase::Member,
+        assert!(
+            !group.node(wiped).local().is_full_member(),
             "must catch up first"
         );
         group.joined(wiped).await;
@@ -346,7 +355,7 @@ async fn wiped_follower_catches_up_before_voting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_node_does_not_elect_leader_that_lacks_entries() {
-    let mut group = Group::start(3).await;
+    let mut group = Group::start_with(3, short_elections).await;
     let leader = group.leader().await;
     let behind = (leader + 1) % 3;
     let wiped = (leader + 2) % 3;
@@ -359,7 +368,8 @@ async fn wiped_node_does_not_elect_leader_that_lacks_entries() {
     group.restart(wiped).await;
     group.restart(behind).await;
     // Two of three nodes run, but one has lost the entry, and the other never had it.
-    let elected = timeout(Duration::from_secs(3), group.leader()).await;
+    let election_timeout = group.settings[behind].election_timeout_max;
+    let elected = timeout(election_timeout * 3, group.leader()).await;
     assert!(
         elected.is_err(),
         "node {elected:?} leads without an acknowledged entry"
@@ -395,23 +405,9 @@ async fn register(handle: &RaftHandle, number: u8) {
 
 /// Writes a snapshot of everything applied so far.
 async fn write_snapshot(handle: &RaftHandle) {
-    let raft = handle.core.raft.get().unwrap().clone();
-    let write = async {
-        loop {
-            let upto = handle.trigger_snapshot().await.unwrap();
-            let written =
-                |now: &RaftMetrics| now.snapshot.is_some_and(|snapshot| snapshot.index >= upto);
-            // The request is ignored while another snapshot is being written.
-            if raft
-                .wait(Some(TIMEOUT / 4))
-                .metrics(written, "a snapshot")
-                .await
-                .is_ok()
-            {
-                return;
-            }
-        }
-    };
+    let applied = handle.clone_state().1;
+    // A snapshot that is already being written may cover less.
+    let write = async { while handle.write_snapshot().await.unwrap() < applied {} };
     timeout(TIMEOUT, write).await.expect("a snapshot");
 }
 
@@ -576,8 +572,11 @@ async fn replaced_machine_cannot_rejoin() {
     let place = group.settings(lost).me;
     timeout(TIMEOUT, async {
         // For a moment, the stopped node still counts as reachable.
-        while let Err(error) =
-            members::add(&group.handle(leader).core, place.clone(), None, &steps).await
+        while let Err(error) = group
+            .handle(leader)
+            .member_admin()
+            .add(&place, None, &steps)
+            .await
         {
             assert_eq!(error.code, ErrorCode::NotPermitted, "{error}");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -588,11 +587,14 @@ async fn replaced_machine_cannot_rejoin() {
     group.joined(lost).await;
 
     // Test both cases: another node leads, or the replacement itself.
-    for target in [None, Some(place.raft_id)] {
+    for target in [None, Some(place.name.as_str())] {
         if target.is_some() {
             timeout(
                 TIMEOUT,
-                leader_transfer::transfer(&group.handle(leader).core, target),
+                group
+                    .handle(leader)
+                    .member_admin()
+                    .transfer_leadership(target),
             )
             .await
             .expect("ends")
@@ -654,13 +656,7 @@ async fn leader_with_minority_releases_its_followers() {
         group.stop((leader + away) % 5).await;
     }
     // The remaining follower must become free to vote for a node that reaches a quorum.
-    let follower = group
-        .handle((leader + 1) % 5)
-        .core
-        .raft
-        .get()
-        .unwrap()
-        .clone();
+    let follower = group.raft((leader + 1) % 5);
     timeout(TIMEOUT, async {
         loop {
             let term = follower.metrics().borrow_watched().current_term;
@@ -680,7 +676,6 @@ async fn leader_with_minority_releases_its_followers() {
     })
     .await
     .expect("the heartbeats pause");
-    drop(follower);
     group.restart((leader + 2) % 5).await;
     group.open_session().await;
     group.end().await;
@@ -694,24 +689,12 @@ async fn any_leader_transfer_revokes_the_read_lease() {
     let target = (leader + 1) % 3;
     group.stop(target).await;
     // Bypass the module `leader_transfer`, as openraft does when a leader is removed.
-    let core = group.handle(leader).core.clone();
     let target_id = group.settings(target).me.raft_id;
     let before_ns = boot_now_ns();
-    core.raft
-        .get()
-        .unwrap()
-        .trigger()
-        .transfer_leader(target_id)
-        .await
-        .unwrap();
-    timeout(TIMEOUT, async {
-        while core.lease.holds_at(before_ns) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await
-    .expect("the lease is revoked");
-    drop(core);
+    let trigger = group.raft(leader).trigger();
+    trigger.transfer_leader(target_id).await.unwrap();
+    let lease = group.node(leader).lease();
+    wait_until("the lease is revoked", || !lease.holds_at(before_ns)).await;
     // The failed transfer costs an election.
     group.open_session().await;
     group.end().await;
@@ -763,14 +746,14 @@ async fn leader_without_quorum_rejects_reads_and_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_follower_does_not_disrupt_leader() {
-    let mut group = Group::start(3).await;
+    let mut group = Group::start_with(3, short_elections).await;
     group.open_session().await;
     let (leader, follower) = loop {
         let leader = group.leader().await;
         let follower = (leader + 1) % 3;
         group.close_listener(follower).await;
         // Nothing observable happens while pre-vote works, so wait for three election timeouts.
-        tokio::time::sleep(group.election_max[follower] * 3).await;
+        tokio::time::sleep(group.settings[follower].election_timeout_max * 3).await;
         // On a busy machine, the third node may have missed heartbeats too and been elected, with
         // this one's vote.
         if group.handle(leader).leadership().borrow().is_leader {
@@ -779,17 +762,7 @@ async fn partitioned_follower_does_not_disrupt_leader() {
         group.reopen_listener(follower).await;
     };
     let term = group.handle(leader).leadership().borrow().term;
-    let vote = |group: &Group| {
-        group
-            .handle(follower)
-            .core
-            .raft
-            .get()
-            .unwrap()
-            .metrics()
-            .borrow_watched()
-            .vote
-    };
+    let vote = |group: &Group| group.raft(follower).metrics().borrow_watched().vote;
     assert_eq!(
         vote(&group).leader_id.term,
         term,
@@ -797,7 +770,7 @@ async fn partitioned_follower_does_not_disrupt_leader() {
     );
     group.reopen_listener(follower).await;
     group.open_session().await;
-    let last = group.handle(leader).core.log.last_index().unwrap();
+    let last = group.node(leader).log().last_index().unwrap();
     group.applied(follower, last).await;
     assert_eq!(vote(&group).leader_id.term, term, "the leader was deposed");
     group.end().await;
@@ -808,12 +781,12 @@ async fn read_lease_is_bounded_by_shortest_voter_lease() {
     let mut group = Group::start(3).await;
     group.open_session().await;
     group.stop(0).await;
-    group.election_max[0] = Duration::from_secs(60);
+    group.settings[0].election_timeout_max = Duration::from_secs(60);
     group.restart(0).await;
     feature_version::lead(&group, 0).await;
-    let core = group.handle(0).core.clone();
+    let lease = group.node(0).lease();
     timeout(TIMEOUT, async {
-        while core.lease.renew(&core).await.is_err() {
+        while lease.renew().await.is_err() {
             tokio::task::yield_now().await;
         }
     })
@@ -821,23 +794,25 @@ async fn read_lease_is_bounded_by_shortest_voter_lease() {
     .expect("a quorum responds");
     // With its own settings, the lease would last 22 seconds.
     let voters = u64::try_from(group.settings(1).leader_lease().as_nanos()).unwrap();
-    assert!(!core.lease.holds_at(boot_now_ns() + voters));
-    drop(core);
+    assert!(!lease.holds_at(boot_now_ns() + voters));
     group.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_voter_honors_longer_previous_lease() {
-    let mut group = Group::start(3).await;
+    let mut group = Group::start_with(3, short_elections).await;
     group.open_session().await;
     let (leader, voter, granted_lease, stopped) = loop {
         let leader = group.leader().await;
         let voter = (leader + 1) % 3;
-        let usual = std::mem::replace(&mut group.election_max[voter], Duration::from_secs(6));
+        let usual = std::mem::replace(
+            &mut group.settings[voter].election_timeout_max,
+            Duration::from_secs(3),
+        );
         group.stop(voter).await;
         group.restart(voter).await;
         let granted_lease = group.settings(voter).leader_lease();
-        group.election_max[voter] = usual;
+        group.settings[voter].election_timeout_max = usual;
         let mut stopped = Instant::now();
         // The first of these processes exits before the lease expires.
         for _ in 0..2 {
@@ -858,15 +833,11 @@ async fn restarted_voter_honors_longer_previous_lease() {
         "a leader was elected after {:?}",
         stopped.elapsed()
     );
-    let core = group.handle(voter).core.clone();
-    timeout(TIMEOUT, async {
-        while core.dir.leader_lease() != core.settings.leader_lease() {
-            tokio::task::yield_now().await;
-        }
+    let local = group.node(voter).local();
+    wait_until("the recorded lease is lowered", || {
+        local.dir().leader_lease() == local.settings().leader_lease()
     })
-    .await
-    .expect("the recorded lease is lowered");
-    drop(core);
+    .await;
     group.end().await;
 }
 
@@ -933,12 +904,18 @@ async fn members_tolerate_one_peer_in_another_cluster() {
         assert!(attempt < 3, "does not form a cluster");
     };
     for at in [0, 1] {
+        let node = group.node(at);
         let mut foreign_peers = HashSet::new();
         timeout(TIMEOUT, async {
             while foreign_peers.is_empty() {
-                identity::check_peers(&group.handle(at).core, &mut foreign_peers)
-                    .await
-                    .expect("keeps running");
+                identity::check_peers(
+                    node.local(),
+                    node.consensus(),
+                    node.peers(),
+                    &mut foreign_peers,
+                )
+                .await
+                .expect("keeps running");
             }
         })
         .await

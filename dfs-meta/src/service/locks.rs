@@ -59,7 +59,7 @@ pub(super) async fn handle_lock(
     // The attributes are read last, so that they include every change up to the position.
     let changes_end = service
         .raft
-        .read_linearizable(|_| service.raft.changes_end_for(session))
+        .read_linearizable(|_| service.raft.changes().end_for(session))
         .await?;
     let attr = service
         .raft

@@ -5,16 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use dfs_common::ErrorCode;
 use dfs_fsm::EventKind;
 use dfs_proto::{status::RpcError, v1};
-use dfs_rpc::security::Caller;
-use dfs_rpc::transport::check_address;
+use dfs_rpc::{security::Caller, transport::check_address};
 use tokio::sync::mpsc;
-use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tokio_stream::wrappers::ReceiverStream;
 
-use super::{MetaService, audit_trail, invalid};
+use super::{MetaService, ResponseStream, audit_trail, invalid};
 use crate::{
     config::{check_name, raft_id},
-    leader,
-    raft::{Member, MembershipProgress, RaftHandle},
+    raft::{Member, ProgressSender, RaftHandle, report_step},
 };
 
 /// Maximum number of progress messages buffered for the client.
@@ -28,15 +26,10 @@ fn find_member(raft: &RaftHandle, name: &str) -> Option<Member> {
 }
 
 fn member_removed_event(member: Member) -> EventKind {
-    let Member {
-        raft_id,
-        name,
-        address,
-    } = member;
     EventKind::MemberRemoved {
-        raft_id,
-        name,
-        address,
+        raft_id: member.raft_id,
+        name: member.name,
+        address: member.address,
     }
 }
 
@@ -48,17 +41,10 @@ const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Storage nodes and clients learn a new member's address with their next heartbeat or session
 /// renewal. They must know at least one remaining member, or they would lose contact with the
 /// cluster.
-fn removal_delay(
-    raft: &RaftHandle,
-    controller: &leader::Controller,
-    leaving_name: &str,
-) -> Duration {
-    let propagation_time = (controller
-        .settings()
-        .renewal
-        .max(controller.settings().heartbeat)
-        * 2)
-    .min(ANNOUNCE_WAIT_MAX);
+fn removal_delay(service: &MetaService, leaving_name: &str) -> Duration {
+    let raft = &service.raft;
+    let settings = service.controller.settings();
+    let propagation_time = (settings.renewal.max(settings.heartbeat) * 2).min(ANNOUNCE_WAIT_MAX);
     let join_times_ns: BTreeMap<String, i64> = raft.read_local(|state| {
         let added = state.events_after(0).filter_map(|event| match &event.kind {
             EventKind::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
@@ -87,10 +73,7 @@ pub(super) fn handle_add_meta_node(
     service: &MetaService,
     caller: Caller,
     request: v1::AddMetaNodeRequest,
-) -> Result<
-    impl Stream<Item = Result<v1::MembershipProgress, tonic::Status>> + Send + use<>,
-    RpcError,
-> {
+) -> Result<ResponseStream<v1::MembershipProgress>, RpcError> {
     check_name(&request.name).map_err(invalid)?;
     check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
     let new = Member {
@@ -98,101 +81,62 @@ pub(super) fn handle_add_meta_node(
         name: request.name,
         address: request.address,
     };
-    let (steps, mut progress) = mpsc::channel::<MembershipProgress>(STEPS_MAX);
-    let (responses, stream) = mpsc::channel(STEPS_MAX);
-    let raft = service.raft.clone();
-    let controller = service.controller.clone();
+    let (steps, stream) = mpsc::channel(STEPS_MAX);
     let service = service.clone();
     tokio::spawn(async move {
-        let leaves = find_member(&raft, &request.replaces);
-        let added_member = new.clone();
         let replaces = Some(request.replaces.as_str()).filter(|name| !name.is_empty());
-        let adding = async {
-            // Dropping the sender ends the progress forwarding below.
-            let steps = steps;
-            let wait = replaces.map_or(Duration::ZERO, |leaves| {
-                removal_delay(&raft, &controller, leaves)
-            });
-            if !wait.is_zero() {
-                let what =
-                    "waiting until storage nodes and clients know the remaining metadata nodes"
-                        .to_owned();
-                drop(
-                    steps
-                        .send(MembershipProgress {
-                            what,
-                            have: 0,
-                            want: 0,
-                        })
-                        .await,
-                );
-                tokio::select! {
-                    () = tokio::time::sleep(wait) => {}
-                    () = steps.closed() => return Err(RpcError::new(ErrorCode::Unavailable, "the client disconnected")),
-                }
-            }
-            raft.add_member(new, replaces, &steps).await
-        };
-        let sender = responses.clone();
-        let forwarding = async move {
-            let forward = async {
-                while let Some(MembershipProgress { what, have, want }) = progress.recv().await {
-                    let change = v1::MembershipProgress {
-                        step: what,
-                        matched_index: have,
-                        target_index: want,
-                        done: false,
-                    };
-                    // A slow client must not block the change.
-                    drop(sender.try_send(Ok(change)));
-                }
-            };
-            tokio::select! {
-                () = forward => {}
-                () = sender.closed() => {}
-            }
-            // Signals the disconnect to `adding`.
-            drop(progress);
-        };
-        let (outcome, ()) = tokio::join!(adding, forwarding);
-        if outcome.is_ok() {
-            let Member {
-                raft_id,
-                name,
-                address,
-            } = added_member;
-            let mut action = format!("added the metadata node {name} at {address}");
-            if let Some(replaced) = replaces {
-                action = format!("{action} in place of {replaced}");
-            }
-            audit_trail::record(&service, caller, action).await;
-            controller.record_event(EventKind::MemberAdded {
-                raft_id,
-                name,
-                address,
-            });
-            leaves
-                .into_iter()
-                .for_each(|member| controller.record_event(member_removed_event(member)));
-            // Flush now: the next membership change reads the join times from the event log.
-            if let Ok(leader) = controller.try_leader()
-                && let Err(error) = leader.events().flush().await
-            {
-                tracing::info!(%error, "cannot record the membership change in the event log");
-            }
-        }
-        let final_message = outcome.map(|()| v1::MembershipProgress {
+        let outcome = add_member(&service, caller, new, replaces, &steps).await;
+        let last = outcome.map(|()| v1::MembershipProgress {
             done: true,
             ..v1::MembershipProgress::default()
         });
         // Fails only if the client has disconnected.
-        drop(
-            responses
-                .send(final_message.map_err(tonic::Status::from))
-                .await,
-        );
+        drop(steps.send(last.map_err(tonic::Status::from)).await);
     });
-    Ok(ReceiverStream::new(stream))
+    Ok(Box::pin(ReceiverStream::new(stream)))
+}
+
+async fn add_member(
+    service: &MetaService,
+    caller: Caller,
+    new: Member,
+    replaces: Option<&str>,
+    steps: &ProgressSender,
+) -> Result<(), RpcError> {
+    let leaving_member = replaces.and_then(|name| find_member(&service.raft, name));
+    let wait = replaces.map_or(Duration::ZERO, |name| removal_delay(service, name));
+    if !wait.is_zero() {
+        let step = "waiting until storage nodes and clients know the remaining metadata nodes";
+        report_step(steps, step.to_owned());
+        if tokio::time::timeout(wait, steps.closed()).await.is_ok() {
+            let message = "the client disconnected";
+            return Err(RpcError::new(ErrorCode::Unavailable, message));
+        }
+    }
+    let members = service.raft.member_admin();
+    members.add(&new, replaces, steps).await?;
+
+    let mut action = format!("added the metadata node {} at {}", new.name, new.address);
+    if let Some(replaced) = replaces {
+        action = format!("{action} in place of {replaced}");
+    }
+    audit_trail::record(service, caller, action).await;
+    let controller = &service.controller;
+    controller.record_event(EventKind::MemberAdded {
+        raft_id: new.raft_id,
+        name: new.name,
+        address: new.address,
+    });
+    if let Some(member) = leaving_member {
+        controller.record_event(member_removed_event(member));
+    }
+    // Flush now: the next membership change reads the join times from the event log.
+    if let Ok(leader) = controller.try_leader()
+        && let Err(error) = leader.events().flush().await
+    {
+        tracing::info!(%error, "cannot record the membership change in the event log");
+    }
+    Ok(())
 }
 
 pub(super) async fn handle_remove_meta_node(
@@ -201,9 +145,9 @@ pub(super) async fn handle_remove_meta_node(
     request: v1::RemoveMetaNodeRequest,
 ) -> Result<v1::RemoveMetaNodeResponse, RpcError> {
     let leaving_member = find_member(&service.raft, &request.name);
-    let wait = leaving_member.as_ref().map_or(Duration::ZERO, |_| {
-        removal_delay(&service.raft, &service.controller, &request.name)
-    });
+    let wait = leaving_member
+        .as_ref()
+        .map_or(Duration::ZERO, |_| removal_delay(service, &request.name));
     if !wait.is_zero() {
         let name = &request.name;
         let seconds = wait.as_secs() + 1;
@@ -213,12 +157,12 @@ pub(super) async fn handle_remove_meta_node(
         );
         return Err(RpcError::new(ErrorCode::Unavailable, why));
     }
-    let voters = service.raft.remove_member(&request.name).await?;
-    leaving_member.into_iter().for_each(|member| {
+    let voters = service.raft.member_admin().remove(&request.name).await?;
+    if let Some(member) = leaving_member {
         service
             .controller
-            .record_event(member_removed_event(member))
-    });
+            .record_event(member_removed_event(member));
+    }
     let action = format!("removed the metadata node {}", request.name);
     audit_trail::record(service, caller, action).await;
     Ok(v1::RemoveMetaNodeResponse { voters })
@@ -241,7 +185,7 @@ pub(super) async fn handle_transfer_leader(
     let raft = service.raft.clone();
     let done = tokio::spawn(async move {
         let to = Some(request.to.as_str()).filter(|name| !name.is_empty());
-        raft.transfer_leadership(to).await
+        raft.member_admin().transfer_leadership(to).await
     });
     let done = done
         .await

@@ -138,7 +138,7 @@ pub(super) async fn handle_revoke_credential(
         )));
     }
     if credential.is_none_or(|credential| credential.role == Role::Meta) {
-        for (member, member_id) in service.raft.member_credentials().await {
+        for (member, member_id) in service.raft.member_admin().credentials().await {
             // A member that does not respond can only be matched by name.
             let has_name = credential.is_some_and(|credential| credential.name == member);
             if member_id.map_or(has_name, |member_id| member_id == id) {
@@ -253,7 +253,7 @@ async fn find_unconfirmed(
     let leader = service.controller.try_leader()?;
     // These count even if the registry has no current record of them.
     let mut running = BTreeMap::from([(caller.credential().id, caller.credential().to_string())]);
-    for (member, id) in service.raft.member_credentials().await {
+    for (member, id) in service.raft.member_admin().credentials().await {
         running.extend(id.map(|id| (id, format!("meta {member} ({})", id.short()))));
     }
     let mut idle = Vec::new();

@@ -10,7 +10,7 @@ use dfs_rpc::security::Caller;
 use tokio::time::{Instant, sleep_until};
 
 use super::{MetaService, access};
-use crate::raft::{ChangeBatch, FeedPosition};
+use crate::change_feed::{ChangeBatch, FeedPosition};
 
 /// Maximum number of changes per response, which keeps it below 1 MiB.
 const CHANGES_MAX: usize = 2048;
@@ -50,7 +50,7 @@ pub(super) async fn handle_watch(
         number: request.seq,
     };
     let mut deadline = started + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
-    let mut newest = service.raft.newest_change();
+    let mut newest = service.raft.changes().newest();
     loop {
         newest.mark_unchanged();
         let as_of = started.elapsed();
@@ -74,7 +74,8 @@ pub(super) async fn handle_watch(
         tokio::select! {
             // Never past the deadline, or the client's cache lease would expire.
             _ = newest.changed() => {
-                sleep_until(deadline.min(Instant::now() + batch_delay(service.raft.watchers()))).await;
+                let delay = batch_delay(service.raft.changes().watcher_count());
+                sleep_until(deadline.min(Instant::now() + delay)).await;
             }
             // Read again: only a current leader may assert that nothing has changed.
             () = sleep_until(deadline) => {}
@@ -97,7 +98,7 @@ fn read_changes(
         .session(session)
         .is_some_and(|record| access::owns(caller, record));
     let omitted = if is_own { session } else { SessionId(0) };
-    service.raft.changes_since(position, omitted, CHANGES_MAX)
+    service.raft.changes().since(position, omitted, CHANGES_MAX)
 }
 
 /// Removes the changes that the caller may not see. `state` must include all of them.

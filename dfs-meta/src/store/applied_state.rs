@@ -12,7 +12,7 @@ use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
 
 use super::StoreError;
-use crate::raft::types::{
+use crate::raft_types::{
     BatchOutcomes, Entry, LogId, MetaNode, RaftId, SnapshotMeta, StoredMembership,
 };
 

@@ -22,7 +22,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::ClusterId;
 use dfs_fsm::MetaState;
 use dfs_rpc::sim_hooks::spawn_blocking;
 use dfs_sys::failpoint::{self, Failpoint};
@@ -43,8 +42,9 @@ use super::{
 };
 use crate::{
     change_feed::ChangeFeed,
-    raft::types::{
-        BatchOutcomes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+    raft_types::{
+        BatchOutcomes, Entry, LeaderId, LogId, MetaNode, RaftId, SnapshotMeta, StoredMembership,
+        TypeConfig,
     },
 };
 
@@ -76,6 +76,9 @@ pub struct StoreStats {
     /// Total time for which apply has waited for a checkpoint.
     pub stall_time: Duration,
 }
+
+/// A Raft snapshot: its position in the log and its content.
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, RaftId, MetaNode, SnapshotData>;
 
 /// The content of a Raft snapshot.
 pub(crate) enum SnapshotData {
@@ -165,11 +168,6 @@ impl StateMachine {
     /// Timestamp of the last applied batch.
     pub(crate) fn now_ns(&self) -> i64 {
         self.shared.published.lock().now_ns()
-    }
-
-    /// The id of the cluster, once it has one.
-    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.read_local(MetaState::cluster_id)
     }
 
     /// Subscribes to the sequence number of the newest event.

@@ -15,7 +15,7 @@ use openraft::{
 use self::state_machine::start;
 use super::{StateMachine, StoreError};
 use crate::{
-    raft::types::{Entry, LeaderId, LogId, SharedBatch, TypeConfig, Vote},
+    raft_types::{Entry, LeaderId, LogId, SharedBatch, TypeConfig, Vote},
     wal::{self, LogStore, Wal, codec},
 };
 

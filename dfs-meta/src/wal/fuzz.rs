@@ -10,7 +10,7 @@ use super::{
     repair,
     watermark::{self, DurableWatermark, WatermarkFile},
 };
-use crate::raft::types::{Entry, LeaderId, LogId};
+use crate::raft_types::{Entry, LeaderId, LogId};
 
 const SALT: u32 = 0x5a17_5a17;
 

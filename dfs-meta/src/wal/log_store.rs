@@ -34,7 +34,7 @@ use super::{
     watermark::{DurableWatermark, WatermarkFile},
     writer::{Done, WalWriter, WriteRequest, WriterProgress},
 };
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 
 /// Maximum encoded size of the cached entries.
 const TAIL_BYTES_MAX: u64 = 32 << 20;
@@ -152,6 +152,11 @@ impl LogStore {
     pub(crate) fn is_blank(&self) -> bool {
         let view = self.view();
         view.vote.is_none() && view.last.is_none() && view.committed.is_none()
+    }
+
+    /// The last saved vote.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.view().vote
     }
 
     /// Index of the last entry.
@@ -474,7 +479,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.view().vote)
+        Ok(self.vote())
     }
 
     /// Only replication calls this.
@@ -606,7 +611,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::raft::types::LeaderId;
+    use crate::raft_types::LeaderId;
 
     #[derive(Clone, Debug)]
     enum Step {

@@ -19,7 +19,7 @@ use super::{
     watermark::{DurableWatermark, WatermarkFile},
 };
 use crate::{
-    raft::types::{LogId, Vote},
+    raft_types::{LogId, Vote},
     store::StoreError,
 };
 

@@ -15,7 +15,7 @@ use std::{
 
 use super::{RecordLocation, Replay, WalContents, read_entry, segment_numbers};
 use crate::{
-    raft::types::{Entry, LogId, Vote},
+    raft_types::{Entry, LogId, Vote},
     store::StoreError,
     wal::watermark::WatermarkFile,
 };

@@ -5,7 +5,7 @@ use std::error::Error;
 use proptest::prelude::*;
 
 use super::*;
-use crate::raft::types::{Entry, LeaderId, LogId};
+use crate::raft_types::{Entry, LeaderId, LogId};
 
 const SMALL_SEGMENT_BYTES: u64 = 2000;
 

@@ -24,7 +24,7 @@ use super::{
     StoreError,
     codec::{self, CodecError},
 };
-use crate::raft::types::Vote;
+use crate::raft_types::Vote;
 
 pub(super) const NAME: &str = "MARK";
 /// Size of the file in bytes. It fits in one sector, so writes are atomic.

@@ -27,7 +27,7 @@ use super::{
     StoreError, Wal,
     watermark::{DurableWatermark, WatermarkFile},
 };
-use crate::raft::types::{TypeConfig, Vote};
+use crate::raft_types::{TypeConfig, Vote};
 
 /// Maximum number of requests that share one flush.
 const FLUSH_REQUESTS_MAX: usize = 1024;

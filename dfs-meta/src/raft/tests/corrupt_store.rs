@@ -12,7 +12,7 @@ async fn purge_log(group: &Group, at: usize) {
     let handle = group.handle(at);
     let index = handle.clone_state().1;
     write_snapshot(handle).await;
-    let raft = handle.core.raft.get().unwrap();
+    let raft = group.raft(at);
     raft.trigger().purge_log(index).await.unwrap();
     raft.wait(Some(TIMEOUT))
         .metrics(

@@ -52,7 +52,7 @@ async fn leader_with_unreadable_entry_sends_a_snapshot_and_restarts() {
 
     // The damaged bytes are still on disk.
     let healed = (0..2)
-        .find(|at| group.handle(*at).core.log.unreadable_index().is_some())
+        .find(|at| group.node(*at).log().unreadable_index().is_some())
         .expect("the leader has read the entry");
     group.stop(healed).await;
     group.restart(healed).await;

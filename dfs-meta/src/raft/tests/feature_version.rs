@@ -5,10 +5,11 @@ use std::{fs, time::Duration};
 
 use dfs_common::ErrorCode;
 use dfs_fsm::{FEATURE_VERSION_MAX, MetaState};
-use tokio::{net::TcpListener, time::timeout};
+use dfs_proto::status::RpcError;
+use tokio::time::timeout;
 
 use super::group::{Group, TIMEOUT, run, start};
-use crate::raft::{Member, RaftSettings, feature_version::raise, leader_transfer, members};
+use crate::{raft::RaftSettings, test_support::listen_as};
 
 /// The feature version of a hypothetical next release.
 const NEXT_VERSION: u32 = FEATURE_VERSION_MAX + 1;
@@ -16,8 +17,16 @@ const NEXT_VERSION: u32 = FEATURE_VERSION_MAX + 1;
 /// Restarts a node as a release that supports the given feature version.
 async fn install(group: &mut Group, at: usize, version: u32) {
     group.stop(at).await;
-    group.feature_versions[at] = version;
+    group.settings[at].feature_version_max = version;
     group.restart(at).await;
+}
+
+async fn raise(group: &Group, at: usize) -> Result<u32, RpcError> {
+    group
+        .handle(at)
+        .member_admin()
+        .raise_feature_version()
+        .await
 }
 
 /// Makes a node the leader.
@@ -29,12 +38,11 @@ pub(super) async fn lead(group: &Group, at: usize) {
                 break;
             }
             // A node that was just started does not vote yet.
+            let members = group.handle(leader).member_admin();
             drop(
-                leader_transfer::transfer(
-                    &group.handle(leader).core,
-                    Some(group.settings(at).me.raft_id),
-                )
-                .await,
+                members
+                    .transfer_leadership(Some(&group.settings[at].me.name))
+                    .await,
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -66,20 +74,22 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
         install(&mut group, at, NEXT_VERSION).await;
     }
     lead(&group, 0).await;
-    let core = group.handle(0).core.clone();
-    assert_eq!(raise(&core).await, Ok(1), "one member has the old release");
+    assert_eq!(
+        raise(&group, 0).await,
+        Ok(1),
+        "one member has the old release"
+    );
     group.stop(2).await;
     assert_eq!(
-        raise(&core).await,
+        raise(&group, 0).await,
         Ok(1),
         "it may come back with any release"
     );
-    drop(core);
-    group.feature_versions[2] = NEXT_VERSION;
+    group.settings[2].feature_version_max = NEXT_VERSION;
     group.restart(2).await;
     timeout(TIMEOUT, async {
         // The leader may be replaced in between, and then the next one does it.
-        while raise(&group.handle(group.leader().await).core).await != Ok(NEXT_VERSION) {
+        while raise(&group, group.leader().await).await != Ok(NEXT_VERSION) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
@@ -109,13 +119,7 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     assert!(message.contains(text), "{message}");
 
     // A new member with the old release.
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("bound").to_string();
-    let me = Member {
-        raft_id: 9,
-        name: "meta-9".into(),
-        address,
-    };
+    let (me, listener) = listen_as(9).await;
     let join = vec![group.settings(0).me.address];
     let data_dir = group.path(0).with_extension("new");
     let new = run(
@@ -133,7 +137,10 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     let rejected = timeout(TIMEOUT, async {
         loop {
             let leader = group.leader().await;
-            let error = members::add(&group.handle(leader).core, me.clone(), None, &steps)
+            let error = group
+                .handle(leader)
+                .member_admin()
+                .add(&me, None, &steps)
                 .await
                 .expect_err("rejected");
             // One of three nodes is stopped, so one slow response causes a transient error.

@@ -5,15 +5,17 @@ use std::{path::PathBuf, time::Duration};
 use dfs_common::{ErrorCode, SessionId, Uuid, credential::Role};
 use dfs_fsm::{Command, CommandReply};
 use dfs_proto::status::RpcError;
-use dfs_rpc::{security::DataEncryption, transport};
+use dfs_rpc::transport;
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::{
-    DataDirError, LOG_BYTES_MAX, Member, RaftHandle, RaftNode, RaftNodeError, RaftSettings,
-    StoreError, StoreSettings, core::Phase,
+use crate::{
+    raft::{
+        DataDirError, RaftHandle, RaftNode, RaftNodeError, RaftSettings, StoreError,
+        consensus::Raft,
+    },
+    test_support::{self, issue, listen_as, raft_settings},
 };
-use crate::test_support::issue;
 
 /// Timeout for every wait in these tests.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -28,60 +30,46 @@ pub(super) struct RunningNode {
 
 /// The group.
 pub(super) struct Group {
-    dir: tempfile::TempDir,
-    peers: Vec<Member>,
-    snapshot_threshold: u64,
-    log_bytes_max: u64,
-    /// The highest feature version of each node; initially 1.
-    pub(super) feature_versions: Vec<u32>,
-    /// The longest election timeout of each node.
-    pub(super) election_max: Vec<Duration>,
+    _dir: tempfile::TempDir,
+    /// The settings with which each node starts next.
+    pub(super) settings: Vec<RaftSettings>,
     pub(super) nodes: Vec<Option<RunningNode>>,
+}
+
+/// Halves the election timeout, for tests that wait for it to pass several times.
+pub(super) fn short_elections(settings: &mut RaftSettings) {
+    settings.heartbeat_interval /= 2;
+    settings.election_timeout_min /= 2;
+    settings.election_timeout_max /= 2;
 }
 
 impl Group {
     /// Starts a group of `count` nodes, and waits until all of them are members.
     pub(super) async fn start(count: u64) -> Self {
-        Self::start_with(count, 8192).await
+        Self::start_with(count, |_| {}).await
     }
 
-    pub(super) async fn start_with(count: u64, snapshot_threshold: u64) -> Self {
-        Self::start_limited(count, snapshot_threshold, LOG_BYTES_MAX).await
-    }
-
-    pub(super) async fn start_limited(
-        count: u64,
-        snapshot_threshold: u64,
-        log_bytes_max: u64,
-    ) -> Self {
+    /// Like [`Group::start`], but calls `configure` on the settings of each node.
+    pub(super) async fn start_with(count: u64, configure: impl Fn(&mut RaftSettings)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut listeners = Vec::new();
-        let mut peers = Vec::new();
-        for id in 1..=count {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap().to_string();
-            peers.push(Member {
-                raft_id: id,
-                name: format!("meta-{id}"),
-                address,
-            });
-            listeners.push(listener);
+        let listening = futures::future::join_all((1..=count).map(listen_as)).await;
+        let (peers, listeners): (Vec<_>, Vec<_>) = listening.into_iter().unzip();
+        let mut all_settings = Vec::new();
+        let mut nodes = Vec::new();
+        for (me, listener) in peers.iter().zip(listeners) {
+            let mut settings = raft_settings(me.clone(), dir.path().join(&me.name));
+            settings.peers = peers.clone();
+            // Some tests depend on the position of the checkpoint.
+            settings.store.checkpoint_interval = Duration::from_secs(3600);
+            configure(&mut settings);
+            nodes.push(Some(run(settings.clone(), listener).await));
+            all_settings.push(settings);
         }
-        let versions = vec![1; peers.len()];
-        let election_max = vec![Duration::from_secs(1); peers.len()];
-        let mut group = Self {
-            dir,
-            peers,
-            snapshot_threshold,
-            log_bytes_max,
-            feature_versions: versions,
-            election_max,
-            nodes: Vec::new(),
+        let group = Self {
+            _dir: dir,
+            settings: all_settings,
+            nodes,
         };
-        for (at, listener) in listeners.into_iter().enumerate() {
-            let running = run(group.settings(at), listener).await;
-            group.nodes.push(Some(running));
-        }
         for at in 0..group.nodes.len() {
             group.joined(at).await;
         }
@@ -89,32 +77,11 @@ impl Group {
     }
 
     pub(super) fn path(&self, at: usize) -> PathBuf {
-        self.dir.path().join(&self.peers[at].name)
+        self.settings[at].data_dir.clone()
     }
 
     pub(super) fn settings(&self, at: usize) -> RaftSettings {
-        RaftSettings {
-            me: self.peers[at].clone(),
-            peers: self.peers.clone(),
-            join: Vec::new(),
-            data_dir: self.path(at),
-            heartbeat_interval: Duration::from_millis(100),
-            election_timeout_min: Duration::from_millis(800),
-            election_timeout_max: self.election_max[at],
-            store: StoreSettings {
-                // Some tests depend on the position of the checkpoint.
-                checkpoint_interval: Duration::from_secs(3600),
-                ..StoreSettings::default()
-            },
-            snapshot_threshold: self.snapshot_threshold,
-            log_retain_entries: 1000,
-            snapshot_catch_up_time: Duration::from_secs(2),
-            log_segment_bytes: crate::wal::SEGMENT_BYTES,
-            log_bytes_max: self.log_bytes_max,
-            feature_version_max: self.feature_versions[at],
-            trash_retention: std::time::Duration::ZERO,
-            cluster: dfs_fsm::ClusterSettings::default(),
-        }
+        self.settings[at].clone()
     }
 
     /// Stops a node. Its listener stops first, as when a process dies.
@@ -134,7 +101,7 @@ impl Group {
 
     /// Opens the listener of a node again.
     pub(super) async fn reopen_listener(&mut self, at: usize) {
-        let listener = listen_again(&self.peers[at].address).await;
+        let listener = listen_again(&self.settings[at].me.address).await;
         let RunningNode { node, .. } = self.nodes[at].take().expect("runs");
         self.nodes[at] = Some(serve(node, listener));
     }
@@ -152,8 +119,11 @@ impl Group {
             ..self.settings(at)
         };
         std::fs::rename(self.path(at), &kept.data_dir).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.peers[at].address = listener.local_addr().unwrap().to_string();
+        let (moved, listener) = listen_as(kept.me.raft_id).await;
+        for settings in &mut self.settings {
+            settings.peers[at] = moved.clone();
+        }
+        self.settings[at].me = moved;
         self.nodes[at] = Some(run(self.settings(at), listener).await);
         kept
     }
@@ -169,6 +139,14 @@ impl Group {
 
     pub(super) fn handle(&self, at: usize) -> &RaftHandle {
         &self.nodes[at].as_ref().expect("runs").handle
+    }
+
+    pub(super) fn node(&self, at: usize) -> &RaftNode {
+        &self.nodes[at].as_ref().expect("runs").node
+    }
+
+    pub(super) fn raft(&self, at: usize) -> &Raft {
+        self.node(at).consensus().raft().unwrap()
     }
 
     /// Waits until a node serves as the leader, and returns its index.
@@ -188,24 +166,14 @@ impl Group {
 
     /// Waits until the node at `at` is a member that has caught up.
     pub(super) async fn joined(&self, at: usize) {
-        let mut phase = self.handle(at).core.phase.subscribe();
-        timeout(TIMEOUT, phase.wait_for(|phase| *phase == Phase::Member))
-            .await
-            .expect("does not join")
-            .unwrap();
+        wait_until("the node joins", || self.node(at).local().is_full_member()).await;
     }
 
     /// Waits until the node at `at` has applied `index`.
     pub(super) async fn applied(&self, at: usize, index: u64) {
-        let handle = self.handle(at).clone();
-        let raft = timeout(TIMEOUT, async {
-            while handle.core.raft.get().is_none() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-            handle.core.raft.get().unwrap().clone()
-        });
-        let raft = raft.await.expect("starts");
-        raft.wait(Some(TIMEOUT))
+        wait_until("Raft starts", || self.node(at).consensus().raft().is_ok()).await;
+        self.raft(at)
+            .wait(Some(TIMEOUT))
             .applied_index_at_least(Some(index), "test")
             .await
             .unwrap();
@@ -235,7 +203,7 @@ impl Group {
 
 impl RunningNode {
     pub(super) fn address(&self) -> String {
-        self.handle.core.settings.me.address.clone()
+        self.node.local().me().address.clone()
     }
 
     pub(super) async fn stop(self) {
@@ -246,6 +214,16 @@ impl RunningNode {
             .unwrap();
         self.node.stop().await;
     }
+}
+
+/// Polls until `condition` holds.
+pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let polling = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    timeout(TIMEOUT, polling).await.expect(what);
 }
 
 /// Starts a node without a listener.
@@ -281,15 +259,7 @@ pub(super) async fn run(settings: RaftSettings, listener: TcpListener) -> Runnin
 fn serve(node: RaftNode, listener: TcpListener) -> RunningNode {
     let cancel = CancellationToken::new();
     let router = transport::server().add_service(node.service(cancel.clone()));
-    let stop = cancel.clone().cancelled_owned();
-    let incoming = transport::incoming(listener, node.handle().credentials(), DataEncryption::On);
-    let serving = tokio::spawn(async move {
-        // Connections would outlive a server that is merely dropped.
-        router
-            .serve_with_incoming_shutdown(incoming, stop)
-            .await
-            .unwrap();
-    });
+    let serving = test_support::serve(router, listener, node.local().credentials(), &cancel);
     RunningNode {
         handle: node.handle(),
         node,

@@ -20,13 +20,8 @@ use openraft::{
 
 use super::group::Group;
 use crate::{
-    raft::{
-        RecoveryError,
-        network::encode,
-        rescue,
-        snapshot_transfer::TransferHeader,
-        types::{Entry, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote},
-    },
+    raft::{RecoveryError, peer::encode, rescue, snapshot_transfer::TransferHeader},
+    raft_types::{Entry, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote},
     store::CheckpointHeader,
     test_support::issue,
     wal::LogStore,

@@ -1,11 +1,6 @@
 //! Test fixtures: an in-process metadata node and a raw gRPC client.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use dfs_common::{
     ChunkId, CredentialId, ErrorCode, InodeId, UploadId, Uuid,
@@ -23,19 +18,19 @@ use dfs_proto::{
     },
 };
 use dfs_rpc::{
-    security::{CapabilityKeys, Credentials, DataEncryption, Dialer, Grant},
+    security::{CapabilityKeys, Credentials, Dialer, Grant},
     transport::{self, Channel},
 };
 use parking_lot::Mutex;
-use tokio::{net::TcpListener, task::JoinHandle};
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
 use crate::{
     leader::{self, LeaderSettings, RepairSettings},
-    raft::{self, Member, RaftNode},
+    raft::{self, RaftNode},
     service::nodes::bound_incarnation,
-    test_support::{append_chunks, issue, issuer, new_file},
+    test_support::{append_chunks, issue, issuer, listen_as, new_file, raft_settings, serve},
 };
 
 pub(super) const CHUNK_SIZE: u32 = 64 << 10;
@@ -76,14 +71,13 @@ pub(super) fn fast_failure_detection() -> LeaderSettings {
 pub(super) struct TestCluster {
     controller: leader::Controller,
     node: RaftNode,
-    address: SocketAddr,
+    address: String,
     meta_credentials: Credentials,
     admin_credentials: Credentials,
     /// By the number of the fake storage node.
     storage_credentials: Mutex<BTreeMap<u8, Credentials>>,
     cancel: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
-    dir: PathBuf,
     _temp: tempfile::TempDir,
 }
 
@@ -96,41 +90,20 @@ impl TestCluster {
     pub(super) async fn start_from(backup: Option<&Path>, settings: LeaderSettings) -> Self {
         let temp = tempfile::tempdir().expect("temporary directory is created");
         let dir = temp.path().to_owned();
-        let listener = TcpListener::bind("127.0.0.1:0")
-            .await
-            .expect("listener binds");
-        let address = listener.local_addr().expect("bound");
-        let me = Member {
-            raft_id: 1,
-            name: "meta-1".into(),
-            address: address.to_string(),
-        };
+        let (me, listener) = listen_as(1).await;
+        let address = me.address.clone();
         if let Some(backup) = backup {
             raft::restore(backup, &dir, &me, None, None)
                 .await
                 .expect("backup is restored");
         }
         let raft_settings = raft::RaftSettings {
-            me: me.clone(),
-            peers: vec![me],
-            join: Vec::new(),
-            data_dir: dir.clone(),
-            heartbeat_interval: Duration::from_millis(100),
-            election_timeout_min: Duration::from_millis(400),
-            election_timeout_max: Duration::from_millis(800),
-            store: crate::raft::StoreSettings::default(),
-            snapshot_threshold: 8192,
-            log_retain_entries: 1000,
-            snapshot_catch_up_time: Duration::from_secs(2),
-            log_segment_bytes: crate::wal::SEGMENT_BYTES,
-            log_bytes_max: raft::LOG_BYTES_MAX,
-            feature_version_max: 1,
-            trash_retention: std::time::Duration::ZERO,
             cluster: dfs_fsm::ClusterSettings {
                 chunk_size: CHUNK_SIZE,
                 replication: 3,
                 write_quorum: 2,
             },
+            ..raft_settings(me, dir)
         };
         let credentials = issue("meta-1", Role::Meta);
         let node = RaftNode::start(raft_settings, credentials.clone())
@@ -144,16 +117,8 @@ impl TestCluster {
             controller.clone(),
             credentials.clone(),
         );
-        let incoming = transport::incoming(listener, &credentials, DataEncryption::On);
-        let stop = cancel.clone();
-        let serve = tokio::spawn(async move {
-            router
-                .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
-                .await
-                .expect("serves");
-        });
         let tasks = vec![
-            serve,
+            serve(router, listener, &credentials, &cancel),
             tokio::spawn(leader::run(controller.clone(), cancel.clone())),
         ];
         let cluster = Self {
@@ -165,7 +130,6 @@ impl TestCluster {
             storage_credentials: Mutex::default(),
             cancel,
             tasks,
-            dir,
             _temp: temp,
         };
         let handle = cluster.node.handle();
@@ -210,7 +174,7 @@ impl TestCluster {
     }
 
     pub(super) fn address(&self) -> String {
-        self.address.to_string()
+        self.address.clone()
     }
 
     /// Returns the credentials of the metadata node. Nothing refreshes them.
@@ -251,18 +215,17 @@ impl TestCluster {
         controller: leader::Controller,
         caller: &Credentials,
     ) -> Channel {
-        let listener = TcpListener::bind("127.0.0.1:0")
-            .await
-            .expect("listener binds");
-        let address = listener.local_addr().expect("bound").to_string();
+        let (me, listener) = listen_as(1).await;
         let credentials = self.meta_credentials.clone();
-        let incoming = transport::incoming(listener, &credentials, DataEncryption::On);
         let mut server = transport::server();
         let router = super::super::add_services(&mut server, self.raft(), controller, credentials);
-        let stop = self.cancel.clone().cancelled_owned();
-        tokio::spawn(router.serve_with_incoming_shutdown(incoming, stop));
-        transport::connect(&address, &Dialer::to_meta(caller), Duration::from_secs(1))
-            .expect("address is valid")
+        serve(router, listener, &self.meta_credentials, &self.cancel);
+        transport::connect(
+            &me.address,
+            &Dialer::to_meta(caller),
+            Duration::from_secs(1),
+        )
+        .expect("address is valid")
     }
 
     pub(super) fn meta_as(&self, credentials: &Credentials) -> MetadataServiceClient<Channel> {
@@ -347,7 +310,6 @@ impl TestCluster {
                 .expect("task does not panic");
         }
         self.node.stop().await;
-        assert!(self.dir.exists());
     }
 }
 

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{at, session};
 use crate::{
-    raft::types::{Entry, SharedBatch},
+    raft_types::{Entry, SharedBatch},
     store::{
         BlockEncoder, RecordStreamError, StateMachine, StoreDir, StoreError, StoreSettings,
         record_stream::decode_block,

@@ -1,4 +1,4 @@
-//! The openraft type configuration.
+//! The openraft type configuration, which the modules `raft`, `wal` and `store` share.
 
 use std::{fmt, sync::Arc};
 
@@ -9,8 +9,6 @@ use dfs_fsm::{
 use dfs_proto::v1;
 use prost::Message as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::store::{SnapshotData, StateMachine};
 
 /// Id of a metadata node in the Raft group.
 pub(crate) type RaftId = u64;
@@ -114,6 +112,9 @@ pub(crate) type Entry = <TypeConfig as openraft::RaftTypeConfig>::Entry;
 pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, RaftId, MetaNode>;
 /// The last log id and the membership of a snapshot.
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, RaftId, MetaNode>;
-pub(crate) type Snapshot = openraft::Snapshot<LeaderId, RaftId, MetaNode, SnapshotData>;
 pub(crate) type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// Returns the index of a log id, or 0 if there is none.
+pub(crate) fn index_or_zero(id: Option<LogId>) -> u64 {
+    id.map_or(0, |id| id.index)
+}

@@ -1,0 +1,159 @@
+//! The identity of this process: which node it is, of which cluster, and whether it may vote.
+
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, AtomicU64, Ordering},
+};
+
+use bytes::Bytes;
+use dfs_common::ClusterId;
+use dfs_proto::convert::id_bytes;
+use dfs_rpc::security::Credentials;
+use tokio::time::Instant;
+
+use super::{
+    data_dir::{DataDir, DataDirError},
+    error::RaftNodeError,
+    settings::{Member, RaftSettings},
+};
+use crate::raft_types::RaftId;
+
+/// The cluster id, which is unknown until the cluster is formed, and the cluster epoch. Unlike the
+/// identity file, it can be read while the disk is busy. The epoch is set before the id.
+pub(super) struct ClusterIdentity {
+    id: OnceLock<ClusterId>,
+    epoch: AtomicU64,
+}
+
+impl ClusterIdentity {
+    pub(super) fn id(&self) -> Option<ClusterId> {
+        self.id.get().copied()
+    }
+
+    /// The id as it appears in messages; empty while it is unknown.
+    pub(super) fn id_bytes(&self) -> Bytes {
+        self.id()
+            .map(|id| id_bytes(id.as_bytes()))
+            .unwrap_or_default()
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
+    }
+}
+
+/// This node's configuration and identity.
+pub(super) struct LocalNode {
+    settings: RaftSettings,
+    credentials: Credentials,
+    incarnation: u64,
+    dir: Arc<DataDir>,
+    cluster: Arc<ClusterIdentity>,
+    is_full_member: AtomicBool,
+    votes_from: Instant,
+}
+
+impl LocalNode {
+    pub(super) fn new(
+        settings: RaftSettings,
+        credentials: Credentials,
+        dir: DataDir,
+        votes_from: Instant,
+    ) -> Self {
+        let cluster = ClusterIdentity {
+            id: dir.cluster().map_or_else(OnceLock::new, OnceLock::from),
+            epoch: AtomicU64::new(dir.epoch()),
+        };
+        Self {
+            settings,
+            credentials,
+            incarnation: rand::random(),
+            dir: Arc::new(dir),
+            cluster: Arc::new(cluster),
+            is_full_member: AtomicBool::new(false),
+            votes_from,
+        }
+    }
+
+    pub(super) fn settings(&self) -> &RaftSettings {
+        &self.settings
+    }
+
+    pub(super) fn me(&self) -> &Member {
+        &self.settings.me
+    }
+
+    pub(super) fn id(&self) -> RaftId {
+        self.settings.me.raft_id
+    }
+
+    pub(super) fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    /// Random id that distinguishes this process from others that claim to be the same node.
+    pub(super) fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    pub(super) fn dir(&self) -> &DataDir {
+        &self.dir
+    }
+
+    pub(super) fn cluster(&self) -> &Arc<ClusterIdentity> {
+        &self.cluster
+    }
+
+    /// Whether this node has every vote and entry that it may ever have acknowledged. Until then it
+    /// receives entries, but does not vote.
+    pub(super) fn is_full_member(&self) -> bool {
+        self.is_full_member.load(Ordering::Acquire)
+    }
+
+    pub(super) fn become_full_member(&self) {
+        self.is_full_member.store(true, Ordering::Release);
+    }
+
+    /// Until this instant the node neither votes nor campaigns, because a lease that it granted
+    /// before its restart may still be valid.
+    pub(super) fn votes_from(&self) -> Instant {
+        self.votes_from
+    }
+
+    /// Updates the identity file on the blocking pool.
+    pub(super) async fn update_dir(
+        &self,
+        update: impl FnOnce(&DataDir) -> Result<(), DataDirError> + Send + 'static,
+    ) -> Result<(), RaftNodeError> {
+        let dir = self.dir.clone();
+        Ok(dfs_rpc::sim_hooks::spawn_blocking(move || update(&dir)).await??)
+    }
+
+    /// Durably makes this node part of `cluster`, which the node `source` has reported.
+    ///
+    /// # Errors
+    /// The node belongs to another cluster or epoch, or the identity file cannot be written.
+    pub(super) async fn adopt_cluster(
+        &self,
+        cluster: ClusterId,
+        epoch: u64,
+        source: &str,
+    ) -> Result<(), RaftNodeError> {
+        let ours = *self.cluster.id.get_or_init(|| {
+            self.cluster.epoch.store(epoch, Ordering::Release);
+            cluster
+        });
+        if ours != cluster {
+            let error = self.dir.other_cluster(ours, cluster, source.to_owned());
+            return Err(error.into());
+        }
+        if self.cluster.epoch() != epoch {
+            return Err(self.dir.stale_epoch(epoch, source.to_owned()).into());
+        }
+        if self.dir.cluster() != Some(cluster) {
+            self.update_dir(move |dir| dir.set_cluster(cluster, epoch))
+                .await?;
+        }
+        Ok(())
+    }
+}

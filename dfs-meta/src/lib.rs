@@ -4,7 +4,7 @@
 //! - `wal` and `store` persist the Raft log and the state.
 //! - [`leader`] has the leader's components: failure detection, placement, repair, garbage
 //!   collection.
-//! - [`service`] implements the gRPC services for clients, storage nodes and administrators.
+//! - `service` implements the gRPC services for clients, storage nodes and administrators.
 //! - [`offline`] restores or rescues a data directory.
 //! - `refresh` keeps this node's credentials current.
 //! - `metrics` exports Prometheus metrics.
@@ -21,7 +21,7 @@ pub mod raft;
 mod raft_types;
 mod refresh;
 pub mod server;
-pub mod service;
+mod service;
 mod store;
 #[cfg(test)]
 mod test_support;

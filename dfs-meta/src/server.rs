@@ -128,7 +128,6 @@ impl MetaServer {
                 .layer(rpc_metrics),
             node.handle(),
             control.clone(),
-            credentials.clone(),
         )
         .add_service(node.service(cancel.clone()));
         let stop = cancel.clone().cancelled_owned();

@@ -2,7 +2,7 @@
 //! in `dfs_proto::convert`) and translate them into state reads, Raft commands and calls to the
 //! leader's components.
 //!
-//! [`MetaService`] only dispatches: each RPC is a `handle_*` function in the module of its topic.
+//! Each RPC is a `handle_*` function in the module of its topic; the module `dispatch` lists them.
 //!
 //! Only the leader serves requests, except for `MetaStatus` and reads with a staleness bound.
 //! Otherwise followers respond with `NotLeader` and the leader's address.
@@ -14,6 +14,7 @@ mod backup;
 mod capabilities;
 mod credentials;
 mod disk_usage;
+mod dispatch;
 mod drain;
 mod events;
 mod files;
@@ -41,58 +42,23 @@ mod watch;
 
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_fsm::{MetaState, SecurityState};
-use dfs_proto::{
-    convert::NodeAddress,
-    status::RpcError,
-    v1::{
-        self,
-        admin_service_server::{AdminService, AdminServiceServer},
-        credential_service_server::{CredentialService, CredentialServiceServer},
-        metadata_service_server::{MetadataService, MetadataServiceServer},
-        security_service_server::{SecurityService, SecurityServiceServer},
-    },
-};
-use dfs_rpc::{
-    security::{Caller, Credentials, audit},
-    staleness::ReadBound,
-    transport::SourceAddress,
-};
-use tonic::{
-    Request, Response, Status,
-    transport::{Server, server::Router},
-};
+use dfs_proto::{convert::NodeAddress, status::RpcError};
+use dfs_rpc::staleness::ReadBound;
+pub(crate) use dispatch::add_services;
+use tonic::Status;
 
 use crate::{leader, raft};
 
-/// Maximum request size in bytes. The largest requests are commits, and renewals with many pins.
-const REQUEST_BYTES_MAX: usize = 32 << 20;
-/// Maximum request size of the credential and security services in bytes. `Join` is anonymous.
-const SECURITY_REQUEST_BYTES_MAX: usize = 64 << 10;
-
-/// Implements the gRPC services.
+/// What the handlers of all services work on.
 #[derive(Clone)]
-pub struct MetaService {
+struct MetaService {
     raft: raft::RaftHandle,
     controller: leader::Controller,
-    credentials: Credentials,
     /// Set only in the copy of the service that handles one follower read.
     read_bound: Option<ReadBound>,
 }
 
 impl MetaService {
-    fn new(
-        raft: raft::RaftHandle,
-        controller: leader::Controller,
-        credentials: Credentials,
-    ) -> Self {
-        Self {
-            raft,
-            controller,
-            credentials,
-            read_bound: None,
-        }
-    }
-
     /// Reads the state within the staleness bound of the request, or else linearizably.
     async fn read_state<R>(&self, f: impl FnOnce(&MetaState) -> R) -> Result<R, RpcError> {
         match self.read_bound {
@@ -110,18 +76,6 @@ impl MetaService {
         Ok(leader::run_scan(move || f(&state)).await?)
     }
 
-    /// Returns the caller of a request. The transport learns of a revocation only with this node's
-    /// next refresh, so the replicated state is checked too.
-    fn authenticate<T>(&self, request: &Request<T>, method: &str) -> Result<Caller, RpcError> {
-        let caller = Caller::of(request.extensions())?;
-        self.raft
-            .read_local(|state| {
-                credentials::check_not_revoked(state.security(), caller.credential())
-            })
-            .inspect_err(|error| audit::denial(&caller, method, error))?;
-        Ok(caller)
-    }
-
     /// Reads the security state linearizably.
     async fn security(&self) -> Result<SecurityState, RpcError> {
         self.raft
@@ -133,243 +87,6 @@ impl MetaService {
 /// A response stream.
 type ResponseStream<T> =
     std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;
-/// The future of a server-streaming RPC.
-type Streaming<'future, T> =
-    std::pin::Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'future>>;
-
-/// Generates trait methods that call the corresponding handler.
-macro_rules! dispatch {
-    ($($name:ident ( $request:ident ) -> $response:ident => $handler:path;)*) => {
-        $(
-            fn $name<'life, 'future>(
-                &'life self,
-                request: Request<v1::$request>,
-            ) -> std::pin::Pin<
-                Box<dyn Future<Output = Result<Response<v1::$response>, Status>> + Send + 'future>,
-            >
-            where
-                'life: 'future,
-                Self: 'future,
-            {
-                Box::pin(async move {
-                    let method = stringify!($request).trim_end_matches("Request");
-                    let bounded = follower::admit(self, request.metadata(), method).await?;
-                    let service = bounded.as_ref().unwrap_or(self);
-                    let caller = service.authenticate(&request, method)?;
-                    let mut result = match $handler(service, &caller, request.into_inner()).await {
-                        Ok(response) => Ok(Response::new(response)),
-                        Err(error) => Err(reject(&caller, method, error)),
-                    };
-                    follower::add_receipt(service, &mut result);
-                    result
-                })
-            }
-        )*
-    };
-}
-
-impl MetadataService for MetaService {
-    dispatch! {
-        open_session(OpenSessionRequest) -> OpenSessionResponse => session::handle_open_session;
-        renew_session(RenewSessionRequest) -> RenewSessionResponse => session::handle_renew_session;
-        close_session(CloseSessionRequest) -> CloseSessionResponse => session::handle_close_session;
-        report_load(ReportLoadRequest) -> ReportLoadResponse => load::handle_report_load;
-        lookup(LookupRequest) -> AttrResponse => namespace::handle_lookup;
-        get_attr(GetAttrRequest) -> AttrResponse => namespace::handle_get_attr;
-        read_dir(ReadDirRequest) -> ReadDirResponse => namespace::handle_read_dir;
-        read_link(ReadLinkRequest) -> ReadLinkResponse => namespace::handle_read_link;
-        get_xattr(GetXattrRequest) -> GetXattrResponse => namespace::handle_get_xattr;
-        list_xattr(ListXattrRequest) -> ListXattrResponse => namespace::handle_list_xattr;
-        get_names(GetNamesRequest) -> GetNamesResponse => namespace::handle_get_names;
-        stat_fs(StatFsRequest) -> StatFsResponse => namespace::handle_stat_fs;
-        watch(WatchRequest) -> WatchResponse => watch::handle_watch;
-        lock(LockRequest) -> LockResponse => locks::handle_lock;
-        mutate(MutateRequest) -> MutateResponse => mutation::handle_mutate;
-        reserve_name(ReserveNameRequest) -> ReserveNameResponse => reservations::handle_reserve_name;
-        abandon(AbandonRequest) -> AbandonResponse => reservations::handle_abandon;
-        get_layout(GetLayoutRequest) -> GetLayoutResponse => files::handle_get_layout;
-        get_layouts(GetLayoutsRequest) -> GetLayoutsResponse => files::handle_get_layouts;
-        allocate_chunks(AllocateChunksRequest) -> AllocateChunksResponse => files::handle_allocate_chunks;
-        get_chunk_locations(GetChunkLocationsRequest) -> GetChunkLocationsResponse => files::handle_get_chunk_locations;
-        list_files(ListFilesRequest) -> ListFilesResponse => listing::handle_list_files;
-        report_corruption(ReportCorruptionRequest) -> ReportCorruptionResponse => files::handle_report_corruption;
-        register_node(RegisterNodeRequest) -> RegisterNodeResponse => nodes::handle_register_node;
-        deregister_node(DeregisterNodeRequest) -> DeregisterNodeResponse => nodes::handle_deregister_node;
-        node_starting(NodeStartingRequest) -> NodeStartingResponse => nodes::handle_node_starting;
-        heartbeat(HeartbeatRequest) -> HeartbeatResponse => nodes::handle_heartbeat;
-        report_repair_result(ReportRepairResultRequest) -> ReportRepairResultResponse => nodes::handle_report_repair_result;
-    }
-}
-
-impl AdminService for MetaService {
-    dispatch! {
-        cluster_status(ClusterStatusRequest) -> ClusterStatusResponse => admin::handle_cluster_status;
-        meta_status(MetaStatusRequest) -> MetaStatusResponse => admin::handle_meta_status;
-        file_users(FileUsersRequest) -> FileUsersResponse => admin::handle_file_users;
-        get_load(GetLoadRequest) -> GetLoadResponse => load::handle_get_load;
-        list_events(ListEventsRequest) -> ListEventsResponse => events::handle_list_events;
-        trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse => admin::handle_trigger_snapshot;
-        list_trash(ListTrashRequest) -> ListTrashResponse => trash::handle_list_trash;
-        empty_trash(EmptyTrashRequest) -> EmptyTrashResponse => trash::handle_empty_trash;
-        trash_retention(TrashRetentionRequest) -> TrashRetentionResponse => trash::handle_trash_retention;
-        repair_status(RepairStatusRequest) -> RepairStatusResponse => repair::handle_repair_status;
-        repair_queue(RepairQueueRequest) -> RepairQueueResponse => repair::handle_repair_queue;
-        repair_now(RepairNowRequest) -> RepairNowResponse => repair::handle_repair_now;
-        set_repair_limits(SetRepairLimitsRequest) -> SetRepairLimitsResponse => repair::handle_set_repair_limits;
-        set_replication(SetReplicationRequest) -> SetReplicationResponse => replication::handle_set_replication;
-        scrub_status(ScrubStatusRequest) -> ScrubStatusResponse => scrub::handle_scrub_status;
-        control_scrub(ControlScrubRequest) -> ControlScrubResponse => scrub::handle_control_scrub;
-        remove_meta_node(RemoveMetaNodeRequest) -> RemoveMetaNodeResponse => members::handle_remove_meta_node;
-        transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse => members::handle_transfer_leader;
-        finish_restore(FinishRestoreRequest) -> FinishRestoreResponse => admin::handle_finish_restore;
-        change_node(ChangeNodeRequest) -> ChangeNodeResponse => drain::handle_change_node;
-        rebalance(RebalanceRequest) -> RebalanceResponse => drain::handle_rebalance;
-        create_subvolume(CreateSubvolumeRequest) -> CreateSubvolumeResponse => subvolumes::handle_create_subvolume;
-        remove_subvolume(RemoveSubvolumeRequest) -> RemoveSubvolumeResponse => subvolumes::handle_remove_subvolume;
-        list_subvolumes(ListSubvolumesRequest) -> ListSubvolumesResponse => subvolumes::handle_list_subvolumes;
-        set_quota(SetQuotaRequest) -> UpdateSubvolumeResponse => subvolumes::handle_set_quota;
-        set_policy(SetPolicyRequest) -> UpdateSubvolumeResponse => subvolumes::handle_set_policy;
-        set_snapshot_schedule(SetSnapshotScheduleRequest) -> UpdateSubvolumeResponse => subvolumes::handle_set_snapshot_schedule;
-        create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse => snapshots::handle_create_snapshot;
-        delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse => snapshots::handle_delete_snapshot;
-        list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse => snapshots::handle_list_snapshots;
-    }
-
-    type AddMetaNodeStream = ResponseStream<v1::MembershipProgress>;
-    type BackupStream = ResponseStream<v1::BackupPart>;
-    type DiffSnapshotsStream = ResponseStream<v1::DiffSnapshotsResponse>;
-    type DiskUsageStream = ResponseStream<v1::DiskUsageResponse>;
-
-    fn add_meta_node<'life, 'future>(
-        &'life self,
-        request: Request<v1::AddMetaNodeRequest>,
-    ) -> Streaming<'future, Self::AddMetaNodeStream>
-    where
-        'life: 'future,
-        Self: 'future,
-    {
-        Box::pin(async move {
-            let caller = self.authenticate(&request, "AddMetaNode")?;
-            let responses = members::handle_add_meta_node(self, caller, request.into_inner())?;
-            Ok(Response::new(Box::pin(responses) as Self::AddMetaNodeStream))
-        })
-    }
-
-    fn backup<'life, 'future>(
-        &'life self,
-        request: Request<v1::BackupRequest>,
-    ) -> Streaming<'future, Self::BackupStream>
-    where
-        'life: 'future,
-        Self: 'future,
-    {
-        Box::pin(async move {
-            let caller = self.authenticate(&request, "Backup")?;
-            let responses = backup::handle_backup(self, &caller, request.into_inner()).await?;
-            Ok(Response::new(Box::pin(responses) as Self::BackupStream))
-        })
-    }
-
-    fn diff_snapshots<'life, 'future>(
-        &'life self,
-        request: Request<v1::DiffSnapshotsRequest>,
-    ) -> Streaming<'future, Self::DiffSnapshotsStream>
-    where
-        'life: 'future,
-        Self: 'future,
-    {
-        Box::pin(async move {
-            let caller = self.authenticate(&request, "DiffSnapshots")?;
-            let responses =
-                snapshots::handle_diff_snapshots(self, &caller, request.into_inner()).await?;
-            Ok(Response::new(responses))
-        })
-    }
-
-    fn disk_usage<'life, 'future>(
-        &'life self,
-        request: Request<v1::DiskUsageRequest>,
-    ) -> Streaming<'future, Self::DiskUsageStream>
-    where
-        'life: 'future,
-        Self: 'future,
-    {
-        Box::pin(async move {
-            let caller = self.authenticate(&request, "DiskUsage")?;
-            let responses =
-                disk_usage::handle_disk_usage(self, &caller, request.into_inner()).await?;
-            Ok(Response::new(responses))
-        })
-    }
-}
-
-#[tonic::async_trait]
-impl CredentialService for MetaService {
-    dispatch! {
-        refresh(RefreshRequest) -> RefreshResponse => credentials::handle_refresh;
-    }
-
-    async fn join(
-        &self,
-        request: Request<v1::JoinRequest>,
-    ) -> Result<Response<v1::JoinResponse>, Status> {
-        let source = request.extensions().get::<SourceAddress>();
-        let source = source.and_then(|source| Some(source.0?.ip()));
-        let response = credentials::handle_join(self, source, request.into_inner()).await?;
-        Ok(Response::new(response))
-    }
-}
-
-impl SecurityService for MetaService {
-    dispatch! {
-        create_token(CreateTokenRequest) -> CreateTokenResponse => security::handle_create_token;
-        list_tokens(ListTokensRequest) -> ListTokensResponse => security::handle_list_tokens;
-        revoke_token(RevokeTokenRequest) -> RevokeTokenResponse => security::handle_revoke_token;
-        list_credentials(ListCredentialsRequest) -> ListCredentialsResponse => security::handle_list_credentials;
-        revoke_credential(RevokeCredentialRequest) -> RevokeCredentialResponse => security::handle_revoke_credential;
-        list_authorities(ListAuthoritiesRequest) -> ListAuthoritiesResponse => security::handle_list_authorities;
-        add_authority(AddAuthorityRequest) -> AddAuthorityResponse => security::handle_add_authority;
-        retire_authorities(RetireAuthoritiesRequest) -> RetireAuthoritiesResponse => security::handle_retire_authorities;
-        list_clients(ListClientsRequest) -> ListClientsResponse => security::handle_list_clients;
-        evict_client(EvictClientRequest) -> EvictClientResponse => security::handle_evict_client;
-    }
-}
-
-/// Adds all services except Raft's to `server`.
-#[must_use]
-pub fn add_services<L: Clone>(
-    server: &mut Server<L>,
-    raft: raft::RaftHandle,
-    controller: leader::Controller,
-    credentials: Credentials,
-) -> Router<L> {
-    let service = MetaService::new(raft, controller, credentials);
-    server
-        .add_service(
-            MetadataServiceServer::new(service.clone())
-                .max_decoding_message_size(REQUEST_BYTES_MAX),
-        )
-        .add_service(
-            CredentialServiceServer::new(service.clone())
-                .max_decoding_message_size(SECURITY_REQUEST_BYTES_MAX),
-        )
-        .add_service(
-            SecurityServiceServer::new(service.clone())
-                .max_decoding_message_size(SECURITY_REQUEST_BYTES_MAX),
-        )
-        .add_service(AdminServiceServer::new(service))
-}
-
-/// Converts the error of a handler, and records it in the audit log if it is a denial.
-fn reject(caller: &Caller, method: &str, error: RpcError) -> Status {
-    if matches!(
-        error.code,
-        ErrorCode::PermissionDenied | ErrorCode::ReadOnly
-    ) {
-        audit::denial(caller, method, &error);
-    }
-    error.into()
-}
 
 fn invalid(message: impl Into<String>) -> RpcError {
     RpcError::new(ErrorCode::InvalidArgument, message)

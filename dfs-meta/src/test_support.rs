@@ -1,4 +1,4 @@
-//! Builders of commands, credentials and servers that the tests of several modules share.
+//! Builders of commands, credentials and settings that the tests of several modules share.
 
 use std::{
     path::PathBuf,
@@ -12,13 +12,8 @@ use dfs_common::{
     credential::{AccessScope, Capability, Credential, Role},
 };
 use dfs_fsm::{MetaState, kv::MemoryStore};
-use dfs_rpc::{
-    security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials, DataEncryption},
-    transport,
-};
-use tokio::{net::TcpListener, task::JoinHandle};
-use tokio_util::sync::CancellationToken;
-use tonic::transport::server::Router;
+use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
+use tokio::net::TcpListener;
 
 use crate::{
     raft::{LOG_BYTES_MAX, Member, RaftSettings},
@@ -137,16 +132,4 @@ pub(crate) fn raft_settings(me: Member, data_dir: PathBuf) -> RaftSettings {
         trash_retention: Duration::ZERO,
         cluster: dfs_fsm::ClusterSettings::default(),
     }
-}
-
-/// Serves `router` until `cancel` is cancelled. The task ends when all connections have closed.
-pub(crate) fn serve(
-    router: Router,
-    listener: TcpListener,
-    credentials: &Credentials,
-    cancel: &CancellationToken,
-) -> JoinHandle<()> {
-    let incoming = transport::incoming(listener, credentials, DataEncryption::On);
-    let serving = router.serve_with_incoming_shutdown(incoming, cancel.clone().cancelled_owned());
-    tokio::spawn(async { serving.await.expect("serves") })
 }

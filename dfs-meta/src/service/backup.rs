@@ -12,10 +12,10 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_sys::clock::unix_now_ns;
 use tokio::{runtime::Handle, sync::mpsc};
-use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{MetaService, audit_trail};
+use super::{MetaService, ResponseStream, audit_trail};
 use crate::store::write_records;
 
 /// Size of one message, in bytes.
@@ -32,7 +32,7 @@ pub(super) async fn handle_backup(
     service: &MetaService,
     caller: &Caller,
     _: v1::BackupRequest,
-) -> Result<impl Stream<Item = Part> + Send + use<>, RpcError> {
+) -> Result<ResponseStream<v1::BackupPart>, RpcError> {
     let (state, last_index, last_term) = freeze_for_backup(service).await?;
     let backup_header = backup_header(service, &state, last_index, last_term);
     // Recorded before the transfer, because even a partial backup contains the cluster's keys.
@@ -72,7 +72,7 @@ pub(super) async fn handle_backup(
             }
         }
     });
-    Ok(ReceiverStream::new(stream))
+    Ok(Box::pin(ReceiverStream::new(stream)))
 }
 
 /// Freezes the state and returns it with the index and term of its last entry. The state includes

@@ -37,10 +37,10 @@ pub(super) struct CallerCapabilities {
 impl CallerCapabilities {
     pub(super) fn new(service: &MetaService, caller: &Caller) -> Self {
         Self {
-            keys: service.credentials.capability_keys(),
+            keys: service.raft.credentials().capability_keys(),
             holder: caller.credential().id,
             role: caller.credential().role,
-            now_ns: service.credentials.cluster_time_ns(),
+            now_ns: service.raft.credentials().cluster_time_ns(),
         }
     }
 

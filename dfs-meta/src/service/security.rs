@@ -282,7 +282,7 @@ async fn wait_for_adoption(service: &MetaService) {
         let version = service
             .raft
             .read_local(|state| state.security().bundle_version());
-        if service.credentials.trust_bundle().version == version {
+        if service.raft.credentials().trust_bundle().version == version {
             return;
         }
         tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;

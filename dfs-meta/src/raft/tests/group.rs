@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use dfs_common::{ErrorCode, SessionId, Uuid, credential::Role};
 use dfs_fsm::{Command, CommandReply};
 use dfs_proto::status::RpcError;
-use dfs_rpc::transport;
+use dfs_rpc::{security::DataEncryption, transport};
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +14,7 @@ use crate::{
         DataDirError, RaftHandle, RaftNode, RaftNodeError, RaftSettings, StoreError,
         consensus::Raft,
     },
-    test_support::{self, issue, listen_as, raft_settings},
+    test_support::{issue, listen_as, raft_settings},
 };
 
 /// Timeout for every wait in these tests.
@@ -259,7 +259,11 @@ pub(super) async fn run(settings: RaftSettings, listener: TcpListener) -> Runnin
 fn serve(node: RaftNode, listener: TcpListener) -> RunningNode {
     let cancel = CancellationToken::new();
     let router = transport::server().add_service(node.service(cancel.clone()));
-    let serving = test_support::serve(router, listener, node.local().credentials(), &cancel);
+    let stop = cancel.clone().cancelled_owned();
+    let incoming = transport::incoming(listener, node.local().credentials(), DataEncryption::On);
+    // Connections would outlive a server that is merely dropped.
+    let serving = router.serve_with_incoming_shutdown(incoming, stop);
+    let serving = tokio::spawn(async { serving.await.unwrap() });
     RunningNode {
         handle: node.handle(),
         node,

@@ -18,11 +18,11 @@ use dfs_proto::{
     },
 };
 use dfs_rpc::{
-    security::{CapabilityKeys, Credentials, Dialer, Grant},
+    security::{CapabilityKeys, Credentials, DataEncryption, Dialer, Grant},
     transport::{self, Channel},
 };
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
@@ -30,7 +30,7 @@ use crate::{
     leader::{self, LeaderSettings, RepairSettings},
     raft::{self, RaftNode},
     service::nodes::bound_incarnation,
-    test_support::{append_chunks, issue, issuer, listen_as, new_file, raft_settings, serve},
+    test_support::{append_chunks, issue, issuer, listen_as, new_file, raft_settings},
 };
 
 pub(super) const CHUNK_SIZE: u32 = 64 << 10;
@@ -111,14 +111,8 @@ impl TestCluster {
             .expect("starts");
         let cancel = CancellationToken::new();
         let controller = leader::Controller::new(node.handle(), settings);
-        let router = super::super::add_services(
-            &mut transport::server(),
-            node.handle(),
-            controller.clone(),
-            credentials.clone(),
-        );
         let tasks = vec![
-            serve(router, listener, &credentials, &cancel),
+            serve(listener, node.handle(), controller.clone(), &cancel),
             tokio::spawn(leader::run(controller.clone(), cancel.clone())),
         ];
         let cluster = Self {
@@ -216,10 +210,7 @@ impl TestCluster {
         caller: &Credentials,
     ) -> Channel {
         let (me, listener) = listen_as(1).await;
-        let credentials = self.meta_credentials.clone();
-        let mut server = transport::server();
-        let router = super::super::add_services(&mut server, self.raft(), controller, credentials);
-        serve(router, listener, &self.meta_credentials, &self.cancel);
+        serve(listener, self.raft(), controller, &self.cancel);
         transport::connect(
             &me.address,
             &Dialer::to_meta(caller),
@@ -311,6 +302,14 @@ impl TestCluster {
         }
         self.node.stop().await;
     }
+}
+
+/// Serves all services except Raft's until `cancel` is cancelled.
+fn serve(listener: TcpListener, raft: raft::RaftHandle, controller: leader::Controller, cancel: &CancellationToken) -> JoinHandle<()> {
+    let incoming = transport::incoming(listener, raft.credentials(), DataEncryption::On);
+    let router = crate::service::add_services(&mut transport::server(), raft, controller);
+    let serving = router.serve_with_incoming_shutdown(incoming, cancel.clone().cancelled_owned());
+    tokio::spawn(async { serving.await.expect("serves") })
 }
 
 /// Returns the error code of a request that must fail.

@@ -46,7 +46,9 @@ use dfs_sys::{
     failpoint::{self, Failpoint},
 };
 use parking_lot::{Mutex, MutexGuard};
-use record::{RECORD_HEADER_BYTES, RecordKind, Records, head, other_version, push, segment_header};
+use record::{
+    RECORD_HEADER_BYTES, Record, RecordKind, Records, head, other_version, push, segment_header,
+};
 
 use crate::{
     raft_types::{Entry, LogId, Vote},
@@ -123,20 +125,17 @@ struct ActiveSegment {
     has_purged_entries: bool,
 }
 
-/// The latest vote, committed and purged records, encoded.
-#[derive(Clone, Default, Debug, PartialEq, Eq)]
-struct HardState {
-    vote: Option<Vec<u8>>,
-    committed: Option<Vec<u8>>,
-    purged: Option<(u64, Vec<u8>)>,
-}
-
-/// The contents of the WAL, without entry payloads.
-#[derive(Default)]
-pub(crate) struct WalContents {
+/// The latest vote, committed and purged log id.
+#[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
+pub(crate) struct HardState {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
+}
+
+/// The contents of the WAL, without entry payloads.
+pub(crate) struct WalContents {
+    pub(crate) hard_state: HardState,
     /// Log id and encoded size in bytes of each entry, in order.
     pub(crate) entries: Vec<(LogId, u32)>,
 }
@@ -175,7 +174,7 @@ impl Wal {
             tail = Some(replay.replay_segment(*number, at + 1 == segment_numbers.len())?);
         }
         let tail = tail.expect("there is at least one segment");
-        let contents = replay.contents()?;
+        let contents = replay.contents();
         let index = Mutex::new(replay.index);
         Ok((
             Self {
@@ -229,13 +228,7 @@ impl Wal {
         for (entry, value) in records {
             let length = u32::try_from(value.len()).map_err(io::Error::other)?;
             let at = tail.end + (tail.unwritten.len() + RECORD_HEADER_BYTES) as u64;
-            push(
-                &mut tail.unwritten,
-                tail.salt,
-                RecordKind::Entry,
-                *entry,
-                value,
-            );
+            tail.buffer(RecordKind::Entry, *entry, value);
             index.entries.insert(
                 *entry,
                 RecordLocation {
@@ -253,50 +246,32 @@ impl Wal {
     /// Discards the entries from `since` on.
     pub(crate) fn truncate(&self, since: u64) {
         let tail = &mut *self.tail();
-        push(
-            &mut tail.unwritten,
-            tail.salt,
-            RecordKind::Truncated,
-            since,
-            &[],
-        );
+        tail.buffer(RecordKind::Truncated, since, &[]);
         self.index().entries.split_off(&since);
     }
 
-    /// Discards the entries up to and including `upto`. `record` is the encoded log id.
-    pub(crate) fn purge(&self, upto: u64, record: Vec<u8>) {
+    /// Discards the entries up to and including `upto`.
+    pub(crate) fn purge(&self, upto: LogId) {
         let tail = &mut *self.tail();
-        push(
-            &mut tail.unwritten,
-            tail.salt,
-            RecordKind::Purged,
-            upto,
-            &record,
-        );
-        tail.hard_state.purged = Some((upto, record));
+        tail.buffer(RecordKind::Purged, upto.index, &codec::encode(&upto));
+        tail.hard_state.purged = Some(upto);
         tail.has_purged_entries = true;
         let index = &mut *self.index();
-        index.entries = index.entries.split_off(&(upto.saturating_add(1)));
+        index.entries = index.entries.split_off(&upto.index.saturating_add(1));
     }
 
     /// Sets the vote.
-    pub(crate) fn put_vote(&self, record: Vec<u8>) {
+    pub(crate) fn put_vote(&self, vote: Vote) {
         let tail = &mut *self.tail();
-        push(&mut tail.unwritten, tail.salt, RecordKind::Vote, 0, &record);
-        tail.hard_state.vote = Some(record);
+        tail.buffer(RecordKind::Vote, 0, &codec::encode(&vote));
+        tail.hard_state.vote = Some(vote);
     }
 
     /// Sets the committed log id.
-    pub(crate) fn put_committed(&self, record: Vec<u8>) {
+    pub(crate) fn put_committed(&self, committed: LogId) {
         let tail = &mut *self.tail();
-        push(
-            &mut tail.unwritten,
-            tail.salt,
-            RecordKind::Committed,
-            0,
-            &record,
-        );
-        tail.hard_state.committed = Some(record);
+        tail.buffer(RecordKind::Committed, 0, &codec::encode(&committed));
+        tail.hard_state.committed = Some(committed);
     }
 
     /// Makes all changes so far durable.
@@ -402,6 +377,11 @@ impl Wal {
 }
 
 impl ActiveSegment {
+    /// Buffers a record for the next flush.
+    fn buffer(&mut self, kind: RecordKind, index: u64, value: &[u8]) {
+        push(&mut self.unwritten, self.salt, kind, index, value);
+    }
+
     /// Writes the buffered records.
     fn write(&mut self, segment_bytes: u64) -> io::Result<()> {
         if self.has_torn_tail {
@@ -437,19 +417,40 @@ impl HardState {
     /// Encodes the header of segment `number`, followed by the hard state.
     fn segment_prefix(&self, number: u64, salt: u32) -> Vec<u8> {
         let mut bytes = segment_header(number, salt).to_vec();
-        let mut put = |kind, index, record: Option<&Vec<u8>>| {
-            record
-                .into_iter()
-                .for_each(|record| push(&mut bytes, salt, kind, index, record));
-        };
-        put(RecordKind::Vote, 0, self.vote.as_ref());
-        put(RecordKind::Committed, 0, self.committed.as_ref());
-        put(
-            RecordKind::Purged,
-            self.purged.as_ref().map_or(0, |(upto, _)| *upto),
-            self.purged.as_ref().map(|(_, r)| r),
-        );
+        let records = [
+            self.vote
+                .map(|vote| (RecordKind::Vote, 0, codec::encode(&vote))),
+            self.committed
+                .map(|id| (RecordKind::Committed, 0, codec::encode(&id))),
+            self.purged
+                .map(|id| (RecordKind::Purged, id.index, codec::encode(&id))),
+        ];
+        for (kind, index, value) in records.into_iter().flatten() {
+            push(&mut bytes, salt, kind, index, &value);
+        }
         bytes
+    }
+
+    /// Applies a record of the segment at `path`, unless it is an entry or a truncation.
+    fn replay(&mut self, path: &Path, record: &Record<'_>) -> Result<(), StoreError> {
+        let value = record.value;
+        match record.kind {
+            RecordKind::Entry | RecordKind::Truncated => {}
+            RecordKind::Vote => self.vote = Some(decode(path, "the vote", value)?),
+            RecordKind::Committed => {
+                self.committed = Some(decode(path, "the committed log id", value)?);
+            }
+            RecordKind::Purged => {
+                let what = "the purged log id";
+                let purged: LogId = decode(path, what, value)?;
+                if purged.index != record.index {
+                    let reason = "it does not match the index of its record";
+                    return Err(corrupt(path, what, &reason));
+                }
+                self.purged = Some(purged);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -478,7 +479,22 @@ fn read_entry(
             &"its checksum does not match",
         ));
     }
-    codec::decode(value).map_err(|e| decode_error(&path, &format!("entry {index}"), &e))
+    decode(&path, &format!("entry {index}"), value)
+}
+
+/// Returns the log id in an entry record of the segment at `path`.
+fn entry_id(path: &Path, record: &Record<'_>) -> Result<LogId, StoreError> {
+    let what = format!("entry {}", record.index);
+    let id: LogId =
+        codec::decode_prefix(record.value).map_err(|e| decode_error(path, &what, &e))?;
+    if id.index != record.index {
+        return Err(corrupt(
+            path,
+            &what,
+            &format!("it holds entry {}", id.index),
+        ));
+    }
+    Ok(id)
 }
 
 /// Replays the segments in order.
@@ -532,20 +548,11 @@ impl<'a> Replay<'a> {
                 let what = format!("index {}", record.index);
                 return Err(corrupt(&path, &what, &"it is out of range"));
             }
+            self.hard_state.replay(&path, &record)?;
             match record.kind {
                 RecordKind::Entry => {
-                    let what = format!("entry {}", record.index);
-                    let id: LogId = codec::decode_prefix(record.value)
-                        .map_err(|e| decode_error(&path, &what, &e))?;
-                    if id.index != record.index {
-                        return Err(corrupt(
-                            &path,
-                            &what,
-                            &format!("it holds entry {}", id.index),
-                        ));
-                    }
-                    let length =
-                        u32::try_from(record.value.len()).map_err(|e| corrupt(&path, &what, &e))?;
+                    let id = entry_id(&path, &record)?;
+                    let length = u32::try_from(record.value.len()).expect("was read from a u32");
                     let location = RecordLocation {
                         segment: number,
                         offset: record.offset as u64,
@@ -559,10 +566,8 @@ impl<'a> Replay<'a> {
                     self.index.entries.split_off(&record.index);
                     self.ids.split_off(&record.index);
                 }
-                RecordKind::Vote => self.hard_state.vote = Some(record.value.to_vec()),
-                RecordKind::Committed => self.hard_state.committed = Some(record.value.to_vec()),
+                RecordKind::Vote | RecordKind::Committed => {}
                 RecordKind::Purged => {
-                    self.hard_state.purged = Some((record.index, record.value.to_vec()));
                     let first_kept = record.index.saturating_add(1);
                     self.index.entries = self.index.entries.split_off(&first_kept);
                     self.ids = self.ids.split_off(&first_kept);
@@ -610,47 +615,30 @@ impl<'a> Replay<'a> {
             has_torn_tail: torn,
             unwritten: Vec::new(),
             has_entries: false,
-            hard_state: self.hard_state.clone(),
+            hard_state: self.hard_state,
             // A crash may have happened between a purge and the removal of files.
             has_purged_entries: true,
         })
     }
 
-    fn contents(&self) -> Result<WalContents, StoreError> {
-        let root = self.root;
-        let hard_state = &self.hard_state;
-        let record = hard_state.purged.as_ref().map(|(_, record)| record);
-        let purged: Option<LogId> = decode_optional(root, "the purged log id", record)?;
-        if purged.map(|id| id.index) != hard_state.purged.as_ref().map(|(upto, _)| *upto) {
-            let reason = "it does not match the index of its record";
-            return Err(corrupt(root, "the purged log id", &reason));
+    fn contents(&self) -> WalContents {
+        let entries = self.index.entries.iter();
+        WalContents {
+            hard_state: self.hard_state,
+            entries: entries
+                .map(|(index, location)| (self.ids[index], location.length))
+                .collect(),
         }
-        let sizes = self
-            .index
-            .entries
-            .iter()
-            .map(|(index, location)| (self.ids[index], location.length));
-        Ok(WalContents {
-            vote: decode_optional(root, "the vote", hard_state.vote.as_ref())?,
-            committed: decode_optional(
-                root,
-                "the committed log id",
-                hard_state.committed.as_ref(),
-            )?,
-            purged,
-            entries: sizes.collect(),
-        })
     }
 }
 
-fn decode_optional<T: serde::de::DeserializeOwned>(
-    root: &Path,
+/// Decodes the value of the record that `what` describes.
+fn decode<T: serde::de::DeserializeOwned>(
+    path: &Path,
     what: &str,
-    record: Option<&Vec<u8>>,
-) -> Result<Option<T>, StoreError> {
-    record
-        .map(|bytes| codec::decode(bytes).map_err(|e| decode_error(root, what, &e)))
-        .transpose()
+    value: &[u8],
+) -> Result<T, StoreError> {
+    codec::decode(value).map_err(|error| decode_error(path, what, &error))
 }
 
 fn corrupt(path: &Path, record: &str, reason: &dyn ToString) -> StoreError {

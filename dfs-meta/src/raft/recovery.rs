@@ -364,7 +364,7 @@ fn replay(dir: &DataDir, store_dir: &StoreDir) -> Result<ReplayedLog, RecoveryEr
             .map_err(StoreError::from)?;
     }
     let (Some(last), Some(cluster)) = (state.last_log_id(), state.state().cluster_id()) else {
-        return Err(match log.purged {
+        return Err(match log.hard_state.purged {
             Some(purged) => StoreError::NoStore {
                 path: store_dir.path().to_owned(),
                 purged: purged.index,
@@ -396,6 +396,7 @@ fn replay(dir: &DataDir, store_dir: &StoreDir) -> Result<ReplayedLog, RecoveryEr
         last_index: last.index,
         last_term: last.leader_id.term,
         committed_index: log
+            .hard_state
             .committed
             .map(|id| id.index)
             .max(covered)
@@ -410,7 +411,7 @@ fn replay(dir: &DataDir, store_dir: &StoreDir) -> Result<ReplayedLog, RecoveryEr
     };
     let origin = RecoveryOrigin {
         last,
-        voted: log.vote.map_or(0, |vote| vote.leader_id.term),
+        voted: log.hard_state.vote.map_or(0, |vote| vote.leader_id.term),
         now_ns: state.now_ns(),
         cluster,
         epoch: dir.epoch(),

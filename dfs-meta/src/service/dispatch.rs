@@ -11,10 +11,20 @@ use dfs_proto::{
         security_service_server::{SecurityService, SecurityServiceServer},
     },
 };
-use dfs_rpc::{security::{Caller, audit}, transport::SourceAddress};
-use tonic::{Request, Response, Status, transport::{Server, server::Router}};
+use dfs_rpc::{
+    security::{Caller, audit},
+    transport::SourceAddress,
+};
+use tonic::{
+    Request, Response, Status,
+    transport::{Server, server::Router},
+};
 
-use super::{MetaService, ResponseStream, admin, backup, credentials, disk_usage, drain, events, files, follower, listing, load, locks, members, mutation, namespace, nodes, repair, replication, reservations, scrub, security, session, snapshots, subvolumes, trash, watch};
+use super::{
+    MetaService, ResponseStream, admin, backup, credentials, disk_usage, drain, events, files,
+    follower, listing, load, locks, members, mutation, namespace, nodes, repair, replication,
+    reservations, scrub, security, session, snapshots, subvolumes, trash, watch,
+};
 use crate::{leader, raft};
 
 /// Maximum request size in bytes. The largest requests are commits, and renewals with many pins.
@@ -126,25 +136,38 @@ impl AdminService for MetaService {
     type DiffSnapshotsStream = ResponseStream<v1::DiffSnapshotsResponse>;
     type DiskUsageStream = ResponseStream<v1::DiskUsageResponse>;
 
-    async fn add_meta_node(&self, request: Request<v1::AddMetaNodeRequest>) -> Result<Response<Self::AddMetaNodeStream>, Status> {
+    async fn add_meta_node(
+        &self,
+        request: Request<v1::AddMetaNodeRequest>,
+    ) -> Result<Response<Self::AddMetaNodeStream>, Status> {
         let caller = authenticate(self, &request, "AddMetaNode")?;
         let responses = members::handle_add_meta_node(self, caller, request.into_inner())?;
         Ok(Response::new(responses))
     }
 
-    async fn backup(&self, request: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+    async fn backup(
+        &self,
+        request: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
         let caller = authenticate(self, &request, "Backup")?;
         let responses = backup::handle_backup(self, &caller, request.into_inner()).await?;
         Ok(Response::new(responses))
     }
 
-    async fn diff_snapshots(&self, request: Request<v1::DiffSnapshotsRequest>) -> Result<Response<Self::DiffSnapshotsStream>, Status> {
+    async fn diff_snapshots(
+        &self,
+        request: Request<v1::DiffSnapshotsRequest>,
+    ) -> Result<Response<Self::DiffSnapshotsStream>, Status> {
         let caller = authenticate(self, &request, "DiffSnapshots")?;
-        let responses = snapshots::handle_diff_snapshots(self, &caller, request.into_inner()).await?;
+        let responses =
+            snapshots::handle_diff_snapshots(self, &caller, request.into_inner()).await?;
         Ok(Response::new(responses))
     }
 
-    async fn disk_usage(&self, request: Request<v1::DiskUsageRequest>) -> Result<Response<Self::DiskUsageStream>, Status> {
+    async fn disk_usage(
+        &self,
+        request: Request<v1::DiskUsageRequest>,
+    ) -> Result<Response<Self::DiskUsageStream>, Status> {
         let caller = authenticate(self, &request, "DiskUsage")?;
         let responses = disk_usage::handle_disk_usage(self, &caller, request.into_inner()).await?;
         Ok(Response::new(responses))
@@ -189,7 +212,11 @@ pub(crate) fn add_services<L: Clone>(
     raft: raft::RaftHandle,
     controller: leader::Controller,
 ) -> Router<L> {
-    let service = MetaService { raft, controller, read_bound: None };
+    let service = MetaService {
+        raft,
+        controller,
+        read_bound: None,
+    };
     server
         .add_service(
             MetadataServiceServer::new(service.clone())
@@ -208,7 +235,11 @@ pub(crate) fn add_services<L: Clone>(
 
 /// Returns the caller of a request. The transport learns of a revocation only with this node's next
 /// refresh, so the replicated state is checked too.
-fn authenticate<T>(service: &MetaService, request: &Request<T>, method: &str) -> Result<Caller, RpcError> {
+fn authenticate<T>(
+    service: &MetaService,
+    request: &Request<T>,
+    method: &str,
+) -> Result<Caller, RpcError> {
     let caller = Caller::of(request.extensions())?;
     service
         .raft
@@ -227,4 +258,3 @@ fn reject(caller: &Caller, method: &str, error: RpcError) -> Status {
     }
     error.into()
 }
-

@@ -48,10 +48,6 @@ fn blank(index: u64) -> Entry {
     Entry::new_blank(at(index))
 }
 
-fn encoded(value: &impl serde::Serialize) -> Vec<u8> {
-    codec::encode(value).expect("value is encodable")
-}
-
 fn session(index: u64, bytes: usize) -> Entry {
     let description = "x".repeat(bytes);
     let command = Command::OpenSession {
@@ -243,7 +239,10 @@ fn disk_usage(path: &Path) -> u64 {
 fn bad_value_checksum_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
     let (wal, _) = Wal::open(dir.path(), wal::SEGMENT_BYTES)?;
-    wal.put_entries(&[(0, encoded(&blank(0))), (1, b"\x02 no such thing".to_vec())])?;
+    wal.put_entries(&[
+        (0, codec::encode(&blank(0))),
+        (1, b"\x02 no such thing".to_vec()),
+    ])?;
     wal.flush()?;
     drop(wal);
     let error = LogStore::open(dir.path())
@@ -264,7 +263,7 @@ fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
     let put = |record: Vec<u8>| -> Outcome<_> {
         let dir = tempfile::tempdir()?;
         let (wal, _) = Wal::open(dir.path(), wal::SEGMENT_BYTES)?;
-        wal.put_entries(&[(0, encoded(&blank(0))), (1, record)])?;
+        wal.put_entries(&[(0, codec::encode(&blank(0))), (1, record)])?;
         wal.flush()?;
         Ok((dir, wal))
     };
@@ -276,7 +275,7 @@ fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
             "{text}"
         );
     };
-    for record in [b"\x63 another format".to_vec(), encoded(&())] {
+    for record in [b"\x63 another format".to_vec(), codec::encode(&())] {
         let (dir, wal) = put(record)?;
         drop(wal);
         let path = dir.path().join("journal-0000000001");
@@ -285,7 +284,7 @@ fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
         assert!(fs::read(&path)? == before, "the file must not be modified");
     }
     // Payloads are decoded lazily.
-    let (_dir, wal) = put(encoded(&(at(1), 99_u32)))?;
+    let (_dir, wal) = put(codec::encode(&(at(1), 99_u32)))?;
     check(wal.read(0, 2).expect_err("payload type is unknown").source);
     Ok(())
 }
@@ -315,7 +314,7 @@ async fn missing_first_segment_is_reported() -> Outcome {
 fn missing_entry_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
     let (wal, _) = Wal::open(dir.path(), wal::SEGMENT_BYTES)?;
-    let record = |index| (index, encoded(&blank(index)));
+    let record = |index| (index, codec::encode(&blank(index)));
     wal.put_entries(&[record(0), record(2)])?;
     wal.flush()?;
     drop(wal);
@@ -367,10 +366,10 @@ async fn log_behind_watermark_is_rejected() -> Outcome {
         error.contains("up to 19, and it ends at 18") && error.contains("start this node again"),
         "{error}"
     );
-    change(&|wal| wal.put_entries(&[(19, encoded(&blank(19)))]))?;
+    change(&|wal| wal.put_entries(&[(19, codec::encode(&blank(19)))]))?;
     drop(LogStore::open(dir.path())?);
     change(&|wal| {
-        wal.put_vote(encoded(&Vote::new(1, 1)));
+        wal.put_vote(Vote::new(1, 1));
         Ok(())
     })?;
     let error = open_error();

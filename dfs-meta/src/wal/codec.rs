@@ -26,10 +26,11 @@ pub(crate) enum CodecError {
     Parse(#[from] postcard::Error),
 }
 
-pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    let mut bytes = postcard::to_extend(value, vec![0; HEADER_BYTES])?;
+pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+    let mut bytes =
+        postcard::to_extend(value, vec![0; HEADER_BYTES]).expect("serializing to memory succeeds");
     write_header(&mut bytes);
-    Ok(bytes)
+    bytes
 }
 
 /// Fills in the first [`HEADER_BYTES`] of `bytes` for the payload that follows them.
@@ -67,7 +68,7 @@ mod tests {
 
     #[test]
     fn any_changed_byte_is_detected() {
-        let bytes = encode(&(7u64, "text")).unwrap();
+        let bytes = encode(&(7u64, "text"));
         assert_eq!(decode::<(u64, String)>(&bytes).unwrap(), (7, "text".into()));
         assert_eq!(decode_prefix::<u64>(&bytes).unwrap(), 7);
         for at in 0..bytes.len() {

@@ -74,7 +74,7 @@ fn write_segments(root: &Path, mut instructions: &[u8]) {
         match operation % 12 {
             0 => {
                 let entry = Entry::new_blank(log_id(next_entry));
-                let value = codec::encode(&entry).expect("an entry is encodable");
+                let value = codec::encode(&entry);
                 push(&mut segment, SALT, RecordKind::Entry, next_entry, &value);
                 next_entry += 1;
             }

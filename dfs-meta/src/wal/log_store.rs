@@ -16,7 +16,7 @@ use std::{
     io,
     ops::{Bound, RangeBounds},
     path::Path,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
@@ -30,7 +30,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 
 use super::{
-    SEGMENT_BYTES, StoreError, UnreadableEntry, Wal, codec,
+    HardState, SEGMENT_BYTES, StoreError, UnreadableEntry, Wal, codec,
     watermark::{DurableWatermark, WatermarkFile},
     writer::{Done, WalWriter, WriteRequest, WriterProgress},
 };
@@ -95,14 +95,19 @@ impl LogStore {
         let (wal, contents) = Wal::open(root, segment_bytes)?;
         let wal = Arc::new(wal);
         let watermark = WatermarkFile::open(root)?;
-        let purged_next = contents.purged.map_or(0, |id| id.index + 1);
+        let HardState {
+            vote,
+            committed,
+            purged,
+        } = contents.hard_state;
+        let purged_next = purged.map_or(0, |id| id.index + 1);
         let mut view = LogView {
-            vote: contents.vote,
-            committed: contents.committed,
-            purged: contents.purged,
+            vote,
+            committed,
+            purged,
+            last: purged,
             ..LogView::default()
         };
-        view.last = view.purged;
         for (id, size) in contents
             .entries
             .into_iter()
@@ -132,10 +137,7 @@ impl LogStore {
             },
             wal.path(),
         )?;
-        let progress = Arc::new(WriterProgress::default());
-        progress
-            .flushed_next
-            .store(view.tail_from, Ordering::Relaxed);
+        let progress = Arc::new(WriterProgress::new(view.tail_from));
         let writer = WalWriter::start(wal.clone(), watermark, progress.clone())?;
         Ok(Self {
             shared: Arc::new(LogStoreInner {
@@ -197,7 +199,7 @@ impl LogStore {
 
     /// Size on disk in bytes, updated every few seconds.
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.shared.progress.size_bytes.load(Ordering::Relaxed)
+        self.shared.progress.size_bytes()
     }
 
     /// How long the oldest pending write has been waiting for the disk.
@@ -212,7 +214,7 @@ impl LogStore {
 
     /// Writes what is queued, flushes, and stops the writer.
     pub(crate) async fn close(&self) -> io::Result<()> {
-        let committed = self.take_committed_record()?;
+        let committed = self.take_committed();
         self.request(|done| WriteRequest::Close { committed, done })
             .await
     }
@@ -247,10 +249,7 @@ impl LogStore {
         let truncated = self
             .request(|done| WriteRequest::Truncate { since, done })
             .await;
-        self.shared
-            .progress
-            .flushed_next
-            .fetch_min(since, Ordering::AcqRel);
+        self.shared.progress.record_truncated(since);
         truncated
     }
 
@@ -258,15 +257,11 @@ impl LogStore {
         self.shared.view.lock()
     }
 
-    /// Encodes the committed log id if it changed since it was last written.
-    fn take_committed_record(&self) -> io::Result<Option<Vec<u8>>> {
+    /// Returns the committed log id if it changed since it was last written.
+    fn take_committed(&self) -> Option<LogId> {
         let mut view = self.view();
-        if !std::mem::take(&mut view.committed_dirty) {
-            return Ok(None);
-        }
-        view.committed
-            .map(|id| codec::encode(&id).map_err(io::Error::other))
-            .transpose()
+        let is_dirty = std::mem::take(&mut view.committed_dirty);
+        view.committed.filter(|_| is_dirty)
     }
 
     async fn request(&self, make: impl FnOnce(Done) -> WriteRequest) -> io::Result<()> {
@@ -522,11 +517,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let bytes = codec::encode(vote).map_err(io::Error::other)?;
-        let committed = self.take_committed_record()?;
+        let committed = self.take_committed();
         self.request(|done| WriteRequest::Vote {
             vote: *vote,
-            bytes,
             committed,
             done,
         })
@@ -559,7 +552,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut records = Vec::new();
         let mut decoded = Vec::new();
         for entry in entries {
-            let bytes = codec::encode(&entry).map_err(io::Error::other)?;
+            let bytes = codec::encode(&entry);
             let size = u32::try_from(bytes.len()).map_err(io::Error::other)?;
             records.push((entry.log_id.index, bytes));
             decoded.push((entry, size));
@@ -568,9 +561,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         for (entry, size) in decoded {
             view.push(entry, size);
         }
-        view.trim(self.shared.progress.flushed_next.load(Ordering::Acquire));
+        view.trim(self.shared.progress.flushed_next());
         drop(view);
-        let committed = self.take_committed_record()?;
+        let committed = self.take_committed();
         self.shared.writer.send(WriteRequest::Append {
             records,
             committed,
@@ -597,11 +590,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.view().purge(log_id);
         // A purge need not be durable, and waiting for it would block openraft's heartbeats.
-        let bytes = codec::encode(&log_id).map_err(io::Error::other)?;
-        self.shared.writer.send(WriteRequest::Purge {
-            upto: log_id.index,
-            bytes,
-        })
+        self.shared
+            .writer
+            .send(WriteRequest::Purge { upto: log_id })
     }
 }
 

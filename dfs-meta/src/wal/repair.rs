@@ -13,15 +13,12 @@ use dfs_sys::{
 };
 
 use super::{
-    HardState, codec, path_of,
+    HardState, entry_id, path_of,
     record::{Record, RecordKind, Records, other_version, push},
     segment_numbers,
     watermark::{DurableWatermark, WatermarkFile},
 };
-use crate::{
-    raft_types::{LogId, Vote},
-    store::StoreError,
-};
+use crate::{raft_types::LogId, store::StoreError};
 
 /// Rewrites the log in `root` without the entries up to `snapshot`, which is the last log id of a
 /// verified snapshot. Returns `false`, and changes nothing, if that could lose an acknowledged
@@ -43,8 +40,7 @@ pub(crate) fn repair(root: &Path, snapshot: LogId) -> Result<bool, StoreError> {
 
     let number = numbers.last().map_or(1, |last| last + 1);
     let path = path_of(root, number);
-    scan.encode(number)
-        .and_then(|bytes| atomic_file::write_tmp(&path, &bytes))
+    atomic_file::write_tmp(&path, &scan.encode(number))
         .and_then(|tmp| atomic_file::rename_with_failpoint(Failpoint::LogRenamed, &tmp, &path))
         .map_err(StoreError::io(&path))?;
     for number in numbers {
@@ -68,9 +64,7 @@ pub(crate) fn repair(root: &Path, snapshot: LogId) -> Result<bool, StoreError> {
 /// The valid records of a damaged log.
 struct LogScan {
     snapshot: LogId,
-    vote: Option<Vote>,
-    committed: Option<LogId>,
-    purged: Option<LogId>,
+    hard_state: HardState,
     /// Whether the snapshot's last entry follows the last damage.
     has_snapshot_entry: bool,
     /// The encoded entries that follow both the snapshot and the last damage.
@@ -87,9 +81,7 @@ impl LogScan {
     fn read(root: &Path, numbers: &[u64], snapshot: LogId) -> Option<Self> {
         let mut scan = Self {
             snapshot,
-            vote: None,
-            committed: None,
-            purged: None,
+            hard_state: HardState::default(),
             has_snapshot_entry: false,
             entries: BTreeMap::new(),
             discarded: None,
@@ -119,7 +111,7 @@ impl LogScan {
                 continue;
             };
             loop {
-                records.try_for_each(|record| scan.add(record))?;
+                records.try_for_each(|record| scan.add(&path, &record))?;
                 let end = records.end;
                 let has_more = records.skip_damage();
                 // The active segment may end with zeros or a torn write.
@@ -142,13 +134,11 @@ impl LogScan {
     }
 
     /// Replays a record. Returns `None` if its value is invalid.
-    fn add(&mut self, record: Record<'_>) -> Option<()> {
+    fn add(&mut self, path: &Path, record: &Record<'_>) -> Option<()> {
+        self.hard_state.replay(path, record).ok()?;
         match record.kind {
             RecordKind::Entry => {
-                let id: LogId = codec::decode_prefix(record.value).ok()?;
-                if id.index != record.index {
-                    return None;
-                }
+                let id = entry_id(path, record).ok()?;
                 if id.index == self.snapshot.index {
                     self.has_snapshot_entry = id == self.snapshot;
                 } else if id.index > self.snapshot.index {
@@ -156,45 +146,34 @@ impl LogScan {
                 }
             }
             RecordKind::Truncated => drop(self.entries.split_off(&record.index)),
-            RecordKind::Vote => self.vote = Some(codec::decode(record.value).ok()?),
-            RecordKind::Committed => self.committed = Some(codec::decode(record.value).ok()?),
-            RecordKind::Purged => self.purged = Some(codec::decode(record.value).ok()?),
+            RecordKind::Vote | RecordKind::Committed | RecordKind::Purged => {}
         }
         Some(())
     }
 
     /// Returns how far the log reaches, or `None` if the entries do not continue the snapshot.
     fn extent(&self) -> Option<DurableWatermark> {
+        let HardState { vote, purged, .. } = self.hard_state;
         // Without either proof, the entries may belong to a history that the snapshot replaced.
-        let follows_snapshot = self.purged == Some(self.snapshot)
-            || (self.has_snapshot_entry
-                && self.purged.is_none_or(|id| id.index < self.snapshot.index));
+        let follows_snapshot = purged == Some(self.snapshot)
+            || (self.has_snapshot_entry && purged.is_none_or(|id| id.index < self.snapshot.index));
         let next = self.snapshot.index + 1 + self.entries.len() as u64;
         let is_contiguous = self.entries.keys().all(|index| *index < next);
-        (follows_snapshot && is_contiguous && self.discarded < Some(next)).then_some(
-            DurableWatermark {
-                next,
-                vote: self.vote,
-            },
-        )
+        (follows_snapshot && is_contiguous && self.discarded < Some(next))
+            .then_some(DurableWatermark { next, vote })
     }
 
     /// Encodes the whole log as segment `number`.
-    fn encode(&self, number: u64) -> std::io::Result<Vec<u8>> {
+    fn encode(&self, number: u64) -> Vec<u8> {
         let hard_state = HardState {
-            vote: self.vote.as_ref().map(encode_value).transpose()?,
-            committed: self.committed.as_ref().map(encode_value).transpose()?,
-            purged: Some((self.snapshot.index, encode_value(&self.snapshot)?)),
+            purged: Some(self.snapshot),
+            ..self.hard_state
         };
         let salt = rand::random();
         let mut bytes = hard_state.segment_prefix(number, salt);
         for (index, value) in &self.entries {
             push(&mut bytes, salt, RecordKind::Entry, *index, value);
         }
-        Ok(bytes)
+        bytes
     }
-}
-
-fn encode_value<T: serde::Serialize>(value: &T) -> std::io::Result<Vec<u8>> {
-    codec::encode(value).map_err(std::io::Error::other)
 }

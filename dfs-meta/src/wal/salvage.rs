@@ -13,12 +13,8 @@ use std::{
     sync::Arc,
 };
 
-use super::{RecordLocation, Replay, WalContents, read_entry, segment_numbers};
-use crate::{
-    raft_types::{Entry, LogId, Vote},
-    store::StoreError,
-    wal::watermark::WatermarkFile,
-};
+use super::{HardState, RecordLocation, Replay, read_entry, segment_numbers};
+use crate::{raft_types::Entry, store::StoreError, wal::watermark::WatermarkFile};
 
 /// Maximum encoded size of the entries read at once, unless a single entry is larger.
 const READ_BYTES_MAX: u64 = 2 << 20;
@@ -28,9 +24,7 @@ pub(crate) struct SalvagedLog {
     root: PathBuf,
     entries: BTreeMap<u64, RecordLocation>,
     files: BTreeMap<u64, Arc<File>>,
-    pub(crate) vote: Option<Vote>,
-    pub(crate) committed: Option<LogId>,
-    pub(crate) purged: Option<LogId>,
+    pub(crate) hard_state: HardState,
     /// One description per corrupt part.
     pub(crate) damage: Vec<String>,
     /// First and last index of the entries that are lost.
@@ -67,12 +61,7 @@ impl SalvagedLog {
                 runs.push(std::mem::take(&mut replay.index.entries));
             }
         }
-        let WalContents {
-            vote,
-            committed,
-            purged,
-            ..
-        } = replay.contents()?;
+        let hard_state = replay.hard_state;
         runs.push(replay.index.entries);
         let watermark_next = if root_exists {
             WatermarkFile::open(root).map(|mark| mark.current().next)
@@ -88,7 +77,7 @@ impl SalvagedLog {
             .filter_map(|part| part.last_key_value())
             .map(|(last, _)| last + 1);
         let original_end = ends.max().unwrap_or(0).max(watermark_next);
-        if original_end == 0 && vote.is_none() {
+        if original_end == 0 && hard_state.vote.is_none() {
             damage.push(format!(
                 "{} holds no log: everything after the last snapshot is lost",
                 root.display()
@@ -102,9 +91,7 @@ impl SalvagedLog {
             root: root.to_owned(),
             entries,
             files,
-            vote,
-            committed,
-            purged,
+            hard_state,
             damage,
             lost,
         })

@@ -15,13 +15,9 @@ fn id(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: 1 }, index)
 }
 
-fn record(value: &impl serde::Serialize) -> Vec<u8> {
-    codec::encode(value).expect("value is encodable")
-}
-
 fn entry(term: u64, index: u64) -> (u64, Vec<u8>) {
     let entry: Entry = openraft::entry::RaftEntry::new_blank(id(term, index));
-    (index, record(&entry))
+    (index, codec::encode(&entry))
 }
 
 fn open(dir: &Path) -> Outcome<Wal> {
@@ -53,7 +49,12 @@ fn summary(dir: &Path) -> Outcome<Summary> {
         .map(|entry| (entry.log_id.leader_id.term, entry.log_id.index))
         .collect();
     assert_eq!(read, entries, "the index matches the readable entries");
-    Ok((entries, contents.vote, contents.committed, contents.purged))
+    let HardState {
+        vote,
+        committed,
+        purged,
+    } = contents.hard_state;
+    Ok((entries, vote, committed, purged))
 }
 
 fn names(dir: &Path) -> Outcome<Vec<String>> {
@@ -127,18 +128,18 @@ impl Model {
                 self.terms.drain(..usize::try_from(count)?);
                 self.first += count;
                 self.purged = Some(id(1, upto));
-                wal.purge(upto, record(&id(1, upto)));
+                wal.purge(id(1, upto));
             }
             Step::Vote => {
                 self.term += 1;
                 let vote = Vote::new(self.term, 1);
                 self.vote = Some(vote);
-                wal.put_vote(record(&vote));
+                wal.put_vote(vote);
             }
             Step::Committed => {
                 let committed = id(self.term, self.next());
                 self.committed = Some(committed);
-                wal.put_committed(record(&committed));
+                wal.put_committed(committed);
             }
             Step::Reopen => {}
         }
@@ -226,7 +227,7 @@ fn check_power_failure(
     // Records after the hole must not reappear when the hole is filled.
     let wal = open(dir.path())?;
     let vote = Vote::new(1000, 1);
-    wal.put_vote(record(&vote));
+    wal.put_vote(vote);
     wal.flush()?;
     drop(wal);
     assert_eq!(
@@ -293,11 +294,11 @@ fn corruption_after_open_is_detected_on_read() -> Outcome {
 fn purged_segments_are_deleted_after_crash() -> Outcome {
     let dir = tempfile::tempdir()?;
     let wal = open(dir.path())?;
-    wal.put_vote(record(&Vote::new(7, 1)));
+    wal.put_vote(Vote::new(7, 1));
     fill(&wal, 500)?;
     let before = names(dir.path())?.len();
     assert!(before > 5);
-    wal.purge(300, record(&id(1, 300)));
+    wal.purge(id(1, 300));
     // The purge record is on disk, but the crash happens before a segment is deleted.
     wal.tail().write(SMALL_SEGMENT_BYTES)?;
     drop(wal);
@@ -328,7 +329,7 @@ fn missing_purged_segment_does_not_block_deletion() -> Outcome {
     fill(&wal, 500)?;
     // Simulate a directory sync that failed after the segment was removed.
     fs::remove_file(path_of(dir.path(), 1))?;
-    wal.purge(300, record(&id(1, 300)));
+    wal.purge(id(1, 300));
     wal.flush()?;
     let needed = wal.index().entries[&301].segment;
     assert!(needed > 2, "several segments were purged");
@@ -435,7 +436,7 @@ fn damaged_log(damaged: u64) -> Outcome<Files> {
     let vote = Vote::new(1, 1);
     for first in (0..180).step_by(10) {
         if first == 170 {
-            wal.put_vote(record(&vote));
+            wal.put_vote(vote);
         }
         let entries: Vec<_> = (first..first + 10).map(|index| entry(1, index)).collect();
         wal.put_entries(&entries)?;

@@ -135,7 +135,7 @@ impl WatermarkFile {
 
 /// The contents of the file: length of the record, record, zeros.
 fn block(watermark: DurableWatermark) -> io::Result<[u8; SIZE]> {
-    let record = codec::encode(&watermark).map_err(io::Error::other)?;
+    let record = codec::encode(&watermark);
     let mut block = [0; SIZE];
     block[0] = u8::try_from(record.len()).map_err(io::Error::other)?;
     let payload = block

@@ -27,7 +27,7 @@ use super::{
     StoreError, Wal,
     watermark::{DurableWatermark, WatermarkFile},
 };
-use crate::raft_types::{TypeConfig, Vote};
+use crate::raft_types::{LogId, TypeConfig, Vote};
 
 /// Maximum number of requests that share one flush.
 const FLUSH_REQUESTS_MAX: usize = 1024;
@@ -48,23 +48,22 @@ pub(crate) enum WriteRequest {
     /// need not be written promptly.
     Append {
         records: Vec<(u64, Vec<u8>)>,
-        committed: Option<Vec<u8>>,
+        committed: Option<LogId>,
         callback: IOFlushed<TypeConfig>,
     },
-    /// A vote and its encoded record.
+    /// Sets the vote.
     Vote {
         vote: Vote,
-        bytes: Vec<u8>,
-        committed: Option<Vec<u8>>,
+        committed: Option<LogId>,
         done: Done,
     },
     /// Discards the entries from this index on.
     Truncate { since: u64, done: Done },
-    /// Discards the entries up to this index. `bytes` is the encoded log id.
-    Purge { upto: u64, bytes: Vec<u8> },
+    /// Discards the entries up to and including this one.
+    Purge { upto: LogId },
     /// Ends the thread after a last flush.
     Close {
-        committed: Option<Vec<u8>>,
+        committed: Option<LogId>,
         done: Done,
     },
 }
@@ -76,9 +75,8 @@ pub(crate) type Done = oneshot::Sender<io::Result<()>>;
 #[derive(Default)]
 pub(crate) struct WriterProgress {
     /// Entries below this index are durable and need not be cached.
-    pub(crate) flushed_next: AtomicU64,
-    /// Bytes on disk, as last determined.
-    pub(crate) size_bytes: AtomicU64,
+    flushed_next: AtomicU64,
+    size_bytes: AtomicU64,
     pending: Mutex<PendingWrites>,
     /// Notified when requests complete.
     drained: Notify,
@@ -93,6 +91,29 @@ struct PendingWrites {
 }
 
 impl WriterProgress {
+    /// Starts with a log whose entries below `flushed_next` are durable.
+    pub(crate) fn new(flushed_next: u64) -> Self {
+        Self {
+            flushed_next: AtomicU64::new(flushed_next),
+            ..Self::default()
+        }
+    }
+
+    /// The index after the last durable entry.
+    pub(crate) fn flushed_next(&self) -> u64 {
+        self.flushed_next.load(Ordering::Acquire)
+    }
+
+    /// Records that the entries from `since` on were discarded.
+    pub(crate) fn record_truncated(&self, since: u64) {
+        self.flushed_next.fetch_min(since, Ordering::AcqRel);
+    }
+
+    /// Bytes on disk, as last determined.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.size_bytes.load(Ordering::Relaxed)
+    }
+
     /// How long the disk has made no progress on pending requests.
     pub(crate) fn stall_time(&self) -> Duration {
         let pending = self.pending.lock();
@@ -324,13 +345,12 @@ impl WriterThread {
             }
             WriteRequest::Vote {
                 vote,
-                bytes,
                 committed,
                 done,
             } => {
                 self.watermark.vote = Some(vote);
                 self.put_committed(committed);
-                self.wal.put_vote(bytes);
+                self.wal.put_vote(vote);
                 (Ok(()), Completion::Done(done))
             }
             WriteRequest::Truncate { since, done } => {
@@ -339,9 +359,9 @@ impl WriterThread {
                 self.wal.truncate(since);
                 (lowered, Completion::Done(done))
             }
-            WriteRequest::Purge { upto, bytes } => {
-                self.watermark.next = self.watermark.next.max(upto + 1);
-                self.wal.purge(upto, bytes);
+            WriteRequest::Purge { upto } => {
+                self.watermark.next = self.watermark.next.max(upto.index + 1);
+                self.wal.purge(upto);
                 (Ok(()), Completion::Purge)
             }
             WriteRequest::Close { committed, done } => {
@@ -351,9 +371,9 @@ impl WriterThread {
         }
     }
 
-    fn put_committed(&self, bytes: Option<Vec<u8>>) {
-        if let Some(bytes) = bytes {
-            self.wal.put_committed(bytes);
+    fn put_committed(&self, committed: Option<LogId>) {
+        if let Some(committed) = committed {
+            self.wal.put_committed(committed);
         }
     }
 

@@ -305,7 +305,12 @@ impl TestCluster {
 }
 
 /// Serves all services except Raft's until `cancel` is cancelled.
-fn serve(listener: TcpListener, raft: raft::RaftHandle, controller: leader::Controller, cancel: &CancellationToken) -> JoinHandle<()> {
+fn serve(
+    listener: TcpListener,
+    raft: raft::RaftHandle,
+    controller: leader::Controller,
+    cancel: &CancellationToken,
+) -> JoinHandle<()> {
     let incoming = transport::incoming(listener, raft.credentials(), DataEncryption::On);
     let router = crate::service::add_services(&mut transport::server(), raft, controller);
     let serving = router.serve_with_incoming_shutdown(incoming, cancel.clone().cancelled_owned());

@@ -115,10 +115,7 @@ pub struct Config {
     /// Interval between Raft heartbeats
     #[arg(long, default_value = "100ms", value_name = "TIME")]
     pub raft_heartbeat: HumanDuration,
-    /// Minimum Raft election timeout
-    #[arg(long, default_value = "800ms", value_name = "TIME")]
-    pub election_timeout_min: HumanDuration,
-    /// Maximum Raft election timeout
+    /// Maximum Raft election timeout; the minimum is 4/5 of it
     #[arg(long, default_value = "1s", value_name = "TIME")]
     pub election_timeout_max: HumanDuration,
     /// Number of log entries after which a checkpoint is written and the log is purged
@@ -221,7 +218,6 @@ impl Config {
             join: self.join.clone(),
             data_dir: self.data_dir.clone(),
             heartbeat_interval: self.raft_heartbeat.0,
-            election_timeout_min: self.election_timeout_min.0,
             election_timeout_max: self.election_timeout_max.0,
             store: raft::StoreSettings::with_memory(
                 usize::try_from(self.cache_size.0).unwrap_or(usize::MAX),
@@ -476,10 +472,6 @@ mod tests {
             (&["--chunk-size", "1K"], "--chunk-size"),
             (&["--suspect-timeout", "4s"], "--suspect-timeout"),
             (&["--dead-timeout", "5s"], "--dead-timeout"),
-            (
-                &["--election-timeout-min", "1100ms"],
-                "--election-timeout-min",
-            ),
             (
                 &["--election-timeout-max", "500ms"],
                 "--election-timeout-max",

@@ -120,7 +120,6 @@ pub(crate) fn raft_settings(me: Member, data_dir: PathBuf) -> RaftSettings {
         join: Vec::new(),
         data_dir,
         heartbeat_interval: Duration::from_millis(100),
-        election_timeout_min: Duration::from_millis(800),
         election_timeout_max: Duration::from_secs(1),
         store: StoreSettings::default(),
         snapshot_threshold: 8192,

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | leader lease | `election_timeout_max / 2` | 500 ms |
 //! | read lease | 3/4 of the leader lease | 375 ms |
-//! | heartbeat and vote | at least 3/5 of the leader lease | 300 ms |
+//! | heartbeat and vote | 3/5 of the leader lease | 300 ms |
 //! | round-trip limit | 1/2 of the leader lease | 250 ms |
 //! | append, stalled disk | `election_timeout_max * 3` | 3 s |
 
@@ -58,10 +58,8 @@ pub struct RaftSettings {
     pub data_dir: PathBuf,
     /// How often the leader sends heartbeats.
     pub heartbeat_interval: Duration,
-    /// Minimum time without contact with the leader before a follower starts an election. Values
-    /// below 4/5 of the maximum are raised to that.
-    pub election_timeout_min: Duration,
-    /// Maximum time without contact with the leader before a follower starts an election.
+    /// Maximum time without contact with the leader before a follower starts an election. The
+    /// minimum is 4/5 of it.
     pub election_timeout_max: Duration,
     /// Cache and checkpoint settings.
     pub store: StoreSettings,
@@ -91,14 +89,6 @@ pub enum SettingsError {
     /// The heartbeat interval is too short.
     #[error("--raft-heartbeat {0:?} is too short: the minimum is {HEARTBEAT_INTERVAL_MIN:?}")]
     HeartbeatTooShort(Duration),
-    /// The range of election timeouts is empty.
-    #[error("--election-timeout-min {min:?} must be shorter than --election-timeout-max {max:?}")]
-    EmptyElectionRange {
-        /// The minimum election timeout.
-        min: Duration,
-        /// The maximum election timeout.
-        max: Duration,
-    },
     /// Too few heartbeats fit into an election timeout.
     #[error(
         "--election-timeout-max {max:?} must be at least six times --raft-heartbeat {heartbeat:?}"
@@ -131,10 +121,7 @@ impl RaftSettings {
     /// Timeout of heartbeats and vote requests. openraft also uses it as the minimum of the random
     /// part of the election timeout.
     pub(crate) fn rpc_timeout(&self) -> Duration {
-        let lease = self.leader_lease();
-        self.election_timeout_min
-            .saturating_sub(lease)
-            .max(lease * 3 / 5)
+        self.leader_lease() * 3 / 5
     }
 
     /// The longest round-trip time at which the leader keeps its quorum without interruption. Each
@@ -161,13 +148,9 @@ impl RaftSettings {
     /// The timeouts are inconsistent. The message names the options.
     pub fn check(&self) -> Result<(), SettingsError> {
         let heartbeat = self.heartbeat_interval;
-        let min = self.election_timeout_min;
         let max = self.election_timeout_max;
         if heartbeat < HEARTBEAT_INTERVAL_MIN {
             return Err(SettingsError::HeartbeatTooShort(heartbeat));
-        }
-        if min >= max {
-            return Err(SettingsError::EmptyElectionRange { min, max });
         }
         if max < heartbeat * 6 {
             return Err(SettingsError::ElectionTimeoutTooShort { max, heartbeat });
@@ -178,7 +161,7 @@ impl RaftSettings {
     /// Builds the openraft configuration.
     pub(crate) fn openraft(&self) -> openraft::Config {
         let lease_ms = millis(self.leader_lease());
-        let rpc_timeout_ms = millis(self.rpc_timeout()).min(lease_ms - 1);
+        let rpc_timeout_ms = millis(self.rpc_timeout());
         openraft::Config {
             cluster_name: "dfs".into(),
             // The module `lease` triggers the heartbeats, so this only sets their timeout and the

@@ -405,8 +405,6 @@ fn meta_args(
         let elections = [
             "--raft-heartbeat",
             "200ms",
-            "--election-timeout-min",
-            "800ms",
             "--election-timeout-max",
             "1600ms",
         ];

@@ -308,7 +308,6 @@ fn leader_transfer_needs_no_election_timeout() -> Result<()> {
     let mut cluster = Cluster::builder()
         .metas(3)
         .meta_flag("--raft-heartbeat", "1s")
-        .meta_flag("--election-timeout-min", "8s")
         .meta_flag("--election-timeout-max", "10s")
         .start()?;
     let mount = cluster.mount()?;

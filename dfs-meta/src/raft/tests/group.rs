@@ -39,7 +39,6 @@ pub(super) struct Group {
 /// Halves the election timeout, for tests that wait for it to pass several times.
 pub(super) fn short_elections(settings: &mut RaftSettings) {
     settings.heartbeat_interval /= 2;
-    settings.election_timeout_min /= 2;
     settings.election_timeout_max /= 2;
 }
 

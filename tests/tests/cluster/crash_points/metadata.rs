@@ -201,10 +201,7 @@ fn change_membership_and_crash(
 #[test]
 fn membership_change_completes_or_rolls_back() -> Result<()> {
     // No other node may be elected between the leader transfer and the membership change.
-    let builder = builder()
-        .metas(3)
-        .meta_flag("--election-timeout-min", "4s")
-        .meta_flag("--election-timeout-max", "8s");
+    let builder = builder().metas(3).meta_flag("--election-timeout-max", "8s");
     let mut fixture = CrashFixture::start(builder)?;
     fixture.write_many(2)?;
     let address = fixture.cluster.join_meta(4)?;

@@ -48,6 +48,12 @@ fn compaction_of_long_log(node: &RaftNode) -> Option<LogCompaction> {
     )
 }
 
+/// Purges the log soon after each snapshot.
+fn short_log(settings: &mut RaftSettings, snapshot_threshold: u64) {
+    settings.snapshot_threshold = snapshot_threshold;
+    settings.log_retain_entries = 20;
+}
+
 fn sessions(group: &Group, at: usize) -> usize {
     group
         .handle(at)
@@ -160,10 +166,10 @@ async fn whole_group_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_follower_receives_snapshot() {
-    let mut group = Group::start_with(3, |settings| settings.snapshot_threshold = 200).await;
+    let mut group = Group::start_with(3, |settings| short_log(settings, 50)).await;
     let lagging = (group.leader().await + 1) % 3;
     group.stop(lagging).await;
-    for _ in 0..1500 {
+    for _ in 0..150 {
         group.open_session().await;
     }
     // Snapshot and purge follow automatically. Any new entry makes the leader check again.
@@ -171,7 +177,7 @@ async fn lagging_follower_receives_snapshot() {
         loop {
             let leader = group.leader().await;
             let status = group.handle(leader).status();
-            if status.snapshot_index > 1000 && status.purged_index > 0 {
+            if status.snapshot_index > 100 && status.purged_index > 0 {
                 return (leader, status);
             }
             group.open_session().await;
@@ -324,10 +330,9 @@ async fn log_of_few_large_entries_is_compacted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_follower_catches_up_before_voting() {
-    for threshold in [8192, 200] {
-        let mut group =
-            Group::start_with(3, |settings| settings.snapshot_threshold = threshold).await;
-        for _ in 0..1300 {
+    for threshold in [8192, 50] {
+        let mut group = Group::start_with(3, |settings| short_log(settings, threshold)).await;
+        for _ in 0..150 {
             group.open_session().await;
         }
         let leader = group.leader().await;

@@ -17,6 +17,7 @@ pub mod lock;
 pub mod name;
 pub mod node;
 pub mod ports;
+pub mod redundancy;
 pub mod subvolume;
 pub mod text;
 pub mod time;

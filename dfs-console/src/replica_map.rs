@@ -11,7 +11,10 @@ use dfs_admin::{
     format::{bytes, escape, pluralize},
     status::{ClusterStatus, StorageNodeStatus, state_name},
 };
-use dfs_common::{Attr, ChunkRef, Extent, Layout, NodeId};
+use dfs_common::{
+    Attr, ChunkRef, Extent, Layout, NodeId,
+    redundancy::{ChunkRedundancy, RedundancyLevel},
+};
 use dfs_proto::v1::NodeState;
 
 use crate::{
@@ -86,9 +89,9 @@ impl ExtentRow {
             chunk: chunk.id.to_string(),
             holders,
             live_replicas,
-            tone: match live_replicas {
-                0 => Tone::Err,
-                live if live < replication as usize => Tone::Warn,
+            tone: match ChunkRedundancy::with_replicas(live_replicas as u32, replication).level() {
+                RedundancyLevel::Lost => Tone::Err,
+                RedundancyLevel::Endangered | RedundancyLevel::Degraded => Tone::Warn,
                 _ => Tone::Ok,
             },
         }

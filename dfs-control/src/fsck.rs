@@ -28,6 +28,7 @@ use dfs_common::{
     ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId,
     checksum::{self, BLOCK_BYTES},
     node::NodeState,
+    redundancy::{ChunkRedundancy, RedundancyLevel},
 };
 use dfs_proto::{convert, status::RpcError, v1, v1::storage_service_client::StorageServiceClient};
 use dfs_rpc::leader::metadata_service;
@@ -908,24 +909,24 @@ fn evaluate(
         .copied()
         .partition(|node| chunk.replicas.contains(node));
     let good = if verified { present } else { recorded };
-    let health = match good.len() {
-        0 if unrecorded.is_empty()
-            && unresponsive
-                .iter()
-                .all(|node| results.replaced.contains(node)) =>
+    let redundancy =
+        |replicas: usize| ChunkRedundancy::with_replicas(replicas as u32, replication as u32);
+    let may_return = unresponsive
+        .iter()
+        .filter(|node| results.not_dead.contains(node))
+        .count();
+    let health = match redundancy(good.len()).level() {
+        RedundancyLevel::Lost
+            if unrecorded.is_empty()
+                && unresponsive
+                    .iter()
+                    .all(|node| results.replaced.contains(node)) =>
         {
             ChunkHealth::Lost
         }
-        0 => ChunkHealth::Unknown,
-        n if n >= replication => ChunkHealth::Full,
-        n if n + unresponsive
-            .iter()
-            .filter(|node| results.not_dead.contains(node))
-            .count()
-            >= replication =>
-        {
-            ChunkHealth::Unconfirmed
-        }
+        RedundancyLevel::Lost => ChunkHealth::Unknown,
+        RedundancyLevel::Safe | RedundancyLevel::Excess => ChunkHealth::Full,
+        _ if redundancy(good.len() + may_return).has_enough_live() => ChunkHealth::Unconfirmed,
         _ => ChunkHealth::UnderReplicated,
     };
     ChunkFinding {

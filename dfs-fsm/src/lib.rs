@@ -63,7 +63,6 @@ pub use chunks::{
     group_index::ChunkGroup,
     record::{ChunkRecord, ChunkUsage, FileState, ReplicaSet},
     refcount::RefcountUnderflow,
-    replication::ChunkRedundancy,
     summary::{ChunkTotals, ClusterCounters, PendingDeleteStats},
 };
 pub use cluster::{

@@ -8,15 +8,16 @@ use std::{
 
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ClusterId, CredentialId, ErrorCode, InodeId, NodeId, SessionId,
-    SnapshotId, SubvolumeId, acl::PosixAcl, credential::Credential, subvolume::Usage,
+    SnapshotId, SubvolumeId, acl::PosixAcl, credential::Credential, redundancy::ChunkRedundancy,
+    subvolume::Usage,
 };
 
 use crate::{
-    ApplyError, ApplyResult, ChunkGroup, ChunkRecord, ChunkRedundancy, ChunkTotals, ChunkUsage,
-    ClusterCounters, ClusterSettings, Command, CommandBatch, DirPage, Event, FileExtent,
-    FileLayout, FileState, Invalidation, PendingDeleteStats, RebalanceState, RefcountUnderflow,
-    RepairLimits, ReplicaClass, RestoreInfo, SecurityState, SessionRecord, SnapshotChange,
-    SnapshotRecord, StorageNode, Subvolume, TrashCursor, TrashEntry, apply,
+    ApplyError, ApplyResult, ChunkGroup, ChunkRecord, ChunkTotals, ChunkUsage, ClusterCounters,
+    ClusterSettings, Command, CommandBatch, DirPage, Event, FileExtent, FileLayout, FileState,
+    Invalidation, PendingDeleteStats, RebalanceState, RefcountUnderflow, RepairLimits,
+    ReplicaClass, RestoreInfo, SecurityState, SessionRecord, SnapshotChange, SnapshotRecord,
+    StorageNode, Subvolume, TrashCursor, TrashEntry, apply,
     chunks::{self, ChunkSummary},
     cluster::{ClusterState, restore},
     content::{self, extent, garbage, layout, trash, trash_state::TrashState},
@@ -646,7 +647,18 @@ impl MetaState {
     /// Counts the replicas of a chunk, and looks up its replication factor.
     #[must_use]
     pub fn redundancy_of(&self, chunk: &ChunkRecord) -> ChunkRedundancy {
-        chunks::replication::redundancy_of(self, chunk)
+        self.redundancy_among(chunk, |_| true)
+    }
+
+    /// Returns the redundancy that a chunk would have if only the nodes that `includes` accepts were
+    /// left, for example the responsive ones.
+    #[must_use]
+    pub fn redundancy_among(
+        &self,
+        chunk: &ChunkRecord,
+        includes: impl Fn(&StorageNode) -> bool,
+    ) -> ChunkRedundancy {
+        chunks::replication::redundancy_among(self, chunk, includes)
     }
 
     /// A counter that advances whenever a chunk record is created, changed or removed.

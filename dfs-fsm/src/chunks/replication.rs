@@ -1,43 +1,20 @@
 //! The redundancy of a chunk, and changes to the replication factor.
 
-use dfs_common::SubvolumeId;
+use dfs_common::{SubvolumeId, redundancy::ChunkRedundancy};
 
 use super::record::ChunkRecord;
-use crate::{ApplyResult, MetaState, ReplicaClass};
+use crate::{ApplyResult, MetaState, ReplicaClass, StorageNode};
 
-/// The replicas of a chunk, given the current state of their nodes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct ChunkRedundancy {
-    /// Replicas on nodes that are neither dead nor removed.
-    pub live: u32,
-    /// Live replicas on nodes that are not draining.
-    pub counted: u32,
-    /// The replication factor of the chunk's subvolume.
-    pub wanted: u32,
-}
-
-impl ChunkRedundancy {
-    /// Whether repair has to add a replica.
-    #[must_use]
-    pub fn is_under_replicated(self) -> bool {
-        self.counted < self.wanted
-    }
-
-    /// Whether a replica can be trimmed.
-    #[must_use]
-    pub fn is_over_replicated(self) -> bool {
-        self.counted > self.wanted
-    }
-}
-
-pub(crate) fn redundancy_of(state: &MetaState, chunk: &ChunkRecord) -> ChunkRedundancy {
-    let mut redundancy = ChunkRedundancy {
-        live: 0,
-        counted: 0,
-        wanted: state.replication_of(chunk.subvolume),
-    };
-    for node in &chunk.replicas {
-        let class = state.replica_class(*node);
+/// Counts the replicas of `chunk` on the nodes that `includes` accepts.
+pub(crate) fn redundancy_among(
+    state: &MetaState,
+    chunk: &ChunkRecord,
+    includes: impl Fn(&StorageNode) -> bool,
+) -> ChunkRedundancy {
+    let mut redundancy = ChunkRedundancy::with_replicas(0, state.replication_of(chunk.subvolume));
+    let holders = chunk.replicas.iter().filter_map(|node| state.node(*node));
+    for node in holders.filter(|node| includes(node)) {
+        let class = node.replica_class();
         redundancy.live += u32::from(class != ReplicaClass::Lost);
         redundancy.counted += u32::from(class == ReplicaClass::Counted);
     }

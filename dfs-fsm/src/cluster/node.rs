@@ -108,6 +108,12 @@ impl StorageNode {
         }
     }
 
+    /// Whether its heartbeats arrive, so that its replicas can be read.
+    #[must_use]
+    pub fn is_responsive(&self) -> bool {
+        self.health == NodeLiveness::Alive
+    }
+
     /// Whether it is draining or drained.
     #[must_use]
     pub fn is_draining(&self) -> bool {

@@ -3,7 +3,7 @@
 use dfs_common::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId, node::NodeLiveness};
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{ChunkGroup, ChunkRedundancy, Command, CommandReply, RepairLimits};
+use crate::{ChunkGroup, Command, CommandReply, RepairLimits};
 
 fn skipped(reply: CommandReply) -> Vec<u8> {
     match reply {
@@ -170,7 +170,7 @@ fn node_state_changes_the_redundancy_but_no_record() {
         .administer(3, crate::AdminAction::Drain)
         .expect("may be drained");
     let chunk = fixture.state.chunk(chunk_id(1)).expect("is recorded");
-    let expected = ChunkRedundancy {
+    let expected = dfs_common::redundancy::ChunkRedundancy {
         live: 2,
         counted: 1,
         wanted: 3,

@@ -31,8 +31,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-pub(super) use self::impact::{ChunkExposure, RemovalEffect};
-pub use self::{
+pub(super) use self::impact::RemovalEffect;
+pub(crate) use self::{
     impact::NodeImpact,
     report::{RedundancyReport, RedundancyStats},
     risk::{NodeRisk, RiskReport},

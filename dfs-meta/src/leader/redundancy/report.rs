@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ChunkId, NodeId, SubvolumeId};
-use dfs_fsm::{
-    ChunkGroup, ChunkRecord, ChunkRedundancy, ChunkTotals, ChunkUsage, MetaState, ReplicaClass,
+use dfs_common::{
+    ChunkId, NodeId, SubvolumeId,
+    redundancy::{ChunkRedundancy, RedundancyLevel},
 };
+use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass};
 
 use super::{
     candidates::{CandidateList, CandidateSelector},
@@ -19,37 +20,37 @@ const CANDIDATES_MAX: usize = 100_000;
 /// Numbers of chunks by redundancy. Unless a field says otherwise, it counts the chunks that linked
 /// files or snapshots reference.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct RedundancyStats {
+pub(crate) struct RedundancyStats {
     /// `full + under_replicated + missing`.
-    pub chunks: u64,
+    pub(crate) chunks: u64,
     /// Those with at least as many live replicas as their replication factor.
-    pub full: u64,
+    pub(crate) full: u64,
     /// Those with at least one live replica, but fewer than their replication factor.
-    pub under_replicated: u64,
+    pub(crate) under_replicated: u64,
     /// Those of `under_replicated` with one live replica left.
-    pub endangered: u64,
+    pub(crate) endangered: u64,
     /// Those without a live replica.
-    pub missing: u64,
+    pub(crate) missing: u64,
     /// Those of `full` that need more replicas elsewhere, because some are on draining nodes.
-    pub moving: u64,
+    pub(crate) moving: u64,
     /// Number of missing replicas of chunks that have a live one, including those of `moving`.
-    pub missing_replicas: u64,
+    pub(crate) missing_replicas: u64,
     /// Bytes of these replicas.
-    pub missing_bytes: u64,
+    pub(crate) missing_bytes: u64,
     /// The chunks by number of live replicas: none, one, two, three, more.
-    pub by_live: [ChunkTotals; 5],
+    pub(crate) by_live: [ChunkTotals; 5],
     /// Chunks of any usage with fewer counted replicas than their replication factor.
-    pub queued: u64,
+    pub(crate) queued: u64,
     /// Chunks of any usage with more counted replicas than their replication factor.
-    pub over_replicated: u64,
+    pub(crate) over_replicated: u64,
     /// Bytes of their excess replicas.
-    pub excess_bytes: u64,
+    pub(crate) excess_bytes: u64,
     /// Like `under_replicated`, for the chunks that are kept only for the trash.
-    pub trash_under_replicated: u64,
+    pub(crate) trash_under_replicated: u64,
     /// Like `endangered`, for these chunks.
-    pub trash_endangered: u64,
+    pub(crate) trash_endangered: u64,
     /// Like `missing`, for these chunks.
-    pub trash_missing: u64,
+    pub(crate) trash_missing: u64,
 }
 
 impl RedundancyStats {
@@ -59,6 +60,7 @@ impl RedundancyStats {
             counted,
             wanted,
         } = redundancy;
+        let level = redundancy.level();
         let chunks = totals.chunks;
         if usage == ChunkUsage::Unreferenced {
             return;
@@ -70,14 +72,15 @@ impl RedundancyStats {
             self.over_replicated += chunks;
             self.excess_bytes += totals.times(counted - wanted).bytes;
         }
-        if usage == ChunkUsage::Trash && live < wanted {
-            if live == 0 {
-                self.trash_missing += chunks;
-            } else {
-                self.trash_under_replicated += chunks;
-            }
-            if live == 1 {
-                self.trash_endangered += chunks;
+        if usage == ChunkUsage::Trash {
+            match level {
+                RedundancyLevel::Lost => self.trash_missing += chunks,
+                RedundancyLevel::Endangered => {
+                    self.trash_under_replicated += chunks;
+                    self.trash_endangered += chunks;
+                }
+                RedundancyLevel::Degraded => self.trash_under_replicated += chunks,
+                RedundancyLevel::Draining | RedundancyLevel::Safe | RedundancyLevel::Excess => {}
             }
         }
         if !usage.is_retained() {
@@ -85,20 +88,21 @@ impl RedundancyStats {
         }
         self.chunks += chunks;
         self.by_live[live.min(4) as usize] += totals;
-        if live == 0 {
-            self.missing += chunks;
-            return;
-        }
-        if live >= wanted {
-            self.full += chunks;
-            if counted < wanted {
-                self.moving += chunks;
+        match level {
+            RedundancyLevel::Lost => {
+                self.missing += chunks;
+                return;
             }
-        } else {
-            self.under_replicated += chunks;
-            if live == 1 {
+            RedundancyLevel::Endangered => {
+                self.under_replicated += chunks;
                 self.endangered += chunks;
             }
+            RedundancyLevel::Degraded => self.under_replicated += chunks,
+            RedundancyLevel::Draining => {
+                self.full += chunks;
+                self.moving += chunks;
+            }
+            RedundancyLevel::Safe | RedundancyLevel::Excess => self.full += chunks,
         }
         let missing = totals.times(wanted.saturating_sub(counted));
         self.missing_replicas += missing.chunks;
@@ -144,16 +148,12 @@ impl RedundancyHistogram {
 
 /// The redundancy of a chunk in `group` whose replicas are all counted.
 fn assumed_redundancy(state: &MetaState, group: ChunkGroup) -> ChunkRedundancy {
-    ChunkRedundancy {
-        live: group.replicas.into(),
-        counted: group.replicas.into(),
-        wanted: state.replication_of(group.subvolume),
-    }
+    ChunkRedundancy::with_replicas(group.replicas.into(), state.replication_of(group.subvolume))
 }
 
 /// The redundancy of all chunks at one instant. Its size does not depend on the number of chunks.
 #[derive(Debug, Default)]
-pub struct RedundancyReport {
+pub(crate) struct RedundancyReport {
     basis: ScanBasis,
     histogram: RedundancyHistogram,
     /// Derived from `histogram`.
@@ -168,12 +168,7 @@ pub struct RedundancyReport {
 impl RedundancyReport {
     /// Scans the chunks that may have too few or too many counted replicas, and takes the others
     /// from the totals. It reads from the disk, so it must run on a blocking thread.
-    #[must_use]
-    pub fn scan(state: &MetaState) -> Self {
-        Self::default().rescan(state)
-    }
-
-    /// Like [`Self::scan`], but continues the truncated lists of this report.
+    /// Lists that are truncated in this report are continued.
     pub(super) fn rescan(&self, state: &MetaState) -> Self {
         let mut histogram = RedundancyHistogram::from_totals(state);
         let mut under_replicated = BTreeMap::new();
@@ -237,7 +232,7 @@ impl RedundancyReport {
         ScanPlan::new(
             state,
             |node| node.replica_class() != ReplicaClass::Counted,
-            |group| u32::from(group.replicas) != state.replication_of(group.subvolume),
+            |group| assumed_redundancy(state, group).level() != RedundancyLevel::Safe,
         )
     }
 
@@ -252,37 +247,33 @@ impl RedundancyReport {
 
     /// Whether a node has changed its replica class or a replication factor has changed since the
     /// scan, or the first scan has not finished. The numbers may then be far off.
-    #[must_use]
-    pub fn is_outdated(&self, state: &MetaState) -> bool {
+    pub(crate) fn is_outdated(&self, state: &MetaState) -> bool {
         self.basis.is_outdated(state)
     }
 
     /// Whether a scan of `state` would give the same numbers.
-    #[must_use]
-    pub fn is_current(&self, state: &MetaState) -> bool {
+    pub(crate) fn is_current(&self, state: &MetaState) -> bool {
         self.basis.has_same_chunks(state) && !self.is_outdated(state)
     }
 
     /// Whether a list omits chunks.
-    #[must_use]
-    pub fn is_truncated(&self) -> bool {
+    pub(crate) fn is_truncated(&self) -> bool {
         let mut lists = self.under_replicated.values();
         self.over_replicated.is_truncated() || lists.any(CandidateList::is_truncated)
     }
 
     /// Returns the numbers of chunks by redundancy.
-    #[must_use]
-    pub fn stats(&self) -> &RedundancyStats {
+    pub(crate) fn stats(&self) -> &RedundancyStats {
         &self.stats
     }
 
     /// Returns the bytes to copy until every chunk has as many live replicas as `wanted` returns for
     /// its subvolume. Garbage and chunks without a live replica are left out.
-    #[must_use]
-    pub fn bytes_to_copy(&self, wanted: impl Fn(SubvolumeId) -> u32) -> u64 {
+    pub(crate) fn bytes_to_copy(&self, wanted: impl Fn(SubvolumeId) -> u32) -> u64 {
         let mut missing = ChunkTotals::default();
         for (&(subvolume, usage, redundancy), totals) in &self.histogram.0 {
-            if redundancy.live > 0 && (usage.is_retained() || usage == ChunkUsage::Trash) {
+            let is_lost = redundancy.level() == RedundancyLevel::Lost;
+            if !is_lost && (usage.is_retained() || usage == ChunkUsage::Trash) {
                 missing += totals.times(wanted(subvolume).saturating_sub(redundancy.live));
             }
         }
@@ -292,7 +283,7 @@ impl RedundancyReport {
     /// Chunks with fewer counted replicas than their replication factor, as (live replicas, chunk)
     /// and sorted. Pass the last pair as `after` to continue, or `Some((0, ChunkId::MAX))` to skip
     /// the chunks without a live replica.
-    pub fn under_replicated(
+    pub(crate) fn under_replicated(
         &self,
         after: Option<(u32, ChunkId)>,
     ) -> impl Iterator<Item = (u32, ChunkId)> + '_ {
@@ -306,20 +297,21 @@ impl RedundancyReport {
     }
 
     /// Chunks with more counted replicas than their replication factor, sorted, after `after`.
-    pub fn over_replicated(&self, after: Option<ChunkId>) -> impl Iterator<Item = ChunkId> + '_ {
+    pub(crate) fn over_replicated(
+        &self,
+        after: Option<ChunkId>,
+    ) -> impl Iterator<Item = ChunkId> + '_ {
         self.over_replicated.after(after)
     }
 
     /// The chunks on a node that have too few replicas elsewhere; `None` unless the node was live
     /// and draining.
-    #[must_use]
-    pub fn drain_remaining(&self, node: NodeId) -> Option<ChunkTotals> {
+    pub(crate) fn drain_remaining(&self, node: NodeId) -> Option<ChunkTotals> {
         self.drain_remaining.get(&node).copied()
     }
 
     /// Whether the report proves that no chunk depends on a draining node in `state`.
-    #[must_use]
-    pub fn proves_drained(&self, state: &MetaState, node: NodeId) -> bool {
+    pub(crate) fn proves_drained(&self, state: &MetaState, node: NodeId) -> bool {
         self.drain_remaining(node) == Some(ChunkTotals::default())
             && self.basis.covers_dependents(state, node)
     }

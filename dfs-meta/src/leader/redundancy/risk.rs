@@ -2,26 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{NodeId, node::NodeLiveness};
-use dfs_fsm::{ChunkTotals, MetaState, ReplicaClass};
+use dfs_common::{NodeId, node::NodeLiveness, redundancy::RedundancyLevel};
+use dfs_fsm::{ChunkTotals, MetaState, ReplicaClass, StorageNode};
 
 use super::{
-    impact::{ChunkExposure, NodeImpact},
+    impact::{NodeImpact, survivors},
     scan::{ScanBasis, ScanPlan},
 };
 
 /// The cost of the failure of one node, in chunks that linked files or snapshots reference.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct NodeRisk {
+pub(crate) struct NodeRisk {
     /// Chunks that would have no live replica.
-    pub lost: ChunkTotals,
+    pub(crate) lost: ChunkTotals,
     /// Chunks that would have one live replica.
-    pub endangered: ChunkTotals,
+    pub(crate) endangered: ChunkTotals,
 }
 
 /// The cost of losing each node at one instant. The default is empty and outdated.
 #[derive(Debug, Default)]
-pub struct RiskReport {
+pub(crate) struct RiskReport {
     basis: ScanBasis,
     suspects: Vec<NodeId>,
     risks: BTreeMap<NodeId, NodeRisk>,
@@ -32,23 +32,24 @@ pub struct RiskReport {
 impl RiskReport {
     /// Scans the chunks that may have fewer than three replicas on responsive nodes in service. It
     /// reads from the disk, so it must run on a blocking thread.
-    #[must_use]
-    pub fn scan(state: &MetaState) -> Self {
+    pub(crate) fn scan(state: &MetaState) -> Self {
         let mut report = Self {
             basis: ScanBasis::of(state),
             suspects: suspects(state).collect(),
             ..Self::default()
         };
         Self::plan(state).run(state, |_, chunk| {
-            let exposure = ChunkExposure::of(state, chunk);
+            let readable = state.redundancy_among(chunk, StorageNode::is_responsive);
+            let is_unreadable = readable.level() == RedundancyLevel::Lost
+                && state.redundancy_of(chunk).level() != RedundancyLevel::Lost;
             let is_retained = chunk.is_retained();
-            report.unreadable += u64::from(is_retained && exposure.is_unreadable());
+            report.unreadable += u64::from(is_retained && is_unreadable);
             for &node in &chunk.replicas {
                 let impact = report.impacts.entry(node).or_default();
-                impact.add(state, node, &exposure);
+                impact.add(state, node, chunk);
                 if is_retained && state.replica_class(node) != ReplicaClass::Lost {
                     let risk = report.risks.entry(node).or_default();
-                    match exposure.survivors(state, node).live {
+                    match survivors(state, chunk, node).live {
                         0 => risk.lost += ChunkTotals::one(chunk.length),
                         1 => risk.endangered += ChunkTotals::one(chunk.length),
                         _ => {}
@@ -62,9 +63,7 @@ impl RiskReport {
     fn plan(state: &MetaState) -> ScanPlan {
         ScanPlan::new(
             state,
-            |node| {
-                node.replica_class() != ReplicaClass::Counted || node.health != NodeLiveness::Alive
-            },
+            |node| node.replica_class() != ReplicaClass::Counted || !node.is_responsive(),
             |group| group.replicas <= 2,
         )
     }
@@ -80,27 +79,23 @@ impl RiskReport {
 
     /// Whether the state of a node or a replication factor has changed since the scan, or the first
     /// scan has not finished.
-    #[must_use]
-    pub fn is_outdated(&self, state: &MetaState) -> bool {
+    pub(crate) fn is_outdated(&self, state: &MetaState) -> bool {
         self.basis.is_outdated(state) || !self.suspects.iter().copied().eq(suspects(state))
     }
 
     /// Whether a scan of `state` would give the same numbers.
-    #[must_use]
-    pub fn is_current(&self, state: &MetaState) -> bool {
+    pub(crate) fn is_current(&self, state: &MetaState) -> bool {
         self.basis.has_same_chunks(state) && !self.is_outdated(state)
     }
 
     /// Returns the additional damage that the failure of a node would cause.
-    #[must_use]
-    pub fn risk(&self, node: NodeId) -> NodeRisk {
+    pub(crate) fn risk(&self, node: NodeId) -> NodeRisk {
         self.risks.get(&node).copied().unwrap_or_default()
     }
 
     /// Number of chunks of linked files and snapshots whose live replicas are all on unresponsive
     /// nodes.
-    #[must_use]
-    pub fn unreadable(&self) -> u64 {
+    pub(crate) fn unreadable(&self) -> u64 {
         self.unreadable
     }
 
@@ -109,8 +104,7 @@ impl RiskReport {
     /// For a node in service, `stored`, `under_replicated` and `to_copy` are lower bounds, and
     /// recent writes are not included, because they never stop. Only a forced removal applies to
     /// such a node.
-    #[must_use]
-    pub fn impact(&self, state: &MetaState, node: NodeId) -> Option<NodeImpact> {
+    pub(crate) fn impact(&self, state: &MetaState, node: NodeId) -> Option<NodeImpact> {
         let is_valid = !self.is_outdated(state)
             && (state.replica_class(node) == ReplicaClass::Counted
                 || self.basis.covers_dependents(state, node));

@@ -10,7 +10,7 @@ use dfs_fsm::{
 };
 use proptest::prelude::*;
 
-use super::{ChunkExposure, NodeImpact, NodeRisk, RedundancyReport, RedundancyStats, RiskReport};
+use super::{NodeImpact, NodeRisk, RedundancyReport, RedundancyStats, RiskReport};
 use crate::test_support::{CHUNK_LENGTH, append_chunks, new_file, unrestricted};
 
 const NODES: u32 = 5;
@@ -181,7 +181,7 @@ impl Cluster {
     }
 
     fn report(&self) -> RedundancyReport {
-        RedundancyReport::scan(&self.state)
+        RedundancyReport::default().rescan(&self.state)
     }
 
     /// The under-replicated chunks as (live replicas, number).
@@ -392,7 +392,7 @@ fn verify_redundancy(state: &MetaState) {
     stats.missing_bytes = stats.missing_replicas * bytes;
     under_replicated.sort_unstable();
 
-    let report = RedundancyReport::scan(state);
+    let report = RedundancyReport::default().rescan(state);
     assert_eq!(*report.stats(), stats);
     assert_eq!(
         Vec::from_iter(report.under_replicated(None)),
@@ -419,7 +419,7 @@ fn verify_risks(state: &MetaState) {
         let mut risk = NodeRisk::default();
         let mut impact = NodeImpact::default();
         for (_, chunk) in state.records_on(node.id, None) {
-            impact.add(state, node.id, &ChunkExposure::of(state, &chunk));
+            impact.add(state, node.id, &chunk);
             let survivors = count_replicas(state, &chunk, |other| {
                 other.id != node.id && other.is_member() && other.health == NodeLiveness::Alive
             });

@@ -9,28 +9,27 @@
 //! |---|---|---|
 //! | `liveness` | heartbeat times, failure reports, node usage | declares nodes suspect or dead |
 //! | `sessions` | renewal times, pins | expires sessions |
-//! | `locks` | file locks | releases the locks of ended sessions |
+//! | `locks` | file locks | |
 //! | `reservations` | names of uncommitted files | resolves proposals with an unknown outcome |
 //! | `placement` | bytes recently placed on each node | |
-//! | `pending_replicas` | new chunks whose last replicas are in flight | |
-//! | `lost_replicas` | replicas lost before their commit | drops them after the commit |
-//! | `verify_queue` | replicas reported as bad | expires requests |
-//! | `volumes` | volume status, scrub commands | drops removed nodes |
-//! | `chunk_reports` | full chunk reports | schedules reports and rescans |
-//! | `orphans` | replicas that no file references | records or deletes them |
-//! | `repair` | repair jobs, backoffs | plans jobs |
-//! | `compaction` | recently written files, compaction jobs | plans jobs |
-//! | `excess_replicas` | trims | plans trims |
+//! | `volumes` | volume status, scrub commands | |
+//! | `chunk_reports` | full chunk reports | |
+//! | `jobs` | the jobs of all planners, with their limits and backoffs | |
+//! | `replicas` | orphans, early losses, grace periods, replicas to verify | records, drops or deletes replicas |
+//! | `repair` | scan positions | expires jobs, plans repairs |
 //! | `rebalance` | moves, placement audit | plans moves |
+//! | `trim` | scan position | plans trims |
+//! | `compaction` | recently written files | plans compactions |
 //! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
 //! | `subvolumes` | blocked conversions | converts directories, reclaims deleted snapshots, runs snapshot schedules |
 //! | `events` | unproposed events | proposes them |
 //! | `security` | certificate issuer, last refreshes, session addresses | rotates capability keys, prunes expired tokens |
 //! | `redundancy` | redundancy statistics, repair candidates, risks | scans the chunks that may need work |
-//! | `load` | load of clients, directories and nodes, and its history | expires measurements, completes samples |
+//! | `load` | load of clients, directories and nodes, and its history | |
 //!
-//! `heartbeat`, `registration`, `reports`, `node_admin`, `replication` and `stats` have no
-//! state; they coordinate several components for one kind of request.
+//! `heartbeat`, `registration`, `node_admin`, `replication` and `stats` have no state; they
+//! coordinate several components for one kind of request. One `housekeeping` task does the periodic
+//! work that needs neither the disk nor a proposal, such as dropping expired entries.
 //!
 //! # Concurrency
 //!
@@ -39,52 +38,48 @@
 //! order. No lock is held across an `await`, except the one that serializes changes to the settings
 //! of subvolumes. Reading the replicated state takes no lock, but may wait for the disk.
 //!
-//! Client requests never wait for planning. The planners (`repair`, `excess_replicas`,
-//! `rebalance`, `compaction`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
-//! tables, and mutations, renewals, file locks and allocations never take a planner's lock.
-//! A planner reads records inside `allow_blocking`, a bounded number per round, and keeps no
-//! snapshot between rounds. Its lock is a `PlannerMutex`, so a heartbeat that waits for it delays
-//! no other task.
-//! Allocation reads a status that `gc` publishes, and mutations send messages to `orphans`.
+//! Client requests never wait for planning. The planners (`repair`, `rebalance`, `trim`,
+//! `compaction`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
+//! tables, and mutations, renewals, file locks and allocations take neither a planner's lock nor
+//! that of the job table. A planner reads records inside `allow_blocking`, a bounded number per
+//! round, and keeps no snapshot between rounds. These locks are `PlannerMutex`es, so a heartbeat
+//! that waits for one delays no other task. Allocation reads a status that `gc` publishes, and
+//! mutations send messages to `replicas`.
 //!
 //! Every background task runs independently: an error or panic in one is logged, and affects
 //! neither its next round nor the other tasks.
 
-pub mod chunk_reports;
-pub mod compaction;
+pub(crate) mod chunk_reports;
+pub(crate) mod compaction;
 mod controller;
 mod error;
 mod events;
-pub mod excess_replicas;
-pub mod gc;
-pub mod heartbeat;
-pub mod liveness;
+mod gc;
+pub(crate) mod heartbeat;
+pub(crate) mod jobs;
+pub(crate) mod liveness;
 pub(crate) mod load;
 mod locks;
-mod lost_replicas;
-pub mod node_admin;
-pub mod orphans;
+pub(crate) mod node_admin;
 mod pause;
-mod pending_replicas;
-pub mod placement;
-pub mod rebalance;
-pub mod redundancy;
-pub mod registration;
-pub mod repair;
-pub mod replication;
-pub mod reports;
+pub(crate) mod placement;
+pub(crate) mod rebalance;
+pub(crate) mod redundancy;
+pub(crate) mod registration;
+pub(crate) mod repair;
+pub(crate) mod replicas;
+pub(crate) mod replication;
 pub mod reservations;
 pub(crate) mod scan_budget;
 mod security;
 pub mod sessions;
 pub mod settings;
-pub mod stats;
+pub(crate) mod stats;
 pub(crate) mod subvolumes;
 mod tasks;
 mod term;
-mod throttle;
-mod verify_queue;
-pub mod volumes;
+mod trim;
+pub(crate) mod volumes;
 
 use std::{
     sync::Arc,
@@ -99,25 +94,22 @@ use self::{
     chunk_reports::ChunkReportScheduler,
     compaction::Compactor,
     events::EventRecorder,
-    excess_replicas::ReplicaTrimmer,
-    gc::{GarbageCollector, GcStatus},
+    gc::{GarbageCollector, status::GcStatus},
+    jobs::JobDispatcher,
     liveness::LivenessMonitor,
     load::LoadMonitor,
     locks::LockManager,
-    lost_replicas::LostReplicaTracker,
-    orphans::OrphanCollector,
-    pending_replicas::PendingReplicas,
     placement::ChunkAllocator,
-    rebalance::driver::RebalanceDriver,
+    rebalance::Rebalancer,
     redundancy::RedundancyMonitor,
     repair::RepairScheduler,
+    replicas::ReplicaTracker,
     reservations::ReservationManager,
     security::SecurityManager,
     sessions::SessionManager,
     subvolumes::SubvolumeManager,
-    tasks::TaskSet,
     term::LeaderTerm,
-    verify_queue::VerifyQueue,
+    trim::ReplicaTrimmer,
     volumes::VolumeMonitor,
 };
 pub use self::{
@@ -126,29 +118,24 @@ pub use self::{
     settings::{CompactionSettings, CompactionThresholds, LeaderSettings, RepairSettings},
 };
 
-/// Maximum number of chunks in one command: about 250 KiB in the log.
-const COMMAND_CHUNKS_MAX: usize = 4096;
-
 /// The components of one leadership term.
 pub(crate) struct Leader {
     term: Arc<LeaderTerm>,
     events: Arc<EventRecorder>,
-    verify_queue: VerifyQueue,
-    pending_replicas: PendingReplicas,
     volumes: Arc<VolumeMonitor>,
     chunk_reports: Arc<ChunkReportScheduler>,
     liveness: Arc<LivenessMonitor>,
-    orphans: Arc<OrphanCollector>,
     locks: Arc<LockManager>,
     reservations: Arc<ReservationManager>,
     sessions: Arc<SessionManager>,
     placement: Arc<ChunkAllocator>,
     gc: GarbageCollector,
+    jobs: Arc<JobDispatcher>,
+    replicas: Arc<ReplicaTracker>,
     repair: Arc<RepairScheduler>,
-    compactor: Arc<Compactor>,
-    trimmer: Arc<ReplicaTrimmer>,
-    rebalance: RebalanceDriver,
-    lost_replicas: LostReplicaTracker,
+    rebalance: Rebalancer,
+    trimmer: ReplicaTrimmer,
+    compactor: Compactor,
     redundancy: Arc<RedundancyMonitor>,
     security: SecurityManager,
     subvolumes: SubvolumeManager,
@@ -158,8 +145,8 @@ pub(crate) struct Leader {
 impl Leader {
     fn new(term: LeaderTerm) -> Self {
         let term = Arc::new(term);
-        // `liveness` wakes `repair`, and `placement` reads the status of `gc`. Both use channels,
-        // because the lock order forbids calling a component that is created later.
+        // Several components wake `repair`, and `placement` reads the status of `gc`. They use
+        // channels, because the lock order forbids calling a component that is created later.
         let repair_wakeup = Arc::new(Notify::new());
         let gc_status = watch::Sender::new(GcStatus::default());
 
@@ -186,128 +173,56 @@ impl Leader {
             &placement,
             gc_status,
         );
+        let jobs = Arc::new(JobDispatcher::new(&term));
+        let replicas = Arc::new(ReplicaTracker::new(
+            &term,
+            &events,
+            &chunk_reports,
+            &sessions,
+            &jobs,
+            &repair_wakeup,
+        ));
         let repair = Arc::new(RepairScheduler::new(
             &term,
             &events,
             &redundancy,
             &placement,
+            &jobs,
+            &replicas,
             repair_wakeup,
         ));
-        let compactor = Arc::new(Compactor::new(&term, &placement, &repair));
-        let orphans = Arc::new(OrphanCollector::new(
-            &term,
-            &events,
-            &chunk_reports,
-            &sessions,
-            &compactor,
-        ));
-        let trimmer = Arc::new(ReplicaTrimmer::new(
+        let rebalance = Rebalancer::new(&term, &events, &redundancy, &placement, &repair, &jobs);
+        let trimmer = ReplicaTrimmer::new(
             &term,
             &events,
             &redundancy,
             &volumes,
             &chunk_reports,
             &placement,
-            &repair,
-        ));
-        let rebalance =
-            RebalanceDriver::new(&term, &events, &redundancy, &placement, &repair, &trimmer);
-        let lost_replicas = LostReplicaTracker::new(&term, &events, &orphans, &repair, &trimmer);
+            &jobs,
+        );
         Self {
-            verify_queue: VerifyQueue::default(),
-            pending_replicas: PendingReplicas::new(&term),
-            redundancy,
+            compactor: Compactor::new(&term, &placement, &jobs, &replicas),
             security: SecurityManager::new(&term),
             subvolumes: SubvolumeManager::new(&term),
             load: LoadMonitor::new(term.settings().heartbeat, Instant::now()),
             term,
             events,
+            redundancy,
             volumes,
             chunk_reports,
             liveness,
-            orphans,
             locks,
             reservations,
             sessions,
             placement,
             gc,
+            jobs,
+            replicas,
             repair,
-            compactor,
-            trimmer,
             rebalance,
-            lost_replicas,
+            trimmer,
         }
-    }
-
-    /// Starts the background tasks. They run until the returned set is shut down or dropped.
-    fn spawn_tasks(self: &Arc<Self>) -> TaskSet<Self> {
-        let mut tasks = TaskSet::new(Arc::clone(self), self.term.settings().tick);
-        tasks.periodic("liveness", |leader| Box::pin(leader.liveness.tick()));
-        tasks.periodic("sessions", |leader| Box::pin(leader.sessions.tick()));
-        tasks.periodic("locks", |leader| infallible(|| leader.locks.tick()));
-        tasks.periodic("verify_queue", |leader| {
-            infallible(|| leader.verify_queue.expire(Instant::now()))
-        });
-        tasks.periodic("volumes", |leader| infallible(|| leader.volumes.tick()));
-        tasks.periodic("chunk_reports", |leader| {
-            infallible(|| leader.chunk_reports.tick(leader.sessions.upload_horizon()))
-        });
-        tasks.periodic("drain", |leader| {
-            Box::pin(node_admin::finish_drains(leader))
-        });
-        tasks.periodic("lost_replicas", |leader| {
-            Box::pin(leader.lost_replicas.tick(leader.sessions.upload_horizon()))
-        });
-        tasks.periodic("repair", |leader| infallible(|| leader.repair.tick()));
-        tasks.periodic("excess_replicas", |leader| {
-            infallible(|| leader.trimmer.tick())
-        });
-        tasks.periodic("rebalance", |leader| Box::pin(leader.rebalance.tick()));
-        tasks.periodic("compaction", |leader| {
-            infallible(|| leader.compactor.tick())
-        });
-        tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
-        tasks.periodic("orphans", |leader| Box::pin(leader.collect_orphans()));
-        tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
-        tasks.periodic("conversion", |leader| Box::pin(leader.subvolumes.convert()));
-        tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));
-        tasks.periodic("snapshot_schedules", |leader| {
-            Box::pin(leader.subvolumes.run_schedules())
-        });
-        tasks.periodic("load", |leader| {
-            infallible(|| leader.load.tick(Instant::now(), leader.term.now_ns()))
-        });
-        tasks.continuous("reservations", |leader| {
-            Box::pin(leader.reservations.resolve_proposals())
-        });
-        tasks.continuous("repair_wakeup", |leader| {
-            Box::pin(leader.repair.plan_when_woken())
-        });
-        tasks.continuous("rebalance_wakeup", |leader| {
-            Box::pin(leader.rebalance.plan_after_repair())
-        });
-        tasks.continuous("redundancy", |leader| {
-            Box::pin(leader.redundancy.refresh_redundancy())
-        });
-        tasks.continuous("risks", |leader| {
-            Box::pin(leader.redundancy.refresh_risks())
-        });
-        tasks.continuous("forget_replicas", |leader| {
-            Box::pin(node_admin::forget_replicas(leader))
-        });
-        tasks.continuous("events", |leader| {
-            Box::pin(leader.events.propose_when_due())
-        });
-        tasks
-    }
-
-    async fn collect_orphans(&self) -> Result<(), RpcError> {
-        // An upload may be resumed just as its chunks expire. Its commit must not succeed then.
-        self.orphans
-            .tick(|node, expired| {
-                self.lost_replicas.track_uncommitted(node, expired);
-            })
-            .await
     }
 
     /// Returns an id that differs between any two leadership terms.
@@ -324,20 +239,8 @@ impl Leader {
         &self.events
     }
 
-    pub(crate) fn verify_queue(&self) -> &VerifyQueue {
-        &self.verify_queue
-    }
-
-    pub(crate) fn pending_replicas(&self) -> &PendingReplicas {
-        &self.pending_replicas
-    }
-
     pub(crate) fn volumes(&self) -> &VolumeMonitor {
         &self.volumes
-    }
-
-    pub(crate) fn orphans(&self) -> &OrphanCollector {
-        &self.orphans
     }
 
     pub(crate) fn locks(&self) -> &LockManager {
@@ -360,12 +263,20 @@ impl Leader {
         &self.compactor
     }
 
-    pub(crate) fn rebalance(&self) -> &RebalanceDriver {
+    pub(crate) fn rebalance(&self) -> &Rebalancer {
         &self.rebalance
     }
 
-    pub(crate) fn lost_replicas(&self) -> &LostReplicaTracker {
-        &self.lost_replicas
+    pub(crate) fn jobs(&self) -> &JobDispatcher {
+        &self.jobs
+    }
+
+    pub(crate) fn replicas(&self) -> &ReplicaTracker {
+        &self.replicas
+    }
+
+    pub(crate) fn repair(&self) -> &RepairScheduler {
+        &self.repair
     }
 
     pub(crate) fn redundancy(&self) -> &RedundancyMonitor {
@@ -395,21 +306,13 @@ impl Leader {
     pub(crate) fn stall_planners(&self) -> impl Sized + '_ {
         (
             self.rebalance.stall(),
-            self.trimmer.stall(),
             self.compactor.stall(),
             self.repair.stall(),
             self.gc.stall(),
-            self.orphans.stall(),
+            self.replicas.stall(),
+            self.jobs.table(),
         )
     }
-}
-
-/// Adapts a synchronous round that cannot fail to the signature of a task.
-fn infallible<'a>(round: impl FnOnce() + Send + 'a) -> tasks::Round<'a> {
-    Box::pin(async move {
-        round();
-        Ok::<(), RpcError>(())
-    })
 }
 
 /// Runs `scan`, which reads many records of a copy of the state, on the blocking pool.

@@ -5,7 +5,7 @@ use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
 use dfs_fsm::{ClusterCounters, StorageNode};
 
 use crate::{
-    leader::{self, redundancy::RedundancyStats},
+    leader::{self, jobs::spec::JobKind, redundancy::RedundancyStats},
     raft,
 };
 
@@ -275,23 +275,24 @@ fn collect_repair(
     leader: &leader::Leader,
     redundancy: &RedundancyStats,
 ) {
-    let stats = leader::repair::admin::stats(leader, redundancy);
+    let is_out_of_space = redundancy.missing_replicas > 0 && leader.repair().is_out_of_space();
+    let jobs = leader.jobs().table();
     collector.gauge(
         "dfs_repair_missing_replicas",
         "Missing replicas that have a live source",
-        stats.missing,
+        redundancy.missing_replicas,
     );
     collector.gauge(
         "dfs_repair_active_replicas",
         "Repair jobs in progress",
-        stats.active,
+        jobs.count(JobKind::Repair) as u64,
     );
     collector.gauge(
         "dfs_repair_out_of_space",
         "1 if a missing replica fits on no storage node",
-        u64::from(stats.out_of_space),
+        u64::from(is_out_of_space),
     );
-    let (replicas, bytes) = stats.completed;
+    let (replicas, bytes) = jobs.meter(JobKind::Repair).totals();
     collector.counter(
         "dfs_repair_replicas",
         "Replicas repaired since this node became the leader",
@@ -305,25 +306,27 @@ fn collect_repair(
 }
 
 fn collect_compaction(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
-    let stats = leader.compactor().stats();
+    let backlog_files = leader.compactor().backlog();
+    let jobs = leader.jobs().table();
+    let (committed, bytes) = jobs.meter(JobKind::Compaction).totals();
     collector.counter(
         "dfs_meta_compaction_jobs",
         "Compaction jobs committed since this node became the leader",
-        stats.jobs,
+        committed,
     );
     collector.counter(
         "dfs_meta_compaction_bytes",
         "Bytes per replica written by the committed compaction jobs",
-        stats.bytes,
+        bytes,
     );
     collector.counter(
         "dfs_meta_compaction_failures",
         "Compaction jobs that failed or expired since this node became the leader",
-        stats.failures,
+        jobs.failures(JobKind::Compaction),
     );
     collector.gauge(
         "dfs_meta_compaction_backlog_files",
         "Files that wait to be examined or compacted",
-        stats.backlog_files,
+        backlog_files,
     );
 }

@@ -1,7 +1,7 @@
 //! Decides when storage nodes send full chunk reports, and when they are rescanned for lost
 //! replicas.
 
-pub mod schedule;
+pub(crate) mod schedule;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The command repoints only bytes that have not changed since the job was planned, so a job needs
-//! no lock on its file. While a job exists, the orphan collector spares its new chunk, and the
+//! no lock on its file. While a job exists, the replica tracker spares its new chunk, and the
 //! deletion of its source chunks is postponed. A job ends only after its command was proposed, and
 //! the result of a job that has ended is ignored. A deleted chunk is therefore never committed.
 
@@ -15,69 +15,49 @@ mod policy;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::BTreeSet,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use dfs_common::{
-    ChunkId, ChunkRef, ChunkSlice, ErrorCode, InodeId, NodeId, UploadId, node::NodeLiveness,
-};
-use dfs_fsm::{Command, MetaState, codec::index_chunks};
-use dfs_proto::{convert::NodeAddress, status::RpcError};
+use dfs_common::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId};
+use dfs_fsm::Command;
+use dfs_proto::status::RpcError;
 use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
+use tracing::Instrument as _;
 
-pub(crate) use self::planner::CompactionStats;
-use self::planner::{CompactionJob, CompactionPlanner, FILES_MAX};
+use self::planner::{CompactionPlanner, FILES_MAX};
 use super::{
-    lost_replicas::LostReplicaTracker,
+    jobs::{
+        JobDispatcher,
+        spec::{JobKind, JobSpec},
+        table::{Job, JobOutcome},
+    },
     placement::{
         ChunkAllocator,
         policy::{PlacementRules, place},
     },
-    repair::{RepairScheduler, planner::RepairPlanner},
+    replicas::ReplicaTracker,
     term::LeaderTerm,
 };
 use crate::blocking::{PlannerMutex, allow_blocking};
 
-/// A compaction job as its storage node receives it.
-#[derive(Clone, Debug)]
-pub struct CompactionOrder {
-    /// Id of the job.
-    pub id: u64,
-    /// The new chunk is chunk 0 of this upload id.
-    pub upload_id: UploadId,
-    /// The content of the new chunk, in order.
-    pub slices: Vec<ChunkSlice>,
-    /// The chunks that `slices` refer to. Replicas on responsive nodes come first.
-    pub sources: Vec<ChunkRef>,
-    /// The nodes that must all store the new chunk. No client waits for it, so there is no reason
-    /// to replace fully replicated data by a chunk that has only a write quorum.
-    pub targets: Vec<NodeId>,
-    /// Addresses of the nodes in `sources` and `targets`.
-    pub nodes: Vec<NodeAddress>,
-    /// Time after which the result is ignored.
-    pub lease: Duration,
-}
-
 /// The compaction jobs of a storage node, according to its heartbeat.
 #[derive(Clone, Debug, Default)]
-pub struct CompactionReport {
+pub(crate) struct CompactionReport {
     /// Ids of the running jobs.
-    pub running: Vec<u64>,
-    /// Ids of the finished jobs, each with its new chunk or an error message.
-    pub finished: Vec<(u64, Result<ChunkRef, String>)>,
+    pub(crate) running: Vec<u64>,
+    /// Ids of the finished jobs, each with its new chunk or its error.
+    pub(crate) finished: Vec<(u64, Result<ChunkRef, RpcError>)>,
 }
 
 /// Plans compaction jobs and commits their results.
 pub(crate) struct Compactor {
     term: Arc<LeaderTerm>,
     placement: Arc<ChunkAllocator>,
-    repair: Arc<RepairScheduler>,
+    jobs: Arc<JobDispatcher>,
+    replicas: Arc<ReplicaTracker>,
     /// Files written since the last tick. Commits take only this lock.
     written: Mutex<BTreeSet<InodeId>>,
+    /// Locked before the job table.
     planner: PlannerMutex<CompactionPlanner>,
 }
 
@@ -85,14 +65,15 @@ impl Compactor {
     pub(super) fn new(
         term: &Arc<LeaderTerm>,
         placement: &Arc<ChunkAllocator>,
-        repair: &Arc<RepairScheduler>,
+        jobs: &Arc<JobDispatcher>,
+        replicas: &Arc<ReplicaTracker>,
     ) -> Self {
-        let settings = term.settings().compaction.clone();
-        let planner = CompactionPlanner::new(settings, term.incarnation(), term.started());
+        let planner = CompactionPlanner::new(term.settings().compaction.clone(), term.started());
         Self {
             term: Arc::clone(term),
             placement: Arc::clone(placement),
-            repair: Arc::clone(repair),
+            jobs: Arc::clone(jobs),
+            replicas: Arc::clone(replicas),
             written: Mutex::default(),
             planner: PlannerMutex::new(planner),
         }
@@ -110,14 +91,13 @@ impl Compactor {
         }
     }
 
-    pub(crate) fn stats(&self) -> CompactionStats {
-        let planner = self.planner.lock();
-        let mut stats = planner.stats();
-        stats.backlog_files += self.written.lock().len() as u64;
-        stats
+    /// Returns the number of files that wait to be examined or compacted.
+    pub(crate) fn backlog(&self) -> u64 {
+        let queued = self.planner.lock().backlog();
+        (queued + self.written.lock().len()) as u64
     }
 
-    /// Expires jobs, queues files and plans a round.
+    /// Queues files and plans a round.
     pub(super) fn tick(&self) {
         if !self.is_enabled() {
             return;
@@ -126,8 +106,8 @@ impl Compactor {
             let written = std::mem::take(&mut *self.written.lock());
             let metadata = self.term.snapshot();
             let now = Instant::now();
-            self.planner.lock().expire(now);
-            // Heartbeats need the planner, so it is not locked for all of these lookups at once.
+            // A heartbeat with a result needs the planner, so it is not locked for all of these
+            // lookups at once.
             for ino in written {
                 self.planner.lock().file_written(ino, &metadata, now);
             }
@@ -137,110 +117,112 @@ impl Compactor {
     }
 
     fn plan(&self) {
-        if self.repair.inspect(RepairPlanner::is_repairing) {
-            return;
-        }
         let mut planner = self.planner.lock();
-        // A job is removed only after its command is applied, so a snapshot taken under the lock
-        // reflects every finished job.
+        // Held for the whole round, so that the snapshot reflects every finished job, and so that no
+        // source is deleted before its job is in the table.
+        let mut table = self.jobs.table();
         let metadata = self.term.snapshot();
         // Without garbage collection, compaction would only consume space.
-        if !metadata.may_collect_garbage() {
+        if table.count(JobKind::Repair) > 0 || !metadata.may_collect_garbage() {
             return;
         }
         let mut candidates = self.placement.candidates(&metadata);
-        planner.plan(&metadata, Instant::now(), &mut |length, subvolume| {
+        let mut place_chunk = |length: u32, subvolume| {
             let rules = PlacementRules {
-                replication: metadata.replication_of(subvolume) as usize,
-                write_quorum: metadata.write_quorum_in(subvolume) as usize,
                 chunk_bytes: length.into(),
-                reserve_bytes: self.term.settings().reserve_bytes,
-                avoid: &[],
-                local_host: "",
+                ..self.placement.rules(&metadata, subvolume)
             };
             // The health checks report a lack of nodes or space.
             place(&mut candidates, rules, 1, &mut rand::rng())
                 .ok()?
                 .pop()
-        });
-    }
-
-    /// Returns the new jobs for `node`.
-    pub(super) fn issue(&self, node: NodeId) -> Vec<CompactionOrder> {
-        let mut planner = self.planner.lock();
-        let jobs = planner.issue(node);
-        let metadata = self.term.snapshot();
+        };
         let now = Instant::now();
-        jobs.iter().map(|job| order(job, &metadata, now)).collect()
+        table.refill(metadata.repair_limits(), now);
+        let mut round = planner.begin_round(&metadata, &table, now, &mut place_chunk);
+        while let Some(job) = planner.next_job(&mut round, &table) {
+            let chunk = ChunkId::of_compaction(job.upload_id);
+            table.insert(chunk, JobSpec::Compaction(job), now);
+        }
     }
 
-    /// Commits the results in a heartbeat of `node`, and cancels the jobs that it has lost.
-    pub(super) async fn apply_report(
-        &self,
-        node: NodeId,
-        report: CompactionReport,
-        lost_replicas: &LostReplicaTracker,
-    ) {
+    /// Commits the results in a heartbeat of `node`, and fails the jobs that it has lost.
+    pub(super) async fn apply_report(&self, node: NodeId, report: CompactionReport) {
         let has_results = !report.finished.is_empty();
         for (id, result) in report.finished {
-            let Some(job) = self.planner.lock().accept(id, node, Instant::now()) else {
+            let Some(job) = self
+                .jobs
+                .table()
+                .accept_compaction(node, id, Instant::now())
+            else {
                 continue;
             };
-            let _guard = AcceptedJob {
-                planner: &self.planner,
-                id,
+            let mut accepted = AcceptedJob {
+                jobs: &self.jobs,
+                job: &job,
+                outcome: JobOutcome::Failed(RpcError::new(
+                    ErrorCode::Indeterminate,
+                    "the heartbeat with the result was cancelled",
+                )),
             };
-            let ino = job.ino;
-            let result = match result {
-                Ok(chunk) if !lost_replicas.lost_among([chunk.id].into_iter()).is_empty() => {
-                    Err("a replica of the new chunk is lost".to_owned())
-                }
-                Ok(chunk) => self.commit(job, chunk).await.map_err(|error| error.message),
-                Err(message) => Err(message),
+            accepted.outcome = match self
+                .commit(&job, result)
+                .instrument(job.span().clone())
+                .await
+            {
+                Ok(()) => JobOutcome::Succeeded,
+                Err(error) => JobOutcome::Failed(error),
             };
-            match result {
-                Ok(()) => self.planner.lock().succeed(id),
-                Err(error) => tracing::info!(%node, %ino, error, "compaction will be retried"),
-            }
         }
-        self.planner
-            .lock()
-            .cancel_lost(node, &report.running, Instant::now());
+        self.jobs
+            .table()
+            .fail_lost_compactions(node, &report.running, Instant::now());
         // The response to this heartbeat can then carry the next job.
         if has_results {
             allow_blocking(|| self.plan());
         }
     }
 
-    async fn commit(&self, job: CompactionJob, chunk: ChunkRef) -> Result<(), RpcError> {
-        if chunk.id != ChunkId::of_compaction(job.upload_id) {
-            return Err(RpcError::new(
-                ErrorCode::InvalidArgument,
-                format!("chunk {} does not belong to the job", chunk.id),
-            ));
+    async fn commit(&self, job: &Job, result: Result<ChunkRef, RpcError>) -> Result<(), RpcError> {
+        let chunk = result?;
+        let Some(spec) = job
+            .spec()
+            .as_compaction()
+            .filter(|_| chunk.id == job.chunk())
+        else {
+            let message = format!("chunk {} does not belong to the job", chunk.id);
+            return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+        };
+        if !self.replicas.lost_among([chunk.id].into_iter()).is_empty() {
+            let message = "a replica of the new chunk is lost";
+            return Err(RpcError::new(ErrorCode::ChunkMissing, message));
         }
         failpoint::hit(Failpoint::CompactionReported);
         let command = Command::Compact {
-            ino: job.ino,
+            ino: spec.ino,
             chunk,
-            sources: job.sources,
+            sources: spec.sources.clone(),
         };
         self.term.apply(command).await?;
         failpoint::hit(Failpoint::CompactionApplied);
         Ok(())
     }
 
-    /// Returns the upload ids whose orphan chunks must not be deleted, because a job may commit them.
-    pub(super) fn uploads(&self) -> BTreeSet<UploadId> {
-        self.planner.lock().uploads()
-    }
-
     /// Removes the chunks that a job may still read from a list of deletions. Otherwise a window
     /// that is overwritten continuously would lose a source during every job.
     pub(super) fn postpone_deletions(&self, chunks: &mut Vec<ChunkId>) {
-        if !chunks.is_empty() {
-            self.planner.lock().remove_sources(chunks);
+        if chunks.is_empty() {
+            return;
         }
+        let mut unused: BTreeSet<ChunkId> = chunks.iter().copied().collect();
+        let table = self.jobs.table();
+        let jobs = table.jobs(JobKind::Compaction);
+        for spec in jobs.filter_map(|job| job.spec().as_compaction()) {
+            for source in &spec.chunks {
+                unused.remove(&source.id);
+            }
+        }
+        chunks.retain(|chunk| unused.contains(chunk));
     }
 
     #[cfg(test)]
@@ -249,47 +231,18 @@ impl Compactor {
     }
 }
 
-/// Fails an accepted job unless it has succeeded, even if its heartbeat is cancelled. A command
-/// that is still in flight then precedes any deletion of its chunk in the log.
+/// Finishes an accepted job when dropped, even if its heartbeat is cancelled. A command that is
+/// still in flight then precedes any deletion of its chunk in the log.
 struct AcceptedJob<'a> {
-    planner: &'a PlannerMutex<CompactionPlanner>,
-    id: u64,
+    jobs: &'a JobDispatcher,
+    job: &'a Job,
+    outcome: JobOutcome,
 }
 
 impl Drop for AcceptedJob<'_> {
     fn drop(&mut self) {
-        self.planner.lock().fail(self.id, Instant::now());
-    }
-}
-
-fn order(job: &CompactionJob, metadata: &MetaState, now: Instant) -> CompactionOrder {
-    let (_, extents) = index_chunks(&job.sources);
-    let mut sources = job.chunks.clone();
-    let mut nodes: BTreeSet<NodeId> = job.targets.iter().copied().collect();
-    for source in &mut sources {
-        source.replicas.sort_by_key(|node| {
-            metadata
-                .node(*node)
-                .map_or(NodeLiveness::Dead, |record| record.health)
-        });
-        nodes.extend(&source.replicas);
-    }
-    let nodes = nodes.into_iter().filter_map(|id| {
-        let node = metadata.node(id)?;
-        Some(NodeAddress {
-            id,
-            address: node.address.clone(),
-            name: node.name.clone(),
-            state: node.state(),
-        })
-    });
-    CompactionOrder {
-        id: job.id,
-        upload_id: job.upload_id,
-        slices: extents.iter().map(|extent| extent.data).collect(),
-        sources,
-        targets: job.targets.to_vec(),
-        nodes: nodes.collect(),
-        lease: job.deadline.saturating_duration_since(now),
+        let Self { jobs, job, outcome } = self;
+        jobs.table()
+            .finish(job.chunk(), job.id(), outcome.clone(), Instant::now());
     }
 }

@@ -1,7 +1,7 @@
 //! Creates the leader's components when this node becomes the leader, and drops them when it steps
 //! down.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 use dfs_fsm::{Command, CommandReply, EventKind};
 use dfs_proto::status::RpcError;
@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Leader, LeaderSettings,
+    Leader, LeaderSettings, node_admin,
+    tasks::{TaskSet, infallible},
     term::{self, LeaderTerm},
 };
 use crate::raft::{Leadership, RaftHandle};
@@ -113,7 +114,7 @@ impl Controller {
                 term,
             });
         }
-        let tasks = leader.spawn_tasks();
+        let tasks = spawn_tasks(&leader);
         // Cancellation does not end the term, so that requests in progress can complete.
         cancel
             .run_until_cancelled(leader.term.wait_until_ended())
@@ -134,4 +135,65 @@ pub async fn run(controller: Controller, cancel: CancellationToken) {
             Err(_) => _ = cancel.run_until_cancelled(leadership.changed()).await,
         }
     }
+}
+
+/// Starts the background tasks. They run until the returned set is shut down or dropped.
+fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
+    let mut tasks = TaskSet::new(Arc::clone(leader), leader.term.settings().tick);
+    tasks.periodic("liveness", |leader| Box::pin(leader.liveness.tick()));
+    tasks.periodic("sessions", |leader| Box::pin(leader.sessions.tick()));
+    tasks.periodic("housekeeping", |leader| infallible(|| housekeeping(leader)));
+    tasks.periodic("drain", |leader| {
+        Box::pin(node_admin::finish_drains(leader))
+    });
+    tasks.periodic("replicas", |leader| Box::pin(leader.replicas.tick()));
+    tasks.wakeable("repair", leader.repair.wakeup(), |leader, trigger| {
+        Box::pin(leader.repair.run(trigger))
+    });
+    tasks.wakeable("rebalance", leader.repair.replanned(), |leader, trigger| {
+        Box::pin(leader.rebalance.run(trigger))
+    });
+    tasks.periodic("trim", |leader| {
+        infallible(|| {
+            leader
+                .trimmer
+                .tick(|chunk| leader.rebalance.moved_from(chunk))
+        })
+    });
+    tasks.periodic("compaction", |leader| {
+        infallible(|| leader.compactor.tick())
+    });
+    tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
+    tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
+    tasks.periodic("conversion", |leader| Box::pin(leader.subvolumes.convert()));
+    tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));
+    tasks.periodic("snapshot_schedules", |leader| {
+        Box::pin(leader.subvolumes.run_schedules())
+    });
+    tasks.continuous("reservations", |leader| {
+        Box::pin(leader.reservations.resolve_proposals())
+    });
+    tasks.continuous("redundancy", |leader| {
+        Box::pin(leader.redundancy.refresh_redundancy())
+    });
+    tasks.continuous("risks", |leader| {
+        Box::pin(leader.redundancy.refresh_risks())
+    });
+    tasks.continuous("forget_replicas", |leader| {
+        Box::pin(node_admin::forget_replicas(leader))
+    });
+    tasks.continuous("events", |leader| {
+        Box::pin(leader.events.propose_when_due())
+    });
+    tasks
+}
+
+/// Does the periodic work that waits neither for the disk nor for a proposal.
+fn housekeeping(leader: &Leader) {
+    let now = Instant::now();
+    leader.locks.tick();
+    leader.volumes.tick();
+    leader.chunk_reports.tick(leader.sessions.upload_horizon());
+    leader.replicas.verify_queue().expire(now);
+    leader.load.tick(now, leader.term.now_ns());
 }

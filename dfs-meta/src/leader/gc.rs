@@ -22,15 +22,16 @@
 
 mod clock;
 mod eviction;
-pub mod policy;
+pub(super) mod policy;
+pub(super) mod status;
 
 use std::{
     sync::{Arc, Once},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use dfs_common::{InodeId, id::Pin, node::NodeLiveness};
-use dfs_fsm::{CLOCK_JUMP_MIN_NS, ClusterSettings, Command, CommandReply, EventKind, MetaState};
+use dfs_common::{InodeId, id::Pin};
+use dfs_fsm::{CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
@@ -39,11 +40,11 @@ use tokio::sync::watch;
 use self::{
     clock::ClockMonitor,
     policy::{ClusterTime, GcPolicy, PinnedGarbage},
+    status::{GcStatus, fits_one_write, pending_delete_bytes},
 };
 use super::{
-    LeaderError, events::EventRecorder, liveness::LivenessMonitor, nanos,
-    placement::ChunkAllocator, redundancy::RedundancyMonitor, run_scan, sessions::SessionManager,
-    term::LeaderTerm,
+    LeaderError, events::EventRecorder, liveness::LivenessMonitor, placement::ChunkAllocator,
+    redundancy::RedundancyMonitor, run_scan, sessions::SessionManager, term::LeaderTerm,
 };
 
 /// Maximum number of commands per step and round. This frees a million files within minutes.
@@ -54,69 +55,6 @@ const ENTRY_COST_MAX: u64 = 10_000;
 /// Maximum number of entries of one trash queue that a round examines. Only clock skew makes a round
 /// skip entries.
 const EXPIRY_SCAN_MAX: usize = 1 << 14;
-/// Time from releasing a file until its space is reported as free: nodes receive the deletion
-/// with one heartbeat and report the space with the next.
-const SPACE_REPORT_DELAY: Duration = Duration::from_secs(15);
-/// Time within which the space of a removed file is freed, unless a client has the file open.
-const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
-
-/// What the garbage collector publishes for allocation and status requests.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct GcStatus {
-    /// As of the last round.
-    pub(super) pinned: PinnedGarbage,
-    /// Number of files that were evicted from the trash early.
-    pub(super) trash_evicted: u64,
-    /// Until when released space is expected to appear in heartbeats.
-    freeing_until: Option<Instant>,
-}
-
-impl GcStatus {
-    /// Returns whether garbage collection is about to free space for a chunk, so that a writer
-    /// should retry.
-    pub(super) fn expects_free_space(
-        &self,
-        metadata: &MetaState,
-        now_ns: i64,
-        now: Instant,
-    ) -> bool {
-        if self.freeing_until.is_some_and(|until| now < until) {
-            return true;
-        }
-        if !metadata.may_collect_garbage() {
-            return false;
-        }
-        let has_recent_garbage = metadata
-            .garbage_newest_first()
-            .next()
-            .is_some_and(|(since_ns, _)| now_ns.saturating_sub(since_ns) < nanos(FREEING_TIME_MAX));
-        let garbage_bytes = if has_recent_garbage {
-            self.unpinned_garbage_bytes(metadata)
-        } else {
-            0
-        };
-        fits_one_write(
-            metadata.settings(),
-            metadata
-                .counters()
-                .trash_replica_bytes
-                .saturating_add(garbage_bytes)
-                .saturating_add(pending_delete_bytes(metadata)),
-        )
-    }
-
-    /// Returns the replica bytes of unlinked files that no client has open.
-    fn unpinned_garbage_bytes(&self, metadata: &MetaState) -> u64 {
-        let pinned_bytes = self
-            .pinned
-            .bytes
-            .saturating_mul(metadata.settings().replication.into());
-        metadata
-            .counters()
-            .garbage_replica_bytes
-            .saturating_sub(pinned_bytes)
-    }
-}
 
 /// Frees the space of removed and replaced files.
 pub(super) struct GarbageCollector {
@@ -284,7 +222,7 @@ impl GarbageCollector {
             if let CommandReply::TrashDropped { files, bytes } = reply {
                 failpoint::hit(Failpoint::TrashDropped);
                 self.status
-                    .send_modify(|status| status.trash_evicted += files);
+                    .send_modify(|status| status.record_evicted(files));
                 self.events.record(EventKind::TrashEvicted {
                     files,
                     bytes,
@@ -334,9 +272,8 @@ impl GarbageCollector {
     }
 
     fn expect_free_space(&self) {
-        let until = Instant::now() + SPACE_REPORT_DELAY;
         self.status
-            .send_modify(|status| status.freeing_until = Some(until));
+            .send_modify(|status| status.record_freeing(Instant::now()));
     }
 
     async fn release_files(&self) -> Result<(), RpcError> {
@@ -363,7 +300,7 @@ impl GarbageCollector {
         let metadata = self.term.snapshot();
         if metadata.counters().garbage_files == 0 {
             self.status
-                .send_modify(|status| status.pinned = PinnedGarbage::default());
+                .send_modify(|status| status.set_pinned(PinnedGarbage::default()));
             return Ok(Vec::new());
         }
         let pins = self.sessions.pin_snapshot(&metadata);
@@ -407,7 +344,7 @@ impl GarbageCollector {
             (limit_to_one_entry(&metadata, releasable), bytes, pinned)
         })
         .await?;
-        self.status.send_modify(|status| status.pinned = pinned);
+        self.status.send_modify(|status| status.set_pinned(pinned));
         if is_space_low && fits_one_write(cluster, bytes) {
             self.expect_free_space();
         }
@@ -418,24 +355,6 @@ impl GarbageCollector {
     pub(super) fn stall(&self) -> impl Sized + '_ {
         self.clock.lock()
     }
-}
-
-/// Returns whether `replica_bytes` of freed space hold a write quorum of one chunk.
-fn fits_one_write(cluster: ClusterSettings, replica_bytes: u64) -> bool {
-    replica_bytes >= u64::from(cluster.chunk_size) * u64::from(cluster.write_quorum)
-}
-
-/// Returns the bytes of pending deletes on nodes that are not dead.
-fn pending_delete_bytes(metadata: &MetaState) -> u64 {
-    metadata
-        .pending_delete_stats()
-        .filter(|(node, _)| {
-            metadata
-                .node(*node)
-                .is_some_and(|node| node.health != NodeLiveness::Dead)
-        })
-        .map(|(_, stats)| stats.bytes)
-        .sum()
 }
 
 fn allocated_bytes(metadata: &MetaState, ino: InodeId) -> u64 {

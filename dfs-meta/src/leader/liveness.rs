@@ -1,6 +1,6 @@
 //! Tracks the heartbeats of storage nodes, and proposes changes of their liveness.
 
-pub mod detector;
+pub(crate) mod detector;
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -31,11 +31,12 @@ pub(super) const CLOCK_REPORT_TTL: Duration = Duration::from_secs(60);
 
 /// The load of a storage node.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct NodeLoad {
-    pub(super) capacity_bytes: u64,
-    pub(super) used_bytes: u64,
-    pub(super) chunk_count: u64,
-    pub(super) active_streams: u32,
+pub(crate) struct NodeLoad {
+    pub(crate) capacity_bytes: u64,
+    pub(crate) used_bytes: u64,
+    /// Number of stored replicas.
+    pub(crate) chunk_count: u64,
+    pub(crate) active_streams: u32,
 }
 
 /// What the leader currently knows about a storage node.

@@ -19,7 +19,7 @@ use dfs_proto::status::RpcError;
 use super::{
     Leader, LeaderError, nanos,
     placement::policy::Candidate,
-    redundancy::{ChunkExposure, NodeImpact, RemovalEffect},
+    redundancy::{NodeImpact, RemovalEffect},
     run_scan,
     scan_budget::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
 };
@@ -36,7 +36,7 @@ const ATTEMPTS_MAX: usize = 3;
 
 /// A change that an administrator requests for a storage node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeChange {
+pub(crate) enum NodeChange {
     /// Copy all its chunks to other nodes.
     Drain,
     /// Cancel a drain and keep the node in service.
@@ -55,7 +55,7 @@ pub enum NodeChange {
 
 /// How much of a [`NodeImpact`] is known. The scan of a node's chunks has a time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ImpactAccuracy {
+pub(crate) enum ImpactAccuracy {
     /// The scan was complete.
     Exact,
     /// The scan was cut short, but the counts that decide about a removal come from a complete
@@ -67,34 +67,34 @@ pub enum ImpactAccuracy {
 
 /// The effects of a node change.
 #[derive(Clone, Debug)]
-pub struct NodeChangePreview {
+pub(crate) struct NodeChangePreview {
     /// The node before the change.
-    pub node: StorageNode,
+    pub(crate) node: StorageNode,
     /// What the absence of the node means for its chunks.
-    pub impact: NodeImpact,
+    pub(crate) impact: NodeImpact,
     /// How reliable `impact` is.
-    pub accuracy: ImpactAccuracy,
+    pub(crate) accuracy: ImpactAccuracy,
     /// Paths of some of the files that would lose data.
-    pub lost_paths: Vec<Arc<[u8]>>,
+    pub(crate) lost_paths: Vec<Arc<[u8]>>,
     /// How many files would lose data.
-    pub lost_files: u64,
+    pub(crate) lost_files: u64,
     /// Paths of some of the files that would be endangered.
-    pub endangered_paths: Vec<Arc<[u8]>>,
+    pub(crate) endangered_paths: Vec<Arc<[u8]>>,
     /// Number of files with chunks that would have only one live replica left.
-    pub endangered_files: u64,
+    pub(crate) endangered_files: u64,
     /// Whether both file counts are lower bounds, because there are too many chunks or files to
     /// scan.
-    pub more_files: bool,
+    pub(crate) more_files: bool,
     /// Free bytes on the nodes that could accept replicas.
-    pub free_bytes: u64,
+    pub(crate) free_bytes: u64,
     /// Number of nodes that could accept replicas.
-    pub targets: usize,
+    pub(crate) targets: usize,
     /// Reasons why the change cannot be applied or completed.
-    pub blockers: Vec<String>,
+    pub(crate) blockers: Vec<String>,
     /// Problems to expect without the node, such as rejected writes.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// Whether the change was applied.
-    pub done: bool,
+    pub(crate) done: bool,
 }
 
 /// Previews `change` for the node called `name`, and applies the change. A dry run changes nothing.
@@ -244,7 +244,7 @@ pub(crate) async fn drain_remaining(
 /// Returns the current state, and the chunks on a node that are being written and that this state
 /// does not record.
 fn uncommitted_chunks(leader: &Leader, node: NodeId) -> (MetaState, ChunkTotals) {
-    let orphans = leader.orphans.uncommitted_on(node);
+    let orphans = leader.replicas.uncommitted_on(node);
     // Read the metadata after the orphans, so that a chunk that is being committed is in at least
     // one of them.
     let metadata = leader.term.snapshot();
@@ -405,12 +405,11 @@ fn scan_chunks(
         .records_on(node, None)
         .take_while(|_| budget.try_step())
     {
-        let exposure = ChunkExposure::of(state, &chunk);
-        let listed = match scan.impact.add(state, node, &exposure) {
+        let listed = match scan.impact.add(state, node, &chunk) {
             RemovalEffect::Tolerable => continue,
             RemovalEffect::Endangered => &mut scan.endangered,
             RemovalEffect::Lost => {
-                scan.peers_unresponsive += u64::from(exposure.live() > 1);
+                scan.peers_unresponsive += u64::from(state.redundancy_of(&chunk).live > 1);
                 &mut scan.lost
             }
         };

@@ -1,6 +1,6 @@
 //! Allocates storage nodes for new chunks.
 
-pub mod policy;
+pub(crate) mod policy;
 
 use std::{sync::Arc, time::Instant};
 
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use self::policy::{Candidate, OutstandingBytes, PlacementRules};
 use super::{
     LeaderError,
-    gc::GcStatus,
+    gc::status::GcStatus,
     liveness::{LivenessMonitor, detector::FailureReporter},
     term::LeaderTerm,
 };
@@ -106,13 +106,10 @@ impl ChunkAllocator {
         for node in avoid.iter().filter(|node| metadata.node(**node).is_some()) {
             self.liveness.report_failure(*node, FailureReporter::Client);
         }
-        let write_quorum = metadata.write_quorum_in(subvolume);
         let rules = PlacementRules {
-            replication: metadata.replication_of(subvolume) as usize,
-            write_quorum: write_quorum as usize,
             avoid,
             local_host,
-            ..self.rules(&metadata)
+            ..self.rules(&metadata, subvolume)
         };
 
         // Held until the new bytes are counted, so that concurrent allocations see each other.
@@ -126,7 +123,7 @@ impl ChunkAllocator {
         }
         Ok(Allocation {
             placements,
-            write_quorum,
+            write_quorum: rules.write_quorum as u32,
             quota_remaining_bytes,
         })
     }
@@ -134,7 +131,8 @@ impl ChunkAllocator {
     /// Returns why a new chunk does not fit; `None` if there is space, or soon will be.
     pub(crate) fn out_of_space(&self) -> Option<String> {
         let metadata = self.term.snapshot();
-        let error = policy::has_space(&self.candidates(&metadata), self.rules(&metadata)).err()?;
+        let rules = self.rules(&metadata, SubvolumeId::NONE);
+        let error = policy::has_space(&self.candidates(&metadata), rules).err()?;
         let error = self.account_for_gc(error, &metadata);
         matches!(error, LeaderError::NoSpace { .. }).then(|| error.to_string())
     }
@@ -169,12 +167,16 @@ impl ChunkAllocator {
             .collect()
     }
 
-    fn rules(&self, metadata: &MetaState) -> PlacementRules<'static> {
-        let cluster = metadata.settings();
+    /// Returns the rules for a full chunk in `subvolume`.
+    pub(super) fn rules(
+        &self,
+        metadata: &MetaState,
+        subvolume: SubvolumeId,
+    ) -> PlacementRules<'static> {
         PlacementRules {
-            replication: cluster.replication as usize,
-            write_quorum: cluster.write_quorum as usize,
-            chunk_bytes: u64::from(cluster.chunk_size),
+            replication: metadata.replication_of(subvolume) as usize,
+            write_quorum: metadata.write_quorum_in(subvolume) as usize,
+            chunk_bytes: metadata.settings().chunk_size.into(),
             reserve_bytes: self.term.settings().reserve_bytes,
             avoid: &[],
             local_host: "",

@@ -1,5 +1,504 @@
 //! Moves replicas to even out utilization and to spread them over failure domains.
+//!
+//! The rebalance runs while the metadata says that one is in progress. The placement audit always
+//! runs.
 
-pub mod driver;
-pub mod placement_audit;
-pub mod planner;
+pub(crate) mod placement_audit;
+pub(crate) mod planner;
+
+use std::{collections::HashSet, sync::Arc, time::Instant};
+
+use dfs_common::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
+use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceChange, RebalanceState};
+use dfs_proto::status::RpcError;
+use dfs_sys::clock::unix_now_ns;
+
+use self::{
+    placement_audit::{MisplacedCount, PlacementAudit, Topology},
+    planner::{
+        ClusterUsage, NodeUsage, RebalancePlanner, ReplicaMove, destination, replica_states_known,
+    },
+};
+use super::{
+    events::EventRecorder,
+    jobs::{JobDispatcher, spec::JobKind, table::Job, throughput::Throughput},
+    placement::{ChunkAllocator, policy::Candidate},
+    redundancy::{RedundancyMonitor, RedundancyReport},
+    repair::RepairScheduler,
+    tasks::Trigger,
+    term::LeaderTerm,
+};
+use crate::blocking::{PlannerMutex, allow_blocking};
+
+/// Maximum number of chunks scanned per round for moves to emptier nodes.
+const WINDOW_CHUNKS: usize = 2048;
+
+/// Maximum number of chunks audited per round. At two rounds per second, 100 million chunks take
+/// two hours.
+const AUDIT_CHUNKS: usize = 8192;
+
+/// Space usage of the nodes, and the progress of the rebalance.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RebalanceStatus {
+    /// The current rebalance, or the last one.
+    pub(crate) rebalance: RebalanceState,
+    /// The nodes in service, and whether each is within the tolerance.
+    pub(crate) nodes: Vec<(NodeUsage, bool)>,
+    /// Chunks that are being moved.
+    pub(crate) active: u64,
+    /// Recent throughput of moves.
+    pub(crate) rate: Throughput,
+    /// Misplaced chunks; `None` until the first audit is complete.
+    pub(crate) misplaced: Option<MisplacedCount>,
+}
+
+enum RoundOutcome {
+    Continue,
+    Balanced,
+    Stuck,
+}
+
+#[derive(Default)]
+struct RebalancerState {
+    planner: RebalancePlanner,
+    audit: PlacementAudit,
+}
+
+/// The cluster as seen by one round.
+struct ClusterView {
+    metadata: MetaState,
+    candidates: Vec<Candidate>,
+    /// May be older than `metadata`.
+    report: Arc<RedundancyReport>,
+}
+
+impl ClusterView {
+    fn has_replica(&self, node: NodeId, chunk: ChunkId) -> bool {
+        self.metadata
+            .chunk(chunk)
+            .is_some_and(|record| record.replicas.contains(&node))
+    }
+
+    /// Returns the usage of the nodes in service after all moves in progress.
+    fn projected_usage(&self, planner: &RebalancePlanner) -> ClusterUsage {
+        let nodes = self
+            .metadata
+            .nodes()
+            .zip(&self.candidates)
+            .filter(|(_, candidate)| candidate.state == NodeState::Alive)
+            .map(|(node, candidate)| NodeUsage {
+                node: node.id,
+                bytes: self.metadata.replicas_on(node.id).bytes,
+                capacity_bytes: candidate.capacity_bytes,
+            });
+        planner.projected_usage(nodes, self.metadata.settings().chunk_size, |node, chunk| {
+            self.has_replica(node, chunk)
+        })
+    }
+
+    /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked file
+    /// or a snapshot, because no others are trimmed. It must also be fully replicated, with no
+    /// replica on a draining node.
+    fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
+        let redundancy = self.metadata.redundancy_of(record);
+        record.is_retained()
+            && redundancy.level() == RedundancyLevel::Safe
+            && redundancy.live == redundancy.counted
+    }
+
+    /// Returns whether one of the chunk's replicas can be moved now.
+    fn is_movable(&self, record: &ChunkRecord) -> bool {
+        self.can_spare_replica(record) && replica_states_known(&record.replicas, &self.candidates)
+    }
+
+    /// Returns whether a chunk that `planner` is not moving may be waiting for a trim.
+    fn may_have_other_excess(&self, planner: &RebalancePlanner) -> bool {
+        if self.report.is_outdated(&self.metadata) {
+            return true;
+        }
+        self.report
+            .over_replicated(None)
+            .filter(|chunk| planner.moved_from(*chunk).is_none())
+            .take(WINDOW_CHUNKS)
+            .filter_map(|chunk| self.metadata.chunk(chunk))
+            .any(|record| {
+                record.is_retained() && self.metadata.redundancy_of(&record).is_over_replicated()
+            })
+    }
+}
+
+/// Plans moves and hands them to the repair scheduler.
+pub(crate) struct Rebalancer {
+    term: Arc<LeaderTerm>,
+    events: Arc<EventRecorder>,
+    placement: Arc<ChunkAllocator>,
+    repair: Arc<RepairScheduler>,
+    jobs: Arc<JobDispatcher>,
+    redundancy: Arc<RedundancyMonitor>,
+    state: PlannerMutex<RebalancerState>,
+}
+
+impl Rebalancer {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        events: &Arc<EventRecorder>,
+        redundancy: &Arc<RedundancyMonitor>,
+        placement: &Arc<ChunkAllocator>,
+        repair: &Arc<RepairScheduler>,
+        jobs: &Arc<JobDispatcher>,
+    ) -> Self {
+        Self {
+            term: Arc::clone(term),
+            events: Arc::clone(events),
+            placement: Arc::clone(placement),
+            repair: Arc::clone(repair),
+            jobs: Arc::clone(jobs),
+            redundancy: Arc::clone(redundancy),
+            state: PlannerMutex::default(),
+        }
+    }
+
+    pub(crate) async fn start(&self) -> Result<(), RpcError> {
+        self.change(RebalanceChange::Start).await
+    }
+
+    pub(crate) async fn stop(&self) -> Result<(), RpcError> {
+        self.end("stopped by an administrator").await
+    }
+
+    /// Ends the rebalance. An empty `reason` means that it has completed.
+    async fn end(&self, reason: &str) -> Result<(), RpcError> {
+        self.change(RebalanceChange::End {
+            reason: reason.to_owned(),
+        })
+        .await
+    }
+
+    async fn change(&self, change: RebalanceChange) -> Result<(), RpcError> {
+        // Queued progress events belong to the rebalance that is ending.
+        self.events.flush().await?;
+        self.term.apply(Command::Rebalance { change }).await?;
+        self.repair.wake();
+        Ok(())
+    }
+
+    pub(crate) async fn status(&self) -> Result<RebalanceStatus, RpcError> {
+        self.term.read_linearizable(|_| ()).await?;
+        let state = self.state.lock();
+        let view = self.view();
+        let usage = allow_blocking(|| view.projected_usage(&state.planner));
+        Ok(RebalanceStatus {
+            rebalance: view.metadata.rebalance(),
+            nodes: usage
+                .nodes()
+                .iter()
+                .map(|node| (*node, usage.is_balanced(node)))
+                .collect(),
+            active: state.planner.active() as u64,
+            rate: self.jobs.table().meter(JobKind::Move).rate(Instant::now()),
+            misplaced: state.audit.count(),
+        })
+    }
+
+    /// Returns the result of the last complete placement audit.
+    pub(crate) fn misplaced(&self) -> Option<MisplacedCount> {
+        self.state.lock().audit.count()
+    }
+
+    /// Returns the node that `chunk` is being moved away from, if any.
+    pub(super) fn moved_from(&self, chunk: ChunkId) -> Option<NodeId> {
+        self.state.lock().planner.moved_from(chunk)
+    }
+
+    /// Plans moves with the capacity that repair has left. A tick also continues the audit, and ends
+    /// the rebalance if nothing is left to move.
+    pub(super) async fn run(&self, trigger: Trigger) -> Result<(), RpcError> {
+        if trigger == Trigger::Wakeup {
+            allow_blocking(|| self.plan());
+            return Ok(());
+        }
+        let outcome = allow_blocking(|| {
+            self.audit_placement();
+            self.plan()
+        });
+        let reason = match outcome {
+            RoundOutcome::Continue => return Ok(()),
+            RoundOutcome::Balanced => "",
+            RoundOutcome::Stuck => {
+                "no chunk can be moved: the targets are full, or would share a failure domain \
+                 with another replica"
+            }
+        };
+        tracing::info!(reason, "the rebalance has ended");
+        self.end(reason).await
+    }
+
+    fn view(&self) -> ClusterView {
+        let metadata = self.term.snapshot();
+        ClusterView {
+            candidates: self.placement.candidates(&metadata),
+            report: self.redundancy.latest(),
+            metadata,
+        }
+    }
+
+    /// Scans the next batch of chunks for misplaced ones.
+    fn audit_placement(&self) {
+        let RebalancerState { planner, audit } = &mut *self.state.lock();
+        let view = self.view();
+        let now = Instant::now();
+        let RebalanceState {
+            running,
+            started_ns,
+            ..
+        } = view.metadata.rebalance();
+        if !audit.resume(&view.candidates, running.then_some(started_ns), now) {
+            return;
+        }
+        let usage = view.projected_usage(planner);
+        let topology = Topology::new(&view.candidates, &usage, |node| self.has_space(&view, node));
+        let mut last_chunk = None;
+        let mut scanned = 0;
+        for (chunk, record) in view.metadata.chunks(audit.cursor()).take(AUDIT_CHUNKS) {
+            if view.can_spare_replica(&record)
+                && topology.improving_move(&record.replicas).is_some()
+            {
+                audit.record_misplaced(chunk);
+            }
+            last_chunk = Some(chunk);
+            scanned += 1;
+        }
+        if scanned < AUDIT_CHUNKS {
+            audit.end(self.term.now_ns(), now);
+        } else {
+            audit.pause(last_chunk);
+        }
+    }
+
+    /// Returns whether a replica fits on `node` without causing trash to be evicted.
+    fn has_space(&self, view: &ClusterView, node: &Candidate) -> bool {
+        let settings = self.term.settings();
+        let headroom_bytes = node.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
+        node.has_space(
+            view.metadata.settings().chunk_size.into(),
+            settings.reserve_bytes.max(headroom_bytes),
+        )
+    }
+
+    /// Removes finished moves and plans new ones, unless repair needs the capacity.
+    fn plan(&self) -> RoundOutcome {
+        let mut state = self.state.lock();
+        // Read the jobs before taking the snapshot. A job ends only after its replica is recorded,
+        // so every move is seen either as a job or as a new replica.
+        let table = self.jobs.table();
+        let copying: HashSet<ChunkId> = table.jobs(JobKind::Move).map(Job::chunk).collect();
+        let view = self.view();
+        let is_repair_busy = table.count(JobKind::Repair) > 0
+            || (view.report.stats().missing_replicas > 0 && table.is_throttled(JobKind::Repair));
+        drop(table);
+        self.remove_finished_moves(&mut state.planner, &view, |chunk| copying.contains(&chunk));
+
+        let metadata = &view.metadata;
+        // A move ends with a trim, and nothing is trimmed after a restore.
+        if metadata.rebalance().running && !is_repair_busy && metadata.restored().is_none() {
+            self.plan_moves(&mut state, &view)
+        } else {
+            RoundOutcome::Continue
+        }
+    }
+
+    /// Removes moves that have completed or can no longer complete, and records an event for each
+    /// completed move.
+    fn remove_finished_moves(
+        &self,
+        planner: &mut RebalancePlanner,
+        view: &ClusterView,
+        is_copying: impl Fn(ChunkId) -> bool,
+    ) {
+        let completed = planner.remove_finished(
+            |chunk, replica_move| {
+                let awaits_trim = view.metadata.chunk(chunk).is_some_and(|record| {
+                    record.replicas.contains(&replica_move.to)
+                        && record.replicas.contains(&replica_move.from)
+                        && record.is_retained()
+                        && view.metadata.redundancy_of(&record).is_over_replicated()
+                });
+                is_copying(chunk) || awaits_trim
+            },
+            |chunk, replica_move| {
+                view.has_replica(replica_move.to, chunk)
+                    && !view.has_replica(replica_move.from, chunk)
+            },
+        );
+        let now_ns = unix_now_ns();
+        for replica_move in completed {
+            self.events.record(EventKind::RebalanceProgress {
+                chunks: 1,
+                bytes: replica_move.length.into(),
+                from_ns: now_ns,
+                to_ns: now_ns,
+            });
+        }
+    }
+
+    fn plan_moves(&self, state: &mut RebalancerState, view: &ClusterView) -> RoundOutcome {
+        // Nodes that are suspect or in maintenance are not counted. The others may be balanced or
+        // stuck without them, so the rebalance continues until they are back.
+        let has_unavailable_node = view
+            .candidates
+            .iter()
+            .any(|node| matches!(node.state, NodeState::Suspect | NodeState::Maintenance));
+        let is_audit_clean = state.audit.is_done();
+        let mut usage = view.projected_usage(&state.planner);
+        if usage.all_balanced() && is_audit_clean && state.planner.active() == 0 {
+            return if has_unavailable_node {
+                RoundOutcome::Continue
+            } else {
+                RoundOutcome::Balanced
+            };
+        }
+        // Wait until excess replicas from an earlier leader are trimmed, because their move source
+        // is unknown. Do not wait while a node is unavailable, which blocks trimming.
+        if !has_unavailable_node && view.may_have_other_excess(&state.planner) {
+            return RoundOutcome::Continue;
+        }
+
+        self.move_misplaced_chunks(state, view, &mut usage);
+        let planner = &mut state.planner;
+        if !usage.all_balanced() {
+            self.move_from_full_nodes(planner, view, &mut usage);
+        }
+        let is_exhausted = usage
+            .sources()
+            .iter()
+            .all(|source| planner.is_exhausted(*source));
+        if !is_audit_clean || !is_exhausted || planner.active() > 0 {
+            return RoundOutcome::Continue;
+        }
+
+        // Nodes that recently failed are not used as targets, and under-replicated chunks are not
+        // moved. Both conditions are temporary.
+        let has_recently_failed_node = view
+            .candidates
+            .iter()
+            .any(|node| node.state == NodeState::Alive && node.recently_failed);
+        if has_unavailable_node
+            || has_recently_failed_node
+            || view.report.is_outdated(&view.metadata)
+            || self.repair.can_progress()
+        {
+            planner.invalidate_scans();
+            return RoundOutcome::Continue;
+        }
+        RoundOutcome::Stuck
+    }
+
+    fn move_from_full_nodes(
+        &self,
+        planner: &mut RebalancePlanner,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+    ) {
+        let reserve_bytes = self.term.settings().reserve_bytes;
+        let mut sources = usage.sources();
+        sources.retain(|source| !planner.is_exhausted(*source));
+        // Split the scan window among the sources, so that a node with unmovable chunks does not
+        // starve the others.
+        let window = (WINDOW_CHUNKS / sources.len().max(1)).max(1);
+        for source in sources {
+            let mut last_chunk = planner.resume_scan(source);
+            let mut scanned = 0;
+            for (chunk, record) in view.metadata.records_on(source, last_chunk).take(window) {
+                if !self.has_capacity(planner, usage) {
+                    planner.suspend_scan(source, last_chunk);
+                    return;
+                }
+                last_chunk = Some(chunk);
+                scanned += 1;
+                if !view.is_movable(&record) {
+                    continue;
+                }
+                let Some(to) = destination(
+                    &record.replicas,
+                    record.length,
+                    source,
+                    usage,
+                    &view.candidates,
+                    reserve_bytes,
+                ) else {
+                    continue;
+                };
+                let replica_move = ReplicaMove {
+                    length: record.length,
+                    from: source,
+                    to,
+                };
+                if !self.start_move(planner, usage, chunk, replica_move) {
+                    // The move may become possible later, for example after a pending delete on the
+                    // target.
+                    planner.invalidate_scans();
+                }
+            }
+            if scanned < window {
+                planner.end_scan(source);
+            } else {
+                planner.suspend_scan(source, last_chunk);
+            }
+        }
+    }
+
+    fn move_misplaced_chunks(
+        &self,
+        state: &mut RebalancerState,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+    ) {
+        let can_accept = |node: &Candidate| !node.recently_failed && self.has_space(view, node);
+        let mut topology = Topology::new(&view.candidates, usage, can_accept);
+        while self.has_capacity(&state.planner, usage) {
+            let Some(chunk) = state.audit.take_misplaced() else {
+                return;
+            };
+            let record = view.metadata.chunk(chunk);
+            let Some(record) = record.filter(|record| view.is_movable(record)) else {
+                continue;
+            };
+            let Some((from, to)) = topology.improving_move(&record.replicas) else {
+                continue;
+            };
+            let replica_move = ReplicaMove {
+                length: record.length,
+                from,
+                to,
+            };
+            if self.start_move(&mut state.planner, usage, chunk, replica_move) {
+                topology = Topology::new(&view.candidates, usage, can_accept);
+            }
+        }
+    }
+
+    fn has_capacity(&self, planner: &RebalancePlanner, usage: &ClusterUsage) -> bool {
+        planner.has_capacity() && self.jobs.table().can_move(usage.nodes().len())
+    }
+
+    /// Returns `false` if the chunk cannot be copied now.
+    fn start_move(
+        &self,
+        planner: &mut RebalancePlanner,
+        usage: &mut ClusterUsage,
+        chunk: ChunkId,
+        replica_move: ReplicaMove,
+    ) -> bool {
+        let is_planned = self.repair.plan_move(chunk, replica_move.to);
+        if is_planned {
+            planner.begin(chunk, replica_move);
+            usage.apply_move(replica_move);
+        }
+        is_planned
+    }
+
+    #[cfg(test)]
+    pub(super) fn stall(&self) -> impl Sized + '_ {
+        self.state.lock()
+    }
+}

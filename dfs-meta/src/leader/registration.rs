@@ -12,23 +12,19 @@ use super::{
 
 /// The registration request of a storage node.
 #[derive(Clone, Debug)]
-pub struct NodeRegistration {
+pub(crate) struct NodeRegistration {
     /// Node identity, stored in its volumes.
-    pub uuid: Uuid,
+    pub(crate) uuid: Uuid,
     /// Node name.
-    pub name: String,
+    pub(crate) name: String,
     /// `host:port`.
-    pub address: String,
+    pub(crate) address: String,
     /// Failure domain; may be empty.
-    pub rack: String,
-    /// Capacity in bytes.
-    pub capacity_bytes: u64,
-    /// Used bytes.
-    pub used_bytes: u64,
-    /// Number of stored replicas.
-    pub chunk_count: u64,
+    pub(crate) rack: String,
+    /// Its space; it has no streams yet.
+    pub(crate) load: NodeLoad,
     /// Random id of this run of the node's process.
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
 }
 
 /// Records that a node is starting. It indexes its chunks before it registers, which takes minutes
@@ -50,9 +46,7 @@ pub(crate) async fn register(
         name,
         address,
         rack,
-        capacity_bytes,
-        used_bytes,
-        chunk_count,
+        load,
         incarnation,
     } = request;
     let previous = find_by_uuid(leader, uuid);
@@ -78,7 +72,7 @@ pub(crate) async fn register(
         name: name.clone(),
         address: address.clone(),
         rack: rack.clone(),
-        capacity_bytes,
+        capacity_bytes: load.capacity_bytes,
         incarnation,
     };
     let reply = leader.term.apply(command).await.inspect_err(|error| {
@@ -99,23 +93,15 @@ pub(crate) async fn register(
     if was_down {
         leader.liveness.record_return(node);
     }
-    leader.liveness.record_registration(
-        node,
-        NodeLoad {
-            capacity_bytes,
-            used_bytes,
-            chunk_count,
-            active_streams: 0,
-        },
-    );
+    leader.liveness.record_registration(node, load);
     // The node's volumes may have changed, so only a full report can tell what it has. It is marked
     // as unreported first, so that a drain does not complete while its orphans are unknown.
     leader.chunk_reports.record_registration(node);
-    leader.orphans.remove_node(node);
+    leader.replicas.node_registered(node);
     let recorded_chunks = leader
         .term
         .read_local(|metadata| metadata.replicas_on(node).chunks);
-    if chunk_count < recorded_chunks {
+    if load.chunk_count < recorded_chunks {
         leader.chunk_reports.volume_lost(node);
     }
     tracing::info!(
@@ -123,8 +109,8 @@ pub(crate) async fn register(
         name,
         address,
         rack,
-        capacity_bytes,
-        chunk_count,
+        capacity_bytes = load.capacity_bytes,
+        chunk_count = load.chunk_count,
         created,
         "storage node registered"
     );

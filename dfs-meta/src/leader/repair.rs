@@ -1,40 +1,40 @@
-//! Re-replicates under-replicated chunks: plans jobs and issues them in heartbeat responses.
+//! Re-replicates under-replicated chunks: plans repair jobs and records their results.
 //!
 //! The candidates come from the latest [`RedundancyReport`], which may be outdated, so each one is
-//! checked against the current state. Heartbeats need the planner, and a check may read the disk.
-//! A round therefore locks the planner for one chunk at a time.
+//! checked against the current state. Heartbeats need the job table, and a check may read the disk.
+//! A round therefore locks the table for one chunk at a time.
 
-pub mod admin;
-pub mod planner;
-pub mod throughput;
+pub(crate) mod planner;
 
 use std::{
-    collections::HashSet,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ChunkId, NodeId,
-    node::{NodeLiveness, NodeState},
-};
-use dfs_fsm::{ChunkRecord, ChunkRedundancy, EventKind, MetaState};
+use dfs_common::{ChunkId, ErrorCode, NodeId, node::NodeState, redundancy::ChunkRedundancy};
+use dfs_fsm::{ChunkRecord, EventKind, MetaState, StorageNode};
 use dfs_proto::status::RpcError;
-use rand::{SeedableRng, rngs::StdRng};
-use tokio::sync::{Notify, futures::Notified};
-
-use self::{
-    admin::ChunkRepairStatus,
-    planner::{
-        FailureCause, PlanOutcome, RepairJob, RepairPlanner, RepairRequest, ReplicationPolicy,
-    },
-    throughput::RepairSummary,
+use dfs_sys::{
+    clock::unix_now_ns,
+    failpoint::{self, Failpoint},
 };
+use tokio::sync::Notify;
+
+use self::planner::{RepairPlanner, RepairRequest, RepairWait};
 use super::{
     events::EventRecorder,
+    jobs::{
+        JobDispatcher,
+        backoff::CopyBackoff,
+        spec::{CopySpec, JobKind, JobSpec},
+        table::{Job, JobOutcome, JobTable},
+        throughput::RunSummary,
+    },
     nanos,
     placement::{ChunkAllocator, policy::Candidate},
     redundancy::{RedundancyMonitor, RedundancyReport},
+    replicas::ReplicaTracker,
+    tasks::Trigger,
     term::LeaderTerm,
 };
 use crate::blocking::{PlannerMutex, allow_blocking};
@@ -49,6 +49,9 @@ const SUSPECT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive chunks waiting for busy nodes after which a scan stops. The following
 /// chunks probably wait for the same nodes.
 const CONSECUTIVE_BUSY_MAX: usize = 128;
+/// Number of chunks, those with the fewest replicas, that are sampled to detect whether repair is
+/// out of space or can make progress.
+const SAMPLE_CHUNKS: usize = 16;
 
 /// A position in the list of under-replicated chunks: live replicas, then chunk id.
 type QueuePosition = (u32, ChunkId);
@@ -56,9 +59,27 @@ type QueuePosition = (u32, ChunkId);
 /// The position after the chunks without a live replica, which cannot be repaired.
 const FIRST_REPAIRABLE: QueuePosition = (0, ChunkId::MAX);
 
-struct RepairState {
-    planner: RepairPlanner,
-    rng: StdRng,
+/// Outcome of a repair or move as its source reports it.
+#[derive(Clone, Debug)]
+pub(crate) struct CopyResult {
+    /// Id of the job.
+    pub(crate) job: u64,
+    pub(crate) chunk: ChunkId,
+    pub(crate) target: NodeId,
+    /// Why the job failed; `None` if it succeeded.
+    pub(crate) failure: Option<RpcError>,
+}
+
+/// The repair status of a chunk.
+#[derive(Clone, Debug)]
+pub(crate) struct ChunkRepairStatus {
+    pub(crate) request: RepairRequest,
+    /// Why no job can be planned now; `None` if the next round plans one.
+    pub(crate) wait: Option<RepairWait>,
+    /// The copy in progress.
+    pub(crate) copy: Option<CopySpec>,
+    /// The last failed job.
+    pub(crate) failure: Option<CopyBackoff>,
 }
 
 /// Progress of the scans across rounds.
@@ -76,22 +97,18 @@ struct ScanCursors {
     last_suspect_scan: Option<Instant>,
 }
 
-/// Owns all jobs that copy a replica, including the moves of a rebalance.
+/// Plans all jobs that copy a replica, including the moves that a rebalance asks for.
 pub(crate) struct RepairScheduler {
     term: Arc<LeaderTerm>,
     events: Arc<EventRecorder>,
     placement: Arc<ChunkAllocator>,
     redundancy: Arc<RedundancyMonitor>,
-    /// Held for a whole round, and locked before `state`.
+    jobs: Arc<JobDispatcher>,
+    replicas: Arc<ReplicaTracker>,
+    /// Held for a whole round, and locked before the job table.
     cursors: PlannerMutex<ScanCursors>,
-    state: PlannerMutex<RepairState>,
-    /// Requests a round before the next tick.
     wakeup: Arc<Notify>,
-    /// Signals the end of a round requested by `wakeup`. The rebalance then uses the remaining
-    /// capacity.
-    replanned: Notify,
-    /// Wakes the heartbeats that are waiting for jobs.
-    jobs_planned: Notify,
+    replanned: Arc<Notify>,
 }
 
 impl RepairScheduler {
@@ -100,94 +117,56 @@ impl RepairScheduler {
         events: &Arc<EventRecorder>,
         redundancy: &Arc<RedundancyMonitor>,
         placement: &Arc<ChunkAllocator>,
+        jobs: &Arc<JobDispatcher>,
+        replicas: &Arc<ReplicaTracker>,
         wakeup: Arc<Notify>,
     ) -> Self {
-        let state = RepairState {
-            planner: RepairPlanner::new(
-                term.settings().repair.clone(),
-                term.incarnation(),
-                term.started(),
-            ),
-            rng: StdRng::from_os_rng(),
-        };
         Self {
             term: Arc::clone(term),
             events: Arc::clone(events),
             placement: Arc::clone(placement),
             redundancy: Arc::clone(redundancy),
+            jobs: Arc::clone(jobs),
+            replicas: Arc::clone(replicas),
             cursors: PlannerMutex::default(),
-            state: PlannerMutex::new(state),
             wakeup,
-            replanned: Notify::new(),
-            jobs_planned: Notify::new(),
+            replanned: Arc::default(),
         }
     }
 
     /// Requests a round before the next tick, because there is new work or free capacity.
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.wakeup.notify_one();
     }
 
-    /// Waits for [`Self::wake`], and plans a round.
-    pub(super) async fn plan_when_woken(&self) -> Result<(), RpcError> {
-        self.wakeup.notified().await;
-        tokio::time::sleep(WAKEUP_DELAY).await;
+    /// Returns the signal that [`Self::wake`] sends.
+    pub(super) fn wakeup(&self) -> Arc<Notify> {
+        Arc::clone(&self.wakeup)
+    }
+
+    /// Returns the signal for the end of a round between two ticks. The rebalance then uses the
+    /// remaining capacity.
+    pub(super) fn replanned(&self) -> Arc<Notify> {
+        Arc::clone(&self.replanned)
+    }
+
+    /// Plans a round. A tick first expires the jobs of all kinds, so that repairs are replaced at
+    /// once.
+    pub(super) async fn run(&self, trigger: Trigger) -> Result<(), RpcError> {
+        match trigger {
+            Trigger::Tick => self.jobs.expire(),
+            Trigger::Wakeup => tokio::time::sleep(WAKEUP_DELAY).await,
+        }
         self.plan(&self.redundancy.latest());
-        self.replanned.notify_one();
+        if trigger == Trigger::Wakeup {
+            self.replanned.notify_one();
+        }
         Ok(())
-    }
-
-    /// Completes after the next round that [`Self::wake`] has requested.
-    pub(super) async fn replanned(&self) {
-        self.replanned.notified().await;
-    }
-
-    /// Returns a future that completes when there may be new jobs to issue.
-    pub(super) fn jobs_planned(&self) -> Notified<'_> {
-        self.jobs_planned.notified()
-    }
-
-    /// Expires jobs that timed out or depend on a failed node, and plans a round.
-    pub(super) fn tick(&self) {
-        self.prune_grace_periods();
-        let timed_out = {
-            let mut state = self.state.lock();
-            state.planner.expire(Instant::now(), &self.candidates())
-        };
-        for job in timed_out {
-            tracing::info!(
-                chunk = %job.chunk,
-                source = %job.source,
-                target = %job.target,
-                "repair job timed out"
-            );
-        }
-        self.plan(&self.redundancy.latest());
-    }
-
-    /// Forgets the grace periods of chunks that were not seen recently and are no longer
-    /// under-replicated. Most new chunks are under-replicated briefly, and would otherwise fill the
-    /// table.
-    fn prune_grace_periods(&self) {
-        let now = Instant::now();
-        let mut chunks = self.inspect(|planner| planner.idle_grace_periods(now));
-        if chunks.is_empty() {
-            return;
-        }
-        self.term.read_records(|metadata| {
-            chunks.sort_unstable();
-            chunks.retain(|chunk| {
-                metadata
-                    .chunk(*chunk)
-                    .is_none_or(|record| !metadata.redundancy_of(&record).is_under_replicated())
-            });
-        });
-        self.state.lock().planner.forget_grace_periods(&chunks, now);
     }
 
     /// Plans jobs for a bounded number of the chunks in `report`, those with the fewest replicas
     /// first.
-    pub(super) fn plan(&self, report: &Arc<RedundancyReport>) {
+    fn plan(&self, report: &Arc<RedundancyReport>) {
         let summary = allow_blocking(|| {
             let mut cursors = self.cursors.lock();
             if !cursors.report.ptr_eq(&Arc::downgrade(report)) {
@@ -196,8 +175,8 @@ impl RepairScheduler {
             }
             PlanningRound::begin(self).scan(report, &mut cursors)
         });
-        self.jobs_planned.notify_waiters();
-        if let Some(RepairSummary {
+        self.jobs.notify_planned();
+        if let Some(RunSummary {
             chunks,
             bytes,
             took,
@@ -220,193 +199,269 @@ impl RepairScheduler {
         }
     }
 
-    /// Plans jobs for `chunks` ahead of all others.
-    pub(super) fn plan_chunks(&self, chunks: &[ChunkId]) {
+    /// Clears the backoffs of `chunks`, or of all chunks if the slice is empty. Then plans `chunks`
+    /// without a grace period, followed by those in `report`. Returns the number of backoffs
+    /// cleared.
+    pub(crate) fn repair_now(&self, chunks: &[ChunkId], report: &Arc<RedundancyReport>) -> usize {
+        let cleared = self.jobs.table().clear_backoffs(chunks);
+        self.replicas.end_grace(chunks);
         allow_blocking(|| {
             let mut round = PlanningRound::begin(self);
             for chunk in chunks {
                 round.plan_chunk(*chunk, |record, _| record.is_retained());
             }
         });
-    }
-
-    /// Returns the repair status of `chunks`, omitting unknown ones.
-    pub(super) fn explain(&self, chunks: &[ChunkId]) -> Vec<ChunkRepairStatus> {
-        let candidates = self.candidates();
-        allow_blocking(|| {
-            chunks
-                .iter()
-                .filter_map(|chunk| self.explain_chunk(*chunk, &candidates))
-                .collect()
-        })
-    }
-
-    fn explain_chunk(&self, chunk: ChunkId, candidates: &[Candidate]) -> Option<ChunkRepairStatus> {
-        let RepairState { planner, rng } = &mut *self.state.lock();
-        let metadata = self.term.snapshot();
-        let record = metadata.chunk(chunk)?;
-        let redundancy = metadata.redundancy_of(&record);
-        let request = repair_request(chunk, &record);
-        let now = Instant::now();
-        Some(ChunkRepairStatus {
-            chunk,
-            length: request.length,
-            live: redundancy.live,
-            target: redundancy.wanted,
-            outcome: planner.explain(&request, candidates, self.policy(&redundancy), now, rng),
-            replicas: request.replicas,
-            route: planner.job_of(chunk).map(|job| (job.source, job.target)),
-            failure: planner.failure(chunk, now),
-        })
-    }
-
-    /// Returns the repair status of up to `limit` under-replicated chunks, those with the fewest
-    /// live replicas first. Chunks without a live replica are omitted.
-    pub(super) fn explain_most_endangered(&self, limit: usize) -> Vec<ChunkRepairStatus> {
-        let report = self.redundancy.latest();
-        let chunks: Vec<ChunkId> = self.term.read_records(|metadata| {
-            report
-                .under_replicated(Some(FIRST_REPAIRABLE))
-                .take(self.term.settings().repair.window)
-                .filter(|position| is_queued_at(metadata, *position))
-                .take(limit)
-                .map(|(_, chunk)| chunk)
-                .collect()
-        });
-        self.explain(&chunks)
-    }
-
-    fn candidates(&self) -> Vec<Candidate> {
-        self.placement.candidates(&self.term.snapshot())
-    }
-
-    fn policy(&self, redundancy: &ChunkRedundancy) -> ReplicationPolicy {
-        ReplicationPolicy {
-            replication: redundancy.wanted as usize,
-            reserve_bytes: self.term.settings().reserve_bytes,
-        }
-    }
-
-    /// Runs a short query on the planner.
-    pub(super) fn inspect<R>(&self, f: impl FnOnce(&RepairPlanner) -> R) -> R {
-        f(&self.state.lock().planner)
-    }
-
-    /// Returns the chunks that have a move job.
-    pub(super) fn moving_chunks(&self) -> HashSet<ChunkId> {
-        self.inspect(|planner| {
-            planner
-                .jobs()
-                .filter(|job| job.is_move)
-                .map(|job| job.chunk)
-                .collect()
-        })
+        self.plan(report);
+        cleared
     }
 
     /// Plans an additional replica of `chunk` on `target` for a rebalance. Returns `false` if the
     /// chunk cannot be copied there now.
-    pub(super) fn plan_move(
-        &self,
-        chunk: ChunkId,
-        target: NodeId,
-        metadata: &MetaState,
-        candidates: &[Candidate],
-    ) -> bool {
-        let Some(record) = metadata.chunk(chunk) else {
-            return false;
-        };
-        if metadata.is_pending_delete(target, chunk) {
-            return false;
-        }
-        let RepairState { planner, rng } = &mut *self.state.lock();
-        let is_planned = planner.plan_move(
-            &repair_request(chunk, &record),
-            target,
-            candidates,
-            self.policy(&metadata.redundancy_of(&record)),
-            Instant::now(),
-            rng,
-        );
+    pub(super) fn plan_move(&self, chunk: ChunkId, target: NodeId) -> bool {
+        let mut table = self.jobs.table();
+        let metadata = self.term.snapshot();
+        let copy = metadata.chunk(chunk).and_then(|record| {
+            let request = RepairRequest::new(&metadata, chunk, &record);
+            self.with_planner(&table, &metadata, &[], |planner| {
+                planner.plan_move(&request, target, &mut rand::rng())
+            })
+        });
+        let is_planned =
+            copy.is_some_and(|copy| table.insert(chunk, JobSpec::Move(copy), Instant::now()));
         if is_planned {
-            self.jobs_planned.notify_waiters();
+            self.jobs.notify_planned();
         }
         is_planned
     }
 
-    /// Takes the jobs that are queued for `source`, each with the address of its target.
-    pub(super) fn issue(&self, source: NodeId) -> Vec<(RepairJob, String)> {
-        let mut state = self.state.lock();
-        let metadata = self.term.snapshot();
-        let jobs = state
-            .planner
-            .issue(source, Instant::now(), |job| is_needed(&metadata, job));
-        jobs.into_iter()
-            .filter_map(|job| {
-                let address = metadata.node(job.target)?.address.clone();
-                Some((job, address))
+    /// Applies the results of the repairs and moves of `source`. After an error, the jobs time out
+    /// and are planned again.
+    pub(crate) async fn record_results(
+        &self,
+        source: NodeId,
+        results: &[CopyResult],
+    ) -> Result<(), RpcError> {
+        let succeeded: Vec<&CopyResult> = results
+            .iter()
+            .filter(|result| result.failure.is_none())
+            .collect();
+        if !succeeded.is_empty() {
+            self.record_successes(source, &succeeded).await?;
+        }
+        for result in results {
+            if let Some(cause) = &result.failure {
+                let outcome = self.record_failure(source, result, cause).await?;
+                self.finish(source, result, outcome);
+            }
+        }
+        self.wake();
+        Ok(())
+    }
+
+    /// Records the replicas of successful jobs, including jobs that this leader does not know.
+    async fn record_successes(
+        &self,
+        source: NodeId,
+        results: &[&CopyResult],
+    ) -> Result<(), RpcError> {
+        let progress: Vec<EventKind> = self.term.read_records(|metadata| {
+            let events = results
+                .iter()
+                .filter_map(|result| self.progress_event(metadata, source, result));
+            events.collect()
+        });
+        failpoint::hit(Failpoint::RepairReported);
+        let replicas = results.iter().map(|result| (result.chunk, result.target));
+        self.replicas.record_copies(replicas.collect()).await?;
+        for event in progress {
+            self.events.record(event);
+        }
+        // Finish the jobs after recording their events, because finishing the last job triggers the
+        // event for the end of the repair run.
+        for result in results {
+            self.finish(source, result, JobOutcome::Succeeded);
+        }
+        Ok(())
+    }
+
+    /// Returns the event for a successful repair. A move has none until its old replica is gone.
+    fn progress_event(
+        &self,
+        metadata: &MetaState,
+        source: NodeId,
+        result: &CopyResult,
+    ) -> Option<EventKind> {
+        let spec = job_of(&self.jobs.table(), source, result).map(|job| job.spec().clone());
+        if matches!(spec, Some(JobSpec::Move(_))) {
+            return None;
+        }
+        let record = metadata.chunk(result.chunk)?;
+        // The target may already have reported the new replica itself.
+        let mut live = metadata
+            .redundancy_among(&record, |node| node.id != result.target)
+            .live;
+        // An urgent chunk had one readable replica, however many are on unresponsive nodes.
+        if spec.is_some_and(|spec| spec.is_urgent()) {
+            live = live.min(1);
+        }
+        let now_ns = unix_now_ns();
+        Some(EventKind::RepairProgress {
+            live,
+            chunks: 1,
+            bytes: record.length.into(),
+            from_ns: now_ns,
+            to_ns: now_ns,
+        })
+    }
+
+    /// Handles a failure that `source` has reported, and returns how its job ends.
+    async fn record_failure(
+        &self,
+        source: NodeId,
+        result: &CopyResult,
+        cause: &RpcError,
+    ) -> Result<JobOutcome, RpcError> {
+        let CopyResult { chunk, target, .. } = *result;
+        // A job may fail only because its chunk was overwritten and deleted in the meantime.
+        if self.term.read_records(|state| state.chunk(chunk).is_none()) {
+            return Ok(JobOutcome::Cancelled);
+        }
+        if cause.code == ErrorCode::ChunkMissing {
+            let reason = "a repair job found its source replica missing";
+            self.replicas.drop_lost(source, vec![chunk], reason).await?;
+        } else {
+            self.events.record(EventKind::RepairFailed {
+                chunk,
+                source,
+                target,
+                reason: cause.to_string(),
+                failures: 1,
+            });
+        }
+        Ok(JobOutcome::Failed(cause.clone()))
+    }
+
+    fn finish(&self, source: NodeId, result: &CopyResult, outcome: JobOutcome) {
+        let mut table = self.jobs.table();
+        if job_of(&table, source, result).is_some() {
+            table.finish(result.chunk, result.job, outcome, Instant::now());
+        }
+    }
+
+    /// Returns the repair status of `chunks`, omitting unknown ones.
+    pub(crate) fn explain(&self, chunks: &[ChunkId]) -> Vec<ChunkRepairStatus> {
+        let candidates = self.placement.candidates(&self.term.snapshot());
+        let explain = |chunk: &ChunkId| {
+            let table = self.jobs.table();
+            let metadata = self.term.snapshot();
+            let request = self.request(&metadata, *chunk, &metadata.chunk(*chunk)?);
+            let planned = self.with_planner(&table, &metadata, &candidates, |planner| {
+                planner.plan_repair(&request, &mut rand::rng())
+            });
+            let copy = table.job(*chunk).and_then(|job| job.spec().as_copy());
+            Some(ChunkRepairStatus {
+                request,
+                wait: planned.err(),
+                copy: copy.copied(),
+                failure: table.backoffs().latest_of(*chunk).cloned(),
             })
-            .collect()
+        };
+        allow_blocking(|| chunks.iter().filter_map(explain).collect())
     }
 
-    /// Ends jobs, each given by its id and the cause of its failure, if any. The replica of a
-    /// successful job must already be recorded.
-    pub(super) fn finish<'a>(
+    /// Returns a page of the under-replicated chunks in `report` after `after` (live replicas, chunk
+    /// id), fewest replicas first, and whether it is the last page.
+    pub(crate) fn queue(
         &self,
-        results: impl Iterator<Item = (u64, Option<&'a FailureCause>)>,
-    ) {
-        let mut state = self.state.lock();
-        let now = Instant::now();
-        for (job, failure) in results {
-            state.planner.finish(job, failure, now);
-        }
+        report: &RedundancyReport,
+        after: Option<QueuePosition>,
+        limit: usize,
+    ) -> (Vec<ChunkRepairStatus>, bool) {
+        let mut chunks = self.still_queued(report.under_replicated(after), limit + 1);
+        let is_last = chunks.len() <= limit;
+        chunks.truncate(limit);
+        (self.explain(&chunks), is_last)
     }
 
-    /// Ends a job without counting it as a success or a failure.
-    pub(super) fn cancel(&self, job: u64) {
-        self.state.lock().planner.cancel(job);
+    /// Returns whether one of the most endangered chunks cannot be repaired because the nodes
+    /// without a replica are full.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        let mut targets = self.placement.candidates(&self.term.snapshot());
+        // A node whose volumes have all failed is not merely full.
+        targets.retain(|node| node.state == NodeState::Alive && node.capacity_bytes > 0);
+        self.sample().iter().any(|chunk| match chunk.wait {
+            Some(RepairWait::NoTarget) => targets
+                .iter()
+                .any(|node| !chunk.request.replicas.contains(&node.id)),
+            Some(RepairWait::Backoff) => chunk
+                .failure
+                .as_ref()
+                .is_some_and(|failure| failure.cause.code == ErrorCode::NoSpace),
+            _ => false,
+        })
     }
 
-    /// Lets `chunks` be repaired without a grace period, because each has lost a replica.
-    pub(super) fn end_grace(&self, chunks: &[ChunkId]) {
-        self.state.lock().planner.end_grace(chunks, Instant::now());
+    /// Returns whether one of the most endangered chunks is waiting for a replica that can be made.
+    pub(super) fn can_progress(&self) -> bool {
+        use RepairWait::{Busy, Grace, Running, Throttled};
+        self.sample()
+            .iter()
+            .any(|chunk| matches!(chunk.wait, None | Some(Running | Grace | Busy | Throttled)))
     }
 
-    /// Excludes `node` as a target for `chunks`, because it is about to delete its replicas.
-    pub(super) fn block_target(&self, node: NodeId, chunks: &[ChunkId]) {
-        let mut state = self.state.lock();
-        let now = Instant::now();
-        for chunk in chunks {
-            state
-                .planner
-                .block_target(*chunk, node, "an excess replica is being deleted", now);
-        }
+    /// Returns the status of the repairable chunks with the fewest live replicas.
+    fn sample(&self) -> Vec<ChunkRepairStatus> {
+        let report = self.redundancy.latest();
+        let positions = report
+            .under_replicated(Some(FIRST_REPAIRABLE))
+            .take(self.term.settings().repair.window);
+        self.explain(&self.still_queued(positions, SAMPLE_CHUNKS))
     }
 
-    pub(super) fn unblock_target(&self, node: NodeId, chunks: &[ChunkId]) {
-        if chunks.is_empty() {
-            return;
-        }
-        let mut state = self.state.lock();
-        for chunk in chunks {
-            state.planner.unblock_target(*chunk, node);
-        }
-    }
-
-    /// See [`RepairPlanner::clear_backoffs`].
-    pub(super) fn clear_backoffs(
+    /// Returns up to `limit` chunks that are under-replicated and still have the position that a
+    /// report lists. A client derives its next position from the replica count of the last chunk.
+    fn still_queued(
         &self,
-        chunks: &[ChunkId],
-        keep: impl Fn(ChunkId, NodeId) -> bool,
-    ) -> usize {
-        self.state
-            .lock()
-            .planner
-            .clear_backoffs(chunks, Instant::now(), keep)
+        positions: impl Iterator<Item = QueuePosition>,
+        limit: usize,
+    ) -> Vec<ChunkId> {
+        self.term.read_records(|metadata| {
+            let current = positions.filter(|(listed_live, chunk)| {
+                metadata.chunk(*chunk).is_some_and(|record| {
+                    let redundancy = metadata.redundancy_of(&record);
+                    redundancy.is_under_replicated() && redundancy.live == *listed_live
+                })
+            });
+            current.take(limit).map(|(_, chunk)| chunk).collect()
+        })
+    }
+
+    fn request(&self, metadata: &MetaState, chunk: ChunkId, record: &ChunkRecord) -> RepairRequest {
+        RepairRequest {
+            is_new: self.replicas.is_in_grace(chunk),
+            ..RepairRequest::new(metadata, chunk, record)
+        }
+    }
+
+    fn with_planner<R>(
+        &self,
+        table: &JobTable,
+        metadata: &MetaState,
+        candidates: &[Candidate],
+        plan: impl FnOnce(&RepairPlanner<'_>) -> R,
+    ) -> R {
+        plan(&RepairPlanner {
+            settings: self.term.settings(),
+            table,
+            candidates,
+            is_pending_delete: &|node, chunk| metadata.is_pending_delete(node, chunk),
+            now: Instant::now(),
+        })
     }
 
     #[cfg(test)]
     pub(super) fn stall(&self) -> impl Sized + '_ {
-        self.state.lock()
+        self.cursors.lock()
     }
 }
 
@@ -420,11 +475,9 @@ struct PlanningRound<'a> {
 
 impl<'a> PlanningRound<'a> {
     fn begin(scheduler: &'a RepairScheduler) -> Self {
-        let mut state = scheduler.state.lock();
+        let mut table = scheduler.jobs.table();
         let metadata = scheduler.term.snapshot();
-        state
-            .planner
-            .begin_round(metadata.repair_limits(), Instant::now());
+        table.refill(metadata.repair_limits(), Instant::now());
         Self {
             scheduler,
             candidates: scheduler.placement.candidates(&metadata),
@@ -434,11 +487,7 @@ impl<'a> PlanningRound<'a> {
 
     /// Scans for chunks to repair. Returns the summary of the repair run if the run has just
     /// completed.
-    fn scan(
-        &mut self,
-        report: &RedundancyReport,
-        cursors: &mut ScanCursors,
-    ) -> Option<RepairSummary> {
+    fn scan(&mut self, report: &RedundancyReport, cursors: &mut ScanCursors) -> Option<RunSummary> {
         let now = Instant::now();
         let suspects: Vec<NodeId> = self
             .metadata
@@ -467,16 +516,13 @@ impl<'a> PlanningRound<'a> {
 
         // `missing_replicas == 0` is not sufficient: the count is also zero while no node is
         // alive, and it omits replicas that are created because of suspect nodes.
-        let planner = &mut self.scheduler.state.lock().planner;
+        let mut table = self.scheduler.jobs.table();
         let is_complete = report.stats().missing_replicas == 0
             && !report.is_outdated(&self.metadata)
-            && self
-                .metadata
-                .nodes()
-                .any(|node| node.health == NodeLiveness::Alive)
-            && (!may_be_endangered || planner.is_idle(now));
+            && self.metadata.nodes().any(StorageNode::is_responsive)
+            && (!may_be_endangered || table.meter(JobKind::Repair).is_idle(now));
         if is_complete {
-            planner.take_summary()
+            table.finish_repair_run()
         } else {
             None
         }
@@ -495,7 +541,7 @@ impl<'a> PlanningRound<'a> {
             .take(self.window())
             .take_while(|(listed_live, chunk)| {
                 self.metadata.chunk(*chunk).is_none_or(|record| {
-                    !is_candidate_valid(&self.metadata.redundancy_of(&record), *listed_live)
+                    !is_candidate_valid(self.metadata.redundancy_of(&record), *listed_live)
                 })
             })
             .last()
@@ -524,9 +570,9 @@ impl<'a> PlanningRound<'a> {
                 is_candidate_valid(redundancy, listed_live)
             });
             match outcome {
-                Some(PlanOutcome::Busy | PlanOutcome::Throttled) => consecutive_busy += 1,
-                Some(PlanOutcome::Planned) => consecutive_busy = 0,
-                Some(_) | None => {}
+                Some(Err(RepairWait::Busy | RepairWait::Throttled)) => consecutive_busy += 1,
+                Some(Ok(_)) => consecutive_busy = 0,
+                Some(Err(_)) | None => {}
             }
             if consecutive_busy >= CONSECUTIVE_BUSY_MAX || index + 1 == window {
                 return Some((listed_live, chunk));
@@ -545,14 +591,8 @@ impl<'a> PlanningRound<'a> {
             .metadata
             .records_on(node, start.map(|(_, chunk)| chunk));
         for (chunk, record) in records.take(SUSPECT_WINDOW) {
-            let on_suspects = record
-                .replicas
-                .iter()
-                .filter(|node| suspects.contains(node))
-                .count();
-            let live = self.metadata.redundancy_of(&record).live as usize;
-            if live.saturating_sub(on_suspects) == 1 {
-                if !self.scheduler.inspect(RepairPlanner::has_capacity) {
+            if planner::is_urgent(&self.metadata, &record) {
+                if !self.scheduler.jobs.table().has_capacity(JobKind::Repair) {
                     return;
                 }
                 self.plan_chunk(chunk, |_, _| true);
@@ -573,49 +613,47 @@ impl<'a> PlanningRound<'a> {
     fn plan_chunk(
         &mut self,
         chunk: ChunkId,
-        is_eligible: impl FnOnce(&ChunkRecord, &ChunkRedundancy) -> bool,
-    ) -> Option<PlanOutcome> {
-        let RepairState { planner, rng } = &mut *self.scheduler.state.lock();
-        // A job is removed only after its replica is recorded. A snapshot taken under the lock
-        // therefore contains the replica of every finished job, and no chunk is repaired twice.
-        let metadata = self.scheduler.term.snapshot();
+        is_eligible: impl FnOnce(&ChunkRecord, ChunkRedundancy) -> bool,
+    ) -> Option<Result<CopySpec, RepairWait>> {
+        let scheduler = self.scheduler;
+        let mut table = scheduler.jobs.table();
+        // Taken under the lock, so that it contains the replica of every finished job.
+        let metadata = scheduler.term.snapshot();
         let record = metadata.chunk(chunk)?;
-        let redundancy = metadata.redundancy_of(&record);
-        if !is_eligible(&record, &redundancy) {
+        let request = scheduler.request(&metadata, chunk, &record);
+        if !is_eligible(&record, request.redundancy) {
             return None;
         }
-        let request = repair_request(chunk, &record);
-        let policy = self.scheduler.policy(&redundancy);
-        let now = Instant::now();
-        loop {
-            let outcome = planner.plan(&request, &mut self.candidates, policy, now, rng);
-            // A pending delete on the target would remove the new replica too. Only the chosen
-            // target is checked, because there may be thousands of nodes.
-            let would_be_deleted = outcome == PlanOutcome::Planned
-                && planner
-                    .job_of(chunk)
-                    .is_some_and(|job| metadata.is_pending_delete(job.target, chunk));
-            if !would_be_deleted {
-                return Some(outcome);
+        let planned = scheduler.with_planner(&table, &metadata, &self.candidates, |planner| {
+            planner.plan_repair(&request, &mut rand::rng())
+        });
+        match planned {
+            Ok(copy) => {
+                table.insert(chunk, JobSpec::Repair(copy), Instant::now());
+                if let Ok(at) = self.candidates.binary_search_by_key(&copy.target, |c| c.id) {
+                    self.candidates[at].outstanding_bytes += u64::from(copy.length);
+                }
             }
-            planner.cancel_and_block_target(chunk, now);
+            Err(RepairWait::Running) if request.urgent => table.escalate(chunk),
+            Err(_) => {}
         }
+        Some(planned)
     }
+}
+
+/// Returns the job that `result` is about, if it is in progress and a copy from `source`.
+fn job_of<'a>(table: &'a JobTable, source: NodeId, result: &CopyResult) -> Option<&'a Job> {
+    table.job(result.chunk).filter(|job| {
+        let copy = job.spec().as_copy();
+        job.id() == result.job && copy.is_some_and(|copy| copy.source == source)
+    })
 }
 
 /// Returns whether a chunk that a report lists with `listed_live` replicas may be planned at that
 /// priority. A chunk that has gained a replica waits for the next report, so that it does not delay
 /// the more endangered ones.
-fn is_candidate_valid(redundancy: &ChunkRedundancy, listed_live: u32) -> bool {
+fn is_candidate_valid(redundancy: ChunkRedundancy, listed_live: u32) -> bool {
     redundancy.is_under_replicated() && redundancy.live <= listed_live
-}
-
-/// Returns whether a chunk is under-replicated and still has the position that a report lists.
-fn is_queued_at(metadata: &MetaState, (listed_live, chunk): QueuePosition) -> bool {
-    metadata.chunk(chunk).is_some_and(|record| {
-        let redundancy = metadata.redundancy_of(&record);
-        redundancy.is_under_replicated() && redundancy.live == listed_live
-    })
 }
 
 /// Returns whether some chunk may have all but one of its replicas on `suspects`.
@@ -639,25 +677,5 @@ fn suspects_may_endanger_chunks(
                 .under_replicated(Some(FIRST_REPAIRABLE))
                 .next()
                 .is_some()
-    })
-}
-
-fn repair_request(chunk: ChunkId, record: &ChunkRecord) -> RepairRequest {
-    RepairRequest {
-        chunk,
-        length: record.length,
-        sha256: record.sha256,
-        replicas: record.replicas.iter().copied().collect(),
-    }
-}
-
-/// Returns whether the replica that `job` would create is still needed.
-fn is_needed(metadata: &MetaState, job: &RepairJob) -> bool {
-    metadata.chunk(job.chunk).is_some_and(|record| {
-        let is_being_moved = job.is_move && metadata.rebalance().running && record.is_retained();
-        let is_missing = metadata.redundancy_of(&record).is_under_replicated() || job.urgent;
-        (is_missing || is_being_moved)
-            && record.replicas.contains(&job.source)
-            && !record.replicas.contains(&job.target)
     })
 }

@@ -13,13 +13,13 @@ use super::{
 
 /// The effects of a replication change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicationPreview {
+pub(crate) struct ReplicationPreview {
     /// Bytes of the replicas to create, including those that were already missing.
-    pub copy_bytes: u64,
+    pub(crate) copy_bytes: u64,
     /// Bytes that the storage nodes in service can accept without evicting trash.
-    pub free_bytes: u64,
+    pub(crate) free_bytes: u64,
     /// Problems to expect.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The replicas that the chunks need after the change. Subvolumes with their own replication factor

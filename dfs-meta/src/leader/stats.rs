@@ -10,32 +10,32 @@ use super::{Leader, gc::policy::PinnedGarbage};
 
 /// Space that no file uses but that is not free yet, beyond what the metadata shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReclaimableSpace {
+pub(crate) struct ReclaimableSpace {
     /// Unlinked files that clients still have open.
-    pub pinned: PinnedGarbage,
+    pub(crate) pinned: PinnedGarbage,
     /// A session that has the oldest pinned file open.
-    pub holder: Option<SessionId>,
+    pub(crate) holder: Option<SessionId>,
     /// Number of orphan replicas.
-    pub orphans: u64,
+    pub(crate) orphans: u64,
     /// Number of files that were evicted from the trash early because space was low.
-    pub trash_evicted: u64,
+    pub(crate) trash_evicted: u64,
 }
 
 /// Statistics of a storage node from its last heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeStats {
+pub(crate) struct NodeStats {
     /// Capacity in bytes.
-    pub capacity_bytes: u64,
+    pub(crate) capacity_bytes: u64,
     /// Used bytes.
-    pub used_bytes: u64,
+    pub(crate) used_bytes: u64,
     /// Number of stored replicas.
-    pub chunk_count: u64,
+    pub(crate) chunk_count: u64,
     /// Time since the last heartbeat.
-    pub last_seen: Duration,
+    pub(crate) last_seen: Duration,
     /// Whether the node has lost a volume whose replicas may still be recorded in the metadata.
-    pub rescan_pending: bool,
+    pub(crate) rescan_pending: bool,
     /// Milliseconds by which the node's clock is ahead of the leader's wall clock; 0 if unknown.
-    pub clock_offset_ms: i64,
+    pub(crate) clock_offset_ms: i64,
 }
 
 /// Returns the statistics of `nodes`, in the same order.
@@ -59,12 +59,12 @@ pub(crate) fn node_stats(leader: &Leader, nodes: &[StorageNode]) -> Vec<NodeStat
 pub(crate) fn reclaimable_space(leader: &Leader) -> ReclaimableSpace {
     let gc = leader.gc.status();
     ReclaimableSpace {
-        pinned: gc.pinned,
+        pinned: gc.pinned(),
         holder: gc
-            .pinned
+            .pinned()
             .oldest
             .and_then(|(_, ino)| leader.sessions.users(ino).first().map(|user| user.session)),
-        orphans: leader.orphans.tracked_count(),
-        trash_evicted: gc.trash_evicted,
+        orphans: leader.replicas.tracked_orphans(),
+        trash_evicted: gc.trash_evicted(),
     }
 }

@@ -6,6 +6,7 @@ use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
 use futures::{FutureExt, future::BoxFuture};
 use tokio::{
+    sync::Notify,
     task::JoinSet,
     time::{Instant, MissedTickBehavior},
 };
@@ -18,6 +19,13 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One round of a task.
 pub(super) type Round<'a> = BoxFuture<'a, Result<(), RpcError>>;
+
+/// Why a round runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trigger {
+    Tick,
+    Wakeup,
+}
 
 /// Tasks that share a context. Dropping the set aborts them.
 pub(super) struct TaskSet<C> {
@@ -37,14 +45,28 @@ impl<C: Send + Sync + 'static> TaskSet<C> {
 
     /// Spawns a task that runs `round` once per tick.
     pub(super) fn periodic(&mut self, name: &'static str, round: fn(&C) -> Round<'_>) {
+        self.wakeable(name, Arc::default(), move |context, _| round(context));
+    }
+
+    /// Spawns a task that runs `round` once per tick, and in between whenever `wakeup` is notified.
+    pub(super) fn wakeable(
+        &mut self,
+        name: &'static str,
+        wakeup: Arc<Notify>,
+        round: impl Fn(&C, Trigger) -> Round<'_> + Send + Sync + 'static,
+    ) {
         let context = Arc::clone(&self.context);
         let mut ticks = tokio::time::interval(self.tick);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.tasks.spawn(async move {
             let mut runner = RoundRunner::new(name);
             loop {
-                ticks.tick().await;
-                runner.run(round(&context)).await;
+                let trigger = tokio::select! {
+                    biased;
+                    _ = ticks.tick() => Trigger::Tick,
+                    () = wakeup.notified() => Trigger::Wakeup,
+                };
+                runner.run(round(&context, trigger)).await;
             }
         });
     }
@@ -69,6 +91,14 @@ impl<C: Send + Sync + 'static> TaskSet<C> {
     pub(super) async fn shutdown(mut self) {
         self.tasks.shutdown().await;
     }
+}
+
+/// Adapts a synchronous round that cannot fail to the signature of a task.
+pub(super) fn infallible<'a>(round: impl FnOnce() + Send + 'a) -> Round<'a> {
+    Box::pin(async move {
+        round();
+        Ok::<(), RpcError>(())
+    })
 }
 
 /// Runs the rounds of one task and logs their failures without flooding the log.

@@ -22,17 +22,6 @@ use super::{LeaderError, term::LeaderTerm};
 /// Maximum number of events kept per node for deduplication.
 const EVENTS_MAX: usize = 64;
 
-/// A corrupt replica that its node has quarantined.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct QuarantinedReplica {
-    /// The chunk.
-    pub chunk: ChunkId,
-    /// Path of the volume.
-    pub disk: String,
-    /// The node's description of the corruption.
-    pub reason: String,
-}
-
 /// The volumes of one node.
 #[derive(Debug, Default)]
 struct NodeVolumes {
@@ -56,13 +45,13 @@ struct VolumeTable {
 
 /// The scrub status of a node.
 #[derive(Clone, Debug)]
-pub struct NodeScrubStatus {
+pub(crate) struct NodeScrubStatus {
     /// Its volumes according to its last heartbeat; empty before the first one.
-    pub disks: Vec<DiskReport>,
+    pub(crate) disks: Vec<DiskReport>,
     /// Id of the last command that it has executed.
-    pub executed_command: u64,
+    pub(crate) executed_command: u64,
     /// Id of the command that it has not executed yet; 0 for none.
-    pub pending_command: u64,
+    pub(crate) pending_command: u64,
 }
 
 impl VolumeTable {

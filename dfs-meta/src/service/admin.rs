@@ -17,14 +17,17 @@ use dfs_rpc::security::Caller;
 use dfs_sys::clock::unix_now_ns;
 
 use super::{
-    MetaService, audit_trail, drain::misplaced_to_wire, repair::repair_progress_to_wire, security,
-    session::millis, trash::retention_ms,
+    MetaService, audit_trail,
+    repair::{chunks_to_wire, repair_progress},
+    security,
+    session::millis,
+    trash::retention_ms,
 };
 use crate::{
     leader::{
         node_admin,
+        rebalance::placement_audit::MisplacedCount,
         redundancy::{NodeRisk, RedundancyStats},
-        repair,
         stats::{self, NodeStats, ReclaimableSpace},
     },
     raft::MemberStatus,
@@ -54,7 +57,7 @@ pub(super) async fn handle_cluster_status(
     let gc_halted = state.gc_halt().map(|cause| cause.to_string());
     let expiring_credentials = security::expiring_credentials(service, &leader, &state);
     let authority_expires_ns = security::authority_expires_ns(state.security())?;
-    let replicating = leader.pending_replicas().count(&state);
+    let replicating = leader.replicas().count_replicating(&state);
     let report = leader.redundancy().report(&state).await?;
     let redundancy = report.stats();
     let risks = leader.redundancy().risks(&state).await?;
@@ -91,8 +94,8 @@ pub(super) async fn handle_cluster_status(
             pending_deletes_to_wire(&pending_deletes, &nodes),
         )
     };
-    let repair = repair::admin::stats(&leader, redundancy);
-    let repair_active = repair.active;
+    let repair = repair_progress(&leader, redundancy);
+    let repair_active = repair.active_replicas;
     let out_of_space = leader.placement().out_of_space().unwrap_or_default();
     Ok(v1::ClusterStatusResponse {
         out_of_space,
@@ -117,7 +120,7 @@ pub(super) async fn handle_cluster_status(
         garbage_chunks: counters.garbage_chunks,
         repair_queue: redundancy.under_replicated.saturating_sub(repair_active),
         repair_active,
-        repair: Some(repair_progress_to_wire(repair)),
+        repair: Some(repair),
         detector: Some(v1::DetectorSettings {
             suspect_ms: millis(leader_settings.suspect),
             dead_ms: millis(leader_settings.dead),
@@ -216,7 +219,7 @@ fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {
         orphan_chunks: service
             .controller
             .try_leader()
-            .map_or(0, |leader| leader.orphans().total_count()),
+            .map_or(0, |leader| leader.replicas().total_orphans()),
     })
 }
 
@@ -331,6 +334,13 @@ pub(super) fn totals_to_wire(totals: ChunkTotals) -> v1::ChunkTotals {
     }
 }
 
+pub(super) fn misplaced_to_wire(count: MisplacedCount) -> v1::MisplacedChunks {
+    v1::MisplacedChunks {
+        chunks: count.chunks,
+        at_ns: count.at_ns,
+    }
+}
+
 fn replica_histogram(redundancy: &RedundancyStats) -> Vec<v1::ReplicaHistogramBucket> {
     let to_bucket = |(live, totals): (u32, &ChunkTotals)| v1::ReplicaHistogramBucket {
         live,
@@ -338,17 +348,6 @@ fn replica_histogram(redundancy: &RedundancyStats) -> Vec<v1::ReplicaHistogramBu
         bytes: totals.bytes,
     };
     (0..).zip(&redundancy.by_live).map(to_bucket).collect()
-}
-
-pub(super) fn chunks_to_wire(redundancy: &RedundancyStats) -> v1::ChunkCounts {
-    v1::ChunkCounts {
-        total: redundancy.chunks,
-        full: redundancy.full,
-        under_replicated: redundancy.under_replicated,
-        endangered: redundancy.endangered,
-        missing: redundancy.missing,
-        moving: redundancy.moving,
-    }
 }
 
 fn reclaimable_to_wire(

@@ -10,12 +10,12 @@ use dfs_rpc::security::Caller;
 
 use super::{
     MetaService,
-    admin::{node_to_wire, totals_to_wire},
+    admin::{misplaced_to_wire, node_to_wire, totals_to_wire},
     audit_trail, invalid,
 };
 use crate::leader::{
     node_admin::{self, ImpactAccuracy, NodeChange, NodeChangePreview},
-    rebalance::{driver::RebalanceStatus, placement_audit::MisplacedCount, planner::NodeUsage},
+    rebalance::{RebalanceStatus, planner::NodeUsage},
     stats,
 };
 
@@ -132,13 +132,6 @@ pub(super) async fn handle_rebalance(
         nodes: nodes.into_iter().map(fill).collect(),
         misplaced: misplaced.map(misplaced_to_wire),
     })
-}
-
-pub(super) fn misplaced_to_wire(count: MisplacedCount) -> v1::MisplacedChunks {
-    v1::MisplacedChunks {
-        chunks: count.chunks,
-        at_ns: count.at_ns,
-    }
 }
 
 fn paths_to_wire(paths: &[Arc<[u8]>]) -> Vec<Bytes> {

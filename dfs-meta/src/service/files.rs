@@ -23,10 +23,7 @@ use super::{
     namespace::inode_error,
     session::millis,
 };
-use crate::leader::{
-    placement::{Allocation, AllocationRequest},
-    reports::{self, BadReplicaReport},
-};
+use crate::leader::placement::{Allocation, AllocationRequest};
 
 /// Maximum number of extents of a file in a `GetLayouts` response, which this limits to about
 /// 400 kB.
@@ -273,25 +270,29 @@ pub(super) async fn handle_report_corruption(
 ) -> Result<v1::ReportCorruptionResponse, RpcError> {
     let chunk = convert::chunk_id(&request.chunk_id)?;
     CallerCapabilities::new(service, caller).check_inquiry("report", chunk, &request.capability)?;
-    let reason = request
+    let reason: String = request
         .reason
         .chars()
         .filter(|c| !c.is_control())
         .take(REASON_MAX)
         .collect();
-    let report = BadReplicaReport {
-        chunk,
-        node: NodeId(request.node_id),
-        reason,
-        missing: request.missing,
-    };
+    let node = NodeId(request.node_id);
     let leader = service.controller.leader().await?;
-    reports::record_bad_replica(&leader, report).await?;
+    let replicas = leader.replicas();
+    if replicas.record_bad_replica(node, chunk, &reason).await? {
+        tracing::info!(
+            %chunk,
+            %node,
+            reason,
+            missing = request.missing,
+            "a client reported a bad replica; asking its node to verify it"
+        );
+    }
     Ok(v1::ReportCorruptionResponse {})
 }
 
 /// Sorts replicas by node state, healthiest first, because readers try them in order.
-fn sort_healthiest_first(state: &MetaState, replicas: &mut Replicas) {
+pub(super) fn sort_healthiest_first(state: &MetaState, replicas: &mut Replicas) {
     let state_of = |id: &NodeId| {
         state
             .node(*id)

@@ -5,10 +5,11 @@ use std::collections::{BTreeSet, HashMap};
 use dfs_common::{
     ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
     commit::{FileCommit, NewLink},
-    node::NodeState,
+    redundancy::ChunkRedundancy,
 };
 use dfs_fsm::{
     AccessChecker, ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, FsOp, MetaState,
+    ReplicaClass,
 };
 use dfs_proto::{
     status::RpcError,
@@ -125,7 +126,7 @@ pub(super) async fn handle_mutate(
                 .into_iter()
                 .filter(|(file, _)| files.get(*file).is_some_and(Result::is_ok))
                 .map(|(_, chunk)| chunk);
-            leader.orphans().notify_committed(committed.collect());
+            leader.replicas().notify_committed(committed.collect());
             leader.compactor().notify_written(&written);
             for error in files.iter().filter_map(|result| result.as_ref().err()) {
                 access::audit_if_denial(caller, "Mutate", error);
@@ -258,22 +259,21 @@ async fn track_incomplete_chunks(
         let subvolume = state
             .subvolume_of(member)
             .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
-        let replication = state.replication_of(subvolume) as usize;
-        let chunks = file
-            .chunks
-            .iter()
-            .filter(|chunk| chunk.replicas.len() < replication);
-        incomplete.extend(chunks.map(|chunk| (index, chunk)));
+        let wanted = state.replication_of(subvolume);
+        let chunks = file.chunks.iter().filter(|chunk| {
+            ChunkRedundancy::with_replicas(chunk.replicas.len() as u32, wanted)
+                .is_under_replicated()
+        });
+        incomplete.extend(chunks.map(|chunk| (index, chunk.id)));
     }
     for (batch_index, batch) in incomplete.chunks(INLINE_CHUNKS_MAX).enumerate() {
         if batch_index > 0 {
             tokio::task::yield_now().await;
         }
         let chunks = batch.iter().map(|(_, chunk)| *chunk);
-        leader.pending_replicas().track(chunks);
+        leader.replicas().start_grace(chunks.collect());
     }
-    let ids = incomplete.iter().map(|(index, chunk)| (*index, chunk.id));
-    ids.collect()
+    incomplete
 }
 
 /// Rejects a commit if every replica of a new chunk is lost or on a dead node, while the writer
@@ -301,7 +301,7 @@ async fn check_batch_live(
     chunks: &[&ChunkRef],
 ) -> Result<(), RpcError> {
     let mut lost_replicas = leader
-        .lost_replicas()
+        .replicas()
         .lost_among(chunks.iter().map(|chunk| chunk.id));
     // The local state may be outdated, so a hit is confirmed with a linearizable read.
     let are_all_live = service.raft.read_local(|state| {
@@ -329,9 +329,9 @@ async fn check_batch_live(
     // The other chunks have a live replica.
     lost_replicas.retain(|chunk, _| lost_chunks.contains(chunk));
     for chunk in lost_chunks {
-        if !leader.orphans().is_on_live_node(chunk) {
+        if !leader.replicas().is_on_live_node(chunk) {
             // A node may not have reported yet that its replica is readable again.
-            leader.verify_queue().recheck_lost(&lost_replicas);
+            leader.replicas().recheck_lost(&lost_replicas);
             let message = format!(
                 "cannot commit the file: every replica of chunk {chunk} is lost or on a \
                  dead node"
@@ -356,9 +356,7 @@ fn is_lost(
         .filter_map(|node| state.node(*node))
         .peekable();
     nodes.peek().is_some()
-        && nodes.all(|node| {
-            matches!(node.state(), NodeState::Dead | NodeState::Decommissioned)
-                || lost_on.contains(&node.id)
-        })
+        && nodes
+            .all(|node| node.replica_class() == ReplicaClass::Lost || lost_on.contains(&node.id))
         && state.chunk(chunk.id).is_none()
 }

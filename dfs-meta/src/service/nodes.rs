@@ -9,6 +9,7 @@ use dfs_common::{
     ChunkId, ChunkRef, CredentialId, ErrorCode, NodeId, Uuid, checksum::sha256,
     disk_report::DiskReport,
 };
+use dfs_fsm::{MetaState, codec::index_chunks};
 use dfs_proto::{
     WIRE_VERSION,
     convert::{self, disk::sanitize, id_bytes},
@@ -18,16 +19,20 @@ use dfs_proto::{
 use dfs_rpc::security::Caller;
 use dfs_rpc::transport::check_address;
 
-use super::{MetaService, invalid, session::millis};
+use super::{MetaService, addresses, files::sort_healthiest_first, invalid, session::millis};
 use crate::leader::{
     chunk_reports::schedule::{ReportPage, ReportedReplica},
-    compaction::{CompactionOrder, CompactionReport},
+    compaction::CompactionReport,
     heartbeat::{self, Heartbeat, NodeCommands},
+    jobs::{
+        spec::{CompactionSpec, CopySpec},
+        table::Job,
+    },
+    liveness::NodeLoad,
     load::NodeCounters,
     registration::{self, NodeRegistration},
-    repair::planner::FailureCause,
-    reports::{self, RepairResult},
-    volumes::QuarantinedReplica,
+    repair::CopyResult,
+    replicas::QuarantinedReplica,
 };
 
 /// Maximum length of a name, rack or address in bytes.
@@ -131,7 +136,7 @@ pub(super) async fn handle_report_repair_result(
             request.outcomes.len()
         )));
     }
-    let results = request
+    let results: Vec<CopyResult> = request
         .outcomes
         .into_iter()
         .map(repair_result_from_wire)
@@ -153,7 +158,7 @@ pub(super) async fn handle_report_repair_result(
         );
         return Err(RpcError::new(ErrorCode::PermissionDenied, message));
     }
-    reports::record_repair_results(&leader, node, results).await?;
+    leader.repair().record_results(node, &results).await?;
     Ok(v1::ReportRepairResultResponse {})
 }
 
@@ -166,19 +171,13 @@ pub(super) fn bound_incarnation(credential: CredentialId, incarnation: u64) -> u
 }
 
 fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::HeartbeatResponse {
-    let repair = commands
-        .repair
-        .into_iter()
-        .map(|(job, target_address)| v1::RepairJob {
-            job_id: job.id,
-            chunk_id: id_bytes(job.chunk.as_bytes()),
-            length: job.length,
-            sha256: id_bytes(&job.sha256),
-            target: job.target.0,
-            target_address,
-            lease_ms: millis(job.timeout),
-            urgent: job.urgent,
-        });
+    let state = service.raft.read_local(MetaState::clone);
+    let jobs = commands.jobs.iter();
+    let repair = jobs
+        .clone()
+        .filter_map(|job| copy_to_wire(&state, job, job.spec().as_copy()?));
+    let compact =
+        jobs.filter_map(|job| Some(compaction_to_wire(&state, job, job.spec().as_compaction()?)));
     v1::HeartbeatResponse {
         register_again: commands.register_again,
         acked_seq: commands.acked_seq,
@@ -188,7 +187,7 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
             .map(|chunk| id_bytes(chunk.as_bytes()))
             .collect(),
         repair: repair.collect(),
-        compact: commands.compact.iter().map(compaction_to_wire).collect(),
+        compact: compact.collect(),
         full_report: commands.full_report.map(|page| v1::ChunkReportRequest {
             after: page
                 .after
@@ -213,27 +212,53 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
     }
 }
 
-fn compaction_to_wire(order: &CompactionOrder) -> v1::CompactionJob {
+/// Returns `None` if the target is not registered.
+fn copy_to_wire(state: &MetaState, job: &Job, copy: &CopySpec) -> Option<v1::RepairJob> {
+    Some(v1::RepairJob {
+        job_id: job.id(),
+        chunk_id: id_bytes(job.chunk().as_bytes()),
+        length: copy.length,
+        sha256: id_bytes(&copy.sha256),
+        target: copy.target.0,
+        target_address: state.node(copy.target)?.address.clone(),
+        lease_ms: millis(job.timeout()),
+        urgent: copy.urgent,
+    })
+}
+
+fn compaction_to_wire(state: &MetaState, job: &Job, spec: &CompactionSpec) -> v1::CompactionJob {
+    let (_, extents) = index_chunks(&spec.sources);
+    let mut sources = spec.chunks.clone();
+    let mut nodes = spec.targets.to_vec();
+    for source in &mut sources {
+        sort_healthiest_first(state, &mut source.replicas);
+        nodes.extend(&source.replicas);
+    }
     v1::CompactionJob {
-        job_id: order.id,
-        upload_id: id_bytes(order.upload_id.as_bytes()),
-        slices: order.slices.iter().copied().map(Into::into).collect(),
-        sources: order.sources.iter().map(Into::into).collect(),
-        targets: convert::replicas_to_wire(&order.targets),
-        write_quorum: order.targets.len() as u32,
-        nodes: order.nodes.iter().map(Into::into).collect(),
-        lease_ms: millis(order.lease),
+        job_id: job.id(),
+        upload_id: id_bytes(spec.upload_id.as_bytes()),
+        slices: extents.iter().map(|extent| extent.data.into()).collect(),
+        sources: sources.iter().map(Into::into).collect(),
+        targets: convert::replicas_to_wire(&spec.targets),
+        write_quorum: spec.targets.len() as u32,
+        nodes: addresses(state, nodes).iter().map(Into::into).collect(),
+        lease_ms: millis(job.timeout()),
     }
 }
 
 /// A malformed result fails only its job. Rejecting the heartbeat would make the node resend it.
-fn compaction_result(wire: v1::CompactionResult) -> (u64, Result<ChunkRef, String>) {
+fn compaction_result(wire: v1::CompactionResult) -> (u64, Result<ChunkRef, RpcError>) {
     let result = match wire.outcome {
-        Some(Outcome::Chunk(chunk)) => ChunkRef::try_from(chunk).map_err(|error| error.message),
-        Some(Outcome::Error(error)) => Err(sanitize(&error.message)),
-        None => Err("the result has no outcome".to_owned()),
+        Some(Outcome::Chunk(chunk)) => ChunkRef::try_from(chunk),
+        Some(Outcome::Error(error)) => Err(node_error(error.code, sanitize(&error.message))),
+        None => Err(invalid("the result has no outcome")),
     };
     (wire.job_id, result)
+}
+
+/// Returns the error of a job as its node has reported it.
+fn node_error(code: u32, message: String) -> RpcError {
+    RpcError::new(ErrorCode::from_wire(code).unwrap_or(ErrorCode::Io), message)
 }
 
 fn node_uuid(bytes: &[u8]) -> Result<Uuid, RpcError> {
@@ -273,9 +298,12 @@ fn registration(
         name: request.name,
         address: request.address,
         rack: request.rack,
-        capacity_bytes: request.capacity_bytes,
-        used_bytes: request.used_bytes,
-        chunk_count: request.chunk_count,
+        load: NodeLoad {
+            capacity_bytes: request.capacity_bytes,
+            used_bytes: request.used_bytes,
+            chunk_count: request.chunk_count,
+            active_streams: 0,
+        },
         incarnation: bound_incarnation(caller.credential().id, request.incarnation),
     })
 }
@@ -294,10 +322,12 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
     Ok(Heartbeat {
         node: NodeId(request.node_id),
         incarnation: bound_incarnation(caller.credential().id, request.incarnation),
-        capacity_bytes: request.capacity_bytes,
-        used_bytes: request.used_bytes,
-        chunk_count: request.chunk_count,
-        active_streams: request.active_streams,
+        load: NodeLoad {
+            capacity_bytes: request.capacity_bytes,
+            used_bytes: request.used_bytes,
+            chunk_count: request.chunk_count,
+            active_streams: request.active_streams,
+        },
         added: chunk_entries(request.added)?,
         removed: chunk_ids(&request.removed)?,
         deleted: chunk_ids(&request.deleted)?,
@@ -361,18 +391,12 @@ fn chunk_entries(wire: Vec<v1::ChunkEntry>) -> Result<Vec<ReportedReplica>, RpcE
         .collect()
 }
 
-fn repair_result_from_wire(wire: v1::RepairOutcome) -> Result<RepairResult, RpcError> {
-    let failure = (wire.code != 0).then(|| FailureCause {
-        code: ErrorCode::from_wire(wire.code).unwrap_or(ErrorCode::Io),
-        message: wire
-            .message
-            .chars()
-            .filter(|c| !c.is_control())
-            .take(MESSAGE_MAX)
-            .collect(),
-    });
+fn repair_result_from_wire(wire: v1::RepairOutcome) -> Result<CopyResult, RpcError> {
+    let message = wire.message.chars().filter(|c| !c.is_control());
+    let failure =
+        (wire.code != 0).then(|| node_error(wire.code, message.take(MESSAGE_MAX).collect()));
     let chunk = convert::chunk_id(&wire.chunk_id)?;
-    Ok(RepairResult {
+    Ok(CopyResult {
         job: wire.job_id,
         chunk,
         target: NodeId(wire.target),

@@ -1,9 +1,10 @@
 //! Repair status, queue and limits.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
+use bytes::Bytes;
 use dfs_common::ChunkId;
-use dfs_fsm::{MetaState, RepairLimits, StorageNode};
+use dfs_fsm::{Command, MetaState, RepairLimits, StorageNode};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -11,12 +12,12 @@ use dfs_proto::{
 };
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, admin::chunks_to_wire, audit_trail, invalid, session::millis};
+use super::{MetaService, audit_trail, invalid, session::millis};
 use crate::leader::{
-    repair::{
-        admin::{self, ChunkRepairStatus, LimitChange, NodeRepairLoad, RepairStats},
-        planner::{PlanOutcome, RepairFailure},
-    },
+    Leader,
+    jobs::{backoff::CopyBackoff, spec::JobKind, table::JobTable},
+    redundancy::{RedundancyReport, RedundancyStats},
+    repair::{ChunkRepairStatus, planner::RepairWait},
     scan_budget::{FILE_SCAN_BUDGET, ScanBudget},
 };
 
@@ -30,25 +31,26 @@ pub(super) async fn handle_repair_status(
     _caller: &Caller,
     request: v1::RepairStatusRequest,
 ) -> Result<v1::RepairStatusResponse, RpcError> {
-    let (limits, nodes) = service
-        .raft
-        .read_linearizable(|state| {
-            let nodes: Vec<StorageNode> = state.nodes().cloned().collect();
-            (state.repair_limits(), nodes)
-        })
-        .await?;
+    let state = service.raft.read_linearizable(MetaState::clone).await?;
     let leader = service.controller.try_leader()?;
-    let report = admin::current_report(&leader).await?;
-    let stats = admin::stats(&leader, report.stats());
-    let failures = admin::failures(&leader, (request.failures_limit as usize).min(FAILURES_MAX));
+    let report = leader.redundancy().report(&state).await?;
+    let progress = repair_progress(&leader, report.stats());
+    let table = leader.jobs().table();
+    let failures = table.backoffs().all_active(Instant::now());
+    let failures_limit = (request.failures_limit as usize).min(FAILURES_MAX);
     Ok(v1::RepairStatusResponse {
-        limits: Some(limits_to_wire(limits)),
-        progress: Some(repair_progress_to_wire(stats)),
+        limits: Some(limits_to_wire(state.repair_limits())),
+        progress: Some(progress),
         chunks: Some(chunks_to_wire(report.stats())),
-        failures: failures.into_iter().map(failure_to_wire).collect(),
-        nodes: admin::node_loads(&leader, &nodes)
+        failures: failures
             .into_iter()
-            .map(load_to_wire)
+            .take(failures_limit)
+            .map(failure_to_wire)
+            .collect(),
+        nodes: state
+            .nodes()
+            .map(|node| load_to_wire(&table, node))
+            .filter(|load| load.sending + load.receiving > 0)
             .collect(),
     })
 }
@@ -63,24 +65,15 @@ pub(super) async fn handle_repair_queue(
         id => Some((request.after_live, convert::chunk_id(id)?)),
     };
     let limit = (request.limit as usize).clamp(1, QUEUE_MAX);
-    if request.chunk_ids.len() > QUEUE_MAX {
-        return Err(invalid(format!(
-            "the request lists {} chunks, but the limit is {QUEUE_MAX}",
-            request.chunk_ids.len()
-        )));
-    }
-    let requested_chunks: Vec<ChunkId> = request
-        .chunk_ids
-        .iter()
-        .map(|id| convert::chunk_id(id))
-        .collect::<Result<_, _>>()?;
+    let requested_chunks = parse_chunks(&request.chunk_ids)?;
     let leader = service.controller.leader().await?;
-    let report = admin::current_report(&leader).await?;
+    let report = current_report(service, &leader).await?;
     let (chunks, end) = match requested_chunks.is_empty() {
-        true => admin::queue(&leader, &report, after, limit),
-        false => (admin::chunk_status(&leader, &requested_chunks), true),
+        true => leader.repair().queue(&report, after, limit),
+        false => (leader.repair().explain(&requested_chunks), true),
     };
-    let listed_chunks: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
+    let listed_chunks: BTreeSet<ChunkId> =
+        chunks.iter().map(|queued| queued.request.chunk).collect();
     // Finding the paths scans all files, so it runs on the blocking pool.
     let find_paths = move |state: &MetaState| {
         let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
@@ -90,7 +83,7 @@ pub(super) async fn handle_repair_queue(
     let (paths, paths_incomplete) = service.raft.read_blocking(find_paths).await?;
     let to_wire = |queued: ChunkRepairStatus| {
         let path = paths
-            .get(&queued.chunk)
+            .get(&queued.request.chunk)
             .map(|path| path.to_vec().into())
             .unwrap_or_default();
         v1::QueuedChunk {
@@ -112,27 +105,18 @@ pub(super) async fn handle_repair_now(
     caller: &Caller,
     request: v1::RepairNowRequest,
 ) -> Result<v1::RepairNowResponse, RpcError> {
-    if request.chunk_ids.len() > QUEUE_MAX {
-        return Err(invalid(format!(
-            "the request lists {} chunks, but the limit is {QUEUE_MAX}",
-            request.chunk_ids.len()
-        )));
-    }
-    let chunks: Vec<ChunkId> = request
-        .chunk_ids
-        .iter()
-        .map(|id| convert::chunk_id(id))
-        .collect::<Result<_, _>>()?;
+    let chunks = parse_chunks(&request.chunk_ids)?;
     let leader = service.controller.leader().await?;
-    let result = admin::repair_now(&leader, &chunks).await?;
+    let report = current_report(service, &leader).await?;
+    let backoffs_cleared = leader.repair().repair_now(&chunks, &report);
+    let chunks = leader.repair().explain(&chunks);
     audit_trail::record(service, caller, "requested an immediate repair").await;
-    let report = admin::current_report(&leader).await?;
-    let stats = admin::stats(&leader, report.stats());
+    let report = current_report(service, &leader).await?;
     Ok(v1::RepairNowResponse {
-        backoffs_cleared: result.backoffs_cleared as u64,
-        chunks: result.chunks.into_iter().map(queued_to_wire).collect(),
-        active_replicas: stats.active,
-        missing_replicas: stats.missing,
+        backoffs_cleared: backoffs_cleared as u64,
+        chunks: chunks.into_iter().map(queued_to_wire).collect(),
+        active_replicas: leader.jobs().table().count(JobKind::Repair) as u64,
+        missing_replicas: report.stats().missing_replicas,
     })
 }
 
@@ -146,13 +130,25 @@ pub(super) async fn handle_set_repair_limits(
         streams_total,
         bytes_per_s,
     } = request;
-    let change = LimitChange {
-        streams_per_node,
-        streams_total,
-        bytes_per_s,
-    };
     let leader = service.controller.leader().await?;
-    let limits = admin::change_limits(&leader, change).await?;
+    let old = service
+        .raft
+        .read_linearizable(MetaState::repair_limits)
+        .await?;
+    let limits = RepairLimits {
+        streams_per_node: streams_per_node.unwrap_or(old.streams_per_node),
+        streams_total: streams_total.unwrap_or(old.streams_total),
+        bytes_per_s: bytes_per_s.unwrap_or(old.bytes_per_s),
+    };
+    if limits != old {
+        let command = Command::SetRepairLimits { limits };
+        service.controller.apply(command).await?;
+        tracing::info!(?limits, "repair limits changed");
+        for ((name, from), (_, to)) in named_limits(old).into_iter().zip(named_limits(limits)) {
+            leader.events().record_setting_change(name, from, to);
+        }
+        leader.repair().wake();
+    }
     // A request without values only reads the limits.
     if streams_per_node.is_some() || streams_total.is_some() || bytes_per_s.is_some() {
         let action = format!(
@@ -164,6 +160,34 @@ pub(super) async fn handle_set_repair_limits(
     Ok(v1::SetRepairLimitsResponse {
         limits: Some(limits_to_wire(limits)),
     })
+}
+
+/// Returns a report that is exact as of now, unless that would take a long scan.
+async fn current_report(
+    service: &MetaService,
+    leader: &Leader,
+) -> Result<Arc<RedundancyReport>, RpcError> {
+    let state = service.raft.read_linearizable(MetaState::clone).await?;
+    leader.redundancy().report(&state).await
+}
+
+fn parse_chunks(ids: &[Bytes]) -> Result<Vec<ChunkId>, RpcError> {
+    if ids.len() > QUEUE_MAX {
+        return Err(invalid(format!(
+            "the request lists {} chunks, but the limit is {QUEUE_MAX}",
+            ids.len()
+        )));
+    }
+    ids.iter().map(|id| convert::chunk_id(id)).collect()
+}
+
+/// Returns the limits under the names that events use.
+fn named_limits(limits: RepairLimits) -> [(&'static str, u64); 3] {
+    [
+        ("repair-streams-per-node", limits.streams_per_node.into()),
+        ("repair-streams-total", limits.streams_total.into()),
+        ("repair-bytes-per-s", limits.bytes_per_s),
+    ]
 }
 
 fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
@@ -179,74 +203,94 @@ fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
     }
 }
 
-pub(super) fn repair_progress_to_wire(stats: RepairStats) -> v1::RepairProgress {
+/// Combines the measurements of the job table with the redundancy statistics.
+pub(super) fn repair_progress(leader: &Leader, redundancy: &RedundancyStats) -> v1::RepairProgress {
+    let out_of_space = redundancy.missing_replicas > 0 && leader.repair().is_out_of_space();
+    let table = leader.jobs().table();
+    let now = Instant::now();
+    let active = || table.jobs(JobKind::Repair).map(|job| job.spec());
+    let rate = table.meter(JobKind::Repair).rate(now);
+    let eta = table.repair_time_left(redundancy.missing_bytes, now);
     v1::RepairProgress {
-        active_replicas: stats.active,
-        active_urgent: stats.urgent,
-        active_bytes: stats.active_bytes,
-        missing_replicas: stats.missing,
-        missing_bytes: stats.missing_bytes,
-        chunks_per_s: stats.rate.chunks_per_s,
-        bytes_per_s: stats.rate.bytes_per_s,
-        eta_ms: stats.eta.map(millis),
-        over_replicated: stats.over_replicated,
-        trimming: stats.trimming,
-        out_of_space: stats.out_of_space,
+        active_replicas: table.count(JobKind::Repair) as u64,
+        active_urgent: active().filter(|spec| spec.is_urgent()).count() as u64,
+        active_bytes: active().map(|spec| u64::from(spec.length())).sum(),
+        missing_replicas: redundancy.missing_replicas,
+        missing_bytes: redundancy.missing_bytes,
+        chunks_per_s: rate.chunks_per_s,
+        bytes_per_s: rate.bytes_per_s,
+        eta_ms: eta.filter(|_| !out_of_space).map(millis),
+        over_replicated: redundancy.over_replicated,
+        trimming: table.count(JobKind::Trim) as u64,
+        out_of_space,
     }
 }
 
-fn failure_to_wire(failure: RepairFailure) -> v1::RepairFailure {
+pub(super) fn chunks_to_wire(redundancy: &RedundancyStats) -> v1::ChunkCounts {
+    v1::ChunkCounts {
+        total: redundancy.chunks,
+        full: redundancy.full,
+        under_replicated: redundancy.under_replicated,
+        endangered: redundancy.endangered,
+        missing: redundancy.missing,
+        moving: redundancy.moving,
+    }
+}
+
+fn failure_to_wire(backoff: &CopyBackoff) -> v1::RepairFailure {
     v1::RepairFailure {
-        chunk_id: id_bytes(failure.chunk.as_bytes()),
-        node_id: failure.node.0,
-        is_source: failure.was_source,
-        failures: failure.failures,
-        ago_ms: millis(failure.ago),
-        retry_in_ms: millis(failure.retry_in),
-        code: failure.cause.code as u32,
-        message: failure.cause.message,
+        chunk_id: id_bytes(backoff.chunk.as_bytes()),
+        node_id: backoff.node.0,
+        is_source: backoff.was_source,
+        failures: backoff.failures,
+        ago_ms: millis(backoff.last_failure.elapsed()),
+        retry_in_ms: millis(backoff.until.saturating_duration_since(Instant::now())),
+        code: backoff.cause.code as u32,
+        message: backoff.cause.message.clone(),
     }
 }
 
-fn load_to_wire(load: NodeRepairLoad) -> v1::RepairNode {
+fn load_to_wire(table: &JobTable, node: &StorageNode) -> v1::RepairNode {
+    let sending = table.loads().sending(node.id);
+    let receiving = table.loads().receiving(node.id);
     v1::RepairNode {
-        node_id: load.node.0,
-        name: load.name,
-        sending: load.sending.0,
-        sending_bytes: load.sending.1,
-        receiving: load.receiving.0,
-        receiving_bytes: load.receiving.1,
+        node_id: node.id.0,
+        name: node.name.clone(),
+        sending: sending.chunks,
+        sending_bytes: sending.bytes,
+        receiving: receiving.chunks,
+        receiving_bytes: receiving.bytes,
     }
 }
 
 fn queued_to_wire(queued: ChunkRepairStatus) -> v1::QueuedChunk {
-    let (source, target) = queued
-        .route
-        .map_or((0, 0), |(source, target)| (source.0, target.0));
+    let request = queued.request;
     v1::QueuedChunk {
-        chunk_id: id_bytes(queued.chunk.as_bytes()),
-        length: queued.length,
-        live: queued.live,
-        target_replication: queued.target,
-        replicas: queued.replicas.iter().map(|node| node.0).collect(),
-        wait: wait_to_wire(queued.outcome).into(),
-        failure: queued.failure.map(failure_to_wire),
-        source,
-        target,
-        path: bytes::Bytes::new(),
+        chunk_id: id_bytes(request.chunk.as_bytes()),
+        length: request.length,
+        live: request.redundancy.live,
+        target_replication: request.redundancy.wanted,
+        replicas: convert::replicas_to_wire(&request.replicas),
+        wait: queued
+            .wait
+            .map_or(v1::RepairWait::Next, wait_to_wire)
+            .into(),
+        failure: queued.failure.as_ref().map(failure_to_wire),
+        source: queued.copy.map_or(0, |copy| copy.source.0),
+        target: queued.copy.map_or(0, |copy| copy.target.0),
+        path: Bytes::new(),
     }
 }
 
-fn wait_to_wire(outcome: PlanOutcome) -> v1::RepairWait {
-    match outcome {
-        PlanOutcome::Planned => v1::RepairWait::Next,
-        PlanOutcome::Satisfied => v1::RepairWait::Satisfied,
-        PlanOutcome::Running => v1::RepairWait::Running,
-        PlanOutcome::Grace => v1::RepairWait::Grace,
-        PlanOutcome::NoSource => v1::RepairWait::NoSource,
-        PlanOutcome::NoTarget => v1::RepairWait::NoTarget,
-        PlanOutcome::Backoff => v1::RepairWait::Backoff,
-        PlanOutcome::Busy => v1::RepairWait::Busy,
-        PlanOutcome::Throttled => v1::RepairWait::Throttled,
+fn wait_to_wire(wait: RepairWait) -> v1::RepairWait {
+    match wait {
+        RepairWait::Satisfied => v1::RepairWait::Satisfied,
+        RepairWait::Running => v1::RepairWait::Running,
+        RepairWait::Grace => v1::RepairWait::Grace,
+        RepairWait::NoSource => v1::RepairWait::NoSource,
+        RepairWait::NoTarget => v1::RepairWait::NoTarget,
+        RepairWait::Backoff => v1::RepairWait::Backoff,
+        RepairWait::Busy => v1::RepairWait::Busy,
+        RepairWait::Throttled => v1::RepairWait::Throttled,
     }
 }

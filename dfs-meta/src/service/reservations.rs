@@ -86,7 +86,7 @@ pub(super) async fn handle_abandon(
     let inodes = request.reservations.into_iter().map(InodeId);
     leader.reservations().abandon(session, inodes);
     for upload in uploads {
-        leader.orphans().notify_abandoned(session, upload);
+        leader.replicas().notify_abandoned(session, upload);
     }
     Ok(v1::AbandonResponse {})
 }

@@ -27,7 +27,11 @@ pub(super) async fn handle_scrub_status(
         .iter()
         .map(|node| {
             let scrub = leader.volumes().scrub_status(node.id);
-            node_to_wire(node, &scrub, leader.verify_queue().len_for(node.id))
+            node_to_wire(
+                node,
+                &scrub,
+                leader.replicas().verify_queue().len_for(node.id),
+            )
         })
         .collect();
     Ok(v1::ScrubStatusResponse {

@@ -39,15 +39,15 @@ const PAGE_BURST: u32 = 20;
 
 /// A request for one page.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PageRequest {
+pub(crate) struct PageRequest {
     /// List chunks after this one; `None` starts at the beginning.
-    pub after: Option<ChunkId>,
+    pub(crate) after: Option<ChunkId>,
     /// Maximum number of entries in the page.
-    pub limit: u32,
+    pub(crate) limit: u32,
     /// Request id, which the page echoes.
-    pub id: u64,
+    pub(crate) id: u64,
     /// Whether to list only chunk ids, without reading footers.
-    pub ids_only: bool,
+    pub(crate) ids_only: bool,
 }
 
 impl PageRequest {
@@ -62,35 +62,35 @@ impl PageRequest {
 
 /// A replica in a chunk report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReportedReplica {
+pub(crate) struct ReportedReplica {
     /// The chunk.
-    pub chunk: ChunkId,
+    pub(crate) chunk: ChunkId,
     /// The upload that stored the replica.
-    pub file: UploadId,
+    pub(crate) file: UploadId,
     /// Its length in bytes.
-    pub length: u32,
+    pub(crate) length: u32,
 }
 
 /// One page of a full chunk report.
 #[derive(Clone, Debug)]
-pub struct ReportPage {
+pub(crate) struct ReportPage {
     /// Id of the request.
-    pub request_id: u64,
+    pub(crate) request_id: u64,
     /// Chunks in ascending order.
-    pub chunks: Vec<ReportedReplica>,
+    pub(crate) chunks: Vec<ReportedReplica>,
     /// Whether there are no more chunks after this page.
-    pub last: bool,
+    pub(crate) last: bool,
 }
 
 /// Result of comparing a page with the metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PageDiff {
+pub(crate) struct PageDiff {
     /// Chunks that were recorded when the page was requested, but are not on it.
-    pub missing: Vec<ChunkId>,
+    pub(crate) missing: Vec<ChunkId>,
     /// Chunks on the page.
-    pub present: Vec<ReportedReplica>,
+    pub(crate) present: Vec<ReportedReplica>,
     /// Last chunk that was compared; `None` if the report is complete.
-    pub end: Option<ChunkId>,
+    pub(crate) end: Option<ChunkId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -125,7 +125,7 @@ struct CapturedReplicas {
 
 /// Full chunk reports that are scheduled or in progress.
 #[derive(Debug, Default)]
-pub struct ReportSchedule {
+pub(crate) struct ReportSchedule {
     last_request_id: u64,
     /// Start times of scheduled reports.
     due_at: HashMap<NodeId, Instant>,
@@ -142,8 +142,7 @@ pub struct ReportSchedule {
 impl ReportSchedule {
     /// Creates an empty schedule. Request ids start after `last_request_id`, so that two leaders
     /// never use the same ids.
-    #[must_use]
-    pub fn new(last_request_id: u64) -> Self {
+    pub(crate) fn new(last_request_id: u64) -> Self {
         Self {
             last_request_id,
             ..Self::default()
@@ -151,14 +150,14 @@ impl ReportSchedule {
     }
 
     /// Cancels the full report of `node`, if any, and schedules a new one at `at`.
-    pub fn restart(&mut self, node: NodeId, at: Instant) {
+    pub(crate) fn restart(&mut self, node: NodeId, at: Instant) {
         self.in_progress.remove(&(node, ReportPurpose::Full));
         self.due_at.insert(node, at);
     }
 
     /// Schedules another full report of `node`: now, or after the current one, which might never
     /// finish if it were restarted repeatedly.
-    pub fn repeat(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn repeat(&mut self, node: NodeId, now: Instant) {
         match self.in_progress.get_mut(&(node, ReportPurpose::Full)) {
             Some(run) => run.next_report_at = Some(now),
             None => drop(self.due_at.insert(node, now)),
@@ -166,7 +165,7 @@ impl ReportSchedule {
     }
 
     /// Starts or restarts a rescan of `node`.
-    pub fn rescan(&mut self, node: NodeId) {
+    pub(crate) fn rescan(&mut self, node: NodeId) {
         self.in_progress
             .insert((node, ReportPurpose::Rescan), ReportProgress::default());
         // The page that the node is preparing may list replicas that it deletes before the full
@@ -177,34 +176,32 @@ impl ReportSchedule {
     }
 
     /// Starts a rescan of `node` after the loss of a volume.
-    pub fn volume_lost(&mut self, node: NodeId) {
+    pub(crate) fn volume_lost(&mut self, node: NodeId) {
         self.rescan_pending.insert(node);
         self.rescan(node);
     }
 
     /// Returns whether `node` has lost a volume whose replicas may still be recorded in the
     /// metadata.
-    #[must_use]
-    pub fn is_rescan_pending(&self, node: NodeId) -> bool {
+    pub(crate) fn is_rescan_pending(&self, node: NodeId) -> bool {
         self.rescan_pending.contains(&node)
     }
 
     /// Returns whether a rescan of `node` is in progress.
-    #[must_use]
-    pub fn is_rescanning(&self, node: NodeId) -> bool {
+    pub(crate) fn is_rescanning(&self, node: NodeId) -> bool {
         self.in_progress
             .contains_key(&(node, ReportPurpose::Rescan))
     }
 
     /// Schedules an immediate full report of a node that has registered.
-    pub fn record_registration(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn record_registration(&mut self, node: NodeId, now: Instant) {
         self.completed.remove(&node);
         self.restart(node, now);
     }
 
     /// Returns whether `node` has completed a full report to this leader. If not, expedites the
     /// report.
-    pub fn ensure_reported(&mut self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn ensure_reported(&mut self, node: NodeId, now: Instant) -> bool {
         let has_reported = self.completed.contains(&node);
         if !has_reported {
             self.expedite(node, now);
@@ -214,14 +211,14 @@ impl ReportSchedule {
 
     /// Moves the next full report of `node` forward to `now`. Does nothing while one is in
     /// progress.
-    pub fn expedite(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn expedite(&mut self, node: NodeId, now: Instant) {
         if let Some(due) = self.due_at.get_mut(&node) {
             *due = now.min(*due);
         }
     }
 
     /// Schedules a full report at `at`, unless one is already scheduled or in progress.
-    pub fn ensure_scheduled(&mut self, node: NodeId, at: Instant) {
+    pub(crate) fn ensure_scheduled(&mut self, node: NodeId, at: Instant) {
         if !self.is_in_progress(node) {
             self.due_at.entry(node).or_insert(at);
         }
@@ -233,7 +230,12 @@ impl ReportSchedule {
     ///
     /// A node that is rate-limited gets its request with a later heartbeat. The rescan after the
     /// loss of a volume is exempt.
-    pub fn next_request(&mut self, node: NodeId, now: Instant, limit: u32) -> Option<PageRequest> {
+    pub(crate) fn next_request(
+        &mut self,
+        node: NodeId,
+        now: Instant,
+        limit: u32,
+    ) -> Option<PageRequest> {
         let is_due =
             !self.is_rescanning(node) && self.due_at.get(&node).is_some_and(|at| *at <= now);
         let ids_only = self.is_rescanning(node) || is_due && !self.completed.contains(&node);
@@ -280,8 +282,7 @@ impl ReportSchedule {
     }
 
     /// Returns whether `request` is outstanding and has no captured replicas yet.
-    #[must_use]
-    pub fn needs_capture(&self, node: NodeId, request: &PageRequest) -> bool {
+    pub(crate) fn needs_capture(&self, node: NodeId, request: &PageRequest) -> bool {
         self.in_progress
             .get(&(node, request.purpose()))
             .and_then(|run| run.outstanding.as_ref())
@@ -293,7 +294,12 @@ impl ReportSchedule {
     /// Stores the replicas that the page of `request` is compared with: the first `request.limit`
     /// chunks after `request.after` that the metadata has for the node. Only the first call for a
     /// request has an effect, because the request may have been sent since.
-    pub fn capture(&mut self, node: NodeId, request: &PageRequest, recorded: BTreeSet<ChunkId>) {
+    pub(crate) fn capture(
+        &mut self,
+        node: NodeId,
+        request: &PageRequest,
+        recorded: BTreeSet<ChunkId>,
+    ) {
         let run = self.in_progress.get_mut(&(node, request.purpose()));
         if let Some(outstanding) = run.and_then(|run| run.outstanding.as_mut())
             && outstanding.id == request.id
@@ -335,7 +341,7 @@ impl ReportSchedule {
     ///
     /// # Errors
     /// The page is out of order, or empty without being the last. The report then restarts.
-    pub fn compare_page(
+    pub(crate) fn compare_page(
         &mut self,
         node: NodeId,
         page: ReportPage,
@@ -401,7 +407,7 @@ impl ReportSchedule {
 
     /// Advances the report to `end`, or completes it, after the differences of a page have been
     /// applied.
-    pub fn complete_page(
+    pub(crate) fn complete_page(
         &mut self,
         node: NodeId,
         request_id: u64,
@@ -429,13 +435,12 @@ impl ReportSchedule {
     }
 
     /// Returns whether a full report of `node` is in progress.
-    #[must_use]
-    pub fn is_in_progress(&self, node: NodeId) -> bool {
+    pub(crate) fn is_in_progress(&self, node: NodeId) -> bool {
         self.in_progress.contains_key(&(node, ReportPurpose::Full))
     }
 
     /// Returns the nodes whose full report is in progress, in no particular order.
-    pub fn nodes_in_progress(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn nodes_in_progress(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.in_progress
             .keys()
             .filter(|(_, purpose)| *purpose == ReportPurpose::Full)
@@ -443,7 +448,7 @@ impl ReportSchedule {
     }
 
     /// Forgets nodes that are no longer registered.
-    pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
         self.in_progress.retain(|(node, _), _| keep(*node));
         self.rescan_pending.retain(|node| keep(*node));
         self.due_at.retain(|node, _| keep(*node));
@@ -453,8 +458,7 @@ impl ReportSchedule {
 
 /// Returns when the first full report of `node` under a new leader is due: between `delay` and
 /// twice `delay` after `since`, so that nodes do not all list their volumes at once.
-#[must_use]
-pub fn first_due(since: Instant, delay: Duration, node: NodeId) -> Instant {
+pub(crate) fn first_due(since: Instant, delay: Duration, node: NodeId) -> Instant {
     since + delay + delay.mul_f64(f64::from(node.0 % 16) / 16.0)
 }
 

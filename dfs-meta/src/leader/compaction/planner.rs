@@ -1,5 +1,5 @@
-//! Finds the windows that need compaction, and tracks the jobs. Pure: the caller passes the
-//! metadata, the time and the placement.
+//! Finds the windows that need compaction. Pure: the caller passes the metadata, the job table, the
+//! time and the placement, and gets the jobs that the planner wants.
 //!
 //! A *pass* examines one file from its start to its end, in as many rounds as it takes. It covers
 //! the whole file because a write to one window can make a chunk in any other window mostly dead.
@@ -10,65 +10,37 @@
 //! jobs, so no two jobs copy the same extent.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::{Duration, Instant},
 };
 
 use dfs_common::{
-    ChunkId, ChunkRef, InodeId, NodeId, SubvolumeId, UploadId, credential::Capability,
-    layout::Replicas,
+    ChunkRef, InodeId, SubvolumeId, UploadId, credential::Capability, layout::Replicas,
+    redundancy::RedundancyLevel,
 };
 use dfs_fsm::{FileExtent, FileState, MetaState, codec::index_chunks};
 
 use super::policy::{self, WindowExtent};
-use crate::leader::{settings::CompactionSettings, throttle::Throttle};
+use crate::leader::{
+    jobs::{
+        spec::{CompactionSpec, JobKind},
+        table::JobTable,
+    },
+    settings::CompactionSettings,
+};
 
 /// Maximum number of queued files. The scan finds the others later.
 pub(super) const FILES_MAX: usize = 1 << 16;
 /// Number of files that the scan queues per step.
 const SCAN_FILES: usize = 1024;
 /// Number of extents after which a round ends. Each takes a lookup of its chunk, while heartbeats
-/// wait for the planner.
+/// wait for the job table.
 const ROUND_EXTENTS: usize = 4096;
 /// Maximum number of extents in a job, which keeps its messages below 256 KiB. A window with more
 /// is treated as several.
 const JOB_EXTENTS_MAX: usize = 2048;
 /// Delay before a pass, per extent of the file. It limits the share of a core that one file takes.
 const DELAY_PER_EXTENT: Duration = Duration::from_micros(200);
-
-/// The progress of a job.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum JobState {
-    /// Waiting for a heartbeat of its node.
-    Planned,
-    /// Sent to its node.
-    Running,
-    /// The node has stored the new chunk, and the command is being proposed.
-    Proposing,
-}
-
-/// A request to copy extents of a file into a new chunk.
-#[derive(Clone, Debug)]
-pub(super) struct CompactionJob {
-    pub(super) id: u64,
-    pub(super) ino: InodeId,
-    /// Names the new chunk.
-    pub(super) upload_id: UploadId,
-    pub(super) sources: Vec<FileExtent>,
-    /// The chunks of `sources` in order of first use, as they were when the job was planned. Their
-    /// records disappear if the extents are overwritten.
-    pub(super) chunks: Vec<ChunkRef>,
-    /// The nodes that store the new chunk. The first one runs the job.
-    pub(super) targets: Replicas,
-    pub(super) deadline: Instant,
-}
-
-impl CompactionJob {
-    /// Returns the length of the new chunk in bytes.
-    pub(super) fn length(&self) -> u32 {
-        self.sources.iter().map(|extent| extent.length).sum()
-    }
-}
 
 /// When a file needs another pass, from least to most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -83,8 +55,6 @@ struct QueuedFile {
     idle_at: Instant,
     /// When the pass may start or continue.
     due_at: Instant,
-    /// End of the backoff after a failed job.
-    retry_at: Instant,
     /// File offset at which the pass continues; 0 before it has started.
     cursor: u64,
     next_pass: NextPass,
@@ -95,7 +65,6 @@ impl QueuedFile {
         Self {
             idle_at: now,
             due_at,
-            retry_at: now,
             cursor: 0,
             next_pass: NextPass::Never,
         }
@@ -109,34 +78,34 @@ enum FileScan {
     Running { after: Option<InodeId> },
 }
 
-/// Totals since this node became the leader, and the current backlog.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(crate) struct CompactionStats {
-    /// Jobs whose result was committed.
-    pub(crate) jobs: u64,
-    /// Total length of the chunks of these jobs.
-    pub(crate) bytes: u64,
-    /// Jobs that failed, expired or were lost.
-    pub(crate) failures: u64,
-    /// Files that wait to be examined or compacted.
-    pub(crate) backlog_files: u64,
+/// Why the examination of a file has stopped.
+enum PassStep {
+    Job(CompactionSpec),
+    /// The round must end, and a later one continues the pass.
+    Paused,
+    Complete,
 }
 
-/// The queue of files to examine, and the jobs in progress.
+/// The inputs and the remaining work of one round.
+pub(super) struct CompactionRound<'a> {
+    metadata: &'a MetaState,
+    now: Instant,
+    place: &'a mut dyn FnMut(u32, SubvolumeId) -> Option<Replicas>,
+    due: VecDeque<InodeId>,
+    extents_left: usize,
+}
+
+/// The queue of files to examine.
 pub(super) struct CompactionPlanner {
     settings: CompactionSettings,
     files: BTreeMap<InodeId, QueuedFile>,
     /// The file that was examined last. The next round starts after it, so that files take turns.
     last_examined: InodeId,
     scan: FileScan,
-    jobs: BTreeMap<u64, (CompactionJob, JobState)>,
-    last_job_id: u64,
-    throttle: Throttle,
-    stats: CompactionStats,
 }
 
 impl CompactionPlanner {
-    pub(super) fn new(settings: CompactionSettings, last_job_id: u64, now: Instant) -> Self {
+    pub(super) fn new(settings: CompactionSettings, now: Instant) -> Self {
         Self {
             files: BTreeMap::new(),
             last_examined: InodeId(0),
@@ -144,19 +113,13 @@ impl CompactionPlanner {
             scan: FileScan::Waiting {
                 until: now + settings.idle_time,
             },
-            jobs: BTreeMap::new(),
-            last_job_id,
-            throttle: Throttle::new(now),
-            stats: CompactionStats::default(),
             settings,
         }
     }
 
-    pub(super) fn stats(&self) -> CompactionStats {
-        CompactionStats {
-            backlog_files: self.files.len() as u64,
-            ..self.stats
-        }
+    /// Returns the number of queued files.
+    pub(super) fn backlog(&self) -> usize {
+        self.files.len()
     }
 
     /// Queues a file whose content has changed.
@@ -199,67 +162,74 @@ impl CompactionPlanner {
         }
     }
 
-    /// Plans one round of jobs. `place` chooses the nodes for a new chunk of the given length in
-    /// bytes in the given subvolume, and returns `None` if there are none.
-    pub(super) fn plan(
-        &mut self,
-        metadata: &MetaState,
+    /// Starts a round with the files that are due. `place` chooses the nodes for a new chunk of the
+    /// given length in bytes in the given subvolume, and returns `None` if there are none.
+    pub(super) fn begin_round<'a>(
+        &self,
+        metadata: &'a MetaState,
+        table: &JobTable,
         now: Instant,
-        place: &mut dyn FnMut(u32, SubvolumeId) -> Option<Replicas>,
-    ) {
-        self.throttle.refill(self.settings.bytes_per_s, now);
-        let with_jobs: BTreeSet<InodeId> = self.jobs.values().map(|(job, _)| job.ino).collect();
+        place: &'a mut dyn FnMut(u32, SubvolumeId) -> Option<Replicas>,
+    ) -> CompactionRound<'a> {
+        let with_jobs: BTreeSet<InodeId> = table
+            .jobs(JobKind::Compaction)
+            .filter_map(|job| Some(job.spec().as_compaction()?.ino))
+            .collect();
         let next = InodeId(self.last_examined.0.saturating_add(1));
-        let due: Vec<InodeId> = (self.files.range(next..))
+        let due = (self.files.range(next..))
             .chain(self.files.range(..next))
-            .filter(|(_, file)| file.due_at.max(file.retry_at) <= now)
+            .filter(|(ino, file)| {
+                file.due_at <= now && !table.backoffs().is_file_delayed(**ino, now)
+            })
             .filter(|(ino, file)| file.cursor > 0 || !with_jobs.contains(ino))
             .map(|(ino, _)| *ino)
             .take(ROUND_EXTENTS)
             .collect();
-
-        let mut round = Round {
+        CompactionRound {
             metadata,
             now,
             place,
+            due,
             extents_left: ROUND_EXTENTS,
-        };
-        for ino in due {
-            self.last_examined = ino;
-            let Some(mut file) = self.files.remove(&ino) else {
-                continue;
-            };
-            if metadata.file_state(ino) != Some(FileState::Linked) {
-                continue;
-            }
-            if !self.continue_pass(ino, &mut file, &mut round) {
-                self.files.insert(ino, file);
-                return;
-            }
-            let earliest = now + pass_delay(metadata, ino);
-            file.due_at = match file.next_pass {
-                NextPass::Never => continue,
-                NextPass::WhenIdle => earliest.max(file.idle_at),
-                NextPass::Soon => earliest,
-            };
-            file.cursor = 0;
-            file.next_pass = NextPass::Never;
-            self.files.insert(ino, file);
         }
     }
 
-    /// Examines windows until the end of the file, or until the round must end. Returns whether the
-    /// pass is complete.
+    /// Returns the next job of the round, or `None` when the round is over. The caller must add the
+    /// job to `table` before it asks for another one.
+    pub(super) fn next_job(
+        &mut self,
+        round: &mut CompactionRound<'_>,
+        table: &JobTable,
+    ) -> Option<CompactionSpec> {
+        while let Some(&ino) = round.due.front() {
+            self.last_examined = ino;
+            if round.metadata.file_state(ino) != Some(FileState::Linked) {
+                self.files.remove(&ino);
+            }
+            match self.continue_pass(ino, round, table) {
+                PassStep::Job(job) => return Some(job),
+                PassStep::Paused => return None,
+                PassStep::Complete => self.schedule_next_pass(ino, round),
+            }
+            round.due.pop_front();
+        }
+        None
+    }
+
+    /// Examines windows until one needs a job, the file ends, or the round must end.
     fn continue_pass(
         &mut self,
         ino: InodeId,
-        file: &mut QueuedFile,
-        round: &mut Round<'_>,
-    ) -> bool {
+        round: &mut CompactionRound<'_>,
+        table: &JobTable,
+    ) -> PassStep {
+        let Some(file) = self.files.get_mut(&ino) else {
+            return PassStep::Complete;
+        };
         let is_idle = file.idle_at <= round.now;
         while round.extents_left > 0 {
             let Some((window, end)) = read_window(round.metadata, ino, file.cursor) else {
-                return true;
+                return PassStep::Complete;
             };
             round.extents_left = round.extents_left.saturating_sub(window.len().max(1));
             // The thresholds for busy files are stricter, so they matter only if these are met.
@@ -268,152 +238,70 @@ impl CompactionPlanner {
                 file.next_pass = file.next_pass.max(NextPass::WhenIdle);
                 sources = policy::select(&window, &self.settings.busy);
             }
-            if !sources.is_empty() {
-                if !self.add_job(ino, sources, round) {
-                    return false;
-                }
-                // The job may fail, or leave a chunk of another window mostly dead.
-                file.next_pass = NextPass::Soon;
+            if sources.is_empty() {
+                file.cursor = end;
+                continue;
             }
+            let Some(job) = plan_job(ino, sources, round, table) else {
+                return PassStep::Paused;
+            };
+            // The job may fail, or leave a chunk of another window mostly dead.
+            file.next_pass = NextPass::Soon;
             file.cursor = end;
+            return PassStep::Job(job);
         }
-        false
+        PassStep::Paused
     }
 
-    /// Plans a job. Returns `false` if a limit or the lack of a placement prevents it.
-    fn add_job(&mut self, ino: InodeId, sources: Vec<FileExtent>, round: &mut Round<'_>) -> bool {
-        if self.jobs.len() >= self.settings.jobs_max || self.throttle.is_empty() {
-            return false;
-        }
-        let length = sources.iter().map(|extent| extent.length).sum();
-        let metadata = round.metadata;
-        let subvolume = metadata
-            .subvolume_of(ino)
-            .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
-        let Some(mut targets) = (round.place)(length, subvolume) else {
-            return false;
+    fn schedule_next_pass(&mut self, ino: InodeId, round: &CompactionRound<'_>) {
+        let Some(mut file) = self.files.remove(&ino) else {
+            return;
         };
-        // While a node is briefly away or full, a copy could have fewer replicas than its sources.
-        let chunks = sources.iter().map(|extent| extent.chunk);
-        let live = chunks
-            .filter_map(|id| Some(metadata.redundancy_of(&metadata.chunk(id)?).live))
-            .max();
-        if (targets.len() as u32) < live.unwrap_or(0).min(metadata.replication_of(subvolume)) {
-            return false;
-        }
-        targets.sort_by_key(|node| self.job_count(*node));
-        let runner = targets.first();
-        if runner.is_none_or(|node| self.job_count(*node) >= self.settings.jobs_per_node) {
-            return false;
-        }
-        self.throttle.spend(length);
-        self.last_job_id += 1;
-        let job = CompactionJob {
-            id: self.last_job_id,
-            ino,
-            upload_id: UploadId::generate(ino),
-            chunks: source_chunks(metadata, &sources),
-            sources,
-            targets,
-            deadline: round.now + self.settings.lease,
+        let earliest = round.now + pass_delay(round.metadata, ino);
+        file.due_at = match file.next_pass {
+            NextPass::Never => return,
+            NextPass::WhenIdle => earliest.max(file.idle_at),
+            NextPass::Soon => earliest,
         };
-        self.jobs.insert(job.id, (job, JobState::Planned));
-        true
-    }
-
-    fn job_count(&self, node: NodeId) -> usize {
-        let jobs = self.jobs.values();
-        jobs.filter(|(job, _)| job.targets[0] == node).count()
-    }
-
-    /// Returns the jobs for `node` that it has not received yet.
-    pub(super) fn issue(&mut self, node: NodeId) -> Vec<CompactionJob> {
-        let mut issued = Vec::new();
-        for (job, state) in self.jobs.values_mut() {
-            if job.targets[0] == node && *state == JobState::Planned {
-                *state = JobState::Running;
-                issued.push(job.clone());
-            }
-        }
-        issued
-    }
-
-    /// Accepts the result of a job, at most once. Returns `None` unless `node` is running the job
-    /// and its lease is valid. The caller must end an accepted job with [`Self::succeed`] or
-    /// [`Self::fail`].
-    pub(super) fn accept(&mut self, id: u64, node: NodeId, now: Instant) -> Option<CompactionJob> {
-        let (job, state) = self.jobs.get_mut(&id)?;
-        if job.targets[0] != node || *state != JobState::Running || job.deadline <= now {
-            return None;
-        }
-        *state = JobState::Proposing;
-        Some(job.clone())
-    }
-
-    /// Ends a job whose command was applied.
-    pub(super) fn succeed(&mut self, id: u64) {
-        if let Some((job, _)) = self.jobs.remove(&id) {
-            self.stats.jobs += 1;
-            self.stats.bytes += u64::from(job.length());
-        }
-    }
-
-    /// Ends a job that has failed, and delays its file. Does nothing if the job has ended.
-    pub(super) fn fail(&mut self, id: u64, now: Instant) {
-        if let Some((job, _)) = self.jobs.remove(&id) {
-            self.stats.failures += 1;
-            if let Some(file) = self.files.get_mut(&job.ino) {
-                file.retry_at = now + self.settings.backoff;
-            }
-        }
-    }
-
-    /// Fails the jobs that were sent to `node` but are not among those that it is `running`.
-    pub(super) fn cancel_lost(&mut self, node: NodeId, running: &[u64], now: Instant) {
-        self.fail_matching(now, &|job, state| {
-            state == JobState::Running && job.targets[0] == node && !running.contains(&job.id)
-        });
-    }
-
-    /// Fails the jobs whose lease has expired.
-    pub(super) fn expire(&mut self, now: Instant) {
-        self.fail_matching(now, &|job, state| {
-            state != JobState::Proposing && job.deadline <= now
-        });
-    }
-
-    fn fail_matching(&mut self, now: Instant, matches: &dyn Fn(&CompactionJob, JobState) -> bool) {
-        let jobs = self.jobs.values();
-        let ids: Vec<u64> = jobs
-            .filter(|(job, state)| matches(job, *state))
-            .map(|(job, _)| job.id)
-            .collect();
-        for id in ids {
-            self.fail(id, now);
-        }
-    }
-
-    /// Returns the upload ids of the new chunks that may still be committed.
-    pub(super) fn uploads(&self) -> BTreeSet<UploadId> {
-        self.jobs.values().map(|(job, _)| job.upload_id).collect()
-    }
-
-    /// Removes the chunks that a job may still read from `chunks`.
-    pub(super) fn remove_sources(&self, chunks: &mut Vec<ChunkId>) {
-        let mut unused: BTreeSet<ChunkId> = chunks.iter().copied().collect();
-        for source in self.jobs.values().flat_map(|(job, _)| &job.sources) {
-            unused.remove(&source.chunk);
-        }
-        chunks.retain(|chunk| unused.contains(chunk));
+        file.cursor = 0;
+        file.next_pass = NextPass::Never;
+        self.files.insert(ino, file);
     }
 }
 
-/// The inputs and the remaining budget of one round.
-struct Round<'a> {
-    metadata: &'a MetaState,
-    now: Instant,
-    place: &'a mut dyn FnMut(u32, SubvolumeId) -> Option<Replicas>,
-    extents_left: usize,
+/// Returns the job that copies `sources`; `None` if a limit or the lack of a placement prevents it.
+fn plan_job(
+    ino: InodeId,
+    sources: Vec<FileExtent>,
+    round: &mut CompactionRound<'_>,
+    table: &JobTable,
+) -> Option<CompactionSpec> {
+    if !table.has_capacity(JobKind::Compaction) || table.is_throttled(JobKind::Compaction) {
+        return None;
+    }
+    let length = sources.iter().map(|extent| extent.length).sum();
+    let metadata = round.metadata;
+    let subvolume = metadata
+        .subvolume_of(ino)
+        .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
+    let mut targets = (round.place)(length, subvolume)?;
+    // While a node is briefly away or full, a copy could have fewer replicas than its sources.
+    let chunks = sources.iter().map(|extent| extent.chunk);
+    let live = chunks
+        .filter_map(|id| Some(metadata.redundancy_of(&metadata.chunk(id)?).live))
+        .max();
+    if (targets.len() as u32) < live.unwrap_or(0).min(metadata.replication_of(subvolume)) {
+        return None;
+    }
+    targets.sort_by_key(|node| table.loads().compactions(*node));
+    let runner = *targets.first()?;
+    table.loads().can_compact(runner).then(|| CompactionSpec {
+        ino,
+        upload_id: UploadId::generate(ino),
+        chunks: source_chunks(metadata, &sources),
+        sources,
+        targets,
+    })
 }
 
 fn source_chunks(metadata: &MetaState, sources: &[FileExtent]) -> Vec<ChunkRef> {
@@ -453,7 +341,7 @@ fn read_window(
         }
         let Some(chunk) = metadata
             .chunk(extent.chunk)
-            .filter(|chunk| metadata.redundancy_of(chunk).live > 0)
+            .filter(|chunk| metadata.redundancy_of(chunk).level() != RedundancyLevel::Lost)
         else {
             continue;
         };

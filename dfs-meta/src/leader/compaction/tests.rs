@@ -12,8 +12,14 @@ use dfs_common::{
 use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::planner::{CompactionJob, CompactionPlanner};
-use crate::leader::settings::CompactionSettings;
+use super::planner::CompactionPlanner;
+use crate::leader::{
+    jobs::{
+        spec::{JobKind, JobSpec},
+        table::{Job, JobOutcome, JobTable},
+    },
+    settings::{CompactionSettings, LeaderSettings},
+};
 
 const MIB: u64 = 1 << 20;
 const PAGE: u32 = 4096;
@@ -23,6 +29,7 @@ const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 struct Cluster {
     state: MetaState,
     planner: CompactionPlanner,
+    table: JobTable,
     now: Instant,
     session: SessionId,
     seq: u64,
@@ -35,7 +42,15 @@ impl Cluster {
         let now = Instant::now();
         let mut cluster = Self {
             state: MetaState::default(),
-            planner: CompactionPlanner::new(settings, 0, now),
+            planner: CompactionPlanner::new(settings.clone(), now),
+            table: JobTable::new(
+                &LeaderSettings {
+                    compaction: settings,
+                    ..LeaderSettings::default()
+                },
+                0,
+                now,
+            ),
             now,
             session: SessionId(0),
             seq: 0,
@@ -154,21 +169,38 @@ impl Cluster {
         ino
     }
 
+    /// Plans a round that places every new chunk on `targets`.
+    fn plan_on(&mut self, targets: &[NodeId]) {
+        let Self {
+            state,
+            planner,
+            table,
+            now,
+            ..
+        } = self;
+        table.expire(*now, |_| None);
+        table.refill(state.repair_limits(), *now);
+        planner.scan(state, *now);
+        let mut place = |_, _| Some(Replicas::from(targets));
+        let mut round = planner.begin_round(state, table, *now, &mut place);
+        while let Some(job) = planner.next_job(&mut round, table) {
+            let chunk = ChunkId::of_compaction(job.upload_id);
+            assert!(table.insert(chunk, JobSpec::Compaction(job), *now));
+        }
+    }
+
     /// Plans a round, and returns the jobs that it sends to the nodes.
-    fn plan(&mut self) -> Vec<CompactionJob> {
-        self.planner.expire(self.now);
-        self.planner.scan(&self.state, self.now);
-        self.planner
-            .plan(&self.state, self.now, &mut |_, _| Some(NODES.into()));
+    fn plan(&mut self) -> Vec<Job> {
+        self.plan_on(&NODES);
         let mut jobs = Vec::new();
         for node in NODES {
-            jobs.extend(self.planner.issue(node));
+            jobs.extend(self.table.issue(node, self.now, |_, _| true));
         }
         jobs
     }
 
     /// Advances the clock until there are jobs.
-    fn wait_for_jobs(&mut self) -> Vec<CompactionJob> {
+    fn wait_for_jobs(&mut self) -> Vec<Job> {
         for _ in 0..1000 {
             self.now += TICK;
             let jobs = self.plan();
@@ -188,17 +220,21 @@ impl Cluster {
                 return;
             }
             for job in jobs {
-                let accepted = self.planner.accept(job.id, job.targets[0], self.now);
+                let spec = job.spec().as_compaction().expect("a compaction");
+                let accepted = self
+                    .table
+                    .accept_compaction(spec.targets[0], job.id(), self.now);
                 assert!(accepted.is_some());
-                let bytes = job.length().into();
-                let chunk = self.store(job.length());
+                let bytes = job.spec().length().into();
+                let chunk = self.store(job.spec().length());
                 let reply = self.apply(Command::Compact {
-                    ino: job.ino,
+                    ino: spec.ino,
                     chunk,
-                    sources: job.sources,
+                    sources: spec.sources.clone(),
                 });
                 assert_eq!(reply, CommandReply::Compacted { bytes });
-                self.planner.succeed(job.id);
+                self.table
+                    .finish(job.chunk(), job.id(), JobOutcome::Succeeded, self.now);
             }
         }
     }
@@ -206,15 +242,18 @@ impl Cluster {
     fn settle(&mut self) {
         for _ in 0..1000 {
             self.tick();
-            if self.planner.stats().backlog_files == 0 {
+            if self.planner.backlog() == 0 {
                 return;
             }
         }
-        panic!("compaction does not settle: {:?}", self.planner.stats());
+        panic!(
+            "compaction does not settle: {} files",
+            self.planner.backlog()
+        );
     }
 
     fn compacted_bytes(&self) -> u64 {
-        self.planner.stats().bytes
+        self.table.meter(JobKind::Compaction).totals().1
     }
 
     fn stored_bytes(&self) -> u64 {
@@ -347,7 +386,7 @@ fn new_leader_compacts_files_that_nobody_writes() {
     for record in 0..5000 {
         cluster.write(ino, &[record * 10], 10);
     }
-    cluster.planner = CompactionPlanner::new(CompactionSettings::default(), 0, cluster.now);
+    cluster.planner = CompactionPlanner::new(CompactionSettings::default(), cluster.now);
     (0..25).for_each(|_| cluster.tick());
     cluster.settle();
     assert_eq!(cluster.state.extent_count(ino), 3);
@@ -362,7 +401,7 @@ fn rate_and_concurrency_are_limited() {
     let mut slow = Cluster::new(settings);
     slow.create_fragmented("file", 10, 100);
     (0..8).for_each(|_| slow.tick());
-    assert!((3..=5).contains(&slow.planner.stats().jobs));
+    assert!((3..=5).contains(&slow.table.meter(JobKind::Compaction).totals().0));
 
     let mut fast = Cluster::new(CompactionSettings::eager());
     fast.create_fragmented("file", 10, 2);
@@ -378,10 +417,9 @@ fn compaction_does_not_reduce_the_number_of_live_replicas() {
     cluster.create_fragmented("file", 1, 2);
     for _ in 0..4 {
         cluster.now += TICK;
-        let two_nodes = &mut |_, _| Some(Replicas::from(&NODES[..2]));
-        cluster.planner.plan(&cluster.state, cluster.now, two_nodes);
+        cluster.plan_on(&NODES[..2]);
     }
-    assert!(cluster.planner.uploads().is_empty());
+    assert_eq!(cluster.table.count(JobKind::Compaction), 0);
     assert_eq!(cluster.plan().len(), 1);
 }
 
@@ -392,32 +430,37 @@ fn result_is_accepted_once_and_only_from_the_running_job() {
     let lease = CompactionSettings::default().lease;
 
     let expired = cluster.wait_for_jobs().remove(0);
-    let node = expired.targets[0];
-    assert!(cluster.planner.uploads().contains(&expired.upload_id));
+    let node = expired.spec().runners()[0];
+    assert!(cluster.table.job(expired.chunk()).is_some());
     cluster.now += lease;
+    let accepted = cluster
+        .table
+        .accept_compaction(node, expired.id(), cluster.now);
+    assert!(accepted.is_none());
+
+    let lost = cluster.wait_for_jobs().remove(0);
+    assert!(cluster.table.job(expired.chunk()).is_none());
+    let failed_at = cluster.now;
+    cluster.table.fail_lost_compactions(node, &[], failed_at);
     assert!(
         cluster
-            .planner
-            .accept(expired.id, node, cluster.now)
+            .table
+            .accept_compaction(node, lost.id(), failed_at)
             .is_none()
     );
 
-    let lost = cluster.wait_for_jobs().remove(0);
-    assert!(!cluster.planner.uploads().contains(&expired.upload_id));
-    cluster.planner.cancel_lost(node, &[], cluster.now);
-    assert!(cluster.planner.accept(lost.id, node, cluster.now).is_none());
-
     let job = cluster.wait_for_jobs().remove(0);
     let now = cluster.now;
-    let planner = &mut cluster.planner;
-    assert_eq!(planner.stats().failures, 2);
-    planner.cancel_lost(node, &[job.id], now);
-    assert!(planner.accept(job.id, job.targets[1], now).is_none());
-    assert!(planner.accept(job.id, node, now).is_some());
-    assert!(planner.accept(job.id, node, now).is_none());
+    assert!(now >= failed_at + CompactionSettings::default().backoff);
+    let table = &mut cluster.table;
+    assert_eq!(table.failures(JobKind::Compaction), 2);
+    table.fail_lost_compactions(node, &[job.id()], now);
+    assert!(table.accept_compaction(NODES[1], job.id(), now).is_none());
+    assert!(table.accept_compaction(node, job.id(), now).is_some());
+    assert!(table.accept_compaction(node, job.id(), now).is_none());
 
     // The new chunk stays protected for as long as the proposal takes.
-    planner.expire(now + lease);
-    planner.cancel_lost(node, &[], now + lease);
-    assert!(planner.uploads().contains(&job.upload_id));
+    table.expire(now + lease * 2, |_| None);
+    table.fail_lost_compactions(node, &[], now + lease * 2);
+    assert!(table.job(job.chunk()).is_some());
 }

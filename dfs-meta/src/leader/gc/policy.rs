@@ -11,25 +11,24 @@ use crate::leader::placement::policy::Candidate;
 
 /// Conditions under which the leader may release an unlinked file.
 #[derive(Clone, Copy, Debug)]
-pub struct GcPolicy {
+pub(crate) struct GcPolicy {
     /// Minimum time since the file became garbage.
-    pub grace: Duration,
+    pub(crate) grace: Duration,
     /// Time since this leader's term began or the cluster clock last jumped.
-    pub steady_uptime: Duration,
+    pub(crate) steady_uptime: Duration,
     /// Minimum value of `steady_uptime`: two renewal intervals, so that all clients have sent their pins.
-    pub warm_up: Duration,
+    pub(crate) warm_up: Duration,
     /// Whether every live session has sent its full set of pins to this leader.
-    pub all_pins_known: bool,
+    pub(crate) all_pins_known: bool,
     /// Age of the oldest pin report among live sessions. A file that became garbage after
     /// that report may be open without a known pin.
-    pub pin_report_age: Duration,
+    pub(crate) pin_report_age: Duration,
 }
 
 impl GcPolicy {
     /// Returns the minimum age of a releasable file in nanoseconds: the grace period, extended
     /// while any session is late with its pin report.
-    #[must_use]
-    pub fn min_age_ns(self) -> i64 {
+    pub(crate) fn min_age_ns(self) -> i64 {
         let min_age = self.grace.max(self.pin_report_age + OPEN_DELAY_MAX);
         i64::try_from(min_age.as_nanos()).unwrap_or(i64::MAX)
     }
@@ -41,18 +40,18 @@ const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Unlinked files past their grace period that clients still have open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PinnedGarbage {
+pub(crate) struct PinnedGarbage {
     /// Number of files.
-    pub files: u64,
+    pub(crate) files: u64,
     /// Total size in bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The oldest file, and when it became garbage (nanoseconds since the Unix epoch).
-    pub oldest: Option<(i64, InodeId)>,
+    pub(crate) oldest: Option<(i64, InodeId)>,
 }
 
 impl PinnedGarbage {
     /// Adds a file. Files must be added oldest first.
-    pub fn add(&mut self, since_ns: i64, file: InodeId, bytes: u64) {
+    pub(crate) fn add(&mut self, since_ns: i64, file: InodeId, bytes: u64) {
         self.files += 1;
         self.bytes = self.bytes.saturating_add(bytes);
         self.oldest.get_or_insert((since_ns, file));
@@ -61,11 +60,11 @@ impl PinnedGarbage {
 
 /// Cluster time, which all timestamps use, and its estimated skew.
 #[derive(Clone, Copy, Debug)]
-pub struct ClusterTime {
+pub(crate) struct ClusterTime {
     /// Nanoseconds since the Unix epoch.
-    pub now_ns: i64,
+    pub(crate) now_ns: i64,
     /// Nanoseconds by which cluster time is ahead of the true time; 0 without skew.
-    pub skew_ns: i64,
+    pub(crate) skew_ns: i64,
 }
 
 impl From<i64> for ClusterTime {
@@ -109,7 +108,7 @@ impl ClusterTime {
 
 /// Returns up to `limit` files that may be released now. `garbage` yields each file with the
 /// cluster time in nanoseconds at which it became garbage, oldest first.
-pub fn releasable(
+pub(crate) fn releasable(
     garbage: impl Iterator<Item = (i64, InodeId)>,
     policy: GcPolicy,
     time: impl Into<ClusterTime>,
@@ -131,7 +130,7 @@ pub fn releasable(
 
 /// Returns up to `limit` trash entries older than `retention_ns`. `trash` yields each entry with
 /// its removal time in nanoseconds, oldest first.
-pub fn expired(
+pub(crate) fn expired(
     trash: impl Iterator<Item = (i64, InodeId)>,
     retention_ns: i64,
     time: impl Into<ClusterTime>,
@@ -150,8 +149,7 @@ const SKEW_MIN_NS: i64 = 10_000_000_000;
 
 /// Returns the lower median of `node_skews_ns`, or 0 if it is at most `SKEW_MIN_NS`. Each value is
 /// cluster time minus a storage node's clock.
-#[must_use]
-pub fn median_skew_ns(mut node_skews_ns: Vec<i64>) -> i64 {
+pub(crate) fn median_skew_ns(mut node_skews_ns: Vec<i64>) -> i64 {
     node_skews_ns.sort_unstable();
     let median_ns = node_skews_ns
         .get(node_skews_ns.len().saturating_sub(1) / 2)
@@ -168,8 +166,7 @@ pub fn median_skew_ns(mut node_skews_ns: Vec<i64>) -> i64 {
 /// node needs `reserve_bytes` plus `headroom_per_mille` of its capacity.
 ///
 /// Having fewer than `replication` nodes adds no deficit, because evicting trash would not help.
-#[must_use]
-pub fn bytes_to_free(
+pub(crate) fn bytes_to_free(
     candidates: &[Candidate],
     replication: usize,
     headroom_per_mille: u64,

@@ -48,18 +48,18 @@ const FLAP_RESET_TIME: Duration = Duration::from_secs(30 * 60);
 
 /// Timeouts of the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DetectorTimeouts {
+pub(crate) struct DetectorTimeouts {
     /// Heartbeat interval.
-    pub heartbeat: Duration,
+    pub(crate) heartbeat: Duration,
     /// Time without a heartbeat after which a node is suspect.
-    pub suspect: Duration,
+    pub(crate) suspect: Duration,
     /// Time without a heartbeat after which a node is dead.
-    pub dead: Duration,
+    pub(crate) dead: Duration,
 }
 
 /// The source of a report that a node is unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FailureReporter {
+pub(crate) enum FailureReporter {
     /// Another storage node.
     Node(NodeId),
     /// Any client.
@@ -93,7 +93,7 @@ struct NodeHistory {
 
 /// Heartbeat times and failure reports of all storage nodes.
 #[derive(Debug)]
-pub struct FailureDetector {
+pub(crate) struct FailureDetector {
     timeouts: DetectorTimeouts,
     leader_since: Instant,
     nodes: BTreeMap<NodeId, NodeHistory>,
@@ -101,8 +101,7 @@ pub struct FailureDetector {
 
 impl FailureDetector {
     /// Creates a detector whose timeouts start at `leader_since`.
-    #[must_use]
-    pub fn new(timeouts: DetectorTimeouts, leader_since: Instant) -> Self {
+    pub(crate) fn new(timeouts: DetectorTimeouts, leader_since: Instant) -> Self {
         Self {
             timeouts,
             leader_since,
@@ -112,7 +111,7 @@ impl FailureDetector {
 
     /// Restarts all timeouts at `now` and discards earlier heartbeats, because this process was
     /// suspended.
-    pub fn reset_timers(&mut self, now: Instant) {
+    pub(crate) fn reset_timers(&mut self, now: Instant) {
         self.leader_since = now;
         self.nodes
             .values_mut()
@@ -120,7 +119,7 @@ impl FailureDetector {
     }
 
     /// Records a heartbeat or registration of `node`.
-    pub fn record_heartbeat(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn record_heartbeat(&mut self, node: NodeId, now: Instant) {
         let history = self.nodes.entry(node).or_default();
         history.last_heartbeat = Some(now);
         history.reporters.clear();
@@ -132,7 +131,12 @@ impl FailureDetector {
     /// `node` counts as partitioned if it recently failed to reach a majority of its responsive
     /// peers, and at least two of them. Unresponsive peers are ignored, because no node can reach
     /// them.
-    pub fn record_unreachable_peers(&mut self, node: NodeId, peers: &[NodeId], now: Instant) {
+    pub(crate) fn record_unreachable_peers(
+        &mut self,
+        node: NodeId,
+        peers: &[NodeId],
+        now: Instant,
+    ) {
         let mut unreachable_peers =
             std::mem::take(&mut self.nodes.entry(node).or_default().unreachable_peers);
         unreachable_peers
@@ -157,7 +161,7 @@ impl FailureDetector {
     }
 
     /// Records that `node` was reported unreachable. A node's report about itself is ignored.
-    pub fn report_failure(&mut self, node: NodeId, reporter: FailureReporter, now: Instant) {
+    pub(crate) fn report_failure(&mut self, node: NodeId, reporter: FailureReporter, now: Instant) {
         if reporter == FailureReporter::Node(node) {
             return;
         }
@@ -172,19 +176,19 @@ impl FailureDetector {
     }
 
     /// Records that `node` announced a shutdown.
-    pub fn record_shutdown(&mut self, node: NodeId) {
+    pub(crate) fn record_shutdown(&mut self, node: NodeId) {
         self.nodes.entry(node).or_default().is_shut_down = true;
     }
 
     /// Restarts the dead timeout of `node`, because it announced that it is starting or its
     /// maintenance was ended.
-    pub fn expect_return(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn expect_return(&mut self, node: NodeId, now: Instant) {
         self.nodes.entry(node).or_default().return_announced = Some(now);
     }
 
     /// Records that a suspect or dead node is alive again. If the node is flapping, starts a
     /// hold-down and returns the number of recent returns.
-    pub fn record_return(&mut self, node: NodeId, now: Instant) -> Option<u32> {
+    pub(crate) fn record_return(&mut self, node: NodeId, now: Instant) -> Option<u32> {
         let suspect = self.timeouts.suspect;
         let history = self.nodes.entry(node).or_default();
         let was_stable = history
@@ -205,8 +209,7 @@ impl FailureDetector {
     }
 
     /// Returns whether `node` is in a hold-down period, during which placement prefers other nodes.
-    #[must_use]
-    pub fn is_held_down(&self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn is_held_down(&self, node: NodeId, now: Instant) -> bool {
         self.nodes
             .get(&node)
             .and_then(|history| history.held_until)
@@ -215,8 +218,7 @@ impl FailureDetector {
 
     /// Returns the time since the last heartbeat of `node`, or since the timeouts were last started
     /// if that is shorter.
-    #[must_use]
-    pub fn last_seen(&self, node: NodeId, now: Instant) -> Duration {
+    pub(crate) fn last_seen(&self, node: NodeId, now: Instant) -> Duration {
         let last_heartbeat = self
             .nodes
             .get(&node)
@@ -227,8 +229,7 @@ impl FailureDetector {
     }
 
     /// Returns whether this leader has received a heartbeat or registration of `node`.
-    #[must_use]
-    pub fn has_heartbeat(&self, node: NodeId) -> bool {
+    pub(crate) fn has_heartbeat(&self, node: NodeId) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|history| history.last_heartbeat.is_some())
@@ -236,8 +237,7 @@ impl FailureDetector {
 
     /// Returns whether heartbeats of `node` arrive on time. It may still be suspect if others
     /// cannot reach it.
-    #[must_use]
-    pub fn is_responsive(&self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn is_responsive(&self, node: NodeId, now: Instant) -> bool {
         let is_running = self
             .nodes
             .get(&node)
@@ -246,8 +246,7 @@ impl FailureDetector {
     }
 
     /// Returns whether `node` was reported unreachable within [`DetectorTimeouts::suspect`].
-    #[must_use]
-    pub fn has_recent_failure_report(&self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn has_recent_failure_report(&self, node: NodeId, now: Instant) -> bool {
         let reported_at = self
             .nodes
             .get(&node)
@@ -257,8 +256,7 @@ impl FailureDetector {
 
     /// Returns the new health of `node` if it differs from the replicated one. A node in
     /// maintenance can become suspect, but not dead.
-    #[must_use]
-    pub fn evaluate(
+    pub(crate) fn evaluate(
         &self,
         node: NodeId,
         current: NodeLiveness,
@@ -292,7 +290,7 @@ impl FailureDetector {
     }
 
     /// Forgets nodes that are no longer registered.
-    pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
         self.nodes.retain(|node, _| keep(*node));
     }
 

@@ -21,49 +21,46 @@ const UTILIZATION_STEPS: u128 = 1000;
 
 /// A storage node as input to placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub(crate) struct Candidate {
     /// Node id.
-    pub id: NodeId,
+    pub(crate) id: NodeId,
     /// Health and admin state combined.
-    pub state: NodeState,
+    pub(crate) state: NodeState,
     /// Whether it is being drained: its replicas can be read, but do not count towards the target
     /// replication.
-    pub draining: bool,
+    pub(crate) draining: bool,
     /// Failure domain.
-    pub rack: String,
+    pub(crate) rack: String,
     /// Host part of its address.
-    pub host: String,
+    pub(crate) host: String,
     /// Capacity in bytes.
-    pub capacity_bytes: u64,
+    pub(crate) capacity_bytes: u64,
     /// Used bytes according to its last heartbeat.
-    pub used_bytes: u64,
+    pub(crate) used_bytes: u64,
     /// Bytes recently placed on it.
-    pub outstanding_bytes: u64,
+    pub(crate) outstanding_bytes: u64,
     /// Active streams according to its last heartbeat.
-    pub active_streams: u32,
+    pub(crate) active_streams: u32,
     /// Whether it could not be reached recently, or is flapping.
-    pub recently_failed: bool,
+    pub(crate) recently_failed: bool,
 }
 
 impl Candidate {
     /// Returns the number of failure domains shared with `other`: 1 for the same rack, plus 1 for
     /// the same host.
-    #[must_use]
-    pub fn shared_domains(&self, other: &Self) -> usize {
+    pub(crate) fn shared_domains(&self, other: &Self) -> usize {
         usize::from(self.rack == other.rack) + usize::from(self.host == other.host)
     }
 
     /// Returns whether the node is dead or decommissioned, so that its replicas count as lost.
-    #[must_use]
-    pub fn is_gone(&self) -> bool {
+    pub(crate) fn is_gone(&self) -> bool {
         matches!(self.state, NodeState::Dead | NodeState::Decommissioned)
     }
 
     /// Returns whether a replica of `bytes` fits and leaves `reserve_bytes` free. Outstanding bytes
     /// are ignored: they greatly overestimate small files, and the node itself rejects what does
     /// not fit.
-    #[must_use]
-    pub fn has_space(&self, bytes: u64, reserve_bytes: u64) -> bool {
+    pub(crate) fn has_space(&self, bytes: u64, reserve_bytes: u64) -> bool {
         self.capacity_bytes
             .saturating_sub(self.used_bytes)
             .saturating_sub(reserve_bytes)
@@ -72,8 +69,7 @@ impl Candidate {
 }
 
 /// Finds a candidate by id. `candidates` must be sorted by id.
-#[must_use]
-pub fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
+pub(crate) fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
     candidates
         .binary_search_by_key(&id, |candidate| candidate.id)
         .ok()
@@ -82,27 +78,27 @@ pub fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
 
 /// Rank of a candidate for the next replica; the lowest score wins. The field order is the policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PlacementScore {
+pub(crate) struct PlacementScore {
     /// Whether it is on another host than the writer, if the writer's host is preferred.
-    pub remote: bool,
+    pub(crate) remote: bool,
     /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
-    pub shared_domains: usize,
+    pub(crate) shared_domains: usize,
     /// Whether the node is busy. Failure domains rank higher, so a replica waits for a busy node in
     /// a better domain.
-    pub busy: bool,
+    pub(crate) busy: bool,
     /// Whether it could not be reached recently, or is flapping.
-    pub recently_failed: bool,
+    pub(crate) recently_failed: bool,
     /// Utilization in thousandths, including outstanding bytes.
-    pub utilization: u64,
+    pub(crate) utilization: u64,
     /// Outstanding bytes and streams, so that equally full nodes take turns.
-    pub load: u64,
+    pub(crate) load: u64,
     /// Random tie-breaker.
-    pub tie_breaker: u32,
+    pub(crate) tie_breaker: u32,
 }
 
 /// When a node can accept another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Availability {
+pub(crate) enum Availability {
     /// Immediately.
     Now,
     /// After a short wait.
@@ -113,19 +109,19 @@ pub enum Availability {
 
 /// Requirements for placements.
 #[derive(Clone, Copy, Debug)]
-pub struct PlacementRules<'a> {
+pub(crate) struct PlacementRules<'a> {
     /// Target number of replicas.
-    pub replication: usize,
+    pub(crate) replication: usize,
     /// Minimum number of replicas for a write to succeed.
-    pub write_quorum: usize,
+    pub(crate) write_quorum: usize,
     /// Size of one replica in bytes.
-    pub chunk_bytes: u64,
+    pub(crate) chunk_bytes: u64,
     /// Bytes that stay free on every node.
-    pub reserve_bytes: u64,
+    pub(crate) reserve_bytes: u64,
     /// Nodes that have just failed for the caller, to be avoided if possible.
-    pub avoid: &'a [NodeId],
+    pub(crate) avoid: &'a [NodeId],
     /// Host to prefer for the first replica; empty for none.
-    pub local_host: &'a str,
+    pub(crate) local_host: &'a str,
 }
 
 /// Chooses the nodes for `count` new chunks: the target number for each, or fewer if too few nodes
@@ -133,7 +129,7 @@ pub struct PlacementRules<'a> {
 ///
 /// # Errors
 /// Fewer nodes than the write quorum are alive, or have free space.
-pub fn place<R: Rng>(
+pub(crate) fn place<R: Rng>(
     candidates: &mut [Candidate],
     rules: PlacementRules<'_>,
     count: usize,
@@ -177,13 +173,16 @@ pub fn place<R: Rng>(
 ///
 /// # Errors
 /// As [`place`].
-pub fn has_space(candidates: &[Candidate], rules: PlacementRules<'_>) -> Result<(), LeaderError> {
+pub(crate) fn has_space(
+    candidates: &[Candidate],
+    rules: PlacementRules<'_>,
+) -> Result<(), LeaderError> {
     eligible(candidates, rules).map(drop)
 }
 
 /// Returns the best target for an additional replica of a chunk, with its availability. The
 /// callback can exclude candidates.
-pub fn choose_target<'a, R: Rng>(
+pub(crate) fn choose_target<'a, R: Rng>(
     candidates: &'a [Candidate],
     replicas: &[NodeId],
     bytes: u64,
@@ -278,14 +277,14 @@ fn eligible(
 
 /// Bytes recently placed on each node that its heartbeats do not reflect yet.
 #[derive(Debug, Default)]
-pub struct OutstandingBytes {
+pub(crate) struct OutstandingBytes {
     /// Per node, in buckets of one second.
     placed: BTreeMap<NodeId, VecDeque<(Instant, u64)>>,
 }
 
 impl OutstandingBytes {
     /// Records `bytes` placed on `node`.
-    pub fn add(&mut self, node: NodeId, bytes: u64, now: Instant) {
+    pub(crate) fn add(&mut self, node: NodeId, bytes: u64, now: Instant) {
         let placed = self.placed.entry(node).or_default();
         match placed.back_mut() {
             Some((at, sum)) if now.saturating_duration_since(*at) < Duration::from_secs(1) => {
@@ -296,7 +295,7 @@ impl OutstandingBytes {
     }
 
     /// Returns the bytes placed on `node` within `window`.
-    pub fn bytes(&mut self, node: NodeId, window: Duration, now: Instant) -> u64 {
+    pub(crate) fn bytes(&mut self, node: NodeId, window: Duration, now: Instant) -> u64 {
         let Some(placed) = self.placed.get_mut(&node) else {
             return 0;
         };

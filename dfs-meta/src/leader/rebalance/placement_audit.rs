@@ -27,7 +27,7 @@ const MISPLACED_QUEUE_MAX: usize = 1024;
 
 /// The nodes in service, indexed by rack.
 #[derive(Debug)]
-pub struct Topology<'a> {
+pub(crate) struct Topology<'a> {
     candidates: &'a [Candidate],
     /// For each candidate, the number of emptier nodes.
     ranks: Vec<usize>,
@@ -39,8 +39,7 @@ pub struct Topology<'a> {
 impl<'a> Topology<'a> {
     /// Builds the index. `candidates` must be sorted by id. The predicate returns whether a live
     /// node can accept a replica.
-    #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         candidates: &'a [Candidate],
         usage: &ClusterUsage,
         can_accept: impl Fn(&Candidate) -> bool,
@@ -68,8 +67,7 @@ impl<'a> Topology<'a> {
 
     /// Returns the move (from, to) that best improves the spread of a chunk's replicas; `None` if
     /// no move improves it. Replicas on dead nodes are ignored.
-    #[must_use]
-    pub fn improving_move(&self, replicas: &[NodeId]) -> Option<(NodeId, NodeId)> {
+    pub(crate) fn improving_move(&self, replicas: &[NodeId]) -> Option<(NodeId, NodeId)> {
         let index = |id: &NodeId| self.candidates.binary_search_by_key(id, |c| c.id).ok();
         let replica_indices: Vec<usize> = replicas
             .iter()
@@ -143,11 +141,11 @@ impl<'a> Topology<'a> {
 
 /// Result of a complete scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MisplacedCount {
+pub(crate) struct MisplacedCount {
     /// Number of misplaced chunks.
-    pub chunks: u64,
+    pub(crate) chunks: u64,
     /// When the scan ended, in nanoseconds since the Unix epoch.
-    pub at_ns: i64,
+    pub(crate) at_ns: i64,
 }
 
 /// The properties of a node that affect spread: id, state, rack and host.
@@ -164,7 +162,7 @@ struct AuditScan {
 
 /// The recurring scan of all chunks.
 #[derive(Debug, Default)]
-pub struct PlacementAudit {
+pub(crate) struct PlacementAudit {
     scan: Option<AuditScan>,
     /// The result of the last complete scan, and when it ended.
     result: Option<(MisplacedCount, Instant)>,
@@ -183,7 +181,7 @@ pub struct PlacementAudit {
 impl PlacementAudit {
     /// Starts a scan if one is due. Returns whether the caller should scan more chunks now.
     /// `rebalance_started_ns` is the start time of the running rebalance, if any.
-    pub fn resume(
+    pub(crate) fn resume(
         &mut self,
         candidates: &[Candidate],
         rebalance_started_ns: Option<i64>,
@@ -219,13 +217,12 @@ impl PlacementAudit {
     }
 
     /// Returns the chunk after which the scan resumes; `None` for the beginning.
-    #[must_use]
-    pub fn cursor(&self) -> Option<ChunkId> {
+    pub(crate) fn cursor(&self) -> Option<ChunkId> {
         self.scan.and_then(|scan| scan.cursor)
     }
 
     /// Records a misplaced chunk.
-    pub fn record_misplaced(&mut self, chunk: ChunkId) {
+    pub(crate) fn record_misplaced(&mut self, chunk: ChunkId) {
         let Some(scan) = &mut self.scan else {
             return;
         };
@@ -237,14 +234,14 @@ impl PlacementAudit {
     }
 
     /// Suspends the scan after `last`.
-    pub fn pause(&mut self, last: Option<ChunkId>) {
+    pub(crate) fn pause(&mut self, last: Option<ChunkId>) {
         if let Some(scan) = &mut self.scan {
             scan.cursor = last;
         }
     }
 
     /// Completes the scan.
-    pub fn end(&mut self, now_ns: i64, now: Instant) {
+    pub(crate) fn end(&mut self, now_ns: i64, now: Instant) {
         let Some(AuditScan { chunks, .. }) = self.scan.take() else {
             return;
         };
@@ -259,19 +256,17 @@ impl PlacementAudit {
     }
 
     /// Takes the next misplaced chunk for the rebalance.
-    pub fn take_misplaced(&mut self) -> Option<ChunkId> {
+    pub(crate) fn take_misplaced(&mut self) -> Option<ChunkId> {
         self.misplaced_queue.pop_front()
     }
 
     /// Returns whether the running rebalance has no misplaced chunks left.
-    #[must_use]
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.is_done
     }
 
     /// Returns the result of the last complete scan.
-    #[must_use]
-    pub fn count(&self) -> Option<MisplacedCount> {
+    pub(crate) fn count(&self) -> Option<MisplacedCount> {
         self.result.map(|(count, _)| count)
     }
 }

@@ -27,29 +27,29 @@ const MOVES_MAX: usize = 256;
 
 /// A replica move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaMove {
+pub(crate) struct ReplicaMove {
     /// Length of the chunk in bytes.
-    pub length: u32,
+    pub(crate) length: u32,
     /// The node whose replica is deleted at the end.
-    pub from: NodeId,
+    pub(crate) from: NodeId,
     /// The node that receives a replica.
-    pub to: NodeId,
+    pub(crate) to: NodeId,
 }
 
 /// Space usage of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeUsage {
+pub(crate) struct NodeUsage {
     /// Node id.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// Bytes of its recorded replicas, as if all moves in progress were complete.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// Capacity in bytes.
-    pub capacity_bytes: u64,
+    pub(crate) capacity_bytes: u64,
 }
 
 /// Space usage of all nodes in service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClusterUsage {
+pub(crate) struct ClusterUsage {
     nodes: Vec<NodeUsage>,
     bytes: u128,
     capacity: u128,
@@ -62,8 +62,7 @@ pub struct ClusterUsage {
 
 impl ClusterUsage {
     /// Creates the summary, ignoring nodes without capacity. `chunk_size` is in bytes.
-    #[must_use]
-    pub fn new(nodes: Vec<NodeUsage>, chunk_size: u32) -> Self {
+    pub(crate) fn new(nodes: Vec<NodeUsage>, chunk_size: u32) -> Self {
         let nodes: Vec<NodeUsage> = nodes
             .into_iter()
             .filter(|node| node.capacity_bytes > 0)
@@ -88,8 +87,7 @@ impl ClusterUsage {
     }
 
     /// The nodes.
-    #[must_use]
-    pub fn nodes(&self) -> &[NodeUsage] {
+    pub(crate) fn nodes(&self) -> &[NodeUsage] {
         &self.nodes
     }
 
@@ -104,8 +102,7 @@ impl ClusterUsage {
     }
 
     /// Whether a node is within the tolerance.
-    #[must_use]
-    pub fn is_balanced(&self, node: &NodeUsage) -> bool {
+    pub(crate) fn is_balanced(&self, node: &NodeUsage) -> bool {
         // Only whole chunks can be moved. So a node may be off by one chunk, and a larger node by
         // the same share of its capacity.
         let tolerance_bytes = (self.fair_share_bytes(node) * TOLERANCE_PER_MILLE / 1000)
@@ -114,8 +111,7 @@ impl ClusterUsage {
     }
 
     /// Whether all nodes are within the tolerance.
-    #[must_use]
-    pub fn all_balanced(&self) -> bool {
+    pub(crate) fn all_balanced(&self) -> bool {
         self.nodes.iter().all(|node| self.is_balanced(node))
     }
 
@@ -125,8 +121,7 @@ impl ClusterUsage {
     }
 
     /// All nodes, emptiest first.
-    #[must_use]
-    pub fn emptiest_first(&self) -> Vec<NodeId> {
+    pub(crate) fn emptiest_first(&self) -> Vec<NodeId> {
         let mut nodes: Vec<(i128, NodeId)> = self
             .nodes
             .iter()
@@ -137,8 +132,7 @@ impl ClusterUsage {
     }
 
     /// Returns the nodes above the mean, fullest first.
-    #[must_use]
-    pub fn sources(&self) -> Vec<NodeId> {
+    pub(crate) fn sources(&self) -> Vec<NodeId> {
         let mut sources: Vec<&NodeUsage> = self
             .nodes
             .iter()
@@ -153,8 +147,7 @@ impl ClusterUsage {
     ///
     /// The source or the target must be outside the tolerance. The move must also reduce the sum of
     /// excess² / capacity over all nodes, which guarantees termination.
-    #[must_use]
-    pub fn targets(&self, from: NodeId, length: u32) -> Vec<NodeId> {
+    pub(crate) fn targets(&self, from: NodeId, length: u32) -> Vec<NodeId> {
         let Some(source) = self.find(from) else {
             return Vec::new();
         };
@@ -179,7 +172,7 @@ impl ClusterUsage {
     }
 
     /// Accounts for a planned move as if it were complete.
-    pub fn apply_move(&mut self, replica_move: ReplicaMove) {
+    pub(crate) fn apply_move(&mut self, replica_move: ReplicaMove) {
         for node in &mut self.nodes {
             if node.node == replica_move.from {
                 node.bytes = node.bytes.saturating_sub(replica_move.length.into());
@@ -196,7 +189,7 @@ impl ClusterUsage {
 
 /// Moves in progress, and the state of the scans for more.
 #[derive(Debug, Default)]
-pub struct RebalancePlanner {
+pub(crate) struct RebalancePlanner {
     moves: BTreeMap<ChunkId, ReplicaMove>,
     /// Unfinished scans of source nodes.
     scans: BTreeMap<NodeId, SourceScan>,
@@ -217,46 +210,39 @@ struct SourceScan {
 
 impl RebalancePlanner {
     /// Returns the number of moves in progress.
-    #[must_use]
-    pub fn active(&self) -> usize {
+    pub(crate) fn active(&self) -> usize {
         self.moves.len()
     }
 
     /// Whether another move may begin.
-    #[must_use]
-    pub fn has_capacity(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.moves.len() < MOVES_MAX
     }
 
-    /// Returns the source node of each move in progress.
-    #[must_use]
-    pub fn move_sources(&self) -> BTreeMap<ChunkId, NodeId> {
-        self.moves
-            .iter()
-            .map(|(chunk, replica_move)| (*chunk, replica_move.from))
-            .collect()
+    /// Returns the node that `chunk` is being moved away from, if any.
+    pub(crate) fn moved_from(&self, chunk: ChunkId) -> Option<NodeId> {
+        self.moves.get(&chunk).map(|replica_move| replica_move.from)
     }
 
     /// Adds a move.
-    pub fn begin(&mut self, chunk: ChunkId, replica_move: ReplicaMove) {
+    pub(crate) fn begin(&mut self, chunk: ChunkId, replica_move: ReplicaMove) {
         self.moves.insert(chunk, replica_move);
         self.invalidate_scans();
     }
 
     /// Invalidates all scan results, because chunks that could not move before may be movable now.
-    pub fn invalidate_scans(&mut self) {
+    pub(crate) fn invalidate_scans(&mut self) {
         self.changes += 1;
         self.exhausted.clear();
     }
 
     /// Returns whether a complete scan of the node found no movable chunk.
-    #[must_use]
-    pub fn is_exhausted(&self, source: NodeId) -> bool {
+    pub(crate) fn is_exhausted(&self, source: NodeId) -> bool {
         self.exhausted.contains(&source)
     }
 
     /// Returns the chunk after which the node's scan resumes; `None` for the beginning.
-    pub fn resume_scan(&mut self, source: NodeId) -> Option<ChunkId> {
+    pub(crate) fn resume_scan(&mut self, source: NodeId) -> Option<ChunkId> {
         self.scans
             .entry(source)
             .or_insert(SourceScan {
@@ -267,14 +253,14 @@ impl RebalancePlanner {
     }
 
     /// Suspends the node's scan after `last`.
-    pub fn suspend_scan(&mut self, source: NodeId, last: Option<ChunkId>) {
+    pub(crate) fn suspend_scan(&mut self, source: NodeId, last: Option<ChunkId>) {
         if let Some(scan) = self.scans.get_mut(&source) {
             scan.cursor = last;
         }
     }
 
     /// Ends the node's scan. If nothing changed while it ran, the node has no movable chunk.
-    pub fn end_scan(&mut self, source: NodeId) {
+    pub(crate) fn end_scan(&mut self, source: NodeId) {
         if self
             .scans
             .remove(&source)
@@ -286,7 +272,7 @@ impl RebalancePlanner {
 
     /// Removes the moves for which `is_active` returns false. Returns the removed moves for which
     /// `is_done` returns true.
-    pub fn remove_finished(
+    pub(crate) fn remove_finished(
         &mut self,
         is_active: impl Fn(ChunkId, ReplicaMove) -> bool,
         is_done: impl Fn(ChunkId, ReplicaMove) -> bool,
@@ -312,8 +298,7 @@ impl RebalancePlanner {
 
     /// Returns the usage of `nodes` after all moves in progress. `holds` returns whether a node has
     /// a replica of a chunk.
-    #[must_use]
-    pub fn projected_usage(
+    pub(crate) fn projected_usage(
         &self,
         nodes: impl Iterator<Item = NodeUsage>,
         chunk_size: u32,
@@ -336,8 +321,7 @@ impl RebalancePlanner {
 }
 
 /// Returns whether every replica is on a node that is alive, dead or decommissioned.
-#[must_use]
-pub fn replica_states_known(replicas: &[NodeId], candidates: &[Candidate]) -> bool {
+pub(crate) fn replica_states_known(replicas: &[NodeId], candidates: &[Candidate]) -> bool {
     let mut replicas = replicas
         .iter()
         .filter_map(|id| placement::find(candidates, *id));
@@ -349,8 +333,7 @@ pub fn replica_states_known(replicas: &[NodeId], candidates: &[Candidate]) -> bo
 /// does.
 ///
 /// Returns `None` if no node qualifies, or if [`replica_states_known`] is false.
-#[must_use]
-pub fn destination(
+pub(crate) fn destination(
     replicas: &[NodeId],
     length: u32,
     from: NodeId,

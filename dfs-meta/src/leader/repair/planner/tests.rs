@@ -1,11 +1,22 @@
-//! Tests of the repair planner with a simulated clock and cluster.
+//! Tests of the repair planner and the job table with a simulated clock and cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
 use rand::{Rng as _, SeedableRng, rngs::StdRng};
 
+use dfs_common::{ErrorCode, node::NodeState};
+use dfs_fsm::RepairLimits;
+use dfs_proto::status::RpcError;
+
 use super::*;
+use crate::leader::{
+    jobs::{
+        spec::{JobSpec, TrimSpec},
+        table::{Job, JobOutcome, MOVE_BYTES_PER_S},
+    },
+    settings::RepairSettings,
+};
 
 const LENGTH: u32 = 4 << 20;
 
@@ -28,25 +39,23 @@ fn chunk(n: u8) -> ChunkId {
     ChunkId([n; ChunkId::LEN])
 }
 
-fn request(n: u8, replicas: &[u32]) -> RepairRequest {
-    RepairRequest {
+/// A chunk with a replication factor of 3.
+struct StoredChunk {
+    chunk: ChunkId,
+    replicas: Replicas,
+    is_new: bool,
+}
+
+fn request(n: u8, replicas: &[u32]) -> StoredChunk {
+    StoredChunk {
         chunk: chunk(n),
-        length: LENGTH,
-        sha256: [0; 32],
         replicas: replicas.iter().copied().map(NodeId).collect(),
+        is_new: false,
     }
 }
 
-const POLICY: ReplicationPolicy = ReplicationPolicy {
-    replication: 3,
-    reserve_bytes: 0,
-};
-
-fn cause(code: ErrorCode) -> FailureCause {
-    FailureCause {
-        code,
-        message: format!("because of {code}"),
-    }
+fn cause(code: ErrorCode) -> RpcError {
+    RpcError::new(code, format!("because of {code}"))
 }
 
 /// Limits a source's queue to four large chunks.
@@ -57,9 +66,15 @@ fn settings() -> RepairSettings {
     }
 }
 
+fn copy_of(job: &Job) -> CopySpec {
+    *job.spec().as_copy().expect("a copy")
+}
+
 struct Fixture {
-    planner: RepairPlanner,
+    settings: LeaderSettings,
+    table: JobTable,
     nodes: Vec<Candidate>,
+    pending_deletes: Vec<(NodeId, ChunkId)>,
     now: Instant,
     rng: StdRng,
 }
@@ -71,27 +86,125 @@ impl Fixture {
             .map(|(id, state)| node(id, *state))
             .collect();
         let now = Instant::now();
-        let planner = RepairPlanner::new(settings(), 300, now);
+        let settings = LeaderSettings {
+            repair: settings(),
+            ..LeaderSettings::default()
+        };
         Self {
-            planner,
+            table: JobTable::new(&settings, 300, now),
+            settings,
             nodes,
+            pending_deletes: Vec::new(),
             now,
             rng: StdRng::seed_from_u64(5),
         }
     }
 
-    fn plan(&mut self, request: &RepairRequest) -> PlanOutcome {
-        self.planner
-            .plan(request, &mut self.nodes, POLICY, self.now, &mut self.rng)
+    /// Derives from the nodes what [`RepairRequest::new`] derives from the metadata.
+    fn describe(&self, stored: &StoredChunk) -> RepairRequest {
+        let mut live: Vec<&Candidate> = self.nodes.iter().collect();
+        live.retain(|node| stored.replicas.contains(&node.id) && !node.is_gone());
+        let readable = live.iter().filter(|node| node.state != Suspect);
+        let sources: Replicas = readable.map(|node| node.id).collect();
+        RepairRequest {
+            chunk: stored.chunk,
+            length: LENGTH,
+            sha256: [0; 32],
+            replicas: stored.replicas.clone(),
+            urgent: sources.len() == 1,
+            sources,
+            redundancy: ChunkRedundancy {
+                live: live.len() as u32,
+                counted: live.iter().filter(|node| !node.draining).count() as u32,
+                wanted: 3,
+            },
+            is_new: stored.is_new,
+        }
+    }
+
+    fn with_planner<R>(&mut self, plan: impl FnOnce(&RepairPlanner<'_>, &mut StdRng) -> R) -> R {
+        let planner = RepairPlanner {
+            settings: &self.settings,
+            table: &self.table,
+            candidates: &self.nodes,
+            is_pending_delete: &|node, chunk| self.pending_deletes.contains(&(node, chunk)),
+            now: self.now,
+        };
+        plan(&planner, &mut self.rng)
+    }
+
+    /// Plans a repair and adds it to the table, as a planning round does.
+    fn plan(&mut self, stored: &StoredChunk) -> Result<(), RepairWait> {
+        let request = self.describe(stored);
+        let planned = self.with_planner(|planner, rng| planner.plan_repair(&request, rng));
+        if request.urgent {
+            self.table.escalate(request.chunk);
+        }
+        let copy = planned?;
+        assert!(
+            self.table
+                .insert(request.chunk, JobSpec::Repair(copy), self.now)
+        );
+        self.nodes[copy.target.0 as usize - 1].outstanding_bytes += u64::from(LENGTH);
+        Ok(())
+    }
+
+    fn plan_move(&mut self, stored: &StoredChunk, target: u32) -> bool {
+        let request = self.describe(stored);
+        self.with_planner(|planner, rng| planner.plan_move(&request, NodeId(target), rng))
+            .is_some_and(|copy| {
+                self.table
+                    .insert(request.chunk, JobSpec::Move(copy), self.now)
+            })
+    }
+
+    fn job(&self, n: u8) -> &Job {
+        self.table.job(chunk(n)).expect("planned")
+    }
+
+    fn copy(&self, n: u8) -> CopySpec {
+        copy_of(self.job(n))
+    }
+
+    fn copies(&self) -> impl Iterator<Item = CopySpec> {
+        self.table.jobs(JobKind::Repair).map(copy_of)
+    }
+
+    /// Returns the numbers of the chunks with a repair job.
+    fn repairing(&self) -> Vec<u8> {
+        let jobs = self.table.jobs(JobKind::Repair);
+        jobs.map(|job| job.chunk().0[0]).collect()
+    }
+
+    fn issue(&mut self, source: NodeId) -> Vec<Job> {
+        self.table.issue(source, self.now, |_, _| true)
+    }
+
+    fn finish(&mut self, n: u8, outcome: JobOutcome) {
+        self.table
+            .finish(chunk(n), self.job(n).id(), outcome, self.now);
+    }
+
+    fn succeed(&mut self, n: u8) {
+        self.finish(n, JobOutcome::Succeeded);
+    }
+
+    fn fail(&mut self, n: u8, code: ErrorCode) {
+        self.finish(n, JobOutcome::Failed(cause(code)));
     }
 
     fn limit(&mut self, limits: RepairLimits) {
-        self.planner.begin_round(limits, self.now);
+        self.table.refill(limits, self.now);
     }
 
-    fn advance(&mut self, seconds: u64) -> Vec<RepairJob> {
+    /// Advances the clock, and returns the number of jobs that have timed out.
+    fn advance(&mut self, seconds: u64) -> u64 {
         self.now += Duration::from_secs(seconds);
-        self.planner.expire(self.now, &self.nodes)
+        let before = self.table.failures(JobKind::Repair);
+        self.table.expire(self.now, |id| {
+            placement::find(&self.nodes, id).map(|node| node.state)
+        });
+        self.table.failures(JobKind::Repair) - before
     }
 }
 
@@ -100,12 +213,19 @@ use NodeState::{Alive, Dead, Draining, Maintenance, Suspect};
 #[test]
 fn replica_on_dead_node_is_replaced_immediately() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
-    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), PlanOutcome::Planned);
-    let job = fixture.planner.jobs().next().expect("planned").clone();
+    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), Ok(()));
+    let job = fixture.copy(1);
     assert_eq!((job.target, job.urgent), (NodeId(4), false));
     assert!([NodeId(1), NodeId(2)].contains(&job.source));
-    assert_eq!(job.id, 301, "ids start after those of earlier leaders");
-    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), PlanOutcome::Running);
+    assert_eq!(
+        fixture.job(1).id(),
+        301,
+        "ids start after those of earlier leaders"
+    );
+    assert_eq!(
+        fixture.plan(&request(1, &[1, 2, 3])),
+        Err(RepairWait::Running)
+    );
 }
 
 #[test]
@@ -113,16 +233,18 @@ fn replica_on_suspect_node_is_replaced_only_if_one_is_left() {
     let mut fixture = Fixture::new(&[Alive, Alive, Suspect, Suspect, Alive]);
     assert_eq!(
         fixture.plan(&request(1, &[1, 2, 3])),
-        PlanOutcome::Satisfied
+        Err(RepairWait::Satisfied)
     );
-    assert_eq!(fixture.plan(&request(2, &[1, 3, 4])), PlanOutcome::Planned);
+    assert_eq!(fixture.plan(&request(2, &[1, 3, 4])), Ok(()));
     assert!(
         fixture
-            .planner
-            .jobs()
+            .copies()
             .all(|job| job.urgent && job.source == NodeId(1))
     );
-    assert_eq!(fixture.plan(&request(3, &[3, 4])), PlanOutcome::NoSource);
+    assert_eq!(
+        fixture.plan(&request(3, &[3, 4])),
+        Err(RepairWait::NoSource)
+    );
 }
 
 #[test]
@@ -130,20 +252,17 @@ fn replicas_on_draining_nodes_are_sources_but_do_not_count() {
     let mut fixture = Fixture::new(&[Draining, Alive, Alive, Alive, Maintenance]);
     assert_eq!(
         fixture.plan(&request(1, &[1, 2, 3])),
-        PlanOutcome::Planned,
+        Ok(()),
         "one of the three replicas is on a draining node"
     );
-    let job = fixture.planner.jobs().next().expect("planned").clone();
-    assert_eq!(
-        (job.target, job.replicas, job.urgent),
-        (NodeId(4), 2, false)
-    );
+    let job = fixture.copy(1);
+    assert_eq!((job.target, job.urgent), (NodeId(4), false));
     assert_eq!(
         fixture.plan(&request(2, &[1, 2, 3, 4])),
-        PlanOutcome::Satisfied
+        Err(RepairWait::Satisfied)
     );
-    assert_eq!(fixture.plan(&request(3, &[1])), PlanOutcome::Planned);
-    let last = fixture.planner.job_of(chunk(3)).expect("planned").clone();
+    assert_eq!(fixture.plan(&request(3, &[1])), Ok(()));
+    let last = fixture.copy(3);
     assert_eq!(
         (last.source, last.urgent),
         (NodeId(1), true),
@@ -151,12 +270,12 @@ fn replicas_on_draining_nodes_are_sources_but_do_not_count() {
     );
     assert_eq!(
         fixture.plan(&request(4, &[2, 3, 5])),
-        PlanOutcome::Satisfied,
+        Err(RepairWait::Satisfied),
         "maintenance alone does not reduce redundancy"
     );
     // The draining node becomes unresponsive; its replicas still do not count.
     fixture.nodes[0].state = Suspect;
-    assert_eq!(fixture.plan(&request(5, &[1, 2, 3])), PlanOutcome::Planned);
+    assert_eq!(fixture.plan(&request(5, &[1, 2, 3])), Ok(()));
 }
 
 #[test]
@@ -165,57 +284,79 @@ fn replica_on_node_in_maintenance_is_replaced_only_if_one_is_left() {
     let mut fixture = Fixture::new(&[Suspect, Alive, Alive, Dead, Alive]);
     assert_eq!(
         fixture.plan(&request(1, &[1, 2, 3])),
-        PlanOutcome::Satisfied
+        Err(RepairWait::Satisfied)
     );
-    assert_eq!(fixture.plan(&request(2, &[1, 2, 4])), PlanOutcome::Planned);
-    assert!(
-        fixture
-            .planner
-            .job_of(chunk(2))
-            .is_some_and(|job| job.urgent),
-        "only one replica is readable"
-    );
+    assert_eq!(fixture.plan(&request(2, &[1, 2, 4])), Ok(()));
+    assert!(fixture.copy(2).urgent, "only one replica is readable");
 }
 
 #[test]
-fn new_chunk_has_grace_period() {
-    let mut fixture = Fixture::new(&[Alive; 4]);
-    assert_eq!(fixture.plan(&request(1, &[1, 2])), PlanOutcome::Grace);
-    fixture.advance(4);
-    assert_eq!(fixture.plan(&request(1, &[1, 2])), PlanOutcome::Grace);
-    fixture.advance(1);
-    assert_eq!(fixture.plan(&request(1, &[1, 2])), PlanOutcome::Planned);
+fn new_chunk_has_grace_period_while_its_nodes_are_healthy() {
+    let mut fixture = Fixture::new(&[Alive, Alive, Suspect, Dead, Draining, Alive]);
+    let new = |n, replicas| StoredChunk {
+        is_new: true,
+        ..request(n, replicas)
+    };
+    assert_eq!(fixture.plan(&new(1, &[1, 2])), Err(RepairWait::Grace));
+    assert_eq!(fixture.plan(&request(1, &[1, 2])), Ok(()));
+    assert_eq!(fixture.plan(&new(3, &[1, 3])), Ok(()));
+    assert_eq!(fixture.plan(&new(4, &[1, 4])), Ok(()));
+    assert_eq!(fixture.plan(&new(5, &[1, 5])), Ok(()));
+}
+
+#[test]
+fn node_that_is_deleting_a_replica_is_not_its_target() {
+    let mut fixture = Fixture::new(&[Alive; 5]);
+    let trim = TrimSpec {
+        victim: NodeId(4),
+        verifiers: [NodeId(1)].as_slice().into(),
+        required: 1,
+    };
+    let now = fixture.now;
+    fixture.table.insert(chunk(1), JobSpec::Trim(trim), now);
+    fixture
+        .table
+        .record_verified(NodeId(1), chunk(1), now, |_, _| true);
+    fixture.pending_deletes = vec![(NodeId(3), chunk(1)), (NodeId(5), chunk(1))];
+    let stored = request(1, &[1, 2]);
+    assert_eq!(fixture.plan(&stored), Err(RepairWait::Backoff));
+    assert!(!fixture.plan_move(&stored, 3) && !fixture.plan_move(&stored, 4));
+    fixture.table.clear_backoffs(&[]);
+    assert_eq!(fixture.plan(&stored), Err(RepairWait::Backoff));
+
+    fixture.pending_deletes.pop();
+    assert!(
+        !fixture.plan_move(&request(1, &[1, 2, 4]), 5),
+        "the victim is still recorded"
+    );
+    assert_eq!(fixture.plan(&stored), Ok(()));
+    assert_eq!(fixture.copy(1).target, NodeId(5));
+    fixture.finish(1, JobOutcome::Cancelled);
+    fixture.table.end_deletions(NodeId(4), &[chunk(1)]);
+    assert!(fixture.plan_move(&stored, 4));
 }
 
 #[test]
 fn source_and_target_queues_are_bounded() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
     for n in 0..8 {
-        assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), PlanOutcome::Planned);
+        assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), Ok(()));
     }
     assert_eq!(
-        fixture.planner.loads.queued_bytes(NodeId(1)),
-        fixture.planner.loads.queued_bytes(NodeId(2)),
+        fixture.table.loads().sending(NodeId(1)).bytes,
+        fixture.table.loads().sending(NodeId(2)).bytes,
         "jobs are spread over both sources"
     );
-    assert_eq!(fixture.plan(&request(9, &[1, 2, 3])), PlanOutcome::Busy);
+    assert_eq!(fixture.plan(&request(9, &[1, 2, 3])), Err(RepairWait::Busy));
     fixture.nodes[3].capacity_bytes = 0;
-    fixture
-        .planner
-        .jobs()
-        .map(|job| job.id)
-        .collect::<Vec<_>>()
-        .into_iter()
-        .for_each(|id| {
-            fixture.planner.finish(id, None, fixture.now);
-        });
+    (0..8).for_each(|n| fixture.succeed(n));
     assert_eq!(
         fixture.plan(&request(9, &[1, 2, 3])),
-        PlanOutcome::NoTarget,
+        Err(RepairWait::NoTarget),
         "the only other node is full"
     );
     assert_eq!(
-        (fixture.planner.active(), fixture.planner.loads.sources()),
+        (fixture.repairing().len(), fixture.table.loads().sources()),
         (0, 0)
     );
 }
@@ -232,7 +373,7 @@ fn fixture_with_dead_node_in_third_rack() -> Fixture {
 }
 
 /// Chunk `n`, which lost its replica in the third rack. Even and odd chunks are on different nodes.
-fn lost(n: u8) -> RepairRequest {
+fn lost(n: u8) -> StoredChunk {
     request(
         n,
         if n.is_multiple_of(2) {
@@ -247,22 +388,16 @@ fn lost(n: u8) -> RepairRequest {
 fn repairs_wait_for_busy_node_in_unused_rack() {
     let mut fixture = fixture_with_dead_node_in_third_rack();
     // A target's queue holds at most eight large chunks.
-    (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned));
+    (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), Ok(())));
     // The target keeps completing jobs, so the other chunks keep waiting for it.
     for n in 8..10 {
         fixture.advance(8);
-        assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Busy);
-        let first = fixture
-            .planner
-            .jobs()
-            .next()
-            .expect("eight jobs are queued")
-            .id;
-        fixture.planner.finish(first, None, fixture.now);
-        assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned);
+        assert_eq!(fixture.plan(&lost(n)), Err(RepairWait::Busy));
+        fixture.succeed(n - 8);
+        assert_eq!(fixture.plan(&lost(n)), Ok(()));
     }
     assert!(
-        fixture.planner.jobs().all(|job| job.target == NodeId(6)),
+        fixture.copies().all(|job| job.target == NodeId(6)),
         "no other target is used"
     );
 }
@@ -270,29 +405,23 @@ fn repairs_wait_for_busy_node_in_unused_rack() {
 #[test]
 fn repairs_stop_waiting_for_stalled_target() {
     let mut fixture = fixture_with_dead_node_in_third_rack();
-    (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned));
+    (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), Ok(())));
     fixture.advance(9);
-    assert_eq!(fixture.plan(&lost(8)), PlanOutcome::Busy);
+    assert_eq!(fixture.plan(&lost(8)), Err(RepairWait::Busy));
     fixture.advance(1);
-    assert_eq!(fixture.plan(&lost(8)), PlanOutcome::Planned);
-    assert_ne!(
-        fixture.planner.job_of(chunk(8)).expect("planned").target,
-        NodeId(6)
-    );
+    assert_eq!(fixture.plan(&lost(8)), Ok(()));
+    assert_ne!(fixture.copy(8).target, NodeId(6));
 }
 
 #[test]
 fn repairs_do_not_wait_for_target_with_fragmented_space() {
     let mut fixture = fixture_with_dead_node_in_third_rack();
     let target = |fixture: &mut Fixture, n| {
-        assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned);
-        fixture.planner.job_of(chunk(n)).expect("planned").target
+        assert_eq!(fixture.plan(&lost(n)), Ok(()));
+        fixture.copy(n).target
     };
     assert_eq!(target(&mut fixture, 0), NodeId(6));
-    let job = fixture.planner.job_of(chunk(0)).expect("planned").id;
-    fixture
-        .planner
-        .finish(job, Some(&cause(ErrorCode::NoSpace)), fixture.now);
+    fixture.fail(0, ErrorCode::NoSpace);
     assert_ne!(
         target(&mut fixture, 0),
         NodeId(6),
@@ -313,16 +442,13 @@ fn repairs_do_not_wait_for_target_with_fragmented_space() {
 #[test]
 fn old_failure_does_not_prevent_waiting_for_target() {
     let mut fixture = fixture_with_dead_node_in_third_rack();
-    assert_eq!(fixture.plan(&lost(0)), PlanOutcome::Planned);
-    let job = fixture.planner.jobs().next().expect("planned").id;
-    fixture
-        .planner
-        .finish(job, Some(&cause(ErrorCode::Unavailable)), fixture.now);
+    assert_eq!(fixture.plan(&lost(0)), Ok(()));
+    fixture.fail(0, ErrorCode::Unavailable);
     fixture.advance(120);
-    (1..9).for_each(|n| assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned));
-    assert_eq!(fixture.plan(&lost(9)), PlanOutcome::Busy);
+    (1..9).for_each(|n| assert_eq!(fixture.plan(&lost(n)), Ok(())));
+    assert_eq!(fixture.plan(&lost(9)), Err(RepairWait::Busy));
     assert!(
-        fixture.planner.jobs().all(|job| job.target == NodeId(6)),
+        fixture.copies().all(|job| job.target == NodeId(6)),
         "no other target is used"
     );
 }
@@ -330,25 +456,16 @@ fn old_failure_does_not_prevent_waiting_for_target() {
 #[test]
 fn long_repair_stops_waiting_for_best_rack() {
     let mut fixture = fixture_with_dead_node_in_third_rack();
-    (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned));
+    (0..8).for_each(|n| assert_eq!(fixture.plan(&lost(n)), Ok(())));
     for n in 8..207 {
         fixture.advance(3);
-        let first = fixture
-            .planner
-            .jobs()
-            .next()
-            .expect("eight jobs are queued")
-            .id;
-        fixture.planner.finish(first, None, fixture.now);
-        assert_eq!(fixture.plan(&lost(n)), PlanOutcome::Planned);
+        fixture.succeed(n - 8);
+        assert_eq!(fixture.plan(&lost(n)), Ok(()));
     }
-    assert_eq!(fixture.plan(&lost(250)), PlanOutcome::Busy);
+    assert_eq!(fixture.plan(&lost(250)), Err(RepairWait::Busy));
     fixture.advance(3);
-    assert_eq!(fixture.plan(&lost(250)), PlanOutcome::Planned);
-    assert_ne!(
-        fixture.planner.job_of(chunk(250)).expect("planned").target,
-        NodeId(6)
-    );
+    assert_eq!(fixture.plan(&lost(250)), Ok(()));
+    assert_ne!(fixture.copy(250).target, NodeId(6));
 }
 
 #[test]
@@ -356,16 +473,11 @@ fn best_rack_is_tried_twice_or_once_if_urgent() {
     let mut fixture = fixture_with_dead_node_in_third_rack();
     fixture.nodes[2].capacity_bytes = 0;
     fixture.nodes[3].capacity_bytes = 0;
-    let fail = |fixture: &mut Fixture, request: &RepairRequest| {
-        assert_eq!(fixture.plan(request), PlanOutcome::Planned);
-        let job = fixture
-            .planner
-            .job_of(request.chunk)
-            .expect("planned")
-            .clone();
-        fixture
-            .planner
-            .finish(job.id, Some(&cause(ErrorCode::Unavailable)), fixture.now);
+    let fail = |fixture: &mut Fixture, request: &StoredChunk| {
+        assert_eq!(fixture.plan(request), Ok(()));
+        let n = request.chunk.0[0];
+        let job = fixture.copy(n);
+        fixture.fail(n, ErrorCode::Unavailable);
         job.target
     };
     let normal = request(1, &[1, 3, 5]);
@@ -374,7 +486,7 @@ fn best_rack_is_tried_twice_or_once_if_urgent() {
         [fail(&mut fixture, &normal), fail(&mut fixture, &urgent)],
         [NodeId(6); 2]
     );
-    assert_eq!(fixture.plan(&normal), PlanOutcome::Backoff);
+    assert_eq!(fixture.plan(&normal), Err(RepairWait::Backoff));
     assert_eq!(
         fail(&mut fixture, &urgent),
         NodeId(2),
@@ -396,43 +508,35 @@ fn urgent_jobs_bypass_throttle_and_queue() {
     });
     assert_eq!(
         fixture.plan(&request(1, &[1, 2, 3])),
-        PlanOutcome::Throttled
+        Err(RepairWait::Throttled)
     );
     for n in 10..14 {
-        assert_eq!(fixture.plan(&request(n, &[1, 3, 5])), PlanOutcome::Planned);
+        assert_eq!(fixture.plan(&request(n, &[1, 3, 5])), Ok(()));
     }
-    assert!(
-        fixture
-            .planner
-            .jobs()
-            .all(|job| job.urgent && job.replicas == 1)
-    );
+    assert!(fixture.copies().all(|job| job.urgent));
     assert_eq!(
         fixture.plan(&request(14, &[1, 3, 5])),
-        PlanOutcome::Busy,
+        Err(RepairWait::Busy),
         "the urgent queue is bounded too"
     );
     fixture.limit(RepairLimits::default());
     assert_eq!(
         fixture.plan(&request(1, &[1, 2, 3])),
-        PlanOutcome::Planned,
+        Ok(()),
         "urgent jobs do not use the normal queue"
     );
     // The job is still queued when the chunk loses another replica.
-    assert_eq!(fixture.plan(&request(2, &[1, 2, 3])), PlanOutcome::Planned);
+    assert_eq!(fixture.plan(&request(2, &[1, 2, 3])), Ok(()));
     fixture.nodes[1].state = Dead;
-    assert_eq!(fixture.plan(&request(2, &[1, 2, 3])), PlanOutcome::Running);
-    assert!(
-        fixture
-            .planner
-            .job_of(chunk(2))
-            .is_some_and(|job| job.urgent)
+    assert_eq!(
+        fixture.plan(&request(2, &[1, 2, 3])),
+        Err(RepairWait::Running)
     );
+    assert!(fixture.copy(2).urgent);
     let order: Vec<bool> = fixture
-        .planner
-        .issue(NodeId(1), fixture.now, |_| true)
+        .issue(NodeId(1))
         .iter()
-        .map(|job| job.urgent)
+        .map(|job| job.spec().is_urgent())
         .collect();
     assert!(order.is_sorted_by(|a, b| a >= b) && order[0], "{order:?}");
 }
@@ -440,31 +544,31 @@ fn urgent_jobs_bypass_throttle_and_queue() {
 #[test]
 fn escalated_job_is_issued_again() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
-    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), PlanOutcome::Planned);
-    let source = fixture.planner.job_of(chunk(1)).expect("planned").source;
-    let id = fixture.planner.issue(source, fixture.now, |_| true)[0].id;
+    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), Ok(()));
+    let source = fixture.copy(1).source;
+    let id = fixture.issue(source)[0].id();
     let other = if source == NodeId(1) { 1 } else { 0 };
     fixture.nodes[other].state = Dead;
-    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), PlanOutcome::Running);
-    let again = fixture.planner.issue(source, fixture.now, |_| true);
+    assert_eq!(
+        fixture.plan(&request(1, &[1, 2, 3])),
+        Err(RepairWait::Running)
+    );
+    let again = fixture.issue(source);
     assert_eq!(
         again
             .iter()
-            .map(|job| (job.id, job.urgent))
+            .map(|job| (job.id(), job.spec().is_urgent()))
             .collect::<Vec<_>>(),
         [(id, true)]
     );
-    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), PlanOutcome::Running);
-    assert!(
-        fixture
-            .planner
-            .issue(source, fixture.now, |_| true)
-            .is_empty(),
-        "once"
-    );
-    assert!(fixture.planner.finish(id, None, fixture.now).is_some());
     assert_eq!(
-        (fixture.planner.active(), fixture.planner.loads.sources()),
+        fixture.plan(&request(1, &[1, 2, 3])),
+        Err(RepairWait::Running)
+    );
+    assert!(fixture.issue(source).is_empty(), "once");
+    fixture.succeed(1);
+    assert_eq!(
+        (fixture.repairing().len(), fixture.table.loads().sources()),
         (0, 0)
     );
 }
@@ -472,7 +576,7 @@ fn escalated_job_is_issued_again() {
 #[test]
 fn limits_apply_from_next_round() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
-    assert_eq!(fixture.planner.streams_per_source(), 4);
+    assert_eq!(fixture.table.streams_per_source(), 4);
     fixture.limit(RepairLimits {
         streams_per_node: 6,
         streams_total: 1,
@@ -480,7 +584,7 @@ fn limits_apply_from_next_round() {
     });
     assert_eq!(
         fixture.plan(&request(1, &[1, 2, 3])),
-        PlanOutcome::Throttled,
+        Err(RepairWait::Throttled),
         "the bucket starts empty"
     );
     fixture.advance(1);
@@ -489,10 +593,10 @@ fn limits_apply_from_next_round() {
         streams_total: 1,
         bytes_per_s: u64::from(LENGTH),
     });
-    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), PlanOutcome::Planned);
+    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), Ok(()));
     assert_eq!(
         fixture.plan(&request(2, &[1, 2, 3])),
-        PlanOutcome::Throttled
+        Err(RepairWait::Throttled)
     );
     fixture.limit(RepairLimits {
         streams_per_node: 6,
@@ -500,21 +604,21 @@ fn limits_apply_from_next_round() {
         bytes_per_s: 0,
     });
     for n in 2..5 {
-        assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), PlanOutcome::Planned);
+        assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), Ok(()));
     }
     assert_eq!(
-        fixture.planner.loads.sources(),
+        fixture.table.loads().sources(),
         1,
         "a limit of one stream allows one source"
     );
-    assert_eq!(fixture.planner.streams_per_source(), 1);
+    assert_eq!(fixture.table.streams_per_source(), 1);
     fixture.limit(RepairLimits {
         streams_per_node: 6,
         streams_total: 12,
         bytes_per_s: 0,
     });
-    assert_eq!(fixture.plan(&request(6, &[1, 2, 3])), PlanOutcome::Planned);
-    assert_eq!(fixture.planner.streams_per_source(), 6);
+    assert_eq!(fixture.plan(&request(6, &[1, 2, 3])), Ok(()));
+    assert_eq!(fixture.table.streams_per_source(), 6);
 }
 
 #[test]
@@ -540,17 +644,9 @@ fn moves_get_quarter_of_rate_with_one_second_burst() {
             let bytes_min = share * ms / 1000;
             let bytes_max = share * (ms + 1000) / 1000 + u64::from(LENGTH);
             // Each move completes immediately, so that only the rate limits the next.
-            while fixture.planner.can_move(4) {
-                assert!(fixture.planner.plan_move(
-                    &request,
-                    NodeId(4),
-                    &fixture.nodes,
-                    POLICY,
-                    fixture.now,
-                    &mut fixture.rng
-                ));
-                let id = fixture.planner.job_of(request.chunk).expect("planned").id;
-                fixture.planner.finish(id, None, fixture.now);
+            while fixture.table.can_move(4) {
+                assert!(fixture.plan_move(&request, 4));
+                fixture.succeed(1);
                 planned += u64::from(LENGTH);
                 assert!(
                     planned <= bytes_max,
@@ -571,19 +667,19 @@ fn source_byte_limit_shrinks_on_timeout_and_grows_on_success() {
     let mut fixture = Fixture::new(&[Alive, Dead, Alive]);
     let plan = |fixture: &mut Fixture| {
         (0..9)
-            .filter(|n| fixture.plan(&request(*n, &[1, 2])) == PlanOutcome::Planned)
+            .filter(|n| fixture.plan(&request(*n, &[1, 2])) == Ok(()))
             .count()
     };
     assert_eq!(plan(&mut fixture), 4);
-    fixture.planner.issue(NodeId(1), fixture.now, |_| true);
-    assert_eq!(fixture.advance(31).len(), 4);
+    fixture.issue(NodeId(1));
+    assert_eq!(fixture.advance(31), 4);
     fixture.advance(400);
     assert_eq!(plan(&mut fixture), 1);
     for planned in [2, 3, 4, 4] {
-        let ids: Vec<u64> = fixture.planner.jobs().map(|job| job.id).collect();
-        fixture.planner.finish(ids[0], None, fixture.now);
-        for id in &ids[1..] {
-            fixture.planner.remove(*id);
+        let chunks = fixture.repairing();
+        fixture.succeed(chunks[0]);
+        for n in &chunks[1..] {
+            fixture.finish(*n, JobOutcome::Cancelled);
         }
         assert_eq!(plan(&mut fixture), planned);
     }
@@ -593,29 +689,24 @@ fn source_byte_limit_shrinks_on_timeout_and_grows_on_success() {
 fn target_limit_shrinks_on_failure_and_grows_on_success() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
     let lost = |n| request(n, &[1, 2, 3]);
-    assert!((1..=6).all(|n| fixture.plan(&lost(n)) == PlanOutcome::Planned));
-    let finish = |fixture: &mut Fixture, n, failure: Option<&FailureCause>| {
-        let id = fixture.planner.job_of(chunk(n)).expect("planned").id;
-        fixture.planner.finish(id, failure, fixture.now);
-    };
-    let slow = cause(ErrorCode::TimedOut);
-    (1..=6).for_each(|n| finish(&mut fixture, n, Some(&slow)));
-    assert_eq!(fixture.plan(&lost(7)), PlanOutcome::Planned);
+    assert!((1..=6).all(|n| fixture.plan(&lost(n)) == Ok(())));
+    (1..=6).for_each(|n| fixture.fail(n, ErrorCode::TimedOut));
+    assert_eq!(fixture.plan(&lost(7)), Ok(()));
     assert_eq!(
         fixture.plan(&lost(8)),
-        PlanOutcome::Busy,
+        Err(RepairWait::Busy),
         "the failing target is limited to one job"
     );
-    finish(&mut fixture, 7, None);
+    fixture.succeed(7);
     assert!(
-        (8..=9).all(|n| fixture.plan(&lost(n)) == PlanOutcome::Planned),
+        (8..=9).all(|n| fixture.plan(&lost(n)) == Ok(())),
         "the target's limit grows again"
     );
-    assert_eq!(fixture.plan(&lost(10)), PlanOutcome::Busy);
+    assert_eq!(fixture.plan(&lost(10)), Err(RepairWait::Busy));
     // A corrupt source replica is not the target's fault.
-    let bad = cause(ErrorCode::Corrupt);
-    (8..=9).for_each(|n| finish(&mut fixture, n, Some(&bad)));
-    assert!((10..=11).all(|n| fixture.plan(&lost(n)) == PlanOutcome::Planned));
+
+    (8..=9).for_each(|n| fixture.fail(n, ErrorCode::Corrupt));
+    assert!((10..=11).all(|n| fixture.plan(&lost(n)) == Ok(())));
 }
 
 #[test]
@@ -623,18 +714,17 @@ fn time_left_uses_recent_rate_capped_by_limit() {
     let mut fixture = Fixture::new(&[Alive, Dead, Alive, Alive]);
     let bytes = 10 * u64::from(LENGTH);
     assert_eq!(
-        fixture.planner.time_left(0, fixture.now),
+        fixture.table.repair_time_left(0, fixture.now),
         Some(Duration::ZERO)
     );
-    assert_eq!(fixture.planner.time_left(bytes, fixture.now), None);
+    assert_eq!(fixture.table.repair_time_left(bytes, fixture.now), None);
     for n in 0..4 {
-        assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), PlanOutcome::Planned);
+        assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), Ok(()));
         fixture.advance(1);
-        let id = fixture.planner.job_of(chunk(n)).expect("planned").id;
-        fixture.planner.finish(id, None, fixture.now);
+        fixture.succeed(n);
     }
     assert_eq!(
-        fixture.planner.time_left(bytes, fixture.now),
+        fixture.table.repair_time_left(bytes, fixture.now),
         Some(Duration::from_secs(10))
     );
 
@@ -643,13 +733,13 @@ fn time_left_uses_recent_rate_capped_by_limit() {
         ..RepairLimits::default()
     });
     assert_eq!(
-        fixture.planner.time_left(bytes, fixture.now),
+        fixture.table.repair_time_left(bytes, fixture.now),
         Some(Duration::from_secs(20))
     );
 
     fixture.advance(60);
     assert_eq!(
-        fixture.planner.time_left(bytes, fixture.now),
+        fixture.table.repair_time_left(bytes, fixture.now),
         None,
         "repair has stopped"
     );
@@ -659,24 +749,18 @@ fn time_left_uses_recent_rate_capped_by_limit() {
 fn failures_are_kept_until_backoffs_are_cleared() {
     let mut fixture = Fixture::new(&[Alive, Dead, Alive]);
     let request = request(1, &[1, 2]);
-    fixture.plan(&request);
-    let id = fixture.planner.job_of(chunk(1)).expect("planned").id;
-    fixture
-        .planner
-        .finish(id, Some(&cause(ErrorCode::NoSpace)), fixture.now);
-    assert_eq!(fixture.plan(&request), PlanOutcome::Backoff);
-    let failure = fixture
-        .planner
-        .failure(chunk(1), fixture.now)
-        .expect("kept");
+    assert_eq!(fixture.plan(&request), Ok(()));
+    fixture.fail(1, ErrorCode::NoSpace);
+    assert_eq!(fixture.plan(&request), Err(RepairWait::Backoff));
+    let backoffs = fixture.table.backoffs();
+    let failure = backoffs.latest_of(chunk(1)).expect("kept");
     assert_eq!(
-        (failure.failures, failure.cause),
-        (1, cause(ErrorCode::NoSpace))
+        (failure.failures, &failure.cause),
+        (1, &cause(ErrorCode::NoSpace))
     );
     assert_eq!((failure.node, failure.was_source), (NodeId(3), false));
-    let both: Vec<_> = fixture
-        .planner
-        .failures(10, fixture.now)
+    let both: Vec<_> = backoffs
+        .all_active(fixture.now)
         .iter()
         .map(|f| (f.node, f.was_source))
         .collect();
@@ -685,81 +769,36 @@ fn failures_are_kept_until_backoffs_are_cleared() {
         [(NodeId(1), true), (NodeId(3), false)],
         "both the source and the target are in backoff"
     );
-    fixture
-        .planner
-        .block_target(chunk(1), NodeId(3), "bad", fixture.now);
-    assert_eq!(
-        fixture
-            .planner
-            .clear_backoffs(&[], fixture.now, |_, node| node == NodeId(3)),
-        1
-    );
-    assert_eq!(
-        fixture.plan(&request),
-        PlanOutcome::Backoff,
-        "the corrupt replica is not deleted yet"
-    );
-    assert_eq!(
-        fixture
-            .planner
-            .clear_backoffs(&[chunk(1)], fixture.now, |_, _| false),
-        1
-    );
-    assert_eq!(fixture.plan(&request), PlanOutcome::Planned);
-}
-
-#[test]
-fn chunk_that_lost_replica_has_no_grace_period() {
-    let mut fixture = Fixture::new(&[Alive; 4]);
-    fixture.now += Duration::from_secs(100);
-    fixture.planner.end_grace(&[chunk(1)], fixture.now);
-    assert_eq!(fixture.plan(&request(1, &[1, 2])), PlanOutcome::Planned);
-    assert_eq!(fixture.plan(&request(2, &[1, 2])), PlanOutcome::Grace);
+    assert_eq!(fixture.table.clear_backoffs(&[chunk(2)]), 0);
+    assert_eq!(fixture.table.clear_backoffs(&[chunk(1)]), 2);
+    assert_eq!(fixture.plan(&request), Ok(()));
 }
 
 #[test]
 fn expired_job_is_replanned_after_backoff() {
     let mut fixture = Fixture::new(&[Alive, Dead, Alive]);
     let request = request(1, &[1, 2]);
-    fixture.plan(&request);
-    assert_eq!(
-        fixture
-            .planner
-            .issue(NodeId(1), fixture.now, |_| true)
-            .len(),
-        1
-    );
-    assert!(
-        fixture
-            .planner
-            .issue(NodeId(1), fixture.now, |_| true)
-            .is_empty(),
-        "issued once"
-    );
-    assert!(fixture.advance(30).is_empty());
-    assert_eq!(fixture.advance(1).len(), 1, "the job has timed out");
+    assert_eq!(fixture.plan(&request), Ok(()));
+    assert_eq!(fixture.issue(NodeId(1)).len(), 1);
+    assert!(fixture.issue(NodeId(1)).is_empty(), "issued once");
+    assert_eq!(fixture.advance(30), 0);
+    assert_eq!(fixture.advance(1), 1, "the job has timed out");
     assert_eq!(
         fixture.plan(&request),
-        PlanOutcome::Backoff,
+        Err(RepairWait::Backoff),
         "the only target is in backoff"
     );
     fixture.advance(5);
-    assert_eq!(fixture.plan(&request), PlanOutcome::Planned);
-    let id = fixture.planner.jobs().next().expect("planned").id;
-    assert!(
-        fixture
-            .planner
-            .finish(id, Some(&cause(ErrorCode::NoSpace)), fixture.now)
-            .is_some()
-    );
+    assert_eq!(fixture.plan(&request), Ok(()));
+    fixture.fail(1, ErrorCode::NoSpace);
     fixture.advance(6);
     assert_eq!(
         fixture.plan(&request),
-        PlanOutcome::Backoff,
+        Err(RepairWait::Backoff),
         "the second backoff is longer"
     );
     fixture.advance(5);
-    assert_eq!(fixture.plan(&request), PlanOutcome::Planned);
+    assert_eq!(fixture.plan(&request), Ok(()));
 }
 
 /// The only possible target can be reached from one of the two sources.
@@ -768,19 +807,17 @@ fn failed_source_is_not_chosen_again() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
     // Several chunks, because a choice at random would be right for one in two.
     for n in 0..16 {
-        let mut attempt = |failure: Option<FailureCause>| {
-            assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), PlanOutcome::Planned);
-            let job = fixture.planner.job_of(chunk(n)).expect("planned").clone();
-            fixture
-                .planner
-                .finish(job.id, failure.as_ref(), fixture.now);
+        let mut attempt = |outcome| {
+            assert_eq!(fixture.plan(&request(n, &[1, 2, 3])), Ok(()));
+            let job = fixture.copy(n);
+            fixture.finish(n, outcome);
             // Both backoffs expire.
             fixture.advance(20);
             job.source
         };
-        let failed = attempt(Some(cause(ErrorCode::Indeterminate)));
+        let failed = attempt(JobOutcome::Failed(cause(ErrorCode::Indeterminate)));
         assert_ne!(
-            attempt(None),
+            attempt(JobOutcome::Succeeded),
             failed,
             "the retry uses the source that has not failed"
         );
@@ -792,14 +829,11 @@ fn job_timeout_doubles_after_each_expiry() {
     let mut fixture = Fixture::new(&[Alive, Dead, Dead, Alive]);
     let lease = settings().job_timeout;
     for factor in [1, 2, 4, 4] {
-        assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), PlanOutcome::Planned);
-        fixture.planner.issue(NodeId(1), fixture.now, |_| true);
-        assert_eq!(
-            fixture.planner.jobs().next().expect("planned").timeout,
-            lease * factor
-        );
-        assert!(fixture.advance((lease * factor).as_secs()).is_empty());
-        assert_eq!(fixture.advance(1).len(), 1, "the job has timed out");
+        assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), Ok(()));
+        fixture.issue(NodeId(1));
+        assert_eq!(fixture.job(1).timeout(), lease * factor);
+        assert_eq!(fixture.advance((lease * factor).as_secs()), 0);
+        assert_eq!(fixture.advance(1), 1, "the job has timed out");
         fixture.advance(60);
     }
 }
@@ -808,28 +842,25 @@ fn job_timeout_doubles_after_each_expiry() {
 fn jobs_of_failed_node_are_replanned_immediately() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive, Alive]);
     let request = request(1, &[1, 2, 3]);
-    fixture.plan(&request);
-    let target = fixture.planner.jobs().next().expect("planned").target;
+    assert_eq!(fixture.plan(&request), Ok(()));
+    let target = fixture.copy(1).target;
     fixture.nodes[target.0 as usize - 1].state = Suspect;
-    assert!(fixture.advance(0).is_empty(), "nothing timed out");
-    assert_eq!(fixture.plan(&request), PlanOutcome::Planned);
-    assert_ne!(
-        fixture.planner.jobs().next().expect("planned").target,
-        target
-    );
+    assert_eq!(fixture.advance(0), 0, "nothing timed out");
+    assert_eq!(fixture.plan(&request), Ok(()));
+    assert_ne!(fixture.copy(1).target, target);
 }
 
 #[test]
 fn late_replica_report_cancels_queued_job() {
     let mut fixture = Fixture::new(&[Alive, Dead, Alive]);
-    fixture.plan(&request(1, &[1, 2]));
+    assert_eq!(fixture.plan(&request(1, &[1, 2])), Ok(()));
     assert!(
         fixture
-            .planner
-            .issue(NodeId(1), fixture.now, |_| false)
+            .table
+            .issue(NodeId(1), fixture.now, |_, _| false)
             .is_empty()
     );
-    assert_eq!(fixture.planner.active(), 0);
+    assert_eq!(fixture.repairing().len(), 0);
 }
 
 /// A cluster in which nodes die, results are lost and jobs fail while faults are enabled.
@@ -865,26 +896,24 @@ impl Simulation {
 
     fn tick(&mut self, faults: bool, rng: &mut StdRng) {
         self.fixture.advance(1);
-        let mut requests: Vec<RepairRequest> = self
+        let mut requests: Vec<StoredChunk> = self
             .chunks
             .iter()
-            .map(|(id, replicas)| RepairRequest {
+            .map(|(id, replicas)| StoredChunk {
                 chunk: *id,
-                length: LENGTH,
-                sha256: [0; 32],
+                is_new: false,
                 replicas: replicas.iter().copied().collect(),
             })
             .collect();
         requests.sort_by_key(|request| request.replicas.len());
         for request in &requests {
-            self.fixture.plan(request);
+            let _ = self.fixture.plan(request);
         }
         let bytes_max = settings().queue_bytes;
         for node in &self.fixture.nodes {
-            let bytes = |which: &dyn Fn(&&RepairJob) -> bool| {
+            let bytes = |which: &dyn Fn(&CopySpec) -> bool| {
                 self.fixture
-                    .planner
-                    .jobs()
+                    .copies()
                     .filter(which)
                     .map(|job| u64::from(job.length))
                     .sum::<u64>()
@@ -894,7 +923,7 @@ impl Simulation {
             assert!(bytes(&|j| j.target == node.id) <= bytes_max * 4);
             assert_eq!(
                 bytes(&|j| j.source == node.id),
-                self.fixture.planner.loads.queued_bytes(node.id)
+                self.fixture.table.loads().sending(node.id).bytes
             );
         }
         let alive: Vec<NodeId> = self
@@ -905,42 +934,28 @@ impl Simulation {
             .map(|n| n.id)
             .collect();
         for source in alive {
-            for job in self
-                .fixture
-                .planner
-                .issue(source, self.fixture.now, |_| true)
-            {
+            for job in self.fixture.issue(source) {
                 assert!(
-                    self.chunks[&job.chunk].contains(&job.source)
-                        && !self.chunks[&job.chunk].contains(&job.target)
+                    self.chunks[&job.chunk()].contains(&source)
+                        && !self.chunks[&job.chunk()].contains(&copy_of(&job).target)
                 );
                 self.run(&job, faults, rng);
             }
         }
     }
 
-    fn run(&mut self, job: &RepairJob, faults: bool, rng: &mut StdRng) {
+    fn run(&mut self, job: &Job, faults: bool, rng: &mut StdRng) {
+        let n = job.chunk().0[0];
+        let replicas = self.chunks.get_mut(&job.chunk()).expect("known");
         match if faults { rng.random_range(0..4) } else { 0 } {
             0 => {
-                self.chunks
-                    .get_mut(&job.chunk)
-                    .expect("known")
-                    .insert(job.target);
-                self.fixture.planner.finish(job.id, None, self.fixture.now);
+                replicas.insert(copy_of(job).target);
+                self.fixture.succeed(n);
             }
-            1 => {
-                self.fixture.planner.finish(
-                    job.id,
-                    Some(&cause(ErrorCode::Unavailable)),
-                    self.fixture.now,
-                );
-            }
+            1 => self.fixture.fail(n, ErrorCode::Unavailable),
             2 => {
                 // Copied, but the result is lost.
-                self.chunks
-                    .get_mut(&job.chunk)
-                    .expect("known")
-                    .insert(job.target);
+                replicas.insert(copy_of(job).target);
             }
             _ => {}
         }
@@ -973,6 +988,6 @@ proptest! {
         for (id, replicas) in &simulation.chunks {
             prop_assert!(simulation.live_replicas(replicas) >= 3, "{id}: {replicas:?}");
         }
-        prop_assert_eq!(simulation.fixture.planner.active(), 0, "no jobs remain");
+        prop_assert_eq!(simulation.fixture.repairing().len(), 0, "no jobs remain");
     }
 }

@@ -46,7 +46,7 @@ struct OverflowCount {
 
 /// The leader's view of the session that has abandoned an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UploadOwnership {
+pub(crate) enum UploadOwnership {
     /// The session had pinned the upload.
     Verified,
     /// The session had not reported a pin, so the upload may belong to another session.
@@ -55,7 +55,7 @@ pub enum UploadOwnership {
 
 /// The state of an orphan chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OrphanStatus {
+pub(crate) enum OrphanStatus {
     /// Its grace period is running.
     Recent,
     /// Its grace period has expired.
@@ -69,31 +69,31 @@ pub enum OrphanStatus {
 
 /// An orphan that is due for another lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DueOrphan {
+pub(crate) struct DueOrphan {
     /// The node that reported it.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// The chunk.
-    pub chunk: ChunkId,
+    pub(crate) chunk: ChunkId,
     /// The upload that stored it.
-    pub upload: UploadId,
+    pub(crate) upload: UploadId,
     /// When it was first reported to this leader.
-    pub first_seen: Instant,
+    pub(crate) first_seen: Instant,
     /// The state of the orphan chunk.
-    pub status: OrphanStatus,
+    pub(crate) status: OrphanStatus,
 }
 
 /// The orphans on one node that a commit may still reference.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UncommittedReplicas {
+pub(crate) struct UncommittedReplicas {
     /// Those in the table.
-    pub chunks: Vec<ChunkId>,
+    pub(crate) chunks: Vec<ChunkId>,
     /// Number of those that overflowed the table.
-    pub untracked: u64,
+    pub(crate) untracked: u64,
 }
 
 /// Orphan chunks: replicas that storage nodes have reported and that no file references.
 #[derive(Debug)]
-pub struct OrphanTable {
+pub(crate) struct OrphanTable {
     /// Maximum number of tracked replicas.
     capacity: usize,
     replicas: BTreeMap<(ChunkId, NodeId), Orphan>,
@@ -110,8 +110,7 @@ pub struct OrphanTable {
 
 impl OrphanTable {
     /// Creates a table for at most `capacity` replicas.
-    #[must_use]
-    pub fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
             capacity,
             replicas: BTreeMap::new(),
@@ -124,7 +123,7 @@ impl OrphanTable {
     }
 
     /// Adds a replica that `node` reported and that no file references.
-    pub fn insert(&mut self, node: NodeId, chunk: ChunkId, upload: UploadId, now: Instant) {
+    pub(crate) fn insert(&mut self, node: NodeId, chunk: ChunkId, upload: UploadId, now: Instant) {
         if self.contains(node, chunk) {
             return;
         }
@@ -161,14 +160,13 @@ impl OrphanTable {
     }
 
     /// Returns whether the replica of `chunk` on `node` is tracked.
-    #[must_use]
-    pub fn contains(&self, node: NodeId, chunk: ChunkId) -> bool {
+    pub(crate) fn contains(&self, node: NodeId, chunk: ChunkId) -> bool {
         self.replicas.contains_key(&(chunk, node))
     }
 
     /// Returns the orphans on `node` that a commit may still reference. `may_commit` receives an
     /// upload and a time by which it had stored the replica.
-    pub fn uncommitted_on(
+    pub(crate) fn uncommitted_on(
         &self,
         node: NodeId,
         may_commit: impl Fn(UploadId, Instant) -> bool,
@@ -195,7 +193,7 @@ impl OrphanTable {
     }
 
     /// Records that `chunk` has been committed, and makes its replicas due.
-    pub fn committed(&mut self, chunk: ChunkId, now: Instant) {
+    pub(crate) fn committed(&mut self, chunk: ChunkId, now: Instant) {
         self.committed.put(chunk, ());
         let keys = (chunk, NodeId(0))..=(chunk, NodeId(u32::MAX));
         for (key, orphan) in self.replicas.range_mut(keys) {
@@ -204,7 +202,7 @@ impl OrphanTable {
     }
 
     /// Records that a session has abandoned `upload`, and makes its replicas due.
-    pub fn abandoned(&mut self, upload: UploadId, ownership: UploadOwnership) {
+    pub(crate) fn abandoned(&mut self, upload: UploadId, ownership: UploadOwnership) {
         // A retry of the request finds the pin already removed.
         if self.abandoned.peek(&upload) != Some(&UploadOwnership::Verified) {
             self.abandoned.put(upload, ownership);
@@ -213,7 +211,7 @@ impl OrphanTable {
     }
 
     /// Removes a replica that was deleted or is now referenced.
-    pub fn remove(&mut self, node: NodeId, chunk: ChunkId) {
+    pub(crate) fn remove(&mut self, node: NodeId, chunk: ChunkId) {
         if let Some(orphan) = self.replicas.remove(&(chunk, node)) {
             self.due.remove(&(orphan.next_lookup, chunk, node));
         }
@@ -221,7 +219,7 @@ impl OrphanTable {
 
     /// Clears the overflow counters of `node`, whose full chunk report is starting and will list
     /// those replicas again.
-    pub fn clear_overflow(&mut self, node: NodeId) {
+    pub(crate) fn clear_overflow(&mut self, node: NodeId) {
         self.overflow.retain(|(_, holder), _| *holder != node);
     }
 
@@ -231,7 +229,7 @@ impl OrphanTable {
     ///
     /// Returns `None` while the table is more than half full. Overflow requires a full table, so
     /// many orphans must be resolved between two repetitions, and long-lived orphans cause none.
-    pub fn take_overflowed_node(
+    pub(crate) fn take_overflowed_node(
         &mut self,
         is_eligible: impl Fn(NodeId) -> bool,
         is_in_progress: impl Fn(UploadId) -> bool,
@@ -256,7 +254,7 @@ impl OrphanTable {
     }
 
     /// Removes all orphans of `node`.
-    pub fn remove_node(&mut self, node: NodeId) {
+    pub(crate) fn remove_node(&mut self, node: NodeId) {
         self.clear_overflow(node);
         self.replicas.retain(|(_, holder), _| *holder != node);
         self.due.retain(|(_, _, holder)| *holder != node);
@@ -264,14 +262,19 @@ impl OrphanTable {
 
     /// Restarts the grace period of an orphan whose upload is still pinned, so that an interrupted
     /// long upload can be resumed just like a short one.
-    pub fn restart_grace(&mut self, node: NodeId, chunk: ChunkId, now: Instant) {
+    pub(crate) fn restart_grace(&mut self, node: NodeId, chunk: ChunkId, now: Instant) {
         if let Some(orphan) = self.replicas.get_mut(&(chunk, node)) {
             orphan.grace_start = now;
         }
     }
 
     /// Returns up to `limit` orphans that are due for a lookup, and reschedules them.
-    pub fn take_due(&mut self, grace: Duration, limit: usize, now: Instant) -> Vec<DueOrphan> {
+    pub(crate) fn take_due(
+        &mut self,
+        grace: Duration,
+        limit: usize,
+        now: Instant,
+    ) -> Vec<DueOrphan> {
         // One scan serves all uploads that were abandoned since the last round.
         if std::mem::take(&mut self.has_newly_abandoned) {
             for (key, orphan) in &mut self.replicas {
@@ -315,20 +318,12 @@ impl OrphanTable {
     }
 
     /// Returns the number of tracked replicas.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.replicas.len()
     }
 
-    /// Returns whether no replica is tracked.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.replicas.is_empty()
-    }
-
     /// Returns the number of replicas that overflowed the table.
-    #[must_use]
-    pub fn overflow(&self) -> u64 {
+    pub(crate) fn overflow(&self) -> u64 {
         self.overflow.values().map(|count| count.replicas).sum()
     }
 }
@@ -378,7 +373,7 @@ mod tests {
         assert_eq!(due_at(&mut orphans, start, 4199), [OrphanStatus::Recent]);
         assert_eq!(due_at(&mut orphans, start, 4260), [OrphanStatus::Expired]);
         orphans.remove(NODE, CHUNK);
-        assert!(orphans.is_empty() && orphans.due.is_empty());
+        assert!(orphans.replicas.is_empty() && orphans.due.is_empty());
     }
 
     #[test]

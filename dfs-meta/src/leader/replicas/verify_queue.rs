@@ -5,7 +5,7 @@
 //! quarantined or missing. Reports are lost on failover; the next reader reports the replica again.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     ops::RangeInclusive,
     time::{Duration, Instant},
 };
@@ -52,24 +52,8 @@ impl VerifyQueue {
         true
     }
 
-    /// Queues replicas that were reported lost, because a commit needs them. `lost` maps each chunk
-    /// to the nodes that have lost it.
-    pub(crate) fn recheck_lost(&self, lost: &HashMap<ChunkId, Vec<NodeId>>) {
-        let now = Instant::now();
-        for (chunk, nodes) in lost {
-            for node in nodes {
-                self.report(
-                    *node,
-                    *chunk,
-                    "it was lost before its file was committed",
-                    now,
-                );
-            }
-        }
-    }
-
     /// Returns the replicas that `node` should verify next.
-    pub(super) fn requests_for(&self, node: NodeId) -> Vec<ChunkId> {
+    pub(crate) fn requests_for(&self, node: NodeId) -> Vec<ChunkId> {
         let requests = self.requests.lock();
         requests
             .range(keys_of(node))
@@ -92,7 +76,7 @@ impl VerifyQueue {
     }
 
     /// Drops requests that have timed out.
-    pub(super) fn expire(&self, now: Instant) {
+    pub(crate) fn expire(&self, now: Instant) {
         self.requests
             .lock()
             .retain(|_, request| now.saturating_duration_since(request.since) < VERIFY_TIMEOUT);

@@ -1,4 +1,4 @@
-//! Moving average of the throughput of repair jobs. Pure: the caller passes the time.
+//! Moving average of the throughput of jobs. Pure: the caller passes the time.
 
 use std::{
     collections::VecDeque,
@@ -10,28 +10,28 @@ use std::{
 const WINDOW: Duration = Duration::from_secs(10);
 /// Results within this time share a bucket.
 const BUCKET: Duration = Duration::from_millis(100);
-/// Time without a completed job after which a repair run has stopped. Twice the duration of the
+/// Time without a completed job after which a run has stopped. Twice the duration of the
 /// last job applies if that is longer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The totals of one repair run.
+/// The totals of one run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RepairSummary {
-    /// Number of replicas created.
-    pub chunks: u64,
+pub(crate) struct RunSummary {
+    /// Number of completed jobs.
+    pub(crate) chunks: u64,
     /// Their total size in bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// Time from the first job to the last result.
-    pub took: Duration,
+    pub(crate) took: Duration,
 }
 
-/// The rate at which replicas are created.
+/// The rate at which jobs complete.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Throughput {
-    /// Replicas per second.
-    pub chunks_per_s: f64,
+pub(crate) struct Throughput {
+    /// Jobs per second.
+    pub(crate) chunks_per_s: f64,
     /// Bytes per second.
-    pub bytes_per_s: f64,
+    pub(crate) bytes_per_s: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -41,19 +41,19 @@ struct Bucket {
     bytes: u64,
 }
 
-/// A repair run: a period in which jobs complete without long gaps.
+/// A run: a period in which jobs complete without long gaps.
 #[derive(Debug)]
-struct RepairRun {
+struct JobRun {
     started: Instant,
     last_result: Instant,
     last_job_duration: Duration,
     /// Start of the period that `buckets` covers.
     window_start: Instant,
     buckets: VecDeque<Bucket>,
-    summary: RepairSummary,
+    summary: RunSummary,
 }
 
-impl RepairRun {
+impl JobRun {
     fn is_idle(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last_result)
             > IDLE_TIMEOUT.max(self.last_job_duration * 2)
@@ -62,65 +62,61 @@ impl RepairRun {
 
 /// Measures completed jobs.
 #[derive(Debug, Default)]
-pub struct ThroughputMeter {
-    current: Option<RepairRun>,
+pub(crate) struct ThroughputMeter {
+    current: Option<JobRun>,
     total_chunks: u64,
     total_bytes: u64,
 }
 
 impl ThroughputMeter {
-    /// Returns the number of replicas created under this leader, and their bytes.
-    #[must_use]
-    pub fn totals(&self) -> (u64, u64) {
+    /// Returns the number of jobs completed under this leader, and their bytes.
+    pub(crate) fn totals(&self) -> (u64, u64) {
         (self.total_chunks, self.total_bytes)
     }
 
-    /// Returns the average over the recent window; zero if the repair has stopped.
-    #[must_use]
-    pub fn rate(&self, now: Instant) -> Throughput {
-        let Some(repair) = self.current.as_ref().filter(|repair| !repair.is_idle(now)) else {
+    /// Returns the average over the recent window; zero if the run has stopped.
+    pub(crate) fn rate(&self, now: Instant) -> Throughput {
+        let Some(run) = self.current.as_ref().filter(|run| !run.is_idle(now)) else {
             return Throughput::default();
         };
         let seconds = now
-            .saturating_duration_since(repair.window_start)
+            .saturating_duration_since(run.window_start)
             .max(BUCKET)
             .as_secs_f64();
-        let chunks: u64 = repair.buckets.iter().map(|bucket| bucket.chunks).sum();
-        let bytes: u64 = repair.buckets.iter().map(|bucket| bucket.bytes).sum();
+        let chunks: u64 = run.buckets.iter().map(|bucket| bucket.chunks).sum();
+        let bytes: u64 = run.buckets.iter().map(|bucket| bucket.bytes).sum();
         Throughput {
             chunks_per_s: chunks as f64 / seconds,
             bytes_per_s: bytes as f64 / seconds,
         }
     }
 
-    /// Returns whether there is no repair run, or the run has stopped.
-    pub(super) fn is_idle(&self, now: Instant) -> bool {
-        self.current
-            .as_ref()
-            .is_none_or(|repair| repair.is_idle(now))
+    /// Returns whether there is no run, or the run has stopped.
+    pub(crate) fn is_idle(&self, now: Instant) -> bool {
+        self.current.as_ref().is_none_or(|run| run.is_idle(now))
     }
 
-    /// Returns the time since the current repair run started; zero if there is none.
-    pub(super) fn elapsed(&self, now: Instant) -> Duration {
-        self.current.as_ref().map_or(Duration::ZERO, |repair| {
-            now.saturating_duration_since(repair.started)
+    /// Returns the time since the current run started; zero if there is none.
+    pub(crate) fn elapsed(&self, now: Instant) -> Duration {
+        self.current.as_ref().map_or(Duration::ZERO, |run| {
+            now.saturating_duration_since(run.started)
         })
     }
 
-    /// Records that a job was planned. This starts a new repair run if the meter is idle.
+    /// Records that a job was planned. This starts a new run if the meter is idle.
     pub(super) fn job_started(&mut self, now: Instant) {
         self.current_or_new_run(now);
     }
 
-    fn current_or_new_run(&mut self, now: Instant) -> &mut RepairRun {
-        self.current.take_if(|repair| repair.is_idle(now));
-        self.current.get_or_insert_with(|| RepairRun {
+    fn current_or_new_run(&mut self, now: Instant) -> &mut JobRun {
+        self.current.take_if(|run| run.is_idle(now));
+        self.current.get_or_insert_with(|| JobRun {
             started: now,
             last_result: now,
             last_job_duration: Duration::ZERO,
             window_start: now,
             buckets: VecDeque::new(),
-            summary: RepairSummary::default(),
+            summary: RunSummary::default(),
         })
     }
 
@@ -130,35 +126,35 @@ impl ThroughputMeter {
         self.total_chunks += 1;
         self.total_bytes += bytes;
 
-        let repair = self.current_or_new_run(now.checked_sub(duration).unwrap_or(now));
-        repair.last_result = now;
-        repair.last_job_duration = duration;
-        repair.summary.chunks += 1;
-        repair.summary.bytes += bytes;
-        repair.summary.took = now.saturating_duration_since(repair.started);
-        match repair.buckets.back_mut() {
+        let run = self.current_or_new_run(now.checked_sub(duration).unwrap_or(now));
+        run.last_result = now;
+        run.last_job_duration = duration;
+        run.summary.chunks += 1;
+        run.summary.bytes += bytes;
+        run.summary.took = now.saturating_duration_since(run.started);
+        match run.buckets.back_mut() {
             Some(bucket) if now.saturating_duration_since(bucket.start) < BUCKET => {
                 bucket.chunks += 1;
                 bucket.bytes += bytes;
             }
-            _ => repair.buckets.push_back(Bucket {
+            _ => run.buckets.push_back(Bucket {
                 start: now,
                 chunks: 1,
                 bytes,
             }),
         }
-        while let Some(oldest) = repair.buckets.front()
+        while let Some(oldest) = run.buckets.front()
             && now.saturating_duration_since(oldest.start) > WINDOW
         {
-            repair.window_start = oldest.start;
-            repair.buckets.pop_front();
+            run.window_start = oldest.start;
+            run.buckets.pop_front();
         }
     }
 
-    /// Ends the current repair run and returns its summary, if the run has created any replica.
-    pub(super) fn finish(&mut self) -> Option<RepairSummary> {
-        let repair = self.current.take_if(|repair| repair.summary.chunks > 0)?;
-        Some(repair.summary)
+    /// Ends the current run and returns its summary, if any job of the run has completed.
+    pub(super) fn finish(&mut self) -> Option<RunSummary> {
+        let run = self.current.take_if(|run| run.summary.chunks > 0)?;
+        Some(run.summary)
     }
 }
 
@@ -241,7 +237,7 @@ mod tests {
         meter.job_completed(7, JOB_DURATION, start + Duration::from_secs(2));
         assert_eq!(
             meter.finish(),
-            Some(RepairSummary {
+            Some(RunSummary {
                 chunks: 2,
                 bytes: 12,
                 took: Duration::from_secs(2)

@@ -1,0 +1,114 @@
+//! The jobs that storage nodes run for the leader: repairs, moves, trims and compactions.
+//!
+//! ```text
+//!   planner ──► queued ──► issued in a heartbeat response ──► result committed ──► job ends
+//!                 │               │ failed or timed out
+//!                 └───────────────┴──► job ends; the planner derives it again after a backoff
+//! ```
+//!
+//! All planners share one [`JobTable`], which holds no backlog, only a bounded set of jobs in
+//! progress. The work is derived from the replicated state in every round, so losing a job, its
+//! result or the leader loses no work.
+//!
+//! # Invariants
+//!
+//! - A chunk has at most one job. A repair replaces a trim; otherwise the earlier job stays.
+//! - A job ends only after its result is in the replicated state. A snapshot that is taken while
+//!   the table is locked therefore reflects every finished job, and no work is planned twice.
+//! - Every job has a timeout, except while its result is being committed.
+//! - A replica that a trim is deleting is neither recorded again nor the target of a copy, so the
+//!   deletion command cannot hit a replica that the metadata relies on.
+
+pub(crate) mod backoff;
+mod load;
+pub(crate) mod spec;
+pub(crate) mod table;
+mod throttle;
+pub(crate) mod throughput;
+
+use std::{sync::Arc, time::Instant};
+
+use dfs_common::{ChunkId, NodeId};
+use dfs_fsm::{MetaState, StorageNode};
+use parking_lot::MutexGuard;
+use tokio::sync::{Notify, futures::Notified};
+
+use self::{
+    spec::{JobKind, JobSpec},
+    table::{Job, JobTable},
+};
+use super::term::LeaderTerm;
+use crate::blocking::{PlannerMutex, allow_blocking};
+
+/// Shares the [`JobTable`] between the planners and the heartbeats.
+pub(crate) struct JobDispatcher {
+    term: Arc<LeaderTerm>,
+    table: PlannerMutex<JobTable>,
+    planned: Notify,
+}
+
+impl JobDispatcher {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        let table = JobTable::new(term.settings(), term.incarnation(), term.started());
+        Self {
+            term: Arc::clone(term),
+            table: PlannerMutex::new(table),
+            planned: Notify::new(),
+        }
+    }
+
+    /// Locks the table. A planner may hold the lock while it reads the disk, so client requests
+    /// must not call this.
+    pub(crate) fn table(&self) -> MutexGuard<'_, JobTable> {
+        self.table.lock()
+    }
+
+    /// Wakes the heartbeats that are waiting for jobs.
+    pub(super) fn notify_planned(&self) {
+        self.planned.notify_waiters();
+    }
+
+    /// Returns a future that completes when there may be new jobs to issue.
+    pub(super) fn planned(&self) -> Notified<'_> {
+        self.planned.notified()
+    }
+
+    /// Takes the jobs that are queued for `node` and still needed.
+    pub(super) fn issue(&self, node: NodeId) -> Vec<Job> {
+        let mut table = self.table();
+        if !table.has_queued(node) {
+            return Vec::new();
+        }
+        let metadata = self.term.snapshot();
+        allow_blocking(|| {
+            table.issue(node, Instant::now(), |chunk, spec| {
+                is_needed(&metadata, chunk, spec)
+            })
+        })
+    }
+
+    /// Ends the jobs that have timed out or depend on a failed node.
+    pub(super) fn expire(&self) {
+        let mut table = self.table();
+        let metadata = self.term.snapshot();
+        table.expire(Instant::now(), |node| {
+            metadata.node(node).map(StorageNode::state)
+        });
+    }
+}
+
+/// Returns whether a queued job is still worth running. For example, the replica that a copy would
+/// create may have been reported in the meantime.
+fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec) -> bool {
+    let Some(copy) = spec.as_copy() else {
+        return true;
+    };
+    metadata.chunk(chunk).is_some_and(|record| {
+        let is_being_moved =
+            spec.kind() == JobKind::Move && metadata.rebalance().running && record.is_retained();
+        let is_missing = metadata.redundancy_of(&record).is_under_replicated() || copy.urgent;
+        (is_missing || is_being_moved)
+            && record.replicas.contains(&copy.source)
+            && !record.replicas.contains(&copy.target)
+    })
+}

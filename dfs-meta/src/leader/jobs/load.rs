@@ -1,0 +1,209 @@
+//! The jobs of each node and its limits, maintained incrementally so that planning a job does not
+//! scan all others. Pure.
+//!
+//! A source is given more copies than it runs concurrently, bounded in bytes and count, so that it
+//! never idles until the next heartbeat. Failures lower a node's limits, and successes raise them.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{ErrorCode, NodeId};
+use dfs_fsm::ChunkTotals;
+
+use super::spec::{CopySpec, JobSpec};
+use crate::leader::settings::LeaderSettings;
+
+/// Time after a target's last failure at which its reduced job limit expires.
+const TARGET_LIMIT_TTL: Duration = Duration::from_secs(60);
+
+/// The jobs of one node. The arrays are indexed by priority: normal, then urgent.
+#[derive(Clone, Copy, Debug, Default)]
+struct NodeJobs {
+    sends: [ChunkTotals; 2],
+    receives: [ChunkTotals; 2],
+    compactions: usize,
+    /// When the node last received a replica or, before that, when its first job was planned. Set
+    /// only while it is a target or has failed recently.
+    last_progress: Option<Instant>,
+    /// Reduced limit on queued bytes as a source, after jobs timed out.
+    byte_limit: Option<u64>,
+    /// Reduced limit on jobs as a target, and the time of the last failure. Each failed job may
+    /// have blocked a stream of its source for seconds.
+    target_limit: Option<(u64, Instant)>,
+    /// When the node last rejected a replica for lack of space. Heartbeats report the sum over all
+    /// volumes, so a node may appear to have space for a chunk that fits on none of them.
+    last_no_space: Option<Instant>,
+}
+
+/// The loads of all nodes that have had a job in this term.
+#[derive(Debug)]
+pub(crate) struct LoadTable {
+    /// What a source may have queued per priority. A target may have twice as much.
+    queue_max: ChunkTotals,
+    compactions_max: usize,
+    nodes: BTreeMap<NodeId, NodeJobs>,
+    /// Number of nodes with copies to send.
+    sources: usize,
+}
+
+impl LoadTable {
+    pub(super) fn new(settings: &LeaderSettings) -> Self {
+        Self {
+            queue_max: ChunkTotals {
+                chunks: settings.repair.queue_jobs as u64,
+                bytes: settings.repair.queue_bytes,
+            },
+            compactions_max: settings.compaction.jobs_per_node,
+            nodes: BTreeMap::new(),
+            sources: 0,
+        }
+    }
+
+    /// Returns the number of nodes with copies to send.
+    pub(crate) fn sources(&self) -> usize {
+        self.sources
+    }
+
+    /// Returns the copies that `node` has to send, whether issued or not.
+    pub(crate) fn sending(&self, node: NodeId) -> ChunkTotals {
+        sum(self.node(node).sends)
+    }
+
+    /// Returns the copies that have `node` as their target.
+    pub(crate) fn receiving(&self, node: NodeId) -> ChunkTotals {
+        sum(self.node(node).receives)
+    }
+
+    /// Returns the number of compactions that `node` runs.
+    pub(crate) fn compactions(&self, node: NodeId) -> usize {
+        self.node(node).compactions
+    }
+
+    pub(crate) fn can_send(&self, source: NodeId, urgent: bool) -> bool {
+        let load = self.node(source);
+        let queued = load.sends[usize::from(urgent)];
+        queued.chunks < self.queue_max.chunks
+            && queued.bytes < load.byte_limit.unwrap_or(self.queue_max.bytes)
+    }
+
+    pub(crate) fn can_receive(&self, target: NodeId, urgent: bool) -> bool {
+        let load = self.node(target);
+        let queued = load.receives[usize::from(urgent)];
+        let max = self.queue_max.times(2);
+        queued.chunks < load.target_limit.map_or(max.chunks, |(jobs, _)| jobs)
+            && queued.bytes < max.bytes
+    }
+
+    pub(crate) fn can_compact(&self, node: NodeId) -> bool {
+        self.compactions(node) < self.compactions_max
+    }
+
+    /// Returns whether `target` has been receiving replicas, and has not run out of space, within
+    /// the last `period`. A node without jobs counts as receiving.
+    pub(crate) fn is_receiving(&self, target: NodeId, period: Duration, now: Instant) -> bool {
+        let load = self.node(target);
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < period;
+        load.last_progress.is_none_or(is_recent) && !load.last_no_space.is_some_and(is_recent)
+    }
+
+    pub(super) fn add(&mut self, spec: &JobSpec, now: Instant) {
+        match spec {
+            JobSpec::Repair(copy) | JobSpec::Move(copy) => {
+                let priority = usize::from(copy.urgent);
+                self.sources += usize::from(self.sending(copy.source).chunks == 0);
+                self.node_mut(copy.source).sends[priority] += ChunkTotals::one(copy.length);
+                let target = self.node_mut(copy.target);
+                // Failures from long ago are irrelevant to this job.
+                let is_limit_expired = target
+                    .target_limit
+                    .is_none_or(|(_, at)| now.saturating_duration_since(at) > TARGET_LIMIT_TTL);
+                if sum(target.receives).chunks == 0 && is_limit_expired {
+                    target.target_limit = None;
+                    target.last_progress = None;
+                }
+                target.receives[priority] += ChunkTotals::one(copy.length);
+                target.last_progress.get_or_insert(now);
+            }
+            JobSpec::Compaction(compaction) => {
+                self.node_mut(compaction.targets[0]).compactions += 1;
+            }
+            JobSpec::Trim(_) => {}
+        }
+    }
+
+    pub(super) fn remove(&mut self, spec: &JobSpec) {
+        match spec {
+            JobSpec::Repair(copy) | JobSpec::Move(copy) => {
+                let priority = usize::from(copy.urgent);
+                self.node_mut(copy.source).sends[priority] -= ChunkTotals::one(copy.length);
+                self.sources -= usize::from(self.sending(copy.source).chunks == 0);
+                let target = self.node_mut(copy.target);
+                target.receives[priority] -= ChunkTotals::one(copy.length);
+                if sum(target.receives).chunks == 0 && target.target_limit.is_none() {
+                    target.last_progress = None;
+                }
+            }
+            JobSpec::Compaction(compaction) => {
+                self.node_mut(compaction.targets[0]).compactions -= 1;
+            }
+            JobSpec::Trim(_) => {}
+        }
+    }
+
+    /// Raises the reduced limits of both nodes of a successful copy.
+    pub(super) fn record_success(&mut self, copy: &CopySpec, now: Instant) {
+        let queue_max = self.queue_max;
+        let source = self.node_mut(copy.source);
+        source.byte_limit = source
+            .byte_limit
+            .map(|bytes| bytes + u64::from(copy.length))
+            .filter(|bytes| *bytes < queue_max.bytes);
+        let target = self.node_mut(copy.target);
+        target.last_progress = target.last_progress.map(|_| now);
+        target.target_limit = target
+            .target_limit
+            .map(|(jobs, at)| (jobs * 2, at))
+            .filter(|(jobs, _)| *jobs < queue_max.chunks * 2);
+    }
+
+    /// Halves the job limit of the target of a failed copy.
+    pub(super) fn record_failure(&mut self, copy: &CopySpec, code: ErrorCode, now: Instant) {
+        // These errors concern the source replica, not the target.
+        if matches!(code, ErrorCode::Corrupt | ErrorCode::ChunkMissing) {
+            return;
+        }
+        let target = self.node_mut(copy.target);
+        let queued = target.receives[0].chunks.max(target.receives[1].chunks);
+        let jobs = target
+            .target_limit
+            .map_or(queued, |(jobs, _)| jobs.min(queued));
+        target.target_limit = Some(((jobs / 2).max(1), now));
+        target.last_progress.get_or_insert(now);
+        if code == ErrorCode::NoSpace {
+            target.last_no_space = Some(now);
+        }
+    }
+
+    /// Halves the byte limit of the source of a copy that has timed out.
+    pub(super) fn record_timeout(&mut self, copy: &CopySpec) {
+        let bytes_max = self.queue_max.bytes;
+        let source = self.node_mut(copy.source);
+        let halved = source.byte_limit.unwrap_or(bytes_max) / 2;
+        source.byte_limit = Some(halved.max(copy.length.into()));
+    }
+
+    fn node(&self, node: NodeId) -> NodeJobs {
+        self.nodes.get(&node).copied().unwrap_or_default()
+    }
+
+    fn node_mut(&mut self, node: NodeId) -> &mut NodeJobs {
+        self.nodes.entry(node).or_default()
+    }
+}
+
+fn sum([mut normal, urgent]: [ChunkTotals; 2]) -> ChunkTotals {
+    normal += urgent;
+    normal
+}

@@ -1,0 +1,625 @@
+//! The table of all jobs in progress. Pure: the caller passes the time and the state of the nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    time::{Duration, Instant},
+};
+
+use dfs_common::{ChunkId, ErrorCode, NodeId, layout::Replicas, node::NodeState};
+use dfs_fsm::RepairLimits;
+use dfs_proto::status::RpcError;
+use tracing::{Span, info_span};
+
+use super::{
+    backoff::BackoffTable,
+    load::LoadTable,
+    spec::{JobKind, JobSpec},
+    throttle::Throttle,
+    throughput::{RunSummary, ThroughputMeter},
+};
+use crate::leader::settings::LeaderSettings;
+
+/// Moves get 1/N of the streams and bandwidth allowed for repair.
+const MOVE_SHARE_DIVISOR: u32 = 4;
+/// Bandwidth for moves if repair is unthrottled. Moves are not urgent, so most of the network is
+/// left to applications.
+pub(crate) const MOVE_BYTES_PER_S: u64 = 100 << 20;
+/// Maximum number of times that the timeout of a copy is doubled. The longest timeout allows a
+/// 4 MiB chunk to be copied over a 35 KB/s link.
+const TIMEOUT_DOUBLINGS_MAX: u32 = 2;
+/// Maximum number of trims. Each costs a read on the other nodes, so more would only delay all of
+/// them.
+const TRIMS_MAX: usize = 1024;
+/// Time for the verifiers of a trim. After that the trim starts over, possibly with another victim.
+const TRIM_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of verification requests in one heartbeat response.
+const VERIFICATIONS_PER_RESPONSE_MAX: usize = 64;
+/// Maximum number of deletions. The next round finds the other excess replicas again.
+const DELETIONS_MAX: usize = 10_000;
+/// Time after which a deletion that cannot be issued is abandoned. It exceeds the time for which a
+/// storage node keeps a command, so that no earlier command is executed afterwards.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A job in progress.
+#[derive(Clone, Debug)]
+pub(crate) struct Job {
+    id: u64,
+    chunk: ChunkId,
+    spec: JobSpec,
+    state: JobState,
+    /// When the job was planned or issued.
+    since: Instant,
+    timeout: Duration,
+    span: Span,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum JobState {
+    /// Waiting for a heartbeat of its runner.
+    Queued,
+    Running,
+    /// The result is being proposed.
+    Committing,
+}
+
+impl Job {
+    /// Returns the id, which is unique across leaders.
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(crate) fn chunk(&self) -> ChunkId {
+        self.chunk
+    }
+
+    pub(crate) fn spec(&self) -> &JobSpec {
+        &self.spec
+    }
+
+    /// Returns the time from the issue of the job until it is given up.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Returns the span that covers the job from planning to its end.
+    pub(crate) fn span(&self) -> &Span {
+        &self.span
+    }
+
+    fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.since)
+    }
+}
+
+/// How a job ends.
+#[derive(Clone, Debug)]
+pub(crate) enum JobOutcome {
+    /// Its result is in the replicated state.
+    Succeeded,
+    Failed(RpcError),
+    /// It is no longer needed or possible, which is nobody's fault.
+    Cancelled,
+}
+
+/// The jobs, the bandwidth limit and the statistics of one [`JobKind`].
+#[derive(Debug)]
+struct JobsOfKind {
+    chunks: BTreeSet<ChunkId>,
+    throttle: Throttle,
+    meter: ThroughputMeter,
+    failures: u64,
+}
+
+/// The jobs in progress, with the limits and backoffs that planners must respect.
+#[derive(Debug)]
+pub(crate) struct JobTable {
+    settings: LeaderSettings,
+    limits: RepairLimits,
+    last_id: u64,
+    jobs: BTreeMap<ChunkId, Job>,
+    /// Indexed by [`JobKind`].
+    kinds: [JobsOfKind; JobKind::COUNT],
+    /// The jobs in [`JobState::Queued`], by runner.
+    queued: BTreeSet<(NodeId, ChunkId)>,
+    /// The verifications that trims are waiting for.
+    unverified: BTreeSet<(NodeId, ChunkId)>,
+    /// The victims of completed trims until their nodes have deleted them, each with the time when
+    /// the deletion was decided or last issued. They are not jobs, because a chunk that loses
+    /// another replica meanwhile must be repaired at once.
+    deletions: BTreeMap<(NodeId, ChunkId), Instant>,
+    loads: LoadTable,
+    backoffs: BackoffTable,
+}
+
+impl JobTable {
+    /// Creates an empty table. Job ids start after `last_id`.
+    pub(crate) fn new(settings: &LeaderSettings, last_id: u64, now: Instant) -> Self {
+        Self {
+            settings: settings.clone(),
+            limits: RepairLimits::default(),
+            last_id,
+            jobs: BTreeMap::new(),
+            kinds: std::array::from_fn(|_| JobsOfKind {
+                chunks: BTreeSet::new(),
+                throttle: Throttle::new(now),
+                meter: ThroughputMeter::default(),
+                failures: 0,
+            }),
+            queued: BTreeSet::new(),
+            unverified: BTreeSet::new(),
+            deletions: BTreeMap::new(),
+            loads: LoadTable::new(settings),
+            backoffs: BackoffTable::new(settings),
+        }
+    }
+
+    pub(crate) fn job(&self, chunk: ChunkId) -> Option<&Job> {
+        self.jobs.get(&chunk)
+    }
+
+    pub(crate) fn jobs(&self, kind: JobKind) -> impl Iterator<Item = &Job> {
+        self.kind(kind).chunks.iter().map(|chunk| &self.jobs[chunk])
+    }
+
+    pub(crate) fn count(&self, kind: JobKind) -> usize {
+        self.kind(kind).chunks.len()
+    }
+
+    /// Returns the throughput of the successful jobs of this term.
+    pub(crate) fn meter(&self, kind: JobKind) -> &ThroughputMeter {
+        &self.kind(kind).meter
+    }
+
+    /// Returns the number of jobs that have failed or timed out in this term.
+    pub(crate) fn failures(&self, kind: JobKind) -> u64 {
+        self.kind(kind).failures
+    }
+
+    pub(crate) fn loads(&self) -> &LoadTable {
+        &self.loads
+    }
+
+    pub(crate) fn backoffs(&self) -> &BackoffTable {
+        &self.backoffs
+    }
+
+    /// Returns whether the limit on the number of jobs allows another one.
+    pub(crate) fn has_capacity(&self, kind: JobKind) -> bool {
+        match kind {
+            JobKind::Repair | JobKind::Move => {
+                self.count(JobKind::Repair) + self.count(JobKind::Move)
+                    < self.settings.repair.jobs_max
+            }
+            JobKind::Trim => self.count(kind) < TRIMS_MAX,
+            JobKind::Compaction => self.count(kind) < self.settings.compaction.jobs_max,
+        }
+    }
+
+    /// Returns whether the bandwidth limit is exhausted.
+    pub(crate) fn is_throttled(&self, kind: JobKind) -> bool {
+        self.kind(kind).throttle.is_empty()
+    }
+
+    /// Returns whether another move fits within the limits, in a cluster of `nodes` nodes.
+    pub(crate) fn can_move(&self, nodes: usize) -> bool {
+        let streams = (self.limits.streams_per_node as usize)
+            .saturating_mul(nodes)
+            .min(self.limits.streams_total as usize);
+        self.count(JobKind::Move) < (streams / MOVE_SHARE_DIVISOR as usize).max(1)
+            && !self.is_throttled(JobKind::Move)
+            && self.has_capacity(JobKind::Move)
+    }
+
+    /// Returns whether `source` may be given another copy. When all streams are in use, only urgent
+    /// jobs may use a source that has no jobs yet.
+    pub(crate) fn can_send(&self, source: NodeId, urgent: bool) -> bool {
+        let has_stream = self.loads.sources() < self.limits.streams_total as usize
+            || self.loads.sending(source).chunks > 0;
+        self.loads.can_send(source, urgent) && (urgent || has_stream)
+    }
+
+    /// Returns how many copies of each priority a source may run concurrently: its share of the
+    /// total.
+    pub(crate) fn streams_per_source(&self) -> u32 {
+        let sources = u32::try_from(self.loads.sources().max(1)).unwrap_or(u32::MAX);
+        (self.limits.streams_total / sources).clamp(1, self.limits.streams_per_node)
+    }
+
+    /// Estimates the time to repair `bytes` more at the recent rate; `None` if repair makes no
+    /// progress.
+    pub(crate) fn repair_time_left(&self, bytes: u64, now: Instant) -> Option<Duration> {
+        if bytes == 0 {
+            return Some(Duration::ZERO);
+        }
+        let mut bytes_per_s = self.meter(JobKind::Repair).rate(now).bytes_per_s;
+        // The average lags behind a limit that was just lowered. Urgent jobs are not throttled.
+        if self.limits.bytes_per_s > 0 && !self.jobs.values().any(|job| job.spec.is_urgent()) {
+            bytes_per_s = bytes_per_s.min(self.limits.bytes_per_s as f64);
+        }
+        Duration::try_from_secs_f64(bytes as f64 / bytes_per_s).ok()
+    }
+
+    /// Applies the current limits and refills the throttles. Call this before a round of planning.
+    pub(crate) fn refill(&mut self, limits: RepairLimits, now: Instant) {
+        self.limits = limits;
+        // A small limit must not be rounded down to 0, which would mean no limit.
+        let move_bytes_per_s = match limits.bytes_per_s {
+            0 => MOVE_BYTES_PER_S,
+            rate => rate.div_ceil(MOVE_SHARE_DIVISOR.into()),
+        };
+        for (kind, bytes_per_s) in [
+            (JobKind::Repair, limits.bytes_per_s),
+            (JobKind::Move, move_bytes_per_s),
+            (JobKind::Compaction, self.settings.compaction.bytes_per_s),
+        ] {
+            self.kind_mut(kind).throttle.refill(bytes_per_s, now);
+        }
+    }
+
+    /// Adds a job, unless the chunk already has one. Only a repair replaces another job, namely a
+    /// trim. Returns whether the job was added.
+    pub(crate) fn insert(&mut self, chunk: ChunkId, spec: JobSpec, now: Instant) -> bool {
+        let kind = spec.kind();
+        if kind == JobKind::Repair {
+            self.cancel_trim(chunk);
+        }
+        if self.jobs.contains_key(&chunk) {
+            return false;
+        }
+        // Verification requests are small, so every heartbeat response repeats them.
+        let (state, index) = match kind {
+            JobKind::Trim => (JobState::Running, &mut self.unverified),
+            _ => (JobState::Queued, &mut self.queued),
+        };
+        index.extend(spec.runners().iter().map(|node| (*node, chunk)));
+        self.loads.add(&spec, now);
+        let of_kind = self.kind_mut(kind);
+        of_kind.chunks.insert(chunk);
+        of_kind.meter.job_started(now);
+        if !spec.is_urgent() {
+            of_kind.throttle.spend(spec.length());
+        }
+        self.last_id += 1;
+        let job = Job {
+            id: self.last_id,
+            chunk,
+            state,
+            since: now,
+            timeout: self.timeout_for(chunk, &spec),
+            span: span(self.last_id, chunk, &spec),
+            spec,
+        };
+        tracing::debug!(parent: &job.span, "job planned");
+        self.jobs.insert(chunk, job);
+        true
+    }
+
+    /// Makes the copy of `chunk` urgent. An issued job is issued again, because it may be queued
+    /// behind many others at the source.
+    pub(crate) fn escalate(&mut self, chunk: ChunkId) {
+        let Some(job) = self.jobs.get_mut(&chunk) else {
+            return;
+        };
+        let before = job.spec.clone();
+        if let JobSpec::Repair(copy) | JobSpec::Move(copy) = &mut job.spec
+            && !copy.urgent
+        {
+            copy.urgent = true;
+            job.state = JobState::Queued;
+            self.queued.insert((copy.source, chunk));
+            self.loads.remove(&before);
+            self.loads.add(&job.spec, job.since);
+        }
+    }
+
+    pub(crate) fn has_queued(&self, node: NodeId) -> bool {
+        self.queued.range(replicas_of(node)).next().is_some()
+    }
+
+    /// Issues the jobs that are queued for `node`, urgent ones first, and restarts their timeouts.
+    /// Jobs that `is_needed` rejects are cancelled.
+    pub(crate) fn issue(
+        &mut self,
+        node: NodeId,
+        now: Instant,
+        is_needed: impl Fn(ChunkId, &JobSpec) -> bool,
+    ) -> Vec<Job> {
+        let queued: Vec<_> = self.queued.range(replicas_of(node)).copied().collect();
+        let mut issued = Vec::new();
+        for (node, chunk) in queued {
+            self.queued.remove(&(node, chunk));
+            match self.jobs.get_mut(&chunk) {
+                Some(job) if is_needed(chunk, &job.spec) => {
+                    job.state = JobState::Running;
+                    job.since = now;
+                    issued.push(job.clone());
+                }
+                _ => self.cancel(chunk),
+            }
+        }
+        issued.sort_by_key(|job| (!job.spec.is_urgent(), job.id));
+        issued
+    }
+
+    /// Accepts the result of a compaction, at most once, and suspends its timeout. Returns `None`
+    /// unless `node` is running the job and the job has not timed out. The caller must
+    /// [finish](Self::finish) an accepted job.
+    pub(crate) fn accept_compaction(&mut self, node: NodeId, id: u64, now: Instant) -> Option<Job> {
+        let chunk = self
+            .running_compactions(node)
+            .find(|job| job.id == id && job.age(now) < job.timeout)?
+            .chunk;
+        let job = self.jobs.get_mut(&chunk)?;
+        job.state = JobState::Committing;
+        Some(job.clone())
+    }
+
+    /// Fails the compactions that were issued to `node` but are not among those that it is
+    /// `running`.
+    pub(crate) fn fail_lost_compactions(&mut self, node: NodeId, running: &[u64], now: Instant) {
+        let lost: Vec<(ChunkId, u64)> = self
+            .running_compactions(node)
+            .filter(|job| !running.contains(&job.id))
+            .map(|job| (job.chunk, job.id))
+            .collect();
+        for (chunk, id) in lost {
+            let cause = RpcError::new(ErrorCode::Unavailable, "the node has lost the job");
+            self.finish(chunk, id, JobOutcome::Failed(cause), now);
+        }
+    }
+
+    /// Ends the job `id` of `chunk`. Does nothing if that job has already ended.
+    pub(crate) fn finish(&mut self, chunk: ChunkId, id: u64, outcome: JobOutcome, now: Instant) {
+        if self.job(chunk).is_none_or(|job| job.id != id) {
+            return;
+        }
+        let Some(job) = self.remove(chunk) else {
+            return;
+        };
+        match outcome {
+            JobOutcome::Succeeded => self.record_success(&job, now),
+            JobOutcome::Failed(cause) => self.record_failure(&job, &cause, now),
+            JobOutcome::Cancelled => tracing::debug!(parent: &job.span, "job cancelled"),
+        }
+    }
+
+    /// Ends the jobs that have timed out or depend on a failed node, so that they are planned
+    /// again.
+    pub(crate) fn expire(&mut self, now: Instant, state_of: impl Fn(NodeId) -> Option<NodeState>) {
+        let mut expired = Vec::new();
+        for job in self.jobs.values() {
+            let is_overdue = job.age(now) > job.timeout;
+            let outcome = match job.state {
+                JobState::Committing => continue,
+                JobState::Running if is_overdue => {
+                    let message = format!("no result within {:?}", job.timeout);
+                    JobOutcome::Failed(RpcError::new(ErrorCode::TimedOut, message))
+                }
+                _ if is_overdue || !job.spec.is_viable(&state_of) => JobOutcome::Cancelled,
+                _ => continue,
+            };
+            expired.push((job.chunk, job.id, outcome));
+        }
+        for (chunk, id, outcome) in expired {
+            self.finish(chunk, id, outcome, now);
+        }
+        self.backoffs.expire(now);
+    }
+
+    /// Clears the copy backoffs of `chunks`, or of all chunks if the slice is empty. Returns the
+    /// number cleared.
+    pub(crate) fn clear_backoffs(&mut self, chunks: &[ChunkId]) -> usize {
+        self.backoffs.clear(chunks)
+    }
+
+    /// Ends the current run of repairs and returns its summary, unless a repair is in progress.
+    pub(crate) fn finish_repair_run(&mut self) -> Option<RunSummary> {
+        if self.count(JobKind::Repair) > 0 {
+            return None;
+        }
+        self.kind_mut(JobKind::Repair).meter.finish()
+    }
+
+    /// Cancels the job of `chunk` if it is a trim.
+    pub(crate) fn cancel_trim(&mut self, chunk: ChunkId) {
+        if self.kind(JobKind::Trim).chunks.contains(&chunk) {
+            self.cancel(chunk);
+        }
+    }
+
+    /// Returns the replicas that `node` should verify for trims.
+    pub(crate) fn verifications(&self, node: NodeId) -> Vec<ChunkId> {
+        self.unverified
+            .range(replicas_of(node))
+            .take(VERIFICATIONS_PER_RESPONSE_MAX)
+            .map(|(_, chunk)| *chunk)
+            .collect()
+    }
+
+    /// Records that `node` has verified its replica of `chunk`. If that completes a trim, the job
+    /// ends. Its victim is then returned and [being deleted](Self::is_deleting), provided that
+    /// `is_safe` accepts the victim and the verified nodes.
+    pub(crate) fn record_verified(
+        &mut self,
+        node: NodeId,
+        chunk: ChunkId,
+        now: Instant,
+        is_safe: impl FnOnce(NodeId, &[NodeId]) -> bool,
+    ) -> Option<NodeId> {
+        if !self.unverified.remove(&(node, chunk)) {
+            return None;
+        }
+        let job = self.job(chunk)?;
+        let JobSpec::Trim(trim) = &job.spec else {
+            return None;
+        };
+        let mut verified: Replicas = trim.verifiers.clone();
+        verified.retain(|node| !self.unverified.contains(&(*node, chunk)));
+        if verified.len() < trim.required {
+            return None;
+        }
+        let victim = trim.victim;
+        if self.deletions.len() >= DELETIONS_MAX || !is_safe(victim, &verified) {
+            self.cancel(chunk);
+            return None;
+        }
+        self.finish(chunk, job.id, JobOutcome::Succeeded, now);
+        self.deletions.insert((victim, chunk), now);
+        Some(victim)
+    }
+
+    /// Returns whether a trim is deleting the replica of `chunk` on any of `nodes`.
+    pub(crate) fn is_deleting(&self, chunk: ChunkId, nodes: &[NodeId]) -> bool {
+        nodes
+            .iter()
+            .any(|node| self.deletions.contains_key(&(*node, chunk)))
+    }
+
+    /// Returns up to `limit` trimmed replicas of `node` that `may_delete` accepts.
+    pub(crate) fn issue_deletions(
+        &mut self,
+        node: NodeId,
+        limit: usize,
+        now: Instant,
+        may_delete: impl Fn(ChunkId) -> bool,
+    ) -> Vec<ChunkId> {
+        let mut issued = Vec::new();
+        let deletions = self.deletions.range_mut(replicas_of(node));
+        for ((_, chunk), since) in deletions
+            .filter(|((_, chunk), _)| may_delete(*chunk))
+            .take(limit)
+        {
+            *since = now;
+            issued.push(*chunk);
+        }
+        issued
+    }
+
+    /// Ends the deletions of `chunks` on `node`, if there are any.
+    pub(crate) fn end_deletions(&mut self, node: NodeId, chunks: &[ChunkId]) {
+        for chunk in chunks {
+            self.deletions.remove(&(node, *chunk));
+        }
+    }
+
+    /// Abandons the deletions that have not been issued for a long time and that `can_issue`
+    /// rejects. Returns the node of each.
+    pub(crate) fn abandon_deletions(
+        &mut self,
+        now: Instant,
+        can_issue: impl Fn(NodeId, ChunkId) -> bool,
+    ) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        self.deletions.retain(|(node, chunk), since| {
+            let keep = now.saturating_duration_since(*since) <= DELETION_TIMEOUT
+                || can_issue(*node, *chunk);
+            if !keep {
+                nodes.push(*node);
+            }
+            keep
+        });
+        nodes
+    }
+
+    fn kind(&self, kind: JobKind) -> &JobsOfKind {
+        &self.kinds[kind as usize]
+    }
+
+    fn kind_mut(&mut self, kind: JobKind) -> &mut JobsOfKind {
+        &mut self.kinds[kind as usize]
+    }
+
+    fn running_compactions(&self, node: NodeId) -> impl Iterator<Item = &Job> {
+        self.jobs(JobKind::Compaction)
+            .filter(move |job| job.state == JobState::Running && job.spec.runners() == [node])
+    }
+
+    fn timeout_for(&self, chunk: ChunkId, spec: &JobSpec) -> Duration {
+        match spec {
+            JobSpec::Repair(copy) | JobSpec::Move(copy) => {
+                // Doubled after each timeout, because the only route may be a slow link.
+                let doublings = self
+                    .backoffs
+                    .get(chunk, copy.target)
+                    .filter(|backoff| backoff.cause.code == ErrorCode::TimedOut)
+                    .map_or(0, |backoff| backoff.failures.min(TIMEOUT_DOUBLINGS_MAX));
+                self.settings.repair.job_timeout_for(copy.length) * (1 << doublings)
+            }
+            JobSpec::Trim(_) => TRIM_TIMEOUT,
+            JobSpec::Compaction(_) => self.settings.compaction.lease,
+        }
+    }
+
+    fn cancel(&mut self, chunk: ChunkId) {
+        if let Some(job) = self.remove(chunk) {
+            tracing::debug!(parent: &job.span, "job cancelled");
+        }
+    }
+
+    fn remove(&mut self, chunk: ChunkId) -> Option<Job> {
+        let job = self.jobs.remove(&chunk)?;
+        self.kind_mut(job.spec.kind()).chunks.remove(&chunk);
+        self.loads.remove(&job.spec);
+        for node in job.spec.runners() {
+            self.queued.remove(&(*node, chunk));
+            self.unverified.remove(&(*node, chunk));
+        }
+        Some(job)
+    }
+
+    fn record_success(&mut self, job: &Job, now: Instant) {
+        tracing::debug!(parent: &job.span, "job succeeded");
+        let meter = &mut self.kind_mut(job.spec.kind()).meter;
+        meter.job_completed(job.spec.length(), job.age(now), now);
+        if let Some(copy) = job.spec.as_copy() {
+            self.loads.record_success(copy, now);
+            self.backoffs.record_copy_success(job.chunk, copy);
+        }
+    }
+
+    fn record_failure(&mut self, job: &Job, cause: &RpcError, now: Instant) {
+        tracing::info!(parent: &job.span, error = %cause, "job failed and will be retried");
+        self.kind_mut(job.spec.kind()).failures += 1;
+        match &job.spec {
+            JobSpec::Repair(copy) | JobSpec::Move(copy) => {
+                // The source aborts a job when it times out, usually before the leader notices.
+                if job.age(now) >= job.timeout {
+                    self.loads.record_timeout(copy);
+                }
+                self.loads.record_failure(copy, cause.code, now);
+                self.backoffs
+                    .record_copy_failure(job.chunk, copy, cause, now);
+            }
+            JobSpec::Compaction(compaction) => {
+                self.backoffs.record_file_failure(compaction.ino, now);
+            }
+            // A trim fails only by timing out, which is delay enough.
+            JobSpec::Trim(_) => {}
+        }
+    }
+}
+
+fn replicas_of(node: NodeId) -> RangeInclusive<(NodeId, ChunkId)> {
+    (node, ChunkId::MIN)..=(node, ChunkId::MAX)
+}
+
+/// Creates the span of a job. It has no parent, because the job outlives the request or round that
+/// plans it.
+fn span(id: u64, chunk: ChunkId, spec: &JobSpec) -> Span {
+    match spec {
+        JobSpec::Repair(copy) => {
+            info_span!(parent: None, "repair", id, %chunk, source = %copy.source, target = %copy.target)
+        }
+        JobSpec::Move(copy) => {
+            info_span!(parent: None, "move", id, %chunk, source = %copy.source, target = %copy.target)
+        }
+        JobSpec::Trim(trim) => info_span!(parent: None, "trim", id, %chunk, victim = %trim.victim),
+        JobSpec::Compaction(job) => {
+            info_span!(parent: None, "compaction", id, ino = %job.ino, node = %job.targets[0])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

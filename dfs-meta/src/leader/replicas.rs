@@ -1,0 +1,803 @@
+//! Reconciles the replicas that storage nodes report with the chunks that writers commit.
+//!
+//! A report and a commit arrive separately and in either order, so the tracker keeps whichever comes
+//! first:
+//!
+//! | first | kept as | resolution |
+//! |---|---|---|
+//! | report of a new replica | orphan | recorded after the commit, or deleted |
+//! | report of a lost replica | loss | dropped after the commit, which is rejected if no replica is left |
+//! | commit with too few replicas | grace period | repair waits for the reports of the others |
+//!
+//! Most orphans are committed a moment later. The others are deleted:
+//!
+//! | orphan | deleted |
+//! |---|---|
+//! | late replica of a chunk that was committed and has been overwritten since | at once |
+//! | its upload was abandoned by a session that had pinned it | once no session pins the upload |
+//! | its upload was abandoned by another session | once the upload cannot be committed |
+//! | any other | after the grace period, once the upload cannot be committed |
+//!
+//! [`PinSnapshot::may_commit`] decides whether an upload can still be committed. The state machine
+//! checks every deletion again, so a commit whose pin has just been removed is safe. The chunk of a
+//! compaction job is kept for as long as the job exists.
+//!
+//! A replica is considered lost only if its node reports that chunk id. Nodes repeat their reports
+//! to a new or restarted leader.
+
+mod commits;
+pub(crate) mod orphans;
+mod verify_queue;
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+    time::Instant,
+};
+
+use dfs_common::{ChunkId, NodeId, SessionId, UploadId, id::Pin, redundancy::RedundancyLevel};
+use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
+use dfs_proto::status::RpcError;
+use dfs_sys::failpoint::{self, Failpoint};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::sync::{Notify, mpsc};
+
+use self::{
+    commits::CommitTable,
+    orphans::{DueOrphan, OrphanStatus, OrphanTable, UncommittedReplicas, UploadOwnership},
+    verify_queue::VerifyQueue,
+};
+use super::{
+    LeaderError,
+    chunk_reports::{ChunkReportScheduler, schedule::ReportedReplica},
+    events::EventRecorder,
+    jobs::{JobDispatcher, spec::JobKind, table::Job},
+    sessions::{SessionManager, table::PinSnapshot},
+    term::LeaderTerm,
+};
+use crate::blocking::allow_blocking;
+
+/// Maximum number of chunks in one command: about 250 KiB in the log.
+const COMMAND_CHUNKS_MAX: usize = 4096;
+/// Maximum number of batches of orphans looked up in one round.
+const BATCHES_MAX: usize = 8;
+/// Capacity of the message queue, which is drained at least once per tick.
+const MESSAGES_MAX: usize = 1 << 16;
+
+/// A message from the request path. Messages are only an optimization: if one is dropped, its
+/// orphans wait for their next lookup or for the grace period.
+enum WriterMessage {
+    Committed(Vec<ChunkId>),
+    Abandoned(UploadId, UploadOwnership),
+}
+
+struct OrphanState {
+    table: OrphanTable,
+    messages: mpsc::Receiver<WriterMessage>,
+}
+
+/// Orphans that are due, sorted by what to do with them.
+#[derive(Default)]
+struct LookupResult {
+    /// No longer orphans.
+    resolved: Vec<(ChunkId, NodeId)>,
+    /// Committed, but this replica is not recorded.
+    unrecorded: Vec<(ChunkId, NodeId)>,
+    /// Their upload is pinned, or a job may commit them.
+    pinned: Vec<(ChunkId, NodeId)>,
+    deletable: BTreeMap<NodeId, Vec<DueOrphan>>,
+}
+
+/// A corrupt replica that its node has quarantined.
+#[derive(Clone, Debug)]
+pub(crate) struct QuarantinedReplica {
+    pub(crate) chunk: ChunkId,
+    /// Path of the volume.
+    pub(crate) disk: String,
+    /// The node's description of the corruption.
+    pub(crate) reason: String,
+}
+
+/// Keeps the replicas in the metadata in line with the reports of storage nodes.
+pub(crate) struct ReplicaTracker {
+    term: Arc<LeaderTerm>,
+    events: Arc<EventRecorder>,
+    chunk_reports: Arc<ChunkReportScheduler>,
+    sessions: Arc<SessionManager>,
+    jobs: Arc<JobDispatcher>,
+    repair_wakeup: Arc<Notify>,
+    /// Commits take this lock, so no other component may be called and no record may be read while
+    /// it is held.
+    commits: Mutex<CommitTable>,
+    /// May be held for a scan of all orphans, so commits send `messages` instead.
+    orphans: Mutex<OrphanState>,
+    messages: mpsc::Sender<WriterMessage>,
+    verify_queue: VerifyQueue,
+}
+
+impl ReplicaTracker {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        events: &Arc<EventRecorder>,
+        chunk_reports: &Arc<ChunkReportScheduler>,
+        sessions: &Arc<SessionManager>,
+        jobs: &Arc<JobDispatcher>,
+        repair_wakeup: &Arc<Notify>,
+    ) -> Self {
+        let settings = term.settings();
+        let (sender, receiver) = mpsc::channel(MESSAGES_MAX);
+        Self {
+            term: Arc::clone(term),
+            events: Arc::clone(events),
+            chunk_reports: Arc::clone(chunk_reports),
+            sessions: Arc::clone(sessions),
+            jobs: Arc::clone(jobs),
+            repair_wakeup: Arc::clone(repair_wakeup),
+            commits: Mutex::new(CommitTable::new(settings.repair.grace, term.started())),
+            orphans: Mutex::new(OrphanState {
+                table: OrphanTable::new(settings.orphans_max),
+                messages: receiver,
+            }),
+            messages: sender,
+            verify_queue: VerifyQueue::default(),
+        }
+    }
+
+    /// Maps each of `chunks` to the nodes that have lost a replica of it before its commit. Chunks
+    /// without losses are omitted.
+    pub(crate) fn lost_among(
+        &self,
+        chunks: impl Iterator<Item = ChunkId>,
+    ) -> HashMap<ChunkId, Vec<NodeId>> {
+        self.commits.lock().lost_among(chunks)
+    }
+
+    /// Returns whether a live node has reported a replica of `chunk` that is not recorded yet.
+    ///
+    /// This is the only call from a mutation that takes the lock of the orphans. It is made only when the
+    /// commit would otherwise be rejected.
+    pub(crate) fn is_on_live_node(&self, chunk: ChunkId) -> bool {
+        let metadata = self.term.snapshot();
+        let table = self.orphans();
+        metadata
+            .nodes()
+            .any(|node| node.is_responsive() && table.contains(node.id, chunk))
+    }
+
+    /// Asks nodes to verify replicas that they have reported lost, because a commit needs them.
+    /// `lost` is a result of [`Self::lost_among`].
+    pub(crate) fn recheck_lost(&self, lost: &HashMap<ChunkId, Vec<NodeId>>) {
+        let reason = "it was lost before its file was committed";
+        let now = Instant::now();
+        for (chunk, nodes) in lost {
+            for node in nodes {
+                self.verify_queue.report(*node, *chunk, reason, now);
+            }
+        }
+    }
+
+    /// Starts the grace period of `chunks`, which are about to be committed with fewer replicas than
+    /// their target. Chunks that are already committed are skipped.
+    pub(crate) fn start_grace(&self, mut chunks: Vec<ChunkId>) {
+        self.term
+            .read_local(|metadata| chunks.retain(|chunk| metadata.chunk(*chunk).is_none()));
+        let mut commits = self.commits.lock();
+        let now = Instant::now();
+        for chunk in chunks {
+            commits.start_grace(chunk, now);
+        }
+    }
+
+    /// Lets `chunks` be repaired at once.
+    pub(super) fn end_grace(&self, chunks: &[ChunkId]) {
+        let mut commits = self.commits.lock();
+        let now = Instant::now();
+        for chunk in chunks {
+            commits.end_grace(*chunk, now);
+        }
+    }
+
+    /// Returns whether the last replicas of `chunk` may still be in flight.
+    pub(super) fn is_in_grace(&self, chunk: ChunkId) -> bool {
+        self.commits.lock().is_in_grace(chunk, Instant::now())
+    }
+
+    /// Returns the number of chunks in `metadata` that lack replicas only because they are new. A
+    /// cluster that is being written to always has such chunks, so they must not count against its
+    /// health.
+    pub(crate) fn count_replicating(&self, metadata: &MetaState) -> u64 {
+        let chunks = self.commits.lock().new_chunks(Instant::now());
+        let records = chunks.into_iter().filter_map(|chunk| metadata.chunk(chunk));
+        let replicating = records.filter(|record| {
+            let redundancy = metadata.redundancy_of(record);
+            record.is_retained()
+                && redundancy.live as usize == record.replicas.len()
+                && matches!(
+                    redundancy.level(),
+                    RedundancyLevel::Endangered | RedundancyLevel::Degraded
+                )
+        });
+        allow_blocking(|| replicating.count() as u64)
+    }
+
+    /// Reports committed chunks that may have replicas besides the recorded ones. Those replicas
+    /// are recorded promptly, or deleted if the chunk is no longer referenced. Call this only after
+    /// the commit has been applied. Never blocks.
+    pub(crate) fn notify_committed(&self, chunks: Vec<ChunkId>) {
+        if !chunks.is_empty() {
+            self.send(WriterMessage::Committed(chunks));
+        }
+    }
+
+    /// Reports that `session` will never commit `upload`, so that its orphans can be deleted
+    /// without a grace period. Never waits for a planner.
+    pub(crate) fn notify_abandoned(&self, session: SessionId, upload: UploadId) {
+        let was_pinned = self.sessions.unpin_upload(session, upload);
+        // A hostile client could pin another client's upload before that client does.
+        let is_trusted = self.term.read_local(|metadata| {
+            let record = metadata.session(session);
+            record.is_some_and(|record| record.credential.scope.is_unrestricted())
+        });
+        let ownership = if was_pinned && is_trusted {
+            UploadOwnership::Verified
+        } else {
+            UploadOwnership::Unverified
+        };
+        self.send(WriterMessage::Abandoned(upload, ownership));
+    }
+
+    /// Asks `node` to verify a replica that a client could not read. Only the node's result changes
+    /// the metadata. Returns whether the request is new.
+    pub(crate) async fn record_bad_replica(
+        &self,
+        node: NodeId,
+        chunk: ChunkId,
+        reason: &str,
+    ) -> Result<bool, RpcError> {
+        // An unrecorded replica was reported before, or by a client with a stale layout.
+        let is_recorded = self
+            .term
+            .read_linearizable(|metadata| is_recorded(metadata, node, chunk))
+            .await?;
+        Ok(is_recorded
+            && self
+                .verify_queue
+                .report(node, chunk, reason, Instant::now()))
+    }
+
+    pub(crate) fn verify_queue(&self) -> &VerifyQueue {
+        &self.verify_queue
+    }
+
+    /// Adds the replicas that `node` has reported to the metadata, or to the orphans if no file
+    /// references them.
+    pub(super) async fn record_stored(
+        &self,
+        node: NodeId,
+        replicas: &[ReportedReplica],
+    ) -> Result<(), RpcError> {
+        if replicas.is_empty() {
+            return Ok(());
+        }
+        let mut unrecorded = Vec::new();
+        let mut orphans = Vec::new();
+        self.term.read_records(|metadata| {
+            for replica in replicas {
+                let ReportedReplica { chunk, length, .. } = *replica;
+                match metadata.chunk(chunk) {
+                    Some(record) if record.length != length => {
+                        tracing::warn!(%node, %chunk, length, "a replica has the wrong length");
+                    }
+                    Some(record) if record.replicas.contains(&node) => {}
+                    Some(_) => unrecorded.push(*replica),
+                    None if metadata.is_pending_delete(node, chunk) => {}
+                    None => orphans.push(*replica),
+                }
+            }
+        });
+        // A volume may have been repaired while the node was stopped. A rescan does not show that,
+        // because it also lists unreadable replicas.
+        self.forget_losses(replicas.iter().map(|replica| (replica.chunk, node)));
+        self.insert_orphans(node, &orphans);
+        let added = unrecorded.iter().map(|replica| (replica.chunk, node));
+        let overwritten = self.add_to_metadata(added.collect()).await?;
+        unrecorded.retain(|replica| overwritten.contains(&replica.chunk));
+        self.insert_orphans(node, &unrecorded);
+        Ok(())
+    }
+
+    /// Adds the replicas that jobs have created to the metadata. Those whose chunks are no longer
+    /// referenced are deleted once their nodes report them.
+    pub(super) async fn record_copies(
+        &self,
+        replicas: Vec<(ChunkId, NodeId)>,
+    ) -> Result<(), RpcError> {
+        self.forget_losses(replicas.iter().copied());
+        self.add_to_metadata(replicas).await?;
+        Ok(())
+    }
+
+    /// Records that `node` has read its replicas of `chunks` and found them intact.
+    pub(super) fn record_verified(&self, node: NodeId, chunks: &[ChunkId]) {
+        self.forget_losses(chunks.iter().map(|chunk| (*chunk, node)));
+        for chunk in chunks {
+            if let Some(reason) = self.verify_queue.complete(node, *chunk) {
+                tracing::info!(
+                    %chunk,
+                    %node,
+                    reason,
+                    "a replica that was reported as corrupt is intact"
+                );
+            }
+        }
+    }
+
+    /// Applies the replicas that `node` has lost (`removed`) or deleted on command (`deleted`).
+    /// Returns the number of newly lost replicas of uncommitted chunks.
+    pub(super) async fn record_absent(
+        &self,
+        node: NodeId,
+        removed: &[ChunkId],
+        deleted: &[ChunkId],
+    ) -> Result<usize, RpcError> {
+        // Deleted replicas are included because a trimmed replica may have been recorded again
+        // before the command was executed.
+        let absent = [removed, deleted].concat();
+        if absent.is_empty() {
+            return Ok(0);
+        }
+        let uncommitted = self.remember_losses(node, removed);
+        self.drop_lost(node, absent.clone(), "the node reported them lost")
+            .await?;
+
+        let mut confirmed = deleted.to_vec();
+        self.term.read_records(|metadata| {
+            confirmed.retain(|chunk| metadata.is_pending_delete(node, *chunk));
+        });
+        for batch in confirmed.chunks(COMMAND_CHUNKS_MAX) {
+            failpoint::hit(Failpoint::DeletionReported);
+            let chunks = batch.to_vec();
+            self.term
+                .apply(Command::ConfirmDeleted { node, chunks })
+                .await?;
+        }
+        self.remove_orphans(node, &absent);
+        self.end_requests(node, &absent);
+        Ok(uncommitted)
+    }
+
+    /// Removes quarantined replicas from the metadata, even a chunk's last one, because they are no
+    /// longer readable.
+    pub(super) async fn drop_quarantined(
+        &self,
+        node: NodeId,
+        replicas: Vec<QuarantinedReplica>,
+    ) -> Result<(), RpcError> {
+        if replicas.is_empty() {
+            return Ok(());
+        }
+        let mut chunks: Vec<ChunkId> = replicas.iter().map(|replica| replica.chunk).collect();
+        self.invalidate(node, &chunks);
+        self.end_requests(node, &chunks);
+
+        let levels_after: HashMap<ChunkId, RedundancyLevel> = self.term.read_records(|metadata| {
+            let level_after = |chunk: &ChunkId| {
+                let record = metadata.chunk(*chunk)?;
+                let others = metadata.redundancy_among(&record, |other| other.id != node);
+                let is_recorded = record.replicas.contains(&node);
+                is_recorded.then(|| (*chunk, others.level()))
+            };
+            chunks.iter().filter_map(level_after).collect()
+        });
+        chunks.retain(|chunk| levels_after.contains_key(chunk));
+        if !chunks.is_empty() {
+            self.remove_from_metadata(node, &chunks).await?;
+            failpoint::hit(Failpoint::CorruptReplicaDropped);
+        }
+
+        for QuarantinedReplica {
+            chunk,
+            disk,
+            reason,
+        } in replicas
+        {
+            if let Some(level) = levels_after.get(&chunk) {
+                let last = *level == RedundancyLevel::Lost;
+                if last {
+                    tracing::error!(
+                        %chunk,
+                        %node,
+                        reason,
+                        "the last live replica of a chunk is corrupt and was quarantined"
+                    );
+                } else {
+                    tracing::warn!(%chunk, %node, reason, "a replica is corrupt and was quarantined");
+                }
+                self.events.record(EventKind::ReplicaCorrupt {
+                    chunk,
+                    node,
+                    reason,
+                    last,
+                });
+            }
+            self.events
+                .record(EventKind::ReplicaQuarantined { chunk, node, disk });
+        }
+        Ok(())
+    }
+
+    /// Removes the replicas of `chunks` on `node` from the metadata and starts repair. Unrecorded
+    /// replicas are ignored.
+    pub(super) async fn drop_lost(
+        &self,
+        node: NodeId,
+        mut chunks: Vec<ChunkId>,
+        reason: &str,
+    ) -> Result<(), RpcError> {
+        if !chunks.is_empty() {
+            self.term.read_records(|metadata| {
+                chunks.retain(|chunk| is_recorded(metadata, node, *chunk));
+            });
+        }
+        let Some(first) = chunks.first() else {
+            return Ok(());
+        };
+        tracing::warn!(%node, chunks = chunks.len(), %first, reason, "replicas are lost");
+        self.invalidate(node, &chunks);
+        self.remove_from_metadata(node, &chunks).await?;
+        self.events.record(EventKind::ReplicasLost {
+            node,
+            replicas: chunks.len() as u64,
+            reason: reason.to_owned(),
+        });
+        Ok(())
+    }
+
+    /// Discards the losses of a node whose volume has recovered. The node reports again the replicas
+    /// that are still lost.
+    pub(super) fn volume_recovered(&self, node: NodeId) {
+        self.commits.lock().forget_losses_on(node);
+    }
+
+    /// Discards the orphans of a node that has registered. Its full chunk report lists them again.
+    pub(super) fn node_registered(&self, node: NodeId) {
+        self.orphans().remove_node(node);
+    }
+
+    /// Records that a full chunk report of `node` has started.
+    pub(super) fn full_report_started(&self, node: NodeId) {
+        self.orphans().clear_overflow(node);
+    }
+
+    /// Returns the orphans on `node` whose upload may still be committed.
+    pub(super) fn uncommitted_on(&self, node: NodeId) -> UncommittedReplicas {
+        let pins = self.sessions.pin_snapshot(&self.term.snapshot());
+        self.orphans()
+            .uncommitted_on(node, |upload, stored_by| pins.may_commit(upload, stored_by))
+    }
+
+    /// Returns the number of orphan replicas in the table.
+    pub(super) fn tracked_orphans(&self) -> u64 {
+        self.orphans().len() as u64
+    }
+
+    /// Returns the number of reported orphan replicas, including those that overflowed the table.
+    pub(crate) fn total_orphans(&self) -> u64 {
+        let table = self.orphans();
+        table.len() as u64 + table.overflow()
+    }
+
+    /// Compares the losses and the orphans that are due with the metadata. Tries both even if one
+    /// fails, and returns the first error.
+    pub(super) async fn tick(&self) -> Result<(), RpcError> {
+        let losses = self.resolve_losses().await;
+        let orphans = self.resolve_due_orphans().await;
+        losses.and(orphans)
+    }
+
+    /// Drops lost replicas that a commit has recorded in the meantime.
+    async fn resolve_losses(&self) -> Result<(), RpcError> {
+        let upload_horizon = self.sessions.upload_horizon();
+        let batch = self.commits.lock().next_batch();
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let (committed, uncommitted): (Vec<ChunkId>, Vec<ChunkId>) =
+            self.term.read_records(|metadata| {
+                batch
+                    .into_iter()
+                    .partition(|chunk| metadata.chunk(*chunk).is_some())
+            });
+        let by_node = {
+            let mut commits = self.commits.lock();
+            commits.drop_obsolete(&uncommitted, upload_horizon);
+            commits.lost_by_node(&committed)
+        };
+        for (node, chunks) in by_node {
+            let reason = "they were lost before their file was committed";
+            self.drop_lost(node, chunks.clone(), reason).await?;
+            self.forget_losses(chunks.into_iter().map(|chunk| (chunk, node)));
+        }
+        Ok(())
+    }
+
+    async fn resolve_due_orphans(&self) -> Result<(), RpcError> {
+        let grace = self.term.settings().orphan_grace;
+        for _ in 0..BATCHES_MAX {
+            let due = self
+                .orphans()
+                .take_due(grace, COMMAND_CHUNKS_MAX, Instant::now());
+            if due.is_empty() {
+                break;
+            }
+            self.resolve_orphans(due).await?;
+            tokio::task::yield_now().await;
+        }
+
+        // Request at most one report per round. Otherwise a few nodes that fill the table would
+        // make all nodes of a large cluster list their volumes.
+        let reporting = self.chunk_reports.nodes_in_progress();
+        let pins = self.sessions.pin_snapshot(&self.term.snapshot());
+        let overflowed = self.orphans().take_overflowed_node(
+            |node| !reporting.contains(&node),
+            |upload| pins.is_pinned(Pin::Upload(upload)),
+        );
+        if let Some(node) = overflowed {
+            self.chunk_reports.expedite(node);
+        }
+        Ok(())
+    }
+
+    /// Looks up orphans, and records or deletes them.
+    async fn resolve_orphans(&self, due: Vec<DueOrphan>) -> Result<(), RpcError> {
+        let LookupResult {
+            mut resolved,
+            mut unrecorded,
+            pinned,
+            deletable,
+        } = allow_blocking(|| self.look_up(due));
+        {
+            let mut table = self.orphans();
+            let now = Instant::now();
+            for (chunk, node) in pinned {
+                table.restart_grace(node, chunk, now);
+            }
+        }
+        // The next lookup deletes the replicas of overwritten chunks.
+        let overwritten = self.add_to_metadata(unrecorded.clone()).await?;
+        unrecorded.retain(|(chunk, _)| !overwritten.contains(chunk));
+        resolved.extend(unrecorded);
+        for (node, orphans) in deletable {
+            let deleted = self.delete_orphans(node, orphans).await?;
+            // An upload may be resumed just as its chunks expire. Its commit must not succeed then.
+            let expired: Vec<ChunkId> = deleted
+                .iter()
+                .filter(|orphan| orphan.status == OrphanStatus::Expired)
+                .map(|orphan| orphan.chunk)
+                .collect();
+            self.remember_losses(node, &expired);
+            resolved.extend(deleted.iter().map(|orphan| (orphan.chunk, node)));
+        }
+        let mut table = self.orphans();
+        for (chunk, node) in resolved {
+            table.remove(node, chunk);
+        }
+        Ok(())
+    }
+
+    fn look_up(&self, due: Vec<DueOrphan>) -> LookupResult {
+        // The jobs are read first. A job ends only after its command is applied, so the chunk of a
+        // successful compaction is either among these or in the snapshot.
+        let table = self.jobs.table();
+        let compacted: HashSet<ChunkId> = table.jobs(JobKind::Compaction).map(Job::chunk).collect();
+        drop(table);
+        let metadata = self.term.snapshot();
+        let pins = self.sessions.pin_snapshot(&metadata);
+        // After a restore, the orphans may be chunks that were written since the backup.
+        let may_delete = metadata.may_collect_garbage();
+        let mut result = LookupResult::default();
+        for orphan in due {
+            let DueOrphan { node, chunk, .. } = orphan;
+            let is_member = metadata.node(node).is_some_and(StorageNode::is_member);
+            match metadata.chunk(chunk) {
+                _ if !is_member || metadata.is_pending_delete(node, chunk) => {
+                    result.resolved.push((chunk, node));
+                }
+                Some(record) if record.replicas.contains(&node) => {
+                    result.resolved.push((chunk, node));
+                }
+                Some(_) => result.unrecorded.push((chunk, node)),
+                None if compacted.contains(&chunk) => result.pinned.push((chunk, node)),
+                None if may_delete && is_deletable(&orphan, &pins) => {
+                    result.deletable.entry(node).or_default().push(orphan);
+                }
+                None if pins.is_pinned(Pin::Upload(orphan.upload)) => {
+                    result.pinned.push((chunk, node));
+                }
+                None => {}
+            }
+        }
+        result
+    }
+
+    /// Schedules the deletion of orphans on `node`. Returns those that the state machine accepted.
+    async fn delete_orphans(
+        &self,
+        node: NodeId,
+        mut orphans: Vec<DueOrphan>,
+    ) -> Result<Vec<DueOrphan>, RpcError> {
+        let chunks = orphans.iter().map(|orphan| orphan.chunk).collect();
+        let skipped = self.apply(Command::DeleteOrphans { node, chunks }).await?;
+        orphans.retain(|orphan| !skipped.contains(&orphan.chunk));
+        // Late replicas of overwritten chunks are routine, and would flood the event log.
+        let uncommitted = orphans
+            .iter()
+            .filter(|orphan| orphan.status != OrphanStatus::Committed)
+            .count();
+        if uncommitted > 0 {
+            failpoint::hit(Failpoint::OrphanDeleteScheduled);
+            tracing::info!(%node, chunks = uncommitted, "deleting orphan chunks");
+            self.events.record(EventKind::ReplicasEvicted {
+                node,
+                replicas: uncommitted as u64,
+                reason: "no file references them".into(),
+            });
+        }
+        Ok(orphans)
+    }
+
+    /// Records replicas, except those that a trim is deleting. Returns the chunks that were
+    /// overwritten since the caller looked them up.
+    async fn add_to_metadata(
+        &self,
+        mut replicas: Vec<(ChunkId, NodeId)>,
+    ) -> Result<HashSet<ChunkId>, RpcError> {
+        if !replicas.is_empty() {
+            let table = self.jobs.table();
+            replicas.retain(|(chunk, node)| !table.is_deleting(*chunk, &[*node]));
+        }
+        let mut overwritten = HashSet::new();
+        for batch in replicas.chunks(COMMAND_CHUNKS_MAX) {
+            let replicas = batch.to_vec();
+            let skipped = self.apply(Command::ReplicasAdded { replicas }).await?;
+            self.notify_committed(skipped.iter().copied().collect());
+            overwritten.extend(skipped);
+        }
+        Ok(overwritten)
+    }
+
+    /// Removes replicas that were [invalidated](Self::invalidate), and starts their repair.
+    async fn remove_from_metadata(&self, node: NodeId, chunks: &[ChunkId]) -> Result<(), RpcError> {
+        for batch in chunks.chunks(COMMAND_CHUNKS_MAX) {
+            let chunks = batch.to_vec();
+            self.apply(Command::ReplicasLost { node, chunks }).await?;
+        }
+        self.repair_wakeup.notify_one();
+        Ok(())
+    }
+
+    /// Applies a command about chunks, and returns the chunks that it skipped.
+    async fn apply(&self, command: Command) -> Result<HashSet<ChunkId>, RpcError> {
+        match self.term.apply(command).await? {
+            CommandReply::Chunks { skipped } => Ok(skipped.into_iter().collect()),
+            _ => Err(LeaderError::UnexpectedReply {
+                action: "update the replicas of chunks",
+            }
+            .into()),
+        }
+    }
+
+    /// Stops relying on the replicas of `chunks` on `node`, which are gone.
+    fn invalidate(&self, node: NodeId, chunks: &[ChunkId]) {
+        // Cancel the trims first, because they may count these replicas as verified.
+        let mut table = self.jobs.table();
+        for chunk in chunks {
+            table.cancel_trim(*chunk);
+        }
+        drop(table);
+        self.remember_losses(node, chunks);
+        self.remove_orphans(node, chunks);
+        self.end_grace(chunks);
+    }
+
+    /// Stops asking `node` to verify or delete replicas that it no longer has.
+    fn end_requests(&self, node: NodeId, chunks: &[ChunkId]) {
+        for chunk in chunks {
+            self.verify_queue.complete(node, *chunk);
+        }
+        self.jobs.table().end_deletions(node, chunks);
+    }
+
+    /// Remembers the loss of `chunks` on `node`, skipping committed chunks. Returns the number of
+    /// new entries.
+    ///
+    /// Call this before looking up the replicas in the metadata, so that a concurrent commit either
+    /// sees the entry or is visible to the lookup.
+    fn remember_losses(&self, node: NodeId, chunks: &[ChunkId]) -> usize {
+        // An upload that is resumed just after the report may have found the replica before it.
+        let relevant_until = Instant::now() + self.term.settings().session_lease;
+        let mut uncommitted = chunks.to_vec();
+        if !uncommitted.is_empty() {
+            self.term.read_records(|metadata| {
+                uncommitted.retain(|chunk| metadata.chunk(*chunk).is_none());
+            });
+        }
+        self.commits
+            .lock()
+            .record_lost(node, &uncommitted, relevant_until)
+    }
+
+    fn forget_losses(&self, replicas: impl Iterator<Item = (ChunkId, NodeId)>) {
+        let mut commits = self.commits.lock();
+        for (chunk, node) in replicas {
+            commits.forget_loss(node, chunk);
+        }
+    }
+
+    fn insert_orphans(&self, node: NodeId, replicas: &[ReportedReplica]) {
+        let mut table = self.orphans();
+        let now = Instant::now();
+        for replica in replicas {
+            table.insert(node, replica.chunk, replica.file, now);
+        }
+    }
+
+    /// Removes replicas that `node` no longer has, so that a later lookup does not record them.
+    fn remove_orphans(&self, node: NodeId, chunks: &[ChunkId]) {
+        let mut table = self.orphans();
+        for chunk in chunks {
+            table.remove(node, *chunk);
+        }
+    }
+
+    fn send(&self, message: WriterMessage) {
+        if self.messages.try_send(message).is_err() {
+            tracing::debug!("orphan message queue is full; cleanup will be delayed");
+        }
+    }
+
+    /// Locks the orphans and applies all queued messages, so that every access sees the effects of
+    /// the requests that completed before it.
+    fn orphans(&self) -> MappedMutexGuard<'_, OrphanTable> {
+        let mut state = self.orphans.lock();
+        let now = Instant::now();
+        while let Ok(message) = state.messages.try_recv() {
+            match message {
+                WriterMessage::Committed(chunks) => {
+                    for chunk in chunks {
+                        state.table.committed(chunk, now);
+                    }
+                }
+                WriterMessage::Abandoned(upload, ownership) => {
+                    state.table.abandoned(upload, ownership);
+                }
+            }
+        }
+        MutexGuard::map(state, |state| &mut state.table)
+    }
+
+    #[cfg(test)]
+    pub(super) fn stall(&self) -> impl Sized + '_ {
+        self.orphans.lock()
+    }
+}
+
+fn is_recorded(metadata: &MetaState, node: NodeId, chunk: ChunkId) -> bool {
+    metadata
+        .chunk(chunk)
+        .is_some_and(|record| record.replicas.contains(&node))
+}
+
+/// Returns whether an orphan whose chunk is not in the metadata will never be referenced.
+fn is_deletable(orphan: &DueOrphan, pins: &PinSnapshot) -> bool {
+    match orphan.status {
+        OrphanStatus::Recent => false,
+        OrphanStatus::Committed => true,
+        OrphanStatus::Abandoned(UploadOwnership::Verified) => {
+            pins.is_complete() && !pins.is_pinned(Pin::Upload(orphan.upload))
+        }
+        OrphanStatus::Abandoned(UploadOwnership::Unverified) | OrphanStatus::Expired => {
+            !pins.may_commit(orphan.upload, orphan.first_seen)
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Trims the excess replicas of over-replicated chunks.
+//!
+//! ```text
+//!   over-replicated chunk whose nodes have been stable for the grace period
+//!     │ choose the worst-placed replica
+//!     ▼
+//!   the other nodes read their replicas and check every block
+//!     │ the target number is verified in time
+//!     ▼
+//!   remove the replica from the metadata ──► tell its node to delete it, while enough others are live
+//! ```
+//!
+//! Deletion is irreversible, so it relies only on replicas that were read after the decision, not
+//! on the metadata or a chunk report. If the leader fails before the metadata changes, nothing has
+//! happened. If it fails afterwards, the node's next full chunk report records the replica again,
+//! and the next leader starts over.
+//!
+//! The candidates come from the latest redundancy report. Every step checks the chunk's current
+//! record and replica target again, so an outdated report can only delay a trim.
+//!
+//! The job table keeps the deletion until it is reported or abandoned, so that the command cannot
+//! hit a new replica that repair has placed on the same node.
+
+mod planner;
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+    time::Instant,
+};
+
+use dfs_common::{ChunkId, NodeId, node::NodeState};
+use dfs_fsm::{Command, EventKind, MetaState, StorageNode};
+use dfs_proto::status::RpcError;
+use dfs_sys::failpoint::{self, Failpoint};
+use parking_lot::Mutex;
+
+use super::{
+    chunk_reports::ChunkReportScheduler,
+    events::EventRecorder,
+    jobs::{
+        JobDispatcher,
+        spec::{JobKind, JobSpec},
+    },
+    nanos,
+    placement::ChunkAllocator,
+    redundancy::RedundancyMonitor,
+    term::LeaderTerm,
+    volumes::VolumeMonitor,
+};
+use crate::blocking::allow_blocking;
+
+/// Maximum number of over-replicated chunks scanned in one round.
+const SCAN_WINDOW: usize = 512;
+
+/// Plans trims, and deletes the excess replicas once the others are verified.
+pub(super) struct ReplicaTrimmer {
+    term: Arc<LeaderTerm>,
+    events: Arc<EventRecorder>,
+    volumes: Arc<VolumeMonitor>,
+    chunk_reports: Arc<ChunkReportScheduler>,
+    placement: Arc<ChunkAllocator>,
+    redundancy: Arc<RedundancyMonitor>,
+    jobs: Arc<JobDispatcher>,
+    /// Where the last round stopped among the over-replicated chunks.
+    cursor: Mutex<Option<ChunkId>>,
+}
+
+impl ReplicaTrimmer {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        events: &Arc<EventRecorder>,
+        redundancy: &Arc<RedundancyMonitor>,
+        volumes: &Arc<VolumeMonitor>,
+        chunk_reports: &Arc<ChunkReportScheduler>,
+        placement: &Arc<ChunkAllocator>,
+        jobs: &Arc<JobDispatcher>,
+    ) -> Self {
+        Self {
+            term: Arc::clone(term),
+            events: Arc::clone(events),
+            volumes: Arc::clone(volumes),
+            chunk_reports: Arc::clone(chunk_reports),
+            placement: Arc::clone(placement),
+            redundancy: Arc::clone(redundancy),
+            jobs: Arc::clone(jobs),
+            cursor: Mutex::default(),
+        }
+    }
+
+    /// Abandons stalled deletions and plans a round. `moved_from` returns the node that a rebalance
+    /// is moving a chunk away from, whose replica is trimmed in preference to the others.
+    pub(super) fn tick(&self, moved_from: impl Fn(ChunkId) -> Option<NodeId>) {
+        allow_blocking(|| {
+            self.abandon_stalled_deletions();
+            self.plan(moved_from);
+        });
+    }
+
+    /// Abandons deletions that could not be issued in time. The node's next full chunk report
+    /// records those replicas again.
+    fn abandon_stalled_deletions(&self) {
+        let mut table = self.jobs.table();
+        let metadata = self.term.snapshot();
+        let nodes = table.abandon_deletions(Instant::now(), |node, chunk| {
+            metadata.node(node).is_some_and(StorageNode::is_responsive)
+                && may_delete(&metadata, node, chunk)
+        });
+        if !nodes.is_empty() {
+            tracing::info!(
+                replicas = nodes.len(),
+                "keeping excess replicas for now: too few other replicas are live, or their node is down"
+            );
+        }
+        for node in nodes {
+            self.chunk_reports.repeat(node);
+        }
+    }
+
+    /// Plans trims for the next over-replicated chunks whose replicas are all on stable nodes.
+    fn plan(&self, moved_from: impl Fn(ChunkId) -> Option<NodeId>) {
+        let metadata = self.term.snapshot();
+        let report = self.redundancy.latest();
+        let grace = self.term.settings().trim_grace;
+        // After a restore, the replication factor may have been raised since the backup.
+        if metadata.restored().is_some()
+            || report.stats().over_replicated == 0
+            || self.term.started().elapsed() < grace
+            || !self.jobs.table().has_capacity(JobKind::Trim)
+        {
+            return;
+        }
+        let candidates = self.placement.candidates(&metadata);
+        let stable_since_ns = self.term.now_ns().saturating_sub(nanos(grace));
+        let stable: HashSet<NodeId> = metadata
+            .nodes()
+            .filter(|node| {
+                node.since_ns <= stable_since_ns && self.volumes.is_stable(node.id, grace)
+            })
+            .map(|node| node.id)
+            .collect();
+        let mut cursor = self.cursor.lock();
+        let chunks: Vec<ChunkId> = report.over_replicated(*cursor).take(SCAN_WINDOW).collect();
+        *cursor = chunks.get(SCAN_WINDOW - 1).copied();
+        drop(cursor);
+
+        for chunk in chunks {
+            let preferred = moved_from(chunk);
+            let mut table = self.jobs.table();
+            // Taken under the lock, so that it lacks every replica whose deletion has completed.
+            let metadata = self.term.snapshot();
+            let Some(record) = metadata.chunk(chunk) else {
+                continue;
+            };
+            let redundancy = metadata.redundancy_of(&record);
+            let replicas = &record.replicas;
+            if redundancy.is_over_replicated()
+                && replicas.iter().all(|node| stable.contains(node))
+                && table.has_capacity(JobKind::Trim)
+                && !table.is_deleting(chunk, replicas)
+                && let Some(trim) =
+                    planner::plan(replicas, redundancy.wanted, &candidates, preferred)
+            {
+                table.insert(chunk, JobSpec::Trim(trim), Instant::now());
+            }
+        }
+    }
+
+    /// Records that `node` has verified `chunks`, and removes from the metadata the excess replicas
+    /// whose peers are now all verified.
+    pub(super) async fn record_verified(
+        &self,
+        node: NodeId,
+        chunks: &[ChunkId],
+    ) -> Result<(), RpcError> {
+        let mut by_victim: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
+        allow_blocking(|| {
+            let mut table = self.jobs.table();
+            let metadata = self.term.snapshot();
+            let now = Instant::now();
+            for &chunk in chunks {
+                let victim = table.record_verified(node, chunk, now, |victim, verified| {
+                    is_safe_to_trim(&metadata, chunk, victim, verified)
+                });
+                if let Some(victim) = victim {
+                    by_victim.entry(victim).or_default().push(chunk);
+                }
+            }
+        });
+        // Every victim is tried, because each now has a deletion that must be recorded or ended.
+        let mut result = Ok(());
+        for (victim, chunks) in by_victim {
+            result = result.and(self.remove_from_metadata(victim, chunks).await);
+        }
+        result
+    }
+
+    async fn remove_from_metadata(
+        &self,
+        victim: NodeId,
+        chunks: Vec<ChunkId>,
+    ) -> Result<(), RpcError> {
+        tracing::info!(node = %victim, chunks = chunks.len(), "deleting excess replicas");
+        failpoint::hit(Failpoint::TrimConfirmed);
+        let command = Command::ReplicasLost {
+            node: victim,
+            chunks: chunks.clone(),
+        };
+        if let Err(error) = self.term.apply(command).await {
+            // A replica that is still recorded is not deleted. The next round finds it again.
+            self.jobs.table().end_deletions(victim, &chunks);
+            return Err(error);
+        }
+        failpoint::hit(Failpoint::TrimRecorded);
+        let bytes = self.term.read_records(|metadata| {
+            chunks
+                .iter()
+                .filter_map(|chunk| metadata.chunk(*chunk))
+                .map(|record| u64::from(record.length))
+                .sum()
+        });
+        self.events.record(EventKind::ReplicasTrimmed {
+            node: victim,
+            replicas: chunks.len() as u64,
+            bytes,
+        });
+        Ok(())
+    }
+
+    /// Returns up to `limit` excess replicas that `node` may delete now.
+    pub(super) fn issue_deletions(&self, node: NodeId, limit: usize) -> Vec<ChunkId> {
+        let mut table = self.jobs.table();
+        let metadata = self.term.snapshot();
+        table.issue_deletions(node, limit, Instant::now(), |chunk| {
+            may_delete(&metadata, node, chunk)
+        })
+    }
+}
+
+/// Returns whether the victim is recorded, and the verified replicas that are recorded on nodes in
+/// service suffice without it.
+fn is_safe_to_trim(
+    metadata: &MetaState,
+    chunk: ChunkId,
+    victim: NodeId,
+    verified: &[NodeId],
+) -> bool {
+    metadata.chunk(chunk).is_some_and(|record| {
+        let remaining = metadata.redundancy_among(&record, |node| {
+            verified.contains(&node.id) && node.state() == NodeState::Alive
+        });
+        record.replicas.contains(&victim)
+            && metadata.redundancy_of(&record).is_over_replicated()
+            && !remaining.is_under_replicated()
+    })
+}
+
+/// Returns whether the replica on `node` may be deleted now: either the chunk no longer exists, or
+/// this replica is unrecorded and enough others are on responsive nodes. The chunk's replica target
+/// may have been raised since the trim.
+fn may_delete(metadata: &MetaState, node: NodeId, chunk: ChunkId) -> bool {
+    metadata.chunk(chunk).is_none_or(|record| {
+        let readable = metadata.redundancy_among(&record, StorageNode::is_responsive);
+        !record.replicas.contains(&node) && readable.has_enough_live()
+    })
+}

@@ -1,0 +1,168 @@
+//! Chooses which excess replica to delete. Pure.
+
+use dfs_common::{NodeId, node::NodeState, redundancy::ChunkRedundancy};
+
+use crate::leader::{
+    jobs::spec::TrimSpec,
+    placement::policy::{self as placement, Candidate},
+};
+
+/// Rank of a replica for deletion; the highest score is deleted. The field order is the policy.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TrimScore {
+    /// Whether a rebalance is moving the chunk away from the node.
+    is_preferred: bool,
+    /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
+    shared_domains: usize,
+    /// Whether its node recently failed or is flapping.
+    recently_failed: bool,
+    /// Utilization of the node, in thousandths.
+    utilization: u64,
+    /// Tie-breaker: the newer node loses its replica.
+    id: NodeId,
+}
+
+/// Returns the trim of the replica on `preferred` if possible, otherwise of the worst-placed one.
+/// Returns `None` unless `wanted` other replicas remain on nodes in service.
+///
+/// Replicas on other nodes are neither counted nor chosen. A suspect or dead node cannot execute a
+/// deletion. A replica on a draining node stays readable until the node is removed, and counts again
+/// if the drain is cancelled.
+pub(super) fn plan(
+    replicas: &[NodeId],
+    wanted: u32,
+    candidates: &[Candidate],
+    preferred: Option<NodeId>,
+) -> Option<TrimSpec> {
+    let in_service: Vec<&Candidate> = replicas
+        .iter()
+        .filter_map(|id| placement::find(candidates, *id))
+        .filter(|node| node.state == NodeState::Alive)
+        .collect();
+    if !ChunkRedundancy::with_replicas(in_service.len() as u32, wanted).is_over_replicated() {
+        return None;
+    }
+    let others = |id: NodeId| in_service.iter().filter(move |other| other.id != id);
+    let victim = in_service.iter().max_by_key(|node| TrimScore {
+        is_preferred: preferred == Some(node.id),
+        shared_domains: others(node.id).map(|o| node.shared_domains(o)).sum(),
+        recently_failed: node.recently_failed,
+        utilization: node.used_bytes.saturating_mul(1000) / node.capacity_bytes.max(1),
+        id: node.id,
+    })?;
+    Some(TrimSpec {
+        victim: victim.id,
+        verifiers: others(victim.id).map(|other| other.id).collect(),
+        required: wanted as usize,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn node(id: u32, state: NodeState, rack: &str, used: u64) -> Candidate {
+        Candidate {
+            id: NodeId(id),
+            state,
+            draining: state == Draining,
+            rack: rack.into(),
+            host: String::new(),
+            capacity_bytes: 1000,
+            used_bytes: used,
+            outstanding_bytes: 0,
+            active_streams: 0,
+            recently_failed: false,
+        }
+    }
+
+    use NodeState::{Alive, Dead, Draining, Suspect};
+
+    fn ids(ids: &[u32]) -> Vec<NodeId> {
+        ids.iter().copied().map(NodeId).collect()
+    }
+
+    fn victim(replicas: &[NodeId], nodes: &[Candidate], wanted: usize) -> Option<NodeId> {
+        plan(replicas, wanted as u32, nodes, None).map(|trim| trim.victim)
+    }
+
+    #[test]
+    fn worst_placed_replica_is_victim() {
+        let mut nodes = [
+            node(1, Alive, "a", 10),
+            node(2, Alive, "b", 900),
+            node(3, Alive, "c", 10),
+            node(4, Alive, "a", 500),
+        ];
+        let all = ids(&[1, 2, 3, 4]);
+        assert_eq!(
+            victim(&all, &nodes, 3),
+            Some(NodeId(4)),
+            "the victim is the fuller node of the shared rack"
+        );
+        nodes[3].rack = "d".into();
+        assert_eq!(
+            victim(&all, &nodes, 3),
+            Some(NodeId(2)),
+            "the victim is the fullest node"
+        );
+        nodes[2].state = Draining;
+        assert_eq!(
+            victim(&all, &nodes, 3),
+            None,
+            "a replica on a draining node is not excess"
+        );
+        assert_eq!(victim(&all, &nodes, 2), Some(NodeId(2)));
+        nodes[0].state = Suspect;
+        assert_eq!(
+            victim(&all, &nodes, 2),
+            None,
+            "only one readable replica would remain"
+        );
+        assert_eq!(victim(&ids(&[2, 3, 4]), &nodes, 2), None);
+        nodes[0].state = Dead;
+        assert_eq!(victim(&all, &nodes, 1), Some(NodeId(2)));
+    }
+
+    #[test]
+    fn source_of_a_move_is_victim_while_it_is_in_service() {
+        let mut nodes = [1, 2, 3, 4].map(|id| node(id, Alive, "", u64::from(id)));
+        let all = ids(&[1, 2, 3, 4]);
+        let trim = plan(&all, 2, &nodes, Some(NodeId(1))).expect("over-replicated");
+        assert_eq!(trim.victim, NodeId(1));
+        assert_eq!(trim.verifiers[..], ids(&[2, 3, 4]));
+        nodes[0].state = Suspect;
+        let trim = plan(&all, 2, &nodes, Some(NodeId(1))).expect("over-replicated");
+        assert_eq!(trim.victim, NodeId(4));
+        assert_eq!(trim.verifiers[..], ids(&[2, 3]));
+    }
+
+    proptest! {
+        #[test]
+        fn trim_leaves_target_number_of_live_replicas(
+            states in proptest::collection::vec(0..5u8, 1..7),
+            racks in proptest::collection::vec(0..3u8, 7),
+            fills in proptest::collection::vec(0..1000u64, 7),
+            replication in 1..4usize,
+        ) {
+            let nodes: Vec<Candidate> = (0..states.len())
+                .map(|i| {
+                    let state = [Alive, Alive, Suspect, Dead, Draining][usize::from(states[i])];
+                    node(u32::try_from(i).expect("few"), state, &racks[i].to_string(), fills[i])
+                })
+                .collect();
+            let replicas: Vec<NodeId> = nodes.iter().map(|n| n.id).collect();
+            let sure = |left: &[NodeId]| nodes.iter().filter(|n| n.state == Alive && left.contains(&n.id)).count();
+            match victim(&replicas, &nodes, replication) {
+                Some(gone) => {
+                    let left: Vec<NodeId> = replicas.iter().copied().filter(|id| *id != gone).collect();
+                    prop_assert!(sure(&left) >= replication);
+                    prop_assert!(nodes.iter().any(|n| n.id == gone && n.state == Alive));
+                }
+                None => prop_assert!(sure(&replicas) <= replication),
+            }
+        }
+    }
+}

@@ -34,40 +34,14 @@ pub const WARMUP_BATCH_MAX: usize = 1024;
 /// operations that are still queued.
 pub const TRACE_REQUEST: &str = "trace";
 
-/// A dfs mount in the kernel's mount table.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct MountEntry {
-    /// Minor device number (the major number is 0). Appears in the socket name and names the
-    /// mount's directory in `/sys/fs/fuse/connections`.
-    pub device: u32,
-    /// The mount point.
-    pub path: PathBuf,
-    /// The mount source: metadata node addresses and the mounted directory.
-    pub source: String,
-}
-
 /// Lists all dfs mounts in mount order, including those hidden by a later mount.
 ///
 /// # Errors
 /// The kernel's mount table cannot be read.
-pub fn list_mounts() -> io::Result<Vec<MountEntry>> {
-    let mounts = mount_table::read()?
-        .into_iter()
-        .filter(|mount| mount.kind == mount_table::DFS);
-    Ok(mounts
-        .map(
-            |Mount {
-                 device: (_, device),
-                 path,
-                 source,
-                 ..
-             }| MountEntry {
-                device,
-                path,
-                source,
-            },
-        )
-        .collect())
+pub fn list_mounts() -> io::Result<Vec<Mount>> {
+    let mut mounts = mount_table::read()?;
+    mounts.retain(|mount| mount.kind == mount_table::DFS);
+    Ok(mounts)
 }
 
 /// Returns the minor device number of the dfs mount visible at `path` (absolute and canonical), or
@@ -99,8 +73,7 @@ pub fn run_dir(is_root: bool) -> PathBuf {
 }
 
 /// Returns all directories that may contain control sockets.
-#[must_use]
-pub fn run_dirs() -> Vec<PathBuf> {
+pub(crate) fn run_dirs() -> Vec<PathBuf> {
     let mut dirs = vec![
         run_dir(true),
         run_dir(false),
@@ -129,22 +102,19 @@ pub struct MountStatus {
     /// Seconds since this process started to serve the mount.
     pub uptime_s: u64,
     /// Whether a supervisor restarts the process if it dies.
-    #[serde(default)]
     pub is_supervised: bool,
     /// Number of processes that served the mount before this one.
-    #[serde(default)]
     pub predecessors: u64,
     /// Whether the process is flushing dirty data in preparation for a mount takeover.
-    #[serde(default)]
     pub is_upgrading: bool,
     /// Why the last upgrade failed, if the old binary kept serving.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub upgrade_error: Option<String>,
     /// Why the configured log cannot be written.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub log_error: Option<String>,
     /// With `-o stale`, the address of the metadata node that serves the mount's reads.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub metadata_node: Option<String>,
     /// Whether the metadata leader responded to a probe made for this status.
     pub is_reachable: bool,
@@ -317,16 +287,16 @@ pub struct TracedOperation {
     /// The file or directory.
     pub path: String,
     /// The destination of `rename`, `link` or `copy_file_range`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// The name of the extended attribute.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub xattr: Option<String>,
     /// Position in the file, in bytes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
     /// Bytes transferred or allocated (requested, after an error), or the new size for `setattr`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
     /// The symbolic errno, such as `ENOENT`; `None` on success.
     pub error: Option<String>,

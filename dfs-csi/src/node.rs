@@ -5,7 +5,6 @@
 //! upgraded while applications use their volumes. See `docs/adr/0031-csi-mounts-outlive-the-plugin.md`.
 
 mod args;
-mod control;
 mod credentials;
 mod error;
 mod host;

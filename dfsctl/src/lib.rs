@@ -18,9 +18,10 @@ pub mod global_args;
 pub mod help;
 
 mod context;
-mod format;
+mod local;
 mod mount_path;
 mod output;
+mod progress;
 mod secret;
 mod table;
 

@@ -23,12 +23,15 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use dfs_client::Dfs;
 use dfs_common::disk_report::FileSystemUsage;
+use dfs_control::{
+    mount_control::MountStatus,
+    mount_socket::{ControlSocket, RESPONSE_TIMEOUT, UpgradeOutcome},
+};
 use dfs_sys::atomic_file::{self, DirLock};
 use tokio::runtime::Handle;
 
 use super::{
     args::NodeArgs,
-    control::{ControlSocket, UpgradeOutcome},
     credentials::CredentialSource,
     error::NodeError,
     host::HostProcess,
@@ -75,6 +78,7 @@ pub(super) struct MountManager {
     operations: VolumeLocks,
     /// Separate from `operations`, so that a hung statfs(2) cannot prevent unmounting.
     stats_requests: VolumeLocks,
+    runtime: Handle,
     _state_lock: DirLock,
 }
 
@@ -107,12 +111,13 @@ impl MountManager {
                 layout.clone(),
                 key,
                 state_dir.join(KEYS),
-                runtime,
+                runtime.clone(),
             ),
             layout,
             state_dir,
             operations: VolumeLocks::default(),
             stats_requests: VolumeLocks::default(),
+            runtime,
             _state_lock: state_lock,
         })
     }
@@ -235,7 +240,7 @@ impl MountManager {
             return Err(NodeError::NotMounted(path));
         };
         // The control socket has a timeout, and statfs(2) has none.
-        let probe = self.control_socket(point).status().and_then(|status| {
+        let probe = self.mount_status(point).and_then(|status| {
             let usage = atomic_file::file_system_usage(&path).context("statfs failed")?;
             Ok((status, usage))
         });
@@ -280,8 +285,7 @@ impl MountManager {
         sandbox
             .copy_resolver_config()
             .context("cannot copy the resolver configuration")?;
-        let control = self.control_socket(&staged);
-        let status = control.status()?;
+        let status = self.mount_status(&staged)?;
         let is_current = self.program.is_run_by(status.pid);
         if is_current.context("cannot identify the program of the mount")? {
             tracing::info!(volume = %id, pid = status.pid, "adopted the mount");
@@ -300,16 +304,21 @@ impl MountManager {
             .context("cannot install the new mount.dfs")?;
         // Committing dirty data can take long, and pods can be published in the meantime.
         drop(guard);
-        match control.upgrade(status.pid)? {
+        let control = self.control_socket(&staged);
+        let outcome = self.runtime.block_on(control.upgrade(status.pid));
+        match outcome.context("cannot request the upgrade")? {
             UpgradeOutcome::Upgraded(status) => {
                 tracing::info!(volume = %id, pid = status.pid, status.version, "upgraded the mount");
             }
-            UpgradeOutcome::RolledBack(reason) => tracing::error!(
+            UpgradeOutcome::RolledBack { reason, .. } => tracing::error!(
                 volume = %id,
                 "cannot upgrade the mount: {reason}; it keeps its version until it is unstaged"
             ),
             UpgradeOutcome::Rejected(reason) => {
                 return Err(anyhow!("the upgrade was rejected: {reason}").into());
+            }
+            UpgradeOutcome::NoSuccessor => {
+                return Err(anyhow!("no process has taken over the mount").into());
             }
         }
         Ok(())
@@ -359,7 +368,15 @@ impl MountManager {
     }
 
     fn control_socket(&self, point: &MountPoint) -> ControlSocket {
-        ControlSocket::new(&self.launch.run_dir, point.mount.device.1)
+        ControlSocket::new(Some(&self.launch.run_dir), point.mount.device.1)
+    }
+
+    /// Retries briefly, because no process listens just after mounting.
+    fn mount_status(&self, point: &MountPoint) -> anyhow::Result<MountStatus> {
+        let control = self.control_socket(point);
+        let status = control.wait_for_status(RESPONSE_TIMEOUT, |_| true);
+        let status = self.runtime.block_on(status);
+        status.context("mount.dfs does not respond")
     }
 
     fn list(&self, subdirectory: &str) -> anyhow::Result<Vec<PathBuf>> {

@@ -10,11 +10,10 @@
 //! `upgrade` prints `{path, before: {pid, version}, now: {pid, version}}`.
 
 mod trace;
+mod view;
 
 use std::{
-    io,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -24,40 +23,22 @@ use dfs_admin::{
     format::{bytes, format_utc, pluralize},
 };
 use dfs_common::units::HumanDuration;
-use dfs_control::mount_control::{
-    self, ABORT_REQUEST, AbortResponse, CacheMode, MountEntry, MountStatus, STATUS_REQUEST,
-    UPGRADE_REQUEST, UpgradeResponse,
+use dfs_control::{
+    mount_control::{CacheMode, MountStatus},
+    mount_socket::{ControlError, ControlSocket, UPGRADE_TIMEOUT, UpgradeOutcome},
 };
-use serde::{Serialize, de::DeserializeOwned};
+use dfs_daemon::mount_table::Mount;
 use serde_json::json;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::UnixStream,
-    time::{Instant, sleep, timeout},
-};
 
+use self::view::TAKEOVER_HINT;
+pub(super) use self::view::{MountState, MountView};
 use crate::{
     context::Context,
-    format::{Align, Table},
     help::examples,
+    local::{detach_mount, dfs_mounts},
+    table::Table,
 };
 
-/// Timeout of a control request. The mount itself waits up to one second for the cluster. If its
-/// process has died, a new one usually takes over within milliseconds.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of an upgrade. The old process first flushes all open files.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Hint shown during a mount takeover.
-const TAKEOVER_HINT: &str = "the mount process is flushing open files so that a new process can take over; do not kill \
- it, or unflushed data will be lost";
-/// Interval between checks whether a new process has taken over a mount.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Socket errors that indicate that the peer has exited.
-const PEER_EXITED: [io::ErrorKind; 3] = [
-    io::ErrorKind::UnexpectedEof,
-    io::ErrorKind::ConnectionReset,
-    io::ErrorKind::BrokenPipe,
-];
 /// Maximum number of in-flight operations that `status` prints per mount.
 const OPERATIONS_SHOWN: usize = 20;
 
@@ -134,316 +115,64 @@ pub struct AbortArgs {
 }
 
 pub(super) fn run(context: &Context, args: &MountArgs) -> Result<(), CliError> {
-    let dirs = args
-        .run_dir
-        .clone()
-        .map_or_else(mount_control::run_dirs, |dir| vec![dir]);
+    let run_dir = args.run_dir.as_deref();
     match &args.command {
-        MountCommand::List => list(context, &dirs),
-        MountCommand::Status(args) => status(context, &dirs, args),
-        MountCommand::Trace(args) => trace::run(context, &dirs, args),
-        MountCommand::Abort(args) => abort(context, &dirs, args),
-        MountCommand::Upgrade(args) => upgrade(context, &dirs, args),
+        MountCommand::List => list(context, run_dir),
+        MountCommand::Status(args) => status(context, run_dir, args),
+        MountCommand::Trace(args) => trace::run(context, run_dir, &find_mount(&args.path)?, args),
+        MountCommand::Abort(args) => abort(context, run_dir, args),
+        MountCommand::Upgrade(args) => upgrade(context, run_dir, args),
     }
 }
 
-/// State of a mount.
-#[derive(Debug)]
-pub(super) enum MountState {
-    /// The mount responded.
-    Responding(Box<MountStatus>),
-    /// The process exists but does not respond.
-    Unresponsive(Option<i32>),
-    /// The process has exited.
-    Dead,
-    /// The mount has no socket in the known directories, or the socket cannot be used.
-    Unknown(String),
-}
-
-impl MountState {
-    fn name(&self) -> &'static str {
-        match self {
-            Self::Responding(report) if report.is_upgrading => "upgrading",
-            Self::Responding(report) if report.is_reachable => "serving",
-            Self::Responding(_) => "disconnected",
-            Self::Unresponsive(_) => "not-responding",
-            Self::Dead => "dead",
-            Self::Unknown(_) => "unknown",
-        }
-    }
-
-    /// The error of a command that needs a response from the mount at `path`.
-    fn error(&self, path: &Path) -> CliError {
-        CliError::local(self.describe(path)).hint(self.advice(path).unwrap_or_default())
-    }
-
-    /// A sentence that says what the mount at `path` is doing.
-    pub(super) fn describe(&self, path: &Path) -> String {
-        let state = match self.name() {
-            "unknown" => "in an unknown state",
-            "not-responding" => "not responding",
-            name => name,
-        };
-        format!("the mount at {} is {state}", path.display())
-    }
-
-    pub(super) fn advice(&self, path: &Path) -> Option<String> {
-        let path = path.display();
-        match self {
-            Self::Responding(report) if report.is_upgrading => Some(TAKEOVER_HINT.to_owned()),
-            Self::Responding(report) => report.unreachable.as_ref().map(|reason| {
-                format!(
-                    "no metadata leader responds ({reason}); see `dfsctl meta status`. The mount \
-                     recovers automatically, and `dfsctl mount abort {path}` fails the \
-                     pending operations"
-                )
-            }),
-            Self::Unresponsive(Some(pid)) => Some(format!(
-                "process {pid} does not respond; run `kill -9 {pid}` so that its supervisor \
-                 starts a new one, or run `umount -l {path}` if there is no supervisor"
-            )),
-            Self::Unresponsive(None) => Some(format!(
-                "the mount process does not respond; run `umount -l {path}` to unmount it"
-            )),
-            Self::Dead => Some(format!(
-                "the mount process has exited; run `umount -l {path}` and mount again"
-            )),
-            Self::Unknown(reason) => Some(reason.clone()),
-        }
-    }
-}
-
-/// Mounts in the order of the mount table. Bind mounts of the same file system are listed once.
-pub(super) fn find_mounts(path: Option<&Path>) -> Result<Vec<MountEntry>, CliError> {
-    let mut all = mount_control::list_mounts()
-        .map_err(|error| CliError::io("cannot read the mount table", &error))?;
-    if let Some(path) = path {
-        // Not with `canonicalize`, which would access the mount and could hang.
-        let absolute_path =
-            std::path::absolute(path).map_err(|error| CliError::io(path.display(), &error))?;
-        all.retain(|mount| mount.path == absolute_path);
-        // If several file systems are mounted on a path, only the last one is visible.
-        all.drain(..all.len().saturating_sub(1));
-        if all.is_empty() {
-            return Err(CliError::not_found(format!(
-                "{} is not a dfs mount",
-                absolute_path.display()
-            ))
-            .hint("use the path that `dfsctl mount list` shows"));
-        }
-    }
-    let mut seen = std::collections::BTreeSet::new();
-    all.retain(|mount| seen.insert(mount.device));
-    Ok(all)
-}
-
-/// Sends a request to the control socket of a mount. If the mount process has exited, waits for its
-/// successor.
-async fn send_request<T: DeserializeOwned>(
-    dirs: &[PathBuf],
-    mount: &MountEntry,
-    request: &str,
-) -> Result<T, MountState> {
-    let deadline = Instant::now() + RESPONSE_TIMEOUT;
-    loop {
-        match try_request(dirs, mount, request).await {
-            Err(MountState::Dead) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            response => return response,
-        }
-    }
-}
-
-/// Connects to the control socket of a mount, and also returns the socket's path.
-async fn connect(
-    dirs: &[PathBuf],
-    mount: &MountEntry,
-) -> Result<(UnixStream, PathBuf), MountState> {
-    let mut last_state = MountState::Unknown(
-        "cannot find the control socket of the mount; check --run-dir".to_owned(),
-    );
-    for dir in dirs {
-        let path = mount_control::socket(dir, mount.device);
-        match UnixStream::connect(&path).await {
-            Ok(stream) => return Ok((stream, path)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                last_state = MountState::Dead;
-            }
-            Err(error) => last_state = MountState::Unknown(format!("{}: {error}", path.display())),
-        }
-    }
-    Err(last_state)
-}
-
-async fn try_request<T: DeserializeOwned>(
-    dirs: &[PathBuf],
-    mount: &MountEntry,
-    request: &str,
-) -> Result<T, MountState> {
-    let (mut stream, path) = connect(dirs, mount).await?;
-    let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
-    let exchange = async {
-        stream.write_all(format!("{request}\n").as_bytes()).await?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await?;
-        serde_json::from_str(&text).map_err(io::Error::from)
-    };
-    let limit = if request == UPGRADE_REQUEST {
-        UPGRADE_TIMEOUT
-    } else {
-        RESPONSE_TIMEOUT
-    };
-    match timeout(limit, exchange).await {
-        Ok(Ok(response)) => Ok(response),
-        // The process exited during the request.
-        Ok(Err(error)) if PEER_EXITED.contains(&error.kind()) => Err(MountState::Dead),
-        Ok(Err(error)) => Err(MountState::Unknown(format!(
-            "invalid response from {}: {error}",
-            path.display()
-        ))),
-        Err(_) => Err(MountState::Unresponsive(pid)),
-    }
-}
-
-pub(super) async fn state(dirs: &[PathBuf], mount: &MountEntry) -> MountState {
-    send_request(dirs, mount, STATUS_REQUEST).await.map_or_else(
-        |state| state,
-        |report| MountState::Responding(Box::new(report)),
-    )
-}
-
-/// Returns the status of a mount, or `None` if it does not respond or this user may not query it.
-/// Uses the run directory in `DFS_RUN_DIR`, or else the default ones.
-pub(super) async fn query_status(mount: &MountEntry) -> Option<MountStatus> {
-    let dirs = std::env::var_os("DFS_RUN_DIR")
-        .map_or_else(mount_control::run_dirs, |dir| vec![dir.into()]);
-    send_request(&dirs, mount, STATUS_REQUEST).await.ok()
-}
-
-fn states(
-    context: &Context,
-    dirs: &[PathBuf],
-    found: Vec<MountEntry>,
-) -> Vec<(MountEntry, MountState)> {
-    context.block_on(async {
-        let mut states = Vec::with_capacity(found.len());
-        for mount in found {
-            let state = state(dirs, &mount).await;
-            states.push((mount, state));
-        }
-        states
+/// Returns the last dfs mount on `path`, which hides the earlier ones.
+fn find_mount(path: &Path) -> Result<Mount, CliError> {
+    // Not with `canonicalize`, which would access the mount and could hang.
+    let path = std::path::absolute(path).map_err(|error| CliError::io(path.display(), &error))?;
+    let found = dfs_mounts()?.into_iter().rfind(|mount| mount.path == path);
+    found.ok_or_else(|| {
+        CliError::not_found(format!("{} is not a dfs mount", path.display()))
+            .hint("use the path that `dfsctl mount list` shows")
     })
 }
 
-/// A mount in the output of `mount list --json` and `mount status --json`.
-#[derive(Serialize)]
-pub(super) struct MountJson<'a> {
-    path: String,
-    source: &'a str,
-    device: u32,
-    state: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pid: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    report: Option<&'a MountStatus>,
+fn list(context: &Context, run_dir: Option<&Path>) -> Result<(), CliError> {
+    let mounts = context.block_on(MountView::query_all(run_dir, dfs_mounts()?));
+    let table = Table::new(&mounts)
+        .left("PATH", |mount| &mount.path)
+        .left("SOURCE", |mount| &mount.source)
+        .left("STATE", |mount| mount.state)
+        .right("PID", |mount| {
+            mount.pid.map_or("-".to_owned(), |pid| pid.to_string())
+        })
+        .right("WAITING", |mount| match (&mount.report, mount.pid) {
+            (Some(report), _) => report.operations_in_flight.to_string(),
+            (None, Some(_)) => "?".to_owned(),
+            (None, None) => "-".to_owned(),
+        });
+    context.out.print(&mounts, &table.lines())
 }
 
-impl<'a> MountJson<'a> {
-    pub(super) fn new(mount: &'a MountEntry, state: &'a MountState) -> Self {
-        let (pid, report) = match state {
-            MountState::Responding(report) => (Some(report.pid.into()), Some(&**report)),
-            MountState::Unresponsive(pid) => (pid.map(i64::from), None),
-            MountState::Dead | MountState::Unknown(_) => (None, None),
-        };
-        Self {
-            path: mount.path.to_string_lossy().into_owned(),
-            source: &mount.source,
-            device: mount.device,
-            state: state.name(),
-            pid,
-            report,
-        }
-    }
-}
-
-fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), CliError> {
-    let states = states(context, dirs, find_mounts(None)?);
-    if context.out.json {
-        return context.out.print_json(
-            &states
-                .iter()
-                .map(|(mount, state)| MountJson::new(mount, state))
-                .collect::<Vec<_>>(),
-        );
-    }
-    let mut table = Table::new(&[
-        ("PATH", Align::Left),
-        ("SOURCE", Align::Left),
-        ("STATE", Align::Left),
-        ("PID", Align::Right),
-        ("WAITING", Align::Right),
-    ]);
-    for (mount, state) in &states {
-        let (pid, waiting) = match state {
-            MountState::Responding(report) => (
-                report.pid.to_string(),
-                report.operations_in_flight.to_string(),
-            ),
-            MountState::Unresponsive(Some(pid)) => (pid.to_string(), "?".to_owned()),
-            MountState::Unresponsive(None) | MountState::Dead | MountState::Unknown(_) => {
-                ("-".to_owned(), "-".to_owned())
-            }
-        };
-        let path = mount.path.display().to_string();
-        table.row(vec![
-            path,
-            mount.source.clone(),
-            state.name().to_owned(),
-            pid,
-            waiting,
-        ]);
-    }
-    context.out.lines(&table.lines())
-}
-
-fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), CliError> {
-    let states = states(context, dirs, find_mounts(args.path.as_deref())?);
-    if context.out.json {
-        context.out.print_json(
-            &states
-                .iter()
-                .map(|(mount, state)| MountJson::new(mount, state))
-                .collect::<Vec<_>>(),
-        )?;
-    } else {
-        for (mount, state) in &states {
-            context.out.lines(&lines(mount, state))?;
-        }
-    }
-    let unhealthy_mounts: Vec<_> = states
+fn status(context: &Context, run_dir: Option<&Path>, args: &StatusArgs) -> Result<(), CliError> {
+    let mounts = match &args.path {
+        Some(path) => vec![find_mount(path)?],
+        None => dfs_mounts()?,
+    };
+    let mounts = context.block_on(MountView::query_all(run_dir, mounts));
+    let lines: Vec<_> = mounts.iter().flat_map(lines).collect();
+    context.out.print(&mounts, &lines)?;
+    match mounts
         .iter()
-        .filter(|(_, state)| state.name() != "serving")
-        .collect();
-    match unhealthy_mounts.as_slice() {
-        [] => Ok(()),
-        [(mount, state), ..] => {
-            let error = CliError::unhealthy(state.describe(&mount.path));
-            Err(match state.advice(&mount.path) {
-                Some(advice) => error.hint(advice),
-                None => error,
-            })
-        }
+        .find(|mount| mount.state != MountState::Serving)
+    {
+        Some(mount) => Err(CliError::unhealthy(mount.describe()).hint(&mount.advice)),
+        None => Ok(()),
     }
 }
 
-fn lines(mount: &MountEntry, state: &MountState) -> Vec<String> {
-    let mut lines = vec![format!(
-        "{}  {}  {}",
-        mount.path.display(),
-        mount.source,
-        state.name()
-    )];
-    let MountState::Responding(report) = state else {
+fn lines(mount: &MountView) -> Vec<String> {
+    let mut lines = vec![format!("{}  {}  {}", mount.path, mount.source, mount.state)];
+    let Some(report) = &mount.report else {
         return lines;
     };
 
@@ -566,19 +295,16 @@ fn describe_cache(cache: CacheMode) -> String {
     }
 }
 
-fn abort(context: &Context, dirs: &[PathBuf], args: &AbortArgs) -> Result<(), CliError> {
-    let mount = find_mounts(Some(&args.path))?
-        .pop()
-        .expect("find fails if there is no such mount");
-    let response = context.block_on(send_request::<AbortResponse>(dirs, &mount, ABORT_REQUEST));
-    let operations = response.as_ref().map_or(0, |aborted| aborted.operations);
-    if let Err(state) = &response
-        && !args.detach
-    {
-        return Err(state.error(&mount.path));
-    }
+fn abort(context: &Context, run_dir: Option<&Path>, args: &AbortArgs) -> Result<(), CliError> {
+    let mount = find_mount(&args.path)?;
+    let socket = ControlSocket::new(run_dir, mount.device.1);
+    let operations = match context.block_on(socket.abort()) {
+        Ok(operations) => operations,
+        Err(_) if args.detach => 0,
+        Err(error) => return Err(MountView::new(&mount, Err(error)).to_error()),
+    };
     if args.detach {
-        detach(&mount.path)?;
+        detach_mount(&mount.path)?;
     }
     if context.out.json {
         let path = mount.path.to_string_lossy();
@@ -597,91 +323,60 @@ fn abort(context: &Context, dirs: &[PathBuf], args: &AbortArgs) -> Result<(), Cl
     ))
 }
 
-fn upgrade(context: &Context, dirs: &[PathBuf], args: &UpgradeArgs) -> Result<(), CliError> {
-    let mount = find_mounts(Some(&args.path))?
-        .pop()
-        .expect("find fails if there is no such mount");
-    let state_error = |state: &MountState| state.error(&mount.path);
-    let (before, now) = context.block_on(async {
-        let before = send_request::<MountStatus>(dirs, &mount, STATUS_REQUEST).await.map_err(|state| state_error(&state))?;
-        if before.is_upgrading {
-            return Err(state_error(&MountState::Responding(Box::new(before))));
-        }
-        let response = send_request::<UpgradeResponse>(dirs, &mount, UPGRADE_REQUEST).await.map_err(|state| match state {
-            // The process has just responded, so it is busy, not hung.
-            MountState::Unresponsive(_) => {
-                let path = mount.path.display();
-let limit = HumanDuration(UPGRADE_TIMEOUT);
-                let error = CliError::local(format!("the upgrade of {path} is still in progress after {limit}"));
-                error.hint(format!("{TAKEOVER_HINT}. `dfsctl mount status {path}` shows a new pid when it is done; \
-                 otherwise see the log of the mount"))
-            }
-            state => state_error(&state),
-        })?;
-        if let Some(reason) = response.error {
-            let error =
-                CliError::local(format!("cannot upgrade {} (process {}): {reason}", mount.path.display(), before.pid));
-            return Err(error.hint("nothing was changed; try again, or unmount and mount again"));
-        }
-        let next = async {
-            loop {
-                match send_request::<MountStatus>(dirs, &mount, STATUS_REQUEST).await {
-                    Ok(now) if now.pid != before.pid => return now,
-                    Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
-                }
-            }
-        };
-        let now = timeout(UPGRADE_TIMEOUT, next).await.map_err(|_| {
-            let error = CliError::local(format!("no new process has taken over {} yet", mount.path.display()));
-            error.hint("see `dfsctl mount status` and the log of the mount (-o log_file=FILE)")
-        })?;
-        if let Some(reason) = &now.upgrade_error {
-            let path = mount.path.display();
-            let error =
-                CliError::local(format!("{path} is still served by the old version, process {}: {reason}", now.pid));
-            return Err(
-                error.hint("open files and locks are unaffected; to change the version, unmount and \
-                 mount again")
-            );
-        }
-        Ok((before, now))
-    })?;
+fn upgrade(context: &Context, run_dir: Option<&Path>, args: &UpgradeArgs) -> Result<(), CliError> {
+    let mount = find_mount(&args.path)?;
+    let socket = ControlSocket::new(run_dir, mount.device.1);
+    let before = match context.block_on(socket.status()) {
+        Ok(status) if !status.is_upgrading => status,
+        response => return Err(MountView::new(&mount, response).to_error()),
+    };
+    let now = context.block_on(take_over(&socket, &mount, before.pid))?;
+    let path = mount.path.to_string_lossy();
     if context.out.json {
         let process =
             |report: &MountStatus| json!({ "pid": report.pid, "version": report.version });
-        let path = mount.path.to_string_lossy();
         return context.out.print_json(
             &json!({ "path": path, "before": process(&before), "now": process(&now) }),
         );
     }
     context.out.line(format!(
-        "process {} (version {}) has handed {} over to process {} (version {})",
-        before.pid,
-        before.version,
-        mount.path.display(),
-        now.pid,
-        now.version
+        "process {} (version {}) has handed {path} over to process {} (version {})",
+        before.pid, before.version, now.pid, now.version
     ))
 }
 
-/// Unmounts lazily, which does not involve the process of the mount.
-fn detach(path: &Path) -> Result<(), CliError> {
-    let mut cause = String::new();
-    for (program, flags) in [("umount", &["-l"][..]), ("fusermount3", &["-u", "-z"])] {
-        match Command::new(program)
-            .args(flags)
-            .arg("--")
-            .arg(path)
-            .stdin(Stdio::null())
-            .output()
-        {
-            Ok(output) if output.status.success() => return Ok(()),
-            Ok(output) => cause = String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-            Err(error) => cause = format!("{program}: {error}"),
+/// Replaces the process `pid`, which has just responded, and returns the status of its successor.
+async fn take_over(
+    socket: &ControlSocket,
+    mount: &Mount,
+    pid: u32,
+) -> Result<MountStatus, CliError> {
+    let path = mount.path.display();
+    Err(match socket.upgrade(pid).await {
+        Ok(UpgradeOutcome::Upgraded(status)) => return Ok(*status),
+        Ok(UpgradeOutcome::Rejected(reason)) => {
+            CliError::local(format!("cannot upgrade {path} (process {pid}): {reason}"))
+                .hint("nothing was changed; try again, or unmount and mount again")
         }
-    }
-    Err(CliError::local(format!(
-        "cannot unmount {}: {cause}",
-        path.display()
-    )))
+        Ok(UpgradeOutcome::RolledBack { pid, reason }) => CliError::local(format!(
+            "{path} is still served by the old version, process {pid}: {reason}"
+        ))
+        .hint(
+            "open files and locks are unaffected; to change the version, unmount and mount again",
+        ),
+        Ok(UpgradeOutcome::NoSuccessor) => {
+            CliError::local(format!("no new process has taken over {path} yet"))
+                .hint("see `dfsctl mount status` and the log of the mount (-o log_file=FILE)")
+        }
+        // The process is busy, not hung.
+        Err(ControlError::Unresponsive(_)) => CliError::local(format!(
+            "the upgrade of {path} is still in progress after {}",
+            HumanDuration(UPGRADE_TIMEOUT)
+        ))
+        .hint(format!(
+            "{TAKEOVER_HINT}. `dfsctl mount status {path}` shows a new pid when it is done; \
+             otherwise see the log of the mount"
+        )),
+        Err(error) => MountView::new(mount, Err(error)).to_error(),
+    })
 }

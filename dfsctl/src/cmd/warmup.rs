@@ -7,9 +7,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, BufRead as _, BufReader, Write as _},
-    os::unix::{fs::MetadataExt as _, net::UnixStream},
+    fs, io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -19,13 +18,20 @@ use dfs_admin::{
     error::CliError,
     format::{bytes, pluralize},
 };
-use dfs_control::mount_control::{
-    self, MountEntry, WARMUP_BATCH_MAX, WARMUP_REQUEST, WarmupResponse, WarmupState,
+use dfs_control::{
+    mount_control::{WARMUP_BATCH_MAX, WARMUP_REQUEST, WarmupResponse, WarmupState},
+    mount_socket::{ControlConnection, ControlError, ControlSocket},
 };
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use dfs_daemon::mount_table::Mount;
+use indicatif::ProgressBar;
 use serde::Serialize;
 
-use crate::context::Context;
+use super::mount::MountView;
+use crate::{
+    context::Context,
+    local::dfs_mount_of,
+    progress::{BYTES_TEMPLATE, progress_bar},
+};
 
 /// Timeout of one response. A working mount sends several per second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,14 +56,7 @@ struct WarmupSummary {
 }
 
 pub(super) fn run(context: &Context, args: &WarmupArgs) -> Result<(), CliError> {
-    let run_dirs = args
-        .run_dir
-        .clone()
-        .map_or_else(mount_control::run_dirs, |dir| vec![dir]);
-    let bar = progress_bar(context);
-    let outcome = warm_up(&run_dirs, &args.paths, &bar);
-    bar.finish_and_clear();
-    let summary = outcome?;
+    let summary = warm_up(context, args)?;
     if context.out.json {
         return context.out.print_json(&summary);
     }
@@ -75,31 +74,17 @@ pub(super) fn run(context: &Context, args: &WarmupArgs) -> Result<(), CliError> 
     ))
 }
 
-fn progress_bar(context: &Context) -> ProgressBar {
-    if !context.out.shows_progress() {
-        return ProgressBar::hidden();
-    }
-    let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::stderr_with_hz(10));
-    let template = "{wide_bar} {bytes}/{total_bytes} {bytes_per_sec} ETA {eta}";
-    bar.set_style(
-        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()),
-    );
-    bar
-}
-
-fn warm_up(
-    run_dirs: &[PathBuf],
-    paths: &[PathBuf],
-    bar: &ProgressBar,
-) -> Result<WarmupSummary, CliError> {
+fn warm_up(context: &Context, args: &WarmupArgs) -> Result<WarmupSummary, CliError> {
+    let bar = progress_bar(context.out, BYTES_TEMPLATE);
     // Connect first, so that a mount without a cache is reported before a long listing.
     let mut mounts = Vec::new();
-    for (mount, paths) in group_by_mount(paths)? {
-        mounts.push((MountWarmup::connect(run_dirs, mount, bar)?, paths));
+    for (mount, paths) in group_by_mount(&args.paths)? {
+        let warmup = MountWarmup::start(args.run_dir.as_deref(), mount, bar.clone());
+        mounts.push((context.block_on(warmup)?, paths));
     }
     // The tree is listed twice, so that memory does not grow with the number of files.
     if !bar.is_hidden() {
-        for path in paths {
+        for path in &args.paths {
             walk(path, &mut |_, metadata| {
                 bar.inc_length(metadata.len());
                 Ok(())
@@ -112,10 +97,10 @@ fn warm_up(
         for path in paths {
             walk(path, &mut |path, metadata| {
                 summary.files += 1;
-                mount.add(path, metadata.ino())
+                context.block_on(mount.add(path, metadata.ino()))
             })?;
         }
-        let totals = mount.finish()?;
+        let totals = context.block_on(mount.finish())?;
         summary.files -= totals.skipped_files;
         summary.bytes += totals.completed_bytes;
         summary.fetched_bytes += totals.fetched_bytes;
@@ -124,27 +109,21 @@ fn warm_up(
     Ok(summary)
 }
 
-fn group_by_mount(paths: &[PathBuf]) -> Result<Vec<(MountEntry, Vec<&Path>)>, CliError> {
-    let mounts = mount_control::list_mounts()
-        .map_err(|error| CliError::io("cannot read the mount table", &error))?;
-    let mut groups = BTreeMap::new();
+fn group_by_mount(paths: &[PathBuf]) -> Result<Vec<(Mount, Vec<&Path>)>, CliError> {
+    let mut by_device: BTreeMap<u64, Vec<&Path>> = BTreeMap::new();
     for path in paths {
-        let device = fs::metadata(path)
-            .map_err(|error| CliError::io(path.display(), &error))?
-            .dev();
-        let mount = mounts
-            .iter()
-            .find(|mount| libc::makedev(0, mount.device) == device)
-            .ok_or_else(|| {
-                CliError::usage(format!("{} is not on a dfs mount", path.display()))
-                    .hint("`dfsctl mount list` shows the mounts of this machine")
-            })?;
-        let (_, paths) = groups
-            .entry(device)
-            .or_insert_with(|| (mount.clone(), Vec::new()));
-        paths.push(path.as_path());
+        let metadata = fs::metadata(path).map_err(|error| CliError::io(path.display(), &error))?;
+        by_device.entry(metadata.dev()).or_default().push(path);
     }
-    Ok(groups.into_values().collect())
+    let mut groups = Vec::new();
+    for (device, paths) in by_device {
+        let mount = dfs_mount_of(device)?.ok_or_else(|| {
+            CliError::usage(format!("{} is not on a dfs mount", paths[0].display()))
+                .hint("`dfsctl mount list` shows the mounts of this machine")
+        })?;
+        groups.push((mount, paths));
+    }
+    Ok(groups)
 }
 
 /// Calls `visit` for each regular file at or below `root` on the same file system, and for each
@@ -197,99 +176,83 @@ fn unless_removed<T>(path: &Path, outcome: io::Result<T>) -> Result<Option<T>, C
 }
 
 /// The warmup of one mount.
-struct MountWarmup<'a> {
-    mount: MountEntry,
-    stream: BufReader<UnixStream>,
-    bar: &'a ProgressBar,
+struct MountWarmup {
+    mount: Mount,
+    connection: ControlConnection,
+    bar: ProgressBar,
     /// The files that have not been sent yet, with their inode numbers.
     batch: Vec<(PathBuf, u64)>,
     last_response: WarmupResponse,
 }
 
-impl<'a> MountWarmup<'a> {
-    fn connect(
-        run_dirs: &[PathBuf],
-        mount: MountEntry,
-        bar: &'a ProgressBar,
+impl MountWarmup {
+    async fn start(
+        run_dir: Option<&Path>,
+        mount: Mount,
+        bar: ProgressBar,
     ) -> Result<Self, CliError> {
-        let stream = run_dirs
-            .iter()
-            .find_map(|dir| UnixStream::connect(mount_control::socket(dir, mount.device)).ok())
-            .ok_or_else(|| {
-                let path = mount.path.display();
-                CliError::local(format!("cannot connect to the control socket of {path}"))
-                    .hint("run the command as root or as the mounting user, and check --run-dir")
-            })?;
+        let socket = ControlSocket::new(run_dir, mount.device.1);
+        let opened = socket.open(WARMUP_REQUEST).await;
         let mut warmup = Self {
+            connection: opened.map_err(|error| MountView::new(&mount, Err(error)).to_error())?,
             mount,
-            stream: BufReader::new(stream),
             bar,
             batch: Vec::new(),
             last_response: WarmupResponse::default(),
         };
-        warmup.request(WARMUP_REQUEST)?;
+        warmup.wait_until_ready().await?;
         Ok(warmup)
     }
 
-    fn add(&mut self, path: PathBuf, ino: u64) -> Result<(), CliError> {
+    async fn add(&mut self, path: PathBuf, ino: u64) -> Result<(), CliError> {
         self.batch.push((path, ino));
         if self.batch.len() == WARMUP_BATCH_MAX {
-            self.send_batch()?;
+            self.send_batch().await?;
         }
         Ok(())
     }
 
-    fn finish(mut self) -> Result<WarmupResponse, CliError> {
-        self.send_batch()?;
+    async fn finish(mut self) -> Result<WarmupResponse, CliError> {
+        self.send_batch().await?;
         Ok(self.last_response)
     }
 
-    fn send_batch(&mut self) -> Result<(), CliError> {
+    async fn send_batch(&mut self) -> Result<(), CliError> {
         let inodes: Vec<u64> = self.batch.iter().map(|(_, ino)| *ino).collect();
-        self.request(&serde_json::to_string(&inodes).map_err(CliError::local)?)?;
+        let sent = self.connection.send(&inodes).await;
+        sent.map_err(|error| self.connection_lost(&error))?;
+        self.wait_until_ready().await?;
         self.batch.clear();
         Ok(())
     }
 
-    /// Sends a line, and waits until the mount is ready for the next one.
-    fn request(&mut self, line: &str) -> Result<(), CliError> {
-        self.exchange(line).map_err(|error| {
-            let path = self.mount.path.display();
-            CliError::local(format!(
-                "cannot warm up {path}: lost the connection: {error}"
-            ))
-            .hint("see `dfsctl mount status`; repeating the command continues the warmup")
-        })?;
-        let WarmupState::Failed { ino, error, hint } = &self.last_response.state else {
-            return Ok(());
-        };
-        let file = self.batch.iter().find(|(_, other)| Some(*other) == *ino);
-        let path = file.map_or(&self.mount.path, |(path, _)| path);
-        let error = CliError::local(format!("cannot warm up {}: {error}", path.display()));
-        Err(match hint {
-            Some(hint) => error.hint(hint),
-            None => error,
-        })
-    }
-
-    fn exchange(&mut self, line: &str) -> io::Result<()> {
-        let stream = self.stream.get_mut();
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-        stream.write_all(format!("{line}\n").as_bytes())?;
+    /// Follows the progress until the mount is ready for the next batch.
+    async fn wait_until_ready(&mut self) -> Result<(), CliError> {
         loop {
-            let mut text = String::new();
-            if self.stream.read_line(&mut text)? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            let response: WarmupResponse = serde_json::from_str(&text)?;
             let before = self.last_response.completed_bytes;
+            let response = self.connection.receive_within(RESPONSE_TIMEOUT).await;
+            self.last_response = response.map_err(|error| self.connection_lost(&error))?;
             self.bar
-                .inc(response.completed_bytes.saturating_sub(before));
-            self.last_response = response;
-            if self.last_response.state != WarmupState::Working {
-                return Ok(());
+                .inc(self.last_response.completed_bytes.saturating_sub(before));
+            match &self.last_response.state {
+                WarmupState::Working => {}
+                WarmupState::Ready => return Ok(()),
+                WarmupState::Failed { ino, error, hint } => {
+                    let file = self.batch.iter().find(|(_, other)| Some(*other) == *ino);
+                    let path = file.map_or(&self.mount.path, |(path, _)| path).display();
+                    let mut error = CliError::local(format!("cannot warm up {path}: {error}"));
+                    error.hint.clone_from(hint);
+                    return Err(error);
+                }
             }
         }
+    }
+
+    fn connection_lost(&self, error: &ControlError) -> CliError {
+        let path = self.mount.path.display();
+        CliError::local(format!(
+            "cannot warm up {path}: lost the connection: {error}"
+        ))
+        .hint("see `dfsctl mount status`; repeating the command continues the warmup")
     }
 }

@@ -24,7 +24,7 @@ use dfs_sys::{
 use serde_json::json;
 
 use super::BackupArgs;
-use crate::{cmd::dev::find_program, context::Context, output::Output, table::detail_lines};
+use crate::{context::Context, local::find_program, output::Output, table::detail_lines};
 
 const BUFFER_BYTES: usize = 1 << 20;
 

@@ -5,8 +5,13 @@
 //! `{summary: [{operation, count, errors, bytes, total_us, max_us}], dropped, elapsed_ms}`.
 
 use std::{
-    cmp::Reverse, collections::BTreeMap, future::pending, io, num::NonZeroU64, path::PathBuf,
-    pin::pin, time::Duration,
+    cmp::Reverse,
+    collections::BTreeMap,
+    future::pending,
+    num::NonZeroU64,
+    path::{Path, PathBuf},
+    pin::pin,
+    time::Duration,
 };
 
 use clap::Args;
@@ -15,22 +20,20 @@ use dfs_admin::{
     format::{bytes, escape, format_duration_ms, format_latency, pluralize},
 };
 use dfs_common::units::HumanDuration;
-use dfs_control::mount_control::{
-    MountEntry, TRACE_REQUEST, TraceFilter, TraceMessage, TracedOperation,
+use dfs_control::{
+    mount_control::{TRACE_REQUEST, TraceFilter, TraceMessage, TracedOperation},
+    mount_socket::{ControlConnection, ControlError, ControlSocket, RESPONSE_TIMEOUT},
 };
+use dfs_daemon::mount_table::Mount;
 use serde::Serialize;
 use serde_json::json;
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
-    net::unix::{OwnedReadHalf, OwnedWriteHalf},
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep};
 
-use super::{MountState, RESPONSE_TIMEOUT, connect, find_mounts};
+use super::view::MountView;
 use crate::{
     context::{Context, interrupted},
-    format::{Align, Table},
     output::Output,
+    table::Table,
 };
 
 /// `dfsctl mount trace`.
@@ -59,10 +62,12 @@ pub struct TraceArgs {
     pub summary: bool,
 }
 
-pub(super) fn run(context: &Context, dirs: &[PathBuf], args: &TraceArgs) -> Result<(), CliError> {
-    let mount = find_mounts(Some(&args.path))?
-        .pop()
-        .expect("find fails if there is no such mount");
+pub(super) fn run(
+    context: &Context,
+    run_dir: Option<&Path>,
+    mount: &Mount,
+    args: &TraceArgs,
+) -> Result<(), CliError> {
     let filter = TraceFilter {
         min_duration_us: args.min_duration.map_or(0, |min| {
             u64::try_from(min.0.as_micros()).unwrap_or(u64::MAX)
@@ -72,7 +77,7 @@ pub(super) fn run(context: &Context, dirs: &[PathBuf], args: &TraceArgs) -> Resu
     };
     let out = context.out;
     context.block_on(async {
-        let mut connection = TraceConnection::open(dirs, &mount, &filter).await?;
+        let mut connection = start(run_dir, mount, &filter).await?;
         out.note(format!(
             "tracing {}; press Ctrl-C to stop",
             mount.path.display()
@@ -100,7 +105,7 @@ pub(super) fn run(context: &Context, dirs: &[PathBuf], args: &TraceArgs) -> Resu
 async fn follow(
     out: Output,
     args: &TraceArgs,
-    connection: &mut TraceConnection,
+    connection: &mut ControlConnection,
     summary: &mut TraceSummary,
 ) -> Result<(), CliError> {
     let time_limit = async {
@@ -120,140 +125,73 @@ async fn follow(
         let message = tokio::select! {
             biased;
             () = &mut stop, if !is_stopping => {
-                connection.stop().await?;
+                // The mount sends the operations that it has queued, and closes the connection.
+                connection.shut_down().await.map_err(connection_lost)?;
                 is_stopping = true;
                 continue;
             }
-            message = connection.receive() => message?,
+            message = connection.receive() => message,
             () = sleep(RESPONSE_TIMEOUT), if is_stopping => {
                 return Err(CliError::local("cannot finish the trace: the mount does not respond"));
             }
         };
         match message {
-            Some(TraceMessage::Operation(operation)) => {
+            Ok(TraceMessage::Operation(operation)) => {
                 summary.record(&operation);
                 if !args.summary {
-                    print_operation(out, &operation)?;
+                    out.print(&operation, &[format_operation(&operation)])?;
                 }
             }
-            Some(TraceMessage::Dropped { operations }) => {
+            Ok(TraceMessage::Dropped { operations }) => {
                 summary.dropped += operations;
                 if !args.summary {
-                    print_gap(out, operations)?;
+                    let line = format!("... {} dropped", pluralize(operations, "operation"));
+                    out.print(&json!({ "dropped": operations }), &[line])?;
                 }
             }
-            Some(other) => return Err(unexpected(&other)),
-            None if is_stopping => break,
-            None => {
-                let error =
-                    CliError::local("cannot continue the trace: the mount process has exited");
-                return Err(error.hint("after an upgrade or a restart, start the trace again"));
-            }
+            Ok(other) => return Err(unexpected(&other)),
+            Err(ControlError::Exited) if is_stopping => break,
+            Err(error) => return Err(connection_lost(error)),
         }
     }
     Ok(())
 }
 
-struct TraceConnection {
-    lines: Lines<BufReader<OwnedReadHalf>>,
-    writer: OwnedWriteHalf,
+/// Connects to the mount and sends the filter.
+async fn start(
+    run_dir: Option<&Path>,
+    mount: &Mount,
+    filter: &TraceFilter,
+) -> Result<ControlConnection, CliError> {
+    let no_response = |error| MountView::new(mount, Err(error)).to_error();
+    let socket = ControlSocket::new(run_dir, mount.device.1);
+    let mut connection = socket.open(TRACE_REQUEST).await.map_err(no_response)?;
+    let response = connection.receive_within(RESPONSE_TIMEOUT).await;
+    let known = match response.map_err(no_response)? {
+        TraceMessage::Ready { operations } => operations,
+        TraceMessage::Refused { error } => {
+            let path = mount.path.display();
+            return Err(CliError::local(format!("cannot trace {path}: {error}")));
+        }
+        other => return Err(unexpected(&other)),
+    };
+    if let Some(unknown) = filter.operations.iter().find(|name| !known.contains(name)) {
+        let error = CliError::usage(format!("{unknown:?} is not an operation"));
+        return Err(error.hint(format!("the operations are {}", known.join(", "))));
+    }
+    connection.send(filter).await.map_err(no_response)?;
+    Ok(connection)
 }
 
-impl TraceConnection {
-    async fn open(
-        dirs: &[PathBuf],
-        mount: &MountEntry,
-        filter: &TraceFilter,
-    ) -> Result<Self, CliError> {
-        let (stream, _) = connect(dirs, mount)
-            .await
-            .map_err(|state| state.error(&mount.path))?;
-        let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
-        let (reader, writer) = stream.into_split();
-        let mut connection = Self {
-            lines: BufReader::new(reader).lines(),
-            writer,
-        };
-        connection.send(TRACE_REQUEST).await?;
-        let response = timeout(RESPONSE_TIMEOUT, connection.receive()).await;
-        let response = response.map_err(|_| MountState::Unresponsive(pid).error(&mount.path))??;
-        let known = match response {
-            Some(TraceMessage::Ready { operations }) => operations,
-            Some(TraceMessage::Refused { error }) => {
-                return Err(CliError::local(format!(
-                    "cannot trace {}: {error}",
-                    mount.path.display()
-                )));
-            }
-            Some(other) => return Err(unexpected(&other)),
-            None => return Err(MountState::Dead.error(&mount.path)),
-        };
-        if let Some(unknown) = filter.operations.iter().find(|name| !known.contains(name)) {
-            let error = CliError::usage(format!("{unknown:?} is not an operation"));
-            return Err(error.hint(format!("the operations are {}", known.join(", "))));
-        }
-        connection
-            .send(&serde_json::to_string(filter).map_err(CliError::local)?)
-            .await?;
-        Ok(connection)
-    }
-
-    async fn send(&mut self, line: &str) -> Result<(), CliError> {
-        let sent = self.writer.write_all(format!("{line}\n").as_bytes()).await;
-        sent.map_err(|error| socket_error(&error))
-    }
-
-    /// Returns `None` when the mount has closed the connection. Cancel safe.
-    async fn receive(&mut self) -> Result<Option<TraceMessage>, CliError> {
-        let Some(line) = self
-            .lines
-            .next_line()
-            .await
-            .map_err(|error| socket_error(&error))?
-        else {
-            return Ok(None);
-        };
-        match serde_json::from_str(&line) {
-            Ok(message) => Ok(Some(message)),
-            // The process exited in the middle of a line.
-            Err(error) if error.is_eof() => Ok(None),
-            Err(error) => Err(socket_error(&error.into())),
-        }
-    }
-
-    /// Ends the trace. The mount sends the operations that it has queued and closes the connection.
-    async fn stop(&mut self) -> Result<(), CliError> {
-        self.writer
-            .shutdown()
-            .await
-            .map_err(|error| socket_error(&error))
-    }
-}
-
-fn socket_error(error: &io::Error) -> CliError {
-    CliError::io("cannot use the control socket of the mount", error)
+fn connection_lost(error: ControlError) -> CliError {
+    CliError::local(format!("cannot continue the trace: {error}"))
+        .hint("after an upgrade or a restart, start the trace again")
 }
 
 fn unexpected(message: &TraceMessage) -> CliError {
     CliError::local(format!(
         "cannot continue the trace: unexpected message {message:?}"
     ))
-}
-
-fn print_operation(out: Output, operation: &TracedOperation) -> Result<(), CliError> {
-    if out.json {
-        out.print_json(operation)
-    } else {
-        out.line(format_operation(operation))
-    }
-}
-
-fn print_gap(out: Output, dropped: u64) -> Result<(), CliError> {
-    if out.json {
-        out.print_json(&json!({ "dropped": dropped }))
-    } else {
-        out.line(format!("... {} dropped", pluralize(dropped, "operation")))
-    }
 }
 
 fn format_columns([time, process, pid, operation, duration, result, path]: [&str; 7]) -> String {
@@ -350,7 +288,7 @@ impl TraceSummary {
         }
         let mut lines = vec![String::new()];
         if !rows.is_empty() {
-            lines.extend(summary_table(rows).lines());
+            lines.extend(summary_lines(&rows));
         }
         let count = pluralize(self.count, "operation");
         lines.push(format!("{count} in {}", format_duration_ms(elapsed_ms)));
@@ -366,35 +304,28 @@ impl TraceSummary {
     }
 }
 
-fn summary_table(rows: Vec<OperationTotals>) -> Table {
-    let mut table = Table::new(&[
-        ("OPERATION", Align::Left),
-        ("COUNT", Align::Right),
-        ("ERRORS", Align::Right),
-        ("BYTES", Align::Right),
-        ("MEAN", Align::Right),
-        ("MAX", Align::Right),
-        ("TOTAL", Align::Right),
-        ("SHARE", Align::Right),
-    ]);
+fn summary_lines(rows: &[OperationTotals]) -> Vec<String> {
     let all_us: u64 = rows.iter().map(|totals| totals.total_us).sum();
-    for totals in rows {
-        let share = 100.0 * totals.total_us as f64 / all_us.max(1) as f64;
-        table.row(vec![
-            totals.operation,
-            totals.count.to_string(),
-            totals.errors.to_string(),
-            match totals.bytes {
-                0 => "-".to_owned(),
-                count => bytes(count),
-            },
-            format_micros(totals.total_us / totals.count),
-            format_micros(totals.max_us),
-            format_micros(totals.total_us),
-            format!("{share:.1}%"),
-        ]);
-    }
-    table
+    Table::new(rows)
+        .left("OPERATION", |totals| &totals.operation)
+        .right("COUNT", |totals| totals.count)
+        .right("ERRORS", |totals| totals.errors)
+        .right("BYTES", |totals| match totals.bytes {
+            0 => "-".to_owned(),
+            count => bytes(count),
+        })
+        .right("MEAN", |totals| {
+            format_micros(totals.total_us / totals.count)
+        })
+        .right("MAX", |totals| format_micros(totals.max_us))
+        .right("TOTAL", |totals| format_micros(totals.total_us))
+        .right("SHARE", |totals| {
+            format!(
+                "{:.1}%",
+                100.0 * totals.total_us as f64 / all_us.max(1) as f64
+            )
+        })
+        .lines()
 }
 
 #[cfg(test)]

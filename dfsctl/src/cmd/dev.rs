@@ -12,39 +12,46 @@
 //!
 //! The processes outlive dfsctl and are not supervised, so the recorded state is only a hint. The
 //! actual state comes from `/proc` (`process`), the kernel's mount table (`mounts`) and the cluster
-//! itself (`probe`).
+//! itself (`probe`). `spec` is the recorded state, `cluster` owns the directory and stops processes,
+//! and `launch` starts them.
 //!
 //! JSON: `up`, `status` and `down` print `{dir, running, replication, meta_addrs, leader, mount:
 //! {path, mounted, responding} or null, console_url or null, processes: [{name, state, pid,
 //! address, resident_bytes, log}]}`, where `state` is `running`, `paused` or `dead`. `start`,
 //! `stop`, `kill`, `pause` and `resume` print one element of `processes`.
 
-mod console;
+mod cluster;
 mod credentials;
-mod down;
 mod launch;
-mod layout;
 mod mounts;
 mod ports;
 mod probe;
 mod process;
-mod process_cmd;
 mod spec;
 mod status;
-mod up;
 
-pub(in crate::cmd) use process::find_program;
-
-use std::path::PathBuf;
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
 
 use clap::{Args, Subcommand};
-use dfs_admin::error::CliError;
-use dfs_common::units::{ByteSize, HumanDuration};
+use dfs_admin::{
+    error::CliError,
+    format::{pluralize, quote_path},
+};
+use dfs_common::units::HumanDuration;
+use rustix::process::Signal;
 
-use super::ca::parse_certificate_lifetime;
+pub use self::spec::{ParseNameError, ProcessName, SpecArgs};
+use self::{
+    cluster::DevCluster,
+    status::{DevStatus, ProcessStatus},
+};
 use crate::{context::Context, help::examples};
 
-pub use self::spec::{ParseNameError, ProcessName};
+/// How long `dev start` waits for the process.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `dfsctl dev`.
 #[derive(Args, Debug)]
@@ -113,57 +120,9 @@ pub struct UpArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterDirArgs,
-    /// Number of metadata nodes [default: 1]
-    #[arg(short = 'm', long, value_name = "M", value_parser = clap::value_parser!(u32).range(1..=9))]
-    pub meta_nodes: Option<u32>,
-    /// Number of storage nodes [default: 3]
-    #[arg(short = 's', long, value_name = "S", value_parser = clap::value_parser!(u32).range(1..=64))]
-    pub storage_nodes: Option<u32>,
-    /// Data directories per storage node [default: 1]
-    #[arg(long, value_name = "D", value_parser = clap::value_parser!(u32).range(1..=16))]
-    pub disks: Option<u32>,
-    /// Mount the cluster at PATH
-    #[arg(long, value_name = "PATH")]
-    pub mount: Option<PathBuf>,
-    /// Forget an earlier --mount
-    #[arg(long, conflicts_with = "mount")]
-    pub no_mount: bool,
-    /// Do not run the web console
-    #[arg(long)]
-    pub no_console: bool,
-    /// Forget an earlier --no-console
-    #[arg(long, conflicts_with = "no_console")]
-    pub console: bool,
-    /// Replication factor, at most S [default: 3]
-    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..=16))]
-    pub replication: Option<u32>,
-    /// Heartbeat interval of the storage nodes
-    #[arg(long, value_name = "TIME")]
-    pub heartbeat_interval: Option<HumanDuration>,
-    /// Time without a heartbeat until a storage node is suspect
-    #[arg(long, value_name = "TIME")]
-    pub suspect_timeout: Option<HumanDuration>,
-    /// Time without a heartbeat until a storage node is dead
-    #[arg(long, value_name = "TIME")]
-    pub dead_timeout: Option<HumanDuration>,
-    /// Capacity of each storage node
-    #[arg(long, value_name = "SIZE")]
-    pub capacity: Option<ByteSize>,
-    /// Encrypt chunk data in transit [default: on]
-    #[arg(long, value_name = "on|off", value_parser = ["on", "off"], hide_possible_values = true)]
-    pub data_encryption: Option<String>,
-    /// Lifetime of certificates [default: 30d]
-    #[arg(long, value_name = "TIME", value_parser = parse_certificate_lifetime)]
-    pub certificate_lifetime: Option<HumanDuration>,
-    /// Extra argument for each dfs-meta; may be repeated
-    #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
-    pub meta_arg: Vec<String>,
-    /// Extra argument for each dfs-storage; may be repeated
-    #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
-    pub storage_arg: Vec<String>,
-    /// Extra mount option (-o); may be repeated
-    #[arg(long, value_name = "OPT")]
-    pub mount_opt: Vec<String>,
+    /// The options that the cluster keeps.
+    #[command(flatten)]
+    pub spec: SpecArgs,
     /// How long to wait for the cluster
     #[arg(long, value_name = "TIME", default_value = "60s")]
     pub ready_timeout: HumanDuration,
@@ -171,13 +130,125 @@ pub struct UpArgs {
 
 pub(super) fn run(context: &Context, args: DevArgs) -> Result<(), CliError> {
     match args.command {
-        DevCommand::Up(args) => up::run(context, &args),
-        DevCommand::Status(cluster) => status::run(context, &cluster),
-        DevCommand::Down(cluster) => down::run(context, &cluster),
-        DevCommand::Start(process_args) => process_cmd::start(context, &process_args),
-        DevCommand::Stop(process_args) => process_cmd::stop(context, &process_args),
-        DevCommand::Kill(process_args) => process_cmd::kill(context, &process_args),
-        DevCommand::Pause(process_args) => process_cmd::pause(context, &process_args),
-        DevCommand::Resume(process_args) => process_cmd::resume(context, &process_args),
+        DevCommand::Up(args) => up(context, &args),
+        DevCommand::Status(args) => status(context, &args.dir),
+        DevCommand::Down(args) => down(context, &args.dir),
+        DevCommand::Start(args) => {
+            control(context, &args, |cluster| start(context, cluster, args.name))
+        }
+        DevCommand::Stop(args) => control(context, &args, |cluster| {
+            Ok(match cluster.stop(&[args.name], context.out)? {
+                0 => "was not running".to_owned(),
+                _ => "has stopped".to_owned(),
+            })
+        }),
+        DevCommand::Kill(args) => signal(context, &args, Signal::KILL, "was killed"),
+        DevCommand::Pause(args) => signal(context, &args, Signal::STOP, "is paused"),
+        DevCommand::Resume(args) => signal(context, &args, Signal::CONT, "is running again"),
     }
+}
+
+fn up(context: &Context, args: &UpArgs) -> Result<(), CliError> {
+    let started = Instant::now();
+    let mut cluster = DevCluster::configure(&args.cluster.dir, &args.spec, context.out)?;
+    let names = cluster.spec().names();
+    launch::start(context, &mut cluster, &names, args.ready_timeout.0)?;
+    let status = DevStatus::new(context, &cluster)?;
+    context
+        .out
+        .print_change(&status, &status.ready_lines(started.elapsed()))
+}
+
+/// # Errors
+/// Also fails if a process is not running, which sets the exit code.
+fn status(context: &Context, dir: &Path) -> Result<(), CliError> {
+    let status = DevStatus::new(context, &DevCluster::open(dir)?)?;
+    context.out.print(&status, &status.lines())?;
+    status.check_running()
+}
+
+fn down(context: &Context, dir: &Path) -> Result<(), CliError> {
+    let cluster = DevCluster::open_locked(dir, context.out)?;
+    let mut stopped = 0;
+    for group in cluster
+        .spec()
+        .names()
+        .chunk_by(ProcessName::is_same_kind)
+        .rev()
+    {
+        stopped += cluster.stop(group, context.out)?;
+    }
+    let line = match stopped {
+        0 => "no process was running".to_owned(),
+        count => format!(
+            "stopped {}; the data is kept in {}",
+            pluralize(count, "process"),
+            cluster.dir().display()
+        ),
+    };
+    context
+        .out
+        .print_change(&DevStatus::new(context, &cluster)?, &[line])
+}
+
+/// Applies `action` to one process while the cluster is locked. `action` returns what has happened,
+/// as the rest of a sentence that starts with the name of the process.
+fn control(
+    context: &Context,
+    args: &ProcessArgs,
+    action: impl FnOnce(&mut DevCluster) -> Result<String, CliError>,
+) -> Result<(), CliError> {
+    let name = args.name;
+    let mut cluster = DevCluster::open_locked(&args.cluster.dir, context.out)?;
+    let names = cluster.spec().names();
+    if !names.contains(&name) {
+        let names: Vec<_> = names.iter().map(ToString::to_string).collect();
+        let error = CliError::not_found(format!("the cluster has no process {name}"));
+        return Err(match name {
+            ProcessName::Mount => error.hint("run `dfsctl dev up --mount PATH` to add a mount"),
+            ProcessName::Console => error.hint("run `dfsctl dev up --console` to add it"),
+            _ => error.hint(format!("its processes are {}", names.join(", "))),
+        });
+    }
+    let outcome = action(&mut cluster)?;
+    let status = ProcessStatus::new(&cluster, name);
+    context
+        .out
+        .print_change(&status, &[format!("{name} {outcome}")])
+}
+
+fn start(
+    context: &Context,
+    cluster: &mut DevCluster,
+    name: ProcessName,
+) -> Result<String, CliError> {
+    if let Some(process) = cluster.find(name).filter(|process| !process.is_paused()) {
+        return Ok(format!("is already running (pid {})", process.pid()));
+    }
+    cluster.mark_served()?;
+    launch::start(context, cluster, &[name], START_TIMEOUT)?;
+    let process = cluster.find(name);
+    let process = process.ok_or_else(|| CliError::local(format!("{name} has exited")))?;
+    Ok(format!("is running (pid {})", process.pid()))
+}
+
+fn signal(
+    context: &Context,
+    args: &ProcessArgs,
+    signal: Signal,
+    outcome: &str,
+) -> Result<(), CliError> {
+    let name = args.name;
+    control(context, args, |cluster| {
+        if cluster.find(name).is_none() {
+            let dir = quote_path(cluster.dir());
+            return Err(
+                CliError::local(format!("{name} is not running")).hint(format!(
+                    "run `dfsctl dev start {name} --dir {dir}` to start it"
+                )),
+            );
+        }
+        cluster.signal(name, signal)?;
+        Ok(outcome.to_owned())
+    })
 }

@@ -3,58 +3,40 @@
 //! Running processes renew their own files. A file that is missing or no longer accepted is issued
 //! again from a metadata node's copy of the authority, so a local cluster needs no tokens.
 
-use std::{fs, path::PathBuf, time::SystemTime};
+use std::fs;
 
 use dfs_admin::error::CliError;
 use dfs_common::credential::{AccessScope, Role};
 use dfs_rpc::security::{CertificateIssuer, Credentials, wall_clock_ns};
 
-use super::{
-    layout::ClusterDir,
-    spec::{ClusterSpec, ProcessName},
-};
-
-/// The name of the administrator's credential.
-pub(super) const ADMIN: &str = "admin";
+use super::{cluster::DevCluster, spec::ProcessName};
 
 /// A certificate that expires sooner than this may not last until its first renewal.
 const VALIDITY_MIN_NS: i64 = 5_000_000_000;
 
-/// Makes sure that the process `name` has usable credentials.
-pub(super) fn ensure_for_process(
-    layout: &ClusterDir,
-    spec: &ClusterSpec,
-    name: ProcessName,
-) -> Result<(), CliError> {
-    let role = match name {
-        ProcessName::Meta(_) => Role::Meta,
-        ProcessName::Storage(_) => Role::Storage,
-        ProcessName::Mount => Role::Client,
-        ProcessName::Console => Role::Admin,
-    };
-    ensure(layout, spec, &name.to_string(), role).map(drop)
-}
-
-/// Returns usable credentials of the administrator.
-pub(super) fn admin(layout: &ClusterDir, spec: &ClusterSpec) -> Result<Credentials, CliError> {
-    ensure(layout, spec, ADMIN, Role::Admin)
-}
-
-fn ensure(
-    layout: &ClusterDir,
-    spec: &ClusterSpec,
+/// Returns usable credentials of the process or administrator `name`.
+pub(super) fn ensure(
+    cluster: &DevCluster,
     name: &str,
     role: Role,
 ) -> Result<Credentials, CliError> {
-    let issuer = issuer(layout, spec)?;
-    let path = layout.credentials_file(name);
-    if let Ok(existing) = Credentials::load_for(role, &path)
-        && is_accepted(&existing, &issuer)
-    {
-        return Ok(existing);
+    let issuer = issuer(cluster)?;
+    match Credentials::load_for(role, &cluster.credentials_file(name)) {
+        Ok(existing) if is_accepted(&existing, &issuer) => Ok(existing),
+        _ => issue(cluster, &issuer, name, role),
     }
-    issuer
-        .issue(name, role, AccessScope::default(), spec.meta_addresses())
+}
+
+fn issue(
+    cluster: &DevCluster,
+    issuer: &CertificateIssuer,
+    name: &str,
+    role: Role,
+) -> Result<Credentials, CliError> {
+    let path = cluster.credentials_file(name);
+    let addresses = cluster.spec().meta_addresses();
+    let issued = issuer.issue(name, role, AccessScope::default(), addresses);
+    issued
         .map_err(CliError::local)?
         .save(&path)
         .map_err(CliError::local)?;
@@ -78,39 +60,31 @@ fn is_accepted(credentials: &Credentials, issuer: &CertificateIssuer) -> bool {
 }
 
 /// Returns the authority of the cluster, or creates it together with the first node's credentials.
-fn issuer(layout: &ClusterDir, spec: &ClusterSpec) -> Result<CertificateIssuer, CliError> {
-    let mut files: Vec<(SystemTime, PathBuf)> = Vec::new();
-    for name in spec.metas() {
-        let path = layout.credentials_file(&name.to_string());
-        if let Ok(modified) = fs::metadata(&path).and_then(|file| file.modified()) {
-            files.push((modified, path));
-        }
-    }
+fn issuer(cluster: &DevCluster) -> Result<CertificateIssuer, CliError> {
+    let files = cluster.spec().metas().filter_map(|name| {
+        let path = cluster.credentials_file(&name.to_string());
+        Some((fs::metadata(&path).ok()?.modified().ok()?, path))
+    });
     // A node that was stopped during a rotation has an outdated copy.
-    if let Some((_, newest)) = files.into_iter().max() {
+    if let Some((_, newest)) = files.max() {
         let node = Credentials::load_for(Role::Meta, &newest).map_err(CliError::local)?;
         return CertificateIssuer::from_bundle(node.trust_bundle()).map_err(CliError::local);
     }
-    if layout.has_data() {
+    if cluster.has_data() {
         return Err(CliError::local(format!(
             "cannot use the cluster in {}: the credentials of its metadata nodes are missing",
-            layout.dir().display()
+            cluster.dir().display()
         ))
         .hint("choose another --dir, or remove this one"));
     }
-    let issuer =
-        CertificateIssuer::generate(spec.certificate_lifetime()?).map_err(CliError::local)?;
-    let first = ProcessName::Meta(1).to_string();
-    issuer
-        .issue(
-            &first,
-            Role::Meta,
-            AccessScope::default(),
-            spec.meta_addresses(),
-        )
-        .map_err(CliError::local)?
-        .save(&layout.credentials_file(&first))
-        .map_err(CliError::local)?;
+    let lifetime = cluster.spec().certificate_lifetime()?;
+    let issuer = CertificateIssuer::generate(lifetime).map_err(CliError::local)?;
+    issue(
+        cluster,
+        &issuer,
+        &ProcessName::Meta(1).to_string(),
+        Role::Meta,
+    )?;
     Ok(issuer)
 }
 
@@ -121,24 +95,24 @@ mod tests {
     use dfs_proto::v1;
 
     use super::*;
-    use crate::cmd::dev::spec::tests::spec;
+    use crate::cmd::dev::cluster::{ADMIN, tests::create};
 
     #[test]
     fn credentials_are_kept_until_the_cluster_would_reject_them() {
         let dir = tempfile::tempdir().expect("tmp");
-        let layout = ClusterDir::create(dir.path()).expect("created");
-        let spec = spec();
-        let admin_id = || admin(&layout, &spec).expect("issued").credential().id;
+        let cluster = create(dir.path(), "");
+        let admin = || ensure(&cluster, ADMIN, Role::Admin).expect("issued");
+        let admin_id = || admin().credential().id;
         let save = |issuer: &CertificateIssuer, name: &str, role| {
             let issued = issuer.issue(name, role, AccessScope::default(), Vec::new());
             let issued = issued.expect("issued");
-            issued.save(&layout.credentials_file(name)).expect("saved");
+            issued.save(&cluster.credentials_file(name)).expect("saved");
             issued.credential().id
         };
         let first = admin_id();
         assert_eq!(admin_id(), first);
 
-        let bundle = issuer(&layout, &spec).expect("loaded").bundle().clone();
+        let bundle = issuer(&cluster).expect("loaded").bundle().clone();
         let expiring = CertificateIssuer::from_bundle(v1::TrustBundle {
             certificate_lifetime_s: 0,
             ..bundle
@@ -149,7 +123,7 @@ mod tests {
 
         let rotated = CertificateIssuer::generate(Duration::from_secs(3600)).expect("generated");
         save(&rotated, "meta-1", Role::Meta);
-        let third = admin(&layout, &spec).expect("issued");
+        let third = admin();
         assert_ne!(third.credential().id, second);
         assert!(is_accepted(&third, &rotated));
     }

@@ -4,85 +4,87 @@
 //! mount: a stat fails with ENOTCONN if the process of the mount is dead, and hangs if that process
 //! hangs.
 
-use std::{
-    ffi::CString,
-    fs, io,
-    os::unix::ffi::OsStrExt as _,
-    path::Path,
-    process::{Command, Stdio},
-    sync::mpsc,
-    thread,
-    time::Duration,
+use std::{fs, io, path::Path, sync::mpsc, thread, time::Duration};
+
+use dfs_admin::error::CliError;
+use dfs_daemon::mount_table::{self, Mount};
+use rustix::io::Errno;
+
+use crate::{
+    local::{detach_mount, failed},
+    output::Output,
 };
 
-use dfs_daemon::mount_table::{self, Mount};
+/// How long a mount may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The mounts at `point`, the topmost last.
-///
-/// # Errors
-/// The mount table cannot be read.
-pub(super) fn mounts_at(point: &Path) -> io::Result<Vec<Mount>> {
-    Ok(mount_table::read()?
-        .into_iter()
-        .filter(|mount| mount.path == point)
-        .collect())
+/// The topmost mount at `point`.
+fn mount_at(point: &Path) -> Result<Option<Mount>, CliError> {
+    let table = mount_table::read().map_err(failed("read", Path::new(mount_table::TABLE)))?;
+    Ok(table.into_iter().rfind(|mount| mount.path == point))
 }
 
-/// Detaches a mount immediately, even if processes have files open in it.
-///
-/// # Errors
-/// Both the system call and `fusermount3` failed.
-pub(super) fn detach(point: &Path) -> io::Result<()> {
-    let c_point = CString::new(point.as_os_str().as_bytes())?;
-    // SAFETY: the path is valid and NUL-terminated.
-    if unsafe { libc::umount2(c_point.as_ptr(), libc::MNT_DETACH | libc::UMOUNT_NOFOLLOW) } == 0 {
-        return Ok(());
-    }
-    let error = io::Error::last_os_error();
-    for program in ["fusermount3", "fusermount"] {
-        let mut command = Command::new(program);
-        command
-            .arg("-uz")
-            .arg("--")
-            .arg(point)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        if command.status().is_ok_and(|status| status.success()) {
-            return Ok(());
-        }
-    }
-    Err(error)
+/// Whether a dfs file system is mounted at `point`.
+pub(super) fn is_mounted(point: &Path) -> Result<bool, CliError> {
+    Ok(mount_at(point)?.is_some_and(|mount| mount.is_dfs()))
 }
 
-/// Whether the file system at `point` responds within `timeout`.
-pub(super) fn responds(point: &Path, timeout: Duration) -> bool {
-    run_with_timeout(point, timeout, |point| fs::metadata(point).is_ok())
+/// Whether the file system at `point` responds.
+pub(super) fn responds(point: &Path) -> bool {
+    run_with_timeout(point, |point| fs::metadata(point).is_ok())
 }
 
 /// Whether the process of the mount at `point` has exited. Returns `false` if the mount does not
-/// respond within `timeout`, because its process may still exist.
-pub(super) fn is_dead(point: &Path, timeout: Duration) -> bool {
-    run_with_timeout(point, timeout, |point| {
-        let Ok(point) = CString::new(point.as_os_str().as_bytes()) else {
-            return false;
-        };
-        let mut space = std::mem::MaybeUninit::<libc::statfs>::uninit();
-        // Unlike stat, statfs is never served from the kernel's cache.
-        // SAFETY: the path is valid and NUL-terminated, and the result buffer, which is not read,
-        // is large enough.
-        let failed = unsafe { libc::statfs(point.as_ptr(), space.as_mut_ptr()) } != 0;
-        failed && io::Error::last_os_error().raw_os_error() == Some(libc::ENOTCONN)
+/// respond, because its process may still exist.
+fn is_dead(point: &Path) -> bool {
+    // Unlike stat, statfs is never served from the kernel's cache.
+    run_with_timeout(point, |point| {
+        rustix::fs::statfs(point).is_err_and(|error| error == Errno::NOTCONN)
     })
 }
 
-/// Runs `check` in a thread, because it may block forever. Returns `false` after `timeout`.
-fn run_with_timeout(point: &Path, timeout: Duration, check: fn(&Path) -> bool) -> bool {
+/// Runs `check` in a thread, because it may block forever. Returns `false` after
+/// [`RESPONSE_TIMEOUT`].
+fn run_with_timeout(point: &Path, check: fn(&Path) -> bool) -> bool {
     let (sender, receiver) = mpsc::channel();
     let point = point.to_owned();
     // The thread may hang in the kernel, so it is not joined. It ends with the process.
     thread::spawn(move || sender.send(check(&point)));
-    receiver.recv_timeout(timeout).unwrap_or(false)
+    receiver.recv_timeout(RESPONSE_TIMEOUT).unwrap_or(false)
+}
+
+/// Unmounts the dead dfs mounts at `point`, and returns whether there were any. A live mount stays,
+/// because it may belong to another cluster.
+pub(super) fn detach_dead(point: &Path) -> Result<bool, CliError> {
+    let mut has_detached = false;
+    while is_mounted(point)? && is_dead(point) {
+        detach_mount(point)?;
+        has_detached = true;
+    }
+    Ok(has_detached)
+}
+
+/// Creates the mount point, and makes sure that nothing is mounted there.
+pub(super) fn prepare_mount_point(point: &Path, out: Output) -> Result<(), CliError> {
+    let path = point.display();
+    if detach_dead(point)? {
+        out.note(format!("unmounted {path}, whose process has died"));
+    }
+    if let Some(other) = mount_at(point)? {
+        let message = if other.is_dfs() {
+            format!("another cluster is mounted at {path}")
+        } else {
+            format!("{path} has another file system mounted ({})", other.kind)
+        };
+        let hint = format!("run `umount {path}`, or choose another --mount");
+        return Err(CliError::local(message).hint(hint));
+    }
+    match fs::create_dir_all(point) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            Err(CliError::usage(format!("{path} is not a directory")))
+        }
+        created => created.map_err(failed("create the mount point", point)),
+    }
 }
 
 #[cfg(test)]
@@ -90,9 +92,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_root_is_mounted() {
-        assert!(!mounts_at(Path::new("/")).expect("reads").is_empty());
-        assert!(responds(Path::new("/"), Duration::from_secs(5)));
-        assert!(!is_dead(Path::new("/"), Duration::from_secs(5)));
+    fn the_root_is_a_live_mount() {
+        let root = Path::new("/");
+        assert!(mount_at(root).expect("reads").is_some());
+        assert!(responds(root) && !is_dead(root));
     }
 }

@@ -6,7 +6,7 @@
 //! so block the port for good.
 
 use std::{
-    fs, io,
+    fs,
     net::{Ipv4Addr, TcpListener},
     ops::Range,
     os::{
@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-use rand::Rng;
+use dfs_admin::error::CliError;
 
 /// Lowest port to choose; those below are left to well-known services.
 const PORT_MIN: u16 = 10_240;
@@ -48,37 +48,23 @@ impl ReservedPort {
         })
     }
 
+    /// Reserves a free port that is not in `taken`.
+    ///
+    /// # Errors
+    /// No free port was found.
+    pub(super) fn choose(taken: &[u16]) -> Result<Self, CliError> {
+        let ephemeral = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
+        let range = range_below(&ephemeral.unwrap_or_default());
+        (0..ATTEMPTS_MAX)
+            .map(|_| rand::random_range(range.clone()))
+            .filter(|port| !taken.contains(port))
+            .find_map(Self::try_reserve)
+            .ok_or_else(|| CliError::local(format!("cannot find a free port in {range:?}")))
+    }
+
     pub(super) fn port(&self) -> u16 {
         self.port
     }
-}
-
-/// Reserves `count` distinct free ports that are not in `taken`.
-///
-/// # Errors
-/// Not enough free ports were found.
-pub(super) fn choose(count: usize, taken: &[u16]) -> io::Result<Vec<ReservedPort>> {
-    let range = candidates();
-    let mut rng = rand::rng();
-    let mut chosen = Vec::with_capacity(count);
-    for _ in 0..ATTEMPTS_MAX {
-        if chosen.len() == count {
-            return Ok(chosen);
-        }
-        let port = rng.random_range(range.clone());
-        if !taken.contains(&port) {
-            chosen.extend(ReservedPort::try_reserve(port));
-        }
-    }
-    Err(io::Error::new(
-        io::ErrorKind::AddrInUse,
-        format!("no free loopback port in {range:?}"),
-    ))
-}
-
-fn candidates() -> Range<u16> {
-    let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    range_below(&text)
 }
 
 /// The ports below the kernel's range, or all ports if that range starts too low.
@@ -97,29 +83,19 @@ fn range_below(ip_local_port_range: &str) -> Range<u16> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     #[test]
-    fn ports_are_distinct_free_and_not_the_ones_taken() {
-        let first: Vec<u16> = choose(20, &[])
-            .expect("free ports")
-            .iter()
-            .map(ReservedPort::port)
-            .collect();
-        let second = choose(20, &first).expect("free ports");
-        let all: BTreeSet<_> = first
-            .iter()
-            .copied()
-            .chain(second.iter().map(ReservedPort::port))
-            .collect();
-        assert_eq!(all.len(), 40);
+    fn taken_ports_are_not_chosen() {
+        let taken: Vec<u16> = (PORT_MIN..12_000).collect();
+        for _ in 0..100 {
+            assert!(ReservedPort::choose(&taken).expect("free port").port() >= 12_000);
+        }
     }
 
     #[test]
     fn a_port_is_reserved_while_the_value_lives() {
-        let port = choose(1, &[]).expect("free port").remove(0);
+        let port = ReservedPort::choose(&[]).expect("free port");
         let number = port.port();
         assert!(ReservedPort::try_reserve(number).is_none());
         drop(port);

@@ -3,90 +3,76 @@
 
 use std::time::Duration;
 
-use dfs_admin::{connection::Connection, error::CliError, status::ClusterStatus};
-use dfs_client::Options;
+use dfs_admin::error::CliError;
+use dfs_client::{Client, Options};
+use dfs_common::credential::Role;
+use dfs_control::AdminClient;
 use dfs_proto::v1::{self, NodeState};
+use tokio::time::timeout;
 
-use super::{credentials, layout::ClusterDir, spec::ClusterSpec};
+use super::{
+    cluster::{ADMIN, DevCluster},
+    credentials,
+};
 use crate::context::Context;
 
 /// Timeout of a request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A client for readiness probes.
-pub(super) struct Probe<'a> {
+/// A client for readiness probes. It opens no session.
+pub(super) struct ReadinessProbe<'a> {
     context: &'a Context,
-    dfs: Connection,
+    admin: AdminClient,
 }
 
-impl<'a> Probe<'a> {
+impl<'a> ReadinessProbe<'a> {
     /// # Errors
     /// The addresses are invalid, or there are no admin credentials and none can be issued.
-    pub(super) fn new(
-        context: &'a Context,
-        layout: &ClusterDir,
-        spec: &ClusterSpec,
-    ) -> Result<Self, CliError> {
+    pub(super) fn new(context: &'a Context, cluster: &DevCluster) -> Result<Self, CliError> {
+        let credentials = credentials::ensure(cluster, ADMIN, Role::Admin)?;
         let options = Options {
             deadline: PROBE_TIMEOUT,
-            rpc_timeout: PROBE_TIMEOUT,
-            connect_timeout: Duration::from_millis(300),
             description: "dfsctl dev".into(),
-            ..Options::new(spec.meta_addresses(), credentials::admin(layout, spec)?)
+            ..Options::new(cluster.spec().meta_addresses(), credentials)
         };
-        let dfs = context.block_on(Connection::new(options))?;
-        Ok(Self { context, dfs })
+        let admin = AdminClient::new(&context.block_on(Client::connect_lazy(options))?);
+        Ok(Self { context, admin })
     }
 
-    /// The status of the cluster; `None` if there is no leader.
-    pub(super) fn cluster(&self) -> Option<ClusterStatus> {
-        self.run_with_timeout(self.dfs.admin().cluster_status())
-            .map(ClusterStatus::new)
+    /// The name of the metadata leader, if one responds.
+    pub(super) fn leader(&self) -> Option<String> {
+        Some(self.request(self.admin.cluster_status())?.leader)
     }
 
-    /// The status of the metadata node at `address`.
-    pub(super) fn meta(&self, address: &str) -> Option<v1::MetaStatusResponse> {
-        self.run_with_timeout(self.dfs.admin().meta_status(address))
+    /// The status of the metadata node at `address`, if it responds.
+    pub(super) fn meta_status(&self, address: &str) -> Option<v1::MetaStatusResponse> {
+        self.request(self.admin.meta_status(address))
     }
 
-    /// The status of the storage node at `address`.
-    pub(super) fn storage(&self, address: &str) -> Option<v1::NodeStatusResponse> {
-        self.run_with_timeout(self.dfs.admin().node_status(address))
+    /// Whether the storage node at `address` responds.
+    pub(super) fn storage_responds(&self, address: &str) -> bool {
+        self.request(self.admin.node_status(address)).is_some()
+    }
+
+    /// Whether the leader considers the storage node `name` at `address` alive.
+    pub(super) fn is_registered(&self, name: &str, address: &str) -> bool {
+        let status = self.request(self.admin.cluster_status());
+        status
+            .into_iter()
+            .flat_map(|status| status.nodes)
+            .any(|node| {
+                node.name == name
+                    && node.address == address
+                    && matches!(
+                        node.state(),
+                        NodeState::Alive | NodeState::Draining | NodeState::Maintenance
+                    )
+            })
     }
 
     /// Returns `None` if the request fails or takes too long.
-    fn run_with_timeout<T>(
-        &self,
-        request: impl Future<Output = Result<T, dfs_client::Error>>,
-    ) -> Option<T> {
-        self.context.block_on(async {
-            tokio::time::timeout(PROBE_TIMEOUT, request)
-                .await
-                .ok()?
-                .ok()
-        })
-    }
-}
-
-/// Whether the leader considers the storage node `name` at `address` alive.
-pub(super) fn is_alive(status: &ClusterStatus, name: &str, address: &str) -> bool {
-    status.nodes.iter().any(|node| {
-        node.name == name
-            && node.address == address
-            && matches!(
-                node.state,
-                NodeState::Alive | NodeState::Draining | NodeState::Maintenance
-            )
-    })
-}
-
-impl Drop for Probe<'_> {
-    fn drop(&mut self) {
-        let close = self.dfs.close();
-        // No session was opened, so nothing is lost if closing takes too long.
-        drop(
-            self.context
-                .block_on(async { tokio::time::timeout(PROBE_TIMEOUT, close).await }),
-        );
+    fn request<T>(&self, request: impl Future<Output = Result<T, dfs_client::Error>>) -> Option<T> {
+        self.context
+            .block_on(async { timeout(PROBE_TIMEOUT, request).await.ok()?.ok() })
     }
 }

@@ -1,25 +1,22 @@
-//! `dev status`: shows which processes of a local cluster are running.
+//! The state of a local cluster, as `dev up`, `dev status` and `dev down` show it.
 
 use std::{path::Path, time::Duration};
 
-use dfs_admin::{error::CliError, format::bytes};
+use dfs_admin::{
+    error::CliError,
+    format::{bytes, pluralize, quote_path},
+};
 use serde::Serialize;
 
 use super::{
-    ClusterDirArgs, console,
-    launch::is_mounted,
-    layout::ClusterDir,
+    cluster::{DevCluster, ENV_FILE},
     mounts,
-    probe::Probe,
-    process::resident_bytes,
-    spec::{ClusterSpec, ProcessName},
+    probe::ReadinessProbe,
+    spec::ProcessName,
 };
-use crate::{
-    context::Context,
-    format::{Align, Table},
-};
+use crate::{context::Context, table::Table};
 
-/// The document of `dfsctl dev status --json`.
+/// A local cluster and its processes.
 #[derive(Debug, Serialize)]
 pub(super) struct DevStatus {
     /// Directory of the cluster.
@@ -33,14 +30,16 @@ pub(super) struct DevStatus {
     /// Name of the metadata leader.
     leader: Option<String>,
     /// State of the mount; `null` if the cluster has none.
-    mount: Option<MountStatus>,
+    mount: Option<DevMount>,
     /// Login URL of the web console; `null` if the cluster has none.
     console_url: Option<String>,
     processes: Vec<ProcessStatus>,
+    #[serde(skip)]
+    storage_nodes: u32,
 }
 
 #[derive(Debug, Serialize)]
-struct MountStatus {
+struct DevMount {
     path: String,
     /// Whether it is in the kernel's mount table.
     mounted: bool,
@@ -53,7 +52,8 @@ pub(super) struct ProcessStatus {
     name: String,
     state: ProcessState,
     pid: Option<i32>,
-    address: Option<String>,
+    /// For the mount, the mount point.
+    address: String,
     resident_bytes: Option<u64>,
     log: String,
 }
@@ -68,46 +68,36 @@ enum ProcessState {
 
 impl DevStatus {
     /// Checks every process and queries the leader.
-    pub(super) fn new(
-        context: &Context,
-        layout: &ClusterDir,
-        spec: &ClusterSpec,
-    ) -> Result<Self, CliError> {
-        let processes: Vec<_> = spec
-            .names()
-            .into_iter()
-            .map(|name| ProcessStatus::new(layout, spec, name))
+    pub(super) fn new(context: &Context, cluster: &DevCluster) -> Result<Self, CliError> {
+        let spec = cluster.spec();
+        let names = spec.names().into_iter();
+        let processes: Vec<_> = names
+            .map(|name| ProcessStatus::new(cluster, name))
             .collect();
-        let is_running = |name: &str| {
-            processes
-                .iter()
-                .any(|process| process.name == name && process.state == ProcessState::Running)
+        // Without a running process, a probe would only time out.
+        let is_running = |name| {
+            cluster
+                .find(name)
+                .is_some_and(|process| !process.is_paused())
         };
-        let mount = spec.mount.clone().map(|path| {
-            let mounted = is_mounted(Path::new(&path));
-            // Without a running process, the probe would only time out.
-            let responds = mounted
-                && is_running("mount")
-                && mounts::responds(Path::new(&path), Duration::from_secs(2));
-            MountStatus {
-                path,
+        let mut mount = None;
+        if let Some(path) = &spec.mount {
+            let mounted = mounts::is_mounted(path.as_ref())?;
+            mount = Some(DevMount {
+                path: path.clone(),
                 mounted,
-                responding: responds,
-            }
-        });
-        let any_meta = spec
-            .metas()
-            .iter()
-            .any(|name| is_running(&name.to_string()));
-        let leader = if any_meta {
-            Probe::new(context, layout, spec)?
-                .cluster()
-                .and_then(|status| status.meta.leader)
+                responding: mounted
+                    && is_running(ProcessName::Mount)
+                    && mounts::responds(path.as_ref()),
+            });
+        }
+        let leader = if spec.metas().any(is_running) {
+            ReadinessProbe::new(context, cluster)?.leader()
         } else {
             None
         };
         Ok(Self {
-            dir: layout.dir().display().to_string(),
+            dir: cluster.dir().display().to_string(),
             running: processes
                 .iter()
                 .all(|process| process.state == ProcessState::Running)
@@ -116,37 +106,33 @@ impl DevStatus {
             meta_addrs: spec.meta_addresses(),
             leader,
             mount,
-            console_url: console::url(layout, spec)?,
+            console_url: cluster.console_url()?,
             processes,
+            storage_nodes: spec.storage_nodes,
         })
     }
 
-    fn lines(&self) -> Vec<String> {
-        let mut table = Table::new(&[
-            ("NAME", Align::Left),
-            ("STATE", Align::Left),
-            ("PID", Align::Right),
-            ("ADDRESS", Align::Left),
-            ("MEMORY", Align::Right),
-            ("LOG", Align::Left),
-        ]);
-        for process in &self.processes {
-            let is_leader = self.leader.as_ref() == Some(&process.name);
-            table.row(vec![
-                process.name.clone(),
-                match process.state {
-                    ProcessState::Running if is_leader => "running, leader".into(),
-                    ProcessState::Running => "running".into(),
-                    ProcessState::Paused => "PAUSED".into(),
-                    ProcessState::Dead => "DEAD".into(),
-                },
-                process.pid.map(|pid| pid.to_string()).unwrap_or_default(),
-                process.address.clone().unwrap_or_default(),
-                process.resident_bytes.map(bytes).unwrap_or_default(),
-                process.log.clone(),
-            ]);
-        }
-        let mut lines = table.lines();
+    /// The text of `dev status`.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let mut lines = Table::new(&self.processes)
+            .left("NAME", |process| &process.name)
+            .left("STATE", |process| match process.state {
+                ProcessState::Running if self.leader.as_ref() == Some(&process.name) => {
+                    "running, leader"
+                }
+                ProcessState::Running => "running",
+                ProcessState::Paused => "PAUSED",
+                ProcessState::Dead => "DEAD",
+            })
+            .right("PID", |process| {
+                process.pid.map(|pid| pid.to_string()).unwrap_or_default()
+            })
+            .left("ADDRESS", |process| &process.address)
+            .right("MEMORY", |process| {
+                process.resident_bytes.map(bytes).unwrap_or_default()
+            })
+            .left("LOG", |process| &process.log)
+            .lines();
         if let Some(mount) = &self.mount {
             let state = match (mount.mounted, mount.responding) {
                 (_, true) => "mounted",
@@ -160,82 +146,96 @@ impl DevStatus {
         }
         lines
     }
+
+    /// The text of `dev up`, which took `elapsed`.
+    pub(super) fn ready_lines(&self, elapsed: Duration) -> Vec<String> {
+        let dir = quote_path(self.dir.as_ref());
+        let mount = self
+            .mount
+            .as_ref()
+            .map(|mount| quote_path(mount.path.as_ref()));
+        let mut lines = vec![format!(
+            "the cluster in {dir} is ready: {} (leader {}), {}, {} [{:.1} s]",
+            pluralize(self.meta_addrs.len() as u64, "metadata node"),
+            self.leader.as_deref().unwrap_or("unknown"),
+            pluralize(self.storage_nodes.into(), "storage node"),
+            pluralize(self.replication.into(), "replica"),
+            elapsed.as_secs_f64()
+        )];
+        lines.extend(
+            mount
+                .iter()
+                .map(|mount| format!("it is mounted at {mount}")),
+        );
+        lines.extend(
+            self.console_url
+                .iter()
+                .map(|url| format!("web console: {url}")),
+        );
+        lines.push("next steps:".into());
+        lines.push(format!(
+            "  . {}    # credentials, mount point and programs for this shell",
+            quote_path(&Path::new(&self.dir).join(ENV_FILE))
+        ));
+        match mount {
+            Some(mount) => lines.push(format!("  cp FILE {mount}/")),
+            None => lines.extend([
+                "  dfsctl upload --file FILE --name NAME".into(),
+                format!("  dfsctl dev up --dir {dir} --mount PATH    # mount it"),
+            ]),
+        }
+        lines.push("  dfsctl status".into());
+        lines.push(format!("  dfsctl dev down --dir {dir}"));
+        lines
+    }
+
+    /// # Errors
+    /// A process is not running, or the mount does not respond.
+    pub(super) fn check_running(&self) -> Result<(), CliError> {
+        let processes = self.processes.iter();
+        let down = processes.filter(|process| process.state != ProcessState::Running);
+        let names: Vec<_> = down.map(|process| process.name.as_str()).collect();
+        let message = match names.as_slice() {
+            _ if self.running => return Ok(()),
+            [] => "the mount does not respond".to_owned(),
+            names => format!("some processes are not running: {}", names.join(", ")),
+        };
+        let hint = format!("run `dfsctl dev up --dir {}` to start them", self.dir);
+        Err(CliError::unhealthy(message).hint(hint))
+    }
 }
 
 impl ProcessStatus {
-    pub(super) fn new(layout: &ClusterDir, spec: &ClusterSpec, name: ProcessName) -> Self {
-        let running = spec.matcher(name, layout).find(&layout.pid_file(name));
-        let state = match &running {
-            None => ProcessState::Dead,
-            Some(running) if running.paused => ProcessState::Paused,
-            Some(_) => ProcessState::Running,
-        };
-        let address = match name {
-            ProcessName::Mount => spec.mount.clone(),
-            ProcessName::Meta(_) | ProcessName::Storage(_) | ProcessName::Console => {
-                spec.address(name)
-            }
-        };
+    pub(super) fn new(cluster: &DevCluster, name: ProcessName) -> Self {
+        let process = cluster.find(name);
         Self {
             name: name.to_string(),
-            state,
-            pid: running.as_ref().map(|running| running.pid),
-            address,
-            resident_bytes: running
-                .as_ref()
-                .and_then(|running| resident_bytes(running.pid)),
-            log: layout.log(name).display().to_string(),
+            state: match &process {
+                None => ProcessState::Dead,
+                Some(process) if process.is_paused() => ProcessState::Paused,
+                Some(_) => ProcessState::Running,
+            },
+            pid: process.as_ref().map(|process| process.pid()),
+            address: cluster.spec().address(name),
+            resident_bytes: process.and_then(|process| process.resident_bytes()),
+            log: cluster.log_file(name).display().to_string(),
         }
     }
-}
-
-/// # Errors
-/// Also fails if a process is not running, which sets the exit code.
-pub(super) fn run(context: &Context, dir_args: &ClusterDirArgs) -> Result<(), CliError> {
-    let (layout, spec) = ClusterDir::open_existing(&dir_args.dir)?;
-    let report = DevStatus::new(context, &layout, &spec)?;
-    if context.out.json {
-        context.out.print_json(&report)?;
-    } else {
-        context.out.lines(&report.lines())?;
-    }
-    if report.running {
-        return Ok(());
-    }
-    let down: Vec<_> = report
-        .processes
-        .iter()
-        .filter(|p| p.state != ProcessState::Running)
-        .map(|p| p.name.as_str())
-        .collect();
-    let message = match down.as_slice() {
-        [] => "the mount does not respond".to_owned(),
-        names => format!("some processes are not running: {}", names.join(", ")),
-    };
-    Err(CliError::unhealthy(message).hint(format!(
-        "run `dfsctl dev up --dir {}` to start them",
-        report.dir
-    )))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::dev::spec::tests::spec;
+    use crate::cmd::dev::cluster::tests::create;
 
     #[test]
     fn dead_process_json_has_documented_fields() {
         let dir = tempfile::tempdir().expect("tmp");
-        let layout = ClusterDir::create(dir.path()).expect("home");
-        let process = serde_json::to_value(ProcessStatus::new(
-            &layout,
-            &spec(),
-            ProcessName::Storage(2),
-        ))
-        .expect("serializes");
+        let process = ProcessStatus::new(&create(dir.path(), ""), ProcessName::Storage(2));
+        let process = serde_json::to_value(process).expect("serializes");
         assert_eq!(process["name"], "storage-2");
         assert_eq!(process["state"], "dead");
-        assert_eq!(process["address"], "127.0.0.1:12002");
+        assert_eq!(process["address"], "127.0.0.1:11003");
         assert!(process["pid"].is_null());
         assert!(
             process["log"]

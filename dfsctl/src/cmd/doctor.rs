@@ -11,36 +11,27 @@ mod bundle;
 mod cluster;
 mod credentials;
 mod host;
+mod local_io;
 mod processes;
 mod redact;
 mod report;
 mod servers;
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::path::PathBuf;
 
 use clap::Args;
 use dfs_admin::error::CliError;
-use dfs_control::mount_control::{self, MountEntry};
 use futures::future::join_all;
 
+pub use self::report::DoctorCode;
 use self::{
-    bundle::SupportBundle,
-    cluster::ClusterFindings,
-    processes::LocalProcess,
+    bundle::{Findings, SupportBundle},
+    local_io::run_blocking,
     report::{Check, CheckStatus, Report},
     servers::LocalServer,
 };
-use super::mount::{self, MountState};
-use crate::{context::Context, mount_path::PathTranslator};
-
-pub use self::report::DoctorCode;
-
-/// Timeout of one step that reads local files, which blocks if a disk hangs.
-const LOCAL_TIMEOUT: Duration = Duration::from_secs(5);
+use super::mount::{MountState, MountView};
+use crate::{context::Context, local::dfs_mounts};
 
 /// `dfsctl doctor`.
 #[derive(Args, Debug)]
@@ -59,14 +50,6 @@ pub struct DoctorArgs {
     pub run_dir: Option<PathBuf>,
 }
 
-/// The data that the checks have collected, for the support bundle.
-struct Findings {
-    processes: Vec<LocalProcess>,
-    servers: Vec<LocalServer>,
-    mounts: Vec<(MountEntry, MountState)>,
-    cluster: ClusterFindings,
-}
-
 /// # Errors
 /// The bundle cannot be written. Also fails if a check warns or fails, which sets the exit code.
 pub(super) fn run(context: &Context, args: &DoctorArgs) -> Result<(), CliError> {
@@ -78,18 +61,19 @@ pub(super) fn run(context: &Context, args: &DoctorArgs) -> Result<(), CliError> 
     let mut report = Report::new(checks);
     let written = match &args.bundle {
         Some(path) => context
-            .block_on(SupportBundle::collect(context, args, &report, &findings))
+            .block_on(SupportBundle::collect(
+                context,
+                args.dev_dir.as_deref(),
+                &report,
+                &findings,
+            ))
             .and_then(|bundle| bundle.write(path))
             .map(|()| report.set_bundle(path)),
         None => Ok(()),
     };
     spinner.finish_and_clear();
 
-    if context.out.json {
-        context.out.print_json(&report)?;
-    } else {
-        context.out.lines(&report.lines())?;
-    }
+    context.out.print(&report, &report.lines())?;
     written?;
     match report.status() {
         CheckStatus::Ok | CheckStatus::Skip => Ok(()),
@@ -126,45 +110,34 @@ async fn run_checks(context: &Context, args: &DoctorArgs) -> (Vec<Check>, Findin
     (checks, findings)
 }
 
-async fn check_mounts(args: &DoctorArgs) -> (Vec<Check>, Vec<(MountEntry, MountState)>) {
-    let entries = match mount::find_mounts(None) {
-        Ok(entries) if !entries.is_empty() => entries,
-        result => {
-            let reason = result.map_or_else(
-                |error| error.message,
-                |_| "this machine has no dfs mount".to_owned(),
-            );
-            let check = Check::skip(DoctorCode::Mount, "mounts", reason);
-            return (vec![check], Vec::new());
+async fn check_mounts(args: &DoctorArgs) -> (Vec<Check>, Vec<MountView>) {
+    let reason = match dfs_mounts() {
+        Ok(mounts) if mounts.is_empty() => "this machine has no dfs mount".to_owned(),
+        Ok(mounts) => {
+            let mounts = MountView::query_all(args.run_dir.as_deref(), mounts).await;
+            return (mounts.iter().map(check_mount).collect(), mounts);
         }
+        Err(error) => error.message,
     };
-    let dirs = args
-        .run_dir
-        .clone()
-        .map_or_else(mount_control::run_dirs, |dir| vec![dir]);
-    let states = join_all(entries.iter().map(|entry| mount::state(&dirs, entry))).await;
-    let mounts: Vec<_> = entries.into_iter().zip(states).collect();
-    let checks = mounts
-        .iter()
-        .map(|(entry, state)| check_mount(&entry.path, state))
-        .collect();
-    (checks, mounts)
+    (
+        vec![Check::skip(DoctorCode::Mount, "mounts", reason)],
+        Vec::new(),
+    )
 }
 
-fn check_mount(path: &Path, state: &MountState) -> Check {
+fn check_mount(mount: &MountView) -> Check {
     /// Age from which a pending operation indicates a problem. The default deadline is 30 s.
     const STALLED_MS: u64 = 30_000;
 
     let code = DoctorCode::Mount;
-    let object = path.display();
-    let advice = state.advice(path).unwrap_or_default();
-    let status = match state {
-        MountState::Unknown(reason) => return Check::skip(code, object, reason),
-        MountState::Responding(status) if status.is_upgrading => {
-            return Check::warn(code, object, state.describe(path), advice);
+    let path = &mount.path;
+    let status = match (mount.state, &mount.report) {
+        (MountState::Serving, Some(status)) => status,
+        (MountState::Unknown, _) => return Check::skip(code, path, &mount.advice),
+        (MountState::Upgrading, _) => {
+            return Check::warn(code, path, mount.describe(), &mount.advice);
         }
-        MountState::Responding(status) if status.is_reachable => status,
-        _ => return Check::fail(code, object, state.describe(path), advice),
+        _ => return Check::fail(code, path, mount.describe(), &mount.advice),
     };
     let stalled = status
         .operations
@@ -178,66 +151,20 @@ fn check_mount(path: &Path, state: &MountState) -> Check {
                 oldest.age_ms / 1000
             )
         });
-    let cache_problem = status
-        .disk_cache
-        .as_ref()
-        .and_then(|cache| cache.problem.clone());
-    match stalled
-        .or(cache_problem)
-        .or_else(|| status.log_error.clone())
-    {
-        Some(problem) => {
-            let next_step = format!("run `dfsctl mount status {object}`");
-            Check::warn(code, object, problem, next_step)
-        }
-        None => {
-            let message = format!(
-                "served by process {}, version {}",
-                status.pid, status.version
-            );
-            Check::ok(code, object, message)
-        }
+    let problem = stalled
+        .or_else(|| status.disk_cache.as_ref()?.problem.clone())
+        .or_else(|| status.log_error.clone());
+    if let Some(problem) = problem {
+        return Check::warn(
+            code,
+            path,
+            problem,
+            format!("run `dfsctl mount status {path}`"),
+        );
     }
-}
-
-/// Runs `work` on a blocking thread, which is abandoned after [`LOCAL_TIMEOUT`].
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    match tokio::time::timeout(LOCAL_TIMEOUT, tokio::task::spawn_blocking(work)).await {
-        Ok(result) => result.map_err(io::Error::other)?,
-        Err(_) => Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!("no response within {} s", LOCAL_TIMEOUT.as_secs()),
-        )),
-    }
-}
-
-/// Fails if `path` is below a dfs mount, without accessing the mount. A timeout is not sufficient
-/// there: a process cannot exit while one of its threads waits for a hung FUSE server.
-fn ensure_local(path: &Path) -> io::Result<()> {
-    // Removes a doubled leading slash, which would denote a cluster path.
-    let normalized: PathBuf = path.components().collect();
-    match PathTranslator::new().translate(&mut normalized.into_os_string()) {
-        None => Ok(()),
-        Some(mount) => Err(io::Error::other(format!(
-            "it is on the dfs mount {}, which doctor does not access",
-            mount.mount_point.display()
-        ))),
-    }
-}
-
-/// Returns the metadata of a configuration or credentials file, after checking that it can be read
-/// into memory.
-fn stat_small_file(path: &Path) -> io::Result<std::fs::Metadata> {
-    const SIZE_MAX: u64 = 16 << 20;
-
-    ensure_local(path)?;
-    let metadata = std::fs::metadata(path)?;
-    if !metadata.is_file() || metadata.len() > SIZE_MAX {
-        return Err(io::Error::other(
-            "it is not a regular file of at most 16 MiB",
-        ));
-    }
-    Ok(metadata)
+    let message = format!(
+        "served by process {}, version {}",
+        status.pid, status.version
+    );
+    Check::ok(code, path, message)
 }

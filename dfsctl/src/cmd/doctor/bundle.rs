@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
-    io::{self, Read as _, Seek as _, SeekFrom},
+    io,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     process::Stdio,
@@ -23,16 +23,18 @@ use serde_json::json;
 use tokio::{io::AsyncReadExt as _, process::Command, time::timeout};
 
 use super::{
-    DoctorArgs, Findings, LOCAL_TIMEOUT, ensure_local,
+    cluster::ClusterFindings,
     host::kernel_release,
+    local_io::{LOCAL_TIMEOUT, ensure_local, run_blocking},
+    processes::LocalProcess,
     redact::{redact_json, redact_text},
     report::Report,
-    run_blocking,
     servers::{LocalServer, OptionValues},
 };
 use crate::{
-    cmd::mount::MountJson,
+    cmd::mount::MountView,
     context::{Context, host_name},
+    local::read_tail,
 };
 
 /// The directory that the archive unpacks to.
@@ -61,6 +63,14 @@ const TEXT_OPTIONS: [&str; 14] = [
     "rack",
 ];
 
+/// The data that the checks have collected.
+pub(super) struct Findings {
+    pub(super) processes: Vec<LocalProcess>,
+    pub(super) servers: Vec<LocalServer>,
+    pub(super) mounts: Vec<MountView>,
+    pub(super) cluster: ClusterFindings,
+}
+
 /// Rejects a destination that cannot be used, before any time is spent on checks.
 pub(super) fn check_destination(path: &Path) -> Result<(), CliError> {
     let action = format!("cannot write the support bundle {}", path.display());
@@ -83,15 +93,6 @@ struct LogFile {
     required_owner: Option<u32>,
 }
 
-impl LogFile {
-    fn with_any_owner(path: PathBuf) -> Self {
-        Self {
-            path,
-            required_owner: None,
-        }
-    }
-}
-
 /// The redacted entries of a support bundle.
 pub(super) struct SupportBundle {
     /// Content by path in the archive.
@@ -104,7 +105,7 @@ impl SupportBundle {
     /// Collects all entries. An unavailable source is noted in the manifest.
     pub(super) async fn collect(
         context: &Context,
-        args: &DoctorArgs,
+        dev_dir: Option<&Path>,
         report: &Report,
         findings: &Findings,
     ) -> Result<Self, CliError> {
@@ -134,23 +135,23 @@ impl SupportBundle {
             &versions,
         )?;
 
-        match &findings.cluster.status {
-            Ok(status) => bundle.add_json("status.json", "dfsctl status --json", status)?,
+        let admin = findings.cluster.admin.as_ref();
+        match admin {
+            Ok(admin) => bundle.add_json("status.json", "dfsctl status --json", &admin.status)?,
             Err(reason) => bundle.omit("status.json", reason),
         }
-        match &findings.cluster.events {
+        match admin.and_then(|admin| admin.events.as_ref()) {
             Ok(events) => {
                 let events: Vec<_> = events.iter().map(EventView::from).collect();
                 bundle.add_json("events.json", "dfsctl events --json", &events)?;
             }
             Err(reason) => bundle.omit("events.json", reason),
         }
-        let mounts: Vec<_> = findings
-            .mounts
-            .iter()
-            .map(|(entry, state)| MountJson::new(entry, state))
-            .collect();
-        bundle.add_json("mounts.json", "dfsctl mount status --json", &mounts)?;
+        bundle.add_json(
+            "mounts.json",
+            "dfsctl mount status --json",
+            &findings.mounts,
+        )?;
 
         let client = &context.global.client;
         let servers: Vec<_> = findings
@@ -168,7 +169,7 @@ impl SupportBundle {
             &configuration,
         )?;
 
-        bundle.add_log_files(args, findings).await;
+        bundle.add_log_files(dev_dir, findings).await;
         bundle.add_journals(&findings.servers).await;
         Ok(bundle)
     }
@@ -199,12 +200,15 @@ impl SupportBundle {
     }
 
     /// Adds the logs of the development cluster and of the running processes.
-    async fn add_log_files(&mut self, args: &DoctorArgs, findings: &Findings) {
+    async fn add_log_files(&mut self, dev_dir: Option<&Path>, findings: &Findings) {
         let mut logs = Vec::new();
-        if let Some(dir) = args.dev_dir.as_ref().map(|dir| dir.join("log")) {
+        if let Some(dir) = dev_dir.map(|dir| dir.join("log")) {
             let source = dir.display().to_string();
             match run_blocking(move || list_logs(&dir)).await {
-                Ok(paths) => logs.extend(paths.into_iter().map(LogFile::with_any_owner)),
+                Ok(paths) => logs.extend(paths.into_iter().map(|path| LogFile {
+                    path,
+                    required_owner: None,
+                })),
                 Err(error) => self.omit(&source, &error.to_string()),
             }
         }
@@ -223,7 +227,7 @@ impl SupportBundle {
         let tails = logs
             .iter()
             .cloned()
-            .map(|log| run_blocking(move || read_tail(&log)));
+            .map(|log| run_blocking(move || read_log(&log)));
         for (index, (log, tail)) in logs.iter().zip(join_all(tails).await).enumerate() {
             let path = &log.path;
             let source = path.display().to_string();
@@ -329,11 +333,11 @@ fn list_logs(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the complete lines in the last [`LOG_TAIL_BYTES`] of a regular file.
-fn read_tail(log: &LogFile) -> io::Result<String> {
+fn read_log(log: &LogFile) -> io::Result<String> {
     let path = &log.path;
     ensure_local(path)?;
     // A symbolic link could point to a credentials file, and opening a FIFO would block.
-    let mut file = File::options()
+    let file = File::options()
         .read(true)
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
         .open(path)?;
@@ -346,19 +350,8 @@ fn read_tail(log: &LogFile) -> io::Result<String> {
             "it does not belong to the user of the process",
         ));
     }
-    let start = metadata.len().saturating_sub(LOG_TAIL_BYTES);
-    file.seek(SeekFrom::Start(start))?;
-    let mut bytes = Vec::new();
-    file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
-    let text = String::from_utf8_lossy(&bytes);
-    if start == 0 {
-        return Ok(text.into_owned());
-    }
-    // A partial line may have lost the name that identifies its value as a secret.
-    Ok(text
-        .split_once('\n')
-        .map_or("", |(_, rest)| rest)
-        .to_owned())
+    // This omits a partial line, which may have lost the name that identifies its value as a secret.
+    read_tail(file, 0, LOG_TAIL_BYTES)
 }
 
 /// Returns the complete lines in the last [`LOG_TAIL_BYTES`] of a systemd unit's journal.
@@ -401,7 +394,7 @@ mod tests {
             path: file.path().to_owned(),
             required_owner: Some(uid),
         };
-        assert_eq!(read_tail(&log(owner)).expect("reads"), "line\n");
-        assert!(read_tail(&log(owner + 1)).is_err());
+        assert_eq!(read_log(&log(owner)).expect("reads"), "line\n");
+        assert!(read_log(&log(owner + 1)).is_err());
     }
 }

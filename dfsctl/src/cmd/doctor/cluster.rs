@@ -17,9 +17,9 @@ use dfs_admin::{
     health::{CLOCK_SKEW_MAX_MS, CheckCode, HealthLevel},
     status::{ClusterStatus, complete_status},
 };
-use dfs_client::Options;
+use dfs_client::{Client, Credentials, Options};
 use dfs_common::{ErrorCode, credential::Role};
-use dfs_control::config::ClientArgs;
+use dfs_control::{AdminClient, config::ClientArgs};
 use dfs_proto::v1::{self, NodeState};
 use dfs_rpc::security::wall_clock_ns;
 use futures::{StreamExt as _, future::join_all, stream};
@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use super::{
-    credentials::{self, LoadedCredentials},
+    credentials,
     report::{Check, DoctorCode},
     servers::LocalServer,
 };
@@ -57,10 +57,15 @@ const HEALTH_CODES: [DoctorCode; 3] = [
 
 /// The responses of the cluster. An error is the reason why there is no response.
 pub(super) struct ClusterFindings {
-    pub(super) status: Result<ClusterStatus, String>,
-    pub(super) events: Result<Vec<v1::Event>, String>,
+    pub(super) admin: Result<AdminFindings, String>,
     /// Software release by name of the metadata node.
     pub(super) versions: BTreeMap<String, String>,
+}
+
+/// The leader's responses to an administrator.
+pub(super) struct AdminFindings {
+    pub(super) status: ClusterStatus,
+    pub(super) events: Result<Vec<v1::Event>, String>,
 }
 
 pub(super) async fn check(
@@ -68,100 +73,119 @@ pub(super) async fn check(
     servers: &[LocalServer],
 ) -> (Vec<Check>, ClusterFindings) {
     let mut checker = ClusterChecker {
-        checks: Vec::new(),
-        findings: ClusterFindings {
-            status: Err(String::new()),
-            events: Err(String::new()),
-            versions: BTreeMap::new(),
-        },
+        meta_addresses: args.meta.iter().cloned().collect(),
+        ..ClusterChecker::default()
     };
-    let path = args.credentials_path();
-    match credentials::load(&path).await {
-        Ok(file) => {
-            checker.check_with_credentials(args, &file).await;
-            // After the requests, which renew the certificate and measure the leader's clock.
-            checker
-                .checks
-                .extend(file.check(file.credentials().cluster_time_ns()));
-        }
-        Err(error) => {
-            // A machine that only runs servers has no credentials for dfsctl.
-            let is_optional = args.credentials.is_none()
-                && !servers.is_empty()
-                && error.kind() == io::ErrorKind::NotFound;
-            checker.checks.push(if is_optional {
-                let reason = "this machine has no client or admin credentials";
-                Check::skip(DoctorCode::CredentialsFile, path.display(), reason)
-            } else {
-                credentials::unusable(&path, &error)
-            });
-            let addresses = if args.meta.is_empty() {
-                servers
-                    .iter()
-                    .flat_map(LocalServer::meta_addresses)
-                    .collect()
-            } else {
-                args.meta.iter().cloned().collect()
-            };
-            checker.check_metadata_ports(None, addresses).await;
-            checker.skip_requests("there are no usable credentials");
-        }
+    let admin = checker.check_credentials_file(args, servers).await;
+    let versions = checker.check_metadata_ports().await;
+    if let Some(client) = checker.client.take() {
+        // A session that is not closed in time expires with its lease.
+        drop(timeout(NODE_TIMEOUT, client.close()).await);
     }
-    (checker.checks, checker.findings)
+    if let Err(reason) = &admin {
+        checker.skip_requests(reason);
+    }
+    (checker.checks, ClusterFindings { admin, versions })
 }
 
-/// Accumulates the results of the checks that contact the cluster.
+/// Accumulates the results of the checks that contact the cluster. A step that cannot continue fails
+/// with the reason for skipping the rest.
+#[derive(Default)]
 struct ClusterChecker {
     checks: Vec<Check>,
-    findings: ClusterFindings,
+    /// The metadata nodes that are known so far.
+    meta_addresses: BTreeSet<String>,
+    client: Option<Client>,
+    /// Present unless the credentials are known to be insufficient for status requests.
+    admin: Option<AdminClient>,
 }
 
 impl ClusterChecker {
-    async fn check_with_credentials(&mut self, args: &ClientArgs, file: &LoadedCredentials) {
-        let credentials = file.credentials();
-        let addresses = if args.meta.is_empty() {
-            credentials.meta_addresses()
-        } else {
-            args.meta.clone()
+    async fn check_credentials_file(
+        &mut self,
+        args: &ClientArgs,
+        servers: &[LocalServer],
+    ) -> Result<AdminFindings, String> {
+        let path = args.credentials_path();
+        let error = match credentials::load(&path).await {
+            Ok(file) => {
+                let findings = self.check_with_credentials(args, file.credentials()).await;
+                // After the requests, which renew the certificate and measure the leader's clock.
+                self.checks
+                    .extend(file.check(file.credentials().cluster_time_ns()));
+                return findings;
+            }
+            Err(error) => error,
         };
+        // A machine that only runs servers has no credentials for dfsctl.
+        let is_optional = args.credentials.is_none()
+            && !servers.is_empty()
+            && error.kind() == io::ErrorKind::NotFound;
+        self.checks.push(if is_optional {
+            let reason = "this machine has no client or admin credentials";
+            Check::skip(DoctorCode::CredentialsFile, path.display(), reason)
+        } else {
+            credentials::unusable(&path, &error)
+        });
+        if args.meta.is_empty() {
+            self.meta_addresses
+                .extend(servers.iter().flat_map(LocalServer::meta_addresses));
+        }
+        Err("there are no usable credentials".to_owned())
+    }
+
+    async fn check_with_credentials(
+        &mut self,
+        args: &ClientArgs,
+        credentials: &Credentials,
+    ) -> Result<AdminFindings, String> {
+        if args.meta.is_empty() {
+            self.meta_addresses.extend(credentials.meta_addresses());
+        }
         let options = Options {
             description: format!("dfsctl doctor on {}", host_name()),
             deadline: LEADER_TIMEOUT,
             rpc_timeout: NODE_TIMEOUT,
-            ..Options::new(addresses.clone(), credentials.clone())
+            ..Options::new(
+                self.meta_addresses.iter().cloned().collect(),
+                credentials.clone(),
+            )
         };
-        match Connection::new(options).await {
-            Ok(dfs) => {
-                self.check_connection(&dfs).await;
-                // A session that is not closed in time expires with its lease.
-                drop(timeout(NODE_TIMEOUT, dfs.close()).await);
-            }
-            Err(error) => {
-                self.check_metadata_ports(None, addresses.into_iter().collect())
-                    .await;
-                self.skip_requests(&error.to_string());
-            }
+        let dfs = Connection::new(options)
+            .await
+            .map_err(|error| error.to_string())?;
+        self.client = Some(dfs.client().clone());
+        if credentials.credential().role == Role::Admin {
+            self.admin = Some(dfs.admin().clone());
+            self.check_leader(&dfs).await?;
+            return self.check_as_admin(&dfs).await;
         }
+        self.check_leader(&dfs).await?;
+        self.check_sampled_storage_ports(&dfs).await;
+        Err("this needs an admin credential".to_owned())
     }
 
-    async fn check_connection(&mut self, dfs: &Connection) {
+    async fn check_leader(&mut self, dfs: &Connection) -> Result<(), String> {
         let credentials = &dfs.options().credentials;
         let credential = credentials.credential();
+        let accepted = DoctorCode::CredentialsAccepted;
+        let leader = DoctorCode::MetadataLeader;
         // Every role may send this request, and the response contains the leader's clock.
-        let refreshed = dfs.client().refresh_credentials(LEADER_TIMEOUT).await;
-        let mut addresses: BTreeSet<_> = dfs.options().meta.iter().cloned().collect();
-
-        let code = DoctorCode::CredentialsAccepted;
-        match refreshed {
+        match dfs.client().refresh_credentials(LEADER_TIMEOUT).await {
             Ok(()) => {
-                addresses.extend(credentials.meta_addresses());
+                self.meta_addresses.extend(credentials.meta_addresses());
                 self.checks.extend([
-                    Check::ok(code, &credential.name, "the leader accepts the credential"),
-                    Check::ok(DoctorCode::MetadataLeader, "cluster", "a leader responds"),
+                    Check::ok(
+                        accepted,
+                        &credential.name,
+                        "the leader accepts the credential",
+                    ),
+                    Check::ok(leader, "cluster", "a leader responds"),
                     check_local_clock(
                         wall_clock_ns().saturating_sub(credentials.cluster_time_ns()),
                     ),
                 ]);
+                Ok(())
             }
             Err(error) if error.code() == ErrorCode::Unauthenticated => {
                 let next_step = format!(
@@ -169,35 +193,21 @@ impl ClusterChecker {
                     credentials::replacement_step(credential.role)
                 );
                 self.checks
-                    .push(Check::fail(code, &credential.name, error, next_step));
-                self.check_metadata_ports(None, addresses).await;
-                return self.skip_requests("the cluster rejects the credentials");
+                    .push(Check::fail(accepted, &credential.name, error, next_step));
+                self.admin = None;
+                Err("the cluster rejects the credentials".to_owned())
             }
             Err(error) => {
-                let next_step = "start a majority of the metadata nodes, and check --meta or \
-                                 DFS_META_ADDRS";
-                self.checks.push(Check::fail(
-                    DoctorCode::MetadataLeader,
-                    "cluster",
-                    error,
-                    next_step,
-                ));
-                let admin = (credential.role == Role::Admin).then_some(dfs);
-                self.check_metadata_ports(admin, addresses).await;
-                return self.skip_requests("no leader responds");
+                let next_step =
+                    "start a majority of the metadata nodes, and check --meta or DFS_META_ADDRS";
+                self.checks
+                    .push(Check::fail(leader, "cluster", error, next_step));
+                Err("no leader responds".to_owned())
             }
-        }
-
-        if credential.role == Role::Admin {
-            self.check_as_admin(dfs, addresses).await;
-        } else {
-            self.check_metadata_ports(None, addresses).await;
-            self.check_sampled_storage_ports(dfs).await;
-            self.skip_requests("this needs an admin credential");
         }
     }
 
-    async fn check_as_admin(&mut self, dfs: &Connection, mut addresses: BTreeSet<String>) {
+    async fn check_as_admin(&mut self, dfs: &Connection) -> Result<AdminFindings, String> {
         let request = v1::ListEventsRequest {
             limit: EVENTS_MAX,
             newest: true,
@@ -205,83 +215,61 @@ impl ClusterChecker {
         };
         let (status, events) =
             tokio::join!(dfs.admin().cluster_status(), dfs.admin().send(request));
-        let wire = match status {
-            Ok(wire) => wire,
-            Err(error) => {
-                let next_step = "run `dfsctl meta status`";
-                self.checks.push(Check::fail(
-                    DoctorCode::ClusterHealth,
-                    "cluster",
-                    &error,
-                    next_step,
-                ));
-                self.check_metadata_ports(Some(dfs), addresses).await;
-                return self.skip_requests(&error.to_string());
-            }
-        };
-        addresses.extend(wire.members.iter().map(|member| member.address.clone()));
-        let ((), storage_checks, status) = tokio::join!(
-            self.check_metadata_ports(Some(dfs), addresses),
+        let wire = status.map_err(|error| {
+            let code = DoctorCode::ClusterHealth;
+            self.checks.push(Check::fail(
+                code,
+                "cluster",
+                &error,
+                "run `dfsctl meta status`",
+            ));
+            error.to_string()
+        })?;
+        self.meta_addresses
+            .extend(wire.members.iter().map(|member| member.address.clone()));
+        let (storage_checks, status) = tokio::join!(
             check_storage_nodes(dfs, &wire.nodes),
             complete_status(dfs, wire.clone()),
         );
         self.checks.extend(storage_checks);
         self.checks.extend(health_checks(&status));
-        self.findings.status = Ok(status);
-        self.findings.events = events
+        let events = events
             .map(|page| page.events)
             .map_err(|error| error.to_string());
+        Ok(AdminFindings { status, events })
     }
 
-    /// With the connection of an administrator, also requests the status of each node, which
-    /// detects a hung process and a port that belongs to another program.
-    async fn check_metadata_ports(
-        &mut self,
-        admin: Option<&Connection>,
-        addresses: BTreeSet<String>,
-    ) {
+    /// Returns the software release by node name. For an administrator, this also requests the status
+    /// of each node, which detects a hung process and a port that belongs to another program.
+    async fn check_metadata_ports(&mut self) -> BTreeMap<String, String> {
         let code = DoctorCode::MetadataPort;
-        if addresses.is_empty() {
+        if self.meta_addresses.is_empty() {
+            let message = "no metadata address is known";
             let next_step = "specify --meta HOST:PORT,... or set DFS_META_ADDRS";
-            self.checks.push(Check::fail(
-                code,
-                "cluster",
-                "no metadata address is known",
-                next_step,
-            ));
+            self.checks
+                .push(Check::fail(code, "cluster", message, next_step));
         }
-        let probes = addresses.iter().map(async |address| {
-            let connected = connect(address).await?;
-            let Some(dfs) = admin else {
-                return Ok((connected, None));
+        let probes = self.meta_addresses.iter().map(async |address| {
+            connect(address).await?;
+            let Some(admin) = &self.admin else {
+                return Ok(None);
             };
-            let status = dfs
-                .admin()
-                .meta_status(address)
-                .await
-                .map_err(|error| error.to_string())?;
-            let message = format!(
-                "{} responds ({}, term {})",
-                status.name, status.role, status.term
-            );
-            Ok::<_, String>((message, Some(status)))
+            let status = admin.meta_status(address).await;
+            status.map(Some).map_err(|error| error.to_string())
         });
-        for (address, result) in addresses.iter().zip(join_all(probes).await) {
-            match result {
-                Ok((message, status)) => {
-                    self.checks.push(Check::ok(code, address, message));
-                    self.findings
-                        .versions
-                        .extend(status.map(|status| (status.name, status.version)));
+        let mut versions = BTreeMap::new();
+        for (address, result) in self.meta_addresses.iter().zip(join_all(probes).await) {
+            self.checks.push(match result {
+                Ok(Some(node)) => {
+                    let message =
+                        format!("{} responds ({}, term {})", node.name, node.role, node.term);
+                    versions.insert(node.name, node.version);
+                    Check::ok(code, address, message)
                 }
-                Err(message) => {
-                    let next_step =
-                        "check that dfs-meta runs there, and that no firewall blocks the port";
-                    self.checks
-                        .push(Check::fail(code, address, message, next_step));
-                }
-            }
+                result => port_check(code, "dfs-meta", address, result.map(drop)),
+            });
         }
+        versions
     }
 
     async fn check_sampled_storage_ports(&mut self, dfs: &Connection) {
@@ -294,16 +282,10 @@ impl ClusterChecker {
                 return self.checks.push(Check::skip(code, "cluster", reason));
             }
         };
-        let probes = addresses.iter().take(PROBES_MAX).map(async |address| {
-            match connect(address).await {
-                Ok(message) => Check::ok(code, address, message),
-                Err(message) => {
-                    let next_step =
-                        "check that dfs-storage runs there, and that no firewall blocks the port";
-                    Check::fail(code, address, message, next_step)
-                }
-            }
-        });
+        let probes = addresses
+            .iter()
+            .take(PROBES_MAX)
+            .map(async |address| port_check(code, "dfs-storage", address, connect(address).await));
         self.checks.extend(join_all(probes).await);
         let reason =
             "without an admin credential, only nodes that store a sample of files are known";
@@ -323,15 +305,23 @@ impl ClusterChecker {
                 self.checks.push(Check::skip(code, "cluster", reason));
             }
         }
-        self.findings.status = Err(reason.to_owned());
-        self.findings.events = Err(reason.to_owned());
     }
 }
 
-/// Resolves `address` and opens a TCP connection. Returns a description of the outcome.
-async fn connect(address: &str) -> Result<String, String> {
+/// Reports whether the port of `program` at `address` is reachable.
+fn port_check(code: DoctorCode, program: &str, address: &str, result: Result<(), String>) -> Check {
+    let Err(message) = result else {
+        return Check::ok(code, address, "accepts TCP connections");
+    };
+    let next_step =
+        format!("check that {program} runs there, and that no firewall blocks the port");
+    Check::fail(code, address, message, next_step)
+}
+
+/// Resolves `address` and opens a TCP connection. An error describes the failure.
+async fn connect(address: &str) -> Result<(), String> {
     match timeout(NODE_TIMEOUT, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => Ok("accepts TCP connections".to_owned()),
+        Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(format!("cannot connect: {error}")),
         Err(_) => Err(format!(
             "cannot connect: no response within {} s",
@@ -392,7 +382,7 @@ async fn check_storage_node(dfs: &Connection, node: &v1::NodeStatus) -> Check {
     let address = &node.address;
     let message = match connect(address).await {
         Err(message) => format!("{address}: {message}"),
-        Ok(_) => match dfs.admin().node_status(address).await {
+        Ok(()) => match dfs.admin().node_status(address).await {
             Ok(status) if status.node_id == node.node_id => {
                 return Check::ok(code, name, format!("responds at {address}"));
             }

@@ -11,8 +11,8 @@ use dfs_client::{Credentials, CredentialsError};
 use dfs_common::credential::Role;
 
 use super::{
+    local_io::{run_blocking, stat_small_file},
     report::{Check, DoctorCode},
-    run_blocking, stat_small_file,
 };
 
 /// An intact credentials file.

@@ -14,12 +14,12 @@ use rustix::{
 };
 
 use super::{
+    local_io::run_blocking,
     processes::LocalProcess,
     report::{Check, DoctorCode},
-    run_blocking,
     servers::LocalServer,
 };
-use crate::cmd::dev::find_program;
+use crate::local::{FUSERMOUNT_PROGRAMS, MOUNT_PROGRAMS, find_program};
 
 const FUSE_DEVICE: &str = "/dev/fuse";
 /// Lowest adequate open file limit of a server, which admits a connection per two descriptors.
@@ -135,7 +135,7 @@ fn check_permission() -> Check {
             next_step,
         );
     }
-    let Some(helper) = find_program(&["fusermount3", "fusermount"]) else {
+    let Some(helper) = find_program(&FUSERMOUNT_PROGRAMS) else {
         let next_step = "install the package fuse3, or mount as root";
         return Check::fail(code, object, "cannot mount without fusermount3", next_step);
     };
@@ -155,7 +155,7 @@ fn check_permission() -> Check {
 
 fn check_mount_program() -> Check {
     let code = DoctorCode::MountProgram;
-    match find_program(&["mount.dfs", "mount-dfs"]) {
+    match find_program(&MOUNT_PROGRAMS) {
         Some(path) => Check::ok(code, "mount.dfs", format!("found at {}", path.display())),
         None => Check::warn(
             code,

@@ -22,11 +22,12 @@ use futures::future::join_all;
 use rustix::fs::StatVfsMountFlags;
 
 use super::{
-    credentials, ensure_local,
+    credentials,
+    local_io::{ensure_local, run_blocking, stat_small_file},
     processes::LocalProcess,
     report::{Check, DoctorCode},
-    run_blocking, stat_small_file,
 };
+use crate::local::is_tmpfs;
 
 /// Option values by long option name. Lists are joined with commas.
 pub(super) type OptionValues = BTreeMap<String, String>;
@@ -320,7 +321,7 @@ fn inspect_data_dir(dir: &Path) -> io::Result<Check> {
     if is_low_on_inodes || is_low(usage.free_bytes, usage.total_bytes, AMPLE_FREE_BYTES) {
         return Ok(Check::warn(code, object, message, free_space));
     }
-    if i128::from(rustix::fs::statfs(dir)?.f_type) == i128::from(libc::TMPFS_MAGIC) {
+    if is_tmpfs(dir) {
         let message = "the directory is on tmpfs, so a reboot erases it";
         return Ok(Check::warn(
             code,

@@ -25,6 +25,7 @@ use super::{
         write_error,
     },
 };
+use crate::local::failed;
 
 /// The options of a metadata or storage node, by their names on its command line.
 #[derive(Debug)]
@@ -53,10 +54,7 @@ impl ServerConfig {
                 )
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => {
-                let action = format!("cannot read {}", path.display());
-                return Err(CliError::io(action, &error));
-            }
+            Err(error) => return Err(failed("read", &path)(error)),
         };
         Ok(Self {
             role,

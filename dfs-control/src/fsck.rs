@@ -40,6 +40,7 @@ use dfs_rpc::{
 use futures::{StreamExt as _, future, stream};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, seq::IndexedRandom as _};
+use serde::{Serialize, Serializer};
 
 use crate::AdminClient;
 
@@ -144,14 +145,28 @@ impl NodeProbe {
         liveness.verified_ns = liveness.verified_ns.into_iter().chain(oldest).min();
     }
 
-    /// Records a failure and waits for the retry delay, unless the node is now skipped.
-    async fn record_failure(&self, error: &RpcError) {
-        let may_retry =
-            self.liveness()
-                .record_failure(error, self.state == NodeState::Dead, Instant::now());
-        if may_retry {
-            tokio::time::sleep(RETRY_DELAY).await;
+    /// Repeats `attempt` until it succeeds. Returns `None` once the node is skipped.
+    async fn call<T, F: Future<Output = Result<T, RpcError>>>(
+        &self,
+        attempt: impl Fn(StorageServiceClient<Channel>) -> F,
+    ) -> Option<T> {
+        while !self.is_skipped() {
+            let error = match attempt(StorageServiceClient::new(self.channel.clone())).await {
+                Ok(response) => {
+                    self.liveness().record_success(Instant::now());
+                    return Some(response);
+                }
+                Err(error) => error,
+            };
+            let is_dead = self.state == NodeState::Dead;
+            let may_retry = self
+                .liveness()
+                .record_failure(&error, is_dead, Instant::now());
+            if may_retry {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
         }
+        None
     }
 }
 
@@ -254,7 +269,8 @@ pub struct FsckTarget {
 }
 
 /// Replication health of a chunk.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum ChunkHealth {
     /// The chunk has the target number of good replicas.
     Full,
@@ -294,6 +310,23 @@ pub struct ChunkFinding {
     pub unrecorded: Vec<NodeId>,
 }
 
+/// A node that has failed to respond during a check.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct UnreachableNode {
+    /// Name of the node.
+    #[serde(rename = "node")]
+    pub name: String,
+    /// Its state according to the leader.
+    #[serde(serialize_with = "serialize_state")]
+    pub state: NodeState,
+    /// The last error.
+    pub error: String,
+}
+
+fn serialize_state<S: Serializer>(state: &NodeState, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(state)
+}
+
 /// A result of [`Fsck::check`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FsckEvent<'a> {
@@ -304,7 +337,7 @@ pub enum FsckEvent<'a> {
 }
 
 /// Progress counters of a check.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct FsckStats {
     /// Number of files.
     pub files: u64,
@@ -395,18 +428,18 @@ impl Fsck {
         known_probe.map_or_else(|| "a removed node".to_owned(), |probe| probe.name.clone())
     }
 
-    /// Returns the name, state and last error of each node whose results are incomplete.
+    /// Returns the nodes whose results are incomplete.
     #[must_use]
-    pub fn unreachable(&self) -> Vec<(String, NodeState, String)> {
+    pub fn unreachable(&self) -> Vec<UnreachableNode> {
         self.list()
             .nodes
             .iter()
             .filter_map(|node| {
-                Some((
-                    node.name.clone(),
-                    node.state,
-                    node.liveness().error.clone()?,
-                ))
+                Some(UnreachableNode {
+                    name: node.name.clone(),
+                    state: node.state,
+                    error: node.liveness().error.clone()?,
+                })
             })
             .collect()
     }
@@ -757,28 +790,19 @@ impl Fsck {
     }
 
     async fn stat(&self, node: &NodeProbe, chunks: &[&ChunkRef]) -> Option<Vec<bool>> {
-        while !node.is_skipped() {
-            let mut client = StorageServiceClient::new(node.channel.clone());
+        node.call(|mut client| async move {
             let started = Instant::now();
             let call = client.stat_chunks(stat_request(chunks));
-            match with_timeout(self.dfs.options().rpc_timeout, call).await {
-                Ok(response) if response.present.len() == chunks.len() => {
-                    node.liveness().record_success(Instant::now());
-                    node.liveness().latency = Some(started.elapsed());
-                    node.record_verified(&response);
-                    return Some(response.present);
-                }
-                Ok(_) => {
-                    node.record_failure(&RpcError::new(
-                        ErrorCode::Internal,
-                        "the response has the wrong number of entries",
-                    ))
-                    .await
-                }
-                Err(error) => node.record_failure(&error).await,
+            let response = with_timeout(self.dfs.options().rpc_timeout, call).await?;
+            if response.present.len() != chunks.len() {
+                let message = "the response has the wrong number of entries";
+                return Err(RpcError::new(ErrorCode::Internal, message));
             }
-        }
-        None
+            node.liveness().latency = Some(started.elapsed());
+            node.record_verified(&response);
+            Ok(response.present)
+        })
+        .await
     }
 
     async fn verify_chunk(
@@ -787,32 +811,21 @@ impl Fsck {
         id: ChunkId,
         sha256: [u8; 32],
     ) -> Option<VerifyOutcome> {
-        while !node.is_skipped() {
+        node.call(|mut client| async move {
             let request = v1::VerifyChunkRequest {
                 chunk_id: convert::id_bytes(id.as_bytes()),
                 cluster_id: self.cluster_id.clone(),
                 node_id: node.id.0,
             };
-            let mut client = StorageServiceClient::new(node.channel.clone());
             match with_timeout(self.dfs.options().rpc_timeout, client.verify_chunk(request)).await {
-                Ok(response) => {
-                    node.liveness().record_success(Instant::now());
-                    return Some(if response.sha256[..] == sha256 {
-                        VerifyOutcome::Good
-                    } else {
-                        VerifyOutcome::Corrupt
-                    });
-                }
-                Err(error) if error.code == ErrorCode::Corrupt => {
-                    return Some(VerifyOutcome::Corrupt);
-                }
-                Err(error) if error.code == ErrorCode::ChunkMissing => {
-                    return Some(VerifyOutcome::Gone);
-                }
-                Err(error) => node.record_failure(&error).await,
+                Ok(response) if response.sha256[..] == sha256 => Ok(VerifyOutcome::Good),
+                Ok(_) => Ok(VerifyOutcome::Corrupt),
+                Err(error) if error.code == ErrorCode::Corrupt => Ok(VerifyOutcome::Corrupt),
+                Err(error) if error.code == ErrorCode::ChunkMissing => Ok(VerifyOutcome::Gone),
+                Err(error) => Err(error),
             }
-        }
-        None
+        })
+        .await
     }
 
     fn evaluate(&self, file_chunk: &FileChunk, results: &StatResults) -> ChunkFinding {

@@ -29,13 +29,13 @@ use dfs_admin::{
     trash::TrashEntryView,
 };
 use dfs_common::{Attr, ChunkId, ChunkRef, FileKind, Layout, NodeId};
-use dfs_control::fsck::{ChunkFinding, ChunkHealth, Fsck, FsckTarget, LayoutPager};
+use dfs_control::fsck::{ChunkHealth, Fsck, FsckTarget, LayoutPager, UnreachableNode};
 use dfs_proto::v1::{self, FileUser};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
 use super::{
-    fsck::{FindingJson, FsckTotals, UnreachableJson, describe_finding, describe_replicas},
+    fsck::{FindingView, FsckTotals, describe_replicas},
     repair, trash,
 };
 use crate::{
@@ -100,8 +100,8 @@ struct FileDiagnosis {
     /// Trash entries that match the path or the inode, newest first.
     trash: Vec<TrashEntryView>,
     nodes: Vec<ReplicaNode>,
-    unreachable: Vec<UnreachableJson>,
-    findings: Vec<FindingJson>,
+    unreachable: Vec<UnreachableNode>,
+    findings: Vec<FindingView>,
     /// Every extent of the file; only collected with `--chunks`.
     #[serde(skip_serializing_if = "Option::is_none")]
     layout: Option<Vec<ExtentRow>>,
@@ -172,12 +172,12 @@ pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError>
         let attr = stat_path(dfs, &path, "cannot explain").await?;
         let fsck = Fsck::new(dfs.client(), args.verify).await?;
         let diagnosis = FileDiagnosis::gather(dfs, &path, attr, &fsck, args).await?;
-        context.out.print(&diagnosis, &diagnosis.lines(&fsck))?;
+        context.out.print(&diagnosis, &diagnosis.lines())?;
         let problem = diagnosis
             .reasons
             .first()
             .filter(|_| matches!(diagnosis.verdict, Verdict::AtRisk | Verdict::Slow));
-        diagnosis.fsck_summary.to_exit_result(&fsck)?;
+        diagnosis.fsck_summary.to_exit_result()?;
         match problem {
             Some(reason) => Err(CliError::unhealthy(reason)),
             None => Ok(()),
@@ -229,8 +229,8 @@ impl FileDiagnosis {
         diagnosis.users = dfs.admin().send(request).await?.users;
         diagnosis.check_chunks(dfs, path, fsck, &status).await?;
         diagnosis.chunks = diagnosis.fsck_summary.stats.chunks;
-        diagnosis.unreachable = UnreachableJson::list(fsck);
-        diagnosis.findings = FindingJson::list(fsck, &diagnosis.fsck_summary);
+        diagnosis.unreachable = diagnosis.fsck_summary.unreachable.clone();
+        diagnosis.findings = std::mem::take(&mut diagnosis.fsck_summary.findings);
         diagnosis.verdict = diagnosis.verdict();
         diagnosis.reasons = diagnosis.reasons(fsck, &status);
         diagnosis.advice = diagnosis.advice(fsck);
@@ -268,8 +268,7 @@ impl FileDiagnosis {
             path: path.to_vec(),
             ino: self.attr.ino,
         };
-        let total = &mut self.fsck_summary;
-        fsck.check(&[target], |event| total.record(event)).await?;
+        self.fsck_summary.check(fsck, &[target], |_| {}).await?;
         let response_times: BTreeMap<NodeId, Duration> =
             fsck.stat_latencies().into_iter().collect();
         let read_times: BTreeMap<NodeId, Duration> =
@@ -423,12 +422,7 @@ impl FileDiagnosis {
             advice.push("use `--verify` to check whether these replicas are intact".into());
         }
 
-        let has_repairable_chunks = totals.lost == 0
-            || self
-                .fsck_summary
-                .findings
-                .iter()
-                .any(|(_, finding)| is_repairable(finding));
+        let has_repairable_chunks = totals.lost == 0 || self.findings.iter().any(is_repairable);
         if totals.missing_replicas + totals.corrupt_replicas > 0 && has_repairable_chunks {
             let subject = if totals.lost > 0 {
                 "the bad replicas of chunks that still have a good one"
@@ -451,7 +445,7 @@ impl FileDiagnosis {
         advice
     }
 
-    fn lines(&self, fsck: &Fsck) -> Vec<String> {
+    fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("{}: {}", self.path, self.verdict)];
         for reason in &self.reasons {
             lines.push(format!("  - {}", escape(reason)));
@@ -465,20 +459,16 @@ impl FileDiagnosis {
             lines.push(String::new());
             lines.extend(self.node_lines());
         }
-        let listed_findings = self
-            .fsck_summary
-            .findings
-            .iter()
-            .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
-        for (_, finding) in listed_findings {
+        let listed_findings = self.findings.iter().filter(|finding| finding.is_listed());
+        for finding in listed_findings {
             lines.push(format!(
                 "offset {}, chunk {}: {}",
                 finding.offset,
                 finding.chunk,
-                describe_finding(fsck, finding)
+                finding.describe()
             ));
         }
-        for (name, state, error) in fsck.unreachable() {
+        for UnreachableNode { name, state, error } in &self.unreachable {
             lines.push(format!(
                 "cannot reach {} ({state}): {}",
                 escape(name.as_bytes()),
@@ -581,9 +571,8 @@ fn extent_lines(rows: &[ExtentRow]) -> Vec<String> {
 }
 
 /// Whether a chunk has bad replicas and a good one to replace them from.
-fn is_repairable(finding: &ChunkFinding) -> bool {
-    let has_bad_replicas = !finding.missing.is_empty() || !finding.corrupt.is_empty();
-    has_bad_replicas && finding.health != ChunkHealth::Lost
+fn is_repairable(finding: &FindingView) -> bool {
+    finding.has_bad_replicas() && finding.health != ChunkHealth::Lost
 }
 
 fn millis(duration: Duration) -> f64 {

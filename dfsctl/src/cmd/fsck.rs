@@ -7,7 +7,7 @@
 //! `unknown` or `lost`; the lists contain node names. `offset` is the first byte of the file that
 //! the chunk stores.
 
-use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
+use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use clap::Args;
 use dfs_admin::{
@@ -19,11 +19,13 @@ use dfs_admin::{
     path::{cluster_path, to_path},
 };
 use dfs_common::{FileKind, NodeId, node::NodeState};
-use dfs_control::fsck::{ChunkFinding, ChunkHealth, Fsck, FsckEvent, FsckStats, FsckTarget};
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use dfs_control::fsck::{
+    ChunkFinding, ChunkHealth, Fsck, FsckEvent, FsckStats, FsckTarget, UnreachableNode,
+};
+use indicatif::ProgressBar;
 use serde::Serialize;
 
-use crate::context::Context;
+use crate::{context::Context, progress::progress_bar};
 
 /// Files that are checked together.
 const BATCH_FILES: usize = 256;
@@ -53,14 +55,30 @@ pub(super) struct FsckTotals {
     pub(super) missing_replicas: u64,
     pub(super) corrupt_replicas: u64,
     pub(super) unrecorded_replicas: u64,
-    #[serde(skip)]
-    pub(super) findings: Vec<(Vec<u8>, ChunkFinding)>,
+    pub(super) unreachable: Vec<UnreachableNode>,
+    pub(super) findings: Vec<FindingView>,
     #[serde(rename = "findings_omitted")]
     pub(super) omitted: u64,
 }
 
 impl FsckTotals {
-    pub(super) fn record(&mut self, event: FsckEvent<'_>) {
+    /// Checks `targets` and adds the results. Calls `on_progress` with the totals so far.
+    pub(super) async fn check(
+        &mut self,
+        fsck: &Fsck,
+        targets: &[FsckTarget],
+        on_progress: impl Fn(FsckStats),
+    ) -> Result<(), CliError> {
+        let on_event = |event: FsckEvent<'_>| {
+            self.record(fsck, event);
+            on_progress(self.stats);
+        };
+        fsck.check(targets, on_event).await?;
+        self.unreachable = fsck.unreachable();
+        Ok(())
+    }
+
+    fn record(&mut self, fsck: &Fsck, event: FsckEvent<'_>) {
         match event {
             FsckEvent::Progress(stats) => {
                 self.stats.files += stats.files;
@@ -68,11 +86,11 @@ impl FsckTotals {
                 self.stats.replicas += stats.replicas;
                 self.stats.bytes += stats.bytes;
             }
-            FsckEvent::Finding(file, finding) => self.add_finding(&file.path, finding),
+            FsckEvent::Finding(file, finding) => self.add_finding(fsck, &file.path, &finding),
         }
     }
 
-    fn add_finding(&mut self, path: &[u8], finding: ChunkFinding) {
+    fn add_finding(&mut self, fsck: &Fsck, path: &[u8], finding: &ChunkFinding) {
         match finding.health {
             ChunkHealth::Lost => self.lost += 1,
             ChunkHealth::Unknown => self.unknown += 1,
@@ -87,16 +105,16 @@ impl FsckTotals {
             return; // Only counted: one unresponsive node may affect all its chunks.
         }
         if self.findings.len() < FINDINGS_MAX {
-            self.findings.push((path.to_vec(), finding));
+            self.findings.push(FindingView::new(fsck, path, finding));
         } else {
             self.omitted += 1;
         }
     }
 
     /// Determines the exit code from the results.
-    pub(super) fn to_exit_result(&self, fsck: &Fsck) -> Result<(), CliError> {
-        let unreachable = fsck.unreachable();
-        let names: Vec<_> = unreachable.iter().map(|(name, ..)| name.as_str()).collect();
+    pub(super) fn to_exit_result(&self) -> Result<(), CliError> {
+        let unreachable = self.unreachable.iter();
+        let names: Vec<_> = unreachable.clone().map(|node| node.name.as_str()).collect();
         if self.lost > 0 {
             let message = format!(
                 "{} lost (no good replica)",
@@ -125,10 +143,8 @@ impl FsckTotals {
             .hint("start these nodes"));
         }
         // The replicas of a dead node are not live, so they leave nothing unconfirmed.
-        let unresponsive = unreachable
-            .iter()
-            .filter(|(_, state, _)| *state != NodeState::Dead);
-        let names: Vec<_> = unresponsive.map(|(name, ..)| name.as_str()).collect();
+        let unresponsive = unreachable.filter(|node| node.state != NodeState::Dead);
+        let names: Vec<_> = unresponsive.map(|node| node.name.as_str()).collect();
         if faults == 0 && (self.unconfirmed > 0 || !names.is_empty()) {
             let unconfirmed = if self.unconfirmed > 0 {
                 format!(
@@ -161,119 +177,85 @@ impl FsckTotals {
     }
 }
 
+/// The output of `fsck`.
+#[derive(Serialize)]
+struct FsckReport {
+    #[serde(flatten)]
+    path: NameField,
+    verified: bool,
+    #[serde(flatten)]
+    totals: FsckTotals,
+}
+
 pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
-        let bar = FsckProgress::new(context, dfs, path.is_empty()).await;
         let fsck = Fsck::new(dfs.client(), args.verify).await?;
-        let mut total = FsckTotals::default();
-        let result = walk(dfs, &path, &fsck, &mut total, &bar).await;
-        bar.0.finish_and_clear();
-        result?;
-        if context.out.json {
-            context
-                .out
-                .print_json(&FsckJson::new(&path, &fsck, &total))?;
-        } else {
-            context.out.lines(&lines(&fsck, &total))?;
-        }
-        total.to_exit_result(&fsck)
+        let bar = chunk_progress_bar(context, dfs, &path).await;
+        let totals = walk(dfs, &path, &fsck, &bar).await;
+        bar.finish_and_clear();
+        let report = FsckReport {
+            path: NameField::path(&path),
+            verified: args.verify,
+            totals: totals?,
+        };
+        context.out.print(&report, &lines(&report))?;
+        report.totals.to_exit_result()
     })
 }
 
+/// Checks the files at or below `path`. Links and special files have no chunks.
 async fn walk(
     dfs: &Connection,
     path: &[u8],
     fsck: &Fsck,
-    total: &mut FsckTotals,
-    bar: &FsckProgress,
-) -> Result<(), CliError> {
+    bar: &ProgressBar,
+) -> Result<FsckTotals, CliError> {
+    let show = |stats: FsckStats| {
+        bar.set_position(stats.chunks);
+        bar.set_message(pluralize(stats.files, "file"));
+    };
+    let mut totals = FsckTotals::default();
+    let mut targets = Vec::new();
     let attr = stat_path(dfs, path, "cannot check").await?;
-    if attr.kind != FileKind::Directory {
-        let target = FsckTarget {
+    if attr.kind == FileKind::File {
+        targets.push(FsckTarget {
             path: path.to_vec(),
             ino: attr.ino,
-        };
-        let targets = if attr.kind == FileKind::File {
-            vec![target]
-        } else {
-            vec![]
-        };
-        return check_batch(&targets, fsck, total, bar).await;
-    }
-    let mut files = dfs.list_files(to_path(path).join("")).await?;
-    let mut targets = Vec::new();
-    while let Some(file) = files.next_entry().await? {
-        // Links and special files have no chunks.
-        if file.metadata().is_file() {
-            let path = file.path().as_os_str().as_bytes();
-            targets.push(FsckTarget {
-                path: path.strip_prefix(b"/").unwrap_or(path).to_vec(),
-                ino: file.metadata().attr().ino,
-            });
-        }
-        if targets.len() == BATCH_FILES {
-            check_batch(&std::mem::take(&mut targets), fsck, total, bar).await?;
+        });
+    } else if attr.kind == FileKind::Directory {
+        let mut files = dfs.list_files(to_path(path).join("")).await?;
+        while let Some(file) = files.next_entry().await? {
+            if file.metadata().is_file() {
+                let path = file.path().as_os_str().as_bytes();
+                targets.push(FsckTarget {
+                    path: path.strip_prefix(b"/").unwrap_or(path).to_vec(),
+                    ino: file.metadata().attr().ino,
+                });
+            }
+            if targets.len() == BATCH_FILES {
+                totals
+                    .check(fsck, &std::mem::take(&mut targets), show)
+                    .await?;
+            }
         }
     }
-    check_batch(&targets, fsck, total, bar).await
+    totals.check(fsck, &targets, show).await?;
+    Ok(totals)
 }
 
-async fn check_batch(
-    targets: &[FsckTarget],
-    fsck: &Fsck,
-    total: &mut FsckTotals,
-    bar: &FsckProgress,
-) -> Result<(), CliError> {
-    fsck.check(targets, |event| {
-        total.record(event);
-        bar.0.set_position(total.stats.chunks);
-        bar.0.set_message(pluralize(total.stats.files, "file"));
-    })
-    .await?;
-    Ok(())
-}
-
-struct FsckProgress(ProgressBar);
-
-impl FsckProgress {
-    async fn new(context: &Context, dfs: &Connection, is_whole_cluster: bool) -> Self {
-        if !context.out.shows_progress() {
-            return Self(ProgressBar::hidden());
-        }
-        let status = if is_whole_cluster {
-            dfs.admin().cluster_status().await.ok()
-        } else {
-            None
-        };
-        let total = status
-            .and_then(|status| status.chunks)
-            .map(|chunks| chunks.total);
-        let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr_with_hz(10));
-        let template = match total {
-            Some(_) => "{msg} {wide_bar} {pos}/{len} chunks {per_sec} ETA {eta}",
-            None => "{msg} {spinner} {pos} chunks {per_sec}",
-        };
-        bar.set_style(
-            ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()),
-        );
-        bar.enable_steady_tick(Duration::from_millis(500));
-        Self(bar)
+/// The number of chunks to check is known only for the whole cluster.
+async fn chunk_progress_bar(context: &Context, dfs: &Connection, path: &[u8]) -> ProgressBar {
+    if context.out.shows_progress()
+        && path.is_empty()
+        && let Ok(status) = dfs.admin().cluster_status().await
+    {
+        let template = "{msg} {wide_bar} {pos}/{len} chunks {per_sec} ETA {eta}";
+        let bar = progress_bar(context.out, template);
+        bar.set_length(status.chunks.unwrap_or_default().total);
+        return bar;
     }
-}
-
-fn names(fsck: &Fsck, nodes: &[NodeId]) -> Vec<String> {
-    nodes.iter().map(|node| fsck.name(*node)).collect()
-}
-
-pub(super) fn health_name(health: ChunkHealth) -> &'static str {
-    match health {
-        ChunkHealth::Full => "full",
-        ChunkHealth::UnderReplicated => "under-replicated",
-        ChunkHealth::Unknown => "unknown",
-        ChunkHealth::Unconfirmed => "unconfirmed",
-        ChunkHealth::Lost => "lost",
-    }
+    progress_bar(context.out, "{msg} {spinner} {pos} chunks {per_sec}")
 }
 
 /// Formats a replica count. Only replicas that were read are called good.
@@ -285,50 +267,93 @@ pub(super) fn describe_replicas(fsck: &Fsck, count: u64) -> String {
     }
 }
 
-/// Describes a finding.
-pub(super) fn describe_finding(fsck: &Fsck, finding: &ChunkFinding) -> String {
-    let mut parts = vec![match finding.health {
-        ChunkHealth::Lost => "NO GOOD REPLICA".to_owned(),
-        ChunkHealth::Unknown if finding.unreachable.is_empty() => {
-            "only replicas that the metadata does not list".to_owned()
-        }
-        ChunkHealth::Unknown => "no good replica on the reachable nodes".to_owned(),
-        ChunkHealth::Unconfirmed | ChunkHealth::UnderReplicated => {
-            format!(
-                "{} of {}",
-                finding.good.len(),
-                describe_replicas(fsck, finding.replication as u64)
-            )
-        }
-        ChunkHealth::Full => describe_replicas(fsck, finding.good.len() as u64),
-    }];
-    let lists = [
-        ("missing on", &finding.missing),
-        ("corrupt on", &finding.corrupt),
-        ("cannot reach", &finding.unreachable),
-        ("not recorded on", &finding.unrecorded),
-    ];
-    for (label, nodes) in lists.into_iter().filter(|(_, nodes)| !nodes.is_empty()) {
-        parts.push(format!("{label} {}", names(fsck, nodes).join(", ")));
-    }
-    parts.join("; ")
+/// A chunk with a problem. The lists contain node names.
+#[derive(Serialize)]
+pub(super) struct FindingView {
+    #[serde(flatten)]
+    path: NameField,
+    pub(super) offset: u64,
+    pub(super) chunk: String,
+    pub(super) health: ChunkHealth,
+    good: Vec<String>,
+    missing: Vec<String>,
+    corrupt: Vec<String>,
+    unreachable: Vec<String>,
+    unrecorded: Vec<String>,
+    /// Says how many good replicas there are.
+    #[serde(skip)]
+    summary: String,
 }
 
-fn lines(fsck: &Fsck, total: &FsckTotals) -> Vec<String> {
+impl FindingView {
+    fn new(fsck: &Fsck, path: &[u8], finding: &ChunkFinding) -> Self {
+        let names = |nodes: &[NodeId]| nodes.iter().map(|node| fsck.name(*node)).collect();
+        let good = finding.good.len() as u64;
+        let summary = match finding.health {
+            ChunkHealth::Lost => "NO GOOD REPLICA".to_owned(),
+            ChunkHealth::Unknown if finding.unreachable.is_empty() => {
+                "only replicas that the metadata does not list".to_owned()
+            }
+            ChunkHealth::Unknown => "no good replica on the reachable nodes".to_owned(),
+            ChunkHealth::Unconfirmed | ChunkHealth::UnderReplicated => {
+                format!(
+                    "{good} of {}",
+                    describe_replicas(fsck, finding.replication as u64)
+                )
+            }
+            ChunkHealth::Full => describe_replicas(fsck, good),
+        };
+        Self {
+            path: NameField::path(path),
+            offset: finding.offset,
+            chunk: finding.chunk.to_string(),
+            health: finding.health,
+            good: names(&finding.good),
+            missing: names(&finding.missing),
+            corrupt: names(&finding.corrupt),
+            unreachable: names(&finding.unreachable),
+            unrecorded: names(&finding.unrecorded),
+            summary,
+        }
+    }
+
+    /// Whether a replica is missing or corrupt.
+    pub(super) fn has_bad_replicas(&self) -> bool {
+        !self.missing.is_empty() || !self.corrupt.is_empty()
+    }
+
+    /// Whether the text output lists this finding. An unrecorded replica is only counted, because the
+    /// next full chunk report records it.
+    pub(super) fn is_listed(&self) -> bool {
+        self.has_bad_replicas() || self.health != ChunkHealth::Full
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let mut text = self.summary.clone();
+        for (label, nodes) in [
+            ("missing on", &self.missing),
+            ("corrupt on", &self.corrupt),
+            ("cannot reach", &self.unreachable),
+            ("not recorded on", &self.unrecorded),
+        ] {
+            if !nodes.is_empty() {
+                text += &format!("; {label} {}", nodes.join(", "));
+            }
+        }
+        text
+    }
+}
+
+fn lines(report: &FsckReport) -> Vec<String> {
+    let total = &report.totals;
     let mut lines = Vec::new();
-    // Chunks whose only finding is an unrecorded replica are counted but not listed: the next full
-    // chunk report records the replica.
-    let listed_findings = total
-        .findings
-        .iter()
-        .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
-    for (path, finding) in listed_findings {
-        let description = describe_finding(fsck, finding);
+    for finding in total.findings.iter().filter(|finding| finding.is_listed()) {
         lines.push(format!(
-            "/{} at offset {}, chunk {}: {description}",
-            escape(path),
+            "{} at offset {}, chunk {}: {}",
+            finding.path,
             finding.offset,
-            finding.chunk
+            finding.chunk,
+            finding.describe()
         ));
     }
     if total.omitted > 0 {
@@ -337,24 +362,21 @@ fn lines(fsck: &Fsck, total: &FsckTotals) -> Vec<String> {
             pluralize(total.omitted, "more finding")
         ));
     }
-    for (name, state, error) in fsck.unreachable() {
+    for node in &total.unreachable {
         lines.push(format!(
-            "cannot reach {} ({state}): {}",
-            escape(name.as_bytes()),
-            escape(error.as_bytes())
+            "cannot reach {} ({}): {}",
+            escape(node.name.as_bytes()),
+            node.state,
+            escape(node.error.as_bytes())
         ));
     }
-    let check_method = if fsck.verifies() {
-        "verified on the nodes"
-    } else {
-        "found on the nodes"
-    };
     lines.push(format!(
-        "checked {} with {} ({}); {} {check_method}",
+        "checked {} with {} ({}); {} {} on the nodes",
         pluralize(total.stats.files, "file"),
         pluralize(total.stats.chunks, "chunk"),
         bytes(total.stats.bytes),
         pluralize(total.stats.replicas, "replica"),
+        if report.verified { "verified" } else { "found" },
     ));
     lines.push(format!(
         "chunks:    {} lost, {} unknown, {} unconfirmed, {} under-replicated",
@@ -365,81 +387,4 @@ fn lines(fsck: &Fsck, total: &FsckTotals) -> Vec<String> {
         total.missing_replicas, total.corrupt_replicas, total.unrecorded_replicas
     ));
     lines
-}
-
-/// A finding in the `--json` output. The lists contain node names.
-#[derive(Serialize)]
-pub(super) struct FindingJson {
-    #[serde(flatten)]
-    path: NameField,
-    offset: u64,
-    chunk: String,
-    health: &'static str,
-    good: Vec<String>,
-    missing: Vec<String>,
-    corrupt: Vec<String>,
-    unreachable: Vec<String>,
-    unrecorded: Vec<String>,
-}
-
-impl FindingJson {
-    pub(super) fn list(fsck: &Fsck, total: &FsckTotals) -> Vec<Self> {
-        let findings = total.findings.iter().map(|(path, finding)| Self {
-            path: NameField::path(path),
-            offset: finding.offset,
-            chunk: finding.chunk.to_string(),
-            health: health_name(finding.health),
-            good: names(fsck, &finding.good),
-            missing: names(fsck, &finding.missing),
-            corrupt: names(fsck, &finding.corrupt),
-            unreachable: names(fsck, &finding.unreachable),
-            unrecorded: names(fsck, &finding.unrecorded),
-        });
-        findings.collect()
-    }
-}
-
-/// An unreachable node in the `--json` output.
-#[derive(Serialize)]
-pub(super) struct UnreachableJson {
-    node: String,
-    state: String,
-    error: String,
-}
-
-impl UnreachableJson {
-    pub(super) fn list(fsck: &Fsck) -> Vec<Self> {
-        let nodes = fsck.unreachable().into_iter();
-        nodes
-            .map(|(node, state, error)| Self {
-                node,
-                state: state.to_string(),
-                error,
-            })
-            .collect()
-    }
-}
-
-/// The output of `fsck --json`.
-#[derive(Serialize)]
-struct FsckJson<'a> {
-    #[serde(flatten)]
-    path: NameField,
-    verified: bool,
-    #[serde(flatten)]
-    total: &'a FsckTotals,
-    unreachable: Vec<UnreachableJson>,
-    findings: Vec<FindingJson>,
-}
-
-impl<'a> FsckJson<'a> {
-    fn new(path: &[u8], fsck: &Fsck, total: &'a FsckTotals) -> Self {
-        Self {
-            path: NameField::path(path),
-            verified: fsck.verifies(),
-            total,
-            unreachable: UnreachableJson::list(fsck),
-            findings: FindingJson::list(fsck, total),
-        }
-    }
 }

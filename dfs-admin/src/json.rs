@@ -5,11 +5,11 @@
 
 use std::fmt;
 
-use dfs_common::FileKind;
+use dfs_common::{FileKind, Timestamp};
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
 use crate::{
-    format::{escape, kind_name},
+    format::{escape, file_time_ns, kind_name},
     path::from_root,
 };
 
@@ -90,6 +90,18 @@ pub(crate) fn serialize_names<M: SerializeMap>(
 /// The serializer failed.
 pub fn serialize_kind<S: Serializer>(kind: &FileKind, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(kind_name(*kind))
+}
+
+/// Serializes a file time as nanoseconds since the Unix epoch, for use with
+/// `#[serde(serialize_with)]`.
+///
+/// # Errors
+/// The serializer failed.
+pub fn serialize_file_time<S: Serializer>(
+    time: &Timestamp,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.serialize_i128(file_time_ns(*time))
 }
 
 fn is_utf8(name: &[u8]) -> bool {

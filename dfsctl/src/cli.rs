@@ -165,7 +165,7 @@ pub enum Command {
     /// Keys: 1 to 4 or Tab select the view, s and S the sort column, r reverses the order, the
     /// arrow keys scroll, p pauses and q quits. Without a terminal, or with --once or --json, prints
     /// the current load and exits.
-    #[command(after_help = examples!["dfsctl top", "dfsctl top --once --view directories --sort write"])]
+    #[command(after_help = examples!["dfsctl top", "dfsctl top --once"])]
     Top(top::TopArgs),
     /// Serve the web console
     ///

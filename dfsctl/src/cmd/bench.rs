@@ -19,6 +19,7 @@ mod workload;
 
 use std::{
     fs,
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     pin::pin,
     sync::{
@@ -29,8 +30,9 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin::{error::CliError, format::quote_path, path::cluster_path};
+use dfs_admin::{error::CliError, format::quote_path, json::NameField, path::cluster_path};
 use dfs_common::units::{ByteSize, HumanDuration};
+use dfs_control::mount_socket::ControlSocket;
 use dfs_proto::v1::TrashFilter;
 use indicatif::ProgressBar;
 use tokio::{runtime::Handle, task, time::timeout};
@@ -90,10 +92,10 @@ pub(super) fn run(context: &Context, args: &BenchArgs) -> Result<(), CliError> {
 
     let spinner = context.out.spinner();
     let work = {
-        let file_system = file_system.clone();
+        let mount = file_system.control_socket();
         let spinner = spinner.clone();
         let duration = args.duration.0;
-        move || run_tests(runner, duration, &file_system, &spinner)
+        move || run_tests(runner, duration, mount.as_ref(), &spinner)
     };
     let outcome = context.block_on(run_interruptibly(work, &stop, &directory))?;
 
@@ -109,12 +111,16 @@ pub(super) fn run(context: &Context, args: &BenchArgs) -> Result<(), CliError> {
     spinner.finish_and_clear();
 
     let printed = outcome.results.and_then(|tests| {
-        let report = BenchReport::new(&path, &file_system, args, tests);
-        if context.out.json {
-            context.out.print_json(&report.to_json(remaining_trash))
-        } else {
-            context.out.lines(&report.lines())
-        }
+        let trash = remaining_trash.map(|path| path.as_os_str().as_bytes());
+        let report = BenchReport {
+            path: NameField::new("path", path.as_os_str().as_bytes()),
+            file_system,
+            threads: args.threads,
+            duration_ms: args.duration.0.as_millis() as u64,
+            tests,
+            trash: NameField::nullable("trash", trash.unwrap_or_default()),
+        };
+        context.out.print(&report, &report.lines())
     });
     if let Some(directory) = remaining_trash {
         context.out.note(format!(
@@ -173,7 +179,7 @@ async fn run_interruptibly(
 fn run_tests(
     mut runner: BenchRunner,
     duration: Duration,
-    file_system: &FileSystem,
+    mount: Option<&ControlSocket>,
     spinner: &ProgressBar,
 ) -> BenchOutcome {
     if let Err(error) = runner.create_directory() {
@@ -189,9 +195,10 @@ fn run_tests(
         .map(|(index, test)| {
             let count = BenchTest::ALL.len();
             spinner.set_message(format!("test {} of {count}: {}", index + 1, test.title()));
-            let read_counters = || match test.reads_data() {
-                true => Handle::current().block_on(file_system.read_counters()),
-                false => None,
+            // Only root and the user who mounted can get the counters.
+            let read_counters = || {
+                let status = mount.filter(|_| test.reads_data())?.status();
+                Some(Handle::current().block_on(status).ok()?.reads)
             };
             let before = read_counters();
             let measurement = runner.run(test, duration)?;

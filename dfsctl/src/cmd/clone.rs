@@ -13,7 +13,6 @@ use dfs_admin::{
 };
 use dfs_client::transfer::CloneStats;
 use dfs_common::{ErrorCode, FileKind};
-use indicatif::{ProgressBar, ProgressDrawTarget};
 
 use super::fs::check_parent;
 use crate::context::Context;
@@ -36,10 +35,7 @@ pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError>
     let source = cluster_path(&args.source)?;
     let to = cluster_path(&args.destination)?;
     let has_trailing_slash = args.destination.as_bytes().ends_with(b"/");
-    let bar = match context.out.shows_progress() {
-        true => ProgressBar::new_spinner(),
-        false => ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden()),
-    };
+    let bar = context.out.spinner();
     let cloned = context.with_client(async |dfs| {
         let attr = stat_path(dfs, &source, "cannot clone").await?;
         if attr.kind == FileKind::Directory && !args.recursive {

@@ -8,7 +8,7 @@ use dfs_admin::{
     error::{CliError, PathContext},
     files::{apply_umask, create_dir_all, owner, stat_path},
     format::escape,
-    path::{cluster_path, join_path, parent_and_name, to_path},
+    path::{cluster_path, components, join_path, parent_and_name, to_path},
 };
 use dfs_client::fs::DirBuilder;
 use dfs_common::{ErrorCode, FileKind, SubvolumeId};
@@ -43,9 +43,6 @@ pub struct RmArgs {
 /// `dfsctl mv`.
 #[derive(Args, Debug)]
 pub struct MvArgs {
-    /// Fail if the destination exists
-    #[arg(short, long)]
-    pub no_clobber: bool,
     /// Treat DST as the new path even if it is a directory or a symbolic link
     #[arg(short = 'T', long)]
     pub no_target_directory: bool,
@@ -68,9 +65,9 @@ pub(super) fn mkdir(context: &Context, args: &MkdirArgs) -> Result<(), CliError>
     context.with_client(async |dfs| {
         for path in &args.paths {
             if args.parents {
-                let depth = path_depth(&cluster_path(path)?);
+                let depth = components(&cluster_path(path)?).len();
                 let access = |dir: &[u8]| {
-                    let given = args.owner.filter(|_| path_depth(dir) == depth);
+                    let given = args.owner.filter(|_| components(dir).len() == depth);
                     (mode, given.unwrap_or_else(owner))
                 };
                 create_dir_all(dfs, path, access).await?;
@@ -103,11 +100,6 @@ pub(super) async fn check_parent<T>(
         stat_path(dfs, parent, "cannot find").await?;
     }
     Ok(())
-}
-
-fn path_depth(path: &[u8]) -> usize {
-    let names = path.split(|byte| *byte == b'/');
-    names.filter(|name| !name.is_empty()).count()
 }
 
 pub(super) fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
@@ -166,11 +158,7 @@ pub(super) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
             }
             Ok(_) | Err(_) => (parent_and_name(&args.destination)?.0, to.clone()),
         };
-        let renamed = if args.no_clobber {
-            dfs.rename_no_replace(to_path(&source), to_path(&to)).await
-        } else {
-            dfs.rename(to_path(&source), to_path(&to)).await
-        };
+        let renamed = dfs.rename(to_path(&source), to_path(&to)).await;
         check_parent(dfs, &from_parent, &renamed).await?;
         check_parent(dfs, &to_parent, &renamed).await?;
         let is_not_empty = renamed

@@ -17,11 +17,11 @@ use dfs_admin::{
     connection::Connection,
     error::{CliError, PathContext},
     files::{link_target, stat_path},
-    format::{bytes, escape, file_time_ns, format_file_time, kind_name, mode_text, pluralize},
-    json::NameField,
+    format::{bytes, escape, format_file_time, kind_name, mode_text, pluralize},
+    json::{NameField, serialize_file_time, serialize_kind},
     path::{cluster_path, from_root, join_path, to_path},
 };
-use dfs_common::{Attr, FileKind, Layout, node::NodeState};
+use dfs_common::{Attr, FileKind, Layout, Timestamp, node::NodeState};
 use dfs_control::fsck::LayoutPager;
 use dfs_proto::convert::NodeAddress;
 use futures::TryStreamExt as _;
@@ -29,8 +29,8 @@ use serde::Serialize;
 
 use crate::{
     context::Context,
-    format::{Align, Table},
-    output::{ArrayWriter, Output},
+    output::ArrayWriter,
+    table::{Table, detail_lines},
 };
 
 /// Entries that are printed together.
@@ -67,138 +67,139 @@ pub struct CatArgs {
 
 pub(super) fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
-    context.with_client(async |dfs| {
-        let attr = stat_path(dfs, &path, "cannot list").await?;
-        let mut printer = DirPrinter::new(context.out, args);
-        if attr.kind == FileKind::Directory {
-            let listing = dfs.read_dir(to_path(&path)).await;
-            let mut pages = listing.context("cannot list", &path)?.try_chunks(PAGE);
-            while let Some(page) = pages
-                .try_next()
-                .await
-                .map_err(|error| error.1)
-                .context("cannot list", &path)?
-            {
-                let entries = page.iter().map(|entry| {
-                    let name = entry.file_name().as_bytes();
-                    ListedEntry {
-                        name: name.to_vec(),
-                        path: join_path(&path, name),
-                        attr: entry.metadata().attr().clone(),
-                    }
-                });
-                printer.print(dfs, &entries.collect::<Vec<_>>()).await?;
-            }
-        } else {
-            let entry = ListedEntry {
-                name: from_root(&path),
-                path: path.clone(),
-                attr,
-            };
-            printer.print(dfs, &[entry]).await?;
-        }
-        printer.finish()
-    })
-}
-
-/// A line of `ls`.
-struct ListedEntry {
-    /// The name to print.
-    name: Vec<u8>,
-    path: Vec<u8>,
-    attr: Attr,
-}
-
-/// Prints a directory page by page, so that memory use does not depend on its size.
-enum DirPrinter {
-    Short(Output),
-    /// Each page is aligned on its own.
-    Long(Output),
-    Json(ArrayWriter),
-}
-
-impl DirPrinter {
-    fn new(out: Output, args: &LsArgs) -> Self {
-        if out.json {
-            Self::Json(ArrayWriter::new(out))
-        } else if args.long {
-            Self::Long(out)
-        } else {
-            Self::Short(out)
-        }
-    }
-
-    async fn print(&mut self, dfs: &Connection, entries: &[ListedEntry]) -> Result<(), CliError> {
-        match self {
-            Self::Short(out) => {
-                out.lines(&entries.iter().map(format_short_entry).collect::<Vec<_>>())
-            }
-            Self::Long(out) => out.lines(&long_lines(dfs, entries).await?),
-            Self::Json(array) => {
-                let mut elements = Vec::with_capacity(entries.len());
-                for entry in entries {
-                    let target = link_target(dfs, &entry.path, &entry.attr).await?;
-                    let attr = AttrJson::new(&entry.attr, target);
-                    let name = NameField::new("name", &entry.name);
-                    elements.push(EntryJson { name, attr });
-                }
-                array.extend(elements)
-            }
-        }
-    }
-
-    fn finish(self) -> Result<(), CliError> {
-        match self {
-            Self::Short(_) | Self::Long(_) => Ok(()),
-            Self::Json(array) => array.finish(),
-        }
-    }
-}
-
-/// Formats entries like `ls -l`.
-async fn long_lines(dfs: &Connection, entries: &[ListedEntry]) -> Result<Vec<String>, CliError> {
-    let mut table = Table::bare(&[
-        Align::Left,
-        Align::Right,
-        Align::Right,
-        Align::Right,
-        Align::Right,
-        Align::Left,
-        Align::Left,
-    ]);
-    for entry in entries {
-        let attr = &entry.attr;
-        let name = match link_target(dfs, &entry.path, attr).await? {
-            Some(target) => format!("{} -> {}", escape(&entry.name), escape(&target)),
-            None => escape(&entry.name),
-        };
-        table.row(vec![
-            mode_text(attr),
-            attr.nlink.to_string(),
-            attr.uid.to_string(),
-            attr.gid.to_string(),
-            attr.size.to_string(),
-            format_file_time(attr.mtime),
-            name,
-        ]);
-    }
-    Ok(table.lines())
-}
-
-fn format_short_entry(entry: &ListedEntry) -> String {
-    let slash = if entry.attr.kind == FileKind::Directory {
-        "/"
-    } else {
-        ""
+    let out = context.out;
+    let mut array = out.json.then(|| ArrayWriter::new(out));
+    // Page by page, so that memory use does not depend on the size of the directory.
+    let mut print = |page: &[InodeView]| match &mut array {
+        Some(array) => array.extend(page),
+        None if args.long => out.lines(&long_lines(page)),
+        None => out.lines(&page.iter().map(InodeView::short_line).collect::<Vec<_>>()),
     };
-    format!("{}{slash}", escape(&entry.name))
+    context.with_client(async |dfs| {
+        let view = async |name: &[u8], path: &[u8], attr: &Attr| {
+            let mut view = InodeView::new(NameField::new("name", name), attr);
+            if args.long || out.json {
+                view.read_target(dfs, path, attr).await?;
+            }
+            Ok::<_, CliError>(view)
+        };
+        let attr = stat_path(dfs, &path, "cannot list").await?;
+        if attr.kind != FileKind::Directory {
+            return print(&[view(&from_root(&path), &path, &attr).await?]);
+        }
+        let listing = dfs.read_dir(to_path(&path)).await;
+        let mut pages = listing.context("cannot list", &path)?.try_chunks(PAGE);
+        while let Some(page) = pages
+            .try_next()
+            .await
+            .map_err(|error| error.1)
+            .context("cannot list", &path)?
+        {
+            let mut views = Vec::with_capacity(page.len());
+            for entry in &page {
+                let name = entry.file_name().as_bytes();
+                views.push(view(name, &join_path(&path, name), entry.metadata().attr()).await?);
+            }
+            print(&views)?;
+        }
+        Ok(())
+    })?;
+    array.map_or(Ok(()), ArrayWriter::finish)
+}
+
+/// An inode under its name or path.
+#[derive(Serialize)]
+struct InodeView {
+    #[serde(flatten)]
+    name: NameField,
+    ino: u64,
+    #[serde(serialize_with = "serialize_kind")]
+    kind: FileKind,
+    mode: u32,
+    mode_octal: String,
+    #[serde(skip)]
+    mode_text: String,
+    uid: u32,
+    gid: u32,
+    size: u64,
+    allocated_bytes: u64,
+    nlink: u32,
+    #[serde(rename = "atime_ns", serialize_with = "serialize_file_time")]
+    atime: Timestamp,
+    #[serde(rename = "mtime_ns", serialize_with = "serialize_file_time")]
+    mtime: Timestamp,
+    #[serde(rename = "ctime_ns", serialize_with = "serialize_file_time")]
+    ctime: Timestamp,
+    #[serde(rename = "btime_ns", serialize_with = "serialize_file_time")]
+    btime: Timestamp,
+    generation: u64,
+    #[serde(flatten)]
+    target: Option<NameField>,
+}
+
+impl InodeView {
+    fn new(name: NameField, attr: &Attr) -> Self {
+        Self {
+            name,
+            ino: attr.ino.0,
+            kind: attr.kind,
+            mode: attr.mode,
+            mode_octal: format!("{:04o}", attr.mode),
+            mode_text: mode_text(attr),
+            uid: attr.uid,
+            gid: attr.gid,
+            size: attr.size,
+            allocated_bytes: attr.allocated_bytes,
+            nlink: attr.nlink,
+            atime: attr.atime,
+            mtime: attr.mtime,
+            ctime: attr.ctime,
+            btime: attr.btime,
+            generation: attr.generation,
+            target: None,
+        }
+    }
+
+    /// Adds the target if the inode at `path` is a symbolic link.
+    async fn read_target(
+        &mut self,
+        dfs: &Connection,
+        path: &[u8],
+        attr: &Attr,
+    ) -> Result<(), CliError> {
+        let target = link_target(dfs, path, attr).await?;
+        self.target = target.map(|target| NameField::new("target", &target));
+        Ok(())
+    }
+
+    fn short_line(&self) -> String {
+        let is_directory = self.kind == FileKind::Directory;
+        format!("{}{}", self.name, if is_directory { "/" } else { "" })
+    }
+}
+
+/// Formats entries like `ls -l`. Each page is aligned on its own.
+fn long_lines(page: &[InodeView]) -> Vec<String> {
+    Table::new(page)
+        .left("", |inode| &inode.mode_text)
+        .right("", |inode| inode.nlink)
+        .right("", |inode| inode.uid)
+        .right("", |inode| inode.gid)
+        .right("", |inode| inode.size)
+        .left("", |inode| format_file_time(inode.mtime))
+        .left("", |inode| match &inode.target {
+            Some(target) => format!("{} -> {target}", inode.name),
+            None => inode.name.to_string(),
+        })
+        .lines()
 }
 
 pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     context.with_client(async |dfs| {
         let attr = stat_path(dfs, &path, "cannot stat").await?;
-        let target = link_target(dfs, &path, &attr).await?;
+        let mut inode = InodeView::new(NameField::path(&path), &attr);
+        inode.read_target(dfs, &path, &attr).await?;
         let layout = match attr.kind {
             FileKind::File => {
                 let summary = LayoutSummary::fetch(dfs, &attr).await;
@@ -206,53 +207,52 @@ pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
             }
             _ => None,
         };
-        if context.out.json {
-            return context.out.print_json(&StatJson {
-                path: NameField::path(&path),
-                attr: AttrJson::new(&attr, target),
-                layout,
-            });
-        }
-        context.out.lines(&stat_lines(
-            &path,
-            &attr,
-            target.as_deref(),
-            layout.as_ref(),
-        ))
+        let details = InodeDetails { inode, layout };
+        context.out.print(&details, &details.lines())
     })
 }
 
-fn stat_lines(
-    path: &[u8],
-    attr: &Attr,
-    target: Option<&[u8]>,
-    layout: Option<&LayoutSummary>,
-) -> Vec<String> {
-    let mut table = Table::bare(&[Align::Left, Align::Left]);
-    let mut row = |key: &str, value: String| table.row(vec![key.into(), value]);
-    row("path", format!("/{}", escape(path)));
-    row("kind", kind_name(attr.kind).into());
-    row("size", format!("{} ({})", attr.size, bytes(attr.size)));
-    if attr.kind == FileKind::File {
-        let allocated = attr.allocated_bytes;
-        row("allocated", format!("{allocated} ({})", bytes(allocated)));
+/// The output of `stat`.
+#[derive(Serialize)]
+struct InodeDetails {
+    #[serde(flatten)]
+    inode: InodeView,
+    /// Present for a regular file.
+    layout: Option<LayoutSummary>,
+}
+
+impl InodeDetails {
+    fn lines(&self) -> Vec<String> {
+        let inode = &self.inode;
+        let mut details = Vec::new();
+        let mut row = |label, value| details.push((label, value));
+        row("path", inode.name.to_string());
+        row("kind", kind_name(inode.kind).to_owned());
+        row("size", format!("{} ({})", inode.size, bytes(inode.size)));
+        if self.layout.is_some() {
+            let allocated = inode.allocated_bytes;
+            row("allocated", format!("{allocated} ({})", bytes(allocated)));
+        }
+        row(
+            "mode",
+            format!("{} ({})", inode.mode_text, inode.mode_octal),
+        );
+        row("owner", format!("{}:{}", inode.uid, inode.gid));
+        row("links", inode.nlink.to_string());
+        row("inode", inode.ino.to_string());
+        row("modified", format!("{} UTC", format_file_time(inode.mtime)));
+        row("changed", format!("{} UTC", format_file_time(inode.ctime)));
+        row("accessed", format!("{} UTC", format_file_time(inode.atime)));
+        row("born", format!("{} UTC", format_file_time(inode.btime)));
+        if let Some(target) = &inode.target {
+            row("target", target.to_string());
+        }
+        if let Some(layout) = &self.layout {
+            row("extents", layout.extents.to_string());
+            row("chunks", layout.describe());
+        }
+        detail_lines(&details)
     }
-    row("mode", format!("{} ({:04o})", mode_text(attr), attr.mode));
-    row("owner", format!("{}:{}", attr.uid, attr.gid));
-    row("links", attr.nlink.to_string());
-    row("inode", attr.ino.to_string());
-    row("modified", format!("{} UTC", format_file_time(attr.mtime)));
-    row("changed", format!("{} UTC", format_file_time(attr.ctime)));
-    row("accessed", format!("{} UTC", format_file_time(attr.atime)));
-    row("born", format!("{} UTC", format_file_time(attr.btime)));
-    if let Some(target) = target {
-        row("target", escape(target));
-    }
-    if let Some(layout) = layout {
-        row("extents", layout.extents.to_string());
-        row("chunks", layout.describe());
-    }
-    table.lines()
 }
 
 /// How the chunks of a file are distributed.
@@ -361,71 +361,10 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
     })
 }
 
-/// An element of the output of `ls --json`.
-#[derive(Serialize)]
-struct EntryJson {
-    #[serde(flatten)]
-    name: NameField,
-    #[serde(flatten)]
-    attr: AttrJson,
-}
-
-/// The output of `stat --json`.
-#[derive(Serialize)]
-struct StatJson {
-    #[serde(flatten)]
-    path: NameField,
-    #[serde(flatten)]
-    attr: AttrJson,
-    layout: Option<LayoutSummary>,
-}
-
-#[derive(Serialize)]
-struct AttrJson {
-    ino: u64,
-    kind: &'static str,
-    mode: u32,
-    mode_octal: String,
-    uid: u32,
-    gid: u32,
-    size: u64,
-    allocated_bytes: u64,
-    nlink: u32,
-    atime_ns: i128,
-    mtime_ns: i128,
-    ctime_ns: i128,
-    btime_ns: i128,
-    generation: u64,
-    #[serde(flatten)]
-    target: Option<NameField>,
-}
-
-impl AttrJson {
-    fn new(attr: &Attr, target: Option<Vec<u8>>) -> Self {
-        Self {
-            ino: attr.ino.0,
-            kind: kind_name(attr.kind),
-            mode: attr.mode,
-            mode_octal: format!("{:04o}", attr.mode),
-            uid: attr.uid,
-            gid: attr.gid,
-            size: attr.size,
-            allocated_bytes: attr.allocated_bytes,
-            nlink: attr.nlink,
-            atime_ns: file_time_ns(attr.atime),
-            mtime_ns: file_time_ns(attr.mtime),
-            ctime_ns: file_time_ns(attr.ctime),
-            btime_ns: file_time_ns(attr.btime),
-            generation: attr.generation,
-            target: target.map(|target| NameField::new("target", &target)),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use dfs_common::{
-        ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, Timestamp, credential::Capability,
+        ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, credential::Capability,
     };
 
     use serde_json::json;
@@ -515,7 +454,10 @@ mod tests {
 
     #[test]
     fn entry_json_has_documented_fields() {
-        let object = json!(AttrJson::new(&attr(FileKind::File, 0o644), None));
+        let object = json!(InodeView::new(
+            NameField::path(b"f"),
+            &attr(FileKind::File, 0o644)
+        ));
         assert_eq!(object["kind"], "file");
         assert_eq!(object["mode_octal"], "0644");
         assert_eq!(object["btime_ns"], 9);

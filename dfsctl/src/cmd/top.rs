@@ -37,15 +37,9 @@ use self::{
     sample::ClusterSample,
     screen::Screen,
     state::{KeyAction, TopState},
-    table::{LoadTable, SortOrder},
+    table::{LoadTable, SortColumn, SortOrder, TopTab},
 };
-use crate::{
-    context::Context,
-    format::{Align, Table},
-    global_args::GlobalArgs,
-};
-
-pub use self::table::{SortColumn, View};
+use crate::{context::Context, global_args::GlobalArgs, table::Table};
 
 /// Time without a response after which the screen reports the cluster as unreachable. An election
 /// takes less than 2 s.
@@ -60,12 +54,6 @@ const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// `dfsctl top`.
 #[derive(Args, Debug)]
 pub struct TopArgs {
-    /// The tables to show
-    #[arg(long, value_enum, default_value = "all")]
-    pub view: View,
-    /// The column to sort by
-    #[arg(long, value_enum, value_name = "COLUMN", default_value = "ops")]
-    pub sort: SortColumn,
     /// Time between refreshes
     #[arg(long, value_name = "TIME", default_value = "1s")]
     pub interval: HumanDuration,
@@ -102,11 +90,7 @@ pub(super) fn run(context: &Context, args: &TopArgs) -> Result<(), CliError> {
         return context.with_client(async |dfs| run_interactive(dfs, args).await);
     }
     let sample = context.with_client(async |dfs| ClusterSample::fetch(dfs, ONCE_TIMEOUT).await)?;
-    if context.out.json {
-        context.out.print_json(&sample.to_json())
-    } else {
-        context.out.lines(&text_lines(&sample, args))
-    }
+    context.out.print(&sample, &text_lines(&sample))
 }
 
 /// Runs until the user quits. Dropping the future, as a signal does, restores the terminal.
@@ -124,7 +108,7 @@ async fn run_interactive(dfs: &Connection, args: &TopArgs) -> Result<(), CliErro
     let mut redraw = time::interval(Duration::from_secs(1));
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let mut state = TopState::new(args.view, args.sort);
+    let mut state = TopState::default();
     let mut screen = Screen::enter().map_err(terminal_error)?;
     let mut events = screen::read_events().map_err(terminal_error)?;
     loop {
@@ -159,25 +143,28 @@ fn terminal_error(error: io::Error) -> CliError {
     CliError::io("cannot use the terminal", &error).hint("--once prints the load as plain text")
 }
 
-fn text_lines(sample: &ClusterSample, args: &TopArgs) -> Vec<String> {
+fn text_lines(sample: &ClusterSample) -> Vec<String> {
     let mut lines = sample.status.summary();
-    let order = SortOrder::new(args.sort);
     let mut tables = vec![LoadTable::totals(sample)];
-    tables.extend(args.view.tables(sample, order));
+    tables.extend(TopTab::All.tables(sample, SortOrder::default()));
 
     // One table, so that the columns of all sections are aligned.
-    let mut alignments = vec![Align::Right; SortColumn::NUMERIC.len()];
-    alignments.push(Align::Left);
-    let mut text = Table::bare(&alignments);
+    let mut rows: Vec<([String; 6], &str)> = Vec::new();
     for table in tables {
-        text.row(vec![String::new()]);
+        rows.push(Default::default());
         let titles = SortColumn::NUMERIC.map(|column| column.title().to_owned());
-        text.row(titles.into_iter().chain([table.title.to_owned()]).collect());
+        rows.push((titles, table.title));
         for row in table.rows {
-            let cells = SortColumn::NUMERIC.map(|column| column.format(&row));
-            text.row(cells.into_iter().chain([row.name]).collect());
+            rows.push((
+                SortColumn::NUMERIC.map(|column| column.format(row)),
+                &row.label,
+            ));
         }
     }
-    lines.extend(text.lines());
+    let mut text = Table::new(&rows);
+    for index in 0..SortColumn::NUMERIC.len() {
+        text = text.right("", |(cells, _)| &cells[index]);
+    }
+    lines.extend(text.left("", |(_, label)| label).lines());
     lines
 }

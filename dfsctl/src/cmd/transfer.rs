@@ -12,8 +12,6 @@ use std::{
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
-    sync::OnceLock,
-    time::Duration,
 };
 
 use clap::{ArgGroup, Args};
@@ -22,14 +20,14 @@ use dfs_admin::{
     error::{CliError, PathContext},
     exit::ExitStatus,
     files::stat_path,
-    format::{bytes, escape, file_time_ns, format_file_time},
-    json::NameField,
-    path::{cluster_path, from_root, parent_and_name, to_path},
+    format::{bytes, escape, format_file_time},
+    json::{NameField, serialize_file_time},
+    path::{cluster_path, parent_and_name, to_path},
 };
 use dfs_client::{fs::DirEntry, transfer::UploadMode};
-use dfs_common::{Attr, InodeId};
+use dfs_common::{Attr, InodeId, Timestamp};
 use futures::TryStreamExt as _;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::json;
 
@@ -37,6 +35,7 @@ use super::fs::check_parent;
 use crate::{
     context::Context,
     output::{ArrayWriter, Output},
+    progress::{BYTES_TEMPLATE, progress_bar},
 };
 
 /// Files that are printed together.
@@ -105,14 +104,14 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
         UploadMode::Restart
     };
     let manifests = manifest_dir(context)?;
-    let bar = TransferProgress::new(context.out, &args.name);
+    let bar = transfer_bar(context.out, &args.name);
     let uploaded = context.with_client(async |dfs| {
-        let progress = |done, total| bar.set(done, total);
+        let progress = |done, total| set_progress(&bar, done, total);
         Ok(dfs
             .upload(&args.file, to_path(&remote), &manifests, mode, progress)
             .await?)
     });
-    bar.clear();
+    bar.finish_and_clear();
     let uploaded = uploaded.map_err(|error| {
         if !args.resume && is_resumable(&error, &args.file, &remote, &manifests) {
             with_resume_hint(error)
@@ -124,16 +123,6 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
         .notices
         .iter()
         .for_each(|notice| context.out.warn(notice));
-    if context.out.json {
-        return context.out.print_json(&UploadJson {
-            file: FileJson::new(&remote, &uploaded.attr),
-            reused_chunks: uploaded.reused_chunks,
-            reused_bytes: uploaded.reused_bytes,
-            sent_chunks: uploaded.sent_chunks,
-            sent_bytes: uploaded.sent_bytes,
-            warnings: uploaded.notices,
-        });
-    }
     if args.resume && uploaded.reused_chunks > 0 {
         let reused = bytes(uploaded.reused_bytes);
         let sent = bytes(uploaded.sent_bytes);
@@ -141,7 +130,17 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
             "resumed the upload: reused {reused} and sent {sent}"
         ));
     }
-    print_transfer_result(context.out, "uploaded", &remote, &uploaded.attr)
+    let file = FileView::new(&remote, &uploaded.attr);
+    let line = file.result_line("uploaded");
+    let result = UploadResult {
+        file,
+        reused_chunks: uploaded.reused_chunks,
+        reused_bytes: uploaded.reused_bytes,
+        sent_chunks: uploaded.sent_chunks,
+        sent_bytes: uploaded.sent_bytes,
+        warnings: uploaded.notices,
+    };
+    context.out.print_change(&result, &[line])
 }
 
 /// Whether a failed upload stored chunks that `--resume` can reuse.
@@ -185,21 +184,24 @@ pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), Cli
     if args.recursive {
         return tree::download(context, &remote, &out);
     }
-    let bar = TransferProgress::new(context.out, &args.name);
+    let bar = transfer_bar(context.out, &args.name);
     let attr = context.with_client(async |dfs| {
-        let progress = |done, total| bar.set(done, total);
+        let progress = |done, total| set_progress(&bar, done, total);
         Ok(dfs
             .download(to_path(&remote), &out, progress)
             .await?
             .into_attr())
     });
-    bar.clear();
+    bar.finish_and_clear();
     let attr = attr?;
     if dfs_client::transfer::is_stdout(&out) {
         // Standard output must contain only the bytes of the file.
         return Ok(());
     }
-    print_transfer_result(context.out, "downloaded", &remote, &attr)
+    let file = FileView::new(&remote, &attr);
+    context
+        .out
+        .print_change(&file, &[file.result_line("downloaded")])
 }
 
 /// The default directory for manifests. As they must survive a reboot, this is the state directory
@@ -222,47 +224,46 @@ fn manifest_dir(context: &Context) -> Result<PathBuf, CliError> {
         .ok_or_else(|| CliError::usage(message).hint("specify --manifest-dir DIR"))
 }
 
-fn print_transfer_result(
-    out: Output,
-    verb: &str,
-    path: &[u8],
-    attr: &Attr,
-) -> Result<(), CliError> {
-    if out.json {
-        return out.print_json(&FileJson::new(path, attr));
-    }
-    if out.quiet {
-        return Ok(());
-    }
-    out.line(format!("{verb} /{} ({})", escape(path), bytes(attr.size)))
-}
-
-/// A file in the `--json` output.
+/// A file in the output of `upload`, `download` and `list`.
 #[derive(Serialize)]
-struct FileJson {
+struct FileView {
     #[serde(flatten)]
     path: NameField,
     size: u64,
     ino: u64,
-    mtime_ns: i128,
+    #[serde(rename = "mtime_ns", serialize_with = "serialize_file_time")]
+    mtime: Timestamp,
 }
 
-impl FileJson {
+impl FileView {
     fn new(path: &[u8], attr: &Attr) -> Self {
         Self {
             path: NameField::path(path),
             size: attr.size,
             ino: attr.ino.0,
-            mtime_ns: file_time_ns(attr.mtime),
+            mtime: attr.mtime,
         }
+    }
+
+    fn result_line(&self, verb: &str) -> String {
+        format!("{verb} {} ({})", self.path, bytes(self.size))
+    }
+
+    /// The columns have fixed widths, so that they line up across pages.
+    fn list_line(&self) -> String {
+        let mtime = format_file_time(self.mtime);
+        format!(
+            "{:>14}  {mtime}  {:>12}  {}",
+            self.size, self.ino, self.path
+        )
     }
 }
 
-/// The output of `upload --json`.
+/// An uploaded file and the chunks that were sent for it.
 #[derive(Serialize)]
-struct UploadJson {
+struct UploadResult {
     #[serde(flatten)]
-    file: FileJson,
+    file: FileView,
     reused_chunks: u64,
     reused_bytes: u64,
     sent_chunks: u64,
@@ -278,32 +279,17 @@ pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
         for_each_page(dfs, prefix, |files| {
             // Links and special files are skipped: they have no content.
             let files = files.iter().filter(|file| file.metadata().is_file());
+            let files = files.map(|file| {
+                FileView::new(file.path().as_os_str().as_bytes(), file.metadata().attr())
+            });
             match &mut array {
-                Some(array) => array.extend(
-                    files.map(|file| FileJson::new(path_bytes(file), file.metadata().attr())),
-                ),
-                None => out.lines(&files.map(file_line).collect::<Vec<_>>()),
+                Some(array) => array.extend(files),
+                None => out.lines(&files.map(|file| file.list_line()).collect::<Vec<_>>()),
             }
         })
         .await?;
         array.map_or(Ok(()), ArrayWriter::finish)
     })
-}
-
-/// The columns have fixed widths, so that they line up across pages.
-fn file_line(file: &DirEntry) -> String {
-    let attr = file.metadata().attr();
-    format!(
-        "{:>14}  {}  {:>12}  {}",
-        attr.size,
-        format_file_time(attr.mtime),
-        attr.ino,
-        escape(&from_root(path_bytes(file)))
-    )
-}
-
-fn path_bytes(file: &DirEntry) -> &[u8] {
-    file.path().as_os_str().as_bytes()
 }
 
 /// Lists the files whose path starts with `prefix`, and calls `on_page` with each page.
@@ -346,20 +332,17 @@ pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliErro
         }
         Ok(paths)
     })?;
-    if context.out.json {
-        let deleted = paths.iter().map(|path| NameField::path(path.as_bytes()));
-        return context
-            .out
-            .print_json(&json!({ "deleted": deleted.collect::<Vec<_>>() }));
-    }
-    if context.out.quiet {
-        return Ok(());
-    }
-    paths.iter().try_for_each(|path| {
-        context
-            .out
-            .line(format!("deleted {}", escape(&from_root(path.as_bytes()))))
-    })
+    let deleted: Vec<_> = paths
+        .iter()
+        .map(|path| NameField::path(path.as_bytes()))
+        .collect();
+    let lines: Vec<_> = deleted
+        .iter()
+        .map(|path| format!("deleted {path}"))
+        .collect();
+    context
+        .out
+        .print_change(&json!({ "deleted": deleted }), &lines)
 }
 
 /// All paths of the file `id`. The cluster has no index from inodes to names, so this scans
@@ -379,46 +362,13 @@ async fn names_of(dfs: &Connection, id: InodeId) -> Result<Vec<OsString>, CliErr
     Ok(found)
 }
 
-/// A progress bar that appears once the size is known.
-struct TransferProgress {
-    bar: OnceLock<ProgressBar>,
-    shown: bool,
-    name: String,
+/// Returns a progress bar that is labeled with the last component of `name`.
+fn transfer_bar(out: Output, name: &OsStr) -> ProgressBar {
+    let name = Path::new(name).file_name().unwrap_or(name);
+    progress_bar(out, BYTES_TEMPLATE).with_message(escape(name.as_bytes()))
 }
 
-impl TransferProgress {
-    fn new(out: Output, name: &OsStr) -> Self {
-        let name = Path::new(name).file_name().unwrap_or(name);
-        Self {
-            bar: OnceLock::new(),
-            shown: out.shows_progress(),
-            name: escape(name.as_bytes()),
-        }
-    }
-
-    fn set(&self, done: u64, total: u64) {
-        if !self.shown {
-            return;
-        }
-        let bar = self.bar.get_or_init(|| {
-            let bar =
-                ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr_with_hz(10));
-            let template = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} ETA {eta}";
-            bar.set_style(
-                ProgressStyle::with_template(template)
-                    .unwrap_or_else(|_| ProgressStyle::default_bar()),
-            );
-            bar.set_message(self.name.clone());
-            bar.enable_steady_tick(Duration::from_millis(500));
-            bar
-        });
-        bar.set_length(total);
-        bar.set_position(done);
-    }
-
-    fn clear(&self) {
-        if let Some(bar) = self.bar.get() {
-            bar.finish_and_clear();
-        }
-    }
+fn set_progress(bar: &ProgressBar, done_bytes: u64, total_bytes: u64) {
+    bar.set_length(total_bytes);
+    bar.set_position(done_bytes);
 }

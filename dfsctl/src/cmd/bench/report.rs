@@ -1,35 +1,34 @@
 //! The results of a benchmark, and the notes that qualify them.
 
 use std::{
-    fs,
-    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
-    path::Path,
+    env, fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use dfs_admin::{
     error::CliError,
-    format::{bytes, escape, format_latency, format_rate, percent, pluralize},
+    format::{bytes, format_latency, format_rate, percent, pluralize},
     json::NameField,
 };
-use dfs_control::mount_control::{self, MountEntry, ReadReport};
+use dfs_common::units::HumanDuration;
+use dfs_control::{mount_control::ReadReport, mount_socket::ControlSocket};
 use serde::{Serialize, Serializer};
 
-use super::{
-    BenchArgs,
-    runner::Measurement,
-    workload::{BenchTest, failed},
-};
+use super::{runner::Measurement, workload::BenchTest};
 use crate::{
-    cmd::mount,
-    format::{Align, Table},
+    local::{dfs_mount_of, failed, is_tmpfs},
+    table::Table,
 };
 
 /// The kind of file system under test.
-#[derive(Clone, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Serialize, strum::IntoStaticStr)]
+#[serde(into = "&str")]
 #[strum(serialize_all = "lowercase")]
 pub(super) enum FileSystem {
-    Dfs(MountEntry),
+    /// Contains the minor device number of the mount.
+    Dfs(u32),
     /// Its pages cannot be evicted.
     Tmpfs,
     Other,
@@ -43,25 +42,20 @@ impl FileSystem {
         if !metadata.is_dir() {
             return Err(failed("benchmark", path)(rustix::io::Errno::NOTDIR.into()));
         }
-        let mount = mount_control::list_mounts()
-            .map_err(|error| CliError::io("cannot read the mount table", &error))?
-            .into_iter()
-            .find(|mount| libc::makedev(0, mount.device) == metadata.dev());
-        let is_tmpfs = rustix::fs::statfs(path)
-            .is_ok_and(|stats| stats.f_type == libc::TMPFS_MAGIC as rustix::fs::FsWord);
-        Ok(match mount {
-            Some(mount) => Self::Dfs(mount),
-            None if is_tmpfs => Self::Tmpfs,
+        Ok(match dfs_mount_of(metadata.dev())? {
+            Some(mount) => Self::Dfs(mount.device.1),
+            None if is_tmpfs(path) => Self::Tmpfs,
             None => Self::Other,
         })
     }
 
-    /// The read counters of a dfs mount. Only root and the user who mounted can get them.
-    pub(super) async fn read_counters(&self) -> Option<ReadReport> {
-        match self {
-            Self::Dfs(entry) => Some(mount::query_status(entry).await?.reads),
-            Self::Tmpfs | Self::Other => None,
-        }
+    /// The control socket of a dfs mount, in `DFS_RUN_DIR` or else in a default directory.
+    pub(super) fn control_socket(self) -> Option<ControlSocket> {
+        let Self::Dfs(device) = self else {
+            return None;
+        };
+        let run_dir = env::var_os("DFS_RUN_DIR").map(PathBuf::from);
+        Some(ControlSocket::new(run_dir.as_deref(), device))
     }
 }
 
@@ -122,8 +116,8 @@ impl TestResult {
         }
     }
 
-    fn cells(&self) -> Vec<String> {
-        let throughput = if self.bytes > 0 {
+    fn throughput(&self) -> String {
+        if self.bytes > 0 {
             format!("{}/s", bytes(self.bytes_per_s as u64))
         } else if self.entries > 0 {
             format!(
@@ -132,16 +126,7 @@ impl TestResult {
             )
         } else {
             String::new()
-        };
-        vec![
-            self.name.title().to_owned(),
-            format_rate(self.operations_per_s),
-            throughput,
-            format_latency(self.p50_latency),
-            format_latency(self.p99_latency),
-            self.operations.to_string(),
-            format!("{:.2} s", self.elapsed_s),
-        ]
+        }
     }
 }
 
@@ -150,58 +135,36 @@ fn microseconds<S: Serializer>(latency: &Duration, serializer: S) -> Result<S::O
 }
 
 /// The results of all tests.
-pub(super) struct BenchReport<'a> {
-    path: &'a Path,
-    file_system: &'a FileSystem,
-    args: &'a BenchArgs,
-    tests: Vec<TestResult>,
+#[derive(Serialize)]
+pub(super) struct BenchReport {
+    #[serde(flatten)]
+    pub(super) path: NameField,
+    pub(super) file_system: FileSystem,
+    pub(super) threads: u32,
+    /// Time limit of each test.
+    pub(super) duration_ms: u64,
+    pub(super) tests: Vec<TestResult>,
+    /// The directory whose files remain in the trash, if any.
+    #[serde(flatten)]
+    pub(super) trash: NameField,
 }
 
-impl<'a> BenchReport<'a> {
-    pub(super) fn new(
-        path: &'a Path,
-        file_system: &'a FileSystem,
-        args: &'a BenchArgs,
-        tests: Vec<TestResult>,
-    ) -> Self {
-        Self {
-            path,
-            file_system,
-            args,
-            tests,
-        }
-    }
-
-    /// The document of `dfsctl bench --json`.
-    pub(super) fn to_json(&self, remaining_trash: Option<&Path>) -> impl Serialize {
-        let trash = remaining_trash.map(|path| path.as_os_str().as_bytes());
-        ReportJson {
-            path: NameField::new("path", self.path.as_os_str().as_bytes()),
-            file_system: self.file_system.into(),
-            threads: self.args.threads,
-            duration_ms: self.args.duration.0.as_millis() as u64,
-            tests: &self.tests,
-            trash: NameField::nullable("trash", trash.unwrap_or_default()),
-        }
-    }
-
+impl BenchReport {
     pub(super) fn lines(&self) -> Vec<String> {
-        let mut table = Table::new(&[
-            ("TEST", Align::Left),
-            ("OPS/S", Align::Right),
-            ("THROUGHPUT", Align::Right),
-            ("P50", Align::Right),
-            ("P99", Align::Right),
-            ("OPS", Align::Right),
-            ("TIME", Align::Right),
-        ]);
-        self.tests.iter().for_each(|test| table.row(test.cells()));
+        let table = Table::new(&self.tests)
+            .left("TEST", |test| test.name.title())
+            .right("OPS/S", |test| format_rate(test.operations_per_s))
+            .right("THROUGHPUT", TestResult::throughput)
+            .right("P50", |test| format_latency(test.p50_latency))
+            .right("P99", |test| format_latency(test.p99_latency))
+            .right("OPS", |test| test.operations)
+            .right("TIME", |test| format!("{:.2} s", test.elapsed_s));
         let mut lines = vec![
             format!(
                 "{}: {}, up to {} per test",
-                escape(self.path.as_os_str().as_bytes()),
-                pluralize(self.args.threads.into(), "thread"),
-                self.args.duration
+                self.path,
+                pluralize(self.threads.into(), "thread"),
+                HumanDuration(Duration::from_millis(self.duration_ms))
             ),
             String::new(),
         ];
@@ -251,16 +214,4 @@ impl<'a> BenchReport<'a> {
         }
         notes
     }
-}
-
-#[derive(Serialize)]
-struct ReportJson<'a> {
-    #[serde(flatten)]
-    path: NameField,
-    file_system: &'static str,
-    threads: u32,
-    duration_ms: u64,
-    tests: &'a [TestResult],
-    #[serde(flatten)]
-    trash: NameField,
 }

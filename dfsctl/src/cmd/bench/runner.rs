@@ -17,8 +17,9 @@ use dfs_admin::error::CliError;
 
 use super::{
     data::ContentGenerator,
-    workload::{BenchTest, OperationStats, TestDeadline, ThreadWorkload, WorkloadLimits, failed},
+    workload::{BenchTest, OperationStats, TestDeadline, ThreadWorkload, WorkloadLimits},
 };
+use crate::local::failed;
 
 /// The work of all threads in one test.
 pub(super) struct Measurement {

@@ -19,13 +19,15 @@ use dfs_admin::{
     error::CliError,
     format::{bytes, pluralize, quote_path},
 };
-use rustix::fs::{Advice, Dir, fadvise, statvfs};
+use dfs_sys::atomic_file::file_system_usage;
+use rustix::fs::{Advice, Dir, fadvise};
 use serde::Serialize;
 
 use super::{
     data::{BLOCK_BYTES, ContentGenerator},
     histogram::LatencyHistogram,
 };
+use crate::local::failed;
 
 /// Size of one sequential read or write.
 const LARGE_IO_BYTES: usize = 1 << 20;
@@ -109,18 +111,13 @@ impl WorkloadLimits {
     /// # Errors
     /// The free space is unknown, or too small for one file of each kind per thread.
     pub(super) fn for_directory(path: &Path, threads: u32, size: u64) -> Result<Self, CliError> {
-        let space = statvfs(path).map_err(|error| {
-            let action = format!("cannot get the free space of {}", quote_path(path));
-            CliError::io(action, &error.into())
-        })?;
-        let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
+        let space = file_system_usage(path).map_err(failed("get the free space of", path))?;
         // File systems that allocate inodes dynamically report none.
-        let free_inodes = if space.f_files == 0 {
-            u64::MAX
-        } else {
-            space.f_favail
+        let free_inodes = match space.total_inodes {
+            0 => u64::MAX,
+            _ => space.free_inodes,
         };
-        let budget_bytes = size.min(free_bytes / FREE_SPACE_DIVISOR);
+        let budget_bytes = size.min(space.free_bytes / FREE_SPACE_DIVISOR);
         let budget_inodes = free_inodes / FREE_SPACE_DIVISOR;
         Self::new(threads.into(), budget_bytes, budget_inodes).ok_or_else(|| {
             let shortage = match Self::new(threads.into(), budget_bytes, u64::MAX) {
@@ -284,12 +281,30 @@ impl ThreadWorkload {
             }
             BenchTest::SmallWrite => self.write_small(content, deadline),
             BenchTest::SmallRead => self.read_small(content, deadline),
-            BenchTest::Create => self.create(deadline),
-            BenchTest::Open => self.open(deadline),
-            BenchTest::Stat => self.stat(deadline),
+            BenchTest::Create => {
+                let indexes = deadline.limit(0..self.limits.empty_files);
+                let stats =
+                    self.time_each("create", indexes, |path| close(File::create_new(path)?))?;
+                self.empty_files = stats.latencies.count();
+                Ok(stats)
+            }
+            // With close-to-open consistency, this is one round trip to the metadata server.
+            BenchTest::Open => {
+                let indexes = deadline.limit((0..self.empty_files).cycle());
+                self.time_each("open", indexes, |path| File::open(path))
+            }
+            // The attributes are cached, and an unprivileged process cannot prevent that: a dfs mount
+            // may answer even `AT_STATX_FORCE_SYNC` from its own cache.
+            BenchTest::Stat => {
+                let indexes = deadline.limit((0..self.empty_files).cycle());
+                self.time_each("stat", indexes, |path| fs::symlink_metadata(path))
+            }
             BenchTest::List => self.list(deadline),
             BenchTest::Rename => self.rename(deadline),
-            BenchTest::Delete => self.delete(deadline),
+            BenchTest::Delete => {
+                let indexes = deadline.limit(0..self.empty_files);
+                self.time_each("delete", indexes, |path| fs::remove_file(path))
+            }
         }
     }
 
@@ -389,41 +404,19 @@ impl ThreadWorkload {
         Ok(stats)
     }
 
-    /// An operation creates and closes one empty file.
-    fn create(&mut self, deadline: TestDeadline) -> Result<OperationStats, CliError> {
+    /// Performs `operation` on the empty files with the given `indexes`.
+    fn time_each<T>(
+        &self,
+        action: &str,
+        indexes: impl Iterator<Item = u64>,
+        operation: impl Fn(&Path) -> io::Result<T>,
+    ) -> Result<OperationStats, CliError> {
         let mut stats = OperationStats::default();
-        for index in deadline.limit(0..self.limits.empty_files) {
+        for index in indexes {
             let path = self.empty_path(index);
             stats
-                .time(|| close(File::create_new(&path)?))
-                .map_err(failed("create", &path))?;
-            self.empty_files += 1;
-        }
-        Ok(stats)
-    }
-
-    /// An operation opens and closes one empty file. With close-to-open consistency, that is one
-    /// round trip to the metadata server.
-    fn open(&self, deadline: TestDeadline) -> Result<OperationStats, CliError> {
-        let mut stats = OperationStats::default();
-        for index in deadline.limit((0..self.empty_files).cycle()) {
-            let path = self.empty_path(index);
-            stats
-                .time(|| File::open(&path).map(drop))
-                .map_err(failed("open", &path))?;
-        }
-        Ok(stats)
-    }
-
-    /// An operation gets the attributes of one file. They are cached, and an unprivileged process
-    /// cannot prevent that: a dfs mount may answer even `AT_STATX_FORCE_SYNC` from its own cache.
-    fn stat(&self, deadline: TestDeadline) -> Result<OperationStats, CliError> {
-        let mut stats = OperationStats::default();
-        for index in deadline.limit((0..self.empty_files).cycle()) {
-            let path = self.empty_path(index);
-            stats
-                .time(|| fs::symlink_metadata(&path))
-                .map_err(failed("stat", &path))?;
+                .time(|| operation(&path).map(drop))
+                .map_err(failed(action, &path))?;
         }
         Ok(stats)
     }
@@ -455,17 +448,6 @@ impl ThreadWorkload {
         Ok(stats)
     }
 
-    fn delete(&self, deadline: TestDeadline) -> Result<OperationStats, CliError> {
-        let mut stats = OperationStats::default();
-        for index in deadline.limit(0..self.empty_files) {
-            let path = self.empty_path(index);
-            stats
-                .time(|| fs::remove_file(&path))
-                .map_err(failed("delete", &path))?;
-        }
-        Ok(stats)
-    }
-
     fn large_path(&self) -> PathBuf {
         self.directory.join("large")
     }
@@ -482,11 +464,6 @@ impl ThreadWorkload {
         };
         self.directory.join(format!("empty/{prefix}-{index}"))
     }
-}
-
-/// Returns a function that describes the failure of `action` on `path`.
-pub(super) fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> CliError {
-    move |error| CliError::io(format!("cannot {action} {}", quote_path(path)), &error)
 }
 
 fn verify(content: &ContentGenerator, file: u64, offset: u64, buffer: &[u8]) -> io::Result<()> {

@@ -20,9 +20,9 @@ use ratatui::{
 use strum::VariantArray as _;
 
 use super::{
-    sample::ClusterSample,
+    sample::{ClusterSample, LoadRow},
     state::TopState,
-    table::{LoadRow, LoadTable, SortColumn, SortOrder, View},
+    table::{LoadTable, SortColumn, SortOrder, TopTab},
 };
 
 /// The smallest usable terminal.
@@ -161,7 +161,7 @@ fn cluster_facts(sample: &ClusterSample) -> [String; 4] {
 fn health_message(sample: &ClusterSample) -> Span<'static> {
     match &sample.status.health.checks[..] {
         [] => {
-            let nodes = sample.load.node_total.unwrap_or_default();
+            let nodes = sample.node_total.load;
             let text = format!(
                 "storage nodes: {} requests/s, read {}/s, write {}/s",
                 format_rate(nodes.operations_per_s),
@@ -224,16 +224,16 @@ fn draw_charts(frame: &mut Frame, area: Rect, state: &TopState) {
 
 fn draw_tabs(frame: &mut Frame, area: Rect, state: &TopState) {
     let mut tabs = Line::default();
-    for (index, view) in View::VARIANTS.iter().enumerate() {
-        let label = format!("{} {view}", index + 1);
-        tabs.push_span(if *view == state.view() {
+    for (index, tab) in TopTab::VARIANTS.iter().enumerate() {
+        let label = format!("{} {tab}", index + 1);
+        tabs.push_span(if *tab == state.tab() {
             format!("[{label}]").cyan().bold()
         } else {
             format!(" {label} ").into()
         });
     }
     if let Some(sample) = state.sample() {
-        let time = format!("{} UTC", format_utc(sample.load.now_ns));
+        let time = format!("{} UTC", format_utc(sample.time_ns));
         if tabs.width() + time.len() < usize::from(area.width) {
             frame.render_widget(Line::from(time.dim()).right_aligned(), area);
         }
@@ -249,7 +249,7 @@ fn draw_footer(frame: &mut Frame, area: Rect, state: &TopState) {
     for (key, action) in KEYS {
         let action = match action {
             "pause" if state.is_paused() => "resume",
-            "scroll" if state.view() == View::All => continue,
+            "scroll" if state.tab() == TopTab::All => continue,
             action => action,
         };
         let spans = [format!(" {key}").cyan().bold(), format!(" {action} ").dim()];
@@ -327,7 +327,7 @@ fn draw_scrolling_table(frame: &mut Frame, area: Rect, table: &LoadTable, state:
     match table.rows.get(selected) {
         Some(row) => {
             let position = format!("{}/{} ", selected + 1, table.rows.len());
-            let name = elide(&row.name, usize::from(area.width) - position.len());
+            let name = elide(&row.label, usize::from(area.width) - position.len());
             frame.render_widget(Line::from(vec![position.dim(), name.into()]), detail_area);
         }
         None => lines.push(table.placeholder.dim().into()),
@@ -375,7 +375,7 @@ impl ColumnLayout {
     }
 
     fn row(&self, row: &LoadRow) -> Line<'static> {
-        let name = Span::from(self.name_cell(&row.name));
+        let name = Span::from(self.name_cell(&row.label));
         let mut line = Line::from(if row.is_down { name.red().bold() } else { name });
         for &column in &self.columns {
             let style = match column {
@@ -445,11 +445,11 @@ fn elide(text: &str, width: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use dfs_admin::{error::CliError, status::ClusterStatus};
     use dfs_proto::v1::{ClusterStatusResponse, DirectoryLoad, GetLoadResponse, Load};
     use ratatui::{Terminal, backend::TestBackend, crossterm::event::KeyCode};
 
     use super::*;
-    use dfs_admin::{error::CliError, status::ClusterStatus};
 
     /// A sample in which directory `/d/N` has N operations per second.
     fn sample(directory_count: u32) -> ClusterSample {
@@ -461,13 +461,19 @@ mod tests {
                 ..Load::default()
             }),
         });
-        ClusterSample {
-            load: GetLoadResponse {
-                directories: directories.collect(),
-                ..GetLoadResponse::default()
-            },
-            status: ClusterStatus::new(ClusterStatusResponse::default()),
+        let load = GetLoadResponse {
+            directories: directories.collect(),
+            ..GetLoadResponse::default()
+        };
+        ClusterSample::new(load, ClusterStatus::new(ClusterStatusResponse::default()))
+    }
+
+    fn state_after(keys: &str) -> TopState {
+        let mut state = TopState::default();
+        for key in keys.chars() {
+            state.handle_key(KeyCode::Char(key).into());
         }
+        state
     }
 
     fn screen(state: &TopState, width: u16, height: u16) -> String {
@@ -486,18 +492,18 @@ mod tests {
 
     #[test]
     fn every_size_renders_extreme_values() {
-        for view in View::VARIANTS {
-            let mut state = TopState::new(*view, SortColumn::Read);
+        for keys in ["1s", "2s", "3s", "4s"] {
+            let mut state = state_after(keys);
             let mut sample = sample(30);
-            sample.load.directories[0].path = "/データ".repeat(100).into();
-            sample.load.client_total = Some(Load {
+            sample.directories[0].label = "/データ".repeat(100);
+            sample.client_total.load = Load {
                 operations_per_s: f64::NAN,
                 read_bytes_per_s: f64::INFINITY,
                 written_bytes_per_s: -1.0,
                 p99_latency_us: u64::MAX,
                 ..Load::default()
-            });
-            sample.load.directories[0].load = sample.load.client_total;
+            };
+            sample.directories[0].load = sample.client_total.load;
             state.record_failure(CliError::unreachable("timed out"));
             state.record_sample(sample);
             for width in [0, 1, 41, 42, 63, 64, 80, 300] {
@@ -511,7 +517,7 @@ mod tests {
 
     #[test]
     fn selection_scrolls_and_stays_within_a_shrinking_table() {
-        let mut state = TopState::new(View::Directories, SortColumn::Ops);
+        let mut state = state_after("3");
         state.record_sample(sample(100));
         assert!(screen(&state, 80, 24).contains("1/100 /d/100"));
         state.handle_key(KeyCode::End.into());
@@ -526,7 +532,7 @@ mod tests {
 
     #[test]
     fn pause_keeps_the_data_but_reports_an_outage() {
-        let mut state = TopState::new(View::Directories, SortColumn::Ops);
+        let mut state = state_after("3");
         state.record_sample(sample(1));
         state.handle_key(KeyCode::Char('p').into());
         state.record_sample(sample(2));

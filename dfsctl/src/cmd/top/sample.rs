@@ -1,23 +1,29 @@
 //! One measurement of the cluster: its load and its status.
 
-use std::{collections::HashMap, time::Duration};
+use std::time::Duration;
 
 use dfs_admin::{
     connection::Connection,
     error::CliError,
-    health::ClusterHealth,
+    format::escape,
     json::NameField,
-    status::{ClusterStatus, StorageNodeStatus, complete_status, state_name},
+    status::{ClusterStatus, complete_status, state_name},
 };
-use dfs_proto::v1::{GetLoadRequest, GetLoadResponse, Load};
-use serde::Serialize;
-use serde_json::{Value, json};
+use dfs_proto::v1::{self, GetLoadRequest, GetLoadResponse, Load, NodeState};
+use serde::{Serialize, Serializer};
 use tokio::time::timeout;
 
 /// The leader's responses to one refresh.
+#[derive(Serialize)]
 pub(super) struct ClusterSample {
-    pub(super) load: GetLoadResponse,
+    pub(super) time_ns: i64,
+    #[serde(flatten, serialize_with = "serialize_health")]
     pub(super) status: ClusterStatus,
+    pub(super) client_total: LoadRow,
+    pub(super) node_total: LoadRow,
+    pub(super) clients: Vec<LoadRow>,
+    pub(super) directories: Vec<LoadRow>,
+    pub(super) nodes: Vec<LoadRow>,
 }
 
 impl ClusterSample {
@@ -36,94 +42,117 @@ impl ClusterSample {
                 dfs.options().meta.join(", ")
             ))
         })??;
-        Ok(Self {
-            load,
-            status: complete_status(dfs, status).await,
-        })
+        Ok(Self::new(load, complete_status(dfs, status).await))
     }
 
-    /// The status of each storage node, by node id.
-    pub(super) fn nodes_by_id(&self) -> HashMap<u32, &StorageNodeStatus> {
-        let nodes = self.status.nodes.iter();
-        nodes.map(|node| (node.id, node)).collect()
-    }
-
-    /// The document of `dfsctl top --json`.
-    pub(super) fn to_json(&self) -> impl Serialize {
-        let nodes = self.nodes_by_id();
-        let clients = self.load.clients.iter().map(|client| EntryJson {
-            identity: json!({ "session_id": client.session_id, "description": client.description }),
-            path: None,
-            load: client.load.into(),
-        });
-        let directories = self.load.directories.iter().map(|directory| EntryJson {
-            identity: json!({ "ino": directory.ino }),
-            path: Some(NameField::nullable("path", &directory.path)),
-            load: directory.load.into(),
-        });
-        let node_loads = self.load.nodes.iter().map(|node| {
-            let state = nodes.get(&node.node_id).map(|node| state_name(node.state));
-            EntryJson {
-                identity: json!({ "id": node.node_id, "name": node.name, "state": state }),
-                path: None,
-                load: node.load.into(),
-            }
-        });
-        SampleJson {
-            time_ns: self.load.now_ns,
-            health: &self.status.health,
-            client_total: self.load.client_total.into(),
-            node_total: self.load.node_total.into(),
-            clients: clients.collect(),
-            directories: directories.collect(),
-            nodes: node_loads.collect(),
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct SampleJson<'a> {
-    time_ns: i64,
-    #[serde(flatten)]
-    health: &'a ClusterHealth,
-    client_total: LoadJson,
-    node_total: LoadJson,
-    clients: Vec<EntryJson>,
-    directories: Vec<EntryJson>,
-    nodes: Vec<EntryJson>,
-}
-
-/// A client, a directory or a node.
-#[derive(Serialize)]
-struct EntryJson {
-    #[serde(flatten)]
-    identity: Value,
-    #[serde(flatten)]
-    path: Option<NameField>,
-    #[serde(flatten)]
-    load: LoadJson,
-}
-
-#[derive(Serialize)]
-struct LoadJson {
-    operations_per_s: f64,
-    read_bytes_per_s: f64,
-    written_bytes_per_s: f64,
-    errors_per_s: f64,
-    mean_latency_us: u64,
-    p99_latency_us: u64,
-}
-
-impl From<Option<Load>> for LoadJson {
-    fn from(load: Option<Load>) -> Self {
-        let load = load.unwrap_or_default();
+    pub(super) fn new(load: GetLoadResponse, status: ClusterStatus) -> Self {
+        let nodes = load.nodes.into_iter();
         Self {
-            operations_per_s: load.operations_per_s,
-            read_bytes_per_s: load.read_bytes_per_s,
-            written_bytes_per_s: load.written_bytes_per_s,
-            errors_per_s: load.errors_per_s,
-            mean_latency_us: load.mean_latency_us,
-            p99_latency_us: load.p99_latency_us,
+            time_ns: load.now_ns,
+            client_total: LoadRow::new("all clients".to_owned(), None, load.client_total),
+            node_total: LoadRow::new("all storage nodes".to_owned(), None, load.node_total),
+            clients: load.clients.into_iter().map(LoadRow::client).collect(),
+            directories: load.directories.iter().map(LoadRow::directory).collect(),
+            nodes: nodes.map(|node| LoadRow::node(node, &status)).collect(),
+            status,
         }
+    }
+}
+
+fn serialize_health<S: Serializer>(
+    status: &ClusterStatus,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    status.health.serialize(serializer)
+}
+
+/// The load of a client, a directory or a storage node, or a total.
+#[derive(Serialize)]
+pub(super) struct LoadRow {
+    /// `None` for a total.
+    #[serde(flatten)]
+    source: Option<LoadSource>,
+    #[serde(flatten)]
+    pub(super) load: Load,
+    /// Describes the source, without control characters.
+    #[serde(skip)]
+    pub(super) label: String,
+    /// Whether the source is a storage node that is suspect or dead.
+    #[serde(skip)]
+    pub(super) is_down: bool,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum LoadSource {
+    Client {
+        session_id: u64,
+        description: String,
+    },
+    Directory {
+        ino: u64,
+        #[serde(flatten)]
+        path: NameField,
+    },
+    Node {
+        id: u32,
+        name: String,
+        state: Option<&'static str>,
+    },
+}
+
+impl LoadRow {
+    fn new(label: String, source: Option<LoadSource>, load: Option<Load>) -> Self {
+        Self {
+            source,
+            load: load.unwrap_or_default(),
+            label,
+            is_down: false,
+        }
+    }
+
+    fn client(client: v1::ClientLoad) -> Self {
+        let label = format!(
+            "{} {}",
+            client.session_id,
+            escape(client.description.as_bytes())
+        );
+        let source = LoadSource::Client {
+            session_id: client.session_id,
+            description: client.description,
+        };
+        Self::new(label, Some(source), client.load)
+    }
+
+    fn directory(directory: &v1::DirectoryLoad) -> Self {
+        let label = if directory.path.is_empty() {
+            format!("(inode {})", directory.ino)
+        } else {
+            escape(&directory.path)
+        };
+        let source = LoadSource::Directory {
+            ino: directory.ino,
+            path: NameField::nullable("path", &directory.path),
+        };
+        Self::new(label, Some(source), directory.load)
+    }
+
+    fn node(node: v1::NodeLoad, cluster: &ClusterStatus) -> Self {
+        let status = cluster
+            .nodes
+            .iter()
+            .find(|status| status.id == node.node_id);
+        let label = escape(node.name.as_bytes());
+        let source = LoadSource::Node {
+            id: node.node_id,
+            name: node.name,
+            state: status.map(|status| state_name(status.state)),
+        };
+        let mut row = Self::new(label, Some(source), node.load);
+        if let Some(status) = status.filter(|status| status.state != NodeState::Alive) {
+            row.label += &format!(" {}", status.state_label());
+            row.is_down = matches!(status.state, NodeState::Suspect | NodeState::Dead);
+        }
+        row
     }
 }

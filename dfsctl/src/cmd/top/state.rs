@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{
     sample::ClusterSample,
-    table::{LoadTable, SortColumn, SortOrder, View},
+    table::{LoadTable, SortOrder, TopTab},
 };
 
 /// Number of refreshes that are kept for the sparklines; enough for a terminal of 1,000 columns.
@@ -29,19 +29,21 @@ pub(super) enum KeyAction {
     Quit,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum RefreshMode {
+    #[default]
     Live,
     /// New samples are discarded.
     Paused,
 }
 
 /// The displayed data and the user's choices.
+#[derive(Default)]
 pub(super) struct TopState {
-    view: View,
+    tab: TopTab,
     order: SortOrder,
     mode: RefreshMode,
-    /// Index of the selected row in a view with one table. May exceed the current row count.
+    /// Index of the selected row in a tab with one table. May exceed the current row count.
     selected: usize,
     /// The displayed sample and the time of its arrival.
     sample: Option<(ClusterSample, Instant)>,
@@ -52,22 +54,10 @@ pub(super) struct TopState {
 }
 
 impl TopState {
-    pub(super) fn new(view: View, column: SortColumn) -> Self {
-        Self {
-            view,
-            order: SortOrder::new(column),
-            mode: RefreshMode::Live,
-            selected: 0,
-            sample: None,
-            failure: None,
-            history: VecDeque::new(),
-        }
-    }
-
     pub(super) fn record_sample(&mut self, sample: ClusterSample) {
         self.failure = None;
         if !self.is_paused() {
-            self.push_history(Some(sample.load.client_total.unwrap_or_default()));
+            self.push_history(Some(sample.client_total.load));
             self.sample = Some((sample, Instant::now()));
         }
     }
@@ -97,12 +87,12 @@ impl TopState {
         let column = self.order.column();
         match key.code {
             KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
-            KeyCode::Char('1') => self.show(View::All),
-            KeyCode::Char('2') => self.show(View::Clients),
-            KeyCode::Char('3') => self.show(View::Directories),
-            KeyCode::Char('4') => self.show(View::Nodes),
-            KeyCode::Tab | KeyCode::Right => self.show(cycle(self.view, 1)),
-            KeyCode::BackTab | KeyCode::Left => self.show(cycle(self.view, -1)),
+            KeyCode::Char('1') => self.show(TopTab::All),
+            KeyCode::Char('2') => self.show(TopTab::Clients),
+            KeyCode::Char('3') => self.show(TopTab::Directories),
+            KeyCode::Char('4') => self.show(TopTab::Nodes),
+            KeyCode::Tab | KeyCode::Right => self.show(cycle(self.tab, 1)),
+            KeyCode::BackTab | KeyCode::Left => self.show(cycle(self.tab, -1)),
             KeyCode::Char('s' | '>') => self.order = SortOrder::new(cycle(column, 1)),
             KeyCode::Char('S' | '<') => self.order = SortOrder::new(cycle(column, -1)),
             KeyCode::Char('r') => self.order = self.order.reversed(),
@@ -123,13 +113,13 @@ impl TopState {
         KeyAction::Continue
     }
 
-    fn show(&mut self, view: View) {
-        self.view = view;
+    fn show(&mut self, tab: TopTab) {
+        self.tab = tab;
         self.selected = 0;
     }
 
-    pub(super) fn view(&self) -> View {
-        self.view
+    pub(super) fn tab(&self) -> TopTab {
+        self.tab
     }
 
     pub(super) fn order(&self) -> SortOrder {
@@ -146,10 +136,10 @@ impl TopState {
         self.selected.min(row_count.saturating_sub(1))
     }
 
-    /// The tables of the current view; none before the first sample.
-    pub(super) fn tables(&self) -> Vec<LoadTable> {
+    /// The tables of the current tab; none before the first sample.
+    pub(super) fn tables(&self) -> Vec<LoadTable<'_>> {
         self.sample()
-            .map(|sample| self.view.tables(sample, self.order))
+            .map(|sample| self.tab.tables(sample, self.order))
             .unwrap_or_default()
     }
 

@@ -1,47 +1,64 @@
-//! The tables of `top`, independent of how they are displayed. All names are escaped here.
+//! The tables of `top`, independent of how they are displayed.
 
 use std::{cmp::Ordering, time::Duration};
 
-use clap::ValueEnum;
-use dfs_admin::format::{bytes, escape, format_latency, format_rate};
-use dfs_proto::v1::{Load, NodeState};
+use dfs_admin::format::{bytes, format_latency, format_rate};
+use dfs_proto::v1::Load;
 
-use super::sample::ClusterSample;
+use super::sample::{ClusterSample, LoadRow};
 
-/// The tables that `dfsctl top` shows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, strum::Display, strum::VariantArray)]
-#[expect(missing_docs, reason = "clap would print one line of help per value")]
-pub enum View {
+/// A selection of tables.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, strum::Display, strum::VariantArray)]
+pub(super) enum TopTab {
+    #[default]
     All,
     Clients,
     Directories,
     Nodes,
 }
 
-impl View {
-    /// The sorted tables of this view.
-    pub(super) fn tables(self, sample: &ClusterSample, order: SortOrder) -> Vec<LoadTable> {
-        let mut tables = match self {
-            Self::All => vec![
-                LoadTable::clients(sample),
-                LoadTable::directories(sample),
-                LoadTable::nodes(sample),
-            ],
-            Self::Clients => vec![LoadTable::clients(sample)],
-            Self::Directories => vec![LoadTable::directories(sample)],
-            Self::Nodes => vec![LoadTable::nodes(sample)],
-        };
-        for table in &mut tables {
-            table.rows.sort_by(|a, b| order.compare(a, b));
+impl TopTab {
+    /// The sorted tables of this tab.
+    pub(super) fn tables(self, sample: &ClusterSample, order: SortOrder) -> Vec<LoadTable<'_>> {
+        let all = [
+            (
+                Self::Clients,
+                "CLIENT",
+                "no mount is active",
+                &sample.clients,
+            ),
+            (
+                Self::Directories,
+                "DIRECTORY",
+                "no directory is active",
+                &sample.directories,
+            ),
+            (
+                Self::Nodes,
+                "STORAGE NODE",
+                "no storage node has joined",
+                &sample.nodes,
+            ),
+        ];
+        let mut tables = Vec::new();
+        for (tab, title, placeholder, rows) in all {
+            if self == Self::All || self == tab {
+                let mut rows: Vec<_> = rows.iter().collect();
+                rows.sort_by(|a, b| order.compare(a, b));
+                tables.push(LoadTable {
+                    title,
+                    placeholder,
+                    rows,
+                });
+            }
         }
         tables
     }
 }
 
-/// A column of the tables of `dfsctl top`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, strum::VariantArray)]
-#[expect(missing_docs, reason = "clap would print one line of help per value")]
-pub enum SortColumn {
+/// A column of the tables.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::VariantArray)]
+pub(super) enum SortColumn {
     Name,
     Ops,
     Read,
@@ -110,6 +127,12 @@ pub(super) enum SortOrder {
     Descending(SortColumn),
 }
 
+impl Default for SortOrder {
+    fn default() -> Self {
+        Self::new(SortColumn::Ops)
+    }
+}
+
 impl SortOrder {
     /// The natural order of a column: names ascend and numbers descend.
     pub(super) fn new(column: SortColumn) -> Self {
@@ -134,101 +157,32 @@ impl SortOrder {
     /// Ties are ordered by name, so that idle rows do not move between refreshes.
     fn compare(self, a: &LoadRow, b: &LoadRow) -> Ordering {
         let ascending = match self.column() {
-            SortColumn::Name => a.name.cmp(&b.name),
+            SortColumn::Name => a.label.cmp(&b.label),
             column => column.value(&a.load).total_cmp(&column.value(&b.load)),
         };
         let ordering = match self {
             Self::Ascending(_) => ascending,
             Self::Descending(_) => ascending.reverse(),
         };
-        ordering.then_with(|| a.name.cmp(&b.name))
-    }
-}
-
-/// A client, a directory or a storage node.
-pub(super) struct LoadRow {
-    /// Free of control characters.
-    pub(super) name: String,
-    pub(super) load: Load,
-    /// Whether the row is a storage node that is suspect or dead.
-    pub(super) is_down: bool,
-}
-
-impl LoadRow {
-    fn new(name: String, load: Option<Load>) -> Self {
-        Self {
-            name,
-            load: load.unwrap_or_default(),
-            is_down: false,
-        }
+        ordering.then_with(|| a.label.cmp(&b.label))
     }
 }
 
 /// The rows of one kind.
-pub(super) struct LoadTable {
+pub(super) struct LoadTable<'a> {
     /// Heading of the name column.
     pub(super) title: &'static str,
     /// Shown if there are no rows.
     pub(super) placeholder: &'static str,
-    pub(super) rows: Vec<LoadRow>,
+    pub(super) rows: Vec<&'a LoadRow>,
 }
 
-impl LoadTable {
-    pub(super) fn totals(sample: &ClusterSample) -> Self {
+impl<'a> LoadTable<'a> {
+    pub(super) fn totals(sample: &'a ClusterSample) -> Self {
         Self {
             title: "TOTAL",
             placeholder: "",
-            rows: vec![
-                LoadRow::new("all clients".to_owned(), sample.load.client_total),
-                LoadRow::new("all storage nodes".to_owned(), sample.load.node_total),
-            ],
-        }
-    }
-
-    fn clients(sample: &ClusterSample) -> Self {
-        let rows = sample.load.clients.iter().map(|client| {
-            let description = escape(client.description.as_bytes());
-            LoadRow::new(format!("{} {description}", client.session_id), client.load)
-        });
-        Self {
-            title: "CLIENT",
-            placeholder: "no mount is active",
-            rows: rows.collect(),
-        }
-    }
-
-    fn directories(sample: &ClusterSample) -> Self {
-        let rows = sample.load.directories.iter().map(|directory| {
-            let name = if directory.path.is_empty() {
-                format!("(inode {})", directory.ino)
-            } else {
-                escape(&directory.path)
-            };
-            LoadRow::new(name, directory.load)
-        });
-        Self {
-            title: "DIRECTORY",
-            placeholder: "no directory is active",
-            rows: rows.collect(),
-        }
-    }
-
-    fn nodes(sample: &ClusterSample) -> Self {
-        let statuses = sample.nodes_by_id();
-        let rows = sample.load.nodes.iter().map(|node| {
-            let mut row = LoadRow::new(escape(node.name.as_bytes()), node.load);
-            if let Some(status) = statuses.get(&node.node_id)
-                && status.state != NodeState::Alive
-            {
-                row.name += &format!(" {}", status.state_label());
-                row.is_down = matches!(status.state, NodeState::Suspect | NodeState::Dead);
-            }
-            row
-        });
-        Self {
-            title: "STORAGE NODE",
-            placeholder: "no storage node has joined",
-            rows: rows.collect(),
+            rows: vec![&sample.client_total, &sample.node_total],
         }
     }
 }

@@ -5,7 +5,7 @@ use std::{
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -14,18 +14,20 @@ use std::{
 use dfs_admin::{
     error::CliError,
     exit,
-    format::{bytes, escape, pluralize},
+    format::{bytes, pluralize},
     json::NameField,
     path::{join_path, to_path},
 };
 use dfs_client::transfer::{TreeEvent, TreeStats};
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::ProgressBar;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::for_each_page;
 use crate::{
     context::Context,
     output::{Output, print_stderr},
+    progress::{BYTES_TEMPLATE, progress_bar},
 };
 
 /// Maximum number of errors in the JSON output. Further ones are only counted.
@@ -100,27 +102,17 @@ struct TreeReporter {
     files_done: AtomicU64,
     files_total: AtomicU64,
     /// Collected only for `--json`.
-    errors: Mutex<Vec<ErrorJson>>,
+    errors: Mutex<Vec<FailedPath>>,
 }
 
 impl TreeReporter {
     fn new(out: Output, verb: &'static str, source: &[u8]) -> Self {
-        let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::hidden());
-        if out.shows_progress() {
-            let template = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} ETA {eta}";
-            bar.set_style(
-                ProgressStyle::with_template(template)
-                    .unwrap_or_else(|_| ProgressStyle::default_bar()),
-            );
-            bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(10));
-            bar.enable_steady_tick(Duration::from_millis(100));
-        }
         Self {
             out,
             verb,
             source: source.strip_suffix(b"/").unwrap_or(source).to_vec(),
             started: Instant::now(),
-            bar,
+            bar: progress_bar(out, BYTES_TEMPLATE),
             files_done: AtomicU64::new(0),
             files_total: AtomicU64::new(0),
             errors: Mutex::default(),
@@ -142,19 +134,18 @@ impl TreeReporter {
                 self.bar.inc(bytes);
             }
             TreeEvent::Failed { path, error } => {
-                let path = [&self.source[..], b"/", path].concat();
+                let failure = FailedPath {
+                    path: NameField::new("path", &[&self.source[..], b"/", path].concat()),
+                    code: exit::code_name(error.code()),
+                    message: error.to_string(),
+                };
                 if !self.out.json {
-                    let line = format!("dfsctl: {}: {}", escape(&path), printable(error));
-                    self.bar.suspend(|| print_stderr(line));
+                    self.bar.suspend(|| print_stderr(failure.line()));
                     return;
                 }
-                let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut errors = self.errors.lock();
                 if errors.len() < JSON_ERRORS_MAX {
-                    errors.push(ErrorJson {
-                        path: NameField::new("path", &path),
-                        code: exit::code_name(error.code()),
-                        message: error.to_string(),
-                    });
+                    errors.push(failure);
                 }
             }
         }
@@ -164,17 +155,13 @@ impl TreeReporter {
     fn finish(&self, remote: &[u8], stats: Result<TreeStats, CliError>) -> Result<(), CliError> {
         self.bar.finish_and_clear();
         let stats = stats?;
-        if self.out.json {
-            let errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
-            self.out.print_json(&TreeJson {
-                path: NameField::path(remote),
-                stats,
-                errors: &errors,
-            })?;
-        } else if !self.out.quiet {
-            self.out
-                .line(summary(self.verb, stats, self.started.elapsed()))?;
-        }
+        let result = TreeResult {
+            path: NameField::path(remote),
+            stats,
+            errors: std::mem::take(&mut self.errors.lock()),
+        };
+        let line = result.summary(self.verb, self.started.elapsed());
+        self.out.print_change(&result, &[line])?;
         if stats.failed == 0 {
             return Ok(());
         }
@@ -184,45 +171,50 @@ impl TreeReporter {
     }
 }
 
-/// The message of `error`, which may contain file names, without control characters.
-fn printable(error: &dfs_client::Error) -> String {
-    let message = error.to_string();
-    message.replace(|c: char| c.is_control() && c != '\n', "?")
-}
-
-fn summary(verb: &str, stats: TreeStats, elapsed: Duration) -> String {
-    let mut text = format!(
-        "{verb}ed {} ({}), {} and {} in {:.1} s",
-        pluralize(stats.files, "file"),
-        bytes(stats.bytes),
-        pluralize(stats.directories, "directory"),
-        pluralize(stats.symlinks, "symbolic link"),
-        elapsed.as_secs_f64()
-    );
-    if stats.unchanged_files > 0 {
-        text += &format!(
-            "; skipped {}",
-            pluralize(stats.unchanged_files, "unchanged file")
-        );
-    }
-    text
-}
-
-/// The output of `upload -r --json` and `download -r --json`.
+/// The result of `upload -r` or `download -r`.
 #[derive(Serialize)]
-struct TreeJson<'a> {
+struct TreeResult {
     #[serde(flatten)]
     path: NameField,
     #[serde(flatten)]
     stats: TreeStats,
-    errors: &'a [ErrorJson],
+    errors: Vec<FailedPath>,
 }
 
+impl TreeResult {
+    fn summary(&self, verb: &str, elapsed: Duration) -> String {
+        let stats = self.stats;
+        let mut text = format!(
+            "{verb}ed {} ({}), {} and {} in {:.1} s",
+            pluralize(stats.files, "file"),
+            bytes(stats.bytes),
+            pluralize(stats.directories, "directory"),
+            pluralize(stats.symlinks, "symbolic link"),
+            elapsed.as_secs_f64()
+        );
+        if stats.unchanged_files > 0 {
+            let skipped = pluralize(stats.unchanged_files, "unchanged file");
+            text += &format!("; skipped {skipped}");
+        }
+        text
+    }
+}
+
+/// A source path that was not transferred.
 #[derive(Serialize)]
-struct ErrorJson {
-    /// The source path.
+struct FailedPath {
     #[serde(flatten)]
     path: NameField,
     code: &'static str,
     message: String,
+}
+
+impl FailedPath {
+    fn line(&self) -> String {
+        // The message may contain file names.
+        let message = self
+            .message
+            .replace(|c: char| c.is_control() && c != '\n', "?");
+        format!("dfsctl: {}: {message}", self.path)
+    }
 }

@@ -22,6 +22,7 @@ pub mod subvolume;
 pub mod text;
 pub mod time;
 pub mod units;
+pub mod xattr;
 
 pub use attr::{Attr, FileKind, SetAttr, SetTime, XattrPresence};
 pub use error::ErrorCode;

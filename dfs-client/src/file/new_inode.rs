@@ -5,15 +5,10 @@ use dfs_common::{
     ErrorCode, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
     commit::{NewInode, NewLink},
+    xattr,
 };
 
 use crate::{XattrMode, meta_client::Reservation};
-
-// The limits of the state machine. They are checked early, so that the commit cannot fail.
-const XATTR_NAME_BYTES_MAX: usize = 255;
-const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
-const XATTR_LIST_BYTES_MAX: usize = 64 << 10;
-const XATTR_TOTAL_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct PendingInode {
     inode: NewInode,
@@ -100,32 +95,22 @@ impl PendingInode {
             DEFAULT_ACL_XATTR => return Err(ErrorCode::InvalidArgument),
             _ => None,
         };
-        if name.len() > XATTR_NAME_BYTES_MAX {
-            return Err(ErrorCode::NameTooLong);
-        }
-        if name.is_empty() || name.contains(&0) {
-            return Err(ErrorCode::InvalidArgument);
-        }
-        if value.len() > XATTR_VALUE_BYTES_MAX {
-            return Err(ErrorCode::TooLarge);
-        }
-        let mut list_bytes = name.len() + 1;
-        let mut total_bytes = value.len();
-        for (other, value) in self.inode.xattrs.iter().filter(|(other, _)| other != name) {
-            list_bytes += other.len() + 1;
-            total_bytes += value.len();
-        }
-        match (self.xattr_index(name), mode) {
+        xattr::check(name, value)?;
+        let position = self.xattr_index(name);
+        match (position, mode) {
             (Ok(_), XattrMode::Create) => return Err(ErrorCode::AlreadyExists),
             (Err(_), XattrMode::Replace) => return Err(ErrorCode::NoAttribute),
-            _ if list_bytes > XATTR_LIST_BYTES_MAX || total_bytes > XATTR_TOTAL_BYTES_MAX => {
-                return Err(ErrorCode::NoSpace);
-            }
-            (Ok(index), _) => self.inode.xattrs[index].1 = value.to_vec(),
-            (Err(index), _) => self
-                .inode
-                .xattrs
-                .insert(index, (name.to_vec(), value.to_vec())),
+            _ => {}
+        }
+        let xattrs = &mut self.inode.xattrs;
+        let others = xattrs
+            .iter()
+            .map(|(name, value)| (name.as_slice(), value.as_slice()))
+            .filter(|(other, _)| *other != name);
+        xattr::check_totals(others.chain([(name, value)]))?;
+        match position {
+            Ok(index) => xattrs[index].1 = value.to_vec(),
+            Err(index) => xattrs.insert(index, (name.to_vec(), value.to_vec())),
         }
         if access_acl.as_ref().is_some_and(PosixAcl::is_minimal) {
             self.removexattr(name)?;

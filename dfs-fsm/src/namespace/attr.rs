@@ -6,6 +6,7 @@ use dfs_common::{
     ErrorCode, InodeId, SetAttr, SetTime, Timestamp,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
     attr::CAPABILITY_XATTR,
+    xattr,
 };
 
 use super::{
@@ -13,17 +14,6 @@ use super::{
     inode_update::InodeUpdate,
 };
 use crate::{ApplyError, ApplyResult, MetaState};
-
-/// Longest name of an extended attribute in bytes (XATTR_NAME_MAX).
-const XATTR_NAME_MAX: usize = 255;
-/// Longest value in bytes (XATTR_SIZE_MAX).
-const XATTR_SIZE_MAX: usize = 64 << 10;
-/// Maximum number of bytes of all names of an inode, including their terminators: listxattr cannot
-/// return more (XATTR_LIST_MAX).
-const XATTR_LIST_MAX: usize = 64 << 10;
-/// Maximum number of bytes of all values of an inode, which is read and written as one
-/// record.
-const XATTR_TOTAL_MAX: usize = 256 << 10;
 
 /// Applications can observe a ctime before the write is committed. The commit keeps that ctime
 /// unless it is older than this, because Git considers a file modified if its ctime differs from
@@ -112,11 +102,11 @@ pub(crate) fn initial_xattrs(
     xattrs: &[(Vec<u8>, Vec<u8>)],
 ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, ErrorCode> {
     for (name, value) in xattrs {
-        check_xattr(name, value)?;
+        xattr::check(name, value)?;
         decode_acl(kind, name, value)?;
     }
     let xattrs: BTreeMap<_, _> = xattrs.iter().cloned().collect();
-    check_totals(xattrs.iter().map(|(name, value)| (&name[..], &value[..])))?;
+    xattr::check_totals(xattrs.iter().map(|(name, value)| (&name[..], &value[..])))?;
     Ok(xattrs)
 }
 
@@ -139,7 +129,7 @@ fn check_set_xattr(
     value: &[u8],
     mode: XattrMode,
 ) -> Result<(), ErrorCode> {
-    check_xattr(name, value)?;
+    xattr::check(name, value)?;
     match (mode, inode.xattr(name).is_some()) {
         (XattrMode::Create, true) => return Err(ErrorCode::AlreadyExists),
         (XattrMode::Replace, false) => return Err(ErrorCode::NoAttribute),
@@ -150,32 +140,5 @@ fn check_set_xattr(
         .iter()
         .map(|(name, value)| (&name[..], &value[..]))
         .filter(|(other, _)| *other != name);
-    check_totals(others.chain([(name, value)]))
-}
-
-fn check_xattr(name: &[u8], value: &[u8]) -> Result<(), ErrorCode> {
-    if name.len() > XATTR_NAME_MAX {
-        return Err(ErrorCode::NameTooLong);
-    }
-    if name.is_empty() || name.contains(&0) {
-        return Err(ErrorCode::InvalidArgument);
-    }
-    if value.len() > XATTR_SIZE_MAX {
-        return Err(ErrorCode::TooLarge);
-    }
-    Ok(())
-}
-
-/// Checks the limits on all extended attributes of one inode.
-fn check_totals<'a>(xattrs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Result<(), ErrorCode> {
-    let mut name_bytes = 0;
-    let mut value_bytes = 0;
-    for (name, value) in xattrs {
-        name_bytes += name.len() + 1;
-        value_bytes += value.len();
-    }
-    if name_bytes > XATTR_LIST_MAX || value_bytes > XATTR_TOTAL_MAX {
-        return Err(ErrorCode::NoSpace);
-    }
-    Ok(())
+    xattr::check_totals(others.chain([(name, value)]))
 }

@@ -52,13 +52,27 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     .map(|name| root.join(format!("dfs/v1/{name}.proto")));
     let descriptors = protox::compile(files, [root])?;
     let mut methods = String::from("&[");
+    let mut unary_requests = String::new();
     for service in descriptors.file.iter().flat_map(|file| &file.service) {
         for method in &service.method {
-            write!(methods, "\"/dfs.v1.{}/{}\",", service.name(), method.name())?;
+            let path = format!("/dfs.v1.{}/{}", service.name(), method.name());
+            write!(methods, "{path:?},")?;
+            // The methods of the Raft service share one request type.
+            let is_unary = !method.client_streaming() && !method.server_streaming();
+            if is_unary && service.name() != "RaftService" {
+                let request = method.input_type().replace(".dfs.v1.", "v1::");
+                let response = method.output_type().replace(".dfs.v1.", "v1::");
+                writeln!(
+                    unary_requests,
+                    "impl UnaryRequest for {request} {{ type Response = {response}; \
+                     const PATH: &'static str = {path:?}; }}"
+                )?;
+            }
         }
     }
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out_dir.join("methods.rs"), methods + "]")?;
+    std::fs::write(out_dir.join("unary_requests.rs"), unary_requests)?;
     let mut builder = tonic_prost_build::configure().skip_debug(SECRET);
     for (message, omitted) in SERIALIZED {
         let path = format!(".dfs.v1.{message}");

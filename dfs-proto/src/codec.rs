@@ -5,7 +5,7 @@
 
 use std::{any::TypeId, marker::PhantomData};
 
-use bytes::Buf as _;
+use bytes::{Buf as _, Bytes};
 use dfs_common::ErrorCode;
 use prost::{
     Message,
@@ -129,6 +129,15 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
         check_weight::<U>(buffer.chunk())?;
         self.0.decode(buffer)
     }
+}
+
+/// Decodes a whole message, with the memory bound of [`BoundedCodec`].
+///
+/// # Errors
+/// The message is malformed or has too many elements.
+pub fn decode<M: Message + Default + 'static>(message: Bytes) -> Result<M, RpcError> {
+    check_weight::<M>(&message)?;
+    M::decode(message).map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))
 }
 
 fn check_weight<M: 'static>(message: &[u8]) -> Result<(), RpcError> {

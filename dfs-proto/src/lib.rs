@@ -25,6 +25,16 @@ pub mod v1 {
 /// The HTTP path of every RPC in the proto descriptors, such as `/dfs.v1.MetadataService/Lookup`.
 pub const METHODS: &[&str] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
+/// The request of an RPC without streams, which determines the method and the type of the response.
+pub trait UnaryRequest: prost::Message {
+    /// The response message.
+    type Response: prost::Message + Default + 'static;
+    /// The HTTP path of the method.
+    const PATH: &'static str;
+}
+
+include!(concat!(env!("OUT_DIR"), "/unary_requests.rs"));
+
 /// Version of the protocol between dfs processes. Processes whose versions differ by at most one
 /// are compatible, so an incompatible change adds two.
 pub const WIRE_VERSION: u32 = 4;

@@ -8,7 +8,7 @@ use dfs_common::{ErrorCode, checksum::sha256, credential::Role};
 use dfs_proto::{
     convert::security::{role, role_to_wire},
     status::RpcError,
-    v1::{self, credential_service_client::CredentialServiceClient},
+    v1,
 };
 use prost::Message as _;
 use rcgen::{KeyPair, PublicKeyData as _};
@@ -151,12 +151,7 @@ impl JoinToken {
             LeaderOptions::new(RPC_TIMEOUT, BACKOFF),
         )
         .map_err(|error| RpcError::new(ErrorCode::InvalidArgument, error.to_string()))?;
-        let response = leader
-            .call(Instant::now() + timeout, |channel| {
-                let request = request.clone();
-                async move { CredentialServiceClient::new(channel).join(request).await }
-            })
-            .await?;
+        let response = leader.send(Instant::now() + timeout, &request).await?;
         Credentials::from_join(key.serialize_der(), response)
             .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))
     }

@@ -1,6 +1,6 @@
 //! The client of the metadata leader, used by mounts, `dfsctl` and storage nodes alike.
 //!
-//! [`LeaderClient::call`] sends a request to the presumed leader and retries until a deadline:
+//! [`LeaderClient::send`] sends a request to the presumed leader and retries until a deadline:
 //!
 //! | outcome of an attempt                        | next endpoint       | delay                 |
 //! |----------------------------------------------|---------------------|-----------------------|
@@ -29,8 +29,10 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use dfs_common::{ErrorCode, InodeId};
 use dfs_proto::{
+    UnaryRequest, codec,
     status::RpcError,
     v1::{
         GetAttrRequest, admin_service_client::AdminServiceClient,
@@ -39,18 +41,20 @@ use dfs_proto::{
     },
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use prost::Message as _;
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::{
     AttemptLog,
     backoff::{Backoff, BackoffPolicy},
     security::{Dialer, tls::UNTRUSTED_SERVER},
     transport::{AddressError, Channel, ChannelPool},
+    unary::{self, RESPONSE_BYTES_MAX},
     with_timeout,
 };
 use endpoints::{CurrentEndpoint, EndpointList};
@@ -65,9 +69,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of redirects per call that are followed without delay. The limit keeps two nodes that
 /// name each other as leader from causing a busy loop.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 3;
-/// Maximum response size in bytes. Fits the layout of a file with a million chunks, and the status
-/// of many thousands of storage nodes.
-const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Returns a metadata service client for `channel` that accepts large responses.
 #[must_use]
@@ -248,7 +249,7 @@ impl LeaderClient {
             .record_failure(&self.endpoints.current(), error);
     }
 
-    /// Runs `rpc` against the leader, retrying until `deadline`. `rpc` is invoked once per attempt.
+    /// Sends `request` to the leader, retrying until `deadline`.
     ///
     /// # Errors
     /// The leader returned a final error, or the deadline, the attempt limit or shutdown ended the
@@ -256,6 +257,35 @@ impl LeaderClient {
     ///
     /// # Cancel safety
     /// If the future is dropped, the request may or may not have been applied.
+    pub async fn send<Q: UnaryRequest>(
+        &self,
+        deadline: Instant,
+        request: &Q,
+    ) -> Result<Q::Response, LeaderError> {
+        let response = self.send_encoded(deadline, Q::PATH, request.encode_to_vec().into());
+        codec::decode(response.await?).map_err(|source| LeaderError {
+            source,
+            tried: AttemptLog::default(),
+            is_ambiguous: true,
+        })
+    }
+
+    /// Not generic, so that all methods share one instance of the retry loop.
+    fn send_encoded(
+        &self,
+        deadline: Instant,
+        path: &'static str,
+        message: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, LeaderError>> {
+        let attempt = move |channel| unary::send(channel, path, Request::new(message.clone()));
+        self.call(deadline, attempt).boxed()
+    }
+
+    /// Like [`Self::send`], for a streaming method or a request that differs between attempts. `rpc`
+    /// is invoked once per attempt.
+    ///
+    /// # Errors
+    /// Same as [`Self::send`].
     pub async fn call<R, Fut>(
         &self,
         deadline: Instant,
@@ -305,21 +335,16 @@ impl LeaderClient {
         }
     }
 
-    /// Like [`Self::call`], for a method of the metadata service and with a relative deadline.
+    /// Like [`Self::send`], with a relative deadline.
     ///
     /// # Errors
-    /// Same as [`Self::call`].
-    pub async fn call_metadata<R, Fut>(
+    /// Same as [`Self::send`].
+    pub async fn send_within<Q: UnaryRequest>(
         &self,
         timeout: Duration,
-        rpc: impl Fn(MetadataServiceClient<Channel>) -> Fut,
-    ) -> Result<R, RpcError>
-    where
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        let deadline = Instant::now() + timeout;
-        let response = self.call(deadline, |channel| rpc(metadata_service(channel)));
-        Ok(response.await?)
+        request: &Q,
+    ) -> Result<Q::Response, RpcError> {
+        Ok(self.send(Instant::now() + timeout, request).await?)
     }
 
     /// Handles a failed attempt: selects the next endpoint and waits, or returns the final error.
@@ -423,13 +448,22 @@ impl LeaderClient {
 
     /// Returns `address` if that node is the leader. Only a leader with a valid lease serves reads.
     async fn probe(&self, address: Arc<str>) -> Option<Arc<str>> {
-        let mut service = metadata_service(self.channels.get(&address).ok()?);
-        let request = GetAttrRequest {
-            ino: InodeId::ROOT.0,
-        };
-        let response = with_timeout(PROBE_TIMEOUT, service.get_attr(request)).await;
+        let channel = self.channels.get(&address).ok()?;
+        let response = unary::send(
+            channel,
+            GetAttrRequest::PATH,
+            Request::new(get_root_request()),
+        );
+        let response = with_timeout(PROBE_TIMEOUT, response).await;
         response.is_ok().then_some(address)
     }
+}
+
+/// Returns the encoded [`GetAttrRequest`] for the root: the cheapest read that every client
+/// credential may make.
+fn get_root_request() -> Bytes {
+    let ino = InodeId::ROOT.0;
+    GetAttrRequest { ino }.encode_to_vec().into()
 }
 
 /// Retry state of one call.

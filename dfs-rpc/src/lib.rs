@@ -16,6 +16,7 @@ pub mod stall_timeout;
 pub mod stream;
 mod timeout;
 pub mod transport;
+pub mod unary;
 
 pub use attempts::{AttemptLog, FailedAttempt};
 pub use request_id::RequestId;

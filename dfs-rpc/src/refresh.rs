@@ -7,7 +7,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use dfs_common::{ErrorCode, credential::Role};
-use dfs_proto::{status::RpcError, v1::credential_service_client::CredentialServiceClient};
+use dfs_proto::status::RpcError;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -38,12 +38,7 @@ pub async fn refresh(
     timeout: Duration,
 ) -> Result<(), RpcError> {
     let request = credentials.refresh_request();
-    let response = leader
-        .call(Instant::now() + timeout, |channel| {
-            let request = request.clone();
-            async move { CredentialServiceClient::new(channel).refresh(request).await }
-        })
-        .await?;
+    let response = leader.send(Instant::now() + timeout, &request).await?;
     let has_changed = credentials
         .apply(response)
         .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;

@@ -325,12 +325,7 @@ impl StorageServer {
             node_id: member.node.0,
             incarnation,
         };
-        let result = self
-            .meta
-            .call_metadata(DEREGISTER_TIMEOUT, |mut client| async move {
-                client.deregister_node(request).await
-            })
-            .await;
+        let result = self.meta.send_within(DEREGISTER_TIMEOUT, &request).await;
         if let Err(error) = result {
             tracing::debug!(%error, "cannot deregister from the metadata leader");
         }

@@ -17,21 +17,22 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ErrorCode, InodeId};
-use dfs_proto::{status::RpcError, v1::GetAttrRequest};
+use bytes::Bytes;
+use dfs_common::ErrorCode;
+use dfs_proto::{UnaryRequest as _, status::RpcError, v1::GetAttrRequest};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, sleep},
 };
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 
-use super::{LeaderClient, LeaderError, PROBE_TIMEOUT, RetryState, metadata_service};
+use super::{LeaderClient, LeaderError, PROBE_TIMEOUT, RetryState, get_root_request};
 use crate::{
     staleness::{LogPosition, ReadBound, ReadReceipt},
     transport::Channel,
-    with_timeout,
+    unary, with_timeout,
 };
 
 /// Time after which a response is overdue, and the head start of the current node's probe. A frozen
@@ -81,8 +82,8 @@ impl FollowerClient {
         self.current.borrow().clone()
     }
 
-    /// Sends `message` with `rpc`, retrying on other nodes until `deadline`. `long_poll` is the time
-    /// for which the server may delay its response on purpose.
+    /// Runs `rpc`, which must send the bound with its request, retrying on other nodes until
+    /// `deadline`. `long_poll` is the time for which the server may delay its response on purpose.
     ///
     /// # Errors
     /// A node returned a final error, or the deadline, the attempt limit or shutdown ended the
@@ -90,12 +91,11 @@ impl FollowerClient {
     ///
     /// # Cancel safety
     /// Cancel safe.
-    pub async fn call<Q: Clone, R, Fut>(
+    pub async fn call<R, Fut>(
         &self,
         deadline: Instant,
         long_poll: Duration,
-        message: Q,
-        rpc: impl Fn(Channel, Request<Q>) -> Fut,
+        rpc: impl Fn(Channel, ReadBound) -> Fut,
     ) -> Result<R, LeaderError>
     where
         Fut: Future<Output = Result<Response<R>, Status>>,
@@ -108,7 +108,7 @@ impl FollowerClient {
                 .min(deadline.saturating_duration_since(Instant::now()));
             let result = match self.leader.channels.get(&node) {
                 Ok(channel) => {
-                    let response = rpc(channel, self.bound().request(message.clone()));
+                    let response = rpc(channel, self.bound());
                     let response = response.inspect(|result| self.record_result(&node, result));
                     tokio::select! {
                         biased;
@@ -149,7 +149,7 @@ impl FollowerClient {
             self.record_position(&result);
             result
         });
-        response.await
+        response.await.map(drop)
     }
 
     fn bound(&self) -> ReadBound {
@@ -277,11 +277,7 @@ impl FollowerClient {
     }
 }
 
-/// The cheapest read that every client credential may make.
-async fn get_root(channel: Channel, bound: ReadBound) -> Result<Response<()>, Status> {
-    let request = bound.request(GetAttrRequest {
-        ino: InodeId::ROOT.0,
-    });
-    let response = metadata_service(channel).get_attr(request).await?;
-    Ok(response.map(drop))
+async fn get_root(channel: Channel, bound: ReadBound) -> Result<Response<Bytes>, Status> {
+    let request = bound.request(get_root_request());
+    unary::send(channel, GetAttrRequest::PATH, request).await
 }

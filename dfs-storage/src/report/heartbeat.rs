@@ -197,13 +197,7 @@ impl HeartbeatTask {
         loop {
             self.refresh_usage().await;
             let request = self.register_request();
-            let result = self
-                .meta
-                .call_metadata(REGISTER_DEADLINE, |mut client| {
-                    let request = request.clone();
-                    async move { client.register_node(request).await }
-                })
-                .await;
+            let result = self.meta.send_within(REGISTER_DEADLINE, &request).await;
             match result.and_then(|response| Ok((membership(&response)?, response))) {
                 Ok((member, _)) if self.check_stale_epoch(member.epoch) => {
                     let delay = backoff.next_delay(&mut rand::rng());
@@ -360,10 +354,7 @@ impl HeartbeatTask {
         // The deadline is one interval, because the next heartbeat supersedes a retry of this one.
         let response = self
             .meta
-            .call_metadata(self.interval.max(Duration::from_secs(1)), |mut client| {
-                let request = request.clone();
-                async move { client.heartbeat(request).await }
-            })
+            .send_within(self.interval.max(Duration::from_secs(1)), &request)
             .await;
         if response.is_err() {
             // Confirmations need not be restored: the leader requests them again.

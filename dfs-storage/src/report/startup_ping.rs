@@ -8,8 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_common::Uuid;
 use dfs_proto::v1::NodeStartingRequest;
-use dfs_proto::v1::metadata_service_client::MetadataServiceClient;
-use dfs_rpc::{leader::LeaderClient, transport::Channel};
+use dfs_rpc::leader::LeaderClient;
 use tokio::time::sleep;
 
 /// Ping interval; a fraction of the leader's dead-node timeout.
@@ -40,12 +39,8 @@ pub async fn ping_during<T>(
                 let request = NodeStartingRequest {
                     uuid: Bytes::copy_from_slice(uuid.as_bytes()),
                 };
-                let ping = |mut client: MetadataServiceClient<Channel>| {
-                    let request = request.clone();
-                    async move { client.node_starting(request).await }
-                };
                 // Best effort: there may be no leader.
-                if let Err(error) = meta.call_metadata(PING_INTERVAL, ping).await {
+                if let Err(error) = meta.send_within(PING_INTERVAL, &request).await {
                     tracing::debug!(%error, "cannot send the startup ping");
                 }
             }

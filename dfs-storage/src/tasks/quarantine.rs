@@ -238,12 +238,7 @@ async fn locate(
         chunk_ids: ids.map(|id| id_bytes(id.as_bytes())).collect(),
         ..v1::GetChunkLocationsRequest::default()
     };
-    let response = meta
-        .call_metadata(REQUEST_TIMEOUT, |mut client| {
-            let request = request.clone();
-            async move { client.get_chunk_locations(request).await }
-        })
-        .await?;
+    let response = meta.send_within(REQUEST_TIMEOUT, &request).await?;
     let nodes = response
         .nodes
         .into_iter()

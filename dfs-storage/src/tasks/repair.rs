@@ -431,12 +431,7 @@ async fn send_results(
             outcomes,
             incarnation: node.incarnation(),
         };
-        let sent = meta
-            .call_metadata(REPORT_TIMEOUT, |mut client| {
-                let request = request.clone();
-                async move { client.report_repair_result(request).await }
-            })
-            .await;
+        let sent = meta.send_within(REPORT_TIMEOUT, &request).await;
         if let Err(error) = sent {
             tracing::info!(%error, jobs = request.outcomes.len(), "cannot report repair results; their leases will expire");
         }

@@ -1,0 +1,71 @@
+//! Unary RPCs on encoded messages.
+//!
+//! A generated client instantiates tonic's request machinery, and any retry loop around it, once
+//! for each method. Calls through [`send`] share one instance, which is much faster to compile.
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::future::BoxFuture;
+use http::uri::PathAndQuery;
+use tonic::{
+    Request, Response, Status,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+};
+
+use crate::transport::Channel;
+
+/// Maximum size of a response from a metadata node, in bytes. Fits the layout of a file with a
+/// million chunks, and the status of many thousands of storage nodes.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+/// Sends an encoded request to the method `path` of a metadata node, and returns the encoded
+/// response. See [`UnaryRequest`](dfs_proto::UnaryRequest) and [`dfs_proto::codec::decode`].
+pub fn send(
+    channel: Channel,
+    path: &'static str,
+    request: Request<Bytes>,
+) -> BoxFuture<'static, Result<Response<Bytes>, Status>> {
+    Box::pin(async move {
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let ready = grpc.ready().await;
+        ready.map_err(|error| Status::unknown(format!("the channel is not ready: {error}")))?;
+        grpc.unary(request, PathAndQuery::from_static(path), PassThroughCodec)
+            .await
+    })
+}
+
+struct PassThroughCodec;
+
+impl Codec for PassThroughCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for PassThroughCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for PassThroughCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}

@@ -20,18 +20,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// A limit on the bytes in use. Clones share the budget.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
-    /// The limit of this budget, followed by those of its ancestors.
-    limits: Vec<Limit>,
+    semaphore: Arc<Semaphore>,
+    /// Number of permits of `semaphore`.
+    units: u32,
     shared: Arc<Accounting>,
 }
 
-#[derive(Clone, Debug)]
-struct Limit {
-    semaphore: Arc<Semaphore>,
-    units: u32,
-}
-
-/// State shared by a budget, its sub-budgets and their permits.
+/// State shared by a budget and its permits.
 #[derive(Debug)]
 struct Accounting {
     /// Bytes per semaphore permit: 1, unless the capacity exceeds the 32 bits of a permit count.
@@ -85,28 +80,20 @@ impl MemoryBudget {
             peak: AtomicU64::new(0),
             waiters: AtomicUsize::new(0),
         });
+        let units = u32::try_from(bytes / shared.unit_bytes)
+            .unwrap_or(u32::MAX)
+            .max(1);
         Self {
-            limits: vec![Limit::new(bytes / shared.unit_bytes)],
+            semaphore: Arc::new(Semaphore::new(units as usize)),
+            units,
             shared,
-        }
-    }
-
-    /// Creates a budget of `bytes` whose permits also count against `self`. Both report their
-    /// combined usage and contention.
-    #[must_use]
-    pub fn sub_budget(&self, bytes: u64) -> Self {
-        let mut limits = vec![Limit::new(bytes / self.shared.unit_bytes)];
-        limits.extend_from_slice(&self.limits);
-        Self {
-            limits,
-            shared: self.shared.clone(),
         }
     }
 
     /// Returns the size of the budget in bytes.
     #[must_use]
     pub fn capacity(&self) -> u64 {
-        u64::from(self.limits[0].units) * self.shared.unit_bytes
+        u64::from(self.units) * self.shared.unit_bytes
     }
 
     /// Returns the bytes currently granted, including forced permits.
@@ -130,13 +117,12 @@ impl MemoryBudget {
     /// Acquires `bytes` if they are available now.
     #[must_use]
     pub fn try_acquire(&self, bytes: u64) -> Option<MemoryPermit> {
-        let mut permits = Vec::with_capacity(self.limits.len());
-        for limit in &self.limits {
-            let semaphore = limit.semaphore.clone();
-            let units = self.units(bytes, limit);
-            permits.push(semaphore.try_acquire_many_owned(units).ok()?);
-        }
-        Some(self.grant(permits, bytes))
+        let permit = self
+            .semaphore
+            .clone()
+            .try_acquire_many_owned(self.units_for(bytes))
+            .ok()?;
+        Some(self.grant(Some(permit), bytes))
     }
 
     /// Acquires `bytes`, waiting for as long as necessary.
@@ -180,42 +166,31 @@ impl MemoryBudget {
     /// bytes count towards [`MemoryBudget::used`] but do not delay other requests.
     #[must_use]
     pub fn force(&self, bytes: u64) -> MemoryPermit {
-        self.grant(Vec::new(), bytes)
+        self.grant(None, bytes)
     }
 
     async fn wait_for(&self, bytes: u64) -> MemoryPermit {
-        let mut permits = Vec::with_capacity(self.limits.len());
-        for limit in &self.limits {
-            let semaphore = limit.semaphore.clone();
-            let permit = semaphore.acquire_many_owned(self.units(bytes, limit)).await;
-            permits.push(permit.expect("the semaphore is never closed"));
-        }
-        self.grant(permits, bytes)
+        let permit = self
+            .semaphore
+            .clone()
+            .acquire_many_owned(self.units_for(bytes))
+            .await;
+        self.grant(Some(permit.expect("the semaphore is never closed")), bytes)
     }
 
-    fn units(&self, bytes: u64, limit: &Limit) -> u32 {
+    fn units_for(&self, bytes: u64) -> u32 {
         let units = bytes.div_ceil(self.shared.unit_bytes);
-        u32::try_from(units).map_or(limit.units, |units| units.min(limit.units))
+        u32::try_from(units).map_or(self.units, |units| units.min(self.units))
     }
 
-    fn grant(&self, permits: Vec<OwnedSemaphorePermit>, bytes: u64) -> MemoryPermit {
+    fn grant(&self, permit: Option<OwnedSemaphorePermit>, bytes: u64) -> MemoryPermit {
         let used = self.shared.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.shared.peak.fetch_max(used, Ordering::Relaxed);
         MemoryPermit(Arc::new(Mutex::new(Charge {
             shared: self.shared.clone(),
-            permits,
+            permit,
             bytes,
         })))
-    }
-}
-
-impl Limit {
-    fn new(units: u64) -> Self {
-        let units = u32::try_from(units).unwrap_or(u32::MAX).max(1);
-        Self {
-            semaphore: Arc::new(Semaphore::new(units as usize)),
-            units,
-        }
     }
 }
 
@@ -251,24 +226,22 @@ pub struct WeakPermit(Weak<Mutex<Charge>>);
 #[derive(Debug)]
 struct Charge {
     shared: Arc<Accounting>,
-    /// At most one permit per semaphore.
-    permits: Vec<OwnedSemaphorePermit>,
+    /// `None` if the bytes were forced.
+    permit: Option<OwnedSemaphorePermit>,
     bytes: u64,
 }
 
 impl MemoryPermit {
-    /// Adds the bytes of `other`, which must come from the same budget or a related sub-budget.
+    /// Adds the bytes of `other`, which must come from the same budget.
     pub fn merge(&mut self, other: Self) {
         let mut ours = self.0.lock();
         let mut theirs = other.0.lock();
         debug_assert!(Arc::ptr_eq(&ours.shared, &theirs.shared));
         ours.bytes += std::mem::take(&mut theirs.bytes);
-        for permit in theirs.permits.drain(..) {
-            let mut held = ours.permits.iter_mut();
-            match held.find(|held| Arc::ptr_eq(held.semaphore(), permit.semaphore())) {
-                Some(held) => held.merge(permit),
-                None => ours.permits.push(permit),
-            }
+        match (&mut ours.permit, theirs.permit.take()) {
+            (Some(held), Some(permit)) => held.merge(permit),
+            (held @ None, permit) => *held = permit,
+            (Some(_), None) => {}
         }
     }
 
@@ -300,7 +273,7 @@ impl Charge {
         self.shared.used.fetch_sub(released, Ordering::Relaxed);
         let kept_units =
             usize::try_from(bytes.div_ceil(self.shared.unit_bytes)).unwrap_or(usize::MAX);
-        for permit in &mut self.permits {
+        if let Some(permit) = &mut self.permit {
             drop(permit.split(permit.num_permits().saturating_sub(kept_units)));
         }
     }
@@ -363,18 +336,17 @@ mod tests {
     }
 
     #[test]
-    fn sub_budget_and_forced_permits_count_against_the_parent() {
-        let parent = MemoryBudget::new(10);
-        let child = parent.sub_budget(6);
-        let mut permit = child.try_acquire(2).expect("free");
-        permit.merge(child.try_acquire(4).expect("free"));
-        assert!(child.try_acquire(1).is_none() && parent.try_acquire(5).is_none());
-        permit.merge(parent.force(20));
-        assert_eq!(parent.used(), 26);
+    fn forced_permits_count_as_used_but_delay_nobody() {
+        let budget = MemoryBudget::new(10);
+        let mut permit = budget.force(20);
+        permit.merge(budget.try_acquire(2).expect("free"));
+        permit.merge(budget.try_acquire(4).expect("free"));
+        assert_eq!(budget.used(), 26);
+        assert!(budget.try_acquire(5).is_none());
         permit.downgrade().shrink_to(3);
-        assert!(child.try_acquire(4).is_none() && child.try_acquire(3).is_some());
+        assert!(budget.try_acquire(8).is_none() && budget.try_acquire(7).is_some());
         drop(permit);
-        assert_eq!((parent.used(), parent.peak()), (0, 26));
+        assert_eq!((budget.used(), budget.peak()), (0, 26));
     }
 
     #[test]

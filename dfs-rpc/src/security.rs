@@ -20,6 +20,7 @@ mod credentials;
 mod credentials_file;
 mod peer;
 pub mod policy;
+mod provider;
 pub(crate) mod tls;
 mod trust;
 

@@ -15,11 +15,12 @@ use std::{
 };
 
 use dfs_common::ErrorCode;
+use dfs_proto::status::RpcError;
 use tokio::time::{Instant, timeout};
 
-use crate::transport;
-use dfs_proto::status::RpcError;
-
+/// The longest that a connection to a live peer can be idle while a request is in progress: the
+/// interval of keepalive pings, and the time in which one must be acknowledged.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How often a waiting request samples the traffic counter.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum throughput of a busy link. Pings and acknowledgements alone do not count as progress.
@@ -167,7 +168,7 @@ impl<'a> StallTimeout<'a> {
     /// connection with keepalive pings.
     #[must_use]
     pub fn on_one_connection(mut self) -> Self {
-        self.idle_max = transport::IDLE_TIMEOUT;
+        self.idle_max = IDLE_TIMEOUT;
         self
     }
 
@@ -316,7 +317,7 @@ mod tests {
     fn idle_connection_times_out_sooner() {
         let traffic = TrafficCounter::default();
         let timeout = || StallTimeout::new(&traffic, LIMIT, u64::MAX);
-        let idle_timeout = transport::IDLE_TIMEOUT;
+        let idle_timeout = IDLE_TIMEOUT;
         assert_eq!(
             run_until_expired(&traffic, timeout().on_one_connection(), 0, 1),
             (

@@ -45,7 +45,7 @@ use crate::{
         tls::{self, HandshakeError, Protocol, SecuredStream, Socket},
     },
     sim_hooks::{self, SimIncoming},
-    stall_timeout::TrafficCounter,
+    stall_timeout::{IDLE_TIMEOUT, TrafficCounter},
 };
 use admission::{ConnectionLimits, ConnectionSlot, ConnectionTable};
 use authorization::ConnectionPeer;
@@ -64,12 +64,10 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// A peer that does not acknowledge a ping within this time is considered dead, even if the
 /// connection was never reset.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+const KEEPALIVE_TIMEOUT: Duration = IDLE_TIMEOUT.saturating_sub(KEEPALIVE_INTERVAL);
 /// The keepalive timeout of connections that carry chunks, where a ping may queue behind chunk data
 /// on a slow link. Requests on such a connection detect a dead peer through [`IDLE_TIMEOUT`].
 const KEEPALIVE_TIMEOUT_BEHIND_CHUNKS: Duration = Duration::from_secs(30);
-/// The longest that a connection to a live peer can be idle while a request is in progress.
-pub(crate) const IDLE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_add(KEEPALIVE_TIMEOUT);
 /// How often an active connection is pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 

@@ -21,7 +21,7 @@ use rustls::{
 use super::{
     AuthorityError, CapabilityKeys, CertificateIssuer, ConnectionCutoff, PeerIdentity,
     credentials_file::{CredentialsError, CredentialsFile},
-    tls,
+    provider::provider,
     trust::{AuthenticationError, TrustStore},
     wall_clock_ns,
 };
@@ -65,7 +65,7 @@ impl VerifiedCredentials {
             .identify(&chain)
             .map_err(|_| "it has no certificate from a trusted authority")?;
         let key = PrivatePkcs8KeyDer::from(file.private_key.clone());
-        let certified_key = CertifiedKey::from_der(chain, key.into(), tls::provider())
+        let certified_key = CertifiedKey::from_der(chain, key.into(), provider())
             .map_err(|_| "the private key does not belong to the certificate")?;
         Ok(Self {
             capability_keys: Arc::new(CapabilityKeys::new(&file.bundle.capability_keys)),

@@ -12,7 +12,7 @@
 use std::{
     io,
     pin::Pin,
-    sync::{Arc, LazyLock},
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -25,7 +25,7 @@ use rustls::{
         ResolvesClientCert, Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, ring, verify_tls13_signature},
+    crypto::verify_tls13_signature,
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{
         ClientHello, ResolvesServerCert,
@@ -40,6 +40,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::{
     ConnectionCutoff, Credentials, PeerIdentity,
     certificate::{Fingerprint, fingerprint},
+    provider::provider,
     trust::{AuthenticationError, TrustStore},
     wall_clock_ns,
 };
@@ -79,24 +80,6 @@ impl Protocol {
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Bytes encrypted at once, and therefore written to the socket at once.
 const WRITE_BUFFER_BYTES: usize = 128 << 10;
-
-/// Returns the cryptography of ring, with AES-128-GCM preferred for its speed.
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange, but the alternative is a large C library"
-)]
-pub(super) fn provider() -> &'static Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-        Arc::new(CryptoProvider {
-            cipher_suites: vec![
-                ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
-                ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
-            ],
-            ..ring::default_provider()
-        })
-    });
-    &PROVIDER
-}
 
 /// Whether the connections to a storage node stay encrypted after their authentication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, strum::Display, strum::EnumString)]

@@ -19,7 +19,7 @@ use rustls::{
 use super::{
     PeerIdentity,
     certificate::{CertificateContent, Fingerprint, fingerprint},
-    tls,
+    provider::provider,
 };
 
 /// Maximum number of certificates that a peer may present, which bounds the cost of a handshake.
@@ -178,7 +178,7 @@ impl TrustStore {
         // an error of its own, and a clock that is behind does not reject a new certificate.
         let expires = std::time::Duration::from_nanos(content.expires_ns.try_into().ok()?);
         let time = UnixTime::since_unix_epoch(expires);
-        let algorithms = tls::provider().signature_verification_algorithms.all;
+        let algorithms = provider().signature_verification_algorithms.all;
         let (authority, _) = self.authorities.iter().find(|(_, store)| {
             verify_server_cert_signed_by_trust_anchor(&parsed, store, &[], time, algorithms).is_ok()
         })?;

@@ -1,8 +1,8 @@
 //! The local disk cache of chunk data (ADR 0022).
 //!
 //! `directory` opens and checks the cache directory, `chunk_file` is the on-disk format, `index`
-//! orders chunks for eviction, `writer` is the one thread that modifies the directory, `health`
-//! tracks faults, and `warmup` loads whole files.
+//! orders chunks for eviction, `writer` is the one thread that modifies the directory, and
+//! `health` tracks faults.
 //!
 //! Invariants:
 //!
@@ -17,7 +17,7 @@ mod health;
 mod index;
 #[cfg(test)]
 mod tests;
-mod warmup;
+
 mod writer;
 
 use std::{
@@ -42,7 +42,7 @@ use chunk_file::ChunkKey;
 use directory::CacheDirectory;
 use health::CacheHealth;
 use index::CacheIndex;
-pub use warmup::CacheWarmup;
+
 use writer::{CacheFill, CacheWriter, WriterJob};
 
 /// A read that takes longer is served by the storage nodes, and the cache is bypassed for a while.
@@ -85,7 +85,7 @@ pub struct DiskCacheStatus {
     pub problem: Option<DiskCacheError>,
 }
 
-/// A fault of the disk cache. It fails a [`CacheWarmup`], but never a read.
+/// A fault of the disk cache. It fails a [`CacheWarmup`](crate::CacheWarmup), but never a read.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiskCacheError {
@@ -332,6 +332,44 @@ impl DiskCache {
         };
         // If the writer has panicked, its heartbeat stops, which `status` reports.
         let _ = self.writes.send(WriterJob::WriteBehind(fill));
+    }
+
+    /// Waits until the directory is locked and scanned, and all queued fills are written. Returns the
+    /// logical time to pass to [`Self::check_fits`].
+    pub(crate) async fn begin_warmup(&self) -> Result<u64, DiskCacheError> {
+        self.flush().await?;
+        Ok(self.shared.index.lock().clock())
+    }
+
+    /// Caches the whole of `chunk`, awaiting `fetch` for its data unless it is cached already.
+    /// Returns whether it was fetched.
+    pub(crate) async fn load<E: From<DiskCacheError>>(
+        &self,
+        chunk: &ChunkRef,
+        fetch: impl Future<Output = Result<Vec<Bytes>, E>>,
+    ) -> Result<bool, E> {
+        let len = chunk.length as usize;
+        // Reserving first bounds the memory of the read and the fetch too.
+        let space = self.reserve(len).await?;
+        if self.read(chunk, 0..len).await.head.len() >= len {
+            return Ok(false);
+        }
+        let fill = CacheFill {
+            key: ChunkKey::new(chunk),
+            offset: 0,
+            pieces: fetch.await?,
+            _queue_space: space,
+        };
+        self.write(fill).await?;
+        Ok(true)
+    }
+
+    /// Fails if a chunk that was used after the logical time `since` has been evicted.
+    pub(crate) fn check_fits(&self, since: u64) -> Result<(), DiskCacheError> {
+        if self.shared.index.lock().has_evicted_use_after(since) {
+            return Err(self.shared.does_not_fit());
+        }
+        Ok(())
     }
 
     fn queue_cost(&self, len: usize) -> u32 {

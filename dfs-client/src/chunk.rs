@@ -15,7 +15,6 @@ use dfs_rpc::stream::{self, StreamItem};
 
 use crate::{
     hash::ChunkChecksums,
-    placement::Placement,
     storage_pool::{StorageNode, StoragePool},
 };
 
@@ -34,6 +33,21 @@ pub(crate) struct ChunkIdParts {
 impl ChunkIdParts {
     pub(crate) fn chunk_id(self) -> ChunkId {
         ChunkId::derive(self.upload_id, self.index, self.attempt)
+    }
+}
+
+/// Where a new chunk is stored.
+#[derive(Debug)]
+pub(crate) struct Placement {
+    /// Target nodes with their write capabilities, the preferred primary first. Not empty.
+    pub(crate) targets: Vec<v1::ForwardTo>,
+    /// Number of these nodes on which the chunk must be durable.
+    pub(crate) write_quorum: u32,
+}
+
+impl Placement {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.targets.iter().map(|target| NodeId(target.node_id))
     }
 }
 
@@ -135,7 +149,7 @@ pub(crate) async fn put(
 }
 
 /// Returns a `StatChunks` request for `chunks`.
-pub(crate) fn stat_request(chunks: &[&ChunkRef]) -> v1::StatChunksRequest {
+fn stat_request(chunks: &[&ChunkRef]) -> v1::StatChunksRequest {
     let ids = chunks
         .iter()
         .map(|chunk| convert::id_bytes(chunk.id.as_bytes()));

@@ -3,84 +3,66 @@
 //! Namespace operations address inodes by number. Each is sent to the leader and retried until its
 //! deadline. Mutations are applied exactly once.
 
-use std::{
-    fmt,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkId, ClusterId, ErrorCode, InodeId, Layout, SetAttr, commit::NameReservation,
-    id::Pin, load::LoadReport, name,
+    Attr, ChunkRef, ClusterId, ErrorCode, InodeId, Layout, NodeId, SetAttr, id::Pin,
+    load::LoadReport, name,
 };
 use dfs_proto::{
+    UnaryRequest,
     convert::{self, NodeAddress},
     v1::{self, mutate_request::Op},
 };
-use dfs_rpc::{leader::metadata_service, security::Dialer, stall_timeout::StallTimeout};
+use dfs_rpc::{security::Dialer, stall_timeout::StallTimeout};
 use dfs_sys::failpoint::{self, Failpoint};
-use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    ChangeSet, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome,
-    CreateOutcome, DirEntry, DirPage, Error, FilePage, InodeName, ListedFile, LockClient,
-    MknodOptions, NamespaceChange, NewFile, Options, PinGuard, RenameFlags, SavedSession, StatFs,
-    WatchCursor, XattrMode,
+    CacheWarmup, ChangeSet, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome,
+    DirEntry, DirPage, Error, FileLayout, FilePage, InodeName, ListedFile, LockClient,
+    MknodOptions, NamespaceChange, NewFile, Options, PinGuard, ReadStats, RenameFlags,
+    SavedSession, StatFs, WatchCursor, XattrMode,
     budget::ClientMemory,
-    cache::{CacheWarmup, DiskCache, DiskCacheStatus},
-    file::{FileRegistry, NewFileLocation},
+    cache::{DiskCache, DiskCacheStatus},
+    file::FileContext,
     hash::HashPool,
-    meta_client::{MetaClient, ReserveMode, ReserveOutcome},
-    placement::PlacementCache,
-    read::{
-        BlockCache, HedgePolicy, LocationCache, ReadAhead, ReadCounters, ReadStats,
-        ShortCircuitReader,
-    },
+    meta_client::{MetaClient, Retry, Route},
+    read::{ChunkFetcher, ChunkLocator, ChunkReader, ReadCounters},
+    renewal,
+    reservation::{Reservation, ReserveOutcome},
     storage_pool::StoragePool,
-    types::required_attr,
+    types::{EntryName, check_name, check_not_snapshot, required_attr},
+    write::ChunkWriter,
 };
 
-/// Interval at which the read-ahead buffers of idle readers are freed.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum time that [`Client::close`] waits for background tasks.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Result of [`Client::create_file`].
+#[derive(Clone, Debug)]
+pub enum CreateOutcome {
+    /// The name is reserved for a new file.
+    Created(ClusterFile),
+    /// Another creator has reserved the name and not committed yet. This file has that creator's
+    /// inode number, mode and owner, so the commits of both merge.
+    Joined(ClusterFile),
+    /// The name exists, and refers to this inode, which may be of any kind.
+    Exists(Attr),
+}
 
 /// A connection to one cluster, with one session. Clones are cheap and share all state.
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) inner: Arc<ClientInner>,
+    inner: Arc<ClientInner>,
 }
 
-pub(crate) struct ClientInner {
-    pub(crate) options: Options,
-    pub(crate) meta: Arc<MetaClient>,
+struct ClientInner {
     locks: LockClient,
-    pub(crate) storage: Arc<StoragePool>,
-    pub(crate) placements: PlacementCache,
-    pub(crate) budget: Arc<ClientMemory>,
-    pub(crate) hash_pool: HashPool,
-    pub(crate) blocks: BlockCache,
-    pub(crate) disk_cache: Option<DiskCache>,
-    pub(crate) hedge_policy: HedgePolicy,
-    pub(crate) locations: LocationCache,
-    pub(crate) read_counters: ReadCounters,
-    /// `None` if short-circuit reads are disabled.
-    pub(crate) short_circuit: Option<Arc<ShortCircuitReader>>,
-    pub(crate) readers: Mutex<Vec<Weak<ReadAhead>>>,
-    pub(crate) files: FileRegistry,
-    /// When each bad replica was last reported, to rate-limit corruption reports.
-    pub(crate) reported_replicas: Mutex<LruCache<(ChunkId, u32), Instant>>,
-}
-
-/// The response to a layout request.
-pub(crate) struct LayoutPage {
-    pub(crate) attr: Attr,
-    /// `None` if the file has the data version that the request excluded.
-    pub(crate) layout: Option<Layout>,
-    nodes: Vec<NodeAddress>,
+    storage: Arc<StoragePool>,
+    fetcher: Arc<ChunkFetcher>,
+    read_counters: Arc<ReadCounters>,
+    /// Stops the background tasks when the client and all its files are dropped.
+    files: Arc<FileContext>,
 }
 
 /// Division of the memory limit, in bytes. The caches get small fixed shares, and the rest is the
@@ -117,7 +99,7 @@ impl Client {
     /// # Errors
     /// No metadata node responds before the deadline.
     pub async fn open_session(&self) -> Result<(), Error> {
-        self.inner.meta.session().await.map(drop)
+        self.meta().session().await.map(drop)
     }
 
     /// Creates a client without contacting the cluster. The first operation that needs a session (a
@@ -147,7 +129,8 @@ impl Client {
     }
 
     fn new(options: Options, saved: Option<SavedSession>) -> Result<Self, Error> {
-        let meta = MetaClient::new(options.clone(), saved)?;
+        let meta = MetaClient::new(options, saved)?;
+        let options = meta.options();
         let storage = Arc::new(StoragePool::new(
             Dialer::to_storage(&options.credentials),
             options.connect_timeout,
@@ -159,40 +142,48 @@ impl Client {
             .map(|cache| DiskCache::start(cache, options.memory_bytes, options.deadline))
             .transpose()?;
         let split = split_memory(options.memory_bytes);
-        let inner = Arc::new(ClientInner {
-            placements: PlacementCache::new(meta.clone(), storage.clone()),
-            locks: LockClient::new(meta.clone()),
-            budget: ClientMemory::new(split.budget, split.idle_buffers),
-            hash_pool: HashPool::new(),
-            blocks: BlockCache::new(split.blocks),
-            disk_cache,
-            hedge_policy: HedgePolicy::default(),
-            locations: LocationCache::new(),
-            short_circuit: options
-                .short_circuit
-                .then(|| Arc::new(ShortCircuitReader::new())),
-            read_counters: ReadCounters::default(),
-            readers: Mutex::default(),
-            files: FileRegistry::default(),
-            reported_replicas: Mutex::new(LruCache::new(
-                std::num::NonZeroUsize::new(1024).expect("not zero"),
-            )),
-            options,
-            meta,
-            storage,
-        });
-        inner.meta.tasks.spawn(prune_idle_readers(
-            Arc::downgrade(&inner),
-            inner.meta.stop.clone(),
+        let memory = ClientMemory::new(split.budget, split.idle_buffers);
+        let hash_pool = HashPool::new();
+        let read_counters = Arc::new(ReadCounters::default());
+        let locator = Arc::new(ChunkLocator::new(meta.clone(), storage.clone()));
+        let fetcher = Arc::new(ChunkFetcher::start(
+            meta.clone(),
+            storage.clone(),
+            locator.clone(),
+            hash_pool.clone(),
+            read_counters.clone(),
         ));
-        if let Some(reader) = inner.short_circuit.clone() {
-            let stop = inner.meta.stop.clone();
-            let sweep = async move { stop.run_until_cancelled(reader.close_expired()).await };
-            inner.meta.tasks.spawn(sweep);
-        }
-        let refresh = inner.meta.clone().keep_credentials_fresh();
-        inner.meta.tasks.spawn(refresh);
+        let reader = ChunkReader::new(
+            fetcher.clone(),
+            split.blocks,
+            disk_cache,
+            read_counters.clone(),
+        );
+        let writer = ChunkWriter::new(meta.clone(), storage.clone(), memory.clone(), hash_pool);
+        let files = FileContext::start(meta.clone(), memory, locator, reader, writer);
+        meta.tasks()
+            .spawn_until_stopped(Box::pin(storage.clone().close_unused_connections()));
+        renewal::start(&meta);
+        let inner = Arc::new(ClientInner {
+            locks: LockClient::new(meta),
+            storage,
+            fetcher,
+            read_counters,
+            files,
+        });
         Ok(Self { inner })
+    }
+
+    pub(crate) fn meta(&self) -> &Arc<MetaClient> {
+        self.inner.files.meta()
+    }
+
+    pub(crate) fn locator(&self) -> &ChunkLocator {
+        self.inner.files.locator()
+    }
+
+    pub(crate) fn writer(&self) -> &ChunkWriter {
+        self.inner.files.writer()
     }
 
     /// Renews the credentials if that is due, and writes them back to their file. The client does
@@ -201,8 +192,8 @@ impl Client {
     /// # Errors
     /// No leader responds within `timeout`, or it does not accept the credentials.
     pub async fn refresh_credentials(&self, timeout: Duration) -> Result<(), Error> {
-        let meta = &self.inner.meta;
-        let refreshed = dfs_rpc::refresh::refresh(&meta.options.credentials, &meta.leader, timeout);
+        let refreshed =
+            dfs_rpc::refresh::refresh(&self.options().credentials, self.leader(), timeout);
         refreshed.await.map_err(|source| Error::Rpc {
             operation: "refresh the credentials".to_owned(),
             source,
@@ -216,54 +207,36 @@ impl Client {
     /// No session is open, or no leader responds in time.
     pub async fn report_load(&self, report: &LoadReport) -> Result<Duration, Error> {
         let operation = "report the load";
-        let meta = &self.inner.meta;
-        let session = meta.sessions.live_session();
+        let meta = self.meta();
+        let session = meta.sessions().live_session();
         let session =
             session.ok_or_else(|| Error::rejected(ErrorCode::SessionExpired, operation))?;
-        let request = convert::load::report_to_wire(session.id, report);
-        let deadline = Instant::now() + meta.options.rpc_timeout;
-        // Not `call_until`, whose retries would trigger session renewals.
-        let response = meta.leader.call(deadline, |channel| {
-            let request = request.clone();
-            async move { metadata_service(channel).report_load(request).await }
-        });
-        let response = response.await.map_err(|source| Error::Leader {
-            operation: operation.to_owned(),
-            source,
-        })?;
+        let request = || convert::load::report_to_wire(session.id(), report);
+        let retry = Retry::Until(Instant::now() + self.options().rpc_timeout);
+        let response = meta
+            .call(Route::Periodic, retry, operation, request)
+            .await?;
         Ok(Duration::from_millis(response.interval_ms.into()))
     }
 
     /// Closes the session and stops all background tasks. Uncommitted writes are lost. Takes at
     /// most about 5 s.
     pub async fn close(&self) {
-        let meta = &self.inner.meta;
-        meta.close_session().await;
-        meta.stop.cancel();
-        meta.tasks.close();
-        if tokio::time::timeout(CLOSE_TIMEOUT, meta.tasks.wait())
-            .await
-            .is_err()
-        {
-            tracing::info!(
-                tasks = meta.tasks.len(),
-                "background tasks are still running after close"
-            );
-        }
+        self.meta().close_session().await;
+        self.meta().tasks().stop_and_wait().await;
     }
 
     /// Returns the cluster settings, or the defaults if no session has been opened yet.
     #[must_use]
     pub fn settings(&self) -> ClusterSettings {
-        self.inner.settings()
+        self.meta().settings()
     }
 
     /// Returns the cluster id, or zero if no session has been opened yet.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
-        self.inner
-            .meta
-            .sessions
+        self.meta()
+            .sessions()
             .cluster_info()
             .map_or(ClusterId([0; 16]), |info| info.cluster_id)
     }
@@ -271,13 +244,13 @@ impl Client {
     /// Returns the estimate of cluster time.
     #[must_use]
     pub fn clock(&self) -> Arc<ClusterClock> {
-        Arc::clone(&self.inner.meta.clock)
+        self.meta().clock().clone()
     }
 
     /// Returns the options that this client was created with.
     #[must_use]
     pub fn options(&self) -> &Options {
-        &self.inner.options
+        self.meta().options()
     }
 
     /// Returns a timeout for an operation that may have to wait for all buffered data to be
@@ -285,14 +258,14 @@ impl Client {
     /// `limit`.
     #[must_use]
     pub fn stall_timeout(&self, limit: Duration) -> StallTimeout<'_> {
-        self.inner.stall_timeout(limit)
+        self.writer().stall_timeout(limit)
     }
 
     /// Returns the address of the metadata node that serves this client's reads. `None` without
     /// [`Options::max_staleness`], and before the first read.
     #[must_use]
     pub fn follower_read_node(&self) -> Option<String> {
-        let address = self.inner.meta.follower_read_node()?;
+        let address = self.meta().follower_read_node()?;
         Some(address.to_string())
     }
 
@@ -311,7 +284,11 @@ impl Client {
     /// Returns the state of the [disk cache](Options::disk_cache), if there is one.
     #[must_use]
     pub fn disk_cache_status(&self) -> Option<DiskCacheStatus> {
-        self.inner.disk_cache.as_ref().map(DiskCache::status)
+        self.inner
+            .files
+            .reader()
+            .disk_cache()
+            .map(DiskCache::status)
     }
 
     /// Waits until the [disk cache](Options::disk_cache) has scanned its directory and written all
@@ -320,19 +297,19 @@ impl Client {
     /// # Errors
     /// [`Error::DiskCache`] if there is no disk cache, or it cannot accept data.
     pub async fn start_warmup(&self) -> Result<CacheWarmup, Error> {
-        CacheWarmup::start(&self.inner).await
+        CacheWarmup::start(self.inner.files.clone(), self.inner.fetcher.clone()).await
     }
 
     /// Returns the capacity of the in-memory cache of small reads and prefetched files, in bytes.
     #[must_use]
     pub fn block_cache_bytes(&self) -> u64 {
-        split_memory(self.inner.options.memory_bytes).blocks
+        split_memory(self.options().memory_bytes).blocks
     }
 
     /// Returns the current and the peak usage of the memory budget, in bytes.
     #[must_use]
     pub fn memory_usage(&self) -> (u64, u64) {
-        self.inner.budget.usage()
+        self.inner.files.memory().usage()
     }
 
     /// Returns the connection to the metadata leader, for the administrative RPCs of `dfs-control`.
@@ -340,15 +317,15 @@ impl Client {
     #[doc(hidden)]
     #[must_use]
     pub fn leader(&self) -> &dfs_rpc::leader::LeaderClient {
-        &self.inner.meta.leader
+        self.meta().leader()
     }
 
     /// Reads whole blocks of the replica of `chunk` on `node`, given as offset and length, without
     /// caches or retries, and discards them. Returns `None` if no layout has named the node.
     pub async fn probe_replica(
         &self,
-        node: dfs_common::NodeId,
-        chunk: &dfs_common::ChunkRef,
+        node: NodeId,
+        chunk: &ChunkRef,
         range: (u32, u32),
     ) -> Option<Result<(), Error>> {
         let storage = &self.inner.storage;
@@ -367,12 +344,22 @@ impl Client {
         &self.inner.locks
     }
 
+    async fn query<Q: UnaryRequest>(
+        &self,
+        operation: &str,
+        request: impl Fn() -> Q + Sync,
+    ) -> Result<Q::Response, Error> {
+        let meta = self.meta();
+        meta.call(Route::Read, Retry::UntilDeadline, operation, request)
+            .await
+    }
+
     async fn change_namespace(&self, operation: String, op: Op) -> Result<NamespaceChange, Error> {
-        NamespaceChange::from_wire(self.inner.meta.mutate(operation, op).await?)
+        NamespaceChange::from_wire(self.meta().mutate(operation, op).await?)
     }
 
     async fn change_inode(&self, operation: String, op: Op) -> Result<Attr, Error> {
-        required_attr(self.inner.meta.mutate(operation, op).await?.attr)
+        required_attr(self.meta().mutate(operation, op).await?.attr)
     }
 
     /// Looks up `name` in directory `parent`.
@@ -381,25 +368,15 @@ impl Client {
     /// `NotFound`, `NotDirectory`, `NameTooLong`, or the deadline expired.
     pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
         check_name("look up", parent, name)?;
-        if self.inner.meta.is_name_absent(parent, name) {
-            let operation = format!("look up {}", EntryName(parent, name));
+        let operation = format!("look up {}", EntryName(parent, name));
+        if self.meta().is_name_absent(parent, name) {
             return Err(Error::rejected(ErrorCode::NotFound, operation));
         }
-        let request = v1::LookupRequest {
+        let request = || v1::LookupRequest {
             parent: parent.0,
             name: bytes(name),
         };
-        required_attr(
-            self.inner
-                .meta
-                .read(
-                    &format!("look up {}", EntryName(parent, name)),
-                    request,
-                    |c, q| async move { metadata_service(c).lookup(q).await },
-                )
-                .await?
-                .attr,
-        )
+        required_attr(self.query(&operation, request).await?.attr)
     }
 
     /// Returns the attributes of an inode.
@@ -407,18 +384,9 @@ impl Client {
     /// # Errors
     /// `NotFound`, or the deadline expired.
     pub async fn getattr(&self, ino: InodeId) -> Result<Attr, Error> {
-        let request = v1::GetAttrRequest { ino: ino.0 };
-        required_attr(
-            self.inner
-                .meta
-                .read(
-                    &format!("get the attributes of inode {ino}"),
-                    request,
-                    |c, q| async move { metadata_service(c).get_attr(q).await },
-                )
-                .await?
-                .attr,
-        )
+        let request = || v1::GetAttrRequest { ino: ino.0 };
+        let operation = format!("get the attributes of inode {ino}");
+        required_attr(self.query(&operation, request).await?.attr)
     }
 
     /// Returns the first names of `inodes` (at most [`NAME_REQUEST_INODES_MAX`]) and of their
@@ -430,16 +398,16 @@ impl Client {
     ///
     /// [`NAME_REQUEST_INODES_MAX`]: dfs_common::name::NAME_REQUEST_INODES_MAX
     pub async fn names(&self, inodes: &[InodeId]) -> Result<Vec<InodeName>, Error> {
-        let request = v1::GetNamesRequest {
+        let request = || v1::GetNamesRequest {
             inodes: inodes.iter().map(|ino| ino.0).collect(),
         };
-        let response = self
-            .inner
-            .meta
-            .call("get the names of inodes", request, |c, q| async move {
-                metadata_service(c).get_names(q).await
-            })
-            .await?;
+        let call = self.meta().call(
+            Route::Leader,
+            Retry::UntilDeadline,
+            "get the names of inodes",
+            request,
+        );
+        let response = call.await?;
         let names = response.names.into_iter().map(|entry| InodeName {
             ino: InodeId(entry.ino),
             parent: InodeId(entry.parent),
@@ -460,19 +428,14 @@ impl Client {
         limit: u32,
         with_attrs: bool,
     ) -> Result<DirPage, Error> {
-        let request = v1::ReadDirRequest {
+        let request = || v1::ReadDirRequest {
             ino: ino.0,
             after: bytes(after),
             limit: limit.clamp(1, 4096),
             with_attrs,
         };
-        let page = self
-            .inner
-            .meta
-            .read(&format!("list inode {ino}"), request, |c, q| async move {
-                metadata_service(c).read_dir(q).await
-            })
-            .await?;
+        let operation = format!("list inode {ino}");
+        let page = self.query(&operation, request).await?;
         let entries = page
             .entries
             .into_iter()
@@ -497,16 +460,9 @@ impl Client {
     /// # Errors
     /// `NotFound`, `InvalidArgument` if the inode is not a symbolic link, or the deadline expired.
     pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
-        let request = v1::ReadLinkRequest { ino: ino.0 };
-        let response = self
-            .inner
-            .meta
-            .read(
-                &format!("read symbolic link {ino}"),
-                request,
-                |c, q| async move { metadata_service(c).read_link(q).await },
-            )
-            .await?;
+        let request = || v1::ReadLinkRequest { ino: ino.0 };
+        let operation = format!("read symbolic link {ino}");
+        let response = self.query(&operation, request).await?;
         Ok(response.target.into())
     }
 
@@ -515,20 +471,7 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NoAttribute`, or the deadline expired.
     pub async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
-        let request = v1::GetXattrRequest {
-            ino: ino.0,
-            name: bytes(name),
-        };
-        let response = self
-            .inner
-            .meta
-            .read(
-                &format!("get attribute \"{}\" of inode {ino}", name.escape_ascii()),
-                request,
-                |c, q| async move { metadata_service(c).get_xattr(q).await },
-            )
-            .await?;
-        Ok(response.value.into())
+        self.meta().getxattr(ino, name).await
     }
 
     /// Returns the names of an inode's extended attributes.
@@ -536,17 +479,7 @@ impl Client {
     /// # Errors
     /// `NotFound`, or the deadline expired.
     pub async fn listxattr(&self, ino: InodeId) -> Result<Vec<Vec<u8>>, Error> {
-        let request = v1::ListXattrRequest { ino: ino.0 };
-        let response = self
-            .inner
-            .meta
-            .read(
-                &format!("list the extended attributes of inode {ino}"),
-                request,
-                |c, q| async move { metadata_service(c).list_xattr(q).await },
-            )
-            .await?;
-        Ok(response.names.into_iter().map(Into::into).collect())
+        self.meta().listxattr(ino).await
     }
 
     /// Returns the cluster's space usage and inode count, with the replication factor, quota and
@@ -555,14 +488,8 @@ impl Client {
     /// # Errors
     /// The deadline expired.
     pub async fn statfs(&self, ino: InodeId) -> Result<StatFs, Error> {
-        let request = v1::StatFsRequest { ino: ino.0 };
-        let response = self
-            .inner
-            .meta
-            .read("get the space usage", request, |c, q| async move {
-                metadata_service(c).stat_fs(q).await
-            })
-            .await?;
+        let request = || v1::StatFsRequest { ino: ino.0 };
+        let response = self.query("get the space usage", request).await?;
         Ok(StatFs {
             capacity_bytes: response.capacity_bytes,
             used_bytes: response.used_bytes,
@@ -602,35 +529,17 @@ impl Client {
         name: &[u8],
         file: NewFile,
     ) -> Result<CreateOutcome, Error> {
-        let meta = &self.inner.meta;
-        let (session, own_ino) = meta.allocate_inode().await?;
-        let request = NameReservation {
-            parent,
-            name: name.to_vec(),
-            ino: own_ino,
-            mode: file.mode & 0o7777,
-            uid: file.uid,
-            gid: file.gid,
-            umask: file.umask,
-            access_acl: Vec::new(),
-        };
-        let mode = if file.exclusive {
-            ReserveMode::Exclusive
-        } else {
-            ReserveMode::Shared
-        };
-        let reservation = match meta.reserve_name(&session, request, mode).await? {
+        let reservation = match Reservation::for_new_file(self.meta(), parent, name, file).await? {
             ReserveOutcome::Reserved(reservation) => reservation,
             ReserveOutcome::Exists(attr) => return Ok(CreateOutcome::Exists(attr)),
         };
         failpoint::hit(Failpoint::CreateAcknowledged);
-        let ino = reservation.get().ino;
-        let location = NewFileLocation::Named(reservation);
-        let file = ClusterFile::new_uncreated(&self.inner, session, ino, file, location);
-        Ok(if ino == own_ino {
-            CreateOutcome::Created(file)
-        } else {
+        let is_joined = reservation.is_joined();
+        let file = ClusterFile::new_named(&self.inner.files, reservation);
+        Ok(if is_joined {
             CreateOutcome::Joined(file)
+        } else {
+            CreateOutcome::Created(file)
         })
     }
 
@@ -648,14 +557,7 @@ impl Client {
         // The leader maps the owner too, but this file has no reservation to learn that from.
         let identity = self.options().credentials.credential().scope.identity;
         (file.uid, file.gid) = identity.map(file.uid, file.gid);
-        let (session, ino) = self.inner.meta.allocate_inode().await?;
-        Ok(ClusterFile::new_uncreated(
-            &self.inner,
-            session,
-            ino,
-            file,
-            NewFileLocation::Unnamed(dir),
-        ))
+        ClusterFile::new_unnamed(&self.inner.files, dir, file).await
     }
 
     /// Opens a regular file for reading and writing. Two files that are opened separately see each
@@ -664,7 +566,52 @@ impl Client {
     /// # Errors
     /// `NotFound`, `IsDirectory`, `InvalidArgument` for other kinds, or the deadline expired.
     pub async fn open_file(&self, ino: InodeId) -> Result<ClusterFile, Error> {
-        ClusterFile::open(&self.inner, ino).await
+        let (file, _) = self.open_revalidated(ino, None).await?;
+        Ok(file)
+    }
+
+    /// Like [`Client::open_file`], and also returns the current layout. If the file still has the
+    /// data version of `cached`, the response carries only attributes.
+    ///
+    /// # Errors
+    /// Same as [`Client::open_file`].
+    pub async fn open_revalidated(
+        &self,
+        ino: InodeId,
+        cached: Option<FileLayout>,
+    ) -> Result<(ClusterFile, FileLayout), Error> {
+        ClusterFile::open(&self.inner.files, ino, cached).await
+    }
+
+    /// Opens a file as `layout` describes it, without a request. The caller must know that the file
+    /// has not changed, for example from [`Client::watch`].
+    ///
+    /// # Errors
+    /// The client has no session and cannot open one before the deadline.
+    pub async fn open_cached(&self, layout: &FileLayout) -> Result<ClusterFile, Error> {
+        let pin = self.pin_inode(layout.attr().ino);
+        let session = self.meta().session_for_read().await?;
+        Ok(ClusterFile::from_layout(
+            &self.inner.files,
+            session,
+            pin,
+            layout,
+        ))
+    }
+
+    /// Fetches the complete layouts of `inodes`, with one request per 256 files. Omits inodes that
+    /// do not exist, are not regular files, may not be read, or have more than 8 extents.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn small_layouts(&self, inodes: &[InodeId]) -> Result<Vec<FileLayout>, Error> {
+        self.locator().small_layouts(inodes).await
+    }
+
+    /// Loads the data of small `files` into the block cache, in few requests. Best effort: a later
+    /// read fetches whatever is missing. The data should fit into [`Client::block_cache_bytes`].
+    pub async fn prefetch_data(&self, files: &[FileLayout]) {
+        self.inner.files.reader().prefetch(files).await;
     }
 
     /// Commits several files, and returns one result for each. Their data is uploaded concurrently.
@@ -675,13 +622,13 @@ impl Client {
         files: &[ClusterFile],
         mode: CommitMode,
     ) -> Vec<Result<CommitOutcome, Error>> {
-        ClusterFile::commit_all(&self.inner, files, mode).await
+        ClusterFile::commit_all(&self.inner.files, files, mode).await
     }
 
     /// Keeps a file from being deleted after it is unlinked, as if it were open.
     #[must_use]
     pub fn pin_inode(&self, ino: InodeId) -> PinGuard {
-        self.inner.meta.sessions.pin(Pin::Inode(ino))
+        self.meta().sessions().pin(Pin::Inode(ino))
     }
 
     /// Creates a directory.
@@ -901,18 +848,7 @@ impl Client {
         value: &[u8],
         mode: XattrMode,
     ) -> Result<Attr, Error> {
-        let op = Op::SetXattr(v1::SetXattr {
-            ino: ino.0,
-            name: bytes(name),
-            value: bytes(value),
-            create: mode == XattrMode::Create,
-            replace: mode == XattrMode::Replace,
-        });
-        self.change_inode(
-            format!("set attribute \"{}\" of inode {ino}", name.escape_ascii()),
-            op,
-        )
-        .await
+        self.meta().setxattr(ino, name, value, mode).await
     }
 
     /// Removes an extended attribute.
@@ -920,18 +856,7 @@ impl Client {
     /// # Errors
     /// `NoAttribute`, or the deadline expired.
     pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<Attr, Error> {
-        let op = Op::RemoveXattr(v1::RemoveXattr {
-            ino: ino.0,
-            name: bytes(name),
-        });
-        self.change_inode(
-            format!(
-                "remove attribute \"{}\" of inode {ino}",
-                name.escape_ascii()
-            ),
-            op,
-        )
-        .await
+        self.meta().removexattr(ino, name).await
     }
 
     /// Restores the trash entry `id` as the new file `name` in `parent`.
@@ -989,20 +914,13 @@ impl Client {
         after: &[u8],
         limit: u32,
     ) -> Result<FilePage, Error> {
-        let request = v1::ListFilesRequest {
+        let request = || v1::ListFilesRequest {
             prefix: bytes(prefix),
             after: bytes(after),
             limit,
         };
-        let page = self
-            .inner
-            .meta
-            .read(
-                &format!("list files \"{}*\"", prefix.escape_ascii()),
-                request,
-                |c, q| async move { metadata_service(c).list_files(q).await },
-            )
-            .await?;
+        let operation = format!("list files \"{}*\"", prefix.escape_ascii());
+        let page = self.query(&operation, request).await?;
         Ok(FilePage {
             files: page
                 .files
@@ -1029,7 +947,7 @@ impl Client {
         offset: u64,
         limit: u32,
     ) -> Result<(Attr, Layout, Vec<NodeAddress>), Error> {
-        let page = self.inner.get_layout(ino, offset, limit, None).await?;
+        let page = self.locator().layout_page(ino, offset, limit, None).await?;
         let layout = page.layout.ok_or(Error::MissingField { field: "layout" })?;
         Ok((page.attr, layout, page.nodes))
     }
@@ -1049,30 +967,25 @@ impl Client {
         wait: Duration,
         deadline: std::time::Instant,
     ) -> Result<ChangeSet, Error> {
-        let meta = &self.inner.meta;
+        let meta = self.meta();
         let session = meta.session_for_read().await?;
-        let request = v1::WatchRequest {
-            session_id: if include_own { 0 } else { session.id.0 },
-            epoch: cursor.epoch,
-            seq: cursor.seq,
-            wait_ms: u64::try_from(wait.as_millis()).unwrap_or(0),
-        };
         // Start time of the latest attempt.
         let sent_at = Mutex::new(std::time::Instant::now());
+        let request = || {
+            *sent_at.lock() = std::time::Instant::now();
+            v1::WatchRequest {
+                session_id: if include_own { 0 } else { session.id().0 },
+                epoch: cursor.epoch,
+                seq: cursor.seq,
+                wait_ms: u64::try_from(wait.as_millis()).unwrap_or(0),
+            }
+        };
+        let retry = Retry::Until(deadline.into());
         let response = meta
-            .read_until(
-                Instant::from_std(deadline),
-                wait,
-                "watch for changes",
-                request,
-                |channel, request| {
-                    *sent_at.lock() = std::time::Instant::now();
-                    async move { metadata_service(channel).watch(request).await }
-                },
-            )
+            .call(Route::LongPoll(wait), retry, "watch for changes", request)
             .await?;
         if response.reset {
-            meta.report_to_new_leader();
+            meta.sessions().report_to_new_leader();
         }
         *cursor = WatchCursor {
             epoch: response.epoch,
@@ -1094,159 +1007,6 @@ impl Client {
     }
 }
 
-impl ClientInner {
-    /// See [`Client::settings`].
-    pub(crate) fn settings(&self) -> ClusterSettings {
-        let info = self.meta.sessions.cluster_info();
-        info.map(|info| info.settings).unwrap_or_default()
-    }
-
-    /// Fetches a page of a layout, and records the node addresses in it.
-    pub(crate) async fn get_layout(
-        &self,
-        ino: InodeId,
-        offset: u64,
-        limit: u32,
-        unless_data_version: Option<u64>,
-    ) -> Result<LayoutPage, Error> {
-        let request = v1::GetLayoutRequest {
-            ino: ino.0,
-            offset,
-            limit: limit.clamp(1, 4096),
-            unless_data_version,
-        };
-        let response = self
-            .meta
-            .read(
-                &format!("get the layout of inode {ino}"),
-                request,
-                |c, q| async move { metadata_service(c).get_layout(q).await },
-            )
-            .await?;
-        let attr = required_attr(response.attr)?;
-        if unless_data_version == Some(attr.data_version) {
-            return Ok(LayoutPage {
-                attr,
-                layout: None,
-                nodes: Vec::new(),
-            });
-        }
-        let layout = response
-            .layout
-            .filter(|layout| (layout.start..layout.end).contains(&offset))
-            .ok_or(Error::MissingField { field: "layout" })?;
-        let (layout, nodes) = convert::layout(layout)?;
-        self.storage.update_nodes(nodes.clone());
-        self.locations.update_from(&layout);
-        Ok(LayoutPage {
-            attr,
-            layout: Some(layout),
-            nodes,
-        })
-    }
-
-    /// Awaits `work`, which waits for uploads or commits that have no deadline of their own. Returns
-    /// `None` if the caller's deadline ends the wait.
-    pub(crate) async fn within_deadline<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let mut work = std::pin::pin!(work);
-        // Most writes never wait, and need no timer.
-        if let Some(output) = futures::future::poll_immediate(&mut work).await {
-            return Some(output);
-        }
-        loop {
-            match self
-                .stall_timeout(self.options.deadline)
-                .wait(&mut work)
-                .await
-            {
-                Ok(output) => return Some(output),
-                Err(_) if self.meta.waits_past_deadline() => {}
-                Err(_) => return None,
-            }
-        }
-    }
-
-    /// Returns the cluster id and settings, opening a session if they are not known yet.
-    pub(crate) async fn cluster_info(&self) -> Result<(ClusterId, ClusterSettings), Error> {
-        if let Some(info) = self.meta.sessions.cluster_info() {
-            return Ok((info.cluster_id, info.settings));
-        }
-        self.meta.session().await?;
-        let info = self
-            .meta
-            .sessions
-            .cluster_info()
-            .ok_or(Error::Internal("a session was opened without cluster info"))?;
-        Ok((info.cluster_id, info.settings))
-    }
-
-    /// See [`Client::stall_timeout`].
-    pub(crate) fn stall_timeout(&self, limit: Duration) -> StallTimeout<'_> {
-        StallTimeout::new(&self.storage.traffic, limit, 2 * self.budget.usage().0)
-    }
-
-    pub(crate) fn register_reader(&self, reader: &Arc<ReadAhead>) {
-        self.readers.lock().push(Arc::downgrade(reader));
-    }
-}
-
-/// Periodically frees the read-ahead buffers of idle readers.
-async fn prune_idle_readers(inner: Weak<ClientInner>, stop: tokio_util::sync::CancellationToken) {
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(PRUNE_INTERVAL) => {}
-            () = stop.cancelled() => return,
-        }
-        let Some(inner) = inner.upgrade() else {
-            return;
-        };
-        inner.storage.close_unused_connections();
-        inner.readers.lock().retain(|reader| {
-            let reader = reader.upgrade();
-            reader.inspect(|reader| reader.prune()).is_some()
-        });
-    }
-}
-
-impl Drop for ClientInner {
-    fn drop(&mut self) {
-        self.meta.stop.cancel();
-    }
-}
-
-/// Formats a directory entry for error messages.
-pub(crate) struct EntryName<'a>(pub(crate) InodeId, pub(crate) &'a [u8]);
-
-impl fmt::Display for EntryName<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\" in inode {}", self.1.escape_ascii(), self.0)
-    }
-}
-
 fn bytes(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes)
-}
-
-/// Rejects a change of an inode in a snapshot locally, before it needs any state or RPC.
-pub(crate) fn check_not_snapshot(ino: InodeId) -> Result<(), Error> {
-    if ino.is_snapshot() {
-        return Err(Error::rejected(ErrorCode::ReadOnly, "modify a snapshot"));
-    }
-    Ok(())
-}
-
-/// Rejects a change of the content of an existing file early, if its commit would be rejected.
-pub(crate) fn check_modifiable(attr: &Attr) -> Result<(), Error> {
-    check_not_snapshot(attr.ino)?;
-    if attr.write_once {
-        let operation = "modify an existing file under the write-once policy";
-        return Err(Error::rejected(ErrorCode::NotPermitted, operation));
-    }
-    Ok(())
-}
-
-/// Rejects an invalid name locally, without an RPC.
-pub(crate) fn check_name(operation: &str, parent: InodeId, entry: &[u8]) -> Result<(), Error> {
-    name::check(entry)
-        .map_err(|code| Error::rejected(code, format!("{operation} {}", EntryName(parent, entry))))
 }

@@ -1,6 +1,6 @@
 //! Open files.
 //!
-//! [`ClusterFile`] does the I/O and the waiting. `state` holds the committed and uncommitted layers
+//! [`ClusterFile`] does the I/O and the waiting. `layers` holds the committed and uncommitted layers
 //! of a file, `transaction` and `changes` one uncommitted layer, and `layout_cache` the committed
 //! one.
 //!
@@ -9,21 +9,23 @@
 //! | lock          | held                                                        |
 //! |---------------|-------------------------------------------------------------|
 //! | `commit_lock` | for a whole commit, and while an uncreated inode is changed |
-//! | `write_lock`  | for a whole write, and while a commit takes its snapshot    |
+//! | `write_lock`  | for a whole write, and while a commit takes the changes     |
 //! | `state`       | never across an await; the only lock that readers take      |
 
 mod changes;
+mod context;
+mod layers;
 mod layout_cache;
 mod new_inode;
 mod registry;
-mod state;
+
 mod transaction;
 
 use std::{collections::BTreeMap, fmt, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkRef, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
+    Attr, ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
     acl::{ACCESS_ACL_XATTR, PosixAcl},
     commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
     id::Pin,
@@ -38,21 +40,23 @@ use tokio::{
     time::Instant,
 };
 
-pub(crate) use layout_cache::PAGE_EXTENTS;
-pub(crate) use registry::FileRegistry;
+pub(crate) use context::FileContext;
+pub use layers::CommitOutcome;
 
 use crate::{
-    Client, Error, FileLayout, FileReader, NewFile, PinGuard, XattrMode,
-    client::{ClientInner, check_name, check_not_snapshot},
-    meta_client::{
-        InheritedAttr, Reservation, ReserveMode, ReserveOutcome, Retry, Session, seal_later,
-    },
-    write::{new_staging_inode, send_commits},
+    Error, FileLayout, NewFile, PinGuard, XattrMode,
+    meta_client::{MetaClient, Retry},
+    read::{ReadAhead, Span, SpanData, SpanSource},
+    reservation::{InheritedAttr, Reservation, ReserveMode, ReserveOutcome},
+    session::Session,
+    types::{check_name, check_not_snapshot},
+    write::{new_staging_inode, send_commit, send_commits},
 };
 use changes::{Location, SealedChunk};
-use layout_cache::LayoutCache;
+use layers::FileLayers;
+use layout_cache::{LayoutCache, PAGE_EXTENTS};
 use new_inode::PendingInode;
-use state::FileState;
+use registry::BufferOwner;
 use transaction::{Transaction, UploadGroup};
 
 /// A write of up to this many bytes is applied entirely or not at all.
@@ -61,6 +65,9 @@ const ATOMIC_WRITE_BYTES: usize = 1 << 20;
 const APPEND_CONTINUATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of files of a batch whose last chunks are uploaded concurrently.
 const BATCH_UPLOADS_MAX: usize = 64;
+/// Delay before a read is retried whose new capability was rejected too. A storage node may not
+/// have received the current keys yet.
+const CAPABILITY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How long a commit may take, and where it may cut a stream of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,17 +89,6 @@ pub enum AppendEnd {
     MayContinue,
 }
 
-/// The result of a commit.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CommitOutcome {
-    /// The committed attributes, without changes that were made during the commit.
-    pub attr: Attr,
-    /// Attributes of the parent directory, if the commit has added a name to it.
-    pub parent: Option<Attr>,
-    /// Whether another client has changed the content since this file last saw it.
-    pub intervened: bool,
-}
-
 /// The target of [`ClusterFile::seek`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seek {
@@ -100,21 +96,6 @@ pub enum Seek {
     Data,
     /// The next byte in a hole. The end of the file counts as a hole.
     Hole,
-}
-
-/// A range of a file whose bytes are all in one place.
-pub(crate) struct Span {
-    /// Offset in the file.
-    pub(crate) offset: u64,
-    pub(crate) length: u64,
-    pub(crate) data: SpanData,
-}
-
-pub(crate) enum SpanData {
-    Zeros,
-    Memory(Bytes),
-    /// A chunk and the offset in it.
-    Chunk(Arc<ChunkRef>, u64),
 }
 
 /// The spans of a range at one instant, except for the parts that are in staging inodes.
@@ -146,22 +127,12 @@ enum WritePosition {
     End(AppendEnd),
 }
 
-/// Where a file that is not created yet will appear.
-pub(crate) enum NewFileLocation<'a> {
-    Named(Reservation),
-    /// Nowhere, but the file belongs to the subvolume of this directory.
-    Unnamed(&'a Attr),
-}
-
 /// How a [`ClusterFile`] was obtained.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FileOrigin {
     Opened,
     Created,
 }
-
-/// The changes of one file that a commit has taken and uploaded.
-type Snapshot = Option<Arc<UploadGroup>>;
 
 /// An open regular file: its attributes, its cached layout, and uncommitted changes on top.
 ///
@@ -186,14 +157,14 @@ pub struct ClusterFile {
 }
 
 struct FileInner {
-    shared: Arc<ClientInner>,
+    context: Arc<FileContext>,
     ino: InodeId,
     /// Identifies this object within the client.
     serial: u64,
     origin: FileOrigin,
     commit_lock: Arc<tokio::sync::Mutex<()>>,
     write_lock: tokio::sync::Mutex<()>,
-    state: Mutex<FileState>,
+    state: Mutex<FileLayers<ClusterFile>>,
     /// Time of the last append, if it may be continued.
     incomplete_append: Mutex<Option<Instant>>,
     /// Notified when an upload, a commit or an incomplete append ends, and on discard.
@@ -203,13 +174,13 @@ struct FileInner {
 
 impl Drop for FileInner {
     fn drop(&mut self) {
-        self.shared.files.remove(self.serial);
+        self.context.registry().remove(self.serial);
         let state = self.state.get_mut();
         if self.origin == FileOrigin::Created
             && state.committed_attr().write_once
             && state.pending_inode().is_none()
         {
-            seal_later(&self.shared.meta, state.session(), self.ino);
+            self.context.meta().seal_later(state.session(), self.ino);
         }
     }
 }
@@ -222,24 +193,24 @@ impl fmt::Debug for ClusterFile {
 
 impl ClusterFile {
     fn new(
-        shared: &Arc<ClientInner>,
+        context: &Arc<FileContext>,
         session: Arc<Session>,
         pin: PinGuard,
         attr: Attr,
         pending_inode: Option<PendingInode>,
     ) -> Self {
-        let layout = LayoutCache::new(shared.files.cached_ranges());
+        let layout = LayoutCache::new(context.registry().cached_ranges());
         let inner = FileInner {
-            shared: shared.clone(),
+            context: context.clone(),
             ino: attr.ino,
-            serial: shared.files.next_serial(),
+            serial: context.registry().next_serial(),
             origin: match pending_inode {
                 Some(_) => FileOrigin::Created,
                 None => FileOrigin::Opened,
             },
             commit_lock: Arc::default(),
             write_lock: tokio::sync::Mutex::default(),
-            state: Mutex::new(FileState::new(session, attr, layout, pending_inode)),
+            state: Mutex::new(FileLayers::new(session, attr, layout, pending_inode)),
             incomplete_append: Mutex::default(),
             changed: Notify::new(),
             _pin: pin,
@@ -249,73 +220,82 @@ impl ClusterFile {
         }
     }
 
-    pub(crate) async fn open(shared: &Arc<ClientInner>, ino: InodeId) -> Result<Self, Error> {
-        let client = Client {
-            inner: shared.clone(),
+    /// See [`Client::open_revalidated`](crate::Client::open_revalidated).
+    pub(crate) async fn open(
+        context: &Arc<FileContext>,
+        ino: InodeId,
+        cached: Option<FileLayout>,
+    ) -> Result<(Self, FileLayout), Error> {
+        // Pin first, so that the inode cannot be released after the response.
+        let pin = context.meta().sessions().pin(Pin::Inode(ino));
+        let session = context.meta().session_for_read().await?;
+        let version = cached.as_ref().map(|cached| cached.attr().data_version);
+        let page = context
+            .locator()
+            .layout_page(ino, 0, PAGE_EXTENTS, version)
+            .await?;
+        let current = match (page.layout, cached) {
+            (Some(layout), _) => FileLayout::new(page.attr, layout),
+            (None, Some(cached)) => cached.with_attr(page.attr),
+            (None, None) => return Err(Error::MissingField { field: "layout" }),
         };
-        let (file, _) = FileLayout::open_current(&client, ino, None).await?;
-        Ok(file)
+        Ok((Self::from_layout(context, session, pin, &current), current))
     }
 
     pub(crate) fn from_layout(
-        shared: &Arc<ClientInner>,
+        context: &Arc<FileContext>,
         session: Arc<Session>,
         pin: PinGuard,
         source: &FileLayout,
     ) -> Self {
         let attr = source.attr().clone();
-        let file = Self::new(shared, session, pin, attr.clone(), None);
+        let file = Self::new(context, session, pin, attr.clone(), None);
         let layout = Some(source.layout().clone());
         file.state().install(attr.data_version, attr, layout, 0..0);
         file
     }
 
-    /// Returns an empty file that its first commit creates, with the reserved name if there is one.
-    pub(crate) fn new_uncreated(
-        shared: &Arc<ClientInner>,
-        session: Arc<Session>,
-        ino: InodeId,
+    /// Returns an empty file that its first commit creates with the reserved name.
+    pub(crate) fn new_named(context: &Arc<FileContext>, reservation: Reservation) -> Self {
+        let session = reservation.session().clone();
+        let ino = reservation.get().ino;
+        let inherited = reservation.inherited();
+        let pending = PendingInode::new(reservation.new_inode(), Some(reservation));
+        Self::new_uncreated(context, session, ino, inherited, pending)
+    }
+
+    /// Returns an empty file without a name, in the subvolume of the directory `dir`.
+    pub(crate) async fn new_unnamed(
+        context: &Arc<FileContext>,
+        dir: &Attr,
         file: NewFile,
-        location: NewFileLocation<'_>,
-    ) -> Self {
-        let (parent, inherited, reservation) = match location {
-            NewFileLocation::Named(reservation) => (
-                reservation.get().parent,
-                reservation.inherited(),
-                Some(reservation),
-            ),
-            NewFileLocation::Unnamed(dir) => {
-                let inherited = InheritedAttr {
-                    subvolume: dir.subvolume,
-                    write_once: dir.write_once,
-                };
-                (dir.ino, inherited, None)
-            }
+    ) -> Result<Self, Error> {
+        let (session, ino) = context.meta().allocate_inode().await?;
+        let inherited = InheritedAttr {
+            subvolume: dir.subvolume,
+            write_once: dir.write_once,
         };
-        let now = shared.meta.clock.now();
-        let mut inode = NewInode {
-            link: NewLink::None,
-            parent,
-            name: Vec::new(),
+        let inode = NewInode {
             mode: file.mode & 0o7777 & !file.umask,
             uid: file.uid,
             gid: file.gid,
-            btime: now,
-            xattrs: Vec::new(),
-            keeps_parent_mtime: false,
+            ..new_staging_inode(context.meta(), dir.ino)
         };
-        if let Some(reserved) = reservation.as_ref().map(Reservation::get) {
-            inode.link = if file.exclusive {
-                NewLink::Exclusive
-            } else {
-                NewLink::Shared
-            };
-            inode.name.clone_from(&reserved.name);
-            inode.mode = reserved.mode;
-            inode.uid = reserved.uid;
-            inode.gid = reserved.gid;
-            inode.xattrs = reserved.inherited_xattrs();
-        }
+        let pending = PendingInode::new(inode, None);
+        Ok(Self::new_uncreated(
+            context, session, ino, inherited, pending,
+        ))
+    }
+
+    fn new_uncreated(
+        context: &Arc<FileContext>,
+        session: Arc<Session>,
+        ino: InodeId,
+        inherited: InheritedAttr,
+        pending: PendingInode,
+    ) -> Self {
+        let inode = pending.inode();
+        let now = inode.btime;
         let attr = Attr {
             ino,
             kind: FileKind::File,
@@ -337,17 +317,17 @@ impl ClusterFile {
             subvolume: inherited.subvolume,
             write_once: inherited.write_once,
         };
-        let pin = shared.meta.sessions.pin(Pin::Inode(ino));
-        let pending = PendingInode::new(inode, reservation);
-        Self::new(shared, session, pin, attr, Some(pending))
+        let pin = context.meta().sessions().pin(Pin::Inode(ino));
+
+        Self::new(context, session, pin, attr, Some(pending))
     }
 
-    fn state(&self) -> MutexGuard<'_, FileState> {
+    fn state(&self) -> MutexGuard<'_, FileLayers<ClusterFile>> {
         self.inner.state.lock()
     }
 
     /// Locks the state, unless the file has failed.
-    fn checked_state(&self) -> Result<MutexGuard<'_, FileState>, Error> {
+    fn checked_state(&self) -> Result<MutexGuard<'_, FileLayers<ClusterFile>>, Error> {
         let mut state = self.state();
         if let Err(error) = state.check() {
             // The check may just have dropped uploads that other tasks are waiting for.
@@ -357,20 +337,18 @@ impl ClusterFile {
         Ok(state)
     }
 
-    pub(crate) fn shared(&self) -> &Arc<ClientInner> {
-        &self.inner.shared
+    fn context(&self) -> &Arc<FileContext> {
+        &self.inner.context
     }
 
-    fn client(&self) -> Client {
-        Client {
-            inner: self.inner.shared.clone(),
-        }
+    fn meta(&self) -> &Arc<MetaClient> {
+        self.inner.context.meta()
     }
 
     /// Waits until `poll` returns a value or the file fails.
     async fn wait_for<T>(
         &self,
-        mut poll: impl FnMut(&mut FileState) -> Option<T>,
+        mut poll: impl FnMut(&mut FileLayers<ClusterFile>) -> Option<T>,
     ) -> Result<T, Error> {
         loop {
             let changed = self.inner.changed.notified();
@@ -387,16 +365,14 @@ impl ClusterFile {
         verb: &str,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        match self.shared().within_deadline(work).await {
+        match self.context().writer().within_deadline(work).await {
             Some(result) => result,
             None => Err(self.stalled(verb)),
         }
     }
 
     fn stalled(&self, verb: &str) -> Error {
-        self.shared()
-            .meta
-            .stalled(format!("{verb} inode {}", self.ino()))
+        self.meta().stalled(format!("{verb} inode {}", self.ino()))
     }
 
     /// Returns the inode number.
@@ -467,16 +443,16 @@ impl ClusterFile {
     /// session at the moment.
     pub fn set_attr(&self, change: SetAttr) -> Result<Attr, Error> {
         check_not_snapshot(self.ino())?;
-        let shared = self.shared();
+        let context = self.context();
         let mut state = self.checked_state()?;
-        let session = shared.meta.sessions.live_session().ok_or_else(|| {
+        let session = context.meta().sessions().live_session().ok_or_else(|| {
             let operation = format!("set the attributes of inode {}", self.ino());
             Error::rejected(ErrorCode::SessionExpired, operation)
         })?;
         state.set_session(session);
         state
-            .dirty(shared)
-            .set_attr(change, shared.meta.clock.now());
+            .dirty(context)
+            .set_attr(change, context.meta().clock().now());
         Ok(state.attr())
     }
 
@@ -488,7 +464,10 @@ impl ClusterFile {
     /// Returns a reader with its own read-ahead state.
     #[must_use]
     pub fn reader(&self) -> FileReader {
-        FileReader::new(self.clone())
+        FileReader {
+            file: self.clone(),
+            read_ahead: self.context().new_read_ahead(),
+        }
     }
 
     /// Fetches the committed attributes and layout, and returns whether the content has changed.
@@ -515,8 +494,9 @@ impl ClusterFile {
             LayoutRequest::Page { offset, needed } => (offset, needed, None),
         };
         let page = self
-            .shared()
-            .get_layout(self.ino(), offset, PAGE_EXTENTS, unless_version)
+            .context()
+            .locator()
+            .layout_page(self.ino(), offset, PAGE_EXTENTS, unless_version)
             .await?;
         let end = page.layout.as_ref().map_or(u64::MAX, |layout| layout.end);
         let install = async {
@@ -533,23 +513,6 @@ impl ClusterFile {
             }
         };
         self.within_deadline("get the layout of", install).await
-    }
-
-    /// Returns the spans of `range`, or of its part before the end of the file, as of one instant.
-    pub(crate) async fn resolve(&self, range: Range<u64>) -> Result<Vec<Span>, Error> {
-        let ReadPlan { mut spans, staged } = self.plan_read(range).await?;
-        if staged.is_empty() {
-            return Ok(spans);
-        }
-        // The content of a staging inode never changes, so it can be resolved later.
-        for part in staged {
-            for mut span in part.staging.plan_read(part.range.clone()).await?.spans {
-                span.offset = span.offset - part.range.start + part.offset;
-                spans.push(span);
-            }
-        }
-        spans.sort_unstable_by_key(|span| span.offset);
-        Ok(spans)
     }
 
     async fn plan_read(&self, range: Range<u64>) -> Result<ReadPlan, Error> {
@@ -585,22 +548,6 @@ impl ClusterFile {
                 .await?;
         }
         Ok(())
-    }
-
-    /// Shortens `range` to the last extent boundary in it, if it would otherwise cut an extent, so
-    /// that chunks are fetched whole. Returns the new end.
-    pub(crate) fn align_to_extents(&self, range: Range<u64>) -> u64 {
-        let state = self.state();
-        let mut at = range.start;
-        while at < range.end.min(state.size()) {
-            let (location, length) = state.locate(at);
-            let is_cut = matches!(location, Location::Stored(..)) && at + length > range.end;
-            if is_cut && at > range.start {
-                return at;
-            }
-            at += length;
-        }
-        range.end
     }
 
     /// Returns the offset of the next data or hole at or after `offset`, like lseek(2). Returns
@@ -735,7 +682,7 @@ impl ClusterFile {
             !state.is_dirty() && (session.is_lost() || session.lease_may_be_expired())
         };
         if is_doubtful {
-            let session = Box::pin(self.shared().meta.verified_session()).await?;
+            let session = Box::pin(self.meta().verified_session()).await?;
             self.state().set_session(session);
         }
         Ok(())
@@ -743,25 +690,25 @@ impl ClusterFile {
 
     /// Applies backpressure to a write of `length` bytes.
     async fn wait_for_capacity(&self, length: usize) -> Result<(), Error> {
-        let shared = self.shared();
-        let uploads_max = shared.options.parallel_uploads.max(1);
+        let context = self.context();
+        let uploads_max = context.meta().options().parallel_uploads.max(1);
         let has_capacity = self
             .wait_for(|state| {
                 (state.uploads_in_flight() <= uploads_max).then(|| state.has_capacity_for(length))
             })
             .await?;
         if !has_capacity {
-            shared.files.wait_for_memory(&shared.budget).await;
+            context.registry().wait_for_memory(context.memory()).await;
         }
         Ok(())
     }
 
     fn buffer(&self, position: WritePosition, data: &[u8]) -> Result<(), Error> {
-        let shared = self.shared();
+        let context = self.context();
         let mut state = self.checked_state()?;
         let allocates = !state.has_capacity_for(data.len());
-        let transaction = state.dirty(shared);
-        transaction.touch(shared.meta.clock.now());
+        let transaction = state.dirty(context);
+        transaction.touch(context.meta().clock().now());
         let filled = match position {
             WritePosition::At(offset) => transaction.changes.write(offset, data),
             WritePosition::End(_) => transaction.changes.append(data),
@@ -769,7 +716,8 @@ impl ClusterFile {
         let uploads = transaction.uploads().clone();
         drop(state);
         if allocates {
-            shared.files.add_buffering(&self.inner);
+            let file = Arc::downgrade(&self.inner);
+            context.registry().add_buffering(self.inner.serial, file);
         }
         for chunk in filled {
             self.spawn_upload(uploads.clone(), chunk);
@@ -777,29 +725,18 @@ impl ClusterFile {
         Ok(())
     }
 
-    /// Starts the upload of all buffered data.
-    fn upload_buffers(&self) {
-        let sealed = self.state().seal_all();
-        for (uploads, chunk) in sealed {
-            self.spawn_upload(uploads, chunk);
-        }
-    }
-
     fn spawn_upload(&self, uploads: Arc<UploadGroup>, chunk: SealedChunk) {
         let request = self.state().placement_request(&uploads);
         // The task must not keep the file open: dropping the file cancels the upload.
         let file = Arc::downgrade(&self.inner);
-        self.shared()
-            .meta
-            .tasks
-            .spawn(request_id::propagate(async move {
-                let index = chunk.index;
-                if let Some(result) = uploads.upload(chunk, request).await
-                    && let Some(inner) = file.upgrade()
-                {
-                    Self { inner }.finish_upload(&uploads, index, result);
-                }
-            }));
+        self.meta().tasks().spawn(request_id::propagate(async move {
+            let index = chunk.index;
+            if let Some(result) = uploads.upload(chunk, request).await
+                && let Some(inner) = file.upgrade()
+            {
+                Self { inner }.finish_upload(&uploads, index, result);
+            }
+        }));
     }
 
     fn finish_upload(
@@ -813,12 +750,16 @@ impl ClusterFile {
     }
 
     /// Applies a change of the bytes before the offset `reach` that needs no buffer.
-    async fn change(&self, reach: u64, apply: impl FnOnce(&mut Transaction)) -> Result<(), Error> {
-        let shared = self.shared();
+    async fn change(
+        &self,
+        reach: u64,
+        apply: impl FnOnce(&mut Transaction<Self>),
+    ) -> Result<(), Error> {
+        let context = self.context();
         let _guard = self.lock_for_change(reach).await?;
         let mut state = self.checked_state()?;
-        let transaction = state.dirty(shared);
-        transaction.touch(shared.meta.clock.now());
+        let transaction = state.dirty(context);
+        transaction.touch(context.meta().clock().now());
         apply(transaction);
         Ok(())
     }
@@ -894,11 +835,12 @@ impl ClusterFile {
             return Ok(Some(0));
         }
         let staging = source.clone_to_staging(source_offset, length).await?;
-        let cloned = staging.size();
+        let attr = staging.attr();
+        let cloned = attr.size;
         if cloned > 0 {
             let end = self.checked_end(offset, cloned)?;
             self.change(end, |transaction| {
-                transaction.insert_staged(offset, staging, cloned)
+                transaction.insert_staged(offset, staging, &attr)
             })
             .await?;
         }
@@ -907,24 +849,23 @@ impl ClusterFile {
 
     /// Creates an unnamed inode whose content is a range of this file's committed content.
     async fn clone_to_staging(&self, source_offset: u64, length: u64) -> Result<Self, Error> {
-        let shared = self.shared();
-        shared.meta.verified_session().await?;
-        let (session, ino) = shared.meta.allocate_inode().await?;
-        let pin = shared.meta.sessions.pin(Pin::Inode(ino));
+        let context = self.context();
+        context.meta().verified_session().await?;
+        let (session, ino) = context.meta().allocate_inode().await?;
+        let pin = context.meta().sessions().pin(Pin::Inode(ino));
         let mut commit = FileCommit::new(ino);
-        commit.create = Some(new_staging_inode(shared, InodeId::ROOT));
+        commit.create = Some(new_staging_inode(self.meta(), InodeId::ROOT));
         commit.edits.push(Edit::Copy {
             source: self.ino(),
             source_offset,
             offset: 0,
             length: length.min(FILE_SIZE_MAX - source_offset),
         });
-        let mut results = send_commits(shared, &session, vec![commit], Retry::UntilDeadline).await;
-        let committed = results
-            .remove(0)
+        let committed = send_commit(self.meta(), &session, commit)
+            .await
             .map_err(|error| error.context(format!("clone inode {}", self.ino())))?;
         failpoint::hit(Failpoint::CommitStaged);
-        Ok(Self::new(shared, session, pin, committed.attr, None))
+        Ok(Self::new(context, session, pin, committed.attr, None))
     }
 
     /// Atomically makes all changes that finished before this call durable and visible to other
@@ -935,14 +876,14 @@ impl ClusterFile {
     /// [`Error::Stalled`], in which case the commit continues in the background, or the file has
     /// [failed](Self#failure) or was discarded.
     pub async fn commit(&self, mode: CommitMode) -> Result<CommitOutcome, Error> {
-        Self::commit_all(self.shared(), std::slice::from_ref(self), mode)
+        Self::commit_all(self.context(), std::slice::from_ref(self), mode)
             .await
             .remove(0)
     }
 
-    /// See [`Client::commit_files`].
+    /// See [`Client::commit_files`](crate::Client::commit_files).
     pub(crate) async fn commit_all(
-        shared: &Arc<ClientInner>,
+        context: &Arc<FileContext>,
         files: &[Self],
         mode: CommitMode,
     ) -> Vec<Result<CommitOutcome, Error>> {
@@ -970,11 +911,11 @@ impl ClusterFile {
                         .await,
                 );
             }
-            let commit = Self::commit_locked(shared.clone(), distinct, guards, mode);
-            shared.meta.run_to_completion(commit).await
+            let commit = Self::commit_locked(context.clone(), distinct, guards, mode);
+            context.meta().tasks().run_to_completion(commit).await
         };
         let results = match mode {
-            CommitMode::Foreground => shared.within_deadline(commit).await,
+            CommitMode::Foreground => context.writer().within_deadline(commit).await,
             CommitMode::Background | CommitMode::Periodic => Some(commit.await),
         };
         files
@@ -987,23 +928,23 @@ impl ClusterFile {
     }
 
     async fn commit_locked(
-        shared: Arc<ClientInner>,
+        context: Arc<FileContext>,
         files: Vec<Self>,
         _commit_guards: Vec<OwnedMutexGuard<()>>,
         mode: CommitMode,
     ) -> Vec<Result<CommitOutcome, Error>> {
-        let snapshots: Vec<_> = stream::iter(files.clone())
-            .map(|file| file.upload_snapshot(mode))
+        let uploaded: Vec<_> = stream::iter(files.clone())
+            .map(|file| file.upload_changes(mode))
             .buffered(BATCH_UPLOADS_MAX)
             .collect()
             .await;
 
         let mut results = Vec::with_capacity(files.len());
         let mut sent = Vec::new();
-        for (index, (file, snapshot)) in files.iter().zip(snapshots).enumerate() {
-            let result = snapshot.and_then(|snapshot| {
+        for (index, (file, uploads)) in files.iter().zip(uploaded).enumerate() {
+            let result = uploads.and_then(|uploads| {
                 let mut state = file.checked_state()?;
-                if let Some(uploads) = snapshot {
+                if let Some(uploads) = uploads {
                     sent.push((index, uploads, state.send_commit()?));
                 }
                 Ok(CommitOutcome {
@@ -1028,7 +969,7 @@ impl ClusterFile {
         };
         let responses = tokio::select! {
             biased;
-            responses = send_commits(&shared, first_uploads.session(), commits, Retry::Forever) => responses,
+            responses = send_commits(context.meta(), first_uploads.session(), commits, Retry::Forever) => responses,
             () = all_discarded => {
                 let discarded = sent.iter().map(|(_, _, commit)| commit.ino);
                 discarded.map(|ino| Err(Error::ChangesDiscarded { ino })).collect()
@@ -1045,12 +986,13 @@ impl ClusterFile {
         results
     }
 
-    /// Takes the snapshot for a commit and waits until its chunks are stored.
-    async fn upload_snapshot(self, mode: CommitMode) -> Result<Snapshot, Error> {
+    /// Takes the changes for a commit and waits until their chunks are stored. Returns `None` if the
+    /// file is clean.
+    async fn upload_changes(self, mode: CommitMode) -> Result<Option<Arc<UploadGroup>>, Error> {
         let guard = self.lock_between_records(mode).await;
-        let snapshot = self.checked_state()?.begin_commit(self.shared());
+        let begun = self.checked_state()?.begin_commit(self.context());
         drop(guard);
-        let Some((uploads, last_chunk)) = snapshot else {
+        let Some((uploads, last_chunk)) = begun else {
             return Ok(None);
         };
         // The last chunk is uploaded on this task, so that a small file needs no other.
@@ -1143,10 +1085,8 @@ impl ClusterFile {
             umask: 0,
             access_acl: Vec::new(),
         };
-        let meta = &self.shared().meta;
-        let outcome = meta
-            .reserve_name(&session, request, ReserveMode::Exclusive)
-            .await?;
+        let outcome =
+            Reservation::request(self.meta(), &session, request, ReserveMode::Exclusive).await?;
         let ReserveOutcome::Reserved(reservation) = outcome else {
             return Err(Error::rejected(
                 ErrorCode::AlreadyExists,
@@ -1168,11 +1108,9 @@ impl ClusterFile {
         // Other clients may share the reservation. Creating the inode without a name ends it for
         // them too; otherwise the name would come back with this inode number.
         if let Some(commit) = self.unlinked_creation() {
-            let shared = self.shared();
             let session = self.state().session().clone();
-            let mut results =
-                send_commits(shared, &session, vec![commit], Retry::UntilDeadline).await;
-            if results.remove(0)?.attr.nlink > 0 {
+            let committed = send_commit(self.meta(), &session, commit).await?;
+            if committed.attr.nlink > 0 {
                 drop(guard);
                 self.refresh().await?;
                 return Ok(false);
@@ -1210,11 +1148,11 @@ impl ClusterFile {
             .is_some())
     }
 
-    /// Like [`Client::getxattr`], but also works before the first commit. An access ACL reflects
-    /// uncommitted changes of the mode.
+    /// Like [`Client::getxattr`](crate::Client::getxattr), but also works before the first commit.
+    /// An access ACL reflects uncommitted changes of the mode.
     ///
     /// # Errors
-    /// Same as [`Client::getxattr`].
+    /// Same as [`Client::getxattr`](crate::Client::getxattr).
     pub async fn getxattr(&self, name: &[u8]) -> Result<Vec<u8>, Error> {
         let local = self
             .state()
@@ -1222,7 +1160,7 @@ impl ClusterFile {
             .map(|pending| pending.getxattr(name));
         let value = match local {
             Some(result) => result.map_err(|code| self.xattr_error("get", name, code))?,
-            None => self.client().getxattr(self.ino(), name).await?,
+            None => self.meta().getxattr(self.ino(), name).await?,
         };
         if name != ACCESS_ACL_XATTR {
             return Ok(value);
@@ -1231,10 +1169,11 @@ impl ClusterFile {
         Ok(acl.with_mode(self.attr().mode).encode())
     }
 
-    /// Like [`Client::listxattr`], but also works before the first commit.
+    /// Like [`Client::listxattr`](crate::Client::listxattr), but also works before the first
+    /// commit.
     ///
     /// # Errors
-    /// Same as [`Client::listxattr`].
+    /// Same as [`Client::listxattr`](crate::Client::listxattr).
     pub async fn listxattr(&self) -> Result<Vec<Vec<u8>>, Error> {
         let local = self
             .state()
@@ -1242,14 +1181,15 @@ impl ClusterFile {
             .map(|pending| pending.listxattr());
         match local {
             Some(names) => Ok(names),
-            None => self.client().listxattr(self.ino()).await,
+            None => self.meta().listxattr(self.ino()).await,
         }
     }
 
-    /// Like [`Client::setxattr`]. Before the first commit, the attribute is sent with that commit.
+    /// Like [`Client::setxattr`](crate::Client::setxattr). Before the first commit, the attribute
+    /// is sent with that commit.
     ///
     /// # Errors
-    /// Same as [`Client::setxattr`].
+    /// Same as [`Client::setxattr`](crate::Client::setxattr).
     pub async fn setxattr(&self, name: &[u8], value: &[u8], mode: XattrMode) -> Result<(), Error> {
         if let Some(_guard) = self.lock_if_uncreated().await? {
             let local = self
@@ -1268,19 +1208,15 @@ impl ClusterFile {
                 return Ok(());
             }
         }
-        self.update_attr(
-            &self
-                .client()
-                .setxattr(self.ino(), name, value, mode)
-                .await?,
-        );
+        self.update_attr(&self.meta().setxattr(self.ino(), name, value, mode).await?);
         Ok(())
     }
 
-    /// Like [`Client::removexattr`], but also works before the first commit.
+    /// Like [`Client::removexattr`](crate::Client::removexattr), but also works before the first
+    /// commit.
     ///
     /// # Errors
-    /// Same as [`Client::removexattr`].
+    /// Same as [`Client::removexattr`](crate::Client::removexattr).
     pub async fn removexattr(&self, name: &[u8]) -> Result<(), Error> {
         if let Some(result) = self
             .change_uncreated(|pending| pending.removexattr(name))
@@ -1288,7 +1224,7 @@ impl ClusterFile {
         {
             return result.map_err(|code| self.xattr_error("remove", name, code));
         }
-        self.update_attr(&self.client().removexattr(self.ino(), name).await?);
+        self.update_attr(&self.meta().removexattr(self.ino(), name).await?);
         Ok(())
     }
 
@@ -1301,8 +1237,146 @@ impl ClusterFile {
     }
 }
 
+impl SpanSource for ClusterFile {
+    fn size(&self) -> u64 {
+        Self::size(self)
+    }
+
+    async fn resolve(&self, range: Range<u64>) -> Result<Vec<Span>, Error> {
+        let ReadPlan { mut spans, staged } = self.plan_read(range).await?;
+        if staged.is_empty() {
+            return Ok(spans);
+        }
+        // The content of a staging inode never changes, so it can be resolved later.
+        for part in staged {
+            for mut span in part.staging.plan_read(part.range.clone()).await?.spans {
+                span.offset = span.offset - part.range.start + part.offset;
+                spans.push(span);
+            }
+        }
+        spans.sort_unstable_by_key(|span| span.offset);
+        Ok(spans)
+    }
+
+    fn align_to_extents(&self, range: Range<u64>) -> u64 {
+        let state = self.state();
+        let mut at = range.start;
+        while at < range.end.min(state.size()) {
+            let (location, length) = state.locate(at);
+            let is_cut = matches!(location, Location::Stored(..)) && at + length > range.end;
+            if is_cut && at > range.start {
+                return at;
+            }
+            at += length;
+        }
+        range.end
+    }
+}
+
+impl BufferOwner for FileInner {
+    fn upload_buffers(self: Arc<Self>) {
+        let file = ClusterFile { inner: self };
+        let sealed = file.state().seal_all();
+        for (uploads, chunk) in sealed {
+            file.spawn_upload(uploads, chunk);
+        }
+    }
+}
+
+/// Reads a [`ClusterFile`], including its uncommitted changes, with read-ahead.
+pub struct FileReader {
+    file: ClusterFile,
+    read_ahead: Arc<ReadAhead>,
+}
+
+impl fmt::Debug for FileReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("FileReader").field(&self.file.ino()).finish()
+    }
+}
+
+impl FileReader {
+    /// Returns the file that is being read.
+    #[must_use]
+    pub fn file(&self) -> &ClusterFile {
+        &self.file
+    }
+
+    /// Reads `len` verified bytes at `offset`, or fewer at the end of the file. The result never
+    /// mixes two commits. Calls may run concurrently.
+    ///
+    /// # Errors
+    /// `Io` if every replica is corrupt, `Unavailable` if no replica or no leader was reachable
+    /// before the deadline, or the file has [failed](ClusterFile#failure).
+    pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
+        self.read(offset..offset.saturating_add(len as u64))
+            .await
+            .map_err(|error| error.context(format!("read inode {}", self.file.ino())))
+    }
+
+    async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Error> {
+        let mut spans = self.file.resolve(range.clone()).await?;
+        let mut first_rejected_at = None;
+        loop {
+            let error = match self.read_ahead.read(&self.file, &spans).await {
+                Ok(data) => return Ok(data),
+                Err(error) => error,
+            };
+            let lost_chunk = match &error {
+                Error::ChunkLost { chunk, .. } => Some(*chunk),
+                Error::CapabilityRejected { .. } => {
+                    if !self.pause_after_rejection(&mut first_rejected_at).await {
+                        return Err(error);
+                    }
+                    Box::pin(self.file.reload(range.clone())).await?;
+                    None
+                }
+                _ if error.code() == ErrorCode::Unavailable
+                    && self.file.meta().waits_past_deadline() =>
+                {
+                    None
+                }
+                _ => return Err(error),
+            };
+            // Usually the chunk was overwritten or compacted after its extent was cached.
+            if lost_chunk.is_some() {
+                Box::pin(self.file.reload(range.clone())).await?;
+            }
+            spans = self.file.resolve(range.clone()).await?;
+            if lost_chunk.is_some_and(|chunk| refers_to(&spans, chunk)) {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Returns whether a read whose capability was rejected may be retried. Waits first, unless this
+    /// is the read's first rejection.
+    async fn pause_after_rejection(&self, first_rejected_at: &mut Option<Instant>) -> bool {
+        let Some(since) = *first_rejected_at else {
+            *first_rejected_at = Some(Instant::now());
+            return true;
+        };
+        let meta = self.file.meta();
+        if since.elapsed() >= meta.options().deadline && !meta.waits_past_deadline() {
+            return false;
+        }
+        let pause = tokio::time::sleep(CAPABILITY_RETRY_DELAY);
+        meta.tasks()
+            .stop_token()
+            .run_until_cancelled(pause)
+            .await
+            .is_some()
+    }
+}
+
+fn refers_to(spans: &[Span], id: ChunkId) -> bool {
+    spans
+        .iter()
+        .any(|span| matches!(&span.data, SpanData::Chunk(chunk, _) if chunk.id == id))
+}
+
 /// Plans a read of `range`, or returns the first offset whose layout is not cached.
-fn plan_cached(state: &FileState, range: Range<u64>) -> Result<ReadPlan, u64> {
+fn plan_cached(state: &FileLayers<ClusterFile>, range: Range<u64>) -> Result<ReadPlan, u64> {
     let end = range.end.min(state.size());
     let mut plan = ReadPlan::default();
     let mut at = range.start;

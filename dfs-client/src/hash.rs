@@ -20,8 +20,8 @@ pub(crate) struct ChunkChecksums {
     pub(crate) block_crcs: Vec<u32>,
 }
 
-/// Limits the number of chunks that are hashed at the same time.
-#[derive(Debug)]
+/// Limits the number of chunks that are hashed at the same time. Clones share the limit.
+#[derive(Clone, Debug)]
 pub(crate) struct HashPool {
     slots: Arc<Semaphore>,
 }

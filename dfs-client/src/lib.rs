@@ -25,33 +25,51 @@
 //! change is applied exactly once, and all data that is read is verified. Unlike a local file, a
 //! [`File`] that is dropped without a [commit](File#commits) discards its changes.
 
+// The modules form layers. A module imports from layers with lower numbers, and from its own layer
+// without a cycle.
+
+// 1. Plain types, and components that send no request.
+mod budget;
+mod cache;
 pub mod cancellation;
+mod clock;
+mod error;
+mod file_layout;
+mod hash;
+mod options;
+mod range_map;
+mod session;
+mod tasks;
+mod types;
+mod watch;
+
+// 2. Connections to the metadata nodes (`MetaClient`) and to the storage nodes (`StoragePool`).
+mod chunk;
+mod framed_pool;
+mod meta_client;
+mod storage_pool;
+
+// 3. What a session holds on the leader, and its renewal.
+mod locks;
+mod renewal;
+mod reservation;
+
+// 4. The data paths, which deal in chunks: `ChunkLocator`, `ChunkReader` and `ChunkWriter`.
+mod read;
+mod write;
+
+// 5. Open files (`ClusterFile`).
+mod file;
+mod warmup;
+
+// 6. The inode-level API (`Client`), which creates and connects the components of layers 1 to 5.
+mod client;
+
+// 7. The path-based API (`Dfs`) and transfers.
 pub mod fs;
 pub mod transfer;
 
-mod budget;
-mod cache;
-mod chunk;
-mod client;
-mod clock;
-mod error;
-mod file;
-mod file_layout;
-mod framed_pool;
-mod hash;
-mod locks;
-mod meta_client;
-mod options;
-mod placement;
-mod range_map;
-mod read;
-mod session_resume;
-mod storage_pool;
-mod types;
-mod watch;
-mod write;
-
-pub use cache::{CacheWarmup, DiskCacheError, DiskCacheOptions, DiskCacheStatus};
+pub use cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};
 #[doc(no_inline)]
 pub use dfs_common::{Attr, ErrorCode, FileKind};
 pub use dfs_rpc::security::{Credentials, CredentialsError};
@@ -59,6 +77,7 @@ pub use error::{Error, LocalFileError, TransferError};
 #[doc(inline)]
 pub use fs::{Dfs, File, FileVersion, Metadata, OpenOptions, PutCondition};
 pub use options::{ClusterSettings, Options};
+pub use warmup::CacheWarmup;
 
 // The documentation lists these only in their module.
 #[doc(hidden)]
@@ -71,17 +90,17 @@ pub use inode::*;
 pub mod inode {
     pub use dfs_rpc::stall_timeout::StallTimeout;
 
-    pub use crate::client::Client;
+    pub use crate::client::{Client, CreateOutcome};
     pub use crate::clock::ClusterClock;
-    pub use crate::file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, Seek};
+    pub use crate::file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, FileReader, Seek};
     pub use crate::file_layout::FileLayout;
     pub use crate::locks::{LockClient, LockGrant, LockOutcome, LockRequest};
-    pub use crate::meta_client::PinGuard;
-    pub use crate::read::{FileReader, ReadStats};
-    pub use crate::session_resume::{RESERVED_RECORD_KINDS, SavedSession};
+
+    pub use crate::read::ReadStats;
+    pub use crate::session::{PinGuard, RESERVED_RECORD_KINDS, SavedSession};
     pub use crate::types::{
-        CreateOutcome, DirEntry, DirPage, FilePage, InodeName, ListedFile, MknodOptions,
-        NamespaceChange, NewFile, RenameFlags, StatFs, XattrMode,
+        DirEntry, DirPage, FilePage, InodeName, ListedFile, MknodOptions, NamespaceChange, NewFile,
+        RenameFlags, StatFs, XattrMode,
     };
     pub use crate::watch::{ChangeSet, WatchCursor};
 }

@@ -1,7 +1,7 @@
 //! File locks. The metadata leader grants them to the client's session, and the client reports them
 //! again after a leader change.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use dfs_common::{
     Attr, ErrorCode, InodeId, SessionId,
@@ -11,15 +11,13 @@ use dfs_proto::{
     convert::{self, LockAction},
     v1,
 };
-use dfs_rpc::leader::metadata_service;
 use dfs_sys::failpoint::{self, Failpoint};
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
     Error, WatchCursor,
-    meta_client::MetaClient,
-    session_resume::{SavedLocks, SessionCheckpoint},
+    meta_client::{MetaClient, Retry, Route},
+    session::SessionTracker,
 };
 
 /// Pause between attempts to release a lock.
@@ -113,98 +111,6 @@ pub struct LockGrant {
     pub changes_end: WatchCursor,
 }
 
-/// The client's view of its own locks.
-///
-/// Requests for one owner and inode are serialized by a gate mutex. Otherwise a background release
-/// could remove a lock that the owner has since reacquired.
-///
-/// Lock order: `held`, then `releasing`.
-#[derive(Debug, Default)]
-pub(crate) struct HeldLocks {
-    held: Mutex<LockTable>,
-    /// Locks whose release the leader has not yet acknowledged. If this process dies, the next one
-    /// releases them. Stored as shared locks, so that they never conflict.
-    releasing: Mutex<LockTable>,
-    gates: Mutex<HashMap<(InodeId, u64), Arc<Gate>>>,
-}
-
-type Gate = tokio::sync::Mutex<()>;
-
-impl HeldLocks {
-    /// Starts with the locks of the previous process.
-    pub(crate) fn from_saved(saved: SavedLocks) -> Self {
-        let build_table = |saved: Vec<(InodeId, Lock)>| {
-            let mut locks = LockTable::default();
-            for (ino, lock) in saved {
-                // These locks were held together, so they cannot conflict.
-                let _ = locks.try_lock(ino, lock);
-            }
-            Mutex::new(locks)
-        };
-        Self {
-            held: build_table(saved.held),
-            releasing: build_table(saved.releasing),
-            ..Self::default()
-        }
-    }
-
-    /// Applies `change` to the held and the releasing locks of `ino`, and checkpoints the result.
-    fn change(
-        &self,
-        checkpoint: &SessionCheckpoint,
-        ino: InodeId,
-        change: impl FnOnce(&mut LockTable, &mut LockTable),
-    ) {
-        let mut held = self.lock();
-        let mut releasing = self.releasing();
-        change(&mut held, &mut releasing);
-        checkpoint.set_locks(ino, &held, &releasing);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LockTable> {
-        self.held.lock()
-    }
-
-    fn releasing(&self) -> MutexGuard<'_, LockTable> {
-        self.releasing.lock()
-    }
-
-    async fn acquire_gate(&self, ino: InodeId, owner: u64) -> OwnedMutexGuard<()> {
-        let gate = {
-            let mut gates = self.gates.lock();
-            // Drop unused gates.
-            gates.retain(|_, gate| Arc::strong_count(gate) > 1);
-            Arc::clone(gates.entry((ino, owner)).or_default())
-        };
-        gate.lock_owned().await
-    }
-
-    /// Returns the session in which the owner of `request` holds a lock in its range, if any.
-    fn session_of(&self, ino: InodeId, request: LockRequest) -> Option<SessionId> {
-        request
-            .find_in(ino, &self.lock())
-            .map(|lock| lock.owner.session)
-    }
-
-    /// Returns all locks of `session` in wire format, for reporting to a new leader.
-    pub(crate) fn session_locks_to_wire(&self, session: SessionId) -> Vec<v1::FileLock> {
-        let held = self.lock();
-        held.iter()
-            .filter(|(_, l)| l.owner.session == session)
-            .map(|(ino, l)| convert::lock_to_wire(ino, l))
-            .collect()
-    }
-
-    /// Forgets all locks of the expired `session` and returns their number.
-    pub(crate) fn lost(&self, session: SessionId) -> usize {
-        let mut held = self.lock();
-        let before = held.len();
-        held.retain(|other| other != session);
-        self.releasing().retain(|other| other != session);
-        before - held.len()
-    }
-}
-
 /// File locks of one client, obtained from [`crate::Client::locks`].
 #[derive(Clone)]
 pub struct LockClient {
@@ -216,11 +122,8 @@ impl LockClient {
         Self { meta }
     }
 
-    fn change_locks(&self, ino: InodeId, change: impl FnOnce(&mut LockTable, &mut LockTable)) {
-        self.meta
-            .sessions
-            .locks
-            .change(&self.meta.checkpoint, ino, change);
+    fn sessions(&self) -> &SessionTracker {
+        self.meta.sessions()
     }
 
     async fn send_lock_request(
@@ -229,16 +132,15 @@ impl LockClient {
         lock: Lock,
         action: LockAction,
     ) -> Result<LockOutcome, Error> {
-        let request = v1::LockRequest {
+        let request = || v1::LockRequest {
             session_id: lock.owner.session.0,
             lock: Some(convert::lock_to_wire(ino, &lock)),
             action: convert::lock_action_to_wire(action).into(),
         };
+        let operation = format!("lock inode {ino}");
         let response = self
             .meta
-            .call(&format!("lock inode {ino}"), request, |c, q| async move {
-                metadata_service(c).lock(q).await
-            })
+            .call(Route::Leader, Retry::UntilDeadline, &operation, request)
             .await?;
         if let Some(wire) = response.conflict {
             let (_, conflict) = convert::lock(NO_SESSION, &wire)?;
@@ -266,16 +168,15 @@ impl LockClient {
         wait: bool,
     ) -> Result<LockOutcome, Error> {
         let session = self.meta.session().await?;
-        let lock = request.held_by(session.id);
+        let lock = request.held_by(session.id());
         let action = if wait {
             LockAction::Wait
         } else {
             LockAction::TryLock
         };
         let _gate = self
-            .meta
-            .sessions
-            .locks
+            .sessions()
+            .locks()
             .acquire_gate(ino, request.owner)
             .await;
         let outcome = self.send_lock_request(ino, lock, action).await;
@@ -283,7 +184,7 @@ impl LockClient {
             Ok(LockOutcome::Granted(_)) => {
                 failpoint::hit(Failpoint::LockGranted);
                 // Cannot fail: a client's own locks never conflict.
-                self.change_locks(ino, |held, releasing| {
+                self.sessions().change_locks(ino, |held, releasing| {
                     let _ = held.try_lock(ino, lock);
                     releasing.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
                 });
@@ -291,19 +192,19 @@ impl LockClient {
             // flock(2) releases the existing lock on conversion, even if the new lock is not
             // granted.
             Ok(LockOutcome::Conflict(_)) if request.class == LockClass::Flock => {
-                self.change_locks(ino, |held, _| {
+                self.sessions().change_locks(ino, |held, _| {
                     _ = held.unlock(ino, lock.class, lock.owner, 0, u64::MAX)
                 });
             }
             Ok(LockOutcome::Conflict(_)) => {}
             Err(error) if error.code() == ErrorCode::SessionExpired => {
-                self.meta.mark_session_lost(&session)
+                self.sessions().mark_lost(&session);
             }
             Err(_) => {
-                self.change_locks(ino, |held, releasing| {
+                self.sessions().change_locks(ino, |held, releasing| {
                     mark_releasing(ino, lock, held, releasing)
                 });
-                self.spawn_unlock(ino, request, session.id);
+                self.spawn_unlock(ino, request, session.id());
             }
         }
         outcome
@@ -319,7 +220,7 @@ impl LockClient {
         request: LockRequest,
     ) -> Result<Option<Lock>, Error> {
         let session = self.meta.session().await?;
-        let outcome = self.send_lock_request(ino, request.held_by(session.id), LockAction::Test);
+        let outcome = self.send_lock_request(ino, request.held_by(session.id()), LockAction::Test);
         Ok(outcome.await?.conflict())
     }
 
@@ -340,7 +241,7 @@ impl LockClient {
     #[must_use]
     pub fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {
         request
-            .all_in(ino, &self.meta.sessions.locks.lock())
+            .all_in(ino, &self.sessions().locks().held())
             .any(|lock| lock.kind == LockMode::Exclusive)
     }
 
@@ -348,7 +249,7 @@ impl LockClient {
     async fn send_unlock(&self, ino: InodeId, lock: Lock) -> Result<(), Error> {
         self.send_lock_request(ino, lock, LockAction::Unlock)
             .await?;
-        self.change_locks(ino, |_, releasing| {
+        self.sessions().change_locks(ino, |_, releasing| {
             releasing.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
         });
         Ok(())
@@ -358,36 +259,24 @@ impl LockClient {
     pub fn resume_unlocks(&self) {
         // Renew now, because the last renewal may be old. A renewal reports the pins, so it had to
         // wait until they were restored.
-        self.meta.sessions.renew_now.notify_one();
+        self.sessions().renew_now();
         let releasing: Vec<_> = self
-            .meta
-            .sessions
-            .locks
+            .sessions()
+            .locks()
             .releasing()
             .iter()
             .map(|(ino, l)| (ino, *l))
             .collect();
-        for (
-            ino,
-            Lock {
-                class,
-                owner,
-                kind,
-                start,
-                end,
-                pid,
-            },
-        ) in releasing
-        {
+        for (ino, lock) in releasing {
             let request = LockRequest {
-                class,
-                owner: owner.number,
-                kind,
-                start,
-                end,
-                pid,
+                class: lock.class,
+                owner: lock.owner.number,
+                kind: lock.kind,
+                start: lock.start,
+                end: lock.end,
+                pid: lock.pid,
             };
-            self.spawn_unlock(ino, request, owner.session);
+            self.spawn_unlock(ino, request, lock.owner.session);
         }
     }
 
@@ -400,13 +289,13 @@ impl LockClient {
         ino: InodeId,
         request: LockRequest,
     ) -> Option<(SessionId, OwnedMutexGuard<()>)> {
-        let locks = &self.meta.sessions.locks;
+        let locks = self.sessions().locks();
         let gate = locks.acquire_gate(ino, request.owner).await;
         // A lock that may have been granted without a response is already being released in the
         // background.
-        let session = locks.session_of(ino, request)?;
+        let session = request.find_in(ino, &locks.held())?.owner.session;
         let lock = request.held_by(session);
-        self.change_locks(ino, |held, releasing| {
+        self.sessions().change_locks(ino, |held, releasing| {
             held.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
             mark_releasing(ino, lock, held, releasing);
         });
@@ -417,15 +306,15 @@ impl LockClient {
     /// acknowledges it, the owner reacquires them, or the session ends.
     fn spawn_unlock(&self, ino: InodeId, request: LockRequest, session: SessionId) {
         let this = self.clone();
-        let stop = self.meta.stop.clone();
-        self.meta.tasks.spawn(async move {
-            let sessions = &this.meta.sessions;
+        let stop = self.meta.tasks().stop_token().clone();
+        self.meta.tasks().spawn(async move {
+            let sessions = this.sessions();
             while sessions
                 .live_session()
-                .is_none_or(|live| live.id == session)
+                .is_none_or(|live| live.id() == session)
             {
-                let gate = sessions.locks.acquire_gate(ino, request.owner).await;
-                let Some(lock) = request.find_in(ino, &sessions.locks.releasing()) else {
+                let gate = sessions.locks().acquire_gate(ino, request.owner).await;
+                let Some(lock) = request.find_in(ino, &sessions.locks().releasing()) else {
                     return;
                 };
                 if this.send_unlock(ino, lock).await.is_ok() {

@@ -50,6 +50,8 @@ const LOCAL_ADVANTAGE: u64 = 4;
 /// Minimum latency assumed for remote nodes, including unsampled ones, when a local host is
 /// configured.
 const REMOTE_LATENCY_MIN: Duration = Duration::from_millis(5);
+/// Interval at which unused connections are closed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// One storage node.
 #[derive(Debug)]
@@ -193,10 +195,13 @@ impl StoragePool {
         })?
     }
 
-    /// Closes the framed connections that have not been used recently.
-    pub(crate) fn close_unused_connections(&self) {
-        let map = self.map.read();
-        map.values().for_each(|node| node.framed.close_unused());
+    /// Closes the framed connections that have not been used recently, until the future is dropped.
+    pub(crate) async fn close_unused_connections(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            let map = self.map.read();
+            map.values().for_each(|node| node.framed.close_unused());
+        }
     }
 
     /// Records the duration of a chunk upload.
@@ -226,6 +231,13 @@ impl StoragePool {
                 }
             }
         }
+    }
+
+    /// Like [`Self::update_nodes`], for addresses that have not been decoded yet.
+    pub(crate) fn update_from_wire(&self, nodes: Vec<v1::NodeAddress>) -> Result<(), RpcError> {
+        let nodes = nodes.into_iter().map(TryInto::try_into);
+        self.update_nodes(nodes.collect::<Result<_, _>>()?);
+        Ok(())
     }
 
     pub(crate) fn get(&self, id: NodeId) -> Option<Arc<StorageNode>> {

@@ -1,12 +1,14 @@
-//! Arguments and results of operations.
+//! Arguments and results of operations, and the checks of arguments that need no request.
+
+use std::fmt;
 
 use dfs_common::{
-    Attr, FileKind, InodeId,
+    Attr, ErrorCode, FileKind, InodeId, name,
     subvolume::{Quota, Usage},
 };
 use dfs_proto::v1;
 
-use crate::{ClusterFile, Error};
+use crate::Error;
 
 /// A file to create.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -38,18 +40,6 @@ pub struct MknodOptions {
     pub gid: u32,
     /// Device number; unused for other kinds.
     pub rdev: u32,
-}
-
-/// Result of [`crate::Client::create_file`].
-#[derive(Clone, Debug)]
-pub enum CreateOutcome {
-    /// The name is reserved for a new file.
-    Created(ClusterFile),
-    /// Another creator has reserved the name and not committed yet. This file has that creator's
-    /// inode number, mode and owner, so the commits of both merge.
-    Joined(ClusterFile),
-    /// The name exists, and refers to this inode, which may be of any kind.
-    Exists(Attr),
 }
 
 /// Result of a change to the entries of a directory. All attributes are from after the change.
@@ -175,4 +165,37 @@ pub(crate) fn required_attr(wire: Option<v1::Attr>) -> Result<Attr, Error> {
     Ok(wire
         .ok_or(Error::MissingField { field: "attr" })?
         .try_into()?)
+}
+
+/// Formats a directory entry for error messages.
+pub(crate) struct EntryName<'a>(pub(crate) InodeId, pub(crate) &'a [u8]);
+
+impl fmt::Display for EntryName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{}\" in inode {}", self.1.escape_ascii(), self.0)
+    }
+}
+
+/// Rejects a change of an inode in a snapshot locally, before it needs any state or RPC.
+pub(crate) fn check_not_snapshot(ino: InodeId) -> Result<(), Error> {
+    if ino.is_snapshot() {
+        return Err(Error::rejected(ErrorCode::ReadOnly, "modify a snapshot"));
+    }
+    Ok(())
+}
+
+/// Rejects a change of the content of an existing file early, if its commit would be rejected.
+pub(crate) fn check_modifiable(attr: &Attr) -> Result<(), Error> {
+    check_not_snapshot(attr.ino)?;
+    if attr.write_once {
+        let operation = "modify an existing file under the write-once policy";
+        return Err(Error::rejected(ErrorCode::NotPermitted, operation));
+    }
+    Ok(())
+}
+
+/// Rejects an invalid name locally, without an RPC.
+pub(crate) fn check_name(operation: &str, parent: InodeId, entry: &[u8]) -> Result<(), Error> {
+    name::check(entry)
+        .map_err(|code| Error::rejected(code, format!("{operation} {}", EntryName(parent, entry))))
 }

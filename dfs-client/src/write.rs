@@ -1,7 +1,10 @@
-//! The requests of the write path: `upload` stores a chunk, and `commit` sends commits.
+//! The requests of the write path: `placement` selects the nodes of a chunk, `upload` stores it, and
+//! `commit` sends commits.
 
 mod commit;
+mod placement;
 mod upload;
 
-pub(crate) use commit::{Committed, new_staging_inode, send_commits};
-pub(crate) use upload::{store, store_with_retry};
+pub(crate) use commit::{Committed, new_staging_inode, send_commit, send_commits};
+pub(crate) use placement::PlacementRequest;
+pub(crate) use upload::ChunkWriter;

@@ -17,7 +17,7 @@ use super::changes::Location;
 use crate::range_map::{Lookup, Mapping, RangeMap};
 
 /// Number of extents per layout request: about 100 kB, and 4 GiB of a sequentially written file.
-pub(crate) const PAGE_EXTENTS: u32 = 1024;
+pub(super) const PAGE_EXTENTS: u32 = 1024;
 /// Number of ranges that all files together may cache, at about 200 bytes each.
 const CLIENT_RANGES_MAX: usize = 128 << 10;
 /// Number of ranges that a file may keep regardless: one page with its holes.

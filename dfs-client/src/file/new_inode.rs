@@ -8,7 +8,7 @@ use dfs_common::{
     xattr,
 };
 
-use crate::{XattrMode, meta_client::Reservation};
+use crate::{XattrMode, reservation::Reservation};
 
 pub(super) struct PendingInode {
     inode: NewInode,
@@ -56,7 +56,7 @@ impl PendingInode {
     /// Records that the inode exists, which has ended the reservation.
     pub(super) fn created(self) {
         if let Some(reservation) = self.reservation {
-            reservation.committed();
+            reservation.end();
         }
     }
 

@@ -11,14 +11,19 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{ClusterFile, FileInner};
 use crate::budget::ClientMemory;
 
+/// A file that may hold partly filled write buffers.
+pub(super) trait BufferOwner: Send + Sync {
+    /// Starts the upload of all buffered data.
+    fn upload_buffers(self: Arc<Self>);
+}
+
 #[derive(Default)]
-pub(crate) struct FileRegistry {
+pub(super) struct FileRegistry {
     next_serial: AtomicU64,
     /// Files that may hold an open write buffer, by serial number.
-    buffering: Mutex<BTreeMap<u64, Weak<FileInner>>>,
+    buffering: Mutex<BTreeMap<u64, Weak<dyn BufferOwner>>>,
     /// Wakes the writer that is waiting for memory when `buffering` grows.
     registered: Notify,
     /// Queues the writers that wait for memory, so that a released buffer wakes only one.
@@ -38,10 +43,8 @@ impl FileRegistry {
     }
 
     /// Records that `file` has allocated a write buffer.
-    pub(super) fn add_buffering(&self, file: &Arc<FileInner>) {
-        self.buffering
-            .lock()
-            .insert(file.serial, Arc::downgrade(file));
+    pub(super) fn add_buffering(&self, serial: u64, file: Weak<dyn BufferOwner>) {
+        self.buffering.lock().insert(serial, file);
         self.registered.notify_waiters();
     }
 
@@ -66,8 +69,8 @@ impl FileRegistry {
                 let Some((_, oldest)) = self.buffering.lock().pop_first() else {
                     break;
                 };
-                if let Some(inner) = oldest.upgrade() {
-                    ClusterFile { inner }.upload_buffers();
+                if let Some(file) = oldest.upgrade() {
+                    file.upload_buffers();
                 }
             }
             tokio::select! {

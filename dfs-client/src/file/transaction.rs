@@ -11,47 +11,44 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ClusterFile,
     changes::{Changes, SealedChunk},
+    context::FileContext,
 };
-use crate::{
-    Error, PinGuard,
-    client::ClientInner,
-    meta_client::{Retry, Session},
-    placement::PlacementRequest,
-    write::store_with_retry,
-};
+use crate::{Error, PinGuard, meta_client::Retry, session::Session, write::PlacementRequest};
 
-/// The changes for one commit. Dropping it cancels its uploads.
-pub(super) struct Transaction {
+/// The changes for one commit. Dropping it cancels its uploads. `F` is an open staging inode.
+pub(super) struct Transaction<F> {
     pub(super) changes: Changes,
     /// Times are always `SetTime::At`.
     attrs: SetAttr,
     /// Time of the latest change.
     ctime: Option<Timestamp>,
     /// The staging inodes that `changes` refers to.
-    staging: BTreeMap<InodeId, ClusterFile>,
+    staging: BTreeMap<InodeId, F>,
     /// Bytes of the staging inodes that are holes.
     staged_hole_bytes: u64,
     uploads: Arc<UploadGroup>,
 }
 
-impl Transaction {
-    pub(super) fn new(shared: &Arc<ClientInner>, session: Arc<Session>, ino: InodeId) -> Self {
+impl<F> Transaction<F> {
+    pub(super) fn new(context: &Arc<FileContext>, session: Arc<Session>, ino: InodeId) -> Self {
         let upload_id = UploadId::generate(ino);
         Self {
-            changes: Changes::new(shared.budget.clone(), shared.settings().chunk_size),
+            changes: Changes::new(
+                context.memory().clone(),
+                context.meta().settings().chunk_size,
+            ),
             attrs: SetAttr::default(),
             ctime: None,
             staging: BTreeMap::new(),
             staged_hole_bytes: 0,
             uploads: Arc::new(UploadGroup {
-                shared: shared.clone(),
+                context: context.clone(),
                 session,
                 upload_id,
                 cancel: CancellationToken::new(),
                 cleanup: Mutex::new(Cleanup::None),
-                _pin: shared.meta.sessions.pin(Pin::Upload(upload_id)),
+                _pin: context.meta().sessions().pin(Pin::Upload(upload_id)),
             }),
         }
     }
@@ -79,12 +76,12 @@ impl Transaction {
         self.ctime = Some(now);
     }
 
-    /// Places the whole content of `staging` at `offset`.
-    pub(super) fn insert_staged(&mut self, offset: u64, staging: ClusterFile, length: u64) {
-        let hole_bytes = length.saturating_sub(staging.attr().allocated_bytes);
-        self.changes.insert_staged(offset, staging.ino(), length);
+    /// Places the whole content of `staging`, which has the attributes `attr`, at `offset`.
+    pub(super) fn insert_staged(&mut self, offset: u64, staging: F, attr: &Attr) {
+        let hole_bytes = attr.size.saturating_sub(attr.allocated_bytes);
+        self.changes.insert_staged(offset, attr.ino, attr.size);
         self.staged_hole_bytes = self.staged_hole_bytes.saturating_add(hole_bytes);
-        self.staging.insert(staging.ino(), staging);
+        self.staging.insert(attr.ino, staging);
     }
 
     /// Returns a lower bound of the bytes of the file that are not holes after the commit.
@@ -94,7 +91,7 @@ impl Transaction {
             .saturating_sub(self.staged_hole_bytes)
     }
 
-    pub(super) fn staging_file(&self, ino: InodeId) -> Option<&ClusterFile> {
+    pub(super) fn staging_file(&self, ino: InodeId) -> Option<&F> {
         self.staging.get(&ino)
     }
 
@@ -132,7 +129,7 @@ impl Transaction {
     }
 }
 
-impl Drop for Transaction {
+impl<F> Drop for Transaction<F> {
     fn drop(&mut self) {
         self.uploads.cancel.cancel();
     }
@@ -150,7 +147,7 @@ pub(super) enum Cleanup {
 /// The chunks of one transaction, which share an upload id. They stay pinned as long as an upload or
 /// the commit holds a reference, even if the transaction has been discarded.
 pub(super) struct UploadGroup {
-    shared: Arc<ClientInner>,
+    context: Arc<FileContext>,
     session: Arc<Session>,
     upload_id: UploadId,
     cancel: CancellationToken,
@@ -180,8 +177,7 @@ impl UploadGroup {
         request: PlacementRequest,
     ) -> Option<Result<ChunkRef, Error>> {
         self.set_cleanup(Cleanup::Abandon);
-        let upload = store_with_retry(
-            &self.shared,
+        let upload = self.context.writer().store(
             Retry::Forever,
             request,
             self.upload_id,
@@ -195,8 +191,8 @@ impl UploadGroup {
 impl Drop for UploadGroup {
     fn drop(&mut self) {
         if *self.cleanup.get_mut() == Cleanup::Abandon {
-            self.shared
-                .meta
+            self.context
+                .meta()
                 .abandon_upload(&self.session, self.upload_id);
         }
     }

@@ -11,7 +11,7 @@ use super::{
     resolve::{Resolved, entry_error},
     with_path,
 };
-use crate::{ClusterFile, CreateOutcome, Error, NewFile, client::check_modifiable};
+use crate::{ClusterFile, CreateOutcome, Error, NewFile, types::check_modifiable};
 
 /// Permission bits of a new file, unless the caller chooses others.
 const FILE_MODE_DEFAULT: u32 = 0o644;

@@ -8,7 +8,7 @@ use std::path::Path;
 use dfs_common::{ErrorCode, commit::CommitPrecondition};
 
 use super::{Dfs, FileVersion, OpenOptions, resolve::Resolved};
-use crate::{ClusterFile, Error, client::check_modifiable};
+use crate::{ClusterFile, Error, types::check_modifiable};
 
 /// The state of a path that [`Dfs::put`] requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

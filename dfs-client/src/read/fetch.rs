@@ -16,28 +16,31 @@ use dfs_common::{
     checksum::{self, BlockVerifier},
     layout::Replicas,
 };
-use dfs_proto::{READ_BLOCKS_RANGES_MAX, convert, status::RpcError, v1};
+use dfs_proto::{READ_BLOCKS_RANGES_MAX, status::RpcError};
 use dfs_rpc::AttemptLog;
 use dfs_rpc::backoff::{Backoff, BackoffPolicy};
-use dfs_rpc::leader::metadata_service;
+
 use dfs_rpc::transport::FRAMED_DATA_BYTES_MAX;
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;
 
-use super::{buffer_chain::BufferChain, hedge::HEDGE_MAX, locations::locate};
+use super::{
+    buffer_chain::BufferChain,
+    hedge::{HEDGE_MAX, HedgePolicy},
+    locations::ChunkLocator,
+    short_circuit::ShortCircuitReader,
+    stats::ReadCounters,
+};
 use crate::{
     Error,
     chunk::{self, ChunkData},
-    client::ClientInner,
-    storage_pool::StorageNode,
+    hash::HashPool,
+    meta_client::MetaClient,
+    storage_pool::{StorageNode, StoragePool},
 };
 
 /// Maximum delay between rounds over all replicas, short enough to notice a recovered node quickly.
 const ROUND_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Minimum interval between reports of the same bad replica. Reports are repeated because the
-/// replacement replica may be corrupt too, or the leader may have failed before recording the first
-/// report.
-const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A range of a chunk that starts at a block boundary, and ends at one or at the end of the chunk.
 #[derive(Clone, Debug)]
@@ -45,26 +48,6 @@ pub(crate) struct ChunkRange {
     pub(crate) chunk: Arc<ChunkRef>,
     pub(crate) offset: usize,
     pub(crate) len: usize,
-}
-
-/// Fetches many small ranges in few requests, without retries. Returns the verified data of each
-/// range, or `None` if its replica failed.
-pub(crate) async fn fetch_many(
-    shared: &Arc<ClientInner>,
-    ranges: &[ChunkRange],
-) -> Vec<Option<BufferChain>> {
-    let mut fetched: Vec<_> = ranges.iter().map(|_| None).collect();
-    let Ok((cluster_id, _)) = shared.cluster_info().await else {
-        return fetched;
-    };
-    let batches = plan_batches(shared, ranges);
-    let requests = batches
-        .iter()
-        .map(|batch| read_batch(shared, cluster_id, batch, ranges));
-    for (position, data) in join_all(requests).await.into_iter().flatten() {
-        fetched[position] = Some(data);
-    }
-    fetched
 }
 
 /// The ranges of one `ReadBlocks` request.
@@ -75,78 +58,310 @@ struct RangeBatch {
     bytes: usize,
 }
 
-/// Assigns each range to its best replica. Ranges without a known replica are left out.
-fn plan_batches(shared: &ClientInner, ranges: &[ChunkRange]) -> Vec<RangeBatch> {
-    let mut batches: Vec<RangeBatch> = Vec::new();
-    for (position, range) in ranges.iter().enumerate() {
-        let replicas = shared.locations.replicas_of(&range.chunk);
-        let nodes = replicas.iter().filter_map(|id| shared.storage.get(*id));
-        // The id breaks ties the same way for every range, which keeps the batches few.
-        let Some(node) = nodes.min_by_key(|node| (shared.storage.score(node), node.id)) else {
-            continue;
-        };
-        let with_room = batches.iter_mut().rfind(|batch| {
-            batch.node.id == node.id
-                && batch.positions.len() < READ_BLOCKS_RANGES_MAX
-                && batch.bytes + range.len <= FRAMED_DATA_BYTES_MAX
-        });
-        match with_room {
-            Some(batch) => {
-                batch.positions.push(position);
-                batch.bytes += range.len;
-            }
-            None => batches.push(RangeBatch {
-                node,
-                positions: vec![position],
-                bytes: range.len,
-            }),
-        }
-    }
-    batches
+/// Fetches the chunk data of one client from storage nodes, without caches.
+pub(crate) struct ChunkFetcher {
+    meta: Arc<MetaClient>,
+    storage: Arc<StoragePool>,
+    locator: Arc<ChunkLocator>,
+    hash_pool: HashPool,
+    hedge_policy: HedgePolicy,
+    /// `None` if short-circuit reads are disabled.
+    short_circuit: Option<Arc<ShortCircuitReader>>,
+    counters: Arc<ReadCounters>,
 }
 
-/// Returns the valid ranges of a batch with their positions. A read of one of the others finds the
-/// same failure, and then reports it and tries the other replicas.
-async fn read_batch(
-    shared: &ClientInner,
-    cluster_id: ClusterId,
-    batch: &RangeBatch,
-    ranges: &[ChunkRange],
-) -> Vec<(usize, BufferChain)> {
-    let node = &batch.node;
-    let wire = batch.positions.iter().map(|position| {
-        let range = &ranges[*position];
-        chunk::range_to_wire(&range.chunk, narrow(range.offset, range.len))
-    });
-    // The latency of a batch says little about the node, so it is not recorded.
-    let _in_flight = node.start_request();
-    shared.read_counters.storage_requests.add(1);
-    // Reads may be waiting for the batch, and would have been hedged after this time.
-    let response = chunk::read_blocks(&shared.storage, node, cluster_id, wire.collect(), HEDGE_MAX);
-    let outcomes = match response.await {
-        Ok(outcomes) => outcomes,
-        Err(error) => {
-            tracing::debug!(node = %node.id, %error, "cannot prefetch from a storage node");
-            if error.code != ErrorCode::Overloaded {
-                shared.storage.record_failure(node.id);
-            }
-            return Vec::new();
-        }
-    };
-    let mut valid = Vec::with_capacity(outcomes.len());
-    for (position, outcome) in batch.positions.iter().zip(outcomes) {
-        if let Ok(data) = outcome
-            && let Ok(data) = verify(shared, &ranges[*position].chunk, data).await
-        {
-            valid.push((*position, data));
+impl ChunkFetcher {
+    /// Creates the fetcher, and starts its background task.
+    pub(crate) fn start(
+        meta: Arc<MetaClient>,
+        storage: Arc<StoragePool>,
+        locator: Arc<ChunkLocator>,
+        hash_pool: HashPool,
+        counters: Arc<ReadCounters>,
+    ) -> Self {
+        let short_circuit = meta.options().short_circuit.then(|| {
+            ShortCircuitReader::start(
+                meta.clone(),
+                storage.clone(),
+                locator.clone(),
+                counters.clone(),
+            )
+        });
+        Self {
+            meta,
+            storage,
+            locator,
+            hash_pool,
+            hedge_policy: HedgePolicy::default(),
+            short_circuit,
+            counters,
         }
     }
-    valid
+
+    /// Fetches `len` bytes of `chunk` from `offset`. The range must be block-aligned or end at the end
+    /// of the chunk. A whole chunk is verified by SHA-256 if the CPU has SHA instructions; anything
+    /// else by block CRCs.
+    ///
+    /// # Errors
+    /// [`Error::ChunkLost`] if the chunk was deleted or every replica is corrupt or missing,
+    /// [`Error::CapabilityRejected`], `Unauthenticated` if the leader rejects the credentials, or
+    /// `Unavailable` if no replica was reachable before the deadline.
+    pub(crate) async fn fetch(
+        &self,
+        chunk: &ChunkRef,
+        offset: usize,
+        len: usize,
+    ) -> Result<BufferChain, Error> {
+        if let Some(local) = &self.short_circuit
+            && let Some(data) = local.read(chunk, offset, len).await
+        {
+            return Ok(data);
+        }
+        let mut stall_timeout = self.storage.stall_timeout(self.meta.options().deadline);
+        let cluster_id = self.meta.cluster_id().await?;
+        let replicas = self.locator.replicas_of(chunk).to_vec();
+        let mut fetch = ChunkFetch {
+            fetcher: self,
+            cluster_id,
+            chunk,
+            offset,
+            len,
+            replicas,
+            bad_nodes: Vec::new(),
+            is_capability_rejected: false,
+            pending: Vec::new(),
+            tried: AttemptLog::default(),
+        };
+        // If all nodes failed recently, they may have been drained and shut down. Timing out on each
+        // would cost seconds per chunk, so refresh the locations first.
+        let all_failed = fetch.replicas.iter().all(|id| {
+            self.storage
+                .get(*id)
+                .is_none_or(|node| node.failed_recently())
+        });
+        if all_failed {
+            // On timeout or error, use the old locations.
+            let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh_locations()).await;
+        }
+        let backoff_policy = BackoffPolicy {
+            initial: self.meta.options().retry.initial,
+            max: ROUND_DELAY_MAX.min(self.meta.options().retry.max),
+        };
+        let mut backoff = Backoff::new(backoff_policy);
+        let mut may_be_stale = self.meta.options().max_staleness.is_some();
+        loop {
+            match stall_timeout.wait(fetch.try_replicas()).await {
+                Ok(Some(pieces)) => return Ok(pieces),
+                Ok(None) => {}
+                Err(_) => {
+                    return Err(fetch.into_unavailable());
+                }
+            }
+            let known_replica_count = fetch.replicas.len();
+            let refreshed = stall_timeout
+                .wait(fetch.refresh_locations())
+                .await
+                .unwrap_or(Ok(false))?;
+            if fetch.is_capability_rejected {
+                return Err(Error::CapabilityRejected {
+                    chunk: chunk.id,
+                    tried: fetch.tried,
+                });
+            }
+            let has_candidates = fetch
+                .replicas
+                .iter()
+                .any(|node| !fetch.bad_nodes.contains(node));
+            if refreshed && !has_candidates {
+                if may_be_stale {
+                    // The file may have been overwritten, or the chunk moved, without the follower's
+                    // knowledge. The caller's reload of the layout depends on this too.
+                    self.meta.catch_up_with_leader().await?;
+                    may_be_stale = false;
+                    continue;
+                }
+                return Err(Error::ChunkLost {
+                    chunk: chunk.id,
+                    tried: fetch.tried,
+                });
+            }
+            if fetch.replicas.len() > known_replica_count {
+                // The chunk has moved, so try its new nodes without backoff.
+                continue;
+            }
+            let delay = backoff.next_delay(&mut rand::rng());
+            if delay >= stall_timeout.remaining() || self.meta.tasks().stop_token().is_cancelled() {
+                return Err(fetch.into_unavailable());
+            }
+            // On timeout, the next round fails.
+            let _ = stall_timeout.wait(tokio::time::sleep(delay)).await;
+        }
+    }
+
+    /// Fetches many small ranges in few requests, without retries. Returns the verified data of each
+    /// range, or `None` if its replica failed.
+    pub(crate) async fn fetch_many(&self, ranges: &[ChunkRange]) -> Vec<Option<BufferChain>> {
+        let mut fetched: Vec<_> = ranges.iter().map(|_| None).collect();
+        let Ok(cluster_id) = self.meta.cluster_id().await else {
+            return fetched;
+        };
+        let batches = self.plan_batches(ranges);
+        let requests = batches
+            .iter()
+            .map(|batch| self.read_batch(cluster_id, batch, ranges));
+        for (position, data) in join_all(requests).await.into_iter().flatten() {
+            fetched[position] = Some(data);
+        }
+        fetched
+    }
+
+    /// Assigns each range to its best replica. Ranges without a known replica are left out.
+    fn plan_batches(&self, ranges: &[ChunkRange]) -> Vec<RangeBatch> {
+        let mut batches: Vec<RangeBatch> = Vec::new();
+        for (position, range) in ranges.iter().enumerate() {
+            let replicas = self.locator.replicas_of(&range.chunk);
+            let nodes = replicas.iter().filter_map(|id| self.storage.get(*id));
+            // The id breaks ties the same way for every range, which keeps the batches few.
+            let Some(node) = nodes.min_by_key(|node| (self.storage.score(node), node.id)) else {
+                continue;
+            };
+            let with_room = batches.iter_mut().rfind(|batch| {
+                batch.node.id == node.id
+                    && batch.positions.len() < READ_BLOCKS_RANGES_MAX
+                    && batch.bytes + range.len <= FRAMED_DATA_BYTES_MAX
+            });
+            match with_room {
+                Some(batch) => {
+                    batch.positions.push(position);
+                    batch.bytes += range.len;
+                }
+                None => batches.push(RangeBatch {
+                    node,
+                    positions: vec![position],
+                    bytes: range.len,
+                }),
+            }
+        }
+        batches
+    }
+
+    /// Returns the valid ranges of a batch with their positions. A read of one of the others finds the
+    /// same failure, and then reports it and tries the other replicas.
+    async fn read_batch(
+        &self,
+        cluster_id: ClusterId,
+        batch: &RangeBatch,
+        ranges: &[ChunkRange],
+    ) -> Vec<(usize, BufferChain)> {
+        let node = &batch.node;
+        let wire = batch.positions.iter().map(|position| {
+            let range = &ranges[*position];
+            chunk::range_to_wire(&range.chunk, narrow(range.offset, range.len))
+        });
+        // The latency of a batch says little about the node, so it is not recorded.
+        let _in_flight = node.start_request();
+        self.counters.storage_requests.add(1);
+        // Reads may be waiting for the batch, and would have been hedged after this time.
+        let response =
+            chunk::read_blocks(&self.storage, node, cluster_id, wire.collect(), HEDGE_MAX);
+        let outcomes = match response.await {
+            Ok(outcomes) => outcomes,
+            Err(error) => {
+                tracing::debug!(node = %node.id, %error, "cannot prefetch from a storage node");
+                if error.code != ErrorCode::Overloaded {
+                    self.storage.record_failure(node.id);
+                }
+                return Vec::new();
+            }
+        };
+        let mut valid = Vec::with_capacity(outcomes.len());
+        for (position, outcome) in batch.positions.iter().zip(outcomes) {
+            if let Ok(data) = outcome
+                && let Ok(data) = self.verify(&ranges[*position].chunk, data).await
+            {
+                valid.push((*position, data));
+            }
+        }
+        valid
+    }
+
+    async fn read_replica(
+        &self,
+        chunk: &ChunkRef,
+        cluster_id: ClusterId,
+        node: &Arc<StorageNode>,
+        offset: usize,
+        len: usize,
+    ) -> Result<(BufferChain, Duration), RpcError> {
+        let in_flight = node.start_request();
+        let data = self
+            .request_range(chunk, cluster_id, node, narrow(offset, len))
+            .await?;
+        let latency = in_flight.record_success();
+        Ok((self.verify(chunk, data).await?, latency))
+    }
+
+    /// Reads a small range with `ReadBlocks`, and a large one with `GetChunk`.
+    async fn request_range(
+        &self,
+        chunk: &ChunkRef,
+        cluster_id: ClusterId,
+        node: &Arc<StorageNode>,
+        range: (u32, u32),
+    ) -> Result<ChunkData, RpcError> {
+        let timeout = self.meta.options().rpc_timeout;
+        if range.1 as usize <= FRAMED_DATA_BYTES_MAX {
+            self.counters.storage_requests.add(1);
+            let wire = vec![chunk::range_to_wire(chunk, range)];
+            match chunk::read_blocks(&self.storage, node, cluster_id, wire, timeout).await {
+                Ok(mut outcomes) => return outcomes.pop().expect("one for each range"),
+                // Memory or connections are scarce, and a stream needs less of both.
+                Err(error) if error.code == ErrorCode::Overloaded => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.counters.storage_requests.add(1);
+        // Boxed, so that the future of a small read stays small.
+        Box::pin(chunk::get(
+            &self.storage,
+            node,
+            cluster_id,
+            chunk,
+            range,
+            timeout,
+        ))
+        .await
+    }
+
+    /// Verifies a range that was received for `chunk`.
+    async fn verify(&self, chunk: &ChunkRef, data: ChunkData) -> Result<BufferChain, RpcError> {
+        self.counters.storage_bytes.add(data.header.length.into());
+        let corrupt = |message: String| RpcError::new(ErrorCode::Corrupt, message);
+        if data.header.chunk_length != chunk.length || *data.header.sha256 != chunk.sha256 {
+            return Err(corrupt(format!(
+                "the node has different content ({} bytes) under this chunk id",
+                data.header.chunk_length
+            )));
+        }
+        let pieces = BufferChain::new(data.pieces);
+        // The header has the expected SHA-256, so its block CRCs belong to the right chunk.
+        if data.header.length == chunk.length && checksum::sha256_is_fast() {
+            if self.hash_pool.sha256(pieces.as_slice()).await != chunk.sha256 {
+                return Err(corrupt(
+                    "the data does not match the chunk's SHA-256".into(),
+                ));
+            }
+        } else {
+            check_blocks(data.header.block_crc32c, pieces.as_slice())
+                .map_err(|error| corrupt(error.to_string()))?;
+        }
+        Ok(pieces)
+    }
 }
 
 /// State of fetching one range.
 struct ChunkFetch<'a> {
-    shared: &'a Arc<ClientInner>,
+    fetcher: &'a ChunkFetcher,
     cluster_id: ClusterId,
     chunk: &'a ChunkRef,
     offset: usize,
@@ -190,126 +405,25 @@ impl PendingRead {
     }
 }
 
-/// Fetches `len` bytes of `chunk` from `offset`. The range must be block-aligned or end at the end
-/// of the chunk. A whole chunk is verified by SHA-256 if the CPU has SHA instructions; anything
-/// else by block CRCs.
-///
-/// # Errors
-/// [`Error::ChunkLost`] if the chunk was deleted or every replica is corrupt or missing,
-/// [`Error::CapabilityRejected`], `Unauthenticated` if the leader rejects the credentials, or
-/// `Unavailable` if no replica was reachable before the deadline.
-pub(crate) async fn fetch(
-    shared: &Arc<ClientInner>,
-    chunk: &ChunkRef,
-    offset: usize,
-    len: usize,
-) -> Result<BufferChain, Error> {
-    if let Some(local) = &shared.short_circuit
-        && let Some(data) = local.read(shared, chunk, offset, len).await
-    {
-        return Ok(data);
-    }
-    let mut stall_timeout = shared.storage.stall_timeout(shared.options.deadline);
-    let (cluster_id, _) = shared.cluster_info().await?;
-    let replicas = shared.locations.replicas_of(chunk).to_vec();
-    let mut fetch = ChunkFetch {
-        shared,
-        cluster_id,
-        chunk,
-        offset,
-        len,
-        replicas,
-        bad_nodes: Vec::new(),
-        is_capability_rejected: false,
-        pending: Vec::new(),
-        tried: AttemptLog::default(),
-    };
-    // If all nodes failed recently, they may have been drained and shut down. Timing out on each
-    // would cost seconds per chunk, so refresh the locations first.
-    let all_failed = fetch.replicas.iter().all(|id| {
-        shared
-            .storage
-            .get(*id)
-            .is_none_or(|node| node.failed_recently())
-    });
-    if all_failed {
-        // On timeout or error, use the old locations.
-        let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh_locations()).await;
-    }
-    let backoff_policy = BackoffPolicy {
-        initial: shared.options.retry.initial,
-        max: ROUND_DELAY_MAX.min(shared.options.retry.max),
-    };
-    let mut backoff = Backoff::new(backoff_policy);
-    let mut may_be_stale = shared.options.max_staleness.is_some();
-    loop {
-        match stall_timeout.wait(fetch.try_replicas()).await {
-            Ok(Some(pieces)) => return Ok(pieces),
-            Ok(None) => {}
-            Err(_) => {
-                return Err(fetch.into_unavailable());
-            }
-        }
-        let known_replica_count = fetch.replicas.len();
-        let refreshed = stall_timeout
-            .wait(fetch.refresh_locations())
-            .await
-            .unwrap_or(Ok(false))?;
-        if fetch.is_capability_rejected {
-            return Err(Error::CapabilityRejected {
-                chunk: chunk.id,
-                tried: fetch.tried,
-            });
-        }
-        let has_candidates = fetch
-            .replicas
-            .iter()
-            .any(|node| !fetch.bad_nodes.contains(node));
-        if refreshed && !has_candidates {
-            if may_be_stale {
-                // The file may have been overwritten, or the chunk moved, without the follower's
-                // knowledge. The caller's reload of the layout depends on this too.
-                shared.meta.catch_up_with_leader().await?;
-                may_be_stale = false;
-                continue;
-            }
-            return Err(Error::ChunkLost {
-                chunk: chunk.id,
-                tried: fetch.tried,
-            });
-        }
-        if fetch.replicas.len() > known_replica_count {
-            // The chunk has moved, so try its new nodes without backoff.
-            continue;
-        }
-        let delay = backoff.next_delay(&mut rand::rng());
-        if delay >= stall_timeout.remaining() || shared.meta.stop.is_cancelled() {
-            return Err(fetch.into_unavailable());
-        }
-        // On timeout, the next round fails.
-        let _ = stall_timeout.wait(tokio::time::sleep(delay)).await;
-    }
-}
-
 impl ChunkFetch<'_> {
     /// Tries the replicas, best first, until one returns valid data.
     async fn try_replicas(&mut self) -> Option<BufferChain> {
         let mut queue = self.candidates();
         let mut running = FuturesUnordered::new();
-        let hedge_policy = &self.shared.hedge_policy;
+        let hedge_policy = &self.fetcher.hedge_policy;
         let hedge_delay = hedge_policy.delay_while_stalled(self.len);
         let first = queue.pop_front()?;
         self.pending = vec![PendingRead::new(first.clone())];
         running.push(self.attempt(first));
         loop {
             let checked_at = Instant::now();
-            let traffic_bytes_before = self.shared.storage.traffic.bytes();
+            let traffic_bytes_before = self.fetcher.storage.traffic.bytes();
             tokio::select! {
                 Some((node, outcome)) = running.next() => {
                     self.pending.retain(|other| other.node.id != node.id);
                     match outcome {
                         Ok((pieces, latency)) => {
-                            self.shared.hedge_policy.record(self.len, latency);
+                            self.fetcher.hedge_policy.record(self.len, latency);
                             // Penalize the slower nodes, or they would be tried first again.
                             self.pending.iter().for_each(|slow| slow.node.record_hedge_loss(slow.sent_at.elapsed()));
                             return Some(pieces);
@@ -326,7 +440,7 @@ impl ChunkFetch<'_> {
                     }
                 }
                 () = tokio::time::sleep(hedge_delay), if !queue.is_empty() => {
-                    let is_busy = self.shared.storage.traffic.was_busy(traffic_bytes_before, checked_at.elapsed());
+                    let is_busy = self.fetcher.storage.traffic.was_busy(traffic_bytes_before, checked_at.elapsed());
                     if !(is_busy && self.may_be_queued())
                         && hedge_policy.try_acquire_credit()
                         && let Some(next) = queue.pop_front()
@@ -343,7 +457,7 @@ impl ChunkFetch<'_> {
     /// link.
     fn may_be_queued(&mut self) -> bool {
         let hedge_delay = self
-            .shared
+            .fetcher
             .hedge_policy
             .delay_while_receiving(self.len)
             .unwrap_or(HEDGE_MAX * 4);
@@ -359,10 +473,10 @@ impl ChunkFetch<'_> {
             .iter()
             .filter(|id| !self.bad_nodes.contains(id));
         let mut nodes: Vec<_> = nodes
-            .filter_map(|id| self.shared.storage.get(*id))
+            .filter_map(|id| self.fetcher.storage.get(*id))
             .collect();
         let preferred = preferred_replica(self.chunk.id, &self.replicas);
-        nodes.sort_by_cached_key(|node| match self.shared.storage.score(node) {
+        nodes.sort_by_cached_key(|node| match self.fetcher.storage.score(node) {
             score if Some(node.id) == preferred => score.preferred(),
             score => score,
         });
@@ -374,11 +488,13 @@ impl ChunkFetch<'_> {
         match error.code {
             ErrorCode::Corrupt | ErrorCode::ChunkMissing => {
                 self.bad_nodes.push(node.id);
-                spawn_bad_replica_report(self.shared, self.chunk, node.id, error);
+                self.fetcher
+                    .locator
+                    .report_later(self.chunk, node.id, error);
             }
             code if rejects_capability(code) => self.is_capability_rejected = true,
             _ => {
-                self.shared.storage.record_failure(node.id);
+                self.fetcher.storage.record_failure(node.id);
                 tracing::debug!(node = %node.id, %error, chunk = %self.chunk.id, "cannot read a replica");
             }
         }
@@ -389,7 +505,7 @@ impl ChunkFetch<'_> {
     /// # Errors
     /// The leader does not accept the credentials, so further attempts are pointless.
     async fn refresh_locations(&mut self) -> Result<bool, Error> {
-        let current_replicas = match locate(self.shared, self.chunk).await {
+        let current_replicas = match self.fetcher.locator.locate(self.chunk).await {
             Ok(current_replicas) => current_replicas,
             Err(error) if error.code() == ErrorCode::NotFound => Replicas::new(),
             Err(error) if error.code() == ErrorCode::Unauthenticated => return Err(error),
@@ -435,13 +551,15 @@ impl<'a> ChunkFetch<'a> {
         node: Arc<StorageNode>,
     ) -> impl Future<Output = (Arc<StorageNode>, Result<(BufferChain, Duration), RpcError>)> + use<'a>
     {
-        let shared = self.shared;
+        let fetcher = self.fetcher;
         let chunk = self.chunk;
         let cluster_id = self.cluster_id;
         let offset = self.offset;
         let len = self.len;
         async move {
-            let outcome = read_replica(shared, chunk, cluster_id, &node, offset, len).await;
+            let outcome = fetcher
+                .read_replica(chunk, cluster_id, &node, offset, len)
+                .await;
             (node, outcome)
         }
     }
@@ -463,20 +581,6 @@ fn rejects_capability(code: ErrorCode) -> bool {
     )
 }
 
-async fn read_replica(
-    shared: &Arc<ClientInner>,
-    chunk: &ChunkRef,
-    cluster_id: ClusterId,
-    node: &Arc<StorageNode>,
-    offset: usize,
-    len: usize,
-) -> Result<(BufferChain, Duration), RpcError> {
-    let in_flight = node.start_request();
-    let data = request_range(shared, chunk, cluster_id, node, narrow(offset, len)).await?;
-    let latency = in_flight.record_success();
-    Ok((verify(shared, chunk, data).await?, latency))
-}
-
 fn narrow(offset: usize, len: usize) -> (u32, u32) {
     (
         u32::try_from(offset).expect("within a chunk"),
@@ -484,129 +588,8 @@ fn narrow(offset: usize, len: usize) -> (u32, u32) {
     )
 }
 
-/// Reads a small range with `ReadBlocks`, and a large one with `GetChunk`.
-async fn request_range(
-    shared: &ClientInner,
-    chunk: &ChunkRef,
-    cluster_id: ClusterId,
-    node: &Arc<StorageNode>,
-    range: (u32, u32),
-) -> Result<ChunkData, RpcError> {
-    let timeout = shared.options.rpc_timeout;
-    if range.1 as usize <= FRAMED_DATA_BYTES_MAX {
-        shared.read_counters.storage_requests.add(1);
-        let wire = vec![chunk::range_to_wire(chunk, range)];
-        match chunk::read_blocks(&shared.storage, node, cluster_id, wire, timeout).await {
-            Ok(mut outcomes) => return outcomes.pop().expect("one for each range"),
-            // Memory or connections are scarce, and a stream needs less of both.
-            Err(error) if error.code == ErrorCode::Overloaded => {}
-            Err(error) => return Err(error),
-        }
-    }
-    shared.read_counters.storage_requests.add(1);
-    // Boxed, so that the future of a small read stays small.
-    Box::pin(chunk::get(
-        &shared.storage,
-        node,
-        cluster_id,
-        chunk,
-        range,
-        timeout,
-    ))
-    .await
-}
-
-/// Verifies a range that was received for `chunk`.
-async fn verify(
-    shared: &ClientInner,
-    chunk: &ChunkRef,
-    data: ChunkData,
-) -> Result<BufferChain, RpcError> {
-    shared
-        .read_counters
-        .storage_bytes
-        .add(data.header.length.into());
-    let corrupt = |message: String| RpcError::new(ErrorCode::Corrupt, message);
-    if data.header.chunk_length != chunk.length || *data.header.sha256 != chunk.sha256 {
-        return Err(corrupt(format!(
-            "the node has different content ({} bytes) under this chunk id",
-            data.header.chunk_length
-        )));
-    }
-    let pieces = BufferChain::new(data.pieces);
-    // The header has the expected SHA-256, so its block CRCs belong to the right chunk.
-    if data.header.length == chunk.length && checksum::sha256_is_fast() {
-        if shared.hash_pool.sha256(pieces.as_slice()).await != chunk.sha256 {
-            return Err(corrupt(
-                "the data does not match the chunk's SHA-256".into(),
-            ));
-        }
-    } else {
-        check_blocks(data.header.block_crc32c, pieces.as_slice())
-            .map_err(|error| corrupt(error.to_string()))?;
-    }
-    Ok(pieces)
-}
-
 fn check_blocks(crcs: Vec<u32>, pieces: &[Bytes]) -> Result<(), checksum::BlockMismatch> {
     let mut verifier = BlockVerifier::new(crcs);
     pieces.iter().try_for_each(|piece| verifier.update(piece))?;
     verifier.finish()
-}
-
-/// Reports a corrupt or missing replica to the leader, unless it was reported recently.
-pub(super) fn spawn_bad_replica_report(
-    shared: &Arc<ClientInner>,
-    chunk: &ChunkRef,
-    node: NodeId,
-    error: &RpcError,
-) {
-    let key = (chunk.id, node.0);
-    let mut reported = shared.reported_replicas.lock();
-    if reported
-        .get(&key)
-        .is_some_and(|at| at.elapsed() < REPORT_INTERVAL)
-    {
-        return;
-    }
-    reported.put(key, Instant::now());
-    drop(reported);
-    let shared = shared.clone();
-    let chunk = chunk.clone();
-    let error = error.clone();
-    shared.meta.tasks.clone().spawn(async move {
-        if let Err(error) = report_bad_replica(&shared, &chunk, node, error).await {
-            // A later read may report it again.
-            tracing::debug!(%error, "cannot report a bad replica");
-            shared.reported_replicas.lock().pop(&key);
-        }
-    });
-}
-
-async fn report_bad_replica(
-    shared: &Arc<ClientInner>,
-    chunk: &ChunkRef,
-    node: NodeId,
-    error: RpcError,
-) -> Result<(), Error> {
-    let missing = error.code == ErrorCode::ChunkMissing;
-    if missing && !locate(shared, chunk).await?.contains(&node) {
-        tracing::debug!(chunk = %chunk.id, %node, "the chunk was deleted or has moved to other nodes");
-        return Ok(());
-    }
-    tracing::warn!(chunk = %chunk.id, %node, %error, "found a bad replica; reading another one");
-    let request = v1::ReportCorruptionRequest {
-        chunk_id: convert::id_bytes(chunk.id.as_bytes()),
-        node_id: node.0,
-        reason: error.message,
-        missing,
-        capability: convert::capability_to_wire(chunk.capability),
-    };
-    shared
-        .meta
-        .call("report a bad replica", request, |c, q| async move {
-            metadata_service(c).report_corruption(q).await
-        })
-        .await
-        .map(drop)
 }

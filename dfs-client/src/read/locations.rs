@@ -1,41 +1,56 @@
-//! Cache of the current locations of chunks that have moved.
+//! Finds out where chunks are, and reports replicas that are not what the metadata says.
 //!
 //! A layout lists the replicas at the time it was fetched. Drain and rebalance may move them
 //! while the file stays open.
 
-use std::{num::NonZeroUsize, sync::Arc};
+use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc, time::Duration};
 
 use dfs_common::{
-    ChunkId, ChunkRef,
-    layout::{Layout, Replicas},
+    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId,
+    layout::{LAYOUT_BATCH_FILES_MAX, Layout, Replicas},
 };
-use dfs_proto::{convert, v1};
-use dfs_rpc::leader::metadata_service;
+use dfs_proto::{
+    convert::{self, NodeAddress},
+    status::RpcError,
+    v1,
+};
 use lru::LruCache;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use crate::{Error, client::ClientInner};
+use crate::{
+    Error, FileLayout, chunk,
+    meta_client::{MetaClient, Retry, Route},
+    storage_pool::StoragePool,
+    types::required_attr,
+};
 
 /// Cache capacity in chunks. Covers 64 GiB of 4 MiB chunks in 2 MB of memory.
 const MOVED_MAX: NonZeroUsize = NonZeroUsize::new(16 << 10).expect("not zero");
+/// Number of bad replicas whose last report is remembered.
+const REPORTED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
+/// Minimum interval between reports of the same bad replica. Reports are repeated because the
+/// replacement replica may be corrupt too, or the leader may have failed before recording the first
+/// report.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Latest known replicas of chunks that were not found where their layout says.
 #[derive(Debug)]
-pub(crate) struct LocationCache(Mutex<LruCache<ChunkId, Replicas>>);
+struct LocationCache(Mutex<LruCache<ChunkId, Replicas>>);
 
 impl LocationCache {
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         Self(Mutex::new(LruCache::new(MOVED_MAX)))
     }
 
     /// Returns the latest known replicas of `chunk`.
-    pub(super) fn replicas_of(&self, chunk: &ChunkRef) -> Replicas {
+    fn replicas_of(&self, chunk: &ChunkRef) -> Replicas {
         let mut moved = self.0.lock();
         moved.get(&chunk.id).unwrap_or(&chunk.replicas).clone()
     }
 
     /// Updates cached entries from a freshly fetched layout.
-    pub(crate) fn update_from(&self, layout: &Layout) {
+    fn update_from(&self, layout: &Layout) {
         let mut moved = self.0.lock();
         if moved.is_empty() {
             return;
@@ -48,47 +63,222 @@ impl LocationCache {
     }
 }
 
-/// Fetches the replica locations of a chunk from the leader and caches them.
-///
-/// # Errors
-/// `NotFound` if the chunk has been deleted, or the deadline expired.
-pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: &ChunkRef) -> Result<Replicas, Error> {
-    let request = v1::GetChunkLocationsRequest {
-        chunk_ids: vec![convert::id_bytes(chunk.id.as_bytes())],
-        capabilities: vec![convert::capability_to_wire(chunk.capability)],
-        ..v1::GetChunkLocationsRequest::default()
-    };
-    let response = shared
-        .meta
-        .read(
-            &format!("locate chunk {}", chunk.id),
-            request,
-            |c, q| async move { metadata_service(c).get_chunk_locations(q).await },
-        )
-        .await?;
-    shared.storage.update_nodes(
-        response
-            .nodes
-            .into_iter()
-            .map(TryInto::try_into)
-            .collect::<Result<_, _>>()?,
-    );
-    let found = response
-        .chunks
-        .iter()
-        .find(|found| *found.chunk_id == *chunk.id.as_bytes());
-    let replicas = found
-        .map(|found| convert::replicas(&found.replicas))
-        .unwrap_or_default();
-    if !replicas.is_empty() {
-        shared.locations.0.lock().put(chunk.id, replicas.clone());
+/// The response to a layout request.
+pub(crate) struct LayoutPage {
+    pub(crate) attr: Attr,
+    /// `None` if the file has the data version that the request excluded.
+    pub(crate) layout: Option<Layout>,
+    pub(crate) nodes: Vec<NodeAddress>,
+}
+
+/// Fetches layouts and replica locations. The node addresses in every response go to the storage
+/// pool, so that the nodes of a known chunk can be reached.
+pub(crate) struct ChunkLocator {
+    meta: Arc<MetaClient>,
+    storage: Arc<StoragePool>,
+    moved: LocationCache,
+    /// When each bad replica was last reported.
+    reported: Mutex<LruCache<(ChunkId, NodeId), Instant>>,
+}
+
+impl ChunkLocator {
+    pub(crate) fn new(meta: Arc<MetaClient>, storage: Arc<StoragePool>) -> Self {
+        Self {
+            meta,
+            storage,
+            moved: LocationCache::new(),
+            reported: Mutex::new(LruCache::new(REPORTED_MAX)),
+        }
     }
-    Ok(replicas)
+
+    /// Fetches up to `limit` extents of a file from `offset` on, unless the file has the data
+    /// version `unless_data_version`.
+    pub(crate) async fn layout_page(
+        &self,
+        ino: InodeId,
+        offset: u64,
+        limit: u32,
+        unless_data_version: Option<u64>,
+    ) -> Result<LayoutPage, Error> {
+        let operation = format!("get the layout of inode {ino}");
+        let request = || v1::GetLayoutRequest {
+            ino: ino.0,
+            offset,
+            limit: limit.clamp(1, 4096),
+            unless_data_version,
+        };
+        let call = self
+            .meta
+            .call(Route::Read, Retry::UntilDeadline, &operation, request);
+        let response = call.await?;
+        let attr = required_attr(response.attr)?;
+        if unless_data_version == Some(attr.data_version) {
+            return Ok(LayoutPage {
+                attr,
+                layout: None,
+                nodes: Vec::new(),
+            });
+        }
+        let layout = response
+            .layout
+            .filter(|layout| (layout.start..layout.end).contains(&offset))
+            .ok_or(Error::MissingField { field: "layout" })?;
+        let (layout, nodes) = convert::layout(layout)?;
+        self.storage.update_nodes(nodes.clone());
+        self.moved.update_from(&layout);
+        Ok(LayoutPage {
+            attr,
+            layout: Some(layout),
+            nodes,
+        })
+    }
+
+    /// See [`Client::small_layouts`](crate::Client::small_layouts).
+    pub(crate) async fn small_layouts(&self, inodes: &[InodeId]) -> Result<Vec<FileLayout>, Error> {
+        let operation = "get the layouts of files";
+        let mut layouts = Vec::with_capacity(inodes.len());
+        for batch in inodes.chunks(LAYOUT_BATCH_FILES_MAX) {
+            let request = || v1::GetLayoutsRequest {
+                inodes: batch.iter().map(|ino| ino.0).collect(),
+            };
+            let call = self
+                .meta
+                .call(Route::Read, Retry::UntilDeadline, operation, request);
+            let response = call.await?;
+            self.storage.update_from_wire(response.nodes)?;
+            for file in response.files {
+                let wire = file.layout.ok_or(Error::MissingField { field: "layout" })?;
+                let (layout, _) = convert::layout(wire)?;
+                self.moved.update_from(&layout);
+                layouts.push(FileLayout::new(required_attr(file.attr)?, layout));
+            }
+        }
+        Ok(layouts)
+    }
+
+    /// Returns the latest known replicas of `chunk`.
+    pub(super) fn replicas_of(&self, chunk: &ChunkRef) -> Replicas {
+        self.moved.replicas_of(chunk)
+    }
+
+    /// Fetches the replica locations of a chunk and caches them.
+    ///
+    /// # Errors
+    /// `NotFound` if the chunk has been deleted, or the deadline expired.
+    pub(super) async fn locate(&self, chunk: &ChunkRef) -> Result<Replicas, Error> {
+        let operation = format!("locate chunk {}", chunk.id);
+        let request = || v1::GetChunkLocationsRequest {
+            chunk_ids: vec![convert::id_bytes(chunk.id.as_bytes())],
+            capabilities: vec![convert::capability_to_wire(chunk.capability)],
+            ..v1::GetChunkLocationsRequest::default()
+        };
+        let call = self
+            .meta
+            .call(Route::Read, Retry::UntilDeadline, &operation, request);
+        let response = call.await?;
+        self.storage.update_from_wire(response.nodes)?;
+        let found = response
+            .chunks
+            .iter()
+            .find(|found| *found.chunk_id == *chunk.id.as_bytes());
+        let replicas = found
+            .map(|found| convert::replicas(&found.replicas))
+            .unwrap_or_default();
+        if !replicas.is_empty() {
+            self.moved.0.lock().put(chunk.id, replicas.clone());
+        }
+        Ok(replicas)
+    }
+
+    /// Fetches the addresses of `nodes`. Returns the current write quorum of `subvolume`.
+    pub(crate) async fn locate_nodes(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        subvolume: SubvolumeId,
+    ) -> Result<u32, Error> {
+        let operation = "locate storage nodes";
+        let request = || v1::GetChunkLocationsRequest {
+            node_ids: nodes.iter().map(|node| node.0).collect(),
+            subvolume: subvolume.0,
+            ..v1::GetChunkLocationsRequest::default()
+        };
+        let call = self
+            .meta
+            .call(Route::Leader, Retry::UntilDeadline, operation, request);
+        let response = call.await?;
+        self.storage.update_from_wire(response.nodes)?;
+        Ok(response.write_quorum)
+    }
+
+    /// Returns, for each of `chunks`, whether the node `id` has a replica.
+    ///
+    /// # Errors
+    /// The node is unknown or unresponsive, or has rejected a capability.
+    pub(crate) async fn stat(
+        &self,
+        id: NodeId,
+        chunks: &[&ChunkRef],
+    ) -> Result<Vec<bool>, RpcError> {
+        let node = self.storage.get(id).ok_or(ErrorCode::NotFound)?;
+        chunk::stat(
+            &self.storage,
+            &node,
+            chunks,
+            self.meta.options().rpc_timeout,
+        )
+        .await
+    }
+
+    /// Reports a corrupt or missing replica to the leader in the background, unless it was reported
+    /// recently.
+    pub(super) fn report_later(self: &Arc<Self>, chunk: &ChunkRef, node: NodeId, error: &RpcError) {
+        let key = (chunk.id, node);
+        let mut reported = self.reported.lock();
+        if reported
+            .get(&key)
+            .is_some_and(|at| at.elapsed() < REPORT_INTERVAL)
+        {
+            return;
+        }
+        reported.put(key, Instant::now());
+        drop(reported);
+        let locator = self.clone();
+        let chunk = chunk.clone();
+        let error = error.clone();
+        self.meta.tasks().spawn(async move {
+            if let Err(error) = locator.report(&chunk, node, &error).await {
+                // A later read may report it again.
+                tracing::debug!(%error, "cannot report a bad replica");
+                locator.reported.lock().pop(&key);
+            }
+        });
+    }
+
+    async fn report(&self, chunk: &ChunkRef, node: NodeId, error: &RpcError) -> Result<(), Error> {
+        let missing = error.code == ErrorCode::ChunkMissing;
+        if missing && !self.locate(chunk).await?.contains(&node) {
+            tracing::debug!(chunk = %chunk.id, %node, "the chunk was deleted or has moved to other nodes");
+            return Ok(());
+        }
+        tracing::warn!(chunk = %chunk.id, %node, %error, "found a bad replica; reading another one");
+        let operation = "report a bad replica";
+        let request = || v1::ReportCorruptionRequest {
+            chunk_id: convert::id_bytes(chunk.id.as_bytes()),
+            node_id: node.0,
+            reason: error.message.clone(),
+            missing,
+            capability: convert::capability_to_wire(chunk.capability),
+        };
+        let call = self
+            .meta
+            .call(Route::Leader, Retry::UntilDeadline, operation, request);
+        call.await.map(drop)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::NodeId;
+
     use dfs_common::credential::Capability;
 
     use super::*;

@@ -6,12 +6,15 @@ use bytes::Bytes;
 use dfs_common::{ChunkId, ChunkRef};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{blocks::fetch_blocks, buffer_chain::BufferChain, window::GAP_BYTES_MAX};
+use super::{
+    blocks::ChunkReader,
+    buffer_chain::BufferChain,
+    span::{Span, SpanData},
+    window::GAP_BYTES_MAX,
+};
 use crate::{
     Error,
-    budget::ReadPermit,
-    client::ClientInner,
-    file::{Span, SpanData},
+    budget::{ClientMemory, ReadPermit},
 };
 
 /// Maximum number of concurrent requests for one set of spans.
@@ -28,7 +31,8 @@ impl FetchedRanges {
     /// Fetches the spans that are stored in chunks. The caller has already acquired `reserved_bytes`
     /// of the memory budget.
     pub(super) async fn fetch(
-        shared: &Arc<ClientInner>,
+        reader: &ChunkReader,
+        budget: &Arc<ClientMemory>,
         spans: Vec<&Span>,
         reserved_bytes: u64,
     ) -> Result<Self, Error> {
@@ -37,12 +41,10 @@ impl FetchedRanges {
             .iter()
             .map(|(_, range)| range.end - range.start)
             .sum();
-        let memory = shared
-            .budget
-            .acquire_for_read(bytes.saturating_sub(reserved_bytes));
+        let memory = budget.acquire_for_read(bytes.saturating_sub(reserved_bytes));
         let fetches: Vec<_> = requests
             .into_iter()
-            .map(|(chunk, range)| fetch_range(shared, chunk, range))
+            .map(|(chunk, range)| fetch_range(reader, chunk, range))
             .collect();
         let ranges = stream::iter(fetches)
             .buffer_unordered(REQUESTS_MAX)
@@ -93,11 +95,11 @@ fn plan_requests(spans: &[&Span]) -> Vec<(Arc<ChunkRef>, Range<u64>)> {
 }
 
 async fn fetch_range(
-    shared: &Arc<ClientInner>,
+    reader: &ChunkReader,
     chunk: Arc<ChunkRef>,
     range: Range<u64>,
 ) -> Result<((ChunkId, u64), BufferChain), Error> {
     let length = (range.end - range.start) as usize;
-    let pieces = fetch_blocks(shared, &chunk, range.start as usize, length).await?;
+    let pieces = reader.read(&chunk, range.start as usize, length).await?;
     Ok(((chunk.id, range.start), BufferChain::new(pieces)))
 }

@@ -3,8 +3,15 @@
 //! Batches are scheduled by file offset and do not overlap. Their data is looked up by chunk, so a
 //! batch needs no invalidation when the file changes: it merely stops being useful.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
+use bytes::Bytes;
+use dfs_common::ErrorCode;
 use dfs_rpc::request_id;
 use parking_lot::Mutex;
 use tokio::{
@@ -14,14 +21,15 @@ use tokio::{
 };
 
 use super::{
+    blocks::ChunkReader,
     ranges::FetchedRanges,
+    span::{Span, SpanData, SpanSource},
     window::{AccessPattern, AccessTracker},
 };
 use crate::{
-    ClusterFile, Error,
-    budget::ReadPermit,
-    client::ClientInner,
-    file::{Span, SpanData},
+    Error,
+    budget::{ClientMemory, ReadPermit},
+    meta_client::MetaClient,
 };
 
 /// Largest batch, in bytes. Larger chunks are fetched in several parts, which are verified by block
@@ -32,11 +40,13 @@ const BATCH_BYTES_MAX: u64 = 4 << 20;
 const FIRST_FETCH_BYTES: u64 = 256 << 10;
 /// Idle time after which a reader frees its batches.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which idle readers are looked for.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(2);
 
 type BatchResult = Result<Arc<FetchedRanges>, Error>;
 
 /// A fetch of a range of the file. Dropping it cancels the fetch and frees its memory.
-pub(super) struct Batch {
+struct Batch {
     range: Range<u64>,
     started: Instant,
     result: watch::Receiver<Option<BatchResult>>,
@@ -45,34 +55,9 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Starts the fetch, after acquiring a permit from `queue` if one is given.
-    fn start(
-        file: &ClusterFile,
-        range: Range<u64>,
-        memory: ReadPermit,
-        queue: Option<Arc<Semaphore>>,
-    ) -> Arc<Self> {
-        let (sender, result) = watch::channel(None);
-        let fetch = fetch_batch(file.clone(), range.clone(), queue);
-        let task = file
-            .shared()
-            .meta
-            .tasks
-            .spawn(request_id::propagate(async move {
-                sender.send_replace(Some(fetch.await));
-            }));
-        Arc::new(Self {
-            range,
-            started: Instant::now(),
-            result,
-            task: task.abort_handle(),
-            _memory: memory,
-        })
-    }
-
     /// Returns whether the fetch started before `moment`, and so times out earlier than a read that
     /// started then.
-    pub(super) fn started_before(&self, moment: Instant) -> bool {
+    fn started_before(&self, moment: Instant) -> bool {
         self.started < moment
     }
 
@@ -84,7 +69,7 @@ impl Batch {
         matches!(*self.result.borrow(), Some(Err(_)))
     }
 
-    pub(super) async fn wait(&self) -> BatchResult {
+    async fn wait(&self) -> BatchResult {
         let mut receiver = self.result.clone();
         let result = receiver.wait_for(Option::is_some).await.ok();
         let result = result.and_then(|result| result.clone());
@@ -100,50 +85,184 @@ impl Drop for Batch {
     }
 }
 
-async fn fetch_batch(
-    file: ClusterFile,
-    range: Range<u64>,
-    queue: Option<Arc<Semaphore>>,
-) -> BatchResult {
-    let _permit = match queue {
-        Some(queue) => queue.acquire_owned().await.ok(),
-        None => None,
-    };
-    let reserved_bytes = range.end - range.start;
-    let mut spans = file.resolve(range).await?;
-    spans.retain(is_remote);
-    let ranges =
-        FetchedRanges::fetch(file.shared(), spans.iter().collect(), reserved_bytes).await?;
-    Ok(Arc::new(ranges))
-}
-
 fn is_remote(span: &Span) -> bool {
     matches!(span.data, SpanData::Chunk(..))
 }
 
+/// What the readers of one client share: the chunk reader and the memory budget.
+pub(crate) struct ReadAheadPool {
+    meta: Arc<MetaClient>,
+    chunks: ChunkReader,
+    budget: Arc<ClientMemory>,
+    readers: Mutex<Vec<Weak<ReadAhead>>>,
+}
+
+impl ReadAheadPool {
+    /// Creates the pool, and starts the task that frees the batches of idle readers.
+    pub(crate) fn start(
+        meta: Arc<MetaClient>,
+        chunks: ChunkReader,
+        budget: Arc<ClientMemory>,
+    ) -> Arc<Self> {
+        let pool = Arc::new(Self {
+            meta,
+            chunks,
+            budget,
+            readers: Mutex::default(),
+        });
+        let prune = Box::pin(Self::prune_idle_readers(Arc::downgrade(&pool)));
+        pool.meta.tasks().spawn_until_stopped(prune);
+        pool
+    }
+
+    pub(crate) fn chunks(&self) -> &ChunkReader {
+        &self.chunks
+    }
+
+    async fn prune_idle_readers(pool: Weak<Self>) {
+        loop {
+            tokio::time::sleep(PRUNE_INTERVAL).await;
+            let Some(pool) = pool.upgrade() else {
+                return;
+            };
+            pool.readers.lock().retain(|reader| {
+                let reader = reader.upgrade();
+                reader.inspect(|reader| reader.prune()).is_some()
+            });
+        }
+    }
+
+    /// Starts the fetch of `range` of `file`, after acquiring a permit from `queue` if one is given.
+    fn start_batch(
+        self: &Arc<Self>,
+        file: &impl SpanSource,
+        range: Range<u64>,
+        memory: ReadPermit,
+        queue: Option<Arc<Semaphore>>,
+    ) -> Arc<Batch> {
+        let (sender, result) = watch::channel(None);
+        let fetch = self.clone().fetch_batch(file.clone(), range.clone(), queue);
+        let task = self.meta.tasks().spawn(request_id::propagate(async move {
+            sender.send_replace(Some(fetch.await));
+        }));
+        Arc::new(Batch {
+            range,
+            started: Instant::now(),
+            result,
+            task: task.abort_handle(),
+            _memory: memory,
+        })
+    }
+
+    async fn fetch_batch(
+        self: Arc<Self>,
+        file: impl SpanSource,
+        range: Range<u64>,
+        queue: Option<Arc<Semaphore>>,
+    ) -> BatchResult {
+        let _permit = match queue {
+            Some(queue) => queue.acquire_owned().await.ok(),
+            None => None,
+        };
+        let reserved_bytes = range.end - range.start;
+        let spans = file.resolve(range).await?;
+        let remote = spans.iter().filter(|span| is_remote(span)).collect();
+        let ranges =
+            FetchedRanges::fetch(&self.chunks, &self.budget, remote, reserved_bytes).await?;
+        Ok(Arc::new(ranges))
+    }
+}
+
+/// Reads the spans of one reader, and fetches ahead of them.
 pub(crate) struct ReadAhead {
+    pool: Arc<ReadAheadPool>,
     state: Mutex<ReadAheadState>,
 }
 
 impl ReadAhead {
-    pub(super) fn new(shared: &Arc<ClientInner>) -> Arc<Self> {
-        let batch_bytes = BATCH_BYTES_MAX.min(shared.settings().chunk_size.into());
+    pub(crate) fn new(pool: &Arc<ReadAheadPool>) -> Arc<Self> {
+        let options = pool.meta.options();
+        let batch_bytes = BATCH_BYTES_MAX.min(pool.meta.settings().chunk_size.into());
         let state = ReadAheadState {
-            tracker: AccessTracker::new(2 * batch_bytes, shared.options.read_ahead_max_bytes),
+            pool: pool.clone(),
+            tracker: AccessTracker::new(2 * batch_bytes, options.read_ahead_max_bytes),
             batches: BTreeMap::new(),
             batch_bytes,
-            queue: Arc::new(Semaphore::new(shared.options.parallel_downloads.max(1))),
+            queue: Arc::new(Semaphore::new(options.parallel_downloads.max(1))),
             last_read_at: Instant::now(),
         };
         let read_ahead = Arc::new(Self {
+            pool: pool.clone(),
             state: Mutex::new(state),
         });
-        shared.register_reader(&read_ahead);
+        pool.readers.lock().push(Arc::downgrade(&read_ahead));
         read_ahead
     }
 
+    /// Returns the verified data of `spans`, which are consecutive spans of `file`.
+    pub(crate) async fn read(
+        &self,
+        file: &impl SpanSource,
+        spans: &[Span],
+    ) -> Result<Vec<Bytes>, Error> {
+        let started = Instant::now();
+        let batches = self.observe(file, spans);
+        // A random read usually lies within one chunk, and needs no planning or reassembly.
+        if batches.is_empty()
+            && let [span] = spans
+            && let SpanData::Chunk(chunk, offset) = &span.data
+        {
+            let _memory = self.pool.budget.acquire_for_read(span.length);
+            return self
+                .pool
+                .chunks
+                .read(chunk, *offset as usize, span.length as usize)
+                .await;
+        }
+        self.assemble(spans, batches, started).await
+    }
+
+    /// Reads `spans` from `batches`, and fetches whatever they lack. The read began at `started`.
+    async fn assemble(
+        &self,
+        spans: &[Span],
+        batches: Vec<Arc<Batch>>,
+        started: Instant,
+    ) -> Result<Vec<Bytes>, Error> {
+        let mut fetched = Vec::new();
+        for batch in batches {
+            match batch.wait().await {
+                Ok(ranges) => fetched.push(ranges),
+                // This read has already waited for a whole deadline.
+                Err(error)
+                    if error.code() == ErrorCode::Unavailable && !batch.started_before(started) =>
+                {
+                    return Err(error);
+                }
+                // The error may concern other bytes of the batch. If not, the fetch below repeats it.
+                Err(_) => {}
+            }
+        }
+        let missing: Vec<_> = spans
+            .iter()
+            .filter(|span| !append_span(span, &fetched, &mut Vec::new()))
+            .collect();
+        if !missing.is_empty() {
+            let ranges =
+                FetchedRanges::fetch(&self.pool.chunks, &self.pool.budget, missing, 0).await?;
+            fetched.push(Arc::new(ranges));
+        }
+        let mut data = Vec::new();
+        for span in spans {
+            if !append_span(span, &fetched, &mut data) {
+                return Err(Error::Internal("a fetched range is incomplete"));
+            }
+        }
+        Ok(data)
+    }
+
     /// Frees the batches if the reader is idle.
-    pub(crate) fn prune(&self) {
+    fn prune(&self) {
         let mut state = self.state.lock();
         // A read in progress holds references to its batches, and may wait for a long time.
         if state
@@ -159,13 +278,13 @@ impl ReadAhead {
 
     /// Records a read of `spans`, starts read-ahead, and returns the batches that the read should
     /// wait for. The caller fetches whatever they lack.
-    pub(super) fn observe(&self, file: &ClusterFile, spans: &[Span]) -> Vec<Arc<Batch>> {
+    fn observe(&self, file: &impl SpanSource, spans: &[Span]) -> Vec<Arc<Batch>> {
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
             return Vec::new();
         };
         let range = first.offset..last.offset + last.length;
         let mut state = self.state.lock();
-        let pattern = state.record_read(file, range.clone());
+        let pattern = state.record_read(range.clone());
         if !spans.iter().any(is_remote) {
             return Vec::new();
         }
@@ -193,6 +312,7 @@ impl ReadAhead {
 }
 
 struct ReadAheadState {
+    pool: Arc<ReadAheadPool>,
     tracker: AccessTracker,
     /// By start offset.
     batches: BTreeMap<u64, Arc<Batch>>,
@@ -205,10 +325,10 @@ struct ReadAheadState {
 
 impl ReadAheadState {
     /// Classifies a read, and drops the batches that no run needs any more.
-    fn record_read(&mut self, file: &ClusterFile, read: Range<u64>) -> AccessPattern {
+    fn record_read(&mut self, read: Range<u64>) -> AccessPattern {
         self.last_read_at = Instant::now();
         let pattern = self.tracker.observe(read.clone());
-        let budget = &file.shared().budget;
+        let budget = &self.pool.budget;
         self.batches.retain(|_, batch| {
             self.tracker.is_ahead(&batch.range)
                 || (batch.range.start < read.end && batch.range.end > read.start)
@@ -219,14 +339,19 @@ impl ReadAheadState {
 
     /// Returns the size to which a fetch for `read` is extended so that it also serves the following
     /// reads, or 0 if only `read` is fetched.
-    fn demand_bytes(&self, file: &ClusterFile, read: &Range<u64>, pattern: AccessPattern) -> u64 {
+    fn demand_bytes(
+        &self,
+        file: &impl SpanSource,
+        read: &Range<u64>,
+        pattern: AccessPattern,
+    ) -> u64 {
         match pattern {
             AccessPattern::First if read.end < FIRST_FETCH_BYTES.min(file.size()) => {
                 FIRST_FETCH_BYTES
             }
             AccessPattern::First | AccessPattern::Random => 0,
             // A demand fetch always gets its memory, so it has to be small under memory pressure.
-            AccessPattern::Sequential if file.shared().budget.is_far_exceeded() => {
+            AccessPattern::Sequential if self.pool.budget.is_far_exceeded() => {
                 self.refill_bytes().min(FIRST_FETCH_BYTES)
             }
             AccessPattern::Sequential => self.refill_bytes(),
@@ -253,7 +378,7 @@ impl ReadAheadState {
     }
 
     /// Returns the range of a new batch of at most `length` bytes at `start`.
-    fn batch_range(&self, file: &ClusterFile, start: u64, length: u64) -> Range<u64> {
+    fn batch_range(&self, file: &impl SpanSource, start: u64, length: u64) -> Range<u64> {
         let next_batch = self.batches.range(start..).next();
         let end = (start + length.min(self.batch_bytes))
             .min(next_batch.map_or(u64::MAX, |(start, _)| *start))
@@ -263,16 +388,16 @@ impl ReadAheadState {
     }
 
     /// Starts a batch of at most `length` bytes at `start`, for which a read is waiting.
-    fn fetch_on_demand(&mut self, file: &ClusterFile, start: u64, length: u64) -> Arc<Batch> {
+    fn fetch_on_demand(&mut self, file: &impl SpanSource, start: u64, length: u64) -> Arc<Batch> {
         let range = self.batch_range(file, start, length);
-        let memory = file.shared().budget.acquire_for_read(range.end - start);
-        let batch = Batch::start(file, range, memory, None);
+        let memory = self.pool.budget.acquire_for_read(range.end - start);
+        let batch = self.pool.start_batch(file, range, memory, None);
         self.batches.insert(start, batch.clone());
         batch
     }
 
     /// Fills the current window, as far as the memory budget allows.
-    fn read_ahead(&mut self, file: &ClusterFile) {
+    fn read_ahead(&mut self, file: &impl SpanSource) {
         let window = self.tracker.window();
         let refill_bytes = self.refill_bytes();
         let size = file.size();
@@ -287,13 +412,46 @@ impl ReadAheadState {
                 return;
             }
             let range = self.batch_range(file, at, target - at);
-            let Some(memory) = file.shared().budget.try_acquire_for_read(range.end - at) else {
+            let Some(memory) = self.pool.budget.try_acquire_for_read(range.end - at) else {
                 self.tracker.shrink();
                 return;
             };
-            let batch = Batch::start(file, range, memory, Some(self.queue.clone()));
+            let batch = self
+                .pool
+                .start_batch(file, range, memory, Some(self.queue.clone()));
             at = batch.range.end;
             self.batches.insert(batch.range.start, batch);
         }
+    }
+}
+
+/// Appends the bytes of `span` to `out`. Returns false if `fetched` lacks some of them.
+fn append_span(span: &Span, fetched: &[Arc<FetchedRanges>], out: &mut Vec<Bytes>) -> bool {
+    match &span.data {
+        SpanData::Zeros => append_zeros(span.length as usize, out),
+        SpanData::Memory(data) => out.push(data.clone()),
+        SpanData::Chunk(chunk, offset) => {
+            let mut rest = *offset..offset + span.length;
+            while !rest.is_empty() {
+                let appended = fetched
+                    .iter()
+                    .find_map(|ranges| ranges.append_prefix(chunk.id, rest.clone(), out));
+                match appended {
+                    Some(length) => rest.start += length,
+                    None => return false,
+                }
+            }
+        }
+    }
+    true
+}
+
+/// Appends `len` zero bytes to `out`, without allocating them.
+fn append_zeros(mut len: usize, out: &mut Vec<Bytes>) {
+    static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
+    while len > 0 {
+        let take = len.min(ZEROS.len());
+        out.push(Bytes::from_static(&ZEROS[..take]));
+        len -= take;
     }
 }

@@ -39,8 +39,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{buffer_chain::BufferChain, fetch::spawn_bad_replica_report, hedge::HEDGE_MAX};
-use crate::{client::ClientInner, storage_pool::StorageNode};
+use super::{
+    buffer_chain::BufferChain, hedge::HEDGE_MAX, locations::ChunkLocator, stats::ReadCounters,
+};
+use crate::{
+    meta_client::MetaClient,
+    storage_pool::{StorageNode, StoragePool},
+};
 
 /// Maximum number of table entries, if a quarter of the descriptor limit is not lower.
 const ENTRIES_MAX: u64 = 4096;
@@ -66,24 +71,39 @@ const SINGLE_USE_BYTES_MIN: usize = 256 << 10;
 const THREADS_PER_NODE: usize = 32;
 
 /// The short-circuit state of one client.
-#[derive(Debug)]
-pub(crate) struct ShortCircuitReader {
+pub(super) struct ShortCircuitReader {
+    meta: Arc<MetaClient>,
+    storage: Arc<StoragePool>,
+    locator: Arc<ChunkLocator>,
+    counters: Arc<ReadCounters>,
     nodes: Mutex<HashMap<NodeId, Arc<NodeAccess>>>,
     table: Mutex<ReplicaTable>,
 }
 
 impl ShortCircuitReader {
-    pub(crate) fn new() -> Self {
+    /// Creates the reader, and starts the task that closes its expired descriptors.
+    pub(super) fn start(
+        meta: Arc<MetaClient>,
+        storage: Arc<StoragePool>,
+        locator: Arc<ChunkLocator>,
+        counters: Arc<ReadCounters>,
+    ) -> Arc<Self> {
         let descriptor_limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let entries_max = (descriptor_limit / 4).min(ENTRIES_MAX) as usize;
-        Self {
+        let reader = Arc::new(Self {
+            meta,
+            storage,
+            locator,
+            counters,
             nodes: Mutex::default(),
             table: Mutex::new(ReplicaTable::new(entries_max)),
-        }
+        });
+        let sweep = Box::pin(reader.clone().close_expired());
+        reader.meta.tasks().spawn_until_stopped(sweep);
+        reader
     }
 
-    /// Closes expired descriptors until the future is dropped.
-    pub(crate) async fn close_expired(&self) {
+    async fn close_expired(self: Arc<Self>) {
         loop {
             sleep(SWEEP_INTERVAL).await;
             let expired = self.table.lock().take_expired(Instant::now());
@@ -99,7 +119,7 @@ impl ShortCircuitReader {
     /// them over the network. The range must be block-aligned or end at the end of the chunk.
     pub(super) async fn read(
         &self,
-        shared: &Arc<ClientInner>,
+
         chunk: &ChunkRef,
         offset: usize,
         len: usize,
@@ -113,11 +133,11 @@ impl ShortCircuitReader {
             ReplicaLookup::Failed => return None,
             ReplicaLookup::TableFull if len < SINGLE_USE_BYTES_MIN => return None,
             ReplicaLookup::NotOpen | ReplicaLookup::TableFull => {
-                let node = self.find_local_node(shared, chunk).await?;
+                let node = self.find_local_node(chunk).await?;
                 // Boxed, to keep the RPC out of the future of every read.
-                let opened = Box::pin(LocalReplica::open(shared, &node, chunk)).await;
+                let opened = Box::pin(self.open_replica(&node, chunk)).await;
                 let replica = opened
-                    .inspect_err(|error| self.record_failure(shared, &node, chunk, error))
+                    .inspect_err(|error| self.record_failure(&node, chunk, error))
                     .ok()?;
                 // A reader of whole chunks does not return to them.
                 if len < chunk.length as usize {
@@ -129,21 +149,17 @@ impl ShortCircuitReader {
         let data = replica
             .read(offset, len)
             .await
-            .inspect_err(|error| self.record_failure(shared, &replica.node, chunk, error))
+            .inspect_err(|error| self.record_failure(&replica.node, chunk, error))
             .ok()?;
-        shared.read_counters.short_circuit_bytes.add(len as u64);
+        self.counters.short_circuit_bytes.add(len as u64);
         Some(BufferChain::new(vec![data.into()]))
     }
 
     /// Returns the first usable node on this host that has `chunk`. The order is fixed, so that only
     /// one replica enters the page cache.
-    async fn find_local_node(
-        &self,
-        shared: &ClientInner,
-        chunk: &ChunkRef,
-    ) -> Option<Arc<NodeAccess>> {
-        for id in shared.locations.replicas_of(chunk) {
-            let Some(node) = shared.storage.get(id) else {
+    async fn find_local_node(&self, chunk: &ChunkRef) -> Option<Arc<NodeAccess>> {
+        for id in self.locator.replicas_of(chunk) {
+            let Some(node) = self.storage.get(id) else {
                 continue;
             };
             let access = self.access_to(&node);
@@ -167,20 +183,60 @@ impl ShortCircuitReader {
         access
     }
 
-    fn record_failure(
+    async fn open_replica(
         &self,
-        shared: &Arc<ClientInner>,
-        access: &NodeAccess,
+        access: &Arc<NodeAccess>,
         chunk: &ChunkRef,
-        error: &ShortCircuitError,
-    ) {
+    ) -> Result<Arc<LocalReplica>, ShortCircuitError> {
+        let open = async {
+            let cluster = self.meta.cluster_id().await;
+            let cluster_id =
+                cluster.map_err(|error| RpcError::new(error.code(), error.to_string()))?;
+            let request = v1::OpenChunkRequest {
+                chunk_id: convert::id_bytes(chunk.id.as_bytes()),
+                capability: convert::capability_to_wire(chunk.capability),
+                node_id: access.node.id.0,
+                cluster_id: convert::id_bytes(cluster_id.as_bytes()),
+            };
+            let connection = self.storage.connection(&access.node)?;
+            let mut client = StorageServiceClient::new(connection.channel.clone());
+            let response = client.open_chunk(request).await;
+            let response = response.map_err(RpcError::from)?.into_inner();
+            if response.length != chunk.length || *response.sha256 != chunk.sha256 {
+                return Err(ShortCircuitError::Corrupt(format!(
+                    "the node has different content ({} bytes) under this chunk id",
+                    response.length
+                )));
+            }
+            let file = dfs_rpc::short_circuit::redeem_ticket(
+                &response.socket_name,
+                &response.ticket,
+                &response.confirmation,
+            )
+            .await
+            .map_err(ShortCircuitError::Socket)?;
+            // The client does its own read-ahead.
+            rustix::fs::fadvise(&file, 0, None, Advice::Random).map_err(io::Error::from)?;
+            self.counters.short_circuit_opens.add(1);
+            Ok(Arc::new(LocalReplica {
+                node: access.clone(),
+                file,
+                block_crcs: response.block_crc32c,
+            }))
+        };
+        timeout(STEP_TIMEOUT, open)
+            .await
+            .unwrap_or(Err(ShortCircuitError::TimedOut))
+    }
+
+    fn record_failure(&self, access: &NodeAccess, chunk: &ChunkRef, error: &ShortCircuitError) {
         let node = access.node.id;
         tracing::debug!(%node, chunk = %chunk.id, %error, "cannot read a local replica; using the network");
         match error {
             ShortCircuitError::Corrupt(reason) => {
                 // The network read may pick another replica and never see the corruption.
                 let error = RpcError::new(ErrorCode::Corrupt, reason.clone());
-                spawn_bad_replica_report(shared, chunk, node, &error);
+                self.locator.report_later(chunk, node, &error);
                 self.table.lock().insert_failed(chunk);
             }
             ShortCircuitError::Read(_) => self.table.lock().insert_failed(chunk),
@@ -198,7 +254,7 @@ impl ShortCircuitReader {
             ShortCircuitError::TimedOut => {
                 access.suspend();
                 // Network reads from this node would wait for the same disk.
-                shared.storage.record_failure(node);
+                self.storage.record_failure(node);
             }
         }
     }
@@ -294,52 +350,6 @@ struct LocalReplica {
 }
 
 impl LocalReplica {
-    async fn open(
-        shared: &ClientInner,
-        access: &Arc<NodeAccess>,
-        chunk: &ChunkRef,
-    ) -> Result<Arc<Self>, ShortCircuitError> {
-        let open = async {
-            let cluster = shared.cluster_info().await;
-            let (cluster_id, _) =
-                cluster.map_err(|error| RpcError::new(error.code(), error.to_string()))?;
-            let request = v1::OpenChunkRequest {
-                chunk_id: convert::id_bytes(chunk.id.as_bytes()),
-                capability: convert::capability_to_wire(chunk.capability),
-                node_id: access.node.id.0,
-                cluster_id: convert::id_bytes(cluster_id.as_bytes()),
-            };
-            let connection = shared.storage.connection(&access.node)?;
-            let mut client = StorageServiceClient::new(connection.channel.clone());
-            let response = client.open_chunk(request).await;
-            let response = response.map_err(RpcError::from)?.into_inner();
-            if response.length != chunk.length || *response.sha256 != chunk.sha256 {
-                return Err(ShortCircuitError::Corrupt(format!(
-                    "the node has different content ({} bytes) under this chunk id",
-                    response.length
-                )));
-            }
-            let file = dfs_rpc::short_circuit::redeem_ticket(
-                &response.socket_name,
-                &response.ticket,
-                &response.confirmation,
-            )
-            .await
-            .map_err(ShortCircuitError::Socket)?;
-            // The client does its own read-ahead.
-            rustix::fs::fadvise(&file, 0, None, Advice::Random).map_err(io::Error::from)?;
-            shared.read_counters.short_circuit_opens.add(1);
-            Ok(Arc::new(Self {
-                node: access.clone(),
-                file,
-                block_crcs: response.block_crc32c,
-            }))
-        };
-        timeout(STEP_TIMEOUT, open)
-            .await
-            .unwrap_or(Err(ShortCircuitError::TimedOut))
-    }
-
     async fn read(
         self: &Arc<Self>,
         offset: usize,
@@ -517,7 +527,6 @@ mod tests {
     use futures::future::join_all;
 
     use super::*;
-    use crate::storage_pool::StoragePool;
 
     fn node_access() -> Arc<NodeAccess> {
         let dialer = Dialer::anonymous([0; 32], Role::Storage);

@@ -343,7 +343,7 @@ impl CloneSource {
             gid: self.attr.gid,
             exclusive: true,
         };
-        let session = dfs.inner.meta.session().await?;
+        let session = dfs.meta().session().await?;
         let mut destination = remote::Destination::claim(dfs, parent, name, file).await?;
         destination.set_xattrs(self.xattrs.clone());
         let commit = FileCommit {

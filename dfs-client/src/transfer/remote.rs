@@ -4,12 +4,13 @@ use std::{fs::Metadata, os::unix::fs::MetadataExt as _, sync::Arc};
 
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId,
-    commit::{FileCommit, NameReservation, NewInode, NewLink},
+    commit::{FileCommit, NewInode},
 };
 
 use crate::{
     Client, Error, NewFile,
-    meta_client::{Reservation, ReserveMode, ReserveOutcome, Retry, Session, seal_later},
+    reservation::{Reservation, ReserveOutcome},
+    session::Session,
     write,
 };
 
@@ -106,43 +107,16 @@ impl Destination {
         name: &[u8],
         file: NewFile,
     ) -> Result<Self, Error> {
-        let meta = &dfs.inner.meta;
-        let (session, ino) = meta.allocate_inode().await?;
-        let (mode, link) = if file.exclusive {
-            (ReserveMode::Exclusive, NewLink::Exclusive)
-        } else {
-            (ReserveMode::Shared, NewLink::Shared)
-        };
-        let request = NameReservation {
-            parent,
-            name: name.to_vec(),
-            ino,
-            mode: file.mode,
-            uid: file.uid,
-            gid: file.gid,
-            umask: file.umask,
-            access_acl: Vec::new(),
-        };
-        let reservation = match meta.reserve_name(&session, request, mode).await? {
-            ReserveOutcome::Reserved(reservation) => reservation,
+        match Reservation::for_new_file(dfs.meta(), parent, name, file).await? {
+            ReserveOutcome::Reserved(reservation) => {
+                let inode = reservation.new_inode();
+                Ok(Self::New(Box::new(reservation), inode))
+            }
             ReserveOutcome::Exists(existing) => {
                 check_replaceable(&existing, name)?;
-                return Ok(Self::Existing(existing.ino));
+                Ok(Self::Existing(existing.ino))
             }
-        };
-        let granted = reservation.get();
-        let inode = NewInode {
-            link,
-            parent,
-            name: name.to_vec(),
-            mode: granted.mode,
-            uid: granted.uid,
-            gid: granted.gid,
-            btime: dfs.clock().now(),
-            xattrs: granted.inherited_xattrs(),
-            keeps_parent_mtime: false,
-        };
-        Ok(Self::New(Box::new(reservation), inode))
+        }
     }
 
     pub(super) fn ino(&self) -> InodeId {
@@ -174,15 +148,11 @@ impl Destination {
             commit.create = Some(inode);
             reservation = Some(reserved);
         }
-        let mut results =
-            write::send_commits(&dfs.inner, session, vec![commit], Retry::UntilDeadline).await;
-        let committed = results
-            .pop()
-            .ok_or(Error::Internal("a commit has no result"))??;
+        let committed = write::send_commit(dfs.meta(), session, commit).await?;
         if let Some(reservation) = reservation {
-            reservation.committed();
+            reservation.end();
             if committed.attr.write_once {
-                seal_later(&dfs.inner.meta, session, committed.attr.ino);
+                dfs.meta().seal_later(session, committed.attr.ino);
             }
         }
         Ok(committed.attr)

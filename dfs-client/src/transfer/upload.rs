@@ -22,8 +22,7 @@ use dfs_common::{
     name,
     text::pluralize,
 };
-use dfs_proto::v1;
-use dfs_rpc::leader::metadata_service;
+
 use dfs_sys::failpoint::{self, Failpoint};
 use futures::{TryStreamExt as _, future, stream};
 use parking_lot::Mutex;
@@ -36,11 +35,11 @@ use super::{
     source::{SourceFile, SourceWindow, mtime},
 };
 use crate::{
-    Client, Error, TransferError, chunk,
-    client::{check_modifiable, check_not_snapshot},
-    meta_client::Session,
-    placement::PlacementRequest,
-    write,
+    Client, Error, TransferError,
+    meta_client::Retry,
+    session::Session,
+    types::{check_modifiable, check_not_snapshot},
+    write::PlacementRequest,
 };
 
 /// Maximum number of chunks per RPC.
@@ -95,7 +94,7 @@ pub async fn upload(
     mode: UploadMode,
     progress: impl Fn(u64, u64) + Send + Sync,
 ) -> Result<UploadSummary, Error> {
-    let meta = &dfs.inner.meta;
+    let meta = dfs.meta();
     let session = meta.session().await?;
     let local = local.to_owned();
     let source = run_blocking(move || {
@@ -137,7 +136,7 @@ pub async fn upload(
     let _pins: Vec<_> = previous_pins
         .iter()
         .chain([&Pin::Upload(upload_id)])
-        .map(|pin| meta.sessions.pin(*pin))
+        .map(|pin| meta.sessions().pin(*pin))
         .collect();
     // The previous chunks may be past their grace period. Until the leader knows their pins, it
     // could delete a chunk that has just been found.
@@ -335,7 +334,17 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         }
         let index = window.index;
         let upload_id = self.upload_id;
-        let chunk = write::store(&self.dfs.inner, request, upload_id, index, &window.data).await?;
+        let chunk = self
+            .dfs
+            .writer()
+            .store(
+                Retry::UntilDeadline,
+                request,
+                upload_id,
+                index,
+                &window.data,
+            )
+            .await?;
         failpoint::hit(Failpoint::UploadStored);
         let manifest = Arc::clone(&self.manifest);
         let chunk = run_blocking(move || {
@@ -415,7 +424,12 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             .values()
             .flat_map(|chunk| chunk.replicas.iter().copied())
             .collect();
-        let quorum = self.locate_nodes(&nodes).await?;
+        // The write quorum may have changed since the session was opened.
+        let quorum = self
+            .dfs
+            .locator()
+            .locate_nodes(&nodes, self.subvolume)
+            .await?;
         let queries = nodes.iter().map(|node| self.present_on(*node, &chunks));
         let responses = future::join_all(queries).await;
         let mut nodes_by_index: BTreeMap<u64, Replicas> = BTreeMap::new();
@@ -431,35 +445,9 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         Ok(chunks)
     }
 
-    /// Fetches the addresses of `nodes`. Returns the write quorum, which may have changed since the
-    /// session was opened.
-    async fn locate_nodes(&self, nodes: &BTreeSet<NodeId>) -> Result<u32, Error> {
-        let shared = &self.dfs.inner;
-        let request = v1::GetChunkLocationsRequest {
-            node_ids: nodes.iter().map(|node| node.0).collect(),
-            subvolume: self.subvolume.0,
-            ..v1::GetChunkLocationsRequest::default()
-        };
-        let response = shared
-            .meta
-            .call("locate storage nodes", request, |c, q| async move {
-                metadata_service(c).get_chunk_locations(q).await
-            })
-            .await?;
-        let addresses = response.nodes.into_iter().map(TryInto::try_into);
-        shared
-            .storage
-            .update_nodes(addresses.collect::<Result<_, _>>()?);
-        Ok(response.write_quorum)
-    }
-
     /// Returns the indices of the chunks that node `id` has. A node that is unknown or unresponsive,
     /// or that no longer accepts the capabilities, has none.
     async fn present_on(&self, id: NodeId, chunks: &BTreeMap<u64, ChunkRef>) -> Vec<u64> {
-        let pool = &self.dfs.inner.storage;
-        let Some(node) = pool.get(id) else {
-            return Vec::new();
-        };
         let expected: Vec<(&u64, &ChunkRef)> = chunks
             .iter()
             .filter(|(_, chunk)| chunk.replicas.contains(&id))
@@ -467,7 +455,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let mut indices = Vec::new();
         for batch in expected.chunks(CHUNKS_PER_RPC_MAX) {
             let queried: Vec<&ChunkRef> = batch.iter().map(|(_, chunk)| *chunk).collect();
-            match chunk::stat(pool, &node, &queried, self.dfs.options().rpc_timeout).await {
+            match self.dfs.locator().stat(id, &queried).await {
                 Ok(present) => {
                     let found = batch.iter().zip(present).filter(|(_, present)| *present);
                     indices.extend(found.map(|((index, _), _)| **index));

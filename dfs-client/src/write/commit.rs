@@ -4,7 +4,7 @@
 //! in several parts, at their final offsets, and the commit itself only copies from that inode. If
 //! the client dies in between, the staging inode is garbage-collected.
 
-use std::{ops::Range, sync::Arc};
+use std::ops::Range;
 
 use dfs_common::{
     Attr, ErrorCode, Extent, InodeId,
@@ -19,8 +19,8 @@ use dfs_sys::failpoint::{self, Failpoint};
 
 use crate::{
     Error,
-    client::ClientInner,
-    meta_client::{Retry, Session},
+    meta_client::{MetaClient, Retry},
+    session::Session,
 };
 
 /// Maximum weight of a request; see [`weight`]. About 1 MB, and a few milliseconds to apply.
@@ -43,13 +43,13 @@ pub(crate) struct Committed {
 /// The ranges of a commit's `Write`, `Copy` and `PunchHole` edits must be disjoint. They must come
 /// after any `Truncate` that cuts them, and before any `Append`.
 pub(crate) async fn send_commits(
-    shared: &Arc<ClientInner>,
-    session: &Arc<Session>,
+    meta: &MetaClient,
+    session: &Session,
     commits: Vec<FileCommit>,
     retry: Retry,
 ) -> Vec<Result<Committed, Error>> {
     let sender = CommitSender {
-        shared,
+        meta,
         session,
         retry,
     };
@@ -74,8 +74,18 @@ pub(crate) async fn send_commits(
     results
 }
 
+/// Applies one commit, retrying until the deadline.
+pub(crate) async fn send_commit(
+    meta: &MetaClient,
+    session: &Session,
+    commit: FileCommit,
+) -> Result<Committed, Error> {
+    let mut results = send_commits(meta, session, vec![commit], Retry::UntilDeadline).await;
+    results.remove(0)
+}
+
 /// Returns the creation record of a staging inode in the subvolume of the inode `neighbor`.
-pub(crate) fn new_staging_inode(shared: &ClientInner, neighbor: InodeId) -> NewInode {
+pub(crate) fn new_staging_inode(meta: &MetaClient, neighbor: InodeId) -> NewInode {
     NewInode {
         link: NewLink::None,
         parent: neighbor,
@@ -83,7 +93,7 @@ pub(crate) fn new_staging_inode(shared: &ClientInner, neighbor: InodeId) -> NewI
         mode: 0o600,
         uid: 0,
         gid: 0,
-        btime: shared.meta.clock.now(),
+        btime: meta.clock().now(),
         xattrs: Vec::new(),
         keeps_parent_mtime: false,
     }
@@ -97,8 +107,8 @@ fn weight(commit: &FileCommit) -> usize {
 }
 
 struct CommitSender<'a> {
-    shared: &'a Arc<ClientInner>,
-    session: &'a Arc<Session>,
+    meta: &'a MetaClient,
+    session: &'a Session,
     retry: Retry,
 }
 
@@ -113,8 +123,8 @@ impl CommitSender<'_> {
         let op = Op::Commit(v1::Commit {
             files: batch.iter().map(Into::into).collect(),
         });
-        let meta = &self.shared.meta;
-        let response = match meta
+        let response = match self
+            .meta
             .mutate_in_session(self.session, self.retry, &operation, op)
             .await
         {
@@ -129,14 +139,14 @@ impl CommitSender<'_> {
     }
 
     async fn send_staged(&self, commit: FileCommit) -> Result<Committed, Error> {
-        let meta = &self.shared.meta;
+        let meta = self.meta;
         let staging = meta.allocate_inode_in(self.session, self.retry).await?;
-        let _pin = meta.sessions.pin(Pin::Inode(staging));
+        let _pin = meta.sessions().pin(Pin::Inode(staging));
         // The chunks were stored with the write quorum of the file's subvolume.
         let neighbor = commit.create.as_ref().map_or(commit.ino, |new| new.parent);
         let (mut parts, commit) = split(commit, staging);
         if let Some(first) = parts.first_mut() {
-            first.create = Some(new_staging_inode(self.shared, neighbor));
+            first.create = Some(new_staging_inode(meta, neighbor));
         }
         for part in parts {
             self.send_batch(&[part]).await.remove(0)?;

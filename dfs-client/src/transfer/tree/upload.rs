@@ -21,11 +21,11 @@ use tokio::sync::Semaphore;
 use super::{TransferLedger, TreeEvent, TreeStats, child_path, walk};
 use crate::{
     Client, ClusterFile, CommitMode, CreateOutcome, Error, LocalFileError,
-    client::check_modifiable,
     transfer::{
         local_io_error, remote, run_blocking,
         source::{SourceFile, mtime},
     },
+    types::check_modifiable,
 };
 
 /// The set-user-id and set-group-id bits of a mode.

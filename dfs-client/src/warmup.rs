@@ -13,8 +13,12 @@ use std::{
 use dfs_common::{ChunkRef, InodeId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{DiskCache, DiskCacheError, chunk_file::ChunkKey, writer::CacheFill};
-use crate::{ClusterFile, Error, Seek, client::ClientInner, file::SpanData, read::fetch_uncached};
+use crate::{
+    ClusterFile, DiskCacheError, Error, Seek,
+    cache::DiskCache,
+    file::FileContext,
+    read::{ChunkFetcher, SpanData, SpanSource as _},
+};
 
 /// Bytes of a file that are resolved to chunks at a time.
 const WINDOW_BYTES: u64 = 64 << 20;
@@ -27,7 +31,8 @@ const RELOADS_MAX: usize = 3;
 /// Loads a set of files into the disk cache, and detects when they do not fit together. Created by
 /// [`Client::start_warmup`](crate::Client::start_warmup).
 pub struct CacheWarmup {
-    client: Arc<ClientInner>,
+    files: Arc<FileContext>,
+    fetcher: Arc<ChunkFetcher>,
     /// Logical time of the index at the start.
     started: u64,
     completed_bytes: AtomicU64,
@@ -43,12 +48,15 @@ impl fmt::Debug for CacheWarmup {
 }
 
 impl CacheWarmup {
-    pub(crate) async fn start(client: &Arc<ClientInner>) -> Result<Self, Error> {
-        let cache = disk_cache(client)?;
-        cache.flush().await?;
+    pub(crate) async fn start(
+        files: Arc<FileContext>,
+        fetcher: Arc<ChunkFetcher>,
+    ) -> Result<Self, Error> {
+        let started = disk_cache(&files)?.begin_warmup().await?;
         Ok(Self {
-            client: Arc::clone(client),
-            started: cache.shared.index.lock().clock(),
+            files,
+            fetcher,
+            started,
             completed_bytes: AtomicU64::new(0),
             fetched_bytes: AtomicU64::new(0),
         })
@@ -74,7 +82,7 @@ impl CacheWarmup {
     /// [`DiskCacheError::DoesNotFit`] once a chunk that was used since the start of this warmup has
     /// been evicted.
     pub async fn load(&self, ino: InodeId) -> Result<(), Error> {
-        let file = ClusterFile::open(&self.client, ino).await?;
+        let (file, _) = ClusterFile::open(&self.files, ino, None).await?;
         let size = file.size();
         let mut offset = 0;
         while offset < size {
@@ -117,36 +125,22 @@ impl CacheWarmup {
 
     /// Loads the whole chunk, because a read may also fetch overwritten bytes between its extents.
     async fn load_chunk(&self, chunk: Arc<ChunkRef>) -> Result<(), Error> {
-        let cache = disk_cache(&self.client)?;
-        let len = chunk.length as usize;
-        // Reserving first bounds the memory of the read and the fetch too.
-        let space = cache.reserve(len).await?;
-        if cache.read(&chunk, 0..len).await.head.len() < len {
-            let data = fetch_uncached(&self.client, &chunk, 0, len).await?;
-            let fill = CacheFill {
-                key: ChunkKey::new(&chunk),
-                offset: 0,
-                pieces: data.as_slice().to_vec(),
-                _queue_space: space,
-            };
-            cache.write(fill).await?;
-            self.fetched_bytes.fetch_add(len as u64, Ordering::Relaxed);
+        let cache = disk_cache(&self.files)?;
+        let fetch = async {
+            let data = self.fetcher.fetch(&chunk, 0, chunk.length as usize).await?;
+            Ok::<_, Error>(data.as_slice().to_vec())
+        };
+        if cache.load(&chunk, fetch).await? {
+            self.fetched_bytes
+                .fetch_add(chunk.length.into(), Ordering::Relaxed);
         }
-        if cache
-            .shared
-            .index
-            .lock()
-            .has_evicted_use_after(self.started)
-        {
-            return Err(cache.shared.does_not_fit().into());
-        }
-        Ok(())
+        Ok(cache.check_fits(self.started)?)
     }
 }
 
-fn disk_cache(client: &ClientInner) -> Result<&DiskCache, DiskCacheError> {
-    client
-        .disk_cache
-        .as_ref()
+fn disk_cache(files: &FileContext) -> Result<&DiskCache, DiskCacheError> {
+    files
+        .reader()
+        .disk_cache()
         .ok_or(DiskCacheError::NotConfigured)
 }

@@ -16,12 +16,17 @@ use std::{
 
 use dfs_common::{ErrorCode, NodeId, SubvolumeId};
 use dfs_proto::{convert, v1};
-use dfs_rpc::leader::metadata_service;
+
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::{Error, meta_client::MetaClient, storage_pool::StoragePool};
+use crate::{
+    Error,
+    chunk::Placement,
+    meta_client::{MetaClient, Retry, Route},
+    storage_pool::StoragePool,
+};
 
 /// Maximum age of a cached placement. The leader guarantees 10 s, but free space and node health
 /// change faster.
@@ -91,21 +96,6 @@ struct SubvolumePlacements {
 struct PlacementQueue {
     ready: VecDeque<CachedPlacement>,
     batch_size: u32,
-}
-
-/// Where a new chunk is stored.
-#[derive(Debug)]
-pub(crate) struct Placement {
-    /// Target nodes with their write capabilities, the preferred primary first. Not empty.
-    pub(crate) targets: Vec<v1::ForwardTo>,
-    /// Number of these nodes on which the chunk must be durable.
-    pub(crate) write_quorum: u32,
-}
-
-impl Placement {
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.targets.iter().map(|target| NodeId(target.node_id))
-    }
 }
 
 #[derive(Debug)]
@@ -194,7 +184,7 @@ impl SubvolumePlacements {
             return;
         }
         let this = self.clone();
-        self.meta.tasks.spawn(async move {
+        self.meta.tasks().spawn(async move {
             let _guard = this.fetch_lock.lock().await;
             let avoid = this.nodes.recently_failed();
             if let Err(error) = this.fetch(&avoid, 0).await {
@@ -212,38 +202,25 @@ impl SubvolumePlacements {
             pool.batch_size = (count * 2).min(BATCH_MAX);
             count
         };
-        let request = v1::AllocateChunksRequest {
-            session_id: session.id.0,
+        let attempts = AtomicU32::new(0);
+        let request = || v1::AllocateChunksRequest {
+            session_id: session.id().0,
             count,
-            avoid: convert::replicas_to_wire(avoid),
-            local_host: self.meta.options.local_host.clone().unwrap_or_default(),
+            avoid: match attempts.fetch_add(1, Ordering::Relaxed) {
+                0 => convert::replicas_to_wire(avoid),
+                // A node that failed recently is better than none.
+                _ => Vec::new(),
+            },
+            local_host: self.meta.options().local_host.clone().unwrap_or_default(),
             subvolume: self.subvolume.0,
             additional_bytes,
         };
-        // Retries accept all nodes: a node that failed recently is better than none.
-        let attempts = AtomicU32::new(0);
-        let response = match self
+        let operation = "allocate storage nodes for new chunks";
+        let response = self
             .meta
-            .call(
-                "allocate storage nodes for new chunks",
-                request,
-                |c, mut q: v1::AllocateChunksRequest| {
-                    if attempts.fetch_add(1, Ordering::Relaxed) > 0 {
-                        q.avoid.clear();
-                    }
-                    async move { metadata_service(c).allocate_chunks(q).await }
-                },
-            )
+            .call(Route::Leader, Retry::UntilDeadline, operation, request)
             .await
-        {
-            Ok(response) => response,
-            Err(error) => {
-                if error.code() == ErrorCode::SessionExpired {
-                    self.meta.mark_session_lost(&session);
-                }
-                return Err(error);
-            }
-        };
+            .inspect_err(|error| self.meta.sessions().check_expiry(&session, error))?;
         if attempts.into_inner() > 1 {
             self.nodes.clear_failures();
         }
@@ -260,12 +237,7 @@ impl SubvolumePlacements {
                 (node.node_id, target)
             })
             .collect();
-        let addresses = response
-            .nodes
-            .into_iter()
-            .map(TryInto::try_into)
-            .collect::<Result<_, _>>()?;
-        self.nodes.update_nodes(addresses);
+        self.nodes.update_from_wire(response.nodes)?;
         let expires_at = Instant::now() + MAX_AGE.min(Duration::from_millis(response.valid_ms));
         let ready = response.placements.iter().filter_map(|placement| {
             let known = placement.nodes.iter().filter_map(|node| targets.get(node));

@@ -1,8 +1,8 @@
 //! The state of an open file, and its synchronous transitions.
 //!
 //! ```text
-//!   dirty        changes since the last snapshot
-//!   committing   the snapshot that is being uploaded or sent
+//!   dirty        changes since the last commit began
+//!   committing   the changes that are being uploaded or sent
 //!   committed    attributes and cached layout of one data version
 //! ```
 //!
@@ -17,19 +17,29 @@ use dfs_common::{
 };
 
 use super::{
-    ClusterFile, CommitOutcome,
     changes::{Location, SealedChunk},
+    context::FileContext,
     layout_cache::LayoutCache,
     new_inode::PendingInode,
     transaction::{Cleanup, Transaction, UploadGroup},
 };
 use crate::{
     Error,
-    client::ClientInner,
-    meta_client::{Reservation, Session},
-    placement::PlacementRequest,
-    write::Committed,
+    reservation::Reservation,
+    session::Session,
+    write::{Committed, PlacementRequest},
 };
+
+/// The result of a commit.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CommitOutcome {
+    /// The committed attributes, without changes that were made during the commit.
+    pub attr: Attr,
+    /// Attributes of the parent directory, if the commit has added a name to it.
+    pub parent: Option<Attr>,
+    /// Whether another client has changed the content since this file last saw it.
+    pub intervened: bool,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CommitPhase {
@@ -38,13 +48,14 @@ enum CommitPhase {
     Sent,
 }
 
-pub(super) struct FileState {
+/// The layers of an open file. `F` is an open staging inode.
+pub(super) struct FileLayers<F> {
     attr: Attr,
     layout: LayoutCache,
     /// `None` once the inode exists in the cluster.
     pending_inode: Option<PendingInode>,
-    committing: Option<(Transaction, CommitPhase)>,
-    dirty: Option<Transaction>,
+    committing: Option<(Transaction<F>, CommitPhase)>,
+    dirty: Option<Transaction<F>>,
     /// The session that protects the uncommitted changes. Replaced only while there are none.
     session: Arc<Session>,
     failure: Option<Error>,
@@ -53,7 +64,7 @@ pub(super) struct FileState {
     precondition: Option<CommitPrecondition>,
 }
 
-impl FileState {
+impl<F: Clone> FileLayers<F> {
     pub(super) fn new(
         session: Arc<Session>,
         attr: Attr,
@@ -74,12 +85,12 @@ impl FileState {
     }
 
     /// Returns the uncommitted layers, lowest first.
-    fn transactions(&self) -> impl Iterator<Item = &Transaction> {
+    fn transactions(&self) -> impl Iterator<Item = &Transaction<F>> {
         let committing = self.committing.iter().map(|(transaction, _)| transaction);
         committing.chain(&self.dirty)
     }
 
-    fn transactions_mut(&mut self) -> impl Iterator<Item = &mut Transaction> {
+    fn transactions_mut(&mut self) -> impl Iterator<Item = &mut Transaction<F>> {
         let committing = self
             .committing
             .iter_mut()
@@ -88,7 +99,7 @@ impl FileState {
     }
 
     /// Returns the transaction that owns `uploads`, unless it has been dropped.
-    fn transaction_of(&mut self, uploads: &Arc<UploadGroup>) -> Option<&mut Transaction> {
+    fn transaction_of(&mut self, uploads: &Arc<UploadGroup>) -> Option<&mut Transaction<F>> {
         self.transactions_mut()
             .find(|transaction| Arc::ptr_eq(transaction.uploads(), uploads))
     }
@@ -172,9 +183,9 @@ impl FileState {
     }
 
     /// Returns the transaction that receives new changes.
-    pub(super) fn dirty(&mut self, shared: &Arc<ClientInner>) -> &mut Transaction {
+    pub(super) fn dirty(&mut self, context: &Arc<FileContext>) -> &mut Transaction<F> {
         self.dirty
-            .get_or_insert_with(|| Transaction::new(shared, self.session.clone(), self.attr.ino))
+            .get_or_insert_with(|| Transaction::new(context, self.session.clone(), self.attr.ino))
     }
 
     /// Returns whether a commit must precede a change of the bytes before the offset `reach`. The
@@ -245,11 +256,11 @@ impl FileState {
     /// the file size.
     pub(super) fn locate(&self, at: u64) -> (Location<'_>, u64) {
         let committing = self.committing.as_ref().map(|(transaction, _)| transaction);
-        let snapshot_size = committing.map_or(self.attr.size, |transaction| {
+        let committing_size = committing.map_or(self.attr.size, |transaction| {
             transaction.changes.size(self.attr.size)
         });
         let layers = [
-            (self.dirty.as_ref(), snapshot_size),
+            (self.dirty.as_ref(), committing_size),
             (committing, self.attr.size),
         ];
         let mut limit = self.size() - at;
@@ -268,7 +279,7 @@ impl FileState {
     }
 
     /// Returns the staging inode that [`Self::locate`] has reported.
-    pub(super) fn staging_file(&self, ino: InodeId) -> ClusterFile {
+    pub(super) fn staging_file(&self, ino: InodeId) -> F {
         self.transactions()
             .find_map(|transaction| transaction.staging_file(ino))
             .expect("a transaction keeps its staging inodes")
@@ -348,48 +359,48 @@ impl FileState {
         }
     }
 
-    /// Takes the snapshot for a commit, and returns its uploads and its last chunk. Returns `None`
-    /// if the file is clean. The caller must hold the commit lock.
+    /// Begins a commit of the dirty changes, and returns its uploads and its last chunk. Returns
+    /// `None` if the file is clean. The caller must hold the commit lock.
     pub(super) fn begin_commit(
         &mut self,
-        shared: &Arc<ClientInner>,
+        context: &Arc<FileContext>,
     ) -> Option<(Arc<UploadGroup>, Option<SealedChunk>)> {
         if !self.is_dirty() {
             return None;
         }
-        let transaction = self.dirty(shared);
+        let transaction = self.dirty(context);
         let last_chunk = transaction.changes.seal();
         let uploads = transaction.uploads().clone();
         self.committing = self
             .dirty
             .take()
-            .map(|snapshot| (snapshot, CommitPhase::Uploading));
+            .map(|transaction| (transaction, CommitPhase::Uploading));
         Some((uploads, last_chunk))
     }
 
-    /// Returns whether the snapshot has chunks that are not stored yet.
+    /// Returns whether the commit has chunks that are not stored yet.
     pub(super) fn is_commit_uploading(&self) -> bool {
         let committing = self.committing.as_ref();
-        committing.is_some_and(|(snapshot, _)| snapshot.changes.uploads_in_flight() > 0)
+        committing.is_some_and(|(transaction, _)| transaction.changes.uploads_in_flight() > 0)
     }
 
-    /// Returns the commit to send, once the snapshot is uploaded.
+    /// Returns the commit to send, once its chunks are uploaded.
     pub(super) fn send_commit(&mut self) -> Result<FileCommit, Error> {
         self.check()?;
         let ino = self.attr.ino;
-        let (snapshot, phase) = self
+        let (transaction, phase) = self
             .committing
             .as_mut()
             .ok_or(Error::ChangesDiscarded { ino })?;
         *phase = CommitPhase::Sent;
-        snapshot.uploads().set_cleanup(Cleanup::None);
+        transaction.uploads().set_cleanup(Cleanup::None);
         let create = self
             .pending_inode
             .as_ref()
             .map(|pending| pending.inode().clone());
         Ok(FileCommit {
             precondition: self.precondition.take(),
-            ..snapshot.to_commit(ino, create)
+            ..transaction.to_commit(ino, create)
         })
     }
 
@@ -402,9 +413,9 @@ impl FileState {
         commit: FileCommit,
         result: Result<Committed, Error>,
     ) -> Result<CommitOutcome, Error> {
-        let snapshot = self.committing.take().map(|(snapshot, _)| snapshot);
-        let Some(snapshot) = snapshot else {
-            // The snapshot was dropped while the commit was in flight.
+        let transaction = self.committing.take().map(|(transaction, _)| transaction);
+        let Some(transaction) = transaction else {
+            // The transaction was dropped while the commit was in flight.
             if let Ok(committed) = result
                 && committed.attr.data_version > self.attr.data_version
             {
@@ -417,7 +428,7 @@ impl FileState {
             Ok(committed) => committed,
             Err(error) => {
                 if !error.is_ambiguous() && !commit.chunks.is_empty() {
-                    snapshot.uploads().set_cleanup(Cleanup::Abandon);
+                    transaction.uploads().set_cleanup(Cleanup::Abandon);
                 }
                 self.content_epoch += 1;
                 self.fail(error.clone());

@@ -30,7 +30,7 @@ struct OwnedDirectory {
 
 /// The directories whose names a session knows completely.
 #[derive(Debug)]
-pub(super) struct OwnedDirectories {
+pub(crate) struct OwnedDirectories {
     dirs: LruCache<InodeId, OwnedDirectory>,
     name_count: usize,
     /// The highest number of a directory that has received a name which is not recorded here. A
@@ -39,7 +39,7 @@ pub(super) struct OwnedDirectories {
 }
 
 impl OwnedDirectories {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             dirs: LruCache::unbounded(),
             name_count: 0,
@@ -48,7 +48,7 @@ impl OwnedDirectories {
     }
 
     /// Starts tracking a directory that the session has just created.
-    pub(super) fn insert(&mut self, dir: InodeId) {
+    pub(crate) fn insert(&mut self, dir: InodeId) {
         if dir > self.highest_untracked {
             self.dirs.get_or_insert(dir, OwnedDirectory::default);
             self.evict_excess();
@@ -56,7 +56,7 @@ impl OwnedDirectories {
     }
 
     /// Records a lease from the response to a request that was first sent at `sent_ns`.
-    pub(super) fn extend_lease(&mut self, dir: InodeId, sent_ns: u64) {
+    pub(crate) fn extend_lease(&mut self, dir: InodeId, sent_ns: u64) {
         if let Some(owned) = self.dirs.get_mut(&dir) {
             let until_ns = sent_ns.saturating_add(DIRECTORY_LEASE.as_nanos() as u64);
             owned.leased_until_ns = owned.leased_until_ns.max(until_ns);
@@ -64,7 +64,7 @@ impl OwnedDirectories {
     }
 
     /// Records the names that `op` may add.
-    pub(super) fn record(&mut self, op: &Op) {
+    pub(crate) fn record(&mut self, op: &Op) {
         match op {
             Op::Mkdir(op) => self.add_name(op.parent, &op.name),
             Op::Symlink(op) => self.add_name(op.parent, &op.name),
@@ -89,7 +89,7 @@ impl OwnedDirectories {
     }
 
     /// Returns whether `name` certainly does not exist in `dir` at `now_ns`.
-    pub(super) fn is_absent(&self, dir: InodeId, name: &[u8], now_ns: u64) -> bool {
+    pub(crate) fn is_absent(&self, dir: InodeId, name: &[u8], now_ns: u64) -> bool {
         // This entry appears without a mutation, when the directory becomes a subvolume.
         if name == SNAPSHOT_DIRECTORY {
             return false;

@@ -1,0 +1,76 @@
+//! What the open files of one client share.
+
+use std::sync::Arc;
+
+use super::registry::FileRegistry;
+use crate::{
+    budget::ClientMemory,
+    meta_client::MetaClient,
+    read::{ChunkLocator, ChunkReader, ReadAhead, ReadAheadPool},
+    write::ChunkWriter,
+};
+
+/// The components below an open file. The client and each of its files hold a reference, and
+/// dropping the last one stops the background tasks.
+pub(crate) struct FileContext {
+    meta: Arc<MetaClient>,
+    memory: Arc<ClientMemory>,
+    locator: Arc<ChunkLocator>,
+    readers: Arc<ReadAheadPool>,
+    writer: ChunkWriter,
+    registry: FileRegistry,
+}
+
+impl FileContext {
+    /// Creates the context, and starts its background task.
+    pub(crate) fn start(
+        meta: Arc<MetaClient>,
+        memory: Arc<ClientMemory>,
+        locator: Arc<ChunkLocator>,
+        reader: ChunkReader,
+        writer: ChunkWriter,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            readers: ReadAheadPool::start(meta.clone(), reader, memory.clone()),
+            meta,
+            memory,
+            locator,
+            writer,
+            registry: FileRegistry::default(),
+        })
+    }
+
+    pub(crate) fn meta(&self) -> &Arc<MetaClient> {
+        &self.meta
+    }
+
+    pub(crate) fn memory(&self) -> &Arc<ClientMemory> {
+        &self.memory
+    }
+
+    pub(crate) fn locator(&self) -> &ChunkLocator {
+        &self.locator
+    }
+
+    pub(crate) fn reader(&self) -> &ChunkReader {
+        self.readers.chunks()
+    }
+
+    pub(crate) fn writer(&self) -> &ChunkWriter {
+        &self.writer
+    }
+
+    pub(super) fn registry(&self) -> &FileRegistry {
+        &self.registry
+    }
+
+    pub(super) fn new_read_ahead(&self) -> Arc<ReadAhead> {
+        ReadAhead::new(&self.readers)
+    }
+}
+
+impl Drop for FileContext {
+    fn drop(&mut self) {
+        self.meta.tasks().stop_token().cancel();
+    }
+}

@@ -1,0 +1,176 @@
+//! Renews the session six times per lease period, and replaces it after it expires.
+//!
+//! A renewal also reports what only the leader's memory holds: pins, locks and name reservations.
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_common::{ErrorCode, SessionId};
+use dfs_proto::{convert, v1};
+use dfs_sys::clock::boot_now_ns;
+use rand::Rng as _;
+use tokio::{sync::watch, time::Instant};
+
+use crate::{
+    Error,
+    meta_client::{MetaClient, Retry, Route},
+    session::Session,
+};
+
+/// Renewals per lease period: five consecutive renewals may fail before the session expires.
+const RENEWALS_PER_LEASE: u32 = 6;
+/// Renewal interval while the session holds a reservation, which a new leader must learn quickly.
+const RESERVATION_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Starts the tasks that keep the session and the credentials of `meta` current.
+pub(crate) fn start(meta: &Arc<MetaClient>) {
+    let (bundle_version, bundle_versions) = watch::channel(0);
+    let client = meta.clone();
+    meta.tasks().spawn_until_stopped(Box::pin(async move {
+        let credentials = &client.options().credentials;
+        dfs_rpc::refresh::keep_fresh_on_demand(credentials, client.leader(), bundle_versions).await;
+    }));
+    let client = meta.clone();
+    meta.tasks().spawn_until_stopped(Box::pin(async move {
+        let renewer = SessionRenewer {
+            lease: client.sessions().first_lease().await,
+            meta: client,
+            bundle_version,
+            session: None,
+            needs_full_report: true,
+            term: 0,
+        };
+        renewer.run().await;
+    }));
+}
+
+struct SessionRenewer {
+    meta: Arc<MetaClient>,
+    /// Version of the leader's trust bundle, sent after each successful renewal.
+    bundle_version: watch::Sender<u64>,
+    lease: Duration,
+    /// The session to which `needs_full_report` and `term` apply.
+    session: Option<SessionId>,
+    needs_full_report: bool,
+    /// Term of the leader that received the last renewal.
+    term: u64,
+}
+
+impl SessionRenewer {
+    async fn run(mut self) {
+        loop {
+            // Up to 10% jitter spreads the renewals of clients that started together.
+            let jitter = rand::rng().random_range(0.9..1.0);
+            let delay = (self.lease / RENEWALS_PER_LEASE).mul_f64(jitter);
+            tokio::select! {
+                () = self.renewal_due(Instant::now() + delay) => {}
+                () = self.meta.sessions().renewal_requested() => {}
+            }
+            self.renew().await;
+            self.meta.sessions().record_renewal();
+        }
+    }
+
+    /// Waits until `due`, or for a shorter time while the session holds a reservation. Polls for
+    /// reservations, because a notification would cost a wake-up for each new file.
+    async fn renewal_due(&self, due: Instant) {
+        loop {
+            let session = self.meta.sessions().live_session();
+            let Some(session) = session.filter(|session| session.has_leased_inodes()) else {
+                return tokio::time::sleep_until(due).await;
+            };
+            let next_check = due.min(Instant::now() + RESERVATION_RENEWAL_INTERVAL);
+            tokio::time::sleep_until(next_check).await;
+            if next_check == due || session.reservations().holds_any() {
+                return;
+            }
+        }
+    }
+
+    async fn renew(&mut self) {
+        let session = match self.meta.session().await {
+            Ok(session) => session,
+            Err(error) => {
+                if !self.is_stopped() {
+                    tracing::warn!(%error, "no session; retrying");
+                }
+                return;
+            }
+        };
+        if self.session.replace(session.id()) != Some(session.id()) {
+            self.needs_full_report = true;
+            self.term = 0;
+        }
+        // Send at most two renewals. If the leader still needs the full pin set, the next periodic
+        // renewal sends it.
+        for _ in 0..2 {
+            match self.renew_once(&session).await {
+                Ok(()) if self.needs_full_report => continue,
+                Ok(()) => return,
+                Err(error) if error.code() == ErrorCode::SessionExpired => {
+                    self.meta.sessions().mark_lost(&session);
+                }
+                Err(_) if self.is_stopped() => {}
+                Err(error) => {
+                    // The leader may or may not have applied the delta, so send the full pin set
+                    // next time.
+                    self.needs_full_report = true;
+                    tracing::warn!(%error, session = %session.id(), "session renewal failed; retrying");
+                }
+            }
+            if session.is_lost() && !self.is_stopped() {
+                // Open a new session immediately to restore the pins. A failure is logged by the
+                // next renewal.
+                self.meta.session().await.ok();
+            }
+            return;
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.meta.tasks().stop_token().is_cancelled()
+    }
+
+    async fn renew_once(&mut self, session: &Session) -> Result<(), Error> {
+        let meta = &self.meta;
+        let sessions = meta.sessions();
+        let delta = sessions.pins().delta(self.needs_full_report);
+        let created = Instant::now();
+        let sent_ns = boot_now_ns();
+        let locks = if delta.full {
+            sessions.locks().session_locks_to_wire(session.id())
+        } else {
+            Vec::new()
+        };
+        let request = || {
+            // A follower read can still open a file that was unlinked this long ago, so garbage
+            // collection must treat the pins as that much older.
+            let age = created.elapsed() + meta.options().max_staleness.unwrap_or_default();
+            v1::RenewSessionRequest {
+                session_id: session.id().0,
+                full: delta.full,
+                pins: Some(convert::pins_to_wire(delta.pins.iter().copied())),
+                unpins: Some(convert::pins_to_wire(delta.unpins.iter().copied())),
+                leader_term: self.term,
+                locks: locks.clone(),
+                age_ms: u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
+                reservations: session.reservations().held_to_wire(),
+            }
+        };
+        let retry = Retry::Until(created + self.lease.min(meta.options().deadline));
+        let response = meta
+            .call(Route::Periodic, retry, "renew the session", request)
+            .await?;
+        meta.leader().update_voters(&response.meta_addresses);
+        meta.clock().observe(sent_ns, response.now_ns);
+        self.bundle_version.send_replace(response.bundle_version);
+        let is_same_leader = response.leader_term == self.term;
+        self.needs_full_report = response.need_full || (!delta.full && !is_same_leader);
+        if delta.full || (is_same_leader && !response.need_full) {
+            sessions.pins().acknowledge(delta);
+        }
+        self.term = response.leader_term;
+        self.lease = Duration::from_millis(response.lease_ms.max(1));
+        session.extend_lease(sent_ns, self.lease);
+        Ok(())
+    }
+}

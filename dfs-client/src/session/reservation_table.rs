@@ -1,0 +1,106 @@
+//! Name reservations, and uncommitted work that the leader must be told to clean up.
+//!
+//! Only the leader's memory holds reservations, so every session renewal lists them. An abandoned
+//! reservation ends in the background, but before this client's next operation that it could block.
+
+use std::collections::BTreeMap;
+
+use dfs_common::{InodeId, UploadId, commit::NameReservation};
+use dfs_proto::{convert, v1};
+use parking_lot::Mutex;
+
+/// The reservations of one session.
+#[derive(Debug, Default)]
+pub(crate) struct ReservationTable {
+    state: Mutex<TableState>,
+    /// Serializes `Abandon` requests, so that none arrives after a later reservation.
+    abandon_lock: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct TableState {
+    /// Keyed by inode and a serial number, because several open files can share a reservation.
+    held: BTreeMap<(InodeId, u64), NameReservation>,
+    next_serial: u64,
+    /// Abandoned work that the leader has not acknowledged yet, oldest first.
+    abandoned_names: Vec<NameReservation>,
+    abandoned_uploads: Vec<UploadId>,
+}
+
+impl ReservationTable {
+    /// Adds a reservation that the leader has granted, and returns its serial number.
+    pub(crate) fn insert(&self, name: NameReservation) -> u64 {
+        let mut state = self.state.lock();
+        let serial = state.next_serial;
+        state.next_serial += 1;
+        state.held.insert((name.ino, serial), name);
+        serial
+    }
+
+    /// Removes a reservation that the leader no longer holds.
+    pub(crate) fn remove(&self, ino: InodeId, serial: u64) {
+        self.state.lock().held.remove(&(ino, serial));
+    }
+
+    /// Removes a reservation that the leader may hold; `serial` is `None` if it was only requested.
+    /// Returns whether the leader must be told, which it is not while another file shares the name.
+    pub(crate) fn abandon(&self, name: &NameReservation, serial: Option<u64>) -> bool {
+        let mut state = self.state.lock();
+        if let Some(serial) = serial {
+            state.held.remove(&(name.ino, serial));
+        }
+        let mut sharers = state.held.range((name.ino, 0)..=(name.ino, u64::MAX));
+        let is_last = sharers.next().is_none();
+        if is_last {
+            state.abandoned_names.push(name.clone());
+        }
+        is_last
+    }
+
+    /// Returns the lock to hold from [`Self::abandon_request`] to [`Self::acknowledge`].
+    pub(crate) async fn lock_abandoned(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.abandon_lock.lock().await
+    }
+
+    pub(crate) fn holds_any(&self) -> bool {
+        !self.state.lock().held.is_empty()
+    }
+
+    pub(crate) fn held_to_wire(&self) -> Vec<v1::NameReservation> {
+        self.state.lock().held.values().map(Into::into).collect()
+    }
+
+    pub(crate) fn abandon_upload(&self, upload_id: UploadId) {
+        self.state.lock().abandoned_uploads.push(upload_id);
+    }
+
+    /// Returns whether the leader may still hold an abandoned reservation that matches `filter`.
+    pub(crate) fn has_abandoned(&self, filter: impl Fn(&NameReservation) -> bool) -> bool {
+        self.state.lock().abandoned_names.iter().any(filter)
+    }
+
+    /// Returns the request that reports all abandoned work, if there is any.
+    pub(crate) fn abandon_request(&self, session_id: u64) -> Option<v1::AbandonRequest> {
+        let state = self.state.lock();
+        if state.abandoned_names.is_empty() && state.abandoned_uploads.is_empty() {
+            return None;
+        }
+        let uploads = state.abandoned_uploads.iter();
+        Some(v1::AbandonRequest {
+            session_id,
+            reservations: state
+                .abandoned_names
+                .iter()
+                .map(|name| name.ino.0)
+                .collect(),
+            uploads: uploads.map(|id| convert::id_bytes(id.as_bytes())).collect(),
+        })
+    }
+
+    /// Records that the leader has processed `request`. Requests must not overlap.
+    pub(crate) fn acknowledge(&self, request: &v1::AbandonRequest) {
+        let mut state = self.state.lock();
+        state.abandoned_names.drain(..request.reservations.len());
+        state.abandoned_uploads.drain(..request.uploads.len());
+    }
+}

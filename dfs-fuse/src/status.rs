@@ -35,7 +35,7 @@ use dfs_control::mount_control::{
     self, ABORT_REQUEST, AbortResponse, CacheMode, DiskCacheReport, InflightOperation, MountStatus,
     ReadReport, STATUS_REQUEST, TRACE_REQUEST, UPGRADE_REQUEST, UpgradeResponse, WARMUP_REQUEST,
 };
-use dfs_vfs::{CheckpointEntry, LeaseState};
+use dfs_vfs::{CacheLeaseState, CheckpointEntry};
 use tokio::{runtime::Handle, time::timeout};
 
 use crate::{
@@ -427,13 +427,13 @@ fn disk_cache_report(dfs: &Client) -> Option<DiskCacheReport> {
     })
 }
 
-fn cache(lease_state: LeaseState) -> CacheMode {
+fn cache(lease_state: CacheLeaseState) -> CacheMode {
     match lease_state {
-        LeaseState::Off => CacheMode::Brief,
-        LeaseState::Leased => CacheMode::Leased,
-        LeaseState::Idle => CacheMode::Idle,
-        LeaseState::Lost(None) => CacheMode::Brief,
-        LeaseState::Lost(Some(since)) => CacheMode::Lost {
+        CacheLeaseState::Off => CacheMode::Brief,
+        CacheLeaseState::Leased => CacheMode::Leased,
+        CacheLeaseState::Idle => CacheMode::Idle,
+        CacheLeaseState::Lost(None) => CacheMode::Brief,
+        CacheLeaseState::Lost(Some(since)) => CacheMode::Lost {
             since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
         },
     }

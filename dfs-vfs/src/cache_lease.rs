@@ -47,7 +47,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::AttrReply;
+use crate::types::AttrReply;
 
 /// TTL under a lease. It bounds staleness when the server process is stopped and cannot send
 /// invalidations.
@@ -104,7 +104,7 @@ pub(crate) struct OpenInodeSet {
 
 /// State of the lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LeaseState {
+pub enum CacheLeaseState {
     /// Caching is off, or too short for a lease.
     Off,
     /// The lease is held: the change feed is up to date.
@@ -651,8 +651,8 @@ impl CacheLease {
             .is_none()
     }
 
-    /// Whether the lease is held. The call counts as a use of the lease.
-    pub(crate) fn is_leased(&self) -> bool {
+    /// Records a use of the lease, which keeps it from being released. Returns whether it is held.
+    pub(crate) fn use_lease(&self) -> bool {
         let mut state = self.state.lock();
         self.record_use(&mut state, Duration::ZERO);
         state.is_leased()
@@ -718,15 +718,15 @@ impl CacheLease {
     }
 
     /// State of the lease for the status report.
-    pub fn lease_state(&self) -> LeaseState {
+    pub fn lease_state(&self) -> CacheLeaseState {
         let state = self.state.lock();
         match (state.is_leased(), state.lost_since) {
             _ if self.attr_timeout < LEASE_MIN || state.has_submounts || !state.covers_kernel => {
-                LeaseState::Off
+                CacheLeaseState::Off
             }
-            (true, _) => LeaseState::Leased,
-            (false, None) if state.activity != Activity::Active => LeaseState::Idle,
-            (false, since) => LeaseState::Lost(since.map(|since| since.elapsed())),
+            (true, _) => CacheLeaseState::Leased,
+            (false, None) if state.activity != Activity::Active => CacheLeaseState::Idle,
+            (false, since) => CacheLeaseState::Lost(since.map(|since| since.elapsed())),
         }
     }
 
@@ -915,12 +915,12 @@ mod tests {
             |cache| cache.negative_ttl().expect("leased"),
             |cache| cache.ttl(cache.change_seq(), &[A]),
             |cache| {
-                cache.record_local_attr(cache.change_seq(), crate::dir::placeholder_attr(A));
+                cache.record_local_attr(cache.change_seq(), crate::types::placeholder_attr(A));
                 cache.cached_attr(A).expect("cached").ttl
             },
             |cache| {
                 let reply = AttrReply {
-                    attr: crate::dir::placeholder_attr(A),
+                    attr: crate::types::placeholder_attr(A),
                     ttl: LEASED_TTL,
                 };
                 cache.record_entry_attr(cache.change_seq(), &reply);
@@ -934,7 +934,7 @@ mod tests {
             cache.release_if_unused(before + ttl - BOUND, Vec::new);
             assert!(!cache.is_idle(), "case {case}");
             cache.release_if_unused(Instant::now() + LEASED_TTL, Vec::new);
-            assert_eq!(cache.lease_state(), LeaseState::Idle, "case {case}");
+            assert_eq!(cache.lease_state(), CacheLeaseState::Idle, "case {case}");
         }
     }
 
@@ -963,7 +963,7 @@ mod tests {
     fn lease_without_epochs_covers_only_the_caches_of_this_process() {
         let (cache, kernel) = leased();
         kernel.0.lock().insert(0, "no epochs".into());
-        assert!(cache.probe_lease_support() && cache.is_leased());
+        assert!(cache.probe_lease_support() && cache.use_lease());
         assert_eq!((cache.entry_ttl(), cache.negative_ttl()), (BOUND, None));
     }
 
@@ -974,7 +974,7 @@ mod tests {
         assert!(!cache.renew(Instant::now()));
         assert_eq!(
             (cache.entry_ttl(), cache.lease_state()),
-            (BOUND, LeaseState::Off)
+            (BOUND, CacheLeaseState::Off)
         );
         kernel.0.lock().clear();
         cache.renew(Instant::now());
@@ -1004,7 +1004,7 @@ mod tests {
 
     #[test]
     fn entry_attrs_are_used_once_and_only_while_valid() {
-        let attr = crate::dir::placeholder_attr(A);
+        let attr = crate::types::placeholder_attr(A);
         let record = |cache: &CacheLease, ttl| {
             let attr = attr.clone();
             cache.record_entry_attr(cache.change_seq(), &AttrReply { attr, ttl });
@@ -1024,7 +1024,7 @@ mod tests {
             |cache| cache.invalidate_attr(A),
             |cache| assert!(cache.expire(&OpenInodeSet::default())),
             |cache| {
-                let mut newer = crate::dir::placeholder_attr(A);
+                let mut newer = crate::types::placeholder_attr(A);
                 newer.generation += 1;
                 cache.evict_older_attr(&newer);
             },
@@ -1126,11 +1126,14 @@ mod tests {
             "a change may have been missed"
         );
         assert_eq!(cache.ttl(cache.change_seq(), &[B]), BOUND);
-        assert!(matches!(cache.lease_state(), LeaseState::Lost(Some(_))));
+        assert!(matches!(
+            cache.lease_state(),
+            CacheLeaseState::Lost(Some(_))
+        ));
         assert!(!cache.expire(&open_inodes));
         assert_eq!(kernel.0.lock().len(), 4);
         assert!(cache.renew(Instant::now()));
-        assert_eq!(cache.lease_state(), LeaseState::Leased);
+        assert_eq!(cache.lease_state(), CacheLeaseState::Leased);
     }
 
     #[tokio::test]
@@ -1150,7 +1153,7 @@ mod tests {
             cache.expire(&OpenInodeSet::default());
         };
         tokio::join!(cache.catch_up(changes_end), report);
-        assert!(!cache.is_leased(), "the lease has expired");
+        assert!(!cache.use_lease(), "the lease has expired");
     }
 
     #[test]
@@ -1167,7 +1170,7 @@ mod tests {
         assert_eq!(cache.ttl(old, &[B]), Duration::ZERO);
         assert_eq!(
             (cache.ttl(cache.change_seq(), &[B]), cache.lease_state()),
-            (LEASED_TTL, LeaseState::Leased)
+            (LEASED_TTL, CacheLeaseState::Leased)
         );
     }
 
@@ -1181,7 +1184,7 @@ mod tests {
             let cache = CacheLease::new(attr_timeout);
             cache.connect(Box::new(FakeKernel::default()));
             assert!(!cache.probe_lease_support(), "{attr_timeout:?}");
-            assert_eq!(cache.lease_state(), LeaseState::Off);
+            assert_eq!(cache.lease_state(), CacheLeaseState::Off);
             assert_eq!(cache.ttl(cache.change_seq(), &[A]), attr_timeout);
         }
         let (cache, _) = leased();

@@ -15,9 +15,8 @@ use tokio::{
 };
 
 use crate::{
-    cache_lease::{Dentry, OpenInodeSet},
-    context::MountContext,
-    dir::OpenDirs,
+    attr_caches::AttrCaches, cache_lease::Dentry, context::MountContext, dir::OpenDirs,
+    open_inode::OpenInodes,
 };
 
 /// Maximum duration of one long poll. Several polls fit into one lease.
@@ -33,23 +32,18 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Timeout of a poll while no lease is held.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The inodes that the kernel can use without a lookup.
-pub(crate) fn open_inode_set(mount: &MountContext, open_dirs: &OpenDirs) -> OpenInodeSet {
-    let files = mount
-        .open_inodes()
-        .iter()
-        .map(|inode| inode.ino())
-        .collect();
-    let mut dirs = open_dirs.inodes();
-    dirs.push(mount.options.root);
-    OpenInodeSet { files, dirs }
-}
-
 /// Long-polls the change feed forever.
-pub(crate) async fn follow(mount: Arc<MountContext>, dirs: Arc<OpenDirs>) {
+pub(crate) async fn follow(
+    mount: Arc<MountContext>,
+    inodes: Arc<OpenInodes>,
+    caches: Arc<AttrCaches>,
+    dirs: Arc<OpenDirs>,
+) {
     let feed = ChangeFeed {
-        can_lease: mount.cache.probe_lease_support(),
+        can_lease: mount.cache().probe_lease_support(),
         mount,
+        inodes,
+        caches,
         dirs,
         invalidation: None,
     };
@@ -58,6 +52,8 @@ pub(crate) async fn follow(mount: Arc<MountContext>, dirs: Arc<OpenDirs>) {
 
 struct ChangeFeed {
     mount: Arc<MountContext>,
+    inodes: Arc<OpenInodes>,
+    caches: Arc<AttrCaches>,
     dirs: Arc<OpenDirs>,
     can_lease: bool,
     /// An invalidation of dentries that is still blocked in the kernel.
@@ -67,7 +63,7 @@ struct ChangeFeed {
 impl ChangeFeed {
     async fn run(mut self) {
         let mount = Arc::clone(&self.mount);
-        let cache = &mount.cache;
+        let cache = mount.cache();
         let mut cursor = WatchCursor::default();
         let mut is_urgent = false;
         loop {
@@ -89,7 +85,7 @@ impl ChangeFeed {
             // The timeout also covers opening a session.
             let poll = timeout_at(
                 until.into(),
-                mount.client.watch(&mut cursor, include_own, wait, until),
+                mount.client().watch(&mut cursor, include_own, wait, until),
             );
             let response = tokio::select! {
                 biased;
@@ -105,7 +101,7 @@ impl ChangeFeed {
                     if !include_own && cache.watches_own_changes() {
                         // An operation with an unknown outcome ended during the poll, so the
                         // response lacks this mount's own changes.
-                        cache.invalidate_all(&open_inode_set(&mount, &self.dirs));
+                        cache.invalidate_all(&self.dirs.open_inode_set());
                         self.refresh_open_files();
                     }
                     let is_complete = changes.as_of.is_some();
@@ -113,7 +109,7 @@ impl ChangeFeed {
                     cache.set_applied(cursor);
                     if is_complete {
                         cache.finish_resuming();
-                        let open_dirs = || open_inode_set(&mount, &self.dirs).dirs;
+                        let open_dirs = || self.dirs.open_inode_set().dirs;
                         cache.release_if_unused(Instant::now(), open_dirs);
                         if cache.is_idle() {
                             is_urgent = timeout(IDLE_PAUSE, cache.poll_requested()).await.is_ok();
@@ -133,25 +129,21 @@ impl ChangeFeed {
     }
 
     fn expire_lease(&self, why: &str) {
-        if self
-            .mount
-            .cache
-            .expire(&open_inode_set(&self.mount, &self.dirs))
-        {
+        if self.mount.cache().expire(&self.dirs.open_inode_set()) {
             tracing::info!(why, "cache lease lost; invalidated the kernel's caches");
         }
     }
 
     fn refresh_open_files(&self) {
-        for inode in self.mount.open_inodes() {
+        for inode in self.inodes.all() {
             inode.mark_outdated();
-            self.mount.cache.invalidate_attr(inode.ino());
+            self.mount.cache().invalidate_attr(inode.ino());
         }
     }
 
     async fn apply(&mut self, changes: ChangeSet, until: Instant) {
         let mount = Arc::clone(&self.mount);
-        let cache = &mount.cache;
+        let cache = mount.cache();
         if changes.is_reset {
             self.expire_lease("the metadata leader reset the change feed");
             self.refresh_open_files();
@@ -159,14 +151,14 @@ impl ChangeFeed {
         for ino in &changes.inodes {
             // Recorded first, so that a concurrent open either is found here or sees the change.
             cache.record_local_change(*ino);
-            if let Some(inode) = mount.open_inode(*ino) {
+            if let Some(inode) = self.inodes.get(*ino) {
                 inode.mark_outdated();
             }
         }
         cache.attrs_changed(&changes.inodes);
         for (dir, name) in &changes.entries {
             cache.record_local_change(*dir);
-            mount.readdir_cache.evict(*dir, name);
+            self.caches.evict_entry(*dir, name);
         }
         let entries = cache.entries_to_invalidate(changes.entries, Instant::now());
         if !self.can_lease {
@@ -199,7 +191,7 @@ impl ChangeFeed {
         }
         let mount = Arc::clone(&self.mount);
         let mut task =
-            dfs_rpc::sim_hooks::spawn_blocking(move || mount.cache.invalidate_entries(&entries));
+            dfs_rpc::sim_hooks::spawn_blocking(move || mount.cache().invalidate_entries(&entries));
         let is_done = timeout_at(until.into(), &mut task).await.is_ok();
         self.invalidation = (!is_done).then_some(task);
         is_done

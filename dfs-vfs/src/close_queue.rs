@@ -4,25 +4,15 @@
 //! no deadline. Without `async_close`, the queue holds only files whose last commit stalled with no
 //! caller left to receive the error.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, time::Duration};
 
-use dfs_client::CommitMode;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout_at},
 };
 
-use crate::{
-    context::MountContext,
-    error::Error,
-    file_state::FileEvent,
-    open_inode::{OpenInode, StallPolicy},
-};
+use crate::{context::MountContext, error::Error};
 
 /// How long a file waits for others to join its batch.
 const BATCH_DELAY: Duration = Duration::from_millis(250);
@@ -34,15 +24,14 @@ const BATCH_BYTES: u64 = 8 << 20;
 /// memory budget.
 const QUEUE_FILES_MAX: u64 = 1024;
 
-struct QueuedFile {
-    inode: Arc<OpenInode>,
+struct QueuedFile<T> {
+    inode: T,
     bytes: u64,
     queued_at: Instant,
 }
 
-#[derive(Default)]
-struct QueueState {
-    files: VecDeque<QueuedFile>,
+struct QueueState<T> {
+    files: VecDeque<QueuedFile<T>>,
     /// Total size of `files`.
     bytes: u64,
     /// Number of files ever queued.
@@ -54,17 +43,30 @@ struct QueueState {
 }
 
 /// Closed files in the order of their closes.
-#[derive(Default)]
-pub(crate) struct CloseQueue {
-    state: Mutex<QueueState>,
+pub(crate) struct CloseQueue<T> {
+    state: Mutex<QueueState<T>>,
     /// Number of files whose commit has succeeded or failed.
     processed: watch::Sender<u64>,
     wake: Notify,
 }
 
-impl CloseQueue {
+impl<T> CloseQueue<T> {
+    pub(crate) fn new() -> Self {
+        Self {
+            state: Mutex::new(QueueState {
+                files: VecDeque::new(),
+                bytes: 0,
+                queued: 0,
+                awaited: 0,
+                error: None,
+            }),
+            processed: watch::Sender::new(0),
+            wake: Notify::new(),
+        }
+    }
+
     /// Appends a file of `bytes` bytes.
-    pub(crate) fn push(&self, inode: Arc<OpenInode>, bytes: u64) {
+    pub(crate) fn push(&self, inode: T, bytes: u64) {
         let mut state = self.state.lock();
         let bytes = bytes.min(BATCH_BYTES);
         state.files.push_back(QueuedFile {
@@ -134,17 +136,14 @@ impl CloseQueue {
             .await
     }
 
-    /// Commits queued files forever.
-    pub(crate) async fn run(&self, mount: &MountContext) {
-        loop {
-            let batch = self.next_batch().await;
-            let count = batch.len() as u64;
-            self.commit_batch(mount, batch).await;
-            self.processed.send_modify(|processed| *processed += count);
-        }
+    /// Records that the commits of a batch of `count` files have succeeded or failed.
+    pub(crate) fn finish_batch(&self, count: usize) {
+        self.processed
+            .send_modify(|processed| *processed += count as u64);
     }
 
-    async fn next_batch(&self) -> Vec<Arc<OpenInode>> {
+    /// Waits until a batch is due, and removes it from the queue.
+    pub(crate) async fn next_batch(&self) -> Vec<T> {
         loop {
             let due_at = {
                 let mut state = self.state.lock();
@@ -161,30 +160,9 @@ impl CloseQueue {
             }
         }
     }
-
-    async fn commit_batch(&self, mount: &MountContext, batch: Vec<Arc<OpenInode>>) {
-        let mut seen = BTreeSet::new();
-        let mut commits = Vec::new();
-        let mut mode = CommitMode::Background;
-        for inode in batch {
-            if seen.insert(inode.ino()) {
-                commits.extend(inode.begin_commit(FileEvent::SyncShared).await);
-                if inode.has_appender_other_than(None) {
-                    mode = CommitMode::Periodic;
-                }
-            }
-        }
-        let files: Vec<_> = commits.iter().map(|commit| commit.file().clone()).collect();
-        let outcomes = mount.client.commit_files(&files, mode).await;
-        for (commit, outcome) in commits.into_iter().zip(outcomes) {
-            if let Err(error) = commit.finish(outcome.map_err(Error::from), StallPolicy::Fail) {
-                self.record_error(&error);
-            }
-        }
-    }
 }
 
-impl QueueState {
+impl<T> QueueState<T> {
     /// Whether the next batch is full, or a caller waits for it.
     fn is_batch_due(&self) -> bool {
         self.files.len() >= BATCH_FILES
@@ -192,7 +170,7 @@ impl QueueState {
             || self.awaited > self.queued - self.files.len() as u64
     }
 
-    fn take_batch(&mut self) -> Vec<Arc<OpenInode>> {
+    fn take_batch(&mut self) -> Vec<T> {
         let count = self.files.len().min(BATCH_FILES);
         let mut batch = Vec::with_capacity(count);
         for file in self.files.drain(..count) {

@@ -8,26 +8,28 @@
 
 mod name_index;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dfs_client::{DirEntry, DirPage};
-use dfs_common::{Attr, FileKind, InodeId, Timestamp, XattrPresence};
+use dfs_common::{Attr, FileKind, InodeId};
 use dfs_rpc::request_id;
 use futures::FutureExt as _;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use name_index::CachedListings;
-pub(crate) use name_index::NameIndex;
+use name_index::{CachedListings, NameIndex};
 
-use super::{
-    AttrReply,
-    cache_lease::ChangeSeq,
+use crate::{
+    attr_caches::AttrCaches,
+    cache_lease::{ChangeSeq, OpenInodeSet},
     context::MountContext,
     error::Error,
     handles::HandleTable,
+    open_inode::OpenInodes,
     readdir_cache::ReaddirCache,
-    takeover::{CheckpointEntry, CheckpointRecord, NAMES_BYTES},
+    scan::FilePrefetcher,
+    takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord, NAMES_BYTES},
+    types::{AttrReply, placeholder_attr},
 };
 
 /// Entries per page. With attributes a page takes about 300 KB, so two pages plus one prefetched
@@ -73,12 +75,6 @@ struct DirStream {
     is_cached: bool,
     cursor: Mutex<DirCursor>,
     _recorded: CheckpointEntry,
-}
-
-impl DirStream {
-    fn ino(&self) -> InodeId {
-        self.ino
-    }
 }
 
 #[derive(Default)]
@@ -132,14 +128,28 @@ impl CursorPage {
 /// The open directories of one mount.
 pub(crate) struct OpenDirs {
     mount: Arc<MountContext>,
+    inodes: Arc<OpenInodes>,
+    caches: Arc<AttrCaches>,
+    file_prefetcher: Arc<FilePrefetcher>,
+    checkpoint_log: CheckpointLog,
     dirs: HandleTable<DirStream>,
     cached_listings: parking_lot::Mutex<CachedListings>,
 }
 
 impl OpenDirs {
-    pub(crate) fn new(mount: Arc<MountContext>) -> Self {
+    pub(crate) fn new(
+        mount: Arc<MountContext>,
+        inodes: Arc<OpenInodes>,
+        caches: Arc<AttrCaches>,
+        file_prefetcher: Arc<FilePrefetcher>,
+        checkpoint_log: CheckpointLog,
+    ) -> Self {
         Self {
             mount,
+            inodes,
+            caches,
+            file_prefetcher,
+            checkpoint_log,
             dirs: HandleTable::new(),
             cached_listings: parking_lot::Mutex::new(CachedListings::new()),
         }
@@ -151,12 +161,20 @@ impl OpenDirs {
     }
 
     /// The inode of each handle.
-    pub(crate) fn inodes(&self) -> Vec<InodeId> {
-        self.dirs.map(DirStream::ino)
+    fn dir_inodes(&self) -> Vec<InodeId> {
+        self.dirs.map(|stream| stream.ino)
+    }
+
+    /// The inodes that the kernel can use without a lookup.
+    pub(crate) fn open_inode_set(&self) -> OpenInodeSet {
+        let files = self.inodes.all().iter().map(|inode| inode.ino()).collect();
+        let mut dirs = self.dir_inodes();
+        dirs.push(self.mount.options().root);
+        OpenInodeSet { files, dirs }
     }
 
     pub(crate) fn contains(&self, ino: InodeId) -> bool {
-        self.inodes().contains(&ino)
+        self.dir_inodes().contains(&ino)
     }
 
     /// Opens a directory and decides how the kernel may cache its listing. The kernel shares one
@@ -164,11 +182,10 @@ impl OpenDirs {
     /// after a change. Listings with uncommitted files are not cached, because those can disappear
     /// without a change notification. Neither is `.snapshot`, which shows a new snapshot at once.
     pub(crate) fn open(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
-        let seq = self.mount.cache.change_seq();
-        self.mount.cache.keep_listed_dir_attr(ino);
+        let seq = self.mount.cache().change_seq();
+        self.mount.cache().keep_listed_dir_attr(ino);
         let handle = self.dirs.allocate();
         let _recorded = self
-            .mount
             .checkpoint_log
             .add(CheckpointRecord::Directory { handle, ino })?;
         // Held to the end, so that only one of two concurrent calls finds the directory unused.
@@ -176,13 +193,13 @@ impl OpenDirs {
         let is_alone = !self.contains(ino);
         let may_keep = is_alone
             && ino != ino.snapshot_directory()
-            && self.mount.cache.is_leased()
-            && self.mount.cache.covers_kernel()
-            && !self.mount.uncommitted_names.lock().contains_dir(ino);
+            && self.mount.cache().use_lease()
+            && self.mount.cache().covers_kernel()
+            && !self.inodes.uncommitted_names().contains_dir(ino);
         let known = listed.get(ino);
         let listing = match &known {
             _ if !may_keep => ListingCacheMode::Bypass,
-            Some((since, _)) if !self.mount.cache.has_changed(*since, &[ino]) => {
+            Some((since, _)) if !self.mount.cache().has_changed(*since, &[ino]) => {
                 ListingCacheMode::Keep
             }
             Some(_) | None => {
@@ -257,7 +274,7 @@ impl OpenDirs {
             for (part, names) in (0..).zip(order.text().chunks(NAMES_BYTES)) {
                 let mut text = [0; NAMES_BYTES];
                 text[..names.len()].copy_from_slice(names);
-                recorded.push(self.mount.checkpoint_log.add(CheckpointRecord::Names {
+                recorded.push(self.checkpoint_log.add(CheckpointRecord::Names {
                     handle,
                     first: order.first(),
                     part,
@@ -296,7 +313,7 @@ impl OpenDirs {
         // The parent of the mount's root is not visible.
         let parent = cursor
             .parent
-            .filter(|_| stream.ino != self.mount.options.root)
+            .filter(|_| stream.ino != self.mount.options().root)
             .unwrap_or(stream.ino);
         for (at, name, ino) in [(0, &b"."[..], stream.ino), (1, b"..", parent)] {
             let attr = with_attrs.then(|| AttrReply {
@@ -348,7 +365,7 @@ impl OpenDirs {
                 given += 1;
             }
             if !with_attrs {
-                self.mount
+                self.caches
                     .cache_entries(stream.ino, page.seq, &page.entries[at..given]);
             }
             if is_full {
@@ -360,9 +377,9 @@ impl OpenDirs {
     /// Builds the reply for one entry. Its name and attributes share a TTL, so changes of the
     /// directory count too.
     fn entry_reply(&self, seq: ChangeSeq, dir: InodeId, attr: Attr) -> AttrReply {
-        let mut found = self.mount.attr_reply(seq, attr);
-        found.ttl = found.ttl.min(self.mount.cache.ttl(seq, &[dir]));
-        self.mount.cache.record_entry_attr(seq, &found);
+        let mut found = self.caches.attr_reply(seq, attr);
+        found.ttl = found.ttl.min(self.mount.cache().ttl(seq, &[dir]));
+        self.mount.cache().record_entry_attr(seq, &found);
         found
     }
 
@@ -428,7 +445,7 @@ impl OpenDirs {
             .take()
             .filter(|prefetch| prefetch.after == after && (prefetch.with_attrs || !with_attrs));
         let with_attrs =
-            with_attrs || ReaddirCache::has_room_for(first) && self.mount.cache.is_leased();
+            with_attrs || ReaddirCache::has_room_for(first) && self.mount.cache().use_lease();
         let (page, with_attrs, seq, mut uncommitted) = match prefetch {
             Some(PagePrefetch {
                 task,
@@ -443,24 +460,24 @@ impl OpenDirs {
                 (page?, with_attrs, seq, uncommitted)
             }
             None => {
-                let seq = self.mount.cache.change_seq();
+                let seq = self.mount.cache().change_seq();
                 let uncommitted = self.uncommitted_entries(ino, &after);
                 let page = self
                     .mount
-                    .client
+                    .client()
                     .readdir(ino, &after, PAGE_ENTRIES, with_attrs)
                     .await?;
                 (page, with_attrs, seq, uncommitted)
             }
         };
         cursor.parent = Some(page.parent);
-        self.mount.file_prefetcher.record_page(ino, &after, &page);
+        self.file_prefetcher.record_page(ino, &after, &page);
         let last = page.entries.last().map(|entry| entry.name.clone());
         if let (false, Some(after)) = (page.end, last.clone()) {
-            let client = self.mount.client.clone();
+            let client = self.mount.client().clone();
             let uncommitted = self.uncommitted_entries(ino, &after);
             let name = after.clone();
-            let seq = self.mount.cache.change_seq();
+            let seq = self.mount.cache().change_seq();
             let task = tokio::spawn(request_id::propagate(async move {
                 client.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await
             }));
@@ -494,7 +511,7 @@ impl OpenDirs {
     /// This mount's uncommitted files in `dir` whose names sort after `after`.
     fn uncommitted_entries(&self, dir: InodeId, after: &[u8]) -> Vec<DirEntry> {
         let names: Vec<(Vec<u8>, InodeId)> = {
-            let names = self.mount.uncommitted_names.lock();
+            let names = self.inodes.uncommitted_names();
             names
                 .list(dir, after)
                 .map(|(name, ino)| (name.to_vec(), ino))
@@ -502,7 +519,7 @@ impl OpenDirs {
         };
         let mut entries = Vec::new();
         for (name, ino) in names {
-            if let Some(inode) = self.mount.open_inode(ino).filter(|inode| inode.is_new()) {
+            if let Some(inode) = self.inodes.get(ino).filter(|inode| inode.is_new()) {
                 entries.push(DirEntry {
                     name,
                     ino,
@@ -525,27 +542,40 @@ fn merge_entries(mut entries: Vec<DirEntry>, uncommitted: Vec<DirEntry>) -> Vec<
     entries
 }
 
-/// Attributes of a directory of which only the inode number is known.
-pub(crate) fn placeholder_attr(ino: InodeId) -> Attr {
-    Attr {
-        ino,
-        kind: FileKind::Directory,
-        mode: 0o755,
-        uid: 0,
-        gid: 0,
-        size: 0,
-        nlink: 2,
-        atime: Timestamp::default(),
-        mtime: Timestamp::default(),
-        ctime: Timestamp::default(),
-        btime: Timestamp::default(),
-        rdev: 0,
-        generation: 0,
-        data_version: 0,
-        allocated_bytes: 0,
-        allocated_blocks: 0,
-        xattrs: XattrPresence::default(),
-        subvolume: dfs_common::SubvolumeId::NONE,
-        write_once: false,
+/// The names that the open directories have listed, by handle.
+pub(crate) fn name_indexes(
+    records: &[(CheckpointRecord, CheckpointEntry)],
+) -> BTreeMap<u64, NameIndex> {
+    let mut parts = BTreeMap::new();
+    for (record, _) in records {
+        if let CheckpointRecord::Names {
+            handle,
+            first,
+            part,
+            text,
+        } = record
+        {
+            parts.insert((*handle, *part), (*first, text));
+        }
     }
+    let mut texts: BTreeMap<u64, (u64, Vec<u8>)> = BTreeMap::new();
+    for ((handle, _), (first, text)) in parts {
+        texts
+            .entry(handle)
+            .or_insert((first, Vec::new()))
+            .1
+            .extend(text);
+    }
+    let order = |(first, mut text): (u64, Vec<u8>)| {
+        text.truncate(
+            text.iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |last| last + 1),
+        );
+        NameIndex::from_parts(first, text)
+    };
+    texts
+        .into_iter()
+        .map(|(handle, text)| (handle, order(text)))
+        .collect()
 }

@@ -35,7 +35,8 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::{
-    cache_lease::{CacheLease, ChangeSeq, OpenInodeSet},
+    attr_caches::AttrCaches,
+    cache_lease::{CacheLease, ChangeSeq},
     cancellation, change_feed,
     context::MountContext,
     descriptor::{Access, Descriptor, Origin, Syscall},
@@ -44,13 +45,15 @@ use crate::{
     file_state::{FileEvent, FileState},
     handles::HandleTable,
     locks::{self, LockTable, LockWait},
-    open_inode::{ContentChange, OpenInode, StallPolicy},
+    open_inode::{ContentChange, OpenInode, OpenInodes, StalledCommit},
     permissions, procfs,
-    statfs::{FileSystemSpace, RootAttr, StatfsCache},
+    readdir_cache::ReaddirCache,
+    scan::{FilePrefetcher, Statahead},
+    statfs::{RootAttr, StatfsCache},
     takeover::{self, CheckpointEntry, CheckpointLog, CheckpointRecord},
     types::{
-        AttrReply, Caller, CloseMode, CommitStats, FallocateMode, MountOptions, OpenMode,
-        OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
+        AttrReply, Caller, CloseMode, CommitStats, FallocateMode, FileSystemSpace, MountOptions,
+        OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset, placeholder_attr,
     },
     xattr::{self, Sha256Cache, XattrSetMode, is_stored_xattr},
 };
@@ -75,6 +78,10 @@ const PAGE_BYTES: u64 = 4096;
 /// lock. Run such operations to completion, inside a [`cancellation::scope`].
 pub struct FileSystem {
     mount: Arc<MountContext>,
+    inodes: Arc<OpenInodes>,
+    caches: Arc<AttrCaches>,
+    statahead: Arc<Statahead>,
+    file_prefetcher: Arc<FilePrefetcher>,
     files: HandleTable<FileHandle>,
     dirs: Arc<OpenDirs>,
     locks: LockTable,
@@ -107,11 +114,36 @@ impl FileSystem {
     /// Creates a file system on `client`. Open handles are recorded in `log`, so that another
     /// process can take over with [`Self::inherit`].
     pub fn new(client: Client, options: MountOptions, log: CheckpointLog) -> Arc<Self> {
-        let mount = Arc::new(MountContext::new(client, options, log.clone()));
+        let locks = LockTable::new(client.locks().clone(), log.clone());
+        let mount = Arc::new(MountContext::new(client, options));
+        let readdir_cache = Arc::new(ReaddirCache::new());
+        let inodes = Arc::new(OpenInodes::new(
+            mount.clone(),
+            log.clone(),
+            readdir_cache.clone(),
+        ));
+        let caches = Arc::new(AttrCaches::new(
+            mount.clone(),
+            inodes.clone(),
+            readdir_cache,
+        ));
+        let file_prefetcher = Arc::new(FilePrefetcher::new(mount.clone(), caches.clone()));
+        let statahead = Statahead::new(mount.clone(), caches.clone(), file_prefetcher.clone());
+        let dirs = OpenDirs::new(
+            mount.clone(),
+            inodes.clone(),
+            caches.clone(),
+            file_prefetcher.clone(),
+            log.clone(),
+        );
         Arc::new(Self {
+            inodes,
+            caches,
+            statahead: Arc::new(statahead),
+            file_prefetcher,
             files: HandleTable::new(),
-            dirs: Arc::new(OpenDirs::new(Arc::clone(&mount))),
-            locks: LockTable::new(Arc::clone(&mount)),
+            dirs: Arc::new(dirs),
+            locks,
             statfs_cache: StatfsCache::new(log),
             sha256s: Sha256Cache::new(),
             logged_rejections: Mutex::new(LruCache::sparse(LOGGED_REJECTIONS_MAX)),
@@ -124,36 +156,41 @@ impl FileSystem {
     /// it once, after [`CacheLease::connect`] and [`Self::inherit`]. The tasks end when the file
     /// system is dropped.
     pub fn start(&self) {
-        let mount = Arc::clone(&self.mount);
-        self.mount
-            .spawn(change_feed::follow(mount, Arc::clone(&self.dirs)));
-        let mount = Arc::clone(&self.mount);
-        self.mount
-            .spawn(async move { mount.close_queue.run(&mount).await });
-        let options = self.mount.options;
+        self.mount.spawn(change_feed::follow(
+            self.mount.clone(),
+            self.inodes.clone(),
+            self.caches.clone(),
+            self.dirs.clone(),
+        ));
+        self.mount.spawn(self.inodes.clone().commit_closed_files());
+        let options = self.mount.options();
         if !options.write_once && !options.commit_interval.is_zero() {
-            self.mount
-                .spawn(commit_periodically(Arc::clone(&self.mount)));
+            self.mount.spawn(self.inodes.clone().commit_periodically());
         }
     }
 
     /// Commits queued and shared files after an unmount, and stops the background tasks.
     pub async fn shutdown(&self) -> Result<(), Error> {
         let outcome = self.syncfs().await;
-        self.mount.stop();
+        self.stop();
         outcome
+    }
+
+    fn stop(&self) {
+        self.mount.stop();
+        self.inodes.close_queue().clear();
     }
 
     /// Commit counters of this process.
     pub fn commit_stats(&self) -> &CommitStats {
-        &self.mount.commit_stats
+        self.inodes.commit_stats()
     }
 
     /// Maps a kernel inode number to a cluster inode. The kernel's inode 1 is the root of the
     /// mount, which may be a subdirectory.
     pub fn inode(&self, number: u64) -> InodeId {
         if number == InodeId::ROOT.0 {
-            self.mount.options.root
+            self.mount.options().root
         } else {
             InodeId(number)
         }
@@ -161,22 +198,22 @@ impl FileSystem {
 
     /// Returns the directory and name of a file that this mount has created and not committed yet.
     pub fn uncommitted_name(&self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
-        self.mount.uncommitted_names.lock().name_of(ino)
+        self.inodes.uncommitted_names().name_of(ino)
     }
 
     /// The cache lease, which provides TTLs and sends invalidations.
     pub fn cache(&self) -> &CacheLease {
-        &self.mount.cache
+        &self.mount.cache()
+    }
+
+    fn client(&self) -> &Client {
+        self.mount.client()
     }
 
     /// Invalidates the kernel's caches after an operation with an unknown outcome, which may still
     /// take effect later.
     pub fn invalidate_all(&self) {
-        self.cache().invalidate_all(&self.open_inode_set());
-    }
-
-    fn open_inode_set(&self) -> OpenInodeSet {
-        change_feed::open_inode_set(&self.mount, &self.dirs)
+        self.cache().invalidate_all(&self.dirs.open_inode_set());
     }
 
     // Attributes
@@ -184,9 +221,9 @@ impl FileSystem {
     /// The fast path of [`Self::lookup`]: returns the attributes that a recent listing or
     /// statahead fetched for `name`, at most once.
     pub fn take_cached_entry(&self, parent: InodeId, name: &[u8]) -> Option<AttrReply> {
-        let (attr, seq) = self.mount.readdir_cache.take(self.cache(), parent, name)?;
-        self.mount.statahead.record_hit(&self.mount, parent, name);
-        Some(self.mount.lookup_reply(seq, attr))
+        let (attr, seq) = self.caches.take_entry(parent, name)?;
+        self.statahead.record_hit(parent, name);
+        Some(self.caches.lookup_reply(seq, attr))
     }
 
     /// Looks up `name` in the directory `parent`. To resolve file handles, `name` may also be `..`,
@@ -224,14 +261,14 @@ impl FileSystem {
         if let Some(inode) = self.uncommitted_file(parent, name).await? {
             return inode.getattr().await;
         }
-        self.mount.statahead.wait_for(parent, name).await;
+        self.statahead.wait_for(parent, name).await;
         if let Some(found) = self.take_cached_entry(parent, name) {
             return Ok(found);
         }
         let seq = self.cache().change_seq();
-        let attr = self.mount.client.lookup(parent, name).boxed().await?;
-        self.mount.statahead.record_miss(&self.mount, parent, name);
-        Ok(self.mount.lookup_reply(seq, attr))
+        let attr = self.client().lookup(parent, name).boxed().await?;
+        self.statahead.record_miss(parent, name);
+        Ok(self.caches.lookup_reply(seq, attr))
     }
 
     /// Returns the file that this mount has created under `name` and not committed yet.
@@ -240,10 +277,10 @@ impl FileSystem {
         dir: InodeId,
         name: &[u8],
     ) -> Result<Option<Arc<OpenInode>>, Error> {
-        let Some((ino, seq)) = self.mount.uncommitted_names.lock().get(dir, name) else {
+        let Some((ino, seq)) = self.inodes.uncommitted_names().get(dir, name) else {
             return Ok(None);
         };
-        let Some(inode) = self.mount.open_inode(ino).filter(|inode| inode.is_new()) else {
+        let Some(inode) = self.inodes.get(ino).filter(|inode| inode.is_new()) else {
             return Ok(None);
         };
         if !self.cache().has_name_changed(seq, dir, name) {
@@ -251,15 +288,14 @@ impl FileSystem {
         }
         // Another mount may have committed the file, or renamed another file to its name.
         match self
-            .mount
-            .client
+            .client()
             .lookup(dir, name)
             .boxed()
             .await
             .map_err(Error::from)
         {
             Ok(_) => {
-                self.mount.remove_uncommitted_name(ino);
+                self.inodes.remove_uncommitted_name(ino);
                 Ok(None)
             }
             Err(error) if error.is_not_found() => Ok(Some(inode)),
@@ -270,7 +306,7 @@ impl FileSystem {
     /// Looks up `.` or `..`. A directory outside a subtree mount is stale. A file has no parent
     /// pointer, so its position cannot be checked.
     async fn lookup_by_number(&self, ino: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
-        let root = self.mount.options.root;
+        let root = self.mount.options().root;
         let target = if name == b".." && ino != root {
             self.parent_of(ino).await?
         } else {
@@ -302,8 +338,7 @@ impl FileSystem {
 
     async fn parent_of(&self, dir: InodeId) -> Result<InodeId, Error> {
         Ok(self
-            .mount
-            .client
+            .client()
             .readdir(dir, b"", 1, false)
             .boxed()
             .await?
@@ -328,7 +363,7 @@ impl FileSystem {
     /// makes that call only to learn the birth time.
     pub async fn statx(&self, ino: InodeId) -> Result<AttrReply, Error> {
         match self.cache().take_entry_attr(ino) {
-            Some(found) if self.mount.open_inode(ino).is_none() => Ok(found),
+            Some(found) if self.inodes.get(ino).is_none() => Ok(found),
             Some(_) | None => self.getattr(ino).await,
         }
     }
@@ -337,7 +372,7 @@ impl FileSystem {
         self.cache().resume().await;
         // A slow refresh keeps a closed file registered. Only open files may fall back to their
         // last known attributes.
-        if let Some(inode) = self.mount.open_inode(ino)
+        if let Some(inode) = self.inodes.get(ino)
             && (inode.handle_count() > 0
                 || inode.state() != FileState::Clean
                 || !inode.is_outdated())
@@ -345,23 +380,22 @@ impl FileSystem {
             return inode.getattr().await;
         }
         if let Some(found) = self.cache().cached_attr(ino) {
-            if ino == self.mount.options.root {
+            if ino == self.mount.options().root {
                 self.statfs_cache.set_root(&found.attr);
             }
             return Ok(found);
         }
-        if ino == self.mount.options.root {
+        if ino == self.mount.options().root {
             return self.getattr_root().await;
         }
         // After a read, the kernel requests the attributes again for the access time.
-        if let Some(cached) = self.mount.trusted_layout(ino) {
+        if let Some(cached) = self.caches.trusted_layout(ino) {
             let attr = cached.layout.attr().clone();
-            return Ok(self.mount.attr_reply(cached.requested_at, attr));
+            return Ok(self.caches.attr_reply(cached.requested_at, attr));
         }
         let seq = self.cache().change_seq();
         match self
-            .mount
-            .client
+            .client()
             .getattr(ino)
             .boxed()
             .await
@@ -369,12 +403,12 @@ impl FileSystem {
         {
             Ok(attr) => {
                 self.cache().cache_dir_attr(seq, &attr);
-                Ok(self.mount.attr_reply(seq, attr))
+                Ok(self.caches.attr_reply(seq, attr))
             }
             Err(error) if error.is_not_found() && self.dirs.contains(ino) => Ok(AttrReply {
                 attr: Attr {
                     nlink: 0,
-                    ..dir::placeholder_attr(ino)
+                    ..placeholder_attr(ino)
                 },
                 ttl: Duration::ZERO,
             }),
@@ -388,7 +422,7 @@ impl FileSystem {
         if attr.nlink > 0 || attr.kind == FileKind::Directory {
             return Ok(());
         }
-        match self.mount.open_inode(attr.ino) {
+        match self.inodes.get(attr.ino) {
             Some(inode) if inode.handle_count() > 0 => Ok(()),
             _ => Err(Error::Stale(attr.ino)),
         }
@@ -396,17 +430,17 @@ impl FileSystem {
 
     async fn getattr_root(&self) -> Result<AttrReply, Error> {
         let seq = self.cache().change_seq();
-        let root = self.mount.options.root;
+        let root = self.mount.options().root;
         Ok(
             match self
                 .statfs_cache
-                .getattr(&self.mount.client, root)
+                .getattr(self.client(), root)
                 .boxed()
                 .await?
             {
                 RootAttr::Fresh(attr) => {
                     self.cache().cache_dir_attr(seq, &attr);
-                    self.mount.attr_reply(seq, attr)
+                    self.caches.attr_reply(seq, attr)
                 }
                 RootAttr::Cached(attr) => AttrReply {
                     attr,
@@ -419,11 +453,11 @@ impl FileSystem {
     /// Returns the space and inodes that are available at `ino`, which a quota may limit. If the
     /// cluster does not respond promptly, returns the last known values of the mount's root.
     pub async fn statfs(&self, ino: InodeId) -> FileSystemSpace {
-        let root = self.mount.options.root;
+        let root = self.mount.options().root;
         // The cluster does not know a file before its first commit.
-        let dir = self.mount.uncommitted_names.lock().directory_of(ino);
+        let dir = self.inodes.uncommitted_names().directory_of(ino);
         self.statfs_cache
-            .statfs(&self.mount.client, dir.unwrap_or(ino), root)
+            .statfs(self.client(), dir.unwrap_or(ino), root)
             .boxed()
             .await
     }
@@ -431,12 +465,12 @@ impl FileSystem {
     /// Primes the statfs cache. Call before a new mount is used, so that `df` works if the cluster
     /// becomes unreachable.
     pub async fn prime_statfs_cache(&self) {
-        let _ = tokio::join!(self.getattr_root(), self.statfs(self.mount.options.root));
+        let _ = tokio::join!(self.getattr_root(), self.statfs(self.mount.options().root));
     }
 
     /// Whether attribute changes of a file are deferred to its commit and so need no RPC.
     pub fn defers_attrs(&self, ino: InodeId) -> bool {
-        let inode = self.mount.open_inode(ino);
+        let inode = self.inodes.get(ino);
         inode.is_some_and(|inode| inode.state().defers_attrs())
     }
 
@@ -471,10 +505,10 @@ impl FileSystem {
     }
 
     async fn change_attr(&self, ino: InodeId, mut change: SetAttr) -> Result<AttrReply, Error> {
-        if let Some(inode) = self.mount.open_inode(ino) {
+        if let Some(inode) = self.inodes.get(ino) {
             if let Some(attr) = inode.known_attr() {
                 permissions::check_identity_allows_change(
-                    self.mount.scope.identity,
+                    self.mount.scope().identity,
                     &attr,
                     &change,
                 )?;
@@ -504,16 +538,16 @@ impl FileSystem {
 
     async fn send_attr_change(&self, ino: InodeId, change: SetAttr) -> Result<AttrReply, Error> {
         let seq = self.cache().change_seq();
-        let attr = self.mount.client.setattr(ino, change).boxed().await?;
-        let reply = self.mount.attr_reply(seq, attr.clone());
-        self.mount.record_mutation(seq, &attr);
+        let attr = self.client().setattr(ino, change).boxed().await?;
+        let reply = self.caches.attr_reply(seq, attr.clone());
+        self.caches.record_mutation(seq, &attr);
         self.check_reachable(&attr)?;
         Ok(reply)
     }
 
     /// Prevents the commits of new files from overwriting the modification time of `dir`.
     async fn keep_directory_mtime(&self, dir: InodeId) -> Result<(), Error> {
-        let files = self.mount.uncommitted_names.lock().files_in(dir);
+        let files = self.inodes.uncommitted_names().files_in(dir);
         for ino in files {
             if let Some(file) = self.new_file(ino).await? {
                 file.keep_parent_mtime().boxed().await?;
@@ -537,7 +571,7 @@ impl FileSystem {
                 let attr = inode.file().await?.attr();
                 self.check_reachable(&attr)?;
                 self.check_write_once(&attr)?;
-                permissions::check_scope_allows_write(&self.mount.scope, &attr)?;
+                permissions::check_scope_allows_write(self.mount.scope(), &attr)?;
                 cancellation::check()?;
                 inode
             }
@@ -549,7 +583,7 @@ impl FileSystem {
         let outcome = change.finish(outcome);
         if handle.is_none() {
             inode
-                .commit(FileEvent::Sync, None, StallPolicy::Fail)
+                .commit(FileEvent::Sync, None, StalledCommit::Fail)
                 .await?;
         }
         outcome.map(|()| inode)
@@ -590,14 +624,14 @@ impl FileSystem {
 
     /// Returns the target of a symbolic link.
     pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
-        Ok(self.mount.client.readlink(ino).boxed().await?)
+        Ok(self.client().readlink(ino).boxed().await?)
     }
 
     // Extended attributes
 
     /// The content of a file that was never committed, which also holds its extended attributes.
     async fn new_file(&self, ino: InodeId) -> Result<Option<ClusterFile>, Error> {
-        match self.mount.open_inode(ino).filter(|inode| inode.is_new()) {
+        match self.inodes.get(ino).filter(|inode| inode.is_new()) {
             Some(inode) => Ok(Some(inode.file().await?.clone())),
             None => Ok(None),
         }
@@ -607,23 +641,23 @@ impl FileSystem {
     ///
     /// This does not use [`Self::getattr`], which records that the kernel receives its result.
     async fn xattr_presence(&self, ino: InodeId) -> Result<XattrPresence, Error> {
-        if let Some(inode) = self.mount.open_inode(ino) {
+        if let Some(inode) = self.inodes.get(ino) {
             return Ok(inode.refreshed_file().await?.attr().xattrs);
         }
         self.cache().resume().await;
-        if let Some(presence) = self.mount.xattr_presence.get(self.cache(), ino) {
+        if let Some(presence) = self.caches.xattr_presence(ino) {
             return Ok(presence);
         }
         if let Some(found) = self.cache().cached_attr(ino) {
             return Ok(found.attr.xattrs);
         }
         // These directories have attributes even during an outage, or after their removal.
-        if ino == self.mount.options.root || self.dirs.contains(ino) {
+        if ino == self.mount.options().root || self.dirs.contains(ino) {
             return Ok(self.current_attr(ino).await?.attr.xattrs);
         }
         let seq = self.cache().change_seq();
-        let attr = self.mount.client.getattr(ino).boxed().await?;
-        self.mount.xattr_presence.insert(self.cache(), seq, &attr);
+        let attr = self.client().getattr(ino).boxed().await?;
+        self.caches.record_xattr_presence(seq, &attr);
         Ok(attr.xattrs)
     }
 
@@ -632,18 +666,18 @@ impl FileSystem {
         if XattrPresence::covers(name) && self.xattr_presence(ino).await?.excludes(name) {
             return Err(Error::NoXattr);
         }
-        let client = &self.mount.client;
+        let client = self.client();
         match name {
             b"user.dfs.sha256" => {
-                self.drain_close_queue().await?;
+                self.inodes.drain_close_queue().await?;
                 Box::pin(self.sha256s.get(client, ino)).await
             }
             b"user.dfs.replicas" => {
-                self.drain_close_queue().await?;
+                self.inodes.drain_close_queue().await?;
                 Box::pin(xattr::replicas(client, ino)).await
             }
             _ if name.starts_with(xattr::VIRTUAL_PREFIX) => Err(Error::NoXattr),
-            _ if is_stored_xattr(name) => Ok(match self.mount.open_inode(ino) {
+            _ if is_stored_xattr(name) => Ok(match self.inodes.get(ino) {
                 Some(inode) => inode.file().await?.getxattr(name).boxed().await?,
                 None => client.getxattr(ino, name).boxed().await?,
             }),
@@ -657,7 +691,7 @@ impl FileSystem {
     pub async fn listxattr(&self, ino: InodeId, caller: Caller) -> Result<Vec<u8>, Error> {
         let mut names = match self.new_file(ino).await? {
             Some(file) => file.listxattr().boxed().await?,
-            None => self.mount.client.listxattr(ino).boxed().await?,
+            None => self.client().listxattr(ino).boxed().await?,
         };
         names.retain(|name| caller.uid == 0 || !name.starts_with(b"trusted."));
         Ok(names
@@ -677,7 +711,7 @@ impl FileSystem {
     ) -> Result<(), Error> {
         xattr::check_writable(name)?;
         check_not_snapshot(ino)?;
-        if !self.mount.scope.identity.allows_xattr(name) {
+        if !self.mount.scope().identity.allows_xattr(name) {
             return Err(Error::DeniedByScope(dfs_common::ErrorCode::NotPermitted));
         }
         let mode = mode.try_into()?;
@@ -689,11 +723,11 @@ impl FileSystem {
         }
         // A later commit of an earlier write or chown(2) would remove the capabilities again.
         if name == CAPABILITY_XATTR
-            && let Some(inode) = self.mount.open_inode(ino)
+            && let Some(inode) = self.inodes.get(ino)
         {
-            self.drain_close_queue().await?;
+            self.inodes.drain_close_queue().await?;
             inode
-                .commit(FileEvent::Sync, None, StallPolicy::Fail)
+                .commit(FileEvent::Sync, None, StalledCommit::Fail)
                 .await?;
         }
         self.store_xattr(ino, name, value, mode).await
@@ -723,7 +757,7 @@ impl FileSystem {
             self.store_xattr(ino, ACCESS_ACL_XATTR, value, XattrMode::Any)
                 .await?;
             // An uncommitted chmod(2) must not undo the new mode.
-            if let Some(inode) = self.mount.open_inode(ino)
+            if let Some(inode) = self.inodes.get(ino)
                 && inode.file().await?.is_dirty()
             {
                 inode.set_attr_with_commit(change).await?;
@@ -748,12 +782,11 @@ impl FileSystem {
         }
         let seq = self.cache().change_seq();
         let attr = self
-            .mount
-            .client
+            .client()
             .setxattr(ino, name, value, mode)
             .boxed()
             .await?;
-        self.mount.record_mutation(seq, &attr);
+        self.caches.record_mutation(seq, &attr);
         self.check_reachable(&attr)
     }
 
@@ -773,8 +806,8 @@ impl FileSystem {
             return Ok(());
         }
         let seq = self.cache().change_seq();
-        let attr = self.mount.client.removexattr(ino, name).boxed().await?;
-        self.mount.record_mutation(seq, &attr);
+        let attr = self.client().removexattr(ino, name).boxed().await?;
+        self.caches.record_mutation(seq, &attr);
         self.check_reachable(&attr)
     }
 
@@ -787,27 +820,22 @@ impl FileSystem {
         dentries: &[(InodeId, &[u8])],
         change: &NamespaceChange,
     ) -> AttrReply {
-        let reply = self.mount.attr_reply(seq, change.attr.clone());
+        let reply = self.caches.attr_reply(seq, change.attr.clone());
         for attr in change
             .dirs
             .iter()
             .chain([&change.attr])
             .chain(&change.replaced)
         {
-            self.mount.record_mutation(seq, attr);
+            self.caches.record_mutation(seq, attr);
         }
         for (dir, name) in dentries {
             if change.dirs.iter().all(|attr| attr.ino != *dir) {
                 self.cache().record_local_change(*dir);
             }
-            self.mount.readdir_cache.evict(*dir, name);
+            self.caches.evict_entry(*dir, name);
         }
         reply
-    }
-
-    /// Waits for earlier closes, so that they keep their order with the next operation (F8).
-    async fn drain_close_queue(&self) -> Result<(), Error> {
-        self.mount.close_queue.drain(&self.mount).await
     }
 
     /// Creates a directory.
@@ -819,7 +847,7 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<AttrReply, Error> {
         let seq = self.cache().change_seq();
-        let client = &self.mount.client;
+        let client = self.client();
         let change = client
             .mkdir_with_umask(
                 parent,
@@ -843,7 +871,7 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<AttrReply, Error> {
         let seq = self.cache().change_seq();
-        let client = &self.mount.client;
+        let client = self.client();
         let change = client
             .symlink(parent, name, target, caller.uid, caller.gid)
             .boxed()
@@ -859,7 +887,7 @@ impl FileSystem {
         node: MknodOptions,
     ) -> Result<AttrReply, Error> {
         let seq = self.cache().change_seq();
-        let change = self.mount.client.mknod(parent, name, node).boxed().await?;
+        let change = self.client().mknod(parent, name, node).boxed().await?;
         Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
     }
 
@@ -870,25 +898,25 @@ impl FileSystem {
         parent: InodeId,
         name: &[u8],
     ) -> Result<AttrReply, Error> {
-        self.drain_close_queue().await?;
-        if let Some(inode) = self.mount.open_inode(ino)
+        self.inodes.drain_close_queue().await?;
+        if let Some(inode) = self.inodes.get(ino)
             && (inode.is_new() || inode.is_being_rewritten())
         {
             if inode.link_unnamed(parent, name).await? {
                 return inode.getattr().await;
             }
             inode
-                .commit(FileEvent::Sync, None, StallPolicy::Fail)
+                .commit(FileEvent::Sync, None, StalledCommit::Fail)
                 .await?;
         }
         let seq = self.cache().change_seq();
-        let change = self.mount.client.link(ino, parent, name).boxed().await?;
+        let change = self.client().link(ino, parent, name).boxed().await?;
         Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
     }
 
     /// Removes a name. The file stays usable through its open handles.
     pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
-        self.drain_close_queue().await?;
+        self.inodes.drain_close_queue().await?;
         let uncommitted = self.uncommitted_file(parent, name).await?;
         cancellation::check()?;
         if let Some(inode) = uncommitted {
@@ -898,17 +926,17 @@ impl FileSystem {
             cancellation::check()?;
         }
         let seq = self.cache().change_seq();
-        let change = self.mount.client.unlink(parent, name).boxed().await?;
+        let change = self.client().unlink(parent, name).boxed().await?;
         self.record_namespace_change(seq, &[(parent, name)], &change);
         Ok(())
     }
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
-        self.drain_close_queue().await?;
+        self.inodes.drain_close_queue().await?;
         cancellation::check()?;
         let seq = self.cache().change_seq();
-        let change = self.mount.client.rmdir(parent, name).boxed().await?;
+        let change = self.client().rmdir(parent, name).boxed().await?;
         self.record_namespace_change(seq, &[(parent, name)], &change);
         Ok(())
     }
@@ -921,7 +949,7 @@ impl FileSystem {
         to: (InodeId, &[u8]),
         flags: RenameFlags,
     ) -> Result<(), Error> {
-        self.drain_close_queue().await?;
+        self.inodes.drain_close_queue().await?;
         self.commit_before_move(from.0, from.1).await?;
         let target = if flags.exchange {
             self.commit_before_move(to.0, to.1).await?;
@@ -932,8 +960,7 @@ impl FileSystem {
         cancellation::check()?;
         let seq = self.cache().change_seq();
         let change = self
-            .mount
-            .client
+            .client()
             .rename(from.0, from.1, to.0, to.1, flags)
             .boxed()
             .await?;
@@ -953,15 +980,19 @@ impl FileSystem {
     async fn commit_before_move(&self, dir: InodeId, name: &[u8]) -> Result<(), Error> {
         let mut moved = self.uncommitted_file(dir, name).await?;
         if moved.is_none() {
-            let mut rewritten = self.mount.open_inodes();
+            let mut rewritten = self.inodes.all();
             rewritten.retain(|inode| inode.is_being_rewritten());
             if !rewritten.is_empty() {
-                let attr = self.mount.client.lookup(dir, name).boxed().await?;
+                let attr = self.client().lookup(dir, name).boxed().await?;
                 moved = rewritten.into_iter().find(|inode| inode.ino() == attr.ino);
             }
         }
         match moved {
-            Some(inode) => inode.commit(FileEvent::Sync, None, StallPolicy::Fail).await,
+            Some(inode) => {
+                inode
+                    .commit(FileEvent::Sync, None, StalledCommit::Fail)
+                    .await
+            }
             None => Ok(()),
         }
     }
@@ -988,8 +1019,8 @@ impl FileSystem {
     /// Waits for earlier closes and reports their errors. Other changes of a directory are durable
     /// when they return.
     pub async fn fsyncdir(&self) -> Result<(), Error> {
-        self.drain_close_queue().await?;
-        self.mount.close_queue.take_error()
+        self.inodes.drain_close_queue().await?;
+        self.inodes.close_queue().take_error()
     }
 
     /// Closes a directory handle.
@@ -1043,16 +1074,16 @@ impl FileSystem {
     /// Like [`Self::fetch_inode`], but sends no request if the file is cached and no change has been
     /// notified.
     async fn cached_inode(&self, ino: InodeId) -> Result<Arc<OpenInode>, Error> {
-        self.mount.file_prefetcher.wait_for(ino).await;
-        if let Some(inode) = self.mount.open_inode(ino) {
+        self.file_prefetcher.wait_for(ino).await;
+        if let Some(inode) = self.inodes.get(ino) {
             let is_loaded = inode.state() == FileState::Clean && inode.known_attr().is_some();
             if is_loaded && !inode.is_outdated() {
                 return Ok(inode);
             }
-        } else if let Some(cached) = self.mount.trusted_layout(ino) {
-            let file = cached.layout.open(&self.mount.client).boxed().await?;
+        } else if let Some(cached) = self.caches.trusted_layout(ino) {
+            let file = self.client().open_cached(&cached.layout).boxed().await?;
             let seq = cached.requested_at;
-            let inode = OpenInode::register(&self.mount, &file, FileState::Clean, seq);
+            let inode = self.inodes.register(&file, FileState::Clean, seq);
             if !inode.is_outdated() {
                 return Ok(inode);
             }
@@ -1062,16 +1093,14 @@ impl FileSystem {
 
     /// Returns the open inode of a regular file, refreshed from the cluster.
     async fn fetch_inode(&self, ino: InodeId) -> Result<Arc<OpenInode>, Error> {
-        let inode = match self.mount.open_inode(ino) {
+        let inode = match self.inodes.get(ino) {
             Some(inode) => inode,
             None => {
                 let seq = self.cache().change_seq();
-                let cached = self.mount.layouts.get(ino).map(|cached| cached.layout);
-                let (file, layout) = FileLayout::open_current(&self.mount.client, ino, cached)
-                    .boxed()
-                    .await?;
-                self.mount.layouts.insert(layout, seq);
-                let inode = OpenInode::register(&self.mount, &file, FileState::Clean, seq);
+                let cached = self.caches.layouts().get(ino).map(|cached| cached.layout);
+                let (file, layout) = self.client().open_revalidated(ino, cached).boxed().await?;
+                self.caches.layouts().insert(layout, seq);
+                let inode = self.inodes.register(&file, FileState::Clean, seq);
                 // A concurrent call may have registered an older state first.
                 if inode.file().await?.update_attr(&file.attr()) {
                     return Ok(inode);
@@ -1115,13 +1144,7 @@ impl FileSystem {
             gid: caller.gid,
             exclusive: open.is_exclusive(),
         };
-        let file = match self
-            .mount
-            .client
-            .create_file(parent, name, new)
-            .boxed()
-            .await?
-        {
+        let file = match self.client().create_file(parent, name, new).boxed().await? {
             CreateOutcome::Created(file) => file,
             CreateOutcome::Joined(file) => {
                 // The reservation lacks later changes of the mode, so it grants others no access.
@@ -1141,10 +1164,9 @@ impl FileSystem {
             Visibility::Commit => FileState::Private,
             Visibility::Live => FileState::Shared,
         };
-        let inode = OpenInode::register(&self.mount, &file, state, seq);
-        self.mount
-            .uncommitted_names
-            .lock()
+        let inode = self.inodes.register(&file, state, seq);
+        self.inodes
+            .uncommitted_names()
             .insert(parent, name, file.ino(), seq);
         self.cache().record_listing_change(parent);
         let opened = self
@@ -1202,7 +1224,7 @@ impl FileSystem {
             exclusive: true,
         };
         let seq = self.cache().change_seq();
-        let file = self.mount.client.create_unnamed(&dir, new).boxed().await?;
+        let file = self.client().create_unnamed(&dir, new).boxed().await?;
         // No other mount can append to this file, so its appends can be positional. That avoids
         // implicit commits, after which it could not be linked.
         file.replace_content().boxed().await?;
@@ -1211,7 +1233,7 @@ impl FileSystem {
                 .boxed()
                 .await?;
         }
-        let inode = OpenInode::register(&self.mount, &file, FileState::Unnamed, seq);
+        let inode = self.inodes.register(&file, FileState::Unnamed, seq);
         let opened = self
             .add_handle(&inode, open, Origin::Emptied, caller)
             .await?;
@@ -1230,7 +1252,7 @@ impl FileSystem {
         } else if mode.appends() {
             Visibility::Live
         } else {
-            self.mount.options.visibility
+            self.mount.options().visibility
         }
     }
 
@@ -1243,8 +1265,8 @@ impl FileSystem {
         caller: Caller,
     ) -> Result<OpenReply, Error> {
         let attr = inode.file().await?.attr();
-        if mode.modifies() && !self.mount.scope.is_unrestricted() {
-            permissions::check_scope_allows_write(&self.mount.scope, &attr)?;
+        if mode.modifies() && !self.mount.scope().is_unrestricted() {
+            permissions::check_scope_allows_write(self.mount.scope(), &attr)?;
         }
         // For `O_RDONLY | O_TRUNC`, the kernel checks for a running program only after this call.
         if mode.truncates() && !mode.writes() && self.is_executing(inode.ino()) {
@@ -1350,9 +1372,9 @@ impl FileSystem {
         let open = self.handle(handle)?;
         let file = self.readable(handle, &open).await?;
         if file.size() <= FileLayout::PREFETCH_BYTES_MAX {
-            let prefetcher = &self.mount.file_prefetcher;
+            let prefetcher = &self.file_prefetcher;
             if open.reader.get().is_none() {
-                prefetcher.record_read(&self.mount, file.ino(), open.opener);
+                prefetcher.record_read(file.ino(), open.opener);
             }
             prefetcher.wait_for(file.ino()).await;
         }
@@ -1514,7 +1536,7 @@ impl FileSystem {
         let outcome = if inode.is_broken(handle) {
             Ok(())
         } else {
-            inode.commit(event, Some(handle), StallPolicy::Fail).await
+            inode.commit(event, Some(handle), StalledCommit::Fail).await
         };
         inode.report(handle, call).and(outcome)
     }
@@ -1526,7 +1548,7 @@ impl FileSystem {
         let ino = open.inode.ino();
         let mut outcome = Ok(());
         if open.access != Access::Read {
-            let options = self.mount.options;
+            let options = self.mount.options();
             let event = if open.inode.is_write_once() && procfs::is_killed(caller.pid) {
                 FileEvent::Kill
             } else {
@@ -1536,7 +1558,7 @@ impl FileSystem {
                 .commit_and_report(handle, &open, event, Syscall::Close)
                 .await;
             if options.close_mode == CloseMode::Async {
-                outcome = outcome.and(self.mount.close_queue.wait_for_room(&self.mount).await);
+                outcome = outcome.and(self.inodes.close_queue().wait_for_room(&self.mount).await);
             }
         }
         if self.locks.has_owner((ino, LockClass::Record, lock_owner)) {
@@ -1555,25 +1577,25 @@ impl FileSystem {
     /// Commits all dirty data of the file, whichever handle wrote it, after all earlier closes.
     pub async fn fsync(&self, handle: u64) -> Result<(), Error> {
         let open = self.handle(handle)?;
-        self.drain_close_queue().await?;
+        self.inodes.drain_close_queue().await?;
         let outcome = self
             .commit_and_report(handle, &open, FileEvent::Sync, Syscall::Fsync)
             .await;
-        outcome.and(self.mount.close_queue.take_error())
+        outcome.and(self.inodes.close_queue().take_error())
     }
 
     /// Commits all queued and shared files, and reports the errors of earlier closes.
     pub async fn syncfs(&self) -> Result<(), Error> {
-        self.drain_close_queue().await?;
+        self.inodes.drain_close_queue().await?;
         let outcome = self.commit_open_files(FileEvent::SyncShared).await;
-        outcome.and(self.mount.close_queue.take_error())
+        outcome.and(self.inodes.close_queue().take_error())
     }
 
     /// Applies `event` to every open file, and returns the first error.
     async fn commit_open_files(&self, event: FileEvent) -> Result<(), Error> {
         let mut commits = Vec::new();
-        for inode in self.mount.open_inodes() {
-            commits.push(async move { inode.commit(event, None, StallPolicy::Keep).await });
+        for inode in self.inodes.all() {
+            commits.push(async move { inode.commit(event, None, StalledCommit::Keep).await });
         }
         let outcomes: Vec<_> = stream::iter(commits).buffered(COMMITS_MAX).collect().await;
         outcomes.into_iter().collect()
@@ -1612,13 +1634,13 @@ impl FileSystem {
         let inode = &open.inode;
         let mut outcome = Ok(());
         if inode.remove_handle(handle) {
-            let event = FileEvent::Release(self.mount.options.close_mode);
-            outcome = inode.commit(event, None, StallPolicy::Keep).await;
+            let event = FileEvent::Release(self.mount.options().close_mode);
+            outcome = inode.commit(event, None, StalledCommit::Keep).await;
         }
         if self.locks.has_handle(handle) {
-            let drained = self.drain_close_queue().await;
+            let drained = self.inodes.drain_close_queue().await;
             let committed = inode
-                .commit(FileEvent::SyncShared, None, StallPolicy::Keep)
+                .commit(FileEvent::SyncShared, None, StalledCommit::Keep)
                 .await;
             outcome = outcome.and(drained).and(committed);
             self.locks.release_handle(handle).boxed().await;
@@ -1647,10 +1669,10 @@ impl FileSystem {
         // could then create the name again and lock a different inode.
         if open.access != Access::Read && open.inode.is_new() {
             open.inode
-                .commit(FileEvent::Sync, Some(handle), StallPolicy::Fail)
+                .commit(FileEvent::Sync, Some(handle), StalledCommit::Fail)
                 .await?;
         }
-        let client = &self.mount.client;
+        let client = self.client();
         if request.kind == LockMode::Shared && client.locks().has_exclusive_lock(ino, request) {
             self.commit_for_unlock(handle, &open, unlock_event(&open))
                 .await?;
@@ -1711,9 +1733,9 @@ impl FileSystem {
         open: &FileHandle,
         event: FileEvent,
     ) -> Result<(), Error> {
-        self.drain_close_queue().await?;
+        self.inodes.drain_close_queue().await?;
         open.inode
-            .commit(event, Some(handle), StallPolicy::Fail)
+            .commit(event, Some(handle), StalledCommit::Fail)
             .await
     }
 
@@ -1725,14 +1747,14 @@ impl FileSystem {
     /// # Errors
     /// EBUSY if a file without a name would be lost.
     pub async fn commit_all(&self) -> Result<(), Error> {
-        for inode in self.mount.open_inodes() {
+        for inode in self.inodes.all() {
             if inode.state() == FileState::Unnamed {
                 return Err(Error::UnlinkedFileOpen(inode.ino()));
             }
         }
-        self.drain_close_queue().await?;
+        self.inodes.drain_close_queue().await?;
         self.commit_open_files(FileEvent::Sync).await?;
-        self.mount.close_queue.peek_error()
+        self.inodes.close_queue().peek_error()
     }
 
     /// Checkpoints the name indexes of all open directories for as long as the returned entries
@@ -1750,7 +1772,7 @@ impl FileSystem {
         self.dirs.continue_at(first);
         // A process that died may have recorded only some of the names.
         let mut indexes = if clean_shutdown {
-            takeover::name_indexes(&records)
+            dir::name_indexes(&records)
         } else {
             BTreeMap::new()
         };
@@ -1795,7 +1817,7 @@ impl FileSystem {
                 state = FileState::Lost;
             }
             let open = FileHandle {
-                inode: OpenInode::inherit(&self.mount, ino, state),
+                inode: self.inodes.inherit(ino, state),
                 access: descriptor.access(),
                 origin: Origin::Unchanged,
                 executes: false,
@@ -1808,15 +1830,15 @@ impl FileSystem {
         }
         // Last, because until now these records were the only evidence of lost data.
         for (ino, (is_dirty, entry)) in inodes {
-            let inode = self.mount.open_inode(ino);
+            let inode = self.inodes.get(ino);
             if is_dirty {
                 tracing::warn!(
                     ino = ino.0,
                     "uncommitted data was lost with the previous server"
                 );
                 let is_closed = inode.as_ref().is_none_or(|inode| !inode.has_writer());
-                if is_closed && self.mount.options.close_mode == CloseMode::Async {
-                    self.mount.close_queue.record_error(&Error::DataLost);
+                if is_closed && self.mount.options().close_mode == CloseMode::Async {
+                    self.inodes.close_queue().record_error(&Error::DataLost);
                 }
             }
             if let Some(inode) = inode {
@@ -1827,8 +1849,8 @@ impl FileSystem {
 
     /// Invalidates everything that the kernel cached under a previous server.
     pub fn invalidate_after_takeover(&self) {
-        self.cache().take_over(&self.open_inode_set());
-        for inode in self.mount.open_inodes() {
+        self.cache().take_over(&self.dirs.open_inode_set());
+        for inode in self.inodes.all() {
             inode.invalidate_stale_pages();
         }
     }
@@ -1836,7 +1858,7 @@ impl FileSystem {
 
 impl Drop for FileSystem {
     fn drop(&mut self) {
-        self.mount.stop();
+        self.stop();
     }
 }
 
@@ -1867,20 +1889,5 @@ fn unlock_event(open: &FileHandle) -> FileEvent {
     match open.access {
         Access::Read => FileEvent::SyncShared,
         Access::Write | Access::Append => FileEvent::Sync,
-    }
-}
-
-/// Commits shared files every `commit_interval` (F3).
-async fn commit_periodically(mount: Arc<MountContext>) {
-    loop {
-        tokio::time::sleep(mount.options.commit_interval).await;
-        for inode in mount.open_inodes() {
-            if inode.state() == FileState::Shared && !inode.is_write_once() {
-                mount.spawn(async move {
-                    // The inode logs a failure and reports it through its handles.
-                    let _ = inode.commit(FileEvent::Tick, None, StallPolicy::Keep).await;
-                });
-            }
-        }
     }
 }

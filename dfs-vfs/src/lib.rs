@@ -9,6 +9,10 @@
 //! crate decides when it is committed, with the state machine in `file_state`. The rules F1 to F8
 //! that comments refer to are in `docs/semantics.md`.
 //!
+//! The components form layers: `context` (the client and the cache lease), `open_inode` (open files
+//! and their commits), `attr_caches`, `scan` (prefetching), `dir` and `change_feed`. `filesystem`
+//! creates them and delegates to them.
+//!
 //! Inode numbers are the cluster's and are never reused. No state is kept for inodes that were only
 //! looked up, so lookup counts and FORGET need no bookkeeping.
 //!
@@ -29,6 +33,7 @@
 //! # }
 //! ```
 
+mod attr_caches;
 mod cache_lease;
 pub mod cancellation;
 mod change_feed;
@@ -57,16 +62,16 @@ mod xattr;
 mod xattr_presence;
 
 pub use crate::{
-    cache_lease::{CacheLease, ChangeSeq, KernelCache, LeaseState},
+    cache_lease::{CacheLease, CacheLeaseState, ChangeSeq, KernelCache},
     dir::{ListingCacheMode, ReaddirEntry},
     error::Error,
     filesystem::FileSystem,
-    locks::{LockOwnerKey, LockWait},
-    statfs::FileSystemSpace,
+    locks::LockWait,
     takeover::{CheckpointEntry, CheckpointLog},
     types::{
-        AttrReply, CacheMode, Caller, CloseMode, CommitStats, FallocateMode, MountOptions,
-        OpenConsistency, OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
+        AttrReply, CacheMode, Caller, CloseMode, CommitStats, FallocateMode, FileSystemSpace,
+        LockOwnerKey, MountOptions, OpenConsistency, OpenMode, OpenReply, Visibility,
+        WRITE_BYTES_MAX, WriteOffset,
     },
     xattr::{XattrSetMode, is_stored_xattr},
 };

@@ -7,13 +7,10 @@
 
 use std::{
     collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
 };
 
-use dfs_client::{LockGrant, LockOutcome, LockRequest};
+use dfs_client::{LockClient, LockGrant, LockOutcome, LockRequest};
 use dfs_common::{
     ErrorCode, InodeId,
     lock::{Lock, LockClass, LockMode},
@@ -21,16 +18,13 @@ use dfs_common::{
 use parking_lot::Mutex;
 
 use crate::{
-    context::MountContext,
     error::Error,
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
+    types::LockOwnerKey,
 };
 
 /// Last byte of a range that covers the whole file, as the kernel sends it.
 const RANGE_END: u64 = i64::MAX as u64;
-
-/// A lock owner: the file, the lock class, and the kernel's id of the process or open file.
-pub type LockOwnerKey = (InodeId, LockClass, u64);
 
 /// Whether a lock request blocks on a conflict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -112,14 +106,16 @@ fn lock_error(error: dfs_client::Error) -> Error {
 
 /// The locks of one mount.
 pub(crate) struct LockTable {
-    mount: Arc<MountContext>,
+    client: LockClient,
+    checkpoint_log: CheckpointLog,
     owners: Mutex<LockOwners>,
 }
 
 impl LockTable {
-    pub(crate) fn new(mount: Arc<MountContext>) -> Self {
+    pub(crate) fn new(client: LockClient, checkpoint_log: CheckpointLog) -> Self {
         Self {
-            mount,
+            client,
+            checkpoint_log,
             owners: Mutex::default(),
         }
     }
@@ -152,16 +148,10 @@ impl LockTable {
         let owner = (ino, request.class, request.owner);
         self.owners
             .lock()
-            .add(&self.mount.checkpoint_log, handle, owner)?;
+            .add(&self.checkpoint_log, handle, owner)?;
         let blocks = wait == LockWait::Block;
         loop {
-            match self
-                .mount
-                .client
-                .locks()
-                .try_lock(ino, request, blocks)
-                .await
-            {
+            match self.client.try_lock(ino, request, blocks).await {
                 Ok(LockOutcome::Granted(grant)) => return Ok(*grant),
                 Ok(LockOutcome::Conflict(_)) if !blocks => return Err(Error::LockConflict),
                 Ok(LockOutcome::Conflict(_)) => {}
@@ -181,13 +171,15 @@ impl LockTable {
         ino: InodeId,
         request: LockRequest,
     ) -> Result<Option<Lock>, Error> {
-        let locks = self.mount.client.locks();
-        locks.test_lock(ino, request).await.map_err(lock_error)
+        self.client
+            .test_lock(ino, request)
+            .await
+            .map_err(lock_error)
     }
 
     /// Releases the locks of the owner in the range of `request`.
     pub(crate) async fn unlock(&self, ino: InodeId, request: LockRequest) {
-        self.mount.client.locks().unlock(ino, request).await;
+        self.client.unlock(ino, request).await;
     }
 
     /// Releases the locks taken through a handle that is being closed.

@@ -9,8 +9,8 @@
 //!   kernel waits for reads and writes of those pages.
 
 use std::{
-    collections::BTreeMap,
-    sync::{Arc, atomic::Ordering},
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -19,19 +19,23 @@ use dfs_common::{Attr, ErrorCode, InodeId, SetAttr};
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
-    sync::{OnceCell, OwnedRwLockReadGuard, RwLock, watch},
+    sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore, watch},
     time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
-    cache_lease::{ChangeSeq, OpenInodeSet},
+    cache_lease::{ChangeSeq, Dentry, OpenInodeSet},
     cancellation,
+    close_queue::CloseQueue,
     context::MountContext,
     descriptor::{Access, Descriptor, Syscall},
     error::Error,
     file_state::{FileAction, FileEvent, FileState, Remaining},
-    takeover::{CheckpointEntry, CheckpointRecord},
-    types::{AttrReply, CacheMode, CloseMode, Visibility},
+    page_cache::PageCacheTracker,
+    readdir_cache::ReaddirCache,
+    takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
+    types::{AttrReply, CacheMode, CloseMode, CommitStats, Visibility},
+    uncommitted_names::UncommittedNames,
 };
 
 /// How long after the start of a refresh getattr stops waiting for it and uses the known
@@ -42,20 +46,207 @@ const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long open(2) waits for the kernel to accept a larger size. That waits for reads in progress,
 /// and one may be stuck on an unresponsive storage node.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of open files that are refreshed concurrently in the background.
+const REFRESHES_MAX: usize = 32;
 
 /// The policy for dirty data whose commit misses its deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum StallPolicy {
+pub(crate) enum StalledCommit {
     /// The file fails (F6).
     Fail,
     /// The data is kept and committed when the cluster returns.
     Keep,
 }
 
+/// The open inodes of one mount, with the names and the close queue of the uncommitted ones.
+pub(crate) struct OpenInodes {
+    mount: Arc<MountContext>,
+    /// An inode removes its entry when it is dropped, so none may be dropped under this lock.
+    inodes: Mutex<BTreeMap<InodeId, Weak<OpenInode>>>,
+    uncommitted_names: Mutex<UncommittedNames>,
+    close_queue: CloseQueue<Arc<OpenInode>>,
+    checkpoint_log: CheckpointLog,
+    pages: PageCacheTracker,
+    readdir_cache: Arc<ReaddirCache>,
+    commit_stats: CommitStats,
+    refresh_slots: Semaphore,
+}
+
+impl OpenInodes {
+    pub(crate) fn new(
+        mount: Arc<MountContext>,
+        checkpoint_log: CheckpointLog,
+        readdir_cache: Arc<ReaddirCache>,
+    ) -> Self {
+        Self {
+            mount,
+            inodes: Mutex::default(),
+            uncommitted_names: Mutex::default(),
+            close_queue: CloseQueue::new(),
+            checkpoint_log,
+            pages: PageCacheTracker::new(),
+            readdir_cache,
+            commit_stats: CommitStats::default(),
+            refresh_slots: Semaphore::new(REFRESHES_MAX),
+        }
+    }
+
+    pub(crate) fn uncommitted_names(&self) -> MutexGuard<'_, UncommittedNames> {
+        self.uncommitted_names.lock()
+    }
+
+    pub(crate) fn close_queue(&self) -> &CloseQueue<Arc<OpenInode>> {
+        &self.close_queue
+    }
+
+    pub(crate) fn pages(&self) -> &PageCacheTracker {
+        &self.pages
+    }
+
+    pub(crate) fn commit_stats(&self) -> &CommitStats {
+        &self.commit_stats
+    }
+
+    /// Returns the open inode of `file`, which was fetched at `seq`. If the inode is open already,
+    /// `file` is dropped.
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        file: &ClusterFile,
+        state: FileState,
+        seq: ChangeSeq,
+    ) -> Arc<OpenInode> {
+        let ino = file.ino();
+        let inode = self.get_or_insert(ino, || {
+            let inode = OpenInode::new(self, ino, Some(file.clone()), state);
+            let has_valid_pages = !file.is_created()
+                || self.pages.take_version(ino) == Some(file.attr().data_version);
+            let mut inner = inode.inner.lock();
+            inner.valid_epoch = file.content_epoch();
+            // The reply to open(2) makes the kernel drop stale pages.
+            inner.page_epoch_offset = u64::from(!has_valid_pages);
+            inner.requested_epoch = inode.page_epoch_in(&inner);
+            drop(inner);
+            inode
+        });
+        if file.is_created() {
+            self.mount.cache().evict_older_attr(&file.attr());
+        }
+        // The change feed may have reported the inode before it was in the table.
+        if self.mount.cache().has_changed(seq, &[ino]) {
+            inode.mark_outdated();
+        }
+        inode
+    }
+
+    /// Returns the open inode for a handle of the previous server. It needs no RPC until it is
+    /// used.
+    pub(crate) fn inherit(self: &Arc<Self>, ino: InodeId, state: FileState) -> Arc<OpenInode> {
+        self.get_or_insert(ino, || {
+            let inode = OpenInode::new(self, ino, None, state);
+            inode.inner.lock().page_epoch_offset = 1;
+            inode
+        })
+    }
+
+    pub(crate) fn get(&self, ino: InodeId) -> Option<Arc<OpenInode>> {
+        self.inodes.lock().get(&ino)?.upgrade()
+    }
+
+    /// All open inodes, in the order of their numbers.
+    pub(crate) fn all(&self) -> Vec<Arc<OpenInode>> {
+        let inodes = self.inodes.lock();
+        inodes.values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the open inode with this number, creating it with `create` if there is none.
+    fn get_or_insert(&self, ino: InodeId, create: impl FnOnce() -> OpenInode) -> Arc<OpenInode> {
+        let mut inodes = self.inodes.lock();
+        if let Some(inode) = inodes.get(&ino).and_then(Weak::upgrade) {
+            return inode;
+        }
+        let inode = Arc::new(create());
+        inodes.insert(ino, Arc::downgrade(&inode));
+        inode
+    }
+
+    /// Removes the entry of an inode that is being dropped, unless it has been opened again.
+    fn forget(&self, ino: InodeId) {
+        let mut inodes = self.inodes.lock();
+        if inodes
+            .get(&ino)
+            .is_some_and(|weak| weak.strong_count() == 0)
+        {
+            inodes.remove(&ino);
+        }
+    }
+
+    /// Removes a file from the overlay of uncommitted names, and returns its directory and name.
+    pub(crate) fn remove_uncommitted_name(&self, ino: InodeId) -> Option<Dentry> {
+        let (dir, name) = self.uncommitted_names.lock().remove(ino)?;
+        self.mount.cache().record_listing_change(dir);
+        self.readdir_cache.evict(dir, &name);
+        Some((dir, name))
+    }
+
+    /// Waits for earlier closes, so that they keep their order with the next operation (F8).
+    pub(crate) async fn drain_close_queue(&self) -> Result<(), Error> {
+        self.close_queue.drain(&self.mount).await
+    }
+
+    /// Commits the files of the close queue forever.
+    pub(crate) async fn commit_closed_files(self: Arc<Self>) {
+        loop {
+            let batch = self.close_queue.next_batch().await;
+            let count = batch.len();
+            self.commit_batch(batch).await;
+            self.close_queue.finish_batch(count);
+        }
+    }
+
+    async fn commit_batch(&self, batch: Vec<Arc<OpenInode>>) {
+        let mut seen = BTreeSet::new();
+        let mut commits = Vec::new();
+        let mut mode = CommitMode::Background;
+        for inode in batch {
+            if seen.insert(inode.ino()) {
+                commits.extend(inode.begin_commit(FileEvent::SyncShared).await);
+                if inode.has_appender_other_than(None) {
+                    mode = CommitMode::Periodic;
+                }
+            }
+        }
+        let files: Vec<_> = commits.iter().map(|commit| commit.file().clone()).collect();
+        let outcomes = self.mount.client().commit_files(&files, mode).await;
+        for (commit, outcome) in commits.into_iter().zip(outcomes) {
+            if let Err(error) = commit.finish(outcome.map_err(Error::from), StalledCommit::Fail) {
+                self.close_queue.record_error(&error);
+            }
+        }
+    }
+
+    /// Commits shared files every `commit_interval` (F3).
+    pub(crate) async fn commit_periodically(self: Arc<Self>) {
+        loop {
+            sleep(self.mount.options().commit_interval).await;
+            for inode in self.all() {
+                if inode.state() == FileState::Shared && !inode.is_write_once() {
+                    self.mount.spawn(async move {
+                        // The inode logs a failure and reports it through its handles.
+                        let _ = inode
+                            .commit(FileEvent::Tick, None, StalledCommit::Keep)
+                            .await;
+                    });
+                }
+            }
+        }
+    }
+}
+
 /// A regular file that is open, queued or being committed.
 pub(crate) struct OpenInode {
     ino: InodeId,
     mount: Arc<MountContext>,
+    table: Arc<OpenInodes>,
     /// Empty until the first use of an inode that was inherited in a takeover.
     file: OnceCell<ClusterFile>,
     _inherited_pin: Option<PinGuard>,
@@ -105,57 +296,17 @@ impl InodeState {
 }
 
 impl OpenInode {
-    /// Returns the open inode of `file`, which was fetched at `seq`. If the inode is open already,
-    /// `file` is dropped.
-    pub(crate) fn register(
-        mount: &Arc<MountContext>,
-        file: &ClusterFile,
-        state: FileState,
-        seq: ChangeSeq,
-    ) -> Arc<Self> {
-        let ino = file.ino();
-        let inode = mount.open_inode_or_insert(ino, || {
-            let inode = Self::new(mount, ino, Some(file.clone()), state);
-            let has_valid_pages = !file.is_created()
-                || mount.pages.take_version(ino) == Some(file.attr().data_version);
-            let mut inner = inode.inner.lock();
-            inner.valid_epoch = file.content_epoch();
-            // The reply to open(2) makes the kernel drop stale pages.
-            inner.page_epoch_offset = u64::from(!has_valid_pages);
-            inner.requested_epoch = inode.page_epoch_in(&inner);
-            drop(inner);
-            inode
-        });
-        if file.is_created() {
-            mount.cache.evict_older_attr(&file.attr());
-        }
-        // The change feed may have reported the inode before it was in the table.
-        if mount.cache.has_changed(seq, &[ino]) {
-            inode.mark_outdated();
-        }
-        inode
-    }
-
-    /// Returns the open inode for a handle of the previous server. It needs no RPC until it is
-    /// used.
-    pub(crate) fn inherit(mount: &Arc<MountContext>, ino: InodeId, state: FileState) -> Arc<Self> {
-        mount.open_inode_or_insert(ino, || {
-            let inode = Self::new(mount, ino, None, state);
-            inode.inner.lock().page_epoch_offset = 1;
-            inode
-        })
-    }
-
     fn new(
-        mount: &Arc<MountContext>,
+        table: &Arc<OpenInodes>,
         ino: InodeId,
         file: Option<ClusterFile>,
         state: FileState,
     ) -> Self {
         Self {
             ino,
-            mount: Arc::clone(mount),
-            _inherited_pin: file.is_none().then(|| mount.client.pin_inode(ino)),
+            mount: Arc::clone(&table.mount),
+            table: Arc::clone(table),
+            _inherited_pin: file.is_none().then(|| table.mount.client().pin_inode(ino)),
             file: OnceCell::new_with(file),
             inner: Mutex::new(InodeState {
                 state,
@@ -197,7 +348,7 @@ impl OpenInode {
 
     /// Whether the mount option or the last known policy makes the file write-once (F7).
     pub(crate) fn is_write_once(&self) -> bool {
-        self.mount.options.write_once || self.known_attr().is_some_and(|attr| attr.write_once)
+        self.mount.options().write_once || self.known_attr().is_some_and(|attr| attr.write_once)
     }
 
     /// Whether `O_TRUNC` has emptied the file, and other mounts still see its old content.
@@ -210,7 +361,7 @@ impl OpenInode {
         if let Some(file) = self.file.get() {
             return Ok(file);
         }
-        let open = || Box::pin(self.mount.client.open_file(self.ino));
+        let open = || Box::pin(self.mount.client().open_file(self.ino));
         match self.file.get_or_try_init(open).await {
             Ok(file) => {
                 self.recover(&mut self.inner.lock());
@@ -242,7 +393,7 @@ impl OpenInode {
         }
         match (action, self.file.get()) {
             (FileAction::Enqueue, Some(file)) => {
-                self.mount.close_queue.push(Arc::clone(self), file.size());
+                self.table.close_queue.push(Arc::clone(self), file.size());
             }
             (FileAction::Discard, Some(file)) => file.discard(),
             _ => {}
@@ -273,7 +424,7 @@ impl OpenInode {
     pub(crate) fn add_handle(self: &Arc<Self>, handle: u64, access: Access) -> Result<(), Error> {
         // An earlier failure does not concern the new handle.
         self.check_failure();
-        let log = &self.mount.checkpoint_log;
+        let log = &self.table.checkpoint_log;
         let descriptor = Descriptor::new(access);
         let mut inner = self.inner.lock();
         if descriptor.is_writer() && inner.checkpoint.is_none() {
@@ -326,7 +477,7 @@ impl OpenInode {
     }
 
     /// Whether a handle other than `handle` may be in the middle of an append.
-    pub(crate) fn has_appender_other_than(&self, handle: Option<u64>) -> bool {
+    fn has_appender_other_than(&self, handle: Option<u64>) -> bool {
         let inner = self.inner.lock();
         inner.descriptors.iter().any(|(number, (descriptor, _))| {
             descriptor.access() == Access::Append && Some(*number) != handle
@@ -381,12 +532,12 @@ impl OpenInode {
             return;
         }
         tracing::warn!(ino = self.ino.0, %error, "cannot commit a file; discarding its dirty data");
-        self.mount
+        self.table
             .commit_stats
             .failed
             .fetch_add(1, Ordering::Relaxed);
         if inner.state == FileState::Queued {
-            self.mount.close_queue.record_error(error);
+            self.table.close_queue.record_error(error);
         }
         for (handle, (descriptor, entry)) in &mut inner.descriptors {
             descriptor.fail(error);
@@ -405,13 +556,13 @@ impl OpenInode {
         self.apply(&mut inner, FileEvent::Fail);
         self.recover(&mut inner);
         drop(inner);
-        let dentry = self.mount.remove_uncommitted_name(self.ino);
+        let dentry = self.table.remove_uncommitted_name(self.ino);
         // A commit that was interrupted may still take effect.
-        self.mount.cache.invalidate_all(&OpenInodeSet {
+        self.mount.cache().invalidate_all(&OpenInodeSet {
             files: vec![self.ino],
             dirs: dentry.into_iter().map(|(dir, _)| dir).collect(),
         });
-        self.mount.cache.invalidate_attr(self.ino);
+        self.mount.cache().invalidate_attr(self.ino);
         self.mark_outdated();
         self.invalidate_stale_pages();
     }
@@ -465,7 +616,7 @@ impl OpenInode {
     /// Empties the file for `O_TRUNC`. The old content goes to the trash with the next commit.
     pub(crate) async fn replace(self: &Arc<Self>, visibility: Visibility) -> Result<(), Error> {
         if self.state() == FileState::Queued {
-            self.mount.close_queue.drain(&self.mount).await?;
+            self.table.drain_close_queue().await?;
         }
         let _no_commits = self.mount.with_deadline(self.commits.write()).await?;
         cancellation::check()?;
@@ -492,14 +643,14 @@ impl OpenInode {
             };
             file.set_attr(change)?;
             // A file without writers returns to the close queue when its commit ends.
-            let is_closed = self.mount.options.close_mode == CloseMode::Async
+            let is_closed = self.mount.options().close_mode == CloseMode::Async
                 && inner.state == FileState::Committing
                 && !inner.has_writer();
             !inner.state.defers_attrs() && !is_closed
         };
-        self.mount.cache.record_local_change(self.ino);
+        self.mount.cache().record_local_change(self.ino);
         if is_due {
-            self.commit(FileEvent::SyncShared, None, StallPolicy::Fail)
+            self.commit(FileEvent::SyncShared, None, StalledCommit::Fail)
                 .await?;
         }
         Ok(true)
@@ -512,9 +663,9 @@ impl OpenInode {
         let was_new = file.drop_name().boxed().await?;
         if was_new {
             self.apply(&mut self.inner.lock(), FileEvent::Unlink);
-            self.mount.cache.record_local_change(self.ino);
+            self.mount.cache().record_local_change(self.ino);
         }
-        self.mount.remove_uncommitted_name(self.ino);
+        self.table.remove_uncommitted_name(self.ino);
         Ok(was_new)
     }
 
@@ -524,18 +675,18 @@ impl OpenInode {
         dir: InodeId,
         name: &[u8],
     ) -> Result<bool, Error> {
-        let seq = self.mount.cache.change_seq();
+        let seq = self.mount.cache().change_seq();
         if self.state() != FileState::Unnamed
             || !self.file().await?.set_name(dir, name).boxed().await?
         {
             return Ok(false);
         }
-        self.mount
+        self.table
             .uncommitted_names
             .lock()
             .insert(dir, name, self.ino, seq);
         self.apply(&mut self.inner.lock(), FileEvent::Link);
-        self.commit(FileEvent::Sync, None, StallPolicy::Fail)
+        self.commit(FileEvent::Sync, None, StalledCommit::Fail)
             .await?;
         Ok(true)
     }
@@ -545,7 +696,7 @@ impl OpenInode {
         self: &Arc<Self>,
         event: FileEvent,
         handle: Option<u64>,
-        on_stall: StallPolicy,
+        on_stall: StalledCommit,
     ) -> Result<(), Error> {
         let Some(commit) = self.begin_commit(event).await else {
             return Ok(());
@@ -594,7 +745,7 @@ impl OpenInode {
 
     /// Applies `event`. If it calls for a commit, the caller must run that and pass the outcome to
     /// [`RunningCommit::finish`].
-    pub(crate) async fn begin_commit(self: &Arc<Self>, event: FileEvent) -> Option<RunningCommit> {
+    async fn begin_commit(self: &Arc<Self>, event: FileEvent) -> Option<RunningCommit> {
         let file = self.file.get()?;
         let guard = Arc::clone(&self.commits).read_owned().await;
         let mut inner = self.inner.lock();
@@ -606,15 +757,15 @@ impl OpenInode {
             file: file.clone(),
             action,
             failures,
-            seq: file.is_dirty().then(|| self.mount.cache.change_seq()),
+            seq: file.is_dirty().then(|| self.mount.cache().change_seq()),
             _guard: guard,
         })
     }
 
     /// Updates the caches after a commit that was sent at `seq`.
     fn record_commit(self: &Arc<Self>, seq: ChangeSeq, outcome: CommitOutcome) {
-        let cache = &self.mount.cache;
-        self.mount
+        let cache = self.mount.cache();
+        self.table
             .commit_stats
             .succeeded
             .fetch_add(1, Ordering::Relaxed);
@@ -625,10 +776,10 @@ impl OpenInode {
         }
         if !outcome.intervened {
             // The kernel has followed the size through its own writes.
-            self.mount.pages.replace_attr(&outcome.attr);
+            self.table.pages.replace_attr(&outcome.attr);
         }
         cache.invalidate_attr(self.ino);
-        let dentry = self.mount.remove_uncommitted_name(self.ino);
+        let dentry = self.table.remove_uncommitted_name(self.ino);
         // The file went to the trash, but the kernel still has its name.
         if let Some((dir, name)) = &dentry
             && outcome.attr.nlink == 0
@@ -668,7 +819,7 @@ impl OpenInode {
         let inode = Arc::downgrade(self);
         self.mount.spawn(async move {
             while let Some(inode) = inode.upgrade() {
-                let slot = inode.mount.refresh_slots.acquire().await;
+                let slot = inode.table.refresh_slots.acquire().await;
                 let outcome = inode.refresh().await;
                 drop(slot);
                 match outcome {
@@ -709,7 +860,7 @@ impl OpenInode {
             Ok(file) if was_loaded => {
                 file.refresh().boxed().await?;
                 if file.is_created() {
-                    self.mount.cache.evict_older_attr(&file.attr());
+                    self.mount.cache().evict_older_attr(&file.attr());
                 }
             }
             // An inherited file that was never committed stays lost.
@@ -734,7 +885,7 @@ impl OpenInode {
             && file.is_created()
             && file.update_attr(&attr)
         {
-            self.mount.cache.evict_older_attr(&attr);
+            self.mount.cache().evict_older_attr(&attr);
             return Ok(());
         }
         self.refresh().await
@@ -760,12 +911,12 @@ impl OpenInode {
     /// Returns the file, after waiting briefly for a refresh if its attributes may be outdated.
     pub(crate) async fn refreshed_file(self: &Arc<Self>) -> Result<&ClusterFile, Error> {
         let file = self.file().await?;
-        let cache = &self.mount.cache;
+        let cache = self.mount.cache();
         let has_expired = {
             let inner = self.inner.lock();
             inner.refreshing_since.is_none() && inner.refreshed_at.elapsed() >= cache.attr_timeout()
         };
-        if has_expired && file.is_created() && !cache.is_leased() {
+        if has_expired && file.is_created() && !cache.use_lease() {
             self.mark_outdated();
         }
         let (notifications, refreshing_since) = {
@@ -783,11 +934,11 @@ impl OpenInode {
 
     /// Builds a reply from the known attributes of `file`, which is this inode's.
     pub(crate) fn attr_reply(&self, file: &ClusterFile) -> AttrReply {
-        let cache = &self.mount.cache;
+        let cache = self.mount.cache();
         let seq = cache.change_seq();
         let is_outdated = self.is_outdated();
         let attr = file.attr();
-        self.mount.pages.replace_attr(&attr);
+        self.table.pages.replace_attr(&attr);
         let ttl = if is_outdated {
             Duration::ZERO
         } else {
@@ -848,7 +999,7 @@ impl OpenInode {
     pub(crate) async fn invalidate_pages(&self) {
         let _invalidating = self.invalidating.lock().await;
         if let (CacheMode::Drop, epoch) = self.cache_mode() {
-            self.mount.cache.invalidate_data(self.ino, 0).await;
+            self.mount.cache().invalidate_data(self.ino, 0).await;
             self.confirm_pages(epoch);
         }
     }
@@ -860,22 +1011,22 @@ impl OpenInode {
     pub(crate) async fn update_kernel_attr(&self, file: &ClusterFile) {
         let attr = file.attr();
         let size = attr.size;
-        let Some(cached) = self.mount.pages.replace_attr(&attr) else {
-            return self.mount.cache.invalidate_attr(self.ino);
+        let Some(cached) = self.table.pages.replace_attr(&attr) else {
+            return self.mount.cache().invalidate_attr(self.ino);
         };
         // The kernel follows this mount's own writes.
         if cached.generation == attr.generation && (cached.size == size || file.is_dirty()) {
             return;
         }
-        self.mount.cache.record_and_invalidate_attr(self.ino);
-        if cached.size >= size || !self.mount.cache.is_connected() {
+        self.mount.cache().record_and_invalidate_attr(self.ino);
+        if cached.size >= size || !self.mount.cache().is_connected() {
             return;
         }
         let extend = async {
             let pieces = file.reader().read_at(size - 1, 1).await?;
             if let Some(last) = pieces.iter().find_map(|piece| piece.first()) {
                 self.invalidate_pages().await;
-                self.mount.cache.extend_size(self.ino, size, *last).await;
+                self.mount.cache().extend_size(self.ino, size, *last).await;
             }
             Ok::<(), Error>(())
         };
@@ -890,11 +1041,11 @@ impl Drop for OpenInode {
     fn drop(&mut self) {
         let is_valid = self.state() == FileState::Clean && self.cache_mode().0 == CacheMode::Keep;
         let attr = self.known_attr().filter(|_| is_valid);
-        self.mount
+        self.table
             .pages
             .set_version(self.ino, attr.map(|attr| attr.data_version));
-        self.mount.remove_uncommitted_name(self.ino);
-        self.mount.forget_inode(self.ino);
+        self.table.remove_uncommitted_name(self.ino);
+        self.table.forget(self.ino);
     }
 }
 
@@ -924,7 +1075,7 @@ impl ContentChange<'_> {
         if let Some(handle) = self.handle {
             self.inode.report(handle, Syscall::Write)?;
         }
-        self.inode.mount.cache.record_local_change(self.inode.ino);
+        self.inode.mount.cache().record_local_change(self.inode.ino);
         self.inode.invalidate_stale_pages();
         Ok(outcome?)
     }
@@ -939,7 +1090,7 @@ impl Drop for ContentChange<'_> {
 }
 
 /// A commit that is in progress. Dropping it moves the file to its next state.
-pub(crate) struct RunningCommit {
+struct RunningCommit {
     inode: Arc<OpenInode>,
     file: ClusterFile,
     action: FileAction,
@@ -950,15 +1101,15 @@ pub(crate) struct RunningCommit {
 }
 
 impl RunningCommit {
-    pub(crate) fn file(&self) -> &ClusterFile {
+    fn file(&self) -> &ClusterFile {
         &self.file
     }
 
     /// Ends the commit with the client's result.
-    pub(crate) fn finish(
+    fn finish(
         self,
         outcome: Result<CommitOutcome, Error>,
-        on_stall: StallPolicy,
+        on_stall: StalledCommit,
     ) -> Result<(), Error> {
         match outcome {
             Ok(outcome) => {
@@ -969,7 +1120,7 @@ impl RunningCommit {
             }
             Err(error) => {
                 // What a process wrote is kept if it is killed while it waits (F2).
-                let keeps_data = on_stall == StallPolicy::Keep || cancellation::check().is_err();
+                let keeps_data = on_stall == StalledCommit::Keep || cancellation::check().is_err();
                 if !keeps_data || self.file.failure().is_some() {
                     self.inode.fail(self.failures, &error);
                 }

@@ -44,7 +44,7 @@ impl ReaddirCache {
         let mut cache = self.0.lock();
         // Check under the lock, so that a changed name is either skipped here or evicted
         // afterwards.
-        if !lease.is_leased() || lease.has_changed(seq, &[dir]) {
+        if !lease.use_lease() || lease.has_changed(seq, &[dir]) {
             return;
         }
         for (name, attr) in entries {
@@ -60,7 +60,7 @@ impl ReaddirCache {
         name: &[u8],
     ) -> Option<(Attr, ChangeSeq)> {
         let (attr, seq) = self.0.lock().pop(&(dir, name.to_vec()))?;
-        (lease.is_leased() && !lease.has_changed(seq, &[attr.ino])).then_some((attr, seq))
+        (lease.use_lease() && !lease.has_changed(seq, &[attr.ino])).then_some((attr, seq))
     }
 
     /// Evicts a changed name. Call after recording the change of its directory.

@@ -4,13 +4,14 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_client::{Client, StatFs};
+use dfs_client::Client;
 use dfs_common::{Attr, InodeId};
 use parking_lot::Mutex;
 
 use crate::{
     error::Error,
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord, LastAttr},
+    types::FileSystemSpace,
 };
 
 /// RPC timeout.
@@ -19,54 +20,6 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 const RPC_TIMEOUT_UNREACHABLE: Duration = Duration::from_millis(50);
 /// How long a timeout counts as recent.
 const UNREACHABLE_WINDOW: Duration = Duration::from_secs(10);
-/// Free inode count without a quota. There is no limit, but some applications stop at 0.
-const INODES_FREE: u64 = 1 << 32;
-
-/// The values of statfs(2). Sizes count file content once, not every replica.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct FileSystemSpace {
-    /// Size of the file system.
-    pub total_bytes: u64,
-    /// The part of `total_bytes` that is not in use.
-    pub free_bytes: u64,
-    /// The part of `free_bytes` that can be written now.
-    pub available_bytes: u64,
-    /// Number of used and free inodes.
-    pub total_inodes: u64,
-    /// Number of inodes that can be created.
-    pub free_inodes: u64,
-}
-
-impl From<StatFs> for FileSystemSpace {
-    fn from(stats: StatFs) -> Self {
-        let replicas = u64::from(stats.replication.max(1));
-        let cluster_free = stats.capacity_bytes.saturating_sub(stats.used_bytes) / replicas;
-        // df(1) shows the difference as used, so the total grows with a usage above the limit.
-        let (total_bytes, free_bytes) = match stats.quota.bytes {
-            Some(limit) => (
-                limit.max(stats.usage.bytes),
-                limit.saturating_sub(stats.usage.bytes),
-            ),
-            None => (stats.capacity_bytes / replicas, cluster_free),
-        };
-        let (total_inodes, free_inodes) = match stats.quota.inodes {
-            Some(limit) => (
-                limit.max(stats.usage.inodes),
-                limit.saturating_sub(stats.usage.inodes),
-            ),
-            None => (stats.inodes.saturating_add(INODES_FREE), INODES_FREE),
-        };
-        Self {
-            total_bytes,
-            free_bytes,
-            available_bytes: free_bytes
-                .min(cluster_free)
-                .min(stats.available_bytes / replicas),
-            total_inodes,
-            free_inodes,
-        }
-    }
-}
 
 /// The last known values, each with its checkpoint entry.
 pub(crate) struct StatfsCache {
@@ -177,39 +130,5 @@ impl StatfsCache {
             Some(Instant::now())
         };
         response
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use dfs_common::subvolume::{Quota, Usage};
-
-    use super::*;
-
-    fn bytes(limit: Option<u64>) -> (u64, u64, u64) {
-        let space = FileSystemSpace::from(StatFs {
-            capacity_bytes: 2000,
-            used_bytes: 1200,
-            available_bytes: 800,
-            inodes: 50,
-            replication: 2,
-            quota: Quota {
-                bytes: limit,
-                inodes: None,
-            },
-            usage: Usage {
-                bytes: 100,
-                inodes: 5,
-            },
-        });
-        (space.total_bytes, space.free_bytes, space.available_bytes)
-    }
-
-    #[test]
-    fn available_space_is_limited_by_the_quota_and_the_cluster() {
-        assert_eq!(bytes(None), (1000, 400, 400));
-        assert_eq!(bytes(Some(300)), (300, 200, 200));
-        assert_eq!(bytes(Some(5000)), (5000, 4900, 400));
-        assert_eq!(bytes(Some(60)), (100, 0, 0));
     }
 }

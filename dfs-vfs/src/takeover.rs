@@ -17,17 +17,15 @@
 //! | checkpointing a failed write                 | receives that write again from the kernel      |
 //! | checkpointing that close(2) reported a loss  | reports the loss again                         |
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{io, sync::Arc};
 
 use dfs_common::{Attr, InodeId, Timestamp, lock::LockClass};
 use dfs_sys::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
 
 use crate::{
     descriptor::Access,
-    dir::{NameIndex, placeholder_attr},
     error::Error,
-    locks::LockOwnerKey,
-    statfs::FileSystemSpace,
+    types::{FileSystemSpace, LockOwnerKey, placeholder_attr},
 };
 
 // Record kinds. Lower numbers belong to `dfs-client`.
@@ -59,7 +57,7 @@ pub(crate) enum CheckpointRecord {
     Lock { handle: u64, owner: LockOwnerKey },
     /// An open directory.
     Directory { handle: u64, ino: InodeId },
-    /// A part of the names that an open directory has listed ([`NameIndex`]). The last part is
+    /// A part of the names that an open directory has listed (its name index). The last part is
     /// padded with zeros.
     Names {
         handle: u64,
@@ -302,44 +300,6 @@ impl CheckpointLog {
             _ => entry.set(record),
         }
     }
-}
-
-/// The names that the open directories have listed, by handle.
-pub(crate) fn name_indexes(
-    records: &[(CheckpointRecord, CheckpointEntry)],
-) -> BTreeMap<u64, NameIndex> {
-    let mut parts = BTreeMap::new();
-    for (record, _) in records {
-        if let CheckpointRecord::Names {
-            handle,
-            first,
-            part,
-            text,
-        } = record
-        {
-            parts.insert((*handle, *part), (*first, text));
-        }
-    }
-    let mut texts: BTreeMap<u64, (u64, Vec<u8>)> = BTreeMap::new();
-    for ((handle, _), (first, text)) in parts {
-        texts
-            .entry(handle)
-            .or_insert((first, Vec::new()))
-            .1
-            .extend(text);
-    }
-    let order = |(first, mut text): (u64, Vec<u8>)| {
-        text.truncate(
-            text.iter()
-                .rposition(|byte| *byte != 0)
-                .map_or(0, |last| last + 1),
-        );
-        NameIndex::from_parts(first, text)
-    };
-    texts
-        .into_iter()
-        .map(|(handle, text)| (handle, order(text)))
-        .collect()
 }
 
 #[cfg(test)]

@@ -2,10 +2,13 @@
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
-use dfs_common::{Attr, InodeId};
+use dfs_client::StatFs;
+use dfs_common::{Attr, FileKind, InodeId, SubvolumeId, Timestamp, XattrPresence, lock::LockClass};
 
 /// Maximum size of a write request, bytes. The kernel splits larger writes.
 pub const WRITE_BYTES_MAX: u32 = 1 << 20;
+/// Free inode count without a quota. There is no limit, but some applications stop at 0.
+const INODES_FREE: u64 = 1 << 32;
 
 /// Options of a mount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -200,4 +203,112 @@ pub struct CommitStats {
     pub succeeded: AtomicU64,
     /// Failures after which dirty data was discarded.
     pub failed: AtomicU64,
+}
+
+/// A lock owner: the file, the lock class, and the kernel's id of the process or open file.
+pub type LockOwnerKey = (InodeId, LockClass, u64);
+
+/// The values of statfs(2). Sizes count file content once, not every replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct FileSystemSpace {
+    /// Size of the file system.
+    pub total_bytes: u64,
+    /// The part of `total_bytes` that is not in use.
+    pub free_bytes: u64,
+    /// The part of `free_bytes` that can be written now.
+    pub available_bytes: u64,
+    /// Number of used and free inodes.
+    pub total_inodes: u64,
+    /// Number of inodes that can be created.
+    pub free_inodes: u64,
+}
+
+impl From<StatFs> for FileSystemSpace {
+    fn from(stats: StatFs) -> Self {
+        let replicas = u64::from(stats.replication.max(1));
+        let cluster_free = stats.capacity_bytes.saturating_sub(stats.used_bytes) / replicas;
+        // df(1) shows the difference as used, so the total grows with a usage above the limit.
+        let (total_bytes, free_bytes) = match stats.quota.bytes {
+            Some(limit) => (
+                limit.max(stats.usage.bytes),
+                limit.saturating_sub(stats.usage.bytes),
+            ),
+            None => (stats.capacity_bytes / replicas, cluster_free),
+        };
+        let (total_inodes, free_inodes) = match stats.quota.inodes {
+            Some(limit) => (
+                limit.max(stats.usage.inodes),
+                limit.saturating_sub(stats.usage.inodes),
+            ),
+            None => (stats.inodes.saturating_add(INODES_FREE), INODES_FREE),
+        };
+        Self {
+            total_bytes,
+            free_bytes,
+            available_bytes: free_bytes
+                .min(cluster_free)
+                .min(stats.available_bytes / replicas),
+            total_inodes,
+            free_inodes,
+        }
+    }
+}
+
+/// Attributes of a directory of which only the inode number is known.
+pub(crate) fn placeholder_attr(ino: InodeId) -> Attr {
+    Attr {
+        ino,
+        kind: FileKind::Directory,
+        mode: 0o755,
+        uid: 0,
+        gid: 0,
+        size: 0,
+        nlink: 2,
+        atime: Timestamp::default(),
+        mtime: Timestamp::default(),
+        ctime: Timestamp::default(),
+        btime: Timestamp::default(),
+        rdev: 0,
+        generation: 0,
+        data_version: 0,
+        allocated_bytes: 0,
+        allocated_blocks: 0,
+        xattrs: XattrPresence::default(),
+        subvolume: SubvolumeId::NONE,
+        write_once: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::subvolume::{Quota, Usage};
+
+    use super::*;
+
+    fn bytes(limit: Option<u64>) -> (u64, u64, u64) {
+        let space = FileSystemSpace::from(StatFs {
+            capacity_bytes: 2000,
+            used_bytes: 1200,
+            available_bytes: 800,
+            inodes: 50,
+            replication: 2,
+            quota: Quota {
+                bytes: limit,
+                inodes: None,
+            },
+            usage: Usage {
+                bytes: 100,
+                inodes: 5,
+            },
+        });
+        (space.total_bytes, space.free_bytes, space.available_bytes)
+    }
+
+    #[test]
+    fn available_space_is_limited_by_the_quota_and_the_cluster() {
+        assert_eq!(bytes(None), (1000, 400, 400));
+        assert_eq!(bytes(Some(300)), (300, 200, 200));
+        assert_eq!(bytes(Some(5000)), (5000, 4900, 400));
+        assert_eq!(bytes(Some(60)), (100, 0, 0));
+    }
 }

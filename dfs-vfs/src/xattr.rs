@@ -6,7 +6,7 @@
 use std::{fmt::Write as _, num::NonZeroUsize, sync::Arc};
 
 use dfs_client::{Client, XattrMode};
-use dfs_common::{InodeId, XattrPresence, checksum::Sha256};
+use dfs_common::{InodeId, XattrPresence, checksum::Sha256, xattr::VALUE_BYTES_MAX};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -14,8 +14,6 @@ use crate::error::Error;
 
 /// Prefix of the virtual attributes.
 pub(crate) const VIRTUAL_PREFIX: &[u8] = b"user.dfs.";
-/// Largest value that the kernel accepts (XATTR_SIZE_MAX), bytes.
-const VALUE_MAX: usize = 64 << 10;
 /// Number of files whose partial or complete SHA-256 is cached. Each takes a few hundred
 /// bytes.
 const SHA256S_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
@@ -156,7 +154,7 @@ pub(crate) async fn replicas(client: &Client, ino: InodeId) -> Result<Vec<u8>, E
             }
             .expect("writing to a String cannot fail");
         }
-        if text.len() + line.len() + 64 > VALUE_MAX {
+        if text.len() + line.len() + 64 > VALUE_BYTES_MAX {
             is_complete = false;
             break;
         }

@@ -288,7 +288,7 @@ mod tests {
             .map(|ino| Attr {
                 kind: FileKind::File,
                 size,
-                ..crate::dir::placeholder_attr(InodeId(ino))
+                ..crate::types::placeholder_attr(InodeId(ino))
             })
             .collect();
         detector.record_page(dir, attrs.iter(), PageCoverage::Whole);

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use dfs_client::{DirPage, FileLayout};
+use dfs_client::DirPage;
 use dfs_common::InodeId;
 use parking_lot::Mutex;
 
@@ -10,13 +10,17 @@ use super::{
     PrefetchCompletion,
     detector::{PageCoverage, ScanDetector},
 };
-use crate::context::MountContext;
+use crate::{attr_caches::AttrCaches, context::MountContext};
 
 /// Maximum number of concurrent batches. Each holds at most a quarter of the block cache.
 const BATCHES_MAX: usize = 4;
 
 /// The small-file prefetcher of one mount.
-pub(crate) struct FilePrefetcher(Mutex<PrefetcherState>);
+pub(crate) struct FilePrefetcher {
+    mount: Arc<MountContext>,
+    caches: Arc<AttrCaches>,
+    state: Mutex<PrefetcherState>,
+}
 
 struct PrefetcherState {
     detector: ScanDetector,
@@ -27,13 +31,17 @@ struct PrefetcherState {
 }
 
 impl FilePrefetcher {
-    /// Creates a prefetcher for a block cache of `cache_bytes`.
-    pub(crate) fn new(cache_bytes: u64) -> Self {
-        Self(Mutex::new(PrefetcherState {
-            detector: ScanDetector::new(cache_bytes),
+    pub(crate) fn new(mount: Arc<MountContext>, caches: Arc<AttrCaches>) -> Self {
+        let state = Mutex::new(PrefetcherState {
+            detector: ScanDetector::new(mount.client().block_cache_bytes()),
             batches: 0,
             pending: HashMap::new(),
-        }))
+        });
+        Self {
+            mount,
+            caches,
+            state,
+        }
     }
 
     /// Records the page of `dir` that follows the name `after`. Ignores entries without attributes.
@@ -44,12 +52,12 @@ impl FilePrefetcher {
             PageCoverage::Part
         };
         let attrs = page.entries.iter().filter_map(|entry| entry.attr.as_ref());
-        self.0.lock().detector.record_page(dir, attrs, coverage);
+        self.state.lock().detector.record_page(dir, attrs, coverage);
     }
 
     /// Records that `thread` begins to read a file, and starts a batch if one is due.
-    pub(crate) fn record_read(&self, mount: &Arc<MountContext>, ino: InodeId, thread: u32) {
-        let mut state = self.0.lock();
+    pub(crate) fn record_read(self: &Arc<Self>, ino: InodeId, thread: u32) {
+        let mut state = self.state.lock();
         // The detector assumes that the files it returns are fetched. A run tolerates the gap.
         if state.batches == BATCHES_MAX {
             return;
@@ -64,18 +72,38 @@ impl FilePrefetcher {
             state.pending.insert(*ino, completion.clone());
         }
         drop(state);
-        let context = Arc::clone(mount);
-        mount.spawn(async move {
-            if let Err(error) = Box::pin(prefetch(&context, &inodes)).await {
+        let prefetcher = Arc::clone(self);
+        self.mount.spawn(async move {
+            if let Err(error) = Box::pin(prefetcher.prefetch(&inodes)).await {
                 tracing::debug!(%error, "cannot prefetch small files");
             }
-            context.file_prefetcher.end_batch(&inodes);
+            prefetcher.end_batch(&inodes);
             drop(guard);
         });
     }
 
+    async fn prefetch(&self, inodes: &[InodeId]) -> Result<(), dfs_client::Error> {
+        let mut layouts = Vec::with_capacity(inodes.len());
+        let mut missing = Vec::new();
+        for &ino in inodes {
+            match self.caches.layouts().get(ino) {
+                Some(cached) if !self.mount.cache().has_changed(cached.requested_at, &[ino]) => {
+                    layouts.push(cached.layout);
+                }
+                Some(_) | None => missing.push(ino),
+            }
+        }
+        let seq = self.mount.cache().change_seq();
+        for layout in self.mount.client().small_layouts(&missing).await? {
+            self.caches.layouts().insert(layout.clone(), seq);
+            layouts.push(layout);
+        }
+        self.mount.client().prefetch_data(&layouts).await;
+        Ok(())
+    }
+
     fn end_batch(&self, inodes: &[InodeId]) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.batches -= 1;
         for ino in inodes {
             state.pending.remove(ino);
@@ -84,29 +112,9 @@ impl FilePrefetcher {
 
     /// Waits briefly if a batch in flight includes the file.
     pub(crate) async fn wait_for(&self, ino: InodeId) {
-        let pending = self.0.lock().pending.get(&ino).cloned();
+        let pending = self.state.lock().pending.get(&ino).cloned();
         if let Some(completion) = pending {
             Box::pin(completion.wait()).await;
         }
     }
-}
-
-async fn prefetch(mount: &MountContext, inodes: &[InodeId]) -> Result<(), dfs_client::Error> {
-    let mut layouts = Vec::with_capacity(inodes.len());
-    let mut missing = Vec::new();
-    for &ino in inodes {
-        match mount.layouts.get(ino) {
-            Some(cached) if !mount.cache.has_changed(cached.requested_at, &[ino]) => {
-                layouts.push(cached.layout);
-            }
-            Some(_) | None => missing.push(ino),
-        }
-    }
-    let seq = mount.cache.change_seq();
-    for layout in FileLayout::fetch_many(&mount.client, &missing).await? {
-        mount.layouts.insert(layout.clone(), seq);
-        layouts.push(layout);
-    }
-    FileLayout::prefetch_data(&mount.client, &layouts).await;
-    Ok(())
 }

@@ -13,8 +13,8 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::PrefetchCompletion;
-use crate::context::MountContext;
+use super::{PrefetchCompletion, file_prefetcher::FilePrefetcher};
+use crate::{attr_caches::AttrCaches, context::MountContext};
 
 /// Number of directories that are tracked.
 const DIRS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
@@ -30,7 +30,12 @@ const REQUESTS_MAX: usize = 8;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The lookup scans of one mount.
-pub(crate) struct Statahead(Mutex<StataheadState>);
+pub(crate) struct Statahead {
+    mount: Arc<MountContext>,
+    caches: Arc<AttrCaches>,
+    file_prefetcher: Arc<FilePrefetcher>,
+    state: Mutex<StataheadState>,
+}
 
 struct StataheadState {
     dirs: LruCache<InodeId, DirLookups>,
@@ -79,19 +84,29 @@ impl EntryScan {
 }
 
 impl Statahead {
-    pub(crate) fn new() -> Self {
-        Self(Mutex::new(StataheadState {
+    pub(crate) fn new(
+        mount: Arc<MountContext>,
+        caches: Arc<AttrCaches>,
+        file_prefetcher: Arc<FilePrefetcher>,
+    ) -> Self {
+        let state = Mutex::new(StataheadState {
             dirs: LruCache::sparse(DIRS_MAX),
             requests: 0,
-        }))
+        });
+        Self {
+            mount,
+            caches,
+            file_prefetcher,
+            state,
+        }
     }
 
     /// Records that an RPC has found `name` in `dir`.
-    pub(crate) fn record_miss(&self, mount: &Arc<MountContext>, dir: InodeId, name: &[u8]) {
-        if !mount.cache.is_leased() {
+    pub(crate) fn record_miss(self: &Arc<Self>, dir: InodeId, name: &[u8]) {
+        if !self.mount.cache().use_lease() {
             return;
         }
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let lookups = state.dirs.get_or_insert_mut(dir, DirLookups::default);
         if name <= lookups.last_miss.as_slice() {
             lookups.misses = 0;
@@ -102,13 +117,13 @@ impl Statahead {
         if lookups.misses >= MISSES_MIN && scan.is_none_or(|scan| scan.allows_restart_at(name)) {
             lookups.misses = 0;
             let runtime = Handle::current();
-            state.request(mount, dir, name.to_vec(), FIRST_PAGE_ENTRIES, &runtime);
+            self.request(&mut state, dir, name.to_vec(), FIRST_PAGE_ENTRIES, &runtime);
         }
     }
 
     /// Records that the readdir cache has served the lookup of `name` in `dir`.
-    pub(crate) fn record_hit(&self, mount: &Arc<MountContext>, dir: InodeId, name: &[u8]) {
-        let mut state = self.0.lock();
+    pub(crate) fn record_hit(self: &Arc<Self>, dir: InodeId, name: &[u8]) {
+        let mut state = self.state.lock();
         let scan = state.dirs.get(&dir).and_then(|dir| dir.scan.as_ref());
         if let Some(scan) = scan
             && let PageProgress::Fetched { middle, last } = &scan.progress
@@ -117,7 +132,7 @@ impl Statahead {
             let after = last.clone();
             let limit = (scan.limit * 2).min(PAGE_ENTRIES_MAX);
             let runtime = scan.runtime.clone();
-            state.request(mount, dir, after, limit, &runtime);
+            self.request(&mut state, dir, after, limit, &runtime);
         }
     }
 
@@ -129,7 +144,7 @@ impl Statahead {
     }
 
     fn pending_page(&self, dir: InodeId, name: &[u8]) -> Option<PrefetchCompletion> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let scan = state.dirs.peek(&dir)?.scan.as_ref()?;
         let may_include =
             matches!(&scan.progress, PageProgress::Requested { after } if name > after.as_slice());
@@ -137,31 +152,42 @@ impl Statahead {
     }
 
     fn end_request(&self, dir: InodeId, progress: PageProgress) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.requests -= 1;
         if let Some(scan) = state.dirs.peek_mut(&dir).and_then(|dir| dir.scan.as_mut()) {
             scan.progress = progress;
         }
     }
-}
 
-impl StataheadState {
+    async fn fetch_page(
+        &self,
+        dir: InodeId,
+        after: &[u8],
+        limit: u32,
+    ) -> Result<DirPage, dfs_client::Error> {
+        let seq = self.mount.cache().change_seq();
+        let page = self.mount.client().readdir(dir, after, limit, true).await?;
+        self.file_prefetcher.record_page(dir, after, &page);
+        self.caches.cache_entries(dir, seq, &page.entries);
+        Ok(page)
+    }
+
     /// Requests up to `limit` entries after the name `after`, unless too many requests are in
     /// flight.
     fn request(
-        &mut self,
-        mount: &Arc<MountContext>,
+        self: &Arc<Self>,
+        state: &mut StataheadState,
         dir: InodeId,
         after: Vec<u8>,
         limit: u32,
         runtime: &Handle,
     ) {
-        if self.requests == REQUESTS_MAX {
+        if state.requests == REQUESTS_MAX {
             return;
         }
-        self.requests += 1;
+        state.requests += 1;
         let (completion, guard) = PrefetchCompletion::start();
-        self.dirs.get_or_insert_mut(dir, DirLookups::default).scan = Some(EntryScan {
+        state.dirs.get_or_insert_mut(dir, DirLookups::default).scan = Some(EntryScan {
             limit,
             completion,
             progress: PageProgress::Requested {
@@ -170,9 +196,9 @@ impl StataheadState {
             runtime: runtime.clone(),
         });
         let _runtime = runtime.enter();
-        let context = Arc::clone(mount);
-        mount.spawn(async move {
-            let progress = match Box::pin(fetch_page(&context, dir, &after, limit)).await {
+        let statahead = Arc::clone(self);
+        self.mount.spawn(async move {
+            let progress = match Box::pin(statahead.fetch_page(dir, &after, limit)).await {
                 Ok(page) => progress_after(&page),
                 Err(error) if error.code() == ErrorCode::PermissionDenied => PageProgress::Denied,
                 Err(error) => {
@@ -180,23 +206,10 @@ impl StataheadState {
                     PageProgress::Ended
                 }
             };
-            context.statahead.end_request(dir, progress);
+            statahead.end_request(dir, progress);
             drop(guard);
         });
     }
-}
-
-async fn fetch_page(
-    mount: &MountContext,
-    dir: InodeId,
-    after: &[u8],
-    limit: u32,
-) -> Result<DirPage, dfs_client::Error> {
-    let seq = mount.cache.change_seq();
-    let page = mount.client.readdir(dir, after, limit, true).await?;
-    mount.file_prefetcher.record_page(dir, after, &page);
-    mount.cache_entries(dir, seq, &page.entries);
-    Ok(page)
 }
 
 fn progress_after(page: &DirPage) -> PageProgress {

@@ -13,7 +13,7 @@ use dfs_common::{
 };
 use dfs_local_cluster::{LocalCluster, wait_until};
 use dfs_vfs::{
-    CacheMode, Caller, CheckpointLog, Error, FileSystem, KernelCache, LeaseState, LockWait,
+    CacheLeaseState, CacheMode, Caller, CheckpointLog, Error, FileSystem, KernelCache, LockWait,
     MountOptions, OpenMode, WriteOffset,
 };
 use parking_lot::Mutex;
@@ -138,7 +138,7 @@ impl Mount {
     pub(crate) async fn started(self) -> Self {
         self.start();
         wait_until("the mount has a lease", || {
-            self.cache().lease_state() == LeaseState::Leased
+            self.cache().lease_state() == CacheLeaseState::Leased
         })
         .await;
         self

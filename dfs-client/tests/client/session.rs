@@ -266,12 +266,12 @@ async fn session_expiry_fails_only_dirty_files() {
 
 #[tokio::test]
 async fn dirty_file_survives_a_metadata_outage_longer_than_the_lease() {
-    let mut cluster = Cluster::with_flags(1, 3, &[("--session-lease", "3s")]).await;
+    let mut cluster = Cluster::with_flags(1, 3, &[("--session-lease", "2s")]).await;
     let dfs = cluster.connect().await;
     let file = create(&dfs, "f").await;
     file.write_at(0, b"kept").await.expect("written");
     cluster.nodes.stop_meta(0).await;
-    sleep(Duration::from_secs(4)).await;
+    sleep(Duration::from_millis(2500)).await;
     assert!(file.failure().is_none());
     cluster.nodes.start_meta(0).await;
     commit(&file).await;

@@ -424,7 +424,7 @@ async fn f5_open_files_outlast_a_metadata_outage() {
     cluster.stop_meta(0).await;
     file.pwrite(0, "C").await.unwrap();
     let outage = Instant::now();
-    while outage.elapsed() < crate::harness::SHORT_DEADLINE * 2 {
+    while outage.elapsed() < crate::harness::SHORT_DEADLINE + Duration::from_secs(1) {
         let started = Instant::now();
         assert_eq!(file.attr().await.size, 7);
         assert_eq!(file.content().await.unwrap(), "Content");

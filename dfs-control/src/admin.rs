@@ -56,29 +56,10 @@ impl AdminClient {
     /// # Errors
     /// The leader rejected the request, or the deadline expired.
     pub async fn send<Q: AdminRequest>(&self, request: Q) -> Result<Q::Response, Error> {
-        self.call(Q::OPERATION, request, |channel, request| {
-            request.send(channel)
-        })
-        .await
-    }
-
-    /// Calls `method` on the leader, retrying until the client's deadline. `operation` is a verb
-    /// phrase for the error message.
-    pub(crate) async fn call<Q, R, Fut>(
-        &self,
-        operation: &str,
-        request: Q,
-        method: impl Fn(Channel, Q) -> Fut,
-    ) -> Result<R, Error>
-    where
-        Q: Clone,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
         let deadline = tokio::time::Instant::now() + self.client.options().deadline;
-        let attempt = |channel| method(channel, request.clone());
-        let response = self.client.leader().call(deadline, attempt).await;
+        let response = request.send(self.client.leader(), deadline).await;
         response.map_err(|source| Error::Leader {
-            operation: operation.to_owned(),
+            operation: Q::OPERATION.to_owned(),
             source,
         })
     }

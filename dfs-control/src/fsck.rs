@@ -31,7 +31,7 @@ use dfs_common::{
     redundancy::{ChunkRedundancy, RedundancyLevel},
 };
 use dfs_proto::{convert, status::RpcError, v1, v1::storage_service_client::StorageServiceClient};
-use dfs_rpc::leader::metadata_service;
+
 use dfs_rpc::{
     security::Dialer,
     transport::{self, Channel},
@@ -702,12 +702,7 @@ impl Fsck {
                 chunk_ids: ids.map(|id| convert::id_bytes(id.as_bytes())).collect(),
                 ..v1::GetChunkLocationsRequest::default()
             };
-            let response = self
-                .admin
-                .call("locate chunks", request, |c, q| async move {
-                    metadata_service(c).get_chunk_locations(q).await
-                })
-                .await?;
+            let response = self.admin.send(request).await?;
             for chunk in response.chunks {
                 let chunk = ChunkRef::try_from(chunk)?;
                 chunks.insert(chunk.id, chunk);
@@ -865,11 +860,7 @@ impl Fsck {
                     // The admin role needs none.
                     capability: Bytes::new(),
                 };
-                self.admin
-                    .call("report a bad replica", request, |c, q| async move {
-                        metadata_service(c).report_corruption(q).await
-                    })
-                    .await?;
+                self.admin.send(request).await?;
             }
         }
         Ok(())

@@ -37,7 +37,6 @@ use dfs_proto::{
     v1::{
         GetAttrRequest, admin_service_client::AdminServiceClient,
         metadata_service_client::MetadataServiceClient,
-        security_service_client::SecurityServiceClient,
     },
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
@@ -80,12 +79,6 @@ pub fn metadata_service(channel: Channel) -> MetadataServiceClient<Channel> {
 #[must_use]
 pub fn admin_service(channel: Channel) -> AdminServiceClient<Channel> {
     AdminServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
-}
-
-/// Returns a security service client for `channel` that accepts large responses.
-#[must_use]
-pub fn security_service(channel: Channel) -> SecurityServiceClient<Channel> {
-    SecurityServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// Timeouts and retry policy of a [`LeaderClient`].

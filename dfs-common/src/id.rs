@@ -3,7 +3,7 @@
 //! Identifiers are never reused: numeric ids only increase, and the others contain random bits or
 //! are a hash of such bits.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, ops::Range, str::FromStr};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -105,9 +105,16 @@ bytes_id!(
     CredentialId, 16
 );
 number_id!(
-    /// Inode number, stable for the life of the file and never reused. If the highest bit is clear,
-    /// the next 15 are the metadata group, currently 0. If it is set, the number denotes a read-only
-    /// view; see [`InodeId::in_snapshot`].
+    /// Inode number, stable for the life of the file and never reused.
+    ///
+    /// | bits | content |
+    /// |---|---|
+    /// | 63 | set for a `.snapshot` directory and the inodes below it |
+    /// | 48..63 | the [slot](SnapshotId::slot) of the snapshot, or 0 |
+    /// | 44..48 | the [`MetaGroupId`] |
+    /// | 0..44 | a sequence number within the group |
+    ///
+    /// Snapshots and chunk ids keep only the low 48 bits, which therefore include the group.
     InodeId, u64
 );
 number_id!(
@@ -128,6 +135,23 @@ number_id!(
     /// A snapshot of a subvolume. Ids ascend across all subvolumes and are never reused.
     SnapshotId, u32
 );
+
+/// A Raft group that stores a part of the namespace and assigns its inode numbers. A cluster
+/// currently has only [`MetaGroupId::ROOT`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct MetaGroupId(u8);
+
+impl MetaGroupId {
+    /// The group of the root directory.
+    pub const ROOT: Self = Self(0);
+
+    /// The inode numbers that the group may assign.
+    #[must_use]
+    pub const fn inodes(self) -> Range<InodeId> {
+        let first = (self.0 as u64) << InodeId::GROUP_SHIFT;
+        InodeId(first)..InodeId(first + (1 << InodeId::GROUP_SHIFT))
+    }
+}
 
 impl SubvolumeId {
     /// Stands for everything outside of subvolumes.
@@ -152,6 +176,15 @@ impl InodeId {
 
     const SNAPSHOT_FLAG: u64 = 1 << 63;
     const SLOT_SHIFT: u32 = 48;
+    const GROUP_SHIFT: u32 = 44;
+    /// The group and the sequence number.
+    const ORIGINAL_MASK: u64 = (1 << Self::SLOT_SHIFT) - 1;
+
+    /// The group that stores the inode, which may be in a snapshot.
+    #[must_use]
+    pub const fn group(self) -> MetaGroupId {
+        MetaGroupId(((self.0 & Self::ORIGINAL_MASK) >> Self::GROUP_SHIFT) as u8)
+    }
 
     /// The number under which this inode appears in `snapshot`.
     #[must_use]
@@ -162,7 +195,7 @@ impl InodeId {
     /// The number of the `.snapshot` directory in this directory.
     #[must_use]
     pub const fn snapshot_directory(self) -> Self {
-        Self(self.0 & ((1 << Self::SLOT_SHIFT) - 1) | Self::SNAPSHOT_FLAG)
+        Self(self.0 & Self::ORIGINAL_MASK | Self::SNAPSHOT_FLAG)
     }
 
     /// Whether this is a `.snapshot` directory or an inode below one. These cannot be modified.
@@ -179,7 +212,7 @@ impl InodeId {
             return None;
         }
         let slot = ((self.0 & !Self::SNAPSHOT_FLAG) >> Self::SLOT_SHIFT) as u16;
-        Some((slot, Self(self.0 & ((1 << Self::SLOT_SHIFT) - 1))))
+        Some((slot, Self(self.0 & Self::ORIGINAL_MASK)))
     }
 }
 
@@ -243,7 +276,7 @@ pub enum Pin {
 /// | bytes | content |
 /// |---|---|
 /// | 0..2 | shard: uniform, but equal for nearby chunks of nearby inodes |
-/// | 2..8 | the inode that the chunk was written for (big endian) |
+/// | 2..8 | the low 48 bits of the inode that the chunk was written for (big endian) |
 /// | 8..40 | name: SHA-256 of (upload id, index, attempt) |
 ///
 /// The first 8 bytes make the chunks of consecutively created files adjacent in sorted tables.
@@ -262,9 +295,9 @@ impl ChunkId {
 
     const PREFIX_LEN: usize = 8;
     /// 2^8 consecutive inodes share a shard.
-    const INODE_GROUP_BITS: u32 = 8;
+    const INODE_RUN_BITS: u32 = 8;
     /// 2^6 consecutive chunks of a file share a shard.
-    const INDEX_GROUP_BITS: u32 = 6;
+    const INDEX_RUN_BITS: u32 = 6;
 
     /// The id of chunk `index` of `upload_id` in attempt `attempt`. Each attempt has a new
     /// id, because the bytes stored under an id never change. `attempt` must be random: storage
@@ -277,10 +310,10 @@ impl ChunkId {
         input[24..].copy_from_slice(&attempt.to_be_bytes());
 
         let ino = upload_id.ino();
-        let mut group = [0; 16];
-        group[..8].copy_from_slice(&(ino.0 >> Self::INODE_GROUP_BITS).to_be_bytes());
-        group[8..].copy_from_slice(&(index >> Self::INDEX_GROUP_BITS).to_be_bytes());
-        Self::from_hashes(&sha256(&group), ino, sha256(&input))
+        let mut run = [0; 16];
+        run[..8].copy_from_slice(&(ino.0 >> Self::INODE_RUN_BITS).to_be_bytes());
+        run[8..].copy_from_slice(&(index >> Self::INDEX_RUN_BITS).to_be_bytes());
+        Self::from_hashes(&sha256(&run), ino, sha256(&input))
     }
 
     /// The id of the chunk that the compaction job with `upload_id` writes. No input of
@@ -324,6 +357,12 @@ impl ChunkId {
 
     fn prefix(&self) -> &[u8; Self::PREFIX_LEN] {
         self.0.first_chunk().expect("an id starts with its prefix")
+    }
+
+    /// The group of the inode that the chunk was written for.
+    #[must_use]
+    pub fn group(&self) -> MetaGroupId {
+        InodeId(u64::from_be_bytes(*self.prefix())).group()
     }
 
     /// The SHA-256 part, which is unique by itself.
@@ -419,6 +458,38 @@ mod tests {
         ChunkId::derive(UploadId::generate(InodeId(ino)), index, rand::random())
     }
 
+    /// The first and the last inode number of every group.
+    fn boundary_inodes() -> impl Iterator<Item = (MetaGroupId, InodeId)> {
+        (0..16).map(MetaGroupId).flat_map(|group| {
+            let Range { start, end } = group.inodes();
+            [(group, start), (group, InodeId(end.0 - 1))]
+        })
+    }
+
+    #[test]
+    fn snapshot_inodes_keep_their_group() {
+        for (group, ino) in boundary_inodes() {
+            assert_eq!(ino.group(), group);
+            assert!(!ino.is_snapshot());
+            assert_eq!(ino.snapshot_directory().group(), group);
+            assert_eq!(ino.snapshot_directory().snapshot_parts(), Some((0, ino)));
+            for snapshot in [1, SnapshotId::SLOTS - 1].map(SnapshotId) {
+                let copy = ino.in_snapshot(snapshot);
+                assert_eq!(copy.group(), group);
+                assert_eq!(copy.snapshot_parts(), Some((snapshot.slot(), ino)));
+            }
+        }
+    }
+
+    #[test]
+    fn chunk_ids_keep_the_group_of_their_inode() {
+        for (group, ino) in boundary_inodes() {
+            assert_eq!(chunk_of(ino.0, 0).group(), group);
+            let compacted = ChunkId::of_compaction(UploadId::generate(ino));
+            assert_eq!(compacted.group(), group);
+        }
+    }
+
     #[test]
     fn chunks_of_consecutive_inodes_are_adjacent() {
         let ids: Vec<_> = (512..768).map(|ino| chunk_of(ino, ino % 64)).collect();
@@ -428,8 +499,8 @@ mod tests {
 
     #[test]
     fn shards_are_balanced_across_inodes_and_within_a_large_file() {
-        let many_files = (0..4096).map(|group| chunk_of(group << 8, 0));
-        let one_file = (0..4096).map(|group| chunk_of(7, group << 6));
+        let many_files = (0..4096).map(|run| chunk_of(run << 8, 0));
+        let one_file = (0..4096).map(|run| chunk_of(7, run << 6));
         for ids in [many_files.collect::<Vec<_>>(), one_file.collect()] {
             let mut counts = [0; 16];
             for id in ids {

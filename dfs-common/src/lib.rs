@@ -27,8 +27,8 @@ pub mod xattr;
 pub use attr::{Attr, FileKind, SetAttr, SetTime, XattrPresence};
 pub use error::ErrorCode;
 pub use id::{
-    ChunkId, ClusterId, CredentialId, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId,
-    UploadId, Uuid,
+    ChunkId, ClusterId, CredentialId, InodeId, MetaGroupId, NodeId, SessionId, SnapshotId,
+    SubvolumeId, UploadId, Uuid,
 };
 pub use layout::{ChunkRef, ChunkSlice, Extent, Layout};
 pub use time::Timestamp;

@@ -246,6 +246,11 @@ pub enum ApplyError {
         ClusterSettings::REPLICATION_MAX
     )]
     InvalidReplicaPolicy { replicas: u32 },
+    #[error(
+        "cannot allocate inode numbers: the cluster has used all of them; copy the files to a new \
+         cluster"
+    )]
+    InodeNumbersExhausted,
 }
 
 impl ApplyError {
@@ -285,6 +290,7 @@ impl ApplyError {
             | Self::DeniedToIdentity { code, .. } => *code,
             Self::HiddenInode { .. } | Self::UnknownSubvolume { .. } => ErrorCode::NotFound,
             Self::ReadOnlySnapshot { .. } => ErrorCode::ReadOnly,
+            Self::InodeNumbersExhausted => ErrorCode::NoSpace,
             Self::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
             Self::CrossSubvolume { .. } | Self::LinkedInOtherSubvolume { .. } => {
                 ErrorCode::CrossDevice

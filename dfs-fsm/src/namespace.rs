@@ -13,7 +13,9 @@ pub(crate) mod path;
 pub(crate) mod query;
 pub(crate) mod rename;
 
-use dfs_common::{CredentialId, InodeId, SessionId, Timestamp, commit::INODE_LEASE_MAX};
+use dfs_common::{
+    CredentialId, InodeId, MetaGroupId, SessionId, Timestamp, commit::INODE_LEASE_MAX,
+};
 use imbl::OrdMap;
 use prost::Message;
 
@@ -26,6 +28,9 @@ use crate::{
     ApplyError, ApplyResult, CommandReply, MetaState,
     kv::{Table, TableId, Tables, protobuf_record},
 };
+
+/// The first inode number that belongs to another metadata group.
+const INODES_END: InodeId = MetaGroupId::ROOT.inodes().end;
 
 /// The allocation of inode numbers, and the number of inodes.
 #[derive(Clone, Debug)]
@@ -87,16 +92,20 @@ impl NamespaceState {
     }
 
     /// Returns the first of `count` consecutive unused inode numbers.
-    pub(crate) fn allocate(&mut self, count: u32) -> InodeId {
+    pub(crate) fn allocate(&mut self, count: u32) -> Result<InodeId, ApplyError> {
         let first = self.next_ino();
-        self.totals.next_ino += u64::from(count);
-        first
+        let end = first.0 + u64::from(count);
+        if end > INODES_END.0 {
+            return Err(ApplyError::InodeNumbersExhausted);
+        }
+        self.totals.next_ino = end;
+        Ok(first)
     }
 
     /// Skips numbers that may be in use although this state has not assigned them, and ends all
     /// leases.
     pub(crate) fn skip_inodes(&mut self, count: u64) {
-        self.totals.next_ino += count;
+        self.totals.next_ino = self.totals.next_ino.saturating_add(count).min(INODES_END.0);
         self.pools.clear();
     }
 
@@ -164,7 +173,7 @@ pub(crate) fn lease_inodes(
     let restricted = state.restricted_credential(session);
     let first = match restricted.map(|credential| credential.id) {
         Some(credential) => state.namespace.lease_from_pool(now_ns, credential, count)?,
-        None => state.namespace.allocate(count),
+        None => state.namespace.allocate(count)?,
     };
     state.cluster.note_inode_lease(session);
     Ok(CommandReply::InodesLeased { first })

@@ -836,8 +836,8 @@ impl MetaState {
     }
 
     /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This
-    /// happens offline, so it is not a command. `generation` (at least 1) scales the id jump and
-    /// must differ between two restores of the same state, or both would assign the same ids.
+    /// happens offline, so it is not a command. `generation` (1 to 65,536) scales the id jump. It
+    /// must be random, or two restores of the same state would assign the same ids.
     pub fn resume_from(&mut self, index: u64, restored: RestoreInfo, generation: u64) {
         restore::resume_from(self, index, restored, generation);
     }

@@ -14,6 +14,9 @@ use crate::{MetaState, chunks::refcount};
 
 /// More inode numbers or sessions than any cluster assigns between two backups.
 const NUMBERS_SKIPPED: u64 = 1 << 32;
+/// The distance between the inode numbers of two consecutive generations. The 2^16 generations span
+/// 1/64 of the numbers of a metadata group, which is the most that a restore uses up.
+const INODES_PER_GENERATION: u64 = 1 << 22;
 /// More storage nodes than are added between two backups.
 const NODES_SKIPPED: u32 = 1 << 16;
 /// More snapshots or subvolumes than are created between two backups. It is not a multiple of the
@@ -41,13 +44,13 @@ pub(crate) fn resume_from(
     if refcount::check_gc_running(state).is_err() {
         refcount::rebuild(state);
     }
-    let skipped = generation * NUMBERS_SKIPPED;
-    state.namespace.skip_inodes(skipped);
+    let inodes = NUMBERS_SKIPPED + (generation - 1) * INODES_PER_GENERATION;
+    state.namespace.skip_inodes(inodes);
     let snapshots = u32::try_from(generation * SNAPSHOTS_SKIPPED).unwrap_or(u32::MAX / 2);
     state.subvolumes.skip_ids(snapshots);
     state
         .cluster
-        .begin_restore(restored, skipped, NODES_SKIPPED);
+        .begin_restore(restored, generation * NUMBERS_SKIPPED, NODES_SKIPPED);
     if !restored.rescued {
         let event = EventKind::BackupRestored {
             index,
@@ -60,7 +63,7 @@ pub(crate) fn resume_from(
 #[cfg(test)]
 mod tests {
     use dfs_common::{
-        ChunkId, ClusterId, CredentialId, ErrorCode, InodeId, NodeId, SessionId, Uuid,
+        ChunkId, ClusterId, CredentialId, ErrorCode, InodeId, MetaGroupId, NodeId, SessionId, Uuid,
         credential::{AccessScope, Credential},
     };
 
@@ -118,19 +121,29 @@ mod tests {
 
     #[test]
     fn restore_ends_sessions_and_skips_ids() {
-        for generation in [1, 2] {
+        for (generation, inodes) in [(1, 1 << 32), (2, (1 << 32) + (1 << 22))] {
             let mut state = populated();
             state.resume_from(77, RESTORED, generation);
             assert_eq!(state.sessions().count(), 0);
             let skipped = generation * NUMBERS_SKIPPED;
-            assert!(state.is_inode_allocated(InodeId(skipped + 1)));
-            assert!(!state.is_inode_allocated(InodeId(skipped + 2)));
+            assert!(state.is_inode_allocated(InodeId(inodes + 1)));
+            assert!(!state.is_inode_allocated(InodeId(inodes + 2)));
             assert_eq!(
                 add_session_and_node(&mut state, 2),
                 (SessionId(skipped + 2), NodeId(NODES_SKIPPED + 2))
             );
             check::check(&state).unwrap();
         }
+    }
+
+    #[test]
+    fn sixty_restores_leave_inode_numbers() {
+        let mut state = populated();
+        for _ in 0..60 {
+            state.resume_from(77, RESTORED, 1 << 16);
+        }
+        let last = InodeId(MetaGroupId::ROOT.inodes().end.0 - 1);
+        assert!(!state.is_inode_allocated(last));
     }
 
     #[test]

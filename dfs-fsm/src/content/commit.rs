@@ -1,7 +1,8 @@
 //! Commits: atomic changes to the content and attributes of a file, which may also create it.
 //!
-//! A commit first checks what it can, then edits the extents, and then checks the quota. Until that
-//! point only the tables have changed, and a failure restores them. The rest cannot fail.
+//! A commit first checks what it can, then edits the extents, checks the quota, and allocates an
+//! inode for the replaced content. Until that point only the tables have changed, and a failure
+//! restores them. The rest cannot fail.
 
 use std::borrow::Cow;
 
@@ -133,17 +134,17 @@ fn commit_file(
     let before = state.savepoint();
     let editor = ContentEditor::new(state, &inode, original, file_state);
     let edited = apply_edits(editor, &before, commit, &mut context.copy_budget);
-    let edited = edited.and_then(|(content, changes)| {
+    let edited = edited.and_then(|(mut content, mut changes)| {
         before.check_quota(subvolume, growth(&target, file_state, &original, &content))?;
+        if commit.replace && !is_new {
+            trash::keep_replaced_content(state, &before, context.now_ns, &inode, &mut changes)?;
+            content.created_s = seconds(context.now_ns);
+        }
         Ok((content, changes))
     });
     let (mut content, mut changes) =
         edited.inspect_err(|_| state.tables = before.tables.clone())?;
 
-    if commit.replace && !is_new {
-        trash::keep_replaced_content(state, &before, context.now_ns, &inode, &mut changes);
-        content.created_s = seconds(context.now_ns);
-    }
     // While the savepoint exists, every change copies a path of the overlay.
     drop(before);
     match target {

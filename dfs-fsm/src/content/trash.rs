@@ -170,16 +170,17 @@ fn has_many_entries(state: &MetaState, path: &[u8]) -> bool {
 }
 
 /// Copies a file, as it was `before` its content was replaced, to a new inode in the trash, unless
-/// the content is empty or not to be kept. Adds the references of the copy to `changes`.
+/// the content is empty or not to be kept. Adds the references of the copy to `changes`. An error
+/// changes nothing.
 pub(super) fn keep_replaced_content(
     state: &mut MetaState,
     before: &MetaState,
     now_ns: i64,
     inode: &InodeUpdate,
     changes: &mut RefcountChanges,
-) {
+) -> Result<(), ApplyError> {
     if inode.content().is_none_or(|content| content.size == 0) {
-        return;
+        return Ok(());
     }
     let ino = inode.ino();
     let reason = TrashReason::Replaced;
@@ -198,9 +199,9 @@ pub(super) fn keep_replaced_content(
             .filter(|entry| is_worth_keeping(state, inode, entry)),
     };
     let Some(entry) = entry else {
-        return;
+        return Ok(());
     };
-    let id = state.namespace.allocate(1);
+    let id = state.namespace.allocate(1)?;
     for extent in extent::all(&before.tables, ino) {
         history::put::<Extents>(
             state,
@@ -215,6 +216,7 @@ pub(super) fn keep_replaced_content(
     copy.name = None;
     Retirement::Trash(entry).record(state, &mut copy);
     copy.store(state);
+    Ok(())
 }
 
 fn remove(state: &mut MetaState, id: InodeId, inode: &Inode, entry: &TrashEntry) {

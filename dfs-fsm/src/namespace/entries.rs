@@ -130,7 +130,7 @@ fn create(state: &mut MetaState, now_ns: i64, new: &NewEntry<'_>, kind: InodeKin
             inode.mode |= S_ISGID;
         }
     }
-    let mut inode = InodeUpdate::create(state.namespace.allocate(1), inode);
+    let mut inode = InodeUpdate::create(state.namespace.allocate(1)?, inode);
     link::add_name(state, &mut inode, DentryKey::new(new.parent, new.name));
     entries_changed(state, now_ns, new.parent);
     inode.reply(state)

@@ -13,7 +13,8 @@ use crate::{
     kv::{Table, TableId, protobuf_record},
 };
 
-/// A restricted credential gets 100,000 numbers per second, so it needs 89 years to use up 48 bits.
+/// A restricted credential gets 100,000 numbers per second, so it needs over five years to use up
+/// those of a metadata group.
 const NS_PER_NUMBER: i64 = 10_000;
 /// How far a credential may be ahead of that rate: six million numbers.
 const BURST_NS: i64 = 60_000_000_000;
@@ -70,7 +71,7 @@ impl InodePool {
         &mut self,
         now_ns: i64,
         count: u32,
-        allocate: impl FnOnce(u32) -> InodeId,
+        allocate: impl FnOnce(u32) -> Result<InodeId, ApplyError>,
     ) -> Result<InodeId, ApplyError> {
         if self.due_ns > now_ns.saturating_add(BURST_NS) {
             return Err(ApplyError::LeaseRateExceeded);
@@ -80,7 +81,7 @@ impl InodePool {
         let mut block = self.blocks.last().copied().unwrap_or_default();
         if self.unused < count {
             block.size = block.size.saturating_mul(2).max(count);
-            block.start = allocate(block.size).0;
+            block.start = allocate(block.size)?.0;
             self.unused = block.size;
             self.blocks.push(block);
         }

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use dfs_common::{
-    ChunkRef, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SetTime, Timestamp,
+    ChunkRef, ErrorCode, FileKind, InodeId, MetaGroupId, SessionId, SetAttr, SetTime, Timestamp,
     commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
     layout::FILE_SIZE_MAX,
 };
@@ -34,6 +34,31 @@ fn assert_rejected(fixture: &mut Fixture, session: SessionId, file: FileCommit, 
     assert_eq!(fixture.code(session, commit(file)), code);
     expected.cluster = fixture.state.cluster.clone();
     assert!(fixture.state == expected);
+}
+
+#[test]
+fn inode_numbers_never_leave_the_range_of_the_group() {
+    let mut fixture = Fixture::new();
+    let retention_ns = 1_000_000_000;
+    fixture.must(Command::SetTrashRetention { retention_ns });
+    let session = fixture.session(1);
+    let file = fixture.publish(session, ROOT, "f", &[1]).ino;
+    let end = MetaGroupId::ROOT.inodes().end;
+    let namespace = &mut fixture.state.namespace;
+    namespace.skip_inodes(end.0 - 3 - namespace.next_ino().0);
+
+    let too_many = FsOp::LeaseInodes { count: 4 };
+    assert_eq!(fixture.code(session, too_many), ErrorCode::NoSpace);
+    assert_eq!(fixture.lease(session, 2).0, end.0 - 3);
+    assert_eq!(fixture.mkdir(session, ROOT, "last").0, end.0 - 1);
+    assert_eq!(fixture.code(session, mkdir(ROOT, "d")), ErrorCode::NoSpace);
+    // The replaced content needs an inode in the trash.
+    let replacement = replacing(file, &[stored(2, &[1, 2, 3])]);
+    assert_rejected(&mut fixture, session, replacement, ErrorCode::NoSpace);
+    fixture.ok(session, unlink(ROOT, "f"));
+
+    fixture.state.namespace.skip_inodes(u64::MAX);
+    assert!(!fixture.state.is_inode_allocated(end));
 }
 
 #[test]

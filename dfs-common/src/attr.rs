@@ -4,12 +4,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
+    credential::IdentityMapping,
     id::InodeId,
     time::Timestamp,
 };
 
 /// Name of the extended attribute that holds the capabilities of a file; see capabilities(7).
 pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
+
+/// Returns whether a credential with `identity` may ever set the extended attribute `name`.
+#[must_use]
+pub fn may_set_xattr(identity: IdentityMapping, name: &[u8]) -> bool {
+    identity == IdentityMapping::Trusted
+        || name.starts_with(b"user.")
+        || matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR)
+}
 
 /// The type of an inode.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]

@@ -4,10 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
-    id::CredentialId,
-};
+use crate::id::CredentialId;
 
 /// Maximum length of a credential's name in bytes: the limit of an X.509 common name.
 pub const CREDENTIAL_NAME_MAX: usize = 64;
@@ -49,7 +46,7 @@ impl Role {
 }
 
 /// How the leader treats the uids and gids that a client claims.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum IdentityMapping {
     /// The client's kernel checks permissions, and the leader accepts any uid.
     #[default]
@@ -84,14 +81,6 @@ impl IdentityMapping {
             Self::RootSquash => gid != 0,
             Self::Fixed { gid: own, .. } => gid == own,
         }
-    }
-
-    /// Returns whether the credential may ever set the extended attribute `name`.
-    #[must_use]
-    pub fn allows_xattr(self, name: &[u8]) -> bool {
-        self == Self::Trusted
-            || name.starts_with(b"user.")
-            || matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR)
     }
 
     /// Returns the uid and gid as which a client acts that claims `uid` and `gid`.
@@ -139,7 +128,7 @@ pub fn check_credential_name(name: &str) -> Result<(), InvalidCredential> {
 
 /// A normalized absolute path: no empty, `.` or `..` components and no trailing slash. The default
 /// is the root.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SubtreePath {
     /// Each component with its leading slash, so it is empty for the root.
     text: String,
@@ -202,7 +191,7 @@ impl fmt::Display for SubtreePath {
 
 /// The restrictions of a client credential. The default, which all other roles have, is
 /// unrestricted.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AccessScope {
     /// The only subtree that the credential can reach.
     pub path: SubtreePath,
@@ -234,7 +223,7 @@ impl fmt::Display for AccessScope {
 }
 
 /// The subject of a certificate. It stays the same when the certificate is renewed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Credential {
     /// Derived from the public key.
     pub id: CredentialId,
@@ -268,7 +257,7 @@ impl fmt::Display for Credential {
 
 /// The leader's or a storage node's proof that one credential may use one chunk or storage node.
 /// Only `dfs_rpc::security::CapabilityKeys` interprets the bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capability(pub [u8; 24]);
 
 impl Capability {

@@ -711,7 +711,7 @@ impl FileSystem {
     ) -> Result<(), Error> {
         xattr::check_writable(name)?;
         check_not_snapshot(ino)?;
-        if !self.mount.scope().identity.allows_xattr(name) {
+        if !dfs_common::attr::may_set_xattr(self.mount.scope().identity, name) {
             return Err(Error::DeniedByScope(dfs_common::ErrorCode::NotPermitted));
         }
         let mode = mode.try_into()?;

@@ -24,7 +24,7 @@ use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp,
     acl::{ACCESS_ACL_XATTR, MAY_READ, MAY_SEARCH, MAY_WRITE, PosixAcl},
-    attr::CAPABILITY_XATTR,
+    attr::{CAPABILITY_XATTR, may_set_xattr},
     commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
     credential::{Credential, IdentityMapping},
     lock::LockMode,
@@ -665,7 +665,7 @@ impl<'a> AccessChecker<'a> {
         if new
             .xattrs
             .iter()
-            .any(|(name, _)| !self.identity().allows_xattr(name))
+            .any(|(name, _)| !may_set_xattr(self.identity(), name))
         {
             return Err(not_permitted(ino));
         }
@@ -764,7 +764,7 @@ impl<'a> AccessChecker<'a> {
     /// Implements the rules of xattr(7) for an unprivileged process.
     fn check_xattr_change(&self, ino: InodeId, name: &[u8]) -> Result<(), ApplyError> {
         let inode = &self.inside(ino)?;
-        if !self.identity().allows_xattr(name) {
+        if !may_set_xattr(self.identity(), name) {
             return Err(not_permitted(ino));
         }
         let is_open_to_writers = name.starts_with(b"user.")

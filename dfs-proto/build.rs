@@ -83,6 +83,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     builder
         .bytes(".")
+        // dfs-rpc makes all connections, so the clients need no `connect` functions.
+        .build_transport(false)
         .codec_path("crate::codec::BoundedCodec")
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)?;

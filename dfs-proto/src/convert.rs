@@ -1,6 +1,23 @@
 //! Conversion between wire messages and domain types. Data from the wire is validated here and
 //! nowhere else.
 
+/// Implements `From` in both directions for a message with the same fields as its domain type.
+macro_rules! same_fields {
+    ($name:ident { $($field:ident),+ }) => {
+        impl From<$name> for v1::$name {
+            fn from($name { $($field),+ }: $name) -> Self {
+                Self { $($field),+ }
+            }
+        }
+
+        impl From<v1::$name> for $name {
+            fn from(v1::$name { $($field),+ }: v1::$name) -> Self {
+                Self { $($field),+ }
+            }
+        }
+    };
+}
+
 pub mod commit;
 pub mod disk;
 pub mod load;
@@ -20,7 +37,9 @@ use dfs_common::{
 
 use crate::{status::RpcError, v1};
 
-fn malformed(what: &str) -> RpcError {
+/// The error for a field that cannot be parsed.
+#[must_use]
+pub fn malformed(what: &str) -> RpcError {
     RpcError::new(ErrorCode::InvalidArgument, format!("malformed {what}"))
 }
 
@@ -400,25 +419,11 @@ impl From<&NodeAddress> for v1::NodeAddress {
     }
 }
 
-impl From<ChunkSlice> for v1::ChunkSlice {
-    fn from(slice: ChunkSlice) -> Self {
-        Self {
-            chunk: slice.chunk,
-            offset: slice.offset,
-            length: slice.length,
-        }
-    }
-}
-
-impl From<v1::ChunkSlice> for ChunkSlice {
-    fn from(wire: v1::ChunkSlice) -> Self {
-        Self {
-            chunk: wire.chunk,
-            offset: wire.offset,
-            length: wire.length,
-        }
-    }
-}
+same_fields!(ChunkSlice {
+    chunk,
+    offset,
+    length
+});
 
 impl From<Extent> for v1::Extent {
     fn from(extent: Extent) -> Self {

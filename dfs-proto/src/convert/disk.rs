@@ -78,27 +78,12 @@ impl TryFrom<v1::DiskReport> for DiskReport {
     }
 }
 
-impl From<FileSystemUsage> for v1::FileSystemUsage {
-    fn from(usage: FileSystemUsage) -> Self {
-        Self {
-            total_bytes: usage.total_bytes,
-            free_bytes: usage.free_bytes,
-            total_inodes: usage.total_inodes,
-            free_inodes: usage.free_inodes,
-        }
-    }
-}
-
-impl From<v1::FileSystemUsage> for FileSystemUsage {
-    fn from(usage: v1::FileSystemUsage) -> Self {
-        Self {
-            total_bytes: usage.total_bytes,
-            free_bytes: usage.free_bytes,
-            total_inodes: usage.total_inodes,
-            free_inodes: usage.free_inodes,
-        }
-    }
-}
+same_fields!(FileSystemUsage {
+    total_bytes,
+    free_bytes,
+    total_inodes,
+    free_inodes
+});
 
 impl From<ScrubReport> for v1::ScrubReport {
     fn from(report: ScrubReport) -> Self {
@@ -145,48 +130,30 @@ impl TryFrom<v1::ScrubReport> for ScrubReport {
 }
 
 impl From<ScrubPass> for v1::ScrubPass {
-    fn from(
-        ScrubPass {
-            started_ns,
-            ended_ns,
-            chunks,
-            bytes,
-            bad,
-        }: ScrubPass,
-    ) -> Self {
+    fn from(pass: ScrubPass) -> Self {
         Self {
-            started_ns,
-            ended_ns,
-            chunks,
-            bytes,
-            corrupt: bad,
+            started_ns: pass.started_ns,
+            ended_ns: pass.ended_ns,
+            chunks: pass.chunks,
+            bytes: pass.bytes,
+            corrupt: pass.bad,
         }
     }
 }
 
 impl From<v1::ScrubPass> for ScrubPass {
-    fn from(
-        v1::ScrubPass {
-            started_ns,
-            ended_ns,
-            chunks,
-            bytes,
-            corrupt: bad,
-        }: v1::ScrubPass,
-    ) -> Self {
+    fn from(wire: v1::ScrubPass) -> Self {
         Self {
-            started_ns,
-            ended_ns,
-            chunks,
-            bytes,
-            bad,
+            started_ns: wire.started_ns,
+            ended_ns: wire.ended_ns,
+            chunks: wire.chunks,
+            bytes: wire.bytes,
+            bad: wire.corrupt,
         }
     }
 }
 
-/// Converts a scrub state to the wire.
-#[must_use]
-pub fn scrub_state_to_wire(state: ScrubState) -> v1::ScrubState {
+fn scrub_state_to_wire(state: ScrubState) -> v1::ScrubState {
     match state {
         ScrubState::Off => v1::ScrubState::Off,
         ScrubState::Waiting => v1::ScrubState::Waiting,
@@ -233,10 +200,10 @@ pub fn scrub_action(wire: i32) -> Result<ScrubAction, RpcError> {
 }
 
 impl From<ScrubCommand> for v1::ScrubCommand {
-    fn from(ScrubCommand { seq, action: verb }: ScrubCommand) -> Self {
+    fn from(ScrubCommand { seq, action }: ScrubCommand) -> Self {
         Self {
             seq,
-            action: scrub_action_to_wire(verb).into(),
+            action: scrub_action_to_wire(action).into(),
         }
     }
 }
@@ -256,12 +223,9 @@ impl From<&DiskEvent> for v1::DiskEvent {
     fn from(event: &DiskEvent) -> Self {
         use v1::disk_event::Kind;
         let kind = match &event.kind {
-            DiskEventKind::Failed {
-                reason,
-                replicas: copies,
-            } => Kind::Failed(v1::DiskFailure {
+            DiskEventKind::Failed { reason, replicas } => Kind::Failed(v1::DiskFailure {
                 reason: reason.clone(),
-                replicas: *copies,
+                replicas: *replicas,
             }),
             DiskEventKind::Recovered => Kind::Recovered(v1::DiskRecovery {}),
             DiskEventKind::Pass(pass) => Kind::ScrubPass((*pass).into()),

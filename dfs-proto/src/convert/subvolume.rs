@@ -5,23 +5,6 @@ use dfs_common::subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePo
 use super::malformed;
 use crate::{status::RpcError, v1};
 
-/// Implements `From` in both directions for a message with the same fields as its domain type.
-macro_rules! same_fields {
-    ($name:ident { $($field:ident),+ }) => {
-        impl From<$name> for v1::$name {
-            fn from($name { $($field),+ }: $name) -> Self {
-                Self { $($field),+ }
-            }
-        }
-
-        impl From<v1::$name> for $name {
-            fn from(v1::$name { $($field),+ }: v1::$name) -> Self {
-                Self { $($field),+ }
-            }
-        }
-    };
-}
-
 same_fields!(Usage { bytes, inodes });
 same_fields!(Quota { bytes, inodes });
 same_fields!(SubvolumePolicy {

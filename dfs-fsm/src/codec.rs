@@ -28,7 +28,6 @@ use crate::{
     AdminAction, ClusterSettings, Command, CommandBatch, EventKind, FileExtent, RebalanceChange,
     RemovalCheck, RepairLimits, SecurityChange,
 };
-pub use security::sha256_digest;
 
 /// A log entry is not a command batch that this release understands.
 #[derive(Debug, thiserror::Error)]
@@ -323,7 +322,7 @@ impl TryFrom<v1::LogCommand> for Command {
                 Self::Security(SecurityChange::CreateToken(token.try_into()?))
             }
             Kind::RevokeToken(hash) => {
-                Self::Security(SecurityChange::RevokeToken(sha256_digest(&hash)?))
+                Self::Security(SecurityChange::RevokeToken(convert::sha256(&hash)?))
             }
             Kind::RecordCredential(record) => {
                 Self::Security(SecurityChange::RecordCredential(record.try_into()?))
@@ -333,14 +332,12 @@ impl TryFrom<v1::LogCommand> for Command {
                 Self::Security(SecurityChange::RevokeCredential(id))
             }
             Kind::AddAuthority(authority) => {
-                Self::Security(SecurityChange::AddAuthority(authority.into()))
+                Self::Security(SecurityChange::AddAuthority(authority))
             }
             Kind::RetireAuthorities(newest) => {
-                Self::Security(SecurityChange::RetireAuthorities(sha256_digest(&newest)?))
+                Self::Security(SecurityChange::RetireAuthorities(convert::sha256(&newest)?))
             }
-            Kind::AddCapabilityKey(key) => {
-                Self::Security(SecurityChange::AddCapabilityKey(key.into()))
-            }
+            Kind::AddCapabilityKey(key) => Self::Security(SecurityChange::AddCapabilityKey(key)),
             Kind::SetCertificateLifetimeS(seconds) => {
                 Self::Security(SecurityChange::SetCertificateLifetime(seconds))
             }

@@ -72,8 +72,8 @@ pub use cluster::{
     rebalance::{RebalanceChange, RebalanceState},
     restore::RestoreInfo,
     security::{
-        CapabilityKey, CertificateAuthority, ClusterKeys, CredentialRecord, SecretBytes,
-        SecurityChange, SecurityError, SecurityState, Sha256Digest, TokenRecord,
+        ClusterKeys, CredentialRecord, SecurityChange, SecurityError, SecurityState, Sha256Digest,
+        TokenRecord,
     },
     session::SessionRecord,
 };

@@ -10,14 +10,17 @@
 
 mod tables;
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use dfs_common::{
     CredentialId, ErrorCode,
     checksum::sha256,
     credential::{AccessScope, Credential, Role},
 };
-use dfs_proto::{convert::id_bytes, v1};
+use dfs_proto::{
+    convert::id_bytes,
+    v1::{self, CapabilityKey, CertificateAuthority},
+};
 use imbl::OrdMap;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -35,44 +38,6 @@ const AUTHORITIES_MAX: usize = 2;
 
 /// A SHA-256 digest: the fingerprint of an authority, or the hash of a token's secret.
 pub type Sha256Digest = [u8; 32];
-
-/// Key material, which `Debug` omits.
-#[derive(Clone, PartialEq, Eq)]
-pub struct SecretBytes(pub(crate) Vec<u8>);
-
-impl fmt::Debug for SecretBytes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretBytes(..)")
-    }
-}
-
-/// A certificate authority with its key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CertificateAuthority {
-    /// X.509, DER.
-    pub certificate: Vec<u8>,
-    /// PKCS #8, DER.
-    pub private_key: SecretBytes,
-}
-
-impl CertificateAuthority {
-    /// Returns the SHA-256 of the certificate.
-    #[must_use]
-    pub fn fingerprint(&self) -> Sha256Digest {
-        sha256(&self.certificate)
-    }
-}
-
-/// A key that signs chunk capabilities.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CapabilityKey {
-    /// Identifies the key in a capability.
-    pub id: u32,
-    /// The HMAC key.
-    pub secret: SecretBytes,
-    /// Cluster time, in nanoseconds since the Unix epoch.
-    pub created_ns: i64,
-}
 
 /// The keys of a cluster, and the lifetime of the certificates that they sign.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -2,26 +2,15 @@
 
 use dfs_proto::{
     convert::{
-        id_bytes,
+        id_bytes, malformed,
         security::{credential_id, role, role_to_wire, scope},
+        sha256,
     },
     status::RpcError,
     v1::{self, log_command::Kind},
 };
 
-use super::invalid;
-use crate::{
-    CapabilityKey, CertificateAuthority, ClusterKeys, CredentialRecord, SecretBytes,
-    SecurityChange, Sha256Digest, TokenRecord,
-};
-
-/// Parses the hash of a token's secret, or the fingerprint of an authority.
-///
-/// # Errors
-/// The length is not 32 bytes.
-pub fn sha256_digest(bytes: &[u8]) -> Result<Sha256Digest, RpcError> {
-    bytes.try_into().map_err(|_| invalid("malformed SHA-256"))
-}
+use crate::{ClusterKeys, CredentialRecord, SecurityChange, TokenRecord};
 
 impl From<&SecurityChange> for Kind {
     fn from(change: &SecurityChange) -> Self {
@@ -39,9 +28,9 @@ impl From<&SecurityChange> for Kind {
             SecurityChange::RevokeToken(hash) => Self::RevokeToken(id_bytes(hash)),
             SecurityChange::RecordCredential(record) => Self::RecordCredential(record.into()),
             SecurityChange::RevokeCredential(id) => Self::RevokeCredential(id_bytes(id.as_bytes())),
-            SecurityChange::AddAuthority(authority) => Self::AddAuthority(authority.into()),
+            SecurityChange::AddAuthority(authority) => Self::AddAuthority(authority.clone()),
             SecurityChange::RetireAuthorities(newest) => Self::RetireAuthorities(id_bytes(newest)),
-            SecurityChange::AddCapabilityKey(key) => Self::AddCapabilityKey(key.into()),
+            SecurityChange::AddCapabilityKey(key) => Self::AddCapabilityKey(key.clone()),
             SecurityChange::SetCertificateLifetime(seconds) => {
                 Self::SetCertificateLifetimeS(*seconds)
             }
@@ -68,8 +57,8 @@ impl TryFrom<v1::TrustBundle> for SecurityChange {
 impl From<v1::TrustBundle> for ClusterKeys {
     fn from(bundle: v1::TrustBundle) -> Self {
         Self {
-            authorities: bundle.authorities.into_iter().map(Into::into).collect(),
-            capability_keys: bundle.capability_keys.into_iter().map(Into::into).collect(),
+            authorities: bundle.authorities,
+            capability_keys: bundle.capability_keys,
             certificate_lifetime_s: bundle.certificate_lifetime_s,
         }
     }
@@ -78,48 +67,10 @@ impl From<v1::TrustBundle> for ClusterKeys {
 impl From<&ClusterKeys> for v1::TrustBundle {
     fn from(keys: &ClusterKeys) -> Self {
         Self {
-            authorities: keys.authorities.iter().map(Into::into).collect(),
-            capability_keys: keys.capability_keys.iter().map(Into::into).collect(),
+            authorities: keys.authorities.clone(),
+            capability_keys: keys.capability_keys.clone(),
             certificate_lifetime_s: keys.certificate_lifetime_s,
             ..Self::default()
-        }
-    }
-}
-
-impl From<&CertificateAuthority> for v1::CertificateAuthority {
-    fn from(authority: &CertificateAuthority) -> Self {
-        Self {
-            certificate: authority.certificate.clone().into(),
-            private_key: authority.private_key.0.clone().into(),
-        }
-    }
-}
-
-impl From<v1::CertificateAuthority> for CertificateAuthority {
-    fn from(wire: v1::CertificateAuthority) -> Self {
-        Self {
-            certificate: wire.certificate.into(),
-            private_key: SecretBytes(wire.private_key.into()),
-        }
-    }
-}
-
-impl From<&CapabilityKey> for v1::CapabilityKey {
-    fn from(key: &CapabilityKey) -> Self {
-        Self {
-            id: key.id,
-            secret: key.secret.0.clone().into(),
-            created_ns: key.created_ns,
-        }
-    }
-}
-
-impl From<v1::CapabilityKey> for CapabilityKey {
-    fn from(wire: v1::CapabilityKey) -> Self {
-        Self {
-            id: wire.id,
-            secret: SecretBytes(wire.secret.into()),
-            created_ns: wire.created_ns,
         }
     }
 }
@@ -142,7 +93,7 @@ impl TryFrom<v1::TokenRecord> for TokenRecord {
 
     fn try_from(wire: v1::TokenRecord) -> Result<Self, RpcError> {
         Ok(Self {
-            secret_sha256: sha256_digest(&wire.secret_sha256)?,
+            secret_sha256: sha256(&wire.secret_sha256)?,
             role: role(wire.role)?,
             scope: scope(wire.scope)?,
             created_ns: wire.created_ns,
@@ -168,16 +119,14 @@ impl TryFrom<v1::LogCredential> for CredentialRecord {
     type Error = RpcError;
 
     fn try_from(wire: v1::LogCredential) -> Result<Self, RpcError> {
-        let credential = wire
-            .credential
-            .ok_or_else(|| invalid("missing credential"))?;
+        let credential = wire.credential.ok_or_else(|| malformed("credential"))?;
         Ok(Self {
             credential: credential.try_into()?,
             created_ns: wire.created_ns,
             expires_ns: wire.expires_ns,
             confirmed_authority: match &wire.confirmed_authority[..] {
                 [] => None,
-                digest => Some(sha256_digest(digest)?),
+                digest => Some(sha256(digest)?),
             },
         })
     }

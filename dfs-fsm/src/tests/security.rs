@@ -4,11 +4,12 @@ use dfs_common::{
     CredentialId, ErrorCode,
     credential::{AccessScope, Credential, IdentityMapping, Role},
 };
+use dfs_proto::v1::{CapabilityKey, CertificateAuthority};
 
 use super::{checkpoints::reopened, fixture::Fixture};
 use crate::{
-    CapabilityKey, CertificateAuthority, ClusterKeys, Command, CredentialRecord, SecretBytes,
-    SecurityChange, TokenRecord, cluster::security::CAPABILITY_KEYS_MAX,
+    ClusterKeys, Command, CredentialRecord, SecurityChange, TokenRecord,
+    cluster::security::CAPABILITY_KEYS_MAX,
 };
 
 const DAY_NS: i64 = 24 * 3600 * 1_000_000_000;
@@ -17,15 +18,15 @@ const SECRET_BYTE: u8 = 173;
 
 fn authority(n: u8) -> CertificateAuthority {
     CertificateAuthority {
-        certificate: vec![n; 8],
-        private_key: SecretBytes(vec![SECRET_BYTE; 8]),
+        certificate: vec![n; 8].into(),
+        private_key: vec![SECRET_BYTE; 8].into(),
     }
 }
 
 fn capability_key(id: u32) -> CapabilityKey {
     CapabilityKey {
         id,
-        secret: SecretBytes(vec![SECRET_BYTE; 32]),
+        secret: vec![SECRET_BYTE; 32].into(),
         created_ns: 5,
     }
 }
@@ -137,6 +138,7 @@ fn every_change_is_idempotent_and_survives_a_restart() {
 fn debug_output_has_no_secret() {
     let text = format!("{:?} {:?}", every_change(), seeded().state.security());
     assert!(!text.contains(&format!("{SECRET_BYTE}, {SECRET_BYTE}")));
+    assert!(!text.contains(&[SECRET_BYTE; 2].escape_ascii().to_string()));
 }
 
 #[test]

@@ -121,7 +121,7 @@ impl SecurityManager {
         }
         let now_ns = self.term.now_ns();
         if security.is_capability_key_due(now_ns) {
-            let key = generate_capability_key(now_ns).into();
+            let key = generate_capability_key(now_ns);
             self.apply(SecurityChange::AddCapabilityKey(key)).await?;
         }
         let before_ns = wall_clock_ns().saturating_sub(nanos(EXPIRED_RETENTION));

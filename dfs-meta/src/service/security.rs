@@ -11,13 +11,13 @@ use dfs_common::{
     units::format_utc,
 };
 use dfs_fsm::{
-    CertificateAuthority, Command, CredentialRecord, MetaState, SecurityChange, SecurityState,
-    Sha256Digest, TokenRecord, codec::sha256_digest,
+    Command, CredentialRecord, MetaState, SecurityChange, SecurityState, Sha256Digest, TokenRecord,
 };
 use dfs_proto::{
     convert::{
         id_bytes,
         security::{credential_id, role, scope},
+        sha256,
     },
     status::RpcError,
     v1,
@@ -41,7 +41,7 @@ pub(super) async fn handle_create_token(
     caller: &Caller,
     request: v1::CreateTokenRequest,
 ) -> Result<v1::CreateTokenResponse, RpcError> {
-    let secret_sha256 = sha256_digest(&request.secret_sha256)?;
+    let secret_sha256 = sha256(&request.secret_sha256)?;
     let role = role(request.role)?;
     let scope = scope(request.scope)?;
     if role != Role::Client && !scope.is_unrestricted() {
@@ -100,7 +100,7 @@ pub(super) async fn handle_revoke_token(
     caller: &Caller,
     request: v1::RevokeTokenRequest,
 ) -> Result<v1::RevokeTokenResponse, RpcError> {
-    let secret_sha256 = sha256_digest(&request.secret_sha256)?;
+    let secret_sha256 = sha256(&request.secret_sha256)?;
     apply(service, SecurityChange::RevokeToken(secret_sha256)).await?;
     let action = format!("revoked token {}", token_id(&secret_sha256));
     audit_trail::record(service, caller, action).await;
@@ -170,7 +170,7 @@ pub(super) async fn handle_list_authorities(
     let security = service.security().await?;
     let authorities = security.keys().authorities.iter();
     let authorities = authorities.map(|authority| v1::AuthorityStatus {
-        certificate: authority.certificate.clone().into(),
+        certificate: authority.certificate.clone(),
     });
     Ok(v1::ListAuthoritiesResponse {
         authorities: authorities.collect(),
@@ -193,7 +193,7 @@ pub(super) async fn handle_add_authority(
         return Err(AuthorityError::Expired.into());
     }
     CertificateIssuer::check_authority(&authority)?;
-    apply(service, SecurityChange::AddAuthority(authority.into())).await?;
+    apply(service, SecurityChange::AddAuthority(authority)).await?;
     let action = format!(
         "added the certificate authority {}",
         info.subject.escape_debug()
@@ -418,7 +418,7 @@ fn credentials_to_wire<'a>(
 
 fn newest_authority(security: &SecurityState) -> Option<Sha256Digest> {
     let newest = security.keys().authorities.last();
-    newest.map(CertificateAuthority::fingerprint)
+    newest.map(v1::CertificateAuthority::fingerprint)
 }
 
 async fn apply(service: &MetaService, change: SecurityChange) -> Result<(), RpcError> {

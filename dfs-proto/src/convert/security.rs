@@ -116,6 +116,14 @@ impl TryFrom<v1::Credential> for Credential {
     }
 }
 
+impl v1::CertificateAuthority {
+    /// Returns the SHA-256 of the certificate.
+    #[must_use]
+    pub fn fingerprint(&self) -> [u8; 32] {
+        dfs_common::checksum::sha256(&self.certificate)
+    }
+}
+
 macro_rules! opaque_debug {
     ($($message:ident),*) => {
         $(

@@ -5,7 +5,9 @@
 
 pub(crate) mod admin;
 pub(crate) mod event;
+mod event_field;
 mod event_log;
+pub(crate) mod event_text;
 mod header;
 pub(crate) mod node;
 mod node_table;

@@ -4,7 +4,6 @@
 //! machine validates names, ranges and limits. An unknown command, operation, event or enum value
 //! is an error, because a node that skipped it would diverge from the others.
 
-pub(crate) mod event;
 mod op;
 mod security;
 mod subvolume;

@@ -67,7 +67,7 @@ pub use chunks::{
 };
 pub use cluster::{
     admin::{AdminAction, RemovalCheck, check_admin_action},
-    event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventField, EventKind, Severity},
+    event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},
     node::{AdminState, ReplicaClass, StorageNode},
     rebalance::{RebalanceChange, RebalanceState},
     restore::RestoreInfo,

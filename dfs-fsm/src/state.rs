@@ -11,6 +11,7 @@ use dfs_common::{
     SnapshotId, SubvolumeId, acl::PosixAcl, credential::Credential, redundancy::ChunkRedundancy,
     subvolume::Usage,
 };
+use dfs_proto::v1;
 
 use crate::{
     ApplyError, ApplyResult, ChunkGroup, ChunkRecord, ChunkTotals, ChunkUsage, ClusterCounters,
@@ -19,7 +20,7 @@ use crate::{
     ReplicaClass, RestoreInfo, SecurityState, SessionRecord, SnapshotChange, SnapshotRecord,
     StorageNode, Subvolume, TrashCursor, TrashEntry, apply,
     chunks::{self, ChunkSummary},
-    cluster::{ClusterState, restore},
+    cluster::{ClusterState, event_text, restore},
     content::{self, extent, garbage, layout, trash, trash_state::TrashState},
     kv::{self, Direction, RawBytes, StoreFault, StoreView, TableId, Tables, WriteBatch},
     namespace::{self, NamespaceState, entries, inode, path, query},
@@ -809,6 +810,20 @@ impl MetaState {
     /// The events after the sequence number `after`, oldest first.
     pub fn events_after(&self, after: u64) -> impl Iterator<Item = &Event> {
         self.cluster.events().after(after)
+    }
+
+    /// An event as administrators see it, with the current names of its storage nodes.
+    #[must_use]
+    pub fn describe_event(&self, event: &Event) -> v1::Event {
+        let names = |id| self.node(id).map(|node| node.name.clone());
+        v1::Event {
+            seq: event.seq,
+            time_ns: event.at_ns,
+            kind: event.kind.name().to_owned(),
+            severity: event.kind.severity().into(),
+            text: event_text::describe(&event.kind, &names),
+            fields: event.kind.fields(&names),
+        }
     }
 
     /// Sequence number of the oldest event that is kept; 0 if there is none.

@@ -2,7 +2,7 @@
 //!
 //! The log is part of the replicated state and retains the newest [`EVENTS_MAX`] events, up to
 //! [`EVENT_BYTES_MAX`] bytes. Sequence numbers start at 1, have no gaps and are never reused.
-//! Timestamps are cluster time and never decrease. An event stores a [`EventKind`] with typed
+//! Timestamps are cluster time and never decrease. An event stores an [`EventKind`] with typed
 //! fields; its text is generated on display.
 //!
 //! Commands record their own effects while they are applied. Events that only the leader observes,
@@ -10,106 +10,19 @@
 //!
 //! The Raft log and the store identify kinds and fields by name, so these names never change.
 
-mod display;
-
 use dfs_common::{ChunkId, NodeId, node::NodeState};
-use dfs_proto::{status::RpcError, v1};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, Severity},
+};
 
-use crate::codec::event::{decode_field, encode_field, unknown_kind};
+use super::event_field::{FieldValue, NodeNames, decode_field, event_field, unknown_kind};
 
 /// Maximum number of events kept: enough for days in a quiet cluster, and for hours during a
 /// repair.
 pub const EVENTS_MAX: usize = 4096;
 /// Maximum number of encoded bytes of the events kept. It only limits events with long texts.
 pub const EVENT_BYTES_MAX: u64 = 1 << 20;
-/// Longest text in a fact, in bytes. Longer ones are cut.
-const TEXT_MAX: usize = 400;
-
-/// Severity of an event.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Severity {
-    /// Informational.
-    Info,
-    /// A failure that dfs handles automatically.
-    Warning,
-    /// Needs an administrator's attention.
-    Error,
-}
-
-/// The value of a field of a fact, for display.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum EventField {
-    /// A count, a size in bytes, or a time in nanoseconds.
-    Number(i64),
-    /// A text.
-    Text(String),
-    /// A storage node.
-    Node(NodeId),
-}
-
-/// A type that a field of a fact can have.
-trait FieldValue {
-    fn field(&self) -> EventField;
-    fn clip(&mut self) {}
-}
-
-impl FieldValue for u64 {
-    fn field(&self) -> EventField {
-        EventField::Number(i64::try_from(*self).unwrap_or(i64::MAX))
-    }
-}
-
-impl FieldValue for i64 {
-    fn field(&self) -> EventField {
-        EventField::Number(*self)
-    }
-}
-
-impl FieldValue for u32 {
-    fn field(&self) -> EventField {
-        EventField::Number(i64::from(*self))
-    }
-}
-
-impl FieldValue for bool {
-    fn field(&self) -> EventField {
-        EventField::Number(i64::from(*self))
-    }
-}
-
-impl FieldValue for NodeId {
-    fn field(&self) -> EventField {
-        EventField::Node(*self)
-    }
-}
-
-impl FieldValue for NodeState {
-    fn field(&self) -> EventField {
-        EventField::Text(self.to_string())
-    }
-}
-
-impl FieldValue for ChunkId {
-    fn field(&self) -> EventField {
-        EventField::Text(self.to_string())
-    }
-}
-
-impl FieldValue for String {
-    fn field(&self) -> EventField {
-        EventField::Text(self.clone())
-    }
-
-    fn clip(&mut self) {
-        if self.len() > TEXT_MAX {
-            let end = (0..=TEXT_MAX)
-                .rev()
-                .find(|at| self.is_char_boundary(*at))
-                .unwrap_or(0);
-            self.truncate(end);
-        }
-    }
-}
 
 /// Defines [`EventKind`] with the name and the fields of each variant.
 macro_rules! event_kinds {
@@ -135,18 +48,17 @@ macro_rules! event_kinds {
                 }
             }
 
-            /// Names and values of the fields, in the order of their definition.
-            #[must_use]
-            pub fn fields(&self) -> Vec<(&'static str, EventField)> {
+            /// The fields as administrators see them, in the order of their definition.
+            pub(crate) fn fields(&self, names: NodeNames<'_>) -> Vec<v1::EventField> {
                 match self {
-                    $(Self::$variant { $($field),* } => vec![$((stringify!($field), $field.field())),*],)*
+                    $(Self::$variant { $($field),* } => vec![$(event_field(stringify!($field), $field.display(names))),*],)*
                 }
             }
 
             /// Converts the event to its form in the Raft log.
             pub(crate) fn to_log(&self) -> v1::LogEvent {
                 let fields = match self {
-                    $(Self::$variant { $($field),* } => vec![$(encode_field(stringify!($field), $field)),*],)*
+                    $(Self::$variant { $($field),* } => vec![$(event_field(stringify!($field), $field.to_value())),*],)*
                 };
                 v1::LogEvent { kind: self.name().to_owned(), fields }
             }
@@ -274,6 +186,198 @@ event_kinds! {
     SnapshotDeleted "snapshot-deleted" { path: String, name: String }
 }
 
+impl EventKind {
+    /// An error needs an administrator, and a warning is a failure that dfs handles by itself.
+    pub(crate) fn severity(&self) -> Severity {
+        match self {
+            Self::RedundancyRecomputed { missing: 1.., .. }
+            | Self::ReplicaCorrupt { last: true, .. }
+            | Self::NodeRemoved { lost: 1.., .. }
+            | Self::DiskFailed { .. }
+            | Self::DiskReadOnly { .. }
+            | Self::GcHalted { .. } => Severity::Error,
+            Self::NodeState {
+                to: NodeState::Dead | NodeState::Suspect,
+                ..
+            }
+            | Self::RedundancyRecomputed {
+                endangered: 1.., ..
+            }
+            | Self::ReplicaCorrupt { .. }
+            | Self::ScrubPass { corrupt: 1.., .. }
+            | Self::NodeWiped { .. }
+            | Self::NodeFlapping { .. }
+            | Self::ReplicaQuarantined { .. }
+            | Self::ReplicasLost { .. }
+            | Self::RepairFailed { .. }
+            | Self::TrashEvicted { .. }
+            | Self::SpaceLow { .. }
+            | Self::EventsDropped { .. } => Severity::Warning,
+            Self::NodeState { .. }
+            | Self::RedundancyRecomputed { .. }
+            | Self::NodeRemoved { .. }
+            | Self::ScrubPass { .. }
+            | Self::ClusterCreated { .. }
+            | Self::NodeRegistered { .. }
+            | Self::DiskReturned { .. }
+            | Self::ReplicasEvicted { .. }
+            | Self::ReplicasTrimmed { .. }
+            | Self::RepairProgress { .. }
+            | Self::RepairDone { .. }
+            | Self::SettingChanged { .. }
+            | Self::DrainStarted { .. }
+            | Self::DrainCancelled { .. }
+            | Self::DrainDone { .. }
+            | Self::MaintenanceStarted { .. }
+            | Self::MaintenanceEnded { .. }
+            | Self::RebalanceProgress { .. }
+            | Self::RebalanceDone { .. }
+            | Self::RebalanceStarted {}
+            | Self::RebalanceStopped { .. }
+            | Self::TrashEmptied { .. }
+            | Self::TrashRestored { .. }
+            | Self::LeaderChanged { .. }
+            | Self::MemberAdded { .. }
+            | Self::MemberRemoved { .. }
+            | Self::BackupCreated { .. }
+            | Self::BackupRestored { .. }
+            | Self::Audit { .. }
+            | Self::SnapshotCreated { .. }
+            | Self::SnapshotDeleted { .. }
+            | Self::SpaceRecovered { .. } => Severity::Info,
+        }
+    }
+
+    /// Merges a later event into this one if both are of the same kind and about the same thing.
+    ///
+    /// # Errors
+    /// Returns the later event if it cannot be merged.
+    pub fn merge(&mut self, later: Self) -> Result<(), Self> {
+        match (self, later) {
+            (
+                Self::RepairProgress {
+                    live,
+                    chunks,
+                    bytes,
+                    to_ns,
+                    ..
+                },
+                Self::RepairProgress {
+                    live: same,
+                    chunks: more,
+                    bytes: more_bytes,
+                    to_ns: end,
+                    ..
+                },
+            ) if *live == same => {
+                *chunks += more;
+                *bytes += more_bytes;
+                *to_ns = end;
+            }
+            (
+                Self::RebalanceProgress {
+                    chunks,
+                    bytes,
+                    to_ns,
+                    ..
+                },
+                Self::RebalanceProgress {
+                    chunks: more,
+                    bytes: more_bytes,
+                    to_ns: end,
+                    ..
+                },
+            ) => {
+                *chunks += more;
+                *bytes += more_bytes;
+                *to_ns = end;
+            }
+            (
+                Self::RepairFailed {
+                    reason, failures, ..
+                },
+                Self::RepairFailed {
+                    reason: why,
+                    failures: more,
+                    ..
+                },
+                // On a full cluster, all nodes fail for all others. The kind of the error comes
+                // first in the reason.
+            ) if reason.split(':').next() == why.split(':').next() => {
+                *failures += more;
+            }
+            (
+                Self::ReplicasLost {
+                    node,
+                    replicas,
+                    reason,
+                },
+                Self::ReplicasLost {
+                    node: same,
+                    replicas: more,
+                    reason: why,
+                },
+            )
+            | (
+                Self::ReplicasEvicted {
+                    node,
+                    replicas,
+                    reason,
+                },
+                Self::ReplicasEvicted {
+                    node: same,
+                    replicas: more,
+                    reason: why,
+                },
+            ) if (*node, &*reason) == (same, &why) => {
+                *replicas += more;
+            }
+            (
+                Self::ReplicasTrimmed {
+                    node,
+                    replicas,
+                    bytes,
+                },
+                Self::ReplicasTrimmed {
+                    node: same,
+                    replicas: more,
+                    bytes: more_bytes,
+                },
+            ) if *node == same => {
+                *replicas += more;
+                *bytes += more_bytes;
+            }
+            (
+                Self::TrashEmptied { files, bytes },
+                Self::TrashEmptied {
+                    files: more,
+                    bytes: more_bytes,
+                },
+            ) => {
+                *files += more;
+                *bytes += more_bytes;
+            }
+            (
+                Self::TrashEvicted {
+                    files,
+                    bytes,
+                    reason,
+                },
+                Self::TrashEvicted {
+                    files: more,
+                    bytes: more_bytes,
+                    reason: why,
+                },
+            ) if *reason == why => {
+                *files += more;
+                *bytes += more_bytes;
+            }
+            (_, later) => return Err(later),
+        }
+        Ok(())
+    }
+}
+
 /// An entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
@@ -283,4 +387,33 @@ pub struct Event {
     pub at_ns: i64,
     /// What happened.
     pub kind: EventKind,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repair_progress_merges_only_for_equal_live_count() {
+        let done = |live, to_ns| EventKind::RepairProgress {
+            live,
+            chunks: 1,
+            bytes: 10,
+            from_ns: 5,
+            to_ns,
+        };
+        let mut kind = done(1, 6);
+        assert_eq!(kind.merge(done(1, 9)), Ok(()));
+        assert_eq!(
+            kind,
+            EventKind::RepairProgress {
+                live: 1,
+                chunks: 2,
+                bytes: 20,
+                from_ns: 5,
+                to_ns: 9
+            }
+        );
+        assert_eq!(kind.merge(done(2, 10)), Err(done(2, 10)));
+    }
 }

@@ -6,7 +6,7 @@ use dfs_common::{InodeId, NodeId, SessionId};
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
     ApplyError, ApplyResult, ChunkRecord, Command, CommandBatch, EventKind, FsOp, MetaState,
-    RefcountUnderflow, RestoreInfo, Severity, check::check, chunks::lifecycle,
+    RefcountUnderflow, RestoreInfo, check::check, chunks::lifecycle,
     namespace::inode_update::InodeUpdate,
 };
 
@@ -46,7 +46,7 @@ fn halt_events(state: &MetaState) -> usize {
     state
         .events_after(0)
         .filter(|event| matches!(event.kind, EventKind::GcHalted { .. }))
-        .inspect(|event| assert_eq!(event.kind.severity(), Severity::Error))
+        .inspect(|event| assert_eq!(event.kind.severity(), dfs_proto::v1::Severity::Error))
         .count()
 }
 

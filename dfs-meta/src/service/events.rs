@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_fsm::{Event, EventField, EventKind, MetaState, Severity};
+use dfs_fsm::{Event, EventKind, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
@@ -68,11 +68,13 @@ fn page(state: &MetaState, request: &v1::ListEventsRequest) -> v1::ListEventsRes
     let events: Vec<v1::Event> = if request.newest {
         let mut all: Vec<&Event> = matching.collect();
         all.drain(..all.len().saturating_sub(limit));
-        all.into_iter().map(|event| to_wire(state, event)).collect()
+        all.into_iter()
+            .map(|event| state.describe_event(event))
+            .collect()
     } else {
         matching
             .take(limit)
-            .map(|event| to_wire(state, event))
+            .map(|event| state.describe_event(event))
             .collect()
     };
     let is_full = !request.newest && events.len() == limit;
@@ -85,37 +87,5 @@ fn page(state: &MetaState, request: &v1::ListEventsRequest) -> v1::ListEventsRes
         next,
         oldest: state.first_event(),
         newest: state.last_event(),
-    }
-}
-
-fn to_wire(state: &MetaState, event: &Event) -> v1::Event {
-    let severity = match event.kind.severity() {
-        Severity::Info => v1::Severity::Info,
-        Severity::Warning => v1::Severity::Warning,
-        Severity::Error => v1::Severity::Error,
-    };
-    let field = |(key, field): (&'static str, EventField)| {
-        let value = match field {
-            EventField::Number(number) => v1::event_field::Value::Number(number),
-            EventField::Text(text) => v1::event_field::Value::Text(text),
-            EventField::Node(id) => {
-                let name = state
-                    .node(id)
-                    .map_or_else(|| id.to_string(), |node| node.name.clone());
-                v1::event_field::Value::Text(name)
-            }
-        };
-        v1::EventField {
-            key: key.to_owned(),
-            value: Some(value),
-        }
-    };
-    v1::Event {
-        seq: event.seq,
-        time_ns: event.at_ns,
-        kind: event.kind.name().to_owned(),
-        severity: severity.into(),
-        text: event.kind.text(state),
-        fields: event.kind.fields().into_iter().map(field).collect(),
     }
 }

@@ -86,7 +86,7 @@ fn apply(state: usize, bytes: &[u8]) {
         std::hint::black_box(error.to_string());
     }
     for event in state.events_after(before.last_event()) {
-        std::hint::black_box(event.kind.text(&state));
+        std::hint::black_box(state.describe_event(event));
     }
     if !results.iter().any(Result::is_ok) {
         return;

@@ -63,10 +63,10 @@ pub(super) async fn refresh(address: String, credentials: &Credentials) -> Resul
 /// Returns the audit events as `caller: action`.
 pub(super) fn audit_trail(raft: &RaftHandle) -> Vec<String> {
     raft.read_local(|state| {
-        let kinds = state.events_after(0).map(|event| &event.kind);
-        kinds
-            .filter(|kind| matches!(kind, EventKind::Audit { .. }))
-            .map(|kind| kind.text(state))
+        state
+            .events_after(0)
+            .filter(|event| matches!(event.kind, EventKind::Audit { .. }))
+            .map(|event| state.describe_event(event).text)
             .collect()
     })
 }

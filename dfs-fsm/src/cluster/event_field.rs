@@ -1,40 +1,54 @@
-//! Encoding of event fields. The macro that defines [`EventKind`](crate::EventKind) calls it for
-//! each field, so that a new kind of event needs no protobuf message.
+//! The types of the fields of events. The macro that defines `EventKind` converts each field on its
+//! own, so that a new kind of event needs no protobuf message.
 
-use dfs_common::{ChunkId, NodeId, node::NodeState};
+use dfs_common::{ChunkId, ErrorCode, NodeId, node::NodeState};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{self, event_field::Value},
 };
 
-use super::invalid;
+/// Longest text in an event, in bytes. Longer ones are cut.
+const TEXT_MAX: usize = 400;
+
+/// Looks up the name of a storage node.
+pub(crate) type NodeNames<'a> = &'a dyn Fn(NodeId) -> Option<String>;
 
 /// The type of an event field.
-pub(crate) trait LogValue: Sized {
+pub(crate) trait FieldValue: Sized {
+    /// The form in the Raft log and in the store.
     fn to_value(&self) -> Value;
     fn from_value(value: &Value) -> Option<Self>;
+
+    /// The form that administrators see.
+    fn display(&self, _: NodeNames<'_>) -> Value {
+        self.to_value()
+    }
+
+    /// Shortens a value that is too long for the log.
+    fn clip(&mut self) {}
 }
 
-pub(crate) fn encode_field(key: &str, value: &impl LogValue) -> v1::EventField {
+pub(crate) fn event_field(key: &str, value: Value) -> v1::EventField {
     v1::EventField {
         key: key.to_owned(),
-        value: Some(value.to_value()),
+        value: Some(value),
     }
 }
 
-pub(crate) fn decode_field<T: LogValue>(event: &v1::LogEvent, key: &str) -> Result<T, RpcError> {
+pub(crate) fn decode_field<T: FieldValue>(event: &v1::LogEvent, key: &str) -> Result<T, RpcError> {
     let field = event.fields.iter().find(|field| field.key == key);
     field
         .and_then(|field| T::from_value(field.value.as_ref()?))
-        .ok_or_else(|| invalid(format!("malformed field {key} of event {}", event.kind)))
+        .ok_or_else(|| convert::malformed(&format!("field {key} of event {}", event.kind)))
 }
 
 pub(crate) fn unknown_kind(event: &v1::LogEvent) -> RpcError {
-    invalid(format!("unknown event {:?}", event.kind))
+    let message = format!("unknown event {:?}", event.kind);
+    RpcError::new(ErrorCode::InvalidArgument, message)
 }
 
-impl LogValue for i64 {
+impl FieldValue for i64 {
     fn to_value(&self) -> Value {
         Value::Number(*self)
     }
@@ -47,7 +61,7 @@ impl LogValue for i64 {
     }
 }
 
-impl LogValue for String {
+impl FieldValue for String {
     fn to_value(&self) -> Value {
         Value::Text(self.clone())
     }
@@ -58,10 +72,15 @@ impl LogValue for String {
             Value::Number(_) => None,
         }
     }
+
+    fn clip(&mut self) {
+        let end = (0..=TEXT_MAX).rev().find(|at| self.is_char_boundary(*at));
+        self.truncate(end.unwrap_or(0));
+    }
 }
 
 /// Stored in two's complement, which is lossless.
-impl LogValue for u64 {
+impl FieldValue for u64 {
     fn to_value(&self) -> Value {
         Value::Number(self.cast_signed())
     }
@@ -69,9 +88,13 @@ impl LogValue for u64 {
     fn from_value(value: &Value) -> Option<Self> {
         i64::from_value(value).map(i64::cast_unsigned)
     }
+
+    fn display(&self, _: NodeNames<'_>) -> Value {
+        Value::Number(i64::try_from(*self).unwrap_or(i64::MAX))
+    }
 }
 
-impl LogValue for u32 {
+impl FieldValue for u32 {
     fn to_value(&self) -> Value {
         Value::Number((*self).into())
     }
@@ -81,7 +104,7 @@ impl LogValue for u32 {
     }
 }
 
-impl LogValue for bool {
+impl FieldValue for bool {
     fn to_value(&self) -> Value {
         Value::Number((*self).into())
     }
@@ -91,7 +114,7 @@ impl LogValue for bool {
     }
 }
 
-impl LogValue for NodeId {
+impl FieldValue for NodeId {
     fn to_value(&self) -> Value {
         self.0.to_value()
     }
@@ -99,9 +122,13 @@ impl LogValue for NodeId {
     fn from_value(value: &Value) -> Option<Self> {
         u32::from_value(value).map(Self)
     }
+
+    fn display(&self, names: NodeNames<'_>) -> Value {
+        Value::Text(names(*self).unwrap_or_else(|| self.to_string()))
+    }
 }
 
-impl LogValue for NodeState {
+impl FieldValue for NodeState {
     fn to_value(&self) -> Value {
         Value::Number(i32::from(convert::state_to_wire(*self)).into())
     }
@@ -109,9 +136,13 @@ impl LogValue for NodeState {
     fn from_value(value: &Value) -> Option<Self> {
         convert::state(i64::from_value(value)?.try_into().ok()?).ok()
     }
+
+    fn display(&self, _: NodeNames<'_>) -> Value {
+        Value::Text(self.to_string())
+    }
 }
 
-impl LogValue for ChunkId {
+impl FieldValue for ChunkId {
     fn to_value(&self) -> Value {
         Value::Text(self.to_string())
     }

@@ -68,12 +68,12 @@ fn apply_command(state: &mut MetaState, now_ns: i64, command: &Command) -> Apply
             .cluster
             .open_session(now_ns, *client_id, description, credential),
         Command::CloseSession { session } => {
-            state.cluster.end_session(*session);
+            state.cluster.sessions_mut().remove(*session);
             Ok(CommandReply::Done)
         }
         Command::ExpireSessions { sessions } => {
             for session in sessions {
-                state.cluster.end_session(*session);
+                state.cluster.sessions_mut().remove(*session);
             }
             Ok(CommandReply::Done)
         }

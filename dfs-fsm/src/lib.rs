@@ -92,7 +92,7 @@ pub use content::{
 pub use error::{ApplyError, InvalidChunk, InvalidEdit};
 pub use namespace::{
     access::AccessChecker,
-    invalidation::{EntryName, Invalidation},
+    invalidation::Invalidation,
     query::{DirEntry, DirPage, READDIR_MAX},
 };
 pub use state::MetaState;

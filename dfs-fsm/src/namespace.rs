@@ -175,6 +175,6 @@ pub(crate) fn lease_inodes(
         Some(credential) => state.namespace.lease_from_pool(now_ns, credential, count)?,
         None => state.namespace.allocate(count)?,
     };
-    state.cluster.note_inode_lease(session);
+    state.cluster.sessions_mut().note_inode_lease(session);
     Ok(CommandReply::InodesLeased { first })
 }

@@ -185,28 +185,10 @@ impl ChunkRecord {
             .map_or(ChunkUsage::Unreferenced, |(_, usage)| usage)
     }
 
-    /// Whether a file that has a name references it.
-    #[must_use]
-    pub fn is_current(&self) -> bool {
-        self.usage() == ChunkUsage::Linked
-    }
-
     /// Whether a file that has a name or a snapshot references it.
     #[must_use]
     pub fn is_retained(&self) -> bool {
         self.usage().is_retained()
-    }
-
-    /// Whether it is kept only for the trash.
-    #[must_use]
-    pub fn is_trash(&self) -> bool {
-        self.usage() == ChunkUsage::Trash
-    }
-
-    /// Whether only garbage references it.
-    #[must_use]
-    pub fn is_garbage(&self) -> bool {
-        self.usage() == ChunkUsage::Garbage
     }
 
     /// The chunk as readers see it, without a capability.

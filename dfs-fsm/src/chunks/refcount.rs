@@ -92,7 +92,7 @@ pub(crate) fn apply(state: &mut MetaState, changes: RefcountChanges, subvolume: 
             (Some(before), _) => before.clone(),
             (None, Some(upload)) => ChunkRecord::new(upload, subvolume),
             (None, None) => {
-                halt_gc(state, RefcountUnderflow::Chunk(id));
+                state.chunks.halt_gc(RefcountUnderflow::Chunk(id));
                 continue;
             }
         };
@@ -102,7 +102,7 @@ pub(crate) fn apply(state: &mut MetaState, changes: RefcountChanges, subvolume: 
             }
         }
         if change.apply_to(&mut chunk).is_none() {
-            halt_gc(state, RefcountUnderflow::Chunk(id));
+            state.chunks.halt_gc(RefcountUnderflow::Chunk(id));
         }
         if chunk.subvolume != subvolume && change.extents.iter().sum::<i64>() > 0 {
             chunk.subvolume = replication::share(state, chunk.subvolume, subvolume);
@@ -116,10 +116,6 @@ pub(crate) fn apply(state: &mut MetaState, changes: RefcountChanges, subvolume: 
             }
         }
     }
-}
-
-pub(crate) fn halt_gc(state: &mut MetaState, cause: RefcountUnderflow) {
-    state.chunks.halt_gc(cause);
 }
 
 pub(crate) fn check_gc_running(state: &MetaState) -> Result<(), ApplyError> {

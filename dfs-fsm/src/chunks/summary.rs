@@ -14,18 +14,21 @@ use super::{
 };
 use crate::{
     MetaState,
-    kv::{Key, KeyBuffer, Record, Table, TableId, Tables},
+    kv::{Key, KeyBuffer, Record, Table, TableId, Tables, protobuf_record},
 };
 
 /// A number of chunks and their bytes. The arithmetic saturates, because no decision to delete data
 /// depends on it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ChunkTotals {
     /// Number of chunks.
+    #[prost(uint64, tag = "1")]
     pub chunks: u64,
     /// Their bytes, counting one replica.
+    #[prost(uint64, tag = "2")]
     pub bytes: u64,
 }
+protobuf_record!(ChunkTotals);
 
 impl ChunkTotals {
     /// The totals of one chunk of `length` bytes.
@@ -254,7 +257,7 @@ impl ChunkSummary {
         self.header.gc_halt
     }
 
-    pub(super) fn halt_gc(&mut self, cause: RefcountUnderflow) {
+    pub(crate) fn halt_gc(&mut self, cause: RefcountUnderflow) {
         self.header.gc_halt.get_or_insert(cause);
     }
 
@@ -451,25 +454,5 @@ impl Key for ChunkUsage {
 
     fn decode(input: &mut &[u8]) -> Option<Self> {
         Self::from_repr(<u8 as Key>::decode(input)?)
-    }
-}
-
-#[derive(Message)]
-struct StoredTotals {
-    #[prost(uint64, tag = "1")]
-    chunks: u64,
-    #[prost(uint64, tag = "2")]
-    bytes: u64,
-}
-
-impl Record for ChunkTotals {
-    fn encode(&self) -> Vec<u8> {
-        let Self { chunks, bytes } = *self;
-        StoredTotals { chunks, bytes }.encode_to_vec()
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let StoredTotals { chunks, bytes } = StoredTotals::decode(bytes).ok()?;
-        Some(Self { chunks, bytes })
     }
 }

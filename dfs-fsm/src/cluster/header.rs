@@ -82,33 +82,9 @@ struct StoredHeader {
     #[prost(uint32, tag = "6")]
     next_node: u32,
     #[prost(message, optional, tag = "7")]
-    rebalance: Option<StoredRebalance>,
+    rebalance: Option<RebalanceState>,
     #[prost(message, optional, tag = "8")]
-    restored: Option<StoredRestore>,
-}
-
-#[derive(Message)]
-struct StoredRebalance {
-    #[prost(bool, tag = "1")]
-    running: bool,
-    #[prost(int64, tag = "2")]
-    started_ns: i64,
-    #[prost(int64, tag = "3")]
-    ended_ns: i64,
-    #[prost(uint64, tag = "4")]
-    chunks: u64,
-    #[prost(uint64, tag = "5")]
-    bytes: u64,
-}
-
-#[derive(Message)]
-struct StoredRestore {
-    #[prost(int64, tag = "1")]
-    as_of_ns: i64,
-    #[prost(int64, tag = "2")]
-    done_ns: i64,
-    #[prost(bool, tag = "3")]
-    rescued: bool,
+    restored: Option<RestoreInfo>,
 }
 
 impl Record for ClusterHeader {
@@ -120,18 +96,8 @@ impl Record for ClusterHeader {
             repair_limits: Some(self.repair_limits.into()),
             next_session: self.next_session,
             next_node: self.next_node,
-            rebalance: Some(StoredRebalance {
-                running: self.rebalance.running,
-                started_ns: self.rebalance.started_ns,
-                ended_ns: self.rebalance.ended_ns,
-                chunks: self.rebalance.chunks,
-                bytes: self.rebalance.bytes,
-            }),
-            restored: self.restored.map(|restored| StoredRestore {
-                as_of_ns: restored.as_of_ns,
-                done_ns: restored.done_ns,
-                rescued: restored.rescued,
-            }),
+            rebalance: Some(self.rebalance),
+            restored: self.restored,
         };
         stored.encode_to_vec()
     }
@@ -139,7 +105,6 @@ impl Record for ClusterHeader {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let stored = StoredHeader::decode(bytes).ok()?;
         let cluster_id = stored.cluster_id.as_deref().map(convert::cluster_id);
-        let rebalance = stored.rebalance?;
         Some(Self {
             feature_version: stored.feature_version,
             cluster_id: cluster_id.transpose().ok()?,
@@ -147,18 +112,8 @@ impl Record for ClusterHeader {
             repair_limits: stored.repair_limits?.into(),
             next_session: stored.next_session,
             next_node: stored.next_node,
-            rebalance: RebalanceState {
-                running: rebalance.running,
-                started_ns: rebalance.started_ns,
-                ended_ns: rebalance.ended_ns,
-                chunks: rebalance.chunks,
-                bytes: rebalance.bytes,
-            },
-            restored: stored.restored.map(|restored| RestoreInfo {
-                as_of_ns: restored.as_of_ns,
-                done_ns: restored.done_ns,
-                rescued: restored.rescued,
-            }),
+            rebalance: stored.rebalance?,
+            restored: stored.restored,
         })
     }
 }

@@ -17,18 +17,23 @@ pub enum RebalanceChange {
 }
 
 /// The running rebalance, or the last one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RebalanceState {
     /// Whether it still runs.
+    #[prost(bool, tag = "1")]
     pub running: bool,
     /// When it began, the leader's clock in nanoseconds since the Unix epoch; 0 if there never was
     /// one.
+    #[prost(int64, tag = "2")]
     pub started_ns: i64,
     /// When it ended; 0 while it runs.
+    #[prost(int64, tag = "3")]
     pub ended_ns: i64,
     /// Chunks moved, as far as recorded.
+    #[prost(uint64, tag = "4")]
     pub chunks: u64,
     /// Bytes of the moved chunks.
+    #[prost(uint64, tag = "5")]
     pub bytes: u64,
 }
 

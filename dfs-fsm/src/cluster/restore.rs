@@ -24,13 +24,16 @@ const NODES_SKIPPED: u32 = 1 << 16;
 const SNAPSHOTS_SKIPPED: u64 = 50_021;
 
 /// Describes a restore or rescue that no administrator has finished yet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RestoreInfo {
     /// The state is as of this time, nanoseconds since the Unix epoch.
+    #[prost(int64, tag = "1")]
     pub as_of_ns: i64,
     /// When it was restored or rescued.
+    #[prost(int64, tag = "2")]
     pub done_ns: i64,
     /// Whether the state came from a remaining metadata node and not from a backup.
+    #[prost(bool, tag = "3")]
     pub rescued: bool,
 }
 

@@ -9,8 +9,8 @@ use prost::Message;
 
 use super::session::{OUTCOMES_MAX, SessionRecord};
 use crate::{
-    ApplyError, ApplyResult,
-    kv::{Record, Table, TableId, Tables, postcard_record},
+    ApplyError, ApplyResult, decode_exact,
+    kv::{Record, Table, TableId, Tables},
 };
 
 /// Maximum number of sessions of an unrestricted credential, which many machines may share.
@@ -149,7 +149,8 @@ impl SessionTable {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, id: SessionId) {
+    /// Ends a session if it exists.
+    pub(crate) fn remove(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.remove(&id) {
             self.by_client
                 .remove(&(session.credential.id, session.client_id));
@@ -160,19 +161,23 @@ impl SessionTable {
         self.sessions.get_mut(&id).map(Arc::make_mut)
     }
 
-    pub(super) fn note_inode_lease(&mut self, id: SessionId) {
+    pub(crate) fn note_inode_lease(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id) {
             session.has_leased_inodes = true;
         }
     }
 
-    pub(super) fn write_quorum_of(&self, id: SessionId, current: u32) -> u32 {
+    /// Returns the number of replicas that a new chunk needs in a commit of the session `id`, where
+    /// other sessions need `current`.
+    pub(crate) fn write_quorum_of(&self, id: SessionId, current: u32) -> u32 {
         self.get(id)
             .and_then(|session| session.earlier_write_quorum)
             .map_or(current, |earlier| earlier.min(current))
     }
 
-    pub(super) fn note_raised_write_quorum(&mut self, previous: u32) {
+    /// Lets all open sessions keep committing with the quorum `previous`, because their open files
+    /// may have chunks that were written before the quorum was raised.
+    pub(crate) fn note_raised_write_quorum(&mut self, previous: u32) {
         let ids: Vec<SessionId> = self.sessions.keys().copied().collect();
         for id in ids {
             let lowest = self.write_quorum_of(id, previous);
@@ -228,7 +233,17 @@ fn save_outcomes(
     }
 }
 
-postcard_record!(ApplyResult);
+/// Replies have no protobuf schema, so they are stored as postcard bytes in field 1.
+impl Record for ApplyResult {
+    fn encode(&self) -> Vec<u8> {
+        Record::encode(&postcard::to_allocvec(self).expect("serializing to memory succeeds"))
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let bytes: Vec<u8> = Record::decode(bytes)?;
+        decode_exact(&bytes).ok()
+    }
+}
 
 #[derive(Message)]
 struct StoredSession {

@@ -122,7 +122,7 @@ impl ClusterState {
             self.record_event(now_ns, event);
         }
         if write_quorum > before.write_quorum {
-            self.note_raised_write_quorum(before.write_quorum);
+            self.sessions.note_raised_write_quorum(before.write_quorum);
         }
         Ok(CommandReply::Done)
     }
@@ -208,7 +208,7 @@ impl ClusterState {
         &self.sessions
     }
 
-    pub(super) fn sessions_mut(&mut self) -> &mut SessionTable {
+    pub(crate) fn sessions_mut(&mut self) -> &mut SessionTable {
         &mut self.sessions
     }
 
@@ -229,28 +229,6 @@ impl ClusterState {
         Ok(CommandReply::Session { session })
     }
 
-    /// Ends a session if it exists.
-    pub(crate) fn end_session(&mut self, id: SessionId) {
-        self.sessions.remove(id);
-    }
-
-    /// Records that a session has leased inode numbers.
-    pub(crate) fn note_inode_lease(&mut self, session: SessionId) {
-        self.sessions.note_inode_lease(session);
-    }
-
-    /// Returns the number of replicas that a new chunk needs in a commit of `session`, where other
-    /// sessions need `current`.
-    pub(crate) fn write_quorum_of(&self, session: SessionId, current: u32) -> u32 {
-        self.sessions.write_quorum_of(session, current)
-    }
-
-    /// Lets all open sessions keep committing with the quorum `previous`, because their open files
-    /// may have chunks that were written before the quorum was raised.
-    pub(crate) fn note_raised_write_quorum(&mut self, previous: u32) {
-        self.sessions.note_raised_write_quorum(previous);
-    }
-
     // Security
 
     pub(crate) fn security(&self) -> &SecurityState {
@@ -264,7 +242,7 @@ impl ClusterState {
         if let SecurityChange::RevokeCredential(id) = change {
             let sessions: Vec<SessionId> = self.sessions.of_credential(*id).collect();
             for session in sessions {
-                self.end_session(session);
+                self.sessions.remove(session);
             }
         }
         Ok(CommandReply::Done)

@@ -123,7 +123,10 @@ fn commit_file(
     }
     let subvolume = subvolumes::containing(state, &inode);
     let write_quorum = state.write_quorum_in(subvolume);
-    let write_quorum = state.cluster.write_quorum_of(context.session, write_quorum);
+    let write_quorum = state
+        .cluster
+        .sessions()
+        .write_quorum_of(context.session, write_quorum);
     lifecycle::validate_chunks(state, &commit.chunks, write_quorum)?;
 
     let file_state = match &target {

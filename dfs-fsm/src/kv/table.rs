@@ -114,22 +114,3 @@ impl<T: Record> Record for std::sync::Arc<T> {
         T::decode(bytes).map(Self::new)
     }
 }
-
-/// Implements [`Record`] for a serde type, as postcard bytes in field 1. Fields cannot be added to
-/// such a type, so this is only for values that have no protobuf schema, such as cached replies.
-macro_rules! postcard_record {
-    ($type:ty) => {
-        impl $crate::kv::Record for $type {
-            fn encode(&self) -> Vec<u8> {
-                let bytes = postcard::to_allocvec(self).expect("serializing to memory succeeds");
-                $crate::kv::Record::encode(&bytes)
-            }
-
-            fn decode(bytes: &[u8]) -> Option<Self> {
-                let bytes: Vec<u8> = $crate::kv::Record::decode(bytes)?;
-                $crate::command::decode_exact(&bytes).ok()
-            }
-        }
-    };
-}
-pub(crate) use postcard_record;

@@ -454,7 +454,7 @@ impl<'a> AccessChecker<'a> {
                 }
                 Invalidation::Inode(_) => {}
                 Invalidation::Entry { parent, name, .. }
-                    if self.next_component(*parent) == Some(name.as_slice()) =>
+                    if self.next_component(*parent) == Some(&name[..]) =>
                 {
                     visible.push(change);
                 }

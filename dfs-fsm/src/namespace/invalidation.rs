@@ -1,6 +1,6 @@
 //! Cache invalidations produced by applying a command.
 
-use std::{fmt, ops::Deref, sync::Arc};
+use std::sync::Arc;
 
 use dfs_common::InodeId;
 
@@ -15,7 +15,7 @@ pub enum Invalidation {
         /// The directory of the name.
         parent: InodeId,
         /// The name in it.
-        name: EntryName,
+        name: Arc<[u8]>,
         /// The inode that got or lost the name.
         ino: InodeId,
     },
@@ -24,40 +24,8 @@ pub enum Invalidation {
     Inode(InodeId),
 }
 
-/// The name of an entry. Cheap to clone.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EntryName(Arc<[u8]>);
-
-impl EntryName {
-    /// Creates a name from its bytes.
-    #[must_use]
-    pub fn from_slice(bytes: &[u8]) -> Self {
-        Self(bytes.into())
-    }
-
-    /// The bytes of the name.
-    #[must_use]
-    pub fn as_slice(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Deref for EntryName {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        self.as_slice()
-    }
-}
-
-impl fmt::Debug for EntryName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", self.escape_ascii())
-    }
-}
-
 pub(crate) fn entry_changed(state: &mut MetaState, parent: InodeId, name: &[u8], ino: InodeId) {
-    let name = EntryName::from_slice(name);
+    let name = name.into();
     let invalidation = Invalidation::Entry { parent, name, ino };
     state.invalidations.push(invalidation);
 }

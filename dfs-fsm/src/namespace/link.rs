@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     MetaState, RefcountUnderflow,
-    chunks::refcount,
     kv::{Table, TableId},
     subvolumes::{history, view::InodeView},
 };
@@ -74,7 +73,7 @@ pub(crate) fn remove_name(state: &mut MetaState, inode: &mut InodeUpdate, entry:
     }
     match inode.nlink.checked_sub(1) {
         Some(nlink) => inode.nlink = nlink,
-        None => refcount::halt_gc(state, RefcountUnderflow::Inode(ino)),
+        None => state.chunks.halt_gc(RefcountUnderflow::Inode(ino)),
     }
     let link = if inode.name.as_ref() != Some(entry) {
         Some(entry.clone())

@@ -153,7 +153,10 @@ fn set_policy(state: &mut MetaState, id: SubvolumeId, policy: SubvolumePolicy) {
         state.chunks.invalidate_scans();
     }
     if state.write_quorum_in(id) > write_quorum {
-        state.cluster.note_raised_write_quorum(write_quorum);
+        state
+            .cluster
+            .sessions_mut()
+            .note_raised_write_quorum(write_quorum);
     }
 }
 

@@ -278,7 +278,7 @@ fn changes_are_filtered_but_include_a_file_that_leaves() {
     let changes = tenant
         .checker()
         .filter_changes(tenant.fixture.changes.clone());
-    let name = crate::EntryName::from_slice(b"f");
+    let name = b"f"[..].into();
     let entry = Invalidation::Entry {
         parent: a,
         name,

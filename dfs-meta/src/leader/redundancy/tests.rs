@@ -373,7 +373,7 @@ fn verify_redundancy(state: &MetaState) {
             stats.excess_bytes += (counted - wanted) * bytes;
             over_replicated.push(id);
         }
-        if chunk.is_trash() {
+        if chunk.usage() == dfs_fsm::ChunkUsage::Trash {
             stats.trash_missing += u64::from(live == 0);
             stats.trash_under_replicated += u64::from(is_degraded);
             stats.trash_endangered += u64::from(is_degraded && live == 1);

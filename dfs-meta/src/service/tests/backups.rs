@@ -45,7 +45,9 @@ async fn backed_up_content_of_rewritten_file_goes_to_trash() {
         .ino;
     let chunk = saved.extents(ino, 0).next().expect("not empty").chunk;
     assert!(
-        raft.read_local(|state| state.chunk(chunk).is_some_and(|record| record.is_trash())),
+        raft.read_local(|state| state
+            .chunk(chunk)
+            .is_some_and(|record| record.usage() == dfs_fsm::ChunkUsage::Trash)),
         "the backed-up content must be in the trash"
     );
     cluster.stop().await;

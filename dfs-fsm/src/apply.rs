@@ -91,7 +91,7 @@ fn apply_command(state: &mut MetaState, now_ns: i64, command: &Command) -> Apply
             capacity_bytes,
             incarnation,
         } => {
-            let registration = cluster::node::NodeRegistration {
+            let registration = cluster::node::RegistrationRequest {
                 uuid: *uuid,
                 name,
                 address,

@@ -22,5 +22,5 @@ pub(crate) mod refcount;
 pub(crate) mod replication;
 pub(crate) mod summary;
 
-pub(crate) use record::FileState;
+pub(crate) use record::LinkState;
 pub(crate) use summary::ChunkSummary;

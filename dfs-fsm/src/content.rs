@@ -13,7 +13,7 @@ use dfs_common::InodeId;
 
 use self::extent::{Extents, FileExtent};
 use crate::{
-    FileState, MetaState,
+    LinkState, MetaState,
     chunks::refcount::{self, RefcountChanges},
     namespace::inode::{self, Inode},
     subvolumes::history,
@@ -44,15 +44,15 @@ pub(crate) fn advance_clock(state: &mut MetaState, from_ns: i64, to_ns: i64) {
 }
 
 /// The state under which the references of an inode's extents are counted.
-pub(crate) fn state_of(state: &MetaState, ino: InodeId, inode: &Inode) -> FileState {
+pub(crate) fn state_of(state: &MetaState, ino: InodeId, inode: &Inode) -> LinkState {
     if ino.is_snapshot() {
-        FileState::Snapshot
+        LinkState::Snapshot
     } else if inode.nlink > 0 {
-        FileState::Linked
+        LinkState::Linked
     } else if trash::get(state, ino).is_some() {
-        FileState::Trashed
+        LinkState::Trashed
     } else {
-        FileState::Garbage
+        LinkState::Garbage
     }
 }
 
@@ -61,8 +61,8 @@ fn move_references(
     state: &mut MetaState,
     ino: InodeId,
     inode: &Inode,
-    from: FileState,
-    to: FileState,
+    from: LinkState,
+    to: LinkState,
 ) {
     if inode.content().is_none_or(|content| content.extents == 0) {
         return;
@@ -78,14 +78,14 @@ fn move_references(
 /// Streams every reference to a chunk: the extents of all files, then those in the history.
 pub(crate) fn references(
     state: &MetaState,
-) -> impl Iterator<Item = (FileExtent, FileState)> + use<> {
+) -> impl Iterator<Item = (FileExtent, LinkState)> + use<> {
     let historic = history::all::<Extents>(&state.tables)
-        .map(|old| (old.value.at(old.key.1), FileState::Snapshot));
+        .map(|old| (old.value.at(old.key.1), LinkState::Snapshot));
     let inodes = inode::after(state, None);
     let state = state.clone();
     let current = inodes.flat_map(move |(ino, inode)| {
-        let file_state = state_of(&state, ino, &inode);
-        extent::all(&state.tables, ino).map(move |extent| (extent, file_state))
+        let link_state = state_of(&state, ino, &inode);
+        extent::all(&state.tables, ino).map(move |extent| (extent, link_state))
     });
     current.chain(historic)
 }

@@ -27,5 +27,5 @@ pub(crate) use key::{Key, KeyBuffer};
 pub use memory::MemoryStore;
 pub use store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch};
 pub use table::TableId;
-pub(crate) use table::{Record, Table, protobuf_record};
+pub(crate) use table::{TableSchema, TableValue, protobuf_record};
 pub(crate) use tables::{Tables, encode_key, prefix_range};

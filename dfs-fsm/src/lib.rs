@@ -61,7 +61,7 @@ mod tests;
 
 pub use chunks::{
     group_index::ChunkGroup,
-    record::{ChunkRecord, ChunkUsage, FileState, ReplicaSet},
+    record::{ChunkRecord, ChunkUsage, LinkState, ReplicaSet},
     refcount::RefcountUnderflow,
     summary::{ChunkTotals, ClusterCounters, PendingDeleteStats},
 };
@@ -86,7 +86,7 @@ pub use content::{
     CLOCK_JUMP_MIN_NS,
     commit::{COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX},
     garbage::RELEASE_STEP,
-    layout::{FileLayout, LAYOUT_EXTENTS_MAX},
+    layout::{LAYOUT_EXTENTS_MAX, LayoutWithAttr},
     trash::{TrashCursor, TrashEntry, TrashReason},
 };
 pub use error::{ApplyError, InvalidChunk, InvalidEdit};

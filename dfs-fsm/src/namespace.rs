@@ -26,7 +26,7 @@ use self::{
 };
 use crate::{
     ApplyError, ApplyResult, CommandReply, MetaState,
-    kv::{Table, TableId, Tables, protobuf_record},
+    kv::{TableId, TableSchema, Tables, protobuf_record},
 };
 
 /// The first inode number that belongs to another metadata group.
@@ -35,30 +35,30 @@ const INODES_END: InodeId = MetaGroupId::ROOT.inodes().end;
 /// The allocation of inode numbers, and the number of inodes.
 #[derive(Clone, Debug)]
 pub(crate) struct NamespaceState {
-    totals: StoredTotals,
+    totals: StoredNamespaceTotals,
     pools: OrdMap<CredentialId, InodePool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-struct StoredTotals {
+struct StoredNamespaceTotals {
     #[prost(uint64, tag = "1")]
     next_ino: u64,
     #[prost(uint64, tag = "2")]
     inodes: u64,
 }
-protobuf_record!(StoredTotals);
+protobuf_record!(StoredNamespaceTotals);
 
 struct NamespaceTotals;
 
-impl Table for NamespaceTotals {
+impl TableSchema for NamespaceTotals {
     const ID: TableId = TableId::NamespaceTotals;
     type Key = ();
-    type Value = StoredTotals;
+    type Value = StoredNamespaceTotals;
 }
 
 impl NamespaceState {
     pub(crate) fn load(tables: &Tables) -> Self {
-        let initial = StoredTotals {
+        let initial = StoredNamespaceTotals {
             next_ino: InodeId::ROOT.0 + 1,
             inodes: 0,
         };

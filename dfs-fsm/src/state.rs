@@ -14,11 +14,11 @@ use dfs_common::{
 use dfs_proto::v1;
 
 use crate::{
-    ApplyError, ApplyResult, ChunkGroup, ChunkRecord, ChunkTotals, ChunkUsage, ClusterCounters,
-    ClusterSettings, Command, CommandBatch, DirPage, Event, FileExtent, FileLayout, FileState,
-    Invalidation, PendingDeleteStats, RebalanceState, RefcountUnderflow, RepairLimits,
-    ReplicaClass, RestoreInfo, SecurityState, SessionRecord, SnapshotChange, SnapshotRecord,
-    StorageNode, Subvolume, TrashCursor, TrashEntry, apply,
+    ApplyError, ApplyResult, ChunkGroup, ChunkRecord, ChunkRedundancy, ChunkTotals, ChunkUsage,
+    ClusterCounters, ClusterSettings, Command, CommandBatch, DirPage, Event, FileExtent,
+    Invalidation, LayoutWithAttr, LinkState, PendingDeleteStats, RebalanceState, RefcountUnderflow,
+    RepairLimits, ReplicaClass, RestoreInfo, SecurityState, SessionRecord, SnapshotChange,
+    SnapshotRecord, StorageNode, Subvolume, TrashCursor, TrashEntry, apply,
     chunks::{self, ChunkSummary},
     cluster::{ClusterState, event_text, restore},
     content::{self, extent, garbage, layout, trash, trash_state::TrashState},
@@ -340,7 +340,12 @@ impl MetaState {
     /// # Errors
     /// `NotFound`; `IsDirectory`; `InvalidArgument` for other inodes that are not regular files.
     /// `Internal` if a chunk has no record, which is a bug.
-    pub fn layout(&self, ino: InodeId, offset: u64, limit: usize) -> Result<FileLayout, ErrorCode> {
+    pub fn layout(
+        &self,
+        ino: InodeId,
+        offset: u64,
+        limit: usize,
+    ) -> Result<LayoutWithAttr, ErrorCode> {
         layout::read(self, ino, offset, limit)
     }
 
@@ -367,7 +372,7 @@ impl MetaState {
     /// Whether a file is linked, in the trash, garbage or in a snapshot; `None` if there is no such
     /// regular file.
     #[must_use]
-    pub fn file_state(&self, ino: InodeId) -> Option<FileState> {
+    pub fn link_state(&self, ino: InodeId) -> Option<LinkState> {
         let inode = inode::get(self, ino)?;
         inode
             .content()

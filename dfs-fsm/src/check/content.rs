@@ -9,7 +9,7 @@ use dfs_common::{
 
 use super::{CurrentTree, Violations};
 use crate::{
-    FileExtent, FileState, MetaState, TrashCursor,
+    FileExtent, LinkState, MetaState, TrashCursor,
     content::{
         self,
         extent::Extents,
@@ -87,7 +87,7 @@ fn count_blocks(extents: &[FileExtent]) -> u64 {
 /// The references to one chunk.
 #[derive(PartialEq, Debug, Default)]
 struct ChunkReferences {
-    /// Indexed by [`FileState`].
+    /// Indexed by [`LinkState`].
     extents: [u32; 4],
     bytes: u64,
 }
@@ -97,20 +97,20 @@ struct ChunkReferences {
 fn check_references(state: &MetaState, violations: &mut Violations) {
     let chunks: BTreeMap<_, _> = state.chunks(None).collect();
     let mut references: BTreeMap<ChunkId, ChunkReferences> = BTreeMap::new();
-    for (extent, file_state) in content::references(state) {
+    for (extent, link_state) in content::references(state) {
         let length = chunks.get(&extent.chunk).map_or(0, |chunk| chunk.length);
         violations.require(
             extent.length > 0 && extent.chunk_end() <= u64::from(length),
             || format!("{extent:?} is empty or not within a recorded chunk"),
         );
         let found = references.entry(extent.chunk).or_default();
-        found.extents[file_state as usize] += 1;
+        found.extents[link_state as usize] += 1;
         found.bytes += u64::from(extent.length);
     }
     for (id, chunk) in chunks {
         violations.require(chunk.refs() > 0, || format!("chunk {id} has no reference"));
         let recorded = ChunkReferences {
-            extents: FileState::ALL.map(|file_state| chunk.refs_from(file_state)),
+            extents: LinkState::ALL.map(|link_state| chunk.refs_from(link_state)),
             bytes: chunk.referenced_bytes(),
         };
         let found = references.remove(&id).unwrap_or_default();

@@ -11,7 +11,7 @@ use super::{CurrentTree, Violations};
 use crate::{
     MetaState,
     content::extent::Extents,
-    kv::{Direction, Table, TableId, encode_key},
+    kv::{Direction, TableId, TableSchema, encode_key},
     namespace::{dentry::Dentries, inode::Inodes, link::Links},
     subvolumes::{
         change_index::{ChangeEvent, ChangeIndex, ChangeKey},
@@ -48,7 +48,7 @@ pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Viol
 }
 
 /// Reads the history of a table. The epochs of the versions of a key are disjoint and not empty.
-fn read_versions<T: Table>(
+fn read_versions<T: TableSchema>(
     state: &MetaState,
     retired: &mut RetiredVersions,
     violations: &mut Violations,

@@ -8,7 +8,7 @@ use dfs_common::NodeId;
 use super::{
     group_index::{ChunkGroup, ChunksByGroup},
     node_index::ChunksByNode,
-    pending_delete::PendingDeletes,
+    pending_delete::PendingDeleteTable,
     record::{self, ChunkUsage},
     summary::{ChunkTotals, PendingDeleteStats},
 };
@@ -94,7 +94,7 @@ fn check_index_entries(state: &MetaState, violations: &mut Vec<String>) {
 
 fn check_pending_deletes(state: &MetaState, violations: &mut Vec<String>) {
     let mut counted: BTreeMap<NodeId, PendingDeleteStats> = BTreeMap::new();
-    for ((node, _), length) in state.tables.all::<PendingDeletes>() {
+    for ((node, _), length) in state.tables.all::<PendingDeleteTable>() {
         let stats = counted.entry(node).or_default();
         stats.replicas += 1;
         stats.bytes += u64::from(length);

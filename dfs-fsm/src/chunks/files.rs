@@ -8,7 +8,7 @@ use std::{
 
 use dfs_common::{ChunkId, InodeId};
 
-use super::FileState;
+use super::LinkState;
 use crate::MetaState;
 
 pub(crate) fn files_with<'a>(
@@ -23,7 +23,7 @@ pub(crate) fn files_with<'a>(
             let mut extents = state.extents(*ino, 0);
             extents.any(|extent| chunks.contains(&extent.chunk))
         })
-        .filter(|ino| state.file_state(*ino) != Some(FileState::Garbage))
+        .filter(|ino| state.link_state(*ino) != Some(LinkState::Garbage))
 }
 
 pub(crate) fn paths_of_chunks(

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use dfs_common::{ChunkId, SubvolumeId};
 
 use super::record::{self, ChunkRecord, IdPrefix};
-use crate::kv::{Key, KeyBuffer, Table, TableId, Tables};
+use crate::kv::{Key, KeyBuffer, TableId, TableSchema, Tables};
 
 /// The chunks of one subvolume that have the same number of recorded replicas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -47,7 +47,7 @@ impl Key for ChunkGroup {
 /// An entry exists while the group has any chunk with that prefix.
 pub(super) struct ChunksByGroup;
 
-impl Table for ChunksByGroup {
+impl TableSchema for ChunksByGroup {
     const ID: TableId = TableId::ChunksByGroup;
     type Key = (ChunkGroup, IdPrefix);
     type Value = ();

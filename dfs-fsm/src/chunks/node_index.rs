@@ -8,11 +8,11 @@ use std::ops::Bound;
 use dfs_common::{ChunkId, NodeId};
 
 use super::record::{self, ChunkRecord, IdPrefix};
-use crate::kv::{Table, TableId, Tables};
+use crate::kv::{TableId, TableSchema, Tables};
 
 pub(super) struct ChunksByNode;
 
-impl Table for ChunksByNode {
+impl TableSchema for ChunksByNode {
     const ID: TableId = TableId::ChunksByNode;
     type Key = (NodeId, IdPrefix);
     type Value = ();

@@ -8,13 +8,13 @@ use dfs_common::{ChunkId, NodeId};
 use crate::{
     ApplyError, ApplyResult, CommandReply, MetaState,
     chunks::refcount,
-    kv::{Table, TableId, Tables},
+    kv::{TableId, TableSchema, Tables},
 };
 
 /// The value is the length in bytes, or 0 if it is unknown.
-pub(super) struct PendingDeletes;
+pub(super) struct PendingDeleteTable;
 
-impl Table for PendingDeletes {
+impl TableSchema for PendingDeleteTable {
     const ID: TableId = TableId::PendingDeletes;
     type Key = (NodeId, ChunkId);
     type Value = u32;
@@ -27,29 +27,29 @@ pub(crate) fn of_node(
     first: ChunkId,
 ) -> impl Iterator<Item = (ChunkId, u32)> + use<> {
     tables
-        .scan::<PendingDeletes>(&node, Bound::Included(&(node, first)))
+        .scan::<PendingDeleteTable>(&node, Bound::Included(&(node, first)))
         .map(|((_, id), length)| (id, length))
 }
 
 pub(crate) fn contains(state: &MetaState, node: NodeId, id: ChunkId) -> bool {
     // Every commit checks each new replica, and the totals usually save the lookup.
     state.chunks.pending_deletes_on(node).replicas > 0
-        && state.tables.contains::<PendingDeletes>(&(node, id))
+        && state.tables.contains::<PendingDeleteTable>(&(node, id))
 }
 
 pub(super) fn add(state: &mut MetaState, node: NodeId, id: ChunkId, length: u32) {
     if !contains(state, node, id) {
-        state.tables.put::<PendingDeletes>(&(node, id), &length);
+        state.tables.put::<PendingDeleteTable>(&(node, id), &length);
         state.chunks.add_pending_delete(node, length);
     }
 }
 
 /// Returns whether the entry existed.
 pub(super) fn remove(state: &mut MetaState, node: NodeId, id: ChunkId) -> bool {
-    let Some(length) = state.tables.get::<PendingDeletes>(&(node, id)) else {
+    let Some(length) = state.tables.get::<PendingDeleteTable>(&(node, id)) else {
         return false;
     };
-    state.tables.delete::<PendingDeletes>(&(node, id));
+    state.tables.delete::<PendingDeleteTable>(&(node, id));
     state.chunks.remove_pending_delete(node, length);
     true
 }

@@ -7,12 +7,12 @@ use dfs_common::{
 };
 use prost::Message;
 
-use crate::kv::{Record, Table, TableId, Tables};
+use crate::kv::{TableId, TableSchema, TableValue, Tables};
 
 /// Chunk records by id. Only [`lifecycle::store`](super::lifecycle::store) writes it.
 pub(crate) struct ChunkTable;
 
-impl Table for ChunkTable {
+impl TableSchema for ChunkTable {
     const ID: TableId = TableId::Chunks;
     type Key = ChunkId;
     type Value = ChunkRecord;
@@ -45,7 +45,7 @@ pub(crate) fn all_after(
 
 /// Where a reference to a chunk comes from. References are counted separately for each state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum FileState {
+pub enum LinkState {
     /// A file with at least one name.
     Linked,
     /// A trash entry.
@@ -56,7 +56,7 @@ pub enum FileState {
     Snapshot,
 }
 
-impl FileState {
+impl LinkState {
     /// All states, in the order of their discriminants.
     pub const ALL: [Self; 4] = [Self::Linked, Self::Trashed, Self::Garbage, Self::Snapshot];
 }
@@ -131,7 +131,7 @@ pub struct ChunkRecord {
     /// The argument of [`MetaState::replication_of`](crate::MetaState::replication_of): the id of a
     /// subvolume, which may no longer exist, with a flag if clones outside share the chunk.
     pub subvolume: SubvolumeId,
-    /// Number of extents that reference it, indexed by [`FileState`].
+    /// Number of extents that reference it, indexed by [`LinkState`].
     pub(crate) refs: [u32; 4],
     /// The sum of the lengths of these extents.
     pub(crate) referenced_bytes: u64,
@@ -159,7 +159,7 @@ impl ChunkRecord {
 
     /// Number of extents in `state` that reference the chunk.
     #[must_use]
-    pub fn refs_from(&self, state: FileState) -> u32 {
+    pub fn refs_from(&self, state: LinkState) -> u32 {
         self.refs[state as usize]
     }
 
@@ -174,10 +174,10 @@ impl ChunkRecord {
     #[must_use]
     pub fn usage(&self) -> ChunkUsage {
         let by_precedence = [
-            (FileState::Linked, ChunkUsage::Linked),
-            (FileState::Snapshot, ChunkUsage::Snapshot),
-            (FileState::Trashed, ChunkUsage::Trash),
-            (FileState::Garbage, ChunkUsage::Garbage),
+            (LinkState::Linked, ChunkUsage::Linked),
+            (LinkState::Snapshot, ChunkUsage::Snapshot),
+            (LinkState::Trashed, ChunkUsage::Trash),
+            (LinkState::Garbage, ChunkUsage::Garbage),
         ];
         by_precedence
             .into_iter()
@@ -205,7 +205,7 @@ impl ChunkRecord {
 
 /// Fields that are zero take no space, so a typical record has about 50 bytes.
 #[derive(Message)]
-struct StoredChunk {
+struct StoredChunkRecord {
     #[prost(uint32, tag = "1")]
     length: u32,
     #[prost(bytes = "vec", tag = "2")]
@@ -226,10 +226,10 @@ struct StoredChunk {
     referenced_bytes: u64,
 }
 
-impl Record for ChunkRecord {
+impl TableValue for ChunkRecord {
     fn encode(&self) -> Vec<u8> {
         let [linked_refs, trashed_refs, garbage_refs, snapshot_refs] = self.refs;
-        let stored = StoredChunk {
+        let stored = StoredChunkRecord {
             length: self.length,
             sha256: self.sha256.to_vec(),
             replicas: self.replicas.iter().map(|node| node.0).collect(),
@@ -244,7 +244,7 @@ impl Record for ChunkRecord {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let stored = StoredChunk::decode(bytes).ok()?;
+        let stored = StoredChunkRecord::decode(bytes).ok()?;
         Some(Self {
             length: stored.length,
             sha256: stored.sha256.try_into().ok()?,

@@ -14,7 +14,7 @@ use dfs_common::{ChunkId, ChunkRef, InodeId, SubvolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    FileState,
+    LinkState,
     lifecycle::{may_hold, store},
     pending_delete,
     record::ChunkRecord,
@@ -40,20 +40,20 @@ pub(crate) struct RefcountChanges(BTreeMap<ChunkId, RefcountChange>);
 
 #[derive(Default)]
 struct RefcountChange {
-    /// Indexed by [`FileState`].
+    /// Indexed by [`LinkState`].
     extents: [i64; 4],
     bytes: i64,
     upload: Option<ChunkRef>,
 }
 
 impl RefcountChanges {
-    pub(crate) fn add(&mut self, extent: FileExtent, state: FileState) {
+    pub(crate) fn add(&mut self, extent: FileExtent, state: LinkState) {
         let change = self.0.entry(extent.chunk).or_default();
         change.extents[state as usize] += 1;
         change.bytes += i64::from(extent.length);
     }
 
-    pub(crate) fn remove(&mut self, extent: FileExtent, state: FileState) {
+    pub(crate) fn remove(&mut self, extent: FileExtent, state: LinkState) {
         let change = self.0.entry(extent.chunk).or_default();
         change.extents[state as usize] -= 1;
         change.bytes -= i64::from(extent.length);
@@ -144,10 +144,10 @@ pub(crate) fn rebuild(state: &mut MetaState) {
         let Some((last, ..)) = counts.last().copied() else {
             break;
         };
-        for (extent, file_state) in crate::content::references(state) {
+        for (extent, link_state) in crate::content::references(state) {
             if let Ok(at) = counts.binary_search_by_key(&extent.chunk, |(id, ..)| *id) {
                 let (_, refs, bytes) = &mut counts[at];
-                refs[file_state as usize] += 1;
+                refs[link_state as usize] += 1;
                 *bytes += u64::from(extent.length);
             }
         }

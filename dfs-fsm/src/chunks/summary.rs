@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     MetaState,
-    kv::{Key, KeyBuffer, Record, Table, TableId, Tables, protobuf_record},
+    kv::{Key, KeyBuffer, TableId, TableSchema, TableValue, Tables, protobuf_record},
 };
 
 /// A number of chunks and their bytes. The arithmetic saturates, because no decision to delete data
@@ -183,11 +183,11 @@ struct UsageTotals {
 impl ChunkSummary {
     pub(crate) fn load(tables: &Tables) -> Self {
         let mut summary = Self {
-            header: tables.get::<HeaderTable>(&()).unwrap_or_default(),
-            nodes: tables.load_map::<NodeTable>(),
+            header: tables.get::<ChunkHeader>(&()).unwrap_or_default(),
+            nodes: tables.load_map::<ChunkNodeTotals>(),
             ..Self::default()
         };
-        for (key, totals) in tables.all::<GroupTable>() {
+        for (key, totals) in tables.all::<ChunkGroupTotals>() {
             summary.add_to_group(key, totals);
         }
         let nodes = summary.nodes.values();
@@ -199,10 +199,10 @@ impl ChunkSummary {
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
         // The versions never return to 0, so equal states have equal records.
         if self.header != saved.header {
-            tables.put::<HeaderTable>(&(), &self.header);
+            tables.put::<ChunkHeader>(&(), &self.header);
         }
-        tables.save_map::<NodeTable>(&saved.nodes, &self.nodes);
-        tables.save_map::<GroupTable>(&saved.groups, &self.groups);
+        tables.save_map::<ChunkNodeTotals>(&saved.nodes, &self.nodes);
+        tables.save_map::<ChunkGroupTotals>(&saved.groups, &self.groups);
     }
 
     pub(crate) fn replicas_on(&self, node: NodeId) -> ChunkTotals {
@@ -338,16 +338,16 @@ pub(super) fn holders_only_of<'a>(
     holders.filter(move |node| other.is_none_or(|other| !other.replicas.contains(node)))
 }
 
-struct HeaderTable;
+struct ChunkHeader;
 
-impl Table for HeaderTable {
+impl TableSchema for ChunkHeader {
     const ID: TableId = TableId::ChunkHeader;
     type Key = ();
     type Value = SummaryHeader;
 }
 
 #[derive(Message)]
-struct StoredHeader {
+struct StoredSummaryHeader {
     #[prost(uint64, tag = "1")]
     chunks_version: u64,
     #[prost(uint64, tag = "2")]
@@ -358,14 +358,14 @@ struct StoredHeader {
     halted_by_inode: Option<u64>,
 }
 
-impl Record for SummaryHeader {
+impl TableValue for SummaryHeader {
     fn encode(&self) -> Vec<u8> {
         let (halted_by_chunk, halted_by_inode) = match self.gc_halt {
             Some(RefcountUnderflow::Chunk(id)) => (Some(id.0.to_vec()), None),
             Some(RefcountUnderflow::Inode(ino)) => (None, Some(ino.0)),
             None => (None, None),
         };
-        let stored = StoredHeader {
+        let stored = StoredSummaryHeader {
             chunks_version: self.chunks_version,
             cluster_version: self.cluster_version,
             halted_by_chunk,
@@ -375,7 +375,7 @@ impl Record for SummaryHeader {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let stored = StoredHeader::decode(bytes).ok()?;
+        let stored = StoredSummaryHeader::decode(bytes).ok()?;
         let gc_halt = match (stored.halted_by_chunk, stored.halted_by_inode) {
             (Some(id), _) => Some(RefcountUnderflow::Chunk(ChunkId(id.try_into().ok()?))),
             (None, Some(ino)) => Some(RefcountUnderflow::Inode(InodeId(ino))),
@@ -389,9 +389,9 @@ impl Record for SummaryHeader {
     }
 }
 
-struct NodeTable;
+struct ChunkNodeTotals;
 
-impl Table for NodeTable {
+impl TableSchema for ChunkNodeTotals {
     const ID: TableId = TableId::ChunkNodeTotals;
     type Key = NodeId;
     type Value = NodeSummary;
@@ -411,7 +411,7 @@ struct StoredNodeSummary {
     version: u64,
 }
 
-impl Record for NodeSummary {
+impl TableValue for NodeSummary {
     fn encode(&self) -> Vec<u8> {
         let stored = StoredNodeSummary {
             replicas: self.replicas.chunks,
@@ -439,9 +439,9 @@ impl Record for NodeSummary {
     }
 }
 
-struct GroupTable;
+struct ChunkGroupTotals;
 
-impl Table for GroupTable {
+impl TableSchema for ChunkGroupTotals {
     const ID: TableId = TableId::ChunkGroupTotals;
     type Key = (ChunkGroup, ChunkUsage);
     type Value = ChunkTotals;

@@ -7,12 +7,12 @@ use imbl::OrdMap;
 use prost::Message;
 
 use super::event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind};
-use crate::kv::{Record, Table, TableId, Tables};
+use crate::kv::{TableId, TableSchema, TableValue, Tables};
 
 /// The events by sequence number.
 struct Events;
 
-impl Table for Events {
+impl TableSchema for Events {
     const ID: TableId = TableId::Events;
     type Key = u64;
     type Value = Arc<Event>;
@@ -107,7 +107,7 @@ struct StoredEvent {
     kind: Option<v1::LogEvent>,
 }
 
-impl Record for Event {
+impl TableValue for Event {
     fn encode(&self) -> Vec<u8> {
         let stored = StoredEvent {
             seq: self.seq,

@@ -7,13 +7,13 @@ use prost::Message;
 use super::{rebalance::RebalanceState, restore::RestoreInfo};
 use crate::{
     ClusterSettings, RepairLimits,
-    kv::{Record, Table, TableId, Tables},
+    kv::{TableId, TableSchema, TableValue, Tables},
 };
 
 /// Has no record while the header has its default value.
-struct Header;
+struct ClusterHeaderTable;
 
-impl Table for Header {
+impl TableSchema for ClusterHeaderTable {
     const ID: TableId = TableId::ClusterHeader;
     type Key = ();
     type Value = ClusterHeader;
@@ -52,7 +52,7 @@ impl Default for ClusterHeader {
 
 impl ClusterHeader {
     pub(super) fn load(tables: &Tables) -> Self {
-        tables.get::<Header>(&()).unwrap_or_default()
+        tables.get::<ClusterHeaderTable>(&()).unwrap_or_default()
     }
 
     pub(super) fn save(&self, saved: &Self, tables: &mut Tables) {
@@ -60,15 +60,15 @@ impl ClusterHeader {
             return;
         }
         if *self == Self::default() {
-            tables.delete::<Header>(&());
+            tables.delete::<ClusterHeaderTable>(&());
         } else {
-            tables.put::<Header>(&(), self);
+            tables.put::<ClusterHeaderTable>(&(), self);
         }
     }
 }
 
 #[derive(Message)]
-struct StoredHeader {
+struct StoredClusterHeader {
     #[prost(uint32, tag = "1")]
     feature_version: u32,
     #[prost(bytes = "vec", optional, tag = "2")]
@@ -87,9 +87,9 @@ struct StoredHeader {
     restored: Option<RestoreInfo>,
 }
 
-impl Record for ClusterHeader {
+impl TableValue for ClusterHeader {
     fn encode(&self) -> Vec<u8> {
-        let stored = StoredHeader {
+        let stored = StoredClusterHeader {
             feature_version: self.feature_version,
             cluster_id: self.cluster_id.map(|id| id.as_bytes().to_vec()),
             settings: Some(self.settings.into()),
@@ -103,7 +103,7 @@ impl Record for ClusterHeader {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let stored = StoredHeader::decode(bytes).ok()?;
+        let stored = StoredClusterHeader::decode(bytes).ok()?;
         let cluster_id = stored.cluster_id.as_deref().map(convert::cluster_id);
         Some(Self {
             feature_version: stored.feature_version,

@@ -134,7 +134,7 @@ impl StorageNode {
 }
 
 /// The registration request of a storage node.
-pub(crate) struct NodeRegistration<'a> {
+pub(crate) struct RegistrationRequest<'a> {
     pub(crate) uuid: Uuid,
     pub(crate) name: &'a str,
     pub(crate) address: &'a str,
@@ -147,7 +147,7 @@ pub(crate) struct NodeRegistration<'a> {
 pub(crate) fn register(
     state: &mut MetaState,
     now_ns: i64,
-    request: &NodeRegistration<'_>,
+    request: &RegistrationRequest<'_>,
 ) -> ApplyResult {
     let nodes = state.cluster.nodes();
     let known = nodes.iter().find(|node| node.uuid == request.uuid);
@@ -223,7 +223,7 @@ fn change_health(state: &mut MetaState, now_ns: i64, id: NodeId, health: NodeLiv
 fn check_registration(
     nodes: &NodeTable,
     known: Option<&StorageNode>,
-    request: &NodeRegistration<'_>,
+    request: &RegistrationRequest<'_>,
 ) -> Result<(), ApplyError> {
     let texts = [request.name, request.address, request.rack];
     if request.uuid.is_zero()
@@ -265,7 +265,7 @@ fn check_registration(
 /// Returns the other members that have the requested name or address.
 fn conflicting_nodes<'a>(
     nodes: &'a NodeTable,
-    request: &NodeRegistration<'_>,
+    request: &RegistrationRequest<'_>,
 ) -> impl Iterator<Item = &'a StorageNode> {
     nodes.iter().filter(move |node| {
         node.uuid != request.uuid
@@ -278,7 +278,7 @@ fn conflicting_nodes<'a>(
 ///
 /// Only one process can listen at an address, so an unresponsive node there has been replaced.
 /// Elsewhere it may only restart, or be in maintenance, and the new node has its name by mistake.
-fn may_replace(request: &NodeRegistration<'_>, other: &StorageNode) -> bool {
+fn may_replace(request: &RegistrationRequest<'_>, other: &StorageNode) -> bool {
     match other.health {
         NodeLiveness::Alive => false,
         NodeLiveness::Suspect => other.address == request.address,

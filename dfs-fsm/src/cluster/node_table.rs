@@ -10,15 +10,15 @@ use dfs_proto::convert;
 use imbl::OrdMap;
 use prost::Message;
 
-use super::node::{AdminState, NodeRegistration, StorageNode};
+use super::node::{AdminState, RegistrationRequest, StorageNode};
 use crate::{
     ApplyError, codec,
-    kv::{Record, Table, TableId, Tables},
+    kv::{TableId, TableSchema, TableValue, Tables},
 };
 
 struct Nodes;
 
-impl Table for Nodes {
+impl TableSchema for Nodes {
     const ID: TableId = TableId::Nodes;
     type Key = NodeId;
     type Value = Arc<StorageNode>;
@@ -67,7 +67,7 @@ impl NodeTable {
     }
 
     /// Adds a dead node, or replaces the reported properties of an existing one.
-    pub(super) fn register(&mut self, now_ns: i64, id: NodeId, request: &NodeRegistration<'_>) {
+    pub(super) fn register(&mut self, now_ns: i64, id: NodeId, request: &RegistrationRequest<'_>) {
         let previous = self.get(id);
         let node = StorageNode {
             id,
@@ -144,7 +144,7 @@ struct StoredNode {
     maintenance_until_ns: i64,
 }
 
-impl Record for StorageNode {
+impl TableValue for StorageNode {
     fn encode(&self) -> Vec<u8> {
         let (admin, maintenance_until_ns) = match self.admin {
             AdminState::InService => (0, 0),

@@ -25,7 +25,7 @@ use imbl::OrdMap;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use self::tables::{Credentials, Keys, RevokedCredentials, Tokens};
+use self::tables::{CredentialTable, Keys, RevokedCredentials, Tokens};
 use crate::kv::Tables;
 
 /// Minimum age of the newest capability key before another is added, in nanoseconds.
@@ -400,7 +400,7 @@ impl SecurityState {
         let mut state = Self {
             keys: tables.get::<Keys>(&()).unwrap_or_default(),
             tokens: tables.load_map::<Tokens>(),
-            credentials: tables.load_map::<Credentials>(),
+            credentials: tables.load_map::<CredentialTable>(),
             revoked: tables.load_map::<RevokedCredentials>(),
             bundle_version: 0,
         };
@@ -413,7 +413,7 @@ impl SecurityState {
             tables.put::<Keys>(&(), &self.keys);
         }
         tables.save_map::<Tokens>(&saved.tokens, &self.tokens);
-        tables.save_map::<Credentials>(&saved.credentials, &self.credentials);
+        tables.save_map::<CredentialTable>(&saved.credentials, &self.credentials);
         tables.save_map::<RevokedCredentials>(&saved.revoked, &self.revoked);
     }
 

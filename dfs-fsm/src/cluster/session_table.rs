@@ -10,7 +10,7 @@ use prost::Message;
 use super::session::{OUTCOMES_MAX, SessionRecord};
 use crate::{
     ApplyError, ApplyResult, decode_exact,
-    kv::{Record, Table, TableId, Tables},
+    kv::{TableId, TableSchema, TableValue, Tables},
 };
 
 /// Maximum number of sessions of an unrestricted credential, which many machines may share.
@@ -23,7 +23,7 @@ const DESCRIPTION_MAX: usize = 1024;
 /// The sessions, without their outcomes.
 struct Sessions;
 
-impl Table for Sessions {
+impl TableSchema for Sessions {
     const ID: TableId = TableId::Sessions;
     type Key = SessionId;
     type Value = SessionRecord;
@@ -32,7 +32,7 @@ impl Table for Sessions {
 /// The outcomes of mutations by session and sequence number.
 struct Outcomes;
 
-impl Table for Outcomes {
+impl TableSchema for Outcomes {
     const ID: TableId = TableId::Outcomes;
     type Key = (SessionId, u64);
     type Value = Arc<ApplyResult>;
@@ -40,13 +40,13 @@ impl Table for Outcomes {
 
 /// The open sessions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SessionTable {
+pub(crate) struct SessionRegistry {
     sessions: OrdMap<SessionId, Arc<SessionRecord>>,
     /// Index of `sessions`, which is not stored.
     by_client: OrdMap<(CredentialId, Uuid), SessionId>,
 }
 
-impl SessionTable {
+impl SessionRegistry {
     pub(super) fn load(tables: &Tables) -> Self {
         let mut table = Self::default();
         for (_, session) in tables.all::<Sessions>() {
@@ -234,13 +234,13 @@ fn save_outcomes(
 }
 
 /// Replies have no protobuf schema, so they are stored as postcard bytes in field 1.
-impl Record for ApplyResult {
+impl TableValue for ApplyResult {
     fn encode(&self) -> Vec<u8> {
-        Record::encode(&postcard::to_allocvec(self).expect("serializing to memory succeeds"))
+        TableValue::encode(&postcard::to_allocvec(self).expect("serializing to memory succeeds"))
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes: Vec<u8> = Record::decode(bytes)?;
+        let bytes: Vec<u8> = TableValue::decode(bytes)?;
         decode_exact(&bytes).ok()
     }
 }
@@ -265,7 +265,7 @@ struct StoredSession {
     earlier_write_quorum: Option<u32>,
 }
 
-impl Record for SessionRecord {
+impl TableValue for SessionRecord {
     fn encode(&self) -> Vec<u8> {
         let stored = StoredSession {
             id: self.id.0,

@@ -8,12 +8,12 @@ use super::{
     event::EventKind,
     event_log::EventLog,
     header::ClusterHeader,
-    node::{AdminState, NodeRegistration},
+    node::{AdminState, RegistrationRequest},
     node_table::NodeTable,
     rebalance::{RebalanceChange, RebalanceState},
     restore::RestoreInfo,
     security::{SecurityChange, SecurityState},
-    session_table::SessionTable,
+    session_table::SessionRegistry,
 };
 use crate::{
     ApplyError, ApplyResult, ClusterSettings, CommandReply, MetaState, RepairLimits, kv::Tables,
@@ -25,7 +25,7 @@ use crate::{
 pub(crate) struct ClusterState {
     header: Arc<ClusterHeader>,
     nodes: NodeTable,
-    sessions: SessionTable,
+    sessions: SessionRegistry,
     security: Arc<SecurityState>,
     events: EventLog,
 }
@@ -37,7 +37,7 @@ impl ClusterState {
         Self {
             header: Arc::new(ClusterHeader::load(tables)),
             nodes: NodeTable::load(tables),
-            sessions: SessionTable::load(tables),
+            sessions: SessionRegistry::load(tables),
             security: Arc::new(SecurityState::load(tables)),
             events: EventLog::load(tables),
         }
@@ -139,7 +139,7 @@ impl ClusterState {
         &mut self,
         now_ns: i64,
         known: Option<NodeId>,
-        request: &NodeRegistration<'_>,
+        request: &RegistrationRequest<'_>,
     ) -> NodeId {
         let id = known.unwrap_or_else(|| {
             let id = NodeId(self.header.next_node);
@@ -204,11 +204,11 @@ impl ClusterState {
 
     // Sessions
 
-    pub(crate) fn sessions(&self) -> &SessionTable {
+    pub(crate) fn sessions(&self) -> &SessionRegistry {
         &self.sessions
     }
 
-    pub(crate) fn sessions_mut(&mut self) -> &mut SessionTable {
+    pub(crate) fn sessions_mut(&mut self) -> &mut SessionRegistry {
         &mut self.sessions
     }
 
@@ -289,7 +289,7 @@ impl ClusterState {
 
     /// Ends all sessions, skips that many session and node ids, and marks the cluster as restored.
     pub(super) fn begin_restore(&mut self, restored: RestoreInfo, sessions: u64, nodes: u32) {
-        self.sessions = SessionTable::default();
+        self.sessions = SessionRegistry::default();
         let header = self.header_mut();
         header.next_session += sessions;
         header.next_node = header.next_node.saturating_add(nodes);

@@ -21,7 +21,7 @@ use super::{
     trash::{self, Retirement},
 };
 use crate::{
-    ApplyError, ApplyResult, CommandReply, FileState, InvalidEdit, MetaState, TrashReason,
+    ApplyError, ApplyResult, CommandReply, InvalidEdit, LinkState, MetaState, TrashReason,
     chunks::{
         lifecycle,
         refcount::{self, RefcountChanges},
@@ -129,16 +129,16 @@ fn commit_file(
         .write_quorum_of(context.session, write_quorum);
     lifecycle::validate_chunks(state, &commit.chunks, write_quorum)?;
 
-    let file_state = match &target {
+    let link_state = match &target {
         CommitTarget::Existing => state_of(state, ino, &inode),
-        CommitTarget::Named(_) => FileState::Linked,
-        CommitTarget::Unnamed(retirement) => retirement.file_state(),
+        CommitTarget::Named(_) => LinkState::Linked,
+        CommitTarget::Unnamed(retirement) => retirement.link_state(),
     };
     let before = state.savepoint();
-    let editor = ContentEditor::new(state, &inode, original, file_state);
+    let editor = ContentEditor::new(state, &inode, original, link_state);
     let edited = apply_edits(editor, &before, commit, &mut context.copy_budget);
     let edited = edited.and_then(|(mut content, mut changes)| {
-        before.check_quota(subvolume, growth(&target, file_state, &original, &content))?;
+        before.check_quota(subvolume, growth(&target, link_state, &original, &content))?;
         if commit.replace && !is_new {
             trash::keep_replaced_content(state, &before, context.now_ns, &inode, &mut changes)?;
             content.created_s = seconds(context.now_ns);
@@ -337,13 +337,13 @@ fn apply_edits(
 /// so all of it must fit if it grows.
 fn growth(
     target: &CommitTarget<'_>,
-    file_state: FileState,
+    link_state: LinkState,
     before: &FileContent,
     after: &FileContent,
 ) -> Usage {
     let added = after.allocated_bytes.saturating_sub(before.allocated_bytes);
     Usage {
-        bytes: if added == 0 || file_state == FileState::Linked {
+        bytes: if added == 0 || link_state == LinkState::Linked {
             added
         } else {
             after.allocated_bytes

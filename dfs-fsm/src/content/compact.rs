@@ -45,8 +45,8 @@ pub(crate) fn compact(
         && let Ok(content) = inode.file()
     {
         let parts = unchanged_parts(state, ino, chunk, sources);
-        let file_state = state_of(state, ino, &inode);
-        let mut editor = ContentEditor::new(state, &inode, content, file_state);
+        let link_state = state_of(state, ino, &inode);
+        let mut editor = ContentEditor::new(state, &inode, content, link_state);
         for part in parts {
             editor.overwrite(part);
             bytes += u64::from(part.length);

@@ -10,7 +10,7 @@ use dfs_common::{
 
 use super::extent::{self, Extents, FileExtent};
 use crate::{
-    FileState, InvalidEdit, MetaState,
+    InvalidEdit, LinkState, MetaState,
     chunks::refcount::RefcountChanges,
     namespace::{inode::FileContent, inode_update::InodeUpdate},
     subvolumes::history::{self, HistoryScope, OldVersion},
@@ -21,24 +21,24 @@ pub(crate) struct ContentEditor<'a> {
     state: &'a mut MetaState,
     ino: InodeId,
     scope: HistoryScope,
-    file_state: FileState,
+    link_state: LinkState,
     content: FileContent,
     changes: RefcountChanges,
 }
 
 impl<'a> ContentEditor<'a> {
-    /// `content` is that of `inode`, and its references count under `file_state`.
+    /// `content` is that of `inode`, and its references count under `link_state`.
     pub(crate) fn new(
         state: &'a mut MetaState,
         inode: &InodeUpdate,
         content: FileContent,
-        file_state: FileState,
+        link_state: LinkState,
     ) -> Self {
         Self {
             state,
             ino: inode.ino(),
             scope: inode.history_scope(),
-            file_state,
+            link_state,
             content,
             changes: RefcountChanges::default(),
         }
@@ -163,7 +163,7 @@ impl<'a> ContentEditor<'a> {
         // The key is vacant, so there is nothing to preserve.
         let key = (self.ino, extent.offset);
         history::put::<Extents>(self.state, HistoryScope::NONE, &key, &extent.data());
-        self.changes.add(extent, self.file_state);
+        self.changes.add(extent, self.link_state);
         self.content.size = self.content.size.max(extent.end());
         self.content.extents += 1;
         self.content.allocated_bytes += u64::from(extent.length);
@@ -173,9 +173,9 @@ impl<'a> ContentEditor<'a> {
     fn remove(&mut self, extent: FileExtent) {
         let key = (self.ino, extent.offset);
         if history::delete::<Extents>(self.state, self.scope, &key) == OldVersion::Preserved {
-            self.changes.add(extent, FileState::Snapshot);
+            self.changes.add(extent, LinkState::Snapshot);
         }
-        self.changes.remove(extent, self.file_state);
+        self.changes.remove(extent, self.link_state);
         self.content.extents -= 1;
         self.content.allocated_bytes -= u64::from(extent.length);
         self.content.allocated_blocks -= self.exclusive_blocks(extent);

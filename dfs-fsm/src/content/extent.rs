@@ -8,7 +8,7 @@ use prost::Message;
 
 use crate::{
     MetaState,
-    kv::{Direction, Record, Table, TableId, Tables},
+    kv::{Direction, TableId, TableSchema, TableValue, Tables},
     namespace::inode,
     subvolumes::{history, view::InodeView},
 };
@@ -16,7 +16,7 @@ use crate::{
 /// (inode number, file offset) -> slice of a chunk. Versioned.
 pub(crate) struct Extents;
 
-impl Table for Extents {
+impl TableSchema for Extents {
     const ID: TableId = TableId::Extents;
     type Key = (InodeId, u64);
     type Value = ExtentData;
@@ -105,7 +105,7 @@ struct StoredExtent {
     chunk_offset: u32,
 }
 
-impl Record for ExtentData {
+impl TableValue for ExtentData {
     fn encode(&self) -> Vec<u8> {
         let stored = StoredExtent {
             length: self.length,

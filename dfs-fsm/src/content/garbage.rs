@@ -8,9 +8,9 @@ use prost::Message;
 
 use super::{editor::ContentEditor, trash::Retirement};
 use crate::{
-    ApplyResult, CommandReply, FileState, MetaState, TrashEntry,
+    ApplyResult, CommandReply, LinkState, MetaState, TrashEntry,
     chunks::refcount,
-    kv::{Direction, Record, Table, TableId},
+    kv::{Direction, TableId, TableSchema, TableValue},
     namespace::{
         dentry::{self, DentryKey},
         entries,
@@ -27,7 +27,7 @@ pub const RELEASE_STEP: usize = 1000;
 /// Inode number -> entry.
 pub(crate) struct Garbage;
 
-impl Table for Garbage {
+impl TableSchema for Garbage {
     const ID: TableId = TableId::Garbage;
     type Key = InodeId;
     type Value = GarbageEntry;
@@ -36,7 +36,7 @@ impl Table for Garbage {
 /// Index: (time of the unlink, inode number).
 pub(crate) struct GarbageByAge;
 
-impl Table for GarbageByAge {
+impl TableSchema for GarbageByAge {
     const ID: TableId = TableId::GarbageByAge;
     type Key = (i64, InodeId);
     type Value = ();
@@ -93,7 +93,7 @@ struct StoredGarbageEntry {
     creator: Option<Vec<u8>>,
 }
 
-impl Record for GarbageEntry {
+impl TableValue for GarbageEntry {
     fn encode(&self) -> Vec<u8> {
         let mut stored = StoredGarbageEntry {
             unlinked_ns: self.unlinked_ns,
@@ -174,7 +174,7 @@ pub(crate) fn release(state: &mut MetaState, now_ns: i64, inodes: &[InodeId]) ->
             continue;
         };
         if let Ok(content) = inode.file() {
-            let mut editor = ContentEditor::new(state, &inode, content, FileState::Garbage);
+            let mut editor = ContentEditor::new(state, &inode, content, LinkState::Garbage);
             editor.clear();
             let (_, changes) = editor.finish();
             refcount::apply(state, changes, inode.subvolume);

@@ -12,7 +12,7 @@ pub const LAYOUT_EXTENTS_MAX: usize = 4096;
 
 /// A range of a file's layout, and the attributes of the file at the same instant.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct FileLayout {
+pub struct LayoutWithAttr {
     /// Attributes of the file.
     pub attr: Attr,
     /// The layout.
@@ -24,7 +24,7 @@ pub(crate) fn read(
     ino: InodeId,
     offset: u64,
     limit: usize,
-) -> Result<FileLayout, ErrorCode> {
+) -> Result<LayoutWithAttr, ErrorCode> {
     let limit = limit.clamp(1, LAYOUT_EXTENTS_MAX);
     let inode = inode::get(state, ino).ok_or(ErrorCode::NotFound)?;
     let mut layout = Layout {
@@ -55,5 +55,5 @@ pub(crate) fn read(
         });
     }
     let attr = inode.attr(state, ino);
-    Ok(FileLayout { attr, layout })
+    Ok(LayoutWithAttr { attr, layout })
 }

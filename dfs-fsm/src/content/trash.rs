@@ -40,7 +40,7 @@ use super::{
     move_references, seconds,
 };
 use crate::{
-    ApplyError, ApplyResult, CommandReply, EventKind, FileState, MetaState,
+    ApplyError, ApplyResult, CommandReply, EventKind, LinkState, MetaState,
     chunks::refcount::RefcountChanges,
     namespace::{
         dentry::DentryKey,
@@ -100,10 +100,10 @@ impl Retirement {
         })
     }
 
-    pub(crate) fn file_state(&self) -> FileState {
+    pub(crate) fn link_state(&self) -> LinkState {
         match self {
-            Self::Trash(_) => FileState::Trashed,
-            Self::Garbage(_) => FileState::Garbage,
+            Self::Trash(_) => LinkState::Trashed,
+            Self::Garbage(_) => LinkState::Garbage,
         }
     }
 
@@ -129,8 +129,8 @@ impl Retirement {
             state,
             inode.ino(),
             inode,
-            FileState::Linked,
-            self.file_state(),
+            LinkState::Linked,
+            self.link_state(),
         );
         self.record(state, inode);
     }
@@ -209,7 +209,7 @@ pub(super) fn keep_replaced_content(
             &(id, extent.offset),
             &extent.data(),
         );
-        changes.add(extent, FileState::Trashed);
+        changes.add(extent, LinkState::Trashed);
     }
     let mut copy = InodeUpdate::create(id, Inode::clone(inode));
     copy.nlink = 0;
@@ -239,7 +239,7 @@ pub(crate) fn drop_entries(state: &mut MetaState, ids: &[InodeId]) -> CommandRep
         bytes = bytes.saturating_add(inode.content().map_or(0, |file| file.allocated_bytes));
         remove(state, id, &inode, &entry);
         garbage::insert(state, id, &inode, &GarbageEntry::of(entry));
-        move_references(state, id, &inode, FileState::Trashed, FileState::Garbage);
+        move_references(state, id, &inode, LinkState::Trashed, LinkState::Garbage);
     }
     CommandReply::TrashDropped { files, bytes }
 }
@@ -265,7 +265,7 @@ pub(crate) fn restore(
     state.check_quota(subvolume, Usage { bytes, inodes: 1 })?;
 
     remove(state, id, &inode, &entry);
-    move_references(state, id, &inode, FileState::Trashed, FileState::Linked);
+    move_references(state, id, &inode, LinkState::Trashed, LinkState::Linked);
     conversion::adopt(state, &mut inode, subvolume);
     inode.unlinked_in = None;
     inode.ctime = Timestamp::from_ns(now_ns);

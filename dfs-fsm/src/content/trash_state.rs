@@ -7,7 +7,7 @@ use prost::Message;
 use super::seconds;
 use crate::{
     ApplyError,
-    kv::{Table, TableId, Tables, protobuf_record},
+    kv::{TableId, TableSchema, Tables, protobuf_record},
     namespace::inode::Inode,
 };
 
@@ -38,7 +38,7 @@ protobuf_record!(StoredTrashHeader);
 
 struct TrashHeader;
 
-impl Table for TrashHeader {
+impl TableSchema for TrashHeader {
     const ID: TableId = TableId::TrashHeader;
     type Key = ();
     type Value = Arc<StoredTrashHeader>;

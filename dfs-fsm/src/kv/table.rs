@@ -72,24 +72,24 @@ impl TableId {
 }
 
 /// The types of a table.
-pub(crate) trait Table: 'static {
+pub(crate) trait TableSchema: 'static {
     const ID: TableId;
     type Key: Key;
-    type Value: Record;
+    type Value: TableValue;
 }
 
 /// A stored value: a protobuf message, so that fields can be added. Field 15 is reserved for the
 /// epoch of versioned records.
-pub(crate) trait Record: Sized {
+pub(crate) trait TableValue: Sized {
     fn encode(&self) -> Vec<u8>;
     /// Returns `None` if the bytes are not a valid record.
     fn decode(bytes: &[u8]) -> Option<Self>;
 }
 
-/// Implements [`Record`] for protobuf messages.
+/// Implements [`TableValue`] for protobuf messages.
 macro_rules! protobuf_record {
     ($($type:ty),*) => {$(
-        impl $crate::kv::Record for $type {
+        impl $crate::kv::TableValue for $type {
             fn encode(&self) -> Vec<u8> {
                 prost::Message::encode_to_vec(self)
             }
@@ -105,7 +105,7 @@ pub(crate) use protobuf_record;
 // These are encoded as protobuf's wrapper types, whose only field has the number 1.
 protobuf_record!((), u32, u64, Vec<u8>);
 
-impl<T: Record> Record for std::sync::Arc<T> {
+impl<T: TableValue> TableValue for std::sync::Arc<T> {
     fn encode(&self) -> Vec<u8> {
         T::encode(self)
     }

@@ -5,8 +5,8 @@ use std::{cmp::Ordering, collections::VecDeque, ops::Bound, sync::Arc};
 use imbl::OrdMap;
 
 use super::{
-    Direction, Key, KeyBuffer, MemoryStore, RawBytes, RawRecord, Record, StoreFault, StoreView,
-    Table, TableId, WriteBatch,
+    Direction, Key, KeyBuffer, MemoryStore, RawBytes, RawRecord, StoreFault, StoreView, TableId,
+    TableSchema, TableValue, WriteBatch,
 };
 
 /// A scan first fetches this many records from each layer, because most scans need only one.
@@ -39,39 +39,43 @@ impl Tables {
 
     // Records
 
-    pub(crate) fn get<T: Table>(&self, key: &T::Key) -> Option<T::Value> {
+    pub(crate) fn get<T: TableSchema>(&self, key: &T::Key) -> Option<T::Value> {
         let value = self.get_raw(T::ID, &encode_key(key))?;
         Some(self.decode_value(T::ID, &value))
     }
 
-    pub(crate) fn contains<T: Table>(&self, key: &T::Key) -> bool {
+    pub(crate) fn contains<T: TableSchema>(&self, key: &T::Key) -> bool {
         self.get_raw(T::ID, &encode_key(key)).is_some()
     }
 
-    pub(crate) fn put<T: Table>(&mut self, key: &T::Key, value: &T::Value) {
+    pub(crate) fn put<T: TableSchema>(&mut self, key: &T::Key, value: &T::Value) {
         self.set_raw(T::ID, &encode_key(key), Some(value.encode().into()));
     }
 
     /// Deletes a record if it exists. It does not read the store.
-    pub(crate) fn delete<T: Table>(&mut self, key: &T::Key) {
+    pub(crate) fn delete<T: TableSchema>(&mut self, key: &T::Key) {
         self.set_raw(T::ID, &encode_key(key), None);
     }
 
     /// The records whose key starts with `prefix` and is within `start`, in ascending order. The
     /// prefix is the first components of the key, or `()`. The iterator is not affected by later
     /// changes.
-    pub(crate) fn scan<T: Table>(&self, prefix: &impl Key, start: Bound<&T::Key>) -> TypedScan<T> {
+    pub(crate) fn scan<T: TableSchema>(
+        &self,
+        prefix: &impl Key,
+        start: Bound<&T::Key>,
+    ) -> TypedScan<T> {
         let range = prefix_range(&encode_key(prefix), start.map(encode_key));
         TypedScan::new(self.scan_raw(T::ID, range, Direction::Ascending))
     }
 
     /// All records of a table, in ascending order.
-    pub(crate) fn all<T: Table>(&self) -> TypedScan<T> {
+    pub(crate) fn all<T: TableSchema>(&self) -> TypedScan<T> {
         self.scan::<T>(&(), Bound::Unbounded)
     }
 
     /// The records between two keys.
-    pub(crate) fn range<T: Table>(
+    pub(crate) fn range<T: TableSchema>(
         &self,
         start: Bound<&T::Key>,
         end: Bound<&T::Key>,
@@ -86,7 +90,7 @@ impl Tables {
     /// Reads a whole table.
     pub(crate) fn load_map<T>(&self) -> OrdMap<T::Key, T::Value>
     where
-        T: Table<Key: Ord + Clone, Value: Clone>,
+        T: TableSchema<Key: Ord + Clone, Value: Clone>,
     {
         self.all::<T>().collect()
     }
@@ -97,7 +101,7 @@ impl Tables {
         saved: &OrdMap<T::Key, T::Value>,
         current: &OrdMap<T::Key, T::Value>,
     ) where
-        T: Table<Key: Ord, Value: PartialEq>,
+        T: TableSchema<Key: Ord, Value: PartialEq>,
     {
         if saved.ptr_eq(current) {
             return;
@@ -159,7 +163,7 @@ impl Tables {
         }
     }
 
-    pub(crate) fn decode_value<V: Record>(&self, table: TableId, bytes: &[u8]) -> V {
+    pub(crate) fn decode_value<V: TableValue>(&self, table: TableId, bytes: &[u8]) -> V {
         V::decode(bytes).unwrap_or_else(|| self.invalid(table, "a record cannot be decoded"))
     }
 
@@ -251,7 +255,7 @@ impl<T> TypedScan<T> {
     }
 }
 
-impl<T: Table> Iterator for TypedScan<T> {
+impl<T: TableSchema> Iterator for TypedScan<T> {
     type Item = (T::Key, T::Value);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -413,7 +417,7 @@ mod tests {
 
     struct Sample;
 
-    impl Table for Sample {
+    impl TableSchema for Sample {
         const ID: TableId = TableId::Dentries;
         type Key = (u8, u8);
         type Value = u32;

@@ -7,7 +7,7 @@ use dfs_common::{InodeId, subvolume::SNAPSHOT_DIRECTORY};
 use super::{inode, invalidation};
 use crate::{
     MetaState,
-    kv::{Key, KeyBuffer, Table, TableId},
+    kv::{Key, KeyBuffer, TableId, TableSchema},
     subvolumes::{
         self,
         history::{self, HistoryScope},
@@ -18,7 +18,7 @@ use crate::{
 /// (directory, name) -> inode number. Versioned.
 pub(crate) struct Dentries;
 
-impl Table for Dentries {
+impl TableSchema for Dentries {
     const ID: TableId = TableId::Dentries;
     type Key = DentryKey;
     type Value = u64;

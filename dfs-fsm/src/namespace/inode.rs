@@ -14,7 +14,7 @@ use super::{attr::observed_ctime, dentry::DentryKey};
 use crate::{
     ApplyError, MetaState,
     content::seconds,
-    kv::{Record, Table, TableId},
+    kv::{TableId, TableSchema, TableValue},
     subvolumes::{
         history::HistoryScope,
         view::{self, InodeView},
@@ -24,7 +24,7 @@ use crate::{
 /// Inode number -> inode. Versioned.
 pub(crate) struct Inodes;
 
-impl Table for Inodes {
+impl TableSchema for Inodes {
     const ID: TableId = TableId::Inodes;
     type Key = InodeId;
     type Value = Inode;
@@ -347,7 +347,7 @@ struct StoredXattr {
     value: Vec<u8>,
 }
 
-impl Record for Inode {
+impl TableValue for Inode {
     fn encode(&self) -> Vec<u8> {
         let kind = self.file_kind();
         let kind = STORED_KINDS.iter().position(|stored| *stored == kind);

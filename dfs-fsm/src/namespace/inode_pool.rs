@@ -10,7 +10,7 @@ use prost::Message;
 
 use crate::{
     ApplyError,
-    kv::{Table, TableId, protobuf_record},
+    kv::{TableId, TableSchema, protobuf_record},
 };
 
 /// A restricted credential gets 100,000 numbers per second, so it needs over five years to use up
@@ -21,7 +21,7 @@ const BURST_NS: i64 = 60_000_000_000;
 
 pub(super) struct InodePools;
 
-impl Table for InodePools {
+impl TableSchema for InodePools {
     const ID: TableId = TableId::InodePools;
     type Key = CredentialId;
     type Value = InodePool;

@@ -13,14 +13,14 @@ use super::{
 };
 use crate::{
     MetaState, RefcountUnderflow,
-    kv::{Table, TableId},
+    kv::{TableId, TableSchema},
     subvolumes::{history, view::InodeView},
 };
 
 /// (inode number, directory, name). Versioned.
 pub(crate) struct Links;
 
-impl Table for Links {
+impl TableSchema for Links {
     const ID: TableId = TableId::Links;
     type Key = (InodeId, DentryKey);
     type Value = ();

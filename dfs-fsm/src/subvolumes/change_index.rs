@@ -8,12 +8,12 @@ use std::ops::Bound;
 
 use dfs_common::{SnapshotId, SubvolumeId};
 
-use crate::kv::{Direction, Key, KeyBuffer, Table, TableId, Tables};
+use crate::kv::{Direction, Key, KeyBuffer, TableId, TableSchema, Tables};
 
 /// Change -> the epoch in which the version of the record was written.
 pub(crate) struct ChangeIndex;
 
-impl Table for ChangeIndex {
+impl TableSchema for ChangeIndex {
     const ID: TableId = TableId::ChangeIndex;
     type Key = ChangeKey;
     type Value = u32;

@@ -13,14 +13,14 @@ use crate::{
     ApplyError, MetaState,
     chunks::lifecycle,
     content::extent,
-    kv::{Table, TableId},
+    kv::{TableId, TableSchema},
     namespace::{dentry, inode::Inode, inode_update::InodeUpdate, path},
 };
 
 /// (subvolume, directory) -> the last name that was visited.
 pub(crate) struct ConversionQueue;
 
-impl Table for ConversionQueue {
+impl TableSchema for ConversionQueue {
     const ID: TableId = TableId::ConversionQueue;
     type Key = (SubvolumeId, InodeId);
     type Value = Vec<u8>;

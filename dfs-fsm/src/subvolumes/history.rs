@@ -25,7 +25,7 @@ use super::change_index::{self, ChangeEvent, ChangeKey};
 use crate::{
     MetaState,
     kv::{
-        Direction, Key, KeyBuffer, RawBytes, Record, Table, TableId, Tables, encode_key,
+        Direction, Key, KeyBuffer, RawBytes, TableId, TableSchema, TableValue, Tables, encode_key,
         prefix_range,
     },
 };
@@ -61,7 +61,7 @@ struct EpochField {
 }
 
 /// A record in the history.
-pub(crate) struct HistoricRecord<T: Table> {
+pub(crate) struct HistoricRecord<T: TableSchema> {
     pub(crate) key: T::Key,
     pub(crate) value: T::Value,
     /// The epochs at whose end it was the current version.
@@ -71,7 +71,7 @@ pub(crate) struct HistoricRecord<T: Table> {
 // Changes
 
 /// Adds or replaces a record.
-pub(crate) fn put<T: Table>(
+pub(crate) fn put<T: TableSchema>(
     state: &mut MetaState,
     scope: HistoryScope,
     key: &T::Key,
@@ -89,7 +89,7 @@ pub(crate) fn put<T: Table>(
 }
 
 /// Lists a record that was just added in the change index, if there are snapshots to compare with.
-pub(crate) fn note_added<T: Table>(state: &mut MetaState, scope: HistoryScope, key: &T::Key) {
+pub(crate) fn note_added<T: TableSchema>(state: &mut MetaState, scope: HistoryScope, key: &T::Key) {
     if state.snapshots(scope.subvolume).next().is_some() {
         let epoch = state.subvolumes.epoch();
         let change = ChangeKey::new(
@@ -104,7 +104,7 @@ pub(crate) fn note_added<T: Table>(state: &mut MetaState, scope: HistoryScope, k
 }
 
 /// Deletes a record.
-pub(crate) fn delete<T: Table>(
+pub(crate) fn delete<T: TableSchema>(
     state: &mut MetaState,
     scope: HistoryScope,
     key: &T::Key,
@@ -154,13 +154,13 @@ pub(super) fn forget(tables: &mut Tables, change: &ChangeKey) {
 // Reads
 
 /// The epoch in which the current version of a record was written.
-pub(crate) fn written_in<T: Table>(tables: &Tables, key: &T::Key) -> Option<SnapshotId> {
+pub(crate) fn written_in<T: TableSchema>(tables: &Tables, key: &T::Key) -> Option<SnapshotId> {
     let value = tables.get_raw(T::ID, &encode_key(key))?;
     Some(epoch_of(tables, T::ID, &value))
 }
 
 /// Whether the history has any version of a record.
-pub(crate) fn has_old_version<T: Table>(state: &MetaState, key: &T::Key) -> bool {
+pub(crate) fn has_old_version<T: TableSchema>(state: &MetaState, key: &T::Key) -> bool {
     let has_history = state.subvolumes.has_any_snapshot() || state.is_reclaiming();
     has_history
         && scan::<T>(&state.tables, &encode_key(key), Bound::Unbounded)
@@ -169,7 +169,7 @@ pub(crate) fn has_old_version<T: Table>(state: &MetaState, key: &T::Key) -> bool
 }
 
 /// The version that was retired by `change`, which must be about table `T`.
-pub(super) fn retired<T: Table>(tables: &Tables, change: &ChangeKey) -> (T::Key, T::Value) {
+pub(super) fn retired<T: TableSchema>(tables: &Tables, change: &ChangeKey) -> (T::Key, T::Value) {
     let key = history_key(T::ID, &change.key, change.epoch);
     let Some(value) = tables.get_raw(TableId::History, &key) else {
         tables.invalid(
@@ -185,7 +185,7 @@ pub(super) fn retired<T: Table>(tables: &Tables, change: &ChangeKey) -> (T::Key,
 
 /// The version of a record at the end of `epoch`, and the epoch in which it was written. The result
 /// is only meaningful if a snapshot with that id covers the record, or if `epoch` is the current one.
-pub(crate) fn version_at<T: Table>(
+pub(crate) fn version_at<T: TableSchema>(
     tables: &Tables,
     epoch: SnapshotId,
     key: &T::Key,
@@ -205,7 +205,7 @@ pub(crate) fn version_at<T: Table>(
 }
 
 /// The version of a record that a snapshot contains.
-pub(crate) fn get_at<T: Table>(
+pub(crate) fn get_at<T: TableSchema>(
     tables: &Tables,
     snapshot: SnapshotId,
     key: &T::Key,
@@ -215,7 +215,7 @@ pub(crate) fn get_at<T: Table>(
 
 /// The records of a snapshot whose keys start with `prefix`, from `start` (inclusive) on. It also
 /// visits the other versions in that range.
-pub(crate) fn scan_at<T: Table<Key: Ord + Send, Value: Send>>(
+pub(crate) fn scan_at<T: TableSchema<Key: Ord + Send, Value: Send>>(
     tables: &Tables,
     snapshot: SnapshotId,
     prefix: &dfs_common::InodeId,
@@ -250,12 +250,14 @@ pub(crate) fn scan_at<T: Table<Key: Ord + Send, Value: Send>>(
 }
 
 /// The whole history of a table.
-pub(crate) fn all<T: Table>(tables: &Tables) -> impl Iterator<Item = HistoricRecord<T>> + use<T> {
+pub(crate) fn all<T: TableSchema>(
+    tables: &Tables,
+) -> impl Iterator<Item = HistoricRecord<T>> + use<T> {
     scan::<T>(tables, &[], Bound::Unbounded)
 }
 
 /// The history of the keys that start with `prefix`. `start` is a key of the history.
-fn scan<T: Table>(
+fn scan<T: TableSchema>(
     tables: &Tables,
     prefix: &[u8],
     start: Bound<KeyBuffer>,

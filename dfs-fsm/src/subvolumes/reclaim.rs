@@ -14,10 +14,10 @@ use super::{
     history,
 };
 use crate::{
-    ApplyError, FileExtent, FileState, MetaState,
+    ApplyError, FileExtent, LinkState, MetaState,
     chunks::refcount::{self, RefcountChanges},
     content::extent::Extents,
-    kv::{Table, TableId, Tables, encode_key, protobuf_record},
+    kv::{TableId, TableSchema, Tables, encode_key, protobuf_record},
 };
 
 /// [`exclusive_bytes`] tracks at most this many chunks that have several references.
@@ -26,7 +26,7 @@ const SHARED_CHUNKS_MAX: usize = 100_000;
 /// Deleted snapshot -> the progress of its reclaim.
 pub(super) struct ReclaimQueue;
 
-impl Table for ReclaimQueue {
+impl TableSchema for ReclaimQueue {
     const ID: TableId = TableId::ReclaimQueue;
     type Key = SnapshotId;
     type Value = ReclaimTask;
@@ -120,7 +120,7 @@ fn drop_if_unneeded(
         return;
     }
     if let Some(extent) = retired_extent(state, change) {
-        references.remove(extent, FileState::Snapshot);
+        references.remove(extent, LinkState::Snapshot);
     }
     let tables = &mut state.tables;
     tables.delete::<ChangeIndex>(change);
@@ -155,7 +155,7 @@ pub(crate) fn exclusive_bytes(state: &MetaState, id: SnapshotId) -> u64 {
         if oldest == Some(id)
             && let Some(extent) = retired_extent(state, &change)
             && let Some(chunk) = state.chunk(extent.chunk)
-            && chunk.refs() == u64::from(chunk.refs_from(FileState::Snapshot))
+            && chunk.refs() == u64::from(chunk.refs_from(LinkState::Snapshot))
         {
             let count = seen.remove(&extent.chunk).unwrap_or(0) + 1;
             if count == chunk.refs() {

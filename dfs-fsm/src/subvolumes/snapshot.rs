@@ -9,11 +9,11 @@ use dfs_common::{
 use dfs_proto::v1;
 use prost::Message;
 
-use crate::kv::{Record, Table, TableId};
+use crate::kv::{TableId, TableSchema, TableValue};
 
 pub(super) struct Snapshots;
 
-impl Table for Snapshots {
+impl TableSchema for Snapshots {
     const ID: TableId = TableId::Snapshots;
     type Key = (SubvolumeId, SnapshotId);
     type Value = Arc<SnapshotRecord>;
@@ -64,7 +64,7 @@ struct StoredSnapshot {
     token: u64,
 }
 
-impl Record for SnapshotRecord {
+impl TableValue for SnapshotRecord {
     fn encode(&self) -> Vec<u8> {
         let period = STORED_PERIODS
             .iter()

@@ -7,11 +7,11 @@ use dfs_common::{
 use dfs_proto::v1;
 use prost::Message;
 
-use crate::kv::{Record, Table, TableId};
+use crate::kv::{TableId, TableSchema, TableValue};
 
 pub(super) struct Subvolumes;
 
-impl Table for Subvolumes {
+impl TableSchema for Subvolumes {
     const ID: TableId = TableId::Subvolumes;
     type Key = SubvolumeId;
     type Value = Subvolume;
@@ -70,7 +70,7 @@ struct StoredSubvolume {
     snapshots_changed_ns: i64,
 }
 
-impl Record for Subvolume {
+impl TableValue for Subvolume {
     fn encode(&self) -> Vec<u8> {
         let stored = StoredSubvolume {
             id: self.id.0,

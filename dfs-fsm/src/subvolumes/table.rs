@@ -14,7 +14,7 @@ use super::{
     snapshot::{SnapshotRecord, Snapshots},
     subvolume::{Subvolume, Subvolumes},
 };
-use crate::kv::{Table, TableId, Tables, protobuf_record};
+use crate::kv::{TableId, TableSchema, Tables, protobuf_record};
 
 /// All subvolumes, snapshots and pending reclaims. It checks no rules; `change` does.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ protobuf_record!(StoredSubvolumeHeader);
 
 struct SubvolumeHeader;
 
-impl Table for SubvolumeHeader {
+impl TableSchema for SubvolumeHeader {
     const ID: TableId = TableId::SubvolumeHeader;
     type Key = ();
     type Value = StoredSubvolumeHeader;

@@ -13,8 +13,8 @@ use dfs_common::{
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
-    ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, FileState, FsOp,
-    InvalidEdit, Invalidation, TrashReason,
+    ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, FsOp, InvalidEdit,
+    Invalidation, LinkState, TrashReason,
     kv::{Direction, KeyRange, MemoryStore, RawBytes, RawRecord, StoreFault, StoreView, TableId},
 };
 
@@ -314,7 +314,7 @@ fn unlinked_file_stays_writable_until_released() {
     let file = appending(FileCommit::new(ino), &[stored(2, &[1, 2])]);
     let attr = fixture.attr(s, commit(file));
     assert_eq!((attr.kind, attr.nlink, attr.size), (FileKind::File, 0, 200));
-    assert_eq!(fixture.state.file_state(ino), Some(FileState::Garbage));
+    assert_eq!(fixture.state.link_state(ino), Some(LinkState::Garbage));
     assert_eq!(fixture.state.files(None).collect::<Vec<_>>(), [ino]);
     assert_eq!(fixture.state.counters().garbage_bytes, 200);
     assert_eq!(fixture.code(s, link(ino, ROOT, "g")), ErrorCode::NotFound);

@@ -13,7 +13,7 @@ use dfs_common::{
 use proptest::{prelude::*, sample::Index};
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{Command, FileExtent, FileState, FsOp};
+use crate::{Command, FileExtent, FsOp, LinkState};
 
 /// The value of a byte.
 type Value = u32;
@@ -106,7 +106,7 @@ fn step_strategy() -> impl Strategy<Value = Step> {
 struct ModelFile {
     bytes: Vec<Value>,
     data_version: u64,
-    state: FileState,
+    state: LinkState,
 }
 
 struct ContentModel {
@@ -146,7 +146,7 @@ impl ContentModel {
     }
 
     /// Picks a file and changes its state, if it is in the state `from`.
-    fn transition(&mut self, index: Index, from: FileState, to: FileState) -> Option<InodeId> {
+    fn transition(&mut self, index: Index, from: LinkState, to: LinkState) -> Option<InodeId> {
         let ino = self.pick(index);
         let file = self.files.get_mut(&ino).filter(|file| file.state == from)?;
         file.state = to;
@@ -183,13 +183,13 @@ impl ContentModel {
             Step::Edit(file, ref edits) => self.commit(FileCommit::new(self.pick(file)), edits),
             Step::Replace(file, ref edits) => self.replace(self.pick(file), edits),
             Step::Unlink(file) => {
-                if let Some(ino) = self.transition(file, FileState::Linked, FileState::Trashed) {
+                if let Some(ino) = self.transition(file, LinkState::Linked, LinkState::Trashed) {
                     self.fixture
                         .ok(self.session, unlink(ROOT, &ino.to_string()));
                 }
             }
             Step::Restore(file) => {
-                if let Some(id) = self.transition(file, FileState::Trashed, FileState::Linked) {
+                if let Some(id) = self.transition(file, LinkState::Trashed, LinkState::Linked) {
                     let name = id.to_string().into_bytes();
                     self.fixture.ok(
                         self.session,
@@ -202,7 +202,7 @@ impl ContentModel {
                 }
             }
             Step::DropTrash(file) => {
-                if let Some(id) = self.transition(file, FileState::Trashed, FileState::Garbage) {
+                if let Some(id) = self.transition(file, LinkState::Trashed, LinkState::Garbage) {
                     self.fixture.must(Command::DropTrash { ids: vec![id] });
                 }
             }
@@ -210,7 +210,7 @@ impl ContentModel {
                 let inodes = self.files.keys().copied().collect();
                 self.fixture.must(Command::ReleaseInodes { inodes });
                 self.files
-                    .retain(|_, file| file.state != FileState::Garbage);
+                    .retain(|_, file| file.state != LinkState::Garbage);
             }
             Step::PlanCompaction { file, offset } => self.plan_compaction(self.pick(file), offset),
             Step::Compact(_) if self.plans.is_empty() => {}
@@ -227,7 +227,7 @@ impl ContentModel {
         let file = ModelFile {
             bytes: Vec::new(),
             data_version: 0,
-            state: FileState::Linked,
+            state: LinkState::Linked,
         };
         self.files.insert(ino, file);
         self.commit(creating(ino, ROOT, &ino.to_string()), edits);
@@ -243,11 +243,11 @@ impl ContentModel {
             },
             edits,
         );
-        if !old.bytes.is_empty() && old.state != FileState::Garbage {
+        if !old.bytes.is_empty() && old.state != LinkState::Garbage {
             self.files.insert(
                 trash_id,
                 ModelFile {
-                    state: FileState::Trashed,
+                    state: LinkState::Trashed,
                     ..old
                 },
             );
@@ -384,7 +384,7 @@ impl ContentModel {
             prop_assert_eq!(&self.read(ino, attr.size), &file.bytes, "file {}", ino);
             prop_assert_eq!(attr.allocated_bytes, allocated as u64);
             prop_assert_eq!(attr.data_version, file.data_version);
-            prop_assert_eq!(state.file_state(ino), Some(file.state));
+            prop_assert_eq!(state.link_state(ino), Some(file.state));
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use dfs_common::{
 };
 
 use super::fixture::CHUNK_SIZE;
-use crate::{AdminState, Command, FileState, FsOp, RebalanceChange, TrashReason};
+use crate::{AdminState, Command, FsOp, LinkState, RebalanceChange, TrashReason};
 
 type Ino = u64;
 type Name = Vec<u8>;
@@ -97,7 +97,7 @@ impl Model {
             }
             Command::ReleaseInodes { inodes } => {
                 for ino in inodes {
-                    if self.file_state(ino.0) == Some(FileState::Garbage) {
+                    if self.link_state(ino.0) == Some(LinkState::Garbage) {
                         self.inodes.remove(&ino.0);
                     }
                 }
@@ -189,12 +189,12 @@ impl Model {
             .count()
     }
 
-    pub(super) fn file_state(&self, ino: Ino) -> Option<FileState> {
+    pub(super) fn link_state(&self, ino: Ino) -> Option<LinkState> {
         match self.inodes.get(&ino)? {
             ModelInode::Directory => None,
-            _ if self.nlink(ino) > 0 => Some(FileState::Linked),
-            _ if self.trash.contains_key(&ino) => Some(FileState::Trashed),
-            _ => Some(FileState::Garbage),
+            _ if self.nlink(ino) > 0 => Some(LinkState::Linked),
+            _ if self.trash.contains_key(&ino) => Some(LinkState::Trashed),
+            _ => Some(LinkState::Garbage),
         }
     }
 
@@ -459,12 +459,12 @@ impl Model {
         }
     }
 
-    /// The number of references to a chunk, indexed by [`FileState`].
+    /// The number of references to a chunk, indexed by [`LinkState`].
     pub(super) fn refs(&self, chunk: u8) -> [u32; 4] {
         let mut refs = [0; 4];
         for &ino in self.inodes.keys() {
             for _ in self.content(ino).iter().filter(|other| **other == chunk) {
-                refs[self.file_state(ino).expect("a file") as usize] += 1;
+                refs[self.link_state(ino).expect("a file") as usize] += 1;
             }
         }
         refs

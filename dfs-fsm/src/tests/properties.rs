@@ -391,7 +391,7 @@ impl History {
                 "inode {}",
                 ino
             );
-            prop_assert_eq!(state.file_state(ino), self.model.file_state(number));
+            prop_assert_eq!(state.link_state(ino), self.model.link_state(number));
             prop_assert_eq!(self.fixture.content(ino), self.model.content(number));
             if attr.kind != FileKind::Directory {
                 continue;

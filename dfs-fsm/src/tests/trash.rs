@@ -4,7 +4,7 @@ use dfs_common::{ErrorCode, InodeId, SetAttr};
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
-    Command, CommandReply, FileState, FsOp, MetaState, TrashReason, content::trash::TrashCursor,
+    Command, CommandReply, FsOp, LinkState, MetaState, TrashReason, content::trash::TrashCursor,
 };
 
 const SECOND_NS: i64 = 1_000_000_000;
@@ -256,7 +256,7 @@ fn trash_entry_includes_writes_after_the_unlink() {
         )),
     );
     fixture.must(Command::ReleaseInodes { inodes: vec![ino] });
-    assert_eq!(fixture.state.file_state(ino), Some(FileState::Trashed));
+    assert_eq!(fixture.state.link_state(ino), Some(LinkState::Trashed));
     assert_eq!(fixture.state.counters().trash_bytes, 200);
     assert_eq!(fixture.attr(s, restore(ino, ROOT, "f")).size, 200);
 }

@@ -6,7 +6,7 @@ use dfs_common::{
     layout::{FILE_SIZE_MAX, LAYOUT_BATCH_FILES_MAX, Replicas},
     node::NodeState,
 };
-use dfs_fsm::{ApplyError, FileLayout, LAYOUT_EXTENTS_MAX, MetaState};
+use dfs_fsm::{ApplyError, LAYOUT_EXTENTS_MAX, LayoutWithAttr, MetaState};
 use dfs_proto::{
     convert::{self, NodeAddress, capability_to_wire, layout_to_wire, replicas_to_wire},
     status::RpcError,
@@ -100,7 +100,7 @@ pub(super) async fn handle_get_layouts(
     }
     let capabilities = CallerCapabilities::new(service, caller);
     let mut files = Vec::with_capacity(layouts.len());
-    for FileLayout { attr, mut layout } in layouts {
+    for LayoutWithAttr { attr, mut layout } in layouts {
         for chunk in &mut layout.chunks {
             chunk.capability = capabilities.issue_read(chunk.id);
         }
@@ -117,7 +117,7 @@ pub(super) async fn handle_get_layouts(
 
 /// Returns the complete layout of `ino` if it is a file with few extents. `GetLayout` reports the
 /// error when the client opens any other inode.
-fn read_small_layout(state: &MetaState, ino: InodeId) -> Option<FileLayout> {
+fn read_small_layout(state: &MetaState, ino: InodeId) -> Option<LayoutWithAttr> {
     let mut file = state.layout(ino, 0, BATCH_FILE_EXTENTS_MAX).ok()?;
     for chunk in &mut file.layout.chunks {
         sort_healthiest_first(state, &mut chunk.replicas);
@@ -147,7 +147,7 @@ fn read_layout(
         0 => LAYOUT_EXTENTS_MAX,
         limit => limit,
     };
-    let FileLayout { attr, mut layout } = state.layout(ino, request.offset, limit)?;
+    let LayoutWithAttr { attr, mut layout } = state.layout(ino, request.offset, limit)?;
     for chunk in &mut layout.chunks {
         sort_healthiest_first(state, &mut chunk.replicas);
     }

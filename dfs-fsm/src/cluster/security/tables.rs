@@ -7,12 +7,12 @@ use dfs_proto::v1;
 use prost::Message;
 
 use super::{ClusterKeys, CredentialRecord, Sha256Digest, TokenRecord};
-use crate::kv::{Record, Table, TableId};
+use crate::kv::{TableId, TableSchema, TableValue};
 
 /// Has one record once the state is seeded.
 pub(super) struct Keys;
 
-impl Table for Keys {
+impl TableSchema for Keys {
     const ID: TableId = TableId::ClusterKeys;
     type Key = ();
     type Value = Arc<ClusterKeys>;
@@ -21,15 +21,15 @@ impl Table for Keys {
 /// The join tokens by the hash of their secret.
 pub(super) struct Tokens;
 
-impl Table for Tokens {
+impl TableSchema for Tokens {
     const ID: TableId = TableId::Tokens;
     type Key = Sha256Digest;
     type Value = Arc<TokenRecord>;
 }
 
-pub(super) struct Credentials;
+pub(super) struct CredentialTable;
 
-impl Table for Credentials {
+impl TableSchema for CredentialTable {
     const ID: TableId = TableId::Credentials;
     type Key = CredentialId;
     type Value = Arc<CredentialRecord>;
@@ -37,13 +37,13 @@ impl Table for Credentials {
 
 pub(super) struct RevokedCredentials;
 
-impl Table for RevokedCredentials {
+impl TableSchema for RevokedCredentials {
     const ID: TableId = TableId::RevokedCredentials;
     type Key = CredentialId;
     type Value = ();
 }
 
-impl Record for ClusterKeys {
+impl TableValue for ClusterKeys {
     fn encode(&self) -> Vec<u8> {
         v1::TrustBundle::from(self).encode_to_vec()
     }
@@ -54,7 +54,7 @@ impl Record for ClusterKeys {
     }
 }
 
-impl Record for TokenRecord {
+impl TableValue for TokenRecord {
     fn encode(&self) -> Vec<u8> {
         v1::TokenRecord::from(self).encode_to_vec()
     }
@@ -64,7 +64,7 @@ impl Record for TokenRecord {
     }
 }
 
-impl Record for CredentialRecord {
+impl TableValue for CredentialRecord {
     fn encode(&self) -> Vec<u8> {
         v1::LogCredential::from(self).encode_to_vec()
     }

@@ -6,13 +6,13 @@ use dfs_common::{InodeId, SubvolumeId};
 
 use crate::{
     MetaState,
-    kv::{Table, TableId},
+    kv::{TableId, TableSchema},
 };
 
 /// Index: (the inode's subvolume, time of entry, id). Each subvolume has its own retention.
 pub(crate) struct TrashByAge;
 
-impl Table for TrashByAge {
+impl TableSchema for TrashByAge {
     const ID: TableId = TableId::TrashByAge;
     type Key = (SubvolumeId, i64, InodeId);
     type Value = ();

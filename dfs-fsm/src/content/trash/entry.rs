@@ -5,12 +5,12 @@ use std::sync::Arc;
 use dfs_common::InodeId;
 use prost::Message;
 
-use crate::kv::{Record, Table, TableId};
+use crate::kv::{TableId, TableSchema, TableValue};
 
 /// The number of the unlinked inode, which is the id of the entry -> entry.
 pub(crate) struct Trash;
 
-impl Table for Trash {
+impl TableSchema for Trash {
     const ID: TableId = TableId::Trash;
     type Key = InodeId;
     type Value = TrashEntry;
@@ -55,7 +55,7 @@ struct StoredTrashEntry {
     at_ns: i64,
 }
 
-impl Record for TrashEntry {
+impl TableValue for TrashEntry {
     fn encode(&self) -> Vec<u8> {
         let stored = StoredTrashEntry {
             ino: self.ino.0,

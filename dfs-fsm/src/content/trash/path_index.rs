@@ -7,13 +7,13 @@ use dfs_common::InodeId;
 use super::TrashEntry;
 use crate::{
     MetaState,
-    kv::{Key, KeyBuffer, Table, TableId},
+    kv::{Key, KeyBuffer, TableId, TableSchema},
 };
 
 /// Index: (path, time of entry, id).
 pub(crate) struct TrashByPath;
 
-impl Table for TrashByPath {
+impl TableSchema for TrashByPath {
     const ID: TableId = TableId::TrashByPath;
     type Key = TrashCursor;
     type Value = ();

@@ -18,7 +18,7 @@ use dfs_common::{
     ChunkRef, InodeId, SubvolumeId, UploadId, credential::Capability, layout::Replicas,
     redundancy::RedundancyLevel,
 };
-use dfs_fsm::{FileExtent, FileState, MetaState, codec::index_chunks};
+use dfs_fsm::{FileExtent, LinkState, MetaState, codec::index_chunks};
 
 use super::policy::{self, WindowExtent};
 use crate::leader::{

@@ -912,7 +912,7 @@ fn may_share(credential: &Credential, reservation: &NameReservation) -> bool {
 }
 
 fn is_live(metadata: &MetaState, reservation: &NameReservation) -> bool {
-    metadata.file_state(reservation.ino).is_none()
+    metadata.link_state(reservation.ino).is_none()
 }
 
 fn subvolume_id(metadata: &MetaState, dir: InodeId) -> SubvolumeId {

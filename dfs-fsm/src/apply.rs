@@ -1,79 +1,84 @@
-//! Dispatches commands to the components.
+//! Dispatches commands to the operations, and estimates their cost.
 
 use dfs_common::{
-    ErrorCode, SessionId,
+    ErrorCode, InodeId, SessionId,
     commit::{Edit, FileCommit},
 };
 
 use crate::{
-    AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, EventKind, FsOp,
-    Invalidation, MetaState, SubvolumeChange,
-    chunks::{lifecycle, pending_delete, replication},
-    cluster,
-    content::{commit, compact, garbage, trash},
-    namespace::{
-        self,
+    command::{ApplyResult, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange},
+    core_state::CoreState,
+    error::ApplyError,
+    invalidation::Invalidation,
+    operations::{
+        admin,
         attr::{self, XattrMode},
-        dentry,
+        chunks, cluster, commit, compact,
         entries::{self, NewEntry},
+        garbage, node,
         rename::{self, EntryRef, RenameMode},
+        subvolume_change, trash,
     },
-    subvolumes,
+    query::{
+        access::{AccessChecker, ReachCache},
+        dentry, extent, inode,
+    },
+    records::{EventKind, RegistrationRequest},
 };
 
 /// The number of records that a batch can change in a few milliseconds.
 const INEXPENSIVE_RECORDS_MAX: u64 = 500;
 
 pub(crate) fn apply_batch(
-    state: &mut MetaState,
+    state: &mut CoreState,
     batch: &CommandBatch,
     mut on_change: impl FnMut(Option<SessionId>, Invalidation),
 ) -> Vec<ApplyResult> {
     let mut outcomes = Vec::with_capacity(batch.commands.len());
     for command in &batch.commands {
-        let was_halted = state.gc_halt().is_some();
+        let was_halted = state.chunks().gc_halt().is_some();
         outcomes.push(apply_command(state, batch.now_ns, command));
-        if !was_halted && let Some(cause) = state.gc_halt() {
+        if !was_halted && let Some(cause) = state.chunks().gc_halt() {
             let reason = cause.to_string();
             let event = EventKind::GcHalted { reason };
-            state.cluster.record_event(batch.now_ns, event);
+            state.cluster_mut().record_event(batch.now_ns, event);
         }
         let session = match command {
             Command::Mutate { session, .. } => Some(*session),
             _ => None,
         };
-        for invalidation in state.invalidations.drain(..) {
+        for invalidation in state.drain_invalidations() {
             on_change(session, invalidation);
         }
     }
     outcomes
 }
 
-fn apply_command(state: &mut MetaState, now_ns: i64, command: &Command) -> ApplyResult {
+fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> ApplyResult {
     match command {
         Command::InitCluster {
             cluster_id,
             settings,
         } => cluster::init_cluster(state, now_ns, *cluster_id, *settings),
         Command::SetFeatureVersion { version } => {
-            state.cluster.raise_feature_version(*version);
+            state.cluster_mut().raise_feature_version(*version);
             Ok(CommandReply::Done)
         }
-        Command::SetRepairLimits { limits } => state.cluster.set_repair_limits(*limits),
+        Command::SetRepairLimits { limits } => state.cluster_mut().set_repair_limits(*limits),
         Command::OpenSession {
             client_id,
             description,
             credential,
         } => state
-            .cluster
+            .cluster_mut()
             .open_session(now_ns, *client_id, description, credential),
         Command::CloseSession { session } => {
-            state.cluster.sessions_mut().remove(*session);
+            state.cluster_mut().sessions_mut().remove(*session);
             Ok(CommandReply::Done)
         }
         Command::ExpireSessions { sessions } => {
             for session in sessions {
-                state.cluster.sessions_mut().remove(*session);
+                state.cluster_mut().sessions_mut().remove(*session);
             }
             Ok(CommandReply::Done)
         }
@@ -82,7 +87,7 @@ fn apply_command(state: &mut MetaState, now_ns: i64, command: &Command) -> Apply
             seq,
             acked,
             op,
-        } => cluster::session::mutate(state, now_ns, *session, *seq, *acked, op),
+        } => mutate(state, now_ns, *session, *seq, *acked, op),
         Command::RegisterNode {
             uuid,
             name,
@@ -91,7 +96,7 @@ fn apply_command(state: &mut MetaState, now_ns: i64, command: &Command) -> Apply
             capacity_bytes,
             incarnation,
         } => {
-            let registration = cluster::node::RegistrationRequest {
+            let registration = RegistrationRequest {
                 uuid: *uuid,
                 name,
                 address,
@@ -99,42 +104,36 @@ fn apply_command(state: &mut MetaState, now_ns: i64, command: &Command) -> Apply
                 capacity_bytes: *capacity_bytes,
                 incarnation: *incarnation,
             };
-            cluster::node::register(state, now_ns, &registration)
+            node::register(state, now_ns, &registration)
         }
         Command::DeregisterNode { node, incarnation } => {
-            cluster::node::deregister(state, now_ns, *node, *incarnation)
+            node::deregister(state, now_ns, *node, *incarnation)
         }
         Command::SetNodeHealth { node, health, from } => {
-            cluster::node::set_health(state, now_ns, *node, *health, *from)
+            node::set_health(state, now_ns, *node, *health, *from)
         }
         Command::RecordEvents { events } => {
-            state.cluster.record_events(now_ns, events);
+            state.cluster_mut().record_events(now_ns, events);
             Ok(CommandReply::Done)
         }
         Command::Rebalance { change } => {
-            state.cluster.change_rebalance(now_ns, change);
+            state.cluster_mut().change_rebalance(now_ns, change);
             Ok(CommandReply::Done)
         }
-        Command::FinishRestore => state.cluster.finish_restore(),
-        Command::Security(change) => state.cluster.change_security(now_ns, change),
-        Command::Administer { node, action } => {
-            cluster::admin::administer(state, now_ns, *node, *action)
-        }
+        Command::FinishRestore => state.cluster_mut().finish_restore(),
+        Command::Security(change) => state.cluster_mut().change_security(now_ns, change),
+        Command::Administer { node, action } => admin::administer(state, now_ns, *node, *action),
         Command::SetReplication {
             replication,
             write_quorum,
-        } => replication::set_replication(state, now_ns, *replication, *write_quorum),
-        Command::ReplicasAdded { replicas } => Ok(lifecycle::replicas_added(state, replicas)),
-        Command::ReplicasLost { node, chunks } => {
-            Ok(lifecycle::replicas_lost(state, *node, chunks))
-        }
-        Command::ForgetReplicas { node } => lifecycle::forget_replicas(state, *node),
+        } => cluster::set_replication(state, now_ns, *replication, *write_quorum),
+        Command::ReplicasAdded { replicas } => Ok(chunks::replicas_added(state, replicas)),
+        Command::ReplicasLost { node, chunks } => Ok(chunks::replicas_lost(state, *node, chunks)),
+        Command::ForgetReplicas { node } => chunks::forget_replicas(state, *node),
         Command::ConfirmDeleted { node, chunks } => {
-            Ok(pending_delete::confirm_deleted(state, *node, chunks))
+            Ok(chunks::confirm_deleted(state, *node, chunks))
         }
-        Command::DeleteOrphans { node, chunks } => {
-            pending_delete::delete_orphans(state, *node, chunks)
-        }
+        Command::DeleteOrphans { node, chunks } => chunks::delete_orphans(state, *node, chunks),
         Command::ReleaseInodes { inodes } => garbage::release(state, now_ns, inodes),
         Command::Compact {
             ino,
@@ -142,28 +141,29 @@ fn apply_command(state: &mut MetaState, now_ns: i64, command: &Command) -> Apply
             sources,
         } => compact::compact(state, *ino, chunk, sources),
         Command::SetTrashRetention { retention_ns } => {
-            state.trash.set_retention(*retention_ns)?;
+            state.trash_mut().set_retention(*retention_ns)?;
             Ok(CommandReply::Done)
         }
         Command::DropTrash { ids } => Ok(trash::drop_entries(state, ids)),
         Command::NoteBackup => {
-            state.trash.note_backup(now_ns);
+            state.trash_mut().note_backup(now_ns);
             Ok(CommandReply::Done)
         }
-        Command::Subvolume(change) => subvolumes::change::apply(state, now_ns, change),
+        Command::Subvolume(change) => subvolume_change::apply(state, now_ns, change),
     }
 }
 
 /// Authorizes and runs one client operation. It either takes effect completely, or changes nothing.
 pub(crate) fn run_operation(
-    state: &mut MetaState,
+    state: &mut CoreState,
     now_ns: i64,
     session: SessionId,
     op: &FsOp,
 ) -> ApplyResult {
-    match state.restricted_credential(session) {
+    match state.cluster().sessions().restricted_credential(session) {
         Some(credential) => {
-            let op = AccessChecker::new(state, credential).authorize(op)?;
+            let op = AccessChecker::with_cache(state, credential, ReachCache::default())
+                .authorize(op)?;
             run_authorized(state, now_ns, session, &op)
         }
         None => run_authorized(state, now_ns, session, op),
@@ -171,13 +171,13 @@ pub(crate) fn run_operation(
 }
 
 fn run_authorized(
-    state: &mut MetaState,
+    state: &mut CoreState,
     now_ns: i64,
     session: SessionId,
     op: &FsOp,
 ) -> ApplyResult {
     match op {
-        FsOp::LeaseInodes { count } => namespace::lease_inodes(state, now_ns, session, *count),
+        FsOp::LeaseInodes { count } => commit::lease_inodes(state, now_ns, session, *count),
         FsOp::Commit { files } => commit::commit_files(state, now_ns, session, files),
         FsOp::Seal { inodes } => commit::seal(state, session, inodes),
         FsOp::Mkdir {
@@ -284,7 +284,7 @@ fn run_authorized(
     }
 }
 
-pub(crate) fn is_expensive(state: &MetaState, batch: &CommandBatch) -> bool {
+pub(crate) fn is_expensive(state: &CoreState, batch: &CommandBatch) -> bool {
     bounded_sum(batch.commands.iter().map(|command| cost(state, command))) > INEXPENSIVE_RECORDS_MAX
 }
 
@@ -301,7 +301,7 @@ fn bounded_sum(costs: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// Estimates how many files, extents and chunks a command changes.
-fn cost(state: &MetaState, command: &Command) -> u64 {
+fn cost(state: &CoreState, command: &Command) -> u64 {
     match command {
         Command::ForgetReplicas { .. }
         | Command::Subvolume(
@@ -310,7 +310,7 @@ fn cost(state: &MetaState, command: &Command) -> u64 {
             | SubvolumeChange::Reclaim,
         ) => u64::MAX,
         Command::ReleaseInodes { inodes } | Command::DropTrash { ids: inodes } => {
-            bounded_sum(inodes.iter().map(|ino| state.release_cost(*ino)))
+            bounded_sum(inodes.iter().map(|ino| release_cost(state, *ino)))
         }
         Command::ReplicasAdded { replicas } => replicas.len() as u64,
         Command::ReplicasLost { chunks, .. }
@@ -322,35 +322,75 @@ fn cost(state: &MetaState, command: &Command) -> u64 {
     }
 }
 
-fn operation_cost(state: &MetaState, op: &FsOp) -> u64 {
+fn operation_cost(state: &CoreState, op: &FsOp) -> u64 {
     match op {
         FsOp::Unlink { parent, name }
         | FsOp::Rename {
             new_parent: parent,
             new_name: name,
             ..
-        } => 1 + dentry::get(state, *parent, name).map_or(0, |ino| state.extent_count(ino)),
-        FsOp::Restore { id, .. } => 1 + state.extent_count(*id),
+        } => 1 + dentry::get(state, *parent, name).map_or(0, |ino| extent::count(state, ino)),
+        FsOp::Restore { id, .. } => 1 + extent::count(state, *id),
         // It looks for the subvolumes in the tree.
-        FsOp::RemoveTree { .. } => state.subvolumes.len() as u64,
+        FsOp::RemoveTree { .. } => state.subvolumes().len() as u64,
         FsOp::Seal { inodes } => inodes.len() as u64,
         FsOp::Commit { files } => bounded_sum(files.iter().map(|file| commit_cost(state, file))),
         _ => 1,
     }
 }
 
-fn commit_cost(state: &MetaState, commit: &FileCommit) -> u64 {
+fn commit_cost(state: &CoreState, commit: &FileCommit) -> u64 {
     let edits = commit.edits.iter().map(|edit| match *edit {
         Edit::Write(_) | Edit::Append(_) | Edit::Extend { .. } => 1,
-        Edit::Truncate { .. } | Edit::PunchHole { .. } => 1 + state.extent_count(commit.ino),
+        Edit::Truncate { .. } | Edit::PunchHole { .. } => 1 + extent::count(state, commit.ino),
         Edit::Copy { source, .. } => {
-            1 + state.extent_count(source) + state.extent_count(commit.ino)
+            1 + extent::count(state, source) + extent::count(state, commit.ino)
         }
     });
     let replaced = if commit.replace && commit.create.is_none() {
-        state.extent_count(commit.ino)
+        extent::count(state, commit.ino)
     } else {
         0
     };
     bounded_sum(edits.chain([1, replaced, commit.chunks.len() as u64]))
+}
+
+pub(crate) fn release_cost(state: &CoreState, ino: InodeId) -> u64 {
+    let Some(inode) = inode::get(state, ino) else {
+        return 1;
+    };
+    match inode.content() {
+        Some(content) => 1 + content.extents,
+        // The size of a directory is not stored. One command releases a step for all trees.
+        None => {
+            1 + dentry::list(state, ino, b"")
+                .take(state.limits().step)
+                .count() as u64
+        }
+    }
+}
+
+/// Runs one client operation exactly once.
+///
+/// Retryable errors are not cached: they changed nothing, and the client retries with the same
+/// sequence number.
+fn mutate(
+    state: &mut CoreState,
+    now_ns: i64,
+    id: SessionId,
+    seq: u64,
+    acked: u64,
+    op: &FsOp,
+) -> ApplyResult {
+    let session = state.cluster_mut().sessions_mut().get_mut(id);
+    let session = session.ok_or(ApplyError::SessionExpired { session: id })?;
+    if let Some(outcome) = session.begin_request(seq, acked)? {
+        return outcome.clone();
+    }
+    let outcome = run_operation(state, now_ns, id, op);
+    let is_retryable = matches!(&outcome, Err(error) if error.code().is_retryable());
+    if !is_retryable && let Some(session) = state.cluster_mut().sessions_mut().get_mut(id) {
+        session.finish_request(seq, outcome.clone());
+    }
+    outcome
 }

@@ -5,27 +5,29 @@
 //! is an error, because a node that skipped it would diverge from the others.
 
 mod op;
-mod security;
-mod subvolume;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
 use dfs_common::{
-    ChunkId, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SessionId, Uuid,
-    node::{NodeLiveness, NodeState},
+    ChunkId, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId,
+    Uuid,
 };
 use dfs_proto::{
-    convert::{self, id_bytes},
+    convert::{
+        self, id_bytes,
+        security::credential_id,
+        subvolume::{snapshot_period, snapshot_period_to_wire},
+    },
     status::RpcError,
-    v1::{self, log_administer::Action, log_command::Kind},
+    v1::{self, log_administer::Action, log_command::Kind, log_subvolume::Change},
 };
-use prost::{Message as _, bytes::Bytes};
+use prost::{Message, bytes::Bytes};
 
 use crate::{
-    AdminAction, ClusterSettings, Command, CommandBatch, EventKind, FileExtent, RebalanceChange,
-    RemovalCheck, RepairLimits, SecurityChange,
+    command::{AdminAction, Command, CommandBatch, RemovalCheck, SecurityChange, SubvolumeChange},
+    records::{EventKind, FileExtent, RebalanceChange, node},
 };
 
 /// A log entry is not a command batch that this release understands.
@@ -254,8 +256,8 @@ impl TryFrom<v1::LogCommand> for Command {
             },
             Kind::SetNodeHealth(change) => Self::SetNodeHealth {
                 node: NodeId(change.node_id),
-                health: liveness(change.health)?,
-                from: liveness(change.from)?,
+                health: node::liveness(change.health)?,
+                from: node::liveness(change.from)?,
             },
             Kind::ReplicasAdded(list) => {
                 if list.chunk_ids.len() != list.node_ids.len() {
@@ -344,46 +346,6 @@ impl TryFrom<v1::LogCommand> for Command {
                 Self::Security(SecurityChange::PruneExpired { before_ns })
             }
         })
-    }
-}
-
-impl From<ClusterSettings> for v1::ClusterSettings {
-    fn from(settings: ClusterSettings) -> Self {
-        Self {
-            chunk_size: settings.chunk_size,
-            replication: settings.replication,
-            write_quorum: settings.write_quorum,
-        }
-    }
-}
-
-impl From<v1::ClusterSettings> for ClusterSettings {
-    fn from(settings: v1::ClusterSettings) -> Self {
-        Self {
-            chunk_size: settings.chunk_size,
-            replication: settings.replication,
-            write_quorum: settings.write_quorum,
-        }
-    }
-}
-
-impl From<RepairLimits> for v1::RepairLimits {
-    fn from(limits: RepairLimits) -> Self {
-        Self {
-            streams_per_node: limits.streams_per_node,
-            streams_total: limits.streams_total,
-            bytes_per_s: limits.bytes_per_s,
-        }
-    }
-}
-
-impl From<v1::RepairLimits> for RepairLimits {
-    fn from(limits: v1::RepairLimits) -> Self {
-        Self {
-            streams_per_node: limits.streams_per_node,
-            streams_total: limits.streams_total,
-            bytes_per_s: limits.bytes_per_s,
-        }
     }
 }
 
@@ -495,15 +457,6 @@ fn admin_action(wire: &v1::LogAdminister) -> Result<AdminAction, RpcError> {
     })
 }
 
-pub(crate) fn liveness(number: i32) -> Result<NodeLiveness, RpcError> {
-    match convert::state(number) {
-        Ok(NodeState::Alive) => Ok(NodeLiveness::Alive),
-        Ok(NodeState::Suspect) => Ok(NodeLiveness::Suspect),
-        Ok(NodeState::Dead) => Ok(NodeLiveness::Dead),
-        _ => Err(invalid(format!("unknown node health {number}"))),
-    }
-}
-
 fn uuid(bytes: &[u8]) -> Result<Uuid, RpcError> {
     Uuid::from_slice(bytes).ok_or_else(|| invalid("malformed UUID"))
 }
@@ -527,4 +480,123 @@ fn chunk_ids_to_wire(chunks: &[ChunkId]) -> Vec<Bytes> {
 
 fn chunk_ids(wire: &[Bytes]) -> Result<Vec<ChunkId>, RpcError> {
     wire.iter().map(|id| convert::chunk_id(id)).collect()
+}
+
+impl From<&SubvolumeChange> for v1::LogSubvolume {
+    fn from(change: &SubvolumeChange) -> Self {
+        let none = SubvolumeId::NONE;
+        let (id, change) = match change {
+            SubvolumeChange::Create { root } => (none, Change::Create(root.0)),
+            SubvolumeChange::Convert { id } => (*id, Change::Convert(v1::LogEmpty {})),
+            SubvolumeChange::Remove { id } => (*id, Change::Remove(v1::LogEmpty {})),
+            SubvolumeChange::SetQuota { id, quota } => (*id, Change::SetQuota((*quota).into())),
+            SubvolumeChange::SetPolicy { id, policy } => (*id, Change::SetPolicy((*policy).into())),
+            SubvolumeChange::SetSchedule { id, schedule } => {
+                (*id, Change::SetSchedule((*schedule).into()))
+            }
+            SubvolumeChange::CreateSnapshot {
+                id,
+                name,
+                period,
+                token,
+            } => {
+                let snapshot = v1::LogSnapshot {
+                    name: name.clone(),
+                    period: snapshot_period_to_wire(*period).into(),
+                    token: *token,
+                };
+                (*id, Change::CreateSnapshot(snapshot))
+            }
+            SubvolumeChange::DeleteSnapshot { snapshot } => {
+                (none, Change::DeleteSnapshot(snapshot.0))
+            }
+            SubvolumeChange::Reclaim => (none, Change::Reclaim(v1::LogEmpty {})),
+        };
+        Self {
+            id: id.0,
+            change: Some(change),
+        }
+    }
+}
+
+impl TryFrom<v1::LogSubvolume> for SubvolumeChange {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::LogSubvolume) -> Result<Self, RpcError> {
+        let id = SubvolumeId(wire.id);
+        let change = wire
+            .change
+            .ok_or_else(|| invalid("unknown subvolume change"))?;
+        Ok(match change {
+            Change::Create(root) => Self::Create {
+                root: InodeId(root),
+            },
+            Change::Convert(_) => Self::Convert { id },
+            Change::Remove(_) => Self::Remove { id },
+            Change::SetQuota(quota) => Self::SetQuota {
+                id,
+                quota: quota.into(),
+            },
+            Change::SetPolicy(policy) => Self::SetPolicy {
+                id,
+                policy: policy.into(),
+            },
+            Change::SetSchedule(schedule) => Self::SetSchedule {
+                id,
+                schedule: schedule.into(),
+            },
+            Change::CreateSnapshot(snapshot) => Self::CreateSnapshot {
+                id,
+                name: snapshot.name,
+                period: snapshot_period(snapshot.period)?,
+                token: snapshot.token,
+            },
+            Change::DeleteSnapshot(snapshot) => Self::DeleteSnapshot {
+                snapshot: SnapshotId(snapshot),
+            },
+            Change::Reclaim(_) => Self::Reclaim,
+        })
+    }
+}
+
+impl From<&SecurityChange> for Kind {
+    fn from(change: &SecurityChange) -> Self {
+        match change {
+            SecurityChange::Seed {
+                keys,
+                tokens,
+                revoked,
+            } => Self::SeedSecurity(v1::TrustBundle {
+                initial_tokens: tokens.iter().map(Into::into).collect(),
+                revoked: revoked.iter().map(|id| id_bytes(id.as_bytes())).collect(),
+                ..keys.into()
+            }),
+            SecurityChange::CreateToken(token) => Self::CreateToken(token.into()),
+            SecurityChange::RevokeToken(hash) => Self::RevokeToken(id_bytes(hash)),
+            SecurityChange::RecordCredential(record) => Self::RecordCredential(record.into()),
+            SecurityChange::RevokeCredential(id) => Self::RevokeCredential(id_bytes(id.as_bytes())),
+            SecurityChange::AddAuthority(authority) => Self::AddAuthority(authority.clone()),
+            SecurityChange::RetireAuthorities(newest) => Self::RetireAuthorities(id_bytes(newest)),
+            SecurityChange::AddCapabilityKey(key) => Self::AddCapabilityKey(key.clone()),
+            SecurityChange::SetCertificateLifetime(seconds) => {
+                Self::SetCertificateLifetimeS(*seconds)
+            }
+            SecurityChange::PruneExpired { before_ns } => Self::PruneExpiredBeforeNs(*before_ns),
+        }
+    }
+}
+
+/// Converts a metadata node's trust bundle to [`SecurityChange::Seed`].
+impl TryFrom<v1::TrustBundle> for SecurityChange {
+    type Error = RpcError;
+
+    fn try_from(bundle: v1::TrustBundle) -> Result<Self, RpcError> {
+        let tokens = bundle.initial_tokens.iter().cloned().map(TryInto::try_into);
+        let revoked = bundle.revoked.iter().map(|id| credential_id(id));
+        Ok(Self::Seed {
+            tokens: tokens.collect::<Result<_, _>>()?,
+            revoked: revoked.collect::<Result<_, _>>()?,
+            keys: bundle.into(),
+        })
+    }
 }

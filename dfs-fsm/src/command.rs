@@ -20,19 +20,22 @@
 //! [`MetaState::feature_version`]: crate::MetaState::feature_version
 
 use dfs_common::{
-    Attr, ChunkId, ChunkRef, ClusterId, FileKind, InodeId, NodeId, SessionId, SetAttr, SnapshotId,
-    SubvolumeId, Uuid,
+    Attr, ChunkId, ChunkRef, ClusterId, CredentialId, FileKind, InodeId, NodeId, SessionId,
+    SetAttr, SnapshotId, SubvolumeId, Uuid,
     commit::FileCommit,
-    layout::CHUNK_SIZE_DEFAULT,
     node::NodeLiveness,
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
+use dfs_proto::v1::{CapabilityKey, CertificateAuthority};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{
-    admin::AdminAction, event::EventKind, rebalance::RebalanceChange, security::SecurityChange,
+use crate::{
+    error::ApplyError,
+    records::{
+        ClusterKeys, ClusterSettings, CredentialRecord, EventKind, FileExtent, RebalanceChange,
+        RepairLimits, Sha256Digest, TokenRecord,
+    },
 };
-use crate::{ApplyError, FileExtent};
 
 /// The highest feature version that this release supports.
 pub const FEATURE_VERSION_MAX: u32 = 1;
@@ -57,83 +60,6 @@ pub struct CommandBatch {
     pub now_ns: i64,
     /// Applied in order.
     pub commands: Vec<Command>,
-}
-
-/// Cluster-wide settings. The chunk size is fixed at creation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ClusterSettings {
-    /// Chunk size of new files in bytes.
-    pub chunk_size: u32,
-    /// Replication factor: the target number of replicas per chunk.
-    pub replication: u32,
-    /// Durable replicas required before a chunk can be committed.
-    pub write_quorum: u32,
-}
-
-impl ClusterSettings {
-    /// Maximum replication factor.
-    pub const REPLICATION_MAX: u32 = 16;
-
-    /// Returns the settings with another replication factor and write quorum.
-    ///
-    /// # Errors
-    /// Either value is out of range.
-    pub fn with_replication(self, replication: u32, write_quorum: u32) -> Result<Self, ApplyError> {
-        if replication > Self::REPLICATION_MAX || !(1..=replication).contains(&write_quorum) {
-            return Err(ApplyError::InvalidReplication {
-                replication,
-                write_quorum,
-            });
-        }
-        Ok(Self {
-            replication,
-            write_quorum,
-            ..self
-        })
-    }
-}
-
-impl Default for ClusterSettings {
-    /// Chunks of 4 MiB, three replicas, two before a write is acknowledged.
-    fn default() -> Self {
-        Self {
-            chunk_size: CHUNK_SIZE_DEFAULT,
-            replication: 3,
-            write_quorum: 2,
-        }
-    }
-}
-
-/// Repair limits that an administrator can change at runtime.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RepairLimits {
-    /// Concurrent 4 MiB transfers per source node; smaller chunks share a stream. Endangered chunks
-    /// have a separate allowance of the same size.
-    pub streams_per_node: u32,
-    /// Concurrent transfers in the whole cluster.
-    pub streams_total: u32,
-    /// Bytes per second for all nodes together; 0 for no limit. It does not apply to endangered
-    /// chunks.
-    pub bytes_per_s: u64,
-}
-
-impl RepairLimits {
-    /// Highest `streams_per_node`. Each stream needs memory for a chunk at both ends.
-    pub const STREAMS_PER_NODE_MAX: u32 = 64;
-    /// Highest `streams_total`.
-    pub const STREAMS_TOTAL_MAX: u32 = 65_536;
-}
-
-impl Default for RepairLimits {
-    /// As fast as disks and networks allow, because the load costs less than another failure before
-    /// the repair is done.
-    fn default() -> Self {
-        Self {
-            streams_per_node: 4,
-            streams_total: 1024,
-            bytes_per_s: 0,
-        }
-    }
 }
 
 /// A state transition.
@@ -608,5 +534,99 @@ pub enum CommandReply {
     Snapshot {
         /// The new snapshot.
         id: SnapshotId,
+    },
+}
+
+/// A transition of the administrative state of a storage node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::VariantNames))]
+pub enum AdminAction {
+    /// Start draining. Rejected if the node is dead or removed.
+    Drain,
+    /// Cancel the drain, or return a drained node to service.
+    Undrain,
+    /// Mark the drain as complete. Rejected if the node is dead or not draining.
+    FinishDrain {
+        /// The [`MetaState::dependency_version`](crate::MetaState::dependency_version) at which no chunk depended on the node.
+        version: u64,
+    },
+    /// Start maintenance, during which the node may be offline without triggering repair.
+    StartMaintenance {
+        /// End of the maintenance window in cluster time, nanoseconds since the Unix epoch.
+        until_ns: i64,
+    },
+    /// End maintenance.
+    EndMaintenance {
+        /// The window has expired. Rejected if it was extended in the meantime.
+        expired: bool,
+    },
+    /// Remove the node permanently, and run the first step of
+    /// [`Command::ForgetReplicas`](crate::Command::ForgetReplicas).
+    Remove {
+        /// The precondition.
+        check: RemovalCheck,
+        /// For the event: chunks that keep only one live replica.
+        endangered: u64,
+        /// For the event: chunks that keep no live replica.
+        lost: u64,
+    },
+}
+
+impl AdminAction {
+    /// A removal without a precondition, whose event reports no loss.
+    pub const FORCED_REMOVAL: Self = Self::Remove {
+        check: RemovalCheck::Forced,
+        endangered: 0,
+        lost: 0,
+    };
+}
+
+/// The precondition of a node removal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RemovalCheck {
+    /// Remove the node even if chunks become lost or endangered.
+    Forced,
+    /// The leader has found that no chunk depends on the node.
+    Verified {
+        /// The [`MetaState::dependency_version`](crate::MetaState::dependency_version) at which it did.
+        version: u64,
+    },
+}
+
+/// A change of the security state. Every change is idempotent.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::VariantNames))]
+pub enum SecurityChange {
+    /// Initializes the state from the leader's trust bundle. Only the first one has an effect.
+    Seed {
+        /// At least one authority and one capability key.
+        keys: ClusterKeys,
+        /// Tokens that were created before the cluster existed.
+        tokens: Vec<TokenRecord>,
+        /// Revoked credentials.
+        revoked: Vec<CredentialId>,
+    },
+    /// Adds a token, unless one with the same secret exists.
+    CreateToken(TokenRecord),
+    /// Revokes the token with this secret. Credentials that it has granted stay valid.
+    RevokeToken(Sha256Digest),
+    /// Adds or updates a credential that is not revoked. An existing record keeps its creation
+    /// time, and its confirmed authority unless the new record has one.
+    RecordCredential(CredentialRecord),
+    /// Revokes a credential permanently, and ends its sessions.
+    RevokeCredential(CredentialId),
+    /// Starts a rotation. Rejected during another one.
+    AddAuthority(CertificateAuthority),
+    /// Drops all authorities except the one with this fingerprint, which must be the newest.
+    RetireAuthorities(Sha256Digest),
+    /// Adds a key if [`SecurityState::is_capability_key_due`](crate::SecurityState::is_capability_key_due), and drops the oldest if there are too
+    /// many.
+    AddCapabilityKey(CapabilityKey),
+    /// Sets the lifetime of new certificates, in seconds.
+    SetCertificateLifetime(u64),
+    /// Drops the tokens and the records of unrevoked credentials that expired before this time.
+    PruneExpired {
+        /// Nanoseconds since the Unix epoch.
+        before_ns: i64,
     },
 }

@@ -4,7 +4,7 @@
 //! appended, and their fields never change.
 
 use dfs_common::{
-    ChunkId, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
+    ChunkId, CredentialId, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
     commit::INODE_LEASE_MAX,
     layout::FILE_SIZE_MAX,
     node::{NodeLiveness, NodeState},
@@ -12,9 +12,11 @@ use dfs_common::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX, ClusterSettings, RefcountUnderflow, RepairLimits,
-    SecurityError,
-    cluster::{admin::MAINTENANCE_HOURS_MAX, node::TEXT_MAX, session::OUTCOMES_MAX},
+    limits::{
+        COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX, MAINTENANCE_HOURS_MAX, NODE_TEXT_MAX,
+        OUTCOMES_MAX,
+    },
+    records::{ClusterSettings, RepairLimits},
 };
 
 /// Why a command was rejected. A rejected command changes nothing.
@@ -81,7 +83,7 @@ pub enum ApplyError {
     TooManyUnacknowledged { session: SessionId },
 
     #[error(
-        "cannot register the node: a uuid, a name and an address of at most {TEXT_MAX} bytes each \
+        "cannot register the node: a uuid, a name and an address of at most {NODE_TEXT_MAX} bytes each \
          are required"
     )]
     InvalidRegistration,
@@ -400,5 +402,56 @@ mod code_number {
         let number = u32::deserialize(deserializer)?;
         ErrorCode::from_wire(number)
             .ok_or_else(|| D::Error::custom(format!("unknown error code {number}")))
+    }
+}
+
+/// The counter that was decremented below zero.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum RefcountUnderflow {
+    /// The references from extents to a chunk.
+    #[error("the reference count of chunk {0} underflowed")]
+    Chunk(ChunkId),
+    /// The link count of an inode.
+    #[error("the link count of inode {0} underflowed")]
+    Inode(InodeId),
+}
+
+/// Why a [`SecurityChange`](crate::SecurityChange) was rejected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum SecurityError {
+    #[error("the cluster has no certificate authority yet")]
+    NotSeeded,
+    #[error(
+        "cannot initialize the cluster's keys: the trust bundle lacks an authority or a capability \
+         key, or has too many"
+    )]
+    InvalidSeed,
+    #[error("cannot find the token; `dfsctl token list` shows the tokens")]
+    UnknownToken,
+    #[error(
+        "credential {} has been revoked, and its key cannot be used again; run `dfsctl join TOKEN`, \
+         which generates a new key",
+        id.short()
+    )]
+    CredentialRevoked { id: CredentialId },
+    #[error(
+        "cannot add a certificate authority: another rotation is in progress; finish it with \
+         `dfsctl ca retire`"
+    )]
+    RotationInProgress,
+    #[error("cannot retire the certificate authorities: another rotation has started")]
+    AuthorityChanged,
+}
+
+impl SecurityError {
+    pub(crate) fn code(self) -> ErrorCode {
+        match self {
+            Self::NotSeeded => ErrorCode::Unavailable,
+            Self::InvalidSeed => ErrorCode::InvalidArgument,
+            Self::UnknownToken => ErrorCode::NotFound,
+            Self::CredentialRevoked { .. } => ErrorCode::Unauthenticated,
+            Self::RotationInProgress | Self::AuthorityChanged => ErrorCode::NotPermitted,
+        }
     }
 }

@@ -11,15 +11,24 @@
 //!           trash  garbage
 //! ```
 //!
-//! - `namespace`: directories, names, links, attributes and access control.
-//! - `content`: extents, commits, compaction, the trash and garbage.
-//! - `subvolumes`: quotas, policies, snapshots and the old versions of records that they need.
-//! - `chunks`: reference counts and replica locations.
-//! - `cluster`: storage nodes, sessions, credentials, administrative operations and the event log.
-//! - [`kv`]: the ordered tables in which these keep their records, and the interface to the store.
-//! - [`command`]: the log commands, and the rules for changing them.
-//! - [`codec`]: their protobuf encoding.
-//! - [`check`]: verifies all invariants, for tests.
+//! # Layers
+//!
+//! A module imports only from the layers below it, and no imports within a layer form a cycle.
+//!
+//! | layer | content |
+//! |---|---|
+//! | [`check`] | verifies all invariants, for tests |
+//! | `state` | [`MetaState`], the public interface |
+//! | `apply` | dispatches commands, runs each mutation exactly once, and estimates costs |
+//! | `operations` | the commands: each checks its preconditions and then makes its updates |
+//! | `update` | changes that keep indexes, counts and the history of snapshots consistent |
+//! | `query` | reads that combine several tables or components, including access control |
+//! | `core_state` | the tables together with the components |
+//! | `components` | the parts of the state that are kept in memory |
+//! | [`codec`] | the protobuf encoding of commands |
+//! | [`command`], `error`, `invalidation` | the commands, the rules for changing them, and their results |
+//! | `records`, `limits` | the keys and values of the tables, and the limits that commands enforce |
+//! | [`kv`] | ordered tables, and the interface to the store |
 //!
 //! # Examples
 //!
@@ -49,55 +58,41 @@ pub mod command;
 pub mod kv;
 
 mod apply;
-mod chunks;
-mod cluster;
-mod content;
+mod components;
+mod core_state;
 mod error;
-mod namespace;
+mod invalidation;
+mod limits;
+mod operations;
+mod query;
+mod records;
 mod state;
-mod subvolumes;
 #[cfg(test)]
 mod tests;
+mod update;
 
-pub use chunks::{
-    group_index::ChunkGroup,
-    record::{ChunkRecord, ChunkUsage, LinkState, ReplicaSet},
-    refcount::RefcountUnderflow,
-    summary::{ChunkTotals, ClusterCounters, PendingDeleteStats},
-};
-pub use cluster::{
-    admin::{AdminAction, RemovalCheck, check_admin_action},
-    event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},
-    node::{AdminState, ReplicaClass, StorageNode},
-    rebalance::{RebalanceChange, RebalanceState},
-    restore::RestoreInfo,
-    security::{
-        ClusterKeys, CredentialRecord, SecurityChange, SecurityError, SecurityState, Sha256Digest,
-        TokenRecord,
-    },
-    session::SessionRecord,
-};
 pub use command::{
-    ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FEATURE_VERSION_MAX, FsOp,
-    RepairLimits, SubvolumeChange, decode_exact,
+    AdminAction, ApplyResult, Command, CommandBatch, CommandReply, FEATURE_VERSION_MAX, FsOp,
+    RemovalCheck, SecurityChange, SubvolumeChange, decode_exact,
 };
-pub use content::extent::FileExtent;
-pub use content::{
-    CLOCK_JUMP_MIN_NS,
-    commit::{COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX},
-    garbage::RELEASE_STEP,
-    layout::{LAYOUT_EXTENTS_MAX, LayoutWithAttr},
-    trash::{TrashCursor, TrashEntry, TrashReason},
+pub use components::{
+    ChunkTotals, ClusterCounters, PendingDeleteStats, SecurityState, SessionRecord,
 };
-pub use error::{ApplyError, InvalidChunk, InvalidEdit};
-pub use namespace::{
+pub use error::{ApplyError, InvalidChunk, InvalidEdit, RefcountUnderflow, SecurityError};
+pub use invalidation::Invalidation;
+pub use limits::{CLOCK_JUMP_MIN_NS, COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX, RELEASE_STEP};
+pub use operations::admin::check_admin_action;
+pub use query::{
     access::AccessChecker,
-    invalidation::Invalidation,
-    query::{DirEntry, DirPage, READDIR_MAX},
+    diff::{ChangeKind, SnapshotChange},
+    layout::{LAYOUT_EXTENTS_MAX, LayoutWithAttr},
+    namespace::{DirEntry, DirPage, READDIR_MAX},
+};
+pub use records::{
+    AdminState, ChunkGroup, ChunkRecord, ChunkUsage, ClusterKeys, ClusterSettings,
+    CredentialRecord, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind, FileExtent, LinkState,
+    RebalanceChange, RebalanceState, RepairLimits, ReplicaClass, ReplicaSet, RestoreInfo,
+    Sha256Digest, SnapshotRecord, StorageNode, Subvolume, TokenRecord, TrashCursor, TrashEntry,
+    TrashReason,
 };
 pub use state::MetaState;
-pub use subvolumes::{
-    diff::{ChangeKind, SnapshotChange},
-    snapshot::SnapshotRecord,
-    subvolume::Subvolume,
-};

@@ -1,4 +1,4 @@
-//! The replicated state, and its public interface. The logic is in the components.
+//! The public interface of the replicated state. The logic is in the layers below.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,63 +14,37 @@ use dfs_common::{
 use dfs_proto::v1;
 
 use crate::{
-    ApplyError, ApplyResult, ChunkGroup, ChunkRecord, ChunkRedundancy, ChunkTotals, ChunkUsage,
-    ClusterCounters, ClusterSettings, Command, CommandBatch, DirPage, Event, FileExtent,
-    Invalidation, LayoutWithAttr, LinkState, PendingDeleteStats, RebalanceState, RefcountUnderflow,
-    RepairLimits, ReplicaClass, RestoreInfo, SecurityState, SessionRecord, SnapshotChange,
-    SnapshotRecord, StorageNode, Subvolume, TrashCursor, TrashEntry, apply,
-    chunks::{self, ChunkSummary},
-    cluster::{ClusterState, event_text, restore},
-    content::{self, extent, garbage, layout, trash, trash_state::TrashState},
-    kv::{self, Direction, RawBytes, StoreFault, StoreView, TableId, Tables, WriteBatch},
-    namespace::{self, NamespaceState, entries, inode, path, query},
-    subvolumes::{self, SubvolumeTable, diff, reclaim},
+    apply,
+    command::{ApplyResult, Command, CommandBatch},
+    components::{ChunkTotals, ClusterCounters, PendingDeleteStats, SecurityState, SessionRecord},
+    core_state::CoreState,
+    error::{ApplyError, RefcountUnderflow},
+    invalidation::Invalidation,
+    kv::{Direction, RawBytes, StoreFault, StoreView, TableId, Tables, WriteBatch, catch_fault},
+    limits::CLOCK_JUMP_MIN_NS,
+    operations::{cluster, reclaim, restore},
+    query::{
+        access::{AccessChecker, ReachCache},
+        diff::{self, SnapshotChange},
+        extent, inode,
+        layout::{self, LayoutWithAttr},
+        namespace::{self, DirPage},
+        path, replicas, replication, subvolume,
+    },
+    records::{
+        ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Event, FileExtent, LinkState,
+        RebalanceState, RepairLimits, ReplicaClass, RestoreInfo, SnapshotRecord, StorageNode,
+        Subvolume, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage, time::seconds,
+        trash,
+    },
 };
-
-/// Bounds on the work of one command. They are the same on all nodes; tests use smaller ones.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct WorkLimits {
-    /// Number of records that one step of a background operation processes.
-    pub(crate) step: usize,
-    /// See [`COMMIT_COPY_EXTENTS_MAX`](crate::COMMIT_COPY_EXTENTS_MAX).
-    pub(crate) commit_copy_extents: u64,
-}
-
-impl Default for WorkLimits {
-    fn default() -> Self {
-        Self {
-            step: crate::RELEASE_STEP,
-            commit_copy_extents: crate::COMMIT_COPY_EXTENTS_MAX,
-        }
-    }
-}
 
 /// The replicated metadata state. A clone is a consistent view and costs O(1).
 ///
-/// Records whose number grows with the number of files are in the tables. The components hold the
-/// rest in memory, and write it to their tables at a checkpoint. Any method may read from the
-/// store; see [`kv`] for what happens if that fails.
+/// Any method may read from the store; see [`kv`](crate::kv) for what happens if that fails.
 #[derive(Clone, Debug)]
 pub struct MetaState {
-    pub(crate) limits: WorkLimits,
-    pub(crate) tables: Tables,
-    pub(crate) namespace: NamespaceState,
-    pub(crate) trash: TrashState,
-    pub(crate) subvolumes: SubvolumeTable,
-    pub(crate) chunks: ChunkSummary,
-    pub(crate) cluster: ClusterState,
-    saved: Arc<SavedComponents>,
-    /// Changes made by the command that is being applied. Empty between commands.
-    pub(crate) invalidations: Vec<Invalidation>,
-}
-
-/// The components as the tables contain them, so that a checkpoint writes only the differences.
-#[derive(Debug)]
-struct SavedComponents {
-    namespace: NamespaceState,
-    subvolumes: SubvolumeTable,
-    chunks: ChunkSummary,
-    cluster: ClusterState,
+    core: CoreState,
 }
 
 impl Default for MetaState {
@@ -96,88 +70,58 @@ impl MetaState {
     /// # Errors
     /// The store cannot be read.
     pub fn open(store: Arc<dyn StoreView>) -> Result<Self, StoreFault> {
-        kv::catch_fault(|| Self::load(Tables::new(store)))
+        catch_fault(|| Self::load(Tables::new(store)))
     }
 
     fn load(tables: Tables) -> Self {
-        let saved = SavedComponents {
-            namespace: NamespaceState::load(&tables),
-            subvolumes: SubvolumeTable::load(&tables),
-            chunks: ChunkSummary::load(&tables),
-            cluster: ClusterState::load(&tables),
-        };
-        let mut state = Self {
-            limits: WorkLimits::default(),
-            namespace: saved.namespace.clone(),
-            trash: TrashState::load(&tables),
-            subvolumes: saved.subvolumes.clone(),
-            chunks: saved.chunks.clone(),
-            cluster: saved.cluster.clone(),
-            saved: Arc::new(saved),
-            tables,
-            invalidations: Vec::new(),
-        };
-        if state.namespace.inode_count() == 0 {
-            namespace::create_root(&mut state);
+        let mut core = CoreState::load(tables);
+        if core.namespace().inode_count() == 0 {
+            cluster::create_root(&mut core);
         }
-        state
+        Self { core }
     }
 
-    fn save_components(&mut self) {
-        let tables = &mut self.tables;
-        self.namespace.save(&self.saved.namespace, tables);
-        self.trash.save(tables);
-        self.subvolumes.save(&self.saved.subvolumes, tables);
-        self.chunks.save(&self.saved.chunks, tables);
-        self.cluster.save(&self.saved.cluster, tables);
-        self.saved = Arc::new(SavedComponents {
-            namespace: self.namespace.clone(),
-            subvolumes: self.subvolumes.clone(),
-            chunks: self.chunks.clone(),
-            cluster: self.cluster.clone(),
-        });
+    pub(crate) fn core(&self) -> &CoreState {
+        &self.core
+    }
+
+    #[cfg(test)]
+    pub(crate) fn core_mut(&mut self) -> &mut CoreState {
+        &mut self.core
     }
 
     /// Estimates the memory of the changes since the last checkpoint began, in bytes.
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
-        self.tables.overlay().memory_bytes()
+        self.core.tables().overlay().memory_bytes()
     }
 
     /// Returns all changes that the store lacks. Commands can be applied while the caller writes
     /// them. If the previous checkpoint was not finished, the batch includes its changes.
     #[must_use]
     pub fn begin_checkpoint(&mut self) -> WriteBatch {
-        self.save_components();
-        self.tables.freeze()
+        self.core.save_components();
+        self.core.tables_mut().freeze()
     }
 
     /// Switches to a view of the store that contains the batch of the last
     /// [`MetaState::begin_checkpoint`].
     pub fn finish_checkpoint(&mut self, store: Arc<dyn StoreView>) {
-        self.tables.rebase(store);
+        self.core.tables_mut().rebase(store);
     }
 
     /// Streams the whole state, sorted by table and key. A store with exactly these records
     /// contains this state.
     pub fn records(&self) -> impl Iterator<Item = (TableId, RawBytes, RawBytes)> + use<> {
-        let mut state = self.clone();
+        let mut state = self.core.clone();
         state.save_components();
         TableId::ALL.iter().flat_map(move |&table| {
             let everything = (Bound::Unbounded, Bound::Unbounded);
             let records = state
-                .tables
+                .tables()
                 .scan_raw(table, everything, Direction::Ascending);
             records.map(move |(key, value)| (table, key, value))
         })
-    }
-
-    /// Returns a clone for reading the current state while a command changes it.
-    pub(crate) fn savepoint(&mut self) -> Self {
-        let invalidations = std::mem::take(&mut self.invalidations);
-        let savepoint = self.clone();
-        self.invalidations = invalidations;
-        savepoint
     }
 }
 
@@ -196,13 +140,13 @@ impl MetaState {
         batch: &CommandBatch,
         on_change: impl FnMut(Option<SessionId>, Invalidation),
     ) -> Vec<ApplyResult> {
-        apply::apply_batch(self, batch, on_change)
+        apply::apply_batch(&mut self.core, batch, on_change)
     }
 
     /// Estimates whether applying `batch` takes more than a few milliseconds.
     #[must_use]
     pub fn is_expensive(&self, batch: &CommandBatch) -> bool {
-        apply::is_expensive(self, batch)
+        apply::is_expensive(&self.core, batch)
     }
 
     /// Returns the feature version that will be active after `batch`.
@@ -219,8 +163,20 @@ impl MetaState {
     }
 
     /// Records a clock jump, if any, between two batches. Call it before applying the second.
+    ///
+    /// Cluster time follows the leader's clock. If that clock is behind and is then corrected, or
+    /// another node becomes the leader, time jumps forward, and a file deleted a minute ago would
+    /// appear days old. Jumps are therefore subtracted from the age of trash and garbage. An idle
+    /// leader proposes empty batches, so a jump only occurs if a clock is wrong or the cluster was
+    /// down.
     pub fn advance_clock(&mut self, from_ns: i64, to_ns: i64) {
-        content::advance_clock(self, from_ns, to_ns);
+        let by_ns = to_ns.saturating_sub(from_ns);
+        if by_ns > CLOCK_JUMP_MIN_NS {
+            let oldest_ns = self.oldest_removal_ns();
+            self.core
+                .trash_mut()
+                .record_clock_jump(to_ns, by_ns, oldest_ns);
+        }
     }
 }
 
@@ -231,7 +187,7 @@ impl MetaState {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NameTooLong`, `InvalidArgument`.
     pub fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, ErrorCode> {
-        query::lookup(self, parent, name)
+        namespace::lookup(&self.core, parent, name)
     }
 
     /// Attributes of an inode, which may be an unlinked file.
@@ -239,7 +195,7 @@ impl MetaState {
     /// # Errors
     /// `NotFound`.
     pub fn getattr(&self, ino: InodeId) -> Result<Attr, ErrorCode> {
-        query::getattr(self, ino)
+        namespace::getattr(&self.core, ino)
     }
 
     /// Returns up to `limit` entries (at most [`READDIR_MAX`](crate::READDIR_MAX)) after the name
@@ -248,7 +204,7 @@ impl MetaState {
     /// # Errors
     /// `NotFound`, `NotDirectory`.
     pub fn readdir(&self, ino: InodeId, after: &[u8], limit: usize) -> Result<DirPage, ErrorCode> {
-        query::readdir(self, ino, after, limit)
+        namespace::readdir(&self.core, ino, after, limit)
     }
 
     /// Target of a symbolic link.
@@ -256,7 +212,7 @@ impl MetaState {
     /// # Errors
     /// `NotFound`; `InvalidArgument` if it is not a symbolic link.
     pub fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, ErrorCode> {
-        query::readlink(self, ino)
+        namespace::readlink(&self.core, ino)
     }
 
     /// Value of an extended attribute.
@@ -264,7 +220,7 @@ impl MetaState {
     /// # Errors
     /// `NotFound`, `NoAttribute`.
     pub fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, ErrorCode> {
-        query::getxattr(self, ino, name)
+        namespace::getxattr(&self.core, ino, name)
     }
 
     /// Names of the extended attributes, sorted by their bytes.
@@ -272,14 +228,13 @@ impl MetaState {
     /// # Errors
     /// `NotFound`.
     pub fn listxattr(&self, ino: InodeId) -> Result<Vec<Vec<u8>>, ErrorCode> {
-        let inode = inode::get(self, ino).ok_or(ErrorCode::NotFound)?;
-        Ok(inode.xattrs.into_keys().collect())
+        namespace::listxattr(&self.core, ino)
     }
 
     /// The default ACL of a directory, if the directory exists and has one.
     #[must_use]
     pub fn default_acl(&self, dir: InodeId) -> Option<PosixAcl> {
-        inode::get(self, dir)?.default_acl()
+        inode::get(&self.core, dir)?.default_acl()
     }
 
     /// Checks that `name` is valid, and that `parent` is a directory whose entries can be changed.
@@ -288,19 +243,19 @@ impl MetaState {
     /// `NameTooLong`, `InvalidArgument`, `NotDirectory`; `ReadOnly` in a snapshot; `NotFound`, also
     /// in a removed tree.
     pub fn check_creatable(&self, parent: InodeId, name: &[u8]) -> Result<(), ApplyError> {
-        entries::check_entry(self, parent, name).map(drop)
+        namespace::check_entry(&self.core, parent, name).map(drop)
     }
 
     /// Directory of the first name of an inode; `None` without one.
     #[must_use]
     pub fn parent_of(&self, ino: InodeId) -> Option<InodeId> {
-        Some(inode::get(self, ino)?.name?.parent)
+        Some(inode::get(&self.core, ino)?.name?.parent)
     }
 
     /// The first name of an inode, with its directory; `None` without one.
     #[must_use]
     pub fn name_of(&self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
-        let entry = inode::get(self, ino)?.name?;
+        let entry = inode::get(&self.core, ino)?.name?;
         Some((entry.parent, entry.name))
     }
 
@@ -308,27 +263,26 @@ impl MetaState {
     /// it is the path before the removal.
     #[must_use]
     pub fn path_of(&self, ino: InodeId) -> Option<Arc<[u8]>> {
-        let entry = inode::get(self, ino)?.name?;
-        Some(path::of_entry(self, entry.parent, &entry.name))
+        path::of_inode(&self.core, ino)
     }
 
     /// Like [`MetaState::path_of`], but returns the last path of a trash entry.
     #[must_use]
     pub fn path_of_file(&self, ino: InodeId) -> Option<Arc<[u8]>> {
         self.path_of(ino)
-            .or_else(|| Some(trash::get(self, ino)?.path))
+            .or_else(|| Some(trash::get(self.core.tables(), ino)?.path))
     }
 
     /// Whether the inode number has been assigned or leased, whether or not the inode exists.
     #[must_use]
     pub fn is_inode_allocated(&self, ino: InodeId) -> bool {
-        self.namespace.is_allocated(ino)
+        self.core.namespace().is_allocated(ino)
     }
 
     /// Returns whether `ino` is in the pool of a restricted credential.
     #[must_use]
     pub fn is_leased_to(&self, credential: CredentialId, ino: InodeId) -> bool {
-        self.namespace.is_leased_to(credential, ino)
+        self.core.namespace().is_leased_to(credential, ino)
     }
 }
 
@@ -346,25 +300,24 @@ impl MetaState {
         offset: u64,
         limit: usize,
     ) -> Result<LayoutWithAttr, ErrorCode> {
-        layout::read(self, ino, offset, limit)
+        layout::read(&self.core, ino, offset, limit)
     }
 
     /// The extents of a file that end after `offset`, in ascending order. Other inodes have none.
     pub fn extents(&self, ino: InodeId, offset: u64) -> impl Iterator<Item = FileExtent> + use<> {
-        extent::extents_of(self, ino, offset)
+        extent::extents_of(&self.core, ino, offset)
     }
 
     /// The number of extents of a file, in O(1); 0 for other inodes.
     #[must_use]
     pub fn extent_count(&self, ino: InodeId) -> u64 {
-        let inode = inode::get(self, ino);
-        inode.map_or(0, |inode| inode.content().map_or(0, |file| file.extents))
+        extent::count(&self.core, ino)
     }
 
     /// The regular files after `after`, including unlinked ones, in ascending order. Visits the
     /// other inodes between them too. Snapshots are not included.
     pub fn files(&self, after: Option<InodeId>) -> impl Iterator<Item = InodeId> + use<> {
-        inode::after(self, after)
+        inode::after(&self.core, after)
             .filter(|(_, inode)| inode.content().is_some())
             .map(|(ino, _)| ino)
     }
@@ -373,10 +326,10 @@ impl MetaState {
     /// regular file.
     #[must_use]
     pub fn link_state(&self, ino: InodeId) -> Option<LinkState> {
-        let inode = inode::get(self, ino)?;
+        let inode = inode::get(&self.core, ino)?;
         inode
             .content()
-            .map(|_| content::state_of(self, ino, &inode))
+            .map(|_| extent::state_of(&self.core, ino, &inode))
     }
 }
 
@@ -385,21 +338,19 @@ impl MetaState {
     /// How long content stays in the trash unless a policy overrides it; 0 if nothing is kept.
     #[must_use]
     pub fn trash_retention_ns(&self) -> i64 {
-        self.trash.retention_ns()
+        self.core.trash().retention_ns()
     }
 
     /// How long the content of a subvolume stays in the trash; 0 if nothing is kept.
     #[must_use]
     pub fn trash_retention_of(&self, id: SubvolumeId) -> i64 {
-        self.subvolume(id)
-            .and_then(|subvolume| subvolume.policy.trash_retention_ns)
-            .unwrap_or(self.trash.retention_ns())
+        subvolume::trash_retention_of(&self.core, id)
     }
 
     /// The end of the second in which the last backup was made; 0 without a backup.
     #[must_use]
     pub fn backup_ns(&self) -> i64 {
-        let backup_s = self.trash.backup_s();
+        let backup_s = self.core.trash().backup_s();
         backup_s.map_or(0, |at_s| (i64::from(at_s) + 1) * 1_000_000_000)
     }
 
@@ -407,20 +358,20 @@ impl MetaState {
     /// time of the last command applied, which must be read after the state.
     #[must_use]
     pub fn is_covered_by_backup(&self, now_ns: i64) -> bool {
-        self.trash.backup_s() == Some(content::seconds(now_ns))
+        self.core.trash().backup_s() == Some(seconds(now_ns))
     }
 
     /// A trash entry and the attributes of its inode.
     #[must_use]
     pub fn trashed(&self, id: InodeId) -> Option<(TrashEntry, Attr)> {
-        Some((trash::get(self, id)?, self.getattr(id).ok()?))
+        Some((trash::get(self.core.tables(), id)?, self.getattr(id).ok()?))
     }
 
     /// For each subvolume with trash entries: its retention, and its entries with the time when
     /// they were added, oldest first.
     #[must_use]
     pub fn trash_queues(&self) -> Vec<(i64, impl Iterator<Item = (i64, InodeId)> + use<>)> {
-        trash::queues(self)
+        trash::queues(self.core.tables())
             .into_iter()
             .map(|(subvolume, queue)| (self.trash_retention_of(subvolume), queue))
             .collect()
@@ -428,29 +379,29 @@ impl MetaState {
 
     /// All trash entries, each with the time when it was added, oldest first.
     pub fn trash_by_age(&self) -> impl Iterator<Item = (i64, InodeId)> + use<> {
-        trash::by_age(self)
+        trash::by_age(self.core.tables())
     }
 
     /// The trash entries after `after`, sorted by path.
     pub fn trash_after(&self, after: TrashCursor) -> impl Iterator<Item = TrashCursor> + use<> {
-        trash::after(self, &after)
+        trash::after(self.core.tables(), &after)
     }
 
     /// The garbage, each inode with the time when it was unlinked, oldest first.
     pub fn garbage(&self) -> impl Iterator<Item = (i64, InodeId)> + use<> {
-        garbage::by_age(self, Direction::Ascending)
+        garbage::by_age(self.core.tables(), Direction::Ascending)
     }
 
     /// Like [`MetaState::garbage`], in reverse order.
     pub fn garbage_newest_first(&self) -> impl Iterator<Item = (i64, InodeId)> + use<> {
-        garbage::by_age(self, Direction::Descending)
+        garbage::by_age(self.core.tables(), Direction::Descending)
     }
 
     /// Estimates the number of records that dropping an inode from the trash or releasing it
     /// changes.
     #[must_use]
     pub fn release_cost(&self, ino: InodeId) -> u64 {
-        garbage::release_cost(self, ino)
+        apply::release_cost(&self.core, ino)
     }
 
     /// When the oldest content in the trash, or the oldest garbage, was removed or replaced.
@@ -463,7 +414,7 @@ impl MetaState {
     /// Returns the total of the clock jumps since `since_ns`.
     #[must_use]
     pub fn clock_jumps_since_ns(&self, since_ns: i64) -> i64 {
-        self.trash.clock_jumps_since_ns(since_ns)
+        self.core.trash().clock_jumps_since_ns(since_ns)
     }
 
     /// Returns the items of `removed` that are at least `age_ns` old at `now_ns`, excluding clock
@@ -487,38 +438,41 @@ impl MetaState {
 impl MetaState {
     /// All subvolumes, sorted by id.
     pub fn subvolumes(&self) -> impl Iterator<Item = &Subvolume> {
-        self.subvolumes.iter()
+        self.core.subvolumes().iter()
     }
 
     /// A subvolume.
     #[must_use]
     pub fn subvolume(&self, id: SubvolumeId) -> Option<&Subvolume> {
-        self.subvolumes.get(id)
+        self.core.subvolumes().get(id)
     }
 
     /// The subvolume that contains an inode.
     #[must_use]
     pub fn subvolume_of(&self, ino: InodeId) -> Option<&Subvolume> {
-        self.subvolume(subvolumes::containing(self, &inode::get(self, ino)?))
+        self.subvolume(subvolume::containing(
+            &self.core,
+            &inode::get(&self.core, ino)?,
+        ))
     }
 
     /// Increases whenever [`Attr::subvolume`] or [`Attr::write_once`] of a whole tree changes. No
     /// [`Invalidation`] reports that, so clients must then discard all cached attributes.
     #[must_use]
     pub fn policy_generation(&self) -> u64 {
-        self.subvolumes.policy_generation()
+        self.core.subvolumes().policy_generation()
     }
 
     /// The replication factor of the chunks of a subvolume.
     #[must_use]
     pub fn replication_of(&self, id: SubvolumeId) -> u32 {
-        crate::chunks::replication::factor_of(self, id)
+        replication::factor_of(&self.core, id)
     }
 
     /// The number of durable replicas that a new chunk of a subvolume needs.
     #[must_use]
     pub fn write_quorum_in(&self, id: SubvolumeId) -> u32 {
-        self.settings().write_quorum.min(self.replication_of(id))
+        replication::write_quorum_in(&self.core, id)
     }
 
     /// Checks that a subvolume may grow by `additional`. A value of 0 always passes.
@@ -526,37 +480,39 @@ impl MetaState {
     /// # Errors
     /// `QuotaExceeded`.
     pub fn check_quota(&self, id: SubvolumeId, additional: Usage) -> Result<(), ApplyError> {
-        subvolumes::check_quota(self, id, additional)
+        subvolume::check_quota(&self.core, id, additional)
     }
 
     /// The snapshots of a subvolume, oldest first.
     pub fn snapshots(&self, id: SubvolumeId) -> impl DoubleEndedIterator<Item = &SnapshotRecord> {
-        self.subvolumes.snapshots(id)
+        self.core.subvolumes().snapshots(id)
     }
 
     /// A snapshot.
     #[must_use]
     pub fn snapshot(&self, id: SnapshotId) -> Option<&SnapshotRecord> {
-        self.subvolumes.snapshot(id)
+        self.core.subvolumes().snapshot(id)
     }
 
     /// The snapshot that contains an inode.
     #[must_use]
     pub fn snapshot_of(&self, ino: InodeId) -> Option<&SnapshotRecord> {
-        self.subvolumes.snapshot_in_slot(ino.snapshot_parts()?.0)
+        self.core
+            .subvolumes()
+            .snapshot_in_slot(ino.snapshot_parts()?.0)
     }
 
     /// The snapshot of a subvolume that has this name.
     #[must_use]
     pub fn snapshot_named(&self, id: SubvolumeId, name: &[u8]) -> Option<&SnapshotRecord> {
-        self.subvolumes.snapshot_named(id, name)
+        self.core.subvolumes().snapshot_named(id, name)
     }
 
     /// The bytes of the chunks that deleting a snapshot would free, counting one replica. It costs
     /// O(changes between the snapshot and the next one).
     #[must_use]
     pub fn exclusive_bytes(&self, id: SnapshotId) -> u64 {
-        reclaim::exclusive_bytes(self, id)
+        reclaim::exclusive_bytes(&self.core, id)
     }
 
     /// Streams the differences between a snapshot and a later one of the same subvolume, or the
@@ -567,13 +523,13 @@ impl MetaState {
         from: SnapshotId,
         to: Option<SnapshotId>,
     ) -> impl Iterator<Item = SnapshotChange> + use<> {
-        diff::between(self, from, to)
+        diff::between(&self.core, from, to)
     }
 
     /// Whether deleted snapshots still occupy space.
     #[must_use]
     pub fn is_reclaiming(&self) -> bool {
-        self.subvolumes.next_reclaim().is_some()
+        self.core.subvolumes().is_reclaiming()
     }
 }
 
@@ -582,13 +538,22 @@ impl MetaState {
     /// Returns the cluster-wide counters in O(1).
     #[must_use]
     pub fn counters(&self) -> ClusterCounters {
-        chunks::summary::counters(self)
+        let trash_files = self.core.trash().trash_count();
+        let garbage_files = self.core.trash().garbage_count();
+
+        ClusterCounters {
+            inodes: self.core.namespace().inode_count() - trash_files - garbage_files,
+            sessions: self.core.cluster().sessions().count(),
+            trash_files,
+            garbage_files,
+            ..self.core.chunks().counters()
+        }
     }
 
     /// A referenced chunk.
     #[must_use]
     pub fn chunk(&self, id: ChunkId) -> Option<ChunkRecord> {
-        self.tables.get::<chunks::record::ChunkTable>(&id)
+        self.core.chunk(id)
     }
 
     /// A referenced chunk as readers see it: with all nodes that hold it, sorted by number,
@@ -603,7 +568,7 @@ impl MetaState {
         &self,
         after: Option<ChunkId>,
     ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
-        chunks::record::all_after(&self.tables, after)
+        chunk::all_after(self.core.tables(), after)
     }
 
     /// The chunks that a node holds according to the records, sorted, starting after `after`.
@@ -612,7 +577,7 @@ impl MetaState {
         node: NodeId,
         after: Option<ChunkId>,
     ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
-        chunks::node_index::records_on(&self.tables, node, after)
+        chunk_index::records_on(self.core.tables(), node, after)
     }
 
     /// The ids of [`MetaState::records_on`], at the same cost.
@@ -627,12 +592,12 @@ impl MetaState {
     /// The totals of [`MetaState::records_on`], without a scan.
     #[must_use]
     pub fn replicas_on(&self, node: NodeId) -> ChunkTotals {
-        self.chunks.replicas_on(node)
+        self.core.chunks().replicas_on(node)
     }
 
     /// The totals of all chunks by group and usage, sorted, without a scan. None is empty.
     pub fn chunk_groups(&self) -> impl Iterator<Item = (ChunkGroup, ChunkUsage, ChunkTotals)> + '_ {
-        self.chunks.groups()
+        self.core.chunks().groups()
     }
 
     /// The chunks of a group, sorted.
@@ -640,14 +605,13 @@ impl MetaState {
         &self,
         group: ChunkGroup,
     ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
-        chunks::group_index::records_in(&self.tables, group)
+        chunk_index::records_in(self.core.tables(), group)
     }
 
     /// How the replicas on a node count. Those on an unknown node are lost.
     #[must_use]
     pub fn replica_class(&self, node: NodeId) -> ReplicaClass {
-        self.node(node)
-            .map_or(ReplicaClass::Lost, StorageNode::replica_class)
+        self.core.cluster().nodes().replica_class(node)
     }
 
     /// Counts the replicas of a chunk, and looks up its replication factor.
@@ -664,13 +628,13 @@ impl MetaState {
         chunk: &ChunkRecord,
         includes: impl Fn(&StorageNode) -> bool,
     ) -> ChunkRedundancy {
-        chunks::replication::redundancy_among(self, chunk, includes)
+        replication::redundancy_among(&self.core, chunk, includes)
     }
 
     /// A counter that advances whenever a chunk record is created, changed or removed.
     #[must_use]
     pub fn chunks_version(&self) -> u64 {
-        self.chunks.chunks_version()
+        self.core.chunks().chunks_version()
     }
 
     /// A counter that advances whenever a chunk may have come to depend on a dead or draining node:
@@ -679,13 +643,13 @@ impl MetaState {
     /// changes. Writes to other nodes and deletions do not advance it.
     #[must_use]
     pub fn dependency_version(&self, node: NodeId) -> u64 {
-        self.chunks.dependency_version(node)
+        self.core.chunks().dependency_version(node)
     }
 
     /// Returns a removed node that still needs [`Command::ForgetReplicas`].
     #[must_use]
     pub fn node_to_forget(&self) -> Option<NodeId> {
-        chunks::lifecycle::node_to_forget(self)
+        replicas::node_to_forget(&self.core)
     }
 
     /// Returns the pending deletes of a node, sorted, each with its length in bytes (0 if unknown).
@@ -699,24 +663,24 @@ impl MetaState {
         node: NodeId,
         first: ChunkId,
     ) -> impl Iterator<Item = (ChunkId, u32)> + use<> {
-        chunks::pending_delete::of_node(&self.tables, node, first)
+        chunk_index::pending_deletes(self.core.tables(), node, first)
     }
 
     /// Returns whether a replica is pending deletion.
     #[must_use]
     pub fn is_pending_delete(&self, node: NodeId, chunk: ChunkId) -> bool {
-        chunks::pending_delete::contains(self, node, chunk)
+        replicas::is_pending_delete(&self.core, node, chunk)
     }
 
     /// Returns the pending delete totals of each node that has any.
     pub fn pending_delete_stats(&self) -> impl Iterator<Item = (NodeId, PendingDeleteStats)> + '_ {
-        self.chunks.pending_delete_stats()
+        self.core.chunks().pending_delete_stats()
     }
 
     /// Returns the underflow that halted garbage collection, if any.
     #[must_use]
     pub fn gc_halt(&self) -> Option<RefcountUnderflow> {
-        self.chunks.gc_halt()
+        self.core.chunks().gc_halt()
     }
 
     /// Returns whether unreferenced data may be deleted: false while garbage collection is halted
@@ -726,14 +690,20 @@ impl MetaState {
         self.gc_halt().is_none() && self.restored().is_none()
     }
 
-    /// Returns the linked and trashed files that reference one of `chunks`. Scans all files while
-    /// `within_budget` returns true, so it must run on a blocking thread.
+    /// Returns the linked and trashed files that reference one of `chunks`. No index provides that,
+    /// so it scans all files while `within_budget` returns true, and must run on a blocking thread.
     pub fn files_with<'a>(
         &'a self,
         chunks: &'a BTreeSet<ChunkId>,
-        within_budget: impl FnMut() -> bool + 'a,
+        mut within_budget: impl FnMut() -> bool + 'a,
     ) -> impl Iterator<Item = InodeId> + 'a {
-        chunks::files::files_with(self, chunks, within_budget)
+        self.files(None)
+            .take_while(move |_| within_budget())
+            .filter(|ino| {
+                let mut extents = self.extents(*ino, 0);
+                extents.any(|extent| chunks.contains(&extent.chunk))
+            })
+            .filter(|ino| self.link_state(*ino) != Some(LinkState::Garbage))
     }
 
     /// Returns one path for each of `chunks` that [`MetaState::files_with`] finds a file for.
@@ -743,7 +713,26 @@ impl MetaState {
         chunks: &BTreeSet<ChunkId>,
         within_budget: impl FnMut() -> bool,
     ) -> BTreeMap<ChunkId, Arc<[u8]>> {
-        chunks::files::paths_of_chunks(self, chunks, within_budget)
+        let mut paths = BTreeMap::new();
+        if chunks.is_empty() {
+            return paths;
+        }
+        for ino in self.files_with(chunks, within_budget) {
+            let Some(path) = self.path_of_file(ino) else {
+                continue;
+            };
+            for extent in self.extents(ino, 0) {
+                if chunks.contains(&extent.chunk) {
+                    paths
+                        .entry(extent.chunk)
+                        .or_insert_with(|| Arc::clone(&path));
+                }
+            }
+            if paths.len() == chunks.len() {
+                break;
+            }
+        }
+        paths
     }
 }
 
@@ -752,69 +741,72 @@ impl MetaState {
     /// The active feature version, which never decreases. See [`Command::SetFeatureVersion`].
     #[must_use]
     pub fn feature_version(&self) -> u32 {
-        self.cluster.feature_version()
+        self.core.cluster().feature_version()
     }
 
     /// Id of the cluster; `None` until [`Command::InitCluster`] has been applied.
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.cluster.cluster_id()
+        self.core.cluster().cluster_id()
     }
 
     /// Settings of the cluster.
     #[must_use]
     pub fn settings(&self) -> ClusterSettings {
-        self.cluster.settings()
+        self.core.cluster().settings()
     }
 
     /// The repair limits.
     #[must_use]
     pub fn repair_limits(&self) -> RepairLimits {
-        self.cluster.repair_limits()
+        self.core.cluster().repair_limits()
     }
 
     /// All storage nodes, sorted by id, including decommissioned ones.
     pub fn nodes(&self) -> impl Iterator<Item = &StorageNode> {
-        self.cluster.nodes().iter()
+        self.core.cluster().nodes().iter()
     }
 
     /// A storage node.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&StorageNode> {
-        self.cluster.nodes().get(id)
+        self.core.cluster().nodes().get(id)
     }
 
     /// All sessions, sorted by id.
     pub fn sessions(&self) -> impl Iterator<Item = &SessionRecord> {
-        self.cluster.sessions().iter()
+        self.core.cluster().sessions().iter()
     }
 
     /// A session.
     #[must_use]
     pub fn session(&self, id: SessionId) -> Option<&SessionRecord> {
-        self.cluster.sessions().get(id)
+        self.core.cluster().sessions().get(id)
     }
 
     /// The sessions that a credential has opened.
     pub fn sessions_of(&self, credential: CredentialId) -> impl Iterator<Item = SessionId> {
-        self.cluster.sessions().of_credential(credential)
+        self.core.cluster().sessions().of_credential(credential)
     }
 
     /// The credential of a session, if the session exists and the credential is restricted.
     #[must_use]
     pub fn restricted_credential(&self, session: SessionId) -> Option<&Credential> {
-        self.cluster.sessions().restricted_credential(session)
+        self.core
+            .cluster()
+            .sessions()
+            .restricted_credential(session)
     }
 
     /// Keys, tokens, credentials and revocations.
     #[must_use]
     pub fn security(&self) -> &SecurityState {
-        self.cluster.security()
+        self.core.cluster().security()
     }
 
     /// The events after the sequence number `after`, oldest first.
     pub fn events_after(&self, after: u64) -> impl Iterator<Item = &Event> {
-        self.cluster.events().after(after)
+        self.core.cluster().events().after(after)
     }
 
     /// An event as administrators see it, with the current names of its storage nodes.
@@ -834,31 +826,40 @@ impl MetaState {
     /// Sequence number of the oldest event that is kept; 0 if there is none.
     #[must_use]
     pub fn first_event(&self) -> u64 {
-        self.cluster.events().first_seq()
+        self.core.cluster().events().first_seq()
     }
 
     /// Sequence number of the newest event; 0 if there is none.
     #[must_use]
     pub fn last_event(&self) -> u64 {
-        self.cluster.events().last_seq()
+        self.core.cluster().events().last_seq()
     }
 
     /// The running rebalance, or the last one.
     #[must_use]
     pub fn rebalance(&self) -> RebalanceState {
-        self.cluster.rebalance()
+        self.core.cluster().rebalance()
     }
 
     /// The restore or rescue that has not been finished yet.
     #[must_use]
     pub fn restored(&self) -> Option<RestoreInfo> {
-        self.cluster.restored()
+        self.core.cluster().restored()
     }
 
     /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This
     /// happens offline, so it is not a command. `generation` (1 to 65,536) scales the id jump. It
     /// must be random, or two restores of the same state would assign the same ids.
     pub fn resume_from(&mut self, index: u64, restored: RestoreInfo, generation: u64) {
-        restore::resume_from(self, index, restored, generation);
+        restore::resume_from(&mut self.core, index, restored, generation);
+    }
+}
+
+// The constructor is here because the module of the checker lies below `MetaState`.
+impl<'a> AccessChecker<'a> {
+    /// Creates a checker. This is cheap.
+    #[must_use]
+    pub fn new(state: &'a MetaState, credential: &'a Credential) -> Self {
+        Self::with_cache(&state.core, credential, ReachCache::default())
     }
 }

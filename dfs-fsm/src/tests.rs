@@ -13,6 +13,7 @@ mod content_model;
 mod deletion;
 mod events;
 mod fixture;
+mod layers;
 mod model;
 mod namespace;
 mod nodes;

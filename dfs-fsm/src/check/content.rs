@@ -7,28 +7,27 @@ use dfs_common::{
     layout::{FILE_BLOCK_BYTES, FILE_SIZE_MAX},
 };
 
-use super::{CurrentTree, Violations};
+use super::{tree::CurrentTree, violations::Violations};
 use crate::{
-    FileExtent, LinkState, MetaState, TrashCursor,
-    content::{
-        self,
-        extent::Extents,
-        garbage::Garbage,
-        trash::{Trash, TrashByAge, TrashByPath},
+    core_state::CoreState,
+    kv::Direction,
+    query::extent,
+    records::{
+        Extents, FileExtent, Garbage, Inode, LinkState, Trash, TrashByAge, TrashByPath,
+        TrashCursor, chunk, garbage,
     },
-    namespace::inode::Inode,
 };
 
-pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     check_extents(state, tree, violations);
     check_references(state, violations);
     check_unlinked_inodes(state, tree, violations);
     check_trash_indexes(state, tree, violations);
 }
 
-fn check_extents(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+fn check_extents(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     let mut extents: BTreeMap<InodeId, Vec<FileExtent>> = BTreeMap::new();
-    for ((ino, offset), data) in state.tables.all::<Extents>() {
+    for ((ino, offset), data) in state.tables().all::<Extents>() {
         extents.entry(ino).or_default().push(data.at(offset));
     }
     for (ino, inode) in &tree.inodes {
@@ -94,10 +93,10 @@ struct ChunkReferences {
 
 /// Reference counts match the extents, including those in the history, and every extent lies within
 /// its chunk.
-fn check_references(state: &MetaState, violations: &mut Violations) {
-    let chunks: BTreeMap<_, _> = state.chunks(None).collect();
+fn check_references(state: &CoreState, violations: &mut Violations) {
+    let chunks: BTreeMap<_, _> = chunk::all_after(state.tables(), None).collect();
     let mut references: BTreeMap<ChunkId, ChunkReferences> = BTreeMap::new();
-    for (extent, link_state) in content::references(state) {
+    for (extent, link_state) in extent::references(state) {
         let length = chunks.get(&extent.chunk).map_or(0, |chunk| chunk.length);
         violations.require(
             extent.length > 0 && extent.chunk_end() <= u64::from(length),
@@ -119,12 +118,12 @@ fn check_references(state: &MetaState, violations: &mut Violations) {
 }
 
 /// Every inode without a name is a file or a directory, and is either a trash entry or garbage.
-fn check_unlinked_inodes(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+fn check_unlinked_inodes(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     let mut unlinked = Vec::new();
     let mut trees = 0;
     for (ino, inode) in &tree.inodes {
         let has_valid_epoch = match inode.unlinked_in {
-            Some(epoch) => inode.nlink == 0 && epoch <= state.subvolumes.epoch(),
+            Some(epoch) => inode.nlink == 0 && epoch <= state.subvolumes().epoch(),
             None => inode.nlink > 0,
         };
         violations.require(has_valid_epoch, || {
@@ -141,9 +140,9 @@ fn check_unlinked_inodes(state: &MetaState, tree: &CurrentTree, violations: &mut
             });
         }
     }
-    let trash: Vec<_> = state.tables.all::<Trash>().map(|(id, _)| id).collect();
-    let garbage: Vec<_> = state.tables.all::<Garbage>().collect();
-    let totals = &state.trash;
+    let trash: Vec<_> = state.tables().all::<Trash>().map(|(id, _)| id).collect();
+    let garbage: Vec<_> = state.tables().all::<Garbage>().collect();
+    let totals = state.trash();
     violations.require_eq(
         format_args!("numbers of trash entries, garbage and removed trees"),
         [
@@ -161,13 +160,13 @@ fn check_unlinked_inodes(state: &MetaState, tree: &CurrentTree, violations: &mut
     let by_age = garbage.iter().map(|(ino, entry)| (entry.unlinked_ns, *ino));
     violations.require_eq(
         format_args!("garbage by age"),
-        state.garbage().collect::<BTreeSet<_>>(),
+        garbage::by_age(state.tables(), Direction::Ascending).collect::<BTreeSet<_>>(),
         by_age.collect(),
     );
 }
 
-fn check_trash_indexes(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
-    let tables = &state.tables;
+fn check_trash_indexes(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
+    let tables = state.tables();
     let mut by_age = BTreeSet::new();
     let mut by_path = BTreeSet::new();
     for (id, entry) in tables.all::<Trash>() {

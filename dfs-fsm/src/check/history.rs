@@ -7,23 +7,19 @@ use std::{
 
 use dfs_common::{SnapshotId, SubvolumeId};
 
-use super::{CurrentTree, Violations};
+use super::{tree::CurrentTree, violations::Violations};
 use crate::{
-    MetaState,
-    content::extent::Extents,
+    core_state::CoreState,
     kv::{Direction, TableId, TableSchema, encode_key},
-    namespace::{dentry::Dentries, inode::Inodes, link::Links},
-    subvolumes::{
-        change_index::{ChangeEvent, ChangeIndex, ChangeKey},
-        history,
-    },
+    query::history,
+    records::{ChangeEvent, ChangeIndex, ChangeKey, Dentries, Extents, Inodes, Links},
 };
 
 /// The epoch in which each version in the history was written, by its table, its encoded key and the
 /// epoch in which it was retired.
 type RetiredVersions = BTreeMap<(TableId, Vec<u8>, SnapshotId), SnapshotId>;
 
-pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     let mut retired = RetiredVersions::new();
     read_versions::<Inodes>(state, &mut retired, violations);
     read_versions::<Dentries>(state, &mut retired, violations);
@@ -31,7 +27,7 @@ pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Viol
     read_versions::<Extents>(state, &mut retired, violations);
     let everything = (Bound::Unbounded, Bound::Unbounded);
     let records = state
-        .tables
+        .tables()
         .scan_raw(TableId::History, everything, Direction::Ascending);
     violations.require_eq(
         format_args!("records in the history"),
@@ -39,7 +35,7 @@ pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Viol
         retired.len(),
     );
 
-    let index = state.tables.all::<ChangeIndex>();
+    let index = state.tables().all::<ChangeIndex>();
     let index: BTreeMap<_, _> = index
         .map(|(change, since)| (change, SnapshotId(since)))
         .collect();
@@ -49,17 +45,17 @@ pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Viol
 
 /// Reads the history of a table. The epochs of the versions of a key are disjoint and not empty.
 fn read_versions<T: TableSchema>(
-    state: &MetaState,
+    state: &CoreState,
     retired: &mut RetiredVersions,
     violations: &mut Violations,
 ) {
     let mut previous: Option<(Vec<u8>, SnapshotId)> = None;
-    for old in history::all::<T>(&state.tables) {
+    for old in history::all::<T>(state.tables()) {
         let key = encode_key(&old.key).to_vec();
         let Range { start, end } = old.epochs;
-        let current = history::written_in::<T>(&state.tables, &old.key);
+        let current = history::written_in::<T>(state.tables(), &old.key);
         let is_valid = start < end
-            && end <= current.unwrap_or(state.subvolumes.epoch())
+            && end <= current.unwrap_or(state.subvolumes().epoch())
             && previous.is_none_or(|(other, until)| other != key || until <= start);
         violations.require(is_valid, || {
             let table = T::ID.name();
@@ -73,7 +69,7 @@ fn read_versions<T: TableSchema>(
 /// The index lists every version in the history once. A snapshot needs each version, or a pending
 /// reclaim will visit it.
 fn check_retirements(
-    state: &MetaState,
+    state: &CoreState,
     index: &BTreeMap<ChangeKey, SnapshotId>,
     mut retired: RetiredVersions,
     violations: &mut Violations,
@@ -101,7 +97,7 @@ fn check_retirements(
 /// The index lists the addition of every version of a directory entry that is newer than a snapshot.
 /// A pending reclaim will visit all other additions.
 fn check_additions(
-    state: &MetaState,
+    state: &CoreState,
     tree: &CurrentTree,
     index: &BTreeMap<ChangeKey, SnapshotId>,
     violations: &mut Violations,
@@ -119,9 +115,9 @@ fn check_additions(
         }
     }
     for (entry, _) in &tree.dentries {
-        if state.subvolumes.has_any_snapshot()
+        if state.subvolumes().has_any_snapshot()
             && let Some(dir) = tree.inodes.get(&entry.parent)
-            && let Some(since) = history::written_in::<Dentries>(&state.tables, entry)
+            && let Some(since) = history::written_in::<Dentries>(state.tables(), entry)
         {
             note_version(dir.subvolume, since, &encode_key(entry));
         }
@@ -139,13 +135,14 @@ fn check_additions(
     });
 }
 
-fn has_snapshot_in(state: &MetaState, id: SubvolumeId, epochs: Range<SnapshotId>) -> bool {
+fn has_snapshot_in(state: &CoreState, id: SubvolumeId, epochs: Range<SnapshotId>) -> bool {
     state
+        .subvolumes()
         .snapshots(id)
         .any(|snapshot| epochs.contains(&snapshot.id))
 }
 
-fn will_be_reclaimed(state: &MetaState, change: &ChangeKey) -> bool {
-    let mut reclaims = state.subvolumes.reclaims();
-    reclaims.any(|(deleted, task)| task.will_visit(&state.tables, deleted, change))
+fn will_be_reclaimed(state: &CoreState, change: &ChangeKey) -> bool {
+    let mut reclaims = state.subvolumes().reclaims();
+    reclaims.any(|(deleted, task)| task.will_visit(state.tables(), deleted, change))
 }

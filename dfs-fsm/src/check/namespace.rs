@@ -4,40 +4,39 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_common::InodeId;
 
-use super::{CurrentTree, Violations, describe};
+use super::{
+    tree::CurrentTree,
+    violations::{Violations, describe},
+};
 use crate::{
-    MetaState,
-    namespace::{
-        dentry::DentryKey,
-        inode::{Inode, InodeKind},
-        link::Links,
-    },
+    core_state::CoreState,
+    records::{DentryKey, Inode, InodeKind, Links},
 };
 
-pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     check_allocation(state, tree, violations);
     check_names(state, tree, violations);
     check_directories(tree, violations);
 }
 
-fn check_allocation(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+fn check_allocation(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     violations.require_eq(
         format_args!("inodes"),
-        state.namespace.inode_count(),
+        state.namespace().inode_count(),
         tree.inodes.len() as u64,
     );
     for ino in tree.inodes.keys() {
-        violations.require(state.is_inode_allocated(*ino), || {
+        violations.require(state.namespace().is_allocated(*ino), || {
             format!("inode {ino}: the number is not allocated")
         });
     }
-    violations.require(state.namespace.has_valid_pools(), || {
+    violations.require(state.namespace().has_valid_pools(), || {
         "an inode pool has numbers that are not allocated".to_owned()
     });
 }
 
 /// The first name, the further links and the link count of each inode match the directory entries.
-fn check_names(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+fn check_names(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     let mut entries: BTreeMap<InodeId, Vec<DentryKey>> = BTreeMap::new();
     for (entry, ino) in &tree.dentries {
         let parent = tree.inodes.get(&entry.parent);
@@ -47,7 +46,7 @@ fn check_names(state: &MetaState, tree: &CurrentTree, violations: &mut Violation
         entries.entry(*ino).or_default().push(entry.clone());
     }
     let mut links: BTreeMap<InodeId, Vec<DentryKey>> = BTreeMap::new();
-    for ((ino, entry), ()) in state.tables.all::<Links>() {
+    for ((ino, entry), ()) in state.tables().all::<Links>() {
         links.entry(ino).or_default().push(entry);
     }
     for (ino, inode) in &tree.inodes {

@@ -7,32 +7,32 @@ use dfs_common::{
     subvolume::{SNAPSHOT_DIRECTORY, Usage},
 };
 
-use super::{CurrentTree, Violations, content::check_file, describe};
+use super::{
+    content::check_file,
+    tree::CurrentTree,
+    violations::{Violations, describe},
+};
 use crate::{
-    MetaState, SnapshotRecord, Subvolume,
-    namespace::{
-        dentry::{self, DentryKey},
-        inode::{self, Inode, InodeKind},
-        link,
-    },
-    subvolumes::{assigned, conversion::ConversionQueue},
+    core_state::CoreState,
+    query::{dentry, extent, inode, subvolume::assigned},
+    records::{ConversionQueue, DentryKey, Inode, InodeKind, SnapshotRecord, Subvolume},
 };
 
-pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     check_usage(state, tree, violations);
     check_assignment(state, tree, violations);
     let mut snapshot_count = 0;
-    for subvolume in state.subvolumes() {
+    for subvolume in state.subvolumes().iter() {
         check_root(state, tree, subvolume, violations);
         let mut names = BTreeSet::new();
-        for snapshot in state.snapshots(subvolume.id) {
+        for snapshot in state.subvolumes().snapshots(subvolume.id) {
             let id = snapshot.id;
             violations.require(names.insert(&snapshot.name), || {
                 format!("snapshot {id}: the name is not unique")
             });
             let is_valid = id.slot() != 0
-                && id < state.subvolumes.epoch()
-                && state.snapshot(id) == Some(snapshot)
+                && id < state.subvolumes().epoch()
+                && state.subvolumes().snapshot(id) == Some(snapshot)
                 && !subvolume.is_converting();
             violations.require(is_valid, || {
                 format!("snapshot {id}: invalid id or slot, or the subvolume is converting")
@@ -43,7 +43,7 @@ pub(super) fn check(state: &MetaState, tree: &CurrentTree, violations: &mut Viol
     }
     violations.require_eq(
         format_args!("snapshots of existing subvolumes"),
-        state.subvolumes.snapshot_count(),
+        state.subvolumes().snapshot_count(),
         snapshot_count,
     );
 }
@@ -53,12 +53,12 @@ fn add_usage(total: &mut Usage, inode: &Inode) {
     total.inodes += inode.usage().inodes;
 }
 
-fn check_usage(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
+fn check_usage(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     let mut usage: BTreeMap<SubvolumeId, Usage> = BTreeMap::new();
     for inode in tree.inodes.values() {
         add_usage(usage.entry(inode.subvolume).or_default(), inode);
     }
-    for subvolume in state.subvolumes() {
+    for subvolume in state.subvolumes().iter() {
         let id = subvolume.id;
         let found = usage.remove(&id).unwrap_or_default();
         violations.require_eq(
@@ -71,7 +71,7 @@ fn check_usage(state: &MetaState, tree: &CurrentTree, violations: &mut Violation
 
 /// The root of a subvolume is a directory of the current tree, and is not below another one.
 fn check_root(
-    state: &MetaState,
+    state: &CoreState,
     tree: &CurrentTree,
     subvolume: &Subvolume,
     violations: &mut Violations,
@@ -100,11 +100,14 @@ fn check_root(
 
 /// An entry of a subvolume's directory refers to an inode of that subvolume, unless the conversion
 /// has yet to visit the entry. Only hard links can give an inode of a subvolume a name outside of it.
-fn check_assignment(state: &MetaState, tree: &CurrentTree, violations: &mut Violations) {
-    let queue: BTreeMap<_, _> = state.tables.all::<ConversionQueue>().collect();
+fn check_assignment(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
+    let queue: BTreeMap<_, _> = state.tables().all::<ConversionQueue>().collect();
     for (id, dir) in queue.keys() {
         // A directory that is deleted stays in the queue until the conversion reaches it.
-        let is_valid = state.subvolume(*id).is_some_and(Subvolume::is_converting)
+        let is_valid = state
+            .subvolumes()
+            .get(*id)
+            .is_some_and(Subvolume::is_converting)
             && tree.inodes.get(dir).is_none_or(|dir| dir.subvolume == *id);
         violations.require(is_valid, || {
             format!("directory {dir} is queued for subvolume {id}, which is not converting it")
@@ -112,8 +115,8 @@ fn check_assignment(state: &MetaState, tree: &CurrentTree, violations: &mut Viol
     }
     violations.require_eq(
         format_args!("whether a subvolume is converting"),
-        state.subvolumes.has_conversions(),
-        state.subvolumes().any(Subvolume::is_converting),
+        state.subvolumes().has_conversions(),
+        state.subvolumes().iter().any(Subvolume::is_converting),
     );
     for (entry, ino) in &tree.dentries {
         let Some((dir, inode)) = tree.inodes.get(&entry.parent).zip(tree.inodes.get(ino)) else {
@@ -127,11 +130,14 @@ fn check_assignment(state: &MetaState, tree: &CurrentTree, violations: &mut Viol
             let visited = queue.get(&(id, entry.parent));
             visited.is_some_and(|visited| entry.name > *visited)
         } else if inode.is_directory() {
-            state.subvolume(inode.subvolume).is_some_and(|subvolume| {
-                let mut ancestry = tree.ancestry(*ino);
-                subvolume.root == *ino
-                    || subvolume.is_converting() && ancestry.any(|dir| dir == subvolume.root)
-            })
+            state
+                .subvolumes()
+                .get(inode.subvolume)
+                .is_some_and(|subvolume| {
+                    let mut ancestry = tree.ancestry(*ino);
+                    subvolume.root == *ino
+                        || subvolume.is_converting() && ancestry.any(|dir| dir == subvolume.root)
+                })
         } else {
             true
         };
@@ -147,7 +153,7 @@ fn check_assignment(state: &MetaState, tree: &CurrentTree, violations: &mut Viol
 
 /// A snapshot is a well-formed tree, as readers see it.
 fn check_snapshot(
-    state: &MetaState,
+    state: &CoreState,
     root: InodeId,
     snapshot: &SnapshotRecord,
     violations: &mut Violations,
@@ -163,7 +169,7 @@ fn check_snapshot(
             violations.add(format!("snapshot {id}: {} has no inode", describe(&entry)));
             continue;
         };
-        let names = link::names_of(state, ino, &inode);
+        let names = dentry::names_of(state, ino, &inode);
         let is_named = names.contains(&entry) && names.len() == inode.nlink as usize;
         violations.require(is_named, || {
             let entry = describe(&entry);
@@ -179,7 +185,7 @@ fn check_snapshot(
             continue;
         }
         add_usage(&mut reachable, &inode);
-        let extents: Vec<_> = state.extents(ino, 0).collect();
+        let extents: Vec<_> = extent::extents_of(state, ino, 0).collect();
         check_file(ino, &inode, &extents, violations);
         if let InodeKind::Directory { subdirs: recorded } = inode.kind {
             *subdirs.entry(ino).or_default() += i64::from(recorded);

@@ -8,7 +8,7 @@ use dfs_proto::{
 };
 use prost::bytes::Bytes;
 
-use crate::FsOp;
+use crate::command::FsOp;
 
 impl From<&FsOp> for Op {
     fn from(op: &FsOp) -> Self {

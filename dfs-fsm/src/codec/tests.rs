@@ -4,12 +4,13 @@ use dfs_common::{
     ChunkRef, ClusterId, FileKind, SetAttr, SetTime, SnapshotId, SubvolumeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::Capability,
+    node::{NodeLiveness, NodeState},
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
 use strum::VariantNames as _;
 
 use super::*;
-use crate::{FsOp, command::SubvolumeChange};
+use crate::{ClusterSettings, FsOp, RepairLimits};
 
 const NODE: NodeId = NodeId(7);
 const PARENT: InodeId = InodeId(11);

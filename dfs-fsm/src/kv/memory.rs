@@ -4,7 +4,11 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use imbl::OrdMap;
 
-use super::{Direction, KeyRange, RawBytes, RawRecord, StoreFault, StoreView, TableId, WriteBatch};
+use super::{
+    fault::StoreFault,
+    store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch},
+    table::TableId,
+};
 
 /// A store that is not durable: the base of a new state, and the store of tests. A clone is an
 /// independent view.

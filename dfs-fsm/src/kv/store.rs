@@ -4,7 +4,7 @@ use std::{fmt, ops::Bound, sync::Arc};
 
 use imbl::OrdMap;
 
-use super::{StoreFault, TableId};
+use super::{fault::StoreFault, table::TableId};
 
 /// An encoded key or value.
 pub type RawBytes = Arc<[u8]>;

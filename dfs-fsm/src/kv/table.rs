@@ -1,6 +1,6 @@
 //! The list of tables, and the traits that give each its types.
 
-use super::Key;
+use super::key::Key;
 
 /// Identifies a table. The numbers are part of the stored format.
 #[derive(

@@ -5,8 +5,11 @@ use std::{cmp::Ordering, collections::VecDeque, ops::Bound, sync::Arc};
 use imbl::OrdMap;
 
 use super::{
-    Direction, Key, KeyBuffer, MemoryStore, RawBytes, RawRecord, StoreFault, StoreView, TableId,
-    TableSchema, TableValue, WriteBatch,
+    fault::StoreFault,
+    key::{Key, KeyBuffer},
+    memory::MemoryStore,
+    store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch},
+    table::{TableId, TableSchema, TableValue},
 };
 
 /// A scan first fetches this many records from each layer, because most scans need only one.
@@ -363,7 +366,7 @@ impl LayerCursor {
     }
 }
 
-fn is_empty_range(range: super::KeyRange<'_>) -> bool {
+fn is_empty_range(range: KeyRange<'_>) -> bool {
     match range {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         (Bound::Included(start), Bound::Included(end)) => start > end,
@@ -377,7 +380,7 @@ fn is_empty_range(range: super::KeyRange<'_>) -> bool {
 fn fetch_changes(
     batch: &WriteBatch,
     table: TableId,
-    (start, end): super::KeyRange<'_>,
+    (start, end): KeyRange<'_>,
     direction: Direction,
     limit: usize,
 ) -> VecDeque<(RawBytes, Option<RawBytes>)> {
@@ -398,7 +401,7 @@ fn fetch_changes(
     );
     let changes = batch
         .changes
-        .range::<super::KeyRange<'_>, [u8]>(range)
+        .range::<KeyRange<'_>, [u8]>(range)
         .map(|(key, value)| (RawBytes::from(&key[1..]), value.clone()));
     match direction {
         Direction::Ascending => changes.take(limit).collect(),

@@ -9,7 +9,7 @@ use dfs_common::{
 };
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::namespace::inode;
+use crate::query::inode;
 use crate::{AccessChecker, ApplyError, Command, CommandBatch, FsOp, Invalidation, MetaState};
 
 const FIXED: IdentityMapping = IdentityMapping::Fixed { uid: 7, gid: 8 };
@@ -175,7 +175,7 @@ fn ancestors_reveal_only_the_path_of_the_subtree() {
     assert!(checker.check_listable(ROOT).is_err());
 
     let hidden = checker.getattr(tenant.b).unwrap_err();
-    let missing = inode::require(&MetaState::default(), tenant.b).unwrap_err();
+    let missing = inode::require(MetaState::default().core(), tenant.b).unwrap_err();
     assert_eq!(
         (hidden.code(), hidden.to_string()),
         (missing.code(), missing.to_string())

@@ -148,7 +148,7 @@ fn only_a_live_draining_node_becomes_drained() {
 #[test]
 fn replicas_of_removed_node_are_dropped_in_steps() {
     let mut fixture = Fixture::new();
-    fixture.state.limits.step = 4;
+    fixture.state.core_mut().limits_mut().step = 4;
     let s = fixture.session(1);
     fixture.publish(s, ROOT, "f", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
     fixture.publish(s, ROOT, "g", &[21, 22, 23]);

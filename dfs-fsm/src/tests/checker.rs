@@ -42,7 +42,7 @@ fn populated() -> MetaState {
     fixture.must(Command::Subvolume(delete));
 
     let root = fixture.mkdir(s, ROOT, "converting");
-    for n in 0..=fixture.state.limits.step {
+    for n in 0..=fixture.state.core().limits().step {
         fixture.mkdir(s, root, &n.to_string());
     }
     fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));

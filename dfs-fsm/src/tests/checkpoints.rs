@@ -15,7 +15,7 @@ use crate::{
 /// Loads the records of `state` into a new store and opens it, like the receiver of a Raft snapshot.
 pub(super) fn reopened(state: &MetaState) -> MetaState {
     let mut reopened = open(&store_of(state));
-    reopened.limits = state.limits;
+    *reopened.core_mut().limits_mut() = state.core().limits();
     reopened
 }
 

@@ -32,7 +32,7 @@ fn linked_as(mut commit: FileCommit, link: NewLink) -> FileCommit {
 fn assert_rejected(fixture: &mut Fixture, session: SessionId, file: FileCommit, code: ErrorCode) {
     let mut expected = fixture.state.clone();
     assert_eq!(fixture.code(session, commit(file)), code);
-    expected.cluster = fixture.state.cluster.clone();
+    *expected.core_mut().cluster_mut() = fixture.state.core().cluster().clone();
     assert!(fixture.state == expected);
 }
 
@@ -44,7 +44,7 @@ fn inode_numbers_never_leave_the_range_of_the_group() {
     let session = fixture.session(1);
     let file = fixture.publish(session, ROOT, "f", &[1]).ino;
     let end = MetaGroupId::ROOT.inodes().end;
-    let namespace = &mut fixture.state.namespace;
+    let namespace = fixture.state.core_mut().namespace_mut();
     namespace.skip_inodes(end.0 - 3 - namespace.next_ino().0);
 
     let too_many = FsOp::LeaseInodes { count: 4 };
@@ -57,7 +57,11 @@ fn inode_numbers_never_leave_the_range_of_the_group() {
     assert_rejected(&mut fixture, session, replacement, ErrorCode::NoSpace);
     fixture.ok(session, unlink(ROOT, "f"));
 
-    fixture.state.namespace.skip_inodes(u64::MAX);
+    fixture
+        .state
+        .core_mut()
+        .namespace_mut()
+        .skip_inodes(u64::MAX);
     assert!(!fixture.state.is_inode_allocated(end));
 }
 
@@ -477,7 +481,7 @@ fn invalid_chunk_rejects_the_whole_commit() {
 #[test]
 fn copied_extents_are_limited_per_operation() {
     let mut fixture = Fixture::new();
-    fixture.state.limits.commit_copy_extents = 5;
+    fixture.state.core_mut().limits_mut().commit_copy_extents = 5;
     let s = fixture.session(1);
     let ino = fixture.publish(s, ROOT, "f", &[1, 2, 3]).ino;
     let files = vec![editing(ino, &[], &[copy(ino, 0, 300, 300)]); 2];
@@ -581,7 +585,7 @@ fn work_of_small_commit(extents: usize) -> (usize, usize) {
     fixture.state.apply(&batch);
     let reads = store.reads.load(Ordering::Relaxed);
     assert_eq!(fixture.state.extent_count(ino), extents as u64 + 4);
-    (reads, fixture.state.tables.overlay().len())
+    (reads, fixture.state.core().tables().overlay().len())
 }
 
 #[test]

@@ -235,7 +235,7 @@ impl ContentModel {
 
     fn replace(&mut self, ino: InodeId, edits: &[ModelEdit]) {
         let old = self.files[&ino].clone();
-        let trash_id = self.fixture.state.namespace.next_ino();
+        let trash_id = self.fixture.state.core().namespace().next_ino();
         self.commit(
             FileCommit {
                 replace: true,

@@ -8,7 +8,7 @@ use dfs_common::{
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
     Command, EventKind,
-    cluster::event::{EVENT_BYTES_MAX, EVENTS_MAX},
+    records::{EVENT_BYTES_MAX, EVENTS_MAX},
 };
 
 fn events_since(fixture: &Fixture, after: u64) -> Vec<EventKind> {

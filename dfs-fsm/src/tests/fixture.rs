@@ -46,7 +46,7 @@ pub(super) fn replicas(nodes: &[u32]) -> Replicas {
 
 /// Lowers the limits, so that background operations need several steps for a few records.
 pub(super) fn with_test_limits(mut state: MetaState) -> MetaState {
-    state.limits.step = 4;
+    state.core_mut().limits_mut().step = 4;
     state
 }
 

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     AdminAction, ApplyResult, Command, CommandBatch, CommandReply, EventKind, FsOp, MetaState,
     RebalanceChange, RemovalCheck, apply::run_operation, check::check, kv::MemoryStore,
-    namespace::inode,
+    query::inode,
 };
 
 /// A raw step. Its meaning depends on what exists when it is taken. Small numbers, so that proptest
@@ -381,7 +381,10 @@ impl History {
 
     fn compare_trees(&self) -> Result<(), TestCaseError> {
         let state = &self.fixture.state;
-        prop_assert_eq!(inode::after(state, None).count(), self.model.inodes.len());
+        prop_assert_eq!(
+            inode::after(state.core(), None).count(),
+            self.model.inodes.len()
+        );
         for &number in self.model.inodes.keys() {
             let ino = InodeId(number);
             let attr = state.getattr(ino)?;
@@ -516,7 +519,13 @@ impl History {
         if flatten(outcome.clone()).is_err() {
             let mut rejected = before.clone();
             prop_assert!(
-                flatten(run_operation(&mut rejected, batch.now_ns, *session, op)).is_err()
+                flatten(run_operation(
+                    rejected.core_mut(),
+                    batch.now_ns,
+                    *session,
+                    op
+                ))
+                .is_err()
             );
             prop_assert!(
                 rejected == *before,
@@ -527,7 +536,7 @@ impl History {
     }
 
     fn check_generations(&mut self) -> Result<(), TestCaseError> {
-        for (ino, inode) in inode::after(&self.fixture.state, None) {
+        for (ino, inode) in inode::after(self.fixture.state.core(), None) {
             let last = self.generations.insert(ino, inode.generation).unwrap_or(0);
             prop_assert!(
                 inode.generation >= last,

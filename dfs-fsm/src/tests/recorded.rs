@@ -32,9 +32,9 @@ use crate::{
     AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommandReply, EventKind,
     FEATURE_VERSION_MAX, FsOp, MetaState, RebalanceChange, RemovalCheck, RepairLimits, RestoreInfo,
     SecurityChange, SubvolumeChange,
-    cluster::event::EVENTS_MAX,
     codec::{decode_batch, encode_batch},
     kv::TableId,
+    records::EVENTS_MAX,
 };
 
 const HELP: &str = "If you changed the effect or the encoding of a command, nodes of two releases \

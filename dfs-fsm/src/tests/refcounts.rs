@@ -6,8 +6,8 @@ use dfs_common::{InodeId, NodeId, SessionId};
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
     ApplyError, ApplyResult, ChunkRecord, Command, CommandBatch, EventKind, FsOp, MetaState,
-    RefcountUnderflow, RestoreInfo, check::check, chunks::lifecycle,
-    namespace::inode_update::InodeUpdate,
+    RefcountUnderflow, RestoreInfo, check::check, update::chunk_store,
+    update::inode_update::InodeUpdate,
 };
 
 /// Applies a command without the fixture's invariant check, which a corrupt state would fail.
@@ -34,7 +34,12 @@ fn corrupt(state: &mut MetaState, chunk: u8, change: impl FnOnce(&mut ChunkRecor
     let before = state.chunk(chunk_id(chunk)).expect("is recorded");
     let mut after = before.clone();
     change(&mut after);
-    lifecycle::store(state, chunk_id(chunk), Some(&before), Some(&after));
+    chunk_store::store(
+        state.core_mut(),
+        chunk_id(chunk),
+        Some(&before),
+        Some(&after),
+    );
 }
 
 fn release_all(state: &mut MetaState) -> ApplyResult {
@@ -137,9 +142,9 @@ fn link_count_underflow_halts_gc() {
     let session = fixture.session(1);
     let ino = fixture.publish(session, ROOT, "f", &[1]).ino;
     let mut state = fixture.state;
-    let mut inode = InodeUpdate::load(&state, ino).expect("exists");
+    let mut inode = InodeUpdate::load(state.core(), ino).expect("exists");
     inode.nlink = 0;
-    inode.store(&mut state);
+    inode.store(state.core_mut());
     mutate(&mut state, session, unlink(ROOT, "f"));
     assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Inode(ino)));
 }

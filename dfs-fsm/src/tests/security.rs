@@ -9,7 +9,7 @@ use dfs_proto::v1::{CapabilityKey, CertificateAuthority};
 use super::{checkpoints::reopened, fixture::Fixture};
 use crate::{
     ClusterKeys, Command, CredentialRecord, SecurityChange, TokenRecord,
-    cluster::security::CAPABILITY_KEYS_MAX,
+    records::CAPABILITY_KEYS_MAX,
 };
 
 const DAY_NS: i64 = 24 * 3600 * 1_000_000_000;

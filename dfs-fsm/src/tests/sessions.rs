@@ -3,7 +3,7 @@
 use dfs_common::{ErrorCode, SessionId, Uuid};
 
 use super::fixture::*;
-use crate::{Command, CommandReply, cluster::session::OUTCOMES_MAX};
+use crate::{Command, CommandReply, limits::OUTCOMES_MAX};
 
 fn mutate(session: SessionId, seq: u64, acked: u64, name: &str) -> Command {
     Command::Mutate {

@@ -236,7 +236,7 @@ impl SnapshotHistory {
     fn mutate(&mut self, op: FsOp) {
         let mut before = self.state().clone();
         if self.fixture.run(self.session, op).is_err() {
-            before.cluster = self.state().cluster.clone();
+            *before.core_mut().cluster_mut() = self.state().core().cluster().clone();
             assert!(
                 before == *self.state(),
                 "a rejected operation changed the state"
@@ -379,7 +379,7 @@ impl SnapshotHistory {
             records.all(|(table, ..)| ![TableId::History, TableId::ChangeIndex].contains(&table))
         );
         let tree = copy_tree(state, ROOT);
-        assert_eq!(state.namespace.inode_count(), tree.len() as u64);
+        assert_eq!(state.core().namespace().inode_count(), tree.len() as u64);
         let used: BTreeSet<_> = tree
             .values()
             .flat_map(|copy| &copy.extents)

@@ -3,9 +3,7 @@
 use dfs_common::{ErrorCode, InodeId, SetAttr};
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{
-    Command, CommandReply, FsOp, LinkState, MetaState, TrashReason, content::trash::TrashCursor,
-};
+use crate::{Command, CommandReply, FsOp, LinkState, MetaState, TrashCursor, TrashReason};
 
 const SECOND_NS: i64 = 1_000_000_000;
 

@@ -43,7 +43,12 @@ pub(crate) async fn change(
     let before = metadata.settings();
     let after = before
         .with_replication(replication, write_quorum)
-        .map_err(LeaderError::Rejected)?;
+        .ok_or(LeaderError::Rejected(
+            dfs_fsm::ApplyError::InvalidReplication {
+                replication,
+                write_quorum,
+            },
+        ))?;
     let wanted = |id: SubvolumeId| {
         let subvolume = metadata.subvolume(id);
         let policy = subvolume.and_then(|subvolume| subvolume.policy.replicas);

@@ -203,7 +203,7 @@ impl CompactionPlanner {
     ) -> Option<CompactionSpec> {
         while let Some(&ino) = round.due.front() {
             self.last_examined = ino;
-            if round.metadata.file_state(ino) != Some(FileState::Linked) {
+            if round.metadata.link_state(ino) != Some(LinkState::Linked) {
                 self.files.remove(&ino);
             }
             match self.continue_pass(ino, round, table) {

@@ -1,0 +1,114 @@
+//! Verifies that the indexes and the summary agree with the chunk records. The memory does not
+//! depend on the number of chunks.
+
+use std::collections::BTreeMap;
+
+use dfs_common::NodeId;
+
+use crate::{
+    components::{ChunkTotals, PendingDeleteStats},
+    core_state::CoreState,
+    query::replicas,
+    records::{ChunkGroup, ChunkUsage, ChunksByGroup, ChunksByNode, PendingDeleteTable, chunk},
+};
+
+/// Returns one line for each violation. Reference counts are not compared with the extents.
+pub(super) fn violations(state: &CoreState) -> Vec<String> {
+    let mut violations = Vec::new();
+    check_records(state, &mut violations);
+    check_index_entries(state, &mut violations);
+    check_pending_deletes(state, &mut violations);
+    violations
+}
+
+/// Every record is indexed and counted.
+fn check_records(state: &CoreState, violations: &mut Vec<String>) {
+    let tables = state.tables();
+    let mut on_node: BTreeMap<NodeId, ChunkTotals> = BTreeMap::new();
+    let mut groups: BTreeMap<(ChunkGroup, ChunkUsage), ChunkTotals> = BTreeMap::new();
+    for (id, chunk) in chunk::all_after(state.tables(), None) {
+        let prefix = chunk::prefix_of(id);
+        let group = ChunkGroup::of(&chunk);
+        *groups.entry((group, chunk.usage())).or_default() += ChunkTotals::one(chunk.length);
+        if !tables.contains::<ChunksByGroup>(&(group, prefix)) {
+            violations.push(format!("chunk {id} is not indexed in {group:?}"));
+        }
+        if !chunk.replicas.is_sorted_by(|a, b| a < b) {
+            violations.push(format!("chunk {id}: replicas are not sorted"));
+        }
+        for node in &chunk.replicas {
+            *on_node.entry(*node).or_default() += ChunkTotals::one(chunk.length);
+            if !tables.contains::<ChunksByNode>(&(*node, prefix)) {
+                violations.push(format!("chunk {id}: node {node} is not indexed"));
+            }
+            if replicas::is_pending_delete(state, *node, id) {
+                violations.push(format!(
+                    "chunk {id} is pending deletion on its holder {node}"
+                ));
+            }
+        }
+    }
+    for node in state.cluster().nodes().iter().map(|node| node.id) {
+        let recorded = state.chunks().replicas_on(node);
+        let counted = on_node.remove(&node).unwrap_or_default();
+        if recorded != counted {
+            violations.push(format!(
+                "node {node}: {recorded:?} recorded, {counted:?} found"
+            ));
+        }
+    }
+    if !on_node.is_empty() {
+        violations.push(format!("replicas on unknown nodes: {on_node:?}"));
+    }
+    let recorded: BTreeMap<_, _> = state
+        .chunks()
+        .groups()
+        .map(|(group, usage, totals)| ((group, usage), totals))
+        .collect();
+    if recorded != groups {
+        violations.push(format!(
+            "chunk totals {recorded:?} recorded, {groups:?} found"
+        ));
+    }
+}
+
+/// Every index entry has a record.
+fn check_index_entries(state: &CoreState, violations: &mut Vec<String>) {
+    let tables = state.tables();
+    for ((node, prefix), ()) in tables.all::<ChunksByNode>() {
+        if !chunk::with_prefix(tables, prefix).any(|(_, chunk)| chunk.replicas.contains(&node)) {
+            violations.push(format!(
+                "node {node} has no chunk with the prefix {prefix:02x?}"
+            ));
+        }
+    }
+    for ((group, prefix), ()) in tables.all::<ChunksByGroup>() {
+        if !chunk::with_prefix(tables, prefix).any(|(_, chunk)| ChunkGroup::of(&chunk) == group) {
+            violations.push(format!(
+                "{group:?} has no chunk with the prefix {prefix:02x?}"
+            ));
+        }
+    }
+}
+
+fn check_pending_deletes(state: &CoreState, violations: &mut Vec<String>) {
+    let mut counted: BTreeMap<NodeId, PendingDeleteStats> = BTreeMap::new();
+    for ((node, _), length) in state.tables().all::<PendingDeleteTable>() {
+        let stats = counted.entry(node).or_default();
+        stats.replicas += 1;
+        stats.bytes += u64::from(length);
+    }
+    for node in counted
+        .keys()
+        .filter(|node| state.cluster().nodes().get(**node).is_none())
+    {
+        violations.push(format!("pending deletes on the unknown node {node}"));
+    }
+    let recorded: BTreeMap<_, _> = state.chunks().pending_delete_stats().collect();
+    let total: u64 = counted.values().map(|stats| stats.replicas).sum();
+    if recorded != counted || state.chunks().counters().pending_deletes != total {
+        violations.push(format!(
+            "pending deletes {recorded:?} recorded, {counted:?} found"
+        ));
+    }
+}

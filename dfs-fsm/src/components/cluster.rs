@@ -1,0 +1,330 @@
+//! The settings, storage nodes, sessions, credentials and events of the cluster.
+
+use std::sync::Arc;
+
+use dfs_common::{ClusterId, NodeId, SessionId, Uuid, credential::Credential, node::NodeLiveness};
+
+use super::{
+    event_log::EventLog, node_table::NodeTable, security::SecurityState, session::SessionRegistry,
+};
+use crate::{
+    command::{ApplyResult, CommandReply, SecurityChange},
+    error::ApplyError,
+    kv::Tables,
+    records::{
+        AdminState, ClusterHeader, ClusterSettings, EventKind, RebalanceChange, RebalanceState,
+        RegistrationRequest, RepairLimits, RestoreInfo,
+    },
+};
+
+/// The resident state of the cluster. Cloning increments six reference counts.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterState {
+    header: Arc<ClusterHeader>,
+    nodes: NodeTable,
+    sessions: SessionRegistry,
+    security: Arc<SecurityState>,
+    events: EventLog,
+}
+
+impl ClusterState {
+    // Storage
+
+    pub(crate) fn load(tables: &Tables) -> Self {
+        Self {
+            header: Arc::new(ClusterHeader::load(tables)),
+            nodes: NodeTable::load(tables),
+            sessions: SessionRegistry::load(tables),
+            security: Arc::new(SecurityState::load(tables)),
+            events: EventLog::load(tables),
+        }
+    }
+
+    /// Writes the difference to `saved`, which the tables contain.
+    pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
+        self.header.save(&saved.header, tables);
+        self.nodes.save(&saved.nodes, tables);
+        self.sessions.save(&saved.sessions, tables);
+        self.security.save(&saved.security, tables);
+        self.events.save(&saved.events, tables);
+    }
+
+    /// Returns one line for each violated invariant.
+    pub(crate) fn violations(&self) -> Vec<String> {
+        [
+            self.nodes.violations(self.header.next_node),
+            self.sessions.violations(self.header.next_session),
+            self.security.violations(),
+            self.events.violations(),
+        ]
+        .concat()
+    }
+
+    fn header_mut(&mut self) -> &mut ClusterHeader {
+        Arc::make_mut(&mut self.header)
+    }
+
+    // Settings
+
+    pub(crate) fn feature_version(&self) -> u32 {
+        self.header.feature_version
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.header.cluster_id
+    }
+
+    pub(crate) fn settings(&self) -> ClusterSettings {
+        self.header.settings
+    }
+
+    pub(crate) fn repair_limits(&self) -> RepairLimits {
+        self.header.repair_limits
+    }
+
+    /// Sets the id and the settings of a new cluster.
+    pub(crate) fn init(
+        &mut self,
+        now_ns: i64,
+        cluster_id: ClusterId,
+        settings: ClusterSettings,
+    ) -> Result<(), ApplyError> {
+        let is_valid =
+            settings.chunk_size > 0 && (1..=settings.replication).contains(&settings.write_quorum);
+        if cluster_id.is_zero() || !is_valid {
+            return Err(ApplyError::InvalidClusterSettings { settings });
+        }
+        let header = self.header_mut();
+        header.cluster_id = Some(cluster_id);
+        header.settings = settings;
+        let event = EventKind::ClusterCreated {
+            replication: settings.replication,
+            write_quorum: settings.write_quorum,
+            chunk_size: settings.chunk_size,
+        };
+        self.record_event(now_ns, event);
+        Ok(())
+    }
+
+    pub(crate) fn raise_feature_version(&mut self, version: u32) {
+        self.header_mut().feature_version = self.feature_version().max(version);
+    }
+
+    pub(crate) fn set_repair_limits(&mut self, limits: RepairLimits) -> ApplyResult {
+        let is_valid = (1..=RepairLimits::STREAMS_PER_NODE_MAX).contains(&limits.streams_per_node)
+            && (1..=RepairLimits::STREAMS_TOTAL_MAX).contains(&limits.streams_total);
+        if !is_valid {
+            return Err(ApplyError::InvalidRepairLimits { limits });
+        }
+        self.header_mut().repair_limits = limits;
+        Ok(CommandReply::Done)
+    }
+
+    /// Changes the replication factor and the write quorum. No chunk record changes: the leader
+    /// finds the chunks whose replica count differs from the new factor.
+    pub(crate) fn set_replication(
+        &mut self,
+        now_ns: i64,
+        replication: u32,
+        write_quorum: u32,
+    ) -> ApplyResult {
+        let before = self.settings();
+        let after = before.with_replication(replication, write_quorum);
+        self.header_mut().settings = after.ok_or(ApplyError::InvalidReplication {
+            replication,
+            write_quorum,
+        })?;
+        let changes = [
+            ("replication", before.replication, replication),
+            ("write-quorum", before.write_quorum, write_quorum),
+        ];
+        for (name, from, to) in changes.into_iter().filter(|(_, from, to)| from != to) {
+            let event = EventKind::SettingChanged {
+                name: name.to_owned(),
+                from: from.to_string(),
+                to: to.to_string(),
+            };
+            self.record_event(now_ns, event);
+        }
+        if write_quorum > before.write_quorum {
+            self.sessions.note_raised_write_quorum(before.write_quorum);
+        }
+        Ok(CommandReply::Done)
+    }
+
+    // Storage nodes
+
+    pub(crate) fn nodes(&self) -> &NodeTable {
+        &self.nodes
+    }
+
+    /// Updates the node `known` from its registration, or adds a node if `known` is `None`. A new
+    /// node is dead until its health is set.
+    pub(crate) fn record_registration(
+        &mut self,
+        now_ns: i64,
+        known: Option<NodeId>,
+        request: &RegistrationRequest<'_>,
+    ) -> NodeId {
+        let id = known.unwrap_or_else(|| {
+            let id = NodeId(self.header.next_node);
+            self.header_mut().next_node += 1;
+            id
+        });
+        let previous = self.nodes.get(id).map(|node| node.incarnation);
+        self.nodes.register(now_ns, id, request);
+        if previous != Some(request.incarnation) {
+            let event = EventKind::NodeRegistered {
+                node: id,
+                address: request.address.to_owned(),
+                created: known.is_none(),
+            };
+            self.record_event(now_ns, event);
+        }
+        id
+    }
+
+    /// Changes the health of a node, which holds `replicas` replicas.
+    pub(crate) fn set_health(
+        &mut self,
+        now_ns: i64,
+        id: NodeId,
+        health: NodeLiveness,
+        replicas: u64,
+    ) {
+        let Some((from, node)) = self.nodes.update(now_ns, id, |node| node.health = health) else {
+            return;
+        };
+        let to = node.state();
+        let is_in_maintenance = matches!(node.admin, AdminState::Maintenance { .. });
+        if from != to {
+            let event = EventKind::NodeState {
+                node: id,
+                from,
+                to,
+                replicas,
+            };
+            self.record_event(now_ns, event);
+        }
+        // Repair replaces the replicas of a dead node, which maintenance is meant to prevent.
+        if health == NodeLiveness::Dead && is_in_maintenance {
+            self.end_maintenance(now_ns, id, "the node is dead");
+        }
+    }
+
+    /// Changes the administrative state of a node, without recording an event.
+    pub(crate) fn set_admin_state(&mut self, now_ns: i64, id: NodeId, admin: AdminState) {
+        self.nodes.update(now_ns, id, |node| node.admin = admin);
+    }
+
+    /// Returns a node that is in maintenance to service.
+    pub(crate) fn end_maintenance(&mut self, now_ns: i64, id: NodeId, reason: &str) {
+        self.set_admin_state(now_ns, id, AdminState::InService);
+        let event = EventKind::MaintenanceEnded {
+            node: id,
+            reason: reason.to_owned(),
+        };
+        self.record_event(now_ns, event);
+    }
+
+    // Sessions
+
+    pub(crate) fn sessions(&self) -> &SessionRegistry {
+        &self.sessions
+    }
+
+    pub(crate) fn sessions_mut(&mut self) -> &mut SessionRegistry {
+        &mut self.sessions
+    }
+
+    pub(crate) fn open_session(
+        &mut self,
+        now_ns: i64,
+        client_id: Uuid,
+        description: &str,
+        credential: &Credential,
+    ) -> ApplyResult {
+        if let Some(session) = self.sessions.of_client(credential.id, client_id) {
+            return Ok(CommandReply::Session { session });
+        }
+        let session = SessionId(self.header.next_session);
+        self.sessions
+            .open(now_ns, session, client_id, description, credential)?;
+        self.header_mut().next_session += 1;
+        Ok(CommandReply::Session { session })
+    }
+
+    // Security
+
+    pub(crate) fn security(&self) -> &SecurityState {
+        &self.security
+    }
+
+    pub(crate) fn change_security(&mut self, now_ns: i64, change: &SecurityChange) -> ApplyResult {
+        Arc::make_mut(&mut self.security)
+            .apply(now_ns, change)
+            .map_err(|source| ApplyError::Security { source })?;
+        if let SecurityChange::RevokeCredential(id) = change {
+            let sessions: Vec<SessionId> = self.sessions.of_credential(*id).collect();
+            for session in sessions {
+                self.sessions.remove(session);
+            }
+        }
+        Ok(CommandReply::Done)
+    }
+
+    // Events
+
+    pub(crate) fn events(&self) -> &EventLog {
+        &self.events
+    }
+
+    /// Appends an event to the log.
+    pub(crate) fn record_event(&mut self, now_ns: i64, kind: EventKind) {
+        self.events.push(now_ns, kind);
+    }
+
+    /// Appends the events that the leader has observed.
+    pub(crate) fn record_events(&mut self, now_ns: i64, events: &[EventKind]) {
+        for kind in events {
+            if let EventKind::RebalanceProgress { chunks, bytes, .. } = kind {
+                self.header_mut().rebalance.add_progress(*chunks, *bytes);
+            }
+            self.record_event(now_ns, kind.clone());
+        }
+    }
+
+    // Rebalance
+
+    pub(crate) fn rebalance(&self) -> RebalanceState {
+        self.header.rebalance
+    }
+
+    pub(crate) fn change_rebalance(&mut self, now_ns: i64, change: &RebalanceChange) {
+        if let Some(event) = self.header_mut().rebalance.apply(now_ns, change) {
+            self.record_event(now_ns, event);
+        }
+    }
+
+    // Restore
+
+    pub(crate) fn restored(&self) -> Option<RestoreInfo> {
+        self.header.restored
+    }
+
+    /// Ends all sessions, skips that many session and node ids, and marks the cluster as restored.
+    pub(crate) fn begin_restore(&mut self, restored: RestoreInfo, sessions: u64, nodes: u32) {
+        self.sessions = SessionRegistry::default();
+        let header = self.header_mut();
+        header.next_session += sessions;
+        header.next_node = header.next_node.saturating_add(nodes);
+        header.restored = Some(restored);
+    }
+
+    pub(crate) fn finish_restore(&mut self) -> ApplyResult {
+        match self.header_mut().restored.take() {
+            Some(_) => Ok(CommandReply::Done),
+            None => Err(ApplyError::NotRestored),
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The inode numbers of restricted credentials.
+//!
+//! A commit that creates an existing inode is merged into it. A client that could create an inode
+//! with another client's number would therefore receive that client's data. To prevent this, the
+//! numbers of each restricted credential come from its own pool. The pool outlives sessions, and
+//! stays small because each of its blocks is twice as large as the previous one.
+
+use dfs_common::{CredentialId, InodeId};
+use prost::Message;
+
+use crate::{
+    error::ApplyError,
+    kv::{TableId, TableSchema, protobuf_record},
+};
+
+/// A restricted credential gets 100,000 numbers per second, so it needs over five years to use up
+/// those of a metadata group.
+const NS_PER_NUMBER: i64 = 10_000;
+/// How far a credential may be ahead of that rate: six million numbers.
+const BURST_NS: i64 = 60_000_000_000;
+
+pub(super) struct InodePools;
+
+impl TableSchema for InodePools {
+    const ID: TableId = TableId::InodePools;
+    type Key = CredentialId;
+    type Value = InodePool;
+}
+
+/// The inode numbers that belong to one restricted credential.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct InodePool {
+    #[prost(message, repeated, tag = "1")]
+    blocks: Vec<InodeBlock>,
+    /// How many numbers at the end of the last block have not been leased.
+    #[prost(uint32, tag = "2")]
+    unused: u32,
+    /// The time by which the rate limit allows all numbers leased so far, in nanoseconds.
+    #[prost(int64, tag = "3")]
+    due_ns: i64,
+}
+protobuf_record!(InodePool);
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct InodeBlock {
+    #[prost(uint64, tag = "1")]
+    start: u64,
+    #[prost(uint32, tag = "2")]
+    size: u32,
+}
+
+impl InodeBlock {
+    fn end(self) -> u64 {
+        self.start + u64::from(self.size)
+    }
+}
+
+impl InodePool {
+    pub(crate) fn contains(&self, ino: InodeId) -> bool {
+        let mut blocks = self.blocks.iter();
+        blocks.any(|block| (block.start..block.end()).contains(&ino.0))
+    }
+
+    pub(super) fn is_below(&self, next_ino: InodeId) -> bool {
+        self.blocks.iter().all(|block| block.end() <= next_ino.0)
+    }
+
+    /// Returns the first of `count` consecutive numbers. `allocate` provides a new block of the
+    /// given size.
+    pub(super) fn lease(
+        &mut self,
+        now_ns: i64,
+        count: u32,
+        allocate: impl FnOnce(u32) -> Result<InodeId, ApplyError>,
+    ) -> Result<InodeId, ApplyError> {
+        if self.due_ns > now_ns.saturating_add(BURST_NS) {
+            return Err(ApplyError::LeaseRateExceeded);
+        }
+        let cost_ns = i64::from(count) * NS_PER_NUMBER;
+        self.due_ns = self.due_ns.max(now_ns).saturating_add(cost_ns);
+        let mut block = self.blocks.last().copied().unwrap_or_default();
+        if self.unused < count {
+            block.size = block.size.saturating_mul(2).max(count);
+            block.start = allocate(block.size)?.0;
+            self.unused = block.size;
+            self.blocks.push(block);
+        }
+        let first = block.end() - u64::from(self.unused);
+        self.unused -= count;
+        Ok(InodeId(first))
+    }
+}

@@ -1,0 +1,116 @@
+//! The allocation of inode numbers.
+
+use dfs_common::{CredentialId, InodeId, MetaGroupId};
+use imbl::OrdMap;
+use prost::Message;
+
+use super::inode_pool::{InodePool, InodePools};
+use crate::{
+    error::ApplyError,
+    kv::{TableId, TableSchema, Tables, protobuf_record},
+};
+
+/// The first inode number that belongs to another metadata group.
+const INODES_END: InodeId = MetaGroupId::ROOT.inodes().end;
+
+/// The allocation of inode numbers, and the number of inodes.
+#[derive(Clone, Debug)]
+pub(crate) struct NamespaceState {
+    totals: StoredNamespaceTotals,
+    pools: OrdMap<CredentialId, InodePool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct StoredNamespaceTotals {
+    #[prost(uint64, tag = "1")]
+    next_ino: u64,
+    #[prost(uint64, tag = "2")]
+    inodes: u64,
+}
+protobuf_record!(StoredNamespaceTotals);
+
+struct NamespaceTotals;
+
+impl TableSchema for NamespaceTotals {
+    const ID: TableId = TableId::NamespaceTotals;
+    type Key = ();
+    type Value = StoredNamespaceTotals;
+}
+
+impl NamespaceState {
+    pub(crate) fn load(tables: &Tables) -> Self {
+        let initial = StoredNamespaceTotals {
+            next_ino: InodeId::ROOT.0 + 1,
+            inodes: 0,
+        };
+        Self {
+            totals: tables.get::<NamespaceTotals>(&()).unwrap_or(initial),
+            pools: tables.load_map::<InodePools>(),
+        }
+    }
+
+    pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
+        tables.put::<NamespaceTotals>(&(), &self.totals);
+        tables.save_map::<InodePools>(&saved.pools, &self.pools);
+    }
+
+    /// The number of inodes, including the trash and garbage.
+    pub(crate) fn inode_count(&self) -> u64 {
+        self.totals.inodes
+    }
+
+    pub(crate) fn count_inodes(&mut self, change: i64) {
+        self.totals.inodes = self.totals.inodes.saturating_add_signed(change);
+    }
+
+    /// The lowest number that has been neither assigned nor leased.
+    pub(crate) fn next_ino(&self) -> InodeId {
+        InodeId(self.totals.next_ino)
+    }
+
+    pub(crate) fn is_allocated(&self, ino: InodeId) -> bool {
+        (InodeId::ROOT..self.next_ino()).contains(&ino)
+    }
+
+    /// Returns the first of `count` consecutive unused inode numbers.
+    pub(crate) fn allocate(&mut self, count: u32) -> Result<InodeId, ApplyError> {
+        let first = self.next_ino();
+        let end = first.0 + u64::from(count);
+        if end > INODES_END.0 {
+            return Err(ApplyError::InodeNumbersExhausted);
+        }
+        self.totals.next_ino = end;
+        Ok(first)
+    }
+
+    /// Skips numbers that may be in use although this state has not assigned them, and ends all
+    /// leases.
+    pub(crate) fn skip_inodes(&mut self, count: u64) {
+        self.totals.next_ino = self.totals.next_ino.saturating_add(count).min(INODES_END.0);
+        self.pools.clear();
+    }
+
+    pub(crate) fn is_leased_to(&self, credential: CredentialId, ino: InodeId) -> bool {
+        let pool = self.pools.get(&credential);
+        pool.is_some_and(|pool| pool.contains(ino))
+    }
+
+    /// Whether all numbers in the pools are allocated.
+    pub(crate) fn has_valid_pools(&self) -> bool {
+        let mut pools = self.pools.values();
+        pools.all(|pool| pool.is_below(self.next_ino()))
+    }
+
+    /// Leases `count` numbers to a restricted credential.
+    pub(crate) fn lease_from_pool(
+        &mut self,
+        now_ns: i64,
+        credential: CredentialId,
+        count: u32,
+    ) -> Result<InodeId, ApplyError> {
+        let mut pool = self.pools.get(&credential).cloned().unwrap_or_default();
+        let first = pool.lease(now_ns, count, |size| self.allocate(size))?;
+        self.pools.insert(credential, pool);
+        Ok(first)
+    }
+}

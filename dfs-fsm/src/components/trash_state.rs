@@ -1,0 +1,119 @@
+//! The settings and totals of the trash and of garbage.
+
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+
+use prost::Message;
+
+use crate::{
+    error::ApplyError,
+    kv::{TableId, TableSchema, Tables, protobuf_record},
+    records::{Inode, time::seconds},
+};
+
+/// The part of the trash and of garbage that is kept in memory.
+#[derive(Clone, Debug)]
+pub(crate) struct TrashState(Arc<StoredTrashHeader>);
+
+#[derive(Clone, Message)]
+struct StoredTrashHeader {
+    /// How long content stays in the trash; 0 if nothing is kept.
+    #[prost(int64, tag = "1")]
+    retention_ns: i64,
+    /// Time of the last backup, in seconds since the Unix epoch.
+    #[prost(uint32, optional, tag = "2")]
+    backup_s: Option<u32>,
+    /// The cluster time after each clock jump, and the length of the jump.
+    #[prost(btree_map = "int64, int64", tag = "3")]
+    clock_jumps: BTreeMap<i64, i64>,
+    #[prost(uint64, tag = "4")]
+    trash_entries: u64,
+    #[prost(uint64, tag = "5")]
+    garbage_entries: u64,
+    /// How many of both are directories.
+    #[prost(uint64, tag = "6")]
+    trees: u64,
+}
+protobuf_record!(StoredTrashHeader);
+
+struct TrashHeader;
+
+impl TableSchema for TrashHeader {
+    const ID: TableId = TableId::TrashHeader;
+    type Key = ();
+    type Value = Arc<StoredTrashHeader>;
+}
+
+impl TrashState {
+    pub(crate) fn load(tables: &Tables) -> Self {
+        Self(tables.get::<TrashHeader>(&()).unwrap_or_default())
+    }
+
+    pub(crate) fn save(&self, tables: &mut Tables) {
+        tables.put::<TrashHeader>(&(), &self.0);
+    }
+
+    pub(crate) fn retention_ns(&self) -> i64 {
+        self.0.retention_ns
+    }
+
+    pub(crate) fn set_retention(&mut self, retention_ns: i64) -> Result<(), ApplyError> {
+        if retention_ns < 0 {
+            return Err(ApplyError::NegativeTrashRetention);
+        }
+        Arc::make_mut(&mut self.0).retention_ns = retention_ns;
+        Ok(())
+    }
+
+    pub(crate) fn backup_s(&self) -> Option<u32> {
+        self.0.backup_s
+    }
+
+    pub(crate) fn note_backup(&mut self, now_ns: i64) {
+        Arc::make_mut(&mut self.0).backup_s = Some(seconds(now_ns));
+    }
+
+    /// Records a jump by `by_ns` to `to_ns`, and drops the jumps that no longer affect any age
+    /// because they precede the oldest removal.
+    pub(crate) fn record_clock_jump(&mut self, to_ns: i64, by_ns: i64, oldest_ns: Option<i64>) {
+        let jumps = &mut Arc::make_mut(&mut self.0).clock_jumps;
+        jumps.insert(to_ns, by_ns);
+        jumps.retain(|at_ns, _| oldest_ns.is_some_and(|oldest_ns| *at_ns > oldest_ns));
+    }
+
+    pub(crate) fn clock_jumps_since_ns(&self, since_ns: i64) -> i64 {
+        let later = (Bound::Excluded(since_ns), Bound::Unbounded);
+        let jumps = self.0.clock_jumps.range(later);
+        jumps.fold(0, |sum, (_, by_ns)| sum.saturating_add(*by_ns))
+    }
+
+    pub(crate) fn trash_count(&self) -> u64 {
+        self.0.trash_entries
+    }
+
+    pub(crate) fn garbage_count(&self) -> u64 {
+        self.0.garbage_entries
+    }
+
+    /// The number of directories that are trash entries or garbage.
+    pub(crate) fn tree_count(&self) -> u64 {
+        self.0.trees
+    }
+
+    pub(crate) fn count_trash(&mut self, inode: &Inode, change: i64) {
+        let header = self.count_tree(inode, change);
+        header.trash_entries = header.trash_entries.saturating_add_signed(change);
+    }
+
+    pub(crate) fn count_garbage(&mut self, inode: &Inode, change: i64) {
+        let header = self.count_tree(inode, change);
+        header.garbage_entries = header.garbage_entries.saturating_add_signed(change);
+    }
+
+    fn count_tree(&mut self, inode: &Inode, change: i64) -> &mut StoredTrashHeader {
+        let header = Arc::make_mut(&mut self.0);
+        if inode.is_directory() {
+            header.trees = header.trees.saturating_add_signed(change);
+        }
+        header
+    }
+}

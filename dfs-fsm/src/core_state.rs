@@ -1,0 +1,176 @@
+//! The state on which queries and operations work.
+//!
+//! Records whose number grows with the number of files are in the tables. The components hold the
+//! rest in memory, and write it to their tables at a checkpoint.
+
+use std::sync::Arc;
+
+use dfs_common::{Attr, ChunkId, InodeId};
+
+use crate::{
+    components::{ChunkSummary, ClusterState, NamespaceState, SubvolumeTable, TrashState},
+    invalidation::Invalidation,
+    kv::Tables,
+    limits::WorkLimits,
+    records::{ChunkRecord, ChunkTable, Inode},
+};
+
+/// The tables and the components, which queries read and commands change. Cloning is O(1).
+#[derive(Clone, Debug)]
+pub(crate) struct CoreState {
+    limits: WorkLimits,
+    tables: Tables,
+    namespace: NamespaceState,
+    trash: TrashState,
+    subvolumes: SubvolumeTable,
+    chunks: ChunkSummary,
+    cluster: ClusterState,
+    saved: Arc<SavedComponents>,
+    /// Changes made by the command that is being applied. Empty between commands.
+    invalidations: Vec<Invalidation>,
+}
+
+/// The components as the tables contain them, so that a checkpoint writes only the differences.
+#[derive(Debug)]
+struct SavedComponents {
+    namespace: NamespaceState,
+    subvolumes: SubvolumeTable,
+    chunks: ChunkSummary,
+    cluster: ClusterState,
+}
+
+impl CoreState {
+    pub(crate) fn load(tables: Tables) -> Self {
+        let saved = SavedComponents {
+            namespace: NamespaceState::load(&tables),
+            subvolumes: SubvolumeTable::load(&tables),
+            chunks: ChunkSummary::load(&tables),
+            cluster: ClusterState::load(&tables),
+        };
+        Self {
+            limits: WorkLimits::default(),
+            namespace: saved.namespace.clone(),
+            trash: TrashState::load(&tables),
+            subvolumes: saved.subvolumes.clone(),
+            chunks: saved.chunks.clone(),
+            cluster: saved.cluster.clone(),
+            saved: Arc::new(saved),
+            tables,
+            invalidations: Vec::new(),
+        }
+    }
+
+    /// Writes the components to their tables.
+    pub(crate) fn save_components(&mut self) {
+        let tables = &mut self.tables;
+        self.namespace.save(&self.saved.namespace, tables);
+        self.trash.save(tables);
+        self.subvolumes.save(&self.saved.subvolumes, tables);
+        self.chunks.save(&self.saved.chunks, tables);
+        self.cluster.save(&self.saved.cluster, tables);
+        self.saved = Arc::new(SavedComponents {
+            namespace: self.namespace.clone(),
+            subvolumes: self.subvolumes.clone(),
+            chunks: self.chunks.clone(),
+            cluster: self.cluster.clone(),
+        });
+    }
+
+    /// Returns a clone for reading the current state while a command changes it.
+    pub(crate) fn savepoint(&mut self) -> Self {
+        let invalidations = std::mem::take(&mut self.invalidations);
+        let savepoint = self.clone();
+        self.invalidations = invalidations;
+        savepoint
+    }
+
+    /// Undoes the changes to the tables since `savepoint`. The components must not have changed.
+    pub(crate) fn roll_back_tables(&mut self, savepoint: &Self) {
+        self.tables = savepoint.tables.clone();
+    }
+
+    pub(crate) fn limits(&self) -> WorkLimits {
+        self.limits
+    }
+
+    #[cfg(test)]
+    pub(crate) fn limits_mut(&mut self) -> &mut WorkLimits {
+        &mut self.limits
+    }
+
+    pub(crate) fn tables(&self) -> &Tables {
+        &self.tables
+    }
+
+    pub(crate) fn tables_mut(&mut self) -> &mut Tables {
+        &mut self.tables
+    }
+
+    pub(crate) fn namespace(&self) -> &NamespaceState {
+        &self.namespace
+    }
+
+    pub(crate) fn namespace_mut(&mut self) -> &mut NamespaceState {
+        &mut self.namespace
+    }
+
+    pub(crate) fn trash(&self) -> &TrashState {
+        &self.trash
+    }
+
+    pub(crate) fn trash_mut(&mut self) -> &mut TrashState {
+        &mut self.trash
+    }
+
+    pub(crate) fn subvolumes(&self) -> &SubvolumeTable {
+        &self.subvolumes
+    }
+
+    pub(crate) fn subvolumes_mut(&mut self) -> &mut SubvolumeTable {
+        &mut self.subvolumes
+    }
+
+    pub(crate) fn chunks(&self) -> &ChunkSummary {
+        &self.chunks
+    }
+
+    pub(crate) fn chunks_mut(&mut self) -> &mut ChunkSummary {
+        &mut self.chunks
+    }
+
+    pub(crate) fn cluster(&self) -> &ClusterState {
+        &self.cluster
+    }
+
+    pub(crate) fn cluster_mut(&mut self) -> &mut ClusterState {
+        &mut self.cluster
+    }
+
+    pub(crate) fn chunk(&self, id: ChunkId) -> Option<ChunkRecord> {
+        self.tables.get::<ChunkTable>(&id)
+    }
+
+    /// The attributes of an inode, with those that it inherits from its subvolume.
+    pub(crate) fn attr_of(&self, ino: InodeId, inode: &Inode) -> Attr {
+        inode.attr(ino, self.subvolumes.get(inode.subvolume))
+    }
+
+    /// Reports that `ino` has got or lost a name.
+    pub(crate) fn invalidate_entry(&mut self, parent: InodeId, name: &[u8], ino: InodeId) {
+        let name = name.into();
+        let invalidation = Invalidation::Entry { parent, name, ino };
+        self.invalidations.push(invalidation);
+    }
+
+    /// Reports that the attributes or the content of an inode have changed.
+    pub(crate) fn invalidate_inode(&mut self, ino: InodeId) {
+        if self.invalidations.last() != Some(&Invalidation::Inode(ino)) {
+            self.invalidations.push(Invalidation::Inode(ino));
+        }
+    }
+
+    /// Removes the invalidations of the command that was just applied.
+    pub(crate) fn drain_invalidations(&mut self) -> impl Iterator<Item = Invalidation> {
+        self.invalidations.drain(..)
+    }
+}

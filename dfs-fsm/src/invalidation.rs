@@ -1,0 +1,23 @@
+//! Cache invalidations produced by applying a command.
+
+use std::sync::Arc;
+
+use dfs_common::InodeId;
+
+/// A change that invalidates a client's cached dentry or inode.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Invalidation {
+    /// A name was added or removed, or refers to another inode now. The change of the directory's
+    /// attributes is reported separately.
+    Entry {
+        /// The directory of the name.
+        parent: InodeId,
+        /// The name in it.
+        name: Arc<[u8]>,
+        /// The inode that got or lost the name.
+        ino: InodeId,
+    },
+    /// The attributes or the content of an inode changed, or it was deleted with its last name.
+    /// Releasing an unlinked file is not reported, because no client has it open.
+    Inode(InodeId),
+}

@@ -1,0 +1,17 @@
+//! The effects of commands. An operation either takes effect completely or changes nothing.
+
+pub(crate) mod admin;
+pub(crate) mod attr;
+pub(crate) mod chunks;
+pub(crate) mod cluster;
+pub(crate) mod commit;
+pub(crate) mod compact;
+mod conversion;
+pub(crate) mod entries;
+pub(crate) mod garbage;
+pub(crate) mod node;
+pub(crate) mod reclaim;
+pub(crate) mod rename;
+pub(crate) mod restore;
+pub(crate) mod subvolume_change;
+pub(crate) mod trash;

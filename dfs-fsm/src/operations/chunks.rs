@@ -1,0 +1,112 @@
+//! Records what storage nodes report about their replicas, and schedules deletions.
+
+use dfs_common::{ChunkId, NodeId};
+
+use crate::{
+    command::{ApplyResult, CommandReply},
+    core_state::CoreState,
+    error::ApplyError,
+    query::replicas,
+    records::chunk_index,
+    update::chunk_store,
+};
+
+pub(crate) fn confirm_deleted(
+    state: &mut CoreState,
+    node: NodeId,
+    chunks: &[ChunkId],
+) -> CommandReply {
+    let mut skipped = Vec::new();
+    for id in chunks {
+        if !chunk_store::remove_pending_delete(state, node, *id) {
+            skipped.push(*id);
+        }
+    }
+    CommandReply::Chunks { skipped }
+}
+
+/// Schedules the deletion of orphan chunks. Checks again that nothing references them, because a
+/// commit may have been applied since the proposal.
+pub(crate) fn delete_orphans(
+    state: &mut CoreState,
+    node: NodeId,
+    chunks: &[ChunkId],
+) -> ApplyResult {
+    if !state
+        .cluster()
+        .nodes()
+        .get(node)
+        .is_some_and(|node| node.is_member())
+    {
+        return Err(ApplyError::UnknownNode { node });
+    }
+    state.chunks().check_gc_running()?;
+    if state.cluster().restored().is_some() {
+        return Err(ApplyError::RestoreUnfinished);
+    }
+    let mut skipped = Vec::new();
+    for id in chunks {
+        if state.chunk(*id).is_some() {
+            skipped.push(*id);
+        } else {
+            chunk_store::add_pending_delete(state, node, *id, 0);
+        }
+    }
+    Ok(CommandReply::Chunks { skipped })
+}
+
+pub(crate) fn replicas_added(
+    state: &mut CoreState,
+    replicas: &[(ChunkId, NodeId)],
+) -> CommandReply {
+    let mut skipped = Vec::new();
+    for &(id, node) in replicas {
+        let exists = chunk_store::update(state, id, |state, chunk| {
+            if replicas::may_hold(state, node, id) {
+                chunk.replicas.add(node);
+            }
+        });
+        if !exists && !replicas::is_pending_delete(state, node, id) {
+            skipped.push(id);
+        }
+    }
+    CommandReply::Chunks { skipped }
+}
+
+pub(crate) fn replicas_lost(
+    state: &mut CoreState,
+    node: NodeId,
+    chunks: &[ChunkId],
+) -> CommandReply {
+    let mut skipped = Vec::new();
+    for id in chunks {
+        if !chunk_store::update(state, *id, |_, chunk| chunk.replicas.remove(node)) {
+            skipped.push(*id);
+        }
+    }
+    CommandReply::Chunks { skipped }
+}
+
+/// Drops a bounded number of the replicas and pending deletes of a removed node.
+pub(crate) fn forget_replicas(state: &mut CoreState, node: NodeId) -> ApplyResult {
+    match state.cluster().nodes().get(node) {
+        None => return Err(ApplyError::UnknownNode { node }),
+        Some(member) if member.is_member() => {
+            return Err(ApplyError::NodeNotRemoved {
+                name: member.name.clone(),
+            });
+        }
+        Some(_) => {}
+    }
+    let mut budget = state.limits().step;
+    for (id, before) in chunk_index::records_on(state.tables(), node, None).take(budget) {
+        let mut after = before.clone();
+        after.replicas.remove(node);
+        chunk_store::store(state, id, Some(&before), Some(&after));
+        budget -= 1;
+    }
+    for (id, _) in chunk_index::pending_deletes(state.tables(), node, ChunkId::MIN).take(budget) {
+        chunk_store::remove_pending_delete(state, node, id);
+    }
+    Ok(CommandReply::Done)
+}

@@ -1,0 +1,429 @@
+//! Commits: atomic changes to the content and attributes of a file, which may also create it.
+//!
+//! A commit first checks what it can, then edits the extents, checks the quota, and allocates an
+//! inode for the replaced content. Until that point only the tables have changed, and a failure
+//! restores them. The rest cannot fail.
+
+use std::borrow::Cow;
+
+use dfs_common::{
+    Attr, ChunkRef, ChunkSlice, CredentialId, InodeId, SessionId, SetAttr, SubvolumeId, Timestamp,
+    attr::CAPABILITY_XATTR,
+    commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
+    subvolume::Usage,
+};
+
+use super::attr::initial_xattrs;
+use crate::{
+    command::{ApplyResult, CommandReply},
+    core_state::CoreState,
+    error::{ApplyError, InvalidEdit},
+    limits::COMMIT_FILES_MAX,
+    query::{
+        access::{AccessChecker, ReachCache},
+        dentry,
+        extent::state_of,
+        history, inode, namespace, path, replicas, replication, subvolume,
+    },
+    records::{
+        DentryKey, FileContent, FileExtent, GarbageOrigin, Inode, InodeKind, Inodes, LinkState,
+        TrashReason,
+        time::{observed_ctime, seconds},
+    },
+    update::{
+        editor::{ContentEditor, CopySource},
+        inode_update::InodeUpdate,
+        link,
+        refcount::{self, RefcountChanges},
+        retirement::{self, Retirement},
+    },
+};
+
+/// The context of all files of one operation.
+struct CommitContext {
+    now_ns: i64,
+    session: SessionId,
+    credential: CredentialId,
+    /// Remaining extents that may be copied.
+    copy_budget: u64,
+}
+
+/// How a commit relates to its inode.
+enum CommitTarget<'a> {
+    Existing,
+    /// It creates the inode with a name.
+    Named(&'a NewInode),
+    /// It creates the inode as a trash entry or garbage.
+    Unnamed(Retirement),
+}
+
+pub(crate) fn commit_files(
+    state: &mut CoreState,
+    now_ns: i64,
+    session: SessionId,
+    files: &[FileCommit],
+) -> ApplyResult {
+    if files.len() > COMMIT_FILES_MAX {
+        let count = files.len() as u64;
+        return Err(ApplyError::TooManyFiles { count });
+    }
+    let record = state.cluster().sessions().get(session);
+    let record = record.ok_or(ApplyError::SessionExpired { session })?;
+    let mut context = CommitContext {
+        now_ns,
+        session,
+        credential: record.credential.id,
+        copy_budget: state.limits().commit_copy_extents,
+    };
+    let restricted = state
+        .cluster()
+        .sessions()
+        .restricted_credential(session)
+        .cloned();
+    // Commits neither move nor unlink an existing inode, and change no directory's permissions.
+    let mut cache = ReachCache::default();
+    let files = files.iter().map(|commit| {
+        let commit = match &restricted {
+            None => Cow::Borrowed(commit),
+            Some(credential) => {
+                let checker =
+                    AccessChecker::with_cache(state, credential, std::mem::take(&mut cache));
+                let authorized = checker.authorize_file(commit);
+                cache = checker.into_cache();
+                authorized?
+            }
+        };
+        commit_file(state, &mut context, &commit)
+    });
+    Ok(CommandReply::Committed {
+        files: files.collect(),
+    })
+}
+
+fn commit_file(
+    state: &mut CoreState,
+    context: &mut CommitContext,
+    commit: &FileCommit,
+) -> Result<Attr, ApplyError> {
+    let ino = commit.ino;
+    check_precondition(state, commit)?;
+    let (mut inode, target) = match (InodeUpdate::load(state, ino), &commit.create) {
+        (Ok(inode), _) => (inode, CommitTarget::Existing),
+        (Err(_), Some(new)) if !ino.is_snapshot() => prepare_new_file(state, context, ino, new)?,
+        (Err(error), _) => return Err(error),
+    };
+    let original = inode.file().map_err(|code| ApplyError::inode(code, ino))?;
+    let is_new = !matches!(target, CommitTarget::Existing);
+    let is_modified = !commit.edits.is_empty() || (commit.replace && !is_new);
+    if is_modified {
+        check_write_once(state, context.session, &inode, &original)?;
+    }
+    let subvolume = subvolume::containing(state, &inode);
+    let write_quorum = replication::write_quorum_in(state, subvolume);
+    let write_quorum = state
+        .cluster()
+        .sessions()
+        .write_quorum_of(context.session, write_quorum);
+    replicas::validate_chunks(state, &commit.chunks, write_quorum)?;
+
+    let link_state = match &target {
+        CommitTarget::Existing => state_of(state, ino, &inode),
+        CommitTarget::Named(_) => LinkState::Linked,
+        CommitTarget::Unnamed(retirement) => retirement.link_state(),
+    };
+    let before = state.savepoint();
+    let editor = ContentEditor::new(state, &inode, original, link_state);
+    let edited = apply_edits(editor, &before, commit, &mut context.copy_budget);
+    let edited = edited.and_then(|(mut content, mut changes)| {
+        subvolume::check_quota(
+            &before,
+            subvolume,
+            growth(&target, link_state, &original, &content),
+        )?;
+        if commit.replace && !is_new {
+            retirement::keep_replaced_content(
+                state,
+                &before,
+                context.now_ns,
+                &inode,
+                &mut changes,
+            )?;
+            content.created_s = seconds(context.now_ns);
+        }
+        Ok((content, changes))
+    });
+    let (mut content, mut changes) = edited.inspect_err(|_| state.roll_back_tables(&before))?;
+
+    // While the savepoint exists, every change copies a path of the overlay.
+    drop(before);
+    match target {
+        CommitTarget::Existing => {}
+        CommitTarget::Named(new) => link_new_file(state, context.now_ns, &mut inode, new),
+        CommitTarget::Unnamed(retirement) => retirement.record(state, &mut inode),
+    }
+    for chunk in &commit.chunks {
+        changes.upload(chunk);
+    }
+    refcount::apply(state, changes, subvolume);
+
+    // An ignored `create` counts too: its sender expects data version 1, and must notice that
+    // another commit came first.
+    let is_new_version = commit.create.is_some() || commit.replace || !commit.edits.is_empty();
+    content.data_version += u64::from(is_new_version);
+    inode.kind = InodeKind::File(content);
+    let has_new_attrs = is_modified || commit.attrs != SetAttr::default();
+    if has_new_attrs {
+        let now = Timestamp::from_ns(context.now_ns);
+        if is_modified {
+            inode.mtime = now;
+        }
+        inode.set_attrs(now, &commit.attrs);
+        // The capabilities of a new file were granted for the content of this commit.
+        if !is_new && (is_modified || commit.attrs.changes_owner()) {
+            inode.xattrs.remove(CAPABILITY_XATTR);
+        }
+        // No other change can have happened since the observed one.
+        if is_new && let Some(ctime) = observed_ctime(now, &commit.attrs) {
+            inode.ctime = ctime;
+        }
+    }
+    if has_new_attrs || is_new_version {
+        inode.touch(state);
+    }
+    Ok(inode.store(state))
+}
+
+fn check_precondition(state: &CoreState, commit: &FileCommit) -> Result<(), ApplyError> {
+    let ino = commit.ino;
+    let holds = match &commit.precondition {
+        None => true,
+        Some(CommitPrecondition::Uncreated) => inode::get(state, ino).is_none(),
+        Some(CommitPrecondition::Unchanged {
+            parent,
+            name,
+            data_version,
+        }) => {
+            dentry::get(state, *parent, name) == Some(ino)
+                && inode::get(state, ino)
+                    .and_then(|inode| inode.file().ok())
+                    .is_some_and(|file| file.data_version == *data_version)
+        }
+    };
+    if holds {
+        Ok(())
+    } else {
+        Err(ApplyError::PreconditionFailed { ino })
+    }
+}
+
+fn check_write_once(
+    state: &CoreState,
+    session: SessionId,
+    inode: &InodeUpdate,
+    content: &FileContent,
+) -> Result<(), ApplyError> {
+    match state.subvolumes().get(inode.subvolume) {
+        Some(subvolume) if subvolume.policy.write_once && !content.is_written_by(session) => {
+            Err(ApplyError::WriteOnce {
+                ino: inode.ino(),
+                path: path::display(state, subvolume.root),
+            })
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Validates the creation of a file, and returns its inode, still empty and without a name.
+fn prepare_new_file<'a>(
+    state: &CoreState,
+    context: &CommitContext,
+    ino: InodeId,
+    new: &'a NewInode,
+) -> Result<(InodeUpdate, CommitTarget<'a>), ApplyError> {
+    // A snapshot may still contain a deleted inode with this number.
+    if !state.namespace().is_allocated(ino) || history::has_old_version::<Inodes>(state, &ino) {
+        return Err(ApplyError::InodeNotLeased { ino });
+    }
+    let parent = match new.link {
+        NewLink::None => inode::get(state, new.parent),
+        NewLink::Shared | NewLink::Trash => {
+            Some(namespace::check_entry(state, new.parent, &new.name)?)
+        }
+        NewLink::Exclusive => Some(namespace::check_free(state, new.parent, &new.name)?),
+    };
+    let subvolume = parent.and_then(|parent| {
+        state
+            .subvolumes()
+            .get(subvolume::containing(state, &parent))
+    });
+    let is_write_once = subvolume.is_some_and(|subvolume| subvolume.policy.write_once);
+    let kind = InodeKind::File(FileContent {
+        writer: is_write_once.then_some(context.session.0),
+        ..FileContent::new(context.now_ns)
+    });
+    let inode = Inode {
+        xattrs: initial_xattrs(&kind, &new.xattrs).map_err(|code| ApplyError::inode(code, ino))?,
+        subvolume: subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id),
+        ..Inode::new(kind, new.mode, new.uid, new.gid, new.btime)
+    };
+    let inode = InodeUpdate::create(ino, inode);
+
+    let now_ns = context.now_ns;
+    let reason = match new.link {
+        NewLink::None => {
+            // Other credentials may share the reservation of a name that the file had.
+            let origin = match namespace::check_entry(state, new.parent, &new.name) {
+                Ok(_) => GarbageOrigin::Unlinked {
+                    parent: new.parent,
+                    path: path::of_entry(state, new.parent, &new.name),
+                },
+                Err(_) => GarbageOrigin::CreatedBy(context.credential),
+            };
+            let retirement = Retirement::garbage(now_ns, origin);
+            return Ok((inode, CommitTarget::Unnamed(retirement)));
+        }
+        NewLink::Trash => TrashReason::Removed,
+        NewLink::Shared if dentry::get(state, new.parent, &new.name).is_some() => {
+            TrashReason::Replaced
+        }
+        NewLink::Shared | NewLink::Exclusive => return Ok((inode, CommitTarget::Named(new))),
+    };
+    let entry = DentryKey::new(new.parent, &new.name);
+    let retirement = Retirement::choose(state, now_ns, &inode, &entry, reason);
+    Ok((inode, CommitTarget::Unnamed(retirement)))
+}
+
+fn apply_edits(
+    mut editor: ContentEditor<'_>,
+    before: &CoreState,
+    commit: &FileCommit,
+    copy_budget: &mut u64,
+) -> Result<(FileContent, RefcountChanges), ApplyError> {
+    let ino = commit.ino;
+    let original_size = editor.size();
+    if commit.replace {
+        editor.clear();
+    }
+    for (index, edit) in (0..).zip(&commit.edits) {
+        let result = match *edit {
+            Edit::Write(extent) => resolve_slice(&commit.chunks, extent.offset, extent.data)
+                .and_then(|extent| editor.write(extent)),
+            Edit::Append(slice) => resolve_slice(&commit.chunks, editor.size(), slice)
+                .and_then(|extent| editor.write(extent)),
+            Edit::Truncate { size } => editor.truncate(size),
+            Edit::Extend { size } => editor.extend(size),
+            Edit::PunchHole { offset, length } => {
+                editor.punch_hole(offset, offset.saturating_add(length));
+                Ok(())
+            }
+            Edit::Copy {
+                source,
+                source_offset,
+                offset,
+                length,
+            } => {
+                let size = if source == ino {
+                    original_size
+                } else {
+                    let file = inode::require(before, source)?.file();
+                    file.map_err(|code| ApplyError::inode(code, source))?.size
+                };
+                let source = CopySource {
+                    state: before,
+                    ino: source,
+                    start: source_offset,
+                    end: source_offset.saturating_add(length).min(size),
+                };
+                editor.copy(&source, offset, copy_budget)
+            }
+        };
+        result.map_err(|source| ApplyError::InvalidEdit { ino, index, source })?;
+    }
+    Ok(editor.finish())
+}
+
+/// The remaining quota that a commit requires. A file without a name is not part of the usage,
+/// so all of it must fit if it grows.
+fn growth(
+    target: &CommitTarget<'_>,
+    link_state: LinkState,
+    before: &FileContent,
+    after: &FileContent,
+) -> Usage {
+    let added = after.allocated_bytes.saturating_sub(before.allocated_bytes);
+    Usage {
+        bytes: if added == 0 || link_state == LinkState::Linked {
+            added
+        } else {
+            after.allocated_bytes
+        },
+        inodes: u64::from(matches!(target, CommitTarget::Named(_))),
+    }
+}
+
+fn link_new_file(state: &mut CoreState, now_ns: i64, inode: &mut InodeUpdate, new: &NewInode) {
+    link::add_name(state, inode, DentryKey::new(new.parent, &new.name));
+    if !new.keeps_parent_mtime {
+        link::entries_changed(state, now_ns, new.parent);
+    } else if let Ok(mut parent) = InodeUpdate::load(state, new.parent) {
+        parent.ctime = Timestamp::from_ns(now_ns);
+        parent.touch(state);
+        parent.store(state);
+    }
+}
+
+/// Ends the right of a session to modify write-once files that it has created.
+pub(crate) fn seal(state: &mut CoreState, session: SessionId, inodes: &[InodeId]) -> ApplyResult {
+    if inodes.len() > COMMIT_FILES_MAX {
+        let count = inodes.len() as u64;
+        return Err(ApplyError::TooManyFiles { count });
+    }
+    for ino in inodes {
+        if let Ok(mut inode) = InodeUpdate::load(state, *ino)
+            && let InodeKind::File(content) = &mut inode.kind
+            && content.is_written_by(session)
+        {
+            content.writer = None;
+            inode.store(state);
+        }
+    }
+    Ok(CommandReply::Done)
+}
+
+/// Places a slice of one of the commit's `chunks` at a file offset.
+fn resolve_slice(
+    chunks: &[ChunkRef],
+    offset: u64,
+    slice: ChunkSlice,
+) -> Result<FileExtent, InvalidEdit> {
+    if !slice.is_within(chunks) {
+        return Err(InvalidEdit::SliceOutOfRange);
+    }
+    Ok(FileExtent {
+        offset,
+        length: slice.length,
+        chunk: chunks[slice.chunk as usize].id,
+        chunk_offset: slice.offset,
+    })
+}
+
+/// Leases inode numbers to a session, with which it creates files.
+pub(crate) fn lease_inodes(
+    state: &mut CoreState,
+    now_ns: i64,
+    session: SessionId,
+    count: u32,
+) -> ApplyResult {
+    if !(1..=INODE_LEASE_MAX).contains(&count) {
+        return Err(ApplyError::InvalidLeaseCount { count });
+    }
+    let restricted = state.cluster().sessions().restricted_credential(session);
+    let first = match restricted.map(|credential| credential.id) {
+        Some(credential) => state
+            .namespace_mut()
+            .lease_from_pool(now_ns, credential, count)?,
+        None => state.namespace_mut().allocate(count)?,
+    };
+    state.cluster_mut().sessions_mut().note_inode_lease(session);
+    Ok(CommandReply::InodesLeased { first })
+}

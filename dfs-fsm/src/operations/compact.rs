@@ -1,0 +1,106 @@
+//! Compaction: repoints parts of a file to a chunk that holds copies of the same bytes.
+//!
+//! The file may have changed since the copy was planned, so each byte is repointed only if the file
+//! still maps it to the place that it was copied from. Chunks are immutable, so the content stays
+//! the same, and neither the attributes change nor are caches invalidated.
+
+use dfs_common::{ChunkRef, InodeId, SubvolumeId, layout::FILE_SIZE_MAX};
+
+use crate::{
+    command::{ApplyResult, CommandReply},
+    core_state::CoreState,
+    error::ApplyError,
+    query::{
+        extent::{self, state_of},
+        replicas, replication, subvolume,
+    },
+    records::{FileExtent, InodeKind},
+    update::{
+        editor::ContentEditor,
+        inode_update::InodeUpdate,
+        refcount::{self, RefcountChanges},
+    },
+};
+
+pub(crate) fn compact(
+    state: &mut CoreState,
+    ino: InodeId,
+    chunk: &ChunkRef,
+    sources: &[FileExtent],
+) -> ApplyResult {
+    if !is_concatenation(chunk, sources) {
+        let chunk = chunk.id;
+        return Err(ApplyError::InvalidCompaction { ino, chunk });
+    }
+    let inode = InodeUpdate::load(state, ino).ok();
+    let subvolume = match &inode {
+        Some(inode) => subvolume::containing(state, inode),
+        None => SubvolumeId::NONE,
+    };
+    let write_quorum = replication::write_quorum_in(state, subvolume);
+    replicas::validate_chunks(state, std::slice::from_ref(chunk), write_quorum)?;
+
+    let mut changes = RefcountChanges::default();
+    let mut bytes = 0;
+    if let Some(mut inode) = inode
+        && let Ok(content) = inode.file()
+    {
+        let parts = unchanged_parts(state, ino, chunk, sources);
+        let link_state = state_of(state, ino, &inode);
+        let mut editor = ContentEditor::new(state, &inode, content, link_state);
+        for part in parts {
+            editor.overwrite(part);
+            bytes += u64::from(part.length);
+        }
+        let (content, edited) = editor.finish();
+        changes = edited;
+        inode.kind = InodeKind::File(content);
+        inode.store(state);
+    }
+    // This deletes the chunk unless something references it.
+    changes.upload(chunk);
+    refcount::apply(state, changes, subvolume);
+    Ok(CommandReply::Compacted { bytes })
+}
+
+/// The slices of `chunk` whose sources the file still maps to the same place.
+fn unchanged_parts(
+    state: &CoreState,
+    ino: InodeId,
+    chunk: &ChunkRef,
+    sources: &[FileExtent],
+) -> Vec<FileExtent> {
+    let mut parts = Vec::new();
+    let mut chunk_offset = 0;
+    for source in sources {
+        let copy = FileExtent {
+            chunk: chunk.id,
+            chunk_offset,
+            ..*source
+        };
+        chunk_offset += source.length;
+        for current in extent::overlapping(state, ino, source.offset, source.end()) {
+            let start = current.offset;
+            let end = current.end();
+            if current.clip(source.offset, source.end()) == source.clip(start, end) {
+                parts.extend(copy.clip(start, end));
+            }
+        }
+    }
+    parts
+}
+
+/// Whether `sources` are valid extents of other chunks, in ascending order and without overlaps,
+/// whose lengths add up to that of `chunk`.
+fn is_concatenation(chunk: &ChunkRef, sources: &[FileExtent]) -> bool {
+    let are_valid = sources.iter().all(|source| {
+        source.length > 0
+            && source.end() <= FILE_SIZE_MAX
+            && source.chunk_end() <= u64::from(u32::MAX)
+            && source.chunk != chunk.id
+    });
+    let length: u64 = sources.iter().map(|source| u64::from(source.length)).sum();
+    are_valid
+        && sources.is_sorted_by(|a, b| a.end() <= b.offset)
+        && length == u64::from(chunk.length)
+}

@@ -1,0 +1,91 @@
+//! Assigns an existing tree to a new subvolume, in bounded steps and while it is in use.
+//!
+//! The queue holds the assigned directories whose entries have not all been visited. Every inode of
+//! the tree that is not assigned yet has an ancestor in the queue. Operations preserve this by
+//! assigning every inode that they give a name in the tree.
+
+use std::ops::Bound;
+
+use dfs_common::{InodeId, SubvolumeId};
+
+use crate::{
+    core_state::CoreState,
+    error::ApplyError,
+    query::{dentry, path, subvolume},
+    records::{ConversionQueue, Inode},
+    update::{adoption, inode_update::InodeUpdate},
+};
+
+/// Runs one step.
+///
+/// # Errors
+/// The next inode is assigned to another subvolume.
+pub(super) fn step(state: &mut CoreState, id: SubvolumeId) -> Result<(), ApplyError> {
+    match advance(state, id) {
+        ConversionProgress::Advanced => Ok(()),
+        ConversionProgress::Blocked(error) => Err(error),
+    }
+}
+
+pub(super) enum ConversionProgress {
+    Advanced,
+    /// Nothing has changed.
+    Blocked(ApplyError),
+}
+
+/// Visits a bounded number of entries, and stops early at one that is assigned to another subvolume.
+pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionProgress {
+    let mut budget = state.limits().step;
+    while let Some(((_, dir), after)) = queue(state, id).next() {
+        for (name, ino) in dentry::list(state, dir, &after) {
+            if budget == 0 {
+                return ConversionProgress::Advanced;
+            }
+            let Ok(mut inode) = InodeUpdate::load(state, ino) else {
+                continue;
+            };
+            if subvolume::is_foreign(state, &inode, id) {
+                if budget < state.limits().step {
+                    return ConversionProgress::Advanced;
+                }
+                return ConversionProgress::Blocked(conflict(state, dir, &name, &inode));
+            }
+            let extents = inode.content().map_or(0, |content| content.extents);
+            budget = budget.saturating_sub(extents.max(1) as usize);
+            adoption::adopt(state, &mut inode, id);
+            inode.store(state);
+            state.tables_mut().put::<ConversionQueue>(&(id, dir), &name);
+        }
+        state.tables_mut().delete::<ConversionQueue>(&(id, dir));
+        if budget == 0 {
+            return ConversionProgress::Advanced;
+        }
+        budget -= 1;
+    }
+    state.subvolumes_mut().finish_conversion(id);
+    ConversionProgress::Advanced
+}
+
+fn conflict(state: &CoreState, dir: InodeId, name: &[u8], inode: &Inode) -> ApplyError {
+    let other = state.subvolumes().get(inode.subvolume);
+    ApplyError::LinkedInOtherSubvolume {
+        path: String::from_utf8_lossy(&path::of_entry(state, dir, name)).into_owned(),
+        other: path::display(state, other.map_or(InodeId::ROOT, |other| other.root)),
+    }
+}
+
+/// Empties the queue of a subvolume that is being removed.
+pub(super) fn cancel(state: &mut CoreState, id: SubvolumeId) {
+    for (key, _) in queue(state, id) {
+        state.tables_mut().delete::<ConversionQueue>(&key);
+    }
+}
+
+fn queue(
+    state: &CoreState,
+    id: SubvolumeId,
+) -> impl Iterator<Item = ((SubvolumeId, InodeId), Vec<u8>)> + use<> {
+    state
+        .tables()
+        .scan::<ConversionQueue>(&id, Bound::Unbounded)
+}

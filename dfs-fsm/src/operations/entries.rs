@@ -1,0 +1,238 @@
+//! Creating, linking and removing names. Each operation checks everything before its first change.
+//!
+//! Regular files are usually created by their first commit instead; see `commit`. Names
+//! that are reserved for such files exist only in the leader's memory.
+
+use dfs_common::{
+    ErrorCode, FileKind, InodeId, Timestamp,
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions},
+    name,
+    subvolume::Usage,
+};
+
+use crate::{
+    command::{ApplyResult, CommandReply},
+    core_state::CoreState,
+    error::ApplyError,
+    query::{dentry, inode, namespace, path, subvolume},
+    records::{DentryKey, FileContent, Inode, InodeKind, S_ISGID, TrashReason},
+    update::{adoption, inode_update::InodeUpdate, link, retirement},
+};
+
+/// Maximum number of names of one inode, as on ext4.
+const LINK_MAX: u32 = 65_000;
+
+/// The name, mode and owner of a new inode.
+pub(crate) struct NewEntry<'a> {
+    pub(crate) parent: InodeId,
+    pub(crate) name: &'a [u8],
+    pub(crate) mode: u32,
+    pub(crate) umask: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+impl NewEntry<'_> {
+    fn error(&self, code: ErrorCode) -> ApplyError {
+        ApplyError::entry(code, self.parent, self.name)
+    }
+}
+
+/// Loads the inode of an entry that is about to be removed or renamed.
+pub(super) fn resolve(
+    state: &CoreState,
+    parent: InodeId,
+    name: &[u8],
+) -> Result<InodeUpdate, ApplyError> {
+    namespace::check_entry(state, parent, name)?;
+    let ino = dentry::get(state, parent, name)
+        .ok_or_else(|| ApplyError::entry(ErrorCode::NotFound, parent, name))?;
+    InodeUpdate::load(state, ino)
+}
+
+/// Creates an inode and its name. In a set-group-id directory, the inode inherits the group, and a
+/// directory also inherits the bit. A default ACL is inherited in the same way, except by symbolic
+/// links.
+fn create(state: &mut CoreState, now_ns: i64, new: &NewEntry<'_>, kind: InodeKind) -> ApplyResult {
+    let parent = namespace::check_free(state, new.parent, new.name)?;
+    let subvolume = subvolume::containing(state, &parent);
+    let one_inode = Usage {
+        bytes: 0,
+        inodes: 1,
+    };
+    subvolume::check_quota(state, subvolume, one_inode)?;
+    let default_acl = match kind {
+        InodeKind::Symlink { .. } => None,
+        _ => parent.default_acl(),
+    };
+    let permissions = InitialPermissions::new(new.mode, new.umask, default_acl.as_ref());
+    let now = Timestamp::from_ns(now_ns);
+    let mut inode = Inode::new(kind, permissions.mode, new.uid, new.gid, now);
+    inode.subvolume = subvolume;
+    if let Some(acl) = permissions.access_acl {
+        inode.xattrs.insert(ACCESS_ACL_XATTR.into(), acl.encode());
+    }
+    if inode.is_directory()
+        && let Some(acl) = default_acl
+    {
+        inode.xattrs.insert(DEFAULT_ACL_XATTR.into(), acl.encode());
+    }
+    if parent.mode & S_ISGID != 0 {
+        inode.gid = parent.gid;
+        if inode.is_directory() {
+            inode.mode |= S_ISGID;
+        }
+    }
+    let mut inode = InodeUpdate::create(state.namespace_mut().allocate(1)?, inode);
+    link::add_name(state, &mut inode, DentryKey::new(new.parent, new.name));
+    link::entries_changed(state, now_ns, new.parent);
+    inode.reply(state)
+}
+
+pub(crate) fn mkdir(state: &mut CoreState, now_ns: i64, new: &NewEntry<'_>) -> ApplyResult {
+    create(state, now_ns, new, InodeKind::EMPTY_DIRECTORY)
+}
+
+pub(crate) fn symlink(
+    state: &mut CoreState,
+    now_ns: i64,
+    new: &NewEntry<'_>,
+    target: &[u8],
+) -> ApplyResult {
+    if target.len() >= name::PATH_MAX {
+        return Err(new.error(ErrorCode::NameTooLong));
+    }
+    if target.is_empty() || target.contains(&0) {
+        return Err(new.error(ErrorCode::InvalidArgument));
+    }
+    let target = target.into();
+    create(state, now_ns, new, InodeKind::Symlink { target })
+}
+
+pub(crate) fn mknod(
+    state: &mut CoreState,
+    now_ns: i64,
+    new: &NewEntry<'_>,
+    kind: FileKind,
+    rdev: u32,
+) -> ApplyResult {
+    let kind = match kind {
+        FileKind::Fifo | FileKind::Socket => InodeKind::Special { kind, rdev: 0 },
+        FileKind::CharDevice | FileKind::BlockDevice => InodeKind::Special { kind, rdev },
+        FileKind::File => InodeKind::File(FileContent {
+            data_version: 1,
+            ..FileContent::new(now_ns)
+        }),
+        FileKind::Directory | FileKind::Symlink => {
+            return Err(new.error(ErrorCode::InvalidArgument));
+        }
+    };
+    create(state, now_ns, new, kind)
+}
+
+pub(crate) fn link(
+    state: &mut CoreState,
+    now_ns: i64,
+    ino: InodeId,
+    parent: InodeId,
+    name: &[u8],
+) -> ApplyResult {
+    if ino.is_snapshot() {
+        return Err(ApplyError::CrossSubvolume { ino, parent });
+    }
+    let mut inode = InodeUpdate::load(state, ino)?;
+    if inode.is_directory() {
+        return Err(ApplyError::inode(ErrorCode::NotPermitted, ino));
+    }
+    let dir = match inode.nlink {
+        0 => return Err(ApplyError::inode(ErrorCode::NotFound, ino)),
+        LINK_MAX.. => return Err(ApplyError::inode(ErrorCode::TooManyLinks, ino)),
+        1..LINK_MAX => namespace::check_free(state, parent, name)?,
+    };
+    let subvolume = subvolume::containing(state, &dir);
+    if subvolume::containing(state, &inode) != subvolume {
+        return Err(ApplyError::CrossSubvolume { ino, parent });
+    }
+    adoption::adopt(state, &mut inode, subvolume);
+    link::add_name(state, &mut inode, DentryKey::new(parent, name));
+    inode.ctime = Timestamp::from_ns(now_ns);
+    inode.touch(state);
+    link::entries_changed(state, now_ns, parent);
+    inode.reply(state)
+}
+
+pub(crate) fn unlink(
+    state: &mut CoreState,
+    now_ns: i64,
+    parent: InodeId,
+    name: &[u8],
+) -> ApplyResult {
+    let inode = resolve(state, parent, name)?;
+    if inode.is_directory() {
+        return Err(ApplyError::entry(ErrorCode::IsDirectory, parent, name));
+    }
+    remove(state, now_ns, inode, &DentryKey::new(parent, name))
+}
+
+pub(crate) fn rmdir(
+    state: &mut CoreState,
+    now_ns: i64,
+    parent: InodeId,
+    name: &[u8],
+) -> ApplyResult {
+    let inode = resolve(state, parent, name)?;
+    check_empty_directory(state, &inode, parent, name)?;
+    remove(state, now_ns, inode, &DentryKey::new(parent, name))
+}
+
+/// Checks that the inode of an entry is a directory that can be deleted.
+pub(super) fn check_empty_directory(
+    state: &CoreState,
+    inode: &InodeUpdate,
+    parent: InodeId,
+    name: &[u8],
+) -> Result<(), ApplyError> {
+    if !inode.is_directory() {
+        return Err(ApplyError::entry(ErrorCode::NotDirectory, parent, name));
+    }
+    if dentry::has_entries(state, inode.ino()) {
+        return Err(ApplyError::entry(ErrorCode::NotEmpty, parent, name));
+    }
+    // Only an administrator may end a quota, or the trash retention of the files just deleted.
+    if inode::rooted_at(state, inode.ino()).is_some() {
+        let path = path::display(state, inode.ino());
+        return Err(ApplyError::TreeContainsSubvolume { path });
+    }
+    Ok(())
+}
+
+/// Detaches a directory, which becomes a trash entry or garbage with everything in it.
+pub(crate) fn remove_tree(
+    state: &mut CoreState,
+    now_ns: i64,
+    parent: InodeId,
+    name: &[u8],
+) -> ApplyResult {
+    let inode = resolve(state, parent, name)?;
+    if !inode.is_directory() {
+        return Err(ApplyError::entry(ErrorCode::NotDirectory, parent, name));
+    }
+    subvolume::check_tree_removal(state, inode.ino(), &inode)?;
+    remove(state, now_ns, inode, &DentryKey::new(parent, name))
+}
+
+fn remove(
+    state: &mut CoreState,
+    now_ns: i64,
+    inode: InodeUpdate,
+    entry: &DentryKey,
+) -> ApplyResult {
+    let attr = retirement::drop_link(state, now_ns, inode, entry, |state, inode| {
+        retirement::retire(state, now_ns, inode, entry, TrashReason::Removed);
+    });
+    link::entries_changed(state, now_ns, entry.parent);
+    Ok(CommandReply::Mutated {
+        attr,
+        replaced: None,
+    })
+}

@@ -1,0 +1,84 @@
+//! Deletes garbage. The leader releases the garbage that no session has open.
+
+use dfs_common::InodeId;
+
+use crate::{
+    command::{ApplyResult, CommandReply},
+    core_state::CoreState,
+    query::{dentry, path},
+    records::{DentryKey, Garbage, GarbageByAge, GarbageOrigin, LinkState, garbage},
+    update::{
+        editor::ContentEditor,
+        inode_update::InodeUpdate,
+        refcount,
+        retirement::{self, Retirement},
+    },
+};
+
+/// Deletes garbage, and skips other inodes.
+pub(crate) fn release(state: &mut CoreState, now_ns: i64, inodes: &[InodeId]) -> ApplyResult {
+    state.chunks().check_gc_running()?;
+    let mut budget = state.limits().step;
+    for &ino in inodes {
+        let Some(entry) = garbage::get(state.tables(), ino) else {
+            continue;
+        };
+        let Ok(mut inode) = InodeUpdate::load(state, ino) else {
+            continue;
+        };
+        if let Ok(content) = inode.file() {
+            let mut editor = ContentEditor::new(state, &inode, content, LinkState::Garbage);
+            editor.clear();
+            let (_, changes) = editor.finish();
+            refcount::apply(state, changes, inode.subvolume);
+        } else {
+            release_entries(state, now_ns, &inode, entry.unlinked_ns, &mut budget);
+            if dentry::has_entries(state, ino) {
+                continue;
+            }
+            // Removing subdirectories has changed the stored inode.
+            inode = InodeUpdate::load(state, ino)?;
+        }
+        state.tables_mut().delete::<Garbage>(&ino);
+        state
+            .tables_mut()
+            .delete::<GarbageByAge>(&(entry.unlinked_ns, ino));
+        state.trash_mut().count_garbage(&inode, -1);
+        inode.delete(state);
+    }
+    Ok(CommandReply::Done)
+}
+
+/// Unlinks entries of a directory that is garbage, until `budget` is used up. Those that have no
+/// other name become garbage of the same age.
+fn release_entries(
+    state: &mut CoreState,
+    now_ns: i64,
+    dir: &InodeUpdate,
+    unlinked_ns: i64,
+    budget: &mut usize,
+) {
+    let parent = dir.ino();
+    for (name, ino) in dentry::list(state, parent, b"") {
+        if *budget == 0 {
+            return;
+        }
+        let Ok(mut inode) = InodeUpdate::load(state, ino) else {
+            continue;
+        };
+        let extents = inode.content().map_or(0, |content| content.extents);
+        *budget = budget.saturating_sub(extents.max(1) as usize);
+        // Otherwise the snapshots taken while the tree was in the trash would keep its data.
+        if inode.nlink == 1
+            && let Some(epoch) = dir.unlinked_in
+        {
+            inode.mark_unreachable_since(state, epoch);
+        }
+        let path = path::of_entry(state, parent, &name);
+        let retirement = Retirement::garbage(unlinked_ns, GarbageOrigin::Unlinked { parent, path });
+        let entry = DentryKey { parent, name };
+        retirement::drop_link(state, now_ns, inode, &entry, |state, inode| {
+            retirement.apply(state, inode);
+        });
+    }
+}

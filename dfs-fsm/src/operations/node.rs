@@ -1,0 +1,159 @@
+//! The registration and the liveness of storage nodes.
+//!
+//! A change of a node's state changes no chunk record. The leader derives its effect on redundancy.
+
+use dfs_common::{NodeId, node::NodeLiveness};
+
+use crate::{
+    command::{ApplyResult, CommandReply},
+    components::NodeTable,
+    core_state::CoreState,
+    error::ApplyError,
+    limits::NODE_TEXT_MAX,
+    records::{EventKind, RegistrationRequest, StorageNode},
+};
+
+/// Applies [`Command::RegisterNode`](crate::Command::RegisterNode).
+pub(crate) fn register(
+    state: &mut CoreState,
+    now_ns: i64,
+    request: &RegistrationRequest<'_>,
+) -> ApplyResult {
+    let nodes = state.cluster().nodes();
+    let known = nodes.iter().find(|node| node.uuid == request.uuid);
+    check_registration(nodes, known, request)?;
+    let known = known.map(|node| node.id);
+    let replaced: Vec<NodeId> = conflicting_nodes(nodes, request)
+        .map(|node| node.id)
+        .collect();
+    for node in replaced {
+        change_health(state, now_ns, node, NodeLiveness::Dead);
+        if known.is_none() {
+            let replicas = state.chunks().replicas_on(node).chunks;
+            let event = EventKind::NodeWiped { node, replicas };
+            state.cluster_mut().record_event(now_ns, event);
+        }
+    }
+    let id = state
+        .cluster_mut()
+        .record_registration(now_ns, known, request);
+    change_health(state, now_ns, id, NodeLiveness::Alive);
+    Ok(CommandReply::Node {
+        node: id,
+        created: known.is_none(),
+    })
+}
+
+/// Applies [`Command::DeregisterNode`](crate::Command::DeregisterNode).
+pub(crate) fn deregister(
+    state: &mut CoreState,
+    now_ns: i64,
+    id: NodeId,
+    incarnation: u64,
+) -> ApplyResult {
+    let node = state.cluster().nodes().existing(id)?;
+    if node.incarnation != incarnation {
+        return Err(ApplyError::NodeRestarted {
+            name: node.name.clone(),
+        });
+    }
+    if node.health == NodeLiveness::Alive {
+        change_health(state, now_ns, id, NodeLiveness::Suspect);
+    }
+    Ok(CommandReply::Done)
+}
+
+/// Applies [`Command::SetNodeHealth`](crate::Command::SetNodeHealth).
+pub(crate) fn set_health(
+    state: &mut CoreState,
+    now_ns: i64,
+    id: NodeId,
+    health: NodeLiveness,
+    from: NodeLiveness,
+) -> ApplyResult {
+    let node = state.cluster().nodes().member(id)?;
+    if node.health != from {
+        return Err(ApplyError::LivenessChanged {
+            name: node.name.clone(),
+            expected: from,
+            actual: node.health,
+        });
+    }
+    change_health(state, now_ns, id, health);
+    Ok(CommandReply::Done)
+}
+
+fn change_health(state: &mut CoreState, now_ns: i64, id: NodeId, health: NodeLiveness) {
+    let replicas = state.chunks().replicas_on(id).chunks;
+    let class = state.cluster().nodes().replica_class(id);
+    state.cluster_mut().set_health(now_ns, id, health, replicas);
+    if state.cluster().nodes().replica_class(id) != class {
+        state.chunks_mut().invalidate_scans();
+    }
+}
+
+fn check_registration(
+    nodes: &NodeTable,
+    known: Option<&StorageNode>,
+    request: &RegistrationRequest<'_>,
+) -> Result<(), ApplyError> {
+    let texts = [request.name, request.address, request.rack];
+    if request.uuid.is_zero()
+        || request.name.is_empty()
+        || request.address.is_empty()
+        || texts.iter().any(|text| text.len() > NODE_TEXT_MAX)
+    {
+        return Err(ApplyError::InvalidRegistration);
+    }
+    if let Some(node) = known
+        && !node.is_member()
+    {
+        return Err(ApplyError::RemovedNodeRejoined {
+            name: node.name.clone(),
+        });
+    }
+    let Some(other) = conflicting_nodes(nodes, request).find(|node| !may_replace(request, node))
+    else {
+        return Ok(());
+    };
+    let name = other.name.clone();
+    let address = other.address.clone();
+    let state = other.state();
+    Err(if address == request.address {
+        ApplyError::NodeAddressInUse {
+            name,
+            address,
+            state,
+        }
+    } else {
+        ApplyError::NodeNameInUse {
+            name,
+            address,
+            state,
+        }
+    })
+}
+
+/// Returns the other members that have the requested name or address.
+fn conflicting_nodes<'a>(
+    nodes: &'a NodeTable,
+    request: &RegistrationRequest<'_>,
+) -> impl Iterator<Item = &'a StorageNode> {
+    nodes.iter().filter(move |node| {
+        node.uuid != request.uuid
+            && node.is_member()
+            && (node.name == request.name || node.address == request.address)
+    })
+}
+
+/// Whether a node that registers may replace `other`, which is dead from then on.
+///
+/// Only one process can listen at an address, so an unresponsive node there has been replaced.
+/// Elsewhere it may only restart, or be in maintenance, and the new node has its name by mistake.
+fn may_replace(request: &RegistrationRequest<'_>, other: &StorageNode) -> bool {
+    match other.health {
+        NodeLiveness::Alive => false,
+        NodeLiveness::Suspect => other.address == request.address,
+        NodeLiveness::Dead => true,
+    }
+}

@@ -1,0 +1,134 @@
+//! Rename, including `RENAME_NOREPLACE` and `RENAME_EXCHANGE`. Never creates a directory cycle.
+
+use dfs_common::{Attr, ErrorCode, InodeId, SubvolumeId, Timestamp};
+
+use super::entries;
+use crate::{
+    command::{ApplyResult, CommandReply},
+    core_state::CoreState,
+    error::ApplyError,
+    query::{dentry, namespace::check_entry, path, subvolume},
+    records::{DentryKey, TrashReason},
+    update::{adoption, inode_update::InodeUpdate, link, retirement},
+};
+
+/// A borrowed name in a directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct EntryRef<'a> {
+    pub(crate) parent: InodeId,
+    pub(crate) name: &'a [u8],
+}
+
+impl EntryRef<'_> {
+    pub(crate) fn error(self, code: ErrorCode) -> ApplyError {
+        ApplyError::entry(code, self.parent, self.name)
+    }
+
+    fn key(self) -> DentryKey {
+        DentryKey::new(self.parent, self.name)
+    }
+}
+
+/// How a rename treats an existing entry at the destination.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RenameMode {
+    Replace,
+    NoReplace,
+    Exchange,
+}
+
+pub(crate) fn rename(
+    state: &mut CoreState,
+    now_ns: i64,
+    from: EntryRef<'_>,
+    to: EntryRef<'_>,
+    mode: RenameMode,
+) -> ApplyResult {
+    let from_dir = check_entry(state, from.parent, from.name)?;
+    let to_dir = check_entry(state, to.parent, to.name)?;
+    let mut source = entries::resolve(state, from.parent, from.name)?;
+    let subvolume = subvolume::containing(state, &to_dir);
+    if subvolume::containing(state, &from_dir) != subvolume {
+        let ino = source.ino();
+        let parent = to.parent;
+        return Err(ApplyError::CrossSubvolume { ino, parent });
+    }
+    let target = dentry::get(state, to.parent, to.name);
+    if mode == RenameMode::NoReplace && target.is_some() {
+        return Err(to.error(ErrorCode::AlreadyExists));
+    }
+    check_move(state, &source, to, subvolume)?;
+
+    // Once the checks have passed, neither inode is the directory of either name, so the changes to
+    // these directories do not conflict with the two updates.
+    let mut replaced = None;
+    match (target, mode) {
+        (None, RenameMode::Exchange) => return Err(to.error(ErrorCode::NotFound)),
+        (None, _) => link::remove_name(state, &mut source, &from.key()),
+        (Some(target), _) if target == source.ino() => {
+            let attr = state.attr_of(target, &source);
+            return Ok(CommandReply::Mutated { attr, replaced });
+        }
+        (Some(target), RenameMode::Exchange) => {
+            let mut target = InodeUpdate::load(state, target)?;
+            check_move(state, &target, from, subvolume)?;
+            link::remove_name(state, &mut source, &from.key());
+            link::remove_name(state, &mut target, &to.key());
+            attach(state, now_ns, target, from, subvolume);
+        }
+        (Some(target), _) => {
+            let target = InodeUpdate::load(state, target)?;
+            if source.is_directory() {
+                entries::check_empty_directory(state, &target, to.parent, to.name)?;
+            } else if target.is_directory() {
+                return Err(to.error(ErrorCode::IsDirectory));
+            }
+            let entry = to.key();
+            let attr = retirement::drop_link(state, now_ns, target, &entry, |state, inode| {
+                retirement::retire(state, now_ns, inode, &entry, TrashReason::Replaced);
+            });
+            replaced = Some(Box::new(attr));
+            link::remove_name(state, &mut source, &from.key());
+        }
+    }
+    let attr = attach(state, now_ns, source, to, subvolume);
+    link::entries_changed(state, now_ns, from.parent);
+    if to.parent != from.parent {
+        link::entries_changed(state, now_ns, to.parent);
+    }
+    Ok(CommandReply::Mutated { attr, replaced })
+}
+
+/// Rejects moving a directory into itself or one of its descendants, and moving a hard link to a
+/// file of another subvolume within a subvolume that is being converted.
+fn check_move(
+    state: &CoreState,
+    inode: &InodeUpdate,
+    to: EntryRef<'_>,
+    subvolume: SubvolumeId,
+) -> Result<(), ApplyError> {
+    let ino = inode.ino();
+    if inode.is_directory() && path::is_within(state, to.parent, ino) {
+        return Err(to.error(ErrorCode::InvalidArgument));
+    }
+    if subvolume::is_foreign(state, inode, subvolume) {
+        let parent = to.parent;
+        return Err(ApplyError::CrossSubvolume { ino, parent });
+    }
+    Ok(())
+}
+
+/// Gives the name `to` to an inode whose old name has been removed.
+fn attach(
+    state: &mut CoreState,
+    now_ns: i64,
+    mut inode: InodeUpdate,
+    to: EntryRef<'_>,
+    subvolume: SubvolumeId,
+) -> Attr {
+    adoption::adopt(state, &mut inode, subvolume);
+    link::add_name(state, &mut inode, to.key());
+    inode.ctime = Timestamp::from_ns(now_ns);
+    inode.touch(state);
+    inode.store(state)
+}

@@ -1,0 +1,230 @@
+//! Applies a [`SubvolumeChange`].
+
+use dfs_common::{
+    ErrorCode, InodeId, SnapshotId, SubvolumeId, name,
+    subvolume::{SNAPSHOT_DIRECTORY, SnapshotPeriod, SubvolumePolicy},
+};
+
+use super::{conversion, reclaim};
+use crate::{
+    command::{ApplyResult, CommandReply, SubvolumeChange},
+    core_state::CoreState,
+    error::ApplyError,
+    query::{
+        dentry, path, replication,
+        subvolume::{check_converted, containing, first_within},
+    },
+    records::{ClusterSettings, EventKind, Subvolume},
+    update::{adoption, inode_update::InodeUpdate},
+};
+
+/// Maximum number of subvolumes. Some operations on the directories outside visit all of them.
+const SUBVOLUMES_MAX: usize = 16_384;
+/// Maximum number of snapshots in the cluster. At least half of the slots stay free, so that the
+/// inode numbers of a deleted snapshot are not reused soon.
+const SNAPSHOTS_MAX: usize = SnapshotId::SLOTS as usize / 2;
+
+pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SubvolumeChange) -> ApplyResult {
+    match *change {
+        SubvolumeChange::Create { root } => {
+            let id = create(state, now_ns, root)?;
+            return Ok(CommandReply::Subvolume { id });
+        }
+        SubvolumeChange::Convert { id } => {
+            if existing(state, id)?.is_converting() {
+                conversion::step(state, id)?;
+            }
+        }
+        SubvolumeChange::Remove { id } => {
+            if let Some(subvolume) = state.subvolumes().get(id)
+                && state.subvolumes().snapshots(id).next().is_some()
+            {
+                let path = path::display(state, subvolume.root);
+                return Err(ApplyError::SubvolumeHasSnapshots { path });
+            }
+            remove(state, id);
+        }
+        SubvolumeChange::SetQuota { id, quota } => {
+            converted(state, id)?;
+            state.subvolumes_mut().set_quota(id, quota);
+        }
+        SubvolumeChange::SetPolicy { id, policy } => {
+            converted(state, id)?;
+            check_policy(&policy)?;
+            set_policy(state, id, policy);
+        }
+        SubvolumeChange::SetSchedule { id, schedule } => {
+            converted(state, id)?;
+            state.subvolumes_mut().set_schedule(id, schedule);
+        }
+        SubvolumeChange::CreateSnapshot {
+            id,
+            ref name,
+            period,
+            token,
+        } => {
+            let id = create_snapshot(state, now_ns, id, name, period, token)?;
+            return Ok(CommandReply::Snapshot { id });
+        }
+        SubvolumeChange::DeleteSnapshot { snapshot } => delete_snapshot(state, now_ns, snapshot)?,
+        SubvolumeChange::Reclaim => reclaim::step(state)?,
+    }
+    Ok(CommandReply::Done)
+}
+
+fn existing(state: &CoreState, id: SubvolumeId) -> Result<&Subvolume, ApplyError> {
+    state
+        .subvolumes()
+        .get(id)
+        .ok_or(ApplyError::UnknownSubvolume { id })
+}
+
+fn converted(state: &CoreState, id: SubvolumeId) -> Result<&Subvolume, ApplyError> {
+    let subvolume = existing(state, id)?;
+    check_converted(state, subvolume)?;
+    Ok(subvolume)
+}
+
+fn create(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<SubvolumeId, ApplyError> {
+    let mut dir = InodeUpdate::load(state, root)?;
+    if !dir.is_directory() {
+        return Err(ApplyError::inode(ErrorCode::NotDirectory, root));
+    }
+    if path::is_in_removed_tree(state, root) {
+        return Err(ApplyError::inode(ErrorCode::NotFound, root));
+    }
+    let path = path::display(state, root);
+    let enclosing = state.subvolumes().get(containing(state, &dir));
+    match enclosing.or_else(|| first_within(state, root)) {
+        Some(subvolume) if subvolume.root == root => return Ok(subvolume.id),
+        Some(subvolume) => {
+            let other = path::display(state, subvolume.root);
+            return Err(ApplyError::NestedSubvolume { path, other });
+        }
+        None => {}
+    }
+    if dentry::get(state, root, SNAPSHOT_DIRECTORY).is_some() {
+        return Err(ApplyError::SnapshotNameInUse { path });
+    }
+    check_limit("subvolume", state.subvolumes().len(), SUBVOLUMES_MAX)?;
+
+    let id = state.subvolumes_mut().create(now_ns, root);
+    adoption::adopt(state, &mut dir, id);
+    dir.touch(state);
+    dir.store(state);
+    state.invalidate_entry(root, SNAPSHOT_DIRECTORY, root.snapshot_directory());
+    // A conflict leaves the subvolume converting, and the next step reports it.
+    conversion::advance(state, id);
+    Ok(id)
+}
+
+fn check_limit(kind: &str, count: usize, limit: usize) -> Result<(), ApplyError> {
+    if count >= limit {
+        return Err(ApplyError::SubvolumeLimit {
+            kind: kind.to_owned(),
+            limit: limit as u64,
+        });
+    }
+    Ok(())
+}
+
+/// Removes a subvolume without snapshots, if it exists. Its inodes and chunks keep the id, which
+/// from now on means that they are in no subvolume.
+fn remove(state: &mut CoreState, id: SubvolumeId) {
+    let Some(root) = state.subvolumes().get(id).map(|subvolume| subvolume.root) else {
+        return;
+    };
+    set_policy(state, id, SubvolumePolicy::default());
+    conversion::cancel(state, id);
+    state.subvolumes_mut().remove(id);
+    state.invalidate_entry(root, SNAPSHOT_DIRECTORY, root.snapshot_directory());
+}
+
+fn check_policy(policy: &SubvolumePolicy) -> Result<(), ApplyError> {
+    if let Some(replicas) = policy.replicas
+        && !(1..=ClusterSettings::REPLICATION_MAX).contains(&replicas)
+    {
+        return Err(ApplyError::InvalidReplicaPolicy { replicas });
+    }
+    if policy.trash_retention_ns.is_some_and(i64::is_negative) {
+        return Err(ApplyError::NegativeTrashRetention);
+    }
+    Ok(())
+}
+
+fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: SubvolumePolicy) {
+    let replication = replication::factor_of(state, id);
+    let write_quorum = replication::write_quorum_in(state, id);
+    state.subvolumes_mut().set_policy(id, policy);
+    if replication::factor_of(state, id) != replication {
+        state.chunks_mut().invalidate_scans();
+    }
+    if replication::write_quorum_in(state, id) > write_quorum {
+        state
+            .cluster_mut()
+            .sessions_mut()
+            .note_raised_write_quorum(write_quorum);
+    }
+}
+
+fn create_snapshot(
+    state: &mut CoreState,
+    now_ns: i64,
+    id: SubvolumeId,
+    name: &str,
+    period: Option<SnapshotPeriod>,
+    token: u64,
+) -> Result<SnapshotId, ApplyError> {
+    let root = converted(state, id)?.root;
+    if name::check(name.as_bytes()).is_err() {
+        let name = name.chars().take(name::NAME_MAX + 1).collect();
+        return Err(ApplyError::InvalidSnapshotName { name });
+    }
+    let path = path::display(state, root);
+    let name = name.to_owned();
+    match state.subvolumes().snapshot_named(id, name.as_bytes()) {
+        Some(snapshot) if snapshot.token == token => return Ok(snapshot.id),
+        Some(_) => return Err(ApplyError::SnapshotExists { path, name }),
+        None => {}
+    }
+    check_limit(
+        "snapshot",
+        state.subvolumes().snapshot_count(),
+        SNAPSHOTS_MAX,
+    )?;
+    let subvolumes = state.subvolumes_mut();
+    let snapshot = subvolumes.create_snapshot(now_ns, id, &name, period, token);
+    invalidate_snapshot(state, root, &name, snapshot);
+    // Scheduled snapshots would displace all other events.
+    if period.is_none() {
+        let event = EventKind::SnapshotCreated { path, name };
+        state.cluster_mut().record_event(now_ns, event);
+    }
+    Ok(snapshot)
+}
+
+fn delete_snapshot(state: &mut CoreState, now_ns: i64, id: SnapshotId) -> Result<(), ApplyError> {
+    let Some(snapshot) = state.subvolumes().snapshot(id).cloned() else {
+        return Ok(());
+    };
+    let root = existing(state, snapshot.subvolume)?.root;
+    state
+        .subvolumes_mut()
+        .delete_snapshot(now_ns, snapshot.subvolume, id);
+    invalidate_snapshot(state, root, &snapshot.name, id);
+    state.invalidate_inode(root.in_snapshot(id));
+    if snapshot.period.is_none() {
+        let event = EventKind::SnapshotDeleted {
+            path: path::display(state, root),
+            name: snapshot.name,
+        };
+        state.cluster_mut().record_event(now_ns, event);
+    }
+    Ok(())
+}
+
+fn invalidate_snapshot(state: &mut CoreState, root: InodeId, name: &str, id: SnapshotId) {
+    let dir = root.snapshot_directory();
+    state.invalidate_entry(dir, name.as_bytes(), root.in_snapshot(id));
+    state.invalidate_inode(dir);
+}

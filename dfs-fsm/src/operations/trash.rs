@@ -1,0 +1,77 @@
+//! Restores and drops trash entries. `update::retirement` describes their life cycle.
+
+use dfs_common::{InodeId, SubvolumeId, Timestamp, subvolume::Usage};
+
+use crate::{
+    command::{ApplyResult, CommandReply},
+    core_state::CoreState,
+    error::ApplyError,
+    query::{inode, namespace, path, subvolume},
+    records::{
+        DentryKey, EventKind, GarbageEntry, Inode, InodeKind, LinkState, Trash, TrashByAge,
+        TrashByPath, TrashCursor, TrashEntry, time::seconds, trash,
+    },
+    update::{adoption, inode_update::InodeUpdate, link, refcount::move_references, retirement},
+};
+
+fn remove(state: &mut CoreState, id: InodeId, inode: &Inode, entry: &TrashEntry) {
+    let tables = state.tables_mut();
+    tables.delete::<Trash>(&id);
+    tables.delete::<TrashByAge>(&(inode.subvolume, entry.at_ns, id));
+    tables.delete::<TrashByPath>(&TrashCursor::of(id, entry));
+    state.trash_mut().count_trash(inode, -1);
+}
+
+/// Turns trash entries into garbage, and skips other ids.
+pub(crate) fn drop_entries(state: &mut CoreState, ids: &[InodeId]) -> CommandReply {
+    let mut files = 0;
+    let mut bytes = 0_u64;
+    for &id in ids {
+        let Some((entry, inode)) = trash::get(state.tables(), id).zip(inode::get(state, id)) else {
+            continue;
+        };
+        files += 1;
+        bytes = bytes.saturating_add(inode.content().map_or(0, |file| file.allocated_bytes));
+        remove(state, id, &inode, &entry);
+        retirement::add_garbage(state, id, &inode, &GarbageEntry::of(entry));
+        move_references(state, id, &inode, LinkState::Trashed, LinkState::Garbage);
+    }
+    CommandReply::TrashDropped { files, bytes }
+}
+
+/// Links a trash entry under a name, which must be free.
+pub(crate) fn restore(
+    state: &mut CoreState,
+    now_ns: i64,
+    id: InodeId,
+    parent: InodeId,
+    name: &[u8],
+) -> ApplyResult {
+    let entry = trash::get(state.tables(), id).ok_or(ApplyError::NotInTrash { id })?;
+    let mut inode = InodeUpdate::load(state, id)?;
+    let subvolume = subvolume::containing(state, &namespace::check_free(state, parent, name)?);
+    // Snapshots may need the inode to stay in its subvolume, and a tree cannot be assigned to
+    // another one in a single step.
+    let origin = subvolume::containing(state, &inode);
+    if origin != subvolume && (origin != SubvolumeId::NONE || inode.is_directory()) {
+        return Err(ApplyError::CrossSubvolume { ino: id, parent });
+    }
+    let bytes = inode.content().map_or(0, |file| file.allocated_bytes);
+    subvolume::check_quota(state, subvolume, Usage { bytes, inodes: 1 })?;
+
+    remove(state, id, &inode, &entry);
+    move_references(state, id, &inode, LinkState::Trashed, LinkState::Linked);
+    adoption::adopt(state, &mut inode, subvolume);
+    inode.unlinked_in = None;
+    inode.ctime = Timestamp::from_ns(now_ns);
+    if let InodeKind::File(content) = &mut inode.kind {
+        content.created_s = seconds(now_ns);
+    }
+    inode.touch(state);
+    link::add_name(state, &mut inode, DentryKey::new(parent, name));
+    link::entries_changed(state, now_ns, parent);
+    let name = String::from_utf8_lossy(&path::of_entry(state, parent, name)).into_owned();
+    let event = EventKind::TrashRestored { name, bytes };
+    state.cluster_mut().record_event(now_ns, event);
+    inode.reply(state)
+}

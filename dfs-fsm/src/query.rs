@@ -1,0 +1,14 @@
+//! Reads that combine several tables or components. Nothing here changes the state.
+
+pub(crate) mod access;
+pub(crate) mod dentry;
+pub(crate) mod diff;
+pub(crate) mod extent;
+pub(crate) mod history;
+pub(crate) mod inode;
+pub(crate) mod layout;
+pub(crate) mod namespace;
+pub(crate) mod path;
+pub(crate) mod replicas;
+pub(crate) mod replication;
+pub(crate) mod subvolume;

@@ -1,0 +1,796 @@
+//! Access control: the rules that a credential's [`AccessScope`] imposes on the namespace.
+//!
+//! Mutations are checked when they are applied, and reads in the state that they return, so no
+//! rename can come between a check and its use.
+//!
+//! **Subtree.** The scope's path is resolved for every request, without following symbolic links.
+//! An inode is inside if one of its names is. A file without a name is inside if its last path was,
+//! and one that never had a name belongs to the credential that created it. An inode that is
+//! outside is indistinguishable from one that does not exist. The ancestors of the subtree are the
+//! exception: they have constant attributes, and only the next component can be looked up in them.
+//!
+//! **Identity mapping.** The POSIX permission checks apply, including search permission on all
+//! directories from the root of the subtree down, because clients can guess inode numbers. The owner
+//! of an inode passes them regardless of its mode: the leader does not know with which mode a file
+//! was opened, and the owner could change the mode anyway.
+//!
+//! **Snapshots** are ordinary directories below `.snapshot`, with the permissions that they had when
+//! they were taken.
+//!
+//! [`AccessScope`]: dfs_common::credential::AccessScope
+
+use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
+
+use dfs_common::{
+    Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp,
+    acl::{ACCESS_ACL_XATTR, MAY_READ, MAY_SEARCH, MAY_WRITE, PosixAcl},
+    attr::{CAPABILITY_XATTR, may_set_xattr},
+    commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
+    credential::{Credential, IdentityMapping},
+    lock::LockMode,
+};
+
+use super::{dentry, inode, namespace};
+use crate::{
+    command::FsOp,
+    core_state::CoreState,
+    error::ApplyError,
+    invalidation::Invalidation,
+    records::{FileContent, GarbageOrigin, Inode, InodeKind, S_ISGID, garbage, trash},
+};
+
+/// The set-user-id and set-group-id bits.
+const SET_ID_BITS: u32 = 0o6000;
+/// The sticky bit.
+const S_ISVTX: u32 = 0o1000;
+
+/// Whether a credential can reach an inode. Of several names, the greatest value counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Reach {
+    Outside,
+    /// Inside the subtree, but below a directory that the credential may not search.
+    Blocked,
+    Inside,
+}
+
+/// Memoizes the walks to the root, so that the cost of a request is not the product of its size and
+/// the depth of the tree. Valid while no inode is moved or unlinked and no directory's permissions
+/// change.
+#[derive(Debug, Default)]
+pub(crate) struct ReachCache {
+    /// The directories on the scope's path, from the root down, as far as they exist. Empty until
+    /// it is needed.
+    path: Vec<InodeId>,
+    /// The root of the subtree, if the whole path exists.
+    root: Option<InodeId>,
+    linked: BTreeMap<InodeId, Reach>,
+}
+
+/// Checks requests of one credential against one state. Every check of an unrestricted credential
+/// succeeds without reading the state, even if the inode does not exist.
+///
+/// # Errors
+/// All checks fail with `NotFound` if the inode does not exist or is outside of the subtree, and
+/// otherwise with an error for which [`ApplyError::is_denial`] holds.
+pub struct AccessChecker<'a> {
+    state: &'a CoreState,
+    credential: &'a Credential,
+    /// Whether the credential is restricted in any way.
+    is_restricted: bool,
+    cache: RefCell<ReachCache>,
+}
+
+impl<'a> AccessChecker<'a> {
+    pub(crate) fn with_cache(
+        state: &'a CoreState,
+        credential: &'a Credential,
+        mut cache: ReachCache,
+    ) -> Self {
+        let is_restricted = !credential.scope.is_unrestricted();
+        if is_restricted && cache.path.is_empty() {
+            cache.path.push(InodeId::ROOT);
+            cache.root = credential
+                .scope
+                .path
+                .components()
+                .try_fold(InodeId::ROOT, |dir, name| {
+                    let child = dentry::get(state, dir, name)?;
+                    inode::directory(state, child).ok()?;
+                    cache.path.push(child);
+                    Some(child)
+                });
+        }
+        Self {
+            state,
+            credential,
+            is_restricted,
+            cache: RefCell::new(cache),
+        }
+    }
+
+    pub(crate) fn into_cache(self) -> ReachCache {
+        self.cache.into_inner()
+    }
+
+    fn identity(&self) -> IdentityMapping {
+        self.credential.scope.identity
+    }
+
+    // Reachability
+
+    fn exists(&self, ino: InodeId) -> bool {
+        inode::get(self.state, ino).is_some()
+    }
+
+    fn reach(&self, ino: InodeId) -> Reach {
+        inode::get(self.state, ino).map_or(Reach::Outside, |inode| self.reach_of(ino, &inode))
+    }
+
+    fn reach_of(&self, ino: InodeId, inode: &Inode) -> Reach {
+        if inode.nlink == 0 {
+            return self.reach_of_unlinked(ino, inode);
+        }
+        if inode.is_directory() {
+            return self.reach_of_directory(ino);
+        }
+        if let Some(reach) = self.cache.borrow().linked.get(&ino) {
+            return *reach;
+        }
+        let reach = dentry::names_of(self.state, ino, inode)
+            .iter()
+            .map(|entry| self.reach_below(entry.parent, self.reach_of_directory(entry.parent)))
+            .fold(Reach::Outside, Reach::max);
+        self.cache.borrow_mut().linked.insert(ino, reach);
+        reach
+    }
+
+    fn reach_of_directory(&self, dir: InodeId) -> Reach {
+        let mut cache = self.cache.borrow_mut();
+        let mut descendants = Vec::new();
+        let mut current = dir;
+        let mut reach = loop {
+            if Some(current) == cache.root {
+                break Reach::Inside;
+            }
+            if let Some(reach) = cache.linked.get(&current) {
+                break *reach;
+            }
+            match inode::get(self.state, current).map(|dir| dir.parent()) {
+                Some(Some(parent)) => {
+                    descendants.push(current);
+                    current = parent;
+                }
+                Some(None) => break self.reach_of_removed_tree(current),
+                None => break Reach::Outside,
+            }
+        };
+        for child in descendants.into_iter().rev() {
+            reach = self.reach_below(current, reach);
+            cache.linked.insert(child, reach);
+            current = child;
+        }
+        reach
+    }
+
+    /// Returns the reach of the entries of `dir`, given the reach of `dir` itself.
+    fn reach_below(&self, dir: InodeId, reach: Reach) -> Reach {
+        let is_blocked = reach == Reach::Inside
+            && self.identity() != IdentityMapping::Trusted
+            && !inode::get(self.state, dir).is_some_and(|dir| self.permits(&dir, MAY_SEARCH));
+        if is_blocked { Reach::Blocked } else { reach }
+    }
+
+    /// Returns the reach of the top of a removed tree, for the inodes below it. Its former ancestors
+    /// are not consulted, so an identity mapping blocks it.
+    fn reach_of_removed_tree(&self, top: InodeId) -> Reach {
+        let path = self.origin(top).and_then(GarbageOrigin::into_path);
+        if !path.is_some_and(|path| self.credential.scope.path.contains(&path)) {
+            Reach::Outside
+        } else if self.identity() == IdentityMapping::Trusted {
+            Reach::Inside
+        } else {
+            Reach::Blocked
+        }
+    }
+
+    /// Returns where a trash entry or garbage came from.
+    fn origin(&self, ino: InodeId) -> Option<GarbageOrigin> {
+        match trash::get(self.state.tables(), ino) {
+            Some(entry) => Some(GarbageOrigin::Unlinked {
+                parent: entry.parent,
+                path: entry.path,
+            }),
+            None => Some(garbage::get(self.state.tables(), ino)?.origin),
+        }
+    }
+
+    fn reach_of_unlinked(&self, ino: InodeId, inode: &Inode) -> Reach {
+        let (parent, path) = match self.origin(ino) {
+            Some(GarbageOrigin::Unlinked { parent, path }) => (parent, path),
+            Some(GarbageOrigin::CreatedBy(creator)) if creator == self.credential.id => {
+                return Reach::Inside;
+            }
+            Some(GarbageOrigin::CreatedBy(_)) | None => return Reach::Outside,
+        };
+        if !self.credential.scope.path.contains(&path) {
+            Reach::Outside
+        } else if self.exists(parent) {
+            self.reach_below(parent, self.reach_of_directory(parent))
+        } else if self.owns(inode) {
+            Reach::Inside
+        } else {
+            // The permissions of the removed directory are unknown.
+            Reach::Blocked
+        }
+    }
+
+    /// If `dir` is an ancestor of the subtree, returns the next component of the scope's path.
+    fn next_component(&self, dir: InodeId) -> Option<&'a [u8]> {
+        let depth = self
+            .cache
+            .borrow()
+            .path
+            .iter()
+            .position(|ino| *ino == dir)?;
+        self.credential.scope.path.components().nth(depth)
+    }
+
+    fn outside_subtree(&self) -> ApplyError {
+        let path = self.credential.scope.path.to_string();
+        ApplyError::OutsideSubtree { path }
+    }
+
+    /// Returns an inode that the credential can reach.
+    fn inside(&self, ino: InodeId) -> Result<Inode, ApplyError> {
+        let inode = inode::require(self.state, ino)?;
+        match self.reach_of(ino, &inode) {
+            Reach::Inside => Ok(inode),
+            Reach::Blocked => Err(permission_denied(ino)),
+            Reach::Outside if self.next_component(ino).is_some() => Err(self.outside_subtree()),
+            Reach::Outside => Err(ApplyError::HiddenInode { ino }),
+        }
+    }
+
+    // Permissions
+
+    fn owns(&self, inode: &Inode) -> bool {
+        self.identity().allows_user(inode.uid)
+    }
+
+    fn permits(&self, inode: &Inode, wanted: u16) -> bool {
+        if self.owns(inode) {
+            return true;
+        }
+        let acl = match inode.xattr(ACCESS_ACL_XATTR) {
+            Some(value) => PosixAcl::decode(value).map(|acl| acl.with_mode(inode.mode)),
+            None => Ok(PosixAcl::from_mode(inode.mode)),
+        };
+        acl.is_ok_and(|acl| acl.grants(self.identity(), inode.gid, wanted))
+    }
+
+    /// Returns an inode that the credential can reach and on which it has the permissions `wanted`.
+    fn require(&self, ino: InodeId, wanted: u16) -> Result<Inode, ApplyError> {
+        let inode = self.inside(ino)?;
+        if self.permits(&inode, wanted) {
+            Ok(inode)
+        } else {
+            Err(permission_denied(ino))
+        }
+    }
+
+    fn check(&self, ino: InodeId, wanted: u16) -> Result<(), ApplyError> {
+        if self.is_restricted {
+            self.require(ino, wanted)?;
+        }
+        Ok(())
+    }
+
+    fn check_not_read_only(&self) -> Result<(), ApplyError> {
+        if self.credential.scope.read_only {
+            return Err(ApplyError::ReadOnlyCredential);
+        }
+        Ok(())
+    }
+
+    // Reads
+
+    /// Checks that the credential can reach `ino`, which lets it read the attributes, the names of
+    /// the extended attributes and the target of a symbolic link.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`].
+    pub fn check_reachable(&self, ino: InodeId) -> Result<(), ApplyError> {
+        if self.is_restricted {
+            self.inside(ino)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the credential may read the content of a file.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`].
+    pub fn check_readable(&self, ino: InodeId) -> Result<(), ApplyError> {
+        self.check(ino, MAY_READ)
+    }
+
+    /// Checks that the credential may list the entries of a directory with their attributes.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`].
+    pub fn check_listable(&self, dir: InodeId) -> Result<(), ApplyError> {
+        self.check(dir, MAY_READ | MAY_SEARCH)
+    }
+
+    /// Checks that the credential may add entries to a directory.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`].
+    pub fn check_writable_directory(&self, dir: InodeId) -> Result<(), ApplyError> {
+        self.check_not_read_only()?;
+        self.check(dir, MAY_WRITE | MAY_SEARCH)
+    }
+
+    /// Checks that the credential may hold a lock on a file. An uncommitted file is its own if the
+    /// number is leased to it.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`].
+    pub fn check_lock(&self, ino: InodeId, mode: LockMode) -> Result<(), ApplyError> {
+        if mode == LockMode::Exclusive {
+            self.check_not_read_only()?;
+        }
+        self.check_readable(ino).or_else(|error| {
+            let is_own =
+                !self.exists(ino) && self.state.namespace().is_leased_to(self.credential.id, ino);
+            if is_own { Ok(()) } else { Err(error) }
+        })
+    }
+
+    /// Returns whether `ino` exists outside of the subtree.
+    #[must_use]
+    pub fn is_outside(&self, ino: InodeId) -> bool {
+        self.is_restricted && self.exists(ino) && self.reach(ino) == Reach::Outside
+    }
+
+    /// Returns whether the credential may list and restore the trash entry `id`. With an identity
+    /// mapping, it must own the file.
+    #[must_use]
+    pub fn may_restore(&self, id: InodeId) -> bool {
+        !self.is_restricted || self.inside(id).is_ok_and(|inode| self.owns(&inode))
+    }
+
+    /// Like [`MetaState::getattr`](crate::MetaState::getattr), as the credential sees the inode.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`].
+    pub fn getattr(&self, ino: InodeId) -> Result<Attr, ApplyError> {
+        if self.is_restricted && self.next_component(ino).is_some() {
+            return Ok(ancestor_attr(self.state, ino));
+        }
+        self.check_reachable(ino)?;
+        Ok(self.state.attr_of(ino, &inode::require(self.state, ino)?))
+    }
+
+    /// Like [`MetaState::lookup`](crate::MetaState::lookup), as the credential sees the directory.
+    ///
+    /// # Errors
+    /// Those of [`MetaState::lookup`](crate::MetaState::lookup) and of [`AccessChecker`].
+    pub fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, ApplyError> {
+        let error = |code| ApplyError::entry(code, parent, name);
+        if !self.is_restricted {
+            return namespace::lookup(self.state, parent, name).map_err(error);
+        }
+        match self.next_component(parent) {
+            Some(next) if name != next && name != b"." && name != b".." => {
+                return Err(self.outside_subtree());
+            }
+            Some(_) => {}
+            None => self.check(parent, MAY_SEARCH)?,
+        }
+        let found = namespace::lookup(self.state, parent, name).map_err(error)?;
+        // Fails if a component of the scope's path is not a directory.
+        self.getattr(found.ino)
+            .map_err(|_| error(ErrorCode::NotFound))
+    }
+
+    /// Like [`MetaState::getxattr`](crate::MetaState::getxattr), as the credential sees the inode.
+    ///
+    /// # Errors
+    /// Those of [`MetaState::getxattr`](crate::MetaState::getxattr) and of [`AccessChecker`].
+    pub fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, ApplyError> {
+        if name.starts_with(b"user.") {
+            self.check_readable(ino)?;
+        } else {
+            self.check_reachable(ino)?;
+        }
+        let value = if self.sees_xattr(name) {
+            namespace::getxattr(self.state, ino, name)
+        } else {
+            Err(ErrorCode::NoAttribute)
+        };
+        value.map_err(|code| ApplyError::inode(code, ino))
+    }
+
+    /// Like [`MetaState::listxattr`](crate::MetaState::listxattr), as the credential sees the inode.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`].
+    pub fn listxattr(&self, ino: InodeId) -> Result<Vec<Vec<u8>>, ApplyError> {
+        self.check_reachable(ino)?;
+        let names = namespace::listxattr(self.state, ino);
+        let mut names = names.map_err(|code| ApplyError::inode(code, ino))?;
+        names.retain(|name| self.sees_xattr(name));
+        Ok(names)
+    }
+
+    fn sees_xattr(&self, name: &[u8]) -> bool {
+        self.identity() == IdentityMapping::Trusted || !name.starts_with(b"trusted.")
+    }
+
+    /// Returns those of the recent `changes` that the credential may know, or `None` if its clients
+    /// must invalidate their whole cache instead. That is the case after a change in a directory
+    /// that it may search but not list, because it may have cached a name that it must not be sent.
+    #[must_use]
+    pub fn filter_changes(&self, changes: Vec<Invalidation>) -> Option<Vec<Invalidation>> {
+        if !self.is_restricted {
+            return Some(changes);
+        }
+        let mut visible = Vec::new();
+        for change in changes {
+            match &change {
+                Invalidation::Inode(ino) if self.reach(*ino) == Reach::Inside => {
+                    visible.push(change);
+                }
+                Invalidation::Inode(_) => {}
+                Invalidation::Entry { parent, name, .. }
+                    if self.next_component(*parent) == Some(&name[..]) =>
+                {
+                    visible.push(change);
+                }
+                Invalidation::Entry { parent, ino, .. } => {
+                    if self.check_listable(*parent).is_ok() {
+                        // The inode's own change is omitted if it was deleted or moved away.
+                        if self.reach(*ino) != Reach::Inside {
+                            visible.push(Invalidation::Inode(*ino));
+                        }
+                        visible.push(change);
+                    } else if self.check(*parent, MAY_SEARCH).is_ok() {
+                        return None;
+                    }
+                }
+            }
+        }
+        Some(visible)
+    }
+
+    // Mutations
+
+    /// Checks a mutation, and returns it with the owners and modes that the identity mapping
+    /// imposes. The files of a commit succeed or fail one by one, so they are not checked here.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`].
+    pub fn authorize<'op>(&self, op: &'op FsOp) -> Result<Cow<'op, FsOp>, ApplyError> {
+        self.check_not_read_only()?;
+        if !self.is_restricted || matches!(op, FsOp::Commit { .. }) {
+            return Ok(Cow::Borrowed(op));
+        }
+        let mut op = op.clone();
+        match &mut op {
+            FsOp::LeaseInodes { .. } | FsOp::Commit { .. } | FsOp::Seal { .. } => {}
+            FsOp::Mkdir {
+                parent, uid, gid, ..
+            }
+            | FsOp::Symlink {
+                parent, uid, gid, ..
+            } => {
+                self.check_writable_directory(*parent)?;
+                (*uid, *gid) = self.new_owner(Some(*parent), *uid, *gid);
+            }
+            FsOp::Mknod {
+                parent,
+                kind,
+                mode,
+                uid,
+                gid,
+                ..
+            } => {
+                self.check_writable_directory(*parent)?;
+                if matches!(kind, FileKind::CharDevice | FileKind::BlockDevice)
+                    && self.identity() != IdentityMapping::Trusted
+                {
+                    return Err(not_permitted(*parent));
+                }
+                (*uid, *gid) = self.new_owner(Some(*parent), *uid, *gid);
+                *mode = self.limit_mode(*mode, *gid);
+            }
+            FsOp::Link { ino, parent, .. } => {
+                self.check_writable_directory(*parent)?;
+                self.check_link_source(*ino)?;
+            }
+            FsOp::Unlink { parent, name } | FsOp::Rmdir { parent, name } => {
+                self.check_removal(*parent, name)?;
+            }
+            FsOp::RemoveTree { parent, name } => {
+                self.check_removal(*parent, name)?;
+                // The permissions of the directories below cannot be checked in constant time.
+                if self.identity() != IdentityMapping::Trusted {
+                    return Err(not_permitted(*parent));
+                }
+            }
+            FsOp::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                exchange,
+                ..
+            } => {
+                let source = self.check_removal(*parent, name)?;
+                let target = self.check_removal(*new_parent, new_name)?;
+                // A directory that gets another parent has its `..` entry changed.
+                for moved in source.into_iter().chain(target.filter(|_| *exchange)) {
+                    if parent != new_parent && inode::directory(self.state, moved).is_ok() {
+                        self.check(moved, MAY_WRITE)?;
+                    }
+                }
+            }
+            FsOp::SetAttr { ino, attrs } => {
+                let inode = self.inside(*ino)?;
+                *attrs = self.authorize_attrs(*ino, &inode, *attrs)?;
+            }
+            FsOp::RemoveXattr { ino, name } if name == CAPABILITY_XATTR => {
+                // The kernel does this before a write.
+                self.check(*ino, MAY_WRITE)?;
+            }
+            FsOp::SetXattr { ino, name, .. } | FsOp::RemoveXattr { ino, name } => {
+                self.check_xattr_change(*ino, name)?;
+            }
+            FsOp::Restore { id, parent, .. } => {
+                self.check_writable_directory(*parent)?;
+                if !self.owns(&self.inside(*id)?) {
+                    return Err(not_permitted(*id));
+                }
+            }
+        }
+        Ok(Cow::Owned(op))
+    }
+
+    /// Checks a name reservation, except for its inode number, and returns it with the owner and
+    /// mode that the identity mapping imposes. Other clients may create the file from it.
+    ///
+    /// # Errors
+    /// See [`AccessChecker`]. `InvalidArgument` if its ACL is invalid.
+    pub fn authorize_reservation(
+        &self,
+        request: &NameReservation,
+    ) -> Result<NameReservation, ApplyError> {
+        self.check_writable_directory(request.parent)?;
+        if !request.access_acl.is_empty() {
+            PosixAcl::decode(&request.access_acl)
+                .map_err(|code| ApplyError::inode(code, request.ino))?;
+        }
+        let (uid, gid) = self.new_owner(Some(request.parent), request.uid, request.gid);
+        Ok(NameReservation {
+            mode: self.limit_mode(request.mode, gid),
+            uid,
+            gid,
+            ..request.clone()
+        })
+    }
+
+    /// Like [`Self::authorize`], for one file of a commit. The leader has checked the number of a
+    /// new inode, because only the leader knows the reservations that sessions share.
+    pub(crate) fn authorize_file<'c>(
+        &self,
+        commit: &'c FileCommit,
+    ) -> Result<Cow<'c, FileCommit>, ApplyError> {
+        let ino = commit.ino;
+        // A precondition must not reveal an entry that the credential cannot look up.
+        if let Some(CommitPrecondition::Unchanged { parent, name, .. }) = &commit.precondition
+            && self.lookup(*parent, name).is_err()
+        {
+            return Err(ApplyError::PreconditionFailed { ino });
+        }
+        let mut create = commit.create.clone();
+        let mut attrs = commit.attrs;
+        match &mut create {
+            Some(new) if !self.exists(ino) => {
+                self.authorize_new_file(ino, new)?;
+                let kind = InodeKind::File(FileContent::new(0));
+                let inode = Inode::new(kind, new.mode, new.uid, new.gid, new.btime);
+                attrs = self.authorize_attrs(ino, &inode, attrs)?;
+            }
+            Some(_) | None => {
+                let inode = &self.require(ino, MAY_WRITE)?;
+                if !self.owns(inode) {
+                    // A commit carries the times at which its changes were made.
+                    attrs.atime = attrs.atime.and(Some(SetTime::Now));
+                    attrs.mtime = attrs.mtime.and(Some(SetTime::Now));
+                }
+                attrs = self.authorize_attrs(ino, inode, attrs)?;
+                let is_modified = commit.replace || !commit.edits.is_empty();
+                // An owner's mode change may have followed the write.
+                let is_owners_mode = attrs.mode.is_some() && self.owns(inode);
+                if is_modified
+                    && self.identity() != IdentityMapping::Trusted
+                    && inode.mode & SET_ID_BITS != 0
+                    && !is_owners_mode
+                {
+                    attrs.mode = Some(inode.mode & !SET_ID_BITS);
+                }
+            }
+        }
+        for edit in &commit.edits {
+            if let Edit::Copy { source, .. } = edit
+                && *source != ino
+            {
+                self.check_readable(*source)?;
+            }
+        }
+        if create == commit.create && attrs == commit.attrs {
+            return Ok(Cow::Borrowed(commit));
+        }
+        Ok(Cow::Owned(FileCommit {
+            create,
+            attrs,
+            ..commit.clone()
+        }))
+    }
+
+    fn authorize_new_file(&self, ino: InodeId, new: &mut NewInode) -> Result<(), ApplyError> {
+        let parent = match self.check_writable_directory(new.parent) {
+            Ok(()) if !new.name.is_empty() => Some(new.parent),
+            Err(error) if new.link != NewLink::None => return Err(error),
+            Ok(()) | Err(_) => {
+                new.name.clear();
+                // The parent still determines the subvolume.
+                if self.inside(new.parent).is_err() {
+                    new.parent = self.cache.borrow().root.unwrap_or(InodeId::ROOT);
+                }
+                None
+            }
+        };
+        if new
+            .xattrs
+            .iter()
+            .any(|(name, _)| !may_set_xattr(self.identity(), name))
+        {
+            return Err(not_permitted(ino));
+        }
+        (new.uid, new.gid) = self.new_owner(parent, new.uid, new.gid);
+        new.mode = self.limit_mode(new.mode, new.gid);
+        Ok(())
+    }
+
+    /// Returns the uid and gid of a new inode in `parent`, for a client that has requested these.
+    fn new_owner(&self, parent: Option<InodeId>, uid: u32, gid: u32) -> (u32, u32) {
+        let (mapped_uid, mapped_gid) = self.identity().map(uid, gid);
+        match parent.and_then(|parent| inode::get(self.state, parent)) {
+            Some(dir) if dir.mode & S_ISGID != 0 && self.identity() != IdentityMapping::Trusted => {
+                (mapped_uid, dir.gid)
+            }
+            Some(_) | None => (mapped_uid, mapped_gid),
+        }
+    }
+
+    /// Clears the set-group-id bit unless the credential is in the group, as chmod(2) does.
+    fn limit_mode(&self, mode: u32, gid: u32) -> u32 {
+        if self.identity().allows_group(gid) {
+            mode
+        } else {
+            mode & !S_ISGID
+        }
+    }
+
+    fn authorize_attrs(
+        &self,
+        ino: InodeId,
+        inode: &Inode,
+        mut attrs: SetAttr,
+    ) -> Result<SetAttr, ApplyError> {
+        let identity = self.identity();
+        if identity == IdentityMapping::Trusted {
+            return Ok(attrs);
+        }
+        if self.owns(inode) {
+            let gid = attrs.gid.unwrap_or(inode.gid);
+            if attrs.uid.is_some_and(|uid| uid != inode.uid)
+                || (gid != inode.gid && !identity.allows_group(gid))
+            {
+                return Err(not_permitted(ino));
+            }
+            attrs.mode = attrs.mode.map(|mode| self.limit_mode(mode, gid));
+            return Ok(attrs);
+        }
+        // Other users may only make the changes that a write would make.
+        let only_clears_set_id = attrs.mode.is_none_or(|mode| {
+            let cleared = inode.mode & !mode;
+            inode.content().is_some() && mode & !inode.mode == 0 && cleared & !SET_ID_BITS == 0
+        });
+        let sets_time = [attrs.atime, attrs.mtime]
+            .iter()
+            .flatten()
+            .any(|time| *time != SetTime::Now);
+        if attrs.changes_owner() || !only_clears_set_id || sets_time {
+            return Err(not_permitted(ino));
+        }
+        if !self.permits(inode, MAY_WRITE) || matches!(inode.kind, InodeKind::Symlink { .. }) {
+            return Err(permission_denied(ino));
+        }
+        Ok(attrs)
+    }
+
+    /// Checks that an entry may be removed or replaced, and returns its inode if it exists.
+    fn check_removal(&self, parent: InodeId, name: &[u8]) -> Result<Option<InodeId>, ApplyError> {
+        let dir = self.require(parent, MAY_WRITE | MAY_SEARCH)?;
+        let Some(ino) = dentry::get(self.state, parent, name) else {
+            return Ok(None);
+        };
+        if dir.mode & S_ISVTX != 0
+            && !self.owns(&dir)
+            && !self.owns(&inode::require(self.state, ino)?)
+        {
+            return Err(not_permitted(ino));
+        }
+        Ok(Some(ino))
+    }
+
+    /// Applies the rule of Linux's `fs.protected_hardlinks`, so that a client cannot retain another
+    /// user's file, such as a set-user-id program that is about to be replaced.
+    fn check_link_source(&self, ino: InodeId) -> Result<(), ApplyError> {
+        let inode = &self.inside(ino)?;
+        let is_harmless = inode.content().is_some()
+            && inode.mode & SET_ID_BITS == 0
+            && self.permits(inode, MAY_READ | MAY_WRITE);
+        if self.owns(inode) || is_harmless {
+            Ok(())
+        } else {
+            Err(not_permitted(ino))
+        }
+    }
+
+    /// Implements the rules of xattr(7) for an unprivileged process.
+    fn check_xattr_change(&self, ino: InodeId, name: &[u8]) -> Result<(), ApplyError> {
+        let inode = &self.inside(ino)?;
+        if !may_set_xattr(self.identity(), name) {
+            return Err(not_permitted(ino));
+        }
+        let is_open_to_writers = name.starts_with(b"user.")
+            && match inode.kind {
+                InodeKind::File(_) => true,
+                InodeKind::Directory { .. } => inode.mode & S_ISVTX == 0,
+                InodeKind::Symlink { .. } | InodeKind::Special { .. } => false,
+            };
+        if !self.owns(inode) && !is_open_to_writers {
+            return Err(not_permitted(ino));
+        }
+        self.check(ino, MAY_WRITE)
+    }
+}
+
+/// Returns the attributes that an ancestor of the subtree appears to have.
+fn ancestor_attr(state: &CoreState, ino: InodeId) -> Attr {
+    let ancestor = Inode {
+        nlink: 1,
+        ..Inode::new(
+            InodeKind::EMPTY_DIRECTORY,
+            0o111,
+            0,
+            0,
+            Timestamp::default(),
+        )
+    };
+    state.attr_of(ino, &ancestor)
+}
+
+fn permission_denied(ino: InodeId) -> ApplyError {
+    let code = ErrorCode::PermissionDenied;
+    ApplyError::DeniedToIdentity { ino, code }
+}
+
+fn not_permitted(ino: InodeId) -> ApplyError {
+    let code = ErrorCode::NotPermitted;
+    ApplyError::DeniedToIdentity { ino, code }
+}

@@ -1,0 +1,108 @@
+//! Reads directory entries and the names of inodes, also in snapshots.
+
+use std::ops::Bound;
+
+use dfs_common::{InodeId, subvolume::SNAPSHOT_DIRECTORY};
+
+use super::{
+    history,
+    inode::{self, InodeView},
+};
+use crate::{
+    core_state::CoreState,
+    records::{Dentries, DentryKey, Inode, Links},
+};
+
+/// Returns the inode of an entry, which may be `.snapshot` or below it.
+pub(crate) fn get(state: &CoreState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+    match InodeView::of(state, parent)? {
+        InodeView::Live
+            if name == SNAPSHOT_DIRECTORY && inode::rooted_at(state, parent).is_some() =>
+        {
+            Some(parent.snapshot_directory())
+        }
+        InodeView::Live => {
+            let key = DentryKey::new(parent, name);
+            state.tables().get::<Dentries>(&key).map(InodeId)
+        }
+        InodeView::SnapshotDirectory(subvolume) => {
+            let snapshot = state.subvolumes().snapshot_named(subvolume.id, name)?;
+            Some(subvolume.root.in_snapshot(snapshot.id))
+        }
+        InodeView::Snapshot { snapshot, original } => {
+            inode::get(state, parent)?;
+            let key = DentryKey::new(original, name);
+            let ino = history::get_at::<Dentries>(state.tables(), snapshot.id, &key)?;
+            Some(InodeId(ino).in_snapshot(snapshot.id))
+        }
+    }
+}
+
+/// The entries of an existing directory whose names are greater than `after`, sorted by name.
+pub(crate) fn list(
+    state: &CoreState,
+    dir: InodeId,
+    after: &[u8],
+) -> Box<dyn Iterator<Item = (Vec<u8>, InodeId)>> {
+    match InodeView::of(state, dir) {
+        None => Box::new(std::iter::empty()),
+        Some(InodeView::Live) => {
+            let start = DentryKey::new(dir, after);
+            let entries = state
+                .tables()
+                .scan::<Dentries>(&dir, Bound::Excluded(&start));
+            Box::new(entries.map(|(key, ino)| (key.name, InodeId(ino))))
+        }
+        Some(InodeView::SnapshotDirectory(subvolume)) => {
+            let mut entries: Vec<_> = state
+                .subvolumes()
+                .snapshots(subvolume.id)
+                .filter(|snapshot| snapshot.name.as_bytes() > after)
+                .map(|snapshot| {
+                    let name = snapshot.name.clone().into_bytes();
+                    (name, subvolume.root.in_snapshot(snapshot.id))
+                })
+                .collect();
+            entries.sort_unstable();
+            Box::new(entries.into_iter())
+        }
+        Some(InodeView::Snapshot { snapshot, original }) => {
+            let id = snapshot.id;
+            let start = DentryKey::new(original, after);
+            let entries = history::scan_at::<Dentries>(state.tables(), id, &original, &start)
+                .filter(move |(key, _)| *key != start);
+            Box::new(entries.map(move |(key, ino)| (key.name, InodeId(ino).in_snapshot(id))))
+        }
+    }
+}
+
+pub(crate) fn has_entries(state: &CoreState, dir: InodeId) -> bool {
+    list(state, dir, b"").next().is_some()
+}
+
+/// All names of an inode, which may be in a snapshot.
+pub(crate) fn names_of(state: &CoreState, ino: InodeId, inode: &Inode) -> Vec<DentryKey> {
+    let mut names: Vec<DentryKey> = inode.name.iter().cloned().collect();
+    if inode.nlink <= 1 {
+        return names;
+    }
+    if let Some(InodeView::Snapshot { snapshot, original }) = InodeView::of(state, ino) {
+        let start = (original, DentryKey::new(InodeId(0), b""));
+        let links = history::scan_at::<Links>(state.tables(), snapshot.id, &original, &start);
+        names.extend(links.map(|((_, entry), ())| DentryKey {
+            parent: entry.parent.in_snapshot(snapshot.id),
+            ..entry
+        }));
+    } else {
+        names.extend(further_names(state, ino));
+    }
+    names
+}
+
+pub(crate) fn further_names(
+    state: &CoreState,
+    ino: InodeId,
+) -> impl Iterator<Item = DentryKey> + use<> {
+    let links = state.tables().scan::<Links>(&ino, Bound::Unbounded);
+    links.map(|((_, entry), ())| entry)
+}

@@ -1,0 +1,182 @@
+//! Compares two versions of a subvolume by scanning the changes between them.
+
+use dfs_common::{Attr, InodeId, SnapshotId};
+
+use super::{dentry, history, inode, namespace, path};
+use crate::{
+    core_state::CoreState,
+    kv::TableId,
+    records::{ChangeEvent, ChangeKey, Dentries, DentryKey, Inodes, change_index},
+};
+
+/// How a path differs between two versions of a subvolume.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum ChangeKind {
+    /// The name is new, or refers to another inode.
+    Added,
+    /// The name is gone, or refers to another inode. The entries below a removed or renamed
+    /// directory are only listed if they were removed one by one.
+    Removed,
+    /// The content, the attributes or the entries of the inode have changed, or one of its names.
+    Modified,
+}
+
+/// One difference between two versions of a subvolume. A rename is the removal and the addition of
+/// one name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SnapshotChange {
+    /// The kind of the change.
+    pub kind: ChangeKind,
+    /// The path relative to the root of the subvolume, which is itself the empty path. It is that in
+    /// the older version for a removal, and otherwise that in the newer one.
+    pub path: Vec<u8>,
+    /// The attributes in the same version.
+    pub attr: Attr,
+}
+
+/// One side of a comparison.
+#[derive(Clone, Copy)]
+struct TreeVersion {
+    root: InodeId,
+    /// `None` for the current tree.
+    snapshot: Option<SnapshotId>,
+}
+
+impl TreeVersion {
+    fn ino(self, original: InodeId) -> InodeId {
+        self.snapshot
+            .map_or(original, |id| original.in_snapshot(id))
+    }
+
+    fn has_entry(self, state: &CoreState, entry: &DentryKey, ino: InodeId) -> bool {
+        dentry::get(state, self.ino(entry.parent), &entry.name) == Some(self.ino(ino))
+    }
+
+    /// The relative path of a name in a directory of this version; `None` if the directory is not
+    /// below the root.
+    fn path(self, state: &CoreState, dir: InodeId, name: &[u8]) -> Option<Vec<u8>> {
+        let mut parts = vec![name.to_vec()];
+        for (ino, ancestor) in path::ancestry(state, dir) {
+            if ino == self.ino(self.root) {
+                parts.reverse();
+                return Some(parts.join(&b'/'));
+            }
+            parts.push(ancestor.name?.name);
+        }
+        None
+    }
+
+    fn entry_change(
+        self,
+        state: &CoreState,
+        kind: ChangeKind,
+        entry: &DentryKey,
+        ino: InodeId,
+    ) -> Option<SnapshotChange> {
+        Some(SnapshotChange {
+            kind,
+            path: self.path(state, self.ino(entry.parent), &entry.name)?,
+            attr: namespace::getattr(state, self.ino(ino)).ok()?,
+        })
+    }
+}
+
+struct SnapshotComparison {
+    state: CoreState,
+    old: TreeVersion,
+    new: TreeVersion,
+    old_epoch: SnapshotId,
+    new_epoch: SnapshotId,
+}
+
+impl SnapshotComparison {
+    fn new(state: &CoreState, from: SnapshotId, to: Option<SnapshotId>) -> Option<Self> {
+        let subvolume = state.subvolumes().snapshot(from)?.subvolume;
+        if let Some(to) = to
+            && state.subvolumes().snapshot(to)?.subvolume != subvolume
+        {
+            return None;
+        }
+        let root = state.subvolumes().get(subvolume)?.root;
+        Some(Self {
+            state: state.clone(),
+            old: TreeVersion {
+                root,
+                snapshot: Some(from),
+            },
+            new: TreeVersion { root, snapshot: to },
+            old_epoch: from,
+            new_epoch: to.unwrap_or(state.subvolumes().epoch()),
+        })
+    }
+
+    /// Returns the difference that a change accounts for. A record may have changed several times,
+    /// so only its version on each side counts.
+    fn difference(&self, change: &ChangeKey, written_in: SnapshotId) -> Option<SnapshotChange> {
+        match (change.event, change.table) {
+            (ChangeEvent::Added, _) => self.addition(change),
+            (ChangeEvent::Retired, _) if written_in > self.old_epoch => None,
+            (ChangeEvent::Retired, TableId::Dentries) => self.removal(change),
+            (ChangeEvent::Retired, TableId::Inodes) => self.modification(change),
+            (ChangeEvent::Retired, _) => None,
+        }
+    }
+
+    fn addition(&self, change: &ChangeKey) -> Option<SnapshotChange> {
+        let tables = self.state.tables();
+        let entry: DentryKey = tables.decode_key(TableId::ChangeIndex, &change.key);
+        let (ino, written_in) = history::version_at::<Dentries>(tables, self.new_epoch, &entry)?;
+        let ino = InodeId(ino);
+        if written_in != change.epoch || self.old.has_entry(&self.state, &entry, ino) {
+            return None;
+        }
+        self.new
+            .entry_change(&self.state, ChangeKind::Added, &entry, ino)
+    }
+
+    fn removal(&self, change: &ChangeKey) -> Option<SnapshotChange> {
+        let (entry, ino) = history::retired::<Dentries>(self.state.tables(), change);
+        let ino = InodeId(ino);
+        if self.new.has_entry(&self.state, &entry, ino) {
+            return None;
+        }
+        self.old
+            .entry_change(&self.state, ChangeKind::Removed, &entry, ino)
+    }
+
+    fn modification(&self, change: &ChangeKey) -> Option<SnapshotChange> {
+        let state = &self.state;
+        let (original, old) = history::retired::<Inodes>(state.tables(), change);
+        let ino = self.new.ino(original);
+        let new = inode::get(state, ino).filter(|new| new.generation != old.generation)?;
+        let path = if original == self.new.root {
+            Vec::new()
+        } else {
+            let names = dentry::names_of(state, ino, &new);
+            names
+                .iter()
+                .find_map(|entry| self.new.path(state, entry.parent, &entry.name))?
+        };
+        Some(SnapshotChange {
+            kind: ChangeKind::Modified,
+            path,
+            attr: state.attr_of(ino, &new),
+        })
+    }
+}
+
+pub(crate) fn between(
+    state: &CoreState,
+    from: SnapshotId,
+    to: Option<SnapshotId>,
+) -> impl Iterator<Item = SnapshotChange> + use<> {
+    let start = state
+        .subvolumes()
+        .snapshot(from)
+        .map(|old| ChangeKey::after(old.subvolume, from));
+    let comparison = SnapshotComparison::new(state, from, to).zip(start);
+    comparison.into_iter().flat_map(|(comparison, start)| {
+        change_index::scan(comparison.state.tables(), &start, comparison.new_epoch)
+            .filter_map(move |(change, written_in)| comparison.difference(&change, written_in))
+    })
+}

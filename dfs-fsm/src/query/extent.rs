@@ -1,0 +1,100 @@
+//! Reads the extents of files, also in snapshots.
+
+use std::ops::Bound;
+
+use dfs_common::InodeId;
+
+use super::{
+    history,
+    inode::{self, InodeView},
+};
+use crate::{
+    core_state::CoreState,
+    kv::{Direction, Tables},
+    records::{Extents, FileExtent, Inode, LinkState, trash},
+};
+
+/// The state under which the references of an inode's extents are counted.
+pub(crate) fn state_of(state: &CoreState, ino: InodeId, inode: &Inode) -> LinkState {
+    if ino.is_snapshot() {
+        LinkState::Snapshot
+    } else if inode.nlink > 0 {
+        LinkState::Linked
+    } else if trash::get(state.tables(), ino).is_some() {
+        LinkState::Trashed
+    } else {
+        LinkState::Garbage
+    }
+}
+
+/// Streams every reference to a chunk: the extents of all files, then those in the history.
+pub(crate) fn references(
+    state: &CoreState,
+) -> impl Iterator<Item = (FileExtent, LinkState)> + use<> {
+    let historic = history::all::<Extents>(state.tables())
+        .map(|old| (old.value.at(old.key.1), LinkState::Snapshot));
+    let inodes = inode::after(state, None);
+    let state = state.clone();
+    let current = inodes.flat_map(move |(ino, inode)| {
+        let link_state = state_of(&state, ino, &inode);
+        all(state.tables(), ino).map(move |extent| (extent, link_state))
+    });
+    current.chain(historic)
+}
+
+/// All extents of a file that is not in a snapshot.
+pub(crate) fn all(tables: &Tables, ino: InodeId) -> impl Iterator<Item = FileExtent> + use<> {
+    let extents = tables.scan::<Extents>(&ino, Bound::Unbounded);
+    extents.map(|((_, offset), data)| data.at(offset))
+}
+
+/// The extents of an inode that end after `offset`.
+pub(crate) fn extents_of(
+    state: &CoreState,
+    ino: InodeId,
+    offset: u64,
+) -> Box<dyn Iterator<Item = FileExtent> + Send> {
+    let size = inode::get(state, ino).map_or(0, |inode| inode.file().map_or(0, |file| file.size));
+    overlapping(state, ino, offset, size)
+}
+
+/// The extents of an existing file that overlap `start..end`, unclipped and in ascending order.
+pub(crate) fn overlapping(
+    state: &CoreState,
+    ino: InodeId,
+    start: u64,
+    end: u64,
+) -> Box<dyn Iterator<Item = FileExtent> + Send> {
+    if start >= end {
+        return Box::new(std::iter::empty());
+    }
+    // No extent is longer than a chunk.
+    let earliest = start.saturating_sub(state.cluster().settings().chunk_size.into());
+    let tables = state.tables();
+    if let Some(InodeView::Snapshot { snapshot, original }) = InodeView::of(state, ino) {
+        let extents =
+            history::scan_at::<Extents>(tables, snapshot.id, &original, &(original, earliest))
+                .map(|((_, offset), data)| data.at(offset))
+                .skip_while(move |extent| extent.end() <= start)
+                .take_while(move |extent| extent.offset < end);
+        return Box::new(extents);
+    }
+    let starting_in = |from: u64, to: u64, direction| {
+        let from = Bound::Included(&(ino, from));
+        let extents = tables.range::<Extents>(from, Bound::Excluded(&(ino, to)), direction);
+        extents.map(|((_, offset), data)| data.at(offset))
+    };
+    let previous = starting_in(earliest, start, Direction::Descending).next();
+    let previous = previous.filter(|extent| extent.end() > start);
+    Box::new(
+        previous
+            .into_iter()
+            .chain(starting_in(start, end, Direction::Ascending)),
+    )
+}
+
+/// The number of extents of an inode.
+pub(crate) fn count(state: &CoreState, ino: InodeId) -> u64 {
+    let inode = inode::get(state, ino);
+    inode.map_or(0, |inode| inode.content().map_or(0, |file| file.extents))
+}

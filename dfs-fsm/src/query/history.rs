@@ -1,0 +1,186 @@
+//! Versioned records: inodes, directory entries, links and extents.
+//!
+//! The tables hold only the current version of each record, with the epoch in which it was written.
+//! Before a record is changed or deleted, it is copied to the history if a snapshot contains it:
+//!
+//! ```text
+//!   epoch        1     2     3     4     5
+//!   snapshots          ▲           ▲
+//!   record       ├─ a ───────┼─ b ─┼─ c ──►     history: a, for the epochs 1..3
+//!                                               b is dropped, because no snapshot is in 3..4
+//! ```
+//!
+//! Taking a snapshot therefore only starts a new epoch, and reading the current tree never involves
+//! the history. The birth and death epochs are those of ZFS's block pointers and deadlists.
+
+use std::{
+    cmp::Ordering,
+    ops::{Bound, Range},
+};
+
+use dfs_common::SnapshotId;
+use prost::Message;
+
+use crate::{
+    core_state::CoreState,
+    kv::{
+        Direction, Key, KeyBuffer, RawBytes, TableId, TableSchema, Tables, encode_key, prefix_range,
+    },
+    records::ChangeKey,
+};
+
+/// The field that is appended to every versioned record.
+#[derive(Message)]
+pub(crate) struct EpochField {
+    #[prost(uint32, tag = "15")]
+    pub(crate) written_in: u32,
+}
+
+/// A record in the history.
+pub(crate) struct HistoricRecord<T: TableSchema> {
+    pub(crate) key: T::Key,
+    pub(crate) value: T::Value,
+    /// The epochs at whose end it was the current version.
+    pub(crate) epochs: Range<SnapshotId>,
+}
+
+/// The epoch in which the current version of a record was written.
+pub(crate) fn written_in<T: TableSchema>(tables: &Tables, key: &T::Key) -> Option<SnapshotId> {
+    let value = tables.get_raw(T::ID, &encode_key(key))?;
+    Some(epoch_of(tables, T::ID, &value))
+}
+
+/// Whether the history has any version of a record.
+pub(crate) fn has_old_version<T: TableSchema>(state: &CoreState, key: &T::Key) -> bool {
+    let has_history = state.subvolumes().has_any_snapshot() || state.subvolumes().is_reclaiming();
+    has_history
+        && scan::<T>(state.tables(), &encode_key(key), Bound::Unbounded)
+            .next()
+            .is_some()
+}
+
+/// The version that was retired by `change`, which must be about table `T`.
+pub(crate) fn retired<T: TableSchema>(tables: &Tables, change: &ChangeKey) -> (T::Key, T::Value) {
+    let key = history_key(T::ID, &change.key, change.epoch);
+    let Some(value) = tables.get_raw(TableId::History, &key) else {
+        tables.invalid(
+            TableId::ChangeIndex,
+            "a retired record is not in the history",
+        )
+    };
+    (
+        tables.decode_key(T::ID, &change.key),
+        tables.decode_value(T::ID, &value),
+    )
+}
+
+/// The version of a record at the end of `epoch`, and the epoch in which it was written. The result
+/// is only meaningful if a snapshot with that id covers the record, or if `epoch` is the current one.
+pub(super) fn version_at<T: TableSchema>(
+    tables: &Tables,
+    epoch: SnapshotId,
+    key: &T::Key,
+) -> Option<(T::Value, SnapshotId)> {
+    let key = encode_key(key);
+    if let Some(value) = tables.get_raw(T::ID, &key) {
+        let since = epoch_of(tables, T::ID, &value);
+        if since <= epoch {
+            return Some((tables.decode_value(T::ID, &value), since));
+        }
+    }
+    let start = Bound::Excluded(history_key(T::ID, &key, epoch));
+    let old = scan::<T>(tables, &key, start).next()?;
+    old.epochs
+        .contains(&epoch)
+        .then_some((old.value, old.epochs.start))
+}
+
+/// The version of a record that a snapshot contains.
+pub(super) fn get_at<T: TableSchema>(
+    tables: &Tables,
+    snapshot: SnapshotId,
+    key: &T::Key,
+) -> Option<T::Value> {
+    version_at::<T>(tables, snapshot, key).map(|(value, _)| value)
+}
+
+/// The records of a snapshot whose keys start with `prefix`, from `start` (inclusive) on. It also
+/// visits the other versions in that range.
+pub(super) fn scan_at<T: TableSchema<Key: Ord + Send, Value: Send>>(
+    tables: &Tables,
+    snapshot: SnapshotId,
+    prefix: &dfs_common::InodeId,
+    start: &T::Key,
+) -> impl Iterator<Item = (T::Key, T::Value)> + Send + use<T> {
+    let prefix = encode_key(prefix);
+    let start = encode_key(start);
+    let history_start = Bound::Included(history_key(T::ID, &start, SnapshotId(0)));
+    let mut historic = scan::<T>(tables, &prefix, history_start)
+        .filter(move |old| old.epochs.contains(&snapshot))
+        .map(|old| (old.key, old.value))
+        .peekable();
+    let range = prefix_range(&prefix, Bound::Included(start));
+    let records = tables.scan_raw(T::ID, range, Direction::Ascending);
+    let tables = tables.clone();
+    let mut current = records
+        .filter_map(move |(key, value)| {
+            (epoch_of(&tables, T::ID, &value) <= snapshot).then(|| {
+                (
+                    tables.decode_key::<T::Key>(T::ID, &key),
+                    tables.decode_value(T::ID, &value),
+                )
+            })
+        })
+        .peekable();
+    // The epochs of the versions of one key are disjoint, so no key is in both.
+    std::iter::from_fn(move || match (current.peek(), historic.peek()) {
+        (Some((a, _)), Some((b, _))) if a.cmp(b) == Ordering::Greater => historic.next(),
+        (Some(_), _) => current.next(),
+        (None, _) => historic.next(),
+    })
+}
+
+/// The whole history of a table.
+pub(crate) fn all<T: TableSchema>(
+    tables: &Tables,
+) -> impl Iterator<Item = HistoricRecord<T>> + use<T> {
+    scan::<T>(tables, &[], Bound::Unbounded)
+}
+
+/// The history of the keys that start with `prefix`. `start` is a key of the history.
+fn scan<T: TableSchema>(
+    tables: &Tables,
+    prefix: &[u8],
+    start: Bound<KeyBuffer>,
+) -> impl Iterator<Item = HistoricRecord<T>> + use<T> {
+    let prefix = [&[T::ID as u8], prefix].concat();
+    let records = tables.scan_raw(
+        TableId::History,
+        prefix_range(&prefix, start),
+        Direction::Ascending,
+    );
+    let tables = tables.clone();
+    records.map(move |(key, value): (RawBytes, RawBytes)| {
+        let (_, key, until): (u8, T::Key, SnapshotId) = tables.decode_key(TableId::History, &key);
+        HistoricRecord {
+            key,
+            value: tables.decode_value(TableId::History, &value),
+            epochs: epoch_of(&tables, TableId::History, &value)..until,
+        }
+    })
+}
+
+/// The history's keys are (table, key, the epoch in which the version was retired).
+pub(crate) fn history_key(table: TableId, key: &[u8], until: SnapshotId) -> KeyBuffer {
+    let mut out = encode_key(&(table as u8));
+    out.extend_from_slice(key);
+    until.encode(&mut out);
+    out
+}
+
+pub(crate) fn epoch_of(tables: &Tables, table: TableId, value: &[u8]) -> SnapshotId {
+    match EpochField::decode(value) {
+        Ok(field) => SnapshotId(field.written_in),
+        Err(_) => tables.invalid(table, "the epoch of a record cannot be decoded"),
+    }
+}

@@ -1,0 +1,92 @@
+//! Decides which replicas may be recorded, and which have to be forgotten.
+
+use std::collections::BTreeMap;
+
+use dfs_common::{ChunkId, ChunkRef, NodeId};
+
+use crate::{
+    core_state::CoreState,
+    error::{ApplyError, InvalidChunk},
+    records::PendingDeleteTable,
+};
+
+/// Whether a node may be recorded as a holder: it exists and is not about to delete its replica.
+pub(crate) fn may_hold(state: &CoreState, node: NodeId, id: ChunkId) -> bool {
+    state
+        .cluster()
+        .nodes()
+        .get(node)
+        .is_some_and(|node| node.is_member())
+        && !is_pending_delete(state, node, id)
+}
+
+/// Validates uploaded chunks. A chunk that is already recorded needs no further replicas.
+pub(crate) fn validate_chunks(
+    state: &CoreState,
+    chunks: &[ChunkRef],
+    write_quorum: u32,
+) -> Result<(), ApplyError> {
+    let mut listed = BTreeMap::new();
+    for chunk in chunks {
+        let content = (chunk.length, chunk.sha256);
+        let known = match state.chunk(chunk.id) {
+            Some(record) => Some((record.length, record.sha256)),
+            None => listed.insert(chunk.id, content),
+        };
+        let result = match known {
+            Some(known) if known == content => Ok(()),
+            Some(_) => Err(InvalidChunk::ContentMismatch),
+            None => validate_new_chunk(state, chunk, write_quorum),
+        };
+        result.map_err(|source| ApplyError::InvalidChunk {
+            chunk: chunk.id,
+            source,
+        })?;
+    }
+    Ok(())
+}
+
+fn validate_new_chunk(
+    state: &CoreState,
+    chunk: &ChunkRef,
+    write_quorum: u32,
+) -> Result<(), InvalidChunk> {
+    if chunk.id.is_zero() {
+        return Err(InvalidChunk::ZeroId);
+    }
+    let chunk_size = state.cluster().settings().chunk_size;
+    if !(1..=chunk_size).contains(&chunk.length) {
+        let length = chunk.length;
+        return Err(InvalidChunk::InvalidLength { length, chunk_size });
+    }
+    let mut replicas = chunk.replicas.clone();
+    replicas.retain(|node| may_hold(state, *node, chunk.id));
+    replicas.sort_unstable();
+    replicas.dedup();
+    if replicas.len() < write_quorum as usize {
+        return Err(InvalidChunk::BelowQuorum {
+            replicas: replicas.len(),
+            write_quorum: write_quorum as usize,
+        });
+    }
+    Ok(())
+}
+
+/// Returns a removed node that still has replicas or pending deletes.
+pub(crate) fn node_to_forget(state: &CoreState) -> Option<NodeId> {
+    let removed = state
+        .cluster()
+        .nodes()
+        .iter()
+        .filter(|node| !node.is_member());
+    removed.map(|node| node.id).find(|node| {
+        state.chunks().replicas_on(*node).chunks > 0
+            || state.chunks().pending_deletes_on(*node).replicas > 0
+    })
+}
+
+pub(crate) fn is_pending_delete(state: &CoreState, node: NodeId, id: ChunkId) -> bool {
+    // Every commit checks each new replica, and the totals usually save the lookup.
+    state.chunks().pending_deletes_on(node).replicas > 0
+        && state.tables().contains::<PendingDeleteTable>(&(node, id))
+}

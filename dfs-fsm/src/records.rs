@@ -1,0 +1,55 @@
+//! The keys and values of the tables, their encodings, and reads that need only one kind of record.
+//!
+//! Records are plain data. They refer to each other by id, and know nothing of the rest of the state.
+
+pub(crate) mod change_index;
+pub(crate) mod chunk;
+pub(crate) mod chunk_index;
+mod dentry;
+mod event;
+mod event_field;
+pub(crate) mod event_text;
+mod extent;
+pub(crate) mod garbage;
+mod header;
+mod inode;
+pub(crate) mod node;
+mod rebalance;
+mod security;
+mod settings;
+mod snapshot;
+mod subvolume;
+pub(crate) mod time;
+pub(crate) mod trash;
+
+pub(crate) use self::{
+    change_index::{ChangeEvent, ChangeIndex, ChangeKey, ReclaimQueue, ReclaimTask},
+    chunk::ChunkTable,
+    chunk_index::{ChunksByGroup, ChunksByNode, PendingDeleteTable},
+    dentry::{Dentries, DentryKey, Links},
+    extent::Extents,
+    garbage::{Garbage, GarbageByAge, GarbageEntry, GarbageOrigin},
+    header::ClusterHeader,
+    inode::{FileContent, HistoryScope, Inode, InodeKind, Inodes, S_ISGID},
+    node::{Nodes, RegistrationRequest},
+    security::{
+        AUTHORITIES_MAX, CAPABILITY_KEYS_MAX, CredentialTable, Keys, RevokedCredentials, Tokens,
+    },
+    snapshot::Snapshots,
+    subvolume::{ConversionQueue, Subvolumes},
+    trash::{Trash, TrashByAge, TrashByPath},
+};
+pub use self::{
+    chunk::{ChunkRecord, ChunkUsage, LinkState, ReplicaSet},
+    chunk_index::ChunkGroup,
+    event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},
+    extent::FileExtent,
+    header::RestoreInfo,
+    node::{AdminState, ReplicaClass, StorageNode},
+    rebalance::{RebalanceChange, RebalanceState},
+    security::{ClusterKeys, CredentialRecord, Sha256Digest, TokenRecord},
+    settings::{ClusterSettings, RepairLimits},
+    snapshot::SnapshotRecord,
+    subvolume::Subvolume,
+    trash::{TrashCursor, TrashEntry, TrashReason},
+};

@@ -1,0 +1,310 @@
+//! The chunk table: one record for each referenced chunk.
+
+use std::ops::{Bound, Deref};
+
+use dfs_common::{
+    ChunkId, ChunkRef, NodeId, SubvolumeId, credential::Capability, layout::Replicas,
+};
+use prost::Message;
+
+use crate::kv::{TableId, TableSchema, TableValue, Tables};
+
+/// Chunk records by id. Only `chunk_store::store` writes it.
+pub(crate) struct ChunkTable;
+
+impl TableSchema for ChunkTable {
+    const ID: TableId = TableId::Chunks;
+    type Key = ChunkId;
+    type Value = ChunkRecord;
+}
+
+/// The part of a chunk id that the indexes store: the locality prefix and four bytes of the hash.
+/// Prefixes sort like ids. Chunks with the same prefix, which are rare, share an index entry.
+pub(super) type IdPrefix = [u8; 12];
+
+pub(crate) fn prefix_of(id: ChunkId) -> IdPrefix {
+    *id.0.first_chunk().expect("an id is longer than its prefix")
+}
+
+/// The chunks whose ids start with `prefix`, sorted.
+pub(crate) fn with_prefix(
+    tables: &Tables,
+    prefix: IdPrefix,
+) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
+    tables.scan::<ChunkTable>(&prefix, Bound::Unbounded)
+}
+
+/// The chunks after `after`, sorted.
+pub(crate) fn all_after(
+    tables: &Tables,
+    after: Option<ChunkId>,
+) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
+    let start = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+    tables.scan::<ChunkTable>(&(), start)
+}
+
+/// Where a reference to a chunk comes from. References are counted separately for each state.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum LinkState {
+    /// A file with at least one name.
+    Linked,
+    /// A trash entry.
+    Trashed,
+    /// A file that is deleted once no session has it open.
+    Garbage,
+    /// An earlier version of a file, which a snapshot contains.
+    Snapshot,
+}
+
+impl LinkState {
+    /// All states, in the order of their discriminants.
+    pub const ALL: [Self; 4] = [Self::Linked, Self::Trashed, Self::Garbage, Self::Snapshot];
+}
+
+/// The strongest reason for keeping a chunk. The numbers are part of the stored format.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::FromRepr)]
+#[repr(u8)]
+pub enum ChunkUsage {
+    /// A file with a name references it.
+    Linked = 0,
+    /// A snapshot references it, but no file with a name.
+    Snapshot = 1,
+    /// It is kept only for the trash.
+    Trash = 2,
+    /// Only garbage references it.
+    Garbage = 3,
+    /// It has no reference, and is kept because garbage collection is halted.
+    Unreferenced = 4,
+}
+
+impl ChunkUsage {
+    /// Whether a file with a name or a snapshot needs the chunk, so that its loss is data loss.
+    #[must_use]
+    pub fn is_retained(self) -> bool {
+        matches!(self, Self::Linked | Self::Snapshot)
+    }
+}
+
+/// The nodes that have a replica of a chunk, in ascending order.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ReplicaSet(Replicas);
+
+impl ReplicaSet {
+    /// Adds a node, unless it is there already.
+    pub(crate) fn add(&mut self, node: NodeId) {
+        if let Err(at) = self.binary_search(&node) {
+            self.0.insert(at, node);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, node: NodeId) {
+        self.0.retain(|holder| *holder != node);
+    }
+}
+
+impl Deref for ReplicaSet {
+    type Target = [NodeId];
+
+    fn deref(&self) -> &[NodeId] {
+        &self.0
+    }
+}
+
+impl<'a> IntoIterator for &'a ReplicaSet {
+    type Item = &'a NodeId;
+    type IntoIter = std::slice::Iter<'a, NodeId>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+/// The record of a referenced chunk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ChunkRecord {
+    /// Length in bytes.
+    pub length: u32,
+    /// SHA-256 of the bytes.
+    pub sha256: [u8; 32],
+    /// All nodes that hold it, whatever their state.
+    pub replicas: ReplicaSet,
+    /// The argument of [`MetaState::replication_of`](crate::MetaState::replication_of): the id of a
+    /// subvolume, which may no longer exist, with a flag if clones outside share the chunk.
+    pub subvolume: SubvolumeId,
+    /// Number of extents that reference it, indexed by [`LinkState`].
+    pub(crate) refs: [u32; 4],
+    /// The sum of the lengths of these extents.
+    pub(crate) referenced_bytes: u64,
+}
+
+impl ChunkRecord {
+    /// A record without replicas and references.
+    pub(crate) fn new(chunk: &ChunkRef, subvolume: SubvolumeId) -> Self {
+        Self {
+            length: chunk.length,
+            sha256: chunk.sha256,
+            replicas: ReplicaSet::default(),
+            subvolume,
+            refs: [0; 4],
+            referenced_bytes: 0,
+        }
+    }
+
+    /// Number of extents that reference the chunk, including those of snapshots, the trash and
+    /// garbage. It is 0 only while garbage collection is halted.
+    #[must_use]
+    pub fn refs(&self) -> u64 {
+        self.refs.into_iter().map(u64::from).sum()
+    }
+
+    /// Number of extents in `state` that reference the chunk.
+    #[must_use]
+    pub fn refs_from(&self, state: LinkState) -> u32 {
+        self.refs[state as usize]
+    }
+
+    /// The sum of the lengths of the extents that reference the chunk. Bytes that clones share
+    /// count once per extent, so it can exceed the length.
+    #[must_use]
+    pub fn referenced_bytes(&self) -> u64 {
+        self.referenced_bytes
+    }
+
+    /// The strongest reason for keeping the chunk.
+    #[must_use]
+    pub fn usage(&self) -> ChunkUsage {
+        let by_precedence = [
+            (LinkState::Linked, ChunkUsage::Linked),
+            (LinkState::Snapshot, ChunkUsage::Snapshot),
+            (LinkState::Trashed, ChunkUsage::Trash),
+            (LinkState::Garbage, ChunkUsage::Garbage),
+        ];
+        by_precedence
+            .into_iter()
+            .find(|(state, _)| self.refs_from(*state) > 0)
+            .map_or(ChunkUsage::Unreferenced, |(_, usage)| usage)
+    }
+
+    /// Whether a file that has a name or a snapshot references it.
+    #[must_use]
+    pub fn is_retained(&self) -> bool {
+        self.usage().is_retained()
+    }
+
+    /// The chunk as readers see it, without a capability.
+    pub(crate) fn into_chunk_ref(self, id: ChunkId) -> ChunkRef {
+        ChunkRef {
+            id,
+            length: self.length,
+            sha256: self.sha256,
+            replicas: self.replicas.0,
+            capability: Capability::NONE,
+        }
+    }
+}
+
+/// Fields that are zero take no space, so a typical record has about 50 bytes.
+#[derive(Message)]
+struct StoredChunkRecord {
+    #[prost(uint32, tag = "1")]
+    length: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    sha256: Vec<u8>,
+    #[prost(uint32, repeated, tag = "3")]
+    replicas: Vec<u32>,
+    #[prost(uint32, tag = "4")]
+    subvolume: u32,
+    #[prost(uint32, tag = "5")]
+    linked_refs: u32,
+    #[prost(uint32, tag = "6")]
+    trashed_refs: u32,
+    #[prost(uint32, tag = "7")]
+    garbage_refs: u32,
+    #[prost(uint32, tag = "8")]
+    snapshot_refs: u32,
+    #[prost(uint64, tag = "9")]
+    referenced_bytes: u64,
+}
+
+impl TableValue for ChunkRecord {
+    fn encode(&self) -> Vec<u8> {
+        let [linked_refs, trashed_refs, garbage_refs, snapshot_refs] = self.refs;
+        let stored = StoredChunkRecord {
+            length: self.length,
+            sha256: self.sha256.to_vec(),
+            replicas: self.replicas.iter().map(|node| node.0).collect(),
+            subvolume: self.subvolume.0,
+            linked_refs,
+            trashed_refs,
+            garbage_refs,
+            snapshot_refs,
+            referenced_bytes: self.referenced_bytes,
+        };
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredChunkRecord::decode(bytes).ok()?;
+        Some(Self {
+            length: stored.length,
+            sha256: stored.sha256.try_into().ok()?,
+            replicas: ReplicaSet(stored.replicas.into_iter().map(NodeId).collect()),
+            subvolume: SubvolumeId(stored.subvolume),
+            refs: [
+                stored.linked_refs,
+                stored.trashed_refs,
+                stored.garbage_refs,
+                stored.snapshot_refs,
+            ],
+            referenced_bytes: stored.referenced_bytes,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(refs: [u32; 4]) -> ChunkRecord {
+        let mut replicas = ReplicaSet::default();
+        for node in [5, 1, 3, 1] {
+            replicas.add(NodeId(node));
+        }
+        ChunkRecord {
+            length: 4 << 20,
+            sha256: [7; 32],
+            replicas,
+            subvolume: SubvolumeId::NONE,
+            refs,
+            referenced_bytes: 4 << 20,
+        }
+    }
+
+    #[test]
+    fn encoding_is_compact_and_reversible() {
+        let typical = record([1, 0, 0, 0]);
+        assert_eq!(&*typical.replicas, [1, 3, 5].map(NodeId));
+        // This is a large part of the size of the store per file.
+        assert_eq!(typical.encode().len(), 51);
+        let shared = ChunkRecord {
+            subvolume: SubvolumeId(9),
+            ..record([1, 2, 3, 4])
+        };
+        assert_eq!(ChunkRecord::decode(&shared.encode()), Some(shared));
+    }
+
+    #[test]
+    fn usage_is_that_of_the_strongest_reference() {
+        let refs = [[1; 4], [0, 1, 1, 1], [0, 1, 1, 0], [0, 0, 1, 0], [0; 4]];
+        assert_eq!(
+            refs.map(|refs| record(refs).usage()),
+            [
+                ChunkUsage::Linked,
+                ChunkUsage::Snapshot,
+                ChunkUsage::Trash,
+                ChunkUsage::Garbage,
+                ChunkUsage::Unreferenced
+            ]
+        );
+    }
+}

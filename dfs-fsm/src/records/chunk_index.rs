@@ -1,0 +1,122 @@
+//! The indexes of the chunk table, and the pending deletes.
+//!
+//! | table | key | value |
+//! |---|---|---|
+//! | `ChunksByNode` | node, id prefix | |
+//! | `ChunksByGroup` | subvolume, number of replicas, id prefix | |
+//! | `PendingDeleteTable` | node, chunk id | length |
+//!
+//! The index by node has an entry per replica, so both indexes store only a prefix of each id. An
+//! entry exists while the node or group has any chunk with that prefix. All chunks of a group have
+//! the same replication factor, so the leader finds those with too few or too many replicas without
+//! visiting the others.
+//!
+//! None of these facts depends on the state of a node or on a replication factor, so a node failure
+//! or a new setting changes no record. The leader derives the redundancy by scanning the indexes.
+//!
+//! A pending delete is removed only when its node acknowledges the deletion or leaves the cluster.
+
+use std::ops::Bound;
+
+use dfs_common::{ChunkId, NodeId, SubvolumeId};
+
+use super::chunk::{self, ChunkRecord, IdPrefix};
+use crate::kv::{Key, KeyBuffer, TableId, TableSchema, Tables};
+
+pub(crate) struct ChunksByNode;
+
+impl TableSchema for ChunksByNode {
+    const ID: TableId = TableId::ChunksByNode;
+    type Key = (NodeId, IdPrefix);
+    type Value = ();
+}
+
+/// The chunks on `node` after `after`, sorted. Each costs one seek in the chunk table, and the
+/// seeks ascend, so every page of that table is read at most once.
+pub(crate) fn records_on(
+    tables: &Tables,
+    node: NodeId,
+    after: Option<ChunkId>,
+) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
+    let start = (node, chunk::prefix_of(after.unwrap_or(ChunkId::MIN)));
+    let entries = tables.scan::<ChunksByNode>(&node, Bound::Included(&start));
+    let tables = tables.clone();
+    entries
+        .flat_map(move |((_, prefix), ())| chunk::with_prefix(&tables, prefix))
+        .filter(move |(id, chunk)| Some(*id) > after && chunk.replicas.contains(&node))
+}
+
+/// The chunks of one subvolume that have the same number of recorded replicas.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ChunkGroup {
+    /// See [`ChunkRecord::subvolume`].
+    pub subvolume: SubvolumeId,
+    /// Number of replicas, whatever the state of their nodes. 255 stands for 255 or more.
+    pub replicas: u8,
+}
+
+impl ChunkGroup {
+    /// Returns the group that a chunk belongs to.
+    #[must_use]
+    pub fn of(chunk: &ChunkRecord) -> Self {
+        Self {
+            subvolume: chunk.subvolume,
+            replicas: u8::try_from(chunk.replicas.len()).unwrap_or(u8::MAX),
+        }
+    }
+}
+
+impl Key for ChunkGroup {
+    fn encode(&self, out: &mut KeyBuffer) {
+        (self.subvolume, self.replicas).encode(out);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        let (subvolume, replicas) = Key::decode(input)?;
+        Some(Self {
+            subvolume,
+            replicas,
+        })
+    }
+}
+
+/// An entry exists while the group has any chunk with that prefix.
+pub(crate) struct ChunksByGroup;
+
+impl TableSchema for ChunksByGroup {
+    const ID: TableId = TableId::ChunksByGroup;
+    type Key = (ChunkGroup, IdPrefix);
+    type Value = ();
+}
+
+/// The chunks of `group`, sorted.
+pub(crate) fn records_in(
+    tables: &Tables,
+    group: ChunkGroup,
+) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
+    let entries = tables.scan::<ChunksByGroup>(&group, Bound::Unbounded);
+    let tables = tables.clone();
+    entries
+        .flat_map(move |((_, prefix), ())| chunk::with_prefix(&tables, prefix))
+        .filter(move |(_, chunk)| ChunkGroup::of(chunk) == group)
+}
+
+/// The value is the length in bytes, or 0 if it is unknown.
+pub(crate) struct PendingDeleteTable;
+
+impl TableSchema for PendingDeleteTable {
+    const ID: TableId = TableId::PendingDeletes;
+    type Key = (NodeId, ChunkId);
+    type Value = u32;
+}
+
+/// The pending deletes of `node` that are not below `first`, sorted, with their lengths.
+pub(crate) fn pending_deletes(
+    tables: &Tables,
+    node: NodeId,
+    first: ChunkId,
+) -> impl Iterator<Item = (ChunkId, u32)> + use<> {
+    tables
+        .scan::<PendingDeleteTable>(&node, Bound::Included(&(node, first)))
+        .map(|((_, id), length)| (id, length))
+}

@@ -1,0 +1,119 @@
+//! The table of extents, which map ranges of files to slices of chunks. The extents of a file do
+//! not overlap.
+
+use dfs_common::{ChunkId, InodeId};
+use prost::Message;
+
+use crate::kv::{TableId, TableSchema, TableValue};
+
+/// (inode number, file offset) -> slice of a chunk. Versioned.
+pub(crate) struct Extents;
+
+impl TableSchema for Extents {
+    const ID: TableId = TableId::Extents;
+    type Key = (InodeId, u64);
+    type Value = ExtentData;
+}
+
+/// An extent that names its chunk by id.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileExtent {
+    /// Offset in the file, in bytes.
+    pub offset: u64,
+    /// Length in bytes, at least 1.
+    pub length: u32,
+    /// The chunk that holds the bytes.
+    pub chunk: ChunkId,
+    /// Offset in the chunk, in bytes.
+    pub chunk_offset: u32,
+}
+
+impl FileExtent {
+    /// The file offset after the last byte.
+    #[must_use]
+    pub fn end(self) -> u64 {
+        self.offset.saturating_add(self.length.into())
+    }
+
+    /// The part of the extent within `start..end`, if any.
+    pub(crate) fn clip(self, start: u64, end: u64) -> Option<Self> {
+        let start = start.max(self.offset);
+        let end = end.min(self.end());
+        // Both differences are at most `self.length`.
+        (start < end).then(|| Self {
+            offset: start,
+            length: (end - start) as u32,
+            chunk: self.chunk,
+            chunk_offset: self.chunk_offset + (start - self.offset) as u32,
+        })
+    }
+
+    /// Whether `next` follows this extent directly, both in the file and in the same chunk.
+    pub(crate) fn is_continued_by(self, next: Self) -> bool {
+        self.end() == next.offset
+            && self.chunk == next.chunk
+            && self.chunk_end() == u64::from(next.chunk_offset)
+    }
+
+    /// The chunk offset after the last byte.
+    pub(crate) fn chunk_end(self) -> u64 {
+        u64::from(self.chunk_offset) + u64::from(self.length)
+    }
+
+    pub(crate) fn data(self) -> ExtentData {
+        ExtentData {
+            length: self.length,
+            chunk: self.chunk,
+            chunk_offset: self.chunk_offset,
+        }
+    }
+}
+
+/// An extent without its file offset, which is in the key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ExtentData {
+    length: u32,
+    chunk: ChunkId,
+    chunk_offset: u32,
+}
+
+impl ExtentData {
+    pub(crate) fn at(self, offset: u64) -> FileExtent {
+        FileExtent {
+            offset,
+            length: self.length,
+            chunk: self.chunk,
+            chunk_offset: self.chunk_offset,
+        }
+    }
+}
+
+#[derive(Message)]
+struct StoredExtent {
+    #[prost(uint32, tag = "1")]
+    length: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    chunk: Vec<u8>,
+    #[prost(uint32, tag = "3")]
+    chunk_offset: u32,
+}
+
+impl TableValue for ExtentData {
+    fn encode(&self) -> Vec<u8> {
+        let stored = StoredExtent {
+            length: self.length,
+            chunk: self.chunk.as_bytes().to_vec(),
+            chunk_offset: self.chunk_offset,
+        };
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredExtent::decode(bytes).ok()?;
+        Some(Self {
+            length: stored.length,
+            chunk: ChunkId::from_slice(&stored.chunk)?,
+            chunk_offset: stored.chunk_offset,
+        })
+    }
+}

@@ -1,0 +1,122 @@
+//! Garbage: unlinked files and removed trees that are not in the trash.
+
+use std::{ops::Bound, sync::Arc};
+
+use dfs_common::{CredentialId, InodeId};
+use prost::Message;
+
+use super::trash::TrashEntry;
+use crate::kv::{Direction, TableId, TableSchema, TableValue, Tables};
+
+/// Inode number -> entry.
+pub(crate) struct Garbage;
+
+impl TableSchema for Garbage {
+    const ID: TableId = TableId::Garbage;
+    type Key = InodeId;
+    type Value = GarbageEntry;
+}
+
+/// Index: (time of the unlink, inode number).
+pub(crate) struct GarbageByAge;
+
+impl TableSchema for GarbageByAge {
+    const ID: TableId = TableId::GarbageByAge;
+    type Key = (i64, InodeId);
+    type Value = ();
+}
+
+/// An unlinked inode that is not in the trash.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct GarbageEntry {
+    /// When it lost its name, in nanoseconds.
+    pub(crate) unlinked_ns: i64,
+    pub(crate) origin: GarbageOrigin,
+}
+
+impl GarbageEntry {
+    /// The entry of content that leaves or bypasses the trash.
+    pub(crate) fn of(entry: TrashEntry) -> Self {
+        Self {
+            unlinked_ns: entry.at_ns,
+            origin: GarbageOrigin::Unlinked {
+                parent: entry.parent,
+                path: entry.path,
+            },
+        }
+    }
+}
+
+/// Determines which restricted credentials can still use an unlinked file.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum GarbageOrigin {
+    /// The directory and the path of its last name.
+    Unlinked { parent: InodeId, path: Arc<[u8]> },
+    /// It never had a name.
+    CreatedBy(CredentialId),
+}
+
+impl GarbageOrigin {
+    pub(crate) fn into_path(self) -> Option<Arc<[u8]>> {
+        match self {
+            Self::Unlinked { path, .. } => Some(path),
+            Self::CreatedBy(_) => None,
+        }
+    }
+}
+
+#[derive(Message)]
+struct StoredGarbageEntry {
+    #[prost(int64, tag = "1")]
+    unlinked_ns: i64,
+    #[prost(uint64, tag = "2")]
+    parent: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    path: Vec<u8>,
+    #[prost(bytes = "vec", optional, tag = "4")]
+    creator: Option<Vec<u8>>,
+}
+
+impl TableValue for GarbageEntry {
+    fn encode(&self) -> Vec<u8> {
+        let mut stored = StoredGarbageEntry {
+            unlinked_ns: self.unlinked_ns,
+            ..StoredGarbageEntry::default()
+        };
+        match &self.origin {
+            GarbageOrigin::Unlinked { parent, path } => {
+                stored.parent = parent.0;
+                stored.path = path.to_vec();
+            }
+            GarbageOrigin::CreatedBy(creator) => stored.creator = Some(creator.0.to_vec()),
+        }
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredGarbageEntry::decode(bytes).ok()?;
+        let origin = match stored.creator {
+            Some(creator) => GarbageOrigin::CreatedBy(CredentialId::from_slice(&creator)?),
+            None => GarbageOrigin::Unlinked {
+                parent: InodeId(stored.parent),
+                path: stored.path.into(),
+            },
+        };
+        Some(Self {
+            unlinked_ns: stored.unlinked_ns,
+            origin,
+        })
+    }
+}
+
+pub(crate) fn get(tables: &Tables, ino: InodeId) -> Option<GarbageEntry> {
+    tables.get::<Garbage>(&ino)
+}
+
+pub(crate) fn by_age(
+    tables: &Tables,
+    direction: Direction,
+) -> impl Iterator<Item = (i64, InodeId)> + use<> {
+    let entries = tables.range::<GarbageByAge>(Bound::Unbounded, Bound::Unbounded, direction);
+    entries.map(|(key, ())| key)
+}

@@ -1,0 +1,133 @@
+//! The single record with the settings and the counters of the cluster.
+
+use dfs_common::ClusterId;
+use dfs_proto::{convert, v1};
+use prost::Message;
+
+use super::{
+    rebalance::RebalanceState,
+    settings::{ClusterSettings, RepairLimits},
+};
+use crate::kv::{TableId, TableSchema, TableValue, Tables};
+
+/// Has no record while the header has its default value.
+struct ClusterHeaderTable;
+
+impl TableSchema for ClusterHeaderTable {
+    const ID: TableId = TableId::ClusterHeader;
+    type Key = ();
+    type Value = ClusterHeader;
+}
+
+/// The fixed-size part of the cluster state.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ClusterHeader {
+    pub(crate) feature_version: u32,
+    /// `None` until the cluster is initialized.
+    pub(crate) cluster_id: Option<ClusterId>,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) repair_limits: RepairLimits,
+    pub(crate) next_session: u64,
+    pub(crate) next_node: u32,
+    /// The running rebalance, or the last one.
+    pub(crate) rebalance: RebalanceState,
+    /// Set from a restore or rescue until an administrator finishes it.
+    pub(crate) restored: Option<RestoreInfo>,
+}
+
+impl Default for ClusterHeader {
+    fn default() -> Self {
+        Self {
+            feature_version: 1,
+            cluster_id: None,
+            settings: ClusterSettings::default(),
+            repair_limits: RepairLimits::default(),
+            next_session: 1,
+            next_node: 1,
+            rebalance: RebalanceState::default(),
+            restored: None,
+        }
+    }
+}
+
+impl ClusterHeader {
+    pub(crate) fn load(tables: &Tables) -> Self {
+        tables.get::<ClusterHeaderTable>(&()).unwrap_or_default()
+    }
+
+    pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
+        if self == saved {
+            return;
+        }
+        if *self == Self::default() {
+            tables.delete::<ClusterHeaderTable>(&());
+        } else {
+            tables.put::<ClusterHeaderTable>(&(), self);
+        }
+    }
+}
+
+#[derive(Message)]
+struct StoredClusterHeader {
+    #[prost(uint32, tag = "1")]
+    feature_version: u32,
+    #[prost(bytes = "vec", optional, tag = "2")]
+    cluster_id: Option<Vec<u8>>,
+    #[prost(message, optional, tag = "3")]
+    settings: Option<v1::ClusterSettings>,
+    #[prost(message, optional, tag = "4")]
+    repair_limits: Option<v1::RepairLimits>,
+    #[prost(uint64, tag = "5")]
+    next_session: u64,
+    #[prost(uint32, tag = "6")]
+    next_node: u32,
+    #[prost(message, optional, tag = "7")]
+    rebalance: Option<RebalanceState>,
+    #[prost(message, optional, tag = "8")]
+    restored: Option<RestoreInfo>,
+}
+
+impl TableValue for ClusterHeader {
+    fn encode(&self) -> Vec<u8> {
+        let stored = StoredClusterHeader {
+            feature_version: self.feature_version,
+            cluster_id: self.cluster_id.map(|id| id.as_bytes().to_vec()),
+            settings: Some(self.settings.into()),
+            repair_limits: Some(self.repair_limits.into()),
+            next_session: self.next_session,
+            next_node: self.next_node,
+            rebalance: Some(self.rebalance),
+            restored: self.restored,
+        };
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredClusterHeader::decode(bytes).ok()?;
+        let cluster_id = stored.cluster_id.as_deref().map(convert::cluster_id);
+        Some(Self {
+            feature_version: stored.feature_version,
+            cluster_id: cluster_id.transpose().ok()?,
+            settings: stored.settings?.into(),
+            repair_limits: stored.repair_limits?.into(),
+            next_session: stored.next_session,
+            next_node: stored.next_node,
+            rebalance: stored.rebalance?,
+            restored: stored.restored,
+        })
+    }
+}
+
+/// Describes a restore or rescue that no administrator has finished yet.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct RestoreInfo {
+    /// The state is as of this time, nanoseconds since the Unix epoch.
+    #[prost(int64, tag = "1")]
+    pub as_of_ns: i64,
+    /// When it was restored or rescued.
+    #[prost(int64, tag = "2")]
+    pub done_ns: i64,
+    /// Whether the state came from a remaining metadata node and not from a backup.
+    #[prost(bool, tag = "3")]
+    pub rescued: bool,
+}

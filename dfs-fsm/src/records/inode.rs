@@ -1,0 +1,425 @@
+//! The inode table. Inodes are changed through `InodeUpdate`.
+
+use std::collections::BTreeMap;
+
+use dfs_common::{
+    Attr, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SnapshotId, SubvolumeId, Timestamp,
+    XattrPresence,
+    acl::{DEFAULT_ACL_XATTR, PosixAcl},
+    subvolume::Usage,
+};
+use prost::Message;
+
+use super::{
+    dentry::DentryKey,
+    subvolume::Subvolume,
+    time::{observed_ctime, seconds},
+};
+use crate::kv::{TableId, TableSchema, TableValue};
+
+/// The position of a kind is its stored number.
+const STORED_KINDS: [FileKind; 7] = [
+    FileKind::File,
+    FileKind::Directory,
+    FileKind::Symlink,
+    FileKind::Fifo,
+    FileKind::Socket,
+    FileKind::CharDevice,
+    FileKind::BlockDevice,
+];
+/// The set-group-id permission bit.
+pub(crate) const S_ISGID: u32 = 0o2000;
+
+/// Inode number -> inode. Versioned.
+pub(crate) struct Inodes;
+
+impl TableSchema for Inodes {
+    const ID: TableId = TableId::Inodes;
+    type Key = InodeId;
+    type Value = Inode;
+}
+
+/// The kind of an inode, with the data that only this kind has.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum InodeKind {
+    File(FileContent),
+    Directory {
+        subdirs: u32,
+    },
+    Symlink {
+        target: Vec<u8>,
+    },
+    /// Pipe, socket or device node.
+    Special {
+        kind: FileKind,
+        rdev: u32,
+    },
+}
+
+impl InodeKind {
+    pub(crate) const EMPTY_DIRECTORY: Self = Self::Directory { subdirs: 0 };
+}
+
+/// The summary of a regular file's content. The extents have their own table.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct FileContent {
+    /// Size in bytes. No extent reaches beyond it.
+    #[prost(uint64, tag = "1")]
+    pub(crate) size: u64,
+    /// See [`Attr::data_version`].
+    #[prost(uint64, tag = "2")]
+    pub(crate) data_version: u64,
+    /// When the file was created, replaced or restored, in seconds of cluster time.
+    #[prost(fixed32, tag = "3")]
+    pub(crate) created_s: u32,
+    /// The number of extents.
+    #[prost(uint64, tag = "4")]
+    pub(crate) extents: u64,
+    /// The sum of their lengths.
+    #[prost(uint64, tag = "5")]
+    pub(crate) allocated_bytes: u64,
+    /// The session that may modify the file despite the write-once policy.
+    #[prost(uint64, optional, tag = "6")]
+    pub(crate) writer: Option<u64>,
+    /// See [`Attr::allocated_blocks`].
+    #[prost(uint64, tag = "7")]
+    pub(crate) allocated_blocks: u64,
+}
+
+impl FileContent {
+    /// Empty content before its first commit.
+    pub(crate) fn new(now_ns: i64) -> Self {
+        Self {
+            created_s: seconds(now_ns),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_written_by(&self, session: SessionId) -> bool {
+        self.writer == Some(session.0)
+    }
+}
+
+/// An inode.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Inode {
+    pub(crate) kind: InodeKind,
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// Number of names; 1 for the root. An inode with none is a trash entry or garbage.
+    pub(crate) nlink: u32,
+    pub(crate) atime: Timestamp,
+    pub(crate) mtime: Timestamp,
+    pub(crate) ctime: Timestamp,
+    pub(crate) btime: Timestamp,
+    pub(crate) generation: u64,
+    pub(crate) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Its first name. Further ones are in the table of links.
+    pub(crate) name: Option<DentryKey>,
+    /// The id of a subvolume that no longer exists means [`SubvolumeId::NONE`].
+    pub(crate) subvolume: SubvolumeId,
+    /// The first epoch in which the inode was unreachable. Snapshots from then on do not need its
+    /// records.
+    pub(crate) unlinked_in: Option<SnapshotId>,
+}
+
+impl Inode {
+    /// An inode without a name, whose times are all `btime`.
+    pub(crate) fn new(kind: InodeKind, mode: u32, uid: u32, gid: u32, btime: Timestamp) -> Self {
+        Self {
+            kind,
+            mode: mode & 0o7777,
+            uid,
+            gid,
+            nlink: 0,
+            atime: btime,
+            mtime: btime,
+            ctime: btime,
+            btime,
+            generation: 1,
+            xattrs: BTreeMap::new(),
+            name: None,
+            subvolume: SubvolumeId::NONE,
+            unlinked_in: None,
+        }
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        matches!(self.kind, InodeKind::Directory { .. })
+    }
+
+    /// The directory of its first name. The root has none.
+    pub(crate) fn parent(&self) -> Option<InodeId> {
+        self.name.as_ref().map(|entry| entry.parent)
+    }
+
+    /// The content, if this is a regular file.
+    pub(crate) fn content(&self) -> Option<&FileContent> {
+        match &self.kind {
+            InodeKind::File(content) => Some(content),
+            InodeKind::Directory { .. } | InodeKind::Symlink { .. } | InodeKind::Special { .. } => {
+                None
+            }
+        }
+    }
+
+    /// The content, or the error of a file operation on this kind of inode.
+    pub(crate) fn file(&self) -> Result<FileContent, ErrorCode> {
+        match self.content() {
+            Some(content) => Ok(*content),
+            None if self.is_directory() => Err(ErrorCode::IsDirectory),
+            None => Err(ErrorCode::InvalidArgument),
+        }
+    }
+
+    /// Its share of the usage of its subvolume.
+    pub(crate) fn usage(&self) -> Usage {
+        if self.nlink == 0 {
+            return Usage::default();
+        }
+        Usage {
+            bytes: self.content().map_or(0, |file| file.allocated_bytes),
+            inodes: 1,
+        }
+    }
+
+    /// The snapshots that may need the inode, and its extents, entries and links.
+    pub(crate) fn history_scope(&self) -> HistoryScope {
+        HistoryScope {
+            subvolume: self.subvolume,
+            until: self.unlinked_in,
+        }
+    }
+
+    pub(crate) fn attr(&self, ino: InodeId, subvolume: Option<&Subvolume>) -> Attr {
+        let mut attr = Attr {
+            ino,
+            kind: self.file_kind(),
+            mode: self.mode,
+            uid: self.uid,
+            gid: self.gid,
+            size: 0,
+            nlink: self.nlink,
+            atime: self.atime,
+            mtime: self.mtime,
+            ctime: self.ctime,
+            btime: self.btime,
+            rdev: 0,
+            generation: self.generation,
+            data_version: 0,
+            allocated_bytes: 0,
+            allocated_blocks: 0,
+            xattrs: XattrPresence::from_fn(|name| self.xattrs.contains_key(name)),
+            subvolume: subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id),
+            write_once: subvolume.is_some_and(|subvolume| subvolume.policy.write_once),
+        };
+        match &self.kind {
+            InodeKind::File(content) => {
+                attr.size = content.size;
+                attr.data_version = content.data_version;
+                attr.allocated_bytes = content.allocated_bytes;
+                attr.allocated_blocks = content.allocated_blocks;
+            }
+            InodeKind::Directory { subdirs } if self.nlink > 0 => {
+                attr.nlink = subdirs.saturating_add(2);
+            }
+            InodeKind::Directory { .. } => {}
+            InodeKind::Symlink { target } => attr.size = target.len() as u64,
+            InodeKind::Special { rdev, .. } => attr.rdev = *rdev,
+        }
+        attr
+    }
+
+    fn file_kind(&self) -> FileKind {
+        match self.kind {
+            InodeKind::File(_) => FileKind::File,
+            InodeKind::Directory { .. } => FileKind::Directory,
+            InodeKind::Symlink { .. } => FileKind::Symlink,
+            InodeKind::Special { kind, .. } => kind,
+        }
+    }
+
+    /// The stored value of an extended attribute.
+    pub(crate) fn xattr(&self, name: &[u8]) -> Option<&[u8]> {
+        self.xattrs.get(name).map(Vec::as_slice)
+    }
+
+    pub(crate) fn default_acl(&self) -> Option<PosixAcl> {
+        // The value was validated when it was stored.
+        PosixAcl::decode(self.xattr(DEFAULT_ACL_XATTR)?).ok()
+    }
+
+    /// Changes attributes and updates the ctime.
+    pub(crate) fn set_attrs(&mut self, now: Timestamp, attrs: &SetAttr) {
+        self.mode = attrs.mode.map_or(self.mode, |mode| mode & 0o7777);
+        self.uid = attrs.uid.unwrap_or(self.uid);
+        self.gid = attrs.gid.unwrap_or(self.gid);
+        self.atime = attrs.atime.map_or(self.atime, |time| time.at(now));
+        self.mtime = attrs.mtime.map_or(self.mtime, |time| time.at(now));
+        // An observed ctime that is not newer than the inode's has been superseded.
+        let observed = observed_ctime(now, attrs).filter(|ctime| *ctime > self.ctime);
+        self.ctime = observed.unwrap_or(now);
+    }
+}
+
+#[derive(Message)]
+struct StoredInode {
+    #[prost(uint32, tag = "1")]
+    kind: u32,
+    #[prost(uint32, tag = "2")]
+    mode: u32,
+    #[prost(uint32, tag = "3")]
+    uid: u32,
+    #[prost(uint32, tag = "4")]
+    gid: u32,
+    #[prost(uint32, tag = "5")]
+    nlink: u32,
+    #[prost(uint64, tag = "6")]
+    generation: u64,
+    /// Seconds and nanoseconds of btime, atime, mtime and ctime. Each time is the difference from
+    /// the previous one, because they are usually close.
+    #[prost(sint64, repeated, tag = "7")]
+    times: Vec<i64>,
+    #[prost(uint64, optional, tag = "8")]
+    parent: Option<u64>,
+    #[prost(bytes = "vec", tag = "9")]
+    name: Vec<u8>,
+    #[prost(uint32, tag = "10")]
+    subvolume: u32,
+    #[prost(message, optional, tag = "11")]
+    content: Option<FileContent>,
+    #[prost(uint32, tag = "12")]
+    subdirs: u32,
+    #[prost(message, repeated, tag = "13")]
+    xattrs: Vec<StoredXattr>,
+    #[prost(uint32, optional, tag = "14")]
+    unlinked_in: Option<u32>,
+    #[prost(bytes = "vec", tag = "16")]
+    target: Vec<u8>,
+    #[prost(uint32, tag = "17")]
+    rdev: u32,
+}
+
+#[derive(Message)]
+struct StoredXattr {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    value: Vec<u8>,
+}
+
+impl TableValue for Inode {
+    fn encode(&self) -> Vec<u8> {
+        let kind = self.file_kind();
+        let kind = STORED_KINDS.iter().position(|stored| *stored == kind);
+        let xattrs = self.xattrs.iter().map(|(name, value)| StoredXattr {
+            name: name.clone(),
+            value: value.clone(),
+        });
+        let mut stored = StoredInode {
+            kind: kind.expect("all kinds are listed") as u32,
+            mode: self.mode,
+            uid: self.uid,
+            gid: self.gid,
+            nlink: self.nlink,
+            generation: self.generation,
+            times: encode_times([self.btime, self.atime, self.mtime, self.ctime]),
+            parent: self.parent().map(|parent| parent.0),
+            name: self
+                .name
+                .as_ref()
+                .map(|entry| entry.name.clone())
+                .unwrap_or_default(),
+            subvolume: self.subvolume.0,
+            xattrs: xattrs.collect(),
+            unlinked_in: self.unlinked_in.map(|epoch| epoch.0),
+            ..StoredInode::default()
+        };
+        match &self.kind {
+            InodeKind::File(content) => stored.content = Some(*content),
+            InodeKind::Directory { subdirs } => stored.subdirs = *subdirs,
+            InodeKind::Symlink { target } => stored.target.clone_from(target),
+            InodeKind::Special { rdev, .. } => stored.rdev = *rdev,
+        }
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredInode::decode(bytes).ok()?;
+        let kind = match *STORED_KINDS.get(stored.kind as usize)? {
+            FileKind::File => InodeKind::File(stored.content?),
+            FileKind::Directory => InodeKind::Directory {
+                subdirs: stored.subdirs,
+            },
+            FileKind::Symlink => InodeKind::Symlink {
+                target: stored.target,
+            },
+            kind => InodeKind::Special {
+                kind,
+                rdev: stored.rdev,
+            },
+        };
+        let [btime, atime, mtime, ctime] = decode_times(&stored.times)?;
+        let xattrs = stored.xattrs.into_iter();
+        Some(Self {
+            kind,
+            mode: stored.mode,
+            uid: stored.uid,
+            gid: stored.gid,
+            nlink: stored.nlink,
+            atime,
+            mtime,
+            ctime,
+            btime,
+            generation: stored.generation,
+            xattrs: xattrs.map(|xattr| (xattr.name, xattr.value)).collect(),
+            name: stored.parent.map(|parent| DentryKey {
+                parent: InodeId(parent),
+                name: stored.name,
+            }),
+            subvolume: SubvolumeId(stored.subvolume),
+            unlinked_in: stored.unlinked_in.map(SnapshotId),
+        })
+    }
+}
+
+fn encode_times(times: [Timestamp; 4]) -> Vec<i64> {
+    let mut numbers = Vec::with_capacity(8);
+    let mut previous = Timestamp::default();
+    for time in times {
+        numbers.push(time.seconds().wrapping_sub(previous.seconds()));
+        numbers.push(i64::from(time.nanos()) - i64::from(previous.nanos()));
+        previous = time;
+    }
+    numbers
+}
+
+fn decode_times(numbers: &[i64]) -> Option<[Timestamp; 4]> {
+    let mut numbers = numbers.iter();
+    let mut times = [Timestamp::default(); 4];
+    let mut previous = Timestamp::default();
+    for time in &mut times {
+        let seconds = previous.seconds().wrapping_add(*numbers.next()?);
+        let nanos = i64::from(previous.nanos()).checked_add(*numbers.next()?)?;
+        *time = Timestamp::new(seconds, nanos.try_into().ok()?)?;
+        previous = *time;
+    }
+    Some(times)
+}
+
+/// The snapshots that may need the records of an inode.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HistoryScope {
+    pub(crate) subvolume: SubvolumeId,
+    /// Snapshots from this epoch on do not need them.
+    pub(crate) until: Option<SnapshotId>,
+}
+
+impl HistoryScope {
+    /// No snapshot.
+    pub(crate) const NONE: Self = Self {
+        subvolume: SubvolumeId::NONE,
+        until: None,
+    };
+}

@@ -1,0 +1,76 @@
+//! The replicated state of the rebalancer, which lets a new leader resume it. The choice of chunks
+//! is soft state of the leader.
+
+use super::event::EventKind;
+
+/// A change of the rebalance.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::VariantNames))]
+pub enum RebalanceChange {
+    /// Start one. Has no effect if one is running.
+    Start,
+    /// End it. `reason` is empty if it is complete. Has no effect if none is running.
+    End {
+        /// Human-readable reason.
+        reason: String,
+    },
+}
+
+/// The running rebalance, or the last one.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct RebalanceState {
+    /// Whether it still runs.
+    #[prost(bool, tag = "1")]
+    pub running: bool,
+    /// When it began, the leader's clock in nanoseconds since the Unix epoch; 0 if there never was
+    /// one.
+    #[prost(int64, tag = "2")]
+    pub started_ns: i64,
+    /// When it ended; 0 while it runs.
+    #[prost(int64, tag = "3")]
+    pub ended_ns: i64,
+    /// Chunks moved, as far as recorded.
+    #[prost(uint64, tag = "4")]
+    pub chunks: u64,
+    /// Bytes of the moved chunks.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+}
+
+impl RebalanceState {
+    /// Applies a change. Returns the event to record, or `None` if the change has no effect.
+    pub(crate) fn apply(&mut self, now_ns: i64, change: &RebalanceChange) -> Option<EventKind> {
+        match (change, self.running) {
+            (RebalanceChange::Start, true) | (RebalanceChange::End { .. }, false) => None,
+            (RebalanceChange::Start, false) => {
+                *self = Self {
+                    running: true,
+                    started_ns: now_ns,
+                    ..Self::default()
+                };
+                Some(EventKind::RebalanceStarted {})
+            }
+            (RebalanceChange::End { reason }, true) => {
+                self.running = false;
+                self.ended_ns = now_ns;
+                let Self { chunks, bytes, .. } = *self;
+                Some(match reason.as_str() {
+                    "" => EventKind::RebalanceDone { chunks, bytes },
+                    reason => EventKind::RebalanceStopped {
+                        chunks,
+                        bytes,
+                        reason: reason.to_owned(),
+                    },
+                })
+            }
+        }
+    }
+
+    /// Adds the progress that the leader has reported, if a rebalance is running.
+    pub(crate) fn add_progress(&mut self, chunks: u64, bytes: u64) {
+        if self.running {
+            self.chunks = self.chunks.saturating_add(chunks);
+            self.bytes = self.bytes.saturating_add(bytes);
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The record of a snapshot.
+
+use std::sync::Arc;
+
+use dfs_common::{
+    SnapshotId, SubvolumeId,
+    subvolume::{SnapshotPeriod, Usage},
+};
+use dfs_proto::v1;
+use prost::Message;
+
+use crate::kv::{TableId, TableSchema, TableValue};
+
+pub(crate) struct Snapshots;
+
+impl TableSchema for Snapshots {
+    const ID: TableId = TableId::Snapshots;
+    type Key = (SubvolumeId, SnapshotId);
+    type Value = Arc<SnapshotRecord>;
+}
+
+/// A read-only view of a subvolume at one instant.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SnapshotRecord {
+    /// Its id.
+    pub id: SnapshotId,
+    /// Its subvolume.
+    pub subvolume: SubvolumeId,
+    /// Its name in the `.snapshot` directory.
+    pub name: String,
+    /// When it was taken, in nanoseconds of cluster time.
+    pub created_ns: i64,
+    /// The schedule that has taken it, if any.
+    pub period: Option<SnapshotPeriod>,
+    /// The usage of the subvolume at that time.
+    pub usage: Usage,
+    /// Identifies the request that has created it.
+    pub(crate) token: u64,
+}
+
+/// The position of a period is its stored number.
+const STORED_PERIODS: [Option<SnapshotPeriod>; 4] = [
+    None,
+    Some(SnapshotPeriod::Hourly),
+    Some(SnapshotPeriod::Daily),
+    Some(SnapshotPeriod::Weekly),
+];
+
+#[derive(Message)]
+struct StoredSnapshot {
+    #[prost(uint32, tag = "1")]
+    id: u32,
+    #[prost(uint32, tag = "2")]
+    subvolume: u32,
+    #[prost(string, tag = "3")]
+    name: String,
+    #[prost(int64, tag = "4")]
+    created_ns: i64,
+    #[prost(uint32, tag = "5")]
+    period: u32,
+    #[prost(message, optional, tag = "6")]
+    usage: Option<v1::Usage>,
+    #[prost(fixed64, tag = "7")]
+    token: u64,
+}
+
+impl TableValue for SnapshotRecord {
+    fn encode(&self) -> Vec<u8> {
+        let period = STORED_PERIODS
+            .iter()
+            .position(|stored| *stored == self.period);
+        let stored = StoredSnapshot {
+            id: self.id.0,
+            subvolume: self.subvolume.0,
+            name: self.name.clone(),
+            created_ns: self.created_ns,
+            period: period.expect("all periods are listed") as u32,
+            usage: Some(self.usage.into()),
+            token: self.token,
+        };
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredSnapshot::decode(bytes).ok()?;
+        Some(Self {
+            id: SnapshotId(stored.id),
+            subvolume: SubvolumeId(stored.subvolume),
+            name: stored.name,
+            created_ns: stored.created_ns,
+            period: *STORED_PERIODS.get(stored.period as usize)?,
+            usage: stored.usage?.into(),
+            token: stored.token,
+        })
+    }
+}

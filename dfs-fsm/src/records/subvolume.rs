@@ -1,0 +1,112 @@
+//! The record of a subvolume.
+
+use dfs_common::{
+    InodeId, SubvolumeId,
+    subvolume::{Quota, SnapshotSchedule, SubvolumePolicy, Usage},
+};
+use dfs_proto::v1;
+use prost::Message;
+
+use crate::kv::{TableId, TableSchema, TableValue};
+
+/// (subvolume, directory) -> the last name that was visited.
+pub(crate) struct ConversionQueue;
+
+impl TableSchema for ConversionQueue {
+    const ID: TableId = TableId::ConversionQueue;
+    type Key = (SubvolumeId, InodeId);
+    type Value = Vec<u8>;
+}
+
+pub(crate) struct Subvolumes;
+
+impl TableSchema for Subvolumes {
+    const ID: TableId = TableId::Subvolumes;
+    type Key = SubvolumeId;
+    type Value = Subvolume;
+}
+
+/// A directory tree with its own snapshots, quota and policy.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Subvolume {
+    /// Its id.
+    pub id: SubvolumeId,
+    /// Its top directory.
+    pub root: InodeId,
+    /// The sum over its named inodes. Incomplete during the conversion.
+    pub usage: Usage,
+    /// The limits on `usage`.
+    pub quota: Quota,
+    /// Its settings.
+    pub policy: SubvolumePolicy,
+    /// The snapshots that the leader takes by itself.
+    pub schedule: SnapshotSchedule,
+    pub(crate) is_converting: bool,
+    /// The generation of its `.snapshot` directory.
+    pub(crate) snapshots_generation: u64,
+    /// The modification time of that directory, in nanoseconds.
+    pub(crate) snapshots_changed_ns: i64,
+}
+
+impl Subvolume {
+    /// Whether some of its inodes have yet to be assigned to it. Until then, it cannot have
+    /// snapshots or settings.
+    #[must_use]
+    pub fn is_converting(&self) -> bool {
+        self.is_converting
+    }
+}
+
+#[derive(Message)]
+struct StoredSubvolume {
+    #[prost(uint32, tag = "1")]
+    id: u32,
+    #[prost(uint64, tag = "2")]
+    root: u64,
+    #[prost(message, optional, tag = "3")]
+    usage: Option<v1::Usage>,
+    #[prost(message, optional, tag = "4")]
+    quota: Option<v1::Quota>,
+    #[prost(message, optional, tag = "5")]
+    policy: Option<v1::SubvolumePolicy>,
+    #[prost(message, optional, tag = "6")]
+    schedule: Option<v1::SnapshotSchedule>,
+    #[prost(bool, tag = "7")]
+    is_converting: bool,
+    #[prost(uint64, tag = "8")]
+    snapshots_generation: u64,
+    #[prost(int64, tag = "9")]
+    snapshots_changed_ns: i64,
+}
+
+impl TableValue for Subvolume {
+    fn encode(&self) -> Vec<u8> {
+        let stored = StoredSubvolume {
+            id: self.id.0,
+            root: self.root.0,
+            usage: Some(self.usage.into()),
+            quota: Some(self.quota.into()),
+            policy: Some(self.policy.into()),
+            schedule: Some(self.schedule.into()),
+            is_converting: self.is_converting,
+            snapshots_generation: self.snapshots_generation,
+            snapshots_changed_ns: self.snapshots_changed_ns,
+        };
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredSubvolume::decode(bytes).ok()?;
+        Some(Self {
+            id: SubvolumeId(stored.id),
+            root: InodeId(stored.root),
+            usage: stored.usage?.into(),
+            quota: stored.quota?.into(),
+            policy: stored.policy?.into(),
+            schedule: stored.schedule?.into(),
+            is_converting: stored.is_converting,
+            snapshots_generation: stored.snapshots_generation,
+            snapshots_changed_ns: stored.snapshots_changed_ns,
+        })
+    }
+}

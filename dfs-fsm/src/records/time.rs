@@ -1,0 +1,23 @@
+//! The times that records contain.
+
+use dfs_common::{SetAttr, SetTime, Timestamp};
+
+/// Applications can observe a ctime before the write is committed. The commit keeps that ctime
+/// unless it is older than this, because Git considers a file modified if its ctime differs from
+/// the one after the last write. The limit is short because of incremental backups: they miss a
+/// file whose ctime precedes the last backup, but which was committed after that backup read it.
+const OBSERVED_CTIME_AGE_MAX_NS: u64 = 3_000_000_000;
+
+/// The ctime that applications have observed for the change `attrs`, if it is recent enough.
+pub(crate) fn observed_ctime(now: Timestamp, attrs: &SetAttr) -> Option<Timestamp> {
+    let Some(SetTime::Observed { ctime, .. }) = attrs.mtime else {
+        return None;
+    };
+    let age_ns = now.saturating_ns().abs_diff(ctime.saturating_ns());
+    (age_ns <= OBSERVED_CTIME_AGE_MAX_NS).then_some(ctime)
+}
+
+/// Converts nanoseconds to seconds, limited to what a record can hold (until 2106).
+pub(crate) fn seconds(ns: i64) -> u32 {
+    u32::try_from((ns / 1_000_000_000).max(0)).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,189 @@
+//! The table of trash entries, and its indexes by age (for expiry) and by path (for listings).
+
+use std::{cmp::Reverse, collections::BinaryHeap, ops::Bound, sync::Arc};
+
+use dfs_common::{InodeId, SubvolumeId};
+use prost::Message;
+
+use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue, Tables};
+
+/// The number of the unlinked inode, which is the id of the entry -> entry.
+pub(crate) struct Trash;
+
+impl TableSchema for Trash {
+    const ID: TableId = TableId::Trash;
+    type Key = InodeId;
+    type Value = TrashEntry;
+}
+
+/// Why content is in the trash.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TrashReason {
+    /// Its last name was removed.
+    Removed,
+    /// Its name was given to another file, or it was overwritten.
+    Replaced,
+}
+
+/// Where and when a file or tree in the trash lost its name. Its attributes and content are those
+/// of an unlinked inode, whose number is the id of the entry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TrashEntry {
+    /// The inode that had the path. It differs from the id if the content was replaced.
+    pub ino: InodeId,
+    /// Directory it was in.
+    pub parent: InodeId,
+    /// Path it had there.
+    pub path: Arc<[u8]>,
+    /// Why it is in the trash.
+    pub reason: TrashReason,
+    /// When it entered the trash, in nanoseconds.
+    pub at_ns: i64,
+}
+
+#[derive(Message)]
+struct StoredTrashEntry {
+    #[prost(uint64, tag = "1")]
+    ino: u64,
+    #[prost(uint64, tag = "2")]
+    parent: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    path: Vec<u8>,
+    #[prost(bool, tag = "4")]
+    is_replaced: bool,
+    #[prost(int64, tag = "5")]
+    at_ns: i64,
+}
+
+impl TableValue for TrashEntry {
+    fn encode(&self) -> Vec<u8> {
+        let stored = StoredTrashEntry {
+            ino: self.ino.0,
+            parent: self.parent.0,
+            path: self.path.to_vec(),
+            is_replaced: self.reason == TrashReason::Replaced,
+            at_ns: self.at_ns,
+        };
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredTrashEntry::decode(bytes).ok()?;
+        Some(Self {
+            ino: InodeId(stored.ino),
+            parent: InodeId(stored.parent),
+            path: stored.path.into(),
+            reason: if stored.is_replaced {
+                TrashReason::Replaced
+            } else {
+                TrashReason::Removed
+            },
+            at_ns: stored.at_ns,
+        })
+    }
+}
+
+/// Index: (the inode's subvolume, time of entry, id). Each subvolume has its own retention.
+pub(crate) struct TrashByAge;
+
+impl TableSchema for TrashByAge {
+    const ID: TableId = TableId::TrashByAge;
+    type Key = (SubvolumeId, i64, InodeId);
+    type Value = ();
+}
+
+/// The entries of each subvolume, oldest first.
+pub(crate) fn queues(
+    tables: &Tables,
+) -> Vec<(SubvolumeId, impl Iterator<Item = (i64, InodeId)> + use<>)> {
+    let mut queues = Vec::new();
+    let mut next = tables.all::<TrashByAge>().next();
+    while let Some(((subvolume, ..), ())) = next {
+        let entries = tables.scan::<TrashByAge>(&subvolume, Bound::Unbounded);
+        queues.push((subvolume, entries.map(|((_, at_ns, id), ())| (at_ns, id))));
+        let last = (subvolume, i64::MAX, InodeId(u64::MAX));
+        next = tables
+            .scan::<TrashByAge>(&(), Bound::Excluded(&last))
+            .next();
+    }
+    queues
+}
+
+/// All entries, oldest first.
+pub(crate) fn by_age(tables: &Tables) -> impl Iterator<Item = (i64, InodeId)> + use<> {
+    let mut queues = queues(tables);
+    let mut heads: BinaryHeap<_> = queues
+        .iter_mut()
+        .enumerate()
+        .filter_map(|(index, (_, queue))| Some(Reverse((queue.next()?, index))))
+        .collect();
+    std::iter::from_fn(move || {
+        let Reverse((oldest, index)) = heads.pop()?;
+        heads.extend(queues[index].1.next().map(|next| Reverse((next, index))));
+        Some(oldest)
+    })
+}
+
+/// Index: (path, time of entry, id).
+pub(crate) struct TrashByPath;
+
+impl TableSchema for TrashByPath {
+    const ID: TableId = TableId::TrashByPath;
+    type Key = TrashCursor;
+    type Value = ();
+}
+
+/// Position of an entry in the trash, which is sorted by path and then by age, oldest first.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct TrashCursor {
+    /// Path.
+    pub path: Arc<[u8]>,
+    /// When it entered the trash, in nanoseconds.
+    pub at_ns: i64,
+    /// The unlinked inode.
+    pub id: InodeId,
+}
+
+impl TrashCursor {
+    /// The position before all entries of a path.
+    #[must_use]
+    pub fn before(path: &[u8]) -> Self {
+        Self {
+            path: path.into(),
+            at_ns: i64::MIN,
+            id: InodeId(0),
+        }
+    }
+
+    pub(crate) fn of(id: InodeId, entry: &TrashEntry) -> Self {
+        Self {
+            path: Arc::clone(&entry.path),
+            at_ns: entry.at_ns,
+            id,
+        }
+    }
+}
+
+impl Key for TrashCursor {
+    fn encode(&self, out: &mut KeyBuffer) {
+        Key::encode(&(self.path.to_vec(), self.at_ns, self.id), out);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        let (path, at_ns, id): (Vec<u8>, _, _) = Key::decode(input)?;
+        let path = path.into();
+        Some(Self { path, at_ns, id })
+    }
+}
+
+pub(crate) fn after(
+    tables: &Tables,
+    after: &TrashCursor,
+) -> impl Iterator<Item = TrashCursor> + use<> {
+    let entries = tables.scan::<TrashByPath>(&(), Bound::Excluded(after));
+    entries.map(|(cursor, ())| cursor)
+}
+
+pub(crate) fn get(tables: &Tables, id: InodeId) -> Option<TrashEntry> {
+    tables.get::<Trash>(&id)
+}

@@ -1,0 +1,123 @@
+//! Creation, change and removal of chunk records and pending deletes.
+//!
+//! A chunk has a record exactly as long as it is referenced. Every change goes through [`store`],
+//! which maintains the indexes and the summary.
+
+use dfs_common::{ChunkId, NodeId};
+
+use crate::{
+    components::chunk_summary::holders_only_of,
+    core_state::CoreState,
+    kv::Tables,
+    query::{replicas, replication},
+    records::{
+        ChunkGroup, ChunkRecord, ChunkTable, ChunksByGroup, ChunksByNode, PendingDeleteTable, chunk,
+    },
+};
+
+/// Replaces the record `before`, which the table contains, with `after`.
+pub(crate) fn store(
+    state: &mut CoreState,
+    id: ChunkId,
+    before: Option<&ChunkRecord>,
+    after: Option<&ChunkRecord>,
+) {
+    if before == after {
+        return;
+    }
+    match after {
+        Some(after) => state.tables_mut().put::<ChunkTable>(&id, after),
+        None => state.tables_mut().delete::<ChunkTable>(&id),
+    }
+    if let Some(before) = before {
+        unindex(state.tables_mut(), id, before, after);
+    }
+    if let Some(after) = after {
+        index(state.tables_mut(), id, before, after);
+    }
+    state.chunks_mut().replace_chunk(before, after);
+    if let (Some(before), Some(after)) = (before, after)
+        && has_become_more_dependent(state, before, after)
+    {
+        for node in &after.replicas {
+            state.chunks_mut().invalidate_scans_of(*node);
+        }
+    }
+}
+
+fn index(tables: &mut Tables, id: ChunkId, before: Option<&ChunkRecord>, after: &ChunkRecord) {
+    let prefix = chunk::prefix_of(id);
+    for node in holders_only_of(after, before) {
+        tables.put::<ChunksByNode>(&(node, prefix), &());
+    }
+    let group = ChunkGroup::of(after);
+    if before.map(ChunkGroup::of) != Some(group) {
+        tables.put::<ChunksByGroup>(&(group, prefix), &());
+    }
+}
+
+/// Deletes the index entries of `before` that no chunk needs. The table already contains `after`.
+fn unindex(tables: &mut Tables, id: ChunkId, before: &ChunkRecord, after: Option<&ChunkRecord>) {
+    let group = ChunkGroup::of(before);
+    if after.map(ChunkGroup::of) == Some(group) && holders_only_of(before, after).next().is_none() {
+        return;
+    }
+    let prefix = chunk::prefix_of(id);
+    let sharing: Vec<ChunkRecord> = chunk::with_prefix(tables, prefix)
+        .map(|(_, chunk)| chunk)
+        .collect();
+    for node in &before.replicas {
+        if !sharing.iter().any(|chunk| chunk.replicas.contains(node)) {
+            tables.delete::<ChunksByNode>(&(*node, prefix));
+        }
+    }
+    if !sharing.iter().any(|chunk| ChunkGroup::of(chunk) == group) {
+        tables.delete::<ChunksByGroup>(&(group, prefix));
+    }
+}
+
+/// Whether a change may prevent the removal of a dead or draining node that holds the chunk. A chunk
+/// that keeps enough counted replicas does not, so trimming and rebalancing delay no removal.
+fn has_become_more_dependent(state: &CoreState, before: &ChunkRecord, after: &ChunkRecord) -> bool {
+    if before.subvolume == after.subvolume && holders_only_of(before, Some(after)).next().is_none()
+    {
+        return false;
+    }
+    let before = replication::redundancy_among(state, before, |_| true);
+    let after = replication::redundancy_among(state, after, |_| true);
+    after.is_under_replicated() && after != before
+}
+
+/// Changes a record. Returns whether it exists.
+pub(crate) fn update(
+    state: &mut CoreState,
+    id: ChunkId,
+    change: impl FnOnce(&CoreState, &mut ChunkRecord),
+) -> bool {
+    let Some(before) = state.chunk(id) else {
+        return false;
+    };
+    let mut after = before.clone();
+    change(state, &mut after);
+    store(state, id, Some(&before), Some(&after));
+    true
+}
+
+pub(crate) fn add_pending_delete(state: &mut CoreState, node: NodeId, id: ChunkId, length: u32) {
+    if !replicas::is_pending_delete(state, node, id) {
+        state
+            .tables_mut()
+            .put::<PendingDeleteTable>(&(node, id), &length);
+        state.chunks_mut().add_pending_delete(node, length);
+    }
+}
+
+/// Returns whether the entry existed.
+pub(crate) fn remove_pending_delete(state: &mut CoreState, node: NodeId, id: ChunkId) -> bool {
+    let Some(length) = state.tables().get::<PendingDeleteTable>(&(node, id)) else {
+        return false;
+    };
+    state.tables_mut().delete::<PendingDeleteTable>(&(node, id));
+    state.chunks_mut().remove_pending_delete(node, length);
+    true
+}

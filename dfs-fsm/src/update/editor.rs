@@ -1,0 +1,202 @@
+//! Edits the extents of a file and collects the resulting reference count changes.
+//!
+//! The editor changes only the tables, so the caller can undo a failed commit by restoring them.
+//! Each operation costs O(log n) per extent that it changes.
+
+use dfs_common::{
+    InodeId,
+    layout::{FILE_BLOCK_BYTES, FILE_SIZE_MAX},
+};
+
+use super::{
+    inode_update::InodeUpdate,
+    refcount::RefcountChanges,
+    versioned::{self, OldVersion},
+};
+use crate::{
+    core_state::CoreState,
+    error::InvalidEdit,
+    query::extent,
+    records::{Extents, FileContent, FileExtent, HistoryScope, LinkState},
+};
+
+/// The content of one file while a command changes it.
+pub(crate) struct ContentEditor<'a> {
+    state: &'a mut CoreState,
+    ino: InodeId,
+    scope: HistoryScope,
+    link_state: LinkState,
+    content: FileContent,
+    changes: RefcountChanges,
+}
+
+impl<'a> ContentEditor<'a> {
+    /// `content` is that of `inode`, and its references count under `link_state`.
+    pub(crate) fn new(
+        state: &'a mut CoreState,
+        inode: &InodeUpdate,
+        content: FileContent,
+        link_state: LinkState,
+    ) -> Self {
+        Self {
+            state,
+            ino: inode.ino(),
+            scope: inode.history_scope(),
+            link_state,
+            content,
+            changes: RefcountChanges::default(),
+        }
+    }
+
+    /// Returns the new summary of the content, and the changes of the references.
+    pub(crate) fn finish(self) -> (FileContent, RefcountChanges) {
+        (self.content, self.changes)
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.content.size
+    }
+
+    /// Empties the file.
+    pub(crate) fn clear(&mut self) {
+        self.punch_hole(0, u64::MAX);
+        self.content.size = 0;
+    }
+
+    /// Maps a range to a slice of a chunk, and extends the file if necessary.
+    pub(crate) fn write(&mut self, extent: FileExtent) -> Result<(), InvalidEdit> {
+        check_size(extent.end())?;
+        self.overwrite(extent);
+        Ok(())
+    }
+
+    /// Like [`ContentEditor::write`], for a range that is known to be valid.
+    pub(crate) fn overwrite(&mut self, extent: FileExtent) {
+        self.punch_hole(extent.offset, extent.end());
+        self.fill_hole(extent);
+    }
+
+    pub(crate) fn truncate(&mut self, size: u64) -> Result<(), InvalidEdit> {
+        check_size(size)?;
+        self.punch_hole(size, u64::MAX);
+        self.content.size = size;
+        Ok(())
+    }
+
+    /// Sets the size unless the file is already larger.
+    pub(crate) fn extend(&mut self, size: u64) -> Result<(), InvalidEdit> {
+        check_size(size)?;
+        self.content.size = self.content.size.max(size);
+        Ok(())
+    }
+
+    /// Unmaps `start..end`.
+    pub(crate) fn punch_hole(&mut self, start: u64, end: u64) {
+        for extent in self.overlapping(start, end) {
+            self.remove(extent);
+            let remainders = [extent.clip(0, start), extent.clip(end, u64::MAX)];
+            for remainder in remainders.into_iter().flatten() {
+                self.insert(remainder);
+            }
+        }
+    }
+
+    /// Replaces the range at `offset` by a range of a file, which must be within its size. Each
+    /// copied extent takes one from `budget`.
+    pub(crate) fn copy(
+        &mut self,
+        source: &CopySource<'_>,
+        offset: u64,
+        budget: &mut u64,
+    ) -> Result<(), InvalidEdit> {
+        let CopySource { start, end, .. } = *source;
+        if start >= end {
+            return Ok(());
+        }
+        let target_end = offset.saturating_add(end - start);
+        check_size(target_end)?;
+        self.punch_hole(offset, target_end);
+        let extents = extent::overlapping(source.state, source.ino, start, end);
+        for extent in extents.filter_map(|extent| extent.clip(start, end)) {
+            *budget = budget.checked_sub(1).ok_or(InvalidEdit::TooManyExtents)?;
+            self.fill_hole(FileExtent {
+                offset: offset + (extent.offset - start),
+                ..extent
+            });
+        }
+        self.extend(target_end)
+    }
+
+    /// The iterator is not affected by later edits.
+    fn overlapping(&self, start: u64, end: u64) -> Box<dyn Iterator<Item = FileExtent> + Send> {
+        extent::overlapping(self.state, self.ino, start, end.min(self.content.size))
+    }
+
+    /// Maps an unmapped range, and merges the extent with neighbors that continue it.
+    fn fill_hole(&mut self, mut extent: FileExtent) {
+        // A merged extent still lies within one chunk, so its length cannot overflow.
+        for neighbor in self.overlapping(extent.offset.saturating_sub(1), extent.end() + 1) {
+            if neighbor.is_continued_by(extent) {
+                self.remove(neighbor);
+                extent = FileExtent {
+                    length: neighbor.length + extent.length,
+                    ..neighbor
+                };
+            } else if extent.is_continued_by(neighbor) {
+                self.remove(neighbor);
+                extent.length += neighbor.length;
+            }
+        }
+        self.insert(extent);
+    }
+
+    /// Counts the blocks in which only `extent` has data.
+    fn exclusive_blocks(&self, extent: FileExtent) -> u64 {
+        let mut start = extent.offset - extent.offset % FILE_BLOCK_BYTES;
+        let mut end = extent.end().next_multiple_of(FILE_BLOCK_BYTES);
+        if self.overlapping(start, extent.offset).next().is_some() {
+            start += FILE_BLOCK_BYTES;
+        }
+        if self.overlapping(extent.end(), end).next().is_some() {
+            end -= FILE_BLOCK_BYTES;
+        }
+        end.saturating_sub(start) / FILE_BLOCK_BYTES
+    }
+
+    fn insert(&mut self, extent: FileExtent) {
+        // The key is vacant, so there is nothing to preserve.
+        let key = (self.ino, extent.offset);
+        versioned::put::<Extents>(self.state, HistoryScope::NONE, &key, &extent.data());
+        self.changes.add(extent, self.link_state);
+        self.content.size = self.content.size.max(extent.end());
+        self.content.extents += 1;
+        self.content.allocated_bytes += u64::from(extent.length);
+        self.content.allocated_blocks += self.exclusive_blocks(extent);
+    }
+
+    fn remove(&mut self, extent: FileExtent) {
+        let key = (self.ino, extent.offset);
+        if versioned::delete::<Extents>(self.state, self.scope, &key) == OldVersion::Preserved {
+            self.changes.add(extent, LinkState::Snapshot);
+        }
+        self.changes.remove(extent, self.link_state);
+        self.content.extents -= 1;
+        self.content.allocated_bytes -= u64::from(extent.length);
+        self.content.allocated_blocks -= self.exclusive_blocks(extent);
+    }
+}
+
+/// The range `start..end` of a file, in the state before the commit.
+pub(crate) struct CopySource<'a> {
+    pub(crate) state: &'a CoreState,
+    pub(crate) ino: InodeId,
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+}
+
+fn check_size(size: u64) -> Result<(), InvalidEdit> {
+    if size > FILE_SIZE_MAX {
+        return Err(InvalidEdit::FileTooLarge);
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! Changes to one inode.
+
+use std::ops::{Deref, DerefMut};
+
+use dfs_common::{Attr, InodeId, SnapshotId, subvolume::Usage};
+
+use super::versioned;
+use crate::{
+    command::{ApplyResult, CommandReply},
+    core_state::CoreState,
+    error::ApplyError,
+    query::{history, inode},
+    records::{HistoryScope, Inode, Inodes},
+};
+
+/// A copy of an inode that a command changes. Storing it preserves the old version for snapshots
+/// and updates the usage of its subvolume. There must be only one for each inode at a time.
+#[must_use = "the changes are lost unless they are stored"]
+pub(crate) struct InodeUpdate {
+    ino: InodeId,
+    inode: Inode,
+    /// `None` for a new inode.
+    stored: Option<StoredVersion>,
+}
+
+#[derive(Clone, Copy)]
+struct StoredVersion {
+    scope: HistoryScope,
+    usage: Usage,
+}
+
+impl InodeUpdate {
+    /// # Errors
+    /// The inode does not exist or is in a snapshot.
+    pub(crate) fn load(state: &CoreState, ino: InodeId) -> Result<Self, ApplyError> {
+        let inode = inode::require(state, ino)?;
+        if ino.is_snapshot() {
+            return Err(ApplyError::ReadOnlySnapshot { ino });
+        }
+        let stored = Some(StoredVersion {
+            scope: inode.history_scope(),
+            usage: inode.usage(),
+        });
+        Ok(Self { ino, inode, stored })
+    }
+
+    /// Begins to create an inode under an unused number.
+    pub(crate) fn create(ino: InodeId, inode: Inode) -> Self {
+        Self {
+            ino,
+            inode,
+            stored: None,
+        }
+    }
+
+    pub(crate) fn ino(&self) -> InodeId {
+        self.ino
+    }
+
+    /// Increments the generation, and invalidates the caches of clients.
+    pub(crate) fn touch(&mut self, state: &mut CoreState) {
+        self.inode.generation += 1;
+        state.invalidate_inode(self.ino);
+    }
+
+    /// Declares that no snapshot from `epoch` on can reach the inode, unless an earlier version of
+    /// it had another name.
+    pub(crate) fn mark_unreachable_since(&mut self, state: &CoreState, epoch: SnapshotId) {
+        let written_in = history::written_in::<Inodes>(state.tables(), &self.ino);
+        self.inode.unlinked_in = written_in.max(Some(epoch));
+        if let Some(stored) = &mut self.stored {
+            stored.scope.until = self.inode.unlinked_in;
+        }
+    }
+
+    /// Writes the inode, and returns its attributes.
+    pub(crate) fn store(self, state: &mut CoreState) -> Attr {
+        let scope = self.release_stored(state);
+        versioned::put::<Inodes>(state, scope, &self.ino, &self.inode);
+        state.namespace_mut().count_inodes(1);
+        let usage = self.inode.usage();
+        state.subvolumes_mut().charge(self.inode.subvolume, usage);
+        state.attr_of(self.ino, &self.inode)
+    }
+
+    /// Like [`InodeUpdate::store`], and returns the reply to the operation.
+    pub(crate) fn reply(self, state: &mut CoreState) -> ApplyResult {
+        Ok(CommandReply::Mutated {
+            attr: self.store(state),
+            replaced: None,
+        })
+    }
+
+    /// Deletes the inode, which has no names, entries or extents.
+    pub(crate) fn delete(self, state: &mut CoreState) {
+        let scope = self.release_stored(state);
+        versioned::delete::<Inodes>(state, scope, &self.ino);
+    }
+
+    /// Subtracts the stored version from the totals, and returns its scope.
+    fn release_stored(&self, state: &mut CoreState) -> HistoryScope {
+        let Some(StoredVersion { scope, usage }) = self.stored else {
+            return HistoryScope::NONE;
+        };
+        state.namespace_mut().count_inodes(-1);
+        state.subvolumes_mut().credit(scope.subvolume, usage);
+        scope
+    }
+}
+
+impl Deref for InodeUpdate {
+    type Target = Inode;
+
+    fn deref(&self) -> &Inode {
+        &self.inode
+    }
+}
+
+impl DerefMut for InodeUpdate {
+    fn deref_mut(&mut self) -> &mut Inode {
+        &mut self.inode
+    }
+}

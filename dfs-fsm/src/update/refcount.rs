@@ -1,0 +1,167 @@
+//! Reference counts of chunks, and the containment of bugs in them.
+//!
+//! Every extent is one reference to its chunk.
+//!
+//! An underflow proves that the counts are wrong, so a count of zero no longer proves that a chunk
+//! is unused. The first underflow therefore records an event and halts garbage collection: chunk
+//! records outlive their last reference, and commands that would delete data are rejected. Reads,
+//! writes and repair continue. The halt is part of the replicated state, and only a restore or
+//! rescue, which recomputes the counts, lifts it.
+
+use std::collections::BTreeMap;
+
+use dfs_common::{ChunkId, ChunkRef, InodeId, SubvolumeId};
+
+use super::chunk_store::{self, store};
+use crate::{
+    core_state::CoreState,
+    error::RefcountUnderflow,
+    query::{extent, replicas::may_hold, replication},
+    records::{ChunkRecord, FileExtent, Inode, LinkState, chunk},
+};
+
+/// The net changes to chunks that result from one operation. Applying only the net change writes
+/// each record once, and a chunk that is still used never passes through a count of zero.
+#[derive(Default)]
+pub(crate) struct RefcountChanges(BTreeMap<ChunkId, RefcountChange>);
+
+#[derive(Default)]
+struct RefcountChange {
+    /// Indexed by [`LinkState`].
+    extents: [i64; 4],
+    bytes: i64,
+    upload: Option<ChunkRef>,
+}
+
+impl RefcountChanges {
+    pub(crate) fn add(&mut self, extent: FileExtent, state: LinkState) {
+        let change = self.0.entry(extent.chunk).or_default();
+        change.extents[state as usize] += 1;
+        change.bytes += i64::from(extent.length);
+    }
+
+    pub(crate) fn remove(&mut self, extent: FileExtent, state: LinkState) {
+        let change = self.0.entry(extent.chunk).or_default();
+        change.extents[state as usize] -= 1;
+        change.bytes -= i64::from(extent.length);
+    }
+
+    /// Records the replicas of a chunk that has passed
+    /// `validate_chunks`. They are deleted if it is unused.
+    pub(crate) fn upload(&mut self, chunk: &ChunkRef) {
+        match &mut self.0.entry(chunk.id).or_default().upload {
+            Some(listed) => listed.replicas.extend_from_slice(&chunk.replicas),
+            unlisted => *unlisted = Some(chunk.clone()),
+        }
+    }
+}
+
+impl RefcountChange {
+    /// Returns `None`, changing nothing, if a count would leave its range.
+    #[must_use]
+    fn apply_to(&self, chunk: &mut ChunkRecord) -> Option<()> {
+        let mut refs = chunk.refs;
+        for (count, change) in refs.iter_mut().zip(self.extents) {
+            *count = u32::try_from(i64::from(*count) + change).ok()?;
+        }
+        chunk.referenced_bytes = chunk.referenced_bytes.checked_add_signed(self.bytes)?;
+        chunk.refs = refs;
+        Some(())
+    }
+}
+
+/// Applies the changes of files in `subvolume`, and schedules the deletion of chunks without a
+/// reference. A chunk of another subvolume that gains a reference becomes shared.
+pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: SubvolumeId) {
+    for (id, change) in changes.0 {
+        let before = state.chunk(id);
+        let mut chunk = match (&before, &change.upload) {
+            (Some(before), _) => before.clone(),
+            (None, Some(upload)) => ChunkRecord::new(upload, subvolume),
+            (None, None) => {
+                state.chunks_mut().halt_gc(RefcountUnderflow::Chunk(id));
+                continue;
+            }
+        };
+        for node in change.upload.iter().flat_map(|upload| &upload.replicas) {
+            if may_hold(state, *node, id) {
+                chunk.replicas.add(*node);
+            }
+        }
+        if change.apply_to(&mut chunk).is_none() {
+            state.chunks_mut().halt_gc(RefcountUnderflow::Chunk(id));
+        }
+        if chunk.subvolume != subvolume && change.extents.iter().sum::<i64>() > 0 {
+            chunk.subvolume = replication::share(state, chunk.subvolume, subvolume);
+        }
+        if chunk.refs() > 0 || state.chunks().gc_halt().is_some() {
+            store(state, id, before.as_ref(), Some(&chunk));
+        } else {
+            store(state, id, before.as_ref(), None);
+            for node in &chunk.replicas {
+                chunk_store::add_pending_delete(state, *node, id, chunk.length);
+            }
+        }
+    }
+}
+
+/// Recomputes the reference counts of all chunks and lifts the halt. Unreferenced chunks become
+/// orphans.
+///
+/// It is only used offline. To bound the memory, each pass over all extents counts the references
+/// to one range of chunks, and only wrong records are written.
+pub(crate) fn rebuild(state: &mut CoreState) {
+    /// About 200 MiB.
+    const CHUNKS_PER_PASS: usize = 2 << 20;
+
+    let mut after = None;
+    loop {
+        let mut counts: Vec<(ChunkId, [u32; 4], u64)> = chunk::all_after(state.tables(), after)
+            .take(CHUNKS_PER_PASS)
+            .map(|(id, _)| (id, [0; 4], 0))
+            .collect();
+        let Some((last, ..)) = counts.last().copied() else {
+            break;
+        };
+        for (extent, link_state) in extent::references(state) {
+            if let Ok(at) = counts.binary_search_by_key(&extent.chunk, |(id, ..)| *id) {
+                let (_, refs, bytes) = &mut counts[at];
+                refs[link_state as usize] += 1;
+                *bytes += u64::from(extent.length);
+            }
+        }
+        for ((id, refs, referenced_bytes), (_, before)) in counts
+            .into_iter()
+            .zip(chunk::all_after(state.tables(), after))
+        {
+            let counted = ChunkRecord {
+                refs,
+                referenced_bytes,
+                ..before.clone()
+            };
+            let counted = (counted.refs() > 0).then_some(&counted);
+            store(state, id, Some(&before), counted);
+        }
+        after = Some(last);
+    }
+    state.chunks_mut().resume_gc();
+}
+
+/// Moves the references of all extents of a file from one state to another.
+pub(crate) fn move_references(
+    state: &mut CoreState,
+    ino: InodeId,
+    inode: &Inode,
+    from: LinkState,
+    to: LinkState,
+) {
+    if inode.content().is_none_or(|content| content.extents == 0) {
+        return;
+    }
+    let mut changes = RefcountChanges::default();
+    for extent in extent::all(state.tables(), ino) {
+        changes.remove(extent, from);
+        changes.add(extent, to);
+    }
+    apply(state, changes, inode.subvolume);
+}

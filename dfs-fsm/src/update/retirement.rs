@@ -1,0 +1,240 @@
+//! The trash: unlinked files and removed trees that can be restored.
+//!
+//! ```text
+//!   linked ──unlinked, replaced──► trash ──expired, emptied, evicted──► garbage ──► released
+//!      ▲                             │
+//!      └───────── restored ──────────┘
+//! ```
+//!
+//! A regular file that loses its last name keeps its inode, so that open descriptors continue to
+//! work. It is exactly one of a trash entry and garbage, and stays fully replicated. The same holds
+//! for the top directory of a removed tree; the inodes below it keep their names.
+//!
+//! To keep frequent rewrites from filling the trash, short-lived content is kept only while the
+//! trash has few entries for its path. Content that existed at the last backup is exempt, because a
+//! restore of that backup needs its chunks.
+//!
+//! The grace period of a file that leaves the trash counts from when it entered the trash, because
+//! it has had no name since.
+
+use std::ops::Bound;
+
+use dfs_common::{Attr, InodeId, Timestamp};
+
+use super::{
+    inode_update::InodeUpdate,
+    link,
+    refcount::{RefcountChanges, move_references},
+    versioned,
+};
+use crate::{
+    core_state::CoreState,
+    error::ApplyError,
+    query::{dentry, extent, path, subvolume},
+    records::{
+        DentryKey, Extents, Garbage, GarbageByAge, GarbageEntry, GarbageOrigin, HistoryScope,
+        Inode, LinkState, Trash, TrashByAge, TrashByPath, TrashCursor, TrashEntry, TrashReason,
+        time::seconds, trash,
+    },
+};
+
+/// Content that is removed or replaced within this many seconds of its creation is short-lived.
+const SHORT_LIVED_AGE_S: u32 = 10;
+/// Short-lived content is not kept if its path has this many entries in the trash.
+const SHORT_LIVED_ENTRIES_MAX: usize = 8;
+
+/// The destination of an unlinked inode: the trash or garbage.
+pub(crate) enum Retirement {
+    Trash(TrashEntry),
+    Garbage(GarbageEntry),
+}
+
+impl Retirement {
+    /// Chooses the trash if the content that `inode` had under a name is to be kept.
+    pub(crate) fn choose(
+        state: &CoreState,
+        now_ns: i64,
+        inode: &InodeUpdate,
+        name: &DentryKey,
+        reason: TrashReason,
+    ) -> Self {
+        let entry = TrashEntry {
+            ino: inode.ino(),
+            parent: name.parent,
+            path: path::of_entry(state, name.parent, &name.name),
+            reason,
+            at_ns: now_ns,
+        };
+        if is_worth_keeping(state, inode, &entry) {
+            Self::Trash(entry)
+        } else {
+            Self::Garbage(GarbageEntry::of(entry))
+        }
+    }
+
+    pub(crate) fn garbage(unlinked_ns: i64, origin: GarbageOrigin) -> Self {
+        Self::Garbage(GarbageEntry {
+            unlinked_ns,
+            origin,
+        })
+    }
+
+    pub(crate) fn link_state(&self) -> LinkState {
+        match self {
+            Self::Trash(_) => LinkState::Trashed,
+            Self::Garbage(_) => LinkState::Garbage,
+        }
+    }
+
+    /// Adds the entry. The caller updates the references to the inode's chunks.
+    pub(crate) fn record(self, state: &mut CoreState, inode: &mut InodeUpdate) {
+        inode.unlinked_in.get_or_insert(state.subvolumes().epoch());
+        let id = inode.ino();
+        match self {
+            Self::Trash(entry) => {
+                let tables = state.tables_mut();
+                tables.put::<TrashByAge>(&(inode.subvolume, entry.at_ns, id), &());
+                tables.put::<TrashByPath>(&TrashCursor::of(id, &entry), &());
+                tables.put::<Trash>(&id, &entry);
+                state.trash_mut().count_trash(inode, 1);
+            }
+            Self::Garbage(entry) => add_garbage(state, id, inode, &entry),
+        }
+    }
+
+    /// Like [`Retirement::record`], for an inode that has just lost its last name.
+    pub(crate) fn apply(self, state: &mut CoreState, inode: &mut InodeUpdate) {
+        move_references(
+            state,
+            inode.ino(),
+            inode,
+            LinkState::Linked,
+            self.link_state(),
+        );
+        self.record(state, inode);
+    }
+}
+
+/// Moves an inode that has just lost its last name to the trash, or makes it garbage if it is not
+/// to be kept.
+pub(crate) fn retire(
+    state: &mut CoreState,
+    now_ns: i64,
+    inode: &mut InodeUpdate,
+    name: &DentryKey,
+    reason: TrashReason,
+) {
+    Retirement::choose(state, now_ns, inode, name, reason).apply(state, inode);
+}
+
+fn is_worth_keeping(state: &CoreState, inode: &Inode, entry: &TrashEntry) -> bool {
+    if subvolume::trash_retention_of(state, inode.subvolume) == 0 {
+        return false;
+    }
+    let Some(content) = inode.content() else {
+        return true;
+    };
+    let age_s = seconds(entry.at_ns).saturating_sub(content.created_s);
+    // May also be true for content that was created later in the second of the backup.
+    let backup_s = state.trash().backup_s();
+    let is_in_backup = backup_s.is_some_and(|at_s| content.created_s <= at_s);
+    age_s >= SHORT_LIVED_AGE_S || is_in_backup || !has_many_entries(state, &entry.path)
+}
+
+fn has_many_entries(state: &CoreState, path: &[u8]) -> bool {
+    let mut entries = state
+        .tables()
+        .scan::<TrashByPath>(&path.to_vec(), Bound::Unbounded);
+    entries.nth(SHORT_LIVED_ENTRIES_MAX - 1).is_some()
+}
+
+/// Copies a file, as it was `before` its content was replaced, to a new inode in the trash, unless
+/// the content is empty or not to be kept. Adds the references of the copy to `changes`. An error
+/// changes nothing.
+pub(crate) fn keep_replaced_content(
+    state: &mut CoreState,
+    before: &CoreState,
+    now_ns: i64,
+    inode: &InodeUpdate,
+    changes: &mut RefcountChanges,
+) -> Result<(), ApplyError> {
+    if inode.content().is_none_or(|content| content.size == 0) {
+        return Ok(());
+    }
+    let ino = inode.ino();
+    let reason = TrashReason::Replaced;
+    let entry = match &inode.name {
+        Some(name) => match Retirement::choose(state, now_ns, inode, name, reason) {
+            Retirement::Trash(entry) => Some(entry),
+            Retirement::Garbage(_) => None,
+        },
+        // Another client has unlinked the file since it was opened.
+        None => trash::get(state.tables(), ino)
+            .map(|entry| TrashEntry {
+                reason,
+                at_ns: now_ns,
+                ..entry
+            })
+            .filter(|entry| is_worth_keeping(state, inode, entry)),
+    };
+    let Some(entry) = entry else {
+        return Ok(());
+    };
+    let id = state.namespace_mut().allocate(1)?;
+    for extent in extent::all(before.tables(), ino) {
+        versioned::put::<Extents>(
+            state,
+            HistoryScope::NONE,
+            &(id, extent.offset),
+            &extent.data(),
+        );
+        changes.add(extent, LinkState::Trashed);
+    }
+    let mut copy = InodeUpdate::create(id, Inode::clone(inode));
+    copy.nlink = 0;
+    copy.name = None;
+    Retirement::Trash(entry).record(state, &mut copy);
+    copy.store(state);
+    Ok(())
+}
+
+/// Removes a name and returns the resulting attributes of its inode. With its last name, a regular
+/// file or a directory with entries is passed to `retire`, which makes it a trash entry or garbage.
+/// Any other inode is deleted.
+pub(crate) fn drop_link(
+    state: &mut CoreState,
+    now_ns: i64,
+    mut inode: InodeUpdate,
+    entry: &DentryKey,
+    retire: impl FnOnce(&mut CoreState, &mut InodeUpdate),
+) -> Attr {
+    let ino = inode.ino();
+    let is_last_name = inode.nlink == 1;
+    link::remove_name(state, &mut inode, entry);
+    inode.ctime = Timestamp::from_ns(now_ns);
+    inode.touch(state);
+    if !is_last_name {
+        return inode.store(state);
+    }
+    if inode.content().is_some() || (inode.is_directory() && dentry::has_entries(state, ino)) {
+        retire(state, &mut inode);
+        return inode.store(state);
+    }
+    let attr = state.attr_of(ino, &inode);
+    inode.delete(state);
+    attr
+}
+
+/// Marks an inode as garbage. The caller updates the references to its chunks.
+pub(crate) fn add_garbage(
+    state: &mut CoreState,
+    ino: InodeId,
+    inode: &Inode,
+    entry: &GarbageEntry,
+) {
+    state
+        .tables_mut()
+        .put::<GarbageByAge>(&(entry.unlinked_ns, ino), &());
+    state.tables_mut().put::<Garbage>(&ino, entry);
+    state.trash_mut().count_garbage(inode, 1);
+}

@@ -12,7 +12,7 @@ use crate::{
     invalidation::Invalidation,
     kv::Tables,
     limits::WorkLimits,
-    records::{ChunkRecord, ChunkTable, Inode},
+    records::{CHUNKS, ChunkRecord, Inode},
 };
 
 /// The tables and the components, which queries read and commands change. Cloning is O(1).
@@ -147,7 +147,7 @@ impl CoreState {
     }
 
     pub(crate) fn chunk(&self, id: ChunkId) -> Option<ChunkRecord> {
-        self.tables.get::<ChunkTable>(&id)
+        self.tables.get(CHUNKS, &id)
     }
 
     /// The attributes of an inode, with those that it inherits from its subvolume.

@@ -23,21 +23,22 @@ pub(crate) mod time;
 pub(crate) mod trash;
 
 pub(crate) use self::{
-    change_index::{ChangeEvent, ChangeIndex, ChangeKey, ReclaimQueue, ReclaimTask},
-    chunk::ChunkTable,
-    chunk_index::{ChunksByGroup, ChunksByNode, PendingDeleteTable},
-    dentry::{Dentries, DentryKey, Links},
-    extent::Extents,
-    garbage::{Garbage, GarbageByAge, GarbageEntry, GarbageOrigin},
+    change_index::{CHANGE_INDEX, ChangeEvent, ChangeKey, RECLAIM_QUEUE, ReclaimTask},
+    chunk::CHUNKS,
+    chunk_index::{CHUNKS_BY_GROUP, CHUNKS_BY_NODE, PENDING_DELETES},
+    dentry::{DENTRIES, DentryKey, LINKS},
+    extent::EXTENTS,
+    garbage::{GARBAGE, GARBAGE_BY_AGE, GarbageEntry, GarbageOrigin},
     header::ClusterHeader,
-    inode::{FileContent, HistoryScope, Inode, InodeKind, Inodes, S_ISGID},
-    node::{Nodes, RegistrationRequest},
+    inode::{FileContent, HistoryScope, INODES, Inode, InodeKind, S_ISGID},
+    node::{NODES, RegistrationRequest},
     security::{
-        AUTHORITIES_MAX, CAPABILITY_KEYS_MAX, CredentialTable, Keys, RevokedCredentials, Tokens,
+        AUTHORITIES_MAX, CAPABILITY_KEYS_MAX, CLUSTER_KEYS, CREDENTIALS, REVOKED_CREDENTIALS,
+        TOKENS,
     },
-    snapshot::Snapshots,
-    subvolume::{ConversionQueue, Subvolumes},
-    trash::{Trash, TrashByAge, TrashByPath},
+    snapshot::SNAPSHOTS,
+    subvolume::{CONVERSION_QUEUE, SUBVOLUMES},
+    trash::{TRASH, TRASH_BY_AGE, TRASH_BY_PATH},
 };
 pub use self::{
     chunk::{ChunkRecord, ChunkUsage, LinkState, ReplicaSet},

@@ -9,7 +9,7 @@ use crate::{
     components::{ChunkTotals, PendingDeleteStats},
     core_state::CoreState,
     query::replicas,
-    records::{ChunkGroup, ChunkUsage, ChunksByGroup, ChunksByNode, PendingDeleteTable, chunk},
+    records::{CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkUsage, PENDING_DELETES, chunk},
 };
 
 /// Returns one line for each violation. Reference counts are not compared with the extents.
@@ -30,7 +30,7 @@ fn check_records(state: &CoreState, violations: &mut Vec<String>) {
         let prefix = chunk::prefix_of(id);
         let group = ChunkGroup::of(&chunk);
         *groups.entry((group, chunk.usage())).or_default() += ChunkTotals::one(chunk.length);
-        if !tables.contains::<ChunksByGroup>(&(group, prefix)) {
+        if !tables.contains(CHUNKS_BY_GROUP, &(group, prefix)) {
             violations.push(format!("chunk {id} is not indexed in {group:?}"));
         }
         if !chunk.replicas.is_sorted_by(|a, b| a < b) {
@@ -38,7 +38,7 @@ fn check_records(state: &CoreState, violations: &mut Vec<String>) {
         }
         for node in &chunk.replicas {
             *on_node.entry(*node).or_default() += ChunkTotals::one(chunk.length);
-            if !tables.contains::<ChunksByNode>(&(*node, prefix)) {
+            if !tables.contains(CHUNKS_BY_NODE, &(*node, prefix)) {
                 violations.push(format!("chunk {id}: node {node} is not indexed"));
             }
             if replicas::is_pending_delete(state, *node, id) {
@@ -75,14 +75,14 @@ fn check_records(state: &CoreState, violations: &mut Vec<String>) {
 /// Every index entry has a record.
 fn check_index_entries(state: &CoreState, violations: &mut Vec<String>) {
     let tables = state.tables();
-    for ((node, prefix), ()) in tables.all::<ChunksByNode>() {
+    for ((node, prefix), ()) in tables.all(CHUNKS_BY_NODE) {
         if !chunk::with_prefix(tables, prefix).any(|(_, chunk)| chunk.replicas.contains(&node)) {
             violations.push(format!(
                 "node {node} has no chunk with the prefix {prefix:02x?}"
             ));
         }
     }
-    for ((group, prefix), ()) in tables.all::<ChunksByGroup>() {
+    for ((group, prefix), ()) in tables.all(CHUNKS_BY_GROUP) {
         if !chunk::with_prefix(tables, prefix).any(|(_, chunk)| ChunkGroup::of(&chunk) == group) {
             violations.push(format!(
                 "{group:?} has no chunk with the prefix {prefix:02x?}"
@@ -93,7 +93,7 @@ fn check_index_entries(state: &CoreState, violations: &mut Vec<String>) {
 
 fn check_pending_deletes(state: &CoreState, violations: &mut Vec<String>) {
     let mut counted: BTreeMap<NodeId, PendingDeleteStats> = BTreeMap::new();
-    for ((node, _), length) in state.tables().all::<PendingDeleteTable>() {
+    for ((node, _), length) in state.tables().all(PENDING_DELETES) {
         let stats = counted.entry(node).or_default();
         stats.replicas += 1;
         stats.bytes += u64::from(length);

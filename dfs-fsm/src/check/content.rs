@@ -13,7 +13,7 @@ use crate::{
     kv::Direction,
     query::extent,
     records::{
-        Extents, FileExtent, Garbage, Inode, LinkState, Trash, TrashByAge, TrashByPath,
+        EXTENTS, FileExtent, GARBAGE, Inode, LinkState, TRASH, TRASH_BY_AGE, TRASH_BY_PATH,
         TrashCursor, chunk, garbage,
     },
 };
@@ -27,7 +27,7 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
 
 fn check_extents(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     let mut extents: BTreeMap<InodeId, Vec<FileExtent>> = BTreeMap::new();
-    for ((ino, offset), data) in state.tables().all::<Extents>() {
+    for ((ino, offset), data) in state.tables().all(EXTENTS) {
         extents.entry(ino).or_default().push(data.at(offset));
     }
     for (ino, inode) in &tree.inodes {
@@ -140,8 +140,8 @@ fn check_unlinked_inodes(state: &CoreState, tree: &CurrentTree, violations: &mut
             });
         }
     }
-    let trash: Vec<_> = state.tables().all::<Trash>().map(|(id, _)| id).collect();
-    let garbage: Vec<_> = state.tables().all::<Garbage>().collect();
+    let trash: Vec<_> = state.tables().all(TRASH).map(|(id, _)| id).collect();
+    let garbage: Vec<_> = state.tables().all(GARBAGE).collect();
     let totals = state.trash();
     violations.require_eq(
         format_args!("numbers of trash entries, garbage and removed trees"),
@@ -169,13 +169,13 @@ fn check_trash_indexes(state: &CoreState, tree: &CurrentTree, violations: &mut V
     let tables = state.tables();
     let mut by_age = BTreeSet::new();
     let mut by_path = BTreeSet::new();
-    for (id, entry) in tables.all::<Trash>() {
+    for (id, entry) in tables.all(TRASH) {
         let inode = tree.inodes.get(&id);
         by_age.extend(inode.map(|inode| (inode.subvolume, entry.at_ns, id)));
         by_path.insert(TrashCursor::of(id, &entry));
     }
-    let recorded = tables.all::<TrashByAge>().map(|(key, ())| key).collect();
+    let recorded = tables.all(TRASH_BY_AGE).map(|(key, ())| key).collect();
     violations.require_eq(format_args!("trash by age"), recorded, by_age);
-    let recorded = tables.all::<TrashByPath>().map(|(key, ())| key).collect();
+    let recorded = tables.all(TRASH_BY_PATH).map(|(key, ())| key).collect();
     violations.require_eq(format_args!("trash by path"), recorded, by_path);
 }

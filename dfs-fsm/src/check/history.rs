@@ -10,9 +10,9 @@ use dfs_common::{SnapshotId, SubvolumeId};
 use super::{tree::CurrentTree, violations::Violations};
 use crate::{
     core_state::CoreState,
-    kv::{Direction, TableId, TableSchema, encode_key},
+    kv::{Direction, Key, TableId, TableSchema, TableValue, encode_key},
     query::history,
-    records::{ChangeEvent, ChangeIndex, ChangeKey, Dentries, Extents, Inodes, Links},
+    records::{CHANGE_INDEX, ChangeEvent, ChangeKey, DENTRIES, EXTENTS, INODES, LINKS},
 };
 
 /// The epoch in which each version in the history was written, by its table, its encoded key and the
@@ -21,10 +21,10 @@ type RetiredVersions = BTreeMap<(TableId, Vec<u8>, SnapshotId), SnapshotId>;
 
 pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     let mut retired = RetiredVersions::new();
-    read_versions::<Inodes>(state, &mut retired, violations);
-    read_versions::<Dentries>(state, &mut retired, violations);
-    read_versions::<Links>(state, &mut retired, violations);
-    read_versions::<Extents>(state, &mut retired, violations);
+    read_versions(state, INODES, &mut retired, violations);
+    read_versions(state, DENTRIES, &mut retired, violations);
+    read_versions(state, LINKS, &mut retired, violations);
+    read_versions(state, EXTENTS, &mut retired, violations);
     let everything = (Bound::Unbounded, Bound::Unbounded);
     let records = state
         .tables()
@@ -35,7 +35,7 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
         retired.len(),
     );
 
-    let index = state.tables().all::<ChangeIndex>();
+    let index = state.tables().all(CHANGE_INDEX);
     let index: BTreeMap<_, _> = index
         .map(|(change, since)| (change, SnapshotId(since)))
         .collect();
@@ -44,25 +44,26 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
 }
 
 /// Reads the history of a table. The epochs of the versions of a key are disjoint and not empty.
-fn read_versions<T: TableSchema>(
+fn read_versions<K: Key, V: TableValue>(
     state: &CoreState,
+    table: TableSchema<K, V>,
     retired: &mut RetiredVersions,
     violations: &mut Violations,
 ) {
     let mut previous: Option<(Vec<u8>, SnapshotId)> = None;
-    for old in history::all::<T>(state.tables()) {
+    for old in history::all(state.tables(), table) {
         let key = encode_key(&old.key).to_vec();
         let Range { start, end } = old.epochs;
-        let current = history::written_in::<T>(state.tables(), &old.key);
+        let current = history::written_in(state.tables(), table, &old.key);
         let is_valid = start < end
             && end <= current.unwrap_or(state.subvolumes().epoch())
             && previous.is_none_or(|(other, until)| other != key || until <= start);
         violations.require(is_valid, || {
-            let table = T::ID.name();
+            let table = table.id().name();
             format!("{table} {key:02x?}: the epochs {start}..{end} are empty or overlap others")
         });
         previous = Some((key.clone(), end));
-        retired.insert((T::ID, key, end), start);
+        retired.insert((table.id(), key, end), start);
     }
 }
 
@@ -105,19 +106,19 @@ fn check_additions(
     let mut expected = BTreeMap::new();
     let mut note_version = |subvolume, since, key: &[u8]| {
         if has_snapshot_in(state, subvolume, SnapshotId(0)..since) {
-            let change = ChangeKey::new(subvolume, since, ChangeEvent::Added, Dentries::ID, key);
+            let change = ChangeKey::new(subvolume, since, ChangeEvent::Added, DENTRIES.id(), key);
             expected.insert(change, since);
         }
     };
     for (change, since) in index {
-        if change.event == ChangeEvent::Retired && change.table == Dentries::ID {
+        if change.event == ChangeEvent::Retired && change.table == DENTRIES.id() {
             note_version(change.subvolume, *since, &change.key);
         }
     }
     for (entry, _) in &tree.dentries {
         if state.subvolumes().has_any_snapshot()
             && let Some(dir) = tree.inodes.get(&entry.parent)
-            && let Some(since) = history::written_in::<Dentries>(state.tables(), entry)
+            && let Some(since) = history::written_in(state.tables(), DENTRIES, entry)
         {
             note_version(dir.subvolume, since, &encode_key(entry));
         }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     core_state::CoreState,
-    records::{DentryKey, Inode, InodeKind, Links},
+    records::{DentryKey, Inode, InodeKind, LINKS},
 };
 
 pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
@@ -46,7 +46,7 @@ fn check_names(state: &CoreState, tree: &CurrentTree, violations: &mut Violation
         entries.entry(*ino).or_default().push(entry.clone());
     }
     let mut links: BTreeMap<InodeId, Vec<DentryKey>> = BTreeMap::new();
-    for ((ino, entry), ()) in state.tables().all::<Links>() {
+    for ((ino, entry), ()) in state.tables().all(LINKS) {
         links.entry(ino).or_default().push(entry);
     }
     for (ino, inode) in &tree.inodes {

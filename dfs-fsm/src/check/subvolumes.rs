@@ -15,7 +15,7 @@ use super::{
 use crate::{
     core_state::CoreState,
     query::{dentry, extent, inode, subvolume::assigned},
-    records::{ConversionQueue, DentryKey, Inode, InodeKind, SnapshotRecord, Subvolume},
+    records::{CONVERSION_QUEUE, DentryKey, Inode, InodeKind, SnapshotRecord, Subvolume},
 };
 
 pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
@@ -101,7 +101,7 @@ fn check_root(
 /// An entry of a subvolume's directory refers to an inode of that subvolume, unless the conversion
 /// has yet to visit the entry. Only hard links can give an inode of a subvolume a name outside of it.
 fn check_assignment(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
-    let queue: BTreeMap<_, _> = state.tables().all::<ConversionQueue>().collect();
+    let queue: BTreeMap<_, _> = state.tables().all(CONVERSION_QUEUE).collect();
     for (id, dir) in queue.keys() {
         // A directory that is deleted stays in the queue until the conversion reaches it.
         let is_valid = state

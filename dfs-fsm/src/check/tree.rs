@@ -7,7 +7,7 @@ use dfs_common::InodeId;
 use crate::{
     core_state::CoreState,
     query::inode,
-    records::{Dentries, DentryKey, Inode},
+    records::{DENTRIES, DentryKey, Inode},
 };
 
 /// The current inodes and directory entries, including those of the trash and garbage.
@@ -18,7 +18,7 @@ pub(super) struct CurrentTree {
 
 impl CurrentTree {
     pub(super) fn read(state: &CoreState) -> Self {
-        let dentries = state.tables().all::<Dentries>();
+        let dentries = state.tables().all(DENTRIES);
         Self {
             inodes: inode::after(state, None).collect(),
             dentries: dentries.map(|(key, ino)| (key, InodeId(ino))).collect(),

@@ -152,11 +152,11 @@ struct UsageTotals {
 impl ChunkSummary {
     pub(crate) fn load(tables: &Tables) -> Self {
         let mut summary = Self {
-            header: tables.get::<ChunkHeader>(&()).unwrap_or_default(),
-            nodes: tables.load_map::<ChunkNodeTotals>(),
+            header: tables.get(CHUNK_HEADER, &()).unwrap_or_default(),
+            nodes: tables.load_map(CHUNK_NODE_TOTALS),
             ..Self::default()
         };
-        for (key, totals) in tables.all::<ChunkGroupTotals>() {
+        for (key, totals) in tables.all(CHUNK_GROUP_TOTALS) {
             summary.add_to_group(key, totals);
         }
         let nodes = summary.nodes.values();
@@ -168,10 +168,10 @@ impl ChunkSummary {
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
         // The versions never return to 0, so equal states have equal records.
         if self.header != saved.header {
-            tables.put::<ChunkHeader>(&(), &self.header);
+            tables.put(CHUNK_HEADER, &(), &self.header);
         }
-        tables.save_map::<ChunkNodeTotals>(&saved.nodes, &self.nodes);
-        tables.save_map::<ChunkGroupTotals>(&saved.groups, &self.groups);
+        tables.save_map(CHUNK_NODE_TOTALS, &saved.nodes, &self.nodes);
+        tables.save_map(CHUNK_GROUP_TOTALS, &saved.groups, &self.groups);
     }
 
     /// The counters of chunks and replicas. The others are 0.
@@ -338,13 +338,7 @@ pub(crate) fn holders_only_of<'a>(
     holders.filter(move |node| other.is_none_or(|other| !other.replicas.contains(node)))
 }
 
-struct ChunkHeader;
-
-impl TableSchema for ChunkHeader {
-    const ID: TableId = TableId::ChunkHeader;
-    type Key = ();
-    type Value = SummaryHeader;
-}
+const CHUNK_HEADER: TableSchema<(), SummaryHeader> = TableSchema::new(TableId::ChunkHeader);
 
 #[derive(Message)]
 struct StoredSummaryHeader {
@@ -389,13 +383,8 @@ impl TableValue for SummaryHeader {
     }
 }
 
-struct ChunkNodeTotals;
-
-impl TableSchema for ChunkNodeTotals {
-    const ID: TableId = TableId::ChunkNodeTotals;
-    type Key = NodeId;
-    type Value = NodeSummary;
-}
+const CHUNK_NODE_TOTALS: TableSchema<NodeId, NodeSummary> =
+    TableSchema::new(TableId::ChunkNodeTotals);
 
 #[derive(Message)]
 struct StoredNodeSummary {
@@ -439,13 +428,8 @@ impl TableValue for NodeSummary {
     }
 }
 
-struct ChunkGroupTotals;
-
-impl TableSchema for ChunkGroupTotals {
-    const ID: TableId = TableId::ChunkGroupTotals;
-    type Key = (ChunkGroup, ChunkUsage);
-    type Value = ChunkTotals;
-}
+const CHUNK_GROUP_TOTALS: TableSchema<(ChunkGroup, ChunkUsage), ChunkTotals> =
+    TableSchema::new(TableId::ChunkGroupTotals);
 
 impl Key for ChunkUsage {
     fn encode(&self, out: &mut KeyBuffer) {

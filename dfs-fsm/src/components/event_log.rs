@@ -12,13 +12,7 @@ use crate::{
 };
 
 /// The events by sequence number.
-struct Events;
-
-impl TableSchema for Events {
-    const ID: TableId = TableId::Events;
-    type Key = u64;
-    type Value = Arc<Event>;
-}
+const EVENTS: TableSchema<u64, Arc<Event>> = TableSchema::new(TableId::Events);
 
 /// The newest events. Texts are clipped, so the newest event always fits and is never dropped.
 #[derive(Clone, Debug, Default)]
@@ -30,13 +24,13 @@ pub(crate) struct EventLog {
 
 impl EventLog {
     pub(crate) fn load(tables: &Tables) -> Self {
-        let events = tables.load_map::<Events>();
+        let events = tables.load_map(EVENTS);
         let bytes = events.values().map(|event| encoded_bytes(event)).sum();
         Self { events, bytes }
     }
 
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
-        tables.save_map::<Events>(&saved.events, &self.events);
+        tables.save_map(EVENTS, &saved.events, &self.events);
     }
 
     /// Returns the events after the sequence number `after`, oldest first.

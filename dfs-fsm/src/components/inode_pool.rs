@@ -19,13 +19,8 @@ const NS_PER_NUMBER: i64 = 10_000;
 /// How far a credential may be ahead of that rate: six million numbers.
 const BURST_NS: i64 = 60_000_000_000;
 
-pub(super) struct InodePools;
-
-impl TableSchema for InodePools {
-    const ID: TableId = TableId::InodePools;
-    type Key = CredentialId;
-    type Value = InodePool;
-}
+pub(super) const INODE_POOLS: TableSchema<CredentialId, InodePool> =
+    TableSchema::new(TableId::InodePools);
 
 /// The inode numbers that belong to one restricted credential.
 #[derive(Clone, PartialEq, Message)]

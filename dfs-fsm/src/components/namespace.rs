@@ -4,7 +4,7 @@ use dfs_common::{CredentialId, InodeId, MetaGroupId};
 use imbl::OrdMap;
 use prost::Message;
 
-use super::inode_pool::{InodePool, InodePools};
+use super::inode_pool::{INODE_POOLS, InodePool};
 use crate::{
     error::ApplyError,
     kv::{TableId, TableSchema, Tables, protobuf_record},
@@ -29,13 +29,8 @@ struct StoredNamespaceTotals {
 }
 protobuf_record!(StoredNamespaceTotals);
 
-struct NamespaceTotals;
-
-impl TableSchema for NamespaceTotals {
-    const ID: TableId = TableId::NamespaceTotals;
-    type Key = ();
-    type Value = StoredNamespaceTotals;
-}
+const NAMESPACE_TOTALS: TableSchema<(), StoredNamespaceTotals> =
+    TableSchema::new(TableId::NamespaceTotals);
 
 impl NamespaceState {
     pub(crate) fn load(tables: &Tables) -> Self {
@@ -44,14 +39,14 @@ impl NamespaceState {
             inodes: 0,
         };
         Self {
-            totals: tables.get::<NamespaceTotals>(&()).unwrap_or(initial),
-            pools: tables.load_map::<InodePools>(),
+            totals: tables.get(NAMESPACE_TOTALS, &()).unwrap_or(initial),
+            pools: tables.load_map(INODE_POOLS),
         }
     }
 
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
-        tables.put::<NamespaceTotals>(&(), &self.totals);
-        tables.save_map::<InodePools>(&saved.pools, &self.pools);
+        tables.put(NAMESPACE_TOTALS, &(), &self.totals);
+        tables.save_map(INODE_POOLS, &saved.pools, &self.pools);
     }
 
     /// The number of inodes, including the trash and garbage.

@@ -11,7 +11,7 @@ use imbl::OrdMap;
 use crate::{
     error::ApplyError,
     kv::Tables,
-    records::{AdminState, Nodes, RegistrationRequest, ReplicaClass, StorageNode},
+    records::{AdminState, NODES, RegistrationRequest, ReplicaClass, StorageNode},
 };
 
 /// All storage nodes that have ever registered. Records are never deleted.
@@ -23,12 +23,12 @@ pub(crate) struct NodeTable {
 impl NodeTable {
     pub(crate) fn load(tables: &Tables) -> Self {
         Self {
-            nodes: tables.load_map::<Nodes>(),
+            nodes: tables.load_map(NODES),
         }
     }
 
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
-        tables.save_map::<Nodes>(&saved.nodes, &self.nodes);
+        tables.save_map(NODES, &saved.nodes, &self.nodes);
     }
 
     pub(crate) fn get(&self, id: NodeId) -> Option<&StorageNode> {

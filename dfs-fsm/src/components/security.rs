@@ -23,8 +23,8 @@ use crate::{
     error::SecurityError,
     kv::Tables,
     records::{
-        AUTHORITIES_MAX, CAPABILITY_KEYS_MAX, ClusterKeys, CredentialRecord, CredentialTable, Keys,
-        RevokedCredentials, Sha256Digest, TokenRecord, Tokens,
+        AUTHORITIES_MAX, CAPABILITY_KEYS_MAX, CLUSTER_KEYS, CREDENTIALS, ClusterKeys,
+        CredentialRecord, REVOKED_CREDENTIALS, Sha256Digest, TOKENS, TokenRecord,
     },
 };
 
@@ -264,10 +264,10 @@ impl SecurityState {
 
     pub(crate) fn load(tables: &Tables) -> Self {
         let mut state = Self {
-            keys: tables.get::<Keys>(&()).unwrap_or_default(),
-            tokens: tables.load_map::<Tokens>(),
-            credentials: tables.load_map::<CredentialTable>(),
-            revoked: tables.load_map::<RevokedCredentials>(),
+            keys: tables.get(CLUSTER_KEYS, &()).unwrap_or_default(),
+            tokens: tables.load_map(TOKENS),
+            credentials: tables.load_map(CREDENTIALS),
+            revoked: tables.load_map(REVOKED_CREDENTIALS),
             bundle_version: 0,
         };
         state.update_bundle_version();
@@ -276,11 +276,11 @@ impl SecurityState {
 
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
         if self.keys != saved.keys {
-            tables.put::<Keys>(&(), &self.keys);
+            tables.put(CLUSTER_KEYS, &(), &self.keys);
         }
-        tables.save_map::<Tokens>(&saved.tokens, &self.tokens);
-        tables.save_map::<CredentialTable>(&saved.credentials, &self.credentials);
-        tables.save_map::<RevokedCredentials>(&saved.revoked, &self.revoked);
+        tables.save_map(TOKENS, &saved.tokens, &self.tokens);
+        tables.save_map(CREDENTIALS, &saved.credentials, &self.credentials);
+        tables.save_map(REVOKED_CREDENTIALS, &saved.revoked, &self.revoked);
     }
 
     /// Returns the violated invariants.

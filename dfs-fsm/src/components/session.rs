@@ -93,22 +93,11 @@ impl SessionRecord {
 }
 
 /// The sessions, without their outcomes.
-struct Sessions;
-
-impl TableSchema for Sessions {
-    const ID: TableId = TableId::Sessions;
-    type Key = SessionId;
-    type Value = SessionRecord;
-}
+const SESSIONS: TableSchema<SessionId, SessionRecord> = TableSchema::new(TableId::Sessions);
 
 /// The outcomes of mutations by session and sequence number.
-struct Outcomes;
-
-impl TableSchema for Outcomes {
-    const ID: TableId = TableId::Outcomes;
-    type Key = (SessionId, u64);
-    type Value = Arc<ApplyResult>;
-}
+const OUTCOMES: TableSchema<(SessionId, u64), Arc<ApplyResult>> =
+    TableSchema::new(TableId::Outcomes);
 
 /// The open sessions.
 #[derive(Clone, Debug, Default)]
@@ -121,12 +110,12 @@ pub(crate) struct SessionRegistry {
 impl SessionRegistry {
     pub(crate) fn load(tables: &Tables) -> Self {
         let mut table = Self::default();
-        for (_, session) in tables.all::<Sessions>() {
+        for (_, session) in tables.all(SESSIONS) {
             table.insert(session);
         }
-        for ((id, seq), outcome) in tables.all::<Outcomes>() {
+        for ((id, seq), outcome) in tables.all(OUTCOMES) {
             let Some(session) = table.get_mut(id) else {
-                tables.invalid(Outcomes::ID, "an outcome has no session");
+                tables.invalid(OUTCOMES.id(), "an outcome has no session");
             };
             session.outcomes.insert(seq, outcome);
         }
@@ -140,7 +129,7 @@ impl SessionRegistry {
         let none = OrdMap::new();
         for (id, ended) in &saved.sessions {
             if !self.sessions.contains_key(id) {
-                tables.delete::<Sessions>(id);
+                tables.delete(SESSIONS, id);
                 save_outcomes(*id, &ended.outcomes, &none, tables);
             }
         }
@@ -149,7 +138,7 @@ impl SessionRegistry {
             if previous.is_some_and(|previous| Arc::ptr_eq(previous, session)) {
                 continue;
             }
-            tables.put::<Sessions>(id, session);
+            tables.put(SESSIONS, id, session);
             let saved_outcomes = previous.map_or(&none, |previous| &previous.outcomes);
             save_outcomes(*id, saved_outcomes, &session.outcomes, tables);
         }
@@ -298,10 +287,10 @@ fn save_outcomes(
     tables: &mut Tables,
 ) {
     for seq in saved.keys().filter(|seq| !current.contains_key(*seq)) {
-        tables.delete::<Outcomes>(&(id, *seq));
+        tables.delete(OUTCOMES, &(id, *seq));
     }
     for (seq, outcome) in current.iter().filter(|(seq, _)| !saved.contains_key(*seq)) {
-        tables.put::<Outcomes>(&(id, *seq), outcome);
+        tables.put(OUTCOMES, &(id, *seq), outcome);
     }
 }
 

@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::{
     kv::{TableId, TableSchema, Tables, protobuf_record},
-    records::{ReclaimQueue, ReclaimTask, SnapshotRecord, Snapshots, Subvolume, Subvolumes},
+    records::{RECLAIM_QUEUE, ReclaimTask, SNAPSHOTS, SUBVOLUMES, SnapshotRecord, Subvolume},
 };
 
 /// All subvolumes, snapshots and pending reclaims. It checks no rules; the operations do.
@@ -43,20 +43,15 @@ struct StoredSubvolumeHeader {
 }
 protobuf_record!(StoredSubvolumeHeader);
 
-struct SubvolumeHeader;
-
-impl TableSchema for SubvolumeHeader {
-    const ID: TableId = TableId::SubvolumeHeader;
-    type Key = ();
-    type Value = StoredSubvolumeHeader;
-}
+const SUBVOLUME_HEADER: TableSchema<(), StoredSubvolumeHeader> =
+    TableSchema::new(TableId::SubvolumeHeader);
 
 impl SubvolumeTable {
     pub(crate) fn load(tables: &Tables) -> Self {
-        let subvolumes = tables.load_map::<Subvolumes>();
-        let snapshots = tables.load_map::<Snapshots>();
+        let subvolumes = tables.load_map(SUBVOLUMES);
+        let snapshots = tables.load_map(SNAPSHOTS);
         Self {
-            header: tables.get::<SubvolumeHeader>(&()).unwrap_or_default(),
+            header: tables.get(SUBVOLUME_HEADER, &()).unwrap_or_default(),
             converting: subvolumes
                 .values()
                 .filter(|subvolume| subvolume.is_converting())
@@ -68,15 +63,15 @@ impl SubvolumeTable {
                 .map(|snapshot| (snapshot.id.slot(), Arc::clone(snapshot)))
                 .collect(),
             snapshots,
-            reclaims: tables.load_map::<ReclaimQueue>(),
+            reclaims: tables.load_map(RECLAIM_QUEUE),
         }
     }
 
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
-        tables.put::<SubvolumeHeader>(&(), &self.header);
-        tables.save_map::<Subvolumes>(&saved.subvolumes, &self.subvolumes);
-        tables.save_map::<Snapshots>(&saved.snapshots, &self.snapshots);
-        tables.save_map::<ReclaimQueue>(&saved.reclaims, &self.reclaims);
+        tables.put(SUBVOLUME_HEADER, &(), &self.header);
+        tables.save_map(SUBVOLUMES, &saved.subvolumes, &self.subvolumes);
+        tables.save_map(SNAPSHOTS, &saved.snapshots, &self.snapshots);
+        tables.save_map(RECLAIM_QUEUE, &saved.reclaims, &self.reclaims);
     }
 
     /// Skips ids and generations that may be in use although this state has not assigned them.

@@ -35,21 +35,16 @@ struct StoredTrashHeader {
 }
 protobuf_record!(StoredTrashHeader);
 
-struct TrashHeader;
-
-impl TableSchema for TrashHeader {
-    const ID: TableId = TableId::TrashHeader;
-    type Key = ();
-    type Value = Arc<StoredTrashHeader>;
-}
+const TRASH_HEADER: TableSchema<(), Arc<StoredTrashHeader>> =
+    TableSchema::new(TableId::TrashHeader);
 
 impl TrashState {
     pub(crate) fn load(tables: &Tables) -> Self {
-        Self(tables.get::<TrashHeader>(&()).unwrap_or_default())
+        Self(tables.get(TRASH_HEADER, &()).unwrap_or_default())
     }
 
     pub(crate) fn save(&self, tables: &mut Tables) {
-        tables.put::<TrashHeader>(&(), &self.0);
+        tables.put(TRASH_HEADER, &(), &self.0);
     }
 
     pub(crate) fn retention_ns(&self) -> i64 {

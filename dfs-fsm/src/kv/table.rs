@@ -1,6 +1,6 @@
-//! The list of tables, and the traits that give each its types.
+//! The list of tables, and their types.
 
-use super::key::Key;
+use std::marker::PhantomData;
 
 /// Identifies a table. The numbers are part of the stored format.
 #[derive(
@@ -71,12 +71,33 @@ impl TableId {
     }
 }
 
-/// The types of a table.
-pub(crate) trait TableSchema: 'static {
-    const ID: TableId;
-    type Key: Key;
-    type Value: TableValue;
+/// A table with keys of type `K` and values of type `V`.
+pub(crate) struct TableSchema<K, V> {
+    id: TableId,
+    types: PhantomData<fn() -> (K, V)>,
 }
+
+impl<K, V> TableSchema<K, V> {
+    pub(crate) const fn new(id: TableId) -> Self {
+        Self {
+            id,
+            types: PhantomData,
+        }
+    }
+
+    pub(crate) fn id(self) -> TableId {
+        self.id
+    }
+}
+
+// Derived implementations would require `K` and `V` to be `Copy`.
+impl<K, V> Clone for TableSchema<K, V> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<K, V> Copy for TableSchema<K, V> {}
 
 /// A stored value: a protobuf message, so that fields can be added. Field 15 is reserved for the
 /// epoch of versioned records.

@@ -42,79 +42,95 @@ impl Tables {
 
     // Records
 
-    pub(crate) fn get<T: TableSchema>(&self, key: &T::Key) -> Option<T::Value> {
-        let value = self.get_raw(T::ID, &encode_key(key))?;
-        Some(self.decode_value(T::ID, &value))
+    pub(crate) fn get<K: Key, V: TableValue>(
+        &self,
+        table: TableSchema<K, V>,
+        key: &K,
+    ) -> Option<V> {
+        let value = self.get_raw(table.id(), &encode_key(key))?;
+        Some(self.decode_value(table.id(), &value))
     }
 
-    pub(crate) fn contains<T: TableSchema>(&self, key: &T::Key) -> bool {
-        self.get_raw(T::ID, &encode_key(key)).is_some()
+    pub(crate) fn contains<K: Key, V: TableValue>(
+        &self,
+        table: TableSchema<K, V>,
+        key: &K,
+    ) -> bool {
+        self.get_raw(table.id(), &encode_key(key)).is_some()
     }
 
-    pub(crate) fn put<T: TableSchema>(&mut self, key: &T::Key, value: &T::Value) {
-        self.set_raw(T::ID, &encode_key(key), Some(value.encode().into()));
+    pub(crate) fn put<K: Key, V: TableValue>(
+        &mut self,
+        table: TableSchema<K, V>,
+        key: &K,
+        value: &V,
+    ) {
+        self.set_raw(table.id(), &encode_key(key), Some(value.encode().into()));
     }
 
     /// Deletes a record if it exists. It does not read the store.
-    pub(crate) fn delete<T: TableSchema>(&mut self, key: &T::Key) {
-        self.set_raw(T::ID, &encode_key(key), None);
+    pub(crate) fn delete<K: Key, V: TableValue>(&mut self, table: TableSchema<K, V>, key: &K) {
+        self.set_raw(table.id(), &encode_key(key), None);
     }
 
     /// The records whose key starts with `prefix` and is within `start`, in ascending order. The
     /// prefix is the first components of the key, or `()`. The iterator is not affected by later
     /// changes.
-    pub(crate) fn scan<T: TableSchema>(
+    pub(crate) fn scan<K: Key, V: TableValue>(
         &self,
+        table: TableSchema<K, V>,
         prefix: &impl Key,
-        start: Bound<&T::Key>,
-    ) -> TypedScan<T> {
+        start: Bound<&K>,
+    ) -> TypedScan<K, V> {
         let range = prefix_range(&encode_key(prefix), start.map(encode_key));
-        TypedScan::new(self.scan_raw(T::ID, range, Direction::Ascending))
+        let scan = self.scan_raw(table.id(), range, Direction::Ascending);
+        TypedScan { scan, table }
     }
 
     /// All records of a table, in ascending order.
-    pub(crate) fn all<T: TableSchema>(&self) -> TypedScan<T> {
-        self.scan::<T>(&(), Bound::Unbounded)
+    pub(crate) fn all<K: Key, V: TableValue>(&self, table: TableSchema<K, V>) -> TypedScan<K, V> {
+        self.scan(table, &(), Bound::Unbounded)
     }
 
     /// The records between two keys.
-    pub(crate) fn range<T: TableSchema>(
+    pub(crate) fn range<K: Key, V: TableValue>(
         &self,
-        start: Bound<&T::Key>,
-        end: Bound<&T::Key>,
+        table: TableSchema<K, V>,
+        start: Bound<&K>,
+        end: Bound<&K>,
         direction: Direction,
-    ) -> TypedScan<T> {
+    ) -> TypedScan<K, V> {
         let range = (start.map(encode_key), end.map(encode_key));
-        TypedScan::new(self.scan_raw(T::ID, range, direction))
+        let scan = self.scan_raw(table.id(), range, direction);
+        TypedScan { scan, table }
     }
 
     // Tables that are kept in memory
 
     /// Reads a whole table.
-    pub(crate) fn load_map<T>(&self) -> OrdMap<T::Key, T::Value>
-    where
-        T: TableSchema<Key: Ord + Clone, Value: Clone>,
-    {
-        self.all::<T>().collect()
+    pub(crate) fn load_map<K: Key + Ord + Clone, V: TableValue + Clone>(
+        &self,
+        table: TableSchema<K, V>,
+    ) -> OrdMap<K, V> {
+        self.all(table).collect()
     }
 
     /// Writes the differences between `saved`, which the table contains, and `current`.
-    pub(crate) fn save_map<T>(
+    pub(crate) fn save_map<K: Key + Ord, V: TableValue + PartialEq>(
         &mut self,
-        saved: &OrdMap<T::Key, T::Value>,
-        current: &OrdMap<T::Key, T::Value>,
-    ) where
-        T: TableSchema<Key: Ord, Value: PartialEq>,
-    {
+        table: TableSchema<K, V>,
+        saved: &OrdMap<K, V>,
+        current: &OrdMap<K, V>,
+    ) {
         if saved.ptr_eq(current) {
             return;
         }
         for key in saved.keys().filter(|key| !current.contains_key(*key)) {
-            self.delete::<T>(key);
+            self.delete(table, key);
         }
         for (key, value) in current {
             if saved.get(key) != Some(value) {
-                self.put::<T>(key, value);
+                self.put(table, key, value);
             }
         }
     }
@@ -244,29 +260,20 @@ pub(crate) fn prefix_range(
 }
 
 /// An iterator over the decoded records of a range.
-pub(crate) struct TypedScan<T> {
+pub(crate) struct TypedScan<K, V> {
     scan: RawScan,
-    table: std::marker::PhantomData<fn() -> T>,
+    table: TableSchema<K, V>,
 }
 
-impl<T> TypedScan<T> {
-    fn new(scan: RawScan) -> Self {
-        Self {
-            scan,
-            table: std::marker::PhantomData,
-        }
-    }
-}
-
-impl<T: TableSchema> Iterator for TypedScan<T> {
-    type Item = (T::Key, T::Value);
+impl<K: Key, V: TableValue> Iterator for TypedScan<K, V> {
+    type Item = (K, V);
 
     fn next(&mut self) -> Option<Self::Item> {
         let (key, value) = self.scan.next()?;
         let tables = &self.scan.tables;
         Some((
-            tables.decode_key(T::ID, &key),
-            tables.decode_value(T::ID, &value),
+            tables.decode_key(self.table.id(), &key),
+            tables.decode_value(self.table.id(), &value),
         ))
     }
 }
@@ -418,13 +425,7 @@ mod tests {
     use super::*;
     use crate::kv::catch_fault;
 
-    struct Sample;
-
-    impl TableSchema for Sample {
-        const ID: TableId = TableId::Dentries;
-        type Key = (u8, u8);
-        type Value = u32;
-    }
+    const SAMPLE: TableSchema<(u8, u8), u32> = TableSchema::new(TableId::Dentries);
 
     #[derive(Clone, Debug)]
     enum Step {
@@ -463,11 +464,11 @@ mod tests {
             for step in steps {
                 match step {
                     Step::Put(key, value) => {
-                        tables.put::<Sample>(&key, &value);
+                        tables.put(SAMPLE, &key, &value);
                         model.insert(key, value);
                     }
                     Step::Delete(key) => {
-                        tables.delete::<Sample>(&key);
+                        tables.delete(SAMPLE, &key);
                         model.remove(&key);
                     }
                     Step::Freeze => frozen = tables.freeze(),
@@ -478,14 +479,14 @@ mod tests {
                 }
             }
             let records: Vec<_> = model.clone().into_iter().collect();
-            prop_assert_eq!(tables.get::<Sample>(&start), model.get(&start).copied());
-            prop_assert_eq!(&tables.all::<Sample>().collect::<Vec<_>>(), &records);
+            prop_assert_eq!(tables.get(SAMPLE, &start), model.get(&start).copied());
+            prop_assert_eq!(&tables.all(SAMPLE, ).collect::<Vec<_>>(), &records);
 
             let in_prefix = records.iter().filter(|(key, _)| key.0 == end.0 && *key > start);
-            prop_assert!(tables.scan::<Sample>(&end.0, Bound::Excluded(&start)).eq(in_prefix.copied()));
+            prop_assert!(tables.scan(SAMPLE, &end.0, Bound::Excluded(&start)).eq(in_prefix.copied()));
 
             let between = records.iter().filter(|(key, _)| (start..end).contains(key));
-            let scan = tables.range::<Sample>(
+            let scan = tables.range(SAMPLE,
                 Bound::Included(&start),
                 Bound::Excluded(&end),
                 Direction::Descending,
@@ -497,9 +498,9 @@ mod tests {
     #[test]
     fn undecodable_record_raises_a_fault() {
         let mut store = MemoryStore::default();
-        store.insert(Sample::ID, &[1, 2], &[0xff]);
+        store.insert(SAMPLE.id(), &[1, 2], &[0xff]);
         let tables = Tables::new(Arc::new(store));
-        let fault = catch_fault(|| tables.get::<Sample>(&(1, 2))).unwrap_err();
+        let fault = catch_fault(|| tables.get(SAMPLE, &(1, 2))).unwrap_err();
         assert_eq!(
             fault.to_string(),
             "cannot read the metadata store: table dentries: a record cannot be decoded"

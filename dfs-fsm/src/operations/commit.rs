@@ -26,7 +26,7 @@ use crate::{
         history, inode, namespace, path, replicas, replication, subvolume,
     },
     records::{
-        DentryKey, FileContent, FileExtent, GarbageOrigin, Inode, InodeKind, Inodes, LinkState,
+        DentryKey, FileContent, FileExtent, GarbageOrigin, INODES, Inode, InodeKind, LinkState,
         TrashReason,
         time::{observed_ctime, seconds},
     },
@@ -241,7 +241,7 @@ fn prepare_new_file<'a>(
     new: &'a NewInode,
 ) -> Result<(InodeUpdate, CommitTarget<'a>), ApplyError> {
     // A snapshot may still contain a deleted inode with this number.
-    if !state.namespace().is_allocated(ino) || history::has_old_version::<Inodes>(state, &ino) {
+    if !state.namespace().is_allocated(ino) || history::has_old_version(state, INODES, &ino) {
         return Err(ApplyError::InodeNotLeased { ino });
     }
     let parent = match new.link {

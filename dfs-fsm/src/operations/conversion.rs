@@ -12,7 +12,7 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     query::{dentry, path, subvolume},
-    records::{ConversionQueue, Inode},
+    records::{CONVERSION_QUEUE, Inode},
     update::{adoption, inode_update::InodeUpdate},
 };
 
@@ -54,9 +54,9 @@ pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionProgr
             budget = budget.saturating_sub(extents.max(1) as usize);
             adoption::adopt(state, &mut inode, id);
             inode.store(state);
-            state.tables_mut().put::<ConversionQueue>(&(id, dir), &name);
+            state.tables_mut().put(CONVERSION_QUEUE, &(id, dir), &name);
         }
-        state.tables_mut().delete::<ConversionQueue>(&(id, dir));
+        state.tables_mut().delete(CONVERSION_QUEUE, &(id, dir));
         if budget == 0 {
             return ConversionProgress::Advanced;
         }
@@ -77,7 +77,7 @@ fn conflict(state: &CoreState, dir: InodeId, name: &[u8], inode: &Inode) -> Appl
 /// Empties the queue of a subvolume that is being removed.
 pub(super) fn cancel(state: &mut CoreState, id: SubvolumeId) {
     for (key, _) in queue(state, id) {
-        state.tables_mut().delete::<ConversionQueue>(&key);
+        state.tables_mut().delete(CONVERSION_QUEUE, &key);
     }
 }
 
@@ -85,7 +85,5 @@ fn queue(
     state: &CoreState,
     id: SubvolumeId,
 ) -> impl Iterator<Item = ((SubvolumeId, InodeId), Vec<u8>)> + use<> {
-    state
-        .tables()
-        .scan::<ConversionQueue>(&id, Bound::Unbounded)
+    state.tables().scan(CONVERSION_QUEUE, &id, Bound::Unbounded)
 }

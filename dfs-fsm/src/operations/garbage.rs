@@ -6,7 +6,7 @@ use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
     query::{dentry, path},
-    records::{DentryKey, Garbage, GarbageByAge, GarbageOrigin, LinkState, garbage},
+    records::{DentryKey, GARBAGE, GARBAGE_BY_AGE, GarbageOrigin, LinkState, garbage},
     update::{
         editor::ContentEditor,
         inode_update::InodeUpdate,
@@ -39,10 +39,10 @@ pub(crate) fn release(state: &mut CoreState, now_ns: i64, inodes: &[InodeId]) ->
             // Removing subdirectories has changed the stored inode.
             inode = InodeUpdate::load(state, ino)?;
         }
-        state.tables_mut().delete::<Garbage>(&ino);
+        state.tables_mut().delete(GARBAGE, &ino);
         state
             .tables_mut()
-            .delete::<GarbageByAge>(&(entry.unlinked_ns, ino));
+            .delete(GARBAGE_BY_AGE, &(entry.unlinked_ns, ino));
         state.trash_mut().count_garbage(&inode, -1);
         inode.delete(state);
     }

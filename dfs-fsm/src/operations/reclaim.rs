@@ -13,7 +13,7 @@ use crate::{
     error::ApplyError,
     kv::TableId,
     query::history,
-    records::{ChangeEvent, ChangeIndex, ChangeKey, Extents, FileExtent, LinkState, change_index},
+    records::{CHANGE_INDEX, ChangeEvent, ChangeKey, EXTENTS, FileExtent, LinkState, change_index},
     update::{
         refcount::{self, RefcountChanges},
         versioned,
@@ -70,7 +70,7 @@ fn drop_if_unneeded(
         references.remove(extent, LinkState::Snapshot);
     }
     let tables = state.tables_mut();
-    tables.delete::<ChangeIndex>(change);
+    tables.delete(CHANGE_INDEX, change);
     if change.event == ChangeEvent::Retired {
         versioned::forget(tables, change);
         change_index::forget_addition(tables, subvolume, written_in, change.table, &change.key);
@@ -79,7 +79,7 @@ fn drop_if_unneeded(
 
 fn retired_extent(state: &CoreState, change: &ChangeKey) -> Option<FileExtent> {
     (change.event == ChangeEvent::Retired && change.table == TableId::Extents).then(|| {
-        let ((_, offset), data) = history::retired::<Extents>(state.tables(), change);
+        let ((_, offset), data) = history::retired(state.tables(), EXTENTS, change);
         data.at(offset)
     })
 }

@@ -8,17 +8,17 @@ use crate::{
     error::ApplyError,
     query::{inode, namespace, path, subvolume},
     records::{
-        DentryKey, EventKind, GarbageEntry, Inode, InodeKind, LinkState, Trash, TrashByAge,
-        TrashByPath, TrashCursor, TrashEntry, time::seconds, trash,
+        DentryKey, EventKind, GarbageEntry, Inode, InodeKind, LinkState, TRASH, TRASH_BY_AGE,
+        TRASH_BY_PATH, TrashCursor, TrashEntry, time::seconds, trash,
     },
     update::{adoption, inode_update::InodeUpdate, link, refcount::move_references, retirement},
 };
 
 fn remove(state: &mut CoreState, id: InodeId, inode: &Inode, entry: &TrashEntry) {
     let tables = state.tables_mut();
-    tables.delete::<Trash>(&id);
-    tables.delete::<TrashByAge>(&(inode.subvolume, entry.at_ns, id));
-    tables.delete::<TrashByPath>(&TrashCursor::of(id, entry));
+    tables.delete(TRASH, &id);
+    tables.delete(TRASH_BY_AGE, &(inode.subvolume, entry.at_ns, id));
+    tables.delete(TRASH_BY_PATH, &TrashCursor::of(id, entry));
     state.trash_mut().count_trash(inode, -1);
 }
 

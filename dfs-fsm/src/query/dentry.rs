@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     core_state::CoreState,
-    records::{Dentries, DentryKey, Inode, Links},
+    records::{DENTRIES, DentryKey, Inode, LINKS},
 };
 
 /// Returns the inode of an entry, which may be `.snapshot` or below it.
@@ -23,7 +23,7 @@ pub(crate) fn get(state: &CoreState, parent: InodeId, name: &[u8]) -> Option<Ino
         }
         InodeView::Live => {
             let key = DentryKey::new(parent, name);
-            state.tables().get::<Dentries>(&key).map(InodeId)
+            state.tables().get(DENTRIES, &key).map(InodeId)
         }
         InodeView::SnapshotDirectory(subvolume) => {
             let snapshot = state.subvolumes().snapshot_named(subvolume.id, name)?;
@@ -32,7 +32,7 @@ pub(crate) fn get(state: &CoreState, parent: InodeId, name: &[u8]) -> Option<Ino
         InodeView::Snapshot { snapshot, original } => {
             inode::get(state, parent)?;
             let key = DentryKey::new(original, name);
-            let ino = history::get_at::<Dentries>(state.tables(), snapshot.id, &key)?;
+            let ino = history::get_at(state.tables(), DENTRIES, snapshot.id, &key)?;
             Some(InodeId(ino).in_snapshot(snapshot.id))
         }
     }
@@ -48,9 +48,7 @@ pub(crate) fn list(
         None => Box::new(std::iter::empty()),
         Some(InodeView::Live) => {
             let start = DentryKey::new(dir, after);
-            let entries = state
-                .tables()
-                .scan::<Dentries>(&dir, Bound::Excluded(&start));
+            let entries = state.tables().scan(DENTRIES, &dir, Bound::Excluded(&start));
             Box::new(entries.map(|(key, ino)| (key.name, InodeId(ino))))
         }
         Some(InodeView::SnapshotDirectory(subvolume)) => {
@@ -69,7 +67,7 @@ pub(crate) fn list(
         Some(InodeView::Snapshot { snapshot, original }) => {
             let id = snapshot.id;
             let start = DentryKey::new(original, after);
-            let entries = history::scan_at::<Dentries>(state.tables(), id, &original, &start)
+            let entries = history::scan_at(state.tables(), DENTRIES, id, &original, &start)
                 .filter(move |(key, _)| *key != start);
             Box::new(entries.map(move |(key, ino)| (key.name, InodeId(ino).in_snapshot(id))))
         }
@@ -88,7 +86,7 @@ pub(crate) fn names_of(state: &CoreState, ino: InodeId, inode: &Inode) -> Vec<De
     }
     if let Some(InodeView::Snapshot { snapshot, original }) = InodeView::of(state, ino) {
         let start = (original, DentryKey::new(InodeId(0), b""));
-        let links = history::scan_at::<Links>(state.tables(), snapshot.id, &original, &start);
+        let links = history::scan_at(state.tables(), LINKS, snapshot.id, &original, &start);
         names.extend(links.map(|((_, entry), ())| DentryKey {
             parent: entry.parent.in_snapshot(snapshot.id),
             ..entry
@@ -103,6 +101,6 @@ pub(crate) fn further_names(
     state: &CoreState,
     ino: InodeId,
 ) -> impl Iterator<Item = DentryKey> + use<> {
-    let links = state.tables().scan::<Links>(&ino, Bound::Unbounded);
+    let links = state.tables().scan(LINKS, &ino, Bound::Unbounded);
     links.map(|((_, entry), ())| entry)
 }

@@ -6,7 +6,7 @@ use super::{dentry, history, inode, namespace, path};
 use crate::{
     core_state::CoreState,
     kv::TableId,
-    records::{ChangeEvent, ChangeKey, Dentries, DentryKey, Inodes, change_index},
+    records::{ChangeEvent, ChangeKey, DENTRIES, DentryKey, INODES, change_index},
 };
 
 /// How a path differs between two versions of a subvolume.
@@ -125,7 +125,7 @@ impl SnapshotComparison {
     fn addition(&self, change: &ChangeKey) -> Option<SnapshotChange> {
         let tables = self.state.tables();
         let entry: DentryKey = tables.decode_key(TableId::ChangeIndex, &change.key);
-        let (ino, written_in) = history::version_at::<Dentries>(tables, self.new_epoch, &entry)?;
+        let (ino, written_in) = history::version_at(tables, DENTRIES, self.new_epoch, &entry)?;
         let ino = InodeId(ino);
         if written_in != change.epoch || self.old.has_entry(&self.state, &entry, ino) {
             return None;
@@ -135,7 +135,7 @@ impl SnapshotComparison {
     }
 
     fn removal(&self, change: &ChangeKey) -> Option<SnapshotChange> {
-        let (entry, ino) = history::retired::<Dentries>(self.state.tables(), change);
+        let (entry, ino) = history::retired(self.state.tables(), DENTRIES, change);
         let ino = InodeId(ino);
         if self.new.has_entry(&self.state, &entry, ino) {
             return None;
@@ -146,7 +146,7 @@ impl SnapshotComparison {
 
     fn modification(&self, change: &ChangeKey) -> Option<SnapshotChange> {
         let state = &self.state;
-        let (original, old) = history::retired::<Inodes>(state.tables(), change);
+        let (original, old) = history::retired(state.tables(), INODES, change);
         let ino = self.new.ino(original);
         let new = inode::get(state, ino).filter(|new| new.generation != old.generation)?;
         let path = if original == self.new.root {

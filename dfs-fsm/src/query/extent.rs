@@ -11,7 +11,7 @@ use super::{
 use crate::{
     core_state::CoreState,
     kv::{Direction, Tables},
-    records::{Extents, FileExtent, Inode, LinkState, trash},
+    records::{EXTENTS, FileExtent, Inode, LinkState, trash},
 };
 
 /// The state under which the references of an inode's extents are counted.
@@ -31,7 +31,7 @@ pub(crate) fn state_of(state: &CoreState, ino: InodeId, inode: &Inode) -> LinkSt
 pub(crate) fn references(
     state: &CoreState,
 ) -> impl Iterator<Item = (FileExtent, LinkState)> + use<> {
-    let historic = history::all::<Extents>(state.tables())
+    let historic = history::all(state.tables(), EXTENTS)
         .map(|old| (old.value.at(old.key.1), LinkState::Snapshot));
     let inodes = inode::after(state, None);
     let state = state.clone();
@@ -44,7 +44,7 @@ pub(crate) fn references(
 
 /// All extents of a file that is not in a snapshot.
 pub(crate) fn all(tables: &Tables, ino: InodeId) -> impl Iterator<Item = FileExtent> + use<> {
-    let extents = tables.scan::<Extents>(&ino, Bound::Unbounded);
+    let extents = tables.scan(EXTENTS, &ino, Bound::Unbounded);
     extents.map(|((_, offset), data)| data.at(offset))
 }
 
@@ -72,16 +72,21 @@ pub(crate) fn overlapping(
     let earliest = start.saturating_sub(state.cluster().settings().chunk_size.into());
     let tables = state.tables();
     if let Some(InodeView::Snapshot { snapshot, original }) = InodeView::of(state, ino) {
-        let extents =
-            history::scan_at::<Extents>(tables, snapshot.id, &original, &(original, earliest))
-                .map(|((_, offset), data)| data.at(offset))
-                .skip_while(move |extent| extent.end() <= start)
-                .take_while(move |extent| extent.offset < end);
+        let extents = history::scan_at(
+            tables,
+            EXTENTS,
+            snapshot.id,
+            &original,
+            &(original, earliest),
+        )
+        .map(|((_, offset), data)| data.at(offset))
+        .skip_while(move |extent| extent.end() <= start)
+        .take_while(move |extent| extent.offset < end);
         return Box::new(extents);
     }
     let starting_in = |from: u64, to: u64, direction| {
         let from = Bound::Included(&(ino, from));
-        let extents = tables.range::<Extents>(from, Bound::Excluded(&(ino, to)), direction);
+        let extents = tables.range(EXTENTS, from, Bound::Excluded(&(ino, to)), direction);
         extents.map(|((_, offset), data)| data.at(offset))
     };
     let previous = starting_in(earliest, start, Direction::Descending).next();

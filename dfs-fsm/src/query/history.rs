@@ -24,7 +24,8 @@ use prost::Message;
 use crate::{
     core_state::CoreState,
     kv::{
-        Direction, Key, KeyBuffer, RawBytes, TableId, TableSchema, Tables, encode_key, prefix_range,
+        Direction, Key, KeyBuffer, RawBytes, TableId, TableSchema, TableValue, Tables, encode_key,
+        prefix_range,
     },
     records::ChangeKey,
 };
@@ -37,31 +38,43 @@ pub(crate) struct EpochField {
 }
 
 /// A record in the history.
-pub(crate) struct HistoricRecord<T: TableSchema> {
-    pub(crate) key: T::Key,
-    pub(crate) value: T::Value,
+pub(crate) struct HistoricRecord<K, V> {
+    pub(crate) key: K,
+    pub(crate) value: V,
     /// The epochs at whose end it was the current version.
     pub(crate) epochs: Range<SnapshotId>,
 }
 
 /// The epoch in which the current version of a record was written.
-pub(crate) fn written_in<T: TableSchema>(tables: &Tables, key: &T::Key) -> Option<SnapshotId> {
-    let value = tables.get_raw(T::ID, &encode_key(key))?;
-    Some(epoch_of(tables, T::ID, &value))
+pub(crate) fn written_in<K: Key, V: TableValue>(
+    tables: &Tables,
+    table: TableSchema<K, V>,
+    key: &K,
+) -> Option<SnapshotId> {
+    let value = tables.get_raw(table.id(), &encode_key(key))?;
+    Some(epoch_of(tables, table.id(), &value))
 }
 
 /// Whether the history has any version of a record.
-pub(crate) fn has_old_version<T: TableSchema>(state: &CoreState, key: &T::Key) -> bool {
+pub(crate) fn has_old_version<K: Key, V: TableValue>(
+    state: &CoreState,
+    table: TableSchema<K, V>,
+    key: &K,
+) -> bool {
     let has_history = state.subvolumes().has_any_snapshot() || state.subvolumes().is_reclaiming();
     has_history
-        && scan::<T>(state.tables(), &encode_key(key), Bound::Unbounded)
+        && scan(state.tables(), table, &encode_key(key), Bound::Unbounded)
             .next()
             .is_some()
 }
 
-/// The version that was retired by `change`, which must be about table `T`.
-pub(crate) fn retired<T: TableSchema>(tables: &Tables, change: &ChangeKey) -> (T::Key, T::Value) {
-    let key = history_key(T::ID, &change.key, change.epoch);
+/// The version that was retired by `change`, which must be about `table`.
+pub(crate) fn retired<K: Key, V: TableValue>(
+    tables: &Tables,
+    table: TableSchema<K, V>,
+    change: &ChangeKey,
+) -> (K, V) {
+    let key = history_key(table.id(), &change.key, change.epoch);
     let Some(value) = tables.get_raw(TableId::History, &key) else {
         tables.invalid(
             TableId::ChangeIndex,
@@ -69,65 +82,68 @@ pub(crate) fn retired<T: TableSchema>(tables: &Tables, change: &ChangeKey) -> (T
         )
     };
     (
-        tables.decode_key(T::ID, &change.key),
-        tables.decode_value(T::ID, &value),
+        tables.decode_key(table.id(), &change.key),
+        tables.decode_value(table.id(), &value),
     )
 }
 
 /// The version of a record at the end of `epoch`, and the epoch in which it was written. The result
 /// is only meaningful if a snapshot with that id covers the record, or if `epoch` is the current one.
-pub(super) fn version_at<T: TableSchema>(
+pub(super) fn version_at<K: Key, V: TableValue>(
     tables: &Tables,
+    table: TableSchema<K, V>,
     epoch: SnapshotId,
-    key: &T::Key,
-) -> Option<(T::Value, SnapshotId)> {
+    key: &K,
+) -> Option<(V, SnapshotId)> {
     let key = encode_key(key);
-    if let Some(value) = tables.get_raw(T::ID, &key) {
-        let since = epoch_of(tables, T::ID, &value);
+    if let Some(value) = tables.get_raw(table.id(), &key) {
+        let since = epoch_of(tables, table.id(), &value);
         if since <= epoch {
-            return Some((tables.decode_value(T::ID, &value), since));
+            return Some((tables.decode_value(table.id(), &value), since));
         }
     }
-    let start = Bound::Excluded(history_key(T::ID, &key, epoch));
-    let old = scan::<T>(tables, &key, start).next()?;
+    let start = Bound::Excluded(history_key(table.id(), &key, epoch));
+    let old = scan(tables, table, &key, start).next()?;
     old.epochs
         .contains(&epoch)
         .then_some((old.value, old.epochs.start))
 }
 
 /// The version of a record that a snapshot contains.
-pub(super) fn get_at<T: TableSchema>(
+pub(super) fn get_at<K: Key, V: TableValue>(
     tables: &Tables,
+    table: TableSchema<K, V>,
     snapshot: SnapshotId,
-    key: &T::Key,
-) -> Option<T::Value> {
-    version_at::<T>(tables, snapshot, key).map(|(value, _)| value)
+    key: &K,
+) -> Option<V> {
+    version_at(tables, table, snapshot, key).map(|(value, _)| value)
 }
 
 /// The records of a snapshot whose keys start with `prefix`, from `start` (inclusive) on. It also
 /// visits the other versions in that range.
-pub(super) fn scan_at<T: TableSchema<Key: Ord + Send, Value: Send>>(
+pub(super) fn scan_at<K: Key + Ord + Send, V: TableValue + Send>(
     tables: &Tables,
+    table: TableSchema<K, V>,
     snapshot: SnapshotId,
     prefix: &dfs_common::InodeId,
-    start: &T::Key,
-) -> impl Iterator<Item = (T::Key, T::Value)> + Send + use<T> {
+    start: &K,
+) -> impl Iterator<Item = (K, V)> + Send + use<K, V> {
     let prefix = encode_key(prefix);
     let start = encode_key(start);
-    let history_start = Bound::Included(history_key(T::ID, &start, SnapshotId(0)));
-    let mut historic = scan::<T>(tables, &prefix, history_start)
+    let history_start = Bound::Included(history_key(table.id(), &start, SnapshotId(0)));
+    let mut historic = scan(tables, table, &prefix, history_start)
         .filter(move |old| old.epochs.contains(&snapshot))
         .map(|old| (old.key, old.value))
         .peekable();
     let range = prefix_range(&prefix, Bound::Included(start));
-    let records = tables.scan_raw(T::ID, range, Direction::Ascending);
+    let records = tables.scan_raw(table.id(), range, Direction::Ascending);
     let tables = tables.clone();
     let mut current = records
         .filter_map(move |(key, value)| {
-            (epoch_of(&tables, T::ID, &value) <= snapshot).then(|| {
+            (epoch_of(&tables, table.id(), &value) <= snapshot).then(|| {
                 (
-                    tables.decode_key::<T::Key>(T::ID, &key),
-                    tables.decode_value(T::ID, &value),
+                    tables.decode_key::<K>(table.id(), &key),
+                    tables.decode_value(table.id(), &value),
                 )
             })
         })
@@ -141,19 +157,21 @@ pub(super) fn scan_at<T: TableSchema<Key: Ord + Send, Value: Send>>(
 }
 
 /// The whole history of a table.
-pub(crate) fn all<T: TableSchema>(
+pub(crate) fn all<K: Key, V: TableValue>(
     tables: &Tables,
-) -> impl Iterator<Item = HistoricRecord<T>> + use<T> {
-    scan::<T>(tables, &[], Bound::Unbounded)
+    table: TableSchema<K, V>,
+) -> impl Iterator<Item = HistoricRecord<K, V>> + use<K, V> {
+    scan(tables, table, &[], Bound::Unbounded)
 }
 
 /// The history of the keys that start with `prefix`. `start` is a key of the history.
-fn scan<T: TableSchema>(
+fn scan<K: Key, V: TableValue>(
     tables: &Tables,
+    table: TableSchema<K, V>,
     prefix: &[u8],
     start: Bound<KeyBuffer>,
-) -> impl Iterator<Item = HistoricRecord<T>> + use<T> {
-    let prefix = [&[T::ID as u8], prefix].concat();
+) -> impl Iterator<Item = HistoricRecord<K, V>> + use<K, V> {
+    let prefix = [&[table.id() as u8], prefix].concat();
     let records = tables.scan_raw(
         TableId::History,
         prefix_range(&prefix, start),
@@ -161,7 +179,7 @@ fn scan<T: TableSchema>(
     );
     let tables = tables.clone();
     records.map(move |(key, value): (RawBytes, RawBytes)| {
-        let (_, key, until): (u8, T::Key, SnapshotId) = tables.decode_key(TableId::History, &key);
+        let (_, key, until): (u8, K, SnapshotId) = tables.decode_key(TableId::History, &key);
         HistoricRecord {
             key,
             value: tables.decode_value(TableId::History, &value),

@@ -11,7 +11,7 @@ use super::history;
 use crate::{
     core_state::CoreState,
     error::ApplyError,
-    records::{DentryKey, Inode, InodeKind, Inodes, SnapshotRecord, Subvolume},
+    records::{DentryKey, INODES, Inode, InodeKind, SnapshotRecord, Subvolume},
 };
 
 /// The tree that an inode number refers to.
@@ -44,7 +44,7 @@ impl<'a> InodeView<'a> {
 /// The inode of a `.snapshot` directory. The permissions of the subvolume's root and those within
 /// each snapshot control the access.
 fn snapshot_directory(state: &CoreState, subvolume: &Subvolume) -> Option<Inode> {
-    let root = state.tables().get::<Inodes>(&subvolume.root)?;
+    let root = state.tables().get(INODES, &subvolume.root)?;
     let kind = InodeKind::Directory {
         subdirs: state.subvolumes().snapshots(subvolume.id).count() as u32,
     };
@@ -65,7 +65,7 @@ fn inode_in_snapshot(
     snapshot: &SnapshotRecord,
     original: InodeId,
 ) -> Option<Inode> {
-    let mut inode = history::get_at::<Inodes>(state.tables(), snapshot.id, &original)?;
+    let mut inode = history::get_at(state.tables(), INODES, snapshot.id, &original)?;
     // Epochs are shared by all subvolumes, and clients can guess numbers.
     if inode.subvolume != snapshot.subvolume || inode.nlink == 0 {
         return None;
@@ -82,7 +82,7 @@ fn inode_in_snapshot(
 /// Returns an inode, which may be in a snapshot.
 pub(crate) fn get(state: &CoreState, ino: InodeId) -> Option<Inode> {
     match InodeView::of(state, ino)? {
-        InodeView::Live => state.tables().get::<Inodes>(&ino),
+        InodeView::Live => state.tables().get(INODES, &ino),
         InodeView::SnapshotDirectory(subvolume) => snapshot_directory(state, subvolume),
         InodeView::Snapshot { snapshot, original } => inode_in_snapshot(state, snapshot, original),
     }
@@ -109,7 +109,7 @@ pub(crate) fn after(
     after: Option<InodeId>,
 ) -> impl Iterator<Item = (InodeId, Inode)> + use<> {
     let start = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-    state.tables().scan::<Inodes>(&(), start)
+    state.tables().scan(INODES, &(), start)
 }
 
 /// The subvolume whose root is `dir`.

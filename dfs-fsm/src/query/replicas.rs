@@ -7,7 +7,7 @@ use dfs_common::{ChunkId, ChunkRef, NodeId};
 use crate::{
     core_state::CoreState,
     error::{ApplyError, InvalidChunk},
-    records::PendingDeleteTable,
+    records::PENDING_DELETES,
 };
 
 /// Whether a node may be recorded as a holder: it exists and is not about to delete its replica.
@@ -88,5 +88,5 @@ pub(crate) fn node_to_forget(state: &CoreState) -> Option<NodeId> {
 pub(crate) fn is_pending_delete(state: &CoreState, node: NodeId, id: ChunkId) -> bool {
     // Every commit checks each new replica, and the totals usually save the lookup.
     state.chunks().pending_deletes_on(node).replicas > 0
-        && state.tables().contains::<PendingDeleteTable>(&(node, id))
+        && state.tables().contains(PENDING_DELETES, &(node, id))
 }

@@ -14,13 +14,7 @@ use crate::kv::{
 };
 
 /// Change -> the epoch in which the version of the record was written.
-pub(crate) struct ChangeIndex;
-
-impl TableSchema for ChangeIndex {
-    const ID: TableId = TableId::ChangeIndex;
-    type Key = ChangeKey;
-    type Value = u32;
-}
+pub(crate) const CHANGE_INDEX: TableSchema<ChangeKey, u32> = TableSchema::new(TableId::ChangeIndex);
 
 /// The start or the end of the lifetime of a record version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::FromRepr)]
@@ -93,7 +87,7 @@ impl Key for ChangeKey {
 }
 
 pub(crate) fn insert(tables: &mut Tables, change: &ChangeKey, written_in: SnapshotId) {
-    tables.put::<ChangeIndex>(change, &written_in.0);
+    tables.put(CHANGE_INDEX, change, &written_in.0);
 }
 
 /// Removes the entry, if any, for the addition of a version that no longer exists.
@@ -106,7 +100,7 @@ pub(crate) fn forget_addition(
 ) {
     if table == TableId::Dentries {
         let change = ChangeKey::new(subvolume, written_in, ChangeEvent::Added, table, key);
-        tables.delete::<ChangeIndex>(&change);
+        tables.delete(CHANGE_INDEX, &change);
     }
 }
 
@@ -119,7 +113,8 @@ pub(crate) fn scan(
 ) -> impl Iterator<Item = (ChangeKey, SnapshotId)> + use<> {
     let end = ChangeKey::after(position.subvolume, last);
     tables
-        .range::<ChangeIndex>(
+        .range(
+            CHANGE_INDEX,
             Bound::Excluded(position),
             Bound::Excluded(&end),
             Direction::Ascending,
@@ -128,13 +123,8 @@ pub(crate) fn scan(
 }
 
 /// Deleted snapshot -> the progress of its reclaim.
-pub(crate) struct ReclaimQueue;
-
-impl TableSchema for ReclaimQueue {
-    const ID: TableId = TableId::ReclaimQueue;
-    type Key = SnapshotId;
-    type Value = ReclaimTask;
-}
+pub(crate) const RECLAIM_QUEUE: TableSchema<SnapshotId, ReclaimTask> =
+    TableSchema::new(TableId::ReclaimQueue);
 
 /// The part of the change index that remains to be scanned for a deleted snapshot.
 #[derive(Clone, PartialEq, Message)]

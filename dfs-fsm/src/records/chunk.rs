@@ -10,13 +10,7 @@ use prost::Message;
 use crate::kv::{TableId, TableSchema, TableValue, Tables};
 
 /// Chunk records by id. Only `chunk_store::store` writes it.
-pub(crate) struct ChunkTable;
-
-impl TableSchema for ChunkTable {
-    const ID: TableId = TableId::Chunks;
-    type Key = ChunkId;
-    type Value = ChunkRecord;
-}
+pub(crate) const CHUNKS: TableSchema<ChunkId, ChunkRecord> = TableSchema::new(TableId::Chunks);
 
 /// The part of a chunk id that the indexes store: the locality prefix and four bytes of the hash.
 /// Prefixes sort like ids. Chunks with the same prefix, which are rare, share an index entry.
@@ -31,7 +25,7 @@ pub(crate) fn with_prefix(
     tables: &Tables,
     prefix: IdPrefix,
 ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
-    tables.scan::<ChunkTable>(&prefix, Bound::Unbounded)
+    tables.scan(CHUNKS, &prefix, Bound::Unbounded)
 }
 
 /// The chunks after `after`, sorted.
@@ -40,7 +34,7 @@ pub(crate) fn all_after(
     after: Option<ChunkId>,
 ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
     let start = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-    tables.scan::<ChunkTable>(&(), start)
+    tables.scan(CHUNKS, &(), start)
 }
 
 /// Where a reference to a chunk comes from. References are counted separately for each state.

@@ -2,9 +2,9 @@
 //!
 //! | table | key | value |
 //! |---|---|---|
-//! | `ChunksByNode` | node, id prefix | |
-//! | `ChunksByGroup` | subvolume, number of replicas, id prefix | |
-//! | `PendingDeleteTable` | node, chunk id | length |
+//! | [`CHUNKS_BY_NODE`] | node, id prefix | |
+//! | [`CHUNKS_BY_GROUP`] | subvolume, number of replicas, id prefix | |
+//! | [`PENDING_DELETES`] | node, chunk id | length |
 //!
 //! The index by node has an entry per replica, so both indexes store only a prefix of each id. An
 //! entry exists while the node or group has any chunk with that prefix. All chunks of a group have
@@ -23,13 +23,8 @@ use dfs_common::{ChunkId, NodeId, SubvolumeId};
 use super::chunk::{self, ChunkRecord, IdPrefix};
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, Tables};
 
-pub(crate) struct ChunksByNode;
-
-impl TableSchema for ChunksByNode {
-    const ID: TableId = TableId::ChunksByNode;
-    type Key = (NodeId, IdPrefix);
-    type Value = ();
-}
+pub(crate) const CHUNKS_BY_NODE: TableSchema<(NodeId, IdPrefix), ()> =
+    TableSchema::new(TableId::ChunksByNode);
 
 /// The chunks on `node` after `after`, sorted. Each costs one seek in the chunk table, and the
 /// seeks ascend, so every page of that table is read at most once.
@@ -39,7 +34,7 @@ pub(crate) fn records_on(
     after: Option<ChunkId>,
 ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
     let start = (node, chunk::prefix_of(after.unwrap_or(ChunkId::MIN)));
-    let entries = tables.scan::<ChunksByNode>(&node, Bound::Included(&start));
+    let entries = tables.scan(CHUNKS_BY_NODE, &node, Bound::Included(&start));
     let tables = tables.clone();
     entries
         .flat_map(move |((_, prefix), ())| chunk::with_prefix(&tables, prefix))
@@ -81,20 +76,15 @@ impl Key for ChunkGroup {
 }
 
 /// An entry exists while the group has any chunk with that prefix.
-pub(crate) struct ChunksByGroup;
-
-impl TableSchema for ChunksByGroup {
-    const ID: TableId = TableId::ChunksByGroup;
-    type Key = (ChunkGroup, IdPrefix);
-    type Value = ();
-}
+pub(crate) const CHUNKS_BY_GROUP: TableSchema<(ChunkGroup, IdPrefix), ()> =
+    TableSchema::new(TableId::ChunksByGroup);
 
 /// The chunks of `group`, sorted.
 pub(crate) fn records_in(
     tables: &Tables,
     group: ChunkGroup,
 ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
-    let entries = tables.scan::<ChunksByGroup>(&group, Bound::Unbounded);
+    let entries = tables.scan(CHUNKS_BY_GROUP, &group, Bound::Unbounded);
     let tables = tables.clone();
     entries
         .flat_map(move |((_, prefix), ())| chunk::with_prefix(&tables, prefix))
@@ -102,13 +92,8 @@ pub(crate) fn records_in(
 }
 
 /// The value is the length in bytes, or 0 if it is unknown.
-pub(crate) struct PendingDeleteTable;
-
-impl TableSchema for PendingDeleteTable {
-    const ID: TableId = TableId::PendingDeletes;
-    type Key = (NodeId, ChunkId);
-    type Value = u32;
-}
+pub(crate) const PENDING_DELETES: TableSchema<(NodeId, ChunkId), u32> =
+    TableSchema::new(TableId::PendingDeletes);
 
 /// The pending deletes of `node` that are not below `first`, sorted, with their lengths.
 pub(crate) fn pending_deletes(
@@ -117,6 +102,6 @@ pub(crate) fn pending_deletes(
     first: ChunkId,
 ) -> impl Iterator<Item = (ChunkId, u32)> + use<> {
     tables
-        .scan::<PendingDeleteTable>(&node, Bound::Included(&(node, first)))
+        .scan(PENDING_DELETES, &node, Bound::Included(&(node, first)))
         .map(|((_, id), length)| (id, length))
 }

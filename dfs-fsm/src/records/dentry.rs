@@ -7,13 +7,7 @@ use dfs_common::InodeId;
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema};
 
 /// (directory, name) -> inode number. Versioned.
-pub(crate) struct Dentries;
-
-impl TableSchema for Dentries {
-    const ID: TableId = TableId::Dentries;
-    type Key = DentryKey;
-    type Value = u64;
-}
+pub(crate) const DENTRIES: TableSchema<DentryKey, u64> = TableSchema::new(TableId::Dentries);
 
 /// A name in a directory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -44,10 +38,4 @@ impl Key for DentryKey {
 }
 
 /// (inode number, directory, name). Versioned.
-pub(crate) struct Links;
-
-impl TableSchema for Links {
-    const ID: TableId = TableId::Links;
-    type Key = (InodeId, DentryKey);
-    type Value = ();
-}
+pub(crate) const LINKS: TableSchema<(InodeId, DentryKey), ()> = TableSchema::new(TableId::Links);

@@ -7,13 +7,8 @@ use prost::Message;
 use crate::kv::{TableId, TableSchema, TableValue};
 
 /// (inode number, file offset) -> slice of a chunk. Versioned.
-pub(crate) struct Extents;
-
-impl TableSchema for Extents {
-    const ID: TableId = TableId::Extents;
-    type Key = (InodeId, u64);
-    type Value = ExtentData;
-}
+pub(crate) const EXTENTS: TableSchema<(InodeId, u64), ExtentData> =
+    TableSchema::new(TableId::Extents);
 
 /// An extent that names its chunk by id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

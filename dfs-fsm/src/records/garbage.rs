@@ -9,22 +9,11 @@ use super::trash::TrashEntry;
 use crate::kv::{Direction, TableId, TableSchema, TableValue, Tables};
 
 /// Inode number -> entry.
-pub(crate) struct Garbage;
-
-impl TableSchema for Garbage {
-    const ID: TableId = TableId::Garbage;
-    type Key = InodeId;
-    type Value = GarbageEntry;
-}
+pub(crate) const GARBAGE: TableSchema<InodeId, GarbageEntry> = TableSchema::new(TableId::Garbage);
 
 /// Index: (time of the unlink, inode number).
-pub(crate) struct GarbageByAge;
-
-impl TableSchema for GarbageByAge {
-    const ID: TableId = TableId::GarbageByAge;
-    type Key = (i64, InodeId);
-    type Value = ();
-}
+pub(crate) const GARBAGE_BY_AGE: TableSchema<(i64, InodeId), ()> =
+    TableSchema::new(TableId::GarbageByAge);
 
 /// An unlinked inode that is not in the trash.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -110,13 +99,18 @@ impl TableValue for GarbageEntry {
 }
 
 pub(crate) fn get(tables: &Tables, ino: InodeId) -> Option<GarbageEntry> {
-    tables.get::<Garbage>(&ino)
+    tables.get(GARBAGE, &ino)
 }
 
 pub(crate) fn by_age(
     tables: &Tables,
     direction: Direction,
 ) -> impl Iterator<Item = (i64, InodeId)> + use<> {
-    let entries = tables.range::<GarbageByAge>(Bound::Unbounded, Bound::Unbounded, direction);
+    let entries = tables.range(
+        GARBAGE_BY_AGE,
+        Bound::Unbounded,
+        Bound::Unbounded,
+        direction,
+    );
     entries.map(|(key, ())| key)
 }

@@ -11,13 +11,7 @@ use super::{
 use crate::kv::{TableId, TableSchema, TableValue, Tables};
 
 /// Has no record while the header has its default value.
-struct ClusterHeaderTable;
-
-impl TableSchema for ClusterHeaderTable {
-    const ID: TableId = TableId::ClusterHeader;
-    type Key = ();
-    type Value = ClusterHeader;
-}
+const CLUSTER_HEADER: TableSchema<(), ClusterHeader> = TableSchema::new(TableId::ClusterHeader);
 
 /// The fixed-size part of the cluster state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,7 +46,7 @@ impl Default for ClusterHeader {
 
 impl ClusterHeader {
     pub(crate) fn load(tables: &Tables) -> Self {
-        tables.get::<ClusterHeaderTable>(&()).unwrap_or_default()
+        tables.get(CLUSTER_HEADER, &()).unwrap_or_default()
     }
 
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
@@ -60,9 +54,9 @@ impl ClusterHeader {
             return;
         }
         if *self == Self::default() {
-            tables.delete::<ClusterHeaderTable>(&());
+            tables.delete(CLUSTER_HEADER, &());
         } else {
-            tables.put::<ClusterHeaderTable>(&(), self);
+            tables.put(CLUSTER_HEADER, &(), self);
         }
     }
 }

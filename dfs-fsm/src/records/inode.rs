@@ -31,13 +31,7 @@ const STORED_KINDS: [FileKind; 7] = [
 pub(crate) const S_ISGID: u32 = 0o2000;
 
 /// Inode number -> inode. Versioned.
-pub(crate) struct Inodes;
-
-impl TableSchema for Inodes {
-    const ID: TableId = TableId::Inodes;
-    type Key = InodeId;
-    type Value = Inode;
-}
+pub(crate) const INODES: TableSchema<InodeId, Inode> = TableSchema::new(TableId::Inodes);
 
 /// The kind of an inode, with the data that only this kind has.
 #[derive(Clone, PartialEq, Eq, Debug)]

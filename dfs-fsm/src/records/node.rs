@@ -141,13 +141,7 @@ pub(crate) struct RegistrationRequest<'a> {
     pub(crate) incarnation: u64,
 }
 
-pub(crate) struct Nodes;
-
-impl TableSchema for Nodes {
-    const ID: TableId = TableId::Nodes;
-    type Key = NodeId;
-    type Value = Arc<StorageNode>;
-}
+pub(crate) const NODES: TableSchema<NodeId, Arc<StorageNode>> = TableSchema::new(TableId::Nodes);
 
 #[derive(Message)]
 struct StoredNode {

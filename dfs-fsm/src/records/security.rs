@@ -155,38 +155,18 @@ impl TryFrom<v1::LogCredential> for CredentialRecord {
 }
 
 /// Has one record once the state is seeded.
-pub(crate) struct Keys;
-
-impl TableSchema for Keys {
-    const ID: TableId = TableId::ClusterKeys;
-    type Key = ();
-    type Value = Arc<ClusterKeys>;
-}
+pub(crate) const CLUSTER_KEYS: TableSchema<(), Arc<ClusterKeys>> =
+    TableSchema::new(TableId::ClusterKeys);
 
 /// The join tokens by the hash of their secret.
-pub(crate) struct Tokens;
+pub(crate) const TOKENS: TableSchema<Sha256Digest, Arc<TokenRecord>> =
+    TableSchema::new(TableId::Tokens);
 
-impl TableSchema for Tokens {
-    const ID: TableId = TableId::Tokens;
-    type Key = Sha256Digest;
-    type Value = Arc<TokenRecord>;
-}
+pub(crate) const CREDENTIALS: TableSchema<CredentialId, Arc<CredentialRecord>> =
+    TableSchema::new(TableId::Credentials);
 
-pub(crate) struct CredentialTable;
-
-impl TableSchema for CredentialTable {
-    const ID: TableId = TableId::Credentials;
-    type Key = CredentialId;
-    type Value = Arc<CredentialRecord>;
-}
-
-pub(crate) struct RevokedCredentials;
-
-impl TableSchema for RevokedCredentials {
-    const ID: TableId = TableId::RevokedCredentials;
-    type Key = CredentialId;
-    type Value = ();
-}
+pub(crate) const REVOKED_CREDENTIALS: TableSchema<CredentialId, ()> =
+    TableSchema::new(TableId::RevokedCredentials);
 
 impl TableValue for ClusterKeys {
     fn encode(&self) -> Vec<u8> {

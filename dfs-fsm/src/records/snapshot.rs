@@ -11,13 +11,8 @@ use prost::Message;
 
 use crate::kv::{TableId, TableSchema, TableValue};
 
-pub(crate) struct Snapshots;
-
-impl TableSchema for Snapshots {
-    const ID: TableId = TableId::Snapshots;
-    type Key = (SubvolumeId, SnapshotId);
-    type Value = Arc<SnapshotRecord>;
-}
+pub(crate) const SNAPSHOTS: TableSchema<(SubvolumeId, SnapshotId), Arc<SnapshotRecord>> =
+    TableSchema::new(TableId::Snapshots);
 
 /// A read-only view of a subvolume at one instant.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -10,21 +10,11 @@ use prost::Message;
 use crate::kv::{TableId, TableSchema, TableValue};
 
 /// (subvolume, directory) -> the last name that was visited.
-pub(crate) struct ConversionQueue;
+pub(crate) const CONVERSION_QUEUE: TableSchema<(SubvolumeId, InodeId), Vec<u8>> =
+    TableSchema::new(TableId::ConversionQueue);
 
-impl TableSchema for ConversionQueue {
-    const ID: TableId = TableId::ConversionQueue;
-    type Key = (SubvolumeId, InodeId);
-    type Value = Vec<u8>;
-}
-
-pub(crate) struct Subvolumes;
-
-impl TableSchema for Subvolumes {
-    const ID: TableId = TableId::Subvolumes;
-    type Key = SubvolumeId;
-    type Value = Subvolume;
-}
+pub(crate) const SUBVOLUMES: TableSchema<SubvolumeId, Subvolume> =
+    TableSchema::new(TableId::Subvolumes);
 
 /// A directory tree with its own snapshots, quota and policy.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -8,13 +8,7 @@ use prost::Message;
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue, Tables};
 
 /// The number of the unlinked inode, which is the id of the entry -> entry.
-pub(crate) struct Trash;
-
-impl TableSchema for Trash {
-    const ID: TableId = TableId::Trash;
-    type Key = InodeId;
-    type Value = TrashEntry;
-}
+pub(crate) const TRASH: TableSchema<InodeId, TrashEntry> = TableSchema::new(TableId::Trash);
 
 /// Why content is in the trash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,26 +78,21 @@ impl TableValue for TrashEntry {
 }
 
 /// Index: (the inode's subvolume, time of entry, id). Each subvolume has its own retention.
-pub(crate) struct TrashByAge;
-
-impl TableSchema for TrashByAge {
-    const ID: TableId = TableId::TrashByAge;
-    type Key = (SubvolumeId, i64, InodeId);
-    type Value = ();
-}
+pub(crate) const TRASH_BY_AGE: TableSchema<(SubvolumeId, i64, InodeId), ()> =
+    TableSchema::new(TableId::TrashByAge);
 
 /// The entries of each subvolume, oldest first.
 pub(crate) fn queues(
     tables: &Tables,
 ) -> Vec<(SubvolumeId, impl Iterator<Item = (i64, InodeId)> + use<>)> {
     let mut queues = Vec::new();
-    let mut next = tables.all::<TrashByAge>().next();
+    let mut next = tables.all(TRASH_BY_AGE).next();
     while let Some(((subvolume, ..), ())) = next {
-        let entries = tables.scan::<TrashByAge>(&subvolume, Bound::Unbounded);
+        let entries = tables.scan(TRASH_BY_AGE, &subvolume, Bound::Unbounded);
         queues.push((subvolume, entries.map(|((_, at_ns, id), ())| (at_ns, id))));
         let last = (subvolume, i64::MAX, InodeId(u64::MAX));
         next = tables
-            .scan::<TrashByAge>(&(), Bound::Excluded(&last))
+            .scan(TRASH_BY_AGE, &(), Bound::Excluded(&last))
             .next();
     }
     queues
@@ -125,13 +114,8 @@ pub(crate) fn by_age(tables: &Tables) -> impl Iterator<Item = (i64, InodeId)> + 
 }
 
 /// Index: (path, time of entry, id).
-pub(crate) struct TrashByPath;
-
-impl TableSchema for TrashByPath {
-    const ID: TableId = TableId::TrashByPath;
-    type Key = TrashCursor;
-    type Value = ();
-}
+pub(crate) const TRASH_BY_PATH: TableSchema<TrashCursor, ()> =
+    TableSchema::new(TableId::TrashByPath);
 
 /// Position of an entry in the trash, which is sorted by path and then by age, oldest first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -180,10 +164,10 @@ pub(crate) fn after(
     tables: &Tables,
     after: &TrashCursor,
 ) -> impl Iterator<Item = TrashCursor> + use<> {
-    let entries = tables.scan::<TrashByPath>(&(), Bound::Excluded(after));
+    let entries = tables.scan(TRASH_BY_PATH, &(), Bound::Excluded(after));
     entries.map(|(cursor, ())| cursor)
 }
 
 pub(crate) fn get(tables: &Tables, id: InodeId) -> Option<TrashEntry> {
-    tables.get::<Trash>(&id)
+    tables.get(TRASH, &id)
 }

@@ -8,7 +8,7 @@ use super::{chunk_store, inode_update::InodeUpdate};
 use crate::{
     core_state::CoreState,
     query::{extent, replication, subvolume::assigned},
-    records::ConversionQueue,
+    records::CONVERSION_QUEUE,
 };
 
 /// Assigns a chunk to `subvolume`, because a file with `references` to it has joined that.
@@ -30,7 +30,7 @@ pub(crate) fn adopt(state: &mut CoreState, inode: &mut InodeUpdate, subvolume: S
     inode.subvolume = subvolume;
     if inode.is_directory() {
         let key = (subvolume, inode.ino());
-        state.tables_mut().put::<ConversionQueue>(&key, &Vec::new());
+        state.tables_mut().put(CONVERSION_QUEUE, &key, &Vec::new());
     }
     let mut references = BTreeMap::new();
     for extent in extent::all(state.tables(), inode.ino()) {

@@ -11,7 +11,7 @@ use crate::{
     kv::Tables,
     query::{replicas, replication},
     records::{
-        ChunkGroup, ChunkRecord, ChunkTable, ChunksByGroup, ChunksByNode, PendingDeleteTable, chunk,
+        CHUNKS, CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkRecord, PENDING_DELETES, chunk,
     },
 };
 
@@ -26,8 +26,8 @@ pub(crate) fn store(
         return;
     }
     match after {
-        Some(after) => state.tables_mut().put::<ChunkTable>(&id, after),
-        None => state.tables_mut().delete::<ChunkTable>(&id),
+        Some(after) => state.tables_mut().put(CHUNKS, &id, after),
+        None => state.tables_mut().delete(CHUNKS, &id),
     }
     if let Some(before) = before {
         unindex(state.tables_mut(), id, before, after);
@@ -48,11 +48,11 @@ pub(crate) fn store(
 fn index(tables: &mut Tables, id: ChunkId, before: Option<&ChunkRecord>, after: &ChunkRecord) {
     let prefix = chunk::prefix_of(id);
     for node in holders_only_of(after, before) {
-        tables.put::<ChunksByNode>(&(node, prefix), &());
+        tables.put(CHUNKS_BY_NODE, &(node, prefix), &());
     }
     let group = ChunkGroup::of(after);
     if before.map(ChunkGroup::of) != Some(group) {
-        tables.put::<ChunksByGroup>(&(group, prefix), &());
+        tables.put(CHUNKS_BY_GROUP, &(group, prefix), &());
     }
 }
 
@@ -68,11 +68,11 @@ fn unindex(tables: &mut Tables, id: ChunkId, before: &ChunkRecord, after: Option
         .collect();
     for node in &before.replicas {
         if !sharing.iter().any(|chunk| chunk.replicas.contains(node)) {
-            tables.delete::<ChunksByNode>(&(*node, prefix));
+            tables.delete(CHUNKS_BY_NODE, &(*node, prefix));
         }
     }
     if !sharing.iter().any(|chunk| ChunkGroup::of(chunk) == group) {
-        tables.delete::<ChunksByGroup>(&(group, prefix));
+        tables.delete(CHUNKS_BY_GROUP, &(group, prefix));
     }
 }
 
@@ -107,17 +107,17 @@ pub(crate) fn add_pending_delete(state: &mut CoreState, node: NodeId, id: ChunkI
     if !replicas::is_pending_delete(state, node, id) {
         state
             .tables_mut()
-            .put::<PendingDeleteTable>(&(node, id), &length);
+            .put(PENDING_DELETES, &(node, id), &length);
         state.chunks_mut().add_pending_delete(node, length);
     }
 }
 
 /// Returns whether the entry existed.
 pub(crate) fn remove_pending_delete(state: &mut CoreState, node: NodeId, id: ChunkId) -> bool {
-    let Some(length) = state.tables().get::<PendingDeleteTable>(&(node, id)) else {
+    let Some(length) = state.tables().get(PENDING_DELETES, &(node, id)) else {
         return false;
     };
-    state.tables_mut().delete::<PendingDeleteTable>(&(node, id));
+    state.tables_mut().delete(PENDING_DELETES, &(node, id));
     state.chunks_mut().remove_pending_delete(node, length);
     true
 }

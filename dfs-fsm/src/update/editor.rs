@@ -17,7 +17,7 @@ use crate::{
     core_state::CoreState,
     error::InvalidEdit,
     query::extent,
-    records::{Extents, FileContent, FileExtent, HistoryScope, LinkState},
+    records::{EXTENTS, FileContent, FileExtent, HistoryScope, LinkState},
 };
 
 /// The content of one file while a command changes it.
@@ -166,7 +166,13 @@ impl<'a> ContentEditor<'a> {
     fn insert(&mut self, extent: FileExtent) {
         // The key is vacant, so there is nothing to preserve.
         let key = (self.ino, extent.offset);
-        versioned::put::<Extents>(self.state, HistoryScope::NONE, &key, &extent.data());
+        versioned::put(
+            self.state,
+            EXTENTS,
+            HistoryScope::NONE,
+            &key,
+            &extent.data(),
+        );
         self.changes.add(extent, self.link_state);
         self.content.size = self.content.size.max(extent.end());
         self.content.extents += 1;
@@ -176,7 +182,7 @@ impl<'a> ContentEditor<'a> {
 
     fn remove(&mut self, extent: FileExtent) {
         let key = (self.ino, extent.offset);
-        if versioned::delete::<Extents>(self.state, self.scope, &key) == OldVersion::Preserved {
+        if versioned::delete(self.state, EXTENTS, self.scope, &key) == OldVersion::Preserved {
             self.changes.add(extent, LinkState::Snapshot);
         }
         self.changes.remove(extent, self.link_state);

@@ -10,7 +10,7 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     query::{history, inode},
-    records::{HistoryScope, Inode, Inodes},
+    records::{HistoryScope, INODES, Inode},
 };
 
 /// A copy of an inode that a command changes. Storing it preserves the old version for snapshots
@@ -66,7 +66,7 @@ impl InodeUpdate {
     /// Declares that no snapshot from `epoch` on can reach the inode, unless an earlier version of
     /// it had another name.
     pub(crate) fn mark_unreachable_since(&mut self, state: &CoreState, epoch: SnapshotId) {
-        let written_in = history::written_in::<Inodes>(state.tables(), &self.ino);
+        let written_in = history::written_in(state.tables(), INODES, &self.ino);
         self.inode.unlinked_in = written_in.max(Some(epoch));
         if let Some(stored) = &mut self.stored {
             stored.scope.until = self.inode.unlinked_in;
@@ -76,7 +76,7 @@ impl InodeUpdate {
     /// Writes the inode, and returns its attributes.
     pub(crate) fn store(self, state: &mut CoreState) -> Attr {
         let scope = self.release_stored(state);
-        versioned::put::<Inodes>(state, scope, &self.ino, &self.inode);
+        versioned::put(state, INODES, scope, &self.ino, &self.inode);
         state.namespace_mut().count_inodes(1);
         let usage = self.inode.usage();
         state.subvolumes_mut().charge(self.inode.subvolume, usage);
@@ -94,7 +94,7 @@ impl InodeUpdate {
     /// Deletes the inode, which has no names, entries or extents.
     pub(crate) fn delete(self, state: &mut CoreState) {
         let scope = self.release_stored(state);
-        versioned::delete::<Inodes>(state, scope, &self.ino);
+        versioned::delete(state, INODES, scope, &self.ino);
     }
 
     /// Subtracts the stored version from the totals, and returns its scope.

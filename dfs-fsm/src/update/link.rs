@@ -7,7 +7,7 @@ use crate::{
     core_state::CoreState,
     error::RefcountUnderflow,
     query::{dentry, inode},
-    records::{Dentries, DentryKey, HistoryScope, InodeKind, Links},
+    records::{DENTRIES, DentryKey, HistoryScope, InodeKind, LINKS},
 };
 
 /// Gives an inode a name, which must be free. The caller updates the times of both inodes.
@@ -20,7 +20,13 @@ pub(crate) fn add_name(state: &mut CoreState, inode: &mut InodeUpdate, entry: De
     if inode.name.is_none() {
         inode.name = Some(entry);
     } else {
-        versioned::put::<Links>(state, inode.history_scope(), &(inode.ino(), entry), &());
+        versioned::put(
+            state,
+            LINKS,
+            inode.history_scope(),
+            &(inode.ino(), entry),
+            &(),
+        );
     }
 }
 
@@ -45,7 +51,7 @@ pub(crate) fn remove_name(state: &mut CoreState, inode: &mut InodeUpdate, entry:
         inode.name.clone()
     };
     if let Some(link) = link {
-        versioned::delete::<Links>(state, inode.history_scope(), &(ino, link));
+        versioned::delete(state, LINKS, inode.history_scope(), &(ino, link));
     }
 }
 
@@ -61,15 +67,15 @@ fn change_subdirs(state: &mut CoreState, dir: InodeId, change: i32) {
 /// Adds an entry, which must not exist.
 fn insert_dentry(state: &mut CoreState, key: &DentryKey, ino: InodeId) {
     let scope = scope_of(state, key.parent);
-    versioned::put::<Dentries>(state, scope, key, &ino.0);
-    versioned::note_added::<Dentries>(state, scope, key);
+    versioned::put(state, DENTRIES, scope, key, &ino.0);
+    versioned::note_added(state, DENTRIES, scope, key);
     state.invalidate_entry(key.parent, &key.name, ino);
 }
 
 /// Removes the entry for `ino`.
 fn remove_dentry(state: &mut CoreState, key: &DentryKey, ino: InodeId) {
     let scope = scope_of(state, key.parent);
-    versioned::delete::<Dentries>(state, scope, key);
+    versioned::delete(state, DENTRIES, scope, key);
     state.invalidate_entry(key.parent, &key.name, ino);
 }
 

@@ -32,8 +32,8 @@ use crate::{
     error::ApplyError,
     query::{dentry, extent, path, subvolume},
     records::{
-        DentryKey, Extents, Garbage, GarbageByAge, GarbageEntry, GarbageOrigin, HistoryScope,
-        Inode, LinkState, Trash, TrashByAge, TrashByPath, TrashCursor, TrashEntry, TrashReason,
+        DentryKey, EXTENTS, GARBAGE, GARBAGE_BY_AGE, GarbageEntry, GarbageOrigin, HistoryScope,
+        Inode, LinkState, TRASH, TRASH_BY_AGE, TRASH_BY_PATH, TrashCursor, TrashEntry, TrashReason,
         time::seconds, trash,
     },
 };
@@ -93,9 +93,9 @@ impl Retirement {
         match self {
             Self::Trash(entry) => {
                 let tables = state.tables_mut();
-                tables.put::<TrashByAge>(&(inode.subvolume, entry.at_ns, id), &());
-                tables.put::<TrashByPath>(&TrashCursor::of(id, &entry), &());
-                tables.put::<Trash>(&id, &entry);
+                tables.put(TRASH_BY_AGE, &(inode.subvolume, entry.at_ns, id), &());
+                tables.put(TRASH_BY_PATH, &TrashCursor::of(id, &entry), &());
+                tables.put(TRASH, &id, &entry);
                 state.trash_mut().count_trash(inode, 1);
             }
             Self::Garbage(entry) => add_garbage(state, id, inode, &entry),
@@ -144,7 +144,7 @@ fn is_worth_keeping(state: &CoreState, inode: &Inode, entry: &TrashEntry) -> boo
 fn has_many_entries(state: &CoreState, path: &[u8]) -> bool {
     let mut entries = state
         .tables()
-        .scan::<TrashByPath>(&path.to_vec(), Bound::Unbounded);
+        .scan(TRASH_BY_PATH, &path.to_vec(), Bound::Unbounded);
     entries.nth(SHORT_LIVED_ENTRIES_MAX - 1).is_some()
 }
 
@@ -182,8 +182,9 @@ pub(crate) fn keep_replaced_content(
     };
     let id = state.namespace_mut().allocate(1)?;
     for extent in extent::all(before.tables(), ino) {
-        versioned::put::<Extents>(
+        versioned::put(
             state,
+            EXTENTS,
             HistoryScope::NONE,
             &(id, extent.offset),
             &extent.data(),
@@ -234,7 +235,7 @@ pub(crate) fn add_garbage(
 ) {
     state
         .tables_mut()
-        .put::<GarbageByAge>(&(entry.unlinked_ns, ino), &());
-    state.tables_mut().put::<Garbage>(&ino, entry);
+        .put(GARBAGE_BY_AGE, &(entry.unlinked_ns, ino), &());
+    state.tables_mut().put(GARBAGE, &ino, entry);
     state.trash_mut().count_garbage(inode, 1);
 }

@@ -5,7 +5,7 @@ use prost::Message;
 
 use crate::{
     core_state::CoreState,
-    kv::{TableId, TableSchema, TableValue, Tables, encode_key},
+    kv::{Key, TableId, TableSchema, TableValue, Tables, encode_key},
     query::history::{self, EpochField},
     records::{ChangeEvent, ChangeKey, HistoryScope, change_index},
 };
@@ -18,25 +18,33 @@ pub(crate) enum OldVersion {
 }
 
 /// Adds or replaces a record.
-pub(super) fn put<T: TableSchema>(
+pub(super) fn put<K: Key, V: TableValue>(
     state: &mut CoreState,
+    table: TableSchema<K, V>,
     scope: HistoryScope,
-    key: &T::Key,
-    value: &T::Value,
+    key: &K,
+    value: &V,
 ) {
     let key = encode_key(key);
-    preserve(state, scope, T::ID, &key);
+    preserve(state, scope, table.id(), &key);
     let epoch = EpochField {
         written_in: state.subvolumes().epoch().0,
     };
     // Concatenated protobuf messages are one message with the fields of both.
     let mut value = value.encode();
     value.extend(epoch.encode_to_vec());
-    state.tables_mut().set_raw(T::ID, &key, Some(value.into()));
+    state
+        .tables_mut()
+        .set_raw(table.id(), &key, Some(value.into()));
 }
 
 /// Lists a record that was just added in the change index, if there are snapshots to compare with.
-pub(super) fn note_added<T: TableSchema>(state: &mut CoreState, scope: HistoryScope, key: &T::Key) {
+pub(super) fn note_added<K: Key, V: TableValue>(
+    state: &mut CoreState,
+    table: TableSchema<K, V>,
+    scope: HistoryScope,
+    key: &K,
+) {
     if state
         .subvolumes()
         .snapshots(scope.subvolume)
@@ -48,7 +56,7 @@ pub(super) fn note_added<T: TableSchema>(state: &mut CoreState, scope: HistorySc
             scope.subvolume,
             epoch,
             ChangeEvent::Added,
-            T::ID,
+            table.id(),
             &encode_key(key),
         );
         change_index::insert(state.tables_mut(), &change, epoch);
@@ -56,14 +64,15 @@ pub(super) fn note_added<T: TableSchema>(state: &mut CoreState, scope: HistorySc
 }
 
 /// Deletes a record.
-pub(super) fn delete<T: TableSchema>(
+pub(super) fn delete<K: Key, V: TableValue>(
     state: &mut CoreState,
+    table: TableSchema<K, V>,
     scope: HistoryScope,
-    key: &T::Key,
+    key: &K,
 ) -> OldVersion {
     let key = encode_key(key);
-    let old = preserve(state, scope, T::ID, &key);
-    state.tables_mut().set_raw(T::ID, &key, None);
+    let old = preserve(state, scope, table.id(), &key);
+    state.tables_mut().set_raw(table.id(), &key, None);
     old
 }
 

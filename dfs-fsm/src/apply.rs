@@ -153,6 +153,31 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
     }
 }
 
+/// Runs one client operation exactly once.
+///
+/// Retryable errors are not cached: they changed nothing, and the client retries with the same
+/// sequence number.
+fn mutate(
+    state: &mut CoreState,
+    now_ns: i64,
+    id: SessionId,
+    seq: u64,
+    acked: u64,
+    op: &FsOp,
+) -> ApplyResult {
+    let session = state.cluster_mut().sessions_mut().get_mut(id);
+    let session = session.ok_or(ApplyError::SessionExpired { session: id })?;
+    if let Some(outcome) = session.begin_request(seq, acked)? {
+        return outcome.clone();
+    }
+    let outcome = run_operation(state, now_ns, id, op);
+    let is_retryable = matches!(&outcome, Err(error) if error.code().is_retryable());
+    if !is_retryable && let Some(session) = state.cluster_mut().sessions_mut().get_mut(id) {
+        session.finish_request(seq, outcome.clone());
+    }
+    outcome
+}
+
 /// Authorizes and runs one client operation. It either takes effect completely, or changes nothing.
 pub(crate) fn run_operation(
     state: &mut CoreState,
@@ -368,29 +393,4 @@ pub(crate) fn release_cost(state: &CoreState, ino: InodeId) -> u64 {
                 .count() as u64
         }
     }
-}
-
-/// Runs one client operation exactly once.
-///
-/// Retryable errors are not cached: they changed nothing, and the client retries with the same
-/// sequence number.
-fn mutate(
-    state: &mut CoreState,
-    now_ns: i64,
-    id: SessionId,
-    seq: u64,
-    acked: u64,
-    op: &FsOp,
-) -> ApplyResult {
-    let session = state.cluster_mut().sessions_mut().get_mut(id);
-    let session = session.ok_or(ApplyError::SessionExpired { session: id })?;
-    if let Some(outcome) = session.begin_request(seq, acked)? {
-        return outcome.clone();
-    }
-    let outcome = run_operation(state, now_ns, id, op);
-    let is_retryable = matches!(&outcome, Err(error) if error.code().is_retryable());
-    if !is_retryable && let Some(session) = state.cluster_mut().sessions_mut().get_mut(id) {
-        session.finish_request(seq, outcome.clone());
-    }
-    outcome
 }

@@ -741,25 +741,25 @@ impl MetaState {
     /// The active feature version, which never decreases. See [`Command::SetFeatureVersion`].
     #[must_use]
     pub fn feature_version(&self) -> u32 {
-        self.core.cluster().feature_version()
+        self.core.cluster().header().feature_version
     }
 
     /// Id of the cluster; `None` until [`Command::InitCluster`] has been applied.
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.core.cluster().cluster_id()
+        self.core.cluster().header().cluster_id
     }
 
     /// Settings of the cluster.
     #[must_use]
     pub fn settings(&self) -> ClusterSettings {
-        self.core.cluster().settings()
+        self.core.cluster().header().settings
     }
 
     /// The repair limits.
     #[must_use]
     pub fn repair_limits(&self) -> RepairLimits {
-        self.core.cluster().repair_limits()
+        self.core.cluster().header().repair_limits
     }
 
     /// All storage nodes, sorted by id, including decommissioned ones.
@@ -838,13 +838,13 @@ impl MetaState {
     /// The running rebalance, or the last one.
     #[must_use]
     pub fn rebalance(&self) -> RebalanceState {
-        self.core.cluster().rebalance()
+        self.core.cluster().header().rebalance
     }
 
     /// The restore or rescue that has not been finished yet.
     #[must_use]
     pub fn restored(&self) -> Option<RestoreInfo> {
-        self.core.cluster().restored()
+        self.core.cluster().header().restored
     }
 
     /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This

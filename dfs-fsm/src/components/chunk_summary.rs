@@ -10,7 +10,7 @@ use prost::Message;
 use crate::{
     error::{ApplyError, RefcountUnderflow},
     kv::{Key, KeyBuffer, TableId, TableSchema, TableValue, Tables, protobuf_record},
-    records::{ChunkGroup, ChunkRecord, ChunkUsage},
+    records::{ChunkGroup, ChunkRecord, ChunkUsage, chunk::holders_only_of},
 };
 
 /// A number of chunks and their bytes. The arithmetic saturates, because no decision to delete data
@@ -327,15 +327,6 @@ impl ChunkSummary {
     fn node_mut(&mut self, node: NodeId) -> &mut NodeSummary {
         self.nodes.entry(node).or_default()
     }
-}
-
-/// The nodes that hold a replica in `chunk`, but not in `other`.
-pub(crate) fn holders_only_of<'a>(
-    chunk: &'a ChunkRecord,
-    other: Option<&'a ChunkRecord>,
-) -> impl Iterator<Item = NodeId> + 'a {
-    let holders = chunk.replicas.iter().copied();
-    holders.filter(move |node| other.is_none_or(|other| !other.replicas.contains(node)))
 }
 
 const CHUNK_HEADER: TableSchema<(), SummaryHeader> = TableSchema::new(TableId::ChunkHeader);

@@ -12,7 +12,7 @@ use crate::{
     error::ApplyError,
     kv::Tables,
     records::{
-        AdminState, ClusterHeader, ClusterSettings, EventKind, RebalanceChange, RebalanceState,
+        AdminState, ClusterHeader, ClusterSettings, EventKind, RebalanceChange,
         RegistrationRequest, RepairLimits, RestoreInfo,
     },
 };
@@ -66,20 +66,8 @@ impl ClusterState {
 
     // Settings
 
-    pub(crate) fn feature_version(&self) -> u32 {
-        self.header.feature_version
-    }
-
-    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.header.cluster_id
-    }
-
-    pub(crate) fn settings(&self) -> ClusterSettings {
-        self.header.settings
-    }
-
-    pub(crate) fn repair_limits(&self) -> RepairLimits {
-        self.header.repair_limits
+    pub(crate) fn header(&self) -> &ClusterHeader {
+        &self.header
     }
 
     /// Sets the id and the settings of a new cluster.
@@ -107,7 +95,7 @@ impl ClusterState {
     }
 
     pub(crate) fn raise_feature_version(&mut self, version: u32) {
-        self.header_mut().feature_version = self.feature_version().max(version);
+        self.header_mut().feature_version = self.header.feature_version.max(version);
     }
 
     pub(crate) fn set_repair_limits(&mut self, limits: RepairLimits) -> ApplyResult {
@@ -128,7 +116,7 @@ impl ClusterState {
         replication: u32,
         write_quorum: u32,
     ) -> ApplyResult {
-        let before = self.settings();
+        let before = self.header.settings;
         let after = before.with_replication(replication, write_quorum);
         self.header_mut().settings = after.ok_or(ApplyError::InvalidReplication {
             replication,
@@ -296,10 +284,6 @@ impl ClusterState {
 
     // Rebalance
 
-    pub(crate) fn rebalance(&self) -> RebalanceState {
-        self.header.rebalance
-    }
-
     pub(crate) fn change_rebalance(&mut self, now_ns: i64, change: &RebalanceChange) {
         if let Some(event) = self.header_mut().rebalance.apply(now_ns, change) {
             self.record_event(now_ns, event);
@@ -307,10 +291,6 @@ impl ClusterState {
     }
 
     // Restore
-
-    pub(crate) fn restored(&self) -> Option<RestoreInfo> {
-        self.header.restored
-    }
 
     /// Ends all sessions, skips that many session and node ids, and marks the cluster as restored.
     pub(crate) fn begin_restore(&mut self, restored: RestoreInfo, sessions: u64, nodes: u32) {

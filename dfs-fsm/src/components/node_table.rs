@@ -40,6 +40,11 @@ impl NodeTable {
         self.nodes.values().map(Arc::as_ref)
     }
 
+    /// Whether a node exists and is not decommissioned.
+    pub(crate) fn is_member(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(StorageNode::is_member)
+    }
+
     /// How the replicas on a node count. Those on an unknown node are lost.
     pub(crate) fn replica_class(&self, id: NodeId) -> ReplicaClass {
         self.get(id)

@@ -192,6 +192,10 @@ impl SubvolumeTable {
         !self.snapshots.is_empty()
     }
 
+    pub(crate) fn has_snapshots(&self, id: SubvolumeId) -> bool {
+        self.snapshots(id).next().is_some()
+    }
+
     pub(crate) fn snapshots(
         &self,
         id: SubvolumeId,

@@ -32,16 +32,11 @@ pub(crate) fn delete_orphans(
     node: NodeId,
     chunks: &[ChunkId],
 ) -> ApplyResult {
-    if !state
-        .cluster()
-        .nodes()
-        .get(node)
-        .is_some_and(|node| node.is_member())
-    {
+    if !state.cluster().nodes().is_member(node) {
         return Err(ApplyError::UnknownNode { node });
     }
     state.chunks().check_gc_running()?;
-    if state.cluster().restored().is_some() {
+    if state.cluster().header().restored.is_some() {
         return Err(ApplyError::RestoreUnfinished);
     }
     let mut skipped = Vec::new();
@@ -89,14 +84,10 @@ pub(crate) fn replicas_lost(
 
 /// Drops a bounded number of the replicas and pending deletes of a removed node.
 pub(crate) fn forget_replicas(state: &mut CoreState, node: NodeId) -> ApplyResult {
-    match state.cluster().nodes().get(node) {
-        None => return Err(ApplyError::UnknownNode { node }),
-        Some(member) if member.is_member() => {
-            return Err(ApplyError::NodeNotRemoved {
-                name: member.name.clone(),
-            });
-        }
-        Some(_) => {}
+    let removed = state.cluster().nodes().existing(node)?;
+    if removed.is_member() {
+        let name = removed.name.clone();
+        return Err(ApplyError::NodeNotRemoved { name });
     }
     let mut budget = state.limits().step;
     for (id, before) in chunk_index::records_on(state.tables(), node, None).take(budget) {

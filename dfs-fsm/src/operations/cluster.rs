@@ -43,7 +43,7 @@ pub(crate) fn set_replication(
     replication: u32,
     write_quorum: u32,
 ) -> ApplyResult {
-    let before = state.cluster().settings().replication;
+    let before = state.cluster().header().settings.replication;
     let reply = state
         .cluster_mut()
         .set_replication(now_ns, replication, write_quorum)?;
@@ -60,7 +60,7 @@ pub(crate) fn init_cluster(
     cluster_id: ClusterId,
     settings: ClusterSettings,
 ) -> ApplyResult {
-    if let Some(cluster_id) = state.cluster().cluster_id() {
+    if let Some(cluster_id) = state.cluster().header().cluster_id {
         return Ok(CommandReply::Cluster { cluster_id });
     }
     state.cluster_mut().init(now_ns, cluster_id, settings)?;

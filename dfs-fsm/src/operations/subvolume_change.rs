@@ -37,7 +37,7 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SubvolumeChange
         }
         SubvolumeChange::Remove { id } => {
             if let Some(subvolume) = state.subvolumes().get(id)
-                && state.subvolumes().snapshots(id).next().is_some()
+                && state.subvolumes().has_snapshots(id)
             {
                 let path = path::display(state, subvolume.root);
                 return Err(ApplyError::SubvolumeHasSnapshots { path });

@@ -69,7 +69,7 @@ pub(crate) fn overlapping(
         return Box::new(std::iter::empty());
     }
     // No extent is longer than a chunk.
-    let earliest = start.saturating_sub(state.cluster().settings().chunk_size.into());
+    let earliest = start.saturating_sub(state.cluster().header().settings.chunk_size.into());
     let tables = state.tables();
     if let Some(InodeView::Snapshot { snapshot, original }) = InodeView::of(state, ino) {
         let extents = history::scan_at(

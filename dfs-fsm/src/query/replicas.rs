@@ -12,12 +12,7 @@ use crate::{
 
 /// Whether a node may be recorded as a holder: it exists and is not about to delete its replica.
 pub(crate) fn may_hold(state: &CoreState, node: NodeId, id: ChunkId) -> bool {
-    state
-        .cluster()
-        .nodes()
-        .get(node)
-        .is_some_and(|node| node.is_member())
-        && !is_pending_delete(state, node, id)
+    state.cluster().nodes().is_member(node) && !is_pending_delete(state, node, id)
 }
 
 /// Validates uploaded chunks. A chunk that is already recorded needs no further replicas.
@@ -54,7 +49,7 @@ fn validate_new_chunk(
     if chunk.id.is_zero() {
         return Err(InvalidChunk::ZeroId);
     }
-    let chunk_size = state.cluster().settings().chunk_size;
+    let chunk_size = state.cluster().header().settings.chunk_size;
     if !(1..=chunk_size).contains(&chunk.length) {
         let length = chunk.length;
         return Err(InvalidChunk::InvalidLength { length, chunk_size });

@@ -30,7 +30,7 @@ const SHARED_FLAG: u32 = 1 << 31;
 
 /// The replication factor for the id of a subvolume, or for the one in a chunk record.
 pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
-    let cluster = state.cluster().settings().replication;
+    let cluster = state.cluster().header().settings.replication;
     let subvolume = state.subvolumes().get(SubvolumeId(id.0 & !SHARED_FLAG));
     match subvolume.and_then(|subvolume| subvolume.policy.replicas) {
         Some(replicas) if id.0 & SHARED_FLAG == 0 => replicas,
@@ -59,7 +59,8 @@ pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeI
 pub(crate) fn write_quorum_in(state: &CoreState, id: SubvolumeId) -> u32 {
     state
         .cluster()
-        .settings()
+        .header()
+        .settings
         .write_quorum
         .min(factor_of(state, id))
 }

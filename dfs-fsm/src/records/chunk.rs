@@ -197,6 +197,15 @@ impl ChunkRecord {
     }
 }
 
+/// The nodes that hold a replica in `chunk`, but not in `other`.
+pub(crate) fn holders_only_of<'a>(
+    chunk: &'a ChunkRecord,
+    other: Option<&'a ChunkRecord>,
+) -> impl Iterator<Item = NodeId> + 'a {
+    let holders = chunk.replicas.iter().copied();
+    holders.filter(move |node| other.is_none_or(|other| !other.replicas.contains(node)))
+}
+
 /// Fields that are zero take no space, so a typical record has about 50 bytes.
 #[derive(Message)]
 struct StoredChunkRecord {

@@ -6,12 +6,12 @@
 use dfs_common::{ChunkId, NodeId};
 
 use crate::{
-    components::chunk_summary::holders_only_of,
     core_state::CoreState,
     kv::Tables,
     query::{replicas, replication},
     records::{
-        CHUNKS, CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkRecord, PENDING_DELETES, chunk,
+        CHUNKS, CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkRecord, PENDING_DELETES,
+        chunk::{self, holders_only_of},
     },
 };
 

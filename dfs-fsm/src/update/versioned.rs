@@ -45,12 +45,7 @@ pub(super) fn note_added<K: Key, V: TableValue>(
     scope: HistoryScope,
     key: &K,
 ) {
-    if state
-        .subvolumes()
-        .snapshots(scope.subvolume)
-        .next()
-        .is_some()
-    {
+    if state.subvolumes().has_snapshots(scope.subvolume) {
         let epoch = state.subvolumes().epoch();
         let change = ChangeKey::new(
             scope.subvolume,
@@ -79,7 +74,7 @@ pub(super) fn delete<K: Key, V: TableValue>(
 /// Copies the current version of a record to the history if a snapshot contains it.
 fn preserve(state: &mut CoreState, scope: HistoryScope, table: TableId, key: &[u8]) -> OldVersion {
     let subvolume = scope.subvolume;
-    if state.subvolumes().snapshots(subvolume).next().is_none() {
+    if !state.subvolumes().has_snapshots(subvolume) {
         return OldVersion::Dropped;
     }
     let Some(value) = state.tables().get_raw(table, key) else {

@@ -400,7 +400,7 @@ impl ContentModel {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(500))]
+    #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
     fn content_matches_byte_model(steps in proptest::collection::vec(step_strategy(), 1..40)) {

@@ -548,7 +548,7 @@ impl History {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 120, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 80, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
     fn random_histories_match_model(

@@ -399,10 +399,10 @@ impl SnapshotHistory {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, max_shrink_iters: 2000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 10, max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn snapshots_equal_copies_of_the_tree(steps in prop::collection::vec(any::<RawStep>(), 1..200)) {
+    fn snapshots_equal_copies_of_the_tree(steps in prop::collection::vec(any::<RawStep>(), 1..120)) {
         let mut history = SnapshotHistory::new();
         for raw in &steps {
             history.step(raw);

@@ -561,7 +561,7 @@ pub enum AdminAction {
         expired: bool,
     },
     /// Remove the node permanently, and run the first step of
-    /// [`Command::ForgetReplicas`](crate::Command::ForgetReplicas).
+    /// [`Command::ForgetReplicas`].
     Remove {
         /// The precondition.
         check: RemovalCheck,

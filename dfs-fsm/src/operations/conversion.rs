@@ -22,33 +22,33 @@ use crate::{
 /// The next inode is assigned to another subvolume.
 pub(super) fn step(state: &mut CoreState, id: SubvolumeId) -> Result<(), ApplyError> {
     match advance(state, id) {
-        ConversionProgress::Advanced => Ok(()),
-        ConversionProgress::Blocked(error) => Err(error),
+        ConversionStep::Advanced => Ok(()),
+        ConversionStep::Blocked(error) => Err(error),
     }
 }
 
-pub(super) enum ConversionProgress {
+pub(super) enum ConversionStep {
     Advanced,
     /// Nothing has changed.
     Blocked(ApplyError),
 }
 
 /// Visits a bounded number of entries, and stops early at one that is assigned to another subvolume.
-pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionProgress {
+pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionStep {
     let mut budget = state.limits().step;
     while let Some(((_, dir), after)) = queue(state, id).next() {
         for (name, ino) in dentry::list(state, dir, &after) {
             if budget == 0 {
-                return ConversionProgress::Advanced;
+                return ConversionStep::Advanced;
             }
             let Ok(mut inode) = InodeUpdate::load(state, ino) else {
                 continue;
             };
             if subvolume::is_foreign(state, &inode, id) {
                 if budget < state.limits().step {
-                    return ConversionProgress::Advanced;
+                    return ConversionStep::Advanced;
                 }
-                return ConversionProgress::Blocked(conflict(state, dir, &name, &inode));
+                return ConversionStep::Blocked(conflict(state, dir, &name, &inode));
             }
             let extents = inode.content().map_or(0, |content| content.extents);
             budget = budget.saturating_sub(extents.max(1) as usize);
@@ -58,12 +58,12 @@ pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionProgr
         }
         state.tables_mut().delete(CONVERSION_QUEUE, &(id, dir));
         if budget == 0 {
-            return ConversionProgress::Advanced;
+            return ConversionStep::Advanced;
         }
         budget -= 1;
     }
     state.subvolumes_mut().finish_conversion(id);
-    ConversionProgress::Advanced
+    ConversionStep::Advanced
 }
 
 fn conflict(state: &CoreState, dir: InodeId, name: &[u8], inode: &Inode) -> ApplyError {

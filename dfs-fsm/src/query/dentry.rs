@@ -6,7 +6,7 @@ use dfs_common::{InodeId, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::{
     history,
-    inode::{self, InodeView},
+    inode::{self, InodeOrigin},
 };
 use crate::{
     core_state::CoreState,
@@ -15,21 +15,21 @@ use crate::{
 
 /// Returns the inode of an entry, which may be `.snapshot` or below it.
 pub(crate) fn get(state: &CoreState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
-    match InodeView::of(state, parent)? {
-        InodeView::Live
+    match InodeOrigin::of(state, parent)? {
+        InodeOrigin::Live
             if name == SNAPSHOT_DIRECTORY && inode::rooted_at(state, parent).is_some() =>
         {
             Some(parent.snapshot_directory())
         }
-        InodeView::Live => {
+        InodeOrigin::Live => {
             let key = DentryKey::new(parent, name);
             state.tables().get(DENTRIES, &key).map(InodeId)
         }
-        InodeView::SnapshotDirectory(subvolume) => {
+        InodeOrigin::SnapshotDirectory(subvolume) => {
             let snapshot = state.subvolumes().snapshot_named(subvolume.id, name)?;
             Some(subvolume.root.in_snapshot(snapshot.id))
         }
-        InodeView::Snapshot { snapshot, original } => {
+        InodeOrigin::Snapshot { snapshot, original } => {
             inode::get(state, parent)?;
             let key = DentryKey::new(original, name);
             let ino = history::get_at(state.tables(), DENTRIES, snapshot.id, &key)?;
@@ -44,14 +44,14 @@ pub(crate) fn list(
     dir: InodeId,
     after: &[u8],
 ) -> Box<dyn Iterator<Item = (Vec<u8>, InodeId)>> {
-    match InodeView::of(state, dir) {
+    match InodeOrigin::of(state, dir) {
         None => Box::new(std::iter::empty()),
-        Some(InodeView::Live) => {
+        Some(InodeOrigin::Live) => {
             let start = DentryKey::new(dir, after);
             let entries = state.tables().scan(DENTRIES, &dir, Bound::Excluded(&start));
             Box::new(entries.map(|(key, ino)| (key.name, InodeId(ino))))
         }
-        Some(InodeView::SnapshotDirectory(subvolume)) => {
+        Some(InodeOrigin::SnapshotDirectory(subvolume)) => {
             let mut entries: Vec<_> = state
                 .subvolumes()
                 .snapshots(subvolume.id)
@@ -64,7 +64,7 @@ pub(crate) fn list(
             entries.sort_unstable();
             Box::new(entries.into_iter())
         }
-        Some(InodeView::Snapshot { snapshot, original }) => {
+        Some(InodeOrigin::Snapshot { snapshot, original }) => {
             let id = snapshot.id;
             let start = DentryKey::new(original, after);
             let entries = history::scan_at(state.tables(), DENTRIES, id, &original, &start)
@@ -84,7 +84,7 @@ pub(crate) fn names_of(state: &CoreState, ino: InodeId, inode: &Inode) -> Vec<De
     if inode.nlink <= 1 {
         return names;
     }
-    if let Some(InodeView::Snapshot { snapshot, original }) = InodeView::of(state, ino) {
+    if let Some(InodeOrigin::Snapshot { snapshot, original }) = InodeOrigin::of(state, ino) {
         let start = (original, DentryKey::new(InodeId(0), b""));
         let links = history::scan_at(state.tables(), LINKS, snapshot.id, &original, &start);
         names.extend(links.map(|((_, entry), ())| DentryKey {

@@ -6,7 +6,7 @@ use dfs_common::InodeId;
 
 use super::{
     history,
-    inode::{self, InodeView},
+    inode::{self, InodeOrigin},
 };
 use crate::{
     core_state::CoreState,
@@ -71,7 +71,7 @@ pub(crate) fn overlapping(
     // No extent is longer than a chunk.
     let earliest = start.saturating_sub(state.cluster().header().settings.chunk_size.into());
     let tables = state.tables();
-    if let Some(InodeView::Snapshot { snapshot, original }) = InodeView::of(state, ino) {
+    if let Some(InodeOrigin::Snapshot { snapshot, original }) = InodeOrigin::of(state, ino) {
         let extents = history::scan_at(
             tables,
             EXTENTS,

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The tree that an inode number refers to.
-pub(crate) enum InodeView<'a> {
+pub(crate) enum InodeOrigin<'a> {
     /// An inode of the current tree.
     Live,
     /// The `.snapshot` directory of a subvolume.
@@ -27,7 +27,7 @@ pub(crate) enum InodeView<'a> {
     },
 }
 
-impl<'a> InodeView<'a> {
+impl<'a> InodeOrigin<'a> {
     /// Returns `None` if the subvolume or the snapshot does not exist.
     pub(crate) fn of(state: &'a CoreState, ino: InodeId) -> Option<Self> {
         Some(match ino.snapshot_parts() {
@@ -81,10 +81,12 @@ fn inode_in_snapshot(
 
 /// Returns an inode, which may be in a snapshot.
 pub(crate) fn get(state: &CoreState, ino: InodeId) -> Option<Inode> {
-    match InodeView::of(state, ino)? {
-        InodeView::Live => state.tables().get(INODES, &ino),
-        InodeView::SnapshotDirectory(subvolume) => snapshot_directory(state, subvolume),
-        InodeView::Snapshot { snapshot, original } => inode_in_snapshot(state, snapshot, original),
+    match InodeOrigin::of(state, ino)? {
+        InodeOrigin::Live => state.tables().get(INODES, &ino),
+        InodeOrigin::SnapshotDirectory(subvolume) => snapshot_directory(state, subvolume),
+        InodeOrigin::Snapshot { snapshot, original } => {
+            inode_in_snapshot(state, snapshot, original)
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use dfs_proto::{
     v1::{self, Severity},
 };
 
-use super::event_field::{FieldValue, NodeNames, decode_field, event_field, unknown_kind};
+use super::event_field::{FieldValue, NodeNameLookup, decode_field, event_field, unknown_kind};
 
 /// Maximum number of events kept: enough for days in a quiet cluster, and for hours during a
 /// repair.
@@ -49,7 +49,7 @@ macro_rules! event_kinds {
             }
 
             /// The fields as administrators see them, in the order of their definition.
-            pub(crate) fn fields(&self, names: NodeNames<'_>) -> Vec<v1::EventField> {
+            pub(crate) fn fields(&self, names: NodeNameLookup<'_>) -> Vec<v1::EventField> {
                 match self {
                     $(Self::$variant { $($field),* } => vec![$(event_field(stringify!($field), $field.display(names))),*],)*
                 }

@@ -12,7 +12,7 @@ use dfs_proto::{
 const TEXT_MAX: usize = 400;
 
 /// Looks up the name of a storage node.
-pub(crate) type NodeNames<'a> = &'a dyn Fn(NodeId) -> Option<String>;
+pub(crate) type NodeNameLookup<'a> = &'a dyn Fn(NodeId) -> Option<String>;
 
 /// The type of an event field.
 pub(crate) trait FieldValue: Sized {
@@ -21,7 +21,7 @@ pub(crate) trait FieldValue: Sized {
     fn from_value(value: &Value) -> Option<Self>;
 
     /// The form that administrators see.
-    fn display(&self, _: NodeNames<'_>) -> Value {
+    fn display(&self, _: NodeNameLookup<'_>) -> Value {
         self.to_value()
     }
 
@@ -89,7 +89,7 @@ impl FieldValue for u64 {
         i64::from_value(value).map(i64::cast_unsigned)
     }
 
-    fn display(&self, _: NodeNames<'_>) -> Value {
+    fn display(&self, _: NodeNameLookup<'_>) -> Value {
         Value::Number(i64::try_from(*self).unwrap_or(i64::MAX))
     }
 }
@@ -123,7 +123,7 @@ impl FieldValue for NodeId {
         u32::from_value(value).map(Self)
     }
 
-    fn display(&self, names: NodeNames<'_>) -> Value {
+    fn display(&self, names: NodeNameLookup<'_>) -> Value {
         Value::Text(names(*self).unwrap_or_else(|| self.to_string()))
     }
 }
@@ -137,7 +137,7 @@ impl FieldValue for NodeState {
         convert::state(i64::from_value(value)?.try_into().ok()?).ok()
     }
 
-    fn display(&self, _: NodeNames<'_>) -> Value {
+    fn display(&self, _: NodeNameLookup<'_>) -> Value {
         Value::Text(self.to_string())
     }
 }

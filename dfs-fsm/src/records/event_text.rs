@@ -6,10 +6,10 @@ use dfs_common::{
     units::format_utc,
 };
 
-use super::{event::EventKind, event_field::NodeNames};
+use super::{event::EventKind, event_field::NodeNameLookup};
 
 /// Describes an event in one sentence.
-pub(crate) fn describe(kind: &EventKind, names: NodeNames<'_>) -> String {
+pub(crate) fn describe(kind: &EventKind, names: NodeNameLookup<'_>) -> String {
     let name = |node: &NodeId| names(*node).unwrap_or_else(|| "a removed storage node".to_owned());
     let place = |node: &NodeId, disk: &str| match disk {
         "" => name(node),

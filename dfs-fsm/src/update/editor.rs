@@ -3,6 +3,8 @@
 //! The editor changes only the tables, so the caller can undo a failed commit by restoring them.
 //! Each operation costs O(log n) per extent that it changes.
 
+use std::ops::Range;
+
 use dfs_common::{
     InodeId,
     layout::{FILE_BLOCK_BYTES, FILE_SIZE_MAX},
@@ -92,13 +94,16 @@ impl<'a> ContentEditor<'a> {
 
     /// Unmaps `start..end`.
     pub(crate) fn punch_hole(&mut self, start: u64, end: u64) {
+        let mut blocks = BlockSpan::default();
         for extent in self.overlapping(start, end) {
             self.remove(extent);
+            blocks.add(extent.offset.max(start)..extent.end().min(end));
             let remainders = [extent.clip(0, start), extent.clip(end, u64::MAX)];
             for remainder in remainders.into_iter().flatten() {
                 self.insert(remainder);
             }
         }
+        self.content.allocated_blocks -= self.count_empty(&blocks);
     }
 
     /// Replaces the range at `offset` by a range of a file, which must be within its size. Each
@@ -134,6 +139,9 @@ impl<'a> ContentEditor<'a> {
 
     /// Maps an unmapped range, and merges the extent with neighbors that continue it.
     fn fill_hole(&mut self, mut extent: FileExtent) {
+        let mut blocks = BlockSpan::default();
+        blocks.add(extent.offset..extent.end());
+        self.content.allocated_blocks += self.count_empty(&blocks);
         // A merged extent still lies within one chunk, so its length cannot overflow.
         for neighbor in self.overlapping(extent.offset.saturating_sub(1), extent.end() + 1) {
             if neighbor.is_continued_by(extent) {
@@ -150,17 +158,16 @@ impl<'a> ContentEditor<'a> {
         self.insert(extent);
     }
 
-    /// Counts the blocks in which only `extent` has data.
-    fn exclusive_blocks(&self, extent: FileExtent) -> u64 {
-        let mut start = extent.offset - extent.offset % FILE_BLOCK_BYTES;
-        let mut end = extent.end().next_multiple_of(FILE_BLOCK_BYTES);
-        if self.overlapping(start, extent.offset).next().is_some() {
-            start += FILE_BLOCK_BYTES;
-        }
-        if self.overlapping(extent.end(), end).next().is_some() {
-            end -= FILE_BLOCK_BYTES;
-        }
-        end.saturating_sub(start) / FILE_BLOCK_BYTES
+    /// Counts the blocks without data among those that an unmapped range overlaps. Only the first
+    /// and the last can have data outside the range. A search for every extent would be quadratic,
+    /// because each would pass over the tombstones of the extents removed before it.
+    fn count_empty(&self, blocks: &BlockSpan) -> u64 {
+        let with_data = blocks.edges().filter(|block| {
+            let start = block * FILE_BLOCK_BYTES;
+            let mut extents = self.overlapping(start, start + FILE_BLOCK_BYTES);
+            extents.next().is_some()
+        });
+        blocks.count() - with_data.count() as u64
     }
 
     fn insert(&mut self, extent: FileExtent) {
@@ -177,7 +184,6 @@ impl<'a> ContentEditor<'a> {
         self.content.size = self.content.size.max(extent.end());
         self.content.extents += 1;
         self.content.allocated_bytes += u64::from(extent.length);
-        self.content.allocated_blocks += self.exclusive_blocks(extent);
     }
 
     fn remove(&mut self, extent: FileExtent) {
@@ -188,7 +194,40 @@ impl<'a> ContentEditor<'a> {
         self.changes.remove(extent, self.link_state);
         self.content.extents -= 1;
         self.content.allocated_bytes -= u64::from(extent.length);
-        self.content.allocated_blocks -= self.exclusive_blocks(extent);
+    }
+}
+
+/// The blocks of [`FILE_BLOCK_BYTES`] that a sequence of ascending byte ranges overlaps.
+#[derive(Default)]
+struct BlockSpan {
+    count: u64,
+    /// The first block, if it is overlapped only in part.
+    partial_first: Option<u64>,
+    /// The end of the last range, in bytes.
+    end: u64,
+}
+
+impl BlockSpan {
+    fn add(&mut self, bytes: Range<u64>) {
+        let first = bytes.start / FILE_BLOCK_BYTES;
+        if self.count == 0 && !bytes.start.is_multiple_of(FILE_BLOCK_BYTES) {
+            self.partial_first = Some(first);
+        }
+        let counted_end = self.end.div_ceil(FILE_BLOCK_BYTES);
+        self.count += bytes.end.div_ceil(FILE_BLOCK_BYTES) - first.max(counted_end);
+        self.end = bytes.end;
+    }
+
+    fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// The blocks that extend beyond the first or the last range, each once.
+    fn edges(&self) -> impl Iterator<Item = u64> {
+        let partial_last = Some(self.end / FILE_BLOCK_BYTES)
+            .filter(|_| !self.end.is_multiple_of(FILE_BLOCK_BYTES))
+            .filter(|last| Some(*last) != self.partial_first);
+        self.partial_first.into_iter().chain(partial_last)
     }
 }
 

@@ -203,7 +203,7 @@ impl FileSystem {
 
     /// The cache lease, which provides TTLs and sends invalidations.
     pub fn cache(&self) -> &CacheLease {
-        &self.mount.cache()
+        self.mount.cache()
     }
 
     fn client(&self) -> &Client {
@@ -1389,7 +1389,7 @@ impl FileSystem {
     pub async fn seek(&self, handle: u64, offset: u64, target: Seek) -> Result<u64, Error> {
         let open = self.handle(handle)?;
         let file = self.readable(handle, &open).await?;
-        crate::holes::seek(&file, offset, target)
+        crate::holes::seek(file, offset, target)
             .boxed()
             .await?
             .ok_or(Error::SeekOutOfRange)

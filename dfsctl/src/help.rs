@@ -326,7 +326,7 @@ mod tests {
         for arg in crate::command().get_arguments() {
             let long = arg.get_long().expect("global options have long names");
             assert!(
-                long == "help" || text.contains(&format!("--{long}")),
+                long == "help" || arg.is_hide_set() || text.contains(&format!("--{long}")),
                 "{long}"
             );
         }

@@ -146,7 +146,7 @@ impl StorageService for ControlService {
         let ids = request
             .chunk_ids
             .iter()
-            .map(|id| convert::chunk_id(id).map_err(RpcError::from))
+            .map(|id| convert::chunk_id(id))
             .collect::<Result<Vec<_>, _>>()?;
         for (index, id) in ids.iter().enumerate() {
             let capability = request

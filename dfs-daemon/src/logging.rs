@@ -6,7 +6,12 @@ use std::{
 };
 
 use clap::ValueEnum;
-use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::writer::BoxMakeWriter};
+use tracing_subscriber::{
+    filter::{ParseError, Targets},
+    fmt::writer::BoxMakeWriter,
+    layer::SubscriberExt as _,
+    util::SubscriberInitExt as _,
+};
 
 /// The value of `--log-format`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -34,38 +39,38 @@ pub struct LogFilterError {
     source: ParseError,
 }
 
-/// Parses `filter`, which has the syntax of [`EnvFilter`]. The crates in `quiet_crates` log nothing
+/// Parses `filter`, which has the syntax of [`Targets`]. The crates in `quiet_crates` log nothing
 /// unless `filter` names them.
 ///
 /// # Errors
 /// Fails if `filter` is malformed.
-pub fn parse_filter(filter: &str, quiet_crates: &[&str]) -> Result<EnvFilter, LogFilterError> {
+pub fn parse_filter(filter: &str, quiet_crates: &[&str]) -> Result<Targets, LogFilterError> {
     let mut directives = filter.to_owned();
     for name in quiet_crates.iter().filter(|name| !filter.contains(**name)) {
         directives.push_str(&format!(",{name}=off"));
     }
-    EnvFilter::try_new(directives).map_err(|source| LogFilterError {
+    directives.parse().map_err(|source| LogFilterError {
         filter: filter.to_owned(),
         source,
     })
 }
 
 /// Installs the global tracing subscriber. Does nothing if one is already installed.
-pub fn init(filter: EnvFilter, format: LogFormat, output: LogOutput) {
+pub fn init(filter: Targets, format: LogFormat, output: LogOutput) {
     let (writer, color) = match output {
         LogOutput::Stderr => (BoxMakeWriter::new(io::stderr), io::stderr().is_terminal()),
         LogOutput::File(file) => (BoxMakeWriter::new(file), false),
     };
     // By default, a failed write (for example to a full disk) is reported with `eprintln!`, which
     // would fail too and panic.
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(writer)
         .with_ansi(color)
         .log_internal_errors(false);
+    let subscriber = tracing_subscriber::registry().with(filter);
     drop(match format {
-        LogFormat::Text => builder.try_init(),
-        LogFormat::Json => builder.json().try_init(),
+        LogFormat::Text => subscriber.with(lines).try_init(),
+        LogFormat::Json => subscriber.with(lines.json()).try_init(),
     });
 }
 

@@ -13,7 +13,6 @@ use dfs_daemon::{
     logging::LogFormat,
 };
 use dfs_rpc::staleness::STALENESS_RANGE;
-use tracing_subscriber::{EnvFilter, filter};
 
 /// Mount a dfs cluster.
 #[derive(Parser, Clone, Debug)]
@@ -442,8 +441,8 @@ fn path_components(path: &str) -> Result<Vec<String>, UsageError> {
 
 /// Validates the log filter early, because the FUSE server continues without a log if it cannot
 /// start one.
-fn check_filter(text: &str) -> Result<String, filter::ParseError> {
-    EnvFilter::try_new(text).map(|_| text.to_owned())
+fn check_filter(text: &str) -> Result<String, dfs_daemon::logging::LogFilterError> {
+    dfs_daemon::logging::parse_filter(text, &[]).map(|_| text.to_owned())
 }
 
 /// The background processes run in `/`, so a relative path would change its meaning.

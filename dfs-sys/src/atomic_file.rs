@@ -6,7 +6,7 @@
 
 use std::{
     ffi::CString,
-    fs::{self, File, OpenOptions},
+    fs::{self, File, OpenOptions, TryLockError},
     io::{self, Write},
     mem::MaybeUninit,
     os::unix::ffi::OsStrExt as _,
@@ -15,7 +15,6 @@ use std::{
 };
 
 use dfs_common::disk_report::FileSystemUsage;
-use fs4::fs_std::FileExt as _;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::failpoint::{self, Failpoint};
@@ -113,7 +112,7 @@ pub fn is_read_only(error: &io::Error) -> bool {
 /// # Errors
 /// Fails if statvfs(3) fails.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
-    fs4::available_space(dir)
+    Ok(file_system_usage(dir)?.free_bytes)
 }
 
 /// Space and inodes of the file system of `dir`.
@@ -226,8 +225,10 @@ pub fn lock_dir(dir: &Path) -> io::Result<Option<DirLock>> {
         Err(error) if is_read_only(&error) && path.exists() => (File::open(&path)?, true),
         opened => (opened?, false),
     };
-    if !file.try_lock_exclusive()? {
-        return Ok(None);
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Ok(None),
+        Err(TryLockError::Error(error)) => return Err(error),
     }
     let file = Arc::new(file);
     let mut locks = locks();
@@ -251,9 +252,7 @@ pub fn unlock_dir(dir: &Path) -> io::Result<()> {
         .filter(|(locked, _)| locked == dir)
         .filter_map(|(_, file)| file.upgrade())
         .collect();
-    lock_files
-        .iter()
-        .try_for_each(|file| fs4::fs_std::FileExt::unlock(&**file))
+    lock_files.iter().try_for_each(|file| file.unlock())
 }
 
 #[cfg(test)]

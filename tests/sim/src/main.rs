@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Parser;
+use dfs_daemon::logging::{self, LogFormat, LogOutput};
 use dfs_sim::{Defect, RunSettings, Scenario, make_repeatable, run};
 
 /// Runs the simulated cluster with many seeds.
@@ -72,12 +73,9 @@ fn run_seed(seed: u64, args: &Args) -> anyhow::Result<bool> {
     // SAFETY: makes the kernel end this process with SIGALRM after that time, and accesses no
     // memory.
     unsafe { libc::alarm(WALL_MAX_S) };
-    if let Ok(filter) = tracing_subscriber::EnvFilter::try_from_env("DFS_SIM_LOG") {
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_writer(std::io::stderr)
-            .with_ansi(false)
-            .init();
+    if let Ok(filter) = std::env::var("DFS_SIM_LOG") {
+        let filter = logging::parse_filter(&filter, &[]).expect("DFS_SIM_LOG is a log filter");
+        logging::init(filter, LogFormat::Text, LogOutput::Stderr);
     }
     let report = run(&RunSettings {
         seed,

@@ -26,7 +26,7 @@ need_cargo_tool cargo-deb cargo-deb
 
 if [ -z "$bin" ]; then
     say "Building the programs"
-    build --locked
+    build --locked -p dfs-csi
     bin=$BIN
 fi
 

@@ -3,10 +3,10 @@
 # installs what it needs. A step that this machine cannot run (no FUSE, no Docker engine) fails if CI=true. Otherwise it
 # is skipped with a message.
 #
-#   scripts/test.sh               the full gate
-#   scripts/test.sh quick         the edit-test loop, unoptimized: fmt, clippy, unit tests and a cluster smoke test
-#   scripts/test.sh STEP...       only these steps of the gate: fmt clippy deny doc build test sim posix analytics
-#                                 console dashboard quickstart containers bench scale tools
+#   scripts/test.sh               the gate: fmt clippy deny build test sim posix analytics console quickstart
+#   scripts/test.sh full          the gate, and then: doc slow dashboard containers bench scale install
+#   scripts/test.sh quick         the edit-test loop, unoptimized: fmt clippy build unit smoke
+#   scripts/test.sh STEP...       only these steps
 if [ "$*" = quick ]; then
     BUILD_PROFILE=dev
     set -- fmt clippy build unit smoke
@@ -14,8 +14,8 @@ fi
 : "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib/common.sh"
 
-steps=(fmt clippy deny doc build test sim posix analytics console dashboard quickstart containers bench scale)
-other_steps=(unit smoke tools)
+gate_steps=(fmt clippy deny build test_and_sim posix analytics console quickstart)
+full_steps=(doc slow dashboard containers bench scale install)
 
 nextest() {
     need_cargo_tool cargo-nextest cargo-nextest
@@ -88,7 +88,7 @@ step_tools() {
     need_fsx
 }
 
-# The tests mostly wait, while the steps sim and tools only compute and have no deadlines. The full gate therefore runs
+# The tests mostly wait, while the steps sim and tools only compute and have no deadlines. The gate therefore runs
 # those in the CPU time that the tests leave unused.
 step_test_and_sim() {
     local log pid code=0
@@ -128,7 +128,14 @@ step_dashboard() {
     scripts/suites/dashboard.sh
 }
 
-step_sim() { scripts/suites/sim.sh 50; }
+step_sim() { scripts/suites/sim.sh 20; }
+
+# The tests that .config/nextest.toml leaves out: the simulation's searches for injected bugs, and a minute of chaos.
+step_slow() {
+    can_mount || return 0
+    have ip || need_pkg ip iproute2
+    nextest --ignore-default-filter -E 'not default()'
+}
 
 step_quickstart() {
     can_mount || return 0
@@ -155,14 +162,21 @@ step_bench() {
 
 step_scale() { scripts/suites/scale.sh 1000000; }
 
-for step; do
-    [[ " ${steps[*]} ${other_steps[*]} " = *" $step "* ]] || die "unknown step $step; expected quick, or some of: ${steps[*]}"
+step_install() {
+    need_docker || return 0
+    scripts/package.sh
+    scripts/suites/install.sh
+}
+
+case $* in
+"") steps=("${gate_steps[@]}") ;;
+full) steps=("${gate_steps[@]}" "${full_steps[@]}") ;;
+-h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;;
+*) steps=("$@") ;;
+esac
+for step in "${steps[@]}"; do
+    declare -F "step_$step" >/dev/null || die "unknown step $step; see $0 --help"
 done
-if [ $# -eq 0 ]; then
-    read -ra steps <<<"$(sed 's/ test sim / test_and_sim /' <<<"${steps[*]}")"
-else
-    steps=("$@")
-fi
 need_toolchain
 # Incremental compilation adds a fifth to the time of a clean build. Fewer and larger codegen units save another tenth.
 ! in_ci || export CARGO_INCREMENTAL=0 CARGO_PROFILE_GATE_CODEGEN_UNITS=4

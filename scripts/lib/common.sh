@@ -128,11 +128,11 @@ need_fsx() {
     cargo install --locked --quiet --version 0.3.0 fsx
 }
 
-# Builds the five programs. In the test profiles it builds the whole workspace instead, because a different selection
-# of packages would resolve different features and compile the dependencies a second time.
+# Builds the four programs of a cluster; arguments go to cargo. In the test profiles it builds the whole workspace
+# instead, because another selection of packages would resolve other features and compile the dependencies again.
 build() {
     if [ "$BUILD_PROFILE" = release ]; then
-        build_packages -p dfs-meta -p dfs-storage -p dfs-fuse -p dfsctl -p dfs-csi "$@"
+        build_packages -p dfs-meta -p dfs-storage -p dfs-fuse -p dfsctl "$@"
     else
         build_all "$@"
     fi

@@ -534,7 +534,7 @@ say "Linting the chart"
 if [ -z "$bin" ]; then
     say "Building the programs"
     need_toolchain
-    build
+    build -p dfs-csi
     bin=$BIN
 fi
 

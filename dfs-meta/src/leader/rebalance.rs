@@ -303,6 +303,8 @@ impl Rebalancer {
         if metadata.rebalance().running && !is_repair_busy && metadata.restored().is_none() {
             self.plan_moves(&mut state, &view)
         } else {
+            // A chunk that could not be moved may be movable in the next rebalance, or after repair.
+            state.planner.invalidate_scans();
             RoundOutcome::Continue
         }
     }
@@ -368,6 +370,15 @@ impl Rebalancer {
         if !usage.all_balanced() {
             self.move_from_full_nodes(planner, view, &mut usage);
         }
+        // These nodes are not used as targets, but only temporarily.
+        let has_recently_failed_node = view
+            .candidates
+            .iter()
+            .any(|node| node.state == NodeState::Alive && node.recently_failed);
+        if has_unavailable_node || has_recently_failed_node {
+            planner.invalidate_scans();
+            return RoundOutcome::Continue;
+        }
         let is_exhausted = usage
             .sources()
             .iter()
@@ -375,18 +386,8 @@ impl Rebalancer {
         if !is_audit_clean || !is_exhausted || planner.active() > 0 {
             return RoundOutcome::Continue;
         }
-
-        // Nodes that recently failed are not used as targets, and under-replicated chunks are not
-        // moved. Both conditions are temporary.
-        let has_recently_failed_node = view
-            .candidates
-            .iter()
-            .any(|node| node.state == NodeState::Alive && node.recently_failed);
-        if has_unavailable_node
-            || has_recently_failed_node
-            || view.report.is_outdated(&view.metadata)
-            || self.repair.can_progress()
-        {
+        // Under-replicated chunks become movable once they are repaired.
+        if view.report.is_outdated(&view.metadata) || self.repair.can_progress() {
             planner.invalidate_scans();
             return RoundOutcome::Continue;
         }

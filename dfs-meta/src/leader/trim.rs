@@ -29,7 +29,7 @@ use std::{
     time::Instant,
 };
 
-use dfs_common::{ChunkId, NodeId, node::NodeState};
+use dfs_common::{ChunkId, NodeId, layout::Replicas, node::NodeState};
 use dfs_fsm::{Command, EventKind, MetaState, StorageNode};
 use dfs_proto::status::RpcError;
 use dfs_sys::failpoint::{self, Failpoint};
@@ -173,26 +173,49 @@ impl ReplicaTrimmer {
         node: NodeId,
         chunks: &[ChunkId],
     ) -> Result<(), RpcError> {
-        let mut by_victim: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_victim: BTreeMap<NodeId, Vec<(ChunkId, Replicas)>> = BTreeMap::new();
         allow_blocking(|| {
             let mut table = self.jobs.table();
             let metadata = self.term.snapshot();
             let now = Instant::now();
             for &chunk in chunks {
+                let mut peers = Replicas::default();
                 let victim = table.record_verified(node, chunk, now, |victim, verified| {
+                    peers = verified.into();
                     is_safe_to_trim(&metadata, chunk, victim, verified)
                 });
                 if let Some(victim) = victim {
-                    by_victim.entry(victim).or_default().push(chunk);
+                    by_victim.entry(victim).or_default().push((chunk, peers));
                 }
             }
         });
         // Every victim is tried, because each now has a deletion that must be recorded or ended.
         let mut result = Ok(());
-        for (victim, chunks) in by_victim {
-            result = result.and(self.remove_from_metadata(victim, chunks).await);
+        for (victim, trims) in by_victim {
+            let chunks = self.retain_safe(victim, trims);
+            if !chunks.is_empty() {
+                result = result.and(self.remove_from_metadata(victim, chunks).await);
+            }
         }
         result
+    }
+
+    /// Returns the chunks that are still safe to trim, and ends the deletion of the others. A
+    /// verified replica may have been lost while the command for an earlier victim was applied.
+    fn retain_safe(&self, victim: NodeId, trims: Vec<(ChunkId, Replicas)>) -> Vec<ChunkId> {
+        let mut safe = Vec::new();
+        let mut kept = Vec::new();
+        self.term.read_records(|metadata| {
+            for (chunk, verified) in trims {
+                if is_safe_to_trim(metadata, chunk, victim, &verified) {
+                    safe.push(chunk);
+                } else {
+                    kept.push(chunk);
+                }
+            }
+        });
+        self.jobs.table().end_deletions(victim, &kept);
+        safe
     }
 
     async fn remove_from_metadata(

@@ -390,9 +390,12 @@ impl JobTable {
         let mut expired = Vec::new();
         for job in self.jobs.values() {
             let is_overdue = job.age(now) > job.timeout;
+            // A compaction that its node never collects also delays its file.
+            let can_time_out =
+                job.state == JobState::Running || job.spec.kind() == JobKind::Compaction;
             let outcome = match job.state {
                 JobState::Committing => continue,
-                JobState::Running if is_overdue => {
+                _ if is_overdue && can_time_out => {
                     let message = format!("no result within {:?}", job.timeout);
                     JobOutcome::Failed(RpcError::new(ErrorCode::TimedOut, message))
                 }

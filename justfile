@@ -7,7 +7,7 @@ default:
 quick:
     scripts/test.sh quick
 
-# The full gate, which every change must pass
+# The gate, which every change must pass
 verify:
     scripts/test.sh
 

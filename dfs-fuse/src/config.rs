@@ -508,9 +508,14 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
         if key == "rw" {
             // The last of `ro` and `rw` wins, as in mount(8).
             args.retain(|arg| arg != READ_ONLY);
+        }
+        if key == "rw" || apply_kernel_flag(key, flags) {
+            if value.is_some() {
+                return Err(UsageError::BadOption(option.clone(), "takes no value"));
+            }
             continue;
         }
-        if apply_kernel_flag(key, flags) || is_ignored_option(key) {
+        if is_ignored_option(key) {
             continue;
         }
         let long = match key {
@@ -819,6 +824,8 @@ mod tests {
     fn usage_errors_name_the_argument() {
         assert!(message("a:1 /m -o ro,bogus=1").contains("bogus=1"));
         assert!(message("a:1 /m -o ro=1").contains("ro=1"));
+        assert!(message("a:1 /m -o allow_suid=false").contains("takes no value"));
+        assert!(message("a:1 /m -o rw=0").contains("takes no value"));
         assert!(message("a:1 /m -o attr_timeout").contains("needs a value"));
         assert!(message("a:1 /m -o attr_timeout=soon").contains("soon"));
         assert!(message("a:1 /m -o log=dfs_client=loud").contains("dfs_client=loud"));

@@ -464,3 +464,20 @@ fn result_is_accepted_once_and_only_from_the_running_job() {
     table.fail_lost_compactions(node, &[], now + lease * 2);
     assert!(table.job(job.chunk()).is_some());
 }
+
+#[test]
+fn job_that_is_never_collected_delays_its_file() {
+    let mut cluster = cluster();
+    cluster.create_fragmented("file", 1, 100);
+    while cluster.table.count(JobKind::Compaction) == 0 {
+        cluster.now += TICK;
+        cluster.plan_on(&NODES);
+    }
+    let settings = CompactionSettings::default();
+    cluster.now += settings.lease + TICK;
+    let expired_at = cluster.now;
+    cluster.plan_on(&NODES);
+    assert_eq!(cluster.table.failures(JobKind::Compaction), 1);
+    cluster.wait_for_jobs();
+    assert!(cluster.now >= expired_at + settings.backoff);
+}

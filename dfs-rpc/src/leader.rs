@@ -21,6 +21,7 @@ mod follower;
 
 use std::{
     collections::BTreeSet,
+    fmt,
     num::NonZeroUsize,
     sync::{
         Arc,
@@ -132,7 +133,6 @@ pub enum EndpointError {
 
 /// A call to the leader has failed with a final error, or has run out of time or attempts.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{}{tried}", source.message)]
 pub struct LeaderError {
     source: RpcError,
     tried: AttemptLog,
@@ -172,6 +172,17 @@ impl LeaderError {
     #[must_use]
     pub fn tried(&self) -> &AttemptLog {
         &self.tried
+    }
+}
+
+impl fmt::Display for LeaderError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.source.message)?;
+        // The search for the leader does not explain why the leader has rejected a request.
+        if self.source.code.is_retryable() || self.is_ambiguous {
+            self.tried.fmt(f)?;
+        }
+        Ok(())
     }
 }
 
@@ -576,6 +587,14 @@ mod tests {
         assert_eq!(error.code(), ErrorCode::Unavailable);
         let error = fail_with(&[Unauthenticated, Unauthenticated]).await;
         assert_eq!(error.code(), Unauthenticated);
+    }
+
+    #[tokio::test]
+    async fn rejection_does_not_list_redirections() {
+        let error = fail_with(&[ErrorCode::NotLeader, ErrorCode::NotFound]).await;
+        assert!(!error.to_string().contains("tried"), "{error}");
+        let error = fail_with(&[ErrorCode::NotLeader, ErrorCode::Unavailable]).await;
+        assert!(error.to_string().contains("tried"), "{error}");
     }
 
     #[tokio::test]

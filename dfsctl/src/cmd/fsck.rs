@@ -170,8 +170,9 @@ impl FsckTotals {
                 pluralize_with_verb(self.missing_replicas, "replica"),
                 pluralize_with_verb(self.corrupt_replicas, "replica")
             );
-            return Err(CliError::unhealthy(message)
-                .hint("repair has started; run `dfsctl wait replicated` to wait for it"));
+            return Err(CliError::unhealthy(message).hint(
+                "`dfsctl repair status` shows the repair; `dfsctl wait replicated` waits for it",
+            ));
         }
         Ok(())
     }

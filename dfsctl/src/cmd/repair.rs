@@ -418,7 +418,10 @@ impl QueuedChunkView {
             RepairWait::Running => ("running", "copying"),
             RepairWait::Grace => ("grace", "new, probably still replicating"),
             RepairWait::NoSource => ("no_source", "NO SOURCE: no live node has a replica"),
-            RepairWait::NoTarget => ("no_target", "NO TARGET: no other live node has free space"),
+            RepairWait::NoTarget => (
+                "no_target",
+                "NO TARGET: every live node has a replica or is full",
+            ),
             RepairWait::Backoff => ("backoff", "backing off after a failure"),
             RepairWait::Busy => ("busy", "waiting for a free stream"),
             RepairWait::Throttled => ("throttled", "throttled by the rate limit"),

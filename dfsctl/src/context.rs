@@ -100,13 +100,15 @@ impl Context {
         let session: Pin<Box<dyn Future<Output = Result<T, CliError>> + '_>> = Box::pin(async {
             let dfs = Connection::new(options).await?;
             let result = tokio::select! {
+                // Installs the signal handlers before `work` changes anything.
+                biased;
+                error = interrupted() => Err(error),
                 result = async {
                     self.check_mounts(&dfs).await?;
                     let value = work(&dfs).await?;
                     self.renew_credentials(&dfs).await;
                     Ok(value)
                 } => result.map_err(|error| explain_denial(error, dfs.options())),
-                error = interrupted() => Err(error),
             };
             // The result is already known, so a failure to close the session does not matter.
             drop(tokio::time::timeout(CLOSE_TIMEOUT, dfs.close()).await);

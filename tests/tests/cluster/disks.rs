@@ -613,8 +613,11 @@ fn write_then_lose_replicas(cluster: &Cluster, mount: &Mount) -> Result<Child> {
         .as_mut()
         .context("a pipe")?
         .write_all(&files::noise(1, CHUNK))?;
-    wait::until("every replica is stored", || {
-        cluster.count_replicas().is_ok_and(|count| count == 3)
+    // A chunk file has its name before it is durable, so only the nodes know when it is stored.
+    wait::until("every node reports its replica", || {
+        cluster.status().is_ok_and(|status| {
+            (0..NODES.len()).all(|index| status["nodes"][index]["chunk_count"] == 1)
+        })
     })?;
     for node in NODES {
         files::sh(

@@ -137,7 +137,7 @@ async fn three_nodes_elect_commit_and_fail_over() {
     assert!(second > first);
 
     group.restart(leader).await;
-    let target = group.handle(next).status().applied_index;
+    let target = group.acknowledged_index().await;
     group.applied(leader, target).await;
     assert_eq!(sessions(&group, leader), 2);
     group.end().await;
@@ -869,7 +869,7 @@ async fn commands_are_applied_in_submission_order() {
 async fn concurrent_proposals_share_an_entry() {
     for nodes in [1, 3] {
         let group = Group::start(nodes).await;
-        let applied = async || group.handle(group.leader().await).status().applied_index;
+        let applied = async || group.acknowledged_index().await;
         let before = applied().await;
         let workers = (0..64).map(|_| async {
             for _ in 0..50 {

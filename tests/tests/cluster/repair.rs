@@ -243,17 +243,15 @@ fn limits_change_at_runtime_and_survive_failover() -> Result<()> {
         started_at.elapsed()
     );
     ensure!(after > 0, "the repair finished too early");
-    let queue: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "queue", "--json"])?)?;
-    ensure!(
-        queue["chunks"]
-            .as_array()
-            .is_some_and(|chunks| chunks.iter().any(|c| c["state"] == "throttled")),
-        "{queue}"
-    );
 
     // A large chunk now takes minutes, so the repair outlasts the reads on any machine. This mount
     // has nothing cached.
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "4K"])?;
+    // Chunks are `next` from the moment at which the limit allows a job until the job is planned.
+    wait::until("the queue shows that chunks are throttled", || {
+        let queue = cluster.dfsctl_ok(&["repair", "queue", "--json"]);
+        queue.is_ok_and(|queue| queue.contains("\"throttled\""))
+    })?;
     stored.read_all(&fresh)?;
     ensure!(
         missing_bytes(&repair_status(&cluster)?) > 0,

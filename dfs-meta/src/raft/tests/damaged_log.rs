@@ -30,7 +30,7 @@ async fn leader_with_unreadable_entry_sends_a_snapshot_and_restarts() {
         group.restart(at).await;
     }
     group.open_session().await;
-    let target = group.handle(group.leader().await).status().applied_index;
+    let target = group.acknowledged_index().await;
     for at in 0..2 {
         group.applied(at, target).await;
         let path = group.path(at).join("raft/journal-0000000001");
@@ -57,7 +57,7 @@ async fn leader_with_unreadable_entry_sends_a_snapshot_and_restarts() {
     group.stop(healed).await;
     group.restart(healed).await;
     group.open_session().await;
-    let target = group.handle(group.leader().await).status().applied_index;
+    let target = group.acknowledged_index().await;
     group.applied(healed, target).await;
     assert_eq!(sessions(&group, healed), 49);
     group.end().await;

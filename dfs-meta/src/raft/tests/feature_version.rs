@@ -108,7 +108,7 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     let message = fatal_error(old.clone()).await;
     assert!(message.contains(text), "{message}");
     group.restart(1).await;
-    let applied = group.handle(group.leader().await).status().applied_index;
+    let applied = group.acknowledged_index().await;
     group.applied(1, applied).await;
     assert!(group.handle(1).read_local(
         |state| state.feature_version() == NEXT_VERSION && state.session(session).is_some()

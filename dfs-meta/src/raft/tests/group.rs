@@ -168,6 +168,13 @@ impl Group {
         wait_until("the node joins", || self.node(at).local().is_full_member()).await;
     }
 
+    /// Returns a log index that covers every acknowledged command. The status of a node does not:
+    /// openraft updates its metrics after it has responded.
+    pub(super) async fn acknowledged_index(&self) -> u64 {
+        let (_, index, _) = self.handle(self.leader().await).clone_state();
+        index
+    }
+
     /// Waits until the node at `at` has applied `index`.
     pub(super) async fn applied(&self, at: usize, index: u64) {
         wait_until("Raft starts", || self.node(at).consensus().raft().is_ok()).await;

@@ -194,7 +194,7 @@ async fn impossible_log_ids_are_rejected() {
 async fn forged_maximum_term_does_not_disable_the_group() {
     let mut group = Group::start(3).await;
     group.open_session().await;
-    let applied = group.handle(group.leader().await).status().applied_index;
+    let applied = group.acknowledged_index().await;
     let forged = Vote::new_committed(u64::MAX, 99);
     for at in 0..3 {
         group.applied(at, applied).await;

@@ -266,7 +266,10 @@ fn conversion_waits_for_a_link_outside() {
         Err(ApplyError::SubvolumeConverting { .. })
     ));
     fixture.ok(s, unlink(b, "f"));
-    change(&mut fixture, SubvolumeChange::Convert { id }).unwrap();
+    // The remaining entries take two steps.
+    for _ in 0..2 {
+        change(&mut fixture, SubvolumeChange::Convert { id }).unwrap();
+    }
     assert!(!fixture.state.subvolume(id).unwrap().is_converting());
 
     let policy = SubvolumePolicy {

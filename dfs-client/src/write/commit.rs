@@ -209,7 +209,7 @@ impl CommitSender<'_> {
         while let Some(edits) = remaining.pop() {
             let step = commit_of(ino, edits, &commit.chunks);
             match (self.request(&[step]).await, edits) {
-                (Ok(mut results), _) => drop(results.remove(0)?),
+                (Ok(mut results), _) => _ = results.remove(0)?,
                 (Err(error), [_, ..]) if error.code() == ErrorCode::TooLarge => match edits {
                     [edit] => self.send_large_edit(ino, *edit, &commit.chunks).await?,
                     _ => push_halves(&mut remaining, edits),

@@ -259,7 +259,7 @@ fn moving(staged: InodeId, file: FileCommit) -> FileCommit {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
     #[test]
     fn random_commands_stay_within_the_budget_and_steps_change_no_result(

@@ -52,6 +52,7 @@ pub fn encode_batch(batch: &CommandBatch) -> Vec<u8> {
     let wire = v1::LogBatch {
         now_ns: batch.now_ns,
         commands: batch.commands.iter().map(Into::into).collect(),
+        ..v1::LogBatch::default()
     };
     wire.encode_to_vec()
 }

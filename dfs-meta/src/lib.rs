@@ -2,6 +2,7 @@
 //!
 //! - [`raft`] replicates and applies commands, and serves reads under the leader's lease.
 //! - `wal` and `store` persist the Raft log and the state.
+//! - `timeline` tells a history from its forks.
 //! - [`leader`] has the leader's components: failure detection, placement, repair, garbage
 //!   collection.
 //! - `service` implements the gRPC services for clients, storage nodes and administrators.
@@ -25,6 +26,7 @@ mod service;
 mod store;
 #[cfg(test)]
 mod test_support;
+mod timeline;
 mod tree_walker;
 mod wal;
 

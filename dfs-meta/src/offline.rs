@@ -228,7 +228,7 @@ fn run_rescue(
         data_dir.display()
     );
     println!(
-        "  empty the directories of the other metadata nodes, start them with --join {address}, and `dfsctl meta add` each"
+        "  move the directories of the other metadata nodes away, start them with --join {address}, and `dfsctl meta add` each"
     );
     println!("  orphan chunks are kept until `dfsctl meta restore-finish`");
     Ok(())

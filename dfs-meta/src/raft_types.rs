@@ -47,6 +47,17 @@ impl SharedBatch {
     pub(crate) fn decode(&self) -> Result<CommandBatch, DecodeError> {
         codec::decode_batch(&self.0)
     }
+
+    /// Returns `LogBatch.proposer` without decoding the commands.
+    pub(crate) fn proposer(&self) -> Result<u64, DecodeError> {
+        #[derive(prost::Message)]
+        struct Stamp {
+            #[prost(fixed64, tag = "3")]
+            proposer: u64,
+        }
+
+        Ok(Stamp::decode(&self.0[..])?.proposer)
+    }
 }
 
 impl Serialize for SharedBatch {

@@ -435,6 +435,7 @@ fn unknown_variants_inside_a_command_are_errors() {
         let bytes = v1::LogBatch {
             now_ns: 1,
             commands,
+            proposer: 0,
         }
         .encode_to_vec();
         let message = decode_batch(&bytes).unwrap_err().to_string();

@@ -51,7 +51,7 @@ async fn try_add(local: &LocalNode, peers: &Peers) -> Result<(), RpcError> {
     if !leader.requester_is_member && local.dir().cluster().is_some() {
         tracing::warn!(
             "this node was removed from the cluster and does not add itself back; to add it \
-             again, empty its data directory and restart it"
+             again, move its data directory away and restart it"
         );
         return Ok(());
     }

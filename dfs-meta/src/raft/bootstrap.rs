@@ -143,6 +143,10 @@ impl Bootstrap {
     }
 
     async fn enter_cluster(&self, startup: StartupState) -> Result<(), RaftNodeError> {
+        // The credentials are usually on another disk, and may name members that were added after
+        // the state in the data directory.
+        self.peers
+            .add_addresses(self.local.credentials().meta_addresses());
         let may_form = startup == StartupState::Fresh && self.local.settings().join.is_empty();
         if startup == StartupState::Established {
             self.become_full_member(self.start_raft().await?);
@@ -155,6 +159,7 @@ impl Bootstrap {
             self.local.clone(),
             self.consensus.clone(),
             self.peers.clone(),
+            self.state_machine.clone(),
         ));
         Ok(())
     }
@@ -383,10 +388,12 @@ fn find_recovery_leader<'a>(
     peers: &Peers,
     responses: &'a [(String, HandshakeResponse)],
 ) -> Result<&'a HandshakeResponse, JoinBlocker> {
+    // Nodes that a restore has replaced may still run.
+    let epoch = responses.iter().map(|(_, response)| response.epoch).max();
     let initialized: Vec<_> = responses
         .iter()
         .map(|(_, response)| response)
-        .filter(|response| response.initialized)
+        .filter(|response| response.initialized && Some(response.epoch) == epoch)
         .collect();
     let term = initialized
         .iter()

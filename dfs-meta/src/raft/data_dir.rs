@@ -69,6 +69,18 @@ pub enum DataDirError {
         /// Name of this node.
         name: String,
     },
+    /// The history in the directory is not that of the leader.
+    #[error(
+        "data directory {path} holds another metadata history than the leader: one of them was \
+         started from an old copy of its data. Do not delete the directory. If `dfsctl \
+         safe-mode status` reports a timeline conflict, it may hold the only current metadata: \
+         stop the other metadata nodes, and give them their current data back or run `dfs-meta \
+         rescue` here. Otherwise move the directory away and start this node again"
+    )]
+    Forked {
+        /// The data directory of this process.
+        path: PathBuf,
+    },
     /// A restore or a rescue was interrupted.
     #[error(
         "data directory {path}: `dfs-meta {step}` was interrupted. Run it again with the same \
@@ -98,6 +110,16 @@ pub enum DataDirError {
     },
 }
 
+/// Why no process may use a data directory again, except for a rescue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Exclusion {
+    /// The node was removed from the cluster.
+    Removed,
+    /// The node led a history of its own while the cluster had another leader.
+    Forked,
+}
+
 /// Contents of the identity file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Identity {
@@ -111,8 +133,7 @@ struct Identity {
     /// Increases when the metadata is restored or rescued. Nodes reject messages from another
     /// epoch.
     epoch: u64,
-    /// The node was removed from the cluster.
-    removed: bool,
+    exclusion: Option<Exclusion>,
     /// `restore` or `rescue` while one of them is in progress in this directory; otherwise empty.
     unfinished: String,
     /// The longest leader lease that this node may have granted: how long it refuses to vote after
@@ -125,7 +146,7 @@ struct Identity {
 
 impl data_dir::Identity for Identity {
     const KIND: &'static str = "metadata";
-    const FORMAT: u32 = 5;
+    const FORMAT: u32 = 6;
     const RECOVERY_HINT: &'static str = "restore it, or move the data directory away so that this \
                                          node resynchronizes from the others";
 }
@@ -143,11 +164,8 @@ impl DataDir {
     pub(crate) fn open(path: &Path, me: &Member) -> Result<Self, DataDirError> {
         let dir = Self::lock(path, me)?;
         let identity = dir.identity.lock().clone();
-        if identity.removed {
-            return Err(DataDirError::Removed {
-                path: path.to_owned(),
-                name: identity.name,
-            });
+        if let Some(exclusion) = identity.exclusion {
+            return Err(dir.excluded(exclusion));
         }
         if !identity.unfinished.is_empty() {
             return Err(DataDirError::Unfinished {
@@ -164,7 +182,7 @@ impl DataDir {
         Ok(identity.map(|identity| (identity.name, identity.raft_id)))
     }
 
-    /// Like [`DataDir::open`], but also accepts the directory of a removed node or of an
+    /// Like [`DataDir::open`], but also accepts the directory of an excluded node or of an
     /// interrupted restore or rescue.
     pub(crate) fn lock(path: &Path, me: &Member) -> Result<Self, DataDirError> {
         let (dir, found) = data_dir::DataDir::create(path)?;
@@ -174,7 +192,7 @@ impl DataDir {
             cluster: None,
             complete: false,
             epoch: 0,
-            removed: false,
+            exclusion: None,
             unfinished: String::new(),
             leader_lease_ms: 0,
             member_addresses: Vec::new(),
@@ -224,9 +242,9 @@ impl DataDir {
         self.update(|identity| (identity.cluster, identity.epoch) = (Some(AsText(cluster)), epoch))
     }
 
-    /// Marks the node as removed, so that no process uses the directory again. Blocks on the disk.
-    pub(crate) fn set_removed(&self) -> Result<(), DataDirError> {
-        self.update(|identity| identity.removed = true)
+    /// Prevents any process from using the directory again. Blocks on the disk.
+    pub(crate) fn exclude(&self, exclusion: Exclusion) -> Result<(), DataDirError> {
+        self.update(|identity| identity.exclusion = Some(exclusion))
     }
 
     /// Records that the recovery command `step` is in progress; empty for none. Blocks on the disk.
@@ -271,7 +289,7 @@ impl DataDir {
             identity.cluster = Some(AsText(cluster));
             identity.epoch = epoch;
             identity.complete = true;
-            identity.removed = false;
+            identity.exclusion = None;
             identity.unfinished.clear();
             identity.member_addresses.clear();
         })
@@ -287,12 +305,15 @@ impl DataDir {
         }
     }
 
-    /// Builds the error for a node that was removed from the cluster.
-    pub(crate) fn removed(&self) -> DataDirError {
-        let name = self.identity.lock().name.clone();
-        DataDirError::Removed {
-            path: self.path().to_owned(),
-            name,
+    /// Builds the error for an excluded node.
+    pub(crate) fn excluded(&self, exclusion: Exclusion) -> DataDirError {
+        let path = self.path().to_owned();
+        match exclusion {
+            Exclusion::Removed => DataDirError::Removed {
+                path,
+                name: self.identity.lock().name.clone(),
+            },
+            Exclusion::Forked => DataDirError::Forked { path },
         }
     }
 
@@ -377,7 +398,7 @@ mod tests {
         dir.finish_recovery(ClusterId::random(), 3).unwrap();
         drop(dir);
         let dir = DataDir::open(tmp.path(), &me("meta-1")).unwrap();
-        dir.set_removed().unwrap();
+        dir.exclude(Exclusion::Removed).unwrap();
         drop(dir);
         let error = DataDir::open(tmp.path(), &me("meta-1"))
             .unwrap_err()
@@ -410,7 +431,7 @@ mod tests {
             ("kind = \"metadata\"\nformat = 4", "another version"),
             ("kind = 7", "damaged"),
             (
-                "kind = \"metadata\"\nformat = 5\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
+                "kind = \"metadata\"\nformat = 6\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
                 "damaged",
             ),
         ] {

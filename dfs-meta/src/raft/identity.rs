@@ -4,24 +4,29 @@
 //! |---|---|
 //! | the leader no longer lists this node | mark the data directory as removed and stop |
 //! | another process has replaced this node | the same |
+//! | the leader has another history | stop; the only voter also marks its data directory |
 //! | most peers belong to another cluster, or one is in a later epoch | stop |
 //! | a member's address differs from the membership | use the new address; the leader records it |
 //!
 //! A removed node receives no more entries, so it may not learn of its removal from the log. The
 //! leader notifies it once, and a node without a leader polls its peers. Only a leader that holds
-//! its lease is trusted.
+//! its lease is trusted, and only if its membership is at least as new as the local one. Otherwise
+//! a node that leads from an old disk image would stop the nodes that have the current metadata.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{cmp::Ordering, collections::HashSet, sync::Arc, time::Duration};
 
 use dfs_common::ClusterId;
 use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
-    consensus::Consensus, error::RaftNodeError, feature_version, local_node::LocalNode,
-    peers::Peers,
+    consensus::Consensus, data_dir::Exclusion, error::RaftNodeError, feature_version,
+    local_node::LocalNode, peer::fork_index, peers::Peers,
 };
-use crate::raft_types::{MetaNode, RaftId};
+use crate::{
+    raft_types::{MetaNode, RaftId, index_or_zero},
+    store::{AppliedState, StateMachine},
+};
 
 /// Timeout for a handshake with the old or new address of a node that moved.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -39,50 +44,104 @@ pub(super) async fn watch(
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
+    state_machine: StateMachine,
 ) -> Result<(), RaftNodeError> {
     let mut leadership = consensus.subscribe();
     let mut responded = HashSet::new();
     let mut foreign_peers = HashSet::new();
     loop {
-        responded.extend(check_peers(&local, &consensus, &peers, &mut foreign_peers).await?);
+        let round = check_peers(
+            &local,
+            &consensus,
+            &peers,
+            &state_machine,
+            &mut foreign_peers,
+        )
+        .await?;
+        responded.extend(round.responded);
         let others = peers.addresses().len();
         let has_leader = leadership.borrow_and_update().leader.is_some();
-        let pause = if has_leader && responded.len() >= others {
+        let pause = if has_leader && responded.len() >= others && !round.has_fork {
             CHECK_INTERVAL_WITH_LEADER
         } else {
             CHECK_INTERVAL
         };
         tokio::select! {
-            () = peers.removal_notice() => {}
+            () = peers.check_requested() => {}
             Ok(()) = leadership.changed() => {}
             () = tokio::time::sleep(pause) => {}
         }
     }
 }
 
-/// Runs one handshake round. Returns the ids of the responding nodes, or the reason why this node
-/// must stop. Configured peers in another cluster are logged once and added to `foreign_peers`.
+/// The result of a handshake round after which this node may continue.
+#[derive(Debug, Default)]
+pub(super) struct HandshakeRound {
+    responded: Vec<RaftId>,
+    /// Whether a peer has another history. It may become a leader soon.
+    has_fork: bool,
+}
+
+/// Runs one handshake round, and fails if this node must stop. Peers in another cluster or on
+/// another timeline are logged once and added to `foreign_peers`.
 pub(super) async fn check_peers(
     local: &LocalNode,
     consensus: &Consensus,
     peers: &Peers,
+    state_machine: &StateMachine,
     foreign_peers: &mut HashSet<String>,
-) -> Result<Vec<RaftId>, RaftNodeError> {
+) -> Result<HandshakeRound, RaftNodeError> {
+    let mut round = HandshakeRound::default();
     let Some(ours) = local.cluster().id() else {
-        return Ok(Vec::new());
+        return Ok(round);
     };
     let responses = peers.handshake_all().await;
     check_clusters(local, peers, ours, &responses, foreign_peers)?;
-    for (address, response) in responses
-        .iter()
-        .filter(|(_, response)| cluster_of(response) == Some(ours))
-    {
-        check_peer(local, consensus, peers, address, response).await?;
+    let applied = state_machine.published();
+    for (address, response) in &responses {
+        round.responded.push(response.raft_id);
+        if cluster_of(response) != Some(ours) {
+            continue;
+        }
+        let peer = format!("{} at {address}", response.name);
+        match response.epoch.cmp(&local.cluster().epoch()) {
+            Ordering::Greater => return Err(local.dir().stale_epoch(response.epoch, peer).into()),
+            Ordering::Less => continue,
+            Ordering::Equal => {}
+        }
+        feature_version::check_peer(local.settings(), response)?;
+        match fork_index(applied.timeline(), &response.timeline) {
+            Ok(None) => check_peer(local, consensus, peers, &applied, address, response).await?,
+            Ok(Some(_)) if is_authoritative(response, &applied) => {
+                // Any other node cannot serve its history alone, and may be needed again.
+                if consensus.membership().voter_ids().eq([local.id()]) {
+                    local
+                        .update_dir(|dir| dir.exclude(Exclusion::Forked))
+                        .await?;
+                }
+                tracing::error!(leader = peer, "the leader has another metadata history");
+                return Err(local.dir().excluded(Exclusion::Forked).into());
+            }
+            Ok(Some(index)) => {
+                round.has_fork = true;
+                if foreign_peers.insert(address.clone()) {
+                    tracing::error!(
+                        peer,
+                        index,
+                        "ignoring a metadata node with another history: it or this node was \
+                         started from an old copy of its data directory"
+                    );
+                }
+            }
+            Err(error) => tracing::warn!(peer, %error, "ignoring a malformed handshake"),
+        }
     }
-    Ok(responses
-        .iter()
-        .map(|(_, response)| response.raft_id)
-        .collect())
+    Ok(round)
+}
+
+/// Returns whether the responding node may decide that this node is no longer a member.
+fn is_authoritative(response: &HandshakeResponse, applied: &AppliedState) -> bool {
+    response.leading && response.membership_index >= index_or_zero(*applied.membership().log_id())
 }
 
 /// Returns the cluster of the responding node, if it has one.
@@ -123,7 +182,7 @@ fn check_clusters(
                 address,
                 cluster = %theirs,
                 "a node in --peers belongs to another cluster. If it should be a member of \
-                 this cluster, empty its data directory and start it with --join; otherwise \
+                 this cluster, move its data directory away and start it with --join; otherwise \
                  remove it from --peers"
             );
         }
@@ -141,33 +200,29 @@ fn check_clusters(
     }
 }
 
-/// Handles the handshake response of a node in the same cluster.
+/// Handles the handshake response of a node on the same timeline.
 async fn check_peer(
     local: &LocalNode,
     consensus: &Consensus,
     peers: &Peers,
+    applied: &AppliedState,
     address: &str,
     response: &HandshakeResponse,
 ) -> Result<(), RaftNodeError> {
-    let peer = || format!("{} at {address}", response.name);
-    let epoch = local.cluster().epoch();
-    if response.epoch != epoch {
-        return if response.epoch > epoch {
-            Err(local.dir().stale_epoch(response.epoch, peer()).into())
-        } else {
-            Ok(())
-        };
-    }
-    feature_version::check_peer(local.settings(), response)?;
-    if response.leading && !response.requester_is_member {
+    let is_authoritative = is_authoritative(response, applied);
+    if is_authoritative && !response.requester_is_member {
         failpoint::hit(Failpoint::RemovalReceived);
-        local.update_dir(|dir| dir.set_removed()).await?;
-        return Err(local.dir().removed().into());
+        local
+            .update_dir(|dir| dir.exclude(Exclusion::Removed))
+            .await?;
+        return Err(local.dir().excluded(Exclusion::Removed).into());
     }
-    if response.leading && !response.duplicate_address.is_empty() {
+    if is_authoritative && !response.duplicate_address.is_empty() {
         // Otherwise a supervisor would restart this node until it finds the other process briefly
         // down.
-        local.update_dir(|dir| dir.set_removed()).await?;
+        local
+            .update_dir(|dir| dir.exclude(Exclusion::Removed))
+            .await?;
         return Err(RaftNodeError::Replaced {
             name: local.me().name.clone(),
             address: response.duplicate_address.clone(),

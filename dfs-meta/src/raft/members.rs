@@ -381,7 +381,7 @@ impl MemberAdmin {
         let theirs = cluster_of(&response);
         if response.initialized && theirs != cluster.id() {
             let message = format!(
-                "{name} belongs to another cluster{}: empty its data directory and start it with \
+                "{name} belongs to another cluster{}: move its data directory away and start it with \
                  --join",
                 theirs.map_or_else(String::new, |id| format!(", {id}"))
             );
@@ -390,7 +390,7 @@ impl MemberAdmin {
         let is_former = response.initialized && response.epoch != cluster.epoch();
         if (response.ready && current.get_node(&new.raft_id).is_none()) || is_former {
             return Err(not_permitted(format!(
-                "{name} has data from an earlier membership: empty its data directory and start \
+                "{name} has data from an earlier membership: move its data directory away and start \
                  it with --join"
             )));
         }

@@ -78,7 +78,11 @@ impl RaftNode {
             votes_from,
         ));
         let consensus = Arc::new(Consensus::new(local.id()));
-        let peers = Arc::new(Peers::new(local.clone(), consensus.clone()));
+        let peers = Arc::new(Peers::new(
+            local.clone(),
+            consensus.clone(),
+            state_machine.clone(),
+        ));
         let lease = ReadLease::new(settings, consensus.clone(), peers.clone(), log.clone());
         let lease = Arc::new(lease);
         let tasks = RaftTasks::default();
@@ -321,6 +325,10 @@ mod inspection {
 
         pub(in crate::raft) fn peers(&self) -> &Peers {
             &self.peers
+        }
+
+        pub(in crate::raft) fn state_machine(&self) -> &StateMachine {
+            self.service.state_machine()
         }
 
         pub(in crate::raft) fn log(&self) -> &LogStore {

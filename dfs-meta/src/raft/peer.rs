@@ -33,6 +33,7 @@ use super::{
     local_node::{ClusterIdentity, LocalNode},
     settings::Member,
 };
+use crate::{store::StateMachine, timeline::Timeline};
 
 /// Maximum size in bytes of a message between metadata nodes. An append has a few MiB at most,
 /// unless a single entry is larger; entries are bounded by the client message size.
@@ -62,6 +63,7 @@ enum Reachability {
 pub(super) struct Peer {
     member: Member,
     cluster: Arc<ClusterIdentity>,
+    state_machine: StateMachine,
     /// `None` if the address is malformed.
     client: Option<RaftServiceClient<Channel>>,
     round_trip_limit: Duration,
@@ -109,7 +111,12 @@ impl Drop for ActiveTransfer<'_> {
 
 impl Peer {
     /// Creates a channel that connects on first use.
-    pub(super) fn new(member: Member, dialer: &Dialer, local: &LocalNode) -> Self {
+    pub(super) fn new(
+        member: Member,
+        dialer: &Dialer,
+        local: &LocalNode,
+        state_machine: StateMachine,
+    ) -> Self {
         let client = match transport::connect(&member.address, dialer, CONNECT_TIMEOUT) {
             Ok(channel) => Some(
                 RaftServiceClient::new(channel)
@@ -124,6 +131,7 @@ impl Peer {
         Self {
             member,
             cluster: local.cluster().clone(),
+            state_machine,
             client,
             round_trip_limit: local.settings().round_trip_limit(),
             state: Mutex::default(),
@@ -166,6 +174,7 @@ impl Peer {
             target: self.member.raft_id,
             payload,
             epoch: self.cluster.epoch(),
+            timeline: encode_timeline(&self.state_machine.published().timeline().recent()),
         }
     }
 
@@ -360,6 +369,19 @@ pub(super) fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
             let message = format!("cannot encode a Raft message: {error}");
             RpcError::new(ErrorCode::Internal, message)
         })
+}
+
+/// Encodes the `timeline` field of a message.
+pub(super) fn encode_timeline(timeline: &Timeline) -> Bytes {
+    encode(timeline).expect("serializing to memory succeeds")
+}
+
+/// Returns a log index at which the `timeline` field of a message differs from `ours`.
+pub(super) fn fork_index(ours: &Timeline, theirs: &[u8]) -> Result<Option<u64>, RpcError> {
+    if theirs.is_empty() {
+        return Ok(None);
+    }
+    Ok(ours.fork_index(&decode(theirs)?))
 }
 
 /// Decodes the payload of a request or response.

@@ -19,8 +19,16 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{consensus::Consensus, local_node::LocalNode, peer::Peer, settings::Member};
-use crate::raft_types::{MetaNode, RaftId};
+use super::{
+    consensus::Consensus,
+    local_node::LocalNode,
+    peer::{Peer, encode_timeline},
+    settings::Member,
+};
+use crate::{
+    raft_types::{MetaNode, RaftId},
+    store::StateMachine,
+};
 
 /// Timeout of a handshake. A leader runs a quorum round before it responds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,9 +37,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Peers {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
+    state_machine: StateMachine,
     dialer: Dialer,
     table: Mutex<PeerTable>,
-    membership_changed: Notify,
+    check_requested: Notify,
 }
 
 #[derive(Default)]
@@ -61,13 +70,18 @@ impl PeerTable {
 }
 
 impl Peers {
-    pub(super) fn new(local: Arc<LocalNode>, consensus: Arc<Consensus>) -> Self {
+    pub(super) fn new(
+        local: Arc<LocalNode>,
+        consensus: Arc<Consensus>,
+        state_machine: StateMachine,
+    ) -> Self {
         Self {
             dialer: Dialer::to_meta(local.credentials()),
             local,
             consensus,
+            state_machine,
             table: Mutex::default(),
-            membership_changed: Notify::new(),
+            check_requested: Notify::new(),
         }
     }
 
@@ -153,6 +167,11 @@ impl Peers {
 
     // Connections
 
+    fn connect(&self, member: Member) -> Arc<Peer> {
+        let state_machine = self.state_machine.clone();
+        Arc::new(Peer::new(member, &self.dialer, &self.local, state_machine))
+    }
+
     /// The peer with this id. If its address has changed, a new channel is created.
     pub(super) fn get(&self, id: RaftId, node: &MetaNode) -> Arc<Peer> {
         let mut table = self.table.lock();
@@ -164,7 +183,7 @@ impl Peers {
         match table.members.get(&id) {
             Some(peer) if *peer.member() == member => peer.clone(),
             Some(_) | None => {
-                let peer = Arc::new(Peer::new(member, &self.dialer, &self.local));
+                let peer = self.connect(member);
                 table.members.insert(id, peer.clone());
                 peer
             }
@@ -191,7 +210,7 @@ impl Peers {
                 name: address.to_owned(),
                 address: address.to_owned(),
             };
-            Arc::new(Peer::new(member, &self.dialer, &self.local))
+            self.connect(member)
         });
         peer.clone()
     }
@@ -228,6 +247,7 @@ impl Peers {
             membership_changed: false,
             incarnation: self.local.incarnation(),
             recorded_address: self.recorded_address(),
+            timeline: encode_timeline(self.state_machine.published().timeline()),
         }
     }
 
@@ -289,13 +309,14 @@ impl Peers {
         });
     }
 
-    /// Records that a peer has sent the notification of [`Peers::notify_removed`].
-    pub(super) fn record_removal_notice(&self) {
-        self.membership_changed.notify_one();
+    /// Makes the module `identity` check the peers now, because a peer has sent the notification of
+    /// [`Peers::notify_removed`], or has another history.
+    pub(super) fn request_check(&self) {
+        self.check_requested.notify_one();
     }
 
-    /// Waits for [`Peers::record_removal_notice`].
-    pub(super) async fn removal_notice(&self) {
-        self.membership_changed.notified().await;
+    /// Waits for [`Peers::request_check`].
+    pub(super) async fn check_requested(&self) {
+        self.check_requested.notified().await;
     }
 }

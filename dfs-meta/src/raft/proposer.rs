@@ -73,6 +73,8 @@ pub(super) struct Proposer {
     consensus: Arc<Consensus>,
     lease: Arc<ReadLease>,
     state_machine: StateMachine,
+    /// Random id of this process in the timeline.
+    id: u64,
     clock: ClusterClock,
     queue: mpsc::Sender<Proposal>,
 }
@@ -91,6 +93,7 @@ impl Proposer {
             consensus,
             lease,
             state_machine,
+            id: rand::random(),
             clock: ClusterClock::default(),
             queue,
         });
@@ -192,7 +195,12 @@ impl Proposer {
             }
             // Log timestamps are monotonic, whatever the clocks of successive leaders say.
             now_ns = self.clock.now_ns(self.state_machine.now_ns().max(now_ns));
-            match self.submit(v1::LogBatch { now_ns, commands }).await {
+            let batch = v1::LogBatch {
+                now_ns,
+                commands,
+                proposer: self.id,
+            };
+            match self.submit(batch).await {
                 // The receiver runs until this sender is dropped.
                 Ok(outcomes) => drop(submitted.send(InFlightBatch {
                     outcomes,

@@ -47,6 +47,7 @@ use crate::{
         AppliedState, CheckpointHeader, STORE_DIRECTORY, StagedStore, StoreDir, StoreError,
         StoreSettings, read_block,
     },
+    timeline::Timeline,
     wal::{self, LogStore, SalvagedLog},
 };
 
@@ -459,6 +460,7 @@ async fn bootstrap_single_node(
     let header = CheckpointHeader {
         meta,
         now_ns: done_ns,
+        timeline: Timeline::default(),
     };
     let staged = staged.update(&header, |state| {
         // Trash entries do not age while the cluster is down.

@@ -1,9 +1,9 @@
 //! The gRPC service that other metadata nodes call.
 //!
 //! Every Raft message is validated before openraft sees it. Messages for another node, from another
-//! cluster or epoch, with an incompatible wire version or with an implausible term are rejected, so
-//! that a wrong or reused address cannot affect the group. A joining node accepts entries and
-//! snapshots but does not vote; see the module `bootstrap`.
+//! cluster, epoch or timeline, with an incompatible wire version or with an implausible term are
+//! rejected, so that a wrong address or an old disk image cannot affect the group. A joining node
+//! accepts entries and snapshots but does not vote; see the module `bootstrap`.
 
 use std::sync::Arc;
 
@@ -38,14 +38,14 @@ use super::{
     identity::{IdentityClaim, verify_claim},
     lease::ReadLease,
     local_node::LocalNode,
-    peer::{MESSAGE_BYTES_MAX, decode, encode},
+    peer::{MESSAGE_BYTES_MAX, decode, encode, encode_timeline, fork_index},
     peers::Peers,
     reader::StateReader,
     settings::millis,
     snapshot_transfer::{self, SnapshotReceiver, TransferHeader},
 };
 use crate::{
-    raft_types::{LogId, MetaNode, RaftId, TypeConfig, Vote},
+    raft_types::{LogId, MetaNode, RaftId, TypeConfig, Vote, index_or_zero},
     store::{Snapshot, SnapshotData, StateMachine},
     wal::{INDEX_MAX, LogStore},
 };
@@ -108,6 +108,11 @@ impl RaftRpcService {
         &self.lease
     }
 
+    #[cfg(test)]
+    pub(super) fn state_machine(&self) -> &StateMachine {
+        &self.state_machine
+    }
+
     /// Checks that a request is meant for this node, and that the node can handle it.
     fn check_envelope(&self, request: &RaftRequest) -> Result<&Raft, RpcError> {
         let me = self.local.me();
@@ -148,6 +153,10 @@ impl RaftRpcService {
                 );
                 return Err(RpcError::new(ErrorCode::WrongCluster, message));
             }
+            let applied = self.state_machine.published();
+            if let Some(index) = fork_index(applied.timeline(), &request.timeline)? {
+                return Err(self.forked(index));
+            }
         }
         // Otherwise requests would pile up in memory behind the disk.
         self.lease.check_disk()?;
@@ -164,7 +173,64 @@ impl RaftRpcService {
         let append: AppendEntriesRequest<TypeConfig> = decode(&request.payload)?;
         check_leader_vote(raft, &append.vote)?;
         check_entries(&append)?;
+        self.check_keeps_applied(raft, &append)?;
         Ok((raft, append))
+    }
+
+    /// Checks that the log of a current leader contains the last applied entry. A leader that was
+    /// elected from old disk images would overwrite it, and its timeline shows that only later.
+    fn check_keeps_applied(
+        &self,
+        raft: &Raft,
+        append: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(), RpcError> {
+        let leader = append.vote.leader_id;
+        let Some(applied) = self.state_machine.applied() else {
+            return Ok(());
+        };
+        // openraft tells a deposed leader about its successor.
+        if leader < applied.leader_id || leader.term < current_term(raft) {
+            return Ok(());
+        }
+        // In one log, ids are ordered like their indexes.
+        let entries = append.entries.iter().map(|entry| entry.log_id);
+        let mut ids = append.prev_log_id.into_iter().chain(entries);
+        match ids.find(|id| id.index.cmp(&applied.index) != id.cmp(&applied)) {
+            Some(id) => Err(self.forked(id.index)),
+            None => Ok(()),
+        }
+    }
+
+    fn forked(&self, index: u64) -> RpcError {
+        let message = format!(
+            "{} and the sender have different metadata histories at log index {index}: one of \
+             them was started from an old copy of its data directory",
+            self.local.me().name
+        );
+        RpcError::new(ErrorCode::WrongCluster, message)
+    }
+
+    /// Learns the address of a member that this node may have no other way to find: after a start
+    /// with an empty or old data directory, its membership does not list the current members.
+    fn discover_requester(&self, request: &HandshakeRequest) -> Result<(), RpcError> {
+        if !request.established || check_address(&request.address).is_err() {
+            return Ok(());
+        }
+        let cluster = self.local.cluster();
+        let applied = self.state_machine.published();
+        let is_fork = request.cluster_id == cluster.id_bytes()
+            && request.epoch == cluster.epoch()
+            && fork_index(applied.timeline(), &request.timeline)?.is_some();
+        // The address of a known member changes only through `verify_claim`, so that a copy of the
+        // whole cluster cannot stop the original.
+        let is_new = (is_fork || cluster.id().is_none())
+            && applied.membership().get_node(&request.raft_id).is_none()
+            && !self.peers.addresses().contains(&request.address);
+        if is_new {
+            self.peers.add_addresses([request.address.clone()]);
+            self.peers.request_check();
+        }
+        Ok(())
     }
 
     /// Decodes a vote or pre-vote request, and checks that this node may vote.
@@ -217,6 +283,7 @@ impl RaftRpcService {
             feature_version: self.state_machine.read_local(MetaState::feature_version),
             feature_version_max: local.settings().feature_version_max,
             credential_id: id_bytes(local.credentials().credential().id.as_bytes()),
+            timeline: encode_timeline(self.state_machine.published().timeline()),
             ..HandshakeResponse::default()
         };
         let Ok(raft) = self.consensus.raft() else {
@@ -239,6 +306,7 @@ impl RaftRpcService {
         response.initialized |= vote.committed || last > 0;
         response.term = vote.leader_id.term;
         response.last_log_index = last;
+        response.membership_index = index_or_zero(*committed.log_id());
         let id = request.raft_id;
         response.requester_is_voter = effective.voter_ids().any(|voter| voter == id);
         // The requester must not conclude that it was removed before the change is committed.
@@ -509,8 +577,9 @@ impl RaftService for RaftRpcService {
     ) -> Result<Response<HandshakeResponse>, Status> {
         let request = request.into_inner();
         if request.membership_changed {
-            self.peers.record_removal_notice();
+            self.peers.request_check();
         }
+        self.discover_requester(&request)?;
         Ok(Response::new(self.handshake_response(&request).await))
     }
 }

@@ -566,6 +566,51 @@ fn copy(settings: &RaftSettings, name: &str) -> RaftSettings {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn majority_of_old_images_does_not_overwrite_the_current_node() {
+    let mut group = Group::start(3).await;
+    group.open_session().await;
+    let mut images = Vec::new();
+    for at in [0, 1] {
+        group.applied(at, group.acknowledged_index().await).await;
+        group.stop(at).await;
+        images.push(copy(&group.settings(at), "image"));
+        group.restart(at).await;
+    }
+    for _ in 0..5 {
+        group.open_session_with("current").await;
+    }
+    let current_index = group.acknowledged_index().await;
+    group.applied(2, current_index).await;
+    let current = sessions(&group, 2);
+    for at in 0..3 {
+        group.stop(at).await;
+    }
+
+    for (at, image) in images.into_iter().enumerate() {
+        group.nodes[at] = Some(restart(image).await);
+    }
+    // The fork outgrows the original, so the length of the log proves nothing.
+    while group.acknowledged_index().await <= current_index {
+        group.open_session_with("fork").await;
+    }
+    group.restart(2).await;
+    let error = timeout(TIMEOUT, group.node(2).failed()).await;
+    let message = error.expect("the node stops").to_string();
+    assert!(message.contains("another metadata history"), "{message}");
+    assert_eq!(sessions(&group, 2), current);
+
+    // Undoing the mistake is enough.
+    for at in 0..3 {
+        group.stop(at).await;
+    }
+    for at in 0..3 {
+        group.restart(at).await;
+    }
+    assert_eq!(sessions(&group, group.leader().await), current);
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_machine_cannot_rejoin() {
     let mut group = Group::start(3).await;
     group.open_session().await;
@@ -917,6 +962,7 @@ async fn members_tolerate_one_peer_in_another_cluster() {
                     node.local(),
                     node.consensus(),
                     node.peers(),
+                    node.state_machine(),
                     &mut foreign_peers,
                 )
                 .await

@@ -12,8 +12,9 @@ use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
 
 use super::StoreError;
-use crate::raft_types::{
-    BatchOutcomes, Entry, LogId, MetaNode, RaftId, SnapshotMeta, StoredMembership,
+use crate::{
+    raft_types::{BatchOutcomes, Entry, LogId, MetaNode, RaftId, SnapshotMeta, StoredMembership},
+    timeline::{Timeline, TimelineEntry},
 };
 
 /// More entries than this are applied on the blocking pool.
@@ -28,6 +29,8 @@ pub(crate) struct CheckpointHeader {
     pub(crate) meta: SnapshotMeta,
     /// Timestamp of the last batch, in nanoseconds since the Unix epoch.
     pub(crate) now_ns: i64,
+    /// The proposers of the entries.
+    pub(crate) timeline: Timeline,
 }
 
 impl CheckpointHeader {
@@ -49,6 +52,7 @@ pub(crate) struct AppliedState {
     membership: Arc<StoredMembership>,
     /// Timestamp of the last batch, in nanoseconds since the Unix epoch.
     now_ns: i64,
+    timeline: Timeline,
 }
 
 /// The result of applying entries.
@@ -67,7 +71,7 @@ pub(crate) struct DecodedEntry {
 
 enum DecodedPayload {
     Blank,
-    Normal(CommandBatch),
+    Normal { batch: CommandBatch, proposer: u64 },
     Membership(Membership<RaftId, MetaNode>),
 }
 
@@ -77,11 +81,14 @@ impl DecodedEntry {
         let payload = match entry.payload {
             EntryPayload::Blank => DecodedPayload::Blank,
             EntryPayload::Normal(batch) => {
-                let batch = batch.decode().map_err(|source| StoreError::Command {
+                let undecodable = |source| StoreError::Command {
                     index: log_id.index,
                     source,
-                })?;
-                DecodedPayload::Normal(batch)
+                };
+                DecodedPayload::Normal {
+                    batch: batch.decode().map_err(undecodable)?,
+                    proposer: batch.proposer().map_err(undecodable)?,
+                }
             }
             EntryPayload::Membership(membership) => DecodedPayload::Membership(membership),
         };
@@ -90,7 +97,7 @@ impl DecodedEntry {
 
     fn batch(&self) -> Option<&CommandBatch> {
         match &self.payload {
-            DecodedPayload::Normal(batch) => Some(batch),
+            DecodedPayload::Normal { batch, .. } => Some(batch),
             DecodedPayload::Blank | DecodedPayload::Membership(_) => None,
         }
     }
@@ -107,6 +114,7 @@ impl AppliedState {
             last_log_id: header.meta.last_log_id,
             membership: Arc::new(header.meta.last_membership),
             now_ns: header.now_ns,
+            timeline: header.timeline,
         })
     }
 
@@ -124,6 +132,15 @@ impl AppliedState {
         self.now_ns
     }
 
+    pub(crate) fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
+    /// The last applied membership.
+    pub(crate) fn membership(&self) -> &StoredMembership {
+        &self.membership
+    }
+
     pub(crate) fn header(&self) -> CheckpointHeader {
         CheckpointHeader {
             meta: SnapshotMeta {
@@ -131,6 +148,7 @@ impl AppliedState {
                 last_membership: (*self.membership).clone(),
             },
             now_ns: self.now_ns,
+            timeline: self.timeline.clone(),
         }
     }
 
@@ -213,7 +231,9 @@ impl AppliedState {
         self.last_log_id = Some(entry.log_id);
         match entry.payload {
             DecodedPayload::Blank => BatchOutcomes::default(),
-            DecodedPayload::Normal(batch) => {
+            DecodedPayload::Normal { batch, proposer } => {
+                let index = entry.log_id.index;
+                self.timeline.record(TimelineEntry { proposer, index });
                 self.state.advance_clock(self.now_ns, batch.now_ns);
                 self.now_ns = self.now_ns.max(batch.now_ns);
                 BatchOutcomes(self.state.apply_with_changes(&batch, |session, change| {

@@ -81,6 +81,7 @@ fn request(group: &Group, at: usize, rpc: Rpc, vote: Vote) -> RaftRequest {
         target,
         payload: payload.unwrap(),
         epoch: group.handle(at).epoch(),
+        ..RaftRequest::default()
     }
 }
 
@@ -167,7 +168,10 @@ async fn impossible_log_ids_are_rejected() {
         };
         let header = TransferHeader {
             vote,
-            checkpoint: CheckpointHeader { meta, now_ns: 0 },
+            checkpoint: CheckpointHeader {
+                meta,
+                ..CheckpointHeader::default()
+            },
         };
         (Rpc::InstallSnapshot, encode(&header))
     };

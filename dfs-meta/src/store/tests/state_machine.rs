@@ -141,6 +141,7 @@ async fn unknown_command_stops_apply() {
     let batch = SharedBatch::from_wire(&v1::LogBatch {
         now_ns: 1,
         commands: vec![(&Command::NoteBackup).into(), v1::LogCommand { kind: None }],
+        proposer: 1,
     });
     let entry = Entry {
         log_id: at(7),

@@ -15,7 +15,8 @@
 //! ```
 //!
 //! **Forming.** The configured peer with the lowest id writes the initial membership; the others
-//! wait for it. A node started with `--join` never forms a cluster.
+//! wait for it. A node started with `--join` never forms a cluster, and neither does one whose
+//! credentials come from a running cluster: its disk is missing or was replaced.
 //!
 //! **Joining.** A node that is not in the membership waits until it is added (module `members`),
 //! and follows the same steps as a node that lost its data. A node that lost its data has forgotten
@@ -147,7 +148,9 @@ impl Bootstrap {
         // the state in the data directory.
         self.peers
             .add_addresses(self.local.credentials().meta_addresses());
-        let may_form = startup == StartupState::Fresh && self.local.settings().join.is_empty();
+        let may_form = startup == StartupState::Fresh
+            && self.local.settings().join.is_empty()
+            && !self.local.credentials().has_seen_cluster();
         if startup == StartupState::Established {
             self.become_full_member(self.start_raft().await?);
         } else if may_form && self.is_cluster_new().await {
@@ -370,7 +373,12 @@ fn is_configured(settings: &RaftSettings, address: &str, response: &HandshakeRes
 /// The reason why a node cannot join yet.
 #[derive(Debug, thiserror::Error)]
 enum JoinBlocker {
-    #[error("no cluster member responds at {}; list the current members with --join", addresses.join(", "))]
+    #[error(
+        "the data directory is empty, and no cluster member responds at [{}]. If its disk is not \
+         mounted, mount it and restart this node. Otherwise list the current members with --join, \
+         or run `dfs-meta restore` if none is left",
+        addresses.join(", ")
+    )]
     NoMember { addresses: Vec<String> },
     #[error("there is no leader at the moment")]
     NoLeader,

@@ -178,9 +178,10 @@ pub async fn restore(
             epoch: head.epoch,
         });
     }
-    let is_new = !data_dir.join("IDENTITY").exists();
     let dir = DataDir::lock(data_dir, me)?;
-    if !is_new && dir.unfinished() != "restore" {
+    // A node that has waited in vain to join leaves an identity file, but no data.
+    let has_data = dir.cluster().is_some() || dir.is_complete();
+    if has_data && dir.unfinished() != "restore" {
         return Err(RecoveryError::NotEmpty {
             path: data_dir.to_owned(),
         });

@@ -178,6 +178,13 @@ impl Credentials {
         self.current().file.meta_addresses.clone()
     }
 
+    /// Returns whether the trust bundle came from a running cluster, by a join or a refresh. The
+    /// credentials that `dfsctl init` writes have not seen one.
+    #[must_use]
+    pub fn has_seen_cluster(&self) -> bool {
+        self.current().file.bundle.version != 0
+    }
+
     /// Returns the trust bundle. That of a metadata node contains the keys of the authorities.
     // Hidden because `dfs-client` re-exports this type, and applications have no use for it.
     #[doc(hidden)]

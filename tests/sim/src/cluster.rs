@@ -101,6 +101,7 @@ impl Process {
 /// All processes of a run.
 pub(crate) struct SimCluster {
     pub(crate) processes: Vec<Process>,
+    issuer: CertificateIssuer,
     root: PathBuf,
     pub(crate) shared: Arc<WorkloadState>,
     seed: u64,
@@ -211,6 +212,7 @@ impl SimCluster {
         };
         Self {
             processes,
+            issuer,
             root: root.to_owned(),
             shared,
             seed,
@@ -225,6 +227,15 @@ impl SimCluster {
     pub(crate) fn first_client_credentials(&self) -> Credentials {
         let first = self.with_role(Role::Client)[0];
         self.processes[first].credentials.clone()
+    }
+
+    /// Gives a process the credentials of a cluster that has never run, as `dfsctl init` does.
+    pub(crate) fn reissue_credentials(&mut self, index: usize) {
+        let process = &mut self.processes[index];
+        let old = process.credentials.credential();
+        let addresses = addresses(Role::Meta, self.metas);
+        let issued = self.issuer.issue(&old.name, old.role, old.scope, addresses);
+        process.credentials = issued.expect("the name is valid");
     }
 
     pub(crate) fn disk(&self, index: usize) -> PathBuf {

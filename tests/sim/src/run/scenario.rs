@@ -64,6 +64,7 @@ fn kill_at_each_directory_sync(run: &mut Run, world: &World) -> Result<(), Strin
         purge_log_and_lose_power(run, world, meta).map_err(describe)?;
         cut_power(run, world, meta);
         world.disks().wipe(&run.cluster.disk(meta));
+        run.cluster.reissue_credentials(meta);
     }
     Ok(())
 }

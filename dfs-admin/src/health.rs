@@ -12,7 +12,7 @@ use std::{cmp::Reverse, fmt};
 use dfs_common::{credential::Credential, disk_report::FileSystemUsage};
 use dfs_proto::v1::{
     AdminState, ClusterStatusResponse, DiskReport, MetaMember, MetaStatusResponse, MisplacedChunks,
-    NodeState, NodeStatus, ScrubState,
+    NodeObjection, NodeState, NodeStatus, ScrubState,
 };
 use serde::Serialize;
 
@@ -79,6 +79,8 @@ pub enum CheckCode {
     OutOfSpace,
     /// Garbage collection stopped after a reference count underflow.
     GcHalted,
+    /// The cluster is in safe mode.
+    SafeMode,
     /// A metadata node does not respond.
     MetadataNodeDown,
     /// A metadata node is far behind the leader's log.
@@ -103,6 +105,10 @@ pub enum CheckCode {
     StorageNodeSuspect,
     /// A storage node is dead.
     StorageNodeDead,
+    /// The leader refuses to register a storage node.
+    StorageNodeRefused,
+    /// A storage node has seen metadata that the leader lacks.
+    TimelineConflict,
     /// A storage node is being drained.
     StorageNodeDraining,
     /// A storage node is drained but not removed yet.
@@ -144,6 +150,7 @@ impl CheckCode {
             | Self::ChunksEndangered
             | Self::NoWriteQuorum
             | Self::OutOfSpace
+            | Self::SafeMode
             | Self::GcHalted => HealthLevel::Err,
             Self::MetadataNodeDown
             | Self::MetadataNodeLagging
@@ -157,6 +164,8 @@ impl CheckCode {
             | Self::TooFewStorageNodes
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
+            | Self::StorageNodeRefused
+            | Self::TimelineConflict
             | Self::StorageNodeDraining
             | Self::StorageNodeDrained
             | Self::StorageNodeInMaintenance
@@ -235,6 +244,7 @@ pub fn evaluate(
     let mut checks = CheckList::default();
     match status {
         Some(status) => {
+            check_admission(&mut checks, status);
             check_raft_group(&mut checks, status);
             check_metadata_clocks(&mut checks, &status.leader, members);
             check_chunks(&mut checks, status);
@@ -284,6 +294,58 @@ pub fn has_quorum(members: &[MetaMember]) -> bool {
         .clone()
         .filter(|member| member.reachable || member.leader);
     reachable.count() * 2 > voters.count()
+}
+
+/// The two ways to end a timeline conflict.
+pub const TIMELINE_CONFLICT_REMEDIES: [&str; 2] = [
+    "if the current metadata still exists, stop these metadata nodes and start them with it",
+    "if it is lost, run `dfsctl safe-mode leave --accept-loss` to give up the later changes",
+];
+
+fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    match &status.safe_mode {
+        Some(safe_mode) if safe_mode.timeline_conflict => checks.add(
+            CheckCode::SafeMode,
+            CLUSTER,
+            format!(
+                "the metadata has gone back to an older state, so changes and deletions are \
+                 stopped: {}",
+                safe_mode.reason
+            ),
+            TIMELINE_CONFLICT_REMEDIES.join("; "),
+        ),
+        Some(safe_mode) => checks.add(
+            CheckCode::SafeMode,
+            CLUSTER,
+            format!(
+                "changes and deletions are stopped since {} UTC: {}",
+                format_utc(safe_mode.since_ns),
+                safe_mode.reason
+            ),
+            "run `dfsctl safe-mode leave` to resume them",
+        ),
+        None => {
+            for NodeObjection { name, evidence } in &status.timeline_conflicts {
+                checks.add(
+                    CheckCode::TimelineConflict,
+                    name,
+                    format!("{name} {evidence}, so nothing is deleted from it"),
+                    format!(
+                        "if the metadata was started from old data, see `dfsctl safe-mode \
+                         status`; otherwise {name} is faulty: drain and remove it"
+                    ),
+                );
+            }
+        }
+    }
+    for NodeObjection { name, evidence } in &status.refused_nodes {
+        checks.add(
+            CheckCode::StorageNodeRefused,
+            name,
+            format!("a process cannot register as {name}: {evidence}"),
+            format!("check the disks and the configuration of {name}"),
+        );
+    }
 }
 
 fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {

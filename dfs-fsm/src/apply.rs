@@ -17,7 +17,7 @@ use crate::{
         entries::{self, NewEntry},
         garbage, node,
         rename::{self, EntryRef, RenameMode},
-        subvolume_change, trash,
+        safe_mode, subvolume_change, trash,
     },
     query::{
         access::{AccessChecker, ReachCache},
@@ -55,6 +55,7 @@ pub(crate) fn apply_batch(
 }
 
 fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> ApplyResult {
+    safe_mode::check_command(state, command)?;
     match command {
         Command::InitCluster {
             cluster_id,
@@ -120,6 +121,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
             state.cluster_mut().change_rebalance(now_ns, change);
             Ok(CommandReply::Done)
         }
+        Command::SafeMode(change) => safe_mode::apply(state, now_ns, change),
         Command::FinishRestore => state.cluster_mut().finish_restore(),
         Command::Security(change) => state.cluster_mut().change_security(now_ns, change),
         Command::Administer { node, action } => admin::administer(state, now_ns, *node, *action),
@@ -185,6 +187,7 @@ pub(crate) fn run_operation(
     session: SessionId,
     op: &FsOp,
 ) -> ApplyResult {
+    safe_mode::check_operation(state, op)?;
     match state.cluster().sessions().restricted_credential(session) {
         Some(credential) => {
             let op = AccessChecker::with_cache(state, credential, ReachCache::default())

@@ -26,7 +26,10 @@ use dfs_proto::{
 use prost::{Message, bytes::Bytes};
 
 use crate::{
-    command::{AdminAction, Command, CommandBatch, RemovalCheck, SecurityChange, SubvolumeChange},
+    command::{
+        AdminAction, Command, CommandBatch, RemovalCheck, SafeModeChange, SecurityChange,
+        SubvolumeChange,
+    },
     records::{EventKind, FileExtent, RebalanceChange, node},
 };
 
@@ -188,6 +191,19 @@ impl From<&Command> for v1::LogCommand {
                 RebalanceChange::Start => Kind::StartRebalance(v1::LogEmpty {}),
                 RebalanceChange::End { reason } => Kind::EndRebalance(reason.clone()),
             },
+            Command::SafeMode(change) => match change {
+                SafeModeChange::Enter { reason } => Kind::EnterSafeMode(reason.clone()),
+                SafeModeChange::ReportConflict { evidence } => {
+                    Kind::ReportTimelineConflict(evidence.clone())
+                }
+                SafeModeChange::Leave => Kind::LeaveSafeMode(v1::LogEmpty {}),
+                SafeModeChange::AcceptTimeline { epoch, leap } => {
+                    Kind::AcceptTimeline(v1::LogAcceptTimeline {
+                        epoch: *epoch,
+                        leap: (*leap).into(),
+                    })
+                }
+            },
             Command::ForgetReplicas { node } => Kind::ForgetReplicas(node.0),
             Command::Subvolume(change) => Kind::Subvolume(change.into()),
             Command::NoteBackup => Kind::NoteBackup(v1::LogEmpty {}),
@@ -301,6 +317,15 @@ impl TryFrom<v1::LogCommand> for Command {
                     .collect::<Result<_, _>>()?,
             },
             Kind::FinishRestore(_) => Self::FinishRestore,
+            Kind::EnterSafeMode(reason) => Self::SafeMode(SafeModeChange::Enter { reason }),
+            Kind::ReportTimelineConflict(evidence) => {
+                Self::SafeMode(SafeModeChange::ReportConflict { evidence })
+            }
+            Kind::LeaveSafeMode(_) => Self::SafeMode(SafeModeChange::Leave),
+            Kind::AcceptTimeline(accept) => Self::SafeMode(SafeModeChange::AcceptTimeline {
+                epoch: accept.epoch,
+                leap: u16::try_from(accept.leap).unwrap_or(u16::MAX),
+            }),
             Kind::Administer(change) => Self::Administer {
                 node: NodeId(change.node_id),
                 action: admin_action(&change)?,

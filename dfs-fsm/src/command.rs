@@ -248,6 +248,35 @@ pub enum Command {
     Security(SecurityChange),
     /// Changes a subvolume or its snapshots.
     Subvolume(SubvolumeChange),
+    /// Enters or leaves safe mode.
+    SafeMode(SafeModeChange),
+}
+
+/// A transition of safe mode, in which files cannot be changed and nothing is deleted. All of them
+/// are idempotent.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SafeModeChange {
+    /// Enters safe mode for an administrator, unless the cluster is in it.
+    Enter {
+        /// For other administrators.
+        reason: String,
+    },
+    /// Enters safe mode because storage nodes have seen metadata that this state lacks.
+    ReportConflict {
+        /// What they have seen.
+        evidence: String,
+    },
+    /// Leaves safe mode. Rejected after [`Self::ReportConflict`].
+    Leave,
+    /// Leaves safe mode, and makes this state the current one as a rescue does: all sessions end,
+    /// ids are skipped, and garbage collection waits for [`Command::FinishRestore`].
+    AcceptTimeline {
+        /// The epoch for storage nodes. The command has no effect unless it is higher than
+        /// [`MetaState::accepted_epoch`](crate::MetaState::accepted_epoch).
+        epoch: u64,
+        /// A random number that scales the jump of the ids.
+        leap: u16,
+    },
 }
 
 /// A change to a subvolume or its snapshots. All of them are idempotent.

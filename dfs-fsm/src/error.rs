@@ -175,6 +175,13 @@ pub enum ApplyError {
     NotRestored,
     #[error("garbage collection is stopped: {source}")]
     GcHalted { source: RefcountUnderflow },
+    #[error("the cluster is in safe mode and accepts no changes; see `dfsctl safe-mode status`")]
+    SafeMode,
+    #[error(
+        "cannot leave safe mode: storage nodes have seen metadata that the leader lacks; `dfsctl \
+         safe-mode status` shows the evidence and both ways out"
+    )]
+    TimelineConflict,
 
     #[error(
         "cannot open a session: the credential already has {limit}; close some, or join with \
@@ -311,7 +318,7 @@ impl ApplyError {
             }
             Self::PreconditionFailed { .. } => ErrorCode::PreconditionFailed,
             Self::OutsideSubtree { .. } => ErrorCode::PermissionDenied,
-            Self::ReadOnlyCredential => ErrorCode::ReadOnly,
+            Self::ReadOnlyCredential | Self::SafeMode => ErrorCode::ReadOnly,
             Self::TooManySessions { .. } | Self::LeaseRateExceeded => ErrorCode::Overloaded,
             Self::NotInTrash { .. } | Self::UnknownNode { .. } | Self::NotRestored => {
                 ErrorCode::NotFound
@@ -340,6 +347,7 @@ impl ApplyError {
             | Self::MaintenanceOfDeadNode { .. }
             | Self::NodeNotRemoved { .. }
             | Self::RestoreUnfinished
+            | Self::TimelineConflict
             | Self::GcHalted { .. } => ErrorCode::NotPermitted,
             Self::NodeRestarted { .. }
             | Self::LivenessChanged { .. }

@@ -73,7 +73,7 @@ mod update;
 
 pub use command::{
     AdminAction, ApplyResult, Command, CommandBatch, CommandReply, FEATURE_VERSION_MAX, FsOp,
-    RemovalCheck, SecurityChange, SubvolumeChange, decode_exact,
+    RemovalCheck, SafeModeChange, SecurityChange, SubvolumeChange, decode_exact,
 };
 pub use components::{
     ChunkTotals, ClusterCounters, PendingDeleteStats, SecurityState, SessionRecord,

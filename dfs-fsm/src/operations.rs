@@ -13,5 +13,6 @@ pub(crate) mod node;
 pub(crate) mod reclaim;
 pub(crate) mod rename;
 pub(crate) mod restore;
+pub(crate) mod safe_mode;
 pub(crate) mod subvolume_change;
 pub(crate) mod trash;

@@ -683,11 +683,18 @@ impl MetaState {
         self.core.chunks().gc_halt()
     }
 
-    /// Returns whether unreferenced data may be deleted: false while garbage collection is halted
-    /// or a restore is unfinished.
+    /// Returns whether unreferenced data may be deleted: false while garbage collection is halted,
+    /// a restore is unfinished, or the cluster is in safe mode.
     #[must_use]
     pub fn may_collect_garbage(&self) -> bool {
-        self.gc_halt().is_none() && self.restored().is_none()
+        self.gc_halt().is_none() && self.may_trim()
+    }
+
+    /// Returns whether excess replicas may be deleted: false while a restore is unfinished or the
+    /// cluster is in safe mode, because a later state may have had a higher replication factor.
+    #[must_use]
+    pub fn may_trim(&self) -> bool {
+        self.restored().is_none() && self.safe_mode().is_none()
     }
 
     /// Returns the linked and trashed files that reference one of `chunks`. No index provides that,
@@ -845,6 +852,19 @@ impl MetaState {
     #[must_use]
     pub fn restored(&self) -> Option<RestoreInfo> {
         self.core.cluster().header().restored
+    }
+
+    /// Why the cluster is in safe mode; `None` if it is not.
+    #[must_use]
+    pub fn safe_mode(&self) -> Option<&v1::SafeModeState> {
+        self.core.cluster().header().safe_mode.as_ref()
+    }
+
+    /// The epoch in which an administrator last accepted this history despite a timeline conflict;
+    /// 0 if none has.
+    #[must_use]
+    pub fn accepted_epoch(&self) -> u64 {
+        self.core.cluster().header().accepted_epoch
     }
 
     /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This

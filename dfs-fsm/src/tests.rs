@@ -21,6 +21,7 @@ mod properties;
 mod recorded;
 mod refcounts;
 mod replication;
+mod safe_mode;
 pub(crate) mod security;
 mod sessions;
 mod snapshot_model;

@@ -144,9 +144,9 @@ pub struct Config {
     /// How long storage nodes must be stable before an excess replica is deleted
     #[arg(long, default_value = "60s", value_name = "TIME")]
     pub trim_grace: HumanDuration,
-    /// Grace period before an orphan chunk is deleted, in case its writer still commits it; at
-    /// least twice --session-lease
-    #[arg(long, default_value = "10m", value_name = "TIME")]
+    /// Grace period before an orphan chunk of unknown origin is deleted, in case it belongs to a
+    /// file that the metadata has lost; at least twice --session-lease
+    #[arg(long, default_value = "3d", value_name = "TIME")]
     pub orphan_grace: HumanDuration,
     /// Delay after a leader change before full chunk reports are requested; the requests are spread
     /// over an equally long period

@@ -8,6 +8,7 @@
 //! | component | state | background task |
 //! |---|---|---|
 //! | `liveness` | heartbeat times, failure reports, node usage | declares nodes suspect or dead |
+//! | `admission` | timeline conflicts, refused registrations | |
 //! | `sessions` | renewal times, pins | expires sessions |
 //! | `locks` | file locks | |
 //! | `reservations` | names of uncommitted files | resolves proposals with an unknown outcome |
@@ -49,6 +50,7 @@
 //! Every background task runs independently: an error or panic in one is logged, and affects
 //! neither its next round nor the other tasks.
 
+mod admission;
 pub(crate) mod chunk_reports;
 pub(crate) mod compaction;
 mod controller;
@@ -91,6 +93,7 @@ use dfs_proto::status::RpcError;
 use tokio::sync::{Notify, watch};
 
 use self::{
+    admission::AdmissionMonitor,
     chunk_reports::ChunkReportScheduler,
     compaction::Compactor,
     events::EventRecorder,
@@ -140,6 +143,7 @@ pub(crate) struct Leader {
     security: SecurityManager,
     subvolumes: SubvolumeManager,
     load: LoadMonitor,
+    admission: AdmissionMonitor,
 }
 
 impl Leader {
@@ -203,6 +207,7 @@ impl Leader {
         );
         Self {
             compactor: Compactor::new(&term, &placement, &jobs, &replicas),
+            admission: AdmissionMonitor::new(&term),
             security: SecurityManager::new(&term),
             subvolumes: SubvolumeManager::new(&term),
             load: LoadMonitor::new(term.settings().heartbeat, Instant::now()),
@@ -233,6 +238,10 @@ impl Leader {
     /// Checks linearizably that `session` exists and that this term has not ended.
     pub(crate) async fn check_session(&self, session: SessionId) -> Result<(), RpcError> {
         self.term.check_session(session).await
+    }
+
+    pub(crate) fn admission(&self) -> &AdmissionMonitor {
+        &self.admission
     }
 
     pub(crate) fn events(&self) -> &EventRecorder {

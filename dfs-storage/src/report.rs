@@ -4,3 +4,4 @@
 pub mod heartbeat;
 mod message;
 pub mod startup_ping;
+pub(crate) mod timeline;

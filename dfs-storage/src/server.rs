@@ -33,6 +33,7 @@ use crate::{
     report::{
         heartbeat::{FatalError, HeartbeatTask, Registration},
         startup_ping,
+        timeline::TimelineWitness,
     },
     scrub::{self, Scrubber},
     service::{self, short_circuit::DescriptorServer, write_path::WritePath},
@@ -165,11 +166,11 @@ impl StorageServer {
         // Bind first, so that a second process with the same configuration fails before it touches
         // anything. Listen only after the chunk scan, so that clients do not wait for it.
         let bound_socket = transport::bind(config.daemon.listen).map_err(listen_error)?;
-        let (saved_addresses, dirs) = {
+        let (saved_addresses, saved_position, dirs) = {
             let config = config.clone();
             let open = move || {
                 NodeDirs::open(&config.data_dir, &config.name)
-                    .map(|dirs| (dirs.meta_addresses(), dirs))
+                    .map(|dirs| (dirs.meta_addresses(), dirs.timeline_position(), dirs))
             };
             dfs_rpc::sim_hooks::spawn_blocking(open)
                 .await
@@ -242,7 +243,14 @@ impl StorageServer {
         };
         quarantine::start(&node, &meta, limits);
         let writes = Arc::new(WritePath::new(node.clone()));
-        let heartbeat = HeartbeatTask::new(writes.clone(), meta.clone(), identity, registration);
+        let timeline = TimelineWitness::start(&node, saved_position);
+        let heartbeat = HeartbeatTask::new(
+            writes.clone(),
+            meta.clone(),
+            identity,
+            registration,
+            timeline,
+        );
         tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
             serve_task: serve(&writes, listener, config, rpc_metrics),

@@ -33,6 +33,7 @@ use dfs_daemon::{
     data_dir::{self, DataDirError},
     metrics::{self, Histogram},
 };
+use dfs_proto::v1::TimelinePosition;
 use dfs_rpc::sim_hooks;
 use parking_lot::{Mutex, RwLock};
 use tokio::{runtime::Handle, sync::Notify, time::Instant};
@@ -619,6 +620,19 @@ impl Volume {
             return Ok(());
         }
         dir::save_meta_addresses(&self.path, addresses)
+    }
+
+    /// Saves how far the metadata has advanced, and returns whether the volume is writable. Blocks.
+    pub(crate) fn save_timeline_position(
+        &self,
+        position: TimelinePosition,
+    ) -> Result<bool, DataDirError> {
+        let _call = self.enter();
+        if self.is_read_only() || self.check_mounted().is_err() {
+            return Ok(false);
+        }
+        dir::save_timeline_position(&self.path, position)?;
+        Ok(true)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
         quota::{self, QuotaCommand},
         rebalance,
         repair::{self, RepairCommand},
-        replication, scrub, setup,
+        replication, safe_mode, scrub, setup,
         snapshot::{self, SnapshotCommand},
         subvolume::{self, SubvolumeCommand},
         token, top, transfer,
@@ -272,6 +272,12 @@ pub enum Command {
     /// quarter of the repair limits and yields to repairs.
     #[command(after_help = examples!["dfsctl rebalance start", "dfsctl rebalance status"])]
     Rebalance(rebalance::RebalanceArgs),
+    /// Stop or resume changes and deletions
+    ///
+    /// In safe mode, files can be read but not changed, and no replica is deleted. The cluster
+    /// enters it by itself if the metadata has gone back to an older state.
+    #[command(after_help = examples!["dfsctl safe-mode status", "dfsctl safe-mode enter"])]
+    SafeMode(safe_mode::SafeModeArgs),
     /// Show or change the replication factor
     #[command(after_help = examples!["dfsctl replication", "dfsctl replication set 3"])]
     Replication(replication::ReplicationArgs),
@@ -445,6 +451,7 @@ impl Command {
             | Self::Scrub(_)
             | Self::Node(_)
             | Self::Rebalance(_)
+            | Self::SafeMode(_)
             | Self::Replication(_)
             | Self::Init(_)
             | Self::Join(_)

@@ -22,6 +22,7 @@ pub mod quota;
 pub mod rebalance;
 pub mod repair;
 pub mod replication;
+pub mod safe_mode;
 pub mod scrub;
 pub mod setup;
 pub mod snapshot;
@@ -88,6 +89,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Scrub(args) => scrub::run(&context, &args),
         Command::Rebalance(args) => rebalance::run(&context, &args),
         Command::Replication(args) => replication::run(&context, &args),
+        Command::SafeMode(args) => safe_mode::run(&context, &args),
         Command::Node(args) => node::run(&context, &args),
         Command::Init(args) => setup::init(&context, &args),
         Command::Join(args) => setup::join(&context, &args),

@@ -41,7 +41,13 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Administration",
-        &["node", "meta", "replication", "repair, scrub", "rebalance"],
+        &[
+            "node",
+            "meta, safe-mode",
+            "replication",
+            "repair, scrub",
+            "rebalance",
+        ],
     ),
     ("Security", &["token, credential", "clients", "ca"]),
     (
@@ -77,6 +83,10 @@ const SHARED_SUMMARIES: &[(&str, &str)] = &[
     (
         "quota, policy",
         "Limit a directory, set its replicas or write-once",
+    ),
+    (
+        "meta, safe-mode",
+        "Manage the metadata nodes, stop all changes",
     ),
     ("df, du", "Show the space of the cluster or of a directory"),
     (

@@ -103,6 +103,13 @@ fn health_after(change: Change) -> ClusterHealth {
     evaluate(Some(&responses.status), &responses.members)
 }
 
+fn objection() -> v1::NodeObjection {
+    v1::NodeObjection {
+        name: "storage-1".into(),
+        evidence: "has seen log entry 7".into(),
+    }
+}
+
 #[test]
 fn every_check_fails_for_its_condition_and_names_the_object() {
     let disk = "storage-2:/d";
@@ -131,6 +138,15 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         }),
         (Code::GcHalted, CLUSTER, |r| {
             r.status.gc_halted = "underflow".into()
+        }),
+        (Code::SafeMode, CLUSTER, |r| {
+            r.status.safe_mode = Some(v1::SafeModeState::default())
+        }),
+        (Code::TimelineConflict, "storage-1", |r| {
+            r.status.timeline_conflicts = vec![objection()]
+        }),
+        (Code::StorageNodeRefused, "storage-1", |r| {
+            r.status.refused_nodes = vec![objection()]
         }),
         (Code::MetadataNodeDown, "meta-2", |r| {
             r.status.members[1].reachable = false

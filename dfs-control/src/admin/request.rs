@@ -81,6 +81,8 @@ unary_requests! {
     TransferLeaderRequest, "transfer leadership";
     TriggerSnapshotRequest, "write a metadata snapshot";
     FinishRestoreRequest, "finish the restore";
+    SafeModeRequest, "send the safe mode request";
+    DeleteOrphansRequest, "delete the orphan replicas";
     ListTrashRequest, "list the trash";
     EmptyTrashRequest, "empty the trash";
     TrashRetentionRequest, "access the trash retention period";

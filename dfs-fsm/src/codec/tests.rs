@@ -316,6 +316,14 @@ fn commands() -> Vec<Command> {
         },
         Command::RecordEvents { events },
         Command::FinishRestore,
+        Command::SafeMode(SafeModeChange::Enter {
+            reason: "upgrade".into(),
+        }),
+        Command::SafeMode(SafeModeChange::ReportConflict {
+            evidence: "entry 7".into(),
+        }),
+        Command::SafeMode(SafeModeChange::Leave),
+        Command::SafeMode(SafeModeChange::AcceptTimeline { epoch: 5, leap: 6 }),
         Command::Rebalance {
             change: RebalanceChange::Start,
         },

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dfs_common::{ClusterId, NodeId, SessionId, Uuid, credential::Credential, node::NodeLiveness};
+use dfs_proto::v1::SafeModeState;
 
 use super::{
     event_log::EventLog, node_table::NodeTable, security::SecurityState, session::SessionRegistry,
@@ -288,6 +289,24 @@ impl ClusterState {
         if let Some(event) = self.header_mut().rebalance.apply(now_ns, change) {
             self.record_event(now_ns, event);
         }
+    }
+
+    // Safe mode
+
+    pub(crate) fn enter_safe_mode(&mut self, safe_mode: SafeModeState) {
+        let reason = safe_mode.reason.clone();
+        self.record_event(safe_mode.since_ns, EventKind::SafeModeEntered { reason });
+        self.header_mut().safe_mode = Some(safe_mode);
+    }
+
+    pub(crate) fn leave_safe_mode(&mut self, now_ns: i64) {
+        if self.header_mut().safe_mode.take().is_some() {
+            self.record_event(now_ns, EventKind::SafeModeLeft {});
+        }
+    }
+
+    pub(crate) fn set_accepted_epoch(&mut self, epoch: u64) {
+        self.header_mut().accepted_epoch = epoch;
     }
 
     // Restore

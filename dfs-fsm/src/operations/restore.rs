@@ -36,13 +36,8 @@ pub(crate) fn resume_from(
     if state.chunks().check_gc_running().is_err() {
         refcount::rebuild(state);
     }
-    let inodes = NUMBERS_SKIPPED + (generation - 1) * INODES_PER_GENERATION;
-    state.namespace_mut().skip_inodes(inodes);
-    let snapshots = u32::try_from(generation * SNAPSHOTS_SKIPPED).unwrap_or(u32::MAX / 2);
-    state.subvolumes_mut().skip_ids(snapshots);
-    state
-        .cluster_mut()
-        .begin_restore(restored, generation * NUMBERS_SKIPPED, NODES_SKIPPED);
+    state.cluster_mut().leave_safe_mode(restored.done_ns);
+    begin_timeline(state, restored, generation);
     if !restored.rescued {
         let event = EventKind::BackupRestored {
             index,
@@ -50,6 +45,18 @@ pub(crate) fn resume_from(
         };
         state.cluster_mut().record_event(restored.done_ns, event);
     }
+}
+
+/// Skips the ids that a later state may have assigned, ends all sessions, and suspends garbage
+/// collection. `generation` is from 1 to 65,536.
+pub(super) fn begin_timeline(state: &mut CoreState, restored: RestoreInfo, generation: u64) {
+    let inodes = NUMBERS_SKIPPED + (generation - 1) * INODES_PER_GENERATION;
+    state.namespace_mut().skip_inodes(inodes);
+    let snapshots = u32::try_from(generation * SNAPSHOTS_SKIPPED).unwrap_or(u32::MAX / 2);
+    state.subvolumes_mut().skip_ids(snapshots);
+    state
+        .cluster_mut()
+        .begin_restore(restored, generation * NUMBERS_SKIPPED, NODES_SKIPPED);
 }
 
 #[cfg(test)]

@@ -184,6 +184,10 @@ event_kinds! {
     SnapshotCreated "snapshot-created" { path: String, name: String }
     /// A snapshot of the subvolume at `path` was deleted.
     SnapshotDeleted "snapshot-deleted" { path: String, name: String }
+    /// The cluster entered safe mode.
+    SafeModeEntered "safe-mode-entered" { reason: String }
+    /// The cluster left safe mode.
+    SafeModeLeft "safe-mode-left" {}
 }
 
 impl EventKind {
@@ -195,6 +199,7 @@ impl EventKind {
             | Self::NodeRemoved { lost: 1.., .. }
             | Self::DiskFailed { .. }
             | Self::DiskReadOnly { .. }
+            | Self::SafeModeEntered { .. }
             | Self::GcHalted { .. } => Severity::Error,
             Self::NodeState {
                 to: NodeState::Dead | NodeState::Suspect,
@@ -232,6 +237,7 @@ impl EventKind {
             | Self::MaintenanceEnded { .. }
             | Self::RebalanceProgress { .. }
             | Self::RebalanceDone { .. }
+            | Self::SafeModeLeft {}
             | Self::RebalanceStarted {}
             | Self::RebalanceStopped { .. }
             | Self::TrashEmptied { .. }

@@ -282,6 +282,8 @@ pub(crate) fn describe(kind: &EventKind, names: NodeNameLookup<'_>) -> String {
             let usage = usage(*used_bytes, *capacity_bytes);
             format!("{} is no longer nearly full: {usage}", name(node))
         }
+        EventKind::SafeModeEntered { reason } => format!("entered safe mode: {reason}"),
+        EventKind::SafeModeLeft {} => "left safe mode".to_owned(),
         EventKind::GcHalted { reason } => format!("garbage collection is stopped: {reason}"),
         EventKind::EventsDropped { events } => {
             let events = pluralize(*events, "more event");

@@ -27,6 +27,9 @@ pub(crate) struct ClusterHeader {
     pub(crate) rebalance: RebalanceState,
     /// Set from a restore or rescue until an administrator finishes it.
     pub(crate) restored: Option<RestoreInfo>,
+    pub(crate) safe_mode: Option<v1::SafeModeState>,
+    /// The epoch in which an administrator last accepted this history; 0 if none has.
+    pub(crate) accepted_epoch: u64,
 }
 
 impl Default for ClusterHeader {
@@ -40,6 +43,8 @@ impl Default for ClusterHeader {
             next_node: 1,
             rebalance: RebalanceState::default(),
             restored: None,
+            safe_mode: None,
+            accepted_epoch: 0,
         }
     }
 }
@@ -79,6 +84,10 @@ struct StoredClusterHeader {
     rebalance: Option<RebalanceState>,
     #[prost(message, optional, tag = "8")]
     restored: Option<RestoreInfo>,
+    #[prost(message, optional, tag = "20")]
+    safe_mode: Option<v1::SafeModeState>,
+    #[prost(uint64, tag = "21")]
+    accepted_epoch: u64,
 }
 
 impl TableValue for ClusterHeader {
@@ -92,6 +101,8 @@ impl TableValue for ClusterHeader {
             next_node: self.next_node,
             rebalance: Some(self.rebalance),
             restored: self.restored,
+            safe_mode: self.safe_mode.clone(),
+            accepted_epoch: self.accepted_epoch,
         };
         stored.encode_to_vec()
     }
@@ -108,6 +119,8 @@ impl TableValue for ClusterHeader {
             next_node: stored.next_node,
             rebalance: stored.rebalance?,
             restored: stored.restored,
+            safe_mode: stored.safe_mode,
+            accepted_epoch: stored.accepted_epoch,
         })
     }
 }

@@ -485,6 +485,16 @@ fn script() -> Vec<CommandBatch> {
         fixture.must(Command::Security(change));
     }
     script_subvolume(&mut fixture, d);
+    let evidence = "entry 7".into();
+    fixture.must(Command::SafeMode(crate::SafeModeChange::ReportConflict {
+        evidence,
+    }));
+    fixture.code(d, mkdir(ROOT, "in safe mode"));
+    fixture.must(Command::SafeMode(crate::SafeModeChange::AcceptTimeline {
+        epoch: 5,
+        leap: 0,
+    }));
+    fixture.must(Command::FinishRestore);
     fixture.batches
 }
 

@@ -108,6 +108,15 @@ pub enum LeaderError {
         /// Qualified name and state of each match.
         matches: Vec<String>,
     },
+    /// An unknown storage node has seen metadata that the leader lacks.
+    #[error(
+        "cannot register {name}: it has seen metadata that the leader lacks; see `dfsctl \
+         safe-mode status`"
+    )]
+    NodeFromOtherTimeline {
+        /// Name of the node.
+        name: String,
+    },
     /// The storage node is decommissioned.
     #[error("storage node {name} was already removed from the cluster")]
     NodeRemoved {
@@ -186,6 +195,8 @@ impl LeaderError {
             Self::NotEnoughNodes { .. } => ErrorCode::NotEnoughNodes,
             Self::NoSpace { .. } => ErrorCode::NoSpace,
             Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,
+            // Makes the node try the other metadata nodes.
+            Self::NodeFromOtherTimeline { .. } => ErrorCode::Unavailable,
             Self::MalformedReportPage { .. } | Self::AmbiguousNodeName { .. } => {
                 ErrorCode::InvalidArgument
             }

@@ -18,11 +18,12 @@ use dfs_common::{
     node::NodeLiveness,
 };
 use dfs_fsm::EventKind;
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1::TimelinePosition};
 use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
     Leader,
+    admission::TimelineVerdict,
     chunk_reports::schedule::{PageRequest, ReportPage, ReportedReplica},
     compaction::CompactionReport,
     jobs::table::Job,
@@ -72,6 +73,8 @@ pub(crate) struct Heartbeat {
     pub(crate) clock_ns: i64,
     /// Running and finished compaction jobs.
     pub(crate) compaction: CompactionReport,
+    /// How far the metadata had advanced when the node last heard from a leader.
+    pub(crate) seen: Option<TimelinePosition>,
 }
 
 /// The response to a heartbeat.
@@ -100,6 +103,14 @@ pub(crate) struct NodeCommands {
     /// Incarnation of the leader, by which the node detects a leader that restarted within its
     /// term.
     pub(crate) leader_incarnation: u64,
+    /// The epoch for storage nodes.
+    pub(crate) epoch: u64,
+    /// How far the metadata has advanced; `None` if the node must keep the position that it has.
+    pub(crate) position: Option<TimelinePosition>,
+    /// Whether the node has seen metadata that this leader lacks.
+    pub(crate) timeline_conflict: bool,
+    /// Addresses of the metadata nodes; empty if the node must keep those that it has.
+    pub(crate) meta_addresses: Vec<String>,
 }
 
 /// Processes a heartbeat and returns the commands for its node. After an error, the node
@@ -109,24 +120,25 @@ pub(crate) async fn handle(
     heartbeat: Heartbeat,
 ) -> Result<NodeCommands, RpcError> {
     let node = heartbeat.node;
-    let is_registered = leader
+    let name = leader
         .term
         .read_linearizable(|metadata| {
-            metadata.node(node).is_some_and(|record| {
-                record.incarnation == heartbeat.incarnation && record.is_member()
-            })
+            let record = metadata.node(node)?;
+            let is_registered = record.incarnation == heartbeat.incarnation && record.is_member();
+            is_registered.then(|| record.name.clone())
         })
         .await?;
-    if !is_registered {
+    let Some(name) = name else {
         return Ok(NodeCommands {
             register_again: true,
             ..empty_response(leader)
         });
-    }
+    };
 
     // Record the heartbeat first, so that failure detection never waits for a planner.
     record_status(leader, &heartbeat);
     leader.liveness.evaluate(node).await?;
+    let verdict = leader.admission.check(&name, heartbeat.seen).await?;
 
     // The order matters: a recovered volume does not bring back quarantined replicas, and a
     // quarantined replica may already have been replaced by a good one.
@@ -158,9 +170,24 @@ pub(crate) async fn handle(
         .apply_report(node, heartbeat.compaction)
         .await;
 
-    Ok(NodeCommands {
+    let commands = NodeCommands {
         acked_seq: heartbeat.seq,
-        ..collect_commands(leader, node, heartbeat.deleted.len()).await?
+        ..collect_commands(leader, node).await?
+    };
+    Ok(match verdict {
+        TimelineVerdict::Consistent => {
+            leader.admission.record_confirmation();
+            NodeCommands {
+                delete: collect_deletions(leader, node, heartbeat.deleted.len()),
+                position: leader.admission.position(),
+                meta_addresses: leader.admission.meta_addresses(),
+                ..commands
+            }
+        }
+        TimelineVerdict::Conflict => NodeCommands {
+            timeline_conflict: true,
+            ..commands
+        },
     })
 }
 
@@ -275,6 +302,7 @@ fn empty_response(leader: &Leader) -> NodeCommands {
     NodeCommands {
         term: leader.term.number(),
         leader_incarnation: leader.term.incarnation(),
+        epoch: leader.admission.epoch(),
         ..NodeCommands::default()
     }
 }
@@ -310,20 +338,15 @@ fn collect_deletions(leader: &Leader, node: NodeId, confirmed: usize) -> Vec<Chu
         delete.clear();
     }
     leader.compactor.postpone_deletions(&mut delete);
-    delete.extend(
-        leader
-            .trimmer
-            .issue_deletions(node, delete_max - delete.len()),
-    );
+    if metadata.may_trim() {
+        let limit = delete_max - delete.len();
+        delete.extend(leader.trimmer.issue_deletions(node, limit));
+    }
     delete
 }
 
-/// `confirmed` is the number of deletions that the heartbeat has confirmed.
-async fn collect_commands(
-    leader: &Leader,
-    node: NodeId,
-    confirmed: usize,
-) -> Result<NodeCommands, RpcError> {
+/// Returns the commands that delete nothing.
+async fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands, RpcError> {
     // Subscribe before looking at the jobs, so that a job planned in between is not missed.
     let jobs_planned = leader.jobs.planned();
     let mut full_report = next_report_request(leader, node);
@@ -341,7 +364,6 @@ async fn collect_commands(
     let jobs = leader.jobs.issue(node);
     let streams = leader.jobs.table().streams_per_source();
     Ok(NodeCommands {
-        delete: collect_deletions(leader, node, confirmed),
         jobs,
         streams,
         verify,

@@ -172,6 +172,9 @@ async fn try_change_node(
         ?change,
         "storage node changed by an administrator"
     );
+    if matches!(change, NodeChange::Remove { .. }) {
+        leader.admission.forget(&preview.node.name);
+    }
     preview.done = true;
     leader.repair.wake();
     Ok(preview)

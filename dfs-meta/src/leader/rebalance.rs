@@ -299,8 +299,8 @@ impl Rebalancer {
         self.remove_finished_moves(&mut state.planner, &view, |chunk| copying.contains(&chunk));
 
         let metadata = &view.metadata;
-        // A move ends with a trim, and nothing is trimmed after a restore.
-        if metadata.rebalance().running && !is_repair_busy && metadata.restored().is_none() {
+        // A move ends with a trim.
+        if metadata.rebalance().running && !is_repair_busy && metadata.may_trim() {
             self.plan_moves(&mut state, &view)
         } else {
             // A chunk that could not be moved may be movable in the next rebalance, or after repair.

@@ -2,11 +2,12 @@
 
 use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
 use dfs_fsm::{Command, CommandReply, StorageNode};
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1::TimelinePosition};
 use dfs_sys::failpoint::{self, Failpoint};
 
 use super::{
     Leader, LeaderError,
+    admission::TimelineVerdict,
     liveness::{NodeLoad, detector::FailureReporter},
 };
 
@@ -25,6 +26,8 @@ pub(crate) struct NodeRegistration {
     pub(crate) load: NodeLoad,
     /// Random id of this run of the node's process.
     pub(crate) incarnation: u64,
+    /// How far the metadata had advanced when the node last heard from a leader.
+    pub(crate) seen: Option<TimelinePosition>,
 }
 
 /// Records that a node is starting. It indexes its chunks before it registers, which takes minutes
@@ -41,6 +44,17 @@ pub(crate) async fn register(
     leader: &Leader,
     request: NodeRegistration,
 ) -> Result<NodeId, RpcError> {
+    let name = request.name.clone();
+    let result = try_register(leader, request).await;
+    match &result {
+        Ok(_) => leader.admission.record_admission(&name),
+        Err(error) if error.code.is_retryable() => {}
+        Err(error) => leader.admission.record_refusal(&name, &error.message),
+    }
+    result
+}
+
+async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<NodeId, RpcError> {
     let NodeRegistration {
         uuid,
         name,
@@ -48,8 +62,15 @@ pub(crate) async fn register(
         rack,
         load,
         incarnation,
+        seen,
     } = request;
+    leader.term.read_linearizable(|_| ()).await?;
     let previous = find_by_uuid(leader, uuid);
+    // A known node may serve reads despite a conflict. Any other would get a second id.
+    let verdict = leader.admission.check(&name, seen).await?;
+    if verdict == TimelineVerdict::Conflict && previous.is_none() {
+        return Err(LeaderError::NodeFromOtherTimeline { name }.into());
+    }
     let was_down = previous
         .as_ref()
         .is_some_and(|node| node.health != NodeLiveness::Alive);

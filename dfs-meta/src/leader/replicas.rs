@@ -16,7 +16,8 @@
 //! | late replica of a chunk that was committed and has been overwritten since | at once |
 //! | its upload was abandoned by a session that had pinned it | once no session pins the upload |
 //! | its upload was abandoned by another session | once the upload cannot be committed |
-//! | any other | after the grace period, once the upload cannot be committed |
+//! | its upload was pinned, or an administrator has confirmed | after ten minutes, once the upload cannot be committed |
+//! | any other, because it may belong to a file that the metadata has lost | after `--orphan-grace`, once the upload cannot be committed |
 //!
 //! [`PinSnapshot::may_commit`] decides whether an upload can still be committed. The state machine
 //! checks every deletion again, so a commit whose pin has just been removed is safe. The chunk of a
@@ -32,7 +33,7 @@ mod verify_queue;
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use dfs_common::{ChunkId, NodeId, SessionId, UploadId, id::Pin, redundancy::RedundancyLevel};
@@ -44,7 +45,9 @@ use tokio::sync::{Notify, mpsc};
 
 use self::{
     commits::CommitTable,
-    orphans::{DueOrphan, OrphanStatus, OrphanTable, UncommittedReplicas, UploadOwnership},
+    orphans::{
+        DueOrphan, OrphanGrace, OrphanStatus, OrphanTable, UncommittedReplicas, UploadOwnership,
+    },
     verify_queue::VerifyQueue,
 };
 use super::{
@@ -61,6 +64,8 @@ use crate::blocking::allow_blocking;
 const COMMAND_CHUNKS_MAX: usize = 4096;
 /// Maximum number of batches of orphans looked up in one round.
 const BATCHES_MAX: usize = 8;
+/// How long an interrupted upload can be resumed, unless `--orphan-grace` is shorter.
+const RESUME_TIME: Duration = Duration::from_secs(600);
 /// Capacity of the message queue, which is drained at least once per tick.
 const MESSAGES_MAX: usize = 1 << 16;
 
@@ -487,6 +492,16 @@ impl ReplicaTracker {
         table.len() as u64 + table.overflow()
     }
 
+    /// Returns the number of tracked orphan replicas whose origin is unknown.
+    pub(crate) fn unexplained_orphans(&self) -> u64 {
+        self.orphans().unexplained()
+    }
+
+    /// Treats all tracked orphans like those of an interrupted upload, for an administrator.
+    pub(crate) fn confirm_orphans(&self) {
+        self.orphans().confirm_all();
+    }
+
     /// Compares the losses and the orphans that are due with the metadata. Tries both even if one
     /// fails, and returns the first error.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
@@ -522,7 +537,13 @@ impl ReplicaTracker {
     }
 
     async fn resolve_due_orphans(&self) -> Result<(), RpcError> {
-        let grace = self.term.settings().orphan_grace;
+        let settings = self.term.settings();
+        let grace = OrphanGrace {
+            interrupted: RESUME_TIME
+                .max(settings.session_lease * 2)
+                .min(settings.orphan_grace),
+            unexplained: settings.orphan_grace,
+        };
         for _ in 0..BATCHES_MAX {
             let due = self
                 .orphans()

@@ -24,8 +24,8 @@ pub struct LeaderSettings {
     pub reservation_grace: Duration,
     /// Age at which an unlinked file that is not in the trash is released.
     pub gc_grace: Duration,
-    /// Age at which an orphan chunk is deleted. Longer than the session lease, so that its writer's
-    /// session has expired by then.
+    /// Age at which an orphan chunk of unknown origin is deleted. Longer than the session lease, so
+    /// that its writer's session has expired by then.
     pub orphan_grace: Duration,
     /// Maximum number of tracked orphan replicas; about 50 MB by default. Full chunk reports find
     /// the others again.
@@ -125,7 +125,7 @@ impl Default for LeaderSettings {
             reservation_recovery: Duration::from_secs(5),
             reservation_grace: Duration::from_secs(5),
             gc_grace: Duration::from_secs(60),
-            orphan_grace: Duration::from_secs(600),
+            orphan_grace: Duration::from_secs(3 * 24 * 3600),
             orphans_max: 200_000,
             full_report_interval: Duration::from_secs(6 * 3600),
             full_report_delay: Duration::from_secs(120),

@@ -101,7 +101,7 @@ impl SubvolumeManager {
         let mut converting: Vec<SubvolumeId> = self.term.read_local(|state| {
             state
                 .subvolumes()
-                .filter(|subvolume| subvolume.is_converting())
+                .filter(|subvolume| subvolume.is_converting() && state.safe_mode().is_none())
                 .map(|subvolume| subvolume.id)
                 .collect()
         });
@@ -169,6 +169,9 @@ impl SubvolumeManager {
 /// Returns the changes that the schedules of all subvolumes require at `now_ns`.
 fn due_changes(state: &MetaState, now_ns: i64) -> Vec<SubvolumeChange> {
     let mut changes = Vec::new();
+    if state.safe_mode().is_some() {
+        return changes;
+    }
     for subvolume in state.subvolumes() {
         if subvolume.schedule == SnapshotSchedule::default() || subvolume.is_converting() {
             continue;

@@ -122,8 +122,7 @@ impl ReplicaTrimmer {
         let metadata = self.term.snapshot();
         let report = self.redundancy.latest();
         let grace = self.term.settings().trim_grace;
-        // After a restore, the replication factor may have been raised since the backup.
-        if metadata.restored().is_some()
+        if !metadata.may_trim()
             || report.stats().over_replicated == 0
             || self.term.started().elapsed() < grace
             || !self.jobs.table().has_capacity(JobKind::Trim)

@@ -25,6 +25,7 @@ use crate::{
     change_feed::ChangeFeed,
     raft_types::index_or_zero,
     store::{StateMachine, StoreStats},
+    timeline::Timeline,
     wal::LogStore,
 };
 
@@ -338,6 +339,11 @@ impl RaftHandle {
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.local.cluster().epoch()
+    }
+
+    /// The timeline of the local state, in constant time.
+    pub(crate) fn timeline(&self) -> Timeline {
+        self.state_machine.published().timeline().clone()
     }
 
     /// The cluster that this node belongs to; `None` while the cluster is being formed.

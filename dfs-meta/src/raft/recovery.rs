@@ -449,6 +449,7 @@ async fn bootstrap_single_node(
         .ok_or(RecoveryError::TermOverflow)?;
     failpoint::hit(Failpoint::RecoveryStarted);
     let done_ns = restored.done_ns.max(now_ns);
+    let epoch = epoch.max(staged.state().accepted_epoch());
     let membership = Membership::new(
         vec![BTreeSet::from([me.raft_id])],
         BTreeMap::from([(me.raft_id, me.to_node())]),

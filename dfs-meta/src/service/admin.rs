@@ -132,6 +132,9 @@ pub(super) async fn handle_cluster_status(
         replica_histogram: replica_histogram(redundancy),
         now_ns: service.raft.now_ns(),
         gc_halted: gc_halted.unwrap_or_default(),
+        safe_mode: state.safe_mode().cloned(),
+        timeline_conflicts: leader.admission().conflicts(),
+        refused_nodes: leader.admission().refusals(),
         expiring_credentials,
         authority_expires_ns,
     })
@@ -238,6 +241,9 @@ pub(super) async fn handle_finish_restore(
     }
     match service.controller.apply(Command::FinishRestore).await {
         Ok(_) => {
+            if let Ok(leader) = service.controller.try_leader() {
+                leader.replicas().confirm_orphans();
+            }
             tracing::info!("restore finished: orphan chunks can be deleted again");
             audit_trail::record(service, caller, "finished the restore").await;
             Ok(v1::FinishRestoreResponse {

@@ -159,7 +159,7 @@ pub(super) async fn handle_refresh(
     Ok(v1::RefreshResponse {
         certificates,
         bundle: is_bundle_stale.then(|| bundle_for(credential.role, issuer.bundle())),
-        meta_addresses: service.raft.voter_addresses(),
+        meta_addresses: leader.admission().meta_addresses(),
         now_ns: wall_clock_ns(),
     })
 }

@@ -23,7 +23,7 @@ use tonic::{
 use super::{
     MetaService, ResponseStream, admin, backup, credentials, disk_usage, drain, events, files,
     follower, listing, load, locks, members, mutation, namespace, nodes, repair, replication,
-    reservations, scrub, security, session, snapshots, subvolumes, trash, watch,
+    reservations, safe_mode, scrub, security, session, snapshots, subvolumes, trash, watch,
 };
 use crate::{leader, raft};
 
@@ -118,6 +118,8 @@ impl AdminService for MetaService {
         remove_meta_node(RemoveMetaNodeRequest) -> RemoveMetaNodeResponse => members::handle_remove_meta_node;
         transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse => members::handle_transfer_leader;
         finish_restore(FinishRestoreRequest) -> FinishRestoreResponse => admin::handle_finish_restore;
+        safe_mode(SafeModeRequest) -> SafeModeResponse => safe_mode::handle_safe_mode;
+        delete_orphans(DeleteOrphansRequest) -> DeleteOrphansResponse => safe_mode::handle_delete_orphans;
         change_node(ChangeNodeRequest) -> ChangeNodeResponse => drain::handle_change_node;
         rebalance(RebalanceRequest) -> RebalanceResponse => drain::handle_rebalance;
         create_subvolume(CreateSubvolumeRequest) -> CreateSubvolumeResponse => subvolumes::handle_create_subvolume;

@@ -175,6 +175,7 @@ pub(super) async fn handle_allocate_chunks(
     let session = SessionId(request.session_id);
     verify_session(service, caller, session).await?;
     let leader = service.controller.leader().await?;
+    leader.admission().check_writable()?;
     let subvolume = service
         .raft
         .read_local(|state| subvolume_in_scope(state, caller, SubvolumeId(request.subvolume)));

@@ -78,8 +78,7 @@ pub(super) async fn handle_register_node(
         node_id: node.0,
         cluster_id: id_bytes(cluster_id.as_bytes()),
         heartbeat_ms: millis(service.controller.settings().heartbeat),
-        epoch: service.raft.epoch(),
-        meta_addresses: service.raft.voter_addresses(),
+        epoch: leader.admission().epoch(),
     })
 }
 
@@ -207,8 +206,10 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
             .collect(),
         repair_streams: commands.streams,
         scrub: commands.scrub.map(Into::into),
-        epoch: service.raft.epoch(),
-        meta_addresses: service.raft.voter_addresses(),
+        epoch: commands.epoch,
+        meta_addresses: commands.meta_addresses,
+        position: commands.position,
+        timeline_conflict: commands.timeline_conflict,
     }
 }
 
@@ -305,6 +306,7 @@ fn registration(
             active_streams: 0,
         },
         incarnation: bound_incarnation(caller.credential().id, request.incarnation),
+        seen: request.seen,
     })
 }
 
@@ -349,6 +351,7 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         executed_scrub_command: request.applied_scrub_command,
         full_report_due: request.full_report_due,
         clock_ns: request.now_ns,
+        seen: request.seen,
         compaction: CompactionReport {
             running: request.compacting,
             finished: request

@@ -64,7 +64,7 @@ pub(super) async fn handle_open_session(
         lease_ms: lease_ms(service),
         cluster_id: id_bytes(cluster_id.as_bytes()),
         settings: Some(settings_to_wire(settings)),
-        meta_addresses: service.raft.voter_addresses(),
+        meta_addresses: leader.admission().meta_addresses(),
         now_ns: service.raft.now_ns(),
     })
 }
@@ -101,7 +101,7 @@ pub(super) async fn handle_renew_session(
             .raft
             .read_local(|state| state.security().bundle_version()),
         lease_ms: lease_ms(service),
-        meta_addresses: service.raft.voter_addresses(),
+        meta_addresses: leader.admission().meta_addresses(),
         now_ns: service.raft.now_ns(),
     })
 }

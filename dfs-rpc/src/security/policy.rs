@@ -50,7 +50,8 @@ pub fn access(path: &str) -> Option<Access> {
             "ClusterStatus" | "MetaStatus" | "TriggerSnapshot" | "EmptyTrash" | "TrashRetention"
             | "RepairStatus" | "RepairQueue" | "RepairNow" | "SetRepairLimits" | "SetReplication"
             | "FileUsers" | "ListEvents" | "RemoveMetaNode" | "TransferLeader" | "Backup"
-            | "ScrubStatus" | "ControlScrub" | "FinishRestore" | "ChangeNode" | "Rebalance",
+            | "ScrubStatus" | "ControlScrub" | "FinishRestore" | "ChangeNode" | "Rebalance"
+            | "SafeMode" | "DeleteOrphans",
         )
         | (
             "AdminService",

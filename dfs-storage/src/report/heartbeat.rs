@@ -39,7 +39,10 @@ use tokio::{
 };
 use tracing::Span;
 
-use super::message::{self, ListedPage};
+use super::{
+    message::{self, ListedPage},
+    timeline::TimelineWitness,
+};
 use crate::{
     engine::SpaceUsage,
     node::StorageNode,
@@ -103,6 +106,7 @@ pub(crate) struct HeartbeatTask {
     meta: Arc<LeaderClient>,
     identity: NodeIdentity,
     registration: Registration,
+    timeline: TimelineWitness,
     deletes: DeleteQueue,
     repairs: RepairRunner,
     compactions: CompactionRunner,
@@ -122,6 +126,8 @@ pub(crate) struct HeartbeatTask {
     requested_page: Option<(u64, Option<ChunkId>)>,
     page: Option<ListedPage>,
     failing: bool,
+    /// Whether the last response reported a timeline conflict.
+    has_conflict: bool,
     /// Whether this process has registered at least once.
     has_registered: bool,
     /// The message of the last `Unauthenticated` error that was logged.
@@ -137,6 +143,7 @@ impl HeartbeatTask {
         meta: Arc<LeaderClient>,
         identity: NodeIdentity,
         registration: Registration,
+        timeline: TimelineWitness,
     ) -> Self {
         let node = writes.node().clone();
         let last_scrub_command = node
@@ -153,6 +160,7 @@ impl HeartbeatTask {
             meta,
             identity,
             registration,
+            timeline,
             interval: INTERVAL_BOUNDS.1,
             term: (0, 0),
             leader_incarnation: 0,
@@ -164,6 +172,7 @@ impl HeartbeatTask {
             requested_page: None,
             page: None,
             failing: false,
+            has_conflict: false,
             has_registered: false,
             authentication_error: String::new(),
             save_addresses_lock: Arc::default(),
@@ -253,6 +262,7 @@ impl HeartbeatTask {
             chunk_count: self.usage.chunks,
             incarnation: self.node.incarnation(),
             wire_version: WIRE_VERSION,
+            seen: self.timeline.position(),
         }
     }
 
@@ -265,7 +275,6 @@ impl HeartbeatTask {
         self.identity
             .save_membership(membership, self.node.pool())
             .await?;
-        self.update_meta_addresses(&response.meta_addresses);
         if self.node.init_membership(membership).node != membership.node {
             return Err(FatalError::Renumbered(membership.node));
         }
@@ -345,6 +354,7 @@ impl HeartbeatTask {
         }
         request.applied_scrub_command = *saved;
         request.full_report_due = full_report_due;
+        request.seen = self.timeline.position();
         self.compactions.report(&mut request);
         let has_page = request.full_report.is_some();
         if !has_page && self.page.is_some() {
@@ -377,6 +387,10 @@ impl HeartbeatTask {
         if self.check_stale_epoch(response.epoch) {
             return true;
         }
+        // The terms of two histories cannot be compared.
+        if self.check_timeline_conflict(response) {
+            return false;
+        }
         let term = (response.epoch, response.leader_term);
         if term < self.term {
             tracing::debug!(?term, seen = ?self.term, "ignoring a response from a deposed leader");
@@ -389,6 +403,22 @@ impl HeartbeatTask {
             self.resend_losses();
         }
         false
+    }
+
+    /// Returns whether the leader lacks metadata that this node has seen. If so, the next request
+    /// looks for another leader.
+    fn check_timeline_conflict(&mut self, response: &HeartbeatResponse) -> bool {
+        let had_conflict = std::mem::replace(&mut self.has_conflict, response.timeline_conflict);
+        if self.has_conflict {
+            if !had_conflict {
+                tracing::error!(
+                    "the metadata leader lacks changes that this node has seen, so this node \
+                     deletes nothing; see `dfsctl safe-mode status`"
+                );
+            }
+            self.meta.rotate();
+        }
+        self.has_conflict
     }
 
     /// Returns whether a response comes from metadata nodes that a restore or rescue has replaced.
@@ -452,6 +482,9 @@ impl HeartbeatTask {
     /// Dispatches the commands in a heartbeat response.
     fn dispatch_commands(&mut self, response: HeartbeatResponse) {
         self.update_meta_addresses(&response.meta_addresses);
+        if let Some(position) = response.position {
+            self.timeline.advance(position);
+        }
         self.node.changes().acknowledge(response.acked_seq);
         self.deletes.submit(chunk_ids(&response.delete), self.term);
         self.repairs

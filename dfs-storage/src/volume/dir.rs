@@ -4,6 +4,7 @@
 //! DIR/IDENTITY   TOML: kind, format, cluster id, node uuid, id and name, volume uuid,
 //!                metadata epoch, and the mount point of each of the node's volumes
 //! DIR/METADATA   last known addresses of the metadata nodes, one per line (a hint)
+//! DIR/TIMELINE   how far the metadata had advanced: epoch, proposer and log index
 //! DIR/LOCK       locked while a process uses the directory
 //! DIR/PROBE      rewritten periodically to test that writes succeed
 //! DIR/chunks, DIR/tmp   see engine::file_store
@@ -21,6 +22,7 @@ use std::{
 
 use dfs_common::{ClusterId, NodeId, Uuid};
 use dfs_daemon::data_dir::{self, AsText, DataDir, DataDirError};
+use dfs_proto::v1::TimelinePosition;
 use dfs_sys::{
     atomic_file,
     failpoint::{self, Failpoint},
@@ -28,6 +30,7 @@ use dfs_sys::{
 use serde::{Deserialize, Serialize};
 
 const METADATA: &str = "METADATA";
+const TIMELINE: &str = "TIMELINE";
 /// Rewritten by write probes.
 pub(super) const PROBE_FILE: &str = "PROBE";
 
@@ -200,7 +203,7 @@ impl data_dir::Identity for VolumeIdentity {
     const RECOVERY_HINT: &'static str =
         "restore it from a backup, or remove the directory and let repair refill the node";
     // These may be written to the bare mount point while the disk is being unmounted.
-    const ALLOWED_FILES: &'static [&'static str] = &[METADATA, "SCRUB"];
+    const ALLOWED_FILES: &'static [&'static str] = &[METADATA, TIMELINE, "SCRUB"];
 }
 
 impl VolumeIdentity {
@@ -406,6 +409,48 @@ pub fn save_meta_addresses(dir: &Path, addresses: &[String]) -> Result<(), DataD
         .collect();
     write_file(dir, METADATA, text.as_bytes())
         .map_err(|source| DataDirError::io("write", &dir.join(METADATA), source))
+}
+
+/// Reads the timeline position that was last saved in `dir`. Returns `None` if there is none. A
+/// damaged file is logged and ignored, because other volumes and nodes have the same evidence.
+pub(crate) fn load_timeline_position(dir: &Path) -> Option<TimelinePosition> {
+    let path = dir.join(TIMELINE);
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot read the timeline position");
+            return None;
+        }
+    };
+    let numbers: Result<Vec<u64>, _> = text.split_whitespace().map(str::parse).collect();
+    let Ok(&[epoch, proposer, index]) = numbers.as_deref() else {
+        tracing::warn!(path = %path.display(), "ignoring a damaged timeline position");
+        return None;
+    };
+    Some(TimelinePosition {
+        epoch,
+        proposer,
+        index,
+    })
+}
+
+/// Durably saves a timeline position in `dir`.
+pub(crate) fn save_timeline_position(
+    dir: &Path,
+    position: TimelinePosition,
+) -> Result<(), DataDirError> {
+    let TimelinePosition {
+        epoch,
+        proposer,
+        index,
+    } = position;
+    write_file(
+        dir,
+        TIMELINE,
+        format!("{epoch} {proposer} {index}\n").as_bytes(),
+    )
+    .map_err(|source| DataDirError::io("write", &dir.join(TIMELINE), source))
 }
 
 /// Atomically and durably replaces a small file in the data directory `dir`, even on a full disk.

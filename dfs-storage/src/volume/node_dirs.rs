@@ -17,10 +17,11 @@ use std::{
 
 use dfs_common::Uuid;
 use dfs_daemon::{data_dir::DataDirError, mount_table};
+use dfs_proto::v1::TimelinePosition;
 
 use super::dir::{
     LockedDir, MountPoints, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity,
-    load_meta_addresses,
+    load_meta_addresses, load_timeline_position,
 };
 use crate::parallel;
 
@@ -44,6 +45,16 @@ impl NodeDirs {
             .map(|(path, _)| load_meta_addresses(path))
             .find(|known| !known.is_empty())
             .unwrap_or_default()
+    }
+
+    /// Returns the latest timeline position that any directory has.
+    pub(crate) fn timeline_position(&self) -> Option<TimelinePosition> {
+        // A new node may find the file that its predecessor wrote to a bare mount point.
+        self.membership?;
+        let usable = self.dirs.iter().filter(|(_, dir)| dir.is_ok());
+        usable
+            .filter_map(|(path, _)| load_timeline_position(path))
+            .max_by_key(|position| (position.epoch, position.index))
     }
 
     /// Opens the directories `paths`, creating and initializing new ones.

@@ -123,6 +123,19 @@ pub enum MetaCommand {
         #[arg(long)]
         yes: bool,
     },
+    /// Delete orphan replicas without waiting for days
+    ///
+    /// A replica that no file references, and whose upload the leader has not seen, is kept for
+    /// --orphan-grace, because it may belong to a file that the metadata has lost.
+    #[command(after_help = examples!["dfsctl meta delete-orphans --dry-run"])]
+    DeleteOrphans {
+        /// Show what would be deleted without changing anything
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// `dfsctl meta backup`.
@@ -143,6 +156,9 @@ pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
     match &args.command {
         MetaCommand::Status => status(context),
         MetaCommand::Snapshot => snapshot(context),
+        MetaCommand::DeleteOrphans { dry_run, yes } => {
+            backup::delete_orphans(context, *dry_run, *yes)
+        }
         MetaCommand::Add { name, address } => membership::add(context, name, address, None),
         MetaCommand::Replace { old, name, address } => {
             membership::add(context, name, address, Some(old))

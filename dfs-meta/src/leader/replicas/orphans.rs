@@ -33,8 +33,27 @@ struct Orphan {
     first_seen: Instant,
     /// When its upload was last seen pinned. The grace period starts here.
     grace_start: Instant,
+    origin: OrphanOrigin,
     next_lookup: Instant,
     delay: Duration,
+}
+
+/// What the leader knows about the reason why no file references a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OrphanOrigin {
+    /// Nothing. The replica may belong to a file that the metadata has lost.
+    Unexplained,
+    /// A session has been writing its upload, or an administrator has confirmed its deletion.
+    Explained,
+}
+
+/// How long orphans are kept.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OrphanGrace {
+    /// For an upload that the leader has seen in progress, and that may be resumed.
+    pub(crate) interrupted: Duration,
+    /// For any other orphan.
+    pub(crate) unexplained: Duration,
 }
 
 /// Replicas of one upload on one node that did not fit into the table.
@@ -152,6 +171,7 @@ impl OrphanTable {
             upload,
             first_seen: now,
             grace_start: now,
+            origin: OrphanOrigin::Unexplained,
             next_lookup,
             delay: RECHECK_DELAY_FIRST,
         };
@@ -265,13 +285,28 @@ impl OrphanTable {
     pub(crate) fn restart_grace(&mut self, node: NodeId, chunk: ChunkId, now: Instant) {
         if let Some(orphan) = self.replicas.get_mut(&(chunk, node)) {
             orphan.grace_start = now;
+            orphan.origin = OrphanOrigin::Explained;
+        }
+    }
+
+    /// Returns the number of tracked replicas that wait for the longer grace period.
+    pub(crate) fn unexplained(&self) -> u64 {
+        let replicas = self.replicas.values();
+        let unexplained = replicas.filter(|orphan| orphan.origin == OrphanOrigin::Unexplained);
+        unexplained.count() as u64
+    }
+
+    /// Gives all tracked replicas the grace period of an interrupted upload.
+    pub(crate) fn confirm_all(&mut self) {
+        for orphan in self.replicas.values_mut() {
+            orphan.origin = OrphanOrigin::Explained;
         }
     }
 
     /// Returns up to `limit` orphans that are due for a lookup, and reschedules them.
     pub(crate) fn take_due(
         &mut self,
-        grace: Duration,
+        grace: OrphanGrace,
         limit: usize,
         now: Instant,
     ) -> Vec<DueOrphan> {
@@ -297,6 +332,10 @@ impl OrphanTable {
             orphan.delay = (orphan.delay * 2).min(RECHECK_DELAY_MAX);
             orphan.next_lookup = now + orphan.delay;
             self.due.insert((orphan.next_lookup, chunk, node));
+            let grace = match orphan.origin {
+                OrphanOrigin::Explained => grace.interrupted,
+                OrphanOrigin::Unexplained => grace.unexplained,
+            };
             let status = if self.committed.contains(&chunk) {
                 OrphanStatus::Committed
             } else if let Some(ownership) = self.abandoned.peek(&orphan.upload) {
@@ -352,8 +391,38 @@ mod tests {
     const CHUNK: ChunkId = ChunkId([1; ChunkId::LEN]);
 
     fn due_at(orphans: &mut OrphanTable, start: Instant, second: u64) -> Vec<OrphanStatus> {
-        let due = orphans.take_due(GRACE, 10, start + Duration::from_secs(second));
+        let grace = OrphanGrace {
+            interrupted: GRACE / 10,
+            unexplained: GRACE,
+        };
+        let due = orphans.take_due(grace, 10, start + Duration::from_secs(second));
         due.iter().map(|orphan| orphan.status).collect()
+    }
+
+    #[test]
+    fn orphan_expires_early_only_after_a_pin_or_a_confirmation() {
+        let start = Instant::now();
+        let half = GRACE.as_secs() / 2;
+        let with_orphan = || {
+            let mut orphans = OrphanTable::new(10);
+            orphans.insert(NODE, CHUNK, file(1), start);
+            orphans
+        };
+        let mut unexplained = with_orphan();
+        assert_eq!(unexplained.unexplained(), 1);
+        assert_eq!(
+            due_at(&mut unexplained, start, half),
+            [OrphanStatus::Recent]
+        );
+
+        let mut pinned = with_orphan();
+        pinned.restart_grace(NODE, CHUNK, start);
+        assert_eq!(due_at(&mut pinned, start, half), [OrphanStatus::Expired]);
+
+        let mut confirmed = with_orphan();
+        confirmed.confirm_all();
+        assert_eq!(confirmed.unexplained(), 0);
+        assert_eq!(due_at(&mut confirmed, start, half), [OrphanStatus::Expired]);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use dfs_admin::{
 use dfs_client::transfer::is_stdout;
 use dfs_common::{ErrorCode, units::format_utc};
 use dfs_daemon::backup::{self, BackupHeader};
-use dfs_proto::v1::FinishRestoreRequest;
+use dfs_proto::v1::{DeleteOrphansRequest, FinishRestoreRequest};
 use dfs_sys::{
     atomic_file,
     failpoint::{self, Failpoint},
@@ -176,6 +176,29 @@ pub(super) fn restore(out: Output, options: &[OsString]) -> Result<(), CliError>
         format!("cannot run {}", program.display()),
         &error,
     ))
+}
+
+/// Confirms that the orphan replicas of unknown origin are not needed.
+pub(super) fn delete_orphans(context: &Context, dry_run: bool, yes: bool) -> Result<(), CliError> {
+    let replicas = context.with_client(async |dfs| {
+        let delete = async |dry_run| {
+            let response = dfs.admin().send(DeleteOrphansRequest { dry_run }).await?;
+            Ok::<_, CliError>(response.replicas)
+        };
+        if !dry_run && !yes {
+            let replicas = pluralize(delete(true).await?, "orphan replica");
+            context.out.confirm(&replicas).await?;
+        }
+        delete(dry_run).await
+    })?;
+    let count = pluralize(replicas, "orphan replica");
+    let line = if dry_run {
+        format!("{count} would be deleted; nothing was changed")
+    } else {
+        format!("{count} will be deleted within about ten minutes")
+    };
+    let view = json!({ "replicas": replicas, "dry_run": dry_run });
+    context.out.print(&view, &[line])
 }
 
 /// Resumes garbage collection after a restore, and reports what will be deleted.

@@ -1,0 +1,249 @@
+//! Compares the leader's history with what the storage nodes have seen, and remembers the nodes
+//! that were refused.
+//!
+//! Every heartbeat response tells the node how far the metadata has advanced. The node saves that
+//! position and sends it back. If the leader's timeline lacks it, the metadata has gone back:
+//!
+//! | nodes with a conflict | effect |
+//! |---|---|
+//! | one | that node is told to delete nothing, and health has a warning |
+//! | two, or the only one | the cluster enters safe mode |
+//!
+//! A node is identified by the name of its credential, so one machine is one witness.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use dfs_fsm::{ApplyError, Command, MetaState, SafeModeChange};
+use dfs_proto::{
+    status::RpcError,
+    v1::{NodeObjection, TimelinePosition},
+};
+use parking_lot::Mutex;
+
+use super::{LeaderError, term::LeaderTerm};
+use crate::timeline::TimelineEntry;
+
+/// How long a refusal is reported. A refused node retries several times in this period.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
+
+/// The relation between the leader's history and what a storage node has seen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum TimelineVerdict {
+    /// The history contains everything that the node has seen.
+    Consistent,
+    /// The node has seen a change that the history lacks, so it may hold the only copy of data that
+    /// this leader knows nothing about.
+    Conflict,
+}
+
+#[derive(Default)]
+struct AdmissionState {
+    /// Whether a member has reported a consistent position in this term.
+    is_confirmed: bool,
+    /// The evidence of each node with a conflict, by name.
+    conflicts: BTreeMap<String, String>,
+    /// The last refused registration of each name.
+    refusals: BTreeMap<String, (Instant, String)>,
+}
+
+/// The objections between the leader and storage nodes.
+pub(crate) struct AdmissionMonitor {
+    term: Arc<LeaderTerm>,
+    state: Mutex<AdmissionState>,
+}
+
+impl AdmissionMonitor {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        Self {
+            term: Arc::clone(term),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Returns the epoch for storage nodes, which increases with a restore, a rescue, and
+    /// [`Self::accept_timeline`].
+    pub(crate) fn epoch(&self) -> u64 {
+        let accepted = self.term.read_local(MetaState::accepted_epoch);
+        accepted.max(self.term.raft().epoch())
+    }
+
+    /// Returns how far the metadata has advanced.
+    pub(super) fn position(&self) -> Option<TimelinePosition> {
+        let tip = self.term.raft().timeline().tip()?;
+        Some(TimelinePosition {
+            epoch: self.epoch(),
+            proposer: tip.proposer,
+            index: tip.index,
+        })
+    }
+
+    /// Judges the position that the node `name` has seen, and enters safe mode if enough nodes have
+    /// a conflict. Must follow a linearizable read, because the position may come from another
+    /// leader.
+    pub(super) async fn check(
+        &self,
+        name: &str,
+        seen: Option<TimelinePosition>,
+    ) -> Result<TimelineVerdict, RpcError> {
+        let Some(evidence) = seen.and_then(|seen| self.find_conflict(seen)) else {
+            self.state.lock().conflicts.remove(name);
+            return Ok(TimelineVerdict::Consistent);
+        };
+        let previous = self
+            .state
+            .lock()
+            .conflicts
+            .insert(name.to_owned(), evidence.clone());
+        if previous.is_none() {
+            tracing::error!(name, evidence, "a storage node has seen newer metadata");
+        }
+        if let Some(evidence) = self.sufficient_evidence() {
+            let change = SafeModeChange::ReportConflict { evidence };
+            self.term.apply(Command::SafeMode(change)).await?;
+        }
+        Ok(TimelineVerdict::Conflict)
+    }
+
+    fn find_conflict(&self, seen: TimelinePosition) -> Option<String> {
+        let epoch = self.epoch();
+        let TimelinePosition {
+            proposer, index, ..
+        } = seen;
+        let timeline = self.term.raft().timeline();
+        if seen.epoch > epoch {
+            return Some(format!(
+                "has seen metadata of epoch {}, but the leader is in epoch {epoch}",
+                seen.epoch
+            ));
+        }
+        // An administrator has decided to give up the earlier epoch.
+        if seen.epoch < epoch || timeline.contains(TimelineEntry { proposer, index }) {
+            return None;
+        }
+        Some(format!(
+            "has seen log entry {index}, which is not in the leader's history"
+        ))
+    }
+
+    /// Returns the evidence for safe mode, unless there is too little or it is recorded already.
+    fn sufficient_evidence(&self) -> Option<String> {
+        let metadata = self.term.snapshot();
+        if metadata
+            .safe_mode()
+            .is_some_and(|state| state.timeline_conflict)
+        {
+            return None;
+        }
+        let conflicts = self.conflicts();
+        let mut members = metadata.nodes().filter(|node| node.is_member());
+        let is_sufficient = match &conflicts[..] {
+            [] => false,
+            [only] => members.all(|node| node.name == only.name),
+            _ => true,
+        };
+        let witnesses = conflicts.iter().take(2);
+        let claims: Vec<String> = witnesses
+            .map(|witness| format!("{} {}", witness.name, witness.evidence))
+            .collect();
+        is_sufficient.then(|| claims.join("; "))
+    }
+
+    /// Records that a member has sent a heartbeat without a conflict.
+    pub(super) fn record_confirmation(&self) {
+        self.state.lock().is_confirmed = true;
+    }
+
+    /// Returns the addresses of the voters, for processes to remember. Returns none until a storage
+    /// node has confirmed this leader, because an old disk image or a rehearsed restore must not
+    /// lead them away from the cluster.
+    pub(crate) fn meta_addresses(&self) -> Vec<String> {
+        let is_confirmed = self.state.lock().is_confirmed;
+        let is_trusted = self.term.read_local(|metadata| {
+            let safe_mode = metadata.safe_mode();
+            !safe_mode.is_some_and(|state| state.timeline_conflict)
+                && (is_confirmed || !metadata.nodes().any(|node| node.is_member()))
+        });
+        if is_trusted {
+            self.term.raft().voter_addresses()
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Returns the nodes whose last position was in conflict, by name.
+    pub(crate) fn conflicts(&self) -> Vec<NodeObjection> {
+        let state = self.state.lock();
+        let conflicts = state.conflicts.iter();
+        conflicts
+            .map(|(name, evidence)| NodeObjection {
+                name: name.clone(),
+                evidence: evidence.clone(),
+            })
+            .collect()
+    }
+
+    /// Returns whether the cluster is in safe mode because of a conflict, or a node has one.
+    pub(crate) fn has_conflict(&self) -> bool {
+        let is_recorded = self.term.read_local(|metadata| {
+            let safe_mode = metadata.safe_mode();
+            safe_mode.is_some_and(|state| state.timeline_conflict)
+        });
+        is_recorded || !self.state.lock().conflicts.is_empty()
+    }
+
+    /// Gives up the changes that this history lacks, and starts a new epoch.
+    pub(crate) async fn accept_timeline(&self) -> Result<(), RpcError> {
+        // Derived from the clock like that of a restore, so that the later of the two wins.
+        let by_clock = u64::try_from(self.term.now_ns() / 1_000_000).unwrap_or(0);
+        let change = SafeModeChange::AcceptTimeline {
+            epoch: by_clock.max(self.epoch().saturating_add(1)),
+            leap: rand::random(),
+        };
+        self.term.apply(Command::SafeMode(change)).await?;
+        self.state.lock().conflicts.clear();
+        Ok(())
+    }
+
+    /// Fails in safe mode, so that a writer learns of it before it uploads data.
+    pub(crate) fn check_writable(&self) -> Result<(), RpcError> {
+        if self.term.read_local(|state| state.safe_mode().is_some()) {
+            return Err(LeaderError::Rejected(ApplyError::SafeMode).into());
+        }
+        Ok(())
+    }
+
+    /// Records that a registration under `name` was refused.
+    pub(super) fn record_refusal(&self, name: &str, reason: &str) {
+        let refusal = (Instant::now(), reason.to_owned());
+        self.state.lock().refusals.insert(name.to_owned(), refusal);
+    }
+
+    /// Records that the node `name` has registered.
+    pub(super) fn record_admission(&self, name: &str) {
+        self.state.lock().refusals.remove(name);
+    }
+
+    /// Drops the objections of a node that was removed.
+    pub(super) fn forget(&self, name: &str) {
+        let mut state = self.state.lock();
+        state.conflicts.remove(name);
+        state.refusals.remove(name);
+    }
+
+    /// Returns the recent refusals, by name.
+    pub(crate) fn refusals(&self) -> Vec<NodeObjection> {
+        let refusals = &mut self.state.lock().refusals;
+        refusals.retain(|_, (at, _)| at.elapsed() < REFUSAL_LIFETIME);
+        refusals
+            .iter()
+            .map(|(name, (_, reason))| NodeObjection {
+                name: name.clone(),
+                evidence: reason.clone(),
+            })
+            .collect()
+    }
+}

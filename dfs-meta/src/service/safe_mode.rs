@@ -1,0 +1,71 @@
+//! The RPCs with which an administrator stops, resumes and confirms deletions.
+
+use dfs_fsm::{ApplyError, Command, MetaState, SafeModeChange};
+use dfs_proto::{
+    convert::disk::sanitize,
+    status::RpcError,
+    v1::{self, SafeModeAction},
+};
+use dfs_rpc::security::Caller;
+
+use super::{MetaService, audit_trail, invalid};
+use crate::leader::LeaderError;
+
+pub(super) async fn handle_safe_mode(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::SafeModeRequest,
+) -> Result<v1::SafeModeResponse, RpcError> {
+    let action = SafeModeAction::try_from(request.action)
+        .map_err(|_| invalid(format!("unknown safe mode action {}", request.action)))?;
+    let leader = service.controller.leader().await?;
+    let admission = leader.admission();
+    match action {
+        SafeModeAction::Status => {}
+        SafeModeAction::Enter => {
+            let reason = sanitize(&request.reason);
+            let command = Command::SafeMode(SafeModeChange::Enter { reason });
+            service.controller.apply(command).await?;
+            audit_trail::record(service, caller, "entered safe mode").await;
+        }
+        SafeModeAction::AcceptLoss if admission.has_conflict() => {
+            admission.accept_timeline().await?;
+            audit_trail::record(service, caller, "accepted the loss of newer metadata").await;
+        }
+        SafeModeAction::Leave | SafeModeAction::AcceptLoss => {
+            let command = Command::SafeMode(SafeModeChange::Leave);
+            service.controller.apply(command).await?;
+            audit_trail::record(service, caller, "left safe mode").await;
+        }
+    }
+    let state = service.raft.read_linearizable(MetaState::clone).await?;
+    let pending_deletes = state.pending_delete_stats();
+    Ok(v1::SafeModeResponse {
+        safe_mode: state.safe_mode().cloned(),
+        timeline_conflicts: admission.conflicts(),
+        orphan_replicas: leader.replicas().total_orphans(),
+        pending_deletes: pending_deletes.map(|(_, stats)| stats.replicas).sum(),
+        garbage_bytes: state.counters().garbage_bytes,
+        restore_unfinished: state.restored().is_some(),
+    })
+}
+
+pub(super) async fn handle_delete_orphans(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::DeleteOrphansRequest,
+) -> Result<v1::DeleteOrphansResponse, RpcError> {
+    let leader = service.controller.leader().await?;
+    let state = service.raft.read_linearizable(MetaState::clone).await?;
+    leader.admission().check_writable()?;
+    if state.restored().is_some() {
+        return Err(LeaderError::Rejected(ApplyError::RestoreUnfinished).into());
+    }
+    let replicas = leader.replicas().unexplained_orphans();
+    if !request.dry_run {
+        leader.replicas().confirm_orphans();
+        let action = format!("confirmed the deletion of {replicas} orphan replicas");
+        audit_trail::record(service, caller, &action).await;
+    }
+    Ok(v1::DeleteOrphansResponse { replicas })
+}

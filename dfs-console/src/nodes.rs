@@ -292,8 +292,7 @@ impl NodeChange {
             }
         };
         Ok(v1::ChangeNodeRequest {
-            // A dead node and its replacement can have the same name.
-            node: node.qualified_name.clone(),
+            node: node.name.clone(),
             action: action.into(),
             duration_ms,
             ..Default::default()

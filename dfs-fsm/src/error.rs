@@ -92,16 +92,16 @@ pub enum ApplyError {
          directory; to reuse the machine, start it with an empty data directory"
     )]
     RemovedNodeRejoined { name: String },
-    #[error("storage node {name} at {address} is {state} and has this name or address")]
+    #[error("storage node {name} at {address} is {state} and has this address")]
     NodeAddressInUse {
         name: String,
         address: String,
         state: NodeState,
     },
     #[error(
-        "storage node {name} at {address} is {state} and has this name or address; choose another \
-         name, or wait until that node is dead (run `dfsctl node maintenance {name} --end` if it \
-         is in maintenance)"
+        "storage node {name} at {address} ({state}) has other data directories than this process; \
+         if its disks are not mounted, mount them and restart it; if they are lost, run `dfsctl \
+         node remove {name}`; if this is another machine, give it another name"
     )]
     NodeNameInUse {
         name: String,

@@ -242,7 +242,7 @@ fn collect_storage_nodes(
     nodes: &[StorageNode],
 ) {
     let stats = leader::stats::node_stats(leader, nodes);
-    // The name is not unique: a node that was wiped rejoins under the same name with a new id.
+    // The name of a removed node can be used again, with a new id.
     let label = |node: &StorageNode| [("node", node.name.clone()), ("id", node.id.to_string())];
     let nodes_with_stats = || nodes.iter().zip(&stats);
     collector.gauges(

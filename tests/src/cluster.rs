@@ -725,6 +725,17 @@ impl Cluster {
         Ok(output.stdout)
     }
 
+    /// Removes the storage node `name`, whose data is lost, so that the process that runs under its
+    /// name with an empty disk can register.
+    ///
+    /// # Errors
+    /// The process is not refused, or the node cannot be removed.
+    pub fn remove_predecessor(&self, name: &str) -> Result<()> {
+        self.wait_for_check("STORAGE_NODE_REFUSED", name)?;
+        self.dfsctl_ok(&["node", "remove", name, "--force"])?;
+        Ok(())
+    }
+
     /// Creates a mount.
     ///
     /// # Errors

@@ -16,9 +16,6 @@ pub struct StorageNodeStatus {
     pub id: u32,
     /// Name of the node.
     pub name: String,
-    /// `NAME@UUID_PREFIX`, which distinguishes a dead node from a replacement with the same name.
-    #[serde(skip)]
-    pub qualified_name: String,
     /// `host:port`.
     pub address: String,
     /// Failure domain.
@@ -143,7 +140,6 @@ impl StorageNodeStatus {
         let admin = wire.admin();
         Self {
             id: wire.node_id,
-            qualified_name: format!("{}@{:.8}", wire.name, hex(&wire.node_uuid)),
             name: wire.name,
             address: wire.address,
             rack: wire.rack,

@@ -10,7 +10,7 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     limits::NODE_TEXT_MAX,
-    records::{EventKind, RegistrationRequest, StorageNode},
+    records::{RegistrationRequest, StorageNode},
 };
 
 /// Applies [`Command::RegisterNode`](crate::Command::RegisterNode).
@@ -28,11 +28,6 @@ pub(crate) fn register(
         .collect();
     for node in replaced {
         change_health(state, now_ns, node, NodeLiveness::Dead);
-        if known.is_none() {
-            let replicas = state.chunks().replicas_on(node).chunks;
-            let event = EventKind::NodeWiped { node, replicas };
-            state.cluster_mut().record_event(now_ns, event);
-        }
     }
     let id = state
         .cluster_mut()
@@ -112,26 +107,29 @@ fn check_registration(
             name: node.name.clone(),
         });
     }
-    let Some(other) = conflicting_nodes(nodes, request).find(|node| !may_replace(request, node))
-    else {
-        return Ok(());
-    };
-    let name = other.name.clone();
-    let address = other.address.clone();
-    let state = other.state();
-    Err(if address == request.address {
-        ApplyError::NodeAddressInUse {
-            name,
-            address,
-            state,
+    for other in conflicting_nodes(nodes, request) {
+        let name = other.name.clone();
+        let address = other.address.clone();
+        let state = other.state();
+        // The disks of the member may only be unmounted. Chunks that were written to the bare mount
+        // points would be hidden when the disks return.
+        if name == request.name {
+            return Err(ApplyError::NodeNameInUse {
+                name,
+                address,
+                state,
+            });
         }
-    } else {
-        ApplyError::NodeNameInUse {
-            name,
-            address,
-            state,
+        // Only one process can listen at an address, so an unresponsive node there was replaced.
+        if other.health == NodeLiveness::Alive {
+            return Err(ApplyError::NodeAddressInUse {
+                name,
+                address,
+                state,
+            });
         }
-    })
+    }
+    Ok(())
 }
 
 /// Returns the other members that have the requested name or address.
@@ -144,16 +142,4 @@ fn conflicting_nodes<'a>(
             && node.is_member()
             && (node.name == request.name || node.address == request.address)
     })
-}
-
-/// Whether a node that registers may replace `other`, which is dead from then on.
-///
-/// Only one process can listen at an address, so an unresponsive node there has been replaced.
-/// Elsewhere it may only restart, or be in maintenance, and the new node has its name by mistake.
-fn may_replace(request: &RegistrationRequest<'_>, other: &StorageNode) -> bool {
-    match other.health {
-        NodeLiveness::Alive => false,
-        NodeLiveness::Suspect => other.address == request.address,
-        NodeLiveness::Dead => true,
-    }
 }

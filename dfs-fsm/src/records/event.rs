@@ -94,8 +94,6 @@ event_kinds! {
         /// Referenced chunks recorded on it.
         replicas: u64,
     }
-    /// A storage node returned with its old name, but with a new, empty data directory.
-    NodeWiped "node-wiped" { node: NodeId, replicas: u64 }
     /// A data directory of a storage node failed.
     DiskFailed "disk-failed" { node: NodeId, disk: String, reason: String, replicas: u64 }
     /// A data directory of a storage node works again, or is new.
@@ -210,7 +208,6 @@ impl EventKind {
             }
             | Self::ReplicaCorrupt { .. }
             | Self::ScrubPass { corrupt: 1.., .. }
-            | Self::NodeWiped { .. }
             | Self::NodeFlapping { .. }
             | Self::ReplicaQuarantined { .. }
             | Self::ReplicasLost { .. }

@@ -46,11 +46,6 @@ pub(crate) fn describe(kind: &EventKind, names: NodeNameLookup<'_>) -> String {
             endangered,
             missing,
         } => format!("redundancy recomputed{}", danger(*endangered, *missing)),
-        EventKind::NodeWiped { node, replicas } => format!(
-            "{} rejoined with an empty data directory; {} lost",
-            name(node),
-            pluralize(*replicas, "replica")
-        ),
         EventKind::DiskFailed {
             node,
             disk,

@@ -68,13 +68,6 @@ pub enum ReplicaClass {
 }
 
 impl StorageNode {
-    /// The name followed by the start of the node's UUID, such as `storage-1@3f2a9c1e`. It
-    /// distinguishes a dead node from a replacement with the same name.
-    #[must_use]
-    pub fn qualified_name(&self) -> String {
-        format!("{}@{:.8}", self.name, self.uuid.to_string())
-    }
-
     /// Health and admin state combined.
     #[must_use]
     pub fn state(&self) -> NodeState {

@@ -1,7 +1,7 @@
 //! The event log: what commands record, and its bounds.
 
 use dfs_common::{
-    NodeId, Uuid,
+    NodeId,
     node::{NodeLiveness, NodeState},
 };
 
@@ -96,40 +96,6 @@ fn registration_event_is_recorded_once_per_incarnation() {
             address,
             created: false
         }]
-    );
-}
-
-#[test]
-fn wiped_node_is_recorded() {
-    let mut fixture = Fixture::new();
-    fixture.set_health(1, NodeLiveness::Suspect);
-    let before = fixture.state.last_event();
-    let Command::RegisterNode {
-        name,
-        address,
-        rack,
-        capacity_bytes,
-        incarnation,
-        ..
-    } = fixture.register(1)
-    else {
-        panic!()
-    };
-    fixture.must(Command::RegisterNode {
-        uuid: Uuid([77; 16]),
-        name,
-        address,
-        rack,
-        capacity_bytes,
-        incarnation,
-    });
-    let events = events_since(&fixture, before);
-    assert!(
-        events.contains(&EventKind::NodeWiped {
-            node: NodeId(1),
-            replicas: 0
-        }),
-        "{events:?}"
     );
 }
 

@@ -42,51 +42,39 @@ fn node_id_is_stable_for_uuid() {
 }
 
 #[test]
-fn a_name_is_taken_over_only_from_a_node_that_is_not_alive() {
+fn a_name_is_free_only_after_its_node_is_removed() {
     let mut fixture = Fixture::new();
-    let error = fixture
-        .apply(register(9, "storage-1", "new:4000"))
-        .expect_err("taken");
-    assert_eq!(error.code(), ErrorCode::AlreadyExists);
-    assert!(
-        error
-            .to_string()
-            .contains("storage-1 at host-1:4000 is alive"),
-        "{error}"
-    );
-    assert!(fixture.apply(register(9, "new", "host-1:4000")).is_err());
-    fixture.set_health(1, NodeLiveness::Suspect);
+    for health in [
+        NodeLiveness::Alive,
+        NodeLiveness::Suspect,
+        NodeLiveness::Dead,
+    ] {
+        fixture.set_health(1, health);
+        for (uuid, address) in [(9, "host-1:4000"), (9, "new:4000"), (2, "host-2:4000")] {
+            let error = fixture
+                .apply(register(uuid, "storage-1", address))
+                .expect_err("its disks may return");
+            assert_eq!(error.code(), ErrorCode::AlreadyExists);
+            assert!(error.to_string().contains("not mounted"), "{error}");
+        }
+    }
+    fixture
+        .administer(1, AdminAction::FORCED_REMOVAL)
+        .expect("is a member");
     fixture.must(register(9, "storage-1", "host-1:4000"));
-    assert_eq!(fixture.node(1).health, NodeLiveness::Dead);
-    assert!(
-        fixture.apply(fixture.register(1)).is_err(),
-        "the old one finds its name taken"
-    );
 }
 
 #[test]
-fn suspect_node_keeps_its_name_until_dead() {
+fn an_address_is_taken_over_only_from_a_node_that_is_not_alive() {
     let mut fixture = Fixture::new();
-    let until_ns = fixture.now_ns + 60_000_000_000;
-    fixture
-        .administer(1, AdminAction::StartMaintenance { until_ns })
-        .expect("a minute");
-    for (node, known) in [(1, 1_u8), (2, 2)] {
-        fixture.set_health(node, NodeLiveness::Suspect);
-        let error = fixture
-            .apply(register(9, &format!("storage-{node}"), "new:4000"))
-            .expect_err("it may return");
-        assert_eq!(error.code(), ErrorCode::AlreadyExists);
-        assert!(error.to_string().contains("choose another name"), "{error}");
-        assert_eq!(
-            fixture.node(node).health,
-            NodeLiveness::Suspect,
-            "and none of its chunks is copied"
-        );
-        fixture.must(fixture.register(known));
-    }
-    fixture.set_health(2, NodeLiveness::Dead);
-    fixture.must(register(9, "storage-2", "new:4000"));
+    assert!(fixture.apply(register(9, "new", "host-1:4000")).is_err());
+    fixture.set_health(1, NodeLiveness::Suspect);
+    fixture.must(register(9, "new", "host-1:4000"));
+    assert_eq!(fixture.node(1).health, NodeLiveness::Dead);
+    assert!(
+        fixture.apply(fixture.register(1)).is_err(),
+        "the old one finds its address taken"
+    );
 }
 
 #[test]

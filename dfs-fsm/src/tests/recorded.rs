@@ -465,7 +465,7 @@ fn script() -> Vec<CommandBatch> {
     fixture
         .apply(register(9, "storage-3", "new:4000"))
         .expect_err("its owner may return");
-    fixture.must(register(9, "storage-3", "host-3:4000"));
+    fixture.must(register(9, "storage-9", "host-3:4000"));
     fixture
         .administer(3, AdminAction::FORCED_REMOVAL)
         .expect("is a member");

@@ -2,7 +2,7 @@
 
 use dfs_common::{ErrorCode, InodeId, NodeId};
 
-use super::fixture::*;
+use super::{checkpoints::reopened, fixture::*};
 use crate::{ApplyError, Command, SafeModeChange, SubvolumeChange};
 
 fn enter() -> Command {

@@ -97,17 +97,6 @@ pub enum LeaderError {
         /// Names of all members, sorted.
         known: Vec<String>,
     },
-    /// Several storage nodes have this name.
-    #[error(
-        "{} storage nodes are named {name}; specify one of {}",
-        .matches.len(), .matches.join(", ")
-    )]
-    AmbiguousNodeName {
-        /// The requested name.
-        name: String,
-        /// Qualified name and state of each match.
-        matches: Vec<String>,
-    },
     /// An unknown storage node has seen metadata that the leader lacks.
     #[error(
         "cannot register {name}: it has seen metadata that the leader lacks; see `dfsctl \
@@ -197,9 +186,7 @@ impl LeaderError {
             Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,
             // Makes the node try the other metadata nodes.
             Self::NodeFromOtherTimeline { .. } => ErrorCode::Unavailable,
-            Self::MalformedReportPage { .. } | Self::AmbiguousNodeName { .. } => {
-                ErrorCode::InvalidArgument
-            }
+            Self::MalformedReportPage { .. } => ErrorCode::InvalidArgument,
             Self::DuplicateIdentity { .. } => ErrorCode::AlreadyExists,
             Self::UnknownNodeId { .. } | Self::UnknownNodeName { .. } => ErrorCode::NotFound,
             Self::NodeRemoved { .. }

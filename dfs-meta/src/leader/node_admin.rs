@@ -346,15 +346,15 @@ fn action(change: NodeChange, now_ns: i64, version: u64, impact: &NodeImpact) ->
     }
 }
 
-/// Finds a member by its name or its [qualified name](StorageNode::qualified_name).
+/// Finds a member by its name.
 fn find<'a>(state: &'a MetaState, name: &str) -> Result<&'a StorageNode, LeaderError> {
     let (members, removed): (Vec<&StorageNode>, Vec<&StorageNode>) = state
         .nodes()
-        .filter(|node| node.name == name || node.qualified_name() == name)
+        .filter(|node| node.name == name)
         .partition(|node| node.is_member());
     let name = name.to_owned();
     match members[..] {
-        [node] => Ok(node),
+        [node, ..] => Ok(node),
         [] if removed.is_empty() => {
             let mut known: Vec<String> = state
                 .nodes()
@@ -365,13 +365,6 @@ fn find<'a>(state: &'a MetaState, name: &str) -> Result<&'a StorageNode, LeaderE
             Err(LeaderError::UnknownNodeName { name, known })
         }
         [] => Err(LeaderError::NodeRemoved { name }),
-        _ => {
-            let matches = members
-                .iter()
-                .map(|node| format!("{} ({})", node.qualified_name(), node.state()))
-                .collect();
-            Err(LeaderError::AmbiguousNodeName { name, matches })
-        }
     }
 }
 
@@ -829,10 +822,6 @@ mod tests {
         };
         apply(&mut state, vec![register]);
         assert_eq!(find(&state, "2").ok().map(|node| node.id), Some(NodeId(5)));
-        assert_eq!(
-            find(&state, "2@05050505").ok().map(|node| node.id),
-            Some(NodeId(5))
-        );
         let error = find(&state, "3").expect_err("no node has this name");
         assert_eq!(error.code(), ErrorCode::NotFound, "{error}");
         apply(
@@ -842,10 +831,8 @@ mod tests {
                 action: AdminAction::FORCED_REMOVAL,
             }],
         );
-        for again in ["2", "2@05050505"] {
-            let error = find(&state, again).expect_err("the node was removed");
-            assert_eq!(error.code(), ErrorCode::NotPermitted, "{error}");
-        }
+        let error = find(&state, "2").expect_err("the node was removed");
+        assert_eq!(error.code(), ErrorCode::NotPermitted, "{error}");
     }
 
     #[test]

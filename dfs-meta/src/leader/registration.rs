@@ -161,7 +161,7 @@ fn find_by_uuid(leader: &Leader, uuid: Uuid) -> Option<StorageNode> {
 }
 
 /// Reports the nodes that have either the identity or the address of a rejected registration, for
-/// example the same machine before its disk was replaced. If such a node has missed a heartbeat it
+/// example the same node before it moved. If such a node has missed a heartbeat it
 /// becomes suspect at once, and the next attempt to register replaces it.
 fn report_conflict(leader: &Leader, uuid: Uuid, address: &str) {
     for node in leader.term.snapshot().nodes() {

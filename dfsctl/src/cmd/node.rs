@@ -57,12 +57,9 @@ pub enum NodeCommand {
     /// Succeeds if the node is drained, or if it is dead and fully repaired. Otherwise it fails and
     /// shows what would be endangered or lost. The data directory of a removed node cannot be used
     /// again.
-    ///
-    /// If a dead node and its replacement have the same name, the command prints a qualified name
-    /// for each of them, such as storage-2@3f2a9c1e.
     #[command(after_help = examples![
         "dfsctl node remove storage-2",
-        "dfsctl node remove storage-2@3f2a9c1e --dry-run",
+        "dfsctl node remove storage-2 --dry-run",
     ])]
     Remove(RemoveArgs),
 }

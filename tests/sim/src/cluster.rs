@@ -13,7 +13,7 @@ use dfs_common::{
     credential::{self, AccessScope, Capability},
     units::ByteSize,
 };
-use dfs_fsm::{Command, FileExtent, MetaState};
+use dfs_fsm::{AdminAction, Command, FileExtent, MetaState};
 use dfs_meta::{leader, raft};
 use dfs_rpc::{
     security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials},
@@ -537,6 +537,7 @@ async fn meta_process(
     match started {
         Ok(mut server) => {
             probe.lock().raft = Some(server.raft());
+            tokio::spawn(remove_wiped_nodes(server.raft(), shared.clone()));
             if defect == Some(Defect::CompactionUnchecked) {
                 tokio::spawn(compact_unchecked(server.raft(), shared));
             }
@@ -545,6 +546,27 @@ async fn meta_process(
             record_exit(&probe, &config.name, reason);
         }
         Err(error) => record_exit(&probe, &config.name, format!("cannot start: {error}")),
+    }
+}
+
+/// Removes the former identity of each storage node whose disk was replaced, as its administrator
+/// must.
+async fn remove_wiped_nodes(raft: raft::RaftHandle, shared: Arc<WorkloadState>) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let wiped = shared.wiped_nodes.lock().clone();
+        for name in wiped {
+            // A disk is replaced at most once, so the first node with the name has lost it.
+            let former = raft.read_local(|state| {
+                let first = state.nodes().find(|node| node.name == name)?;
+                first.is_member().then_some(first.id)
+            });
+            if let Some(node) = former {
+                let action = AdminAction::FORCED_REMOVAL;
+                // Only the leader succeeds.
+                let _ = raft.propose(Command::Administer { node, action }).await;
+            }
+        }
     }
 }
 

@@ -535,6 +535,10 @@ impl FaultInjector {
         world.kill(cluster.processes[process_index].node, true);
         *cluster.processes[process_index].probe() = crate::cluster::ProcessProbe::default();
         world.disks().wipe(&cluster.disk(process_index));
+        let process = &cluster.processes[process_index];
+        if process.role == Role::Storage {
+            cluster.shared.wiped_nodes.lock().push(process.name.clone());
+        }
         self.record(
             world,
             format!(

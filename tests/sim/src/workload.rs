@@ -78,6 +78,8 @@ pub(crate) struct WorkloadState {
     inner: Mutex<WorkloadRecords>,
     /// Tells the clients to stop.
     pub(crate) stop: AtomicBool,
+    /// The storage nodes whose disks were replaced, by name.
+    pub(crate) wiped_nodes: Mutex<Vec<String>>,
     values: AtomicU64,
     /// Whether each client machine also has a mount that uses follower reads.
     has_stale_readers: bool,

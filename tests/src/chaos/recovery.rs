@@ -140,6 +140,15 @@ impl Nemesis {
             *detail = output.stderr;
             return Ok(false);
         };
+        for check in status["checks"].as_array().into_iter().flatten() {
+            // The one step that needs an administrator: confirming that a disk is lost.
+            if check["code"] == "STORAGE_NODE_REFUSED"
+                && let Some(name) = check["object"].as_str()
+            {
+                self.dfsctl_succeeds(&["node", "remove", name, "--force"], detail)?;
+                return Ok(false);
+            }
+        }
         let members = status["meta"]["members"]
             .as_array()
             .cloned()

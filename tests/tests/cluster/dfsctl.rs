@@ -679,8 +679,8 @@ fn path_on_a_mount_of_another_cluster_is_rejected() -> Result<()> {
 }
 
 #[test]
-fn replaced_node_needs_qualified_name() -> Result<()> {
-    let mut cluster = Cluster::builder().faults().start()?;
+fn storage_nodes_are_addressed_by_name() -> Result<()> {
+    let cluster = Cluster::builder().start()?;
     let table = cluster.dfsctl_ok(&["node", "list"])?;
     ensure!(
         table.contains("storage-2") && !table.contains(" ID "),
@@ -688,32 +688,5 @@ fn replaced_node_needs_qualified_name() -> Result<()> {
     );
     run_expecting_code(&cluster, 3, &["node", "drain", "2", "--dry-run"])?;
     run_expecting_code(&cluster, 3, &["scrub", "status", "2"])?;
-
-    cluster.kill("storage-2")?;
-    fs::remove_dir_all(cluster.data_dir("storage-2"))?;
-    cluster.start("storage-2")?;
-    let states = || -> Result<Vec<String>> {
-        let nodes = json(&cluster.dfsctl(&["node", "list", "--json"])?)?;
-        let nodes = nodes.as_array().context("an array")?.iter();
-        Ok(nodes
-            .filter(|node| node["name"] == "storage-2")
-            .filter_map(|node| node["state"].as_str().map(str::to_owned))
-            .collect())
-    };
-    wait::until("a new node has replaced the dead one", || {
-        states().is_ok_and(|states| states == ["dead", "alive"])
-    })?;
-    let ambiguous = run_expecting_code(&cluster, 2, &["node", "remove", "storage-2"])?.stderr;
-    let dead = ambiguous
-        .split_once(" (dead)")
-        .and_then(|(before, _)| before.rsplit(' ').next())
-        .filter(|name| name.starts_with("storage-2@"))
-        .with_context(|| ambiguous.clone())?;
-    cluster.dfsctl_ok(&["node", "remove", dead])?;
-    let remaining = states()?;
-    ensure!(
-        remaining.contains(&"alive".into()) && !remaining.contains(&"dead".into()),
-        "{remaining:?}"
-    );
     cluster.finish([])
 }

@@ -373,8 +373,6 @@ fn fsck_is_clean_after_node_returns_wiped() -> Result<()> {
     let mut cluster = Cluster::builder().storages(4).faults().start()?;
     upload(&cluster, "/f", 1, 3 * CHUNK)?;
     cluster.wait_healthy()?;
-    // Choose a node with replicas. They stay recorded on the dead node, which is no longer
-    // reachable.
     let mut victim = "";
     for name in ["storage-1", "storage-2", "storage-3", "storage-4"] {
         if !cluster.chunk_files(name)?.is_empty() {
@@ -384,19 +382,8 @@ fn fsck_is_clean_after_node_returns_wiped() -> Result<()> {
     cluster.kill(victim)?;
     fs::remove_dir_all(cluster.data_dir(victim))?;
     cluster.start(victim)?;
-    wait::until("the old node id is dead and the new one is alive", || {
-        let states = |nodes: &[Value]| -> Vec<String> {
-            let named = nodes.iter().filter(|node| node["name"] == victim);
-            named
-                .filter_map(|node| node["state"].as_str().map(str::to_owned))
-                .collect()
-        };
-        cluster.status().is_ok_and(|status| {
-            status["nodes"]
-                .as_array()
-                .is_some_and(|all| states(all) == ["dead", "alive"])
-        })
-    })?;
+    cluster.remove_predecessor(victim)?;
+    cluster.wait_alive(4)?;
     cluster.wait_healthy()?;
     let found = json(&run_expecting_code(
         &cluster,

@@ -439,8 +439,8 @@ mod tests {
         assert_eq!(due_at(&mut orphans, start, 661), [OrphanStatus::Expired]);
 
         orphans.restart_grace(NODE, CHUNK, start + Duration::from_secs(3600));
-        assert_eq!(due_at(&mut orphans, start, 4199), [OrphanStatus::Recent]);
-        assert_eq!(due_at(&mut orphans, start, 4260), [OrphanStatus::Expired]);
+        assert_eq!(due_at(&mut orphans, start, 3659), [OrphanStatus::Recent]);
+        assert_eq!(due_at(&mut orphans, start, 3720), [OrphanStatus::Expired]);
         orphans.remove(NODE, CHUNK);
         assert!(orphans.replicas.is_empty() && orphans.due.is_empty());
     }

@@ -1133,7 +1133,7 @@ async fn excess_replica_is_kept_until_others_are_verified() {
 }
 
 #[tokio::test]
-async fn wiped_node_replaces_its_predecessor_immediately() {
+async fn wiped_node_is_refused_until_its_predecessor_is_removed() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
@@ -1153,33 +1153,18 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
         code(cluster.storage(1).register_node(request.clone()).await),
         ErrorCode::AlreadyExists
     );
-    for _ in 0..5 {
-        nodes.heartbeat_round(&[]).await;
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(
-            cluster
-                .storage(1)
-                .register_node(request.clone())
-                .await
-                .is_err(),
-            "a live node cannot be replaced"
-        );
-    }
-    nodes
-        .until(&cluster, &[first], |status| {
-            status
-                .nodes
-                .iter()
-                .any(|n| n.state == v1::NodeState::Suspect as i32)
-        })
-        .await;
-    let id = cluster
-        .storage(1)
-        .register_node(request)
-        .await
-        .expect("the first node is unresponsive")
-        .into_inner()
-        .node_id;
+    let refused = cluster.status().await.refused_nodes;
+    assert_eq!(refused.len(), 1);
+    assert!(refused[0].evidence.contains("not mounted"), "{refused:?}");
+
+    let removal = dfs_fsm::Command::Administer {
+        node: dfs_common::NodeId(first),
+        action: dfs_fsm::AdminAction::FORCED_REMOVAL,
+    };
+    cluster.controller().apply(removal).await.expect("removes");
+    nodes.0.remove(0);
+    let response = cluster.storage(1).register_node(request).await;
+    let id = response.expect("the name is free").into_inner().node_id;
     assert_ne!(id, first);
     nodes.0.push(FakeStorageNode {
         id,
@@ -1187,14 +1172,8 @@ async fn wiped_node_replaces_its_predecessor_immediately() {
         meta: cluster.storage(1),
         ..FakeStorageNode::new(&cluster, 77)
     });
-    let status = cluster.status().await;
-    assert!(
-        status
-            .nodes
-            .iter()
-            .any(|n| n.node_id == first && n.state == v1::NodeState::Dead as i32)
-    );
-    nodes.until(&cluster, &[first], full(1)).await;
+    assert_eq!(cluster.status().await.refused_nodes, []);
+    nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
 }
 

@@ -10,7 +10,7 @@ use crate::{
     cluster::{ProcessProbe, Role},
     mount::Mount,
     workload,
-    world::{MS, SECOND, ScheduledCrash, World},
+    world::{MS, RealIoGuard, SECOND, ScheduledCrash, World},
 };
 
 /// A sequence of faults.

@@ -242,10 +242,15 @@ impl SimCluster {
         self.root.join(&self.processes[index].name)
     }
 
+    /// The data directories of a storage node.
+    pub(crate) fn data_dirs(&self, index: usize) -> Vec<PathBuf> {
+        data_dirs(&self.disk(index), self.seed)
+    }
+
     /// The replicas on the disk of a storage node.
     pub(crate) fn replicas(&self, index: usize) -> Vec<ReplicaLocation> {
         let _bypass = RealIoGuard::new();
-        data_dirs(&self.disk(index), self.seed)
+        self.data_dirs(index)
             .iter()
             .flat_map(|dir| inspect::replicas(dir).expect("the data directory is readable"))
             .collect()

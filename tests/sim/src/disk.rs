@@ -373,6 +373,13 @@ impl Disks {
         }
     }
 
+    /// Replaces the disk `to` by a durable copy of the disk `from`, whose node must be off.
+    pub(crate) fn copy(&mut self, from: &Path, to: &Path) {
+        self.wipe(to);
+        let _bypass = RealIoGuard::new();
+        copy_tree(from, to).expect("the disk is copied on tmpfs");
+    }
+
     /// Replaces the disk of the node in `disk` by an empty one.
     pub(crate) fn wipe(&mut self, disk: &Path) {
         let _bypass = RealIoGuard::new();
@@ -381,6 +388,20 @@ impl Disks {
         self.changes.retain(|entry| !entry.change.is_on(disk));
         let _ = fs::remove_dir_all(disk);
     }
+}
+
+fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_tree(&entry.path(), &target)?;
+        } else {
+            fs::write(target, fs::read(entry.path())?)?;
+        }
+    }
+    Ok(())
 }
 
 fn discard_undo(change: &DirChange) {

@@ -52,6 +52,8 @@ pub enum Defect {
     CompactionUnchecked,
     /// Metadata nodes serve follower reads long after the staleness bound has passed.
     StalenessIgnored,
+    /// Storage nodes forget in a power failure how far the metadata had advanced.
+    TimelineNotSaved,
 }
 
 /// Settings of a run.

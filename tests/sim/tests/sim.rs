@@ -82,6 +82,11 @@ fn unanswered_mutation_of_a_killed_client_is_in_the_history() {
     assert_scenario_passes("unanswered-mutation");
 }
 
+#[test]
+fn old_metadata_images_lose_no_acknowledged_write() {
+    assert_scenario_passes("old-images");
+}
+
 /// Searches for injected defects. Each test may run hundreds of seeds.
 mod mutants {
     use super::{sim, text};
@@ -138,6 +143,16 @@ mod mutants {
     #[test]
     fn detects_stale_reads_after_lease_expiry() {
         assert_detected("slow-clock", 1);
+    }
+
+    #[test]
+    fn detects_chunks_deleted_by_old_metadata() {
+        let defect = ["--defect", "timeline-not-saved"];
+        let output = sim(&[&["--only", "12", "--scenario", "old-images"][..], &defect].concat());
+        let report = text(&output);
+        let mut violations = report.lines().filter(|line| line.contains("VIOLATION: "));
+        let is_loss = |line: &str| !line.contains("safe mode") && !line.contains("panic");
+        assert!(violations.any(is_loss), "{report}");
     }
 
     #[test]

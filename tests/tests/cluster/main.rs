@@ -38,6 +38,7 @@ mod mapped;
 mod members;
 mod memory;
 mod metrics;
+mod mistakes;
 mod model;
 mod mounts;
 mod names;

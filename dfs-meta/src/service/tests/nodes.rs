@@ -22,6 +22,7 @@ mod removal;
 mod replicating;
 mod replication;
 mod subvolume_replicas;
+mod timeline;
 
 const CAPACITY: u64 = 1 << 30;
 
@@ -60,6 +61,8 @@ struct FakeStorageNode {
     /// Whether it accepts repair jobs but never reports a result.
     ignores_repair_jobs: bool,
     jobs: Vec<v1::RepairJob>,
+    /// The position that its heartbeats report.
+    seen: Option<v1::TimelinePosition>,
 }
 
 impl FakeStorageNode {
@@ -87,6 +90,7 @@ impl FakeStorageNode {
             ignores_deletes: false,
             ignores_repair_jobs: false,
             jobs: vec![],
+            seen: None,
         }
     }
 
@@ -189,6 +193,7 @@ impl FakeStorageNode {
             disk_events: std::mem::take(&mut self.disk_events),
             applied_scrub_command: self.scrub_seq,
             disks: vec![self.disk()],
+            seen: self.seen,
             ..Default::default()
         };
         let response = self

@@ -1,9 +1,11 @@
 //! Background compaction: rewrites fragmented windows of files, and evacuates mostly dead chunks.
 //!
 //! ```text
-//!   commit or scan ──► planner ── job ──► storage node ── new chunk ──► Command::Compact
-//!                           (heartbeat response)     (next heartbeat)
+//!   commit or scan ──► planner ── job ──► writer ── hash ──► verifier ── hash ──► Command::Compact
 //! ```
+//!
+//! Jobs travel in heartbeat responses, and results in heartbeats. The new chunk replaces data that
+//! carries its writer's checksum, so it is committed only if two nodes have derived the same hash.
 //!
 //! The command repoints only bytes that have not changed since the job was planned, so a job needs
 //! no lock on its file. While a job exists, the replica tracker spares its new chunk, and the
@@ -28,7 +30,7 @@ use self::planner::{CompactionPlanner, FILES_MAX};
 use super::{
     jobs::{
         JobDispatcher,
-        spec::{JobKind, JobSpec},
+        spec::{CompactionPhase, CompactionSpec, JobKind, JobSpec},
         table::{Job, JobOutcome},
     },
     placement::{
@@ -143,10 +145,12 @@ impl Compactor {
         while let Some(job) = planner.next_job(&mut round, &table) {
             let chunk = ChunkId::of_compaction(job.upload_id);
             table.insert(chunk, JobSpec::Compaction(job), now);
+            self.jobs.notify_planned();
         }
     }
 
-    /// Commits the results in a heartbeat of `node`, and fails the jobs that it has lost.
+    /// Passes the results in a heartbeat of `node` to their verifiers or commits them, and fails the
+    /// jobs that the node has lost.
     pub(super) async fn apply_report(&self, node: NodeId, report: CompactionReport) {
         let has_results = !report.finished.is_empty();
         for (id, result) in report.finished {
@@ -157,6 +161,18 @@ impl Compactor {
             else {
                 continue;
             };
+            let spec = job.spec().as_compaction().expect("it was accepted as one");
+            let result = check_result(&job, spec, result);
+            if let Ok(chunk) = &result
+                && spec.phase == CompactionPhase::Write
+                && spec.verifier.is_some()
+            {
+                self.jobs
+                    .table()
+                    .begin_verification(chunk.id, chunk.sha256, Instant::now());
+                self.jobs.notify_planned();
+                continue;
+            }
             let mut accepted = AcceptedJob {
                 jobs: &self.jobs,
                 job: &job,
@@ -166,7 +182,7 @@ impl Compactor {
                 )),
             };
             accepted.outcome = match self
-                .commit(&job, result)
+                .commit(spec, result)
                 .instrument(job.span().clone())
                 .await
             {
@@ -183,16 +199,12 @@ impl Compactor {
         }
     }
 
-    async fn commit(&self, job: &Job, result: Result<ChunkRef, RpcError>) -> Result<(), RpcError> {
+    async fn commit(
+        &self,
+        spec: &CompactionSpec,
+        result: Result<ChunkRef, RpcError>,
+    ) -> Result<(), RpcError> {
         let chunk = result?;
-        let Some(spec) = job
-            .spec()
-            .as_compaction()
-            .filter(|_| chunk.id == job.chunk())
-        else {
-            let message = format!("chunk {} does not belong to the job", chunk.id);
-            return Err(RpcError::new(ErrorCode::InvalidArgument, message));
-        };
         if !self.replicas.lost_among([chunk.id].into_iter()).is_empty() {
             let message = "a replica of the new chunk is lost";
             return Err(RpcError::new(ErrorCode::ChunkMissing, message));
@@ -229,6 +241,39 @@ impl Compactor {
     pub(super) fn stall(&self) -> impl Sized + '_ {
         self.planner.lock()
     }
+}
+
+/// Checks that a node has reported the chunk that the job describes, and that a verifier agrees with
+/// the writer.
+fn check_result(
+    job: &Job,
+    spec: &CompactionSpec,
+    result: Result<ChunkRef, RpcError>,
+) -> Result<ChunkRef, RpcError> {
+    let chunk = result?;
+    let is_on_targets = chunk.replicas.len() == spec.targets.len()
+        && spec
+            .targets
+            .iter()
+            .all(|node| chunk.replicas.contains(node));
+    if chunk.id != job.chunk() || chunk.length != job.spec().length() || !is_on_targets {
+        let message = format!("chunk {} does not belong to the job", chunk.id);
+        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+    }
+    if let (CompactionPhase::Verify { sha256 }, Some(verifier)) = (spec.phase, spec.verifier)
+        && sha256 != chunk.sha256
+    {
+        tracing::warn!(
+            parent: job.span(),
+            writer = %spec.targets[0],
+            %verifier,
+            "two storage nodes have derived different chunks from the same data, so the file is \
+             not compacted; check both for faulty memory or a compromise"
+        );
+        let message = "the verifier has derived another SHA-256";
+        return Err(RpcError::new(ErrorCode::Corrupt, message));
+    }
+    Ok(chunk)
 }
 
 /// Finishes an accepted job when dropped, even if its heartbeat is cancelled. A command that is

@@ -284,7 +284,8 @@ async fn apply_report_page(
 }
 
 /// Returns whether `node` has repair jobs, or may get some at any moment because another node is
-/// suspect. If that node is declared dead, repair must not wait for the next heartbeat.
+/// suspect. If that node is declared dead, repair must not wait for the next heartbeat. Neither must
+/// the two nodes of a compaction, which take turns.
 fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
     let now_ns = leader.term.now_ns();
     let expects_repair = leader.term.read_local(|metadata| {
@@ -295,7 +296,8 @@ fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
                     && !other.is_in_maintenance(now_ns)
             })
     });
-    expects_repair || leader.jobs.table().loads().sending(node).chunks > 0
+    let table = leader.jobs.table();
+    expects_repair || table.loads().sending(node).chunks > 0 || table.is_compacting(node)
 }
 
 fn empty_response(leader: &Leader) -> NodeCommands {

@@ -25,7 +25,7 @@ use crate::leader::{
     compaction::CompactionReport,
     heartbeat::{self, Heartbeat, NodeCommands},
     jobs::{
-        spec::{CompactionSpec, CopySpec},
+        spec::{CompactionPhase, CompactionSpec, CopySpec},
         table::Job,
     },
     liveness::NodeLoad,
@@ -244,6 +244,7 @@ fn compaction_to_wire(state: &MetaState, job: &Job, spec: &CompactionSpec) -> v1
         write_quorum: spec.targets.len() as u32,
         nodes: addresses(state, nodes).iter().map(Into::into).collect(),
         lease_ms: millis(job.timeout()),
+        verify: spec.phase != CompactionPhase::Write,
     }
 }
 

@@ -1,9 +1,13 @@
 //! Executes compaction jobs: concatenates slices of existing chunks into a new chunk.
 //!
-//! A job reads each source chunk once, from this node if possible and otherwise from the first
-//! replica that returns intact data. It then uploads the new chunk with this node as the primary.
-//! Local reads and the upload call the RPC handlers directly, so they are checked, limited and
-//! reported like those of a client.
+//! A job reads the source chunks, from this node if possible, and uploads the new chunk with this
+//! node as the primary. The leader then sends the job to a second node for verification: that node
+//! derives the chunk again and compares it with the stored replicas. Local reads and the upload call
+//! the RPC handlers directly, so they are checked, limited and reported like those of a client.
+//!
+//! A node can forge the block checksums that it sends, and could mislead both the writer and the
+//! verifier. Data from another node is therefore used only if it matches the SHA-256 in the
+//! metadata, or if two nodes return the same bytes.
 //!
 //! Heartbeats carry the results. Nothing is persisted: if a result is lost, the new chunk is an
 //! orphan and the leader plans the job again.
@@ -13,7 +17,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use bytes::Bytes;
 use dfs_common::{
     ChunkId, ChunkRef, ChunkSlice, ErrorCode, NodeId, UploadId,
-    checksum::{self, BLOCK_BYTES, BlockVerifier},
+    checksum::{self, BLOCK_BYTES, BlockVerifier, Sha256},
     credential::Capability,
     layout::CHUNK_SIZE_MAX,
 };
@@ -157,8 +161,16 @@ impl SourceRead {
     }
 }
 
+/// What a job does with the chunk that it has derived.
+#[derive(Clone, Copy)]
+enum CompactionAction {
+    Upload,
+    Verify,
+}
+
 /// A validated compaction job.
 struct CompactionTask {
+    action: CompactionAction,
     upload_id: UploadId,
     /// Length of the new chunk in bytes.
     length: usize,
@@ -200,6 +212,11 @@ impl CompactionTask {
             .into_iter()
             .map(|node| (NodeId(node.node_id), node.address));
         Ok(Self {
+            action: if wire.verify {
+                CompactionAction::Verify
+            } else {
+                CompactionAction::Upload
+            },
             upload_id: convert::upload_id(&wire.upload_id)?,
             length,
             reads: reads.into_values().collect(),
@@ -229,7 +246,10 @@ impl CompactionTask {
             .await?;
         let data = self.concatenate(node, read_bytes).await?;
         memory.downgrade().shrink_to(self.length as u64);
-        self.upload(writes, data).await
+        match self.action {
+            CompactionAction::Upload => self.upload(writes, data).await,
+            CompactionAction::Verify => self.verify(node, data).await,
+        }
     }
 
     /// Reads the sources, with at most `read_bytes` in flight, and returns the new chunk's content.
@@ -261,7 +281,7 @@ impl CompactionTask {
         output: &Mutex<Vec<u8>>,
     ) -> Result<(), RpcError> {
         let _memory = budget.acquire(read.range.len() as u64).await;
-        let data = self.read_any_replica(node, read).await?;
+        let data = self.read_source(node, read).await?;
         let mut output = output.lock();
         for (destination, slice) in &read.slices {
             let start = (slice.offset - read.range.start) as usize;
@@ -271,54 +291,87 @@ impl CompactionTask {
         Ok(())
     }
 
-    async fn read_any_replica(
+    /// Returns `read.range` of a source, without relying on any one other node.
+    async fn read_source(
         &self,
         node: &Arc<StorageNode>,
         read: &SourceRead,
     ) -> Result<Vec<u8>, RpcError> {
-        let id = read.chunk.id;
+        let SourceRead { chunk, range, .. } = read;
+        let whole = 0..chunk.length;
         let local = node.member()?.node;
-        let mut replicas = read.chunk.replicas.clone();
+        let mut replicas = chunk.replicas.clone();
         replicas.sort_by_key(|replica| *replica != local);
         let mut last_error = malformed("a source has no replicas");
+        let mut unconfirmed = Vec::new();
         for replica in replicas {
-            let attempt = timeout(
-                node.transfers().stall,
-                self.read_replica(node, read, replica),
-            );
-            let error = match attempt.await {
-                Ok(Ok(data)) => return Ok(data),
-                Ok(Err(error)) => error,
-                Err(_) => ErrorCode::TimedOut.into(),
-            };
-            if error.code == ErrorCode::Corrupt {
-                tracing::warn!(chunk = %id, %replica, %error, "a compaction source is corrupt");
-                if replica == local {
-                    node.on_read_error(id, &error);
+            match self.read_replica(node, chunk, replica, range, range).await {
+                Ok(data) if replica == local || *range == whole => return Ok(data),
+                Ok(data) => {
+                    let hash = move || (checksum::sha256(&data), data);
+                    let (digest, data) = node.pool().run(hash).await?;
+                    if unconfirmed.iter().any(|(_, other)| *other == digest) {
+                        return Ok(data);
+                    }
+                    unconfirmed.push((replica, digest));
                 }
+                Err(error) => last_error = error,
             }
-            let message = format!(
-                "cannot read chunk {id} from node {replica}: {}",
-                error.message
-            );
-            last_error = RpcError::new(error.code, message);
+        }
+        // Reading a whole chunk for a small slice is expensive, so it is the last resort.
+        for (replica, _) in unconfirmed {
+            match self.read_replica(node, chunk, replica, &whole, range).await {
+                Ok(data) => return Ok(data),
+                Err(error) => last_error = error,
+            }
         }
         Err(last_error)
     }
 
-    /// Returns `read.range` of one replica, verified against the writer's block checksums.
+    /// Like [`Self::fetch`], with a timeout and an error that names the replica.
     async fn read_replica(
         &self,
         node: &Arc<StorageNode>,
-        read: &SourceRead,
+        chunk: &ChunkRef,
         replica: NodeId,
+        fetched: &Range<u32>,
+        kept: &Range<u32>,
+    ) -> Result<Vec<u8>, RpcError> {
+        let id = chunk.id;
+        let attempt = self.fetch(node, chunk, replica, fetched, kept);
+        let error = match timeout(node.transfers().stall, attempt).await {
+            Ok(Ok(data)) => return Ok(data),
+            Ok(Err(error)) => error,
+            Err(_) => ErrorCode::TimedOut.into(),
+        };
+        if error.code == ErrorCode::Corrupt {
+            tracing::warn!(chunk = %id, %replica, %error, "compaction has read a corrupt replica");
+            if replica == node.member()?.node {
+                node.on_read_error(id, &error);
+            }
+        }
+        let message = format!(
+            "cannot read chunk {id} from node {replica}: {}",
+            error.message
+        );
+        Err(RpcError::new(error.code, message))
+    }
+
+    /// Reads the range `fetched` of one replica, and returns its subrange `kept`. The data is
+    /// verified against the replica's block checksums, and a whole chunk against its SHA-256 too.
+    async fn fetch(
+        &self,
+        node: &Arc<StorageNode>,
+        chunk: &ChunkRef,
+        replica: NodeId,
+        fetched: &Range<u32>,
+        kept: &Range<u32>,
     ) -> Result<Vec<u8>, RpcError> {
         let member = node.member()?;
-        let length = read.range.len();
         let request = stream::message_body(&v1::GetChunkRequest {
-            chunk_id: id_bytes(read.chunk.id.as_bytes()),
-            offset: read.range.start,
-            length: length as u32,
+            chunk_id: id_bytes(chunk.id.as_bytes()),
+            offset: fetched.start,
+            length: fetched.len() as u32,
             capability: Bytes::new(),
             node_id: replica.0,
             cluster_id: id_bytes(member.cluster.as_bytes()),
@@ -332,28 +385,54 @@ impl CompactionTask {
 
         let mut reader = ChunkStreamReader::<v1::GetChunkHeader>::new(response);
         let header = reader.header().await?;
-        if header.sha256 != read.chunk.sha256[..] || header.offset != read.range.start {
+        if header.sha256 != chunk.sha256[..] || header.offset != fetched.start {
             return Err(corrupt("the replica has another SHA-256 or range"));
         }
-        let mut data = Vec::with_capacity(length);
+        let mut data = Vec::with_capacity(kept.len());
         let mut verifier = BlockVerifier::new(header.block_crc32c);
+        let mut hasher = (*fetched == (0..chunk.length)).then(Sha256::default);
+        let mut offset = fetched.start as usize;
         while let Some(item) = reader.next().await? {
-            match item {
-                StreamItem::Data(piece) if data.len() + piece.len() <= length => {
-                    verifier.update(&piece).map_err(corrupt)?;
-                    data.extend_from_slice(&piece);
-                }
+            let piece = match item {
+                StreamItem::Data(piece) if offset + piece.len() <= fetched.end as usize => piece,
                 _ => return Err(corrupt("the response is too long")),
+            };
+            verifier.update(&piece).map_err(corrupt)?;
+            if let Some(hasher) = &mut hasher {
+                hasher.update(&piece);
             }
+            let in_piece = |at: u32| (at as usize).saturating_sub(offset).min(piece.len());
+            data.extend_from_slice(&piece[in_piece(kept.start)..in_piece(kept.end)]);
+            offset += piece.len();
         }
-        if data.len() < length {
+        if offset < fetched.end as usize {
             return Err(RpcError::new(
                 ErrorCode::Indeterminate,
                 "the response ended early",
             ));
         }
         verifier.finish().map_err(corrupt)?;
+        if hasher.is_some_and(|hasher| hasher.finish() != chunk.sha256) {
+            return Err(corrupt("the data does not match its SHA-256"));
+        }
         Ok(data)
+    }
+
+    /// Checks that every target except the writer has stored `data`. The writer could serve other
+    /// bytes later in any case.
+    async fn verify(&self, node: &Arc<StorageNode>, data: Bytes) -> Result<ChunkRef, RpcError> {
+        let chunk = ChunkRef {
+            id: ChunkId::of_compaction(self.upload_id),
+            length: self.length as u32,
+            sha256: node.pool().run(move || checksum::sha256(&data)).await?,
+            replicas: self.targets.iter().copied().collect(),
+            capability: Capability::NONE,
+        };
+        for target in self.targets.iter().skip(1) {
+            self.read_replica(node, &chunk, *target, &(0..chunk.length), &(0..0))
+                .await?;
+        }
+        Ok(chunk)
     }
 
     async fn upload(&self, writes: &WritePath, data: Bytes) -> Result<ChunkRef, RpcError> {

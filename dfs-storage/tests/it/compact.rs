@@ -11,7 +11,7 @@ use dfs_proto::{
 
 use crate::{
     fake_meta::FakeMeta,
-    harness::{NOWHERE, TestNode, chunk_id, content, eventually},
+    harness::{NOWHERE, TestNode, chunk_id, content, eventually, put_raw},
     meta::start_registered_node,
 };
 
@@ -60,6 +60,7 @@ impl Cluster {
             write_quorum: 2,
             nodes: nodes.into(),
             lease_ms: 120_000,
+            verify: false,
         }
     }
 
@@ -181,5 +182,45 @@ async fn failures_are_reported() {
     };
     cluster
         .assert_fails(no_quorum, ErrorCode::NotEnoughNodes)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_with_forged_block_checksums_is_never_copied() {
+    let cluster = Cluster::start().await;
+    let genuine = content(20_000, 1);
+    let forged = content(20_000, 2);
+    let peer = &cluster.nodes[1];
+    let header = v1::PutChunkHeader {
+        sha256: id_bytes(&sha256(&genuine)),
+        ..peer.header(chunk_id(1), &forged, &[], 1)
+    };
+    let stored = put_raw(peer.channel(), &header, forged).await;
+    stored.expect("only the block checksums are verified");
+
+    for slice in [(0, 5_000, 10), (0, 0, 20_000)] {
+        let job = cluster.job(vec![source(1, &genuine, &[2])], &[slice]);
+        cluster.assert_fails(job, ErrorCode::Corrupt).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn verifier_compares_the_stored_replicas_with_the_sources() {
+    let cluster = Cluster::start().await;
+    let data = content(5_000, 1);
+    cluster.nodes[0].put_local(1, &data).await;
+    let job = |offset| cluster.job(vec![source(1, &data, &[1])], &[(0, offset, 100)]);
+    let verification = |offset| v1::CompactionJob {
+        verify: true,
+        ..job(offset)
+    };
+
+    cluster
+        .assert_fails(verification(0), ErrorCode::ChunkMissing)
+        .await;
+    cluster.assert_stores(job(0), &data[..100]).await;
+    cluster.assert_stores(verification(0), &data[..100]).await;
+    cluster
+        .assert_fails(verification(1), ErrorCode::Corrupt)
         .await;
 }

@@ -19,11 +19,12 @@ use dfs_common::{
     redundancy::RedundancyLevel,
 };
 use dfs_fsm::{FileExtent, LinkState, MetaState, codec::index_chunks};
+use rand::seq::IteratorRandom as _;
 
 use super::policy::{self, WindowExtent};
 use crate::leader::{
     jobs::{
-        spec::{CompactionSpec, JobKind},
+        spec::{CompactionPhase, CompactionSpec, JobKind},
         table::JobTable,
     },
     settings::CompactionSettings,
@@ -269,7 +270,8 @@ impl CompactionPlanner {
     }
 }
 
-/// Returns the job that copies `sources`; `None` if a limit or the lack of a placement prevents it.
+/// Returns the job that copies `sources`; `None` if a limit, or the lack of a placement or of a
+/// verifier, prevents it.
 fn plan_job(
     ino: InodeId,
     sources: Vec<FileExtent>,
@@ -294,13 +296,27 @@ fn plan_job(
         return None;
     }
     targets.sort_by_key(|node| table.loads().compactions(*node));
-    let runner = *targets.first()?;
-    table.loads().can_compact(runner).then(|| CompactionSpec {
+    let writer = *targets.first()?;
+    let others = metadata
+        .nodes()
+        .filter(|node| node.is_member() && node.id != writer);
+    let mut others = others.peekable();
+    let verifier = match targets.get(1) {
+        Some(target) => Some(*target),
+        None if others.peek().is_none() => None,
+        None => {
+            let responsive = others.filter(|node| node.is_responsive());
+            Some(responsive.choose(&mut rand::rng())?.id)
+        }
+    };
+    table.loads().can_compact(writer).then(|| CompactionSpec {
         ino,
         upload_id: UploadId::generate(ino),
         chunks: source_chunks(metadata, &sources),
         sources,
         targets,
+        verifier,
+        phase: CompactionPhase::Write,
     })
 }
 

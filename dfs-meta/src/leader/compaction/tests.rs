@@ -8,6 +8,7 @@ use dfs_common::{
     commit::{Edit, FileCommit},
     credential::Capability,
     layout::Replicas,
+    node::NodeLiveness,
 };
 use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
@@ -39,6 +40,10 @@ struct Cluster {
 
 impl Cluster {
     fn new(settings: CompactionSettings) -> Self {
+        Self::with_nodes(settings, &NODES, 3)
+    }
+
+    fn with_nodes(settings: CompactionSettings, nodes: &[NodeId], replication: u32) -> Self {
         let now = Instant::now();
         let mut cluster = Self {
             state: MetaState::default(),
@@ -58,9 +63,13 @@ impl Cluster {
         };
         cluster.apply(Command::InitCluster {
             cluster_id: ClusterId([1; 16]),
-            settings: ClusterSettings::default(),
+            settings: ClusterSettings {
+                replication,
+                write_quorum: replication / 2 + 1,
+                ..ClusterSettings::default()
+            },
         });
-        for NodeId(number) in NODES {
+        for &NodeId(number) in nodes {
             cluster.apply(Command::RegisterNode {
                 uuid: Uuid([number as u8; 16]),
                 name: format!("storage-{number}"),
@@ -421,6 +430,31 @@ fn compaction_does_not_reduce_the_number_of_live_replicas() {
     }
     assert_eq!(cluster.table.count(JobKind::Compaction), 0);
     assert_eq!(cluster.plan().len(), 1);
+}
+
+#[test]
+fn verifier_is_another_node_unless_the_cluster_has_only_one() {
+    let verifiers = |nodes: &[NodeId], suspect: &[NodeId]| {
+        let mut cluster = Cluster::with_nodes(CompactionSettings::eager(), nodes, 1);
+        cluster.create_fragmented("file", 1, 2);
+        for node in suspect {
+            cluster.apply(Command::SetNodeHealth {
+                node: *node,
+                health: NodeLiveness::Suspect,
+                from: NodeLiveness::Alive,
+            });
+        }
+        for _ in 0..4 {
+            cluster.now += TICK;
+            cluster.plan_on(&NODES[..1]);
+        }
+        let jobs = cluster.table.jobs(JobKind::Compaction);
+        jobs.map(|job| job.spec().as_compaction().expect("a compaction").verifier)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(verifiers(&NODES[..1], &[]), [None]);
+    assert_eq!(verifiers(&NODES, &NODES[1..2]), [Some(NODES[2])]);
+    assert_eq!(verifiers(&NODES, &NODES[1..]), []);
 }
 
 #[test]

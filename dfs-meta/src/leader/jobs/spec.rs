@@ -64,9 +64,22 @@ pub(crate) struct CompactionSpec {
     /// The chunks of `sources` in order of first use, as they were when the job was planned. Their
     /// records disappear if the extents are overwritten.
     pub(crate) chunks: Vec<ChunkRef>,
-    /// The nodes that must all store the new chunk; the first one runs the job. No client waits for
+    /// The nodes that must all store the new chunk; the first one writes it. No client waits for
     /// the job, so there is no reason to replace fully replicated data by a write quorum.
     pub(crate) targets: Replicas,
+    /// The node that derives the chunk again; `None` if the cluster has no second storage node.
+    pub(crate) verifier: Option<NodeId>,
+    pub(crate) phase: CompactionPhase,
+}
+
+/// The step that a compaction is in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CompactionPhase {
+    Write,
+    /// The writer has reported a chunk with this SHA-256, which the verifier is not told.
+    Verify {
+        sha256: [u8; 32],
+    },
 }
 
 impl JobSpec {
@@ -113,7 +126,10 @@ impl JobSpec {
         match self {
             Self::Repair(copy) | Self::Move(copy) => std::slice::from_ref(&copy.source),
             Self::Trim(trim) => &trim.verifiers,
-            Self::Compaction(compaction) => &compaction.targets[..1],
+            Self::Compaction(compaction) => match compaction.phase {
+                CompactionPhase::Write => &compaction.targets[..1],
+                CompactionPhase::Verify { .. } => compaction.verifier.as_slice(),
+            },
         }
     }
 

@@ -14,7 +14,7 @@ use tracing::{Span, info_span};
 use super::{
     backoff::BackoffTable,
     load::LoadTable,
-    spec::{JobKind, JobSpec},
+    spec::{CompactionPhase, JobKind, JobSpec},
     throttle::Throttle,
     throughput::{RunSummary, ThroughputMeter},
 };
@@ -344,7 +344,7 @@ impl JobTable {
 
     /// Accepts the result of a compaction, at most once, and suspends its timeout. Returns `None`
     /// unless `node` is running the job and the job has not timed out. The caller must
-    /// [finish](Self::finish) an accepted job.
+    /// [finish](Self::finish) an accepted job, or [have it verified](Self::begin_verification).
     pub(crate) fn accept_compaction(&mut self, node: NodeId, id: u64, now: Instant) -> Option<Job> {
         let chunk = self
             .running_compactions(node)
@@ -353,6 +353,27 @@ impl JobTable {
         let job = self.jobs.get_mut(&chunk)?;
         job.state = JobState::Committing;
         Some(job.clone())
+    }
+
+    /// Queues the accepted compaction of `chunk` for its verifier, with a new timeout. `sha256` is
+    /// the hash that the writer has reported.
+    pub(crate) fn begin_verification(&mut self, chunk: ChunkId, sha256: [u8; 32], now: Instant) {
+        if let Some(job) = self.jobs.get_mut(&chunk)
+            && let JobSpec::Compaction(compaction) = &mut job.spec
+            && let Some(verifier) = compaction.verifier
+        {
+            compaction.phase = CompactionPhase::Verify { sha256 };
+            job.state = JobState::Queued;
+            job.since = now;
+            self.queued.insert((verifier, chunk));
+        }
+    }
+
+    /// Returns whether `node` is the writer or the verifier of a compaction.
+    pub(crate) fn is_compacting(&self, node: NodeId) -> bool {
+        self.jobs(JobKind::Compaction)
+            .filter_map(|job| job.spec.as_compaction())
+            .any(|spec| spec.targets[0] == node || spec.verifier == Some(node))
     }
 
     /// Fails the compactions that were issued to `node` but are not among those that it is

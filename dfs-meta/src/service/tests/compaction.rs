@@ -17,7 +17,7 @@ use dfs_proto::{
 };
 
 use super::cluster::{TestClient, TestCluster, commit, fast_settings};
-use crate::leader::{CompactionSettings, LeaderSettings};
+use crate::leader::{CompactionSettings, LeaderSettings, jobs::spec::JobKind};
 
 const ORPHAN_GRACE: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,8 +30,9 @@ struct Scenario {
     client: TestClient,
     ino: InodeId,
     sources: [ChunkId; 3],
-    /// The node that runs the job.
+    /// The node that writes the chunk.
     runner: u32,
+    verifier: u32,
     job_id: u64,
     chunk: ChunkRef,
 }
@@ -120,6 +121,7 @@ impl Scenario {
             ino: upload.ino(),
             sources,
             runner: job.targets[0],
+            verifier: job.targets[1],
             job_id: job.job_id,
             chunk,
         }
@@ -150,6 +152,19 @@ impl Scenario {
         heartbeat(&self.cluster, node, request).await;
     }
 
+    /// Reports the writer's result, and collects the job as the verifier.
+    async fn begin_verification(&self) {
+        self.report_result(self.runner).await;
+        let response = heartbeat(&self.cluster, self.verifier, Default::default()).await;
+        let jobs = response.compact.iter().map(|job| (job.job_id, job.verify));
+        assert_eq!(jobs.collect::<Vec<_>>(), [(self.job_id, true)]);
+    }
+
+    fn failures(&self) -> u64 {
+        let leader = self.cluster.controller().try_leader().expect("leads");
+        leader.jobs().table().failures(JobKind::Compaction)
+    }
+
     fn extents(&self) -> Vec<FileExtent> {
         let raft = self.cluster.raft();
         raft.read_local(|state| state.extents(self.ino, 0).collect())
@@ -168,7 +183,8 @@ async fn running_job_keeps_its_chunks_and_does_not_undo_a_concurrent_change() {
     };
     let punched = scenario.client.mutate(commit(&[hole])).await;
     punched.expect("commits");
-    for _ in 0..75 {
+    let started = Instant::now();
+    while started.elapsed() < 150 * ORPHAN_GRACE {
         let running = [scenario.job_id];
         assert_eq!(scenario.deletions(&running).await, BTreeSet::new());
     }
@@ -180,7 +196,12 @@ async fn running_job_keeps_its_chunks_and_does_not_undo_a_concurrent_change() {
         "a foreign result was committed"
     );
 
+    scenario.begin_verification().await;
     scenario.report_result(scenario.runner).await;
+    assert_eq!(scenario.extents().len(), 2, "the writer verified itself");
+    assert_eq!(scenario.deletions(&[]).await, BTreeSet::new());
+
+    scenario.report_result(scenario.verifier).await;
     let expected = FileExtent {
         offset: SOURCE_BYTES.into(),
         length: 2 * SOURCE_BYTES,
@@ -202,5 +223,26 @@ async fn chunk_of_a_lost_job_is_deleted_and_never_committed() {
     }
     scenario.report_result(scenario.runner).await;
     assert_eq!(scenario.extents(), before);
+    scenario.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunk_is_not_committed_if_the_verifier_derives_another_hash() {
+    let mut scenario = Scenario::start().await;
+    let before = scenario.extents();
+    scenario.begin_verification().await;
+    scenario.chunk.sha256 = [2; 32];
+    scenario.report_result(scenario.verifier).await;
+    assert_eq!(scenario.extents(), before);
+    assert_eq!(scenario.failures(), 1);
+    scenario.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writer_cannot_choose_the_replicas() {
+    let mut scenario = Scenario::start().await;
+    scenario.chunk.replicas.pop();
+    scenario.report_result(scenario.runner).await;
+    assert_eq!(scenario.failures(), 1);
     scenario.cluster.stop().await;
 }

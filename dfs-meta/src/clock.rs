@@ -1,13 +1,40 @@
-//! Cluster time: the leader's wall clock, made strictly monotonic across leaders.
+//! Cluster time: the median clock of the nodes, made strictly monotonic across leaders.
 //!
-//! If the leader's clock is behind the timestamp of its predecessor's last entry, cluster time
-//! advances from that timestamp at half speed until the wall clock catches up. Ages measured in
-//! cluster time (of garbage and trash entries) therefore grow under every leader, and the error of
-//! one wrong clock eventually disappears.
+//! If the median clock is behind the timestamp of the last entry, cluster time advances from that
+//! timestamp at half speed until the median clock catches up. Ages measured in cluster time (of
+//! garbage and trash entries) therefore grow under every leader, and an error eventually disappears.
 
-use dfs_sys::clock::unix_now_ns;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+/// Clocks that differ by at most this many nanoseconds agree. Readings are delayed in transit.
+pub(crate) const TOLERANCE_NS: i64 = 10_000_000_000;
+/// A running leader writes an entry every day, for the next capability key.
+const LOG_SILENCE_MAX_NS: i64 = 2 * 24 * 3600 * 1_000_000_000;
+
+/// Returns this node's estimate of the median clock, or `None` if it has none yet. All times are
+/// nanoseconds since the Unix epoch.
+///
+/// The local wall clock `wall_ns` is the most precise estimate, as long as it agrees with the
+/// `synchronized_ns` that the other nodes have confirmed. Until they have, it must at least fit the
+/// time of the last log entry, `last_ns`, which is 0 in a new cluster.
+pub(crate) fn estimate_median_ns(
+    wall_ns: i64,
+    synchronized_ns: Option<i64>,
+    last_ns: i64,
+) -> Option<i64> {
+    match synchronized_ns {
+        Some(median_ns) if median_ns.abs_diff(wall_ns) > TOLERANCE_NS.unsigned_abs() => {
+            Some(median_ns)
+        }
+        Some(_) => Some(wall_ns),
+        None => {
+            let silence_ns = wall_ns.saturating_sub(last_ns);
+            let fits_log = (-TOLERANCE_NS..=LOG_SILENCE_MAX_NS).contains(&silence_ns);
+            (fits_log || last_ns == 0).then_some(wall_ns)
+        }
+    }
+}
 
 /// One node's source of cluster time.
 #[derive(Debug, Default)]
@@ -20,9 +47,10 @@ pub(crate) struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// The cluster time in nanoseconds since the Unix epoch, at least `last_ns`.
-    pub(crate) fn now_ns(&self, last_ns: i64) -> i64 {
-        let wall_ns = unix_now_ns();
+    /// The cluster time in nanoseconds since the Unix epoch, at least `last_ns`. While the median
+    /// clock is unknown, it continues from `last_ns`, because a step forward cannot be undone.
+    pub(crate) fn now_ns(&self, median_ns: Option<i64>, last_ns: i64) -> i64 {
+        let wall_ns = median_ns.unwrap_or(0);
         #[cfg(test)]
         let wall_ns = wall_ns + self.ahead_ns.load(std::sync::atomic::Ordering::SeqCst);
         self.at(wall_ns, Instant::now(), last_ns)
@@ -56,6 +84,20 @@ mod tests {
     use super::*;
 
     const SECOND: i64 = 1_000_000_000;
+
+    #[test]
+    fn wall_clock_counts_only_if_the_other_nodes_or_the_log_confirm_it() {
+        let now = 1_800_000_000 * SECOND;
+        let day = 86_400 * SECOND;
+        for wrong in [now - 60 * day, now + 60 * day] {
+            assert_eq!(estimate_median_ns(wrong, Some(now), now), Some(now));
+            assert_eq!(estimate_median_ns(wrong, None, now), None);
+        }
+        assert_eq!(estimate_median_ns(now, Some(now - SECOND), 1), Some(now));
+        assert_eq!(estimate_median_ns(now, None, now - day), Some(now));
+        assert_eq!(estimate_median_ns(now, None, 0), Some(now));
+        assert_eq!(ClusterClock::default().now_ns(None, now), now);
+    }
 
     #[test]
     fn slow_clock_slews_until_it_catches_up() {

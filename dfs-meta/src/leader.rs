@@ -25,6 +25,7 @@
 //! | `subvolumes` | blocked conversions | converts directories, reclaims deleted snapshots, runs snapshot schedules |
 //! | `events` | unproposed events | proposes them |
 //! | `security` | certificate issuer, last refreshes, session addresses | rotates capability keys, prunes expired tokens |
+//! | `clocks` | the clock of each node | synchronizes this node's time with the median |
 //! | `redundancy` | redundancy statistics, repair candidates, risks | scans the chunks that may need work |
 //! | `load` | load of clients, directories and nodes, and its history | |
 //!
@@ -52,6 +53,7 @@
 
 mod admission;
 pub(crate) mod chunk_reports;
+mod clocks;
 pub(crate) mod compaction;
 mod controller;
 mod error;
@@ -95,6 +97,7 @@ use tokio::sync::{Notify, watch};
 use self::{
     admission::AdmissionMonitor,
     chunk_reports::ChunkReportScheduler,
+    clocks::ClockTracker,
     compaction::Compactor,
     events::EventRecorder,
     gc::{GarbageCollector, status::GcStatus},
@@ -141,6 +144,7 @@ pub(crate) struct Leader {
     compactor: Compactor,
     redundancy: Arc<RedundancyMonitor>,
     security: SecurityManager,
+    clocks: ClockTracker,
     subvolumes: SubvolumeManager,
     load: LoadMonitor,
     admission: AdmissionMonitor,
@@ -209,6 +213,7 @@ impl Leader {
             compactor: Compactor::new(&term, &placement, &jobs, &replicas),
             admission: AdmissionMonitor::new(&term),
             security: SecurityManager::new(&term),
+            clocks: ClockTracker::new(&term),
             subvolumes: SubvolumeManager::new(&term),
             load: LoadMonitor::new(term.settings().heartbeat, Instant::now()),
             term,
@@ -294,6 +299,10 @@ impl Leader {
 
     pub(crate) fn security(&self) -> &SecurityManager {
         &self.security
+    }
+
+    pub(crate) fn clocks(&self) -> &ClockTracker {
+        &self.clocks
     }
 
     pub(crate) fn subvolumes(&self) -> &SubvolumeManager {

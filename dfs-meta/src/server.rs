@@ -6,7 +6,6 @@ use std::time::Duration;
 use dfs_daemon::metrics::{self, RpcMetricsLayer};
 use dfs_rpc::{
     leader::EndpointError,
-    refresh::renew_locally,
     security::{Credentials, DataEncryption},
     transport,
 };
@@ -105,8 +104,6 @@ impl MetaServer {
                 source,
             })?;
         let leader_client = refresh::leader_client(config, &credentials)?;
-        // The certificates may have expired while the whole cluster was off.
-        renew_locally(&credentials).await;
         let node = RaftNode::start(config.raft(), credentials.clone()).await?;
         let cancel = CancellationToken::new();
         let control = leader::Controller::new(node.handle(), leader_settings);

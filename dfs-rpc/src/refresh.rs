@@ -48,16 +48,6 @@ pub async fn refresh(
     Ok(())
 }
 
-/// Renews the certificates of a metadata node if they have expired or are about to. It needs no
-/// leader, and does nothing for other roles.
-pub async fn renew_locally(credentials: &Credentials) {
-    match credentials.renew_locally() {
-        Ok(true) => write_back(credentials).await,
-        Ok(false) => {}
-        Err(error) => tracing::warn!(%error, "cannot renew the certificate"),
-    }
-}
-
 /// Calls [`refresh`] at once and then periodically, until the future is dropped. It also watches the
 /// credentials file for the result of `dfsctl join`. A client adopts that only once the leader rejects
 /// it, because its session and its uncommitted chunks belong to the current credential.
@@ -86,7 +76,6 @@ async fn run(
         if is_server || last_error.is_some() {
             reload(credentials).await;
         }
-        renew_locally(credentials).await;
         let signed_by = credentials.refresh_request().signed_by;
         match refresh(credentials, leader, REFRESH_TIMEOUT).await {
             Ok(()) => {

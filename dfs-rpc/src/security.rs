@@ -36,6 +36,8 @@ pub use credentials_file::CredentialsError;
 pub use peer::Caller;
 pub(crate) use peer::{ConnectionCutoff, PeerIdentity};
 pub use tls::{DataEncryption, Dialer};
+pub(crate) use trust::AuthenticationError;
+pub use trust::is_expiry;
 
 /// Returns the local wall-clock time in nanoseconds since the Unix epoch.
 #[must_use]

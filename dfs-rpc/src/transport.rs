@@ -543,20 +543,23 @@ impl AcceptedSocket {
         let accepted = result
             .inspect_err(|error| tracing::debug!(%error, "the TLS handshake failed"))
             .ok()?;
-        let authenticated = accepted.client.map_err(RpcError::from).and_then(|client| {
-            Ok(ConnectionPeer::Authenticated {
-                request_bytes: self
-                    .slot
-                    .authenticate(&client.credential, accepted.protocol)?,
-                caller: Caller::new(client, self.address),
-            })
-        });
-        let (peer, probation) = match authenticated {
-            Ok(peer) => (peer, Probation::until_preface()),
-            Err(reason) => {
-                let address = self.address;
-                let probation = Probation::unauthenticated(UNAUTHENTICATED_AGE_MAX);
-                (ConnectionPeer::unauthenticated(address, reason), probation)
+        let peer = match accepted.client {
+            Ok(client) => match self
+                .slot
+                .authenticate(&client.credential, accepted.protocol)
+            {
+                Ok(request_bytes) => ConnectionPeer::Authenticated {
+                    request_bytes,
+                    caller: Caller::new(client, self.address),
+                },
+                Err(reason) => ConnectionPeer::unauthenticated(self.address, reason),
+            },
+            Err(error) => ConnectionPeer::rejected(self.address, error),
+        };
+        let probation = match peer {
+            ConnectionPeer::Authenticated { .. } => Probation::until_preface(),
+            ConnectionPeer::Unauthenticated { .. } => {
+                Probation::unauthenticated(UNAUTHENTICATED_AGE_MAX)
             }
         };
         let connection =

@@ -5,8 +5,8 @@
 //! checks before an authority is retired. The state machine does not parse keys or certificates;
 //! the leader validates them before it proposes a change.
 //!
-//! Tokens and certificates expire by the leader's wall clock and not in cluster time, which can stay
-//! ahead for long after a clock error. Their times are therefore part of the commands.
+//! Tokens and certificates expire by the median clock of the nodes and not in cluster time, which
+//! can stay ahead for long after a clock error. Their times are therefore part of the commands.
 
 use std::sync::Arc;
 

@@ -191,6 +191,7 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
 /// Does the periodic work that waits neither for the disk nor for a proposal.
 fn housekeeping(leader: &Leader) {
     let now = Instant::now();
+    leader.clocks.tick();
     leader.locks.tick();
     leader.volumes.tick();
     leader.chunk_reports.tick(leader.sessions.upload_horizon());

@@ -11,7 +11,7 @@ use std::{
 use dfs_common::{CredentialId, ErrorCode, SessionId};
 use dfs_fsm::{Command, SecurityChange, SecurityError, SecurityState};
 use dfs_proto::status::RpcError;
-use dfs_rpc::security::{Caller, CertificateIssuer, generate_capability_key, wall_clock_ns};
+use dfs_rpc::security::{Caller, CertificateIssuer, generate_capability_key};
 use parking_lot::Mutex;
 
 use super::{nanos, term::LeaderTerm};
@@ -124,7 +124,10 @@ impl SecurityManager {
             let key = generate_capability_key(now_ns);
             self.apply(SecurityChange::AddCapabilityKey(key)).await?;
         }
-        let before_ns = wall_clock_ns().saturating_sub(nanos(EXPIRED_RETENTION));
+        let Ok(median_ns) = self.term.raft().median_clock_ns() else {
+            return Ok(());
+        };
+        let before_ns = median_ns.saturating_sub(nanos(EXPIRED_RETENTION));
         if security.has_expired_before(before_ns) {
             let change = SecurityChange::PruneExpired { before_ns };
             self.apply(change).await?;

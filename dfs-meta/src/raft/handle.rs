@@ -190,7 +190,18 @@ impl RaftHandle {
         self.proposer.now_ns()
     }
 
-    /// Advances this node's wall clock.
+    /// The median clock of the nodes, in nanoseconds since the Unix epoch. It dates tokens and
+    /// certificates, because unlike cluster time it goes back after an error.
+    ///
+    /// # Errors
+    /// `Unavailable` while the local clock contradicts the log and too few nodes have reported theirs.
+    pub(crate) fn median_clock_ns(&self) -> Result<i64, RpcError> {
+        self.proposer.median_clock_ns().ok_or_else(|| {
+            unavailable("the leader waits for the other nodes to confirm its clock; retry in 30 s")
+        })
+    }
+
+    /// Advances this node's cluster time.
     #[cfg(test)]
     pub(crate) fn set_clock_ahead(&self, by: Duration) {
         let by_ns = i64::try_from(by.as_nanos()).expect("offset fits in i64");

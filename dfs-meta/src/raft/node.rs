@@ -91,6 +91,7 @@ impl RaftNode {
             lease.clone(),
             log.clone(),
             state_machine.clone(),
+            local.credentials().clone(),
             &tasks,
         );
         let reader = Arc::new(StateReader::new(

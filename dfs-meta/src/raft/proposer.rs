@@ -10,6 +10,8 @@ use std::{sync::Arc, time::Duration};
 use dfs_common::ErrorCode;
 use dfs_fsm::{ApplyResult, Command, CommandBatch};
 use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Credentials;
+use dfs_sys::clock::unix_now_ns;
 use futures::{FutureExt as _, future::BoxFuture};
 use openraft::{errors::ClientWriteError, impls::ProgressResponder};
 use prost::Message as _;
@@ -25,7 +27,7 @@ use super::{
     tasks::RaftTasks,
 };
 use crate::{
-    clock::ClusterClock,
+    clock::{ClusterClock, estimate_median_ns},
     raft_types::{BatchOutcomes, SharedBatch},
     store::StateMachine,
     wal::LogStore,
@@ -75,6 +77,8 @@ pub(super) struct Proposer {
     state_machine: StateMachine,
     /// Random id of this process in the timeline.
     id: u64,
+    /// They hold the synchronized time.
+    credentials: Credentials,
     clock: ClusterClock,
     queue: mpsc::Sender<Proposal>,
 }
@@ -86,6 +90,7 @@ impl Proposer {
         lease: Arc<ReadLease>,
         log: LogStore,
         state_machine: StateMachine,
+        credentials: Credentials,
         tasks: &RaftTasks,
     ) -> Arc<Self> {
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
@@ -94,6 +99,7 @@ impl Proposer {
             lease,
             state_machine,
             id: rand::random(),
+            credentials,
             clock: ClusterClock::default(),
             queue,
         });
@@ -103,7 +109,14 @@ impl Proposer {
 
     /// The cluster time in nanoseconds since the Unix epoch.
     pub(super) fn now_ns(&self) -> i64 {
-        self.clock.now_ns(self.state_machine.now_ns())
+        self.clock
+            .now_ns(self.median_clock_ns(), self.state_machine.now_ns())
+    }
+
+    /// See [`estimate_median_ns`].
+    pub(super) fn median_clock_ns(&self) -> Option<i64> {
+        let synchronized_ns = self.credentials.synchronized_time_ns();
+        estimate_median_ns(unix_now_ns(), synchronized_ns, self.state_machine.now_ns())
     }
 
     #[cfg(test)]
@@ -194,7 +207,8 @@ impl Proposer {
                 continue;
             }
             // Log timestamps are monotonic, whatever the clocks of successive leaders say.
-            now_ns = self.clock.now_ns(self.state_machine.now_ns().max(now_ns));
+            let last_ns = self.state_machine.now_ns().max(now_ns);
+            now_ns = self.clock.now_ns(self.median_clock_ns(), last_ns);
             let batch = v1::LogBatch {
                 now_ns,
                 commands,

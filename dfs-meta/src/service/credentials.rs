@@ -1,6 +1,6 @@
 //! `CredentialService`: joining with a token, and the periodic refresh of every process.
 //!
-//! Tokens and certificates expire by the leader's wall clock.
+//! Tokens and certificates expire by the median clock of the nodes.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -9,7 +9,7 @@ use dfs_common::{
 };
 use dfs_fsm::{Command, CredentialRecord, SecurityChange, SecurityState, TokenRecord};
 use dfs_proto::{status::RpcError, v1};
-use dfs_rpc::security::{Caller, CertificateIssuer, audit, bundle_for, wall_clock_ns};
+use dfs_rpc::security::{Caller, CertificateIssuer, audit, bundle_for};
 
 use super::{MetaService, audit_trail, security::token_id};
 
@@ -42,7 +42,7 @@ async fn join(
         .try_leader()?
         .security()
         .issuer(&security)?;
-    let now_ns = wall_clock_ns();
+    let now_ns = service.raft.median_clock_ns()?;
     let token = check_token(&security, &request.token_secret, now_ns)?;
     let credential = Credential {
         id: CredentialId::of_public_key(&request.public_key),
@@ -120,8 +120,13 @@ pub(super) async fn handle_refresh(
     let security = service.security().await?;
     check_not_revoked(&security, credential)?;
     let leader = service.controller.try_leader()?;
+    // An expired certificate counts too: it may only seem so because this node's clock is wrong.
+    leader.clocks().record(credential, request.clock_ns);
+    let now_ns = service.raft.median_clock_ns()?;
+    caller
+        .check_expiry(now_ns)
+        .inspect_err(|error| audit::denial(caller, "Refresh", error))?;
     let issuer = leader.security().issuer(&security)?;
-    let now_ns = wall_clock_ns();
     leader.security().record_refresh(caller, now_ns);
 
     let is_renewal = issuer.is_renewal_due(&request, now_ns);
@@ -160,7 +165,7 @@ pub(super) async fn handle_refresh(
         certificates,
         bundle: is_bundle_stale.then(|| bundle_for(credential.role, issuer.bundle())),
         meta_addresses: leader.admission().meta_addresses(),
-        now_ns: wall_clock_ns(),
+        now_ns: service.raft.median_clock_ns()?,
     })
 }
 

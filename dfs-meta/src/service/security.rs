@@ -22,7 +22,7 @@ use dfs_proto::{
     status::RpcError,
     v1,
 };
-use dfs_rpc::security::{AuthorityError, AuthorityInfo, Caller, CertificateIssuer, wall_clock_ns};
+use dfs_rpc::security::{AuthorityError, AuthorityInfo, Caller, CertificateIssuer};
 
 use super::{MetaService, audit_trail, invalid};
 use crate::leader::Leader;
@@ -52,7 +52,7 @@ pub(super) async fn handle_create_token(
     if request.ttl_s == 0 {
         return Err(invalid("cannot create a token: --ttl must be at least 1s"));
     }
-    let created_ns = wall_clock_ns();
+    let created_ns = service.raft.median_clock_ns()?;
     let requested = TokenRecord {
         secret_sha256,
         role,
@@ -91,7 +91,7 @@ pub(super) async fn handle_list_tokens(
     tokens.sort_by_key(|token| token.created_ns);
     Ok(v1::ListTokensResponse {
         tokens,
-        now_ns: wall_clock_ns(),
+        now_ns: service.raft.median_clock_ns()?,
     })
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn handle_list_credentials(
     let leader = service.controller.try_leader()?;
     Ok(v1::ListCredentialsResponse {
         credentials: credentials_to_wire(&leader, &security, security.credentials()),
-        now_ns: wall_clock_ns(),
+        now_ns: service.raft.median_clock_ns()?,
     })
 }
 
@@ -189,7 +189,7 @@ pub(super) async fn handle_add_authority(
         )));
     }
     let info = AuthorityInfo::parse(&authority.certificate)?;
-    if info.expires_ns < wall_clock_ns() {
+    if info.expires_ns < service.raft.median_clock_ns()? {
         return Err(AuthorityError::Expired.into());
     }
     CertificateIssuer::check_authority(&authority)?;
@@ -257,7 +257,7 @@ async fn find_unconfirmed(
         running.extend(id.map(|id| (id, format!("meta {member} ({})", id.short()))));
     }
     let mut idle = Vec::new();
-    let now_ns = wall_clock_ns();
+    let now_ns = service.raft.median_clock_ns()?;
     for record in security.credentials() {
         let Credential { id, role, .. } = record.credential;
         if record.confirmed_authority == Some(authority) {
@@ -373,8 +373,8 @@ pub(super) fn expiring_credentials(
         .chain(state.sessions().map(|session| session.credential.id))
         .collect();
     let lifetime_s = security.keys().certificate_lifetime_s;
-    let limit_ns =
-        wall_clock_ns().saturating_add_unsigned(lifetime_s.saturating_mul(SECOND_NS) / 4);
+    let now_ns = service.raft.credentials().cluster_time_ns();
+    let limit_ns = now_ns.saturating_add_unsigned(lifetime_s.saturating_mul(SECOND_NS) / 4);
     let expiring = in_use
         .into_iter()
         .filter_map(|id| security.credential(id))

@@ -403,6 +403,7 @@ mod tests {
             bundle_version: 0,
             expires_ns: seconds_to_ns(expires_s),
             signed_by: vec![signer.clone()],
+            clock_ns: 0,
         };
         assert!(!issuer.is_renewal_due(&request(41), 0));
         assert!(issuer.is_renewal_due(&request(39), 0));

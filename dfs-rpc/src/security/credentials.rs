@@ -3,15 +3,13 @@
 use std::{
     fmt,
     path::{Path, PathBuf},
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicI64, Ordering},
-    },
+    sync::{Arc, Weak},
 };
 
 use bytes::Bytes;
 use dfs_common::credential::{Credential, Role};
 use dfs_proto::v1;
+use dfs_sys::clock::boot_now_ns;
 use parking_lot::{Mutex, RwLock};
 use rustls::{
     pki_types::{CertificateDer, PrivatePkcs8KeyDer},
@@ -19,7 +17,7 @@ use rustls::{
 };
 
 use super::{
-    AuthorityError, CapabilityKeys, CertificateIssuer, ConnectionCutoff, PeerIdentity,
+    CapabilityKeys, ConnectionCutoff, PeerIdentity,
     credentials_file::{CredentialsError, CredentialsFile},
     provider::provider,
     trust::{AuthenticationError, TrustStore},
@@ -37,8 +35,8 @@ struct SharedCredentials {
     /// `None` if the credentials exist only in memory.
     path: Option<PathBuf>,
     current: RwLock<Arc<VerifiedCredentials>>,
-    /// The leader's clock minus the local one, as of the last refresh.
-    clock_offset_ns: AtomicI64,
+    /// The median clock minus the boot clock, which does not jump with the local wall clock.
+    clock_offset_ns: RwLock<Option<i64>>,
     /// Established connections, which are closed when their peer is no longer trusted.
     connections: Mutex<Vec<(Arc<PeerIdentity>, Weak<ConnectionCutoff>)>>,
 }
@@ -139,7 +137,7 @@ impl Credentials {
             shared: Arc::new(SharedCredentials {
                 path,
                 current: RwLock::new(Arc::new(verified)),
-                clock_offset_ns: AtomicI64::new(0),
+                clock_offset_ns: RwLock::default(),
                 connections: Mutex::default(),
             }),
         }
@@ -199,11 +197,25 @@ impl Credentials {
         self.current().capability_keys.clone()
     }
 
-    /// Estimates the leader's clock, in nanoseconds since the Unix epoch. Certificates and
-    /// capabilities expire in this time, so the skew of the local clock does not matter.
+    /// Estimates the median clock of the nodes, in nanoseconds since the Unix epoch. Certificates and
+    /// capabilities expire in this time. It is the local wall clock until the first refresh.
     #[must_use]
     pub fn cluster_time_ns(&self) -> i64 {
-        wall_clock_ns().saturating_add(self.shared.clock_offset_ns.load(Ordering::Relaxed))
+        self.synchronized_time_ns().unwrap_or_else(wall_clock_ns)
+    }
+
+    /// Like [`Credentials::cluster_time_ns`], but `None` until the time has been synchronized.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn synchronized_time_ns(&self) -> Option<i64> {
+        let offset_ns = *self.shared.clock_offset_ns.read();
+        Some(offset_ns?.saturating_add_unsigned(boot_now_ns()))
+    }
+
+    /// Records that the median clock reads `now_ns`, in nanoseconds since the Unix epoch.
+    #[doc(hidden)]
+    pub fn synchronize_time(&self, now_ns: i64) {
+        *self.shared.clock_offset_ns.write() = Some(now_ns.saturating_sub_unsigned(boot_now_ns()));
     }
 
     fn current(&self) -> Arc<VerifiedCredentials> {
@@ -265,15 +277,13 @@ impl Credentials {
             bundle_version: current.file.bundle.version,
             expires_ns: current.identity.expires_ns,
             signed_by: signed_by.map(|id| Bytes::copy_from_slice(id)).collect(),
+            clock_ns: wall_clock_ns(),
         }
     }
 
     /// Applies the leader's response, and returns whether the file must be rewritten.
     pub(crate) fn apply(&self, response: v1::RefreshResponse) -> Result<bool, CredentialsError> {
-        let offset_ns = response.now_ns.saturating_sub(wall_clock_ns());
-        self.shared
-            .clock_offset_ns
-            .store(offset_ns, Ordering::Relaxed);
+        self.synchronize_time(response.now_ns);
         let current = self.current();
         let mut file = current.file.clone();
         if !response.certificates.is_empty() {
@@ -289,29 +299,6 @@ impl Credentials {
             return Ok(false);
         }
         self.install(VerifiedCredentials::new(file).map_err(CredentialsError::Inconsistent)?);
-        Ok(true)
-    }
-
-    /// Renews a metadata node's certificates with its own copy of the authority if the leader has
-    /// not done so in time. Otherwise a cluster that was off for too long could never elect a leader.
-    /// Returns whether the file must be rewritten.
-    pub(crate) fn renew_locally(&self) -> Result<bool, AuthorityError> {
-        let current = self.current();
-        let identity = &current.identity;
-        let now_ns = self.cluster_time_ns();
-        let remaining_s = identity.expires_ns.saturating_sub(now_ns) / 1_000_000_000;
-        let is_due =
-            remaining_s.max(0).unsigned_abs() <= current.file.bundle.certificate_lifetime_s / 3;
-        if identity.credential.role != Role::Meta || !is_due {
-            return Ok(false);
-        }
-        let issuer = CertificateIssuer::from_bundle(current.file.bundle.clone())?;
-        let file = CredentialsFile {
-            certificates: issuer.sign(&identity.credential, &identity.public_key, now_ns)?,
-            ..current.file.clone()
-        };
-        let verified = VerifiedCredentials::new(file).map_err(CredentialsError::Inconsistent);
-        self.install(verified.map_err(Box::new)?);
         Ok(true)
     }
 
@@ -379,6 +366,7 @@ mod tests {
     use dfs_common::credential::AccessScope;
 
     use super::*;
+    use crate::security::CertificateIssuer;
 
     fn issue(issuer: &CertificateIssuer, role: Role) -> Credentials {
         let addresses = vec!["a:1".to_owned(), "b:2".to_owned()];
@@ -424,19 +412,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_metadata_node_renews_by_itself() {
+    fn certificates_expire_in_synchronized_time_except_those_of_metadata_nodes() {
         let issuer = issuer(60);
-        for (role, renews) in [(Role::Meta, true), (Role::Storage, false)] {
-            let credentials = issue(&issuer, role);
-            assert!(!credentials.renew_locally().expect("not due"));
-            let much_later = v1::RefreshResponse {
-                now_ns: wall_clock_ns() + 3_600_000_000_000,
-                ..v1::RefreshResponse::default()
-            };
-            credentials.apply(much_later).expect("applied");
-            assert_eq!(credentials.renew_locally().expect("signed"), renews);
-            let is_valid = credentials.expires_ns() > credentials.cluster_time_ns();
-            assert_eq!(is_valid, renews);
+        let verifier = issue(&issuer, Role::Storage);
+        for &role in Role::ALL {
+            let presented = issue(&issuer, role).current().file.certificate_chain();
+            verifier.synchronize_time(wall_clock_ns());
+            assert!(verifier.authenticate(&presented).is_ok());
+            verifier.synchronize_time(wall_clock_ns() + 3_600_000_000_000);
+            let is_accepted = verifier.authenticate(&presented).is_ok();
+            assert_eq!(is_accepted, role == Role::Meta, "{role}");
         }
     }
 

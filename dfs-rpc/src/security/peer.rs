@@ -14,7 +14,7 @@ use dfs_common::{ErrorCode, credential::Credential};
 use dfs_proto::status::RpcError;
 use futures::task::AtomicWaker;
 
-use super::Fingerprint;
+use super::{AuthenticationError, Fingerprint};
 
 /// The verified content of a peer's certificates.
 #[derive(Debug)]
@@ -57,11 +57,39 @@ impl ConnectionCutoff {
 pub struct Caller {
     identity: Arc<PeerIdentity>,
     address: Option<SocketAddr>,
+    /// Whether the certificate had expired at the handshake. Later expiry does not matter.
+    was_expired: bool,
 }
 
 impl Caller {
     pub(crate) fn new(identity: Arc<PeerIdentity>, address: Option<SocketAddr>) -> Self {
-        Self { identity, address }
+        Self {
+            identity,
+            address,
+            was_expired: false,
+        }
+    }
+
+    /// Creates a caller whose certificate has expired, and which may only call `Refresh`.
+    pub(crate) fn expired(identity: Arc<PeerIdentity>, address: Option<SocketAddr>) -> Self {
+        Self {
+            identity,
+            address,
+            was_expired: true,
+        }
+    }
+
+    /// Checks the expiry of a caller of `Refresh`, the only RPC for which the transport does not.
+    ///
+    /// # Errors
+    /// `Unauthenticated` if the certificate had expired at the handshake, and did so before
+    /// `cutoff_ns`, in nanoseconds since the Unix epoch.
+    pub fn check_expiry(&self, cutoff_ns: i64) -> Result<(), RpcError> {
+        if self.was_expired && self.identity.expires_ns < cutoff_ns {
+            let peer = self.identity.clone();
+            return Err(AuthenticationError::Expired { peer }.into());
+        }
+        Ok(())
     }
 
     /// Returns the caller of the request that has these extensions.

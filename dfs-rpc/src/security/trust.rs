@@ -1,6 +1,6 @@
 //! Verification of a peer's certificates against the trusted authorities and the revocation list.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use dfs_common::{
@@ -24,6 +24,8 @@ use super::{
 
 /// Maximum number of certificates that a peer may present, which bounds the cost of a handshake.
 const PRESENTED_MAX: usize = 8;
+/// Part of the message of [`AuthenticationError::Expired`]. No credential name contains a space.
+const EXPIRED: &str = " expired at ";
 
 /// Why a peer is not authenticated.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -40,19 +42,24 @@ pub(crate) enum AuthenticationError {
     )]
     UnknownAuthority,
     #[error(
-        "the certificate of {credential} expired at {} UTC; {}",
-        format_utc(*expires_ns),
-        recovery(credential.role)
+        "the certificate of {}{EXPIRED}{} UTC; {}",
+        peer.credential,
+        format_utc(peer.expires_ns),
+        recovery(peer.credential.role)
     )]
-    Expired {
-        credential: Box<Credential>,
-        expires_ns: i64,
-    },
+    Expired { peer: Arc<PeerIdentity> },
     #[error(
         "the credential of {credential} has been revoked; {}",
         recovery(credential.role)
     )]
     Revoked { credential: Box<Credential> },
+}
+
+/// Returns whether a server has rejected a request only because the caller's certificate has
+/// expired. Unlike other authentication failures, this can end without a change on the caller.
+#[must_use]
+pub fn is_expiry(error: &RpcError) -> bool {
+    error.code == ErrorCode::Unauthenticated && error.message.contains(EXPIRED)
 }
 
 /// Returns the next step for a machine whose credential is no longer accepted.
@@ -140,6 +147,10 @@ impl TrustStore {
     }
 
     /// Like [`TrustStore::identify`], but rejects revoked credentials and expired certificates.
+    ///
+    /// The expiry of a metadata node's certificate is ignored. Its holder has the key of the
+    /// authority and could renew it, and a process whose clock is wrong must reach a metadata node
+    /// to learn the time.
     pub(super) fn authenticate(
         &self,
         presented: &[CertificateDer<'_>],
@@ -151,11 +162,8 @@ impl TrustStore {
                 credential: peer.credential.into(),
             });
         }
-        if now_ns > peer.expires_ns {
-            return Err(AuthenticationError::Expired {
-                credential: peer.credential.into(),
-                expires_ns: peer.expires_ns,
-            });
+        if now_ns > peer.expires_ns && peer.credential.role != Role::Meta {
+            return Err(AuthenticationError::Expired { peer: peer.into() });
         }
         Ok(peer)
     }

@@ -25,7 +25,7 @@ use tower::{Layer, Service};
 
 use crate::{
     security::{
-        Caller, ConnectionCutoff, audit,
+        AuthenticationError, Caller, ConnectionCutoff, audit,
         policy::{self, Access},
     },
     stall_timeout::TrafficCounter,
@@ -40,6 +40,7 @@ const REQUEST_OVERHEAD_BYTES: usize = 16 << 10;
 /// Requests after which a connection without a valid certificate is closed.
 const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
 const PUT_CHUNK: &str = "/dfs.v1.StorageService/PutChunk";
+const REFRESH: &str = "/dfs.v1.CredentialService/Refresh";
 /// Longer method names are truncated in the audit log.
 const METHOD_CHARS_MAX: usize = 80;
 
@@ -61,6 +62,8 @@ pub(super) enum ConnectionPeer {
     Unauthenticated {
         address: Option<SocketAddr>,
         reason: RpcError,
+        /// Present if the only fault of the certificate is that it has expired.
+        expired: Option<Caller>,
         /// Number of requests so far.
         requests: AtomicUsize,
     },
@@ -71,6 +74,21 @@ impl ConnectionPeer {
         Self::Unauthenticated {
             address,
             reason,
+            expired: None,
+            requests: AtomicUsize::new(0),
+        }
+    }
+
+    /// Returns the peer whose certificate the handshake has rejected.
+    pub(super) fn rejected(address: Option<SocketAddr>, error: AuthenticationError) -> Self {
+        let expired = match &error {
+            AuthenticationError::Expired { peer } => Some(Caller::expired(peer.clone(), address)),
+            _ => None,
+        };
+        Self::Unauthenticated {
+            address,
+            reason: error.into(),
+            expired,
             requests: AtomicUsize::new(0),
         }
     }
@@ -140,6 +158,7 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
         ConnectionPeer::Unauthenticated {
             address,
             reason,
+            expired,
             requests,
         } => {
             if requests.fetch_add(1, Ordering::Relaxed) >= UNAUTHENTICATED_REQUESTS_MAX {
@@ -148,6 +167,13 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
             }
             if access == Some(Access::Anonymous) {
                 request.extensions_mut().insert(SourceAddress(*address));
+                return Ok(request);
+            }
+            // The leader decides, because this server's clock may be the one that is wrong.
+            if let Some(caller) = expired
+                && path == REFRESH
+            {
+                request.extensions_mut().insert(caller.clone());
                 return Ok(request);
             }
             let address = address.map(|address| address.ip());

@@ -35,6 +35,7 @@ impl CredentialService for EchoService {
         request: Request<v1::RefreshRequest>,
     ) -> Result<Response<v1::RefreshResponse>, Status> {
         let caller = Caller::of(request.extensions())?;
+        caller.check_expiry(wall_clock_ns())?;
         Ok(Response::new(v1::RefreshResponse {
             meta_addresses: vec![caller.credential().name.clone()],
             certificates: vec![caller.public_key().to_vec().into()],
@@ -161,6 +162,12 @@ async fn expired_certificate_is_named_in_the_error() {
     let message = rejection(&mut dial(&address, &Dialer::to_meta(&client))).await;
     assert!(message.contains("expired at"), "{message}");
     assert!(message.contains("dfsctl join"), "{message}");
+
+    // No handler of another RPC sees the request.
+    let channel = connect(&address, &Dialer::to_meta(&client), TIMEOUT).expect("a valid address");
+    let mut meta = crate::leader::metadata_service(channel);
+    let error = with_timeout(TIMEOUT, meta.stat_fs(v1::StatFsRequest::default())).await;
+    assert!(crate::security::is_expiry(&error.expect_err("rejected")));
 }
 
 #[tokio::test]

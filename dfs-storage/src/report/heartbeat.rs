@@ -30,6 +30,7 @@ use dfs_proto::{
 use dfs_rpc::{
     backoff::{Backoff, BackoffPolicy},
     leader::LeaderClient,
+    security::is_expiry,
 };
 use dfs_sys::failpoint::{self, Failpoint};
 use tokio::{
@@ -83,7 +84,7 @@ pub enum FatalError {
          the node"
     )]
     Renumbered(dfs_common::NodeId),
-    /// The node's credentials are expired, revoked or from another cluster when it starts.
+    /// The node's credentials are revoked or from another cluster when it starts.
     #[error("cannot register with the metadata leader: {}", .0.message)]
     Unauthenticated(RpcError),
     /// The leader rejected the registration permanently.
@@ -229,7 +230,12 @@ impl HeartbeatTask {
                 },
                 Err(error) if is_permanent(error.code) => return Err(FatalError::Rejected(error)),
                 // Later, the node keeps running until `dfsctl join` has replaced its credentials.
-                Err(error) if error.code == ErrorCode::Unauthenticated && !self.has_registered => {
+                // An expired certificate may be renewed, or the leader's clock may be wrong.
+                Err(error)
+                    if error.code == ErrorCode::Unauthenticated
+                        && !self.has_registered
+                        && !is_expiry(&error) =>
+                {
                     return Err(FatalError::Unauthenticated(error));
                 }
                 Err(error) => {

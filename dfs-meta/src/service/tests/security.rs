@@ -448,3 +448,54 @@ async fn restore_issues_credentials_that_the_cluster_trusts() {
     assert_eq!(kept.credential(), restored.credential());
     cluster.stop().await;
 }
+
+/// Refreshes with a clock that reads `clock_ns`, and returns the response after the next vote.
+async fn report_clock(
+    cluster: &TestCluster,
+    credentials: &Credentials,
+    clock_ns: i64,
+) -> v1::RefreshResponse {
+    let mut client = CredentialServiceClient::new(cluster.channel_as(credentials));
+    let request = v1::RefreshRequest {
+        clock_ns,
+        ..Default::default()
+    };
+    client.refresh(request.clone()).await.expect("responds");
+    let leader = cluster.controller().try_leader().expect("leads");
+    leader.clocks().tick();
+    let response = client.refresh(request).await;
+    response.expect("responds").into_inner()
+}
+
+#[tokio::test]
+async fn time_and_certificates_follow_the_majority_of_the_members() {
+    let day_ns = 24 * 3600 * 1_000_000_000;
+    for days in [-20, 20] {
+        let cluster = start().await;
+        cluster.add_storage(2).await;
+        let start_ns = wall_clock_ns();
+        let clock_ns = start_ns + days * day_ns;
+        let days_from_start = |time_ns: i64| (time_ns - start_ns + day_ns / 2).div_euclid(day_ns);
+        // Neither a client nor a node that is not registered has a vote.
+        let minority = [
+            cluster.storage_credentials(1),
+            cluster.storage_credentials(9),
+            cluster.client_credentials(AccessScope::default()),
+        ];
+        for credentials in &minority {
+            let response = report_clock(&cluster, credentials, clock_ns).await;
+            assert_eq!(days_from_start(response.now_ns), 0);
+        }
+
+        let second = cluster.storage_credentials(2);
+        let response = report_clock(&cluster, &second, clock_ns).await;
+        assert_eq!(days_from_start(response.now_ns), days);
+        assert_eq!(days_from_start(cluster.raft().now_ns()), days.max(0));
+        let expires_ns = cluster.raft().read_local(|state| {
+            let record = state.security().credential(second.credential().id);
+            record.expect("recorded").expires_ns
+        });
+        assert_eq!(days_from_start(expires_ns), days + 30);
+        cluster.stop().await;
+    }
+}

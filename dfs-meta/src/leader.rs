@@ -31,7 +31,8 @@
 //!
 //! `heartbeat`, `registration`, `node_admin`, `replication` and `stats` have no state; they
 //! coordinate several components for one kind of request. One `housekeeping` task does the periodic
-//! work that needs neither the disk nor a proposal, such as dropping expired entries.
+//! work that needs neither the disk nor a proposal, such as dropping expired entries. The `handover`
+//! task gives up the leadership if most storage nodes cannot reach this node.
 //!
 //! # Concurrency
 //!
@@ -59,6 +60,7 @@ mod controller;
 mod error;
 mod events;
 mod gc;
+mod handover;
 pub(crate) mod heartbeat;
 pub(crate) mod jobs;
 pub(crate) mod liveness;

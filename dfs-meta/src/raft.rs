@@ -50,6 +50,7 @@ mod refill;
 mod service;
 mod settings;
 mod snapshot_transfer;
+mod storage_contacts;
 mod tasks;
 #[cfg(test)]
 mod tests;

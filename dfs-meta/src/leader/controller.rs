@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Leader, LeaderSettings, node_admin,
+    Leader, LeaderSettings, handover, node_admin,
     tasks::{TaskSet, infallible},
     term::{self, LeaderTerm},
 };
@@ -176,6 +176,7 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     tasks.continuous("redundancy", |leader| {
         Box::pin(leader.redundancy.refresh_redundancy())
     });
+    tasks.continuous("handover", |leader| Box::pin(handover::run(&leader.term)));
     tasks.continuous("risks", |leader| {
         Box::pin(leader.redundancy.refresh_risks())
     });

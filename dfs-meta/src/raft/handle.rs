@@ -20,6 +20,7 @@ use super::{
     proposer::Proposer,
     reader::{StateReader, catch_store_fault},
     settings::Member,
+    storage_contacts::StorageContacts,
 };
 use crate::{
     change_feed::ChangeFeed,
@@ -303,6 +304,11 @@ impl RaftHandle {
     /// Membership changes and leader transfers.
     pub(crate) fn member_admin(&self) -> &MemberAdmin {
         &self.members
+    }
+
+    /// The storage nodes that have reached this node.
+    pub(crate) fn storage_contacts(&self) -> &StorageContacts {
+        self.local.storage_contacts()
     }
 
     /// Returns the credentials of this node.

@@ -15,6 +15,7 @@ use super::{
     data_dir::{DataDir, DataDirError},
     error::RaftNodeError,
     settings::{Member, RaftSettings},
+    storage_contacts::StorageContacts,
 };
 use crate::raft_types::RaftId;
 
@@ -46,6 +47,7 @@ impl ClusterIdentity {
 pub(super) struct LocalNode {
     settings: RaftSettings,
     credentials: Credentials,
+    storage_contacts: StorageContacts,
     incarnation: u64,
     dir: Arc<DataDir>,
     cluster: Arc<ClusterIdentity>,
@@ -67,6 +69,7 @@ impl LocalNode {
         Self {
             settings,
             credentials,
+            storage_contacts: StorageContacts::default(),
             incarnation: rand::random(),
             dir: Arc::new(dir),
             cluster: Arc::new(cluster),
@@ -89,6 +92,10 @@ impl LocalNode {
 
     pub(super) fn credentials(&self) -> &Credentials {
         &self.credentials
+    }
+
+    pub(super) fn storage_contacts(&self) -> &StorageContacts {
+        &self.storage_contacts
     }
 
     /// Random id that distinguishes this process from others that claim to be the same node.

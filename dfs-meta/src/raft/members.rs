@@ -24,7 +24,7 @@ use dfs_common::{CredentialId, ErrorCode};
 use dfs_fsm::{Command, MetaState};
 use dfs_proto::{
     status::RpcError,
-    v1::{HandshakeResponse, MembershipProgress},
+    v1::{HandshakeResponse, MembershipProgress, StorageContact},
 };
 use dfs_sys::failpoint::{self, Failpoint};
 use futures::future::join_all;
@@ -186,6 +186,20 @@ impl MemberAdmin {
             (node.name.clone(), credential)
         });
         join_all(probes).await
+    }
+
+    /// Asks the other voters which storage nodes have reached them. Returns the name and the response
+    /// of each one that responds within a second.
+    pub(crate) async fn storage_contacts(&self) -> Vec<(String, Vec<StorageContact>)> {
+        let membership = &self.consensus.membership();
+        let others = membership.voter_ids().filter(|id| *id != self.local.id());
+        let probes = others.map(|id| async move {
+            let node = membership.get_node(&id)?;
+            let response = self.peers.probe(id, node).await?;
+            Some((node.name.clone(), response.storage_contacts))
+        });
+        let probes: Vec<_> = probes.collect();
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     // Changes

@@ -284,6 +284,7 @@ impl RaftRpcService {
             feature_version_max: local.settings().feature_version_max,
             credential_id: id_bytes(local.credentials().credential().id.as_bytes()),
             timeline: encode_timeline(self.state_machine.published().timeline()),
+            storage_contacts: local.storage_contacts().list(),
             ..HandshakeResponse::default()
         };
         let Ok(raft) = self.consensus.raft() else {

@@ -1,6 +1,6 @@
 //! Authenticates each request and passes it to its handler.
 
-use dfs_common::ErrorCode;
+use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::{
     status::RpcError,
     v1::{
@@ -247,6 +247,10 @@ fn authenticate<T>(
         .raft
         .read_local(|state| credentials::check_not_revoked(state.security(), caller.credential()))
         .inspect_err(|error| audit::denial(&caller, method, error))?;
+    let credential = caller.credential();
+    if credential.role == Role::Storage {
+        service.raft.storage_contacts().record(&credential.name);
+    }
     Ok(caller)
 }
 

@@ -149,6 +149,26 @@ fn start_two_sided_cluster() -> Result<PartitionedCluster> {
     })
 }
 
+#[test]
+fn leader_that_the_storage_nodes_cannot_reach_hands_over() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .network_namespaces_for_mounts(1)
+        .faults()
+        .start()?;
+    let mount = cluster.mount()?;
+    let leader = cluster.leader()?;
+    let storages = ["storage-1", "storage-2", "storage-3"];
+    let links = network::cut_links(&leader, &storages, Direction::Both);
+    cluster.network()?.cut(&links)?;
+    wait::until("another node leads", || {
+        cluster.leader().is_ok_and(|name| name != leader)
+    })?;
+    files::write(&mount.join("f"), b"data")?;
+    cluster.network()?.heal()?;
+    cluster.finish([mount])
+}
+
 /// Reads `f` repeatedly until stopped. Sends the start times of the reads that returned the old
 /// content.
 fn record_stale_reads(path: &Path, stop: &AtomicBool, stale: &Sender<Instant>) {

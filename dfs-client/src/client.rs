@@ -107,12 +107,8 @@ impl Client {
     ///
     /// # Errors
     /// The options are invalid.
-    #[expect(
-        clippy::unused_async,
-        reason = "symmetric with connect; it spawns, so it must run on a runtime"
-    )]
     pub async fn connect_lazy(options: Options) -> Result<Self, Error> {
-        Self::new(options, None)
+        Self::start(options, None).await
     }
 
     /// Creates a client that resumes the previous process's session and checkpoints its own state
@@ -120,12 +116,22 @@ impl Client {
     ///
     /// # Errors
     /// The options are invalid.
-    #[expect(
-        clippy::unused_async,
-        reason = "it spawns, so it must run on a runtime"
-    )]
     pub async fn resume(options: Options, saved: SavedSession) -> Result<Self, Error> {
-        Self::new(options, Some(saved))
+        Self::start(options, Some(saved)).await
+    }
+
+    /// Contacts the cluster only if the certificate has expired. An administrator may have allowed
+    /// its renewal, which must then precede the first request.
+    async fn start(options: Options, saved: Option<SavedSession>) -> Result<Self, Error> {
+        let credentials = &options.credentials;
+        let is_expired = credentials.expires_ns() < credentials.cluster_time_ns();
+        let client = Self::new(options, saved)?;
+        if is_expired {
+            // The first request fails with the same error.
+            let renewal = client.refresh_credentials(client.options().rpc_timeout);
+            drop(Box::pin(renewal).await);
+        }
+        Ok(client)
     }
 
     fn new(options: Options, saved: Option<SavedSession>) -> Result<Self, Error> {

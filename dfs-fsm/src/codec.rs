@@ -368,6 +368,9 @@ impl TryFrom<v1::LogCommand> for Command {
             Kind::SetCertificateLifetimeS(seconds) => {
                 Self::Security(SecurityChange::SetCertificateLifetime(seconds))
             }
+            Kind::OpenRenewalWindow(window) => {
+                Self::Security(SecurityChange::OpenRenewalWindow(window))
+            }
             Kind::PruneExpiredBeforeNs(before_ns) => {
                 Self::Security(SecurityChange::PruneExpired { before_ns })
             }
@@ -607,6 +610,7 @@ impl From<&SecurityChange> for Kind {
             SecurityChange::SetCertificateLifetime(seconds) => {
                 Self::SetCertificateLifetimeS(*seconds)
             }
+            SecurityChange::OpenRenewalWindow(window) => Self::OpenRenewalWindow(*window),
             SecurityChange::PruneExpired { before_ns } => Self::PruneExpiredBeforeNs(*before_ns),
         }
     }

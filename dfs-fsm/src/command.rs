@@ -653,6 +653,8 @@ pub enum SecurityChange {
     AddCapabilityKey(CapabilityKey),
     /// Sets the lifetime of new certificates, in seconds.
     SetCertificateLifetime(u64),
+    /// Replaces the period in which expired certificates are renewed.
+    OpenRenewalWindow(dfs_proto::v1::RenewalWindow),
     /// Drops the tokens and the records of unrevoked credentials that expired before this time.
     PruneExpired {
         /// Nanoseconds since the Unix epoch.

@@ -103,6 +103,16 @@ impl SecurityState {
         self.revoked.contains_key(&id)
     }
 
+    /// Returns the earliest expiry of a certificate that may be renewed at `now_ns`. Both are
+    /// nanoseconds since the Unix epoch.
+    #[must_use]
+    pub fn renewal_cutoff_ns(&self, now_ns: i64) -> i64 {
+        match self.keys.renewal_window {
+            Some(window) if now_ns < window.closes_ns => window.expired_since_ns.min(now_ns),
+            Some(_) | None => now_ns,
+        }
+    }
+
     /// Returns whether the newest capability key is a day old at the cluster time `now_ns`.
     #[must_use]
     pub fn is_capability_key_due(&self, now_ns: i64) -> bool {
@@ -177,6 +187,9 @@ impl SecurityState {
             SecurityChange::AddCapabilityKey(key) => self.add_capability_key(now_ns, key),
             SecurityChange::SetCertificateLifetime(seconds) => {
                 self.change_keys(|keys| keys.certificate_lifetime_s = *seconds);
+            }
+            SecurityChange::OpenRenewalWindow(window) => {
+                self.change_keys(|keys| keys.renewal_window = Some(*window));
             }
             SecurityChange::PruneExpired { before_ns } => {
                 let before = self.clone();

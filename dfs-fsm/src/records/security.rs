@@ -37,6 +37,8 @@ pub struct ClusterKeys {
     pub capability_keys: Vec<CapabilityKey>,
     /// In seconds.
     pub certificate_lifetime_s: u64,
+    /// The latest period in which expired certificates are renewed.
+    pub renewal_window: Option<v1::RenewalWindow>,
 }
 
 impl ClusterKeys {
@@ -82,6 +84,7 @@ impl From<v1::TrustBundle> for ClusterKeys {
             authorities: bundle.authorities,
             capability_keys: bundle.capability_keys,
             certificate_lifetime_s: bundle.certificate_lifetime_s,
+            renewal_window: bundle.renewal_window,
         }
     }
 }
@@ -92,6 +95,7 @@ impl From<&ClusterKeys> for v1::TrustBundle {
             authorities: keys.authorities.clone(),
             capability_keys: keys.capability_keys.clone(),
             certificate_lifetime_s: keys.certificate_lifetime_s,
+            renewal_window: keys.renewal_window,
             ..Self::default()
         }
     }

@@ -70,10 +70,18 @@ fn seed(n: u8) -> SecurityChange {
             authorities: vec![authority(n)],
             capability_keys: vec![capability_key(1)],
             certificate_lifetime_s: 60,
+            renewal_window: None,
         },
         tokens: vec![token(1, 100)],
         revoked: vec![CredentialId([200; 16])],
     }
+}
+
+fn renewal_window() -> SecurityChange {
+    SecurityChange::OpenRenewalWindow(dfs_proto::v1::RenewalWindow {
+        expired_since_ns: 100,
+        closes_ns: 500,
+    })
 }
 
 /// Returns one change of each kind, in an order in which all succeed.
@@ -88,6 +96,7 @@ pub(crate) fn every_change() -> Vec<SecurityChange> {
         SecurityChange::RetireAuthorities(authority(2).fingerprint()),
         SecurityChange::AddCapabilityKey(capability_key(2)),
         SecurityChange::SetCertificateLifetime(90),
+        renewal_window(),
         SecurityChange::PruneExpired { before_ns: 200 },
     ]
 }
@@ -107,6 +116,15 @@ fn rejection(fixture: &mut Fixture, change: SecurityChange) -> ErrorCode {
     let error = fixture.apply(Command::Security(change));
     assert_eq!(fixture.state, before);
     error.expect_err("rejected").code()
+}
+
+#[test]
+fn expired_certificates_are_renewable_only_while_the_window_is_open() {
+    let mut fixture = seeded();
+    assert_eq!(fixture.state.security().renewal_cutoff_ns(400), 400);
+    must(&mut fixture, renewal_window());
+    assert_eq!(fixture.state.security().renewal_cutoff_ns(400), 100);
+    assert_eq!(fixture.state.security().renewal_cutoff_ns(500), 500);
 }
 
 #[test]

@@ -124,7 +124,7 @@ pub(super) async fn handle_refresh(
     leader.clocks().record(credential, request.clock_ns);
     let now_ns = service.raft.median_clock_ns()?;
     caller
-        .check_expiry(now_ns)
+        .check_expiry(security.renewal_cutoff_ns(now_ns))
         .inspect_err(|error| audit::denial(caller, "Refresh", error))?;
     let issuer = leader.security().issuer(&security)?;
     leader.security().record_refresh(caller, now_ns);
@@ -166,6 +166,34 @@ pub(super) async fn handle_refresh(
         bundle: is_bundle_stale.then(|| bundle_for(credential.role, issuer.bundle())),
         meta_addresses: leader.admission().meta_addresses(),
         now_ns: service.raft.median_clock_ns()?,
+    })
+}
+
+pub(super) async fn handle_open_renewal_window(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::OpenRenewalWindowRequest,
+) -> Result<v1::OpenRenewalWindowResponse, RpcError> {
+    // A follower must redirect the caller, whatever its clock reads.
+    service.controller.leader().await?;
+    let now_ns = service.raft.median_clock_ns()?;
+    let nanos = |seconds: u64| seconds.saturating_mul(SECOND_NS.unsigned_abs());
+    let window = v1::RenewalWindow {
+        expired_since_ns: now_ns
+            .saturating_sub_unsigned(nanos(request.expired_within_s))
+            .max(0),
+        closes_ns: now_ns.saturating_add_unsigned(nanos(request.ttl_s)),
+    };
+    let command = Command::Security(SecurityChange::OpenRenewalWindow(window));
+    service.controller.apply(command).await?;
+    let action = format!(
+        "allowed the renewal of certificates that have expired since {} UTC, until {} UTC",
+        format_utc(window.expired_since_ns),
+        format_utc(window.closes_ns)
+    );
+    audit_trail::record(service, caller, action).await;
+    Ok(v1::OpenRenewalWindowResponse {
+        window: Some(window),
     })
 }
 

@@ -180,6 +180,7 @@ impl AdminService for MetaService {
 impl CredentialService for MetaService {
     dispatch! {
         refresh(RefreshRequest) -> RefreshResponse => credentials::handle_refresh;
+        open_renewal_window(OpenRenewalWindowRequest) -> OpenRenewalWindowResponse => credentials::handle_open_renewal_window;
     }
 
     async fn join(

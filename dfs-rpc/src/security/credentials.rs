@@ -298,7 +298,14 @@ impl Credentials {
         if file == current.file {
             return Ok(false);
         }
+        let identity = &current.identity;
+        let was_rejected =
+            identity.expires_ns < response.now_ns && identity.credential.role != Role::Meta;
         self.install(VerifiedCredentials::new(file).map_err(CredentialsError::Inconsistent)?);
+        if was_rejected {
+            // Their peers have seen the expired certificate.
+            self.close_connections();
+        }
         Ok(true)
     }
 
@@ -340,13 +347,17 @@ impl Credentials {
         self.install(stored);
         if is_other_credential {
             // Their peers would keep attributing requests to the former credential.
-            let connections = self.shared.connections.lock();
-            let open = connections
-                .iter()
-                .filter_map(|(_, cutoff)| cutoff.upgrade());
-            open.for_each(|cutoff| cutoff.cut());
+            self.close_connections();
         }
         Ok(true)
+    }
+
+    fn close_connections(&self) {
+        let connections = self.shared.connections.lock();
+        let open = connections
+            .iter()
+            .filter_map(|(_, cutoff)| cutoff.upgrade());
+        open.for_each(|cutoff| cutoff.cut());
     }
 }
 

@@ -26,6 +26,7 @@ pub fn access(path: &str) -> Option<Access> {
     Some(match (service, method) {
         ("CredentialService", "Join") => Access::Anonymous,
         ("CredentialService", "Refresh") => Access::Roles(Role::ALL),
+        ("CredentialService", "OpenRenewalWindow") => META_NODES,
 
         (
             "MetadataService",

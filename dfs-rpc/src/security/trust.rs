@@ -42,7 +42,8 @@ pub(crate) enum AuthenticationError {
     )]
     UnknownAuthority,
     #[error(
-        "the certificate of {}{EXPIRED}{} UTC; {}",
+        "the certificate of {}{EXPIRED}{} UTC; {}; if the whole cluster was off, `dfsctl \
+         credential renew` on a metadata node recovers all machines",
         peer.credential,
         format_utc(peer.expires_ns),
         recovery(peer.credential.role)

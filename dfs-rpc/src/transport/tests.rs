@@ -30,6 +30,13 @@ impl CredentialService for EchoService {
         Ok(Response::new(v1::JoinResponse::default()))
     }
 
+    async fn open_renewal_window(
+        &self,
+        _: Request<v1::OpenRenewalWindowRequest>,
+    ) -> Result<Response<v1::OpenRenewalWindowResponse>, Status> {
+        Err(Status::unimplemented("only `Refresh` is echoed"))
+    }
+
     async fn refresh(
         &self,
         request: Request<v1::RefreshRequest>,

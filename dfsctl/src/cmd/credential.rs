@@ -1,13 +1,13 @@
-//! Credentials: `credential list`, `credential revoke` and `credential issue`.
+//! Credentials: `credential list`, `credential revoke`, `credential issue` and `credential renew`.
 //!
 //! JSON: a credential is `{id, name, role, scope: {path, read_only, root_squash, uid, gid}}`, where
 //! `uid` and `gid` are `null` unless they are fixed. `list` prints an array of credentials with the
 //! additional fields `{state, created_ns, expires_ns, has_newest_authority, last_seen_ns,
 //! last_address}`, where `state` is `valid`, `expired` or `revoked`, and the last two are `null` if
-//! the current leader has not seen the credential. `issue` prints one credential, and `revoke`
-//! prints `{revoked: ID}`.
+//! the current leader has not seen the credential. `issue` prints one credential, `revoke` prints
+//! `{revoked: ID}`, and `renew` prints `{expired_since_ns, closes_ns}`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use dfs_admin::{
@@ -16,9 +16,16 @@ use dfs_admin::{
     error::CliError,
     format::{escape, format_age, format_utc},
 };
-use dfs_common::credential::{AccessScope, Credential, IdentityMapping, Role, SubtreePath};
+use dfs_common::{
+    credential::{AccessScope, Credential, IdentityMapping, Role, SubtreePath},
+    units::HumanDuration,
+};
 use dfs_proto::v1;
-use dfs_rpc::security::{CertificateIssuer, Credentials};
+use dfs_rpc::{
+    backoff::BackoffPolicy,
+    leader::{LeaderClient, LeaderOptions},
+    security::{CertificateIssuer, Credentials, Dialer},
+};
 use serde::Serialize;
 use serde_json::json;
 
@@ -63,6 +70,26 @@ pub enum CredentialCommand {
     /// another credential. Use it when the last admin credential has expired or is lost.
     #[command(after_help = examples!["dfsctl credential issue --role admin --out /etc/dfs/admin.pem"])]
     Issue(IssueArgs),
+    /// Let all machines renew their expired certificates, after the cluster was off
+    ///
+    /// Run it on one metadata node, while the metadata nodes are running. Storage nodes and mounts
+    /// then renew by themselves, and dfsctl when it is next used. Revoked credentials stay revoked.
+    #[command(after_help = examples!["dfsctl credential renew --expired-within 90d"])]
+    Renew(RenewArgs),
+}
+
+/// `dfsctl credential renew`.
+#[derive(Args, Debug)]
+pub struct RenewArgs {
+    /// Renew certificates that expired at most this long ago, such as the length of the outage
+    #[arg(long, value_name = "TIME")]
+    pub expired_within: HumanDuration,
+    /// Time in which the machines must renew; 0s ends an earlier period
+    #[arg(long, value_name = "TIME", default_value = "24h")]
+    pub ttl: HumanDuration,
+    /// Credentials of a metadata node
+    #[arg(long, value_name = "FILE", default_value = "/var/lib/dfs/meta.pem")]
+    pub from: PathBuf,
 }
 
 /// The role and the restrictions of a new token or credential.
@@ -247,6 +274,7 @@ pub(super) fn run(context: &Context, args: &CredentialArgs) -> Result<(), CliErr
         CredentialCommand::List => list(context),
         CredentialCommand::Revoke { credential } => revoke(context, credential),
         CredentialCommand::Issue(args) => issue(context, args),
+        CredentialCommand::Renew(args) => renew(context, args),
     }
 }
 
@@ -318,17 +346,54 @@ fn select<'a>(all: &'a [CredentialInfo], selector: &str) -> Result<&'a Credentia
     }
 }
 
-fn issue(context: &Context, args: &IssueArgs) -> Result<(), CliError> {
-    let role = args.grant.role;
-    let scope = args.grant.scope()?;
-    let node = Credentials::load_for(Role::Meta, &args.from).map_err(|error| {
+fn load_node_credentials(path: &Path) -> Result<Credentials, CliError> {
+    Credentials::load_for(Role::Meta, path).map_err(|error| {
         // The general advice, which follows the semicolon, names an option that does not apply.
         let message = error.to_string();
         let cause = message
             .split_once("; ")
             .map_or(&*message, |(cause, _)| cause);
         CliError::usage(cause).hint("run this command as root on a metadata node, or use --from")
+    })
+}
+
+/// Uses no client, because that would refresh the node's credential and rewrite its file.
+fn renew(context: &Context, args: &RenewArgs) -> Result<(), CliError> {
+    let node = load_node_credentials(&args.from)?;
+    let client = &context.global.client;
+    let addresses = if client.meta.is_empty() {
+        node.meta_addresses()
+    } else {
+        client.meta.clone()
+    };
+    let request = v1::OpenRenewalWindowRequest {
+        expired_within_s: args.expired_within.0.as_secs(),
+        ttl_s: args.ttl.0.as_secs(),
+    };
+    let options = LeaderOptions::new(client.rpc_timeout.0, BackoffPolicy::default());
+    let leader =
+        LeaderClient::new(&addresses, Dialer::to_meta(&node), options).map_err(CliError::usage)?;
+    let response = context.block_on(leader.send_within(client.deadline.0, &request));
+    let response = response.map_err(|error| {
+        let message = format!("cannot allow the renewal: {}", error.message);
+        CliError::from_code(error.code, message)
     })?;
+    let missing = dfs_client::Error::MissingField { field: "window" };
+    let window = response.window.ok_or(missing)?;
+    let text = format!(
+        "certificates that have expired since {} UTC can be renewed until {} UTC",
+        format_utc(window.expired_since_ns),
+        format_utc(window.closes_ns)
+    );
+    let json =
+        json!({ "expired_since_ns": window.expired_since_ns, "closes_ns": window.closes_ns });
+    context.out.print(&json, &[text])
+}
+
+fn issue(context: &Context, args: &IssueArgs) -> Result<(), CliError> {
+    let role = args.grant.role;
+    let scope = args.grant.scope()?;
+    let node = load_node_credentials(&args.from)?;
     if !args.force {
         check_replaceable(&args.out, role)?;
     }

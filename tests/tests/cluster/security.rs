@@ -127,7 +127,7 @@ fn is_privileged(role: Role, path: &str) -> bool {
     let is_administrative = (path.contains("AdminService") && !path.ends_with("/ListTrash"))
         || path.contains("SecurityService")
         || path.ends_with("/DeleteChunk");
-    let is_raft = path.contains("RaftService");
+    let is_raft = path.contains("RaftService") || path.ends_with("/OpenRenewalWindow");
     let is_node_rpc = path.ends_with("/RegisterNode") || path.ends_with("/ReplicateChunk");
     match role {
         Role::Client => is_administrative || is_raft || is_node_rpc,
@@ -452,4 +452,54 @@ fn revocation_cuts_off_open_connections_within_ten_seconds() -> Result<()> {
     let events = cluster.dfsctl_ok(&["events", "--kind", "audit"])?;
     ensure!(events.contains(&id) && events.contains("admin"), "{events}");
     cluster.finish([])
+}
+
+#[test]
+fn one_command_recovers_a_cluster_whose_certificates_have_expired() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .faults()
+        .expect_log("expired at")
+        .start()?;
+    let mut bundle = cluster.issuer().bundle().clone();
+    bundle.certificate_lifetime_s = 0;
+    let expiring = CertificateIssuer::from_bundle(bundle)?;
+    let revoked = expiring.issue("lost", Role::Admin, AccessScope::default(), Vec::new())?;
+    revoked.save(&cluster.credentials_file("lost"))?;
+    cluster.dfsctl_ok(&["credential", "revoke", &revoked.credential().id.to_string()])?;
+    for node in cluster.nodes() {
+        node.kill()?;
+    }
+    for (name, role) in [
+        ("admin", Role::Admin),
+        ("meta-1", Role::Meta),
+        ("storage-1", Role::Storage),
+        ("storage-2", Role::Storage),
+        ("storage-3", Role::Storage),
+    ] {
+        let expired = expiring.issue(name, role, AccessScope::default(), Vec::new())?;
+        expired.save(&cluster.credentials_file(name))?;
+    }
+    for node in cluster.nodes() {
+        node.start()?;
+    }
+    let rejected = cluster.dfsctl(&["ls", "/"])?;
+    ensure!(rejected.stderr.contains("credential renew"), "{rejected:?}");
+
+    let node = cluster.credentials_file("meta-1");
+    let from = node.to_string_lossy();
+    cluster.dfsctl_ok(&[
+        "credential",
+        "renew",
+        "--expired-within",
+        "1h",
+        "--from",
+        &from,
+    ])?;
+    cluster.dfsctl_ok(&["ls", "/"])?;
+    let mount = cluster.mount()?;
+    files::write(&mount.join("f"), b"data")?;
+    let lost = cluster.credentials_file("lost");
+    let rejected = cluster.dfsctl(&["--credentials", &lost.to_string_lossy(), "ls", "/"])?;
+    ensure!(rejected.stderr.contains("revoked"), "{rejected:?}");
+    cluster.finish([mount])
 }

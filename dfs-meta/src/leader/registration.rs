@@ -32,9 +32,9 @@ pub(crate) struct NodeRegistration {
 
 /// Records that a node is starting. It indexes its chunks before it registers, which takes minutes
 /// on a full volume. While it keeps announcing itself it is not declared dead, so that a restart
-/// causes no repair.
-pub(crate) fn announce_startup(leader: &Leader, uuid: Uuid) {
-    if let Some(node) = find_by_uuid(leader, uuid) {
+/// causes no repair. `name` is that of the caller's credential, so no node speaks for another.
+pub(crate) fn announce_startup(leader: &Leader, uuid: Uuid, name: &str) {
+    if let Some(node) = find_by_uuid(leader, uuid).filter(|node| node.name == name) {
         leader.liveness.expect_return(node.id);
     }
 }

@@ -95,12 +95,12 @@ pub(super) async fn handle_deregister_node(
 
 pub(super) async fn handle_node_starting(
     service: &MetaService,
-    _caller: &Caller,
+    caller: &Caller,
     request: v1::NodeStartingRequest,
 ) -> Result<v1::NodeStartingResponse, RpcError> {
     let uuid = node_uuid(&request.uuid)?;
     let leader = service.controller.try_leader()?;
-    registration::announce_startup(&leader, uuid);
+    registration::announce_startup(&leader, uuid, &caller.credential().name);
     Ok(v1::NodeStartingResponse {})
 }
 

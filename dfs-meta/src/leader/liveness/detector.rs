@@ -326,8 +326,9 @@ impl FailureDetector {
                 .iter()
                 .filter(|reporter| match reporter {
                     FailureReporter::Node(by) => !self.is_partitioned(*by),
-                    FailureReporter::Successor => true,
-                    FailureReporter::Client => false,
+                    // A node that has made one report could add a second report by trying to
+                    // register with the address.
+                    FailureReporter::Successor | FailureReporter::Client => false,
                 })
                 .count()
                 >= 2
@@ -680,6 +681,16 @@ mod tests {
             (100..=250).contains(&changes),
             "{changes} changes in 20 minutes"
         );
+    }
+
+    #[test]
+    fn address_conflict_is_no_second_witness() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        detector.record_unreachable_peers(NodeId(2), &[N], t0);
+        detector.report_failure(N, FailureReporter::Successor, t0);
+        assert_eq!(detector.evaluate(N, NodeLiveness::Alive, false, t0), None);
     }
 
     #[test]

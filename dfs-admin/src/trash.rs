@@ -5,14 +5,16 @@ use std::{collections::HashMap, ffi::OsStr, os::unix::ffi::OsStrExt as _};
 use dfs_common::ErrorCode;
 use dfs_proto::{
     convert,
-    v1::{ListTrashRequest, TrashCursor, TrashEntry, TrashFilter, TrashReason},
+    v1::{
+        DirectoryPermissions, ListTrashRequest, TrashCursor, TrashEntry, TrashFilter, TrashReason,
+    },
 };
 use serde::Serialize;
 
 use crate::{
     connection::Connection,
     error::{CliError, PathContext as _},
-    files::{apply_umask, create_dir_all, owner},
+    files::{create_dir_all, owner},
     format::{bytes, escape, file_time_ns},
     json::NameField,
     path::{cluster_path, parent_and_name, to_path},
@@ -46,6 +48,9 @@ pub struct TrashEntryView {
     pub gid: u32,
     /// Whether the entry is a directory with everything in it.
     pub tree: bool,
+    /// The nearest directories of the path when the entry was added, from the parent upwards.
+    #[serde(skip)]
+    pub ancestors: Vec<DirectoryPermissions>,
 }
 
 impl TryFrom<TrashEntry> for TrashEntryView {
@@ -69,6 +74,7 @@ impl TryFrom<TrashEntry> for TrashEntryView {
             uid: entry.uid,
             gid: entry.gid,
             tree: entry.tree,
+            ancestors: entry.ancestors,
         })
     }
 }
@@ -117,64 +123,48 @@ pub async fn find_by_id(dfs: &Connection, id: u64) -> Result<Option<TrashEntryVi
     Ok(entries.into_iter().find(|entry| entry.id == id))
 }
 
-/// Chooses the owner and mode of directories that a restore recreates. The trash does not keep
-/// their original attributes.
+/// Chooses the owner and mode of directories that a restore creates, so that no user gains access
+/// to the restored files.
 pub struct DirOwnership {
-    /// For each directory, the common owner of the files below it and the group of the first file;
-    /// `None` if the owners differ.
-    owners: HashMap<Vec<u8>, Option<(u32, u32)>>,
-    caller: (u32, u32),
-    mode: u32,
+    /// The former permissions of each directory, by cluster path.
+    former: HashMap<Vec<u8>, DirectoryPermissions>,
+    /// For a directory whose former permissions are unknown or ambiguous.
+    private: DirectoryPermissions,
 }
 
 impl DirOwnership {
-    /// Creates the ownership for `entries` that are restored to their original paths.
+    /// Collects the former directories of `entries`. If they disagree about a directory, it grants
+    /// only what all of them do.
     pub fn new(entries: &[TrashEntryView]) -> Self {
-        let mut owners: HashMap<Vec<u8>, Option<(u32, u32)>> = HashMap::new();
+        let (uid, gid) = owner();
+        let private = DirectoryPermissions {
+            mode: 0o700,
+            uid,
+            gid,
+        };
+        let mut former: HashMap<Vec<u8>, DirectoryPermissions> = HashMap::new();
         for entry in entries {
-            let owner = Some((entry.uid, entry.gid));
             let path = entry.path.as_bytes();
             let path = path.strip_prefix(b"/").unwrap_or(path);
-            for (at, _) in path.iter().enumerate().filter(|(_, byte)| **byte == b'/') {
-                match owners.get_mut(&path[..at]) {
-                    Some(known) if known.is_some_and(|(uid, _)| uid == entry.uid) => {}
-                    Some(known) => *known = None,
-                    None => drop(owners.insert(path[..at].to_vec(), owner)),
+            let ends = (0..path.len()).rev().filter(|at| path[*at] == b'/');
+            for (index, end) in ends.enumerate() {
+                let dir = entry.ancestors.get(index).copied().unwrap_or(private);
+                let known = former.entry(path[..end].to_vec()).or_insert(dir);
+                if (known.uid, known.gid) == (dir.uid, dir.gid) {
+                    known.mode =
+                        (known.mode & dir.mode) | ((known.mode | dir.mode) & libc::S_ISVTX);
+                } else {
+                    *known = private;
                 }
             }
         }
-        Self {
-            owners,
-            caller: owner(),
-            mode: apply_umask(0o777),
-        }
+        Self { former, private }
     }
 
-    /// Creates the ownership for a single file restored to `path`. Only the parent directory gets
-    /// the file's owner, because higher directories may be shared.
-    pub fn of_parent(path: &[u8], entry: &TrashEntryView) -> Self {
-        let parent = path
-            .iter()
-            .rposition(|byte| *byte == b'/')
-            .map(|at| path[..at].to_vec());
-        let owners = parent
-            .map(|dir| (dir, Some((entry.uid, entry.gid))))
-            .into_iter()
-            .collect();
-        Self {
-            owners,
-            caller: owner(),
-            mode: apply_umask(0o777),
-        }
-    }
-
-    /// Returns the mode, user and group for `dir`. A directory that contains only another user's
-    /// files is private to that user. All other directories belong to the caller.
+    /// Returns the mode, user and group for the cluster path `dir`.
     pub fn mode_and_owner(&self, dir: &[u8]) -> (u32, (u32, u32)) {
-        match self.owners.get(dir) {
-            Some(Some(owner)) if owner.0 != self.caller.0 => (0o700, *owner),
-            _ => (self.mode, self.caller),
-        }
+        let dir = self.former.get(dir).unwrap_or(&self.private);
+        (dir.mode, (dir.uid, dir.gid))
     }
 }
 
@@ -239,55 +229,37 @@ pub async fn restore_one(
 mod tests {
     use super::*;
 
+    /// `ancestors` are (mode, owner), from the parent upwards.
+    fn entry(path: &'static str, ancestors: &[(u32, u32)]) -> TrashEntryView {
+        let ancestors = ancestors.iter().map(|&(mode, uid)| DirectoryPermissions {
+            mode,
+            uid,
+            gid: uid,
+        });
+        let wire = TrashEntry {
+            path: path.into(),
+            ancestors: ancestors.collect(),
+            ..TrashEntry::default()
+        };
+        TrashEntryView::try_from(wire).expect("is valid")
+    }
+
     #[test]
-    fn recreated_directories_belong_to_owner_of_their_files() {
-        let entry = |path: &'static str, uid| {
-            let wire = TrashEntry {
-                path: path.into(),
-                uid,
-                gid: uid,
-                ..TrashEntry::default()
-            };
-            TrashEntryView::try_from(wire).expect("is valid")
-        };
-        let own = (0, 0);
-        let mode = 0o755;
-        let entries = [
-            entry("/home/ann/x/f", 7),
-            entry("/home/ann/y", 7),
-            entry("/home/bob/f", 8),
-            entry("/home/own/f", 0),
-        ];
-        let entries = [
-            &entries[..],
-            &[TrashEntryView {
-                gid: 9,
-                ..entry("/home/ann/z", 7)
-            }],
-        ]
-        .concat();
-        let ownership = DirOwnership {
-            caller: own,
-            mode,
-            ..DirOwnership::new(&entries)
-        };
+    fn recreated_directories_grant_no_more_than_before() {
+        let ownership = DirOwnership::new(&[
+            entry("/home/ann/f", &[(0o750, 7), (0o755, 0)]),
+            entry("/changed/f", &[(0o1770, 7)]),
+            entry("/changed/g", &[(0o755, 7)]),
+            entry("/reused/f", &[(0o755, 7)]),
+            entry("/reused/g", &[(0o755, 8)]),
+            entry("/unknown/d/f", &[(0o755, 7)]),
+        ]);
         let of = |dir: &str| ownership.mode_and_owner(dir.as_bytes());
-        assert_eq!([of("home"), of("home/own")], [(mode, own); 2]);
-        assert_eq!(
-            [of("home/ann"), of("home/ann/x"), of("home/bob")],
-            [7, 7, 8].map(|id| (0o700, (id, id)))
-        );
-        let single = DirOwnership {
-            caller: own,
-            mode,
-            ..DirOwnership::of_parent(b"srv/a/f", &entry("f", 7))
-        };
-        assert_eq!(
-            [
-                single.mode_and_owner(b"srv"),
-                single.mode_and_owner(b"srv/a")
-            ],
-            [(mode, own), (0o700, (7, 7))]
-        );
+        assert_eq!(of("home"), (0o755, (0, 0)));
+        assert_eq!(of("home/ann"), (0o750, (7, 7)));
+        assert_eq!(of("changed"), (0o1750, (7, 7)));
+        for dir in ["reused", "unknown", "elsewhere"] {
+            assert_eq!(of(dir), (0o700, owner()), "{dir}");
+        }
     }
 }

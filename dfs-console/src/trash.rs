@@ -148,7 +148,7 @@ impl TrashRestore {
     }
 
     fn ownership(&self) -> DirOwnership {
-        DirOwnership::of_parent(&self.destination, &self.entry)
+        DirOwnership::new(std::slice::from_ref(&self.entry))
     }
 
     /// Adds the directories that would be created, or the reason why the restore would fail.

@@ -52,5 +52,5 @@ pub use self::{
     settings::{ClusterSettings, RepairLimits},
     snapshot::SnapshotRecord,
     subvolume::Subvolume,
-    trash::{TrashCursor, TrashEntry, TrashReason},
+    trash::{FormerAncestor, TrashCursor, TrashEntry, TrashReason},
 };

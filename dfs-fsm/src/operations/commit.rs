@@ -276,6 +276,7 @@ fn prepare_new_file<'a>(
                 Ok(_) => GarbageOrigin::Unlinked {
                     parent: new.parent,
                     path: path::of_entry(state, new.parent, &new.name),
+                    ancestors: path::former_ancestors(state, new.parent),
                 },
                 Err(_) => GarbageOrigin::CreatedBy(context.credential),
             };

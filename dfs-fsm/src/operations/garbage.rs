@@ -74,8 +74,13 @@ fn release_entries(
         {
             inode.mark_unreachable_since(state, epoch);
         }
-        let path = path::of_entry(state, parent, &name);
-        let retirement = Retirement::garbage(unlinked_ns, GarbageOrigin::Unlinked { parent, path });
+        let origin = GarbageOrigin::Unlinked {
+            parent,
+            path: path::of_entry(state, parent, &name),
+            // An identity mapping blocks everything in a removed tree.
+            ancestors: Vec::new(),
+        };
+        let retirement = Retirement::garbage(unlinked_ns, origin);
         let entry = DentryKey { parent, name };
         retirement::drop_link(state, now_ns, inode, &entry, |state, inode| {
             retirement.apply(state, inode);

@@ -12,7 +12,8 @@
 //! **Identity mapping.** The POSIX permission checks apply, including search permission on all
 //! directories from the root of the subtree down, because clients can guess inode numbers. The owner
 //! of an inode passes them regardless of its mode: the leader does not know with which mode a file
-//! was opened, and the owner could change the mode anyway.
+//! was opened, and the owner could change the mode anyway. A file without a name stays protected by
+//! the directories of its last path; those that were deleted have the permissions recorded with it.
 //!
 //! **Snapshots** are ordinary directories below `.snapshot`, with the permissions that they had when
 //! they were taken.
@@ -36,7 +37,9 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     invalidation::Invalidation,
-    records::{FileContent, GarbageOrigin, Inode, InodeKind, S_ISGID, garbage, trash},
+    records::{
+        FileContent, FormerAncestor, GarbageOrigin, Inode, InodeKind, S_ISGID, garbage, trash,
+    },
 };
 
 /// The set-user-id and set-group-id bits.
@@ -128,7 +131,7 @@ impl<'a> AccessChecker<'a> {
 
     fn reach_of(&self, ino: InodeId, inode: &Inode) -> Reach {
         if inode.nlink == 0 {
-            return self.reach_of_unlinked(ino, inode);
+            return self.reach_of_unlinked(ino);
         }
         if inode.is_directory() {
             return self.reach_of_directory(ino);
@@ -199,14 +202,19 @@ impl<'a> AccessChecker<'a> {
             Some(entry) => Some(GarbageOrigin::Unlinked {
                 parent: entry.parent,
                 path: entry.path,
+                ancestors: entry.ancestors,
             }),
             None => Some(garbage::get(self.state.tables(), ino)?.origin),
         }
     }
 
-    fn reach_of_unlinked(&self, ino: InodeId, inode: &Inode) -> Reach {
-        let (parent, path) = match self.origin(ino) {
-            Some(GarbageOrigin::Unlinked { parent, path }) => (parent, path),
+    fn reach_of_unlinked(&self, ino: InodeId) -> Reach {
+        let (parent, path, ancestors) = match self.origin(ino) {
+            Some(GarbageOrigin::Unlinked {
+                parent,
+                path,
+                ancestors,
+            }) => (parent, path, ancestors),
             Some(GarbageOrigin::CreatedBy(creator)) if creator == self.credential.id => {
                 return Reach::Inside;
             }
@@ -216,12 +224,41 @@ impl<'a> AccessChecker<'a> {
             Reach::Outside
         } else if self.exists(parent) {
             self.reach_below(parent, self.reach_of_directory(parent))
-        } else if self.owns(inode) {
+        } else if self.identity() == IdentityMapping::Trusted {
             Reach::Inside
         } else {
-            // The permissions of the removed directory are unknown.
+            self.reach_below_deleted(&ancestors, self.depth_in_subtree(&path))
+        }
+    }
+
+    /// Returns the reach of a former name whose directory has been deleted. `depth` is the number
+    /// of its ancestors that are in the subtree.
+    fn reach_below_deleted(&self, ancestors: &[FormerAncestor], depth: usize) -> Reach {
+        for dir in ancestors.iter().take(depth) {
+            let ino = InodeId(dir.ino);
+            if self.exists(ino) {
+                return self.reach_below(ino, self.reach_of_directory(ino));
+            }
+            let is_searchable = self.identity().allows_user(dir.uid)
+                || PosixAcl::from_mode(dir.mode).grants(self.identity(), dir.gid, MAY_SEARCH);
+            if !is_searchable {
+                return Reach::Blocked;
+            }
+        }
+        if ancestors.len() >= depth {
+            Reach::Inside
+        } else {
+            // The permissions of the higher directories are unknown.
             Reach::Blocked
         }
+    }
+
+    /// Returns how many of the directories above the absolute `path` are in the subtree, including
+    /// its root. The subtree must contain `path`.
+    #[must_use]
+    pub fn depth_in_subtree(&self, path: &[u8]) -> usize {
+        let depth = path.iter().filter(|byte| **byte == b'/').count();
+        depth.saturating_sub(self.credential.scope.path.components().count())
     }
 
     /// If `dir` is an ancestor of the subtree, returns the next component of the scope's path.
@@ -354,7 +391,7 @@ impl<'a> AccessChecker<'a> {
     }
 
     /// Returns whether the credential may list and restore the trash entry `id`. With an identity
-    /// mapping, it must own the file.
+    /// mapping, it must own the file and have search permission on its former directories.
     #[must_use]
     pub fn may_restore(&self, id: InodeId) -> bool {
         !self.is_restricted || self.inside(id).is_ok_and(|inode| self.owns(&inode))

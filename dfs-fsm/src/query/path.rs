@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
-use dfs_common::InodeId;
+use dfs_common::{InodeId, acl::ACCESS_ACL_XATTR};
 
 use super::inode;
 use crate::{
     core_state::CoreState,
-    records::{Inode, garbage, trash},
+    records::{FormerAncestor, Inode, garbage, trash},
 };
 
 /// Longest path in bytes. Renames can make a tree deeper than any path that a program can pass. Of
 /// such a path, only the end is kept.
 const PATH_MAX: usize = 4 * dfs_common::name::PATH_MAX;
+/// Maximum number of directories whose permissions are recorded with a removed name.
+const FORMER_ANCESTORS_MAX: usize = 32;
 
 /// Returns `ino` and its ancestors, by first names. The last one is the root, or the top of a
 /// removed tree.
@@ -59,6 +61,22 @@ pub(crate) fn of_entry(state: &CoreState, parent: InodeId, name: &[u8]) -> Arc<[
     parts.push(Vec::new());
     parts.reverse();
     parts.join(&b'/').into()
+}
+
+/// The permissions to record with a name that is removed from `parent`.
+pub(crate) fn former_ancestors(state: &CoreState, parent: InodeId) -> Vec<FormerAncestor> {
+    ancestry(state, parent)
+        .take(FORMER_ANCESTORS_MAX)
+        .map(|(ino, dir)| FormerAncestor {
+            ino: ino.0,
+            mode: match dir.xattr(ACCESS_ACL_XATTR) {
+                Some(_) => dir.mode & !0o077,
+                None => dir.mode,
+            },
+            uid: dir.uid,
+            gid: dir.gid,
+        })
+        .collect()
 }
 
 /// The path of a directory, for messages.

@@ -5,7 +5,7 @@ use std::{ops::Bound, sync::Arc};
 use dfs_common::{CredentialId, InodeId};
 use prost::Message;
 
-use super::trash::TrashEntry;
+use super::trash::{FormerAncestor, TrashEntry};
 use crate::kv::{Direction, TableId, TableSchema, TableValue, Tables};
 
 /// Inode number -> entry.
@@ -31,6 +31,7 @@ impl GarbageEntry {
             origin: GarbageOrigin::Unlinked {
                 parent: entry.parent,
                 path: entry.path,
+                ancestors: entry.ancestors,
             },
         }
     }
@@ -39,8 +40,12 @@ impl GarbageEntry {
 /// Determines which restricted credentials can still use an unlinked file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum GarbageOrigin {
-    /// The directory and the path of its last name.
-    Unlinked { parent: InodeId, path: Arc<[u8]> },
+    /// The location of its last name, as in [`TrashEntry`].
+    Unlinked {
+        parent: InodeId,
+        path: Arc<[u8]>,
+        ancestors: Vec<FormerAncestor>,
+    },
     /// It never had a name.
     CreatedBy(CredentialId),
 }
@@ -64,6 +69,8 @@ struct StoredGarbageEntry {
     path: Vec<u8>,
     #[prost(bytes = "vec", optional, tag = "4")]
     creator: Option<Vec<u8>>,
+    #[prost(message, repeated, tag = "5")]
+    ancestors: Vec<FormerAncestor>,
 }
 
 impl TableValue for GarbageEntry {
@@ -73,7 +80,12 @@ impl TableValue for GarbageEntry {
             ..StoredGarbageEntry::default()
         };
         match &self.origin {
-            GarbageOrigin::Unlinked { parent, path } => {
+            GarbageOrigin::Unlinked {
+                parent,
+                path,
+                ancestors,
+            } => {
+                stored.ancestors = ancestors.clone();
                 stored.parent = parent.0;
                 stored.path = path.to_vec();
             }
@@ -89,6 +101,7 @@ impl TableValue for GarbageEntry {
             None => GarbageOrigin::Unlinked {
                 parent: InodeId(stored.parent),
                 path: stored.path.into(),
+                ancestors: stored.ancestors,
             },
         };
         Some(Self {

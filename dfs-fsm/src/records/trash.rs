@@ -19,6 +19,24 @@ pub enum TrashReason {
     Replaced,
 }
 
+/// A directory above a removed name, with its permissions at the time of the removal. They continue
+/// to protect the content after the directory has been deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct FormerAncestor {
+    /// Inode number of the directory.
+    #[prost(uint64, tag = "1")]
+    pub ino: u64,
+    /// Permission bits. An ACL is not recorded, so a directory with one is private to its owner.
+    #[prost(uint32, tag = "2")]
+    pub mode: u32,
+    /// Owner.
+    #[prost(uint32, tag = "3")]
+    pub uid: u32,
+    /// Group.
+    #[prost(uint32, tag = "4")]
+    pub gid: u32,
+}
+
 /// Where and when a file or tree in the trash lost its name. Its attributes and content are those
 /// of an unlinked inode, whose number is the id of the entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,6 +47,8 @@ pub struct TrashEntry {
     pub parent: InodeId,
     /// Path it had there.
     pub path: Arc<[u8]>,
+    /// The nearest directories of the path, from `parent` upwards.
+    pub ancestors: Vec<FormerAncestor>,
     /// Why it is in the trash.
     pub reason: TrashReason,
     /// When it entered the trash, in nanoseconds.
@@ -47,6 +67,8 @@ struct StoredTrashEntry {
     is_replaced: bool,
     #[prost(int64, tag = "5")]
     at_ns: i64,
+    #[prost(message, repeated, tag = "6")]
+    ancestors: Vec<FormerAncestor>,
 }
 
 impl TableValue for TrashEntry {
@@ -57,6 +79,7 @@ impl TableValue for TrashEntry {
             path: self.path.to_vec(),
             is_replaced: self.reason == TrashReason::Replaced,
             at_ns: self.at_ns,
+            ancestors: self.ancestors.clone(),
         };
         stored.encode_to_vec()
     }
@@ -67,6 +90,7 @@ impl TableValue for TrashEntry {
             ino: InodeId(stored.ino),
             parent: InodeId(stored.parent),
             path: stored.path.into(),
+            ancestors: stored.ancestors,
             reason: if stored.is_replaced {
                 TrashReason::Replaced
             } else {

@@ -435,3 +435,37 @@ fn guessed_inode_needs_search_permission_even_after_its_removal() {
         assert_eq!(tenant.read(ino), Err(ErrorCode::PermissionDenied));
     }
 }
+
+#[test]
+fn deleted_directories_keep_protecting_their_files() {
+    // The owner and mode of the outer directory, and whether the tenant may search it.
+    let cases = [(0, 0o700, false), (0, 0o711, true), (7, 0o700, true)];
+    for identity in [IdentityMapping::RootSquash, FIXED] {
+        for (uid, mode, is_searchable) in cases {
+            let mut tenant = Tenant::new(identity);
+            let Tenant { a, admin, .. } = tenant;
+            let retention_ns = 1 << 40;
+            tenant
+                .fixture
+                .must(Command::SetTrashRetention { retention_ns });
+            let outer = tenant.fixture.mkdir(admin, a, "outer");
+            let inner = tenant.fixture.mkdir(admin, outer, "inner");
+            let ino = tenant.file(inner, "f");
+            tenant.set(ino, 7, 8, 0o600);
+            tenant.set(outer, uid, 0, mode);
+            for op in [unlink(inner, "f"), rmdir(outer, "inner"), rmdir(a, "outer")] {
+                tenant.as_admin(op);
+                assert_eq!(tenant.checker().may_restore(ino), is_searchable);
+            }
+            if !is_searchable {
+                assert_eq!(tenant.code(restore(ino, a)), ErrorCode::PermissionDenied);
+            }
+
+            tenant.fixture.must(Command::DropTrash { ids: vec![ino] });
+            tenant.fixture.state = reopened(&tenant.fixture.state);
+            assert_eq!(tenant.read(ino).is_ok(), is_searchable);
+            tenant.set(a, 0, 0, 0o700);
+            assert_eq!(tenant.read(ino), Err(ErrorCode::PermissionDenied));
+        }
+    }
+}

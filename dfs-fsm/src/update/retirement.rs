@@ -62,6 +62,7 @@ impl Retirement {
             ino: inode.ino(),
             parent: name.parent,
             path: path::of_entry(state, name.parent, &name.name),
+            ancestors: path::former_ancestors(state, name.parent),
             reason,
             at_ns: now_ns,
         };

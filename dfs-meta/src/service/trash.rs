@@ -48,7 +48,10 @@ pub(super) async fn handle_list_trash(
                 let page = filter.page(state, after, limit);
                 let visible = page.ids.iter().filter(|id| checker.may_restore(**id));
                 let entries = visible.filter_map(|id| {
-                    let (entry, attr) = state.trashed(*id)?;
+                    let (mut entry, attr) = state.trashed(*id)?;
+                    entry
+                        .ancestors
+                        .truncate(checker.depth_in_subtree(&entry.path));
                     let effective_retention_ns = state
                         .trash_retention_of(attr.subvolume)
                         .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
@@ -312,6 +315,11 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
         TrashReason::Removed => v1::TrashReason::Removed,
         TrashReason::Replaced => v1::TrashReason::Replaced,
     };
+    let ancestors = entry.ancestors.iter().map(|dir| v1::DirectoryPermissions {
+        mode: dir.mode,
+        uid: dir.uid,
+        gid: dir.gid,
+    });
     v1::TrashEntry {
         id: attr.ino.0,
         path: entry.path.to_vec().into(),
@@ -326,6 +334,7 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
         gid: attr.gid,
         mtime: Some(attr.mtime.into()),
         tree: attr.kind == FileKind::Directory,
+        ancestors: ancestors.collect(),
     }
 }
 

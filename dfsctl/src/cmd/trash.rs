@@ -21,7 +21,7 @@ use dfs_admin::{
     connection::{Connection, time_before},
     error::CliError,
     exit::{ExitStatus, code_name},
-    files::{owner, stat_path},
+    files::stat_path,
     format::{bytes, escape, pluralize, pluralize_with_verb},
     json::NameField,
     path::cluster_path,
@@ -292,7 +292,7 @@ async fn restore(out: Output, dfs: &Connection, args: &RestoreArgs) -> Result<()
         let mut entry = find(dfs, &args.what).await?;
         let original = OsStr::from_bytes(entry.path.as_bytes());
         let to = args.to.as_deref().unwrap_or(original);
-        let ownership = DirOwnership::of_parent(&cluster_path(to)?, &entry);
+        let ownership = DirOwnership::new(std::slice::from_ref(&entry));
         restore_one(dfs, &entry, to, args.parents.then_some(&ownership)).await?;
         let description = format!(
             "{}: {}, {} at {} UTC",
@@ -307,13 +307,6 @@ async fn restore(out: Output, dfs: &Connection, args: &RestoreArgs) -> Result<()
     };
     result.warn_skipped(out);
     out.print_change(&result, &[format!("restored {description}")])?;
-    let is_foreign_file = |entry: &TrashEntryView| !entry.tree && entry.uid != owner().0;
-    if (args.recursive || args.parents) && result.restored.iter().any(is_foreign_file) {
-        out.note(
-            "recreated directories are accessible only to the owner of their files; check their \
-             permissions",
-        );
-    }
     match result.failures() {
         0 => Ok(()),
         n => Err(

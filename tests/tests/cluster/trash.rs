@@ -109,7 +109,12 @@ fn removed_tree_is_restored_with_directories() -> Result<()> {
     }
     // The tests run as root, who restores the files of a user here.
     let user = 1007;
-    chown(mount.join("a/b/c/3"), Some(user), Some(user))?;
+    for name in ["a/b/2", "a/b/c"] {
+        chown(mount.join(name), Some(user), Some(user))?;
+    }
+    for (name, mode) in [("a", 0o1777), ("a/b", 0o700), ("a/b/c", 0o2750)] {
+        fs::set_permissions(mount.join(name), fs::Permissions::from_mode(mode))?;
+    }
     fs::remove_dir_all(mount.join("a"))?;
     fs::remove_file(mount.join("a-other"))?;
     let rejected = trash(&cluster, 3, &["restore", "/a/b/2"])?;
@@ -127,13 +132,13 @@ fn removed_tree_is_restored_with_directories() -> Result<()> {
     for name in ["a/1", "a/b/2", "a/b/c/3"] {
         ensure!(fs::read(mount.join(name))? == name.as_bytes(), "{name}");
     }
-    let access =
-        |name: &str| fs::metadata(mount.join(name)).map(|meta| (meta.uid(), meta.mode() & 0o777));
-    ensure!(
-        access("a/b/c")? == (user, 0o700) && access("a/b")? == (0, 0o755),
-        "{:?}",
-        access("a/b/c")
-    );
+    for (name, uid, mode) in [("a", 0, 0o1777), ("a/b", 0, 0o700), ("a/b/c", user, 0o2750)] {
+        let meta = fs::metadata(mount.join(name))?;
+        ensure!(
+            (meta.uid(), meta.mode() & 0o7777) == (uid, mode),
+            "{name}: {meta:?}"
+        );
+    }
     ensure!(listed(&cluster, &[])? == [("/a-other".to_owned(), "removed".to_owned())]);
 
     // Many files are restored concurrently, so that the last ones do not expire before their turn.

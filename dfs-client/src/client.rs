@@ -759,10 +759,24 @@ impl Client {
     /// # Errors
     /// `NotFound`, `IsDirectory`, or the deadline expired.
     pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<NamespaceChange, Error> {
+        self.unlink_as(parent, name, 0).await
+    }
+
+    /// Like [`Self::unlink`], on behalf of the user `caller_uid`.
+    ///
+    /// # Errors
+    /// Also `NotPermitted` if the sticky bit of a directory protects an entry from that user.
+    pub async fn unlink_as(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        caller_uid: u32,
+    ) -> Result<NamespaceChange, Error> {
         check_name("remove", parent, name)?;
         let op = Op::Unlink(v1::Unlink {
             parent: parent.0,
             name: bytes(name),
+            caller_uid,
         });
         self.change_namespace(format!("remove {}", EntryName(parent, name)), op)
             .await
@@ -773,10 +787,24 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NotEmpty`, or the deadline expired.
     pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<NamespaceChange, Error> {
+        self.rmdir_as(parent, name, 0).await
+    }
+
+    /// Like [`Self::rmdir`], on behalf of the user `caller_uid`.
+    ///
+    /// # Errors
+    /// Also `NotPermitted` if the sticky bit of a directory protects an entry from that user.
+    pub async fn rmdir_as(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        caller_uid: u32,
+    ) -> Result<NamespaceChange, Error> {
         check_name("remove directory", parent, name)?;
         let op = Op::Rmdir(v1::Rmdir {
             parent: parent.0,
             name: bytes(name),
+            caller_uid,
         });
         self.change_namespace(format!("remove directory {}", EntryName(parent, name)), op)
             .await
@@ -814,6 +842,23 @@ impl Client {
         new_name: &[u8],
         flags: RenameFlags,
     ) -> Result<NamespaceChange, Error> {
+        self.rename_as(parent, name, new_parent, new_name, flags, 0)
+            .await
+    }
+
+    /// Like [`Self::rename`], on behalf of the user `caller_uid`.
+    ///
+    /// # Errors
+    /// Also `NotPermitted` if the sticky bit of a directory protects an entry from that user.
+    pub async fn rename_as(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        new_parent: InodeId,
+        new_name: &[u8],
+        flags: RenameFlags,
+        caller_uid: u32,
+    ) -> Result<NamespaceChange, Error> {
         check_name("rename", parent, name)?;
         check_name("rename to", new_parent, new_name)?;
         let op = Op::Rename(v1::Rename {
@@ -823,6 +868,7 @@ impl Client {
             new_name: bytes(new_name),
             no_replace: flags.no_replace,
             exchange: flags.exchange,
+            caller_uid,
         });
         let operation = format!(
             "rename {} to {}",

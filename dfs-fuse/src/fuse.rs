@@ -29,8 +29,8 @@ use std::{
 use dfs_client::{LockRequest, MknodOptions, RenameFlags, Seek};
 use dfs_common::{FileKind, SetAttr, lock::LockClass};
 use dfs_vfs::{
-    AttrReply, Error, FallocateMode, FileSystem, LockWait, OpenMode, OpenReply, WRITE_BYTES_MAX,
-    WriteOffset, XattrSetMode,
+    AttrReply, Caller, Error, FallocateMode, FileSystem, LockWait, OpenMode, OpenReply,
+    WRITE_BYTES_MAX, WriteOffset, XattrSetMode,
 };
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation,
@@ -127,6 +127,15 @@ impl FuseAdapter {
     fn begin(&self, operation: Operation, ino: INodeNo, req: &Request) -> ObservedRequest {
         let context = RequestContext::new(operation, ino, req);
         self.dispatcher.observer().begin(context)
+    }
+
+    /// The caller of a request that removes a name. Without permission checks it counts as root,
+    /// to whom the sticky bit does not apply.
+    fn remover(&self, req: &Request) -> Caller {
+        match self.permission_checks {
+            PermissionChecks::Enforced => convert::caller(req),
+            PermissionChecks::Skipped => Caller::default(),
+        }
     }
 
     /// Acquires or releases `lock`, depending on the operation of `request`.
@@ -439,22 +448,24 @@ impl Filesystem for FuseAdapter {
 
     fn unlink(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let request = self.begin(Operation::Unlink, parent, req).with_name(entry);
+        let caller = self.remover(req);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         self.dispatcher.run(
             request,
-            async move { fs.unlink(fs.inode(parent.0), &entry).await },
+            async move { fs.unlink(fs.inode(parent.0), &entry, caller).await },
             replies::empty(reply),
         );
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let request = self.begin(Operation::Rmdir, parent, req).with_name(entry);
+        let caller = self.remover(req);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         self.dispatcher.run(
             request,
-            async move { fs.rmdir(fs.inode(parent.0), &entry).await },
+            async move { fs.rmdir(fs.inode(parent.0), &entry, caller).await },
             replies::empty(reply),
         );
     }
@@ -498,6 +509,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let from = name(entry);
         let to = name(newname);
+        let caller = self.remover(req);
         let work = async move {
             if flags.contains(fuser::RenameFlags::RENAME_WHITEOUT) {
                 return Err(Error::InvalidArgument("RENAME_WHITEOUT"));
@@ -510,6 +522,7 @@ impl Filesystem for FuseAdapter {
                 (fs.inode(parent.0), &from),
                 (fs.inode(newparent.0), &to),
                 flags,
+                caller,
             )
             .await
         };

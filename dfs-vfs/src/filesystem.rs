@@ -915,7 +915,7 @@ impl FileSystem {
     }
 
     /// Removes a name. The file stays usable through its open handles.
-    pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
+    pub async fn unlink(&self, parent: InodeId, name: &[u8], caller: Caller) -> Result<(), Error> {
         self.inodes.drain_close_queue().await?;
         let uncommitted = self.uncommitted_file(parent, name).await?;
         cancellation::check()?;
@@ -926,17 +926,25 @@ impl FileSystem {
             cancellation::check()?;
         }
         let seq = self.cache().change_seq();
-        let change = self.client().unlink(parent, name).boxed().await?;
+        let change = self
+            .client()
+            .unlink_as(parent, name, caller.uid)
+            .boxed()
+            .await?;
         self.record_namespace_change(seq, &[(parent, name)], &change);
         Ok(())
     }
 
     /// Removes an empty directory.
-    pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
+    pub async fn rmdir(&self, parent: InodeId, name: &[u8], caller: Caller) -> Result<(), Error> {
         self.inodes.drain_close_queue().await?;
         cancellation::check()?;
         let seq = self.cache().change_seq();
-        let change = self.client().rmdir(parent, name).boxed().await?;
+        let change = self
+            .client()
+            .rmdir_as(parent, name, caller.uid)
+            .boxed()
+            .await?;
         self.record_namespace_change(seq, &[(parent, name)], &change);
         Ok(())
     }
@@ -948,6 +956,7 @@ impl FileSystem {
         from: (InodeId, &[u8]),
         to: (InodeId, &[u8]),
         flags: RenameFlags,
+        caller: Caller,
     ) -> Result<(), Error> {
         self.inodes.drain_close_queue().await?;
         self.commit_before_move(from.0, from.1).await?;
@@ -961,7 +970,7 @@ impl FileSystem {
         let seq = self.cache().change_seq();
         let change = self
             .client()
-            .rename(from.0, from.1, to.0, to.1, flags)
+            .rename_as(from.0, from.1, to.0, to.1, flags, caller.uid)
             .boxed()
             .await?;
         self.record_namespace_change(seq, &[from, to], &change);

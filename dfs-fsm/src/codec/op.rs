@@ -72,10 +72,12 @@ impl From<&FsOp> for Op {
             FsOp::Unlink { parent, name } => Self::Unlink(v1::Unlink {
                 parent: parent.0,
                 name: Bytes::copy_from_slice(name),
+                caller_uid: 0,
             }),
             FsOp::Rmdir { parent, name } => Self::Rmdir(v1::Rmdir {
                 parent: parent.0,
                 name: Bytes::copy_from_slice(name),
+                caller_uid: 0,
             }),
             FsOp::RemoveTree { parent, name } => Self::RemoveTree(v1::RemoveTree {
                 parent: parent.0,
@@ -98,6 +100,7 @@ impl From<&FsOp> for Op {
                 new_name: Bytes::copy_from_slice(new_name),
                 no_replace: *no_replace,
                 exchange: *exchange,
+                caller_uid: 0,
             }),
             FsOp::SetXattr {
                 ino,

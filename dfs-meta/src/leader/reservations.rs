@@ -10,6 +10,7 @@
 //! leader neither grants nor refuses a name.
 
 mod directory_leases;
+mod sticky;
 pub mod table;
 
 use std::{
@@ -93,7 +94,8 @@ impl ReservationManager {
         self.table.lock().abandon_all(session);
     }
 
-    /// Applies a client's mutation, unless it conflicts with a reservation.
+    /// Applies a client's mutation, unless it conflicts with a reservation or the sticky bit
+    /// forbids it to the user `caller_uid`.
     ///
     /// # Cancel safety
     /// The mutation may still take effect. Its names stay locked until that is decided.
@@ -102,12 +104,15 @@ impl ReservationManager {
         id: MutationId,
         acked: u64,
         mut op: FsOp,
+        caller_uid: u32,
     ) -> Result<CommandReply, RpcError> {
-        let locks = if table::affects_names(&op) {
+        let locks = if table::affects_names(&op) || caller_uid != 0 {
             self.term
                 .read_local(|metadata| table::prefetch_mutation(metadata, id.session, &op));
             let admitted = self
-                .wait_for(|table, metadata, now| table.admit(metadata, id, &mut op, now))
+                .wait_for(|table, metadata, now| {
+                    table.admit(metadata, id, &mut op, caller_uid, now)
+                })
                 .await?;
             match admitted {
                 Ok(locks) => Some(locks),

@@ -53,6 +53,12 @@ pub(super) async fn handle_mutate(
         }
         _ => {}
     }
+    let caller_uid = match &wire {
+        mutate_request::Op::Unlink(op) => op.caller_uid,
+        mutate_request::Op::Rmdir(op) => op.caller_uid,
+        mutate_request::Op::Rename(op) => op.caller_uid,
+        _ => 0,
+    };
     let mut op = FsOp::try_from(wire)?;
     let id = MutationId {
         session: SessionId(request.session_id),
@@ -82,7 +88,7 @@ pub(super) async fn handle_mutate(
     let is_audited =
         !caller.credential().scope.is_unrestricted() && !matches!(op, FsOp::Commit { .. });
     let audited_op = is_audited.then(|| op.clone());
-    let result = reservations.mutate(id, request.acked, op).await;
+    let result = reservations.mutate(id, request.acked, op, caller_uid).await;
     let reply = result.inspect_err(|error| {
         if let Some(op) = &audited_op {
             audit_rejection(service, caller, op, error.code);

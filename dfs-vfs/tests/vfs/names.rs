@@ -32,18 +32,18 @@ async fn uncommitted_file_is_visible_only_on_its_mount() {
         a.lookup(dir, b"f", ROOT_USER).await.unwrap().attr.ino,
         file.ino
     );
-    a.rmdir(dir, b"z").await.unwrap();
-    assert_eq!(errno(a.rmdir(ROOT, b"d").await), libc::ENOTEMPTY);
+    a.rmdir(dir, b"z", ROOT_USER).await.unwrap();
+    assert_eq!(errno(a.rmdir(ROOT, b"d", ROOT_USER).await), libc::ENOTEMPTY);
 
-    a.unlink(dir, b"f").await.unwrap();
+    a.unlink(dir, b"f", ROOT_USER).await.unwrap();
     assert_eq!(errno(a.lookup(dir, b"f", ROOT_USER).await), ENOENT);
     let again = a
         .create_as(dir, "f", 0o644, O_WRONLY | O_EXCL, ROOT_USER)
         .await
         .unwrap();
     assert_ne!(again.ino, file.ino);
-    a.unlink(dir, b"f").await.unwrap();
-    a.rmdir(ROOT, b"d").await.unwrap();
+    a.unlink(dir, b"f", ROOT_USER).await.unwrap();
+    a.rmdir(ROOT, b"d", ROOT_USER).await.unwrap();
     file.pwrite(0, "data").await.unwrap();
     file.fsync().await.unwrap();
     assert_eq!(file.content().await.unwrap(), "data");
@@ -63,9 +63,14 @@ async fn rename_and_link_commit_an_uncommitted_file() {
     moved.pwrite(0, "moved").await.unwrap();
     replaced.pwrite(0, "replaced").await.unwrap();
     linked.pwrite(0, "linked").await.unwrap();
-    a.rename((ROOT, b"moved"), (ROOT, b"target"), RenameFlags::default())
-        .await
-        .unwrap();
+    a.rename(
+        (ROOT, b"moved"),
+        (ROOT, b"target"),
+        RenameFlags::default(),
+        ROOT_USER,
+    )
+    .await
+    .unwrap();
     assert_eq!(
         a.link(linked.ino, ROOT, b"link").await.unwrap().attr.nlink,
         2
@@ -88,9 +93,14 @@ async fn remote_rename_takes_the_name_of_an_uncommitted_file() {
     let file = a.file("f", O_CREAT | O_WRONLY).await;
     file.pwrite(0, "loser").await.unwrap();
     b.put("other", "winner").await;
-    b.rename((ROOT, b"other"), (ROOT, b"f"), RenameFlags::default())
-        .await
-        .unwrap();
+    b.rename(
+        (ROOT, b"other"),
+        (ROOT, b"f"),
+        RenameFlags::default(),
+        ROOT_USER,
+    )
+    .await
+    .unwrap();
     eventually("the rename is seen", async || {
         a.cat("f").await.unwrap() == "winner"
     })
@@ -132,9 +142,14 @@ async fn open_of_an_unlinked_file_is_stale_until_it_is_retried() {
     let b = Mount::unnotified(&cluster).await;
     let old = a.put("f", "old").await;
     a.put("new", "new").await;
-    a.rename((ROOT, b"new"), (ROOT, b"f"), RenameFlags::default())
-        .await
-        .unwrap();
+    a.rename(
+        (ROOT, b"new"),
+        (ROOT, b"f"),
+        RenameFlags::default(),
+        ROOT_USER,
+    )
+    .await
+    .unwrap();
     let chmod = SetAttr {
         mode: Some(0o600),
         ..SetAttr::default()
@@ -154,7 +169,7 @@ async fn open_of_an_unlinked_file_is_stale_until_it_is_retried() {
     // The file that the retry has looked up may be replaced in turn.
     assert_eq!(errno(b.open_inode(old, O_RDONLY).await), ESTALE);
     let current = b.stat("f").await.unwrap().ino;
-    a.unlink(ROOT, b"f").await.unwrap();
+    a.unlink(ROOT, b"f", ROOT_USER).await.unwrap();
     b.open_inode(current, O_RDONLY).await.unwrap();
 }
 
@@ -171,7 +186,7 @@ async fn removed_open_directory_has_no_links() {
         .ino;
     a.opendir(dir).unwrap();
     let (handle, _) = b.opendir(dir).unwrap();
-    a.rmdir(ROOT, b"d").await.unwrap();
+    a.rmdir(ROOT, b"d", ROOT_USER).await.unwrap();
     assert_eq!(a.getattr(dir).await.unwrap().attr.nlink, 0);
     assert_eq!(b.getattr(dir).await.unwrap().attr.nlink, 0);
     b.releasedir(handle);
@@ -209,7 +224,7 @@ async fn file_handles_resolve_within_the_mounted_subtree() {
         a.lookup(inner, b"..", ROOT_USER).await.unwrap().attr.ino,
         top
     );
-    a.unlink(ROOT, b"f").await.unwrap();
+    a.unlink(ROOT, b"f", ROOT_USER).await.unwrap();
     assert_eq!(errno(a.lookup(file, b".", ROOT_USER).await), ESTALE);
 
     let subtree = Mount::with(
@@ -345,7 +360,7 @@ async fn attributes_after_local_changes_need_no_rpc() {
         .attr
         .ino;
     let closed = a.put("f", "data").await;
-    a.rename((ROOT, b"f"), (dir, b"g"), RenameFlags::default())
+    a.rename((ROOT, b"f"), (dir, b"g"), RenameFlags::default(), ROOT_USER)
         .await
         .unwrap();
     let new = a
@@ -410,8 +425,8 @@ async fn listing_keeps_its_position_while_entries_are_removed() {
     }
     let (handle, _) = a.opendir(ROOT).unwrap();
     let (first, offset) = a.list_from(handle, 2, 5).await.unwrap();
-    a.unlink(ROOT, b"0000").await.unwrap();
-    a.rmdir(ROOT, b"0001").await.unwrap();
+    a.unlink(ROOT, b"0000", ROOT_USER).await.unwrap();
+    a.rmdir(ROOT, b"0001", ROOT_USER).await.unwrap();
     let (rest, end) = a.list_from(handle, offset, usize::MAX).await.unwrap();
     assert_eq!([first, rest.clone()].concat(), names);
     assert!(a.list_from(handle, end, 1).await.unwrap().0.is_empty());
@@ -463,4 +478,29 @@ async fn cancelled_open_leaves_no_change() {
     }
     assert_eq!(a.list(ROOT).await, ["old"]);
     assert_eq!(a.cat("old").await.unwrap(), "data");
+}
+
+#[tokio::test]
+async fn sticky_bit_protects_the_files_of_another_mount() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    let dir = a
+        .mkdir(ROOT, b"tmp", 0o1777, ROOT_USER)
+        .await
+        .unwrap()
+        .attr
+        .ino;
+    let own = b.create_as(dir, "own", 0o644, O_WRONLY, NOBODY).await;
+    own.unwrap().close().await.unwrap();
+    let file = a
+        .create_as(dir, "f", 0o600, O_WRONLY | O_EXCL, ROOT_USER)
+        .await
+        .unwrap();
+    let replace = || b.rename((dir, b"own"), (dir, b"f"), RenameFlags::default(), NOBODY);
+    assert_eq!(errno(replace().await), libc::EPERM);
+    file.close().await.unwrap();
+    assert_eq!(errno(replace().await), libc::EPERM);
+    assert_eq!(errno(b.unlink(dir, b"f", NOBODY).await), libc::EPERM);
+    b.unlink(dir, b"own", NOBODY).await.unwrap();
 }

@@ -243,7 +243,7 @@ async fn f4_unlink_of_a_jointly_created_file_frees_the_name_on_all_mounts() {
     let b = Mount::new(&cluster).await;
     let unlinked = a.file("f", O_CREAT | O_RDWR).await;
     let joined = b.file("f", O_CREAT | O_RDWR).await;
-    a.unlink(ROOT, b"f").await.unwrap();
+    a.unlink(ROOT, b"f", ROOT_USER).await.unwrap();
     assert_ne!(a.put("f", "new").await, unlinked.ino);
     joined.pwrite(0, "old").await.unwrap();
     joined.close().await.unwrap();
@@ -252,7 +252,7 @@ async fn f4_unlink_of_a_jointly_created_file_frees_the_name_on_all_mounts() {
     // The other mount commits first.
     let _unlinked = a.file("g", O_CREAT | O_RDWR).await;
     b.put("g", "old").await;
-    a.unlink(ROOT, b"g").await.unwrap();
+    a.unlink(ROOT, b"g", ROOT_USER).await.unwrap();
     assert_eq!(b.cat("g").await, None);
 }
 
@@ -297,9 +297,14 @@ async fn f3_rename_and_link_commit_a_rewritten_file() {
     let ino = a.put("tmp", "leftover").await;
     let file = a.file("tmp", O_WRONLY | O_TRUNC).await;
     file.pwrite(0, "renamed").await.unwrap();
-    a.rename((ROOT, b"tmp"), (ROOT, b"final"), RenameFlags::default())
-        .await
-        .unwrap();
+    a.rename(
+        (ROOT, b"tmp"),
+        (ROOT, b"final"),
+        RenameFlags::default(),
+        ROOT_USER,
+    )
+    .await
+    .unwrap();
     assert_eq!(b.cat("final").await.unwrap(), "renamed");
     let file = a.file("final", O_WRONLY | O_TRUNC).await;
     file.pwrite(0, "linked").await.unwrap();
@@ -400,7 +405,7 @@ async fn f5_open_handles_follow_the_inode_even_after_unlink() {
     let writer = a.file("f", O_RDWR).await;
     let reader = b.file("f", O_RDONLY).await;
     assert_eq!(reader.content().await.unwrap(), "one");
-    a.unlink(ROOT, b"f").await.unwrap();
+    a.unlink(ROOT, b"f", ROOT_USER).await.unwrap();
     assert_eq!(writer.attr().await.nlink, 0);
     writer.pwrite(0, "two").await.unwrap();
     writer.fsync().await.unwrap();
@@ -583,9 +588,14 @@ async fn f8_closes_are_batched_and_keep_their_order() {
     }
     assert_eq!(a.list(ROOT).await.len(), 100);
     assert_eq!(a.cat("f99").await.unwrap(), "data");
-    a.rename((ROOT, b"f99"), (ROOT, b"done"), RenameFlags::default())
-        .await
-        .unwrap();
+    a.rename(
+        (ROOT, b"f99"),
+        (ROOT, b"done"),
+        RenameFlags::default(),
+        ROOT_USER,
+    )
+    .await
+    .unwrap();
     let entries = cluster.raft(0).status().applied_index - entries;
     assert!(entries < 50, "{entries} entries");
     assert_eq!(b.list(ROOT).await.len(), 100);
@@ -613,9 +623,14 @@ async fn f8_fsync_of_another_file_reports_a_failed_close() {
     let other = a.file("other", O_RDONLY).await;
     let file = a.file("f", O_CREAT | O_EXCL | O_WRONLY).await;
     // The exclusive commit fails, because the rename takes its name.
-    b.rename((ROOT, b"other"), (ROOT, b"f"), RenameFlags::default())
-        .await
-        .unwrap();
+    b.rename(
+        (ROOT, b"other"),
+        (ROOT, b"f"),
+        RenameFlags::default(),
+        ROOT_USER,
+    )
+    .await
+    .unwrap();
     file.close().await.unwrap();
     // An unlock must not consume the error.
     let lock = LockRequest {

@@ -9,7 +9,7 @@ use dfs_vfs::{CheckpointLog, MountOptions, OpenConsistency};
 use futures::{StreamExt as _, stream};
 use libc::{O_RDONLY, O_RDWR};
 
-use crate::harness::{Mount, ROOT, connect, eventually, options};
+use crate::harness::{Mount, ROOT, ROOT_USER, connect, eventually, options};
 
 fn nocto() -> MountOptions {
     MountOptions {
@@ -110,7 +110,10 @@ async fn nocto_follows_notifications_and_local_changes() {
     lock_file.lock(LockClass::Flock).await.unwrap();
     assert_eq!(content(&reader, inodes[6], O_RDONLY).await, "under lock");
 
-    reader.unlink(ROOT, name(5).as_bytes()).await.unwrap();
+    reader
+        .unlink(ROOT, name(5).as_bytes(), ROOT_USER)
+        .await
+        .unwrap();
     let reopened = reader.open_inode(inodes[5], O_RDONLY).await;
     assert!(reopened.is_err());
 }
@@ -128,7 +131,10 @@ async fn prefetched_entry_is_evicted_by_a_remote_unlink() {
     assert!(reader.take_cached_entry(ROOT, name(8).as_bytes()).is_some());
 
     let seq = reader.cache().change_seq();
-    writer.unlink(ROOT, name(9).as_bytes()).await.unwrap();
+    writer
+        .unlink(ROOT, name(9).as_bytes(), ROOT_USER)
+        .await
+        .unwrap();
     eventually("the change is notified", async || {
         reader
             .cache()

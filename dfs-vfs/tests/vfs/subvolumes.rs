@@ -83,7 +83,7 @@ async fn snapshot_is_hidden_read_only_and_can_be_cloned() {
         errno(create(&mount, dir, "g").await),
         errno(mount.tmpfile(dir, 0o644, read_write, ROOT_USER).await),
         errno(mount.mkdir(snapshots, b"d", 0o755, ROOT_USER).await),
-        errno(mount.unlink(dir, b"f").await),
+        errno(mount.unlink(dir, b"f", ROOT_USER).await),
     ];
     assert_eq!(errnos, [libc::EROFS; 7]);
 
@@ -118,7 +118,7 @@ async fn quota_error_of_async_close_is_reported_by_the_next_sync() {
     assert_eq!((space.total_bytes, space.available_bytes), (4, 1));
     assert_eq!((space.total_inodes, space.free_inodes), (10, 8));
 
-    mount.unlink(root, b"a").await.unwrap();
+    mount.unlink(root, b"a", ROOT_USER).await.unwrap();
     put(&mount, root, "b", "456").await;
     mount.fsyncdir().await.unwrap();
     assert_eq!(mount.list(root).await, ["b"]);

@@ -687,7 +687,7 @@ impl WorkloadClient {
         let result = self
             .mount
             .fs
-            .rename(from, (dir, &to), RenameFlags::default())
+            .rename(from, (dir, &to), RenameFlags::default(), CALLER)
             .await;
         self.end_with(operation_index, &result);
         result
@@ -697,7 +697,7 @@ impl WorkloadClient {
         let (object, dir) = self.directory();
         let name = self.name();
         let operation_index = self.begin(object, Call::Unlink { name });
-        let result = self.mount.fs.unlink(dir, &[b'a' + name]).await;
+        let result = self.mount.fs.unlink(dir, &[b'a' + name], CALLER).await;
         self.end_with(operation_index, &result);
         result
     }
@@ -726,7 +726,7 @@ impl WorkloadClient {
         let result = self
             .mount
             .fs
-            .rename((dir, &[b'a' + from]), (dir, &[b'a' + to]), flags)
+            .rename((dir, &[b'a' + from]), (dir, &[b'a' + to]), flags, CALLER)
             .await;
         self.end_with(operation_index, &result);
         result
@@ -1175,7 +1175,10 @@ impl WorkloadClient {
         let bytes = pattern(self.shared.next_value(), 3000);
         let (name, ino) = self.new_file(&bytes).await?;
         let handle = self.mount.open(ino, libc::O_RDONLY).await?;
-        self.mount.fs.unlink(self.staging_dir, &name).await?;
+        self.mount
+            .fs
+            .unlink(self.staging_dir, &name, CALLER)
+            .await?;
         sleep(Duration::from_secs(20)).await;
         match self.mount.read_open_file(ino, handle).await {
             Ok(content) if content.bytes == bytes => {}

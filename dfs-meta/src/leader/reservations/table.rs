@@ -55,6 +55,7 @@ use dfs_common::{
 use dfs_fsm::{AccessChecker, ApplyError, FsOp, MetaState};
 use lru::LruCache;
 
+use super::sticky::RemovingUser;
 use crate::leader::{LeaderError, LeaderSettings};
 
 /// Maximum number of reservations per session, and over all sessions of a restricted credential.
@@ -376,7 +377,8 @@ impl ReservationTable {
         }
     }
 
-    /// Checks a mutation against the reservations, and locks its names.
+    /// Checks a mutation against the reservations and, for the user `caller_uid`, against the sticky
+    /// bit. Locks its names.
     ///
     /// A commit is never refused as a whole. Those of its new files whose names are reserved for
     /// other inodes are changed to fail or to go to the trash, as if the names existed.
@@ -385,6 +387,7 @@ impl ReservationTable {
         metadata: &MetaState,
         id: MutationId,
         op: &mut FsOp,
+        caller_uid: u32,
         now: Instant,
     ) -> Attempt<Result<NameLocks, LeaderError>> {
         let mut locks = NameLocks {
@@ -412,6 +415,11 @@ impl ReservationTable {
             checker.is_none_or(|checker| checker.check_writable_directory(dir).is_ok())
         };
         let mut effects = NameEffects::of(metadata, op);
+        let user = RemovingUser::new(metadata, id.session, caller_uid);
+        let protected = user.protected_entries(metadata, op);
+        effects
+            .targets
+            .extend(protected.iter().cloned().map(LockTarget::Entry));
         effects.targets.retain(|target| match target {
             LockTarget::Entry((dir, _)) => is_writable(*dir),
             LockTarget::Directory(dir) => checker
@@ -426,13 +434,16 @@ impl ReservationTable {
             return Attempt::Blocked;
         }
         // A commit does not wait for the recovery, because its client has reserved its names.
-        let needs_recovery = effects.must_be_free.is_some() || effects.must_be_empty.is_some();
+        let needs_recovery = effects.must_be_free.is_some()
+            || effects.must_be_empty.is_some()
+            || !protected.is_empty();
         if needs_recovery && self.is_recovering(now) {
             return Attempt::Blocked;
         }
         let denial = checker
             .as_ref()
-            .and_then(|checker| checker.authorize(op).err());
+            .and_then(|checker| checker.authorize(op).err())
+            .or_else(|| self.sticky_denial(metadata, user, &protected));
         if let Some(error) = denial.or_else(|| self.conflict(metadata, &effects)) {
             self.refused.put(id, error.clone());
             return Attempt::Done(Err(LeaderError::Rejected(error)));
@@ -462,6 +473,21 @@ impl ReservationTable {
         self.locked.extend(effects.targets.iter().cloned());
         locks.targets = effects.targets;
         Attempt::Done(Ok(locks))
+    }
+
+    fn sticky_denial(
+        &self,
+        metadata: &MetaState,
+        user: RemovingUser,
+        protected: &[EntryKey],
+    ) -> Option<ApplyError> {
+        protected.iter().find_map(|entry| {
+            let owner = match metadata.lookup(entry.0, &entry.1) {
+                Ok(attr) => attr.uid,
+                Err(_) => self.live_reservation(metadata, entry)?.uid,
+            };
+            (!user.acts_as(owner)).then(|| entry_error(entry.0, &entry.1, ErrorCode::NotPermitted))
+        })
     }
 
     fn conflict(&self, metadata: &MetaState, effects: &NameEffects) -> Option<ApplyError> {

@@ -55,7 +55,11 @@ fn mkdir(parent: u64, name: &str, uid: u32) -> Op {
 
 fn unlink(parent: u64, name: &str) -> Op {
     let name = bytes(name);
-    Op::Unlink(v1::Unlink { parent, name })
+    Op::Unlink(v1::Unlink {
+        parent,
+        name,
+        caller_uid: 0,
+    })
 }
 
 fn rename(from: (u64, &str), to: (u64, &str), exchange: bool) -> Op {
@@ -66,6 +70,7 @@ fn rename(from: (u64, &str), to: (u64, &str), exchange: bool) -> Op {
         new_name: bytes(to.1),
         no_replace: false,
         exchange,
+        caller_uid: 0,
     })
 }
 
@@ -379,6 +384,7 @@ impl Attacker {
                 Op::Rmdir(v1::Rmdir {
                     parent: ino,
                     name: bytes(name),
+                    caller_uid: 0,
                 }),
                 Op::RemoveTree(v1::RemoveTree {
                     parent: ino,

@@ -80,7 +80,7 @@ async fn name_of_cancelled_mutation_stays_locked_until_its_outcome_is_known() {
             gid: 0,
         };
         {
-            let mut mutation = pin!(leader.reservations().mutate(id, 0, op));
+            let mut mutation = pin!(leader.reservations().mutate(id, 0, op, 0));
             assert!(poll!(mutation.as_mut()).is_pending());
             for _ in 0..yields {
                 tokio::task::yield_now().await;

@@ -69,7 +69,11 @@ fn link(ino: u64, parent: u64, name: &str) -> Op {
 
 fn unlink(parent: u64, name: &str) -> Op {
     let name = bytes(name);
-    Op::Unlink(v1::Unlink { parent, name })
+    Op::Unlink(v1::Unlink {
+        parent,
+        name,
+        caller_uid: 0,
+    })
 }
 
 fn remove_tree(parent: u64, name: &str) -> Op {

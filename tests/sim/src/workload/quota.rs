@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::{WorkloadState, trace};
 use crate::{
-    mount::Mount,
+    mount::{CALLER, Mount},
     oracle::{
         pattern,
         quota::{CreateOutcome, QuotaFile},
@@ -96,7 +96,10 @@ async fn check_and_unlink(
     let (id, ino) = *rng.pick(&files);
     check_complete(mount, id, ino, shared).await?;
     shared.lock().quota_history.unlinked.insert(id);
-    mount.fs.unlink(dir, id.to_string().as_bytes()).await
+    mount
+        .fs
+        .unlink(dir, id.to_string().as_bytes(), CALLER)
+        .await
 }
 
 /// Records the final listing, and checks all its files.

@@ -1,4 +1,7 @@
-use dfs_common::{ClusterId, Uuid};
+use dfs_common::{
+    ClusterId, CredentialId, SetAttr, Uuid,
+    credential::{AccessScope, IdentityMapping},
+};
 use dfs_fsm::{ApplyResult, ClusterSettings, Command, CommandBatch};
 
 use super::*;
@@ -16,6 +19,7 @@ struct Fixture {
     table: ReservationTable,
     now: Instant,
     seq: u64,
+    caller_uid: u32,
 }
 
 /// A mutation that is admitted but not applied yet.
@@ -34,6 +38,7 @@ impl Fixture {
             metadata,
             now,
             seq: 0,
+            caller_uid: 0,
         };
         fixture.apply_barrier();
         let init = Command::InitCluster {
@@ -81,7 +86,10 @@ impl Fixture {
     }
 
     fn admit(&mut self, id: MutationId, mut op: FsOp) -> Attempt<Result<InFlight, ErrorCode>> {
-        match self.table.admit(&self.metadata, id, &mut op, self.now) {
+        match self
+            .table
+            .admit(&self.metadata, id, &mut op, self.caller_uid, self.now)
+        {
             Attempt::Blocked => Attempt::Blocked,
             Attempt::Done(Ok(locks)) => Attempt::Done(Ok(InFlight { id, op, locks })),
             Attempt::Done(Err(error)) => Attempt::Done(Err(error.code())),
@@ -503,4 +511,68 @@ fn directory_with_an_entry_or_a_mutation_in_flight_does_not_stay_empty() {
     assert!(f.table.stays_empty(&f.metadata, other));
     f.finish(in_flight).expect("commits");
     assert!(!f.table.stays_empty(&f.metadata, dir));
+}
+
+/// Returns a fixture whose root is sticky, with the file `own` of user 7, the file `committed` and
+/// the directory `dir` of root, and the name `reserved` that root has reserved.
+fn sticky_fixture() -> Fixture {
+    let mut f = Fixture::new();
+    f.make_dir("dir");
+    for (name, ino) in [("own", 8), ("committed", 9)] {
+        f.run(A, commit(name, ino, NewLink::Exclusive)).expect("ok");
+    }
+    for (ino, uid) in [(ROOT, 0), (InodeId(8), 7), (InodeId(9), 0)] {
+        let attrs = SetAttr {
+            mode: Some(0o1777),
+            uid: Some(uid),
+            ..SetAttr::default()
+        };
+        f.run(A, FsOp::SetAttr { ino, attrs }).expect("ok");
+    }
+    assert_eq!(f.exclusive(A, &claim("reserved", 2)), granted(2));
+    f
+}
+
+#[test]
+fn sticky_bit_protects_committed_and_reserved_names() {
+    let mut f = sticky_fixture();
+    f.caller_uid = 7;
+    for op in [
+        rename("own", "reserved"),
+        rename("own", "committed"),
+        rename("committed", "free"),
+        unlink("committed"),
+        rmdir("dir"),
+    ] {
+        assert_eq!(f.run(B, op), Err(ErrorCode::NotPermitted));
+    }
+    f.run(B, rename("own", "free")).expect("is the owner");
+
+    // The entry cannot be replaced between the check and the removal.
+    let in_flight = f.start(B, unlink("free"));
+    f.caller_uid = 0;
+    assert!(f.is_blocked(rename("committed", "free")));
+    f.finish(in_flight).expect("is the owner");
+    f.run(B, rename("committed", "reserved")).expect("is root");
+}
+
+#[test]
+fn mapped_identity_cannot_replace_a_reserved_name_by_claiming_to_be_root() {
+    let mut f = sticky_fixture();
+    let scope = AccessScope {
+        identity: IdentityMapping::Fixed { uid: 7, gid: 7 },
+        ..AccessScope::default()
+    };
+    let open = Command::OpenSession {
+        client_id: Uuid([3; 16]),
+        description: String::new(),
+        credential: Credential::client(CredentialId([3; 16]), scope),
+    };
+    f.apply(open).expect("opens");
+    let mapped = SessionId(3);
+    assert_eq!(
+        f.run(mapped, rename("own", "reserved")),
+        Err(ErrorCode::NotPermitted)
+    );
+    f.run(mapped, rename("own", "free")).expect("is the owner");
 }

@@ -291,7 +291,7 @@ pub enum SubvolumeChange {
     },
     /// Assigns a bounded number of inodes to a new subvolume. The leader proposes it while
     /// [`Subvolume::is_converting`](crate::Subvolume::is_converting) holds. Fails with
-    /// [`ApplyError::LinkedInOtherSubvolume`] until the conflicting name is removed.
+    /// [`ApplyError::LinkedOutsideSubvolume`] until the conflicting name is removed.
     Convert {
         /// The subvolume.
         id: SubvolumeId,

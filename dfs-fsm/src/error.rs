@@ -234,10 +234,10 @@ pub enum ApplyError {
     #[error("cannot make {path} a subvolume: it has an entry named .snapshot; rename that first")]
     SnapshotNameInUse { path: String },
     #[error(
-        "cannot finish creating the subvolume: {path} has a hard link in subvolume {other}; \
-         remove one of the names or replace it with a copy"
+        "cannot finish creating the subvolume: {path} has a hard link outside of it, \
+         {other}; remove one of the names or replace it with a copy"
     )]
-    LinkedInOtherSubvolume { path: String, other: String },
+    LinkedOutsideSubvolume { path: String, other: String },
     #[error("{path} is still being converted to a subvolume; see `dfsctl subvolume list`")]
     SubvolumeConverting { path: String },
     #[error("subvolume {path} has snapshots; delete them with `dfsctl snapshot delete` first")]
@@ -301,7 +301,7 @@ impl ApplyError {
             Self::ReadOnlySnapshot { .. } => ErrorCode::ReadOnly,
             Self::InodeNumbersExhausted => ErrorCode::NoSpace,
             Self::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
-            Self::CrossSubvolume { .. } | Self::LinkedInOtherSubvolume { .. } => {
+            Self::CrossSubvolume { .. } | Self::LinkedOutsideSubvolume { .. } => {
                 ErrorCode::CrossDevice
             }
             Self::WriteOnce { .. }

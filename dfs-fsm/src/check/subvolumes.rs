@@ -99,7 +99,7 @@ fn check_root(
 }
 
 /// An entry of a subvolume's directory refers to an inode of that subvolume, unless the conversion
-/// has yet to visit the entry. Only hard links can give an inode of a subvolume a name outside of it.
+/// has yet to visit the entry. Only the root of a subvolume has a name outside of it.
 fn check_assignment(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     let queue: BTreeMap<_, _> = state.tables().all(CONVERSION_QUEUE).collect();
     for (id, dir) in queue.keys() {
@@ -129,17 +129,15 @@ fn check_assignment(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
         let is_valid = if id != SubvolumeId::NONE {
             let visited = queue.get(&(id, entry.parent));
             visited.is_some_and(|visited| entry.name > *visited)
-        } else if inode.is_directory() {
+        } else {
             state
                 .subvolumes()
                 .get(inode.subvolume)
                 .is_some_and(|subvolume| {
-                    let mut ancestry = tree.ancestry(*ino);
+                    let mut ancestry = tree.ancestry(entry.parent);
                     subvolume.root == *ino
                         || subvolume.is_converting() && ancestry.any(|dir| dir == subvolume.root)
                 })
-        } else {
-            true
         };
         violations.require(is_valid, || {
             let other = inode.subvolume;

@@ -118,7 +118,8 @@ fn commit_file(
     if is_modified {
         check_write_once(state, context.session, &inode, &original)?;
     }
-    let subvolume = subvolume::containing(state, &inode);
+    // A file that a conversion has yet to reach may never join the subvolume.
+    let subvolume = subvolume::assigned(state, &inode);
     let write_quorum = replication::write_quorum_in(state, subvolume);
     let write_quorum = state
         .cluster()

@@ -34,7 +34,7 @@ pub(crate) fn compact(
     }
     let inode = InodeUpdate::load(state, ino).ok();
     let subvolume = match &inode {
-        Some(inode) => subvolume::containing(state, inode),
+        Some(inode) => subvolume::assigned(state, inode),
         None => SubvolumeId::NONE,
     };
     let write_quorum = replication::write_quorum_in(state, subvolume);

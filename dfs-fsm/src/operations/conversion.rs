@@ -12,14 +12,14 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     query::{dentry, path, subvolume},
-    records::{CONVERSION_QUEUE, Inode},
+    records::{CONVERSION_QUEUE, DentryKey},
     update::{adoption, inode_update::InodeUpdate},
 };
 
 /// Runs one step.
 ///
 /// # Errors
-/// The next inode is assigned to another subvolume.
+/// The next inode has a hard link outside of the subvolume.
 pub(super) fn step(state: &mut CoreState, id: SubvolumeId) -> Result<(), ApplyError> {
     match advance(state, id) {
         ConversionStep::Advanced => Ok(()),
@@ -33,7 +33,7 @@ pub(super) enum ConversionStep {
     Blocked(ApplyError),
 }
 
-/// Visits a bounded number of entries, and stops early at one that is assigned to another subvolume.
+/// Visits a bounded number of entries, and stops early at one with a hard link outside.
 pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionStep {
     let mut budget = state.limits().step;
     while let Some(((_, dir), after)) = queue(state, id).next() {
@@ -44,14 +44,14 @@ pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionStep 
             let Ok(mut inode) = InodeUpdate::load(state, ino) else {
                 continue;
             };
-            if subvolume::is_foreign(state, &inode, id) {
+            if let Some(link) = subvolume::link_outside(state, ino, &inode, id) {
                 if budget < state.limits().step {
                     return ConversionStep::Advanced;
                 }
-                return ConversionStep::Blocked(conflict(state, dir, &name, &inode));
+                return ConversionStep::Blocked(conflict(state, dir, &name, &link));
             }
             let extents = inode.content().map_or(0, |content| content.extents);
-            budget = budget.saturating_sub(extents.max(1) as usize);
+            budget = budget.saturating_sub(extents.max(inode.nlink.into()) as usize);
             adoption::adopt(state, &mut inode, id);
             inode.store(state);
             state.tables_mut().put(CONVERSION_QUEUE, &(id, dir), &name);
@@ -66,11 +66,16 @@ pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionStep 
     ConversionStep::Advanced
 }
 
-fn conflict(state: &CoreState, dir: InodeId, name: &[u8], inode: &Inode) -> ApplyError {
-    let other = state.subvolumes().get(inode.subvolume);
-    ApplyError::LinkedInOtherSubvolume {
-        path: String::from_utf8_lossy(&path::of_entry(state, dir, name)).into_owned(),
-        other: path::display(state, other.map_or(InodeId::ROOT, |other| other.root)),
+fn conflict(state: &CoreState, dir: InodeId, name: &[u8], link: &DentryKey) -> ApplyError {
+    let display =
+        |dir, name| String::from_utf8_lossy(&path::of_entry(state, dir, name)).into_owned();
+    let mut other = display(link.parent, &link.name);
+    if path::is_in_removed_tree(state, link.parent) {
+        other += " (in a removed tree, which `dfsctl trash empty` deletes)";
+    }
+    ApplyError::LinkedOutsideSubvolume {
+        path: display(dir, name),
+        other,
     }
 }
 

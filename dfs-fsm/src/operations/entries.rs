@@ -150,7 +150,8 @@ pub(crate) fn link(
         1..LINK_MAX => namespace::check_free(state, parent, name)?,
     };
     let subvolume = subvolume::containing(state, &dir);
-    if subvolume::containing(state, &inode) != subvolume {
+    let is_linked_outside = subvolume::link_outside(state, ino, &inode, subvolume).is_some();
+    if subvolume::containing(state, &inode) != subvolume || is_linked_outside {
         return Err(ApplyError::CrossSubvolume { ino, parent });
     }
     adoption::adopt(state, &mut inode, subvolume);

@@ -99,8 +99,8 @@ pub(crate) fn rename(
     Ok(CommandReply::Mutated { attr, replaced })
 }
 
-/// Rejects moving a directory into itself or one of its descendants, and moving a hard link to a
-/// file of another subvolume within a subvolume that is being converted.
+/// Rejects moving a directory into itself or one of its descendants, and moving a file within a
+/// subvolume that is being converted while the file has a hard link outside.
 fn check_move(
     state: &CoreState,
     inode: &InodeUpdate,
@@ -111,7 +111,7 @@ fn check_move(
     if inode.is_directory() && path::is_within(state, to.parent, ino) {
         return Err(to.error(ErrorCode::InvalidArgument));
     }
-    if subvolume::is_foreign(state, inode, subvolume) {
+    if subvolume::link_outside(state, ino, inode, subvolume).is_some() {
         let parent = to.parent;
         return Err(ApplyError::CrossSubvolume { ino, parent });
     }

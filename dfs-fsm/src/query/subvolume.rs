@@ -2,15 +2,18 @@
 //!
 //! Subvolumes are not nested. Every inode carries the id of its subvolume, and names cannot be moved
 //! or linked across a boundary, so an operation finds the rules that apply to it without walking up
-//! the tree, and the usage is a sum that each change of an inode updates.
+//! the tree, and the usage is a sum that each change of an inode updates. All names of an inode
+//! are in its subvolume.
+
+use std::collections::BTreeSet;
 
 use dfs_common::{InodeId, SubvolumeId, subvolume::Usage};
 
-use super::path;
+use super::{dentry, inode, path};
 use crate::{
     core_state::CoreState,
     error::ApplyError,
-    records::{Inode, Subvolume},
+    records::{DentryKey, Inode, Subvolume},
 };
 
 /// The existing subvolume whose id an inode carries, or [`SubvolumeId::NONE`].
@@ -103,9 +106,24 @@ pub(crate) fn trash_retention_of(state: &CoreState, id: SubvolumeId) -> i64 {
         .unwrap_or(state.trash().retention_ns())
 }
 
-/// Whether an inode cannot have a name in `subvolume` because it is assigned to another one. This
-/// happens with hard links that existed before both.
-pub(crate) fn is_foreign(state: &CoreState, inode: &Inode, subvolume: SubvolumeId) -> bool {
-    subvolume != SubvolumeId::NONE
-        && ![SubvolumeId::NONE, subvolume].contains(&assigned(state, inode))
+/// A hard link that keeps an inode from joining `subvolume`, which is being converted: the rules of
+/// the subvolume would apply to a file outside of it. A name in a removed tree counts too, because
+/// the tree can be restored.
+pub(crate) fn link_outside(
+    state: &CoreState,
+    ino: InodeId,
+    inode: &Inode,
+    subvolume: SubvolumeId,
+) -> Option<DentryKey> {
+    if inode.nlink <= 1 || assigned(state, inode) == subvolume {
+        return None;
+    }
+    let mut visited = BTreeSet::new();
+    dentry::names_of(state, ino, inode)
+        .into_iter()
+        .find(|entry| {
+            visited.insert(entry.parent)
+                && inode::get(state, entry.parent)
+                    .is_none_or(|dir| containing(state, &dir) != subvolume)
+        })
 }

@@ -2,7 +2,7 @@
 
 use dfs_common::{
     CredentialId, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
-    commit::{Edit, NewLink},
+    commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, Credential},
     subvolume::{Quota, SubvolumePolicy, Usage},
 };
@@ -239,29 +239,52 @@ fn root_of_a_subvolume_cannot_be_removed_or_replaced() {
 }
 
 #[test]
-fn conversion_waits_for_a_link_into_another_subvolume() {
+fn conversion_waits_for_a_link_outside() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     let [a, b] = ["a", "b"].map(|name| fixture.mkdir(s, ROOT, name));
-    let file = fixture.publish(s, a, "f", &[1]).ino;
-    fixture.ok(s, link(file, b, "f"));
-    mark(&mut fixture, a);
+    let file = fixture.publish(s, b, "f", &[1]).ino;
+    fixture.ok(s, link(file, a, "f"));
+    let inside = fixture.publish(s, b, "g", &[2]).ino;
+    fixture.ok(s, link(inside, b, "h"));
     let id = mark(&mut fixture, b);
     let error = change(&mut fixture, SubvolumeChange::Convert { id }).unwrap_err();
     assert!(
         error
             .to_string()
-            .contains("/b/f has a hard link in subvolume /a"),
+            .contains("/b/f has a hard link outside of it, /a/f;"),
         "{error}"
     );
+    for op in [link(file, b, "x"), rename((b, "f"), (b, "x"))] {
+        assert_eq!(fixture.code(s, op), ErrorCode::CrossDevice);
+    }
+    let append = appending(FileCommit::new(file), &[stored(3, &[1, 2, 3])]);
+    fixture.ok(s, commit(append));
     let result = change(&mut fixture, create_snapshot(id, "s", 1));
     assert!(matches!(
         result,
         Err(ApplyError::SubvolumeConverting { .. })
     ));
     fixture.ok(s, unlink(b, "f"));
-    change(&mut fixture, SubvolumeChange::Convert { id }).unwrap();
+    // The remaining entries take two steps.
+    for _ in 0..2 {
+        change(&mut fixture, SubvolumeChange::Convert { id }).unwrap();
+    }
     assert!(!fixture.state.subvolume(id).unwrap().is_converting());
+
+    let policy = SubvolumePolicy {
+        replicas: Some(1),
+        ..SubvolumePolicy::default()
+    };
+    change(&mut fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+    let state = &fixture.state;
+    assert_eq!(state.getattr(file).unwrap().subvolume, SubvolumeId::NONE);
+    let wanted = |n| {
+        state
+            .redundancy_of(&state.chunk(chunk_id(n)).unwrap())
+            .wanted
+    };
+    assert_eq!([1, 2, 3].map(wanted), [3, 1, 3]);
 }
 
 #[test]

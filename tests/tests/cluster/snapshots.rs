@@ -760,16 +760,23 @@ fn policy_overrides_trash_retention_and_replicas() -> Result<()> {
 }
 
 #[test]
-fn conversion_reports_a_hard_link_into_another_subvolume() -> Result<()> {
+fn conversion_reports_a_hard_link_outside() -> Result<()> {
     let mut cluster = Cluster::builder()
         .expect_log("conversion to a subvolume is blocked")
         .start()?;
     let mount = cluster.mount()?;
     run(mount.path(), "mkdir a b; echo x > a/f; ln a/f b/f")?;
-    dfsctl(&cluster, 0, "subvolume create /a")?;
-    ensure_rejected(&cluster, 1, "snapshot create /b s", "/b/f has a hard link")?;
+    let policy = "policy set /b --trash-retention 0 --yes";
+    ensure_rejected(
+        &cluster,
+        1,
+        policy,
+        "/b/f has a hard link outside of it, /a/f",
+    )?;
     fs::remove_file(mount.join("b/f"))?;
-    dfsctl(&cluster, 0, "snapshot create /b s")?;
-    ensure!(column(&cluster, "subvolume list", "state")? == json!(["ready", "ready"]));
+    dfsctl(&cluster, 0, policy)?;
+    ensure!(column(&cluster, "subvolume list", "state")? == json!(["ready"]));
+    fs::remove_file(mount.join("a/f"))?;
+    ensure!(column(&cluster, "trash list", "path")? == json!(["/a/f"]));
     cluster.finish([mount])
 }

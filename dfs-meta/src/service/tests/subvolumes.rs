@@ -447,7 +447,6 @@ async fn blocked_conversion_is_reported_and_finishes_after_a_failover() {
     fixture.create_empty_files(root, FILES).await;
     let shared = fixture.write(other, "f", 1).await.expect("writes");
     fixture.run(link(shared, root, "shared")).await;
-    fixture.convert(other).await;
 
     let id = fixture.mark(root).await.expect("creates");
     let blocked = async {

@@ -582,8 +582,12 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
         let has_emptier_node = status.nodes.iter().any(|node| {
             node.state() == NodeState::Alive && node.used_bytes < node.capacity_bytes / 5 * 4
         });
+        let space = status.reclaimable.as_ref();
         let next_step = if has_emptier_node {
             "run `dfsctl rebalance start` to move chunks off the full storage nodes"
+        } else if space.is_some_and(|space| space.protected_trash_bytes > 0) {
+            "add storage nodes, or delete files and run `dfsctl trash empty PATH`: trash whose \
+             retention is set by a policy is never evicted"
         } else {
             "add storage nodes or delete files; see `dfsctl df`"
         };
@@ -896,22 +900,21 @@ pub fn is_low(free: u64, total: u64, ample: u64) -> bool {
     free < ample && u128::from(free) * 100 < u128::from(total) * u128::from(LOW_PERCENT)
 }
 
-/// Returns the cluster-wide share of trash and garbage in the used space, from 0 to 1000. That
-/// space is freed on demand.
+/// Returns the cluster-wide share of evictable trash and garbage in the used space, from 0 to 1000.
+/// That space is freed on demand.
 fn reclaimable_per_mille(status: &ClusterStatusResponse) -> u64 {
     let used_bytes: u128 = status
         .nodes
         .iter()
         .map(|node| u128::from(node.used_bytes))
         .sum();
-    let reclaimable_bytes: u128 = status
-        .reclaimable
-        .iter()
-        .flat_map(|space| [space.trash, space.garbage])
-        .flatten()
-        .map(|usage| u128::from(usage.replica_bytes))
-        .sum();
-    let per_mille = (reclaimable_bytes * 1000)
+    let reclaimable_bytes = status.reclaimable.as_ref().map_or(0, |space| {
+        let trash_bytes = space.trash.unwrap_or_default().replica_bytes;
+        trash_bytes
+            .saturating_sub(space.protected_trash_bytes)
+            .saturating_add(space.garbage.unwrap_or_default().replica_bytes)
+    });
+    let per_mille = (u128::from(reclaimable_bytes) * 1000)
         .checked_div(used_bytes)
         .unwrap_or(0);
     u64::try_from(per_mille).unwrap_or(u64::MAX).min(1000)

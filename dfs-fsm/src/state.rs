@@ -377,6 +377,40 @@ impl MetaState {
             .collect()
     }
 
+    /// The subvolumes whose trash entries may be evicted early, each with the time of its oldest
+    /// entry. They include [`SubvolumeId::NONE`] and removed subvolumes.
+    pub fn evictable_trash(&self) -> impl Iterator<Item = (SubvolumeId, i64)> {
+        trash::queues(self.core.tables())
+            .into_iter()
+            .filter(|(id, _)| !self.subvolume(*id).is_some_and(Subvolume::protects_trash))
+            .filter_map(|(id, mut queue)| Some((id, queue.next()?.0)))
+    }
+
+    /// The trash entries of a subvolume that follow `after`, each with the time when it was added,
+    /// oldest first.
+    pub fn trash_queue(
+        &self,
+        id: SubvolumeId,
+        after: Option<(i64, InodeId)>,
+    ) -> impl Iterator<Item = (i64, InodeId)> + use<> {
+        trash::queue(self.core.tables(), id, after)
+    }
+
+    /// The part of [`ClusterCounters::trash_replica_bytes`] that a policy protects from eviction. It
+    /// costs O(subvolumes).
+    #[must_use]
+    pub fn protected_trash_bytes(&self) -> u64 {
+        self.chunk_groups()
+            .filter(|(group, usage, _)| {
+                *usage == ChunkUsage::Trash
+                    && self
+                        .subvolume_of_group(*group)
+                        .is_some_and(Subvolume::protects_trash)
+            })
+            .map(|(group, _, totals)| totals.times(group.replicas.into()).bytes)
+            .fold(0, u64::saturating_add)
+    }
+
     /// All trash entries, each with the time when it was added, oldest first.
     pub fn trash_by_age(&self) -> impl Iterator<Item = (i64, InodeId)> + use<> {
         trash::by_age(self.core.tables())
@@ -598,6 +632,12 @@ impl MetaState {
     /// The totals of all chunks by group and usage, sorted, without a scan. None is empty.
     pub fn chunk_groups(&self) -> impl Iterator<Item = (ChunkGroup, ChunkUsage, ChunkTotals)> + '_ {
         self.core.chunks().groups()
+    }
+
+    /// The subvolume whose policy the chunks of a group follow.
+    #[must_use]
+    pub fn subvolume_of_group(&self, group: ChunkGroup) -> Option<&Subvolume> {
+        replication::governing(&self.core, group.subvolume)
     }
 
     /// The chunks of a group, sorted.

@@ -107,7 +107,8 @@ pub enum Command {
     /// that were removed with `dfsctl rm -r`, for 24 hours by default. Bytes that were overwritten
     /// in place are not kept, nor are directories that were removed through a mount.
     /// Content that existed for less than 10 seconds is kept only while its path has fewer than 8
-    /// entries. When space runs low, the oldest entries are evicted early.
+    /// entries. When space runs low, entries are evicted early, unless a policy sets their
+    /// retention.
     #[command(after_help = examples![
         "dfsctl trash list --since 2h",
         "dfsctl trash restore /reports/q3.pdf",

@@ -4,7 +4,7 @@ use dfs_common::{SubvolumeId, redundancy::ChunkRedundancy};
 
 use crate::{
     core_state::CoreState,
-    records::{ChunkRecord, ReplicaClass, StorageNode},
+    records::{ChunkRecord, ReplicaClass, StorageNode, Subvolume},
 };
 
 /// Counts the replicas of `chunk` on the nodes that `includes` accepts.
@@ -28,11 +28,15 @@ pub(crate) fn redundancy_among(
 /// replication factor is at least the cluster's, so that a policy cannot endanger the files outside.
 const SHARED_FLAG: u32 = 1 << 31;
 
+/// The subvolume whose policy the chunks with this id follow.
+pub(crate) fn governing(state: &CoreState, id: SubvolumeId) -> Option<&Subvolume> {
+    state.subvolumes().get(SubvolumeId(id.0 & !SHARED_FLAG))
+}
+
 /// The replication factor for the id of a subvolume, or for the one in a chunk record.
 pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
     let cluster = state.cluster().header().settings.replication;
-    let subvolume = state.subvolumes().get(SubvolumeId(id.0 & !SHARED_FLAG));
-    match subvolume.and_then(|subvolume| subvolume.policy.replicas) {
+    match governing(state, id).and_then(|subvolume| subvolume.policy.replicas) {
         Some(replicas) if id.0 & SHARED_FLAG == 0 => replicas,
         Some(replicas) => replicas.max(cluster),
         None => cluster,
@@ -44,10 +48,7 @@ pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
 pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeId) -> SubvolumeId {
     let current = SubvolumeId(current.0 | SHARED_FLAG);
     let joining = SubvolumeId(joining.0 | SHARED_FLAG);
-    let has_subvolume = state
-        .subvolumes()
-        .get(SubvolumeId(current.0 & !SHARED_FLAG))
-        .is_some();
+    let has_subvolume = governing(state, current).is_some();
     if has_subvolume && factor_of(state, current) >= factor_of(state, joining) {
         current
     } else {

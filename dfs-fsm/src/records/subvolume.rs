@@ -39,6 +39,12 @@ pub struct Subvolume {
 }
 
 impl Subvolume {
+    /// Whether a policy sets the retention of its trash, which is then never evicted early.
+    #[must_use]
+    pub fn protects_trash(&self) -> bool {
+        self.policy.trash_retention_ns.is_some()
+    }
+
     /// Whether some of its inodes have yet to be assigned to it. Until then, it cannot have
     /// snapshots or settings.
     #[must_use]

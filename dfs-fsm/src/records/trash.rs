@@ -105,6 +105,18 @@ impl TableValue for TrashEntry {
 pub(crate) const TRASH_BY_AGE: TableSchema<(SubvolumeId, i64, InodeId), ()> =
     TableSchema::new(TableId::TrashByAge);
 
+/// The entries of one subvolume that follow `after`, oldest first.
+pub(crate) fn queue(
+    tables: &Tables,
+    subvolume: SubvolumeId,
+    after: Option<(i64, InodeId)>,
+) -> impl Iterator<Item = (i64, InodeId)> + use<> {
+    let after = after.map(|(at_ns, id)| (subvolume, at_ns, id));
+    let start = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+    let entries = tables.scan(TRASH_BY_AGE, &subvolume, start);
+    entries.map(|((_, at_ns, id), ())| (at_ns, id))
+}
+
 /// The entries of each subvolume, oldest first.
 pub(crate) fn queues(
     tables: &Tables,
@@ -112,8 +124,7 @@ pub(crate) fn queues(
     let mut queues = Vec::new();
     let mut next = tables.all(TRASH_BY_AGE).next();
     while let Some(((subvolume, ..), ())) = next {
-        let entries = tables.scan(TRASH_BY_AGE, &subvolume, Bound::Unbounded);
-        queues.push((subvolume, entries.map(|((_, at_ns, id), ())| (at_ns, id))));
+        queues.push((subvolume, queue(tables, subvolume, None)));
         let last = (subvolume, i64::MAX, InodeId(u64::MAX));
         next = tables
             .scan(TRASH_BY_AGE, &(), Bound::Excluded(&last))

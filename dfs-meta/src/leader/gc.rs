@@ -22,6 +22,7 @@
 
 mod clock;
 mod eviction;
+mod growth;
 pub(super) mod policy;
 pub(super) mod status;
 
@@ -39,6 +40,8 @@ use tokio::sync::watch;
 
 use self::{
     clock::ClockMonitor,
+    eviction::EvictionBatch,
+    growth::SubvolumeGrowth,
     policy::{ClusterTime, GcPolicy, PinnedGarbage},
     status::{GcStatus, fits_one_write, pending_delete_bytes},
 };
@@ -65,6 +68,7 @@ pub(super) struct GarbageCollector {
     sessions: Arc<SessionManager>,
     placement: Arc<ChunkAllocator>,
     clock: Mutex<ClockMonitor>,
+    growth: Mutex<SubvolumeGrowth>,
     halt_logged: Once,
     status: watch::Sender<GcStatus>,
 }
@@ -87,6 +91,7 @@ impl GarbageCollector {
             sessions: Arc::clone(sessions),
             placement: Arc::clone(placement),
             clock: Mutex::new(ClockMonitor::new(term.now_ns(), term.started())),
+            growth: Mutex::new(SubvolumeGrowth::new(&term.snapshot(), term.started())),
             halt_logged: Once::new(),
             status,
         }
@@ -191,12 +196,24 @@ impl GarbageCollector {
         .await
     }
 
-    /// Evicts the oldest trash while space is low.
+    /// Evicts trash while space is low, and publishes how much of it cannot be evicted.
     async fn evict_trash(&self) -> Result<(), RpcError> {
+        self.growth
+            .lock()
+            .observe(&self.term.snapshot(), Instant::now());
+        let unevictable_bytes = self.evict_batches().await?;
+        self.status
+            .send_modify(|status| status.set_unevictable_bytes(unevictable_bytes));
+        Ok(())
+    }
+
+    /// Returns the replica bytes of the trash if space is still low and no entry can be evicted,
+    /// and otherwise 0.
+    async fn evict_batches(&self) -> Result<u64, RpcError> {
         let batch = self.term.settings().release_batch;
         let mut needed_bytes = self.bytes_to_evict(&self.term.snapshot());
         if needed_bytes == 0 {
-            return Ok(());
+            return Ok(0);
         }
         let metadata = self.term.snapshot();
         let tree_bytes = run_scan(move || eviction::garbage_tree_bytes(&metadata)).await?;
@@ -206,14 +223,19 @@ impl GarbageCollector {
         needed_bytes = needed_bytes.saturating_sub(tree_bytes);
         for _ in 0..BATCHES_MAX {
             let metadata = self.term.snapshot();
-            let (ids, bytes) =
-                run_scan(move || eviction::oldest_trash(&metadata, needed_bytes, batch)).await?;
+            let trash_bytes = metadata.counters().trash_replica_bytes;
+            let growth = self.growth.lock().clone();
+            let EvictionBatch {
+                ids,
+                bytes,
+                is_last,
+            } = run_scan(move || eviction::select(&metadata, &growth, needed_bytes, batch)).await?;
             if ids.is_empty() {
-                break;
+                return Ok(if is_last { trash_bytes } else { 0 });
             }
             tracing::warn!(
                 entries = ids.len(),
-                "space is low: evicting the oldest trash before its retention ends"
+                "space is low: evicting trash before its retention ends"
             );
             // Publish this before the trash shrinks. Otherwise a writer could see no trash and no
             // expected free space, and fail with `NoSpace`.
@@ -231,7 +253,7 @@ impl GarbageCollector {
             }
             needed_bytes = needed_bytes.saturating_sub(bytes);
         }
-        Ok(())
+        Ok(0)
     }
 
     /// Returns the replica bytes to evict from the trash so that enough nodes have free space.

@@ -85,6 +85,7 @@ pub(super) async fn handle_cluster_status(
     });
     let reclaimable_space = v1::ReclaimableSpace {
         untracked_bytes,
+        protected_trash_bytes: state.protected_trash_bytes(),
         ..reclaimable_to_wire(
             counters,
             redundancy,
@@ -409,7 +410,7 @@ fn reclaimable_to_wire(
             moving: 0,
         }),
         trash_evicted: reclaimable.trash_evicted,
-        untracked_bytes: 0,
+        ..v1::ReclaimableSpace::default()
     }
 }
 

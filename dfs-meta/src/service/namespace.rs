@@ -160,7 +160,7 @@ pub(super) async fn handle_list_xattr(
 }
 
 /// Reports the raw space of all nodes that are neither dead nor draining. Space used only by
-/// the trash counts as available, because the trash is evicted on demand. Adds the quota of the
+/// the trash counts as available, unless a policy protects it from eviction. Adds the quota of the
 /// subvolume that contains the requested inode, if the caller can reach that.
 pub(super) async fn handle_stat_fs(
     service: &MetaService,
@@ -168,7 +168,7 @@ pub(super) async fn handle_stat_fs(
     request: v1::StatFsRequest,
 ) -> Result<v1::StatFsResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let (nodes, counters, replication, limits) = service
+    let (nodes, counters, protected_bytes, replication, limits) = service
         .read_state(|state| {
             let counted = |node: &&StorageNode| node.replica_class() == ReplicaClass::Counted;
             let nodes: Vec<StorageNode> = state.nodes().filter(counted).cloned().collect();
@@ -178,7 +178,13 @@ pub(super) async fn handle_stat_fs(
                 .filter(|_| checker.check_reachable(ino).is_ok());
             let replication = state.replication_of(subvolume.map_or(SubvolumeId::NONE, |s| s.id));
             let limits = subvolume.map(|subvolume| (subvolume.quota, subvolume.usage));
-            (nodes, state.counters(), replication, limits)
+            (
+                nodes,
+                state.counters(),
+                state.protected_trash_bytes(),
+                replication,
+                limits,
+            )
         })
         .await?;
     let space = node_space(service, &nodes)?;
@@ -186,7 +192,7 @@ pub(super) async fn handle_stat_fs(
     let capacity = sum(|f| f.capacity_bytes);
     let free = sum(|f| f.capacity_bytes.saturating_sub(f.used_bytes));
     let available = free
-        .saturating_add(counters.trash_replica_bytes)
+        .saturating_add(counters.trash_replica_bytes.saturating_sub(protected_bytes))
         .min(capacity);
     let used = sum(|f| f.used_bytes).saturating_sub(available - free);
     Ok(v1::StatFsResponse {

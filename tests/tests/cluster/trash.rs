@@ -302,3 +302,30 @@ fn full_cluster_evicts_oldest_trash() -> Result<()> {
     );
     cluster.finish([mount])
 }
+
+#[test]
+fn full_cluster_keeps_trash_under_a_policy() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .storage_flag("--capacity", "32MiB")
+        .storage_flag("--reserve", "0")
+        .expect_log("space")
+        .start()?;
+    let mount = cluster.mount()?;
+    fs::create_dir(mount.join("archive"))?;
+    cluster.dfsctl_ok(&[
+        "policy",
+        "set",
+        "/archive",
+        "--trash-retention",
+        "30d",
+        "--yes",
+    ])?;
+    let content = files::noise(1, 4 * CHUNK);
+    files::write(&mount.join("archive/f"), &content)?;
+    fs::remove_file(mount.join("archive/f"))?;
+    let filled = files::write(&mount.join("large"), &files::noise(2, 6 * CHUNK));
+    ensure!(files::errno(filled) == libc::ENOSPC);
+    trash(&cluster, 0, &["restore", "/archive/f"])?;
+    ensure!(fs::read(mount.join("archive/f"))? == content);
+    cluster.finish([mount])
+}

@@ -1,12 +1,17 @@
 //! Selects the trash entries to evict when space is low. These functions read from disk.
 //!
+//! The trash of the subvolume that has recently grown most goes first, oldest entries first. Trash
+//! whose retention is set by a policy is never evicted.
+//!
 //! Sizes are upper bounds, because chunks may be shared with other files or snapshots. If less space
 //! becomes free, a later round evicts more.
+
+use std::cmp::Reverse;
 
 use dfs_common::{Attr, FileKind, InodeId};
 use dfs_fsm::MetaState;
 
-use super::ENTRY_COST_MAX;
+use super::{ENTRY_COST_MAX, growth::SubvolumeGrowth};
 use crate::tree_walker::TreeWalker;
 
 /// Maximum number of inodes that one call visits in order to measure trees.
@@ -57,124 +62,228 @@ pub(super) fn garbage_tree_bytes(metadata: &MetaState) -> u64 {
     bytes
 }
 
-/// Returns up to `limit` of the oldest trash entries whose replicas add up to `needed_bytes`, and
-/// their total bytes.
-pub(super) fn oldest_trash(
+/// The trash entries to evict with one command.
+#[derive(PartialEq, Eq, Debug, Default)]
+pub(super) struct EvictionBatch {
+    pub(super) ids: Vec<InodeId>,
+    /// Their replica bytes.
+    pub(super) bytes: u64,
+    /// Whether more space is needed, but no other entry can be evicted.
+    pub(super) is_last: bool,
+}
+
+/// Selects up to `limit` trash entries whose replicas add up to `needed_bytes`.
+pub(super) fn select(
     metadata: &MetaState,
+    growth: &SubvolumeGrowth,
     needed_bytes: u64,
     limit: usize,
-) -> (Vec<InodeId>, u64) {
+) -> EvictionBatch {
+    let mut subvolumes: Vec<_> = metadata.evictable_trash().collect();
+    subvolumes.sort_by_key(|(id, oldest_ns)| (Reverse(growth.of(metadata, *id)), *oldest_ns));
+    let mut batch = EvictionBatch::default();
     let mut budget = TREE_INODES_MAX;
-    let mut ids = Vec::new();
-    let mut bytes = 0_u64;
     let mut total_cost = 0;
-    for (_, id) in metadata.trash_by_age().take(limit) {
-        if bytes >= needed_bytes || total_cost >= ENTRY_COST_MAX {
-            break;
+    for (subvolume, _) in subvolumes {
+        for (_, id) in metadata.trash_queue(subvolume, None) {
+            if batch.bytes >= needed_bytes
+                || batch.ids.len() == limit
+                || total_cost >= ENTRY_COST_MAX
+            {
+                return batch;
+            }
+            total_cost += metadata.release_cost(id);
+            let attr = metadata.getattr(id);
+            let bytes = attr.map_or(0, |attr| measure(metadata, attr, &mut budget));
+            batch.bytes = batch.bytes.saturating_add(bytes);
+            batch.ids.push(id);
         }
-        total_cost += metadata.release_cost(id);
-        if let Ok(attr) = metadata.getattr(id) {
-            bytes = bytes.saturating_add(measure(metadata, attr, &mut budget));
-        }
-        ids.push(id);
     }
-    (ids, bytes)
+    batch.is_last = batch.bytes < needed_bytes;
+    batch
 }
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, ClusterId, SessionId, Uuid, commit::NewLink};
-    use dfs_fsm::{ClusterSettings, Command, CommandBatch, FsOp};
+    use std::time::{Duration, Instant};
+
+    use dfs_common::{
+        ChunkId, ClusterId, SessionId, SubvolumeId, Uuid, commit::NewLink,
+        subvolume::SubvolumePolicy,
+    };
+    use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange};
 
     use super::*;
     use crate::test_support::{CHUNK_LENGTH, append_chunks, new_file, unrestricted};
 
-    /// Replica bytes of each tree.
-    const TREE_BYTES: u64 = 3 * CHUNK_LENGTH as u64;
+    const ROOT: InodeId = InodeId::ROOT;
+    /// Replica bytes of each file.
+    const FILE_BYTES: u64 = 3 * CHUNK_LENGTH as u64;
 
-    fn apply(state: &mut MetaState, command: Command) {
-        let batch = CommandBatch {
-            now_ns: 1,
-            commands: vec![command],
-        };
-        state.apply(&batch).remove(0).expect("applies");
+    /// A cluster with a trash, in which each command takes a second.
+    struct Fixture {
+        state: MetaState,
+        growth: SubvolumeGrowth,
+        start: Instant,
+        seconds: u32,
+        last_file: u8,
     }
 
-    /// Returns a state whose trash has two trees with one file each, and their ids.
-    fn two_trashed_trees() -> (MetaState, Vec<InodeId>) {
-        let mut state = MetaState::default();
-        let setup = [
-            Command::InitCluster {
+    impl Fixture {
+        fn new() -> Self {
+            let state = MetaState::default();
+            let start = Instant::now();
+            let mut fixture = Self {
+                growth: SubvolumeGrowth::new(&state, start),
+                state,
+                start,
+                seconds: 0,
+                last_file: 1,
+            };
+            fixture.apply(Command::InitCluster {
                 cluster_id: ClusterId([1; 16]),
                 settings: ClusterSettings::default(),
-            },
-            Command::SetTrashRetention { retention_ns: 1 },
-            Command::OpenSession {
+            });
+            fixture.apply(Command::SetTrashRetention { retention_ns: 1 });
+            fixture.apply(Command::OpenSession {
                 client_id: Uuid([1; 16]),
                 description: String::new(),
                 credential: unrestricted(),
-            },
-        ];
-        let nodes = (1..=3).map(|n| Command::RegisterNode {
-            uuid: Uuid([n; 16]),
-            name: format!("storage-{n}"),
-            address: format!("host-{n}:1"),
-            rack: String::new(),
-            capacity_bytes: 1 << 30,
-            incarnation: 1,
-        });
-        for command in setup.into_iter().chain(nodes) {
-            apply(&mut state, command);
-        }
-        let mut seq = 0;
-        let mut mutate = |op| {
-            seq += 1;
-            Command::Mutate {
-                session: SessionId(1),
-                seq,
-                acked: 0,
-                op,
+            });
+            for n in 1..=3 {
+                fixture.apply(Command::RegisterNode {
+                    uuid: Uuid([n; 16]),
+                    name: format!("storage-{n}"),
+                    address: format!("host-{n}:1"),
+                    rack: String::new(),
+                    capacity_bytes: 1 << 30,
+                    incarnation: 1,
+                });
             }
-        };
-        apply(&mut state, mutate(FsOp::LeaseInodes { count: 2 }));
-        let mut trees = Vec::new();
-        for n in [2, 3] {
-            let parent = InodeId::ROOT;
-            let name = b"tree".to_vec();
-            let mkdir = FsOp::Mkdir {
-                parent,
-                name: name.clone(),
+            fixture.mutate(FsOp::LeaseInodes { count: 100 });
+            fixture
+        }
+
+        fn apply(&mut self, command: Command) -> CommandReply {
+            self.seconds += 1;
+            let batch = CommandBatch {
+                now_ns: i64::from(self.seconds) * 1_000_000_000,
+                commands: vec![command],
+            };
+            let reply = self.state.apply(&batch).remove(0).expect("applies");
+            let now = self.start + Duration::from_secs(self.seconds.into());
+            self.growth.observe(&self.state, now);
+            reply
+        }
+
+        fn mutate(&mut self, op: FsOp) {
+            self.apply(Command::Mutate {
+                session: SessionId(1),
+                seq: self.seconds.into(),
+                acked: u64::from(self.seconds) - 1,
+                op,
+            });
+        }
+
+        fn mkdir(&mut self, name: &str) -> InodeId {
+            self.mutate(FsOp::Mkdir {
+                parent: ROOT,
+                name: name.into(),
                 mode: 0o755,
                 umask: 0,
                 uid: 0,
                 gid: 0,
-            };
-            apply(&mut state, mutate(mkdir));
-            let tree = state.lookup(parent, &name).expect("exists").ino;
-            let file = new_file(InodeId(n.into()), tree, b"f", NewLink::Exclusive);
-            let files = vec![append_chunks(
-                file,
-                &[ChunkId([n; ChunkId::LEN])],
-                &[1, 2, 3],
-            )];
-            apply(&mut state, mutate(FsOp::Commit { files }));
-            apply(&mut state, mutate(FsOp::RemoveTree { parent, name }));
-            trees.push(tree);
+            });
+            self.state
+                .lookup(ROOT, name.as_bytes())
+                .expect("exists")
+                .ino
         }
-        (state, trees)
+
+        fn subvolume(&mut self, name: &str) -> (InodeId, SubvolumeId) {
+            let root = self.mkdir(name);
+            match self.apply(Command::Subvolume(SubvolumeChange::Create { root })) {
+                CommandReply::Subvolume { id } => (root, id),
+                other => panic!("{other:?}"),
+            }
+        }
+
+        /// Writes the file `f`, with one chunk.
+        fn write(&mut self, dir: InodeId) -> InodeId {
+            self.last_file += 1;
+            let ino = InodeId(self.last_file.into());
+            let file = new_file(ino, dir, b"f", NewLink::Exclusive);
+            let chunk = ChunkId([self.last_file; ChunkId::LEN]);
+            let files = vec![append_chunks(file, &[chunk], &[1, 2, 3])];
+            self.mutate(FsOp::Commit { files });
+            ino
+        }
+
+        fn trashed_file(&mut self, parent: InodeId) -> InodeId {
+            let ino = self.write(parent);
+            let name = b"f".to_vec();
+            self.mutate(FsOp::Unlink { parent, name });
+            ino
+        }
+
+        fn trashed_tree(&mut self) -> InodeId {
+            let tree = self.mkdir("tree");
+            self.write(tree);
+            let name = b"tree".to_vec();
+            self.mutate(FsOp::RemoveTree { parent: ROOT, name });
+            tree
+        }
+
+        fn select(&self, needed_bytes: u64) -> EvictionBatch {
+            select(&self.state, &self.growth, needed_bytes, 10)
+        }
     }
 
     #[test]
     fn content_of_a_tree_counts_before_and_after_its_eviction() {
-        let (mut state, trees) = two_trashed_trees();
-        assert_eq!(garbage_tree_bytes(&state), 0);
-        assert_eq!(
-            oldest_trash(&state, TREE_BYTES + 1, 10),
-            (trees.clone(), 2 * TREE_BYTES)
-        );
-        let (ids, bytes) = oldest_trash(&state, TREE_BYTES, 10);
-        assert_eq!((&ids[..], bytes), (&trees[..1], TREE_BYTES));
-        apply(&mut state, Command::DropTrash { ids });
-        assert_eq!(garbage_tree_bytes(&state), TREE_BYTES);
+        let mut f = Fixture::new();
+        let trees = [f.trashed_tree(), f.trashed_tree()];
+        assert_eq!(garbage_tree_bytes(&f.state), 0);
+        assert_eq!(f.select(FILE_BYTES + 1).ids, trees);
+        let EvictionBatch { ids, bytes, .. } = f.select(FILE_BYTES);
+        assert_eq!((&ids[..], bytes), (&trees[..1], FILE_BYTES));
+        f.apply(Command::DropTrash { ids });
+        assert_eq!(garbage_tree_bytes(&f.state), FILE_BYTES);
+    }
+
+    #[test]
+    fn trash_of_the_growing_subvolume_goes_first() {
+        let mut f = Fixture::new();
+        let (jobs, _) = f.subvolume("jobs");
+        let older = [(); 3].map(|()| f.trashed_file(ROOT));
+        f.seconds += 240;
+        let newer = [(); 2].map(|()| f.trashed_file(jobs));
+        assert_eq!(f.select(3 * FILE_BYTES).ids, [newer[0], newer[1], older[0]]);
+
+        // A new leader has seen no growth.
+        f.growth = SubvolumeGrowth::new(&f.state, f.start);
+        assert_eq!(f.select(FILE_BYTES).ids, older[..1]);
+    }
+
+    #[test]
+    fn trash_under_a_policy_is_never_evicted() {
+        let mut f = Fixture::new();
+        let (archive, id) = f.subvolume("archive");
+        let policy = SubvolumePolicy {
+            trash_retention_ns: Some(1 << 50),
+            ..SubvolumePolicy::default()
+        };
+        f.apply(Command::Subvolume(SubvolumeChange::SetPolicy {
+            id,
+            policy,
+        }));
+        f.trashed_file(archive);
+        let expected = EvictionBatch {
+            ids: vec![f.trashed_file(ROOT)],
+            bytes: FILE_BYTES,
+            is_last: true,
+        };
+        assert_eq!(f.select(u64::MAX), expected);
+        assert_eq!(f.state.protected_trash_bytes(), FILE_BYTES);
     }
 }

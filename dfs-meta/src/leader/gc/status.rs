@@ -19,6 +19,8 @@ const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct GcStatus {
     pinned: PinnedGarbage,
     trash_evicted: u64,
+    /// Replica bytes of the trash that the last round needed, but could not evict.
+    unevictable_bytes: u64,
     /// Until when released space is expected to appear in heartbeats.
     freeing_until: Option<Instant>,
 }
@@ -36,6 +38,10 @@ impl GcStatus {
 
     pub(super) fn set_pinned(&mut self, pinned: PinnedGarbage) {
         self.pinned = pinned;
+    }
+
+    pub(super) fn set_unevictable_bytes(&mut self, bytes: u64) {
+        self.unevictable_bytes = bytes;
     }
 
     pub(super) fn record_evicted(&mut self, files: u64) {
@@ -75,6 +81,7 @@ impl GcStatus {
             metadata
                 .counters()
                 .trash_replica_bytes
+                .saturating_sub(self.unevictable_bytes)
                 .saturating_add(garbage_bytes)
                 .saturating_add(pending_delete_bytes(metadata)),
         )

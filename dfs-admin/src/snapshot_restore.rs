@@ -2,12 +2,13 @@
 
 use dfs_common::{Attr, ErrorCode, FileKind, SubvolumeId};
 use dfs_control::restore::{RestoreEntry, RestoreStats, restore_snapshot};
+use dfs_proto::v1::Usage;
 use serde::Serialize;
 
 use crate::{
     connection::Connection,
     error::{CliError, PathContext as _},
-    format::escape,
+    format::{bytes, escape, pluralize},
     path::{components, from_root, join_path},
     snapshot::{SnapshotSizes, SnapshotView, create_with_time, find},
     subvolume::{self, SubvolumeView},
@@ -35,8 +36,8 @@ impl RestorePlan {
     /// Plans to restore the cluster path `path` from the snapshot `name` of its subvolume.
     ///
     /// # Errors
-    /// The path is not in the snapshot, its parent directory no longer exists, or the snapshot
-    /// exceeds the quota.
+    /// The path is not in the snapshot, its parent directory no longer exists, or the result
+    /// would exceed the quota.
     pub async fn new(dfs: &Connection, path: &[u8], name: &str) -> Result<Self, CliError> {
         let shown = escape(&from_root(path));
         // The path may have been deleted, so it is matched by name, not by inode.
@@ -53,15 +54,45 @@ impl RestorePlan {
             subvolume,
             path: path.to_vec(),
         };
-        plan.resolve(dfs).await?;
-        if plan.names_below_root().is_empty() && plan.subvolume.is_over_quota(plan.snapshot.usage) {
-            let name = escape(name);
-            let message =
-                format!("cannot restore {shown}: snapshot {name} is larger than the quota");
-            return Err(CliError::from_code(ErrorCode::QuotaExceeded, message)
-                .hint("raise the quota with `dfsctl quota set`; nothing was changed"));
-        }
+        plan.check_quota(dfs, &plan.resolve(dfs).await?).await?;
         Ok(plan)
+    }
+
+    /// Fails unless the restored tree fits into the quota, because a restore removes files before it
+    /// creates any.
+    async fn check_quota(&self, dfs: &Connection, entry: &RestoreEntry) -> Result<(), CliError> {
+        let Some(subvolume) = subvolume::containing(dfs, self.subvolume.root).await? else {
+            return Ok(());
+        };
+        // Far below the quota, no traversal is needed.
+        if !subvolume.is_over_quota(add(subvolume.usage, self.snapshot.usage)) {
+            return Ok(());
+        }
+        let mut remaining = subvolume.usage;
+        if let Some(live) = &entry.live {
+            let live = dfs.admin().reachable_usage(live.ino).await?;
+            let kept = live.linked_outside.unwrap_or_default();
+            remaining = subtract(remaining, subtract(live.usage.unwrap_or_default(), kept));
+        }
+        let mut needed = remaining;
+        if let Some(source) = &entry.source {
+            let source = dfs.admin().reachable_usage(source.ino).await?;
+            needed = add(needed, source.usage.unwrap_or_default());
+        }
+        if !subvolume.is_over_quota(needed) {
+            return Ok(());
+        }
+        let message = format!(
+            "cannot restore {}: {} would use {} in {}, which exceeds its quota",
+            escape(&entry.path),
+            subvolume.path,
+            bytes(needed.bytes),
+            pluralize(needed.inodes, "inode"),
+        );
+        Err(CliError::from_code(ErrorCode::QuotaExceeded, message).hint(
+            "nothing was changed; raise the quota with `dfsctl quota set`, or delete removed trees, \
+             which count against it, with `dfsctl trash empty`",
+        ))
     }
 
     /// The subvolume that contains the path.
@@ -134,7 +165,7 @@ impl RestorePlan {
     /// restored.
     ///
     /// # Errors
-    /// As [`Self::resolve`] and [`restore_snapshot`]. The hint says how to complete or undo the
+    /// As [`Self::new`] and [`restore_snapshot`]. The hint says how to complete or undo the
     /// restore.
     pub async fn run(
         &self,
@@ -143,6 +174,7 @@ impl RestorePlan {
     ) -> Result<RestoreView, CliError> {
         // Resolved again, because the tree may have changed while the user was confirming.
         let entry = self.resolve(dfs).await?;
+        self.check_quota(dfs, &entry).await?;
         let id = SubvolumeId(self.subvolume.id);
         let mut view = RestoreView {
             safety_snapshot: create_with_time(dfs, id, "before-restore-").await?.name,
@@ -167,6 +199,20 @@ impl RestorePlan {
             ))
         })?;
         Ok(view)
+    }
+}
+
+fn add(a: Usage, b: Usage) -> Usage {
+    Usage {
+        bytes: a.bytes.saturating_add(b.bytes),
+        inodes: a.inodes.saturating_add(b.inodes),
+    }
+}
+
+fn subtract(a: Usage, b: Usage) -> Usage {
+    Usage {
+        bytes: a.bytes.saturating_sub(b.bytes),
+        inodes: a.inodes.saturating_sub(b.inodes),
     }
 }
 

@@ -280,10 +280,34 @@ impl AdminClient {
     pub async fn disk_usage(
         &self,
         ino: InodeId,
+        on_progress: impl FnMut(v1::Usage),
+    ) -> Result<v1::DiskUsageResponse, Error> {
+        let request = v1::DiskUsageRequest {
+            ino: ino.0,
+            traverse: false,
+        };
+        self.stream_usage(request, on_progress).await
+    }
+
+    /// Like [`Self::disk_usage`], but always traverses the tree, so that the removed trees of a
+    /// subvolume do not count.
+    ///
+    /// # Errors
+    /// As [`Self::disk_usage`].
+    pub async fn reachable_usage(&self, ino: InodeId) -> Result<v1::DiskUsageResponse, Error> {
+        let request = v1::DiskUsageRequest {
+            ino: ino.0,
+            traverse: true,
+        };
+        self.stream_usage(request, |_| {}).await
+    }
+
+    async fn stream_usage(
+        &self,
+        request: v1::DiskUsageRequest,
         mut on_progress: impl FnMut(v1::Usage),
     ) -> Result<v1::DiskUsageResponse, Error> {
         let operation = v1::DiskUsageRequest::OPERATION;
-        let request = v1::DiskUsageRequest { ino: ino.0 };
         let mut responses = self.send(request).await?;
         while let Some(response) = next_message(operation, &mut responses).await? {
             if response.done {

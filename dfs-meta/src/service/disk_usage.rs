@@ -10,7 +10,7 @@ use dfs_rpc::security::Caller;
 use super::{MetaService, ResponseStream, namespace::inode_error, scan_stream};
 use crate::tree_walker::TreeWalker;
 
-/// Maximum number of files of which some but not all names have been visited; about 20 MB.
+/// Maximum number of files of which some but not all names have been visited; about 25 MB.
 const LINKED_FILES_MAX: usize = 900_000;
 
 pub(super) async fn handle_disk_usage(
@@ -21,11 +21,13 @@ pub(super) async fn handle_disk_usage(
     let ino = InodeId(request.ino);
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let root = state.getattr(ino).map_err(|code| inode_error(code, ino))?;
-    if let Some(usage) = recorded_usage(&state, ino) {
+    if !request.traverse
+        && let Some(usage) = recorded_usage(&state, ino)
+    {
         return Ok(Box::pin(tokio_stream::once(Ok(v1::DiskUsageResponse {
             usage: Some(usage.into()),
             done: true,
-            approximate: false,
+            ..v1::DiskUsageResponse::default()
         }))));
     }
     let mut walker = TreeWalker::new(state, root);
@@ -39,6 +41,7 @@ pub(super) async fn handle_disk_usage(
         }
         ControlFlow::Break(v1::DiskUsageResponse {
             done: true,
+            linked_outside: Some(counter.partly_visited().into()),
             ..counter.progress()
         })
     }))
@@ -58,8 +61,9 @@ fn recorded_usage(state: &MetaState, ino: InodeId) -> Option<Usage> {
 #[derive(Default)]
 struct UsageCounter {
     usage: Usage,
-    /// For each counted file, the number of its names that have not been visited; never 0.
-    unvisited_links: HashMap<InodeId, u32>,
+    /// For each counted file, the number of its names that have not been visited (never 0), and
+    /// its bytes.
+    unvisited_links: HashMap<InodeId, (u32, u64)>,
     /// Whether a file did not fit into `unvisited_links`.
     is_approximate: bool,
 }
@@ -67,7 +71,7 @@ struct UsageCounter {
 impl UsageCounter {
     fn add(&mut self, attr: &Attr) {
         if attr.kind != FileKind::Directory && attr.nlink > 1 {
-            if let Some(unvisited) = self.unvisited_links.get_mut(&attr.ino) {
+            if let Some((unvisited, _)) = self.unvisited_links.get_mut(&attr.ino) {
                 *unvisited -= 1;
                 if *unvisited == 0 {
                     self.unvisited_links.remove(&attr.ino);
@@ -75,7 +79,8 @@ impl UsageCounter {
                 return;
             }
             if self.unvisited_links.len() < LINKED_FILES_MAX {
-                self.unvisited_links.insert(attr.ino, attr.nlink - 1);
+                self.unvisited_links
+                    .insert(attr.ino, (attr.nlink - 1, attr.allocated_bytes));
             } else {
                 self.is_approximate = true;
             }
@@ -84,11 +89,20 @@ impl UsageCounter {
         self.usage.bytes = self.usage.bytes.saturating_add(attr.allocated_bytes);
     }
 
+    /// The usage of the files that have names which were not visited.
+    fn partly_visited(&self) -> Usage {
+        let files = self.unvisited_links.values();
+        Usage {
+            inodes: files.len() as u64,
+            bytes: files.map(|(_, bytes)| *bytes).fold(0, u64::saturating_add),
+        }
+    }
+
     fn progress(&self) -> v1::DiskUsageResponse {
         v1::DiskUsageResponse {
             usage: Some(self.usage.into()),
-            done: false,
             approximate: self.is_approximate,
+            ..v1::DiskUsageResponse::default()
         }
     }
 }

@@ -458,6 +458,45 @@ fn restore_works_at_the_quota_under_write_once() -> Result<()> {
     cluster.finish([mount])
 }
 
+#[test]
+fn restore_that_would_exceed_the_quota_changes_nothing() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    run(
+        mount.path(),
+        "mkdir -p team/big team/work; cd team
+         head -c 600000 /dev/zero > big/f; head -c 100000 /dev/zero > work/f",
+    )?;
+    dfsctl(&cluster, 0, "quota set /team --bytes 1200000")?;
+    dfsctl(&cluster, 0, "snapshot create /team s")?;
+    run(mount.path(), "echo edit >> team/work/f")?;
+    dfsctl(&cluster, 0, "rm -r /team/big")?;
+    for path in ["/team", "/team/big"] {
+        let output = cluster.dfsctl(&["snapshot", "restore", path, "s", "--yes"])?;
+        ensure!(
+            output.code != 0 && output.stderr.contains("nothing was changed"),
+            "{output:?}"
+        );
+    }
+    ensure!(column(&cluster, "snapshot list /team", "name")? == json!(["s"]));
+    ensure!(dfsctl_json(&cluster, "stat /team/work/f")?["size"] == 100_005);
+
+    // This part fits. A file that keeps a name elsewhere frees nothing.
+    dfsctl(&cluster, 0, "quota set /team --bytes 750000")?;
+    run(mount.path(), "ln team/work/f team/link")?;
+    let restore = ["snapshot", "restore", "/team/work", "s", "--yes"];
+    ensure!(
+        cluster
+            .dfsctl(&restore)?
+            .stderr
+            .contains("nothing was changed")
+    );
+    fs::remove_file(mount.join("team/link"))?;
+    cluster.dfsctl_ok(&restore)?;
+    ensure!(dfsctl_json(&cluster, "stat /team/work/f")?["size"] == 100_000);
+    cluster.finish([mount])
+}
+
 const BLOCK: usize = 4096;
 const BLOCKS: u64 = 8;
 /// Length of a log record. It divides the page size, so that an append is a single write.

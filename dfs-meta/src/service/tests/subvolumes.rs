@@ -280,7 +280,10 @@ impl Fixture {
     }
 
     async fn disk_usage(&self, ino: u64) -> Result<v1::Usage, ErrorCode> {
-        let request = v1::DiskUsageRequest { ino };
+        let request = v1::DiskUsageRequest {
+            ino,
+            traverse: false,
+        };
         let mut stream = into_result(self.cluster.admin().disk_usage(request).await)?;
         loop {
             let response = stream.message().await.expect("streams");

@@ -40,7 +40,7 @@ pub struct Config {
     #[arg(long, value_name = "SIZE")]
     pub capacity: Option<ByteSize>,
     /// Bytes to leave free in each data directory [default: 1G or 1 % of the capacity, whichever is
-    /// smaller]
+    /// smaller, but at least 8M of the file system]
     #[arg(long, value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
     /// Memory for chunk data in flight, at least 16M; the index of small chunks takes up to half as

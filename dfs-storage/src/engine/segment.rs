@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/segments/<number>-<salt>.seg
 //!
-//!          full, failed write,            footer                  half of it dead
+//!          full, failed write,            footer                  enough of it dead
 //! Active ──────or restart─────► Closed ───written───► Sealed ──────────────────────► removed
 //!                                                          live records are copied
 //! ```
@@ -445,7 +445,7 @@ impl SegmentStore {
 
     /// Starts a maintenance round and returns its tasks, without I/O.
     pub(super) fn plan_maintenance(&self) -> Vec<SegmentTask> {
-        self.index.lock().next_round()
+        self.index.lock().next_round(self.space.level())
     }
 
     /// Runs a maintenance task. Returns the chunks that it found damaged.

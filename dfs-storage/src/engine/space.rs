@@ -8,16 +8,27 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use dfs_sys::atomic_file::statvfs;
 
-use super::error::EngineError;
+use super::{error::EngineError, segment::format::SEGMENT_BYTES};
 
 /// Upper bound of the default reserve, in bytes; enough for the logs and directories of any node.
 const RESERVE_MAX: u64 = 1 << 30;
+
+/// Space is low below this percentage of the capacity plus two segments. That is above the level at
+/// which the leader evicts trash.
+const LOW_PERCENT: u64 = 10;
+
+/// Whether a volume is about to run out of space.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SpaceLevel {
+    Ample,
+    Low,
+}
 
 /// Space usage of an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -49,6 +60,8 @@ pub(super) struct SpaceTracker {
     segment_bytes: AtomicU64,
     packed_chunks: AtomicU64,
     reserved: AtomicU64,
+    /// As of the last query.
+    is_low: AtomicBool,
 }
 
 impl SpaceTracker {
@@ -69,6 +82,7 @@ impl SpaceTracker {
             segment_bytes: AtomicU64::new(0),
             packed_chunks: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
+            is_low: AtomicBool::new(false),
         }
     }
 
@@ -97,6 +111,15 @@ impl SpaceTracker {
         )
     }
 
+    /// Returns the level as of the last [`Self::usage`], without I/O. Every heartbeat updates it.
+    pub(super) fn level(&self) -> SpaceLevel {
+        if self.is_low.load(Ordering::Relaxed) {
+            SpaceLevel::Low
+        } else {
+            SpaceLevel::Ample
+        }
+    }
+
     pub(super) fn usage(&self) -> Result<SpaceUsage, EngineError> {
         let fs_stats = statvfs(&self.dir)
             .map_err(|e| EngineError::io("query the free space of", &self.dir, e))?;
@@ -114,9 +137,14 @@ impl SpaceTracker {
             .min(inodes.usable_bytes(total, average_file_bytes));
         let capacity = self.capacity.unwrap_or(total);
         let reserve = self.reserve.unwrap_or(RESERVE_MAX.min(capacity / 100));
+        // A rewrite of a segment needs space on the file system before it frees any.
+        let rewrite_bytes = u64::from(SEGMENT_BYTES).min(total / 8);
+        let file_system_reserve = self.reserve.unwrap_or(reserve.max(rewrite_bytes));
         let free = (available / self.volumes_on_file_system)
-            .min(capacity.saturating_sub(used))
-            .saturating_sub(reserve);
+            .saturating_sub(file_system_reserve)
+            .min(capacity.saturating_sub(used).saturating_sub(reserve));
+        let low_bytes = (used + free) / 100 * LOW_PERCENT + 2 * u64::from(SEGMENT_BYTES);
+        self.is_low.store(free < low_bytes, Ordering::Relaxed);
         Ok(SpaceUsage {
             capacity_bytes: used + free,
             used_bytes: used,

@@ -425,10 +425,11 @@ fn capacity_is_enforced_and_reclaimed_when_exhausted() {
     }
     let error = engine.pack(&[&chunk(10, 10_000)]).expect_err("full");
     assert_eq!(error.code(), ErrorCode::NoSpace);
-    delete(&engine, 0..6);
+    // Much less than half of the segment.
+    delete(&engine, 0..2);
     settle(&engine);
-    store(&engine, 10..15, 10_000);
-    assert_stores(&engine, 6..15);
+    store(&engine, 10..12, 10_000);
+    assert_stores(&engine, 2..12);
 }
 
 /// Requires root to mount a tmpfs; skipped otherwise.

@@ -32,7 +32,7 @@ use dfs_common::{ChunkId, UploadId, checksum, layout::PACKED_BYTES_LIMIT};
 use crate::engine::chunk::ChunkInfo;
 
 /// Maximum bytes of records in a segment. A rewrite copies at most half of that.
-pub(super) const SEGMENT_BYTES: u32 = 8 << 20;
+pub(in crate::engine) const SEGMENT_BYTES: u32 = 8 << 20;
 /// The mark of a deleted record.
 pub(super) const DELETED_MARK: [u8; 4] = *b"DEAD";
 /// Offset of the mark in a record.

@@ -11,6 +11,7 @@ use super::{
     format::{self, RecordEntry, RecordState, SegmentName},
     read::{SegmentContents, SegmentState},
 };
+use crate::engine::space::SpaceLevel;
 
 /// Full maintenance rounds without a deletion before a segment is rewritten. Records tend to die in
 /// bursts, and copying records that are about to die is wasted work.
@@ -87,7 +88,7 @@ impl Segment {
         }
     }
 
-    fn next_task(&self, round: u64) -> Option<SegmentTask> {
+    fn next_task(&self, round: u64, space: SpaceLevel) -> Option<SegmentTask> {
         let is_quiet = round > self.last_deletion_round + QUIET_ROUNDS;
         let reclaim = Some(SegmentTask::Reclaim(self.name.number));
         if self.state == SegmentState::Unreadable {
@@ -99,10 +100,14 @@ impl Segment {
         if round < self.retry_round {
             return None;
         }
-        // With half of the bytes dead, a rewrite copies at most one byte for each byte it frees.
+        // A rewrite copies at most one byte for each byte it frees, or nine if the space is needed.
+        let live_bytes_max = match space {
+            SpaceLevel::Ample => self.records_end() / 2,
+            SpaceLevel::Low => self.records_end() / 10 * 9,
+        };
         // Damaged records cannot be copied and wait for quarantine.
         if is_quiet
-            && self.live_bytes <= self.records_end() / 2
+            && self.live_bytes <= live_bytes_max
             && self
                 .records
                 .iter()
@@ -315,12 +320,12 @@ impl SegmentIndex {
 
     /// Starts a maintenance round and returns its tasks. Segments with the least live data come
     /// first, because they free space for the others.
-    pub(super) fn next_round(&mut self) -> Vec<SegmentTask> {
+    pub(super) fn next_round(&mut self, space: SpaceLevel) -> Vec<SegmentTask> {
         self.round += 1;
         let mut tasks: Vec<(u32, SegmentTask)> = self
             .segments
             .values()
-            .filter_map(|segment| Some((segment.live_bytes, segment.next_task(self.round)?)))
+            .filter_map(|segment| Some((segment.live_bytes, segment.next_task(self.round, space)?)))
             .collect();
         tasks.sort_by_key(|(live_bytes, _)| *live_bytes);
         tasks.into_iter().map(|(_, task)| task).collect()

@@ -12,6 +12,7 @@ const SERIALIZED: &[(&str, &[&str])] = &[
     ("ChunkTotals", &[]),
     ("DetectorSettings", &[]),
     ("FileUser", &[]),
+    ("LastBackup", &[]),
     ("Load", &[]),
     ("MembershipProgress", &["done"]),
     (

@@ -129,6 +129,8 @@ pub enum CheckCode {
     DiskSlow,
     /// An administrator has paused the scrub of a disk.
     ScrubPaused,
+    /// Metadata backups have stopped, and the hold of the last one is ending.
+    BackupOverdue,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
     /// The certificate of a node or of a client with a session is not being renewed.
@@ -176,6 +178,7 @@ impl CheckCode {
             | Self::DiskInodesLow
             | Self::DiskSlow
             | Self::ScrubPaused
+            | Self::BackupOverdue
             | Self::RestoreUnfinished
             | Self::CertificateExpiring
             | Self::AuthorityExpiring => HealthLevel::Warn,
@@ -251,6 +254,7 @@ pub fn evaluate(
             check_writes(&mut checks, status);
             check_garbage_collection(&mut checks, status);
             check_certificates(&mut checks, status);
+            check_backups(&mut checks, status);
             for node in &status.nodes {
                 check_storage_node(&mut checks, status, node);
                 check_admin_state(&mut checks, status, node);
@@ -585,6 +589,12 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
         let space = status.reclaimable.as_ref();
         let next_step = if has_emptier_node {
             "run `dfsctl rebalance start` to move chunks off the full storage nodes"
+        } else if space
+            .and_then(|space| space.backups)
+            .is_some_and(|held| held.chunks > 0)
+        {
+            "add storage nodes, or run `dfsctl meta release-backups` and take a new backup: \
+             backups hold deleted data; see `dfsctl df`"
         } else if space.is_some_and(|space| space.protected_trash_bytes > 0) {
             "add storage nodes, or delete files and run `dfsctl trash empty PATH`: trash whose \
              retention is set by a policy is never evicted"
@@ -621,6 +631,27 @@ fn check_garbage_collection(checks: &mut CheckList, status: &ClusterStatusRespon
                 pluralize(restored.orphan_chunks, "orphan replica")
             ),
             "check the files, then run `dfsctl meta restore-finish`",
+        );
+    }
+}
+
+/// A backup is overdue after two thirds of the last one's hold, which leaves time to react.
+fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let Some(last) = status.last_backup else {
+        return;
+    };
+    let hold_ns = i64::from(last.hold_s) * 1_000_000_000;
+    if status.now_ns.saturating_sub(last.at_ns) > hold_ns / 3 * 2 {
+        checks.add(
+            CheckCode::BackupOverdue,
+            CLUSTER,
+            format!(
+                "the last metadata backup was taken at {} UTC, and its hold {}",
+                format_utc(last.at_ns),
+                describe_expiry(last.at_ns.saturating_add(hold_ns), status.now_ns)
+            ),
+            "check `systemctl status dfs-meta-backup`, or run `dfsctl meta backup FILE`; to do \
+             without backups, run `dfsctl meta release-backups`",
         );
     }
 }

@@ -14,7 +14,9 @@ use tokio::time::timeout;
 
 use crate::{
     connection::Connection,
-    format::{bytes, escape, format_duration_ms, hex, percent, pluralize, pluralize_with_verb},
+    format::{
+        bytes, escape, format_duration_ms, format_utc, hex, percent, pluralize, pluralize_with_verb,
+    },
     health::{self, ClusterHealth, HealthLevel},
 };
 
@@ -53,6 +55,8 @@ pub struct ClusterStatus {
     pub garbage: GarbageTotals,
     /// Space that no file uses but that is not free yet.
     pub reclaimable: ReclaimableSpace,
+    /// The last metadata backup with a hold; `null` if there is none.
+    pub last_backup: Option<v1::LastBackup>,
     /// Files, directories and other inodes.
     pub inodes: u64,
     /// Number of client sessions.
@@ -204,6 +208,7 @@ impl ClusterStatus {
                 chunks: wire.garbage_chunks,
             },
             reclaimable: wire.reclaimable.unwrap_or_default().into(),
+            last_backup: wire.last_backup,
             inodes: wire.inodes,
             sessions: wire.sessions,
             files_being_written: wire.files_being_written,
@@ -384,6 +389,19 @@ impl ClusterStatus {
         )
     }
 
+    fn describe_backups(&self) -> Option<String> {
+        let held = self.reclaimable.backups;
+        let space = format!(
+            "{} held in {} that no file uses",
+            bytes(held.bytes),
+            pluralize(held.chunks, "chunk")
+        );
+        match self.last_backup {
+            Some(last) => Some(format!("last at {} UTC; {space}", format_utc(last.at_ns))),
+            None => (held.chunks > 0).then_some(space),
+        }
+    }
+
     /// Label and text of each line of the detailed status.
     #[must_use]
     pub fn details(&self) -> Vec<(&'static str, String)> {
@@ -433,6 +451,7 @@ impl ClusterStatus {
                 .describe_snapshots()
                 .map(|description| ("snapshots", description)),
         );
+        details.extend(self.describe_backups().map(|text| ("backups", text)));
         let disks = || self.nodes.iter().flat_map(|node| &node.disks);
         let quarantined = disks()
             .map(|disk| disk.quarantined_replicas)

@@ -499,6 +499,7 @@ impl Client {
         Ok(StatFs {
             capacity_bytes: response.capacity_bytes,
             used_bytes: response.used_bytes,
+            backup_bytes: response.backup_bytes,
             available_bytes: response.available_bytes,
             inodes: response.inodes,
             replication: response.replication,

@@ -129,6 +129,8 @@ pub struct StatFs {
     pub capacity_bytes: u64,
     /// Raw space in use, bytes.
     pub used_bytes: u64,
+    /// The part of `used_bytes` that only metadata backups hold.
+    pub backup_bytes: u64,
     /// Raw space available, bytes.
     pub available_bytes: u64,
     /// Number of inodes in use.

@@ -375,17 +375,20 @@ impl AdminClient {
         }
     }
 
-    /// Streams a metadata backup, passing its bytes to `sink` in order.
+    /// Streams a metadata backup, passing its bytes to `sink` in order. The cluster keeps the chunks
+    /// that the backup references for `hold_s` seconds. Send a [`v1::FinishBackupRequest`] once the
+    /// backup is stored.
     ///
     /// # Errors
     /// There is no leader, the stream ended early, or `sink` failed. The bytes received so far are
     /// then not a usable backup.
     pub async fn backup(
         &self,
+        hold_s: u32,
         mut sink: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
         let operation = v1::BackupRequest::OPERATION;
-        let mut parts = self.send(v1::BackupRequest {}).await?;
+        let mut parts = self.send(v1::BackupRequest { hold_s }).await?;
         while let Some(part) = next_message(operation, &mut parts).await? {
             sink(&part.data).map_err(|error| LocalFileError::BackupSink(Arc::new(error)))?;
         }

@@ -6,14 +6,16 @@ use dfs_common::{
 };
 
 use crate::{
-    command::{ApplyResult, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange},
+    command::{
+        ApplyResult, BackupChange, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange,
+    },
     core_state::CoreState,
     error::ApplyError,
     invalidation::Invalidation,
     operations::{
         admin,
         attr::{self, XattrMode},
-        chunks, cluster, commit, compact,
+        backup, chunks, cluster, commit, compact,
         entries::{self, NewEntry},
         garbage, node,
         rename::{self, EntryRef, RenameMode},
@@ -34,6 +36,7 @@ pub(crate) fn apply_batch(
     batch: &CommandBatch,
     mut on_change: impl FnMut(Option<SessionId>, Invalidation),
 ) -> Vec<ApplyResult> {
+    state.backups_mut().advance_generation(batch.now_ns);
     let mut outcomes = Vec::with_capacity(batch.commands.len());
     for command in &batch.commands {
         let was_halted = state.chunks().gc_halt().is_some();
@@ -147,10 +150,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
             Ok(CommandReply::Done)
         }
         Command::DropTrash { ids } => Ok(trash::drop_entries(state, ids)),
-        Command::NoteBackup => {
-            state.trash_mut().note_backup(now_ns);
-            Ok(CommandReply::Done)
-        }
+        Command::Backup(change) => backup::apply(state, now_ns, *change),
         Command::Subvolume(change) => subvolume_change::apply(state, now_ns, change),
     }
 }
@@ -332,6 +332,7 @@ fn bounded_sum(costs: impl Iterator<Item = u64>) -> u64 {
 fn cost(state: &CoreState, command: &Command) -> u64 {
     match command {
         Command::ForgetReplicas { .. }
+        | Command::Backup(BackupChange::Expire)
         | Command::Subvolume(
             SubvolumeChange::Create { .. }
             | SubvolumeChange::Convert { .. }

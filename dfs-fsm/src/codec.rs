@@ -27,8 +27,8 @@ use prost::{Message, bytes::Bytes};
 
 use crate::{
     command::{
-        AdminAction, Command, CommandBatch, RemovalCheck, SafeModeChange, SecurityChange,
-        SubvolumeChange,
+        AdminAction, BackupChange, Command, CommandBatch, RemovalCheck, SafeModeChange,
+        SecurityChange, SubvolumeChange,
     },
     records::{EventKind, FileExtent, RebalanceChange, node},
 };
@@ -206,7 +206,12 @@ impl From<&Command> for v1::LogCommand {
             },
             Command::ForgetReplicas { node } => Kind::ForgetReplicas(node.0),
             Command::Subvolume(change) => Kind::Subvolume(change.into()),
-            Command::NoteBackup => Kind::NoteBackup(v1::LogEmpty {}),
+            Command::Backup(change) => match *change {
+                BackupChange::Begin { hold_s } => Kind::BeginBackupHoldS(hold_s),
+                BackupChange::Finish { hold_s } => Kind::FinishBackupHoldS(hold_s),
+                BackupChange::Release => Kind::ReleaseBackups(v1::LogEmpty {}),
+                BackupChange::Expire => Kind::ExpireBackups(v1::LogEmpty {}),
+            },
             Command::SetFeatureVersion { version } => Kind::SetFeatureVersion(*version),
             Command::SetReplication {
                 replication,
@@ -338,7 +343,10 @@ impl TryFrom<v1::LogCommand> for Command {
             },
             Kind::ForgetReplicas(node) => Self::ForgetReplicas { node: NodeId(node) },
             Kind::Subvolume(change) => Self::Subvolume(change.try_into()?),
-            Kind::NoteBackup(_) => Self::NoteBackup,
+            Kind::BeginBackupHoldS(hold_s) => Self::Backup(BackupChange::Begin { hold_s }),
+            Kind::FinishBackupHoldS(hold_s) => Self::Backup(BackupChange::Finish { hold_s }),
+            Kind::ReleaseBackups(_) => Self::Backup(BackupChange::Release),
+            Kind::ExpireBackups(_) => Self::Backup(BackupChange::Expire),
             Kind::SetFeatureVersion(version) => Self::SetFeatureVersion { version },
             Kind::SetReplication(settings) => Self::SetReplication {
                 replication: settings.replication,

@@ -228,9 +228,8 @@ pub enum Command {
         /// The decommissioned storage node.
         node: NodeId,
     },
-    /// Marks the start of a backup. All current files go to the trash when they are replaced,
-    /// even short-lived ones, so that a restored namespace finds its chunks.
-    NoteBackup,
+    /// Changes the holds of metadata backups.
+    Backup(BackupChange),
     /// Raises the feature version for all later entries. A lower version has no effect. A node that
     /// does not support the version stops before applying this.
     SetFeatureVersion {
@@ -277,6 +276,28 @@ pub enum SafeModeChange {
         /// A random number that scales the jump of the ids.
         leap: u16,
     },
+}
+
+/// A change to the holds that keep the chunks of metadata backups from being deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::VariantNames))]
+pub enum BackupChange {
+    /// Holds all chunks of the current
+    /// [`MetaState::backup_generation`](crate::MetaState::backup_generation), and older ones.
+    Begin {
+        /// For how many seconds; 0 holds nothing.
+        hold_s: u32,
+    },
+    /// Records that a backup has been stored, so that a lack of further ones can be noticed.
+    Finish {
+        /// As for `Begin`. A backup that holds nothing is not recorded.
+        hold_s: u32,
+    },
+    /// Ends all holds, and forgets the last backup. `Expire` then deletes the chunks.
+    Release,
+    /// Deletes a bounded number of chunks whose holds have ended. The leader proposes it while
+    /// [`MetaState::has_expired_holds`](crate::MetaState::has_expired_holds) is true.
+    Expire,
 }
 
 /// A change to a subvolume or its snapshots. All of them are idempotent.

@@ -4,6 +4,7 @@
 //! Each component has private fields and maintains its own invariants. It reaches its tables only at
 //! a checkpoint, as the difference to its state at the previous checkpoint.
 
+mod backup_holds;
 mod chunk_summary;
 mod cluster;
 mod event_log;
@@ -16,10 +17,12 @@ mod subvolume_table;
 mod trash_state;
 
 pub(crate) use self::{
-    chunk_summary::ChunkSummary, cluster::ClusterState, namespace::NamespaceState,
-    node_table::NodeTable, subvolume_table::SubvolumeTable, trash_state::TrashState,
+    backup_holds::BackupHolds, chunk_summary::ChunkSummary, cluster::ClusterState,
+    namespace::NamespaceState, node_table::NodeTable, subvolume_table::SubvolumeTable,
+    trash_state::TrashState,
 };
 pub use self::{
+    backup_holds::FinishedBackup,
     chunk_summary::{ChunkTotals, ClusterCounters, PendingDeleteStats},
     security::SecurityState,
     session::SessionRecord,

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use dfs_common::{Attr, ChunkId, InodeId};
 
 use crate::{
-    components::{ChunkSummary, ClusterState, NamespaceState, SubvolumeTable, TrashState},
+    components::{
+        BackupHolds, ChunkSummary, ClusterState, NamespaceState, SubvolumeTable, TrashState,
+    },
     invalidation::Invalidation,
     kv::Tables,
     limits::WorkLimits,
@@ -24,6 +26,7 @@ pub(crate) struct CoreState {
     trash: TrashState,
     subvolumes: SubvolumeTable,
     chunks: ChunkSummary,
+    backups: BackupHolds,
     cluster: ClusterState,
     saved: Arc<SavedComponents>,
     /// Changes made by the command that is being applied. Empty between commands.
@@ -36,6 +39,7 @@ struct SavedComponents {
     namespace: NamespaceState,
     subvolumes: SubvolumeTable,
     chunks: ChunkSummary,
+    backups: BackupHolds,
     cluster: ClusterState,
 }
 
@@ -45,6 +49,7 @@ impl CoreState {
             namespace: NamespaceState::load(&tables),
             subvolumes: SubvolumeTable::load(&tables),
             chunks: ChunkSummary::load(&tables),
+            backups: BackupHolds::load(&tables),
             cluster: ClusterState::load(&tables),
         };
         Self {
@@ -53,6 +58,7 @@ impl CoreState {
             trash: TrashState::load(&tables),
             subvolumes: saved.subvolumes.clone(),
             chunks: saved.chunks.clone(),
+            backups: saved.backups.clone(),
             cluster: saved.cluster.clone(),
             saved: Arc::new(saved),
             tables,
@@ -67,11 +73,13 @@ impl CoreState {
         self.trash.save(tables);
         self.subvolumes.save(&self.saved.subvolumes, tables);
         self.chunks.save(&self.saved.chunks, tables);
+        self.backups.save(&self.saved.backups, tables);
         self.cluster.save(&self.saved.cluster, tables);
         self.saved = Arc::new(SavedComponents {
             namespace: self.namespace.clone(),
             subvolumes: self.subvolumes.clone(),
             chunks: self.chunks.clone(),
+            backups: self.backups.clone(),
             cluster: self.cluster.clone(),
         });
     }
@@ -136,6 +144,14 @@ impl CoreState {
 
     pub(crate) fn chunks_mut(&mut self) -> &mut ChunkSummary {
         &mut self.chunks
+    }
+
+    pub(crate) fn backups(&self) -> &BackupHolds {
+        &self.backups
+    }
+
+    pub(crate) fn backups_mut(&mut self) -> &mut BackupHolds {
+        &mut self.backups
     }
 
     pub(crate) fn cluster(&self) -> &ClusterState {

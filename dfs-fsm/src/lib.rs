@@ -72,11 +72,12 @@ mod tests;
 mod update;
 
 pub use command::{
-    AdminAction, ApplyResult, Command, CommandBatch, CommandReply, FEATURE_VERSION_MAX, FsOp,
-    RemovalCheck, SafeModeChange, SecurityChange, SubvolumeChange, decode_exact,
+    AdminAction, ApplyResult, BackupChange, Command, CommandBatch, CommandReply,
+    FEATURE_VERSION_MAX, FsOp, RemovalCheck, SafeModeChange, SecurityChange, SubvolumeChange,
+    decode_exact,
 };
 pub use components::{
-    ChunkTotals, ClusterCounters, PendingDeleteStats, SecurityState, SessionRecord,
+    ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState, SessionRecord,
 };
 pub use error::{ApplyError, InvalidChunk, InvalidEdit, RefcountUnderflow, SecurityError};
 pub use invalidation::Invalidation;

@@ -25,7 +25,7 @@ pub(crate) mod trash;
 pub(crate) use self::{
     change_index::{CHANGE_INDEX, ChangeEvent, ChangeKey, RECLAIM_QUEUE, ReclaimTask},
     chunk::CHUNKS,
-    chunk_index::{CHUNKS_BY_GROUP, CHUNKS_BY_NODE, PENDING_DELETES},
+    chunk_index::{CHUNKS_BY_GROUP, CHUNKS_BY_NODE, HELD_CHUNKS, PENDING_DELETES},
     dentry::{DENTRIES, DentryKey, LINKS},
     extent::EXTENTS,
     garbage::{GARBAGE, GARBAGE_BY_AGE, GarbageEntry, GarbageOrigin},

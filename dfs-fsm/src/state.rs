@@ -16,7 +16,10 @@ use dfs_proto::v1;
 use crate::{
     apply,
     command::{ApplyResult, Command, CommandBatch},
-    components::{ChunkTotals, ClusterCounters, PendingDeleteStats, SecurityState, SessionRecord},
+    components::{
+        ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState,
+        SessionRecord,
+    },
     core_state::CoreState,
     error::{ApplyError, RefcountUnderflow},
     invalidation::Invalidation,
@@ -34,8 +37,7 @@ use crate::{
     records::{
         ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Event, FileExtent, LinkState,
         RebalanceState, RepairLimits, ReplicaClass, RestoreInfo, SnapshotRecord, StorageNode,
-        Subvolume, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage, time::seconds,
-        trash,
+        Subvolume, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage, trash,
     },
 };
 
@@ -176,6 +178,7 @@ impl MetaState {
             self.core
                 .trash_mut()
                 .record_clock_jump(to_ns, by_ns, oldest_ns);
+            self.core.backups_mut().record_clock_jump(by_ns);
         }
     }
 }
@@ -347,20 +350,6 @@ impl MetaState {
         subvolume::trash_retention_of(&self.core, id)
     }
 
-    /// The end of the second in which the last backup was made; 0 without a backup.
-    #[must_use]
-    pub fn backup_ns(&self) -> i64 {
-        let backup_s = self.core.trash().backup_s();
-        backup_s.map_or(0, |at_s| (i64::from(at_s) + 1) * 1_000_000_000)
-    }
-
-    /// Whether the last [`Command::NoteBackup`] covers everything in this state. `now_ns` is the
-    /// time of the last command applied, which must be read after the state.
-    #[must_use]
-    pub fn is_covered_by_backup(&self, now_ns: i64) -> bool {
-        self.core.trash().backup_s() == Some(seconds(now_ns))
-    }
-
     /// A trash entry and the attributes of its inode.
     #[must_use]
     pub fn trashed(&self, id: InodeId) -> Option<(TrashEntry, Attr)> {
@@ -465,6 +454,50 @@ impl MetaState {
                 .saturating_sub(self.clock_jumps_since_ns(*since_ns))
                 >= age_ns
         })
+    }
+}
+
+/// The holds of metadata backups.
+impl MetaState {
+    /// The generation of new chunks. [`BackupChange::Begin`](crate::BackupChange::Begin) holds all
+    /// chunks of every state that has the generation in which it was applied.
+    #[must_use]
+    pub fn backup_generation(&self) -> u32 {
+        self.core.backups().generation()
+    }
+
+    /// The cluster time, in nanoseconds, before which the last backup was made; 0 without a backup.
+    #[must_use]
+    pub fn backup_ns(&self) -> i64 {
+        self.core.backups().generation_end_ns()
+    }
+
+    /// The last backup with a hold that was stored completely, unless the holds were released since.
+    #[must_use]
+    pub fn last_backup(&self) -> Option<FinishedBackup> {
+        self.core.backups().last_finished()
+    }
+
+    /// The newest generation of chunks that a backup holds; `None` if there is no hold.
+    #[must_use]
+    pub fn held_generation(&self) -> Option<u32> {
+        self.core.backups().held_generation()
+    }
+
+    /// Whether a backup would keep a chunk after the loss of its last reference.
+    #[must_use]
+    pub fn is_in_backup(&self, chunk: &ChunkRecord) -> bool {
+        self.core.backups().deadline_for(chunk.generation).is_some()
+    }
+
+    /// Whether [`BackupChange::Expire`](crate::BackupChange::Expire) has work to do at `now_ns`.
+    #[must_use]
+    pub fn has_expired_holds(&self, now_ns: i64) -> bool {
+        let backups = self.core.backups();
+        let first_expired =
+            || chunk_index::held_until(self.core.tables(), backups.clock_s(now_ns)).next();
+        backups.has_expired(now_ns)
+            || (self.counters().backup_chunks > 0 && first_expired().is_some())
     }
 }
 

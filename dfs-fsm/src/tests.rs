@@ -4,6 +4,7 @@
 mod access;
 mod acls;
 mod admin;
+mod backups;
 mod checker;
 mod checkpoints;
 mod chunks;

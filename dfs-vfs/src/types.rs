@@ -289,6 +289,7 @@ mod tests {
         let space = FileSystemSpace::from(StatFs {
             capacity_bytes: 2000,
             used_bytes: 1200,
+            backup_bytes: 0,
             available_bytes: 800,
             inodes: 50,
             replication: 2,

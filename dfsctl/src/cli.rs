@@ -180,7 +180,8 @@ pub enum Command {
     Console(console::ConsoleArgs),
     /// Show used and available space
     ///
-    /// Sizes count every replica. STORABLE is the amount of file data that still fits.
+    /// Sizes count every replica. STORABLE is the amount of file data that still fits. BACKUPS is the
+    /// part of USED that only metadata backups hold; see `dfsctl meta release-backups`.
     #[command(after_help = examples!["dfsctl df"])]
     Df,
     /// Show the bytes and inodes that a directory uses

@@ -219,6 +219,12 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 .get_or_insert_default()
                 .set_state(ScrubState::Paused)
         }),
+        (Code::BackupOverdue, CLUSTER, |r| {
+            r.status.last_backup = Some(v1::LastBackup {
+                at_ns: -21_000_000_000,
+                hold_s: 30,
+            });
+        }),
         (Code::RestoreUnfinished, CLUSTER, |r| {
             r.status.restored = Some(v1::RestoreInfo::default())
         }),
@@ -264,6 +270,12 @@ fn load_and_reclaimable_space_fail_no_check() {
     let changes: &[Change] = &[
         |_| {},
         |r| r.status.members[1].lag = 10_000,
+        |r| {
+            r.status.last_backup = Some(v1::LastBackup {
+                at_ns: -20_000_000_000,
+                hold_s: 30,
+            });
+        },
         |r| r.status.members[1].round_trip_ms = 124,
         |r| r.node().clock_offset_ms = -10_000,
         |r| r.disk().sync_latency_ms = 249,

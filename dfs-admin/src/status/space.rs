@@ -14,6 +14,8 @@ const UNCOMMITTED_BYTES_MIN: u64 = 8 << 20;
 pub struct ReclaimableSpace {
     /// Chunks that snapshots reference, but no file with a name. `files` is 0.
     pub snapshots: v1::SpaceUsage,
+    /// Chunks that only metadata backups hold. `files` is 0.
+    pub backups: v1::SpaceUsage,
     /// Chunks that only the trash references.
     pub trash: v1::SpaceUsage,
     /// How long the trash keeps content, in milliseconds.
@@ -80,6 +82,7 @@ impl From<v1::ReclaimableSpace> for ReclaimableSpace {
             });
         Self {
             snapshots: wire.snapshots.unwrap_or_default(),
+            backups: wire.backups.unwrap_or_default(),
             trash: wire.trash.unwrap_or_default(),
             trash_retention_ms: wire.trash_retention_ms,
             trash_evicted: wire.trash_evicted,

@@ -80,6 +80,8 @@ unary_requests! {
     RemoveMetaNodeRequest, "remove the metadata node";
     TransferLeaderRequest, "transfer leadership";
     TriggerSnapshotRequest, "write a metadata snapshot";
+    FinishBackupRequest, "record the finished backup";
+    ReleaseBackupsRequest, "release the backups";
     FinishRestoreRequest, "finish the restore";
     SafeModeRequest, "send the safe mode request";
     DeleteOrphansRequest, "delete the orphan replicas";

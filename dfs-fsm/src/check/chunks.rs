@@ -9,7 +9,10 @@ use crate::{
     components::{ChunkTotals, PendingDeleteStats},
     core_state::CoreState,
     query::replicas,
-    records::{CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkUsage, PENDING_DELETES, chunk},
+    records::{
+        CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkUsage, HELD_CHUNKS, PENDING_DELETES,
+        chunk,
+    },
 };
 
 /// Returns one line for each violation. Reference counts are not compared with the extents.
@@ -32,6 +35,11 @@ fn check_records(state: &CoreState, violations: &mut Vec<String>) {
         *groups.entry((group, chunk.usage())).or_default() += ChunkTotals::one(chunk.length);
         if !tables.contains(CHUNKS_BY_GROUP, &(group, prefix)) {
             violations.push(format!("chunk {id} is not indexed in {group:?}"));
+        }
+        if let Some(deadline_s) = chunk.held_until_s
+            && !tables.contains(HELD_CHUNKS, &(deadline_s, id))
+        {
+            violations.push(format!("the hold of chunk {id} is not indexed"));
         }
         if !chunk.replicas.is_sorted_by(|a, b| a < b) {
             violations.push(format!("chunk {id}: replicas are not sorted"));
@@ -80,6 +88,11 @@ fn check_index_entries(state: &CoreState, violations: &mut Vec<String>) {
             violations.push(format!(
                 "node {node} has no chunk with the prefix {prefix:02x?}"
             ));
+        }
+    }
+    for ((deadline_s, id), ()) in tables.all(HELD_CHUNKS) {
+        if state.chunk(id).and_then(|chunk| chunk.held_until_s) != Some(deadline_s) {
+            violations.push(format!("chunk {id} is not held until {deadline_s}"));
         }
     }
     for ((group, prefix), ()) in tables.all(CHUNKS_BY_GROUP) {

@@ -107,7 +107,9 @@ fn check_references(state: &CoreState, violations: &mut Violations) {
         found.bytes += u64::from(extent.length);
     }
     for (id, chunk) in chunks {
-        violations.require(chunk.refs() > 0, || format!("chunk {id} has no reference"));
+        violations.require((chunk.refs() == 0) == chunk.held_until_s.is_some(), || {
+            format!("chunk {id} must be either referenced or held by a backup")
+        });
         let recorded = ChunkReferences {
             extents: LinkState::ALL.map(|link_state| chunk.refs_from(link_state)),
             bytes: chunk.referenced_bytes(),

@@ -333,7 +333,10 @@ fn commands() -> Vec<Command> {
             },
         },
         Command::ForgetReplicas { node: NODE },
-        Command::NoteBackup,
+        Command::Backup(BackupChange::Begin { hold_s: 0 }),
+        Command::Backup(BackupChange::Finish { hold_s: 2 }),
+        Command::Backup(BackupChange::Release),
+        Command::Backup(BackupChange::Expire),
         Command::SetFeatureVersion { version: 2 },
         Command::SetReplication {
             replication: 5,
@@ -392,7 +395,7 @@ fn unknown_command_is_an_error() {
     // A second command, with the unassigned field number 100.
     let mut bytes = encode_batch(&CommandBatch {
         now_ns: 1,
-        commands: vec![Command::NoteBackup],
+        commands: vec![Command::FinishRestore],
     });
     bytes.extend([0x12, 3, 0xa0, 0x06, 1]);
     let error = decode_batch(&bytes).unwrap_err();

@@ -108,6 +108,14 @@ pub struct ClusterCounters {
     pub garbage_replicas: u64,
     /// Bytes of all these replicas.
     pub garbage_replica_bytes: u64,
+    /// Chunks that only metadata backups hold.
+    pub backup_chunks: u64,
+    /// Bytes of these, counting one replica.
+    pub backup_bytes: u64,
+    /// Replicas of these.
+    pub backup_replicas: u64,
+    /// Bytes of all these replicas.
+    pub backup_replica_bytes: u64,
     /// Replicas that are waiting to be deleted.
     pub pending_deletes: u64,
 }
@@ -120,7 +128,7 @@ pub(crate) struct ChunkSummary {
     /// Contains no empty totals.
     groups: OrdMap<(ChunkGroup, ChunkUsage), ChunkTotals>,
     /// Sums of `groups`, indexed by [`ChunkUsage`].
-    by_usage: [UsageTotals; 5],
+    by_usage: [UsageTotals; 6],
     /// Sum over `nodes`.
     pending_deletes: u64,
 }
@@ -176,7 +184,7 @@ impl ChunkSummary {
 
     /// The counters of chunks and replicas. The others are 0.
     pub(crate) fn counters(&self) -> ClusterCounters {
-        let [linked, snapshot, trash, garbage, _unreferenced] = self.by_usage;
+        let [linked, snapshot, trash, garbage, _unreferenced, backup] = self.by_usage;
         ClusterCounters {
             chunks: linked.chunks.chunks,
             file_bytes: linked.chunks.bytes,
@@ -192,6 +200,10 @@ impl ChunkSummary {
             garbage_bytes: garbage.chunks.bytes,
             garbage_replicas: garbage.replicas.chunks,
             garbage_replica_bytes: garbage.replicas.bytes,
+            backup_chunks: backup.chunks.chunks,
+            backup_bytes: backup.chunks.bytes,
+            backup_replicas: backup.replicas.chunks,
+            backup_replica_bytes: backup.replicas.bytes,
             pending_deletes: self.pending_deletes,
             ..ClusterCounters::default()
         }

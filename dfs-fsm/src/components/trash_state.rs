@@ -7,7 +7,7 @@ use prost::Message;
 use crate::{
     error::ApplyError,
     kv::{TableId, TableSchema, Tables, protobuf_record},
-    records::{Inode, time::seconds},
+    records::Inode,
 };
 
 /// The part of the trash and of garbage that is kept in memory.
@@ -19,9 +19,6 @@ struct StoredTrashHeader {
     /// How long content stays in the trash; 0 if nothing is kept.
     #[prost(int64, tag = "1")]
     retention_ns: i64,
-    /// Time of the last backup, in seconds since the Unix epoch.
-    #[prost(uint32, optional, tag = "2")]
-    backup_s: Option<u32>,
     /// The cluster time after each clock jump, and the length of the jump.
     #[prost(btree_map = "int64, int64", tag = "3")]
     clock_jumps: BTreeMap<i64, i64>,
@@ -57,14 +54,6 @@ impl TrashState {
         }
         Arc::make_mut(&mut self.0).retention_ns = retention_ns;
         Ok(())
-    }
-
-    pub(crate) fn backup_s(&self) -> Option<u32> {
-        self.0.backup_s
-    }
-
-    pub(crate) fn note_backup(&mut self, now_ns: i64) {
-        Arc::make_mut(&mut self.0).backup_s = Some(seconds(now_ns));
     }
 
     /// Records a jump by `by_ns` to `to_ns`, and drops the jumps that no longer affect any age

@@ -49,6 +49,9 @@ pub enum TableId {
     ChunksByGroup = 45,
     PendingDeletes = 46,
 
+    BackupHolds = 55,
+    HeldChunks = 56,
+
     ClusterHeader = 60,
     Nodes = 61,
     Sessions = 62,

@@ -1,4 +1,4 @@
-//! The chunk table: one record for each referenced chunk.
+//! The chunk table: one record for each chunk that is referenced or that a backup holds.
 
 use std::ops::{Bound, Deref};
 
@@ -69,6 +69,8 @@ pub enum ChunkUsage {
     Garbage = 3,
     /// It has no reference, and is kept because garbage collection is halted.
     Unreferenced = 4,
+    /// It has no reference, but a metadata backup holds it.
+    Backup = 5,
 }
 
 impl ChunkUsage {
@@ -113,7 +115,7 @@ impl<'a> IntoIterator for &'a ReplicaSet {
     }
 }
 
-/// The record of a referenced chunk.
+/// The record of a chunk that is referenced or held.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkRecord {
     /// Length in bytes.
@@ -129,11 +131,15 @@ pub struct ChunkRecord {
     pub(crate) refs: [u32; 4],
     /// The sum of the lengths of these extents.
     pub(crate) referenced_bytes: u64,
+    /// The backup generation in which it was committed; see `components::backup_holds`.
+    pub(crate) generation: u32,
+    /// The deadline until which backups hold it. Set only while it has no reference.
+    pub(crate) held_until_s: Option<i64>,
 }
 
 impl ChunkRecord {
     /// A record without replicas and references.
-    pub(crate) fn new(chunk: &ChunkRef, subvolume: SubvolumeId) -> Self {
+    pub(crate) fn new(chunk: &ChunkRef, subvolume: SubvolumeId, generation: u32) -> Self {
         Self {
             length: chunk.length,
             sha256: chunk.sha256,
@@ -141,11 +147,13 @@ impl ChunkRecord {
             subvolume,
             refs: [0; 4],
             referenced_bytes: 0,
+            generation,
+            held_until_s: None,
         }
     }
 
     /// Number of extents that reference the chunk, including those of snapshots, the trash and
-    /// garbage. It is 0 only while garbage collection is halted.
+    /// garbage. It is 0 only while a backup holds the chunk or garbage collection is halted.
     #[must_use]
     pub fn refs(&self) -> u64 {
         self.refs.into_iter().map(u64::from).sum()
@@ -173,10 +181,14 @@ impl ChunkRecord {
             (LinkState::Trashed, ChunkUsage::Trash),
             (LinkState::Garbage, ChunkUsage::Garbage),
         ];
+        let without_reference = match self.held_until_s {
+            Some(_) => ChunkUsage::Backup,
+            None => ChunkUsage::Unreferenced,
+        };
         by_precedence
             .into_iter()
             .find(|(state, _)| self.refs_from(*state) > 0)
-            .map_or(ChunkUsage::Unreferenced, |(_, usage)| usage)
+            .map_or(without_reference, |(_, usage)| usage)
     }
 
     /// Whether a file that has a name or a snapshot references it.
@@ -227,6 +239,10 @@ struct StoredChunkRecord {
     snapshot_refs: u32,
     #[prost(uint64, tag = "9")]
     referenced_bytes: u64,
+    #[prost(uint32, tag = "10")]
+    generation: u32,
+    #[prost(int64, optional, tag = "11")]
+    held_until_s: Option<i64>,
 }
 
 impl TableValue for ChunkRecord {
@@ -242,6 +258,8 @@ impl TableValue for ChunkRecord {
             garbage_refs,
             snapshot_refs,
             referenced_bytes: self.referenced_bytes,
+            generation: self.generation,
+            held_until_s: self.held_until_s,
         };
         stored.encode_to_vec()
     }
@@ -260,6 +278,8 @@ impl TableValue for ChunkRecord {
                 stored.snapshot_refs,
             ],
             referenced_bytes: stored.referenced_bytes,
+            generation: stored.generation,
+            held_until_s: stored.held_until_s,
         })
     }
 }
@@ -280,6 +300,8 @@ mod tests {
             subvolume: SubvolumeId::NONE,
             refs,
             referenced_bytes: 4 << 20,
+            generation: 0,
+            held_until_s: None,
         }
     }
 
@@ -291,6 +313,8 @@ mod tests {
         assert_eq!(typical.encode().len(), 51);
         let shared = ChunkRecord {
             subvolume: SubvolumeId(9),
+            generation: 2,
+            held_until_s: Some(0),
             ..record([1, 2, 3, 4])
         };
         assert_eq!(ChunkRecord::decode(&shared.encode()), Some(shared));

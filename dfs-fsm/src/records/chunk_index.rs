@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`CHUNKS_BY_NODE`] | node, id prefix | |
 //! | [`CHUNKS_BY_GROUP`] | subvolume, number of replicas, id prefix | |
+//! | [`HELD_CHUNKS`] | deadline, chunk id | |
 //! | [`PENDING_DELETES`] | node, chunk id | length |
 //!
 //! The index by node has an entry per replica, so both indexes store only a prefix of each id. An
@@ -89,6 +90,17 @@ pub(crate) fn records_in(
     entries
         .flat_map(move |((_, prefix), ())| chunk::with_prefix(&tables, prefix))
         .filter(move |(_, chunk)| ChunkGroup::of(chunk) == group)
+}
+
+/// The chunks that only backups hold, by the end of their hold.
+pub(crate) const HELD_CHUNKS: TableSchema<(i64, ChunkId), ()> =
+    TableSchema::new(TableId::HeldChunks);
+
+/// The chunks that are held until `clock_s` at the latest.
+pub(crate) fn held_until(tables: &Tables, clock_s: i64) -> impl Iterator<Item = ChunkId> + use<> {
+    tables
+        .all(HELD_CHUNKS)
+        .map_while(move |((deadline_s, id), ())| (deadline_s <= clock_s).then_some(id))
 }
 
 /// The value is the length in bytes, or 0 if it is unknown.

@@ -29,7 +29,7 @@ use strum::VariantNames as _;
 
 use super::{fixture::*, nodes::register, security::every_change};
 use crate::{
-    AdminAction, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommandReply, EventKind,
+    AdminAction, BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommandReply, EventKind,
     FEATURE_VERSION_MAX, FsOp, MetaState, RebalanceChange, RemovalCheck, RepairLimits, RestoreInfo,
     SecurityChange, SubvolumeChange,
     codec::{decode_batch, encode_batch},
@@ -161,6 +161,10 @@ fn check_complete(commands: &[Command], tables: &BTreeSet<TableId>) {
         Command::Subvolume(change) => Some(change),
         _ => None,
     });
+    let backup_changes = commands.iter().filter_map(|command| match command {
+        Command::Backup(change) => Some(change),
+        _ => None,
+    });
     let recorded_events = commands.iter().filter_map(|command| match command {
         Command::RecordEvents { events } => Some(events),
         _ => None,
@@ -172,6 +176,7 @@ fn check_complete(commands: &[Command], tables: &BTreeSet<TableId>) {
         missing(RebalanceChange::VARIANTS, rebalances),
         missing(SecurityChange::VARIANTS, security_changes),
         missing(SubvolumeChange::VARIANTS, subvolume_changes),
+        missing(BackupChange::VARIANTS, backup_changes),
         missing(EventKind::VARIANTS, recorded_events.flatten()),
         TableId::ALL
             .iter()
@@ -452,7 +457,6 @@ fn script() -> Vec<CommandBatch> {
     fixture.must(Command::RecordEvents {
         events: vec![EventKind::RebalanceStarted {}; EVENTS_MAX],
     });
-    fixture.must(Command::NoteBackup);
     fixture.must(Command::SetFeatureVersion { version: 2 });
 
     let d = fixture.session(4);
@@ -485,6 +489,7 @@ fn script() -> Vec<CommandBatch> {
         fixture.must(Command::Security(change));
     }
     script_subvolume(&mut fixture, d);
+    script_backup(&mut fixture, d);
     let evidence = "entry 7".into();
     fixture.must(Command::SafeMode(crate::SafeModeChange::ReportConflict {
         evidence,
@@ -496,6 +501,22 @@ fn script() -> Vec<CommandBatch> {
     }));
     fixture.must(Command::FinishRestore);
     fixture.batches
+}
+
+/// A backup that holds a chunk until it is released.
+fn script_backup(fixture: &mut Fixture, session: SessionId) {
+    let file = fixture.publish_chunks(session, ROOT, "held", &[stored(50, &[1, 2])]);
+    fixture.must(Command::Backup(BackupChange::Begin { hold_s: 60 }));
+    fixture.now_ns += 2_000_000_000;
+    fixture.must(Command::Backup(BackupChange::Finish { hold_s: 60 }));
+    let overwrite = editing(
+        file.ino,
+        &[stored(51, &[1, 2])],
+        &[write(0, 0, 0, CHUNK_SIZE)],
+    );
+    fixture.ok(session, commit(overwrite));
+    fixture.must(Command::Backup(BackupChange::Release));
+    fixture.must(Command::Backup(BackupChange::Expire));
 }
 
 /// The life of a subvolume, from its conversion to its removal.

@@ -222,24 +222,6 @@ fn frequent_rewrites_do_not_fill_trash() {
 }
 
 #[test]
-fn content_of_the_last_backup_is_always_trashed() {
-    let mut fixture = fixture();
-    let s = fixture.session(1);
-    let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
-    for n in 2..12 {
-        fixture.ok(s, commit(replacing(ino, &[stored(n, &[1, 2])])));
-    }
-    assert_eq!(listed(&fixture.state).len(), 8);
-    fixture.must(Command::NoteBackup);
-    wait(&mut fixture, 1);
-    for n in 12..15 {
-        fixture.ok(s, commit(replacing(ino, &[stored(n, &[1, 2])])));
-    }
-    assert_eq!(listed(&fixture.state).len(), 9);
-    assert_eq!(fixture.to_delete(1), [9, 10, 12, 13]);
-}
-
-#[test]
 fn trash_entry_includes_writes_after_the_unlink() {
     let mut fixture = fixture();
     let s = fixture.session(1);

@@ -1,7 +1,7 @@
 //! Creation, change and removal of chunk records and pending deletes.
 //!
-//! A chunk has a record exactly as long as it is referenced. Every change goes through [`store`],
-//! which maintains the indexes and the summary.
+//! A chunk has a record exactly as long as it is referenced or a backup holds it. Every change goes
+//! through [`store`], which maintains the indexes and the summary.
 
 use dfs_common::{ChunkId, NodeId};
 
@@ -10,7 +10,8 @@ use crate::{
     kv::Tables,
     query::{replicas, replication},
     records::{
-        CHUNKS, CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkRecord, PENDING_DELETES,
+        CHUNKS, CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkRecord, HELD_CHUNKS,
+        PENDING_DELETES,
         chunk::{self, holders_only_of},
     },
 };
@@ -46,6 +47,9 @@ pub(crate) fn store(
 }
 
 fn index(tables: &mut Tables, id: ChunkId, before: Option<&ChunkRecord>, after: &ChunkRecord) {
+    if let Some(deadline_s) = after.held_until_s {
+        tables.put(HELD_CHUNKS, &(deadline_s, id), &());
+    }
     let prefix = chunk::prefix_of(id);
     for node in holders_only_of(after, before) {
         tables.put(CHUNKS_BY_NODE, &(node, prefix), &());
@@ -58,6 +62,9 @@ fn index(tables: &mut Tables, id: ChunkId, before: Option<&ChunkRecord>, after: 
 
 /// Deletes the index entries of `before` that no chunk needs. The table already contains `after`.
 fn unindex(tables: &mut Tables, id: ChunkId, before: &ChunkRecord, after: Option<&ChunkRecord>) {
+    if let Some(deadline_s) = before.held_until_s {
+        tables.delete(HELD_CHUNKS, &(deadline_s, id));
+    }
     let group = ChunkGroup::of(before);
     if after.map(ChunkGroup::of) == Some(group) && holders_only_of(before, after).next().is_none() {
         return;

@@ -17,7 +17,7 @@ use crate::{
     core_state::CoreState,
     error::RefcountUnderflow,
     query::{extent, replicas::may_hold, replication},
-    records::{ChunkRecord, FileExtent, Inode, LinkState, chunk},
+    records::{ChunkRecord, ChunkUsage, FileExtent, Inode, LinkState, chunk},
 };
 
 /// The net changes to chunks that result from one operation. Applying only the net change writes
@@ -71,13 +71,15 @@ impl RefcountChange {
 }
 
 /// Applies the changes of files in `subvolume`, and schedules the deletion of chunks without a
-/// reference. A chunk of another subvolume that gains a reference becomes shared.
+/// reference, unless a backup holds them. A chunk of another subvolume that gains a reference becomes shared.
 pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: SubvolumeId) {
     for (id, change) in changes.0 {
         let before = state.chunk(id);
         let mut chunk = match (&before, &change.upload) {
             (Some(before), _) => before.clone(),
-            (None, Some(upload)) => ChunkRecord::new(upload, subvolume),
+            (None, Some(upload)) => {
+                ChunkRecord::new(upload, subvolume, state.backups().generation())
+            }
             (None, None) => {
                 state.chunks_mut().halt_gc(RefcountUnderflow::Chunk(id));
                 continue;
@@ -94,7 +96,12 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         if chunk.subvolume != subvolume && change.extents.iter().sum::<i64>() > 0 {
             chunk.subvolume = replication::share(state, chunk.subvolume, subvolume);
         }
-        if chunk.refs() > 0 || state.chunks().gc_halt().is_some() {
+        if chunk.refs() > 0 {
+            chunk.held_until_s = None;
+        } else if before.as_ref().is_some_and(|before| before.refs() > 0) {
+            chunk.held_until_s = state.backups().deadline_for(chunk.generation);
+        }
+        if chunk.usage() != ChunkUsage::Unreferenced || state.chunks().gc_halt().is_some() {
             store(state, id, before.as_ref(), Some(&chunk));
         } else {
             store(state, id, before.as_ref(), None);
@@ -106,7 +113,7 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
 }
 
 /// Recomputes the reference counts of all chunks and lifts the halt. Unreferenced chunks become
-/// orphans.
+/// orphans, unless a backup holds them.
 ///
 /// It is only used offline. To bound the memory, each pass over all extents counts the references
 /// to one range of chunks, and only wrong records are written.
@@ -137,9 +144,10 @@ pub(crate) fn rebuild(state: &mut CoreState) {
             let counted = ChunkRecord {
                 refs,
                 referenced_bytes,
+                held_until_s: before.held_until_s.filter(|_| refs == [0; 4]),
                 ..before.clone()
             };
-            let counted = (counted.refs() > 0).then_some(&counted);
+            let counted = (counted.usage() != ChunkUsage::Unreferenced).then_some(&counted);
             store(state, id, Some(&before), counted);
         }
         after = Some(last);

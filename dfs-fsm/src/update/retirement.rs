@@ -11,8 +11,7 @@
 //! for the top directory of a removed tree; the inodes below it keep their names.
 //!
 //! To keep frequent rewrites from filling the trash, short-lived content is kept only while the
-//! trash has few entries for its path. Content that existed at the last backup is exempt, because a
-//! restore of that backup needs its chunks.
+//! trash has few entries for its path.
 //!
 //! The grace period of a file that leaves the trash counts from when it entered the trash, because
 //! it has had no name since.
@@ -136,10 +135,7 @@ fn is_worth_keeping(state: &CoreState, inode: &Inode, entry: &TrashEntry) -> boo
         return true;
     };
     let age_s = seconds(entry.at_ns).saturating_sub(content.created_s);
-    // May also be true for content that was created later in the second of the backup.
-    let backup_s = state.trash().backup_s();
-    let is_in_backup = backup_s.is_some_and(|at_s| content.created_s <= at_s);
-    age_s >= SHORT_LIVED_AGE_S || is_in_backup || !has_many_entries(state, &entry.path)
+    age_s >= SHORT_LIVED_AGE_S || !has_many_entries(state, &entry.path)
 }
 
 fn has_many_entries(state: &CoreState, path: &[u8]) -> bool {

@@ -1,5 +1,5 @@
 //! Garbage collection: expires the trash, evicts it when space is low, and releases unlinked files
-//! that are neither in the trash nor open.
+//! that are neither in the trash nor open. It also deletes the chunks whose backup holds have ended.
 //!
 //! Nothing is collected after a restore from a backup until the administrator has finished it,
 //! because the restored metadata may be missing later references. A reference count underflow also
@@ -32,7 +32,7 @@ use std::{
 };
 
 use dfs_common::{InodeId, id::Pin};
-use dfs_fsm::{CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
+use dfs_fsm::{BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
@@ -40,7 +40,7 @@ use tokio::sync::watch;
 
 use self::{
     clock::ClockMonitor,
-    eviction::EvictionBatch,
+    eviction::{EvictionBatch, HeldTrash},
     growth::SubvolumeGrowth,
     policy::{ClusterTime, GcPolicy, PinnedGarbage},
     status::{GcStatus, fits_one_write, pending_delete_bytes},
@@ -69,6 +69,7 @@ pub(super) struct GarbageCollector {
     placement: Arc<ChunkAllocator>,
     clock: Mutex<ClockMonitor>,
     growth: Mutex<SubvolumeGrowth>,
+    held_trash: Mutex<HeldTrash>,
     halt_logged: Once,
     status: watch::Sender<GcStatus>,
 }
@@ -92,6 +93,7 @@ impl GarbageCollector {
             placement: Arc::clone(placement),
             clock: Mutex::new(ClockMonitor::new(term.now_ns(), term.started())),
             growth: Mutex::new(SubvolumeGrowth::new(&term.snapshot(), term.started())),
+            held_trash: Mutex::default(),
             halt_logged: Once::new(),
             status,
         }
@@ -113,19 +115,35 @@ impl GarbageCollector {
         let expired = self.expire_trash().await;
         let evicted = self.evict_trash().await;
         let released = self.release_files().await;
-        advanced.and(expired).and(evicted).and(released)
+        let unheld = self.expire_holds().await;
+        advanced.and(expired).and(evicted).and(released).and(unheld)
     }
 
-    /// Proposes an empty entry if the log is idle while there is trash or garbage. The state
-    /// machine would otherwise treat the gap as a clock jump, which does not count towards their
-    /// age.
+    /// The state machine decides with its own clock, which ignores jumps, what has expired.
+    async fn expire_holds(&self) -> Result<(), RpcError> {
+        for _ in 0..BATCHES_MAX {
+            if !self.term.snapshot().has_expired_holds(self.term.now_ns()) {
+                break;
+            }
+            self.term
+                .apply(Command::Backup(BackupChange::Expire))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Proposes an empty entry if the log is idle while there is trash, garbage or a backup hold. The
+    /// state machine would otherwise treat the gap as a clock jump, which does not count towards
+    /// their age.
     async fn advance_cluster_time(&self) -> Result<(), RpcError> {
         let idle_ns = self
             .term
             .now_ns()
             .saturating_sub(self.term.raft().applied_ns());
         if idle_ns > CLOCK_JUMP_MIN_NS / 2
-            && self.term.read_local(MetaState::oldest_removal_ns).is_some()
+            && self.term.read_local(|metadata| {
+                metadata.oldest_removal_ns().is_some() || metadata.held_generation().is_some()
+            })
         {
             self.term
                 .apply(Command::RecordEvents { events: Vec::new() })
@@ -225,11 +243,20 @@ impl GarbageCollector {
             let metadata = self.term.snapshot();
             let trash_bytes = metadata.counters().trash_replica_bytes;
             let growth = self.growth.lock().clone();
-            let EvictionBatch {
-                ids,
-                bytes,
-                is_last,
-            } = run_scan(move || eviction::select(&metadata, &growth, needed_bytes, batch)).await?;
+            let mut held = self.held_trash.lock().clone();
+            let (
+                EvictionBatch {
+                    ids,
+                    bytes,
+                    is_last,
+                },
+                held,
+            ) = run_scan(move || {
+                let selected = eviction::select(&metadata, &growth, &mut held, needed_bytes, batch);
+                (selected, held)
+            })
+            .await?;
+            *self.held_trash.lock() = held;
             if ids.is_empty() {
                 return Ok(if is_last { trash_bytes } else { 0 });
             }

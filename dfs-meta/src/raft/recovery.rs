@@ -514,6 +514,7 @@ mod tests {
         }
     }
 
+    const BEGIN_BACKUP: Command = Command::Backup(dfs_fsm::BackupChange::Begin { hold_s: 0 });
     const CLUSTER: ClusterId = ClusterId([1; 16]);
 
     fn apply(state: &mut MetaState, now_ns: i64, commands: Vec<Command>) -> CommandReply {
@@ -532,7 +533,7 @@ mod tests {
             cluster_id: CLUSTER,
             settings: ClusterSettings::default(),
         };
-        apply(&mut state, now_ns, vec![init, Command::NoteBackup]);
+        apply(&mut state, now_ns, vec![init, BEGIN_BACKUP]);
         write(path, created_ns, &state);
     }
 
@@ -642,7 +643,7 @@ mod tests {
         apply(
             &mut state,
             removed_ns,
-            changes.chain([Command::NoteBackup]).collect(),
+            changes.chain([BEGIN_BACKUP]).collect(),
         );
         write(&from, removed_ns, &state);
         restore(&from, &data_dir, &me(), None, None)

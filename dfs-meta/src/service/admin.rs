@@ -17,7 +17,7 @@ use dfs_rpc::security::Caller;
 use dfs_sys::clock::unix_now_ns;
 
 use super::{
-    MetaService, audit_trail,
+    MetaService, audit_trail, backup,
     repair::{chunks_to_wire, repair_progress},
     security,
     session::millis,
@@ -103,6 +103,10 @@ pub(super) async fn handle_cluster_status(
         misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
         restored: restored(service),
         reclaimable: Some(reclaimable_space),
+        last_backup: state.last_backup().map(|last| v1::LastBackup {
+            at_ns: last.at_ns,
+            hold_s: last.hold_s,
+        }),
         cluster_id: state
             .cluster_id()
             .map(|id| id_bytes(id.as_bytes()))
@@ -388,6 +392,7 @@ fn reclaimable_to_wire(
             replicas: counters.snapshot_replicas,
             replica_bytes: counters.snapshot_replica_bytes,
         }),
+        backups: Some(backup::held_space(counters)),
         pinned: Some(v1::PinnedSpace {
             files: reclaimable.pinned.files,
             bytes: reclaimable.pinned.bytes,

@@ -1,4 +1,4 @@
-//! Online backups: streams a point-in-time copy of the state.
+//! Online backups: streams a point-in-time copy of the state, and holds its chunks.
 
 use std::{
     io::{self, Write},
@@ -7,7 +7,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use dfs_daemon::backup;
-use dfs_fsm::{Command, EventKind, MetaState};
+use dfs_fsm::{BackupChange, ClusterCounters, Command, EventKind, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_sys::clock::unix_now_ns;
@@ -31,9 +31,9 @@ type Part = Result<v1::BackupPart, Status>;
 pub(super) async fn handle_backup(
     service: &MetaService,
     caller: &Caller,
-    _: v1::BackupRequest,
+    request: v1::BackupRequest,
 ) -> Result<ResponseStream<v1::BackupPart>, RpcError> {
-    let (state, last_index, last_term) = freeze_for_backup(service).await?;
+    let (state, last_index, last_term) = freeze_for_backup(service, request.hold_s).await?;
     let backup_header = backup_header(service, &state, last_index, last_term);
     // Recorded before the transfer, because even a partial backup contains the cluster's keys.
     let action = format!("started a backup of log index {last_index}");
@@ -76,17 +76,58 @@ pub(super) async fn handle_backup(
 }
 
 /// Freezes the state and returns it with the index and term of its last entry. The state includes
-/// every mutation acknowledged before the call. Files in the frozen state go to the trash
-/// when they are replaced.
-async fn freeze_for_backup(service: &MetaService) -> Result<(MetaState, u64, u64), RpcError> {
+/// every mutation acknowledged before the call, and its chunks are held for `hold_s` seconds.
+async fn freeze_for_backup(
+    service: &MetaService,
+    hold_s: u32,
+) -> Result<(MetaState, u64, u64), RpcError> {
     loop {
-        service.controller.apply(Command::NoteBackup).await?;
+        let generation = service.raft.read_local(MetaState::backup_generation);
+        let begin = Command::Backup(BackupChange::Begin { hold_s });
+        service.controller.apply(begin).await?;
         let frozen = service.raft.clone_state();
-        // `NoteBackup` covers content committed up to the second in which it was applied.
-        // Retry if later entries were applied before the freeze.
-        if frozen.0.is_covered_by_backup(service.raft.applied_ns()) {
+        // The hold does not cover the chunks of a later generation.
+        if frozen.0.backup_generation() == generation {
             return Ok(frozen);
         }
+    }
+}
+
+pub(super) async fn handle_finish_backup(
+    service: &MetaService,
+    _caller: &Caller,
+    request: v1::FinishBackupRequest,
+) -> Result<v1::FinishBackupResponse, RpcError> {
+    let hold_s = request.hold_s;
+    let finish = Command::Backup(BackupChange::Finish { hold_s });
+    service.controller.apply(finish).await?;
+    Ok(v1::FinishBackupResponse {})
+}
+
+pub(super) async fn handle_release_backups(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::ReleaseBackupsRequest,
+) -> Result<v1::ReleaseBackupsResponse, RpcError> {
+    let counters = service.raft.read_linearizable(MetaState::counters).await?;
+    if !request.dry_run {
+        let release = Command::Backup(BackupChange::Release);
+        service.controller.apply(release).await?;
+        audit_trail::record(service, caller, "released the holds of all backups").await;
+    }
+    Ok(v1::ReleaseBackupsResponse {
+        held: Some(held_space(counters)),
+    })
+}
+
+/// Returns the space that only backups hold.
+pub(super) fn held_space(counters: ClusterCounters) -> v1::SpaceUsage {
+    v1::SpaceUsage {
+        files: 0,
+        chunks: counters.backup_chunks,
+        bytes: counters.backup_bytes,
+        replicas: counters.backup_replicas,
+        replica_bytes: counters.backup_replica_bytes,
     }
 }
 

@@ -117,6 +117,8 @@ impl AdminService for MetaService {
         control_scrub(ControlScrubRequest) -> ControlScrubResponse => scrub::handle_control_scrub;
         remove_meta_node(RemoveMetaNodeRequest) -> RemoveMetaNodeResponse => members::handle_remove_meta_node;
         transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse => members::handle_transfer_leader;
+        finish_backup(FinishBackupRequest) -> FinishBackupResponse => backup::handle_finish_backup;
+        release_backups(ReleaseBackupsRequest) -> ReleaseBackupsResponse => backup::handle_release_backups;
         finish_restore(FinishRestoreRequest) -> FinishRestoreResponse => admin::handle_finish_restore;
         safe_mode(SafeModeRequest) -> SafeModeResponse => safe_mode::handle_safe_mode;
         delete_orphans(DeleteOrphansRequest) -> DeleteOrphansResponse => safe_mode::handle_delete_orphans;

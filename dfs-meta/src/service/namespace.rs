@@ -198,6 +198,7 @@ pub(super) async fn handle_stat_fs(
     Ok(v1::StatFsResponse {
         capacity_bytes: sum(|f| f.capacity_bytes),
         used_bytes: used,
+        backup_bytes: counters.backup_replica_bytes,
         available_bytes: available,
         inodes: counters.inodes,
         replication,

@@ -52,7 +52,7 @@ pub fn access(path: &str) -> Option<Access> {
             | "RepairStatus" | "RepairQueue" | "RepairNow" | "SetRepairLimits" | "SetReplication"
             | "FileUsers" | "ListEvents" | "RemoveMetaNode" | "TransferLeader" | "Backup"
             | "ScrubStatus" | "ControlScrub" | "FinishRestore" | "ChangeNode" | "Rebalance"
-            | "SafeMode" | "DeleteOrphans",
+            | "SafeMode" | "DeleteOrphans" | "FinishBackup" | "ReleaseBackups",
         )
         | (
             "AdminService",

@@ -1,8 +1,8 @@
 //! Cluster overview: `status`, `node list` and `df`.
 //!
 //! JSON: `status` prints [`ClusterStatus`]; `node list` prints the array of its
-//! `nodes`; `df` prints `{capacity_bytes, used_bytes, available_bytes, replication, storable_bytes,
-//! inodes}`. All sizes count every replica, except `storable_bytes`.
+//! `nodes`; `df` prints `{capacity_bytes, used_bytes, backup_bytes, available_bytes, replication,
+//! storable_bytes, inodes}`. All sizes count every replica, except `storable_bytes`.
 
 use std::time::Duration;
 
@@ -140,6 +140,8 @@ fn disk_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
 struct CapacityView {
     capacity_bytes: u64,
     used_bytes: u64,
+    /// The part of `used_bytes` that only metadata backups hold.
+    backup_bytes: u64,
     available_bytes: u64,
     replication: u32,
     storable_bytes: u64,
@@ -151,6 +153,7 @@ pub(super) fn df(context: &Context) -> Result<(), CliError> {
     let view = CapacityView {
         capacity_bytes: space.capacity_bytes,
         used_bytes: space.used_bytes,
+        backup_bytes: space.backup_bytes,
         available_bytes: space.available_bytes,
         replication: space.replication,
         storable_bytes: space.available_bytes / u64::from(space.replication.max(1)),
@@ -165,6 +168,7 @@ pub(super) fn df(context: &Context) -> Result<(), CliError> {
         })
         .right("REPLICAS", |view| view.replication)
         .right("STORABLE", |view| bytes(view.storable_bytes))
-        .right("INODES", |view| view.inodes);
+        .right("INODES", |view| view.inodes)
+        .right("BACKUPS", |view| bytes(view.backup_bytes));
     context.out.print(&view, &table.lines())
 }

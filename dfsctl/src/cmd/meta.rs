@@ -13,6 +13,7 @@
 //! - `meta remove` prints `{removed, voters}`.
 //! - `meta transfer-leader` prints `{leader, pause_us}`.
 //! - `meta backup` prints `{file, bytes, backup: {..}}`.
+//! - `meta release-backups` prints `{released: {chunks, bytes, replicas, replica_bytes, files}}`.
 //! - `meta restore` prints `{data_dir, epoch, backup: {..}}`.
 //! - `meta restore-finish` prints `{was_restored, dry_run, restored}`.
 
@@ -29,7 +30,7 @@ use dfs_admin::{
     health::has_quorum,
     status::describe_releases,
 };
-use dfs_common::units::format_utc;
+use dfs_common::units::{HumanDuration, format_utc};
 use dfs_proto::v1::{MetaStatusResponse, TriggerSnapshotRequest};
 use futures::future::join_all;
 use serde::Serialize;
@@ -97,6 +98,16 @@ pub enum MetaCommand {
         "dfsctl meta backup --verify /backups/dfs-meta.bak",
     ])]
     Backup(BackupArgs),
+    /// Delete the data that only metadata backups hold
+    ///
+    /// Existing backups can then no longer restore files that have been changed, compacted or
+    /// deleted since. Take a new backup afterwards.
+    #[command(after_help = examples!["dfsctl meta release-backups"])]
+    ReleaseBackups {
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
     /// Create a metadata data directory from a backup (runs `dfs-meta restore`)
     #[command(after_help = examples![
         "dfsctl meta restore --from meta.bak --data-dir /var/lib/dfs --name meta-1 --advertise m1:4001",
@@ -150,6 +161,14 @@ pub struct BackupArgs {
     /// Replace FILE if it exists
     #[arg(long, conflicts_with = "verify")]
     pub force: bool,
+    /// How long the cluster keeps the data that the backup references; 0 keeps nothing
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "3d",
+        conflicts_with = "verify"
+    )]
+    pub hold: HumanDuration,
 }
 
 pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
@@ -167,6 +186,7 @@ pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
         MetaCommand::TransferLeader { to } => membership::transfer_leader(context, to.as_deref()),
         MetaCommand::Backup(args) if args.verify => backup::verify(context, &args.file),
         MetaCommand::Backup(args) => backup::backup(context, args),
+        MetaCommand::ReleaseBackups { yes } => backup::release(context, *yes),
         MetaCommand::Restore { options } => backup::restore(context.out, options),
         MetaCommand::RestoreFinish { dry_run, yes } => {
             backup::restore_finish(context, *dry_run, *yes)

@@ -95,6 +95,69 @@ fn ensure_start_fails(cluster: &mut Cluster, node: &str, verb: &str) -> Result<(
 }
 
 #[test]
+fn backup_holds_changed_and_deleted_data_until_it_is_released() -> Result<()> {
+    const NAMES: [&str; 3] = ["patched", "rewritten", "deleted"];
+    let mut cluster = builder()
+        .meta_flag("--trash-retention", "0")
+        .meta_flag("--gc-grace", "1s")
+        .start()?;
+    let mut mount = cluster.mount()?;
+    let content = files::noise(1, 4096);
+    for name in NAMES {
+        files::write(&mount.join(name), &content)?;
+    }
+    cluster.wait_healthy()?;
+    let backup = cluster.scratch()?.join("backup").display().to_string();
+    cluster.dfsctl_ok(&["meta", "backup", &backup])?;
+    let change_all = |mount: &Mount, cluster: &Cluster| {
+        let script = "cd \"$1\" && dd if=/dev/zero of=patched bs=4k count=1 conv=notrunc && \
+                      : >rewritten && rm deleted";
+        files::sh(script, &[mount.path()])?;
+        wait::until("only the backup holds the old data", || {
+            let df = cluster.dfsctl_ok(&["df", "--json"]).unwrap_or_default();
+            serde_json::from_str::<serde_json::Value>(&df)
+                .is_ok_and(|df| df["backup_bytes"] == 9 * 4096)
+        })
+    };
+    change_all(&mount, &cluster)?;
+
+    mount.kill()?;
+    cluster.kill("meta-1")?;
+    let data = cluster.data_dir("meta-1");
+    fs::remove_dir_all(&data)?;
+    let restored = dfs_meta(&[
+        "restore",
+        "--from",
+        &backup,
+        "--data-dir",
+        &data.display().to_string(),
+        "--advertise",
+        &cluster.meta_address(1),
+        &cluster.credentials_option("meta-1"),
+    ])?;
+    ensure!(restored.code == 0, "{restored:?}");
+    cluster.start("meta-1")?;
+    cluster.wait_alive(3)?;
+    mount.start_again()?;
+    for name in NAMES {
+        ensure!(fs::read(mount.join(name))? == content, "{name}");
+    }
+
+    // The restored cluster still has the hold.
+    cluster.dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
+    change_all(&mount, &cluster)?;
+    ensure!(cluster.dfsctl(&["meta", "release-backups"])?.code == 2);
+    let released = cluster.dfsctl_ok(&["meta", "release-backups", "--yes"])?;
+    ensure!(released.contains("released 12.0 KiB"), "{released}");
+    wait::until("the held chunks are deleted", || {
+        cluster
+            .status()
+            .is_ok_and(|status| status["reclaimable"]["backups"]["chunks"] == 0)
+    })?;
+    cluster.finish([mount])
+}
+
+#[test]
 fn restore_survives_each_crash_point() -> Result<()> {
     let mut cluster = builder().start()?;
     let mut mount = cluster.mount()?;

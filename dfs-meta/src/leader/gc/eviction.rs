@@ -1,14 +1,15 @@
 //! Selects the trash entries to evict when space is low. These functions read from disk.
 //!
 //! The trash of the subvolume that has recently grown most goes first, oldest entries first. Trash
-//! whose retention is set by a policy is never evicted.
+//! whose retention is set by a policy is never evicted. Neither are entries whose chunks a backup
+//! holds, because that would free nothing.
 //!
 //! Sizes are upper bounds, because chunks may be shared with other files or snapshots. If less space
 //! becomes free, a later round evicts more.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_common::{Attr, FileKind, InodeId, SubvolumeId};
 use dfs_fsm::MetaState;
 
 use super::{ENTRY_COST_MAX, growth::SubvolumeGrowth};
@@ -19,8 +20,20 @@ const TREE_INODES_MAX: usize = 1 << 14;
 /// Maximum number of garbage entries that are searched for trees, oldest first.
 const GARBAGE_SCAN_MAX: usize = 1 << 14;
 
-/// Returns the size of all replicas of a file's content.
+/// Returns whether a backup holds a file's content, judging by its first and last extent.
+fn is_in_backup(metadata: &MetaState, attr: &Attr) -> bool {
+    metadata.held_generation().is_some()
+        && [0, attr.size.saturating_sub(1)]
+            .into_iter()
+            .filter_map(|offset| metadata.chunk(metadata.extents(attr.ino, offset).next()?.chunk))
+            .all(|chunk| metadata.is_in_backup(&chunk))
+}
+
+/// Returns the size of all replicas that releasing a file frees.
 pub(super) fn replica_bytes(metadata: &MetaState, attr: &Attr) -> u64 {
+    if is_in_backup(metadata, attr) {
+        return 0;
+    }
     let replication = metadata.replication_of(attr.subvolume);
     attr.allocated_bytes.saturating_mul(replication.into())
 }
@@ -28,7 +41,8 @@ pub(super) fn replica_bytes(metadata: &MetaState, attr: &Attr) -> u64 {
 /// Returns the replica bytes of a file or tree, and subtracts the inodes visited from `budget`.
 ///
 /// Returns `u64::MAX` if the budget is insufficient. Eviction then waits until enough of the tree is
-/// released, instead of dropping more trash than necessary.
+/// released, instead of dropping more trash than necessary. If backups hold all of the visited
+/// files, they are assumed to hold the rest too.
 fn measure(metadata: &MetaState, root: Attr, budget: &mut usize) -> u64 {
     if root.kind != FileKind::Directory {
         return replica_bytes(metadata, &root);
@@ -36,7 +50,8 @@ fn measure(metadata: &MetaState, root: Attr, budget: &mut usize) -> u64 {
     let mut bytes = 0_u64;
     for attr in TreeWalker::new(metadata.clone(), root) {
         let Some(remaining) = budget.checked_sub(1) else {
-            return u64::MAX;
+            let is_held = bytes == 0 && metadata.held_generation().is_some();
+            return if is_held { 0 } else { u64::MAX };
         };
         *budget = remaining;
         bytes = bytes.saturating_add(replica_bytes(metadata, &attr));
@@ -72,31 +87,51 @@ pub(super) struct EvictionBatch {
     pub(super) is_last: bool,
 }
 
-/// Selects up to `limit` trash entries whose replicas add up to `needed_bytes`.
+/// How far each trash queue is known to be held by backups, so that later rounds skip that part.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HeldTrash {
+    /// The [`MetaState::held_generation`] for which `last_entries` is valid.
+    generation: Option<u32>,
+    last_entries: BTreeMap<SubvolumeId, (i64, InodeId)>,
+}
+
+/// Selects up to `limit` trash entries whose replicas add up to `needed_bytes`. The work is bounded,
+/// so the batch may be empty without being the last.
 pub(super) fn select(
     metadata: &MetaState,
     growth: &SubvolumeGrowth,
+    held: &mut HeldTrash,
     needed_bytes: u64,
     limit: usize,
 ) -> EvictionBatch {
+    if held.generation != metadata.held_generation() {
+        held.generation = metadata.held_generation();
+        held.last_entries.clear();
+    }
     let mut subvolumes: Vec<_> = metadata.evictable_trash().collect();
     subvolumes.sort_by_key(|(id, oldest_ns)| (Reverse(growth.of(metadata, *id)), *oldest_ns));
     let mut batch = EvictionBatch::default();
-    let mut budget = TREE_INODES_MAX;
+    let mut visited = 0;
     let mut total_cost = 0;
     for (subvolume, _) in subvolumes {
-        for (_, id) in metadata.trash_queue(subvolume, None) {
-            if batch.bytes >= needed_bytes
-                || batch.ids.len() == limit
-                || total_cost >= ENTRY_COST_MAX
-            {
+        let after = held.last_entries.get(&subvolume).copied();
+        for (at_ns, id) in metadata.trash_queue(subvolume, after) {
+            let is_full = batch.ids.len() == limit || total_cost >= ENTRY_COST_MAX;
+            if batch.bytes >= needed_bytes || is_full || visited >= TREE_INODES_MAX {
                 return batch;
             }
-            total_cost += metadata.release_cost(id);
+            let mut budget = TREE_INODES_MAX;
             let attr = metadata.getattr(id);
             let bytes = attr.map_or(0, |attr| measure(metadata, attr, &mut budget));
-            batch.bytes = batch.bytes.saturating_add(bytes);
-            batch.ids.push(id);
+            visited += 1 + TREE_INODES_MAX - budget;
+            if bytes > 0 || held.generation.is_none() {
+                total_cost += metadata.release_cost(id);
+                batch.bytes = batch.bytes.saturating_add(bytes);
+                batch.ids.push(id);
+            } else if batch.ids.is_empty() {
+                // Otherwise a selected entry would be skipped if its eviction fails.
+                held.last_entries.insert(subvolume, (at_ns, id));
+            }
         }
     }
     batch.is_last = batch.bytes < needed_bytes;
@@ -108,10 +143,11 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use dfs_common::{
-        ChunkId, ClusterId, SessionId, SubvolumeId, Uuid, commit::NewLink,
-        subvolume::SubvolumePolicy,
+        ChunkId, ClusterId, SessionId, Uuid, commit::NewLink, subvolume::SubvolumePolicy,
     };
-    use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange};
+    use dfs_fsm::{
+        BackupChange, ClusterSettings, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange,
+    };
 
     use super::*;
     use crate::test_support::{CHUNK_LENGTH, append_chunks, new_file, unrestricted};
@@ -124,6 +160,7 @@ mod tests {
     struct Fixture {
         state: MetaState,
         growth: SubvolumeGrowth,
+        held: HeldTrash,
         start: Instant,
         seconds: u32,
         last_file: u8,
@@ -135,6 +172,7 @@ mod tests {
             let start = Instant::now();
             let mut fixture = Self {
                 growth: SubvolumeGrowth::new(&state, start),
+                held: HeldTrash::default(),
                 state,
                 start,
                 seconds: 0,
@@ -234,8 +272,8 @@ mod tests {
             tree
         }
 
-        fn select(&self, needed_bytes: u64) -> EvictionBatch {
-            select(&self.state, &self.growth, needed_bytes, 10)
+        fn select(&mut self, needed_bytes: u64) -> EvictionBatch {
+            select(&self.state, &self.growth, &mut self.held, needed_bytes, 10)
         }
     }
 
@@ -263,6 +301,19 @@ mod tests {
         // A new leader has seen no growth.
         f.growth = SubvolumeGrowth::new(&f.state, f.start);
         assert_eq!(f.select(FILE_BYTES).ids, older[..1]);
+    }
+
+    #[test]
+    fn trash_that_a_backup_holds_is_not_evicted_until_its_release() {
+        let mut f = Fixture::new();
+        let held = [f.trashed_file(ROOT), f.trashed_tree()];
+        f.apply(Command::Backup(BackupChange::Begin { hold_s: 1000 }));
+        let newer = f.trashed_file(ROOT);
+        for _ in 0..2 {
+            assert_eq!(f.select(u64::MAX).ids, [newer]);
+        }
+        f.apply(Command::Backup(BackupChange::Release));
+        assert_eq!(f.select(2 * FILE_BYTES).ids, held);
     }
 
     #[test]

@@ -273,7 +273,9 @@ impl RedundancyReport {
         let mut missing = ChunkTotals::default();
         for (&(subvolume, usage, redundancy), totals) in &self.histogram.0 {
             let is_lost = redundancy.level() == RedundancyLevel::Lost;
-            if !is_lost && (usage.is_retained() || usage == ChunkUsage::Trash) {
+            if !is_lost
+                && (usage.is_retained() || matches!(usage, ChunkUsage::Trash | ChunkUsage::Backup))
+            {
                 missing += totals.times(wanted(subvolume).saturating_sub(redundancy.live));
             }
         }

@@ -245,7 +245,7 @@ impl TestCluster {
     pub(super) async fn backup(&self) -> Vec<u8> {
         let mut parts = self
             .admin()
-            .backup(v1::BackupRequest {})
+            .backup(v1::BackupRequest { hold_s: 3600 })
             .await
             .expect("begins")
             .into_inner();

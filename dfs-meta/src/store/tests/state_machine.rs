@@ -140,7 +140,10 @@ async fn unknown_command_stops_apply() {
     let state_machine = start(tmp.path());
     let batch = SharedBatch::from_wire(&v1::LogBatch {
         now_ns: 1,
-        commands: vec![(&Command::NoteBackup).into(), v1::LogCommand { kind: None }],
+        commands: vec![
+            (&Command::FinishRestore).into(),
+            v1::LogCommand { kind: None },
+        ],
         proposer: 1,
     });
     let entry = Entry {

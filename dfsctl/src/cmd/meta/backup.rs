@@ -16,7 +16,9 @@ use dfs_admin::{
 use dfs_client::transfer::is_stdout;
 use dfs_common::{ErrorCode, units::format_utc};
 use dfs_daemon::backup::{self, BackupHeader};
-use dfs_proto::v1::{DeleteOrphansRequest, FinishRestoreRequest};
+use dfs_proto::v1::{
+    DeleteOrphansRequest, FinishBackupRequest, FinishRestoreRequest, ReleaseBackupsRequest,
+};
 use dfs_sys::{
     atomic_file,
     failpoint::{self, Failpoint},
@@ -29,11 +31,23 @@ use crate::{context::Context, local::find_program, output::Output, table::detail
 const BUFFER_BYTES: usize = 1 << 20;
 
 pub(super) fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliError> {
+    let hold_s = u32::try_from(args.hold.0.as_millis().div_ceil(1000)).map_err(|_| {
+        CliError::usage(format!(
+            "cannot hold a backup for {}: the limit is 136 years",
+            args.hold
+        ))
+    })?;
+    store(context, args, hold_s)?;
+    context.send(FinishBackupRequest { hold_s })?;
+    Ok(())
+}
+
+fn store(context: &Context, args: &BackupArgs, hold_s: u32) -> Result<(), CliError> {
     let file = args.file.as_path();
     let write_error =
         |error: io::Error| CliError::io(format!("cannot write {}", file.display()), &error);
     if file.as_os_str() == "-" || is_stdout(file) {
-        return stream(context, io::stdout().lock(), |error| {
+        return stream(context, hold_s, io::stdout().lock(), |error| {
             CliError::stdout(&error)
         });
     }
@@ -44,6 +58,7 @@ pub(super) fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliErro
         Ok(meta) if !meta.is_file() => {
             return stream(
                 context,
+                hold_s,
                 File::options()
                     .write(true)
                     .open(file)
@@ -61,7 +76,7 @@ pub(super) fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliErro
         Err(_) => file,
     };
     let tmp = atomic_file::tmp_sibling(file);
-    let written = write(context, &tmp).and_then(|()| read(&tmp));
+    let written = write(context, hold_s, &tmp).and_then(|()| read(&tmp));
     let (header, length) = match written {
         Ok(written) => written,
         Err(error) => {
@@ -73,20 +88,33 @@ pub(super) fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliErro
     };
     failpoint::hit(Failpoint::BackupWritten);
     atomic_file::rename(&tmp, file).map_err(write_error)?;
-    print(context.out, file, &header, length)
+    print(context.out, file, &header, length)?;
+    if hold_s > 0 {
+        context.out.note(format!(
+            "note: the cluster keeps the data of this backup for {}",
+            args.hold
+        ));
+    }
+    Ok(())
 }
 
 fn stream(
     context: &Context,
+    hold_s: u32,
     out: impl Write,
     map_error: impl Fn(io::Error) -> CliError,
 ) -> Result<(), CliError> {
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
-    context.with_client(async |dfs| Ok(dfs.admin().backup(|part| out.write_all(part)).await?))?;
+    context.with_client(async |dfs| {
+        Ok(dfs
+            .admin()
+            .backup(hold_s, |part| out.write_all(part))
+            .await?)
+    })?;
     out.flush().map_err(map_error)
 }
 
-fn write(context: &Context, path: &Path) -> Result<(), CliError> {
+fn write(context: &Context, hold_s: u32, path: &Path) -> Result<(), CliError> {
     let write_error =
         |error: io::Error| CliError::io(format!("cannot write {}", path.display()), &error);
     // A backup lists every file name. A leftover temporary file is removed because it may have a
@@ -99,7 +127,12 @@ fn write(context: &Context, path: &Path) -> Result<(), CliError> {
         .open(path)
         .map_err(write_error)?;
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
-    context.with_client(async |dfs| Ok(dfs.admin().backup(|part| out.write_all(part)).await?))?;
+    context.with_client(async |dfs| {
+        Ok(dfs
+            .admin()
+            .backup(hold_s, |part| out.write_all(part))
+            .await?)
+    })?;
     let file = out
         .into_inner()
         .map_err(|error| write_error(error.into_error()))?;
@@ -156,6 +189,31 @@ fn print(out: Output, file: &Path, header: &BackupHeader, length: u64) -> Result
     }
     let view = json!({ "file": file, "bytes": length, "backup": header });
     out.print(&view, &detail_lines(&details))
+}
+
+/// Ends the holds of all backups.
+pub(super) fn release(context: &Context, yes: bool) -> Result<(), CliError> {
+    let released = context.with_client(async |dfs| {
+        let release = async |dry_run| {
+            let response = dfs.admin().send(ReleaseBackupsRequest { dry_run }).await?;
+            Ok::<_, CliError>(response.held.unwrap_or_default())
+        };
+        if !yes {
+            let size = bytes(release(true).await?.bytes);
+            let description =
+                format!("the holds of all backups and the {size} that only they keep");
+            context.out.confirm(&description).await?;
+        }
+        release(false).await
+    })?;
+    let text = format!(
+        "released {} ({} with replicas); existing backups are no longer complete, so take a new one",
+        bytes(released.bytes),
+        bytes(released.replica_bytes)
+    );
+    context
+        .out
+        .print_change(&json!({ "released": released }), &[text])
 }
 
 /// Runs `dfs-meta`, because only that program knows the format of its data directory.

@@ -1,0 +1,158 @@
+//! Decides which chunks metadata backups still need, and until when.
+//!
+//! Each chunk records the **generation** in which it was committed. A backup holds all chunks up to
+//! the current generation until a deadline, and ends that generation. Data that is written and
+//! deleted between two backups is therefore never held.
+//!
+//! A generation ends a second after a backup has begun, because the leader copies the state while
+//! further commands are applied, and must do so within the generation that the backup holds.
+//!
+//! Deadlines are seconds of the **hold clock**: cluster time without its jumps, so that neither a
+//! wrong clock nor downtime ends a hold. Releasing all holds advances that clock past them.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use prost::Message;
+
+use crate::kv::{TableId, TableSchema, Tables, protobuf_record};
+
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// A backup that its client has stored completely.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct FinishedBackup {
+    /// Cluster time of the confirmation, in nanoseconds.
+    #[prost(int64, tag = "1")]
+    pub at_ns: i64,
+    /// How long it holds its chunks, in seconds.
+    #[prost(uint32, tag = "2")]
+    pub hold_s: u32,
+}
+
+/// The holds of all backups. Cloning is O(1).
+#[derive(Clone, Debug)]
+pub(crate) struct BackupHolds(Arc<StoredBackupHolds>);
+
+#[derive(Clone, PartialEq, Message)]
+struct StoredBackupHolds {
+    /// The generation of new chunks.
+    #[prost(uint32, tag = "1")]
+    generation: u32,
+    /// Whether a backup has begun in this generation.
+    #[prost(bool, tag = "2")]
+    is_ending: bool,
+    /// The cluster time at which the generation of the last backup ends; 0 without a backup.
+    #[prost(int64, tag = "3")]
+    generation_end_ns: i64,
+    /// Last generation held -> deadline. The deadlines descend, because a hold is dropped when a
+    /// newer one outlasts it.
+    #[prost(btree_map = "uint32, int64", tag = "4")]
+    deadlines: BTreeMap<u32, i64>,
+    /// The hold clock minus cluster time.
+    #[prost(sint64, tag = "5")]
+    clock_offset_s: i64,
+    #[prost(message, optional, tag = "6")]
+    last_finished: Option<FinishedBackup>,
+}
+protobuf_record!(StoredBackupHolds);
+
+const BACKUP_HOLDS: TableSchema<(), Arc<StoredBackupHolds>> =
+    TableSchema::new(TableId::BackupHolds);
+
+impl BackupHolds {
+    pub(crate) fn load(tables: &Tables) -> Self {
+        Self(tables.get(BACKUP_HOLDS, &()).unwrap_or_default())
+    }
+
+    pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
+        if self.0 != saved.0 {
+            tables.put(BACKUP_HOLDS, &(), &self.0);
+        }
+    }
+
+    pub(crate) fn generation(&self) -> u32 {
+        self.0.generation
+    }
+
+    pub(crate) fn generation_end_ns(&self) -> i64 {
+        self.0.generation_end_ns
+    }
+
+    pub(crate) fn last_finished(&self) -> Option<FinishedBackup> {
+        self.0.last_finished
+    }
+
+    /// The newest generation that a backup holds.
+    pub(crate) fn held_generation(&self) -> Option<u32> {
+        self.0.deadlines.keys().next_back().copied()
+    }
+
+    /// Until when a chunk of `generation` is needed if it loses its last reference now.
+    pub(crate) fn deadline_for(&self, generation: u32) -> Option<i64> {
+        let mut holds = self.0.deadlines.range(generation..);
+        holds.next().map(|(_, deadline_s)| *deadline_s)
+    }
+
+    /// The hold clock at the cluster time `now_ns`.
+    pub(crate) fn clock_s(&self, now_ns: i64) -> i64 {
+        now_ns / SECOND_NS + self.0.clock_offset_s
+    }
+
+    pub(crate) fn has_expired(&self, now_ns: i64) -> bool {
+        let earliest_s = self.0.deadlines.values().next_back();
+        earliest_s.is_some_and(|deadline_s| *deadline_s <= self.clock_s(now_ns))
+    }
+
+    pub(crate) fn begin(&mut self, now_ns: i64, hold_s: u32) {
+        // The clock is rounded down, and the backup includes the rest of the generation.
+        let deadline_s = self.clock_s(now_ns) + i64::from(hold_s) + 2;
+        let stored = Arc::make_mut(&mut self.0);
+        stored.is_ending = true;
+        stored.generation_end_ns = now_ns.saturating_add(SECOND_NS);
+        if hold_s > 0 {
+            stored.deadlines.retain(|_, other_s| *other_s > deadline_s);
+            stored
+                .deadlines
+                .entry(stored.generation)
+                .or_insert(deadline_s);
+        }
+    }
+
+    pub(crate) fn finish(&mut self, at_ns: i64, hold_s: u32) {
+        if hold_s > 0 {
+            Arc::make_mut(&mut self.0).last_finished = Some(FinishedBackup { at_ns, hold_s });
+        }
+    }
+
+    /// Starts the next generation if it is due. Called before each batch.
+    pub(crate) fn advance_generation(&mut self, now_ns: i64) {
+        if self.0.is_ending && now_ns >= self.0.generation_end_ns {
+            let stored = Arc::make_mut(&mut self.0);
+            stored.is_ending = false;
+            stored.generation = stored.generation.saturating_add(1);
+        }
+    }
+
+    pub(crate) fn record_clock_jump(&mut self, by_ns: i64) {
+        if !self.0.deadlines.is_empty() {
+            Arc::make_mut(&mut self.0).clock_offset_s -= by_ns / SECOND_NS;
+        }
+    }
+
+    /// Drops the holds whose deadlines have passed.
+    pub(crate) fn expire(&mut self, now_ns: i64) {
+        let clock_s = self.clock_s(now_ns);
+        let deadlines = &mut Arc::make_mut(&mut self.0).deadlines;
+        deadlines.retain(|_, deadline_s| *deadline_s > clock_s);
+    }
+
+    /// Lets all deadlines pass, and forgets the last backup.
+    pub(crate) fn release(&mut self, now_ns: i64) {
+        let clock_s = self.clock_s(now_ns);
+        let latest_s = self.deadline_for(0).unwrap_or(clock_s);
+        let stored = Arc::make_mut(&mut self.0);
+        stored.clock_offset_s += (latest_s - clock_s).max(0);
+        stored.deadlines.clear();
+        stored.last_finished = None;
+    }
+}

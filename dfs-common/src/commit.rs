@@ -23,6 +23,10 @@ pub struct FileCommit {
     pub create: Option<NewInode>,
     /// Moves the current content to the trash and starts from an empty file (`O_TRUNC`).
     pub replace: bool,
+    /// Takes over the content of another file in constant time, and leaves that file empty. The
+    /// same credential must have created it without a name, in the same subvolume. Requires
+    /// `replace`, and excludes `chunks` and `edits`.
+    pub move_from: Option<InodeId>,
     /// Chunks that were uploaded for this commit, with the nodes that acknowledged them.
     pub chunks: Vec<ChunkRef>,
     /// Applied in order.
@@ -59,6 +63,7 @@ impl FileCommit {
             ino,
             create: None,
             replace: false,
+            move_from: None,
             chunks: Vec::new(),
             edits: Vec::new(),
             attrs: SetAttr::default(),

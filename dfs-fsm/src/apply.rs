@@ -1,7 +1,12 @@
-//! Dispatches commands to the operations, and estimates their cost.
+//! Dispatches commands to the operations, enforces their work budget, and estimates their cost.
+//!
+//! The tables count every record that a command accesses, so no operation has to. A command that
+//! exceeds its budget is interrupted wherever it is, and rolled back.
+
+use std::collections::BTreeMap;
 
 use dfs_common::{
-    ErrorCode, InodeId, SessionId,
+    CredentialId, ErrorCode, InodeId, SessionId,
     commit::{Edit, FileCommit},
 };
 
@@ -12,12 +17,13 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     invalidation::Invalidation,
+    kv::catch_overrun,
     operations::{
         admin,
         attr::{self, XattrMode},
         backup, chunks, cluster, commit, compact,
         entries::{self, NewEntry},
-        garbage, node,
+        garbage, node, references,
         rename::{self, EntryRef, RenameMode},
         safe_mode, subvolume_change, trash,
     },
@@ -31,30 +37,139 @@ use crate::{
 /// The number of records that a batch can change in a few milliseconds.
 const INEXPENSIVE_RECORDS_MAX: u64 = 500;
 
+/// Once the mutations of one credential have used this fraction of a command's budget in one batch,
+/// the rest must be retried. A batch thus delays other credentials little more than one command.
+const BATCH_SHARE_DIVISOR: u64 = 4;
+
 pub(crate) fn apply_batch(
     state: &mut CoreState,
     batch: &CommandBatch,
     mut on_change: impl FnMut(Option<SessionId>, Invalidation),
 ) -> Vec<ApplyResult> {
     state.backups_mut().advance_generation(batch.now_ns);
+    let share = state.limits().command_records / BATCH_SHARE_DIVISOR;
+    let mut work: BTreeMap<CredentialId, u64> = BTreeMap::new();
     let mut outcomes = Vec::with_capacity(batch.commands.len());
+    let mut runner = BatchRunner::begin(state, batch.now_ns);
     for command in &batch.commands {
-        let was_halted = state.chunks().gc_halt().is_some();
-        outcomes.push(apply_command(state, batch.now_ns, command));
-        if !was_halted && let Some(cause) = state.chunks().gc_halt() {
-            let reason = cause.to_string();
-            let event = EventKind::GcHalted { reason };
-            state.cluster_mut().record_event(batch.now_ns, event);
-        }
         let session = match command {
             Command::Mutate { session, .. } => Some(*session),
             _ => None,
         };
+        let record = session.and_then(|session| state.cluster().sessions().get(session));
+        let credential_work = record.map(|record| work.entry(record.credential.id).or_default());
+        if credential_work.as_ref().is_some_and(|used| **used > share) {
+            outcomes.push(Err(ApplyError::CredentialBusy));
+            continue;
+        }
+        let (outcome, records) = runner.run(state, command);
+        outcomes.push(outcome);
+        if let Some(used) = credential_work {
+            *used += records;
+        }
         for invalidation in state.drain_invalidations() {
             on_change(session, invalidation);
         }
     }
+    runner.end(state);
     outcomes
+}
+
+/// Runs the commands of one batch, and rolls back those that are aborted.
+///
+/// A savepoint for each command would make every change copy a path of the maps. There is only one
+/// for the batch, and a rollback repeats the commands that have followed it. The savepoint then
+/// advances, so no command runs more than twice.
+struct BatchRunner<'a> {
+    now_ns: i64,
+    savepoint: CoreState,
+    since_savepoint: Vec<&'a Command>,
+}
+
+impl<'a> BatchRunner<'a> {
+    fn begin(state: &mut CoreState, now_ns: i64) -> Self {
+        state.tables_mut().begin_batch();
+        Self {
+            now_ns,
+            savepoint: state.clone(),
+            since_savepoint: Vec::new(),
+        }
+    }
+
+    /// Returns the outcome of a command, and the number of records that it has accessed.
+    fn run(&mut self, state: &mut CoreState, command: &'a Command) -> (ApplyResult, u64) {
+        let attempted = attempt(state, self.now_ns, command);
+        let records = state.tables().work();
+        let reason = match attempted {
+            Attempt::Completed(outcome) => {
+                self.since_savepoint.push(command);
+                return (outcome, records);
+            }
+            Attempt::Aborted(reason) => reason,
+        };
+        state.clone_from(&self.savepoint);
+        for earlier in self.since_savepoint.drain(..) {
+            attempt(state, self.now_ns, earlier);
+            // They were reported after the first run.
+            state.drain_invalidations().for_each(drop);
+        }
+        // The rejection is cached, so a delayed duplicate cannot succeed after the client has
+        // repeated the change in smaller parts.
+        let outcome = match *command {
+            Command::Mutate {
+                session,
+                seq,
+                acked,
+                ..
+            } => mutate(state, session, seq, acked, |_| Err(reason)),
+            _ => Err(reason),
+        };
+        self.savepoint.clone_from(state);
+        (outcome, records)
+    }
+
+    fn end(self, state: &mut CoreState) {
+        drop(self);
+        state.tables_mut().end_batch();
+    }
+}
+
+/// How the execution of a command has ended.
+enum Attempt {
+    Completed(ApplyResult),
+    /// The state must be rolled back.
+    Aborted(ApplyError),
+}
+
+fn attempt(state: &mut CoreState, now_ns: i64, command: &Command) -> Attempt {
+    let was_halted = state.chunks().gc_halt().is_some();
+    state.tables().begin_command(work_budget(state, command));
+    let Some(outcome) = catch_overrun(|| apply_command(state, now_ns, command)) else {
+        return Attempt::Aborted(ApplyError::WorkBudgetExceeded);
+    };
+    if !was_halted && let Some(cause) = state.chunks().gc_halt() {
+        let reason = cause.to_string();
+        let event = EventKind::GcHalted { reason };
+        state.cluster_mut().record_event(now_ns, event);
+    }
+    Attempt::Completed(outcome)
+}
+
+/// The number of records after which a command is aborted.
+fn work_budget(state: &CoreState, command: &Command) -> u64 {
+    match command {
+        // These steps of background work limit themselves. If one were aborted, the leader could
+        // only propose it again, and the work would never finish.
+        Command::ReleaseInodes { .. }
+        | Command::DropTrash { .. }
+        | Command::UpdateReferences
+        | Command::ReplicasLost { .. }
+        | Command::ForgetReplicas { .. }
+        | Command::Subvolume(SubvolumeChange::Convert { .. } | SubvolumeChange::Reclaim) => {
+            u64::MAX
+        }
+        _ => state.limits().command_records,
+    }
 }
 
 fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> ApplyResult {
@@ -91,7 +206,9 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
             seq,
             acked,
             op,
-        } => mutate(state, now_ns, *session, *seq, *acked, op),
+        } => mutate(state, *session, *seq, *acked, |state| {
+            run_operation(state, now_ns, *session, op)
+        }),
         Command::RegisterNode {
             uuid,
             name,
@@ -139,6 +256,10 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
             Ok(chunks::confirm_deleted(state, *node, chunks))
         }
         Command::DeleteOrphans { node, chunks } => chunks::delete_orphans(state, *node, chunks),
+        Command::UpdateReferences => {
+            references::step(state);
+            Ok(CommandReply::Done)
+        }
         Command::ReleaseInodes { inodes } => garbage::release(state, now_ns, inodes),
         Command::Compact {
             ino,
@@ -161,18 +282,17 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
 /// sequence number.
 fn mutate(
     state: &mut CoreState,
-    now_ns: i64,
     id: SessionId,
     seq: u64,
     acked: u64,
-    op: &FsOp,
+    operation: impl FnOnce(&mut CoreState) -> ApplyResult,
 ) -> ApplyResult {
     let session = state.cluster_mut().sessions_mut().get_mut(id);
     let session = session.ok_or(ApplyError::SessionExpired { session: id })?;
     if let Some(outcome) = session.begin_request(seq, acked)? {
         return outcome.clone();
     }
-    let outcome = run_operation(state, now_ns, id, op);
+    let outcome = operation(state);
     let is_retryable = matches!(&outcome, Err(error) if error.code().is_retryable());
     if !is_retryable && let Some(session) = state.cluster_mut().sessions_mut().get_mut(id) {
         session.finish_request(seq, outcome.clone());
@@ -333,6 +453,7 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
     match command {
         Command::ForgetReplicas { .. }
         | Command::Backup(BackupChange::Expire)
+        | Command::UpdateReferences
         | Command::Subvolume(
             SubvolumeChange::Create { .. }
             | SubvolumeChange::Convert { .. }
@@ -381,7 +502,8 @@ fn commit_cost(state: &CoreState, commit: &FileCommit) -> u64 {
     } else {
         0
     };
-    bounded_sum(edits.chain([1, replaced, commit.chunks.len() as u64]))
+    let moved = commit.move_from.map_or(0, |ino| extent::count(state, ino));
+    bounded_sum(edits.chain([1, replaced, moved, commit.chunks.len() as u64]))
 }
 
 pub(crate) fn release_cost(state: &CoreState, ino: InodeId) -> u64 {

@@ -205,6 +205,7 @@ impl From<&Command> for v1::LogCommand {
                 }
             },
             Command::ForgetReplicas { node } => Kind::ForgetReplicas(node.0),
+            Command::UpdateReferences => Kind::UpdateReferences(v1::LogEmpty {}),
             Command::Subvolume(change) => Kind::Subvolume(change.into()),
             Command::Backup(change) => match *change {
                 BackupChange::Begin { hold_s } => Kind::BeginBackupHoldS(hold_s),
@@ -342,6 +343,7 @@ impl TryFrom<v1::LogCommand> for Command {
                 change: RebalanceChange::End { reason },
             },
             Kind::ForgetReplicas(node) => Self::ForgetReplicas { node: NodeId(node) },
+            Kind::UpdateReferences(_) => Self::UpdateReferences,
             Kind::Subvolume(change) => Self::Subvolume(change.try_into()?),
             Kind::BeginBackupHoldS(hold_s) => Self::Backup(BackupChange::Begin { hold_s }),
             Kind::FinishBackupHoldS(hold_s) => Self::Backup(BackupChange::Finish { hold_s }),

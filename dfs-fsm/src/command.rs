@@ -154,11 +154,16 @@ pub enum Command {
     },
     /// Deletes garbage: unlinked files that are neither in the trash nor open. Inodes that are not
     /// garbage are skipped. Of a removed tree, a bounded number of entries become garbage
-    /// themselves, and the directory is deleted once it is empty.
+    /// themselves, and the directory is deleted once it is empty. A large file loses a bounded
+    /// number of extents, and is deleted with the last one.
     ReleaseInodes {
         /// The files to delete.
         inodes: Vec<InodeId>,
     },
+    /// Updates a bounded number of the chunks of large files that have been unlinked, restored or
+    /// assigned to a subvolume. The leader proposes it while
+    /// [`MetaState::has_outdated_references`](crate::MetaState::has_outdated_references) holds.
+    UpdateReferences,
     /// Repoints parts of a file to a chunk that holds copies of the same bytes. Each byte is
     /// repointed only if the file still maps it to the same place, so the content never changes.
     /// Returns [`CommandReply::Compacted`].
@@ -374,7 +379,8 @@ pub enum FsOp {
         count: u32,
     },
     /// Commits changes to files, in order. Each file succeeds or fails as a whole, independently of
-    /// the others. Returns [`CommandReply::Committed`].
+    /// the others, unless they exceed the work budget together. Returns
+    /// [`CommandReply::Committed`].
     Commit {
         /// The changes.
         files: Vec<FileCommit>,

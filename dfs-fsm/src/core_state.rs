@@ -13,7 +13,7 @@ use crate::{
     },
     invalidation::Invalidation,
     kv::Tables,
-    limits::WorkLimits,
+    limits::{RECORDS_PER_EXTENT, WorkLimits},
     records::{CHUNKS, ChunkRecord, Inode},
 };
 
@@ -92,9 +92,17 @@ impl CoreState {
         savepoint
     }
 
-    /// Undoes the changes to the tables since `savepoint`. The components must not have changed.
-    pub(crate) fn roll_back_tables(&mut self, savepoint: &Self) {
+    /// Undoes the changes to the tables and the allocation of ids since `savepoint`. The other
+    /// components must not have changed.
+    pub(crate) fn roll_back(&mut self, savepoint: &Self) {
         self.tables = savepoint.tables.clone();
+        self.namespace = savepoint.namespace.clone();
+    }
+
+    /// The number of extents that the current command may still spend on work that can wait.
+    pub(crate) fn step_extents(&self) -> usize {
+        let records = self.limits.step_records.saturating_sub(self.tables.work());
+        (records / RECORDS_PER_EXTENT) as usize
     }
 
     pub(crate) fn limits(&self) -> WorkLimits {

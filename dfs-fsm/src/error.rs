@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     limits::{
-        COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX, MAINTENANCE_HOURS_MAX, NODE_TEXT_MAX,
-        OUTCOMES_MAX,
+        COMMAND_RECORDS_MAX, COMMIT_FILES_MAX, MAINTENANCE_HOURS_MAX, NODE_TEXT_MAX, OUTCOMES_MAX,
     },
     records::{ClusterSettings, RepairLimits},
 };
@@ -63,6 +62,18 @@ pub enum ApplyError {
          other chunks whose lengths add up to the length of the chunk"
     )]
     InvalidCompaction { ino: InodeId, chunk: ChunkId },
+    #[error(
+        "cannot move the content of inode {staged} to inode {ino}: it must be an unnamed file of \
+         the same credential and subvolume, and the commit must only replace the content"
+    )]
+    InvalidMove { ino: InodeId, staged: InodeId },
+    #[error(
+        "cannot apply the change: it accesses more than {COMMAND_RECORDS_MAX} metadata records; \
+         split it into smaller changes"
+    )]
+    WorkBudgetExceeded,
+    #[error("cannot apply the change yet: the credential has too much work in progress")]
+    CredentialBusy,
     #[error("entry {id} is not in the trash")]
     NotInTrash { id: InodeId },
 
@@ -326,12 +337,13 @@ impl ApplyError {
             Self::NodeAddressInUse { .. } | Self::NodeNameInUse { .. } => ErrorCode::AlreadyExists,
             Self::InvalidEdit { source, .. } => match source {
                 InvalidEdit::SliceOutOfRange => ErrorCode::InvalidArgument,
-                InvalidEdit::FileTooLarge | InvalidEdit::TooManyExtents => ErrorCode::TooLarge,
+                InvalidEdit::FileTooLarge => ErrorCode::TooLarge,
             },
             Self::InvalidLeaseCount { .. }
             | Self::InodeNotLeased { .. }
             | Self::TooManyFiles { .. }
             | Self::InvalidCompaction { .. }
+            | Self::InvalidMove { .. }
             | Self::InvalidChunk { .. }
             | Self::SelfAcknowledged { .. }
             | Self::InvalidRegistration
@@ -354,7 +366,8 @@ impl ApplyError {
             | Self::DrainIncomplete { .. }
             | Self::DependenciesChanged { .. }
             | Self::MaintenanceExtended { .. } => ErrorCode::NodeStateConflict,
-            Self::TooManyUnacknowledged { .. } => ErrorCode::Overloaded,
+            Self::WorkBudgetExceeded => ErrorCode::TooLarge,
+            Self::TooManyUnacknowledged { .. } | Self::CredentialBusy => ErrorCode::Overloaded,
             Self::Security { source } => source.code(),
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::AlreadyAcknowledged { .. } => ErrorCode::AlreadyAcknowledged,
@@ -370,8 +383,6 @@ pub enum InvalidEdit {
     SliceOutOfRange,
     #[error("the file would be larger than {FILE_SIZE_MAX} bytes")]
     FileTooLarge,
-    #[error("a commit can copy at most {COMMIT_COPY_EXTENTS_MAX} extents; copy smaller ranges")]
-    TooManyExtents,
 }
 
 /// Why one chunk of a commit is invalid.

@@ -1,7 +1,8 @@
 //! The key-value seam between the state machine and its store.
 //!
 //! ```text
-//!   Tables = overlay        changes since the last checkpoint began
+//!   Tables = pending        changes of the batch that is being applied
+//!            over overlay   changes since the last checkpoint began
 //!            over frozen    changes that a checkpoint is writing
 //!            over base      a read transaction of the store
 //! ```
@@ -18,6 +19,7 @@
 mod fault;
 mod key;
 mod memory;
+mod meter;
 mod store;
 mod table;
 mod tables;
@@ -25,6 +27,7 @@ mod tables;
 pub use fault::{StoreFault, catch_fault};
 pub(crate) use key::{Key, KeyBuffer};
 pub use memory::MemoryStore;
+pub(crate) use meter::catch_overrun;
 pub use store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch};
 pub use table::TableId;
 pub(crate) use table::{TableSchema, TableValue, protobuf_record};

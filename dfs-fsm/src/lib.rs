@@ -19,7 +19,7 @@
 //! |---|---|
 //! | [`check`] | verifies all invariants, for tests |
 //! | `state` | [`MetaState`], the public interface |
-//! | `apply` | dispatches commands, runs each mutation exactly once, and estimates costs |
+//! | `apply` | dispatches commands within their work budget, and runs each mutation exactly once |
 //! | `operations` | the commands: each checks its preconditions and then makes its updates |
 //! | `update` | changes that keep indexes, counts and the history of snapshots consistent |
 //! | `query` | reads that combine several tables or components, including access control |
@@ -81,7 +81,7 @@ pub use components::{
 };
 pub use error::{ApplyError, InvalidChunk, InvalidEdit, RefcountUnderflow, SecurityError};
 pub use invalidation::Invalidation;
-pub use limits::{CLOCK_JUMP_MIN_NS, COMMIT_COPY_EXTENTS_MAX, COMMIT_FILES_MAX, RELEASE_STEP};
+pub use limits::{CLOCK_JUMP_MIN_NS, COMMIT_FILES_MAX, RELEASE_STEP};
 pub use operations::admin::check_admin_action;
 pub use query::{
     access::AccessChecker,

@@ -7,10 +7,13 @@ pub const CLOCK_JUMP_MIN_NS: i64 = 300_000_000_000;
 /// Maximum number of files in one [`FsOp::Commit`](crate::FsOp::Commit). It bounds the size of the
 /// result, which the session caches.
 pub const COMMIT_FILES_MAX: usize = 4096;
-/// Maximum number of extents that the copies of one [`FsOp::Commit`](crate::FsOp::Commit) may add:
-/// 4 TiB in chunks of 4 MiB. Without a limit, a small command could exhaust the memory of every
-/// metadata node, and again whenever the log is replayed.
-pub const COMMIT_COPY_EXTENTS_MAX: u64 = 1 << 20;
+/// The work budget: the maximum number of records that one command reads and writes, including
+/// those that it rolls back. It is about a second of work, or a change of 100,000 extents.
+pub(crate) const COMMAND_RECORDS_MAX: u64 = 1 << 20;
+/// Once a command has accessed this many records, it leaves the work that can wait to later steps.
+const STEP_RECORDS: u64 = 1 << 17;
+/// The records that releasing an extent and its chunk with three replicas accesses.
+pub(crate) const RECORDS_PER_EXTENT: u64 = 16;
 /// Maximum number of records that one step of a background operation processes, such as the entries
 /// of removed trees that one command turns into garbage: a few tens of milliseconds of work.
 pub const RELEASE_STEP: usize = 1000;
@@ -30,15 +33,18 @@ pub(crate) const OUTCOMES_MAX: usize = 4096;
 pub(crate) struct WorkLimits {
     /// Number of records that one step of a background operation processes.
     pub(crate) step: usize,
-    /// See [`COMMIT_COPY_EXTENTS_MAX`].
-    pub(crate) commit_copy_extents: u64,
+    /// See [`STEP_RECORDS`].
+    pub(crate) step_records: u64,
+    /// See [`COMMAND_RECORDS_MAX`].
+    pub(crate) command_records: u64,
 }
 
 impl Default for WorkLimits {
     fn default() -> Self {
         Self {
             step: RELEASE_STEP,
-            commit_copy_extents: COMMIT_COPY_EXTENTS_MAX,
+            step_records: STEP_RECORDS,
+            command_records: COMMAND_RECORDS_MAX,
         }
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod entries;
 pub(crate) mod garbage;
 pub(crate) mod node;
 pub(crate) mod reclaim;
+pub(crate) mod references;
 pub(crate) mod rename;
 pub(crate) mod restore;
 pub(crate) mod safe_mode;

@@ -15,6 +15,7 @@ mod header;
 mod inode;
 pub(crate) mod node;
 mod rebalance;
+mod reference_update;
 mod security;
 mod settings;
 mod snapshot;
@@ -27,11 +28,12 @@ pub(crate) use self::{
     chunk::CHUNKS,
     chunk_index::{CHUNKS_BY_GROUP, CHUNKS_BY_NODE, HELD_CHUNKS, PENDING_DELETES},
     dentry::{DENTRIES, DentryKey, LINKS},
-    extent::EXTENTS,
+    extent::{EXTENTS, ExtentMapId},
     garbage::{GARBAGE, GARBAGE_BY_AGE, GarbageEntry, GarbageOrigin},
     header::ClusterHeader,
     inode::{FileContent, HistoryScope, INODES, Inode, InodeKind, S_ISGID},
     node::{NODES, RegistrationRequest},
+    reference_update::{ADOPTIONS, Adoption, RECOUNTS, ReferenceStates},
     security::{
         AUTHORITIES_MAX, CAPABILITY_KEYS_MAX, CLUSTER_KEYS, CREDENTIALS, REVOKED_CREDENTIALS,
         TOKENS,

@@ -25,7 +25,7 @@ use crate::{
     invalidation::Invalidation,
     kv::{Direction, RawBytes, StoreFault, StoreView, TableId, Tables, WriteBatch, catch_fault},
     limits::CLOCK_JUMP_MIN_NS,
-    operations::{cluster, reclaim, restore},
+    operations::{cluster, reclaim, references, restore},
     query::{
         access::{AccessChecker, ReachCache},
         diff::{self, SnapshotChange},
@@ -717,6 +717,13 @@ impl MetaState {
     #[must_use]
     pub fn dependency_version(&self, node: NodeId) -> u64 {
         self.core.chunks().dependency_version(node)
+    }
+
+    /// Whether [`Command::UpdateReferences`] has anything to do. Until then, some chunks of large
+    /// files have an outdated [`ChunkUsage`] or subvolume.
+    #[must_use]
+    pub fn has_outdated_references(&self) -> bool {
+        references::are_outdated(&self.core)
     }
 
     /// Returns a removed node that still needs [`Command::ForgetReplicas`].

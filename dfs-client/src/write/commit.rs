@@ -3,13 +3,19 @@
 //! A commit that is too large for one request is staged: its chunks are written to an unnamed inode
 //! in several parts, at their final offsets, and the commit itself only copies from that inode. If
 //! the client dies in between, the staging inode is garbage-collected.
+//!
+//! A request of any size can exceed the work budget of the state machine, which depends on the
+//! extents that it touches. A batch is then halved, and a single commit is applied in steps. If the
+//! commit determines the whole content, the steps build that in a staging inode, and the file takes
+//! it over atomically. Otherwise they change the file itself, and are visible one by one.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use dfs_common::{
-    Attr, ErrorCode, Extent, InodeId,
+    Attr, ChunkRef, ErrorCode, Extent, InodeId,
     commit::{Edit, FileCommit, NewInode, NewLink},
     id::Pin,
+    layout::FILE_SIZE_MAX,
 };
 use dfs_proto::{
     status::RpcError,
@@ -19,7 +25,7 @@ use dfs_sys::failpoint::{self, Failpoint};
 
 use crate::{
     Error,
-    meta_client::{MetaClient, Retry},
+    meta_client::{MetaClient, Retry, Route},
     session::Session,
 };
 
@@ -29,6 +35,8 @@ const REQUEST_WEIGHT_MAX: usize = 8192;
 const FILE_WEIGHT: usize = 8;
 /// Bytes of extended attributes per unit of weight.
 const XATTR_BYTES_PER_WEIGHT: usize = 128;
+/// Number of extents of one step of an edit that exceeds the work budget: a full layout page.
+const STEP_EXTENTS: u32 = 4096;
 
 /// The result of a file's commit.
 #[derive(Clone, Debug)]
@@ -113,29 +121,216 @@ struct CommitSender<'a> {
 }
 
 impl CommitSender<'_> {
-    /// Sends one request.
+    /// Sends one request, or several if that exceeds a budget of the state machine.
     async fn send_batch(&self, batch: &[FileCommit]) -> Vec<Result<Committed, Error>> {
+        let mut results = Vec::with_capacity(batch.len());
+        let mut remaining = vec![batch];
+        while let Some(batch) = remaining.pop() {
+            match (self.request(batch).await, batch) {
+                (Ok(committed), _) => results.extend(committed),
+                (Err(error), _) if error.code() != ErrorCode::TooLarge => {
+                    results.extend(vec![Err(error); batch.len()]);
+                }
+                (Err(_), [commit]) => results.push(Box::pin(self.send_in_steps(commit)).await),
+                (Err(_), _) => push_halves(&mut remaining, batch),
+            }
+        }
+        results
+    }
+
+    /// Sends one request, which can fail as a whole or for single files.
+    async fn request(&self, batch: &[FileCommit]) -> Result<Vec<Result<Committed, Error>>, Error> {
         let operation = match batch {
-            [] => return Vec::new(),
+            [] => return Ok(Vec::new()),
             [commit] => format!("commit inode {}", commit.ino),
             _ => format!("commit {} files", batch.len()),
         };
         let op = Op::Commit(v1::Commit {
             files: batch.iter().map(Into::into).collect(),
         });
-        let response = match self
+        let response = self
             .meta
             .mutate_in_session(self.session, self.retry, &operation, op)
-            .await
-        {
-            Ok(response) => response,
-            Err(error) => return vec![Err(error); batch.len()],
-        };
+            .await?;
         let mut results = response.commits.into_iter();
-        batch
+        Ok(batch
             .iter()
             .map(|commit| parse_result(commit, results.next(), &response.dirs))
-            .collect()
+            .collect())
+    }
+
+    /// Sends a commit that is expected to fit into the work budget.
+    async fn send_step(&self, commit: FileCommit) -> Result<Committed, Error> {
+        self.request(&[commit]).await?.remove(0)
+    }
+
+    /// Applies a commit that exceeds the work budget.
+    async fn send_in_steps(&self, commit: &FileCommit) -> Result<Committed, Error> {
+        if !commit.replace && commit.create.is_none() {
+            self.send_step(FileCommit {
+                chunks: unused_chunks(commit),
+                precondition: commit.precondition.clone(),
+                ..FileCommit::new(commit.ino)
+            })
+            .await?;
+            self.send_edits(commit.ino, commit).await?;
+            let last = FileCommit {
+                attrs: commit.attrs,
+                ..FileCommit::new(commit.ino)
+            };
+            return self.send_step(last).await;
+        }
+        let staging = self
+            .meta
+            .allocate_inode_in(self.session, self.retry)
+            .await?;
+        let _pin = self.meta.sessions().pin(Pin::Inode(staging));
+        let neighbor = commit.create.as_ref().map_or(commit.ino, |new| new.parent);
+        self.send_step(FileCommit {
+            create: Some(new_staging_inode(self.meta, neighbor)),
+            chunks: unused_chunks(commit),
+            ..FileCommit::new(staging)
+        })
+        .await?;
+        self.send_edits(staging, commit).await?;
+        self.send_step(FileCommit {
+            replace: true,
+            move_from: Some(staging),
+            chunks: Vec::new(),
+            edits: Vec::new(),
+            ..commit.clone()
+        })
+        .await
+    }
+
+    /// Applies the edits of `commit` to the file `ino`, in as many requests as necessary.
+    async fn send_edits(&self, ino: InodeId, commit: &FileCommit) -> Result<(), Error> {
+        let mut remaining = vec![&commit.edits[..]];
+        while let Some(edits) = remaining.pop() {
+            let step = commit_of(ino, edits, &commit.chunks);
+            match (self.request(&[step]).await, edits) {
+                (Ok(mut results), _) => _ = results.remove(0)?,
+                (Err(error), [_, ..]) if error.code() == ErrorCode::TooLarge => match edits {
+                    [edit] => self.send_large_edit(ino, *edit, &commit.chunks).await?,
+                    _ => push_halves(&mut remaining, edits),
+                },
+                (Err(error), _) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies an edit that touches too many extents for one request.
+    async fn send_large_edit(
+        &self,
+        ino: InodeId,
+        edit: Edit,
+        chunks: &[ChunkRef],
+    ) -> Result<(), Error> {
+        match edit {
+            Edit::Truncate { size } => {
+                // From the end, so that the file is always a prefix of its old content.
+                let (_, steps) = self.steps_of(ino, size..u64::MAX).await?;
+                for step in steps.iter().rev() {
+                    let edit = Edit::Truncate { size: step.start };
+                    self.send_step(commit_of(ino, &[edit], &[])).await?;
+                }
+            }
+            Edit::PunchHole { offset, length } => self.punch_hole(ino, offset, length).await?,
+            Edit::Write(Extent { offset, data }) => {
+                self.punch_hole(ino, offset, data.length.into()).await?;
+            }
+            Edit::Copy {
+                source,
+                source_offset,
+                offset,
+                length,
+            } => {
+                let range = source_offset..source_offset.saturating_add(length);
+                return self.copy(source, range, ino, offset).await;
+            }
+            Edit::Append(_) | Edit::Extend { .. } => {}
+        }
+        self.send_step(commit_of(ino, &[edit], chunks)).await?;
+        Ok(())
+    }
+
+    async fn punch_hole(&self, ino: InodeId, offset: u64, length: u64) -> Result<(), Error> {
+        let range = offset..offset.saturating_add(length);
+        let (_, steps) = self.steps_of(ino, range).await?;
+        for step in steps {
+            let edit = Edit::PunchHole {
+                offset: step.start,
+                length: step.end - step.start,
+            };
+            self.send_step(commit_of(ino, &[edit], &[])).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies `range` of `source`, which must be another file, to `offset` in `ino`.
+    async fn copy(
+        &self,
+        source: InodeId,
+        range: Range<u64>,
+        ino: InodeId,
+        offset: u64,
+    ) -> Result<(), Error> {
+        let start = range.start;
+        let (before, steps) = self.steps_of(source, range).await?;
+        let length = steps.last().map_or(0, |last| last.end - start);
+        self.punch_hole(ino, offset, length).await?;
+        for step in steps {
+            let edit = Edit::Copy {
+                source,
+                source_offset: step.start,
+                offset: offset.saturating_add(step.start - start),
+                length: step.end - step.start,
+            };
+            self.send_step(commit_of(ino, &[edit], &[])).await?;
+        }
+        let (after, _) = self.page_at(source, FILE_SIZE_MAX).await?;
+        if after.data_version != before.data_version {
+            let operation = format!("clone inode {source} while it is being modified");
+            return Err(Error::rejected(ErrorCode::PreconditionFailed, operation));
+        }
+        Ok(())
+    }
+
+    /// Divides the part of `range` that is within a file into consecutive ranges of at most
+    /// [`STEP_EXTENTS`] extents. Also returns the attributes of the file before that.
+    async fn steps_of(
+        &self,
+        ino: InodeId,
+        range: Range<u64>,
+    ) -> Result<(Attr, Vec<Range<u64>>), Error> {
+        let (attr, _) = self.page_at(ino, FILE_SIZE_MAX).await?;
+        let end = range.end.min(attr.size);
+        let mut start = range.start;
+        let mut steps = Vec::new();
+        while start < end {
+            let (_, page_end) = self.page_at(ino, start).await?;
+            steps.push(start..page_end.min(end));
+            start = page_end;
+        }
+        Ok((attr, steps))
+    }
+
+    /// Returns the attributes of a file, and the end of the layout page that starts at `offset`.
+    async fn page_at(&self, ino: InodeId, offset: u64) -> Result<(Attr, u64), Error> {
+        let operation = format!("get the layout of inode {ino}");
+        let request = || v1::GetLayoutRequest {
+            ino: ino.0,
+            offset,
+            limit: STEP_EXTENTS,
+            unless_data_version: None,
+        };
+        let call = self.meta.call(Route::Read, self.retry, &operation, request);
+        let response = call.await?;
+        let attr = response.attr.ok_or(Error::MissingField { field: "attr" })?;
+        let layout = response.layout.filter(|layout| layout.end > offset);
+        let layout = layout.ok_or(Error::MissingField { field: "layout" })?;
+        Ok((attr.try_into()?, layout.end))
     }
 
     async fn send_staged(&self, commit: FileCommit) -> Result<Committed, Error> {
@@ -154,6 +349,40 @@ impl CommitSender<'_> {
         }
         self.send_batch(&[commit]).await.remove(0)
     }
+}
+
+/// Pushes the halves of `items` so that the first is popped first.
+fn push_halves<'a, T>(stack: &mut Vec<&'a [T]>, items: &'a [T]) {
+    let (first, second) = items.split_at(items.len() / 2);
+    stack.extend([second, first]);
+}
+
+/// Returns a commit of `edits` with those of `chunks` that they use. Any other would be deleted.
+fn commit_of(ino: InodeId, edits: &[Edit], chunks: &[ChunkRef]) -> FileCommit {
+    let mut commit = FileCommit::new(ino);
+    let mut indexes = BTreeMap::new();
+    for mut edit in edits.iter().copied() {
+        if let Edit::Write(Extent { data, .. }) | Edit::Append(data) = &mut edit {
+            let chunk = &chunks[data.chunk as usize];
+            data.chunk = *indexes.entry(data.chunk).or_insert_with(|| {
+                commit.chunks.push(chunk.clone());
+                commit.chunks.len() as u32 - 1
+            });
+        }
+        commit.edits.push(edit);
+    }
+    commit
+}
+
+/// Returns the chunks of `commit` that no edit uses.
+fn unused_chunks(commit: &FileCommit) -> Vec<ChunkRef> {
+    let mut chunks: Vec<_> = commit.chunks.iter().map(Some).collect();
+    for edit in &commit.edits {
+        if let Edit::Write(Extent { data, .. }) | Edit::Append(data) = edit {
+            chunks[data.chunk as usize] = None;
+        }
+    }
+    chunks.into_iter().flatten().cloned().collect()
 }
 
 fn parse_result(

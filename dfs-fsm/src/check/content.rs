@@ -13,8 +13,8 @@ use crate::{
     kv::Direction,
     query::extent,
     records::{
-        EXTENTS, FileExtent, GARBAGE, Inode, LinkState, TRASH, TRASH_BY_AGE, TRASH_BY_PATH,
-        TrashCursor, chunk, garbage,
+        EXTENTS, ExtentMapId, FileExtent, GARBAGE, Inode, LinkState, RECOUNTS, TRASH, TRASH_BY_AGE,
+        TRASH_BY_PATH, TrashCursor, chunk, garbage,
     },
 };
 
@@ -26,16 +26,28 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
 }
 
 fn check_extents(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
-    let mut extents: BTreeMap<InodeId, Vec<FileExtent>> = BTreeMap::new();
-    for ((ino, offset), data) in state.tables().all(EXTENTS) {
-        extents.entry(ino).or_default().push(data.at(offset));
+    let mut extents: BTreeMap<ExtentMapId, Vec<FileExtent>> = BTreeMap::new();
+    let mut maps = BTreeSet::new();
+    for ((map, offset), data) in state.tables().all(EXTENTS) {
+        extents.entry(map).or_default().push(data.at(offset));
     }
     for (ino, inode) in &tree.inodes {
-        let extents = extents.remove(ino).unwrap_or_default();
+        let map = inode.content().map_or(ExtentMapId::NONE, |file| file.map());
+        violations.require(map == ExtentMapId::NONE || maps.insert(map), || {
+            format!("file {ino} shares {map:?} with another one")
+        });
+        if let Some(states) = state.tables().get(RECOUNTS, &map) {
+            violations.require_eq(
+                format_args!("state under which file {ino} is being recounted"),
+                states.current(),
+                extent::state_of(state, *ino, inode),
+            );
+        }
+        let extents = extents.remove(&map).unwrap_or_default();
         check_file(*ino, inode, &extents, violations);
     }
     violations.require(extents.is_empty(), || {
-        format!("inodes that do not exist have the extents {extents:?}")
+        format!("no file has the extents {extents:?}")
     });
 }
 

@@ -88,6 +88,7 @@ fn operations() -> Vec<FsOp> {
             },
         ],
         attrs,
+        move_from: Some(PARENT),
         precondition: Some(dfs_common::commit::CommitPrecondition::Unchanged {
             parent: PARENT,
             name: name.clone(),
@@ -337,6 +338,7 @@ fn commands() -> Vec<Command> {
         Command::Backup(BackupChange::Finish { hold_s: 2 }),
         Command::Backup(BackupChange::Release),
         Command::Backup(BackupChange::Expire),
+        Command::UpdateReferences,
         Command::SetFeatureVersion { version: 2 },
         Command::SetReplication {
             replication: 5,

@@ -8,6 +8,7 @@ use super::inode_pool::{INODE_POOLS, InodePool};
 use crate::{
     error::ApplyError,
     kv::{TableId, TableSchema, Tables, protobuf_record},
+    records::ExtentMapId,
 };
 
 /// The first inode number that belongs to another metadata group.
@@ -26,6 +27,8 @@ struct StoredNamespaceTotals {
     next_ino: u64,
     #[prost(uint64, tag = "2")]
     inodes: u64,
+    #[prost(uint64, tag = "3")]
+    last_extent_map: u64,
 }
 protobuf_record!(StoredNamespaceTotals);
 
@@ -37,6 +40,7 @@ impl NamespaceState {
         let initial = StoredNamespaceTotals {
             next_ino: InodeId::ROOT.0 + 1,
             inodes: 0,
+            last_extent_map: 0,
         };
         Self {
             totals: tables.get(NAMESPACE_TOTALS, &()).unwrap_or(initial),
@@ -76,6 +80,11 @@ impl NamespaceState {
         }
         self.totals.next_ino = end;
         Ok(first)
+    }
+
+    pub(crate) fn allocate_extent_map(&mut self) -> ExtentMapId {
+        self.totals.last_extent_map += 1;
+        ExtentMapId(self.totals.last_extent_map)
     }
 
     /// Skips numbers that may be in use although this state has not assigned them, and ends all

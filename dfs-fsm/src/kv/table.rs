@@ -32,6 +32,8 @@ pub enum TableId {
     TrashByPath = 24,
     Garbage = 25,
     GarbageByAge = 26,
+    Recounts = 28,
+    Adoptions = 29,
 
     SubvolumeHeader = 30,
     Subvolumes = 31,

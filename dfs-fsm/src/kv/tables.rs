@@ -8,6 +8,7 @@ use super::{
     fault::StoreFault,
     key::{Key, KeyBuffer},
     memory::MemoryStore,
+    meter::WorkMeter,
     store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch},
     table::{TableId, TableSchema, TableValue},
 };
@@ -16,10 +17,15 @@ use super::{
 const FETCH_MIN: usize = 2;
 /// Each further fetch is larger, up to this many records.
 const FETCH_MAX: usize = 256;
+/// Shorter runs of tombstones are not worth remembering.
+const TOMBSTONE_RUN_MIN: usize = 8;
 
 /// All tables as of one instant. Cloning is O(1), and a change does not affect other clones.
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
+    /// Exists while a batch is being applied.
+    meter: Option<Arc<WorkMeter>>,
+    pending: WriteBatch,
     overlay: WriteBatch,
     frozen: WriteBatch,
     base: Arc<dyn StoreView>,
@@ -34,9 +40,43 @@ impl Default for Tables {
 impl Tables {
     pub(crate) fn new(base: Arc<dyn StoreView>) -> Self {
         Self {
+            meter: None,
+            pending: WriteBatch::default(),
             overlay: WriteBatch::default(),
             frozen: WriteBatch::default(),
             base,
+        }
+    }
+
+    // Metering
+
+    /// Starts metering. Changes are collected in a layer of their own until [`Tables::end_batch`].
+    pub(crate) fn begin_batch(&mut self) {
+        self.meter = Some(Arc::default());
+    }
+
+    /// Starts a command of the batch. Once it has accessed more than `limit` records, the access
+    /// unwinds to [`catch_overrun`](super::catch_overrun).
+    pub(crate) fn begin_command(&self, limit: u64) {
+        let meter = self.meter.as_ref().expect("a batch has begun");
+        meter.restart(limit);
+    }
+
+    /// The number of records that the current command has accessed.
+    pub(crate) fn work(&self) -> u64 {
+        self.meter.as_ref().map_or(0, |meter| meter.records())
+    }
+
+    pub(crate) fn end_batch(&mut self) {
+        self.meter = None;
+        for (key, value) in std::mem::take(&mut self.pending).changes {
+            self.overlay.insert(key, value);
+        }
+    }
+
+    fn charge(&self, key: &[u8], value: Option<&RawBytes>) {
+        if let Some(meter) = &self.meter {
+            meter.charge(key.len() + value.map_or(0, |value| value.len()));
         }
     }
 
@@ -138,8 +178,14 @@ impl Tables {
     // Encoded records
 
     pub(crate) fn get_raw(&self, table: TableId, key: &[u8]) -> Option<RawBytes> {
+        let value = self.find(table, key);
+        self.charge(key, value.as_ref());
+        value
+    }
+
+    fn find(&self, table: TableId, key: &[u8]) -> Option<RawBytes> {
         let overlay_key = with_table(table, key);
-        for layer in [&self.overlay, &self.frozen] {
+        for layer in [&self.pending, &self.overlay, &self.frozen] {
             if let Some(value) = layer.changes.get(&overlay_key[..]) {
                 return value.clone();
             }
@@ -151,8 +197,12 @@ impl Tables {
 
     /// Replaces a record, or deletes it if `value` is `None`.
     pub(crate) fn set_raw(&mut self, table: TableId, key: &[u8], value: Option<RawBytes>) {
-        self.overlay
-            .insert(with_table(table, key)[..].into(), value);
+        self.charge(key, value.as_ref());
+        let layer = match self.meter {
+            Some(_) => &mut self.pending,
+            None => &mut self.overlay,
+        };
+        layer.insert(with_table(table, key)[..].into(), value);
     }
 
     pub(crate) fn scan_raw(
@@ -161,17 +211,21 @@ impl Tables {
         range: (Bound<KeyBuffer>, Bound<KeyBuffer>),
         direction: Direction,
     ) -> RawScan {
-        let layers = [Layer::Overlay, Layer::Frozen, Layer::Base];
+        // The seek costs as much as a lookup, even if the range is empty.
+        self.charge(&[], None);
+        let cursor = |layer| LayerCursor {
+            layer,
+            remaining: Some(range.clone()),
+            fetched: VecDeque::new(),
+            fetch_size: FETCH_MIN,
+        };
         RawScan {
             tables: self.clone(),
             table,
             direction,
-            cursors: layers.map(|layer| LayerCursor {
-                layer,
-                remaining: Some(range.clone()),
-                fetched: VecDeque::new(),
-                fetch_size: FETCH_MIN,
-            }),
+            pending: cursor(Layer::Pending),
+            cursors: [Layer::Overlay, Layer::Frozen, Layer::Base].map(cursor),
+            older: None,
         }
     }
 
@@ -283,8 +337,11 @@ pub(crate) struct RawScan {
     tables: Tables,
     table: TableId,
     direction: Direction,
-    /// The newest layer comes first.
+    pending: LayerCursor,
+    /// The layers below `pending`, of which the newest comes first.
     cursors: [LayerCursor; 3],
+    /// The next record of `cursors`, if it has been read.
+    older: Option<RawRecord>,
 }
 
 impl Iterator for RawScan {
@@ -292,25 +349,27 @@ impl Iterator for RawScan {
 
     fn next(&mut self) -> Option<RawRecord> {
         loop {
-            for cursor in &mut self.cursors {
-                cursor.refill(&self.tables, self.table, self.direction);
+            if self.older.is_none() {
+                self.older = self.next_older();
             }
-            let heads = self
-                .cursors
-                .iter()
-                .filter_map(|cursor| cursor.fetched.front());
-            // Of equal keys, `min_by` returns the first, which is that of the newest layer.
-            let (key, value) = heads
-                .min_by(|(a, _), (b, _)| match self.direction {
-                    Direction::Ascending => a.cmp(b),
-                    Direction::Descending => b.cmp(a),
-                })?
-                .clone();
-            for cursor in &mut self.cursors {
-                if cursor.fetched.front().is_some_and(|(head, _)| *head == key) {
-                    cursor.fetched.pop_front();
+            self.pending
+                .refill(&self.tables, self.table, self.direction);
+            let order = match (self.pending.fetched.front(), &self.older) {
+                (Some((pending, _)), Some((older, _))) => {
+                    scan_order(self.direction, pending, older)
                 }
-            }
+                (Some(_), None) => Ordering::Less,
+                (None, _) => Ordering::Greater,
+            };
+            let (key, value) = match order {
+                Ordering::Less => self.pending.fetched.pop_front()?,
+                Ordering::Equal => {
+                    self.older = None;
+                    self.pending.fetched.pop_front()?
+                }
+                Ordering::Greater => self.older.take().map(|(key, value)| (key, Some(value)))?,
+            };
+            self.tables.charge(&key, value.as_ref());
             if let Some(value) = value {
                 return Some((key, value));
             }
@@ -318,8 +377,71 @@ impl Iterator for RawScan {
     }
 }
 
+impl RawScan {
+    /// Returns the next record that existed before the batch.
+    fn next_older(&mut self) -> Option<RawRecord> {
+        let (first, value) = self.next_older_change()?;
+        if let Some(value) = value {
+            return Some((first, value));
+        }
+        let mut last = first.clone();
+        let mut tombstones = 1;
+        let record = loop {
+            match self.next_older_change() {
+                None => break None,
+                Some((key, Some(value))) => break Some((key, value)),
+                Some((key, None)) => last = key,
+            }
+            tombstones += 1;
+            if tombstones >= TOMBSTONE_RUN_MIN
+                && let Some(meter) = &self.tables.meter
+                && let Some([low, high]) = meter.run_around(self.table, &last)
+            {
+                last = match self.direction {
+                    Direction::Ascending => high,
+                    Direction::Descending => low,
+                };
+                for cursor in &mut self.cursors {
+                    cursor.skip_through(&last, self.direction);
+                }
+            }
+        };
+        if tombstones >= TOMBSTONE_RUN_MIN
+            && let Some(meter) = &self.tables.meter
+        {
+            match self.direction {
+                Direction::Ascending => meter.add_run(self.table, first, last),
+                Direction::Descending => meter.add_run(self.table, last, first),
+            }
+        }
+        record
+    }
+
+    /// Returns the next record or tombstone of the layers below `pending`.
+    fn next_older_change(&mut self) -> Option<(RawBytes, Option<RawBytes>)> {
+        for cursor in &mut self.cursors {
+            cursor.refill(&self.tables, self.table, self.direction);
+        }
+        let heads = self
+            .cursors
+            .iter()
+            .filter_map(|cursor| cursor.fetched.front());
+        // Of equal keys, `min_by` returns the first, which is that of the newest layer.
+        let (key, value) = heads
+            .min_by(|(a, _), (b, _)| scan_order(self.direction, a, b))?
+            .clone();
+        for cursor in &mut self.cursors {
+            if cursor.fetched.front().is_some_and(|(head, _)| *head == key) {
+                cursor.fetched.pop_front();
+            }
+        }
+        Some((key, value))
+    }
+}
+
 #[derive(Clone, Copy)]
 enum Layer {
+    Pending,
     Overlay,
     Frozen,
     Base,
@@ -336,6 +458,22 @@ struct LayerCursor {
 }
 
 impl LayerCursor {
+    /// Drops the keys up to and including `last`, which the scan has not passed yet.
+    fn skip_through(&mut self, last: &RawBytes, direction: Direction) {
+        self.fetched
+            .retain(|(key, _)| scan_order(direction, key, last).is_gt());
+        if self.fetched.is_empty()
+            && let Some((start, end)) = &mut self.remaining
+        {
+            let position = match direction {
+                Direction::Ascending => start,
+                Direction::Descending => end,
+            };
+            *position = Bound::Excluded(KeyBuffer::from_slice(last));
+            self.fetch_size = FETCH_MIN;
+        }
+    }
+
     fn refill(&mut self, tables: &Tables, table: TableId, direction: Direction) {
         if !self.fetched.is_empty() {
             return;
@@ -352,6 +490,7 @@ impl LayerCursor {
         }
         let limit = self.fetch_size;
         self.fetched = match self.layer {
+            Layer::Pending => fetch_changes(&tables.pending, table, range, direction, limit),
             Layer::Overlay => fetch_changes(&tables.overlay, table, range, direction, limit),
             Layer::Frozen => fetch_changes(&tables.frozen, table, range, direction, limit),
             Layer::Base => tables
@@ -370,6 +509,13 @@ impl LayerCursor {
             });
             self.fetch_size = FETCH_MAX.min(limit * 4);
         }
+    }
+}
+
+fn scan_order(direction: Direction, a: &[u8], b: &[u8]) -> Ordering {
+    match direction {
+        Direction::Ascending => a.cmp(b),
+        Direction::Descending => b.cmp(a),
     }
 }
 
@@ -492,6 +638,59 @@ mod tests {
                 Direction::Descending,
             );
             prop_assert!(scan.eq(between.rev().copied()));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn work_is_the_same_before_and_after_a_checkpoint(
+            kept in prop::collection::btree_set(0..100_u8, 0..6),
+            steps in prop::collection::vec((0..4, 0..100_u8, 0..100_u8), 0..40),
+        ) {
+            let mut store = MemoryStore::default();
+            let mut tables = Tables::default();
+            (0..100).for_each(|n| tables.put(SAMPLE, &(0, n), &0));
+            store.write(&tables.freeze());
+            tables.rebase(Arc::new(store.clone()));
+            for n in (0..100).filter(|n| !kept.contains(n)) {
+                tables.delete(SAMPLE, &(0, n));
+            }
+            store.write(&tables.clone().freeze());
+
+            let mut work = Vec::new();
+            for mut tables in [tables, Tables::new(Arc::new(store))] {
+                let mut model = kept.clone();
+                tables.begin_batch();
+                tables.begin_command(u64::MAX);
+                for &(kind, a, b) in &steps {
+                    match kind {
+                        0 => {
+                            tables.put(SAMPLE, &(0, a), &0);
+                            model.insert(a);
+                        }
+                        1 => {
+                            tables.delete(SAMPLE, &(0, a));
+                            model.remove(&a);
+                        }
+                        _ => {
+                            let mut expected: Vec<_> = model.range(a..a.max(b)).copied().collect();
+                            let direction = if kind == 2 {
+                                Direction::Ascending
+                            } else {
+                                expected.reverse();
+                                Direction::Descending
+                            };
+                            let start = Bound::Included(&(0, a));
+                            let scan = tables.range(SAMPLE, start, Bound::Excluded(&(0, b)), direction);
+                            prop_assert_eq!(scan.map(|((_, n), _)| n).collect::<Vec<_>>(), expected);
+                        }
+                    }
+                }
+                work.push(tables.work());
+                tables.end_batch();
+                prop_assert!(tables.all(SAMPLE).map(|((_, n), _)| n).eq(model));
+            }
+            prop_assert_eq!(work[0], work[1]);
         }
     }
 

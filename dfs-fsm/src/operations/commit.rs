@@ -3,6 +3,9 @@
 //! A commit first checks what it can, then edits the extents, checks the quota, and allocates an
 //! inode for the replaced content. Until that point only the tables have changed, and a failure
 //! restores them. The rest cannot fail.
+//!
+//! Replacing or emptying a large file takes constant time: its extents go to another inode, which
+//! is released in steps.
 
 use std::borrow::Cow;
 
@@ -27,7 +30,7 @@ use crate::{
     },
     records::{
         DentryKey, FileContent, FileExtent, GarbageOrigin, INODES, Inode, InodeKind, LinkState,
-        TrashReason,
+        TrashReason, garbage,
         time::{observed_ctime, seconds},
     },
     update::{
@@ -44,8 +47,6 @@ struct CommitContext {
     now_ns: i64,
     session: SessionId,
     credential: CredentialId,
-    /// Remaining extents that may be copied.
-    copy_budget: u64,
 }
 
 /// How a commit relates to its inode.
@@ -69,11 +70,10 @@ pub(crate) fn commit_files(
     }
     let record = state.cluster().sessions().get(session);
     let record = record.ok_or(ApplyError::SessionExpired { session })?;
-    let mut context = CommitContext {
+    let context = CommitContext {
         now_ns,
         session,
         credential: record.credential.id,
-        copy_budget: state.limits().commit_copy_extents,
     };
     let restricted = state
         .cluster()
@@ -93,7 +93,7 @@ pub(crate) fn commit_files(
                 authorized?
             }
         };
-        commit_file(state, &mut context, &commit)
+        commit_file(state, &context, &commit)
     });
     Ok(CommandReply::Committed {
         files: files.collect(),
@@ -102,7 +102,7 @@ pub(crate) fn commit_files(
 
 fn commit_file(
     state: &mut CoreState,
-    context: &mut CommitContext,
+    context: &CommitContext,
     commit: &FileCommit,
 ) -> Result<Attr, ApplyError> {
     let ino = commit.ino;
@@ -114,7 +114,8 @@ fn commit_file(
     };
     let original = inode.file().map_err(|code| ApplyError::inode(code, ino))?;
     let is_new = !matches!(target, CommitTarget::Existing);
-    let is_modified = !commit.edits.is_empty() || (commit.replace && !is_new);
+    let is_replaced = commit.replace && !is_new;
+    let is_modified = is_replaced || !commit.edits.is_empty() || commit.move_from.is_some();
     if is_modified {
         check_write_once(state, context.session, &inode, &original)?;
     }
@@ -132,28 +133,50 @@ fn commit_file(
         CommitTarget::Named(_) => LinkState::Linked,
         CommitTarget::Unnamed(retirement) => retirement.link_state(),
     };
+    let staged = load_staged(state, context, commit, subvolume)?;
+    let trash_entry = is_replaced
+        .then(|| retirement::entry_for_replaced(state, context.now_ns, &inode))
+        .flatten();
+    let is_emptied = is_replaced || commit.edits.first() == Some(&Edit::Truncate { size: 0 });
+    let inline_extents = match staged {
+        Some(_) => 0,
+        None => state.step_extents() as u64,
+    };
+    let is_detached = is_emptied && original.extents > inline_extents;
+
     let before = state.savepoint();
-    let editor = ContentEditor::new(state, &inode, original, link_state);
-    let edited = apply_edits(editor, &before, commit, &mut context.copy_budget);
-    let edited = edited.and_then(|(mut content, mut changes)| {
+    let edited = match staged.as_ref().and_then(|staged| staged.content()) {
+        Some(moved) => Ok((original.with_extents_of(*moved), RefcountChanges::default())),
+        None => {
+            let base = if is_detached {
+                original.without_extents()
+            } else {
+                original
+            };
+            let editor = ContentEditor::new(state, &inode, base, link_state);
+            apply_edits(editor, &before, commit, original)
+        }
+    };
+    let edited = edited.and_then(|(content, mut changes)| {
         subvolume::check_quota(
             &before,
             subvolume,
             growth(&target, link_state, &original, &content),
         )?;
-        if commit.replace && !is_new {
-            retirement::keep_replaced_content(
-                state,
-                &before,
-                context.now_ns,
-                &inode,
-                &mut changes,
-            )?;
-            content.created_s = seconds(context.now_ns);
+        if is_detached {
+            let origin = GarbageOrigin::CreatedBy(context.credential);
+            let garbage = Retirement::garbage(context.now_ns, origin);
+            let retirement = trash_entry.map_or(garbage, Retirement::Trash);
+            retirement::detach_content(state, &inode, link_state, retirement)?;
+        } else if let Some(entry) = trash_entry {
+            retirement::copy_to_trash(state, &before, &inode, entry, &mut changes)?;
         }
         Ok((content, changes))
     });
-    let (mut content, mut changes) = edited.inspect_err(|_| state.roll_back_tables(&before))?;
+    let (mut content, mut changes) = edited.inspect_err(|_| state.roll_back(&before))?;
+    if is_replaced {
+        content.created_s = seconds(context.now_ns);
+    }
 
     // While the savepoint exists, every change copies a path of the overlay.
     drop(before);
@@ -166,6 +189,15 @@ fn commit_file(
         changes.upload(chunk);
     }
     refcount::apply(state, changes, subvolume);
+    if let Some(mut staged) = staged {
+        refcount::move_references(state, &staged, LinkState::Garbage, link_state);
+        if let InodeKind::File(moved) = &mut staged.kind {
+            *moved = moved.without_extents();
+            moved.data_version += 1;
+        }
+        staged.touch(state);
+        staged.store(state);
+    }
 
     // An ignored `create` counts too: its sender expects data version 1, and must notice that
     // another commit came first.
@@ -192,6 +224,31 @@ fn commit_file(
         inode.touch(state);
     }
     Ok(inode.store(state))
+}
+
+/// Loads the file whose content a commit in `subvolume` takes over, if there is one.
+fn load_staged(
+    state: &CoreState,
+    context: &CommitContext,
+    commit: &FileCommit,
+    subvolume: SubvolumeId,
+) -> Result<Option<InodeUpdate>, ApplyError> {
+    let Some(staged) = commit.move_from else {
+        return Ok(None);
+    };
+    let ino = commit.ino;
+    let inode = InodeUpdate::load(state, staged)?;
+    let origin = garbage::get(state.tables(), staged).map(|entry| entry.origin);
+    let is_valid = commit.replace
+        && commit.chunks.is_empty()
+        && commit.edits.is_empty()
+        && staged != ino
+        && origin == Some(GarbageOrigin::CreatedBy(context.credential))
+        && subvolume::containing(state, &inode) == subvolume;
+    if !is_valid {
+        return Err(ApplyError::InvalidMove { ino, staged });
+    }
+    Ok(Some(inode))
 }
 
 fn check_precondition(state: &CoreState, commit: &FileCommit) -> Result<(), ApplyError> {
@@ -299,10 +356,9 @@ fn apply_edits(
     mut editor: ContentEditor<'_>,
     before: &CoreState,
     commit: &FileCommit,
-    copy_budget: &mut u64,
+    original: FileContent,
 ) -> Result<(FileContent, RefcountChanges), ApplyError> {
     let ino = commit.ino;
-    let original_size = editor.size();
     if commit.replace {
         editor.clear();
     }
@@ -324,19 +380,20 @@ fn apply_edits(
                 offset,
                 length,
             } => {
-                let size = if source == ino {
-                    original_size
+                let content = if source == ino {
+                    original
                 } else {
                     let file = inode::require(before, source)?.file();
-                    file.map_err(|code| ApplyError::inode(code, source))?.size
+                    file.map_err(|code| ApplyError::inode(code, source))?
                 };
                 let source = CopySource {
                     state: before,
                     ino: source,
+                    content,
                     start: source_offset,
-                    end: source_offset.saturating_add(length).min(size),
+                    end: source_offset.saturating_add(length).min(content.size),
                 };
-                editor.copy(&source, offset, copy_budget)
+                editor.copy(&source, offset)
             }
         };
         result.map_err(|source| ApplyError::InvalidEdit { ino, index, source })?;

@@ -14,7 +14,7 @@ use crate::{
         extent::{self, state_of},
         replicas, replication, subvolume,
     },
-    records::{FileExtent, InodeKind},
+    records::{FileContent, FileExtent, InodeKind},
     update::{
         editor::ContentEditor,
         inode_update::InodeUpdate,
@@ -45,7 +45,7 @@ pub(crate) fn compact(
     if let Some(mut inode) = inode
         && let Ok(content) = inode.file()
     {
-        let parts = unchanged_parts(state, ino, chunk, sources);
+        let parts = unchanged_parts(state, ino, &content, chunk, sources);
         let link_state = state_of(state, ino, &inode);
         let mut editor = ContentEditor::new(state, &inode, content, link_state);
         for part in parts {
@@ -67,6 +67,7 @@ pub(crate) fn compact(
 fn unchanged_parts(
     state: &CoreState,
     ino: InodeId,
+    content: &FileContent,
     chunk: &ChunkRef,
     sources: &[FileExtent],
 ) -> Vec<FileExtent> {
@@ -79,7 +80,7 @@ fn unchanged_parts(
             ..*source
         };
         chunk_offset += source.length;
-        for current in extent::overlapping(state, ino, source.offset, source.end()) {
+        for current in extent::overlapping(state, ino, content, source.offset, source.end()) {
             let start = current.offset;
             let end = current.end();
             if current.clip(source.offset, source.end()) == source.clip(start, end) {

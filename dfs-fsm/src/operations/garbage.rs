@@ -6,7 +6,7 @@ use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
     query::{dentry, path},
-    records::{DentryKey, GARBAGE, GARBAGE_BY_AGE, GarbageOrigin, LinkState, garbage},
+    records::{DentryKey, GARBAGE, GARBAGE_BY_AGE, GarbageOrigin, InodeKind, LinkState, garbage},
     update::{
         editor::ContentEditor,
         inode_update::InodeUpdate,
@@ -15,11 +15,15 @@ use crate::{
     },
 };
 
-/// Deletes garbage, and skips other inodes.
+/// Deletes as much garbage as fits into one step, and skips other inodes.
 pub(crate) fn release(state: &mut CoreState, now_ns: i64, inodes: &[InodeId]) -> ApplyResult {
     state.chunks().check_gc_running()?;
     let mut budget = state.limits().step;
     for &ino in inodes {
+        let extents = state.step_extents();
+        if extents == 0 {
+            break;
+        }
         let Some(entry) = garbage::get(state.tables(), ino) else {
             continue;
         };
@@ -28,9 +32,15 @@ pub(crate) fn release(state: &mut CoreState, now_ns: i64, inodes: &[InodeId]) ->
         };
         if let Ok(content) = inode.file() {
             let mut editor = ContentEditor::new(state, &inode, content, LinkState::Garbage);
-            editor.clear();
-            let (_, changes) = editor.finish();
+            editor.drop_last(extents);
+            let (mut rest, changes) = editor.finish();
             refcount::apply(state, changes, inode.subvolume);
+            if rest.extents > 0 {
+                rest.data_version += 1;
+                inode.kind = InodeKind::File(rest);
+                inode.store(state);
+                break;
+            }
         } else {
             release_entries(state, now_ns, &inode, entry.unlinked_ns, &mut budget);
             if dentry::has_entries(state, ino) {
@@ -60,7 +70,7 @@ fn release_entries(
 ) {
     let parent = dir.ino();
     for (name, ino) in dentry::list(state, parent, b"") {
-        if *budget == 0 {
+        if *budget == 0 || state.step_extents() == 0 {
             return;
         }
         let Ok(mut inode) = InodeUpdate::load(state, ino) else {

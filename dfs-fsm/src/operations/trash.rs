@@ -34,7 +34,7 @@ pub(crate) fn drop_entries(state: &mut CoreState, ids: &[InodeId]) -> CommandRep
         bytes = bytes.saturating_add(inode.content().map_or(0, |file| file.allocated_bytes));
         remove(state, id, &inode, &entry);
         retirement::add_garbage(state, id, &inode, &GarbageEntry::of(entry));
-        move_references(state, id, &inode, LinkState::Trashed, LinkState::Garbage);
+        move_references(state, &inode, LinkState::Trashed, LinkState::Garbage);
     }
     CommandReply::TrashDropped { files, bytes }
 }
@@ -60,7 +60,7 @@ pub(crate) fn restore(
     subvolume::check_quota(state, subvolume, Usage { bytes, inodes: 1 })?;
 
     remove(state, id, &inode, &entry);
-    move_references(state, id, &inode, LinkState::Trashed, LinkState::Linked);
+    move_references(state, &inode, LinkState::Trashed, LinkState::Linked);
     adoption::adopt(state, &mut inode, subvolume);
     inode.unlinked_in = None;
     inode.ctime = Timestamp::from_ns(now_ns);

@@ -666,6 +666,9 @@ impl<'a> AccessChecker<'a> {
                 self.check_readable(*source)?;
             }
         }
+        if let Some(staged) = commit.move_from {
+            self.check(staged, MAY_READ | MAY_WRITE)?;
+        }
         if create == commit.create && attrs == commit.attrs {
             return Ok(Cow::Borrowed(commit));
         }

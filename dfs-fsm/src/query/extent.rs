@@ -11,10 +11,13 @@ use super::{
 use crate::{
     core_state::CoreState,
     kv::{Direction, Tables},
-    records::{EXTENTS, FileExtent, Inode, LinkState, trash},
+    records::{
+        EXTENTS, ExtentMapId, FileContent, FileExtent, Inode, LinkState, ReferenceStates, trash,
+    },
 };
 
-/// The state under which the references of an inode's extents are counted.
+/// The state under which the references of an inode's extents are counted. Those of a large file
+/// follow a change in steps; see [`ReferenceStates`].
 pub(crate) fn state_of(state: &CoreState, ino: InodeId, inode: &Inode) -> LinkState {
     if ino.is_snapshot() {
         LinkState::Snapshot
@@ -36,15 +39,31 @@ pub(crate) fn references(
     let inodes = inode::after(state, None);
     let state = state.clone();
     let current = inodes.flat_map(move |(ino, inode)| {
-        let link_state = state_of(&state, ino, &inode);
-        all(state.tables(), ino).map(move |extent| (extent, link_state))
+        let map = inode.content().map_or(ExtentMapId::NONE, FileContent::map);
+        let states = ReferenceStates::load(state.tables(), map, state_of(&state, ino, &inode));
+        starting_from(state.tables(), map, 0).map(move |extent| (extent, states.at(extent.offset)))
     });
     current.chain(historic)
 }
 
-/// All extents of a file that is not in a snapshot.
-pub(crate) fn all(tables: &Tables, ino: InodeId) -> impl Iterator<Item = FileExtent> + use<> {
-    let extents = tables.scan(EXTENTS, &ino, Bound::Unbounded);
+/// The current extents that start at `offset` or later, in ascending order.
+pub(crate) fn starting_from(
+    tables: &Tables,
+    map: ExtentMapId,
+    offset: u64,
+) -> impl Iterator<Item = FileExtent> + use<> {
+    let extents = tables.scan(EXTENTS, &map, Bound::Included(&(map, offset)));
+    extents.map(|((_, offset), data)| data.at(offset))
+}
+
+/// The current extents of a file, in descending order.
+pub(crate) fn from_end(
+    tables: &Tables,
+    content: &FileContent,
+) -> impl Iterator<Item = FileExtent> + use<> {
+    let start = Bound::Included(&(content.map(), 0));
+    let end = Bound::Excluded(&(content.map(), content.size));
+    let extents = tables.range(EXTENTS, start, end, Direction::Descending);
     extents.map(|((_, offset), data)| data.at(offset))
 }
 
@@ -54,39 +73,37 @@ pub(crate) fn extents_of(
     ino: InodeId,
     offset: u64,
 ) -> Box<dyn Iterator<Item = FileExtent> + Send> {
-    let size = inode::get(state, ino).map_or(0, |inode| inode.file().map_or(0, |file| file.size));
-    overlapping(state, ino, offset, size)
+    let content = inode::get(state, ino).and_then(|inode| inode.file().ok());
+    overlapping(state, ino, &content.unwrap_or_default(), offset, u64::MAX)
 }
 
-/// The extents of an existing file that overlap `start..end`, unclipped and in ascending order.
+/// The extents of the file `ino` with `content` that overlap `start..end`, unclipped and in ascending
+/// order.
 pub(crate) fn overlapping(
     state: &CoreState,
     ino: InodeId,
+    content: &FileContent,
     start: u64,
     end: u64,
 ) -> Box<dyn Iterator<Item = FileExtent> + Send> {
+    let map = content.map();
+    let end = end.min(content.size);
     if start >= end {
         return Box::new(std::iter::empty());
     }
     // No extent is longer than a chunk.
     let earliest = start.saturating_sub(state.cluster().header().settings.chunk_size.into());
     let tables = state.tables();
-    if let Some(InodeOrigin::Snapshot { snapshot, original }) = InodeOrigin::of(state, ino) {
-        let extents = history::scan_at(
-            tables,
-            EXTENTS,
-            snapshot.id,
-            &original,
-            &(original, earliest),
-        )
-        .map(|((_, offset), data)| data.at(offset))
-        .skip_while(move |extent| extent.end() <= start)
-        .take_while(move |extent| extent.offset < end);
+    if let Some(InodeOrigin::Snapshot { snapshot, .. }) = InodeOrigin::of(state, ino) {
+        let extents = history::scan_at(tables, EXTENTS, snapshot.id, &map, &(map, earliest))
+            .map(|((_, offset), data)| data.at(offset))
+            .skip_while(move |extent| extent.end() <= start)
+            .take_while(move |extent| extent.offset < end);
         return Box::new(extents);
     }
     let starting_in = |from: u64, to: u64, direction| {
-        let from = Bound::Included(&(ino, from));
-        let extents = tables.range(EXTENTS, from, Bound::Excluded(&(ino, to)), direction);
+        let from = Bound::Included(&(map, from));
+        let extents = tables.range(EXTENTS, from, Bound::Excluded(&(map, to)), direction);
         extents.map(|((_, offset), data)| data.at(offset))
     };
     let previous = starting_in(earliest, start, Direction::Descending).next();

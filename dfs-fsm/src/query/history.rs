@@ -121,13 +121,13 @@ pub(super) fn get_at<K: Key, V: TableValue>(
 
 /// The records of a snapshot whose keys start with `prefix`, from `start` (inclusive) on. It also
 /// visits the other versions in that range.
-pub(super) fn scan_at<K: Key + Ord + Send, V: TableValue + Send>(
+pub(super) fn scan_at<K: Key + Ord + Send, V: TableValue + Send, P: Key>(
     tables: &Tables,
     table: TableSchema<K, V>,
     snapshot: SnapshotId,
-    prefix: &dfs_common::InodeId,
+    prefix: &P,
     start: &K,
-) -> impl Iterator<Item = (K, V)> + Send + use<K, V> {
+) -> impl Iterator<Item = (K, V)> + Send + use<K, V, P> {
     let prefix = encode_key(prefix);
     let start = encode_key(start);
     let history_start = Bound::Included(history_key(table.id(), &start, SnapshotId(0)));

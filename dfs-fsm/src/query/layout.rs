@@ -34,7 +34,7 @@ pub(crate) fn read(
         chunks: Vec::new(),
     };
     let mut indexes = BTreeMap::new();
-    for extent in extent::overlapping(state, ino, offset, inode.file()?.size) {
+    for extent in extent::overlapping(state, ino, &inode.file()?, offset, u64::MAX) {
         if layout.extents.len() == limit {
             layout.end = extent.offset;
             break;

@@ -1,14 +1,34 @@
 //! The table of extents, which map ranges of files to slices of chunks. The extents of a file do
 //! not overlap.
 
-use dfs_common::{ChunkId, InodeId};
+use dfs_common::ChunkId;
 use prost::Message;
 
-use crate::kv::{TableId, TableSchema, TableValue};
+use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue};
 
-/// (inode number, file offset) -> slice of a chunk. Versioned.
-pub(crate) const EXTENTS: TableSchema<(InodeId, u64), ExtentData> =
+/// (extent map, file offset) -> slice of a chunk. Versioned.
+pub(crate) const EXTENTS: TableSchema<(ExtentMapId, u64), ExtentData> =
     TableSchema::new(TableId::Extents);
+
+/// Identifies the extents of one file. It is not the inode number, so that content of any size can
+/// move to another inode in constant time. Ids are never reused.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct ExtentMapId(pub(crate) u64);
+
+impl ExtentMapId {
+    /// The map of all files that have not had an extent yet.
+    pub(crate) const NONE: Self = Self(0);
+}
+
+impl Key for ExtentMapId {
+    fn encode(&self, out: &mut KeyBuffer) {
+        Key::encode(&self.0, out);
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        Key::decode(input).map(Self)
+    }
+}
 
 /// An extent that names its chunk by id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

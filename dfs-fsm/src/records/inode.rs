@@ -12,6 +12,7 @@ use prost::Message;
 
 use super::{
     dentry::DentryKey,
+    extent::ExtentMapId,
     subvolume::Subvolume,
     time::{observed_ctime, seconds},
 };
@@ -78,6 +79,9 @@ pub(crate) struct FileContent {
     /// See [`Attr::allocated_blocks`].
     #[prost(uint64, tag = "7")]
     pub(crate) allocated_blocks: u64,
+    /// See [`FileContent::map`].
+    #[prost(uint64, tag = "8")]
+    pub(crate) map_id: u64,
 }
 
 impl FileContent {
@@ -87,6 +91,26 @@ impl FileContent {
             created_s: seconds(now_ns),
             ..Self::default()
         }
+    }
+
+    /// The key of its extents.
+    pub(crate) fn map(&self) -> ExtentMapId {
+        ExtentMapId(self.map_id)
+    }
+
+    /// This file with the size and the extents of `other`.
+    pub(crate) fn with_extents_of(self, other: Self) -> Self {
+        Self {
+            data_version: self.data_version,
+            created_s: self.created_s,
+            writer: self.writer,
+            ..other
+        }
+    }
+
+    /// This file after its extents have moved to another one.
+    pub(crate) fn without_extents(self) -> Self {
+        self.with_extents_of(Self::default())
     }
 
     pub(crate) fn is_written_by(&self, session: SessionId) -> bool {

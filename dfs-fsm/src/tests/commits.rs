@@ -13,8 +13,8 @@ use dfs_common::{
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
-    ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, FsOp, InvalidEdit,
-    Invalidation, LinkState, TrashReason,
+    ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, FsOp, Invalidation,
+    LinkState, TrashReason,
     kv::{Direction, KeyRange, MemoryStore, RawBytes, RawRecord, StoreFault, StoreView, TableId},
 };
 
@@ -479,28 +479,6 @@ fn invalid_chunk_rejects_the_whole_commit() {
 }
 
 #[test]
-fn copied_extents_are_limited_per_operation() {
-    let mut fixture = Fixture::new();
-    fixture.state.core_mut().limits_mut().commit_copy_extents = 5;
-    let s = fixture.session(1);
-    let ino = fixture.publish(s, ROOT, "f", &[1, 2, 3]).ino;
-    let files = vec![editing(ino, &[], &[copy(ino, 0, 300, 300)]); 2];
-    let CommandReply::Committed { files } = fixture.ok(s, FsOp::Commit { files }) else {
-        panic!("wrong reply");
-    };
-    assert!(files[0].is_ok());
-    let source = InvalidEdit::TooManyExtents;
-    assert_eq!(
-        files[1],
-        Err(ApplyError::InvalidEdit {
-            ino,
-            index: 0,
-            source
-        })
-    );
-}
-
-#[test]
 fn largest_commit_result_fits_in_a_snapshot() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
@@ -538,9 +516,9 @@ fn mutation(session: SessionId, op: FsOp) -> CommandBatch {
 
 /// Counts the records that are read from a store.
 #[derive(Debug, Default)]
-struct CountingStore {
-    store: MemoryStore,
-    reads: AtomicUsize,
+pub(super) struct CountingStore {
+    pub(super) store: MemoryStore,
+    pub(super) reads: AtomicUsize,
 }
 
 impl StoreView for CountingStore {

@@ -419,6 +419,13 @@ impl Fixture {
         }
     }
 
+    /// Finishes the updates of the chunks of large files.
+    pub(super) fn update_references(&mut self) {
+        while self.state.has_outdated_references() {
+            self.must(Command::UpdateReferences);
+        }
+    }
+
     pub(super) fn to_delete(&self, node: u32) -> Vec<u8> {
         self.state
             .pending_deletes(NodeId(node))

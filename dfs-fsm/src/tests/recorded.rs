@@ -489,6 +489,7 @@ fn script() -> Vec<CommandBatch> {
         fixture.must(Command::Security(change));
     }
     script_subvolume(&mut fixture, d);
+    script_large_file(&mut fixture, d);
     script_backup(&mut fixture, d);
     let evidence = "entry 7".into();
     fixture.must(Command::SafeMode(crate::SafeModeChange::ReportConflict {
@@ -517,6 +518,27 @@ fn script_backup(fixture: &mut Fixture, session: SessionId) {
     fixture.ok(session, commit(overwrite));
     fixture.must(Command::Backup(BackupChange::Release));
     fixture.must(Command::Backup(BackupChange::Expire));
+}
+
+/// A file with more extents than one step handles joins a subvolume and is unlinked.
+fn script_large_file(fixture: &mut Fixture, session: SessionId) {
+    let root = fixture.mkdir(session, ROOT, "fragments");
+    let mut file = fixture.new_file(session, root, "f");
+    let ino = file.ino;
+    file.chunks.push(stored(60, &[1, 2]));
+    file.edits.push(write(0, 0, 0, 1));
+    file.edits.push(Edit::Extend { size: 2 });
+    fixture.ok(session, commit(file));
+    for size in (1..15).map(|exponent| 1 << exponent) {
+        let double = [copy(ino, 0, size, size)];
+        fixture.ok(session, commit(editing(ino, &[], &double)));
+    }
+    fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));
+    fixture.ok(session, unlink(root, "f"));
+    fixture.update_references();
+    while fixture.state.garbage().next().is_some() {
+        fixture.release();
+    }
 }
 
 /// The life of a subvolume, from its conversion to its removal.

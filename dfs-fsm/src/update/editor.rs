@@ -1,6 +1,6 @@
 //! Edits the extents of a file and collects the resulting reference count changes.
 //!
-//! The editor changes only the tables, so the caller can undo a failed commit by restoring them.
+//! The editor changes only the tables and allocates ids, so the caller can roll back a failed commit.
 //! Each operation costs O(log n) per extent that it changes.
 
 use std::ops::Range;
@@ -19,7 +19,9 @@ use crate::{
     core_state::CoreState,
     error::InvalidEdit,
     query::extent,
-    records::{EXTENTS, FileContent, FileExtent, HistoryScope, LinkState},
+    records::{
+        EXTENTS, ExtentMapId, FileContent, FileExtent, HistoryScope, LinkState, ReferenceStates,
+    },
 };
 
 /// The content of one file while a command changes it.
@@ -27,24 +29,25 @@ pub(crate) struct ContentEditor<'a> {
     state: &'a mut CoreState,
     ino: InodeId,
     scope: HistoryScope,
-    link_state: LinkState,
+    states: ReferenceStates,
     content: FileContent,
     changes: RefcountChanges,
 }
 
 impl<'a> ContentEditor<'a> {
-    /// `content` is that of `inode`, and its references count under `link_state`.
+    /// `content` is that of `inode`, which is in `link_state`.
     pub(crate) fn new(
         state: &'a mut CoreState,
         inode: &InodeUpdate,
         content: FileContent,
         link_state: LinkState,
     ) -> Self {
+        let states = ReferenceStates::load(state.tables(), content.map(), link_state);
         Self {
             state,
             ino: inode.ino(),
             scope: inode.history_scope(),
-            link_state,
+            states,
             content,
             changes: RefcountChanges::default(),
         }
@@ -63,6 +66,18 @@ impl<'a> ContentEditor<'a> {
     pub(crate) fn clear(&mut self) {
         self.punch_hole(0, u64::MAX);
         self.content.size = 0;
+    }
+
+    /// Cuts off the last `count` extents, or all if there are fewer.
+    pub(crate) fn drop_last(&mut self, count: usize) {
+        let size = if self.content.extents <= count as u64 {
+            0
+        } else {
+            let last_kept = extent::from_end(self.state.tables(), &self.content).nth(count);
+            last_kept.map_or(0, FileExtent::end)
+        };
+        self.punch_hole(size, u64::MAX);
+        self.content.size = size;
     }
 
     /// Maps a range to a slice of a chunk, and extends the file if necessary.
@@ -106,14 +121,8 @@ impl<'a> ContentEditor<'a> {
         self.content.allocated_blocks -= self.count_empty(&blocks);
     }
 
-    /// Replaces the range at `offset` by a range of a file, which must be within its size. Each
-    /// copied extent takes one from `budget`.
-    pub(crate) fn copy(
-        &mut self,
-        source: &CopySource<'_>,
-        offset: u64,
-        budget: &mut u64,
-    ) -> Result<(), InvalidEdit> {
+    /// Replaces the range at `offset` by a range of a file, which must be within its size.
+    pub(crate) fn copy(&mut self, source: &CopySource<'_>, offset: u64) -> Result<(), InvalidEdit> {
         let CopySource { start, end, .. } = *source;
         if start >= end {
             return Ok(());
@@ -121,9 +130,8 @@ impl<'a> ContentEditor<'a> {
         let target_end = offset.saturating_add(end - start);
         check_size(target_end)?;
         self.punch_hole(offset, target_end);
-        let extents = extent::overlapping(source.state, source.ino, start, end);
+        let extents = extent::overlapping(source.state, source.ino, &source.content, start, end);
         for extent in extents.filter_map(|extent| extent.clip(start, end)) {
-            *budget = budget.checked_sub(1).ok_or(InvalidEdit::TooManyExtents)?;
             self.fill_hole(FileExtent {
                 offset: offset + (extent.offset - start),
                 ..extent
@@ -134,7 +142,7 @@ impl<'a> ContentEditor<'a> {
 
     /// The iterator is not affected by later edits.
     fn overlapping(&self, start: u64, end: u64) -> Box<dyn Iterator<Item = FileExtent> + Send> {
-        extent::overlapping(self.state, self.ino, start, end.min(self.content.size))
+        extent::overlapping(self.state, self.ino, &self.content, start, end)
     }
 
     /// Maps an unmapped range, and merges the extent with neighbors that continue it.
@@ -171,8 +179,11 @@ impl<'a> ContentEditor<'a> {
     }
 
     fn insert(&mut self, extent: FileExtent) {
+        if self.content.map() == ExtentMapId::NONE {
+            self.content.map_id = self.state.namespace_mut().allocate_extent_map().0;
+        }
         // The key is vacant, so there is nothing to preserve.
-        let key = (self.ino, extent.offset);
+        let key = (self.content.map(), extent.offset);
         versioned::put(
             self.state,
             EXTENTS,
@@ -180,18 +191,18 @@ impl<'a> ContentEditor<'a> {
             &key,
             &extent.data(),
         );
-        self.changes.add(extent, self.link_state);
+        self.changes.add(extent, self.states.at(extent.offset));
         self.content.size = self.content.size.max(extent.end());
         self.content.extents += 1;
         self.content.allocated_bytes += u64::from(extent.length);
     }
 
     fn remove(&mut self, extent: FileExtent) {
-        let key = (self.ino, extent.offset);
+        let key = (self.content.map(), extent.offset);
         if versioned::delete(self.state, EXTENTS, self.scope, &key) == OldVersion::Preserved {
             self.changes.add(extent, LinkState::Snapshot);
         }
-        self.changes.remove(extent, self.link_state);
+        self.changes.remove(extent, self.states.at(extent.offset));
         self.content.extents -= 1;
         self.content.allocated_bytes -= u64::from(extent.length);
     }
@@ -235,6 +246,7 @@ impl BlockSpan {
 pub(crate) struct CopySource<'a> {
     pub(crate) state: &'a CoreState,
     pub(crate) ino: InodeId,
+    pub(crate) content: FileContent,
     pub(crate) start: u64,
     pub(crate) end: u64,
 }

@@ -10,14 +10,17 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ChunkId, ChunkRef, InodeId, SubvolumeId};
+use dfs_common::{ChunkId, ChunkRef, SubvolumeId};
 
 use super::chunk_store::{self, store};
 use crate::{
     core_state::CoreState,
     error::RefcountUnderflow,
     query::{extent, replicas::may_hold, replication},
-    records::{ChunkRecord, ChunkUsage, FileExtent, Inode, LinkState, chunk},
+    records::{
+        ChunkRecord, ChunkUsage, ExtentMapId, FileExtent, Inode, LinkState, RECOUNTS,
+        ReferenceStates, chunk,
+    },
 };
 
 /// The net changes to chunks that result from one operation. Applying only the net change writes
@@ -155,21 +158,45 @@ pub(crate) fn rebuild(state: &mut CoreState) {
     state.chunks_mut().resume_gc();
 }
 
-/// Moves the references of all extents of a file from one state to another.
+/// Moves the references of all extents of a file from one state to another. Those that do not fit
+/// into this step follow later. The total count of each chunk is correct throughout.
 pub(crate) fn move_references(
     state: &mut CoreState,
-    ino: InodeId,
     inode: &Inode,
     from: LinkState,
     to: LinkState,
 ) {
-    if inode.content().is_none_or(|content| content.extents == 0) {
+    let Some(content) = inode
+        .content()
+        .filter(|content| content.map() != ExtentMapId::NONE)
+    else {
         return;
+    };
+    let mut states = ReferenceStates::load(state.tables(), content.map(), from);
+    // Deleting a record that does not exist would add a tombstone for every unlinked file.
+    if states.first_outdated().is_some() {
+        state.tables_mut().delete(RECOUNTS, &content.map());
     }
+    states.set_current(to);
+    recount(state, content.map(), states);
+}
+
+/// Counts one step of extents under the current state of their file, and adds the file to
+/// [`RECOUNTS`] if it has more.
+pub(crate) fn recount(state: &mut CoreState, map: ExtentMapId, mut states: ReferenceStates) {
+    let Some(start) = states.first_outdated() else {
+        return;
+    };
+    let count = state.step_extents();
+    let mut extents = extent::starting_from(state.tables(), map, start);
     let mut changes = RefcountChanges::default();
-    for extent in extent::all(state.tables(), ino) {
-        changes.remove(extent, from);
-        changes.add(extent, to);
+    for extent in extents.by_ref().take(count) {
+        changes.remove(extent, states.at(extent.offset));
+        changes.add(extent, states.current());
     }
-    apply(state, changes, inode.subvolume);
+    if let Some(next) = extents.next() {
+        states.advance_to(next.offset);
+        state.tables_mut().put(RECOUNTS, &map, &states);
+    }
+    apply(state, changes, SubvolumeId::NONE);
 }

@@ -32,8 +32,8 @@ use crate::{
     query::{dentry, extent, path, subvolume},
     records::{
         DentryKey, EXTENTS, GARBAGE, GARBAGE_BY_AGE, GarbageEntry, GarbageOrigin, HistoryScope,
-        Inode, LinkState, TRASH, TRASH_BY_AGE, TRASH_BY_PATH, TrashCursor, TrashEntry, TrashReason,
-        time::seconds, trash,
+        Inode, InodeKind, LinkState, TRASH, TRASH_BY_AGE, TRASH_BY_PATH, TrashCursor, TrashEntry,
+        TrashReason, time::seconds, trash,
     },
 };
 
@@ -104,13 +104,7 @@ impl Retirement {
 
     /// Like [`Retirement::record`], for an inode that has just lost its last name.
     pub(crate) fn apply(self, state: &mut CoreState, inode: &mut InodeUpdate) {
-        move_references(
-            state,
-            inode.ino(),
-            inode,
-            LinkState::Linked,
-            self.link_state(),
-        );
+        move_references(state, inode, LinkState::Linked, self.link_state());
         self.record(state, inode);
     }
 }
@@ -145,22 +139,17 @@ fn has_many_entries(state: &CoreState, path: &[u8]) -> bool {
     entries.nth(SHORT_LIVED_ENTRIES_MAX - 1).is_some()
 }
 
-/// Copies a file, as it was `before` its content was replaced, to a new inode in the trash, unless
-/// the content is empty or not to be kept. Adds the references of the copy to `changes`. An error
-/// changes nothing.
-pub(crate) fn keep_replaced_content(
-    state: &mut CoreState,
-    before: &CoreState,
+/// Returns the trash entry for the content of a file that is being replaced, unless the content is
+/// empty or not to be kept.
+pub(crate) fn entry_for_replaced(
+    state: &CoreState,
     now_ns: i64,
     inode: &InodeUpdate,
-    changes: &mut RefcountChanges,
-) -> Result<(), ApplyError> {
-    if inode.content().is_none_or(|content| content.size == 0) {
-        return Ok(());
-    }
+) -> Option<TrashEntry> {
+    inode.content().filter(|content| content.size > 0)?;
     let ino = inode.ino();
     let reason = TrashReason::Replaced;
-    let entry = match &inode.name {
+    match &inode.name {
         Some(name) => match Retirement::choose(state, now_ns, inode, name, reason) {
             Retirement::Trash(entry) => Some(entry),
             Retirement::Garbage(_) => None,
@@ -173,27 +162,62 @@ pub(crate) fn keep_replaced_content(
                 ..entry
             })
             .filter(|entry| is_worth_keeping(state, inode, entry)),
-    };
-    let Some(entry) = entry else {
-        return Ok(());
-    };
-    let id = state.namespace_mut().allocate(1)?;
-    for extent in extent::all(before.tables(), ino) {
-        versioned::put(
-            state,
-            EXTENTS,
-            HistoryScope::NONE,
-            &(id, extent.offset),
-            &extent.data(),
-        );
-        changes.add(extent, LinkState::Trashed);
     }
-    let mut copy = InodeUpdate::create(id, Inode::clone(inode));
-    copy.nlink = 0;
-    copy.name = None;
+}
+
+/// Copies a file, as it was `before` its content was replaced, to a new inode in the trash. Adds the
+/// references of the copy to `changes`.
+///
+/// # Errors
+/// No inode number is left. Nothing has changed.
+pub(crate) fn copy_to_trash(
+    state: &mut CoreState,
+    before: &CoreState,
+    inode: &InodeUpdate,
+    entry: TrashEntry,
+    changes: &mut RefcountChanges,
+) -> Result<(), ApplyError> {
+    let mut copy = unnamed_copy(state, inode)?;
+    if let InodeKind::File(content) = &mut copy.kind {
+        let map = state.namespace_mut().allocate_extent_map();
+        for extent in extent::starting_from(before.tables(), content.map(), 0) {
+            let key = (map, extent.offset);
+            versioned::put(state, EXTENTS, HistoryScope::NONE, &key, &extent.data());
+            changes.add(extent, LinkState::Trashed);
+        }
+        content.map_id = map.0;
+    }
     Retirement::Trash(entry).record(state, &mut copy);
     copy.store(state);
     Ok(())
+}
+
+/// Hands the extents of a file in `link_state` over to a new inode in the trash or to new garbage.
+/// The caller must give the file another extent map.
+///
+/// # Errors
+/// No inode number is left. Nothing has changed.
+pub(crate) fn detach_content(
+    state: &mut CoreState,
+    inode: &InodeUpdate,
+    link_state: LinkState,
+    retirement: Retirement,
+) -> Result<(), ApplyError> {
+    let mut heir = unnamed_copy(state, inode)?;
+    if matches!(retirement, Retirement::Garbage(_)) {
+        heir.xattrs.clear();
+    }
+    move_references(state, &heir, link_state, retirement.link_state());
+    retirement.record(state, &mut heir);
+    heir.store(state);
+    Ok(())
+}
+
+fn unnamed_copy(state: &mut CoreState, inode: &Inode) -> Result<InodeUpdate, ApplyError> {
+    let mut copy = InodeUpdate::create(state.namespace_mut().allocate(1)?, inode.clone());
+    copy.nlink = 0;
+    copy.name = None;
+    Ok(copy)
 }
 
 /// Removes a name and returns the resulting attributes of its inode. With its last name, a regular

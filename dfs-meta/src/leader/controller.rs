@@ -164,6 +164,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
         infallible(|| leader.compactor.tick())
     });
     tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
+    tasks.periodic("references", |leader| {
+        Box::pin(leader.gc.update_references())
+    });
     tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
     tasks.periodic("conversion", |leader| Box::pin(leader.subvolumes.convert()));
     tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));

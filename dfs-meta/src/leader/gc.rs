@@ -119,6 +119,15 @@ impl GarbageCollector {
         advanced.and(expired).and(evicted).and(released).and(unheld)
     }
 
+    /// Updates the chunks of large files that have been unlinked, restored or assigned to a
+    /// subvolume.
+    pub(super) async fn update_references(&self) -> Result<(), RpcError> {
+        while self.term.read_local(MetaState::has_outdated_references) {
+            self.term.apply_paced(Command::UpdateReferences).await?;
+        }
+        Ok(())
+    }
+
     /// The state machine decides with its own clock, which ignores jumps, what has expired.
     async fn expire_holds(&self) -> Result<(), RpcError> {
         for _ in 0..BATCHES_MAX {

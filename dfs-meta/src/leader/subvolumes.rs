@@ -153,12 +153,8 @@ impl SubvolumeManager {
         result
     }
 
-    /// Applies `change`, and then pauses for as long as that took.
     async fn apply_paced(&self, change: SubvolumeChange) -> Result<(), RpcError> {
-        let started = Instant::now();
-        self.term.apply(Command::Subvolume(change)).await?;
-        sleep(started.elapsed()).await;
-        Ok(())
+        self.term.apply_paced(Command::Subvolume(change)).await
     }
 
     fn retry_delay(&self) -> Duration {

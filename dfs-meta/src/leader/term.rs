@@ -142,6 +142,14 @@ impl LeaderTerm {
         self.ensure_active()?;
         apply(&self.raft, command).await
     }
+
+    /// Applies a step of background work, and then pauses for as long as that took.
+    pub(super) async fn apply_paced(&self, command: Command) -> Result<(), RpcError> {
+        let started = tokio::time::Instant::now();
+        self.apply(command).await?;
+        tokio::time::sleep(started.elapsed()).await;
+        Ok(())
+    }
 }
 
 /// Proposes `command` in whichever term is current. A rejection becomes an error.

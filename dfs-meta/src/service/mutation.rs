@@ -73,7 +73,9 @@ pub(super) async fn handle_mutate(
         authorize_commit(service, caller, id, files).await?;
         check_replicas_live(service, &leader, id, files).await?;
         incomplete_chunks = track_incomplete_chunks(service, &leader, files).await;
-        let edited = files.iter().filter(|file| !file.edits.is_empty());
+        let edited = files
+            .iter()
+            .filter(|file| !file.edits.is_empty() || file.move_from.is_some());
         written.extend(edited.map(|file| file.ino));
     }
     let dirs = changed_dirs(&op);

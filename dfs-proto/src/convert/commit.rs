@@ -18,6 +18,7 @@ impl From<&FileCommit> for v1::FileCommit {
             ino: commit.ino.0,
             create: commit.create.as_ref().map(Into::into),
             replace: commit.replace,
+            move_from: commit.move_from.map(|ino| ino.0),
             chunks: commit.chunks.iter().map(Into::into).collect(),
             edits: commit.edits.iter().copied().map(Into::into).collect(),
             attrs: Some(set_attr_to_wire(InodeId(0), &commit.attrs)),
@@ -34,6 +35,7 @@ impl TryFrom<v1::FileCommit> for FileCommit {
             ino: InodeId(wire.ino),
             create: wire.create.map(NewInode::try_from).transpose()?,
             replace: wire.replace,
+            move_from: wire.move_from.map(InodeId),
             chunks: wire
                 .chunks
                 .into_iter()

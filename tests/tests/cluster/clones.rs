@@ -234,3 +234,29 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
     );
     cluster.finish([mount, other])
 }
+
+#[test]
+fn file_beyond_the_work_budget_is_cloned_truncated_and_removed() -> Result<()> {
+    const SIZE: usize = 1 << 20;
+    let mut cluster = Cluster::builder().start()?;
+    cluster.dfsctl_ok(&["trash", "retention", "0", "--yes"])?;
+    let mount = cluster.mount()?;
+    let path = mount.join("f");
+    files::write(&path, b"x")?;
+    let file = OpenOptions::new().read(true).write(true).open(&path)?;
+    file.set_len(2)?;
+    // Every other byte becomes an extent.
+    for size in (1..SIZE.ilog2()).map(|exponent| 1_usize << exponent) {
+        file.sync_all()?;
+        ensure!(copy_range(&file, 0, &file, size as i64, size)? == size);
+    }
+    file.sync_all()?;
+    let other = cluster.mount()?;
+    ensure!(fs::read(other.join("f"))? == b"x\0".repeat(SIZE / 2));
+
+    file.set_len(3)?;
+    files::close(file)?;
+    ensure!(fs::read(other.join("f"))? == b"x\0x");
+    fs::remove_file(&path)?;
+    cluster.finish([mount, other])
+}

@@ -1,0 +1,30 @@
+//! Finishes the changes that affect all chunks of a large file, in bounded steps.
+
+use crate::{
+    core_state::CoreState,
+    records::{ADOPTIONS, RECOUNTS},
+    update::{adoption, refcount},
+};
+
+/// Whether a step has anything to do.
+pub(crate) fn are_outdated(state: &CoreState) -> bool {
+    let tables = state.tables();
+    tables.all(RECOUNTS).next().is_some() || tables.all(ADOPTIONS).next().is_some()
+}
+
+/// Runs one step. Adoptions come first, because they determine the number of replicas.
+pub(crate) fn step(state: &mut CoreState) {
+    for (map, rest) in state.tables().all(ADOPTIONS) {
+        if state.step_extents() == 0 {
+            return;
+        }
+        adoption::adopt_chunks(state, map, rest);
+    }
+    for (map, states) in state.tables().all(RECOUNTS) {
+        if state.step_extents() == 0 {
+            return;
+        }
+        state.tables_mut().delete(RECOUNTS, &map);
+        refcount::recount(state, map, states);
+    }
+}

@@ -29,6 +29,7 @@ mod nodes;
 mod repair;
 mod replication;
 mod reservations;
+mod response;
 mod safe_mode;
 mod scan_stream;
 mod scrub;

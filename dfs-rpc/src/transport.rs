@@ -49,7 +49,10 @@ use crate::{
 };
 use admission::{ConnectionLimits, ConnectionSlot, ConnectionTable};
 use authorization::ConnectionPeer;
-pub use authorization::{AuthorizationLayer, AuthorizationService, ConnectionInfo, SourceAddress};
+pub use authorization::{
+    AuthorizationLayer, AuthorizationService, ConnectionInfo, RequestCharge, RequestMemory,
+    SourceAddress,
+};
 pub use connection::Connection;
 use connection::Probation;
 pub use framed::{FRAMED_DATA_BYTES_MAX, Frame, FramedConnection};

@@ -23,7 +23,8 @@ use tonic::{
 use super::{
     MetaService, ResponseStream, admin, backup, credentials, disk_usage, drain, events, files,
     follower, listing, load, locks, members, mutation, namespace, nodes, repair, replication,
-    reservations, safe_mode, scrub, security, session, snapshots, subvolumes, trash, watch,
+    reservations, response, safe_mode, scrub, security, session, snapshots, subvolumes, trash,
+    watch,
 };
 use crate::{leader, raft};
 
@@ -51,10 +52,10 @@ macro_rules! dispatch {
                     let bounded = follower::admit(self, request.metadata(), method).await?;
                     let service = bounded.as_ref().unwrap_or(self);
                     let caller = authenticate(service, &request, method)?;
-                    let mut result = match $handler(service, &caller, request.into_inner()).await {
-                        Ok(response) => Ok(Response::new(response)),
-                        Err(error) => Err(reject(&caller, method, error)),
-                    };
+                    let handler = |message| $handler(service, &caller, message);
+                    let mut result = response::metered(method, request, handler)
+                        .await
+                        .map_err(|error| reject(&caller, method, error));
                     follower::add_receipt(service, &mut result);
                     result
                 })

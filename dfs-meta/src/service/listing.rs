@@ -15,7 +15,7 @@ use dfs_fsm::{AccessChecker, ApplyError, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, files::path_error, invalid};
+use super::{MetaService, files::path_error, invalid, response::PageBudget};
 use crate::leader::LeaderError;
 
 /// Maximum number of files per response.
@@ -115,8 +115,9 @@ enum ScanStep {
 /// The scan state of one directory.
 struct DirScan {
     ino: InodeId,
-    /// Path of the directory, with a trailing `/`.
-    path: Vec<u8>,
+    /// Length of the path of the directory, with a trailing `/`. All scans share one buffer, because
+    /// a path for each would be quadratic in the depth.
+    path_len: usize,
     /// Only names with this prefix are listed.
     name_prefix: Vec<u8>,
     /// Last name fetched from the state.
@@ -127,7 +128,7 @@ struct DirScan {
     deferred: Vec<(Vec<u8>, InodeId)>,
 }
 
-/// Lists at most `limit` files after `after`, visiting about `budget` entries at most. Omits
+/// Lists one page of at most `limit` files after `after`, visiting about `budget` entries at most. Omits
 /// the directories that `checker` does not allow to be listed.
 fn list(
     state: &MetaState,
@@ -152,9 +153,11 @@ fn list(
     };
     let mut frames = resume(
         state,
-        DirScan::new(ino, base.to_vec(), name_prefix.to_vec()),
+        DirScan::new(ino, base.len(), name_prefix.to_vec()),
         rest,
     );
+    let mut path = [base, rest].concat();
+    let mut page_budget = PageBudget::default();
     let mut page = ListPage::default();
     let mut remaining_budget = budget;
     while let Some(frame) = frames.last_mut() {
@@ -162,17 +165,19 @@ fn list(
             frames.pop();
             continue;
         }
+        path.truncate(frame.path_len);
         match frame.next() {
             ScanStep::File(name, attr) => {
-                page.files
-                    .push(([frame.path.as_slice(), &name].concat(), attr));
-                if page.files.len() == limit {
+                page.files.push(([path.as_slice(), &name].concat(), attr));
+                page_budget.add(path.len() + name.len());
+                if page.files.len() == limit || page_budget.is_spent() {
                     page.resume = page.files.last().map(|(path, _)| path.clone());
                     return Ok(page);
                 }
             }
             ScanStep::Directory(name, ino) => {
-                let path = [frame.path.as_slice(), &name, b"/"].concat();
+                path.extend(name);
+                path.push(b'/');
                 if remaining_budget == 0 {
                     // The budget is only checked here, where the position can be expressed as a
                     // path. Files are bounded by `limit`.
@@ -180,7 +185,7 @@ fn list(
                     return Ok(page);
                 }
                 if frames.len() < DEPTH_MAX {
-                    frames.push(DirScan::new(ino, path, Vec::new()));
+                    frames.push(DirScan::new(ino, path.len(), Vec::new()));
                 }
             }
             ScanStep::Refill => {
@@ -226,11 +231,11 @@ fn resume(state: &MetaState, mut frame: DirScan, mut rest: &[u8]) -> Vec<DirScan
         let child = slash
             .and_then(|_| lookup_directory(state, frame.ino, name))
             .filter(|_| frame.matches_prefix(name));
-        let path = [frame.path.as_slice(), name, b"/"].concat();
+        let path_len = frame.path_len + name.len() + 1;
         frames.push(frame);
         match (child, slash) {
             (Some(ino), Some(slash)) if frames.len() < DEPTH_MAX => {
-                frame = DirScan::new(ino, path, Vec::new());
+                frame = DirScan::new(ino, path_len, Vec::new());
                 rest = &rest[slash + 1..];
             }
             _ => return frames,
@@ -239,10 +244,10 @@ fn resume(state: &MetaState, mut frame: DirScan, mut rest: &[u8]) -> Vec<DirScan
 }
 
 impl DirScan {
-    fn new(ino: InodeId, path: Vec<u8>, name_prefix: Vec<u8>) -> Self {
+    fn new(ino: InodeId, path_len: usize, name_prefix: Vec<u8>) -> Self {
         Self {
             ino,
-            path,
+            path_len,
             name_prefix,
             after: Vec::new(),
             buffer: VecDeque::new(),

@@ -15,7 +15,7 @@ use dfs_fsm::{
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, audit_trail, invalid, session::millis};
+use super::{MetaService, audit_trail, invalid, response::PageBudget, session::millis};
 
 /// Maximum number of entries per response and per `DropTrash` command.
 const PAGE_MAX: usize = 1024;
@@ -275,11 +275,13 @@ impl TrashFilter {
         let entries = state
             .trash_after(start)
             .take_while(|position| position.path.starts_with(&self.path));
+        let mut budget = PageBudget::default();
         for (visited, position) in entries.enumerate() {
+            budget.add(position.path.len());
             if self.matches(state, &position) {
                 page.ids.push(position.id);
             }
-            if page.ids.len() == limit || visited + 1 == ENTRIES_PER_READ {
+            if page.ids.len() == limit || visited + 1 == ENTRIES_PER_READ || budget.is_spent() {
                 page.next = Some(position);
                 break;
             }

@@ -32,8 +32,9 @@ use crate::{
     stream::error_response,
 };
 
-/// Bytes of incompletely received messages per client credential. Chunk uploads do not count,
-/// because a storage node has its own budget for them.
+/// Bytes per client credential of the messages that are being received, and of those that a service
+/// charges through [`RequestMemory`]. Chunk uploads do not count, because a storage node has its
+/// own budget for them.
 const REQUEST_BYTES_PER_CLIENT: usize = 256 << 20;
 /// The memory of a request apart from its message, which is charged too.
 const REQUEST_OVERHEAD_BYTES: usize = 16 << 10;
@@ -136,7 +137,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         match authorize(request) {
             Ok(request) => {
-                let box_body: BoxBodyFn<B> = |response| response.map(Body::new);
+                let box_body: BoxBodyFn<B> = hold_charge;
                 Either::Left(self.inner.call(request).map_ok(box_body))
             }
             Err(error) => Either::Right(ready(Ok(error_response(error)))),
@@ -196,12 +197,23 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
     if !is_metered {
         return Ok(request);
     }
-    let mut charge = RequestCharge {
-        total: request_bytes.clone(),
-        bytes: 0,
-    };
-    charge.add(REQUEST_OVERHEAD_BYTES)?;
+    let memory = RequestMemory(request_bytes.clone());
+    let charge = memory.charge(REQUEST_OVERHEAD_BYTES)?;
+    extensions.insert(memory);
     Ok(request.map(|inner| Body::new(MeteredBody { inner, charge })))
+}
+
+/// Moves the charge in the extensions of a response, if there is one, into its body.
+fn hold_charge<B>(mut response: Response<B>) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let charge = response.extensions_mut().remove::<Arc<RequestCharge>>();
+    response.map(Body::new).map(|inner| match charge {
+        Some(charge) => Body::new(ChargedBody { inner, charge }),
+        None => inner,
+    })
 }
 
 /// Applies the role table to a connection that carries only the RPC `path`.
@@ -248,8 +260,29 @@ fn method_name(path: &str) -> String {
     name.chars().take(METHOD_CHARS_MAX).collect()
 }
 
-/// Bytes that count against [`REQUEST_BYTES_PER_CLIENT`] until this is dropped.
-struct RequestCharge {
+/// The memory budget of a client credential on this server; in the extensions of its requests.
+#[derive(Clone, Debug)]
+pub struct RequestMemory(Arc<AtomicUsize>);
+
+impl RequestMemory {
+    /// Takes `bytes` from the budget.
+    ///
+    /// # Errors
+    /// `Overloaded` if the budget is used up.
+    pub fn charge(&self, bytes: usize) -> Result<RequestCharge, RpcError> {
+        let mut charge = RequestCharge {
+            total: self.0.clone(),
+            bytes: 0,
+        };
+        charge.add(bytes)?;
+        Ok(charge)
+    }
+}
+
+/// Bytes that count against a [`RequestMemory`] until this is dropped. An `Arc` of it in the
+/// extensions of a response lives until the response has been written to the connection.
+#[derive(Debug)]
+pub struct RequestCharge {
     total: Arc<AtomicUsize>,
     bytes: usize,
 }
@@ -296,5 +329,66 @@ impl http_body::Body for MeteredBody {
 
     fn is_end_stream(&self) -> bool {
         self.inner.is_end_stream()
+    }
+}
+
+/// A response body that holds a charge, and so does each of its frames. HTTP/2 buffers a frame for
+/// as long as the client does not read it.
+struct ChargedBody {
+    inner: Body,
+    charge: Arc<RequestCharge>,
+}
+
+struct ChargedData {
+    data: Bytes,
+    _charge: Arc<RequestCharge>,
+}
+
+impl AsRef<[u8]> for ChargedData {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl http_body::Body for ChargedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        Pin::new(&mut self.inner).poll_frame(cx).map_ok(|frame| {
+            frame.map_data(|data| {
+                let _charge = Arc::clone(&self.charge);
+                Bytes::from_owner(ChargedData { data, _charge })
+            })
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body::Body as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn response_is_charged_until_its_data_is_dropped() {
+        let memory = RequestMemory(Arc::default());
+        let charge = memory.charge(REQUEST_BYTES_PER_CLIENT + 1).unwrap();
+        let mut response = Response::new("unread".to_owned());
+        response.extensions_mut().insert(Arc::new(charge));
+
+        let mut body = hold_charge(response).into_body();
+        let frame = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
+        drop(body);
+        assert_eq!(memory.charge(1).unwrap_err().code, ErrorCode::Overloaded);
+        drop(frame);
+        assert!(memory.charge(1).is_ok());
     }
 }

@@ -191,3 +191,17 @@ fn empty_directories_are_walked_within_the_budget() {
         [b"/zzz".to_vec()]
     );
 }
+
+#[test]
+fn pages_of_long_paths_are_bounded_in_bytes() {
+    let mut tree = Tree::new();
+    let dir = format!("/{}", "d".repeat(255)).repeat(200);
+    let expected: Vec<_> = (10..70)
+        .map(|n| format!("{dir}/{n}").into_bytes())
+        .collect();
+    assert!(expected.iter().all(|path| tree.create_file(path)));
+    let first = list_all(&tree.state, b"/", b"", LIST_MAX, ENTRIES_PER_READ).expect("lists");
+    let bytes: usize = first.files.iter().map(|(path, _)| path.len()).sum();
+    assert!(bytes < 1_100_000, "{bytes} bytes");
+    assert!(list_all_pages(&tree.state, b"/", LIST_MAX, ENTRIES_PER_READ) == expected);
+}

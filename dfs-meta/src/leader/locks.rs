@@ -1,7 +1,7 @@
 //! File locks (`flock` and `fcntl`).
 //!
 //! Locks are not replicated. After a failover, each client reports its locks with its next full
-//! renewal. No lock is granted until every live session has reported or ended, because another
+//! renewal. No lock is granted until every earlier session has reported or ended, because another
 //! client may already hold the lock. Unlocks during that time are kept and replayed, because the
 //! session's report may predate them.
 
@@ -113,6 +113,8 @@ impl LockState {
 /// The file locks of all sessions.
 pub(crate) struct LockManager {
     term: Arc<LeaderTerm>,
+    /// The sessions that existed when the term began. No other can hold an unknown lock.
+    inherited: Vec<SessionId>,
     state: Mutex<LockState>,
     waiters: WaitQueues,
 }
@@ -121,6 +123,8 @@ impl LockManager {
     pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
         Self {
             term: Arc::clone(term),
+            inherited: term
+                .read_local(|metadata| metadata.sessions().map(|session| session.id).collect()),
             state: Mutex::default(),
             waiters: WaitQueues::new(),
         }
@@ -214,9 +218,9 @@ impl LockManager {
         let mut state = self.state.lock();
         if !state.is_complete {
             state.is_complete = self.term.read_local(|metadata| {
-                metadata
-                    .sessions()
-                    .all(|session| state.recovered.contains(&session.id))
+                self.inherited.iter().all(|session| {
+                    state.recovered.contains(session) || metadata.session(*session).is_none()
+                })
             });
         }
         if state.is_complete {

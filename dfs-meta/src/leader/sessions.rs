@@ -1,8 +1,12 @@
 //! Renews and expires client sessions, and tracks their pins.
+//!
+//! Garbage collection waits for the pins of a session only if a client may be using it: the session
+//! is from an earlier term, or its `OpenSession` has succeeded. A request that fails or is cancelled
+//! after its session was replicated therefore delays nothing.
 
 pub mod table;
 
-use std::{sync::Arc, time::Instant};
+use std::{collections::HashSet, sync::Arc, time::Instant};
 
 use dfs_common::{InodeId, SessionId, UploadId, commit::NameReservation, id::Pin, lock::Lock};
 use dfs_fsm::{AccessChecker, Command, MetaState};
@@ -25,6 +29,8 @@ pub(crate) struct SessionManager {
     term: Arc<LeaderTerm>,
     locks: Arc<LockManager>,
     reservations: Arc<ReservationManager>,
+    /// The sessions that existed when the term began.
+    inherited: HashSet<SessionId>,
     state: Mutex<SessionState>,
 }
 
@@ -42,6 +48,8 @@ impl SessionManager {
             term: Arc::clone(term),
             locks: Arc::clone(locks),
             reservations: Arc::clone(reservations),
+            inherited: term
+                .read_local(|metadata| metadata.sessions().map(|session| session.id).collect()),
             state: Mutex::new(state),
         }
     }
@@ -59,8 +67,26 @@ impl SessionManager {
         (state, now)
     }
 
-    /// Adds a new session with its initial pins. It holds no locks.
+    /// Returns whether a client may be using `session`.
+    fn is_established(&self, table: &SessionTable, session: SessionId) -> bool {
+        self.inherited.contains(&session) || table.has_full_pins(session)
+    }
+
+    fn established(&self, table: &SessionTable, metadata: &MetaState) -> Vec<SessionId> {
+        let sessions = metadata.sessions().map(|session| session.id);
+        sessions
+            .filter(|session| self.is_established(table, *session))
+            .collect()
+    }
+
+    /// Completes an `OpenSession` request. A new session starts with `pins` and without locks. An
+    /// established one is resumed, and may have pins that this leader does not know.
     pub(crate) fn opened(&self, session: SessionId, pins: Vec<Pin>) -> Result<(), LeaderError> {
+        let is_established = self.is_established(&self.state.lock().table, session);
+        if is_established {
+            self.resumed(session);
+            return Ok(());
+        }
         let mut report = PinReport {
             full: true,
             pins,
@@ -76,7 +102,7 @@ impl SessionManager {
 
     /// Records that a new client process has resumed `session`. The uncommitted files of the
     /// previous process are lost, so their reservations end.
-    pub(crate) fn resumed(&self, session: SessionId) {
+    fn resumed(&self, session: SessionId) {
         let (mut state, now) = self.lock();
         state.table.resumed(session, now);
         drop(state);
@@ -174,16 +200,16 @@ impl SessionManager {
     pub(super) fn upload_horizon(&self) -> Instant {
         let (state, now) = self.lock();
         self.term.read_local(|metadata| {
-            let sessions = metadata.sessions().map(|session| session.id);
-            state.table.upload_horizon(sessions, now)
+            let sessions = self.established(&state.table, metadata);
+            state.table.upload_horizon(sessions.into_iter(), now)
         })
     }
 
     /// Captures the pins together with how complete and recent they are for the sessions in
     /// `metadata`.
-    pub(super) fn pin_snapshot(&self, metadata: &MetaState) -> PinSnapshot {
-        let sessions: Vec<SessionId> = metadata.sessions().map(|session| session.id).collect();
+    pub(crate) fn pin_snapshot(&self, metadata: &MetaState) -> PinSnapshot {
         let (state, now) = self.lock();
+        let sessions = self.established(&state.table, metadata);
         state.table.snapshot(&sessions, now)
     }
 

@@ -1,7 +1,7 @@
 //! Sessions: open, renew, close.
 
 use dfs_common::{ClusterId, ErrorCode, SessionId, Uuid};
-use dfs_fsm::{ClusterSettings, Command, CommandReply};
+use dfs_fsm::{ClusterSettings, Command, CommandReply, MetaState};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -30,7 +30,8 @@ pub(super) async fn handle_open_session(
     }
     let pins = convert::pins(request.pins.as_ref())?;
     let cluster_id = cluster_id(service).await?;
-    let requested_ns = service.raft.now_ns();
+    // The components of the term must exist first, or they would wait for the new session.
+    service.controller.leader().await?;
     let reply = service
         .controller
         .apply(Command::OpenSession {
@@ -45,20 +46,10 @@ pub(super) async fn handle_open_session(
             "unexpected reply to OpenSession",
         ));
     };
-    let (opened_ns, settings) = service.raft.read_local(|state| {
-        (
-            state.session(session).map(|found| found.opened_ns),
-            state.settings(),
-        )
-    });
+    let settings = service.raft.read_local(MetaState::settings);
     let leader = service.controller.try_leader()?;
     leader.security().record_session_address(session, caller);
-    // An existing session may have pins that this leader does not know.
-    if opened_ns.is_some_and(|opened| opened >= requested_ns) {
-        leader.sessions().opened(session, pins)?;
-    } else {
-        leader.sessions().resumed(session);
-    }
+    leader.sessions().opened(session, pins)?;
     Ok(v1::OpenSessionResponse {
         session_id: session.0,
         lease_ms: lease_ms(service),

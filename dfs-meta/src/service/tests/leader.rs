@@ -100,3 +100,28 @@ async fn ended_term_rejects_requests_and_its_successor_starts_empty() {
         .expect("all locks are recovered");
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn session_whose_opening_has_not_completed_delays_nobody() {
+    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    // This is what a request leaves that fails or is cancelled after its proposal.
+    let open = dfs_fsm::Command::OpenSession {
+        client_id: dfs_common::Uuid([2; 16]),
+        description: String::new(),
+        credential: cluster.admin_credentials().credential().clone(),
+    };
+    cluster.controller().apply(open).await.expect("opens");
+
+    let lock = exclusive_lock(&client);
+    client.meta.lock(lock).await.expect("is granted");
+    let leader = cluster.controller().try_leader().expect("leads");
+    let metadata = cluster.raft().read_local(Clone::clone);
+    assert!(leader.sessions().pin_snapshot(&metadata).is_complete());
+
+    // A retry of the request establishes the session with its pins.
+    let pin = Pin::Inode(dfs_common::InodeId(7));
+    TestClient::open_with(&cluster, 2, &[pin]).await;
+    assert!(leader.sessions().pin_snapshot(&metadata).is_pinned(pin));
+    cluster.stop().await;
+}

@@ -3,7 +3,7 @@
 //! The tables count every record that a command accesses, so no operation has to. A command that
 //! exceeds its budget is interrupted wherever it is, and rolled back.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
     CredentialId, ErrorCode, InodeId, SessionId,
@@ -147,6 +147,13 @@ fn attempt(state: &mut CoreState, now_ns: i64, command: &Command) -> Attempt {
     let Some(outcome) = catch_overrun(|| apply_command(state, now_ns, command)) else {
         return Attempt::Aborted(ApplyError::WorkBudgetExceeded);
     };
+    // Only the result of a batch of files can be large, and the client can split that.
+    if let Command::Mutate { session, .. } = command
+        && matches!(&outcome, Ok(CommandReply::Committed { files }) if files.len() > 1)
+        && state.cluster().sessions().exceeds_outcome_budget(*session)
+    {
+        return Attempt::Aborted(ApplyError::ResultTooLarge);
+    }
     if !was_halted && let Some(cause) = state.chunks().gc_halt() {
         let reason = cause.to_string();
         let event = EventKind::GcHalted { reason };
@@ -287,15 +294,15 @@ fn mutate(
     acked: u64,
     operation: impl FnOnce(&mut CoreState) -> ApplyResult,
 ) -> ApplyResult {
-    let session = state.cluster_mut().sessions_mut().get_mut(id);
-    let session = session.ok_or(ApplyError::SessionExpired { session: id })?;
-    if let Some(outcome) = session.begin_request(seq, acked)? {
-        return outcome.clone();
+    let sessions = state.cluster_mut().sessions_mut();
+    if let Some(outcome) = sessions.begin_request(id, seq, acked)? {
+        return ApplyResult::clone(&outcome);
     }
     let outcome = operation(state);
     let is_retryable = matches!(&outcome, Err(error) if error.code().is_retryable());
-    if !is_retryable && let Some(session) = state.cluster_mut().sessions_mut().get_mut(id) {
-        session.finish_request(seq, outcome.clone());
+    if !is_retryable {
+        let sessions = state.cluster_mut().sessions_mut();
+        sessions.finish_request(id, seq, Arc::new(outcome.clone()));
     }
     outcome
 }

@@ -12,9 +12,7 @@ use dfs_common::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    limits::{
-        COMMAND_RECORDS_MAX, COMMIT_FILES_MAX, MAINTENANCE_HOURS_MAX, NODE_TEXT_MAX, OUTCOMES_MAX,
-    },
+    limits::{COMMAND_RECORDS_MAX, COMMIT_FILES_MAX, MAINTENANCE_HOURS_MAX, NODE_TEXT_MAX},
     records::{ClusterSettings, RepairLimits},
 };
 
@@ -90,8 +88,13 @@ pub enum ApplyError {
         seq: u64,
         acked: u64,
     },
-    #[error("session {session} has {OUTCOMES_MAX} unacknowledged operations")]
+    #[error("session {session} has too many unacknowledged operations")]
     TooManyUnacknowledged { session: SessionId },
+    #[error(
+        "cannot keep the result of the commit: the credential has too many unacknowledged results; \
+         commit fewer files at once"
+    )]
+    ResultTooLarge,
 
     #[error(
         "cannot register the node: a uuid, a name and an address of at most {NODE_TEXT_MAX} bytes each \
@@ -366,7 +369,7 @@ impl ApplyError {
             | Self::DrainIncomplete { .. }
             | Self::DependenciesChanged { .. }
             | Self::MaintenanceExtended { .. } => ErrorCode::NodeStateConflict,
-            Self::WorkBudgetExceeded => ErrorCode::TooLarge,
+            Self::WorkBudgetExceeded | Self::ResultTooLarge => ErrorCode::TooLarge,
             Self::TooManyUnacknowledged { .. } | Self::CredentialBusy => ErrorCode::Overloaded,
             Self::Security { source } => source.code(),
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,

@@ -2,6 +2,9 @@
 //!
 //! A session caches the outcome of each mutation until the client acknowledges it, and answers a
 //! retry from that cache.
+//!
+//! The outcomes of all sessions of a credential share a budget. Each session also has a small
+//! allowance of its own, so idle or hostile sessions cannot stop the others.
 
 use std::sync::Arc;
 
@@ -11,7 +14,7 @@ use imbl::OrdMap;
 use prost::Message;
 
 use crate::{
-    command::{ApplyResult, decode_exact},
+    command::{ApplyResult, CommandReply, decode_exact},
     error::ApplyError,
     kv::{TableId, TableSchema, TableValue, Tables},
     limits::OUTCOMES_MAX,
@@ -21,6 +24,14 @@ use crate::{
 const SESSIONS_MAX: usize = 16_384;
 /// Maximum number of sessions of a restricted credential.
 const RESTRICTED_SESSIONS_MAX: usize = 1024;
+/// Bytes of outcomes of an unrestricted credential.
+const OUTCOME_BYTES_MAX: u64 = 256 << 20;
+/// Bytes of outcomes of a restricted credential.
+const RESTRICTED_OUTCOME_BYTES_MAX: u64 = 32 << 20;
+/// Bytes of outcomes that a session may keep even if the budget of its credential is used up.
+const SESSION_OUTCOME_BYTES: u64 = 16 << 10;
+/// The memory of an outcome, or of the result of one file in it, without the text of an error.
+const RESULT_BYTES: u64 = 256;
 /// Longest description of a session in bytes.
 const DESCRIPTION_MAX: usize = 1024;
 
@@ -45,6 +56,8 @@ pub struct SessionRecord {
     earlier_write_quorum: Option<u32>,
     /// The results of the mutations above `acked`.
     outcomes: OrdMap<u64, Arc<ApplyResult>>,
+    /// The sum of [`outcome_bytes`] over `outcomes`, which is not stored.
+    outcome_bytes: u64,
 }
 
 impl SessionRecord {
@@ -54,42 +67,37 @@ impl SessionRecord {
         self.outcomes.contains_key(&seq)
     }
 
-    /// Drops the outcomes up to `acked`, and returns that of `seq` if the request is a retry.
-    ///
-    /// # Errors
-    /// The request must not run, because it is a delayed duplicate or its outcome cannot be cached.
-    pub(crate) fn begin_request(
-        &mut self,
-        seq: u64,
-        acked: u64,
-    ) -> Result<Option<&ApplyResult>, ApplyError> {
-        if acked >= seq {
-            return Err(ApplyError::SelfAcknowledged { seq });
-        }
+    /// Drops the outcomes up to `acked`, and returns their bytes.
+    fn acknowledge(&mut self, acked: u64) -> u64 {
         self.acked = self.acked.max(acked);
-        while let Some(&(first, _)) = self.outcomes.get_min()
-            && first <= self.acked
+        let mut freed_bytes = 0;
+        while let Some((first, outcome)) = self.outcomes.get_min()
+            && *first <= self.acked
         {
+            let first = *first;
+            freed_bytes += outcome_bytes(outcome);
             self.outcomes.remove(&first);
         }
-        if seq <= self.acked {
-            return Err(ApplyError::AlreadyAcknowledged {
-                session: self.id,
-                seq,
-                acked: self.acked,
-            });
-        }
-        let outcome = self.outcomes.get(&seq).map(Arc::as_ref);
-        if outcome.is_none() && self.outcomes.len() >= OUTCOMES_MAX {
-            return Err(ApplyError::TooManyUnacknowledged { session: self.id });
-        }
-        Ok(outcome)
+        self.outcome_bytes -= freed_bytes;
+        freed_bytes
     }
+}
 
-    /// Caches the outcome of `seq` for retries.
-    pub(crate) fn finish_request(&mut self, seq: u64, outcome: ApplyResult) {
-        self.outcomes.insert(seq, Arc::new(outcome));
-    }
+/// Estimates the memory of a cached outcome. The result is the same on every platform.
+fn outcome_bytes(outcome: &ApplyResult) -> u64 {
+    let error_bytes = |error: &ApplyError| {
+        let encoded = postcard::to_allocvec(error).expect("serializing to memory succeeds");
+        encoded.len() as u64
+    };
+    RESULT_BYTES
+        + match outcome {
+            Ok(CommandReply::Committed { files }) => files
+                .iter()
+                .map(|file| RESULT_BYTES + file.as_ref().err().map_or(0, error_bytes))
+                .sum(),
+            Ok(_) => 0,
+            Err(error) => error_bytes(error),
+        }
 }
 
 /// The sessions, without their outcomes.
@@ -105,6 +113,8 @@ pub(crate) struct SessionRegistry {
     sessions: OrdMap<SessionId, Arc<SessionRecord>>,
     /// Index of `sessions`, which is not stored.
     by_client: OrdMap<(CredentialId, Uuid), SessionId>,
+    /// The nonzero sums of [`outcome_bytes`] by credential, which are not stored.
+    outcome_bytes: OrdMap<CredentialId, u64>,
 }
 
 impl SessionRegistry {
@@ -114,10 +124,10 @@ impl SessionRegistry {
             table.insert(session);
         }
         for ((id, seq), outcome) in tables.all(OUTCOMES) {
-            let Some(session) = table.get_mut(id) else {
+            if table.get(id).is_none() {
                 tables.invalid(OUTCOMES.id(), "an outcome has no session");
-            };
-            session.outcomes.insert(seq, outcome);
+            }
+            table.finish_request(id, seq, outcome);
         }
         table
     }
@@ -206,6 +216,7 @@ impl SessionRegistry {
             has_leased_inodes: false,
             earlier_write_quorum: None,
             outcomes: OrdMap::new(),
+            outcome_bytes: 0,
         });
         Ok(())
     }
@@ -215,10 +226,84 @@ impl SessionRegistry {
         if let Some(session) = self.sessions.remove(&id) {
             self.by_client
                 .remove(&(session.credential.id, session.client_id));
+            self.credit(session.credential.id, session.outcome_bytes);
         }
     }
 
-    pub(crate) fn get_mut(&mut self, id: SessionId) -> Option<&mut SessionRecord> {
+    /// Drops the outcomes of a session up to `acked`, and returns that of `seq` if the request is a
+    /// retry.
+    ///
+    /// # Errors
+    /// The request must not run, because its session has ended, it is a delayed duplicate, or its
+    /// outcome cannot be cached.
+    pub(crate) fn begin_request(
+        &mut self,
+        id: SessionId,
+        seq: u64,
+        acked: u64,
+    ) -> Result<Option<Arc<ApplyResult>>, ApplyError> {
+        let session = self.get_mut(id);
+        let session = session.ok_or(ApplyError::SessionExpired { session: id })?;
+        if acked >= seq {
+            return Err(ApplyError::SelfAcknowledged { seq });
+        }
+        let freed_bytes = session.acknowledge(acked);
+        let credential = session.credential.id;
+        let acked = session.acked;
+        let outcome = session.outcomes.get(&seq).cloned();
+        let count = session.outcomes.len();
+        self.credit(credential, freed_bytes);
+        if seq <= acked {
+            let session = id;
+            return Err(ApplyError::AlreadyAcknowledged {
+                session,
+                seq,
+                acked,
+            });
+        }
+        // The client can acknowledge nothing until its oldest request has been answered.
+        let lacks_memory = seq > acked + 1 && self.exceeds_outcome_budget(id);
+        if outcome.is_none() && (count >= OUTCOMES_MAX || lacks_memory) {
+            return Err(ApplyError::TooManyUnacknowledged { session: id });
+        }
+        Ok(outcome)
+    }
+
+    /// Caches the outcome of `seq` for retries.
+    pub(crate) fn finish_request(&mut self, id: SessionId, seq: u64, outcome: Arc<ApplyResult>) {
+        let Some(session) = self.get_mut(id) else {
+            return;
+        };
+        let bytes = outcome_bytes(&outcome);
+        session.outcome_bytes += bytes;
+        session.outcomes.insert(seq, outcome);
+        let credential = session.credential.id;
+        *self.outcome_bytes.entry(credential).or_default() += bytes;
+    }
+
+    /// Whether both the allowance of a session and the budget of its credential are exceeded.
+    pub(crate) fn exceeds_outcome_budget(&self, id: SessionId) -> bool {
+        self.get(id).is_some_and(|session| {
+            let limit = if session.credential.scope.is_unrestricted() {
+                OUTCOME_BYTES_MAX
+            } else {
+                RESTRICTED_OUTCOME_BYTES_MAX
+            };
+            session.outcome_bytes > SESSION_OUTCOME_BYTES
+                && self.outcome_bytes[&session.credential.id] > limit
+        })
+    }
+
+    fn credit(&mut self, credential: CredentialId, bytes: u64) {
+        if let Some(total) = self.outcome_bytes.get_mut(&credential) {
+            *total -= bytes;
+            if *total == 0 {
+                self.outcome_bytes.remove(&credential);
+            }
+        }
+    }
+
+    fn get_mut(&mut self, id: SessionId) -> Option<&mut SessionRecord> {
         self.sessions.get_mut(&id).map(Arc::make_mut)
     }
 
@@ -250,7 +335,11 @@ impl SessionRegistry {
 
     pub(crate) fn violations(&self, next_session: u64) -> Vec<String> {
         let mut violations = Vec::new();
+        let mut bytes: OrdMap<CredentialId, u64> = OrdMap::new();
         for (id, session) in &self.sessions {
+            for outcome in session.outcomes.values() {
+                *bytes.entry(session.credential.id).or_default() += outcome_bytes(outcome);
+            }
             if session.id != *id || id.0 >= next_session {
                 violations.push(format!("session {id}: the id is wrong or not allocated"));
             }
@@ -265,6 +354,9 @@ impl SessionRegistry {
             if self.of_client(session.credential.id, session.client_id) != Some(*id) {
                 violations.push(format!("session {id}: not indexed by its client"));
             }
+        }
+        if bytes != self.outcome_bytes {
+            violations.push("the bytes of outcomes are miscounted".to_owned());
         }
         if self.by_client.len() != self.sessions.len() {
             violations.push("the index of sessions has stale entries".to_owned());
@@ -353,6 +445,7 @@ impl TableValue for SessionRecord {
             has_leased_inodes: stored.has_leased_inodes,
             earlier_write_quorum: stored.earlier_write_quorum,
             outcomes: OrdMap::new(),
+            outcome_bytes: 0,
         })
     }
 }

@@ -1,9 +1,13 @@
 //! Operations take effect exactly once.
 
-use dfs_common::{ErrorCode, SessionId, Uuid};
+use dfs_common::{
+    CredentialId, ErrorCode, SessionId, Uuid,
+    commit::FileCommit,
+    credential::{AccessScope, Credential, IdentityMapping},
+};
 
-use super::fixture::*;
-use crate::{Command, CommandReply, limits::OUTCOMES_MAX};
+use super::{checkpoints::reopened, fixture::*};
+use crate::{ApplyError, COMMIT_FILES_MAX, Command, CommandReply, FsOp, limits::OUTCOMES_MAX};
 
 fn mutate(session: SessionId, seq: u64, acked: u64, name: &str) -> Command {
     Command::Mutate {
@@ -62,6 +66,59 @@ fn full_result_cache_gives_retryable_error() {
         .code();
     assert_eq!(code, ErrorCode::Overloaded);
     fixture.must(mutate(s, max + 1, 1, "b"));
+}
+
+#[test]
+fn unacknowledged_results_are_bounded_per_credential() {
+    let mut fixture = Fixture::new();
+    let scope = AccessScope {
+        identity: IdentityMapping::RootSquash,
+        ..AccessScope::default()
+    };
+    let tenant = Credential::client(CredentialId([7; 16]), scope);
+    let [greedy, sibling] = [1, 2].map(|n| fixture.session_of(&tenant, n));
+    let other = fixture.session(3);
+    let commit = |session, seq, acked, count| Command::Mutate {
+        session,
+        seq,
+        acked,
+        op: FsOp::Commit {
+            files: vec![FileCommit::new(ROOT); count],
+        },
+    };
+    let large = |session, seq, acked| commit(session, seq, acked, COMMIT_FILES_MAX);
+    // Each result counts a little more than 1 MiB.
+    for seq in 1..=31 {
+        fixture.must(large(greedy, seq, 0));
+    }
+    fixture.state = reopened(&fixture.state);
+    assert_eq!(
+        fixture.apply(large(greedy, 32, 0)),
+        Err(ApplyError::ResultTooLarge)
+    );
+    assert_eq!(
+        fixture.apply(large(sibling, 1, 0)),
+        Err(ApplyError::ResultTooLarge)
+    );
+    fixture.must(large(other, 1, 0));
+
+    // Smaller results use up the rest.
+    let commands = (33..2000).map(|seq| commit(greedy, seq, 0, 1)).collect();
+    let mut results = fixture.state.apply(&crate::CommandBatch {
+        now_ns: 1,
+        commands,
+    });
+    let session = greedy;
+    assert_eq!(
+        results.pop(),
+        Some(Err(ApplyError::TooManyUnacknowledged { session }))
+    );
+    fixture.must(large(greedy, 31, 0));
+    fixture.must(commit(sibling, 2, 0, 32));
+
+    fixture.must(large(greedy, 2000, 2));
+    fixture.must(Command::CloseSession { session });
+    fixture.must(large(sibling, 3, 0));
 }
 
 #[test]

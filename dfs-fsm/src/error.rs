@@ -235,6 +235,12 @@ pub enum ApplyError {
         unit: String,
     },
     #[error(
+        "the quota on {path} allows {limit} bytes of metadata, which are used up by inodes, \
+         extents and extended attributes, including those of removed files; delete files and run \
+         `dfsctl trash empty {path}`, or raise the byte quota"
+    )]
+    MetadataLimitExceeded { path: String, limit: u64 },
+    #[error(
         "cannot give inode {ino} a name in directory {parent}: they are in different subvolumes"
     )]
     CrossSubvolume { ino: InodeId, parent: InodeId },
@@ -314,7 +320,9 @@ impl ApplyError {
             Self::HiddenInode { .. } | Self::UnknownSubvolume { .. } => ErrorCode::NotFound,
             Self::ReadOnlySnapshot { .. } => ErrorCode::ReadOnly,
             Self::InodeNumbersExhausted => ErrorCode::NoSpace,
-            Self::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
+            Self::QuotaExceeded { .. } | Self::MetadataLimitExceeded { .. } => {
+                ErrorCode::QuotaExceeded
+            }
             Self::CrossSubvolume { .. } | Self::LinkedOutsideSubvolume { .. } => {
                 ErrorCode::CrossDevice
             }

@@ -17,6 +17,17 @@ pub(crate) const RECORDS_PER_EXTENT: u64 = 16;
 /// Maximum number of records that one step of a background operation processes, such as the entries
 /// of removed trees that one command turns into garbage: a few tens of milliseconds of work.
 pub const RELEASE_STEP: usize = 1000;
+/// The metadata that every subvolume with a byte quota may have, in bytes.
+pub(crate) const METADATA_BYTES_MIN: u64 = 16 << 20;
+/// It may have one more byte of metadata for this many bytes of its quota. Files without extended
+/// attributes then fit at least as well as into blocks of 4 KiB.
+pub(crate) const QUOTA_BYTES_PER_METADATA_BYTE: u64 = 8;
+/// The metadata of an inode with one name, in bytes.
+pub(crate) const INODE_METADATA_BYTES: u64 = 256;
+/// The metadata of each further name, in bytes.
+pub(crate) const LINK_METADATA_BYTES: u64 = 512;
+/// The metadata of an extent, in bytes.
+pub(crate) const EXTENT_METADATA_BYTES: u64 = 64;
 /// Longest maintenance. For a longer outage, it is better to drain the node or to repair its
 /// chunks.
 pub(crate) const MAINTENANCE_HOURS_MAX: i64 = 24;

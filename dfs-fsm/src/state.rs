@@ -24,7 +24,7 @@ use crate::{
     error::{ApplyError, RefcountUnderflow},
     invalidation::Invalidation,
     kv::{Direction, RawBytes, StoreFault, StoreView, TableId, Tables, WriteBatch, catch_fault},
-    limits::CLOCK_JUMP_MIN_NS,
+    limits::{CLOCK_JUMP_MIN_NS, INODE_METADATA_BYTES},
     operations::{cluster, reclaim, references, restore},
     query::{
         access::{AccessChecker, ReachCache},
@@ -37,7 +37,8 @@ use crate::{
     records::{
         ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Event, FileExtent, LinkState,
         RebalanceState, RepairLimits, ReplicaClass, RestoreInfo, SnapshotRecord, StorageNode,
-        Subvolume, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage, trash,
+        Subvolume, TRASH_BY_AGE, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage,
+        time::seconds, trash,
     },
 };
 
@@ -547,7 +548,21 @@ impl MetaState {
     /// # Errors
     /// `QuotaExceeded`.
     pub fn check_quota(&self, id: SubvolumeId, additional: Usage) -> Result<(), ApplyError> {
-        subvolume::check_quota(&self.core, id, additional)
+        subvolume::check_quota(&self.core, id, additional)?;
+        let metadata_bytes = additional.inodes.saturating_mul(INODE_METADATA_BYTES);
+        subvolume::check_metadata_limit(&self.core, id, metadata_bytes)
+    }
+
+    /// The subvolume of an inode, and its share of [`Subvolume::metadata_bytes`].
+    #[must_use]
+    pub fn metadata_bytes_of(&self, ino: InodeId) -> Option<(SubvolumeId, u64)> {
+        inode::get(&self.core, ino).map(|inode| (inode.subvolume, inode.metadata_bytes()))
+    }
+
+    /// The trash entries of a subvolume, oldest first.
+    pub fn trash_in(&self, id: SubvolumeId) -> impl Iterator<Item = InodeId> + use<> {
+        let entries = self.core.tables().scan(TRASH_BY_AGE, &id, Bound::Unbounded);
+        entries.map(|((_, _, id), ())| id)
     }
 
     /// The snapshots of a subvolume, oldest first.

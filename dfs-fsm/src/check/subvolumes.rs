@@ -66,6 +66,12 @@ fn check_usage(state: &CoreState, tree: &CurrentTree, violations: &mut Violation
             subvolume.usage,
             found,
         );
+        let members = tree.inodes.values().filter(|inode| inode.subvolume == id);
+        violations.require_eq(
+            format_args!("metadata of subvolume {id}"),
+            subvolume.metadata_bytes,
+            members.map(Inode::metadata_bytes).sum(),
+        );
     }
 }
 

@@ -112,6 +112,7 @@ impl SubvolumeTable {
             id,
             root,
             usage: Usage::default(),
+            metadata_bytes: 0,
             quota: Quota::default(),
             policy: SubvolumePolicy::default(),
             schedule: SnapshotSchedule::default(),
@@ -152,18 +153,22 @@ impl SubvolumeTable {
     }
 
     /// Adds to the usage of a subvolume, if it exists.
-    pub(crate) fn charge(&mut self, id: SubvolumeId, added: Usage) {
-        self.update(id, |Subvolume { usage, .. }| {
+    pub(crate) fn charge(&mut self, id: SubvolumeId, added: Usage, metadata_bytes: u64) {
+        self.update(id, |subvolume| {
+            let usage = &mut subvolume.usage;
             usage.bytes = usage.bytes.saturating_add(added.bytes);
             usage.inodes = usage.inodes.saturating_add(added.inodes);
+            subvolume.metadata_bytes = subvolume.metadata_bytes.saturating_add(metadata_bytes);
         });
     }
 
     /// Subtracts from the usage of a subvolume, if it exists.
-    pub(crate) fn credit(&mut self, id: SubvolumeId, freed: Usage) {
-        self.update(id, |Subvolume { usage, .. }| {
+    pub(crate) fn credit(&mut self, id: SubvolumeId, freed: Usage, metadata_bytes: u64) {
+        self.update(id, |subvolume| {
+            let usage = &mut subvolume.usage;
             usage.bytes = usage.bytes.saturating_sub(freed.bytes);
             usage.inodes = usage.inodes.saturating_sub(freed.inodes);
+            subvolume.metadata_bytes = subvolume.metadata_bytes.saturating_sub(metadata_bytes);
         });
     }
 

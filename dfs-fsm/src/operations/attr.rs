@@ -13,6 +13,7 @@ use crate::{
     command::ApplyResult,
     core_state::CoreState,
     error::ApplyError,
+    query::subvolume,
     records::{Inode, InodeKind},
     update::inode_update::InodeUpdate,
 };
@@ -52,6 +53,7 @@ pub(crate) fn set_xattr(
     let acl = check_set_xattr(&inode, name, value, mode)
         .and_then(|()| decode_acl(&inode.kind, name, value))
         .map_err(|code| ApplyError::inode(code, ino))?;
+    let bytes_before = inode.metadata_bytes();
     inode.xattrs.insert(name.to_vec(), value.to_vec());
     if let Some(acl) = acl
         && name == ACCESS_ACL_XATTR
@@ -61,6 +63,8 @@ pub(crate) fn set_xattr(
             inode.xattrs.remove(name);
         }
     }
+    let added_bytes = inode.metadata_bytes().saturating_sub(bytes_before);
+    subvolume::check_metadata_limit(state, inode.subvolume, added_bytes)?;
     inode.ctime = Timestamp::from_ns(now_ns);
     inode.touch(state);
     inode.reply(state)

@@ -163,6 +163,19 @@ fn commit_file(
             subvolume,
             growth(&target, link_state, &original, &content),
         )?;
+        // A new inode adds its whole record, and so does the copy in the trash.
+        let mut added_bytes = if is_new || trash_entry.is_some() {
+            inode.metadata_bytes()
+        } else if is_detached {
+            original.extent_metadata_bytes()
+        } else {
+            0
+        };
+        if staged.is_none() {
+            added_bytes += content.extent_metadata_bytes();
+        }
+        let added_bytes = added_bytes.saturating_sub(original.extent_metadata_bytes());
+        subvolume::check_metadata_limit(&before, subvolume, added_bytes)?;
         if is_detached {
             let origin = GarbageOrigin::CreatedBy(context.credential);
             let garbage = Retirement::garbage(context.now_ns, origin);

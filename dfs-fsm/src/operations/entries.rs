@@ -14,6 +14,7 @@ use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
     error::ApplyError,
+    limits::LINK_METADATA_BYTES,
     query::{dentry, inode, namespace, path, subvolume},
     records::{DentryKey, FileContent, Inode, InodeKind, S_ISGID, TrashReason},
     update::{adoption, inode_update::InodeUpdate, link, retirement},
@@ -83,6 +84,7 @@ fn create(state: &mut CoreState, now_ns: i64, new: &NewEntry<'_>, kind: InodeKin
             inode.mode |= S_ISGID;
         }
     }
+    subvolume::check_metadata_limit(state, subvolume, inode.metadata_bytes())?;
     let mut inode = InodeUpdate::create(state.namespace_mut().allocate(1)?, inode);
     link::add_name(state, &mut inode, DentryKey::new(new.parent, new.name));
     link::entries_changed(state, now_ns, new.parent);
@@ -154,6 +156,7 @@ pub(crate) fn link(
     if subvolume::containing(state, &inode) != subvolume || is_linked_outside {
         return Err(ApplyError::CrossSubvolume { ino, parent });
     }
+    subvolume::check_metadata_limit(state, subvolume, LINK_METADATA_BYTES)?;
     adoption::adopt(state, &mut inode, subvolume);
     link::add_name(state, &mut inode, DentryKey::new(parent, name));
     inode.ctime = Timestamp::from_ns(now_ns);

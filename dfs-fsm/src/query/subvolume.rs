@@ -70,6 +70,22 @@ pub(crate) fn check_quota(
     Ok(())
 }
 
+/// Checks that the metadata of a subvolume may grow by `additional_bytes`. 0 always passes.
+pub(crate) fn check_metadata_limit(
+    state: &CoreState,
+    id: SubvolumeId,
+    additional_bytes: u64,
+) -> Result<(), ApplyError> {
+    if let Some(subvolume) = state.subvolumes().get(id)
+        && let Some(limit) = subvolume.metadata_limit()
+        && additional_bytes > limit.saturating_sub(subvolume.metadata_bytes)
+    {
+        let path = path::display(state, subvolume.root);
+        return Err(ApplyError::MetadataLimitExceeded { path, limit });
+    }
+    Ok(())
+}
+
 /// Checks that detaching the directory `ino` leaves all subvolumes intact.
 pub(crate) fn check_tree_removal(
     state: &CoreState,

@@ -16,7 +16,10 @@ use super::{
     subvolume::Subvolume,
     time::{observed_ctime, seconds},
 };
-use crate::kv::{TableId, TableSchema, TableValue};
+use crate::{
+    kv::{TableId, TableSchema, TableValue},
+    limits::{EXTENT_METADATA_BYTES, INODE_METADATA_BYTES, LINK_METADATA_BYTES},
+};
 
 /// The position of a kind is its stored number.
 const STORED_KINDS: [FileKind; 7] = [
@@ -91,6 +94,11 @@ impl FileContent {
             created_s: seconds(now_ns),
             ..Self::default()
         }
+    }
+
+    /// The part of [`Inode::metadata_bytes`] that the extents account for.
+    pub(crate) fn extent_metadata_bytes(&self) -> u64 {
+        self.extents * EXTENT_METADATA_BYTES
     }
 
     /// The key of its extents.
@@ -200,6 +208,19 @@ impl Inode {
             bytes: self.content().map_or(0, |file| file.allocated_bytes),
             inodes: 1,
         }
+    }
+
+    /// Estimates the size of its records, which counts whether or not the inode has a name.
+    pub(crate) fn metadata_bytes(&self) -> u64 {
+        let xattrs = self.xattrs.iter();
+        let xattr_bytes: usize = xattrs.map(|(name, value)| name.len() + value.len()).sum();
+        let link_bytes = u64::from(self.nlink.saturating_sub(1)) * LINK_METADATA_BYTES;
+        let content_bytes = match &self.kind {
+            InodeKind::File(content) => content.extent_metadata_bytes(),
+            InodeKind::Symlink { target } => target.len() as u64,
+            InodeKind::Directory { .. } | InodeKind::Special { .. } => 0,
+        };
+        INODE_METADATA_BYTES + xattr_bytes as u64 + link_bytes + content_bytes
     }
 
     /// The snapshots that may need the inode, and its extents, entries and links.

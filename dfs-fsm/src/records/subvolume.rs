@@ -7,7 +7,10 @@ use dfs_common::{
 use dfs_proto::v1;
 use prost::Message;
 
-use crate::kv::{TableId, TableSchema, TableValue};
+use crate::{
+    kv::{TableId, TableSchema, TableValue},
+    limits::{METADATA_BYTES_MIN, QUOTA_BYTES_PER_METADATA_BYTE},
+};
 
 /// (subvolume, directory) -> the last name that was visited.
 pub(crate) const CONVERSION_QUEUE: TableSchema<(SubvolumeId, InodeId), Vec<u8>> =
@@ -25,6 +28,8 @@ pub struct Subvolume {
     pub root: InodeId,
     /// The sum over its named inodes. Incomplete during the conversion.
     pub usage: Usage,
+    /// The estimated size of the records of its inodes, including the trash and garbage.
+    pub metadata_bytes: u64,
     /// The limits on `usage`.
     pub quota: Quota,
     /// Its settings.
@@ -43,6 +48,12 @@ impl Subvolume {
     #[must_use]
     pub fn protects_trash(&self) -> bool {
         self.policy.trash_retention_ns.is_some()
+    }
+
+    /// The limit on `metadata_bytes`, which follows from the byte quota.
+    #[must_use]
+    pub fn metadata_limit(&self) -> Option<u64> {
+        Some(METADATA_BYTES_MIN + self.quota.bytes? / QUOTA_BYTES_PER_METADATA_BYTE)
     }
 
     /// Whether some of its inodes have yet to be assigned to it. Until then, it cannot have
@@ -73,6 +84,8 @@ struct StoredSubvolume {
     snapshots_generation: u64,
     #[prost(int64, tag = "9")]
     snapshots_changed_ns: i64,
+    #[prost(uint64, tag = "12")]
+    metadata_bytes: u64,
 }
 
 impl TableValue for Subvolume {
@@ -81,6 +94,7 @@ impl TableValue for Subvolume {
             id: self.id.0,
             root: self.root.0,
             usage: Some(self.usage.into()),
+            metadata_bytes: self.metadata_bytes,
             quota: Some(self.quota.into()),
             policy: Some(self.policy.into()),
             schedule: Some(self.schedule.into()),
@@ -97,6 +111,7 @@ impl TableValue for Subvolume {
             id: SubvolumeId(stored.id),
             root: InodeId(stored.root),
             usage: stored.usage?.into(),
+            metadata_bytes: stored.metadata_bytes,
             quota: stored.quota?.into(),
             policy: stored.policy?.into(),
             schedule: stored.schedule?.into(),

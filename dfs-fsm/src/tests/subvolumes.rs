@@ -325,6 +325,70 @@ fn quota_rejects_only_growth() {
 }
 
 #[test]
+fn byte_quota_bounds_the_metadata_of_named_and_removed_files() {
+    let mut data = SubvolumeFixture::new();
+    let id = data.id;
+    let root = data.root;
+    let quota = Quota {
+        bytes: Some(1 << 20),
+        inodes: None,
+    };
+    change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
+    data.fixture
+        .must(Command::SetTrashRetention { retention_ns: 1 });
+    let file = data.publish("f", &[1]);
+
+    // Fills the limit with ever smaller trash entries.
+    let mut count = 0;
+    for (xattrs, bytes) in [(4, 65_536), (1, 16_000), (1, 1000), (0, 0)] {
+        let error = loop {
+            count += 1;
+            assert!(count < 200, "the trash is not limited");
+            let mut trashed = data
+                .fixture
+                .new_file(data.session, root, &count.to_string());
+            let new = trashed.create.as_mut().unwrap();
+            new.link = NewLink::Trash;
+            new.xattrs = (0..xattrs)
+                .map(|n| (format!("user.{n}").into_bytes(), vec![0; bytes]))
+                .collect();
+            if let Err(error) = data.fixture.run(data.session, commit(trashed)) {
+                break error;
+            }
+        };
+        assert!(matches!(error, ApplyError::MetadataLimitExceeded { .. }));
+    }
+    let used = data.fixture.state.subvolume(id).unwrap().metadata_bytes;
+    assert!((16 << 20..=(16 << 20) + (1 << 17)).contains(&used));
+
+    let scatter: Vec<_> = (1..10).map(|n| copy(file, 0, 200 * n, 1)).collect();
+    let growth = [
+        mkdir(root, "d"),
+        link(file, root, "g"),
+        commit(editing(file, &[], &scatter)),
+        commit(replacing(file, &[])),
+        FsOp::SetXattr {
+            ino: file,
+            name: "user.a".into(),
+            value: vec![0; 256],
+            create: false,
+            replace: false,
+        },
+    ];
+    for op in growth.clone() {
+        assert_eq!(data.code(op), ErrorCode::QuotaExceeded);
+    }
+    data.ok(commit(editing(file, &[], &[Edit::Truncate { size: 1 }])));
+
+    let ids = data.fixture.state.trash_in(id).take(1).collect();
+    data.fixture.must(Command::DropTrash { ids });
+    data.fixture.release();
+    for op in growth {
+        data.ok(op);
+    }
+}
+
+#[test]
 fn write_once_file_accepts_only_its_creator_until_it_is_sealed() {
     let mut data = SubvolumeFixture::new();
     data.set_policy(SubvolumePolicy {

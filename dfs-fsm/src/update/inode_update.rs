@@ -27,6 +27,7 @@ pub(crate) struct InodeUpdate {
 struct StoredVersion {
     scope: HistoryScope,
     usage: Usage,
+    metadata_bytes: u64,
 }
 
 impl InodeUpdate {
@@ -40,6 +41,7 @@ impl InodeUpdate {
         let stored = Some(StoredVersion {
             scope: inode.history_scope(),
             usage: inode.usage(),
+            metadata_bytes: inode.metadata_bytes(),
         });
         Ok(Self { ino, inode, stored })
     }
@@ -79,7 +81,9 @@ impl InodeUpdate {
         versioned::put(state, INODES, scope, &self.ino, &self.inode);
         state.namespace_mut().count_inodes(1);
         let usage = self.inode.usage();
-        state.subvolumes_mut().charge(self.inode.subvolume, usage);
+        state
+            .subvolumes_mut()
+            .charge(self.inode.subvolume, usage, self.inode.metadata_bytes());
         state.attr_of(self.ino, &self.inode)
     }
 
@@ -99,11 +103,18 @@ impl InodeUpdate {
 
     /// Subtracts the stored version from the totals, and returns its scope.
     fn release_stored(&self, state: &mut CoreState) -> HistoryScope {
-        let Some(StoredVersion { scope, usage }) = self.stored else {
+        let Some(StoredVersion {
+            scope,
+            usage,
+            metadata_bytes,
+        }) = self.stored
+        else {
             return HistoryScope::NONE;
         };
         state.namespace_mut().count_inodes(-1);
-        state.subvolumes_mut().credit(scope.subvolume, usage);
+        state
+            .subvolumes_mut()
+            .credit(scope.subvolume, usage, metadata_bytes);
         scope
     }
 }

@@ -167,6 +167,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     tasks.periodic("references", |leader| {
         Box::pin(leader.gc.update_references())
     });
+    tasks.periodic("metadata_pressure", |leader| {
+        Box::pin(leader.gc.relieve_metadata_pressure())
+    });
     tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
     tasks.periodic("conversion", |leader| Box::pin(leader.subvolumes.convert()));
     tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));

@@ -23,6 +23,7 @@
 mod clock;
 mod eviction;
 mod growth;
+mod metadata_pressure;
 pub(super) mod policy;
 pub(super) mod status;
 
@@ -124,6 +125,34 @@ impl GarbageCollector {
     pub(super) async fn update_references(&self) -> Result<(), RpcError> {
         while self.term.read_local(MetaState::has_outdated_references) {
             self.term.apply_paced(Command::UpdateReferences).await?;
+        }
+        Ok(())
+    }
+
+    /// Evicts the oldest trash of subvolumes that are close to their metadata limit.
+    pub(super) async fn relieve_metadata_pressure(&self) -> Result<(), RpcError> {
+        let count = self.term.settings().release_batch;
+        for _ in 0..BATCHES_MAX {
+            let metadata = self.term.snapshot();
+            if !metadata.may_collect_garbage()
+                || !metadata
+                    .subvolumes()
+                    .any(metadata_pressure::is_under_pressure)
+            {
+                break;
+            }
+            let ids = run_scan(move || metadata_pressure::oldest_trash(&metadata, count)).await?;
+            if ids.is_empty() {
+                break;
+            }
+            let reply = self.term.apply(Command::DropTrash { ids }).await?;
+            if let CommandReply::TrashDropped { files, bytes } = reply {
+                self.events.record(EventKind::TrashEvicted {
+                    files,
+                    bytes,
+                    reason: "their subvolume was close to its metadata limit".to_owned(),
+                });
+            }
         }
         Ok(())
     }

@@ -26,6 +26,7 @@ mod members;
 mod mutation;
 mod namespace;
 mod nodes;
+mod proposal_shares;
 mod repair;
 mod replication;
 mod reservations;
@@ -42,6 +43,8 @@ mod tests;
 mod trash;
 mod watch;
 
+use std::sync::Arc;
+
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_fsm::{MetaState, SecurityState};
 use dfs_proto::{convert::NodeAddress, status::RpcError};
@@ -49,6 +52,7 @@ use dfs_rpc::staleness::ReadBound;
 pub(crate) use dispatch::add_services;
 use tonic::Status;
 
+use self::proposal_shares::ProposalShares;
 use crate::{leader, raft};
 
 /// What the handlers of all services work on.
@@ -56,6 +60,7 @@ use crate::{leader, raft};
 struct MetaService {
     raft: raft::RaftHandle,
     controller: leader::Controller,
+    shares: Arc<ProposalShares>,
     /// Set only in the copy of the service that handles one follower read.
     read_bound: Option<ReadBound>,
 }

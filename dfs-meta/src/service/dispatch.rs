@@ -221,6 +221,7 @@ pub(crate) fn add_services<L: Clone>(
     let service = MetaService {
         raft,
         controller,
+        shares: std::sync::Arc::default(),
         read_bound: None,
     };
     server

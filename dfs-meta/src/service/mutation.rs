@@ -17,6 +17,7 @@ use dfs_proto::{
 };
 use dfs_rpc::security::Caller;
 use dfs_sys::failpoint::{self, Failpoint};
+use prost::Message as _;
 
 use super::{MetaService, access, capabilities::authorize_commit, invalid};
 use crate::leader::{
@@ -38,6 +39,7 @@ pub(super) async fn handle_mutate(
     caller: &Caller,
     request: v1::MutateRequest,
 ) -> Result<v1::MutateResponse, RpcError> {
+    let request_bytes = request.encoded_len();
     if request.seq == 0 {
         return Err(invalid("sequence numbers start at 1"));
     }
@@ -90,7 +92,12 @@ pub(super) async fn handle_mutate(
     let is_audited =
         !caller.credential().scope.is_unrestricted() && !matches!(op, FsOp::Commit { .. });
     let audited_op = is_audited.then(|| op.clone());
-    let result = reservations.mutate(id, request.acked, op, caller_uid).await;
+    let proposal = reservations.mutate(id, request.acked, op, caller_uid);
+    let credential = caller.credential().id;
+    let result = service
+        .shares
+        .run(credential, request_bytes, proposal)
+        .await;
     let reply = result.inspect_err(|error| {
         if let Some(op) = &audited_op {
             audit_rejection(service, caller, op, error.code);

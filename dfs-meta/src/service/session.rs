@@ -32,13 +32,14 @@ pub(super) async fn handle_open_session(
     let cluster_id = cluster_id(service).await?;
     // The components of the term must exist first, or they would wait for the new session.
     service.controller.leader().await?;
+    let proposal = service.controller.apply(Command::OpenSession {
+        client_id,
+        description: request.description,
+        credential: caller.credential().clone(),
+    });
     let reply = service
-        .controller
-        .apply(Command::OpenSession {
-            client_id,
-            description: request.description,
-            credential: caller.credential().clone(),
-        })
+        .shares
+        .run(caller.credential().id, 0, proposal)
         .await?;
     let CommandReply::Session { session } = reply else {
         return Err(RpcError::new(
@@ -110,9 +111,10 @@ pub(super) async fn handle_close_session(
         }
         result => result?,
     }
+    let proposal = service.controller.apply(Command::CloseSession { session });
     service
-        .controller
-        .apply(Command::CloseSession { session })
+        .shares
+        .run(caller.credential().id, 0, proposal)
         .await?;
     let leader = service.controller.try_leader()?;
     leader.sessions().closed(session);

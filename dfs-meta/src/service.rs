@@ -13,6 +13,7 @@ mod audit_trail;
 mod backup;
 mod capabilities;
 mod credentials;
+mod disk_reserve;
 mod disk_usage;
 mod dispatch;
 mod drain;

@@ -19,7 +19,7 @@ use dfs_rpc::security::Caller;
 use dfs_sys::failpoint::{self, Failpoint};
 use prost::Message as _;
 
-use super::{MetaService, access, capabilities::authorize_commit, invalid};
+use super::{MetaService, access, capabilities::authorize_commit, disk_reserve, invalid};
 use crate::leader::{
     Leader, LeaderError,
     reservations::table::{MutationId, is_refusal},
@@ -69,6 +69,7 @@ pub(super) async fn handle_mutate(
     let leader = service.controller.leader().await?;
     access::verify_session(service, caller, id.session).await?;
     access::check_not_read_only(caller)?;
+    disk_reserve::check_growth(service, id, &op).await?;
     let mut incomplete_chunks = Vec::new();
     let mut written = Vec::new();
     if let FsOp::Commit { files } = &mut op {

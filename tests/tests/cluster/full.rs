@@ -1,6 +1,6 @@
 //! Full disks.
 
-use std::{fs, io::Write as _, net::TcpStream, os::unix::fs::symlink, path::Path};
+use std::{fs, io::Write as _, net::TcpStream, os::unix::fs::symlink};
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
@@ -110,7 +110,7 @@ fn metadata_node_recovers_from_full_disk() -> Result<()> {
 }
 
 #[test]
-fn full_metadata_disks_are_an_error_and_lose_nothing() -> Result<()> {
+fn full_metadata_disks_refuse_growth_and_lose_nothing() -> Result<()> {
     const METAS: [&str; 3] = ["meta-1", "meta-2", "meta-3"];
     let mut cluster = Cluster::builder()
         .metas(3)
@@ -124,6 +124,9 @@ fn full_metadata_disks_are_an_error_and_lose_nothing() -> Result<()> {
     cluster.start_all()?;
     let mut mount = cluster.mount_with("timeout=5s")?;
     files::write(&mount.join("kept"), b"kept")?;
+    files::write(&mount.join("removed"), b"")?;
+    let renamed = |n: usize| format!("{n:0255}");
+    files::write(&mount.join(renamed(0)), b"")?;
     for name in METAS {
         cluster.disk(name)?.fill()?;
     }
@@ -133,10 +136,13 @@ fn full_metadata_disks_are_an_error_and_lose_nothing() -> Result<()> {
     }
     ensure!(cluster.dfsctl(&["status"])?.code == 5);
 
-    // Long targets use up the preallocated part of the WAL with few entries.
-    let target = "x".repeat(2000);
-    let acknowledged = (0..2000)
-        .find(|n| symlink(&target, mount.join(format!("link{n}"))).is_err())
+    ensure!(files::errno(symlink("kept", mount.join("link"))) == libc::ENOSPC);
+    ensure!(fs::read(mount.join("kept"))? == b"kept");
+    fs::remove_file(mount.join("removed"))?;
+
+    // Long names use up the preallocated part of the WAL with few entries.
+    let acknowledged = (0..8000)
+        .find(|n| fs::rename(mount.join(renamed(*n)), mount.join(renamed(n + 1))).is_err())
         .context("the WAL never ran out of space")?;
     ensure!(
         acknowledged > 0,
@@ -152,9 +158,9 @@ fn full_metadata_disks_are_an_error_and_lose_nothing() -> Result<()> {
     cluster.start_all()?;
     mount.start_again()?;
     ensure!(fs::read(mount.join("kept"))? == b"kept");
-    for n in 0..acknowledged {
-        ensure!(fs::read_link(mount.join(format!("link{n}")))? == Path::new(&target));
-    }
+    // The rename that failed may have been applied.
+    ensure!((acknowledged..=acknowledged + 1).any(|n| mount.join(renamed(n)).exists()));
+    ensure!(!mount.join("removed").exists());
     cluster.dfsctl_ok(&["wait", "healthy", "--timeout", "2m"])?;
     cluster.finish([mount])
 }

@@ -170,6 +170,7 @@ fn work_budget(state: &CoreState, command: &Command) -> u64 {
         Command::ReleaseInodes { .. }
         | Command::DropTrash { .. }
         | Command::UpdateReferences
+        | Command::Backup(BackupChange::Expire)
         | Command::ReplicasLost { .. }
         | Command::ForgetReplicas { .. }
         | Command::Subvolume(SubvolumeChange::Convert { .. } | SubvolumeChange::Reclaim) => {

@@ -37,8 +37,7 @@ use crate::{
     records::{
         ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Event, FileExtent, LinkState,
         RebalanceState, RepairLimits, ReplicaClass, RestoreInfo, SnapshotRecord, StorageNode,
-        Subvolume, TRASH_BY_AGE, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage,
-        time::seconds, trash,
+        Subvolume, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage, trash,
     },
 };
 
@@ -561,8 +560,7 @@ impl MetaState {
 
     /// The trash entries of a subvolume, oldest first.
     pub fn trash_in(&self, id: SubvolumeId) -> impl Iterator<Item = InodeId> + use<> {
-        let entries = self.core.tables().scan(TRASH_BY_AGE, &id, Bound::Unbounded);
-        entries.map(|((_, _, id), ())| id)
+        trash::queue(self.core.tables(), id, None).map(|(_, id)| id)
     }
 
     /// The snapshots of a subvolume, oldest first.

@@ -5,7 +5,7 @@ use dfs_proto::v1::SafeModeState;
 
 use super::restore;
 use crate::{
-    command::{ApplyResult, Command, CommandReply, FsOp, SafeModeChange},
+    command::{ApplyResult, BackupChange, Command, CommandReply, FsOp, SafeModeChange},
     core_state::CoreState,
     error::ApplyError,
     records::RestoreInfo,
@@ -59,6 +59,7 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
         | Command::Compact { .. }
         | Command::DeleteOrphans { .. }
         | Command::DropTrash { .. }
+        | Command::Backup(BackupChange::Expire)
         | Command::Subvolume(_) => check_off(state),
         // A session checks its operation only after it has looked for the result of a retry.
         _ => Ok(()),

@@ -11,7 +11,7 @@ const GARBAGE_SCAN_MAX: usize = 1 << 16;
 
 /// Whether a subvolume has used 7/8 of its limit, and has no retention policy that forbids eviction.
 pub(super) fn is_under_pressure(subvolume: &Subvolume) -> bool {
-    subvolume.policy.trash_retention_ns.is_none()
+    !subvolume.protects_trash()
         && subvolume
             .metadata_limit()
             .is_some_and(|limit| subvolume.metadata_bytes > limit / 8 * 7)

@@ -9,7 +9,6 @@ use super::{Defect, Run, STARTUP_TIMEOUT};
 use crate::{
     cluster::{ProcessProbe, Role},
     mount::Mount,
-    shim::RealIoGuard,
     workload,
     world::{MS, RealIoGuard, SECOND, ScheduledCrash, World},
 };

@@ -651,14 +651,22 @@ impl Filesystem for FuseAdapter {
         offset: u64,
         size: u32,
         _flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let fs = Arc::clone(&self.fs);
+        let caller = convert::caller(req);
+        let work = async move {
+            // Only direct I/O has an owner.
+            match lock_owner {
+                Some(_) => fs.read(fh.0, offset, size as usize).await,
+                None => fs.read_pages(fh.0, offset, size as usize, caller).await,
+            }
+        };
         self.dispatcher.run(
             self.begin(Operation::Read, ino, req)
                 .with_range(offset, size.into()),
-            async move { fs.read(fh.0, offset, size as usize).await },
+            work,
             replies::data(reply),
         );
     }

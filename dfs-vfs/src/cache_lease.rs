@@ -47,7 +47,10 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use crate::types::AttrReply;
+use crate::{
+    size_correction::{INVALIDATION_PAUSE, SizeCorrections},
+    types::AttrReply,
+};
 
 /// TTL under a lease. It bounds staleness when the server process is stopped and cannot send
 /// invalidations.
@@ -179,6 +182,8 @@ pub struct CacheLease {
     attr_timeout: Duration,
     kernel: OnceLock<Arc<dyn KernelCache>>,
     state: Mutex<ChangeTracker>,
+    /// Every invalidation of a file needs its permission.
+    size_corrections: Arc<SizeCorrections>,
     /// All remote changes before this instant have been invalidated; `None` without a lease.
     as_of: watch::Sender<Option<Instant>>,
     /// Requests an immediate poll of the change feed.
@@ -215,6 +220,7 @@ impl CacheLease {
             attr_timeout,
             kernel: OnceLock::new(),
             state: Mutex::new(state),
+            size_corrections: Arc::default(),
             as_of,
             poll_now,
             resumed: Notify::new(),
@@ -235,6 +241,10 @@ impl CacheLease {
     /// Whether there is a kernel whose caches must be invalidated.
     pub(crate) fn is_connected(&self) -> bool {
         self.kernel.get().is_some()
+    }
+
+    pub(crate) fn size_corrections(&self) -> &SizeCorrections {
+        &self.size_corrections
     }
 
     /// Maximum time for which remote changes may go unnoticed.
@@ -524,16 +534,39 @@ impl CacheLease {
         self.invalidate_attrs(&[ino]);
     }
 
+    /// Like [`Self::invalidate_attr`], but waits for a correction of the size to end. Otherwise the
+    /// invalidation would be left to that correction.
+    pub(crate) async fn invalidate_attr_and_wait(&self, ino: InodeId) {
+        while !self.try_invalidate_attr(ino) {
+            tokio::time::sleep(INVALIDATION_PAUSE).await;
+        }
+    }
+
+    /// Returns false if the size is being corrected.
+    fn try_invalidate_attr(&self, ino: InodeId) -> bool {
+        self.state.lock().entry_attrs.pop(&ino);
+        let Some(kernel) = self.kernel.get() else {
+            return true;
+        };
+        let is_permitted = self
+            .size_corrections
+            .permit_invalidation(ino, Instant::now());
+        if is_permitted {
+            kernel.invalidate_attr(ino);
+        }
+        is_permitted
+    }
+
     /// Invalidates the attributes of a file and its cached data from `offset` on. Waits for reads
     /// and write-back of those pages.
     pub(crate) async fn invalidate_data(&self, ino: InodeId, offset: u64) {
-        self.notify_blocking(move |kernel| kernel.invalidate_data(ino, offset))
+        self.notify_blocking(ino, move |kernel| kernel.invalidate_data(ino, offset))
             .await;
     }
 
     /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
     pub(crate) async fn extend_size(&self, ino: InodeId, size: u64, last: u8) {
-        self.notify_blocking(move |kernel| {
+        self.notify_blocking(ino, move |kernel| {
             kernel.extend_size(ino, size, last);
             // A concurrent write may have changed that byte.
             kernel.invalidate_data(ino, size - 1);
@@ -541,10 +574,23 @@ impl CacheLease {
         .await;
     }
 
-    async fn notify_blocking(&self, notify: impl FnOnce(&dyn KernelCache) + Send + 'static) {
-        if let Some(kernel) = self.kernel.get().cloned()
-            && let Err(error) = dfs_rpc::sim_hooks::spawn_blocking(move || notify(&*kernel)).await
-        {
+    async fn notify_blocking(
+        &self,
+        ino: InodeId,
+        notify: impl FnOnce(&dyn KernelCache) + Send + 'static,
+    ) {
+        let Some(kernel) = self.kernel.get().cloned() else {
+            return;
+        };
+        let size_corrections = Arc::clone(&self.size_corrections);
+        let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
+            // On this thread, so that the notification follows the permission immediately.
+            while !size_corrections.permit_invalidation(ino, Instant::now()) {
+                std::thread::sleep(INVALIDATION_PAUSE);
+            }
+            notify(&*kernel);
+        });
+        if let Err(error) = task.await {
             tracing::error!(%error, "cannot invalidate the kernel's page cache");
         }
     }
@@ -590,13 +636,9 @@ impl CacheLease {
     }
 
     fn invalidate_attrs(&self, inodes: &[InodeId]) {
-        let mut state = self.state.lock();
         for ino in inodes {
-            state.entry_attrs.pop(ino);
-        }
-        drop(state);
-        if let Some(kernel) = self.kernel.get() {
-            inodes.iter().for_each(|ino| kernel.invalidate_attr(*ino));
+            // A correction of the size ends with an invalidation.
+            self.try_invalidate_attr(*ino);
         }
     }
 

@@ -24,6 +24,9 @@ pub enum Error {
     /// EINTR: the caller was killed, or received a signal while waiting for a lock.
     #[error("interrupted by a signal")]
     Interrupted,
+    /// EINTR: the kernel must repeat a READ to learn that the file has become shorter.
+    #[error("the file has become shorter; the read must be repeated")]
+    ShortReadRejected,
     /// EIO: an administrator aborted the request.
     #[error("aborted by an administrator")]
     Aborted,
@@ -115,7 +118,7 @@ impl Error {
             Self::Cluster(error) => error.errno(),
             Self::DeniedByScope(code) => code.errno(),
             Self::Cancelled => libc::ETIMEDOUT,
-            Self::Interrupted => libc::EINTR,
+            Self::Interrupted | Self::ShortReadRejected => libc::EINTR,
             Self::InvalidArgument(_) => libc::EINVAL,
             Self::AclTooLarge => libc::E2BIG,
             Self::Unsupported(_) => libc::EOPNOTSUPP,

@@ -480,18 +480,33 @@ impl FileSystem {
         ino: InodeId,
         handle: Option<u64>,
         size: Option<u64>,
-        mut change: SetAttr,
+        change: SetAttr,
         caller: Caller,
     ) -> Result<AttrReply, Error> {
         check_not_snapshot(ino)?;
-        // Keeps a file that is truncated by path open, so that the reply needs no RPC.
-        let _truncated = match size {
-            Some(size) => Some(self.truncate(ino, handle, size, caller).await?),
-            None => None,
+        let Some(size) = size else {
+            // chown(2) with both ids -1 arrives as an empty change. So does the kernel's notice
+            // before a write to a set-id file, so it cannot be refused, and only the owner's has an
+            // effect.
+            let is_empty = change == SetAttr::default();
+            return self.set_other_attrs(ino, change, is_empty, caller).await;
         };
-        // chown(2) with both ids -1 arrives as an empty change. So does the kernel's notice before
-        // a write to a set-id file, so it cannot be refused, and only the owner's has an effect.
-        let is_empty = size.is_none() && change == SetAttr::default();
+        let inode = self.inode_to_truncate(ino, handle).await?;
+        let resize = async {
+            self.truncate(&inode, handle, size, caller).await?;
+            self.set_other_attrs(ino, change, false, caller).await
+        };
+        inode.resize(caller, resize).await
+    }
+
+    /// Changes the attributes other than the size. `is_empty` says that the request has no changes.
+    async fn set_other_attrs(
+        &self,
+        ino: InodeId,
+        mut change: SetAttr,
+        is_empty: bool,
+        caller: Caller,
+    ) -> Result<AttrReply, Error> {
         if change.mode.is_none() && (change.changes_owner() || is_empty) {
             let attr = self.getattr(ino).await?.attr;
             if !is_empty || caller.uid == 0 || caller.uid == attr.uid {
@@ -556,29 +571,33 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Sets the size in place. Without a handle there will be no close, so it commits at once.
-    async fn truncate(
+    /// Returns the open inode of a file that may be truncated.
+    async fn inode_to_truncate(
         &self,
         ino: InodeId,
         handle: Option<u64>,
+    ) -> Result<Arc<OpenInode>, Error> {
+        if let Some(handle) = handle {
+            return Ok(Arc::clone(&self.writable(handle)?.inode));
+        }
+        let inode = self.fetch_inode(ino).await?;
+        let attr = inode.file().await?.attr();
+        self.check_reachable(&attr)?;
+        self.check_write_once(&attr)?;
+        permissions::check_scope_allows_write(self.mount.scope(), &attr)?;
+        cancellation::check()?;
+        Ok(inode)
+    }
+
+    /// Sets the size in place. Without a handle there will be no close, so it commits at once.
+    async fn truncate(
+        &self,
+        inode: &Arc<OpenInode>,
+        handle: Option<u64>,
         size: u64,
         caller: Caller,
-    ) -> Result<Arc<OpenInode>, Error> {
-        let inode = match handle {
-            Some(handle) => Arc::clone(&self.writable(handle)?.inode),
-            None => {
-                let inode = self.fetch_inode(ino).await?;
-                let attr = inode.file().await?.attr();
-                self.check_reachable(&attr)?;
-                self.check_write_once(&attr)?;
-                permissions::check_scope_allows_write(self.mount.scope(), &attr)?;
-                cancellation::check()?;
-                inode
-            }
-        };
-        let change = self
-            .begin_unprivileged_write(&inode, handle, caller)
-            .await?;
+    ) -> Result<(), Error> {
+        let change = self.begin_unprivileged_write(inode, handle, caller).await?;
         let outcome = change.file().truncate(size).await;
         let outcome = change.finish(outcome);
         if handle.is_none() {
@@ -586,7 +605,7 @@ impl FileSystem {
                 .commit(FileEvent::Sync, None, StalledCommit::Fail)
                 .await?;
         }
-        outcome.map(|()| inode)
+        outcome
     }
 
     /// Begins a change for which the kernel does not say whether it clears set-id bits.
@@ -1394,6 +1413,30 @@ impl FileSystem {
         Ok(outcome?)
     }
 
+    /// Like [`Self::read`], for the kernel's page cache.
+    ///
+    /// # Errors
+    /// EINTR if the kernel might take the bytes beyond the end of the file for zeros. It then
+    /// repeats the request.
+    pub async fn read_pages(
+        &self,
+        handle: u64,
+        offset: u64,
+        len: usize,
+        caller: Caller,
+    ) -> Result<Vec<Bytes>, Error> {
+        let pieces = self.read(handle, offset, len).await?;
+        let read: usize = pieces.iter().map(Bytes::len).sum();
+        if read < len {
+            let open = self.files.get(handle)?;
+            let range = offset..offset.saturating_add(len as u64);
+            open.inode
+                .permit_short_read(handle, range, offset + read as u64, caller)
+                .await?;
+        }
+        Ok(pieces)
+    }
+
     /// Finds the next data or hole at or after `offset`, in whole blocks.
     pub async fn seek(&self, handle: u64, offset: u64, target: Seek) -> Result<u64, Error> {
         let open = self.handle(handle)?;
@@ -1457,6 +1500,7 @@ impl FileSystem {
                 let outcome = file.append(data, end).await;
                 if file.size() != expected_end {
                     inode.mark_pages_stale();
+                    inode.record_kernel_size(expected_end);
                 }
                 outcome
             }
@@ -1789,9 +1833,11 @@ impl FileSystem {
         let mut handles = Vec::new();
         for (record, entry) in records {
             match record {
-                CheckpointRecord::Inode { ino, is_dirty } => {
-                    drop(inodes.insert(ino, (is_dirty, entry)))
-                }
+                CheckpointRecord::Inode {
+                    ino,
+                    is_dirty,
+                    size_max,
+                } => drop(inodes.insert(ino, (is_dirty, size_max, entry))),
                 CheckpointRecord::Handle {
                     handle,
                     ino,
@@ -1821,7 +1867,7 @@ impl FileSystem {
         }
         for (handle, ino, mut descriptor, entry) in handles {
             let mut state = FileState::Clean;
-            if inodes.get(&ino).is_some_and(|(is_dirty, _)| *is_dirty) {
+            if inodes.get(&ino).is_some_and(|(is_dirty, ..)| *is_dirty) {
                 descriptor.fail(&Error::DataLost);
                 state = FileState::Lost;
             }
@@ -1838,7 +1884,7 @@ impl FileSystem {
             self.files.insert(handle, open);
         }
         // Last, because until now these records were the only evidence of lost data.
-        for (ino, (is_dirty, entry)) in inodes {
+        for (ino, (is_dirty, size_max, entry)) in inodes {
             let inode = self.inodes.get(ino);
             if is_dirty {
                 tracing::warn!(
@@ -1851,7 +1897,7 @@ impl FileSystem {
                 }
             }
             if let Some(inode) = inode {
-                inode.inherit_checkpoint(entry);
+                inode.inherit_checkpoint(entry, size_max);
             }
         }
     }

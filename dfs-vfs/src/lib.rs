@@ -54,6 +54,7 @@ mod permissions;
 mod procfs;
 mod readdir_cache;
 mod scan;
+mod size_correction;
 mod statfs;
 mod takeover;
 mod types;

@@ -10,6 +10,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
@@ -20,7 +21,7 @@ use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore, watch},
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use crate::{
@@ -33,8 +34,9 @@ use crate::{
     file_state::{FileAction, FileEvent, FileState, Remaining},
     page_cache::PageCacheTracker,
     readdir_cache::ReaddirCache,
+    size_correction::{INVALIDATION_PAUSE, SETTLE_TIME, ShortReadVerdict},
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
-    types::{AttrReply, CacheMode, CloseMode, CommitStats, Visibility},
+    types::{AttrReply, CacheMode, Caller, CloseMode, CommitStats, Visibility},
     uncommitted_names::UncommittedNames,
 };
 
@@ -122,6 +124,9 @@ impl OpenInodes {
                 || self.pages.take_version(ino) == Some(file.attr().data_version);
             let mut inner = inode.inner.lock();
             inner.valid_epoch = file.content_epoch();
+            if file.is_created() {
+                inner.kernel_size_max = self.pages.size_max(ino);
+            }
             // The reply to open(2) makes the kernel drop stale pages.
             inner.page_epoch_offset = u64::from(!has_valid_pages);
             inner.requested_epoch = inode.page_epoch_in(&inner);
@@ -143,7 +148,10 @@ impl OpenInodes {
     pub(crate) fn inherit(self: &Arc<Self>, ino: InodeId, state: FileState) -> Arc<OpenInode> {
         self.get_or_insert(ino, || {
             let inode = OpenInode::new(self, ino, None, state);
-            inode.inner.lock().page_epoch_offset = 1;
+            let mut inner = inode.inner.lock();
+            inner.page_epoch_offset = 1;
+            inner.kernel_size_max = u64::MAX;
+            drop(inner);
             inode
         })
     }
@@ -258,12 +266,21 @@ pub(crate) struct OpenInode {
     refreshed: watch::Sender<u64>,
     /// Held while the kernel invalidates the pages.
     invalidating: tokio::sync::Mutex<()>,
+    /// The last request of this mount's kernel to change the size. Locked while it is in progress.
+    last_resize: tokio::sync::Mutex<Option<FinishedResize>>,
+}
+
+/// A change of the size whose reply the kernel may not have processed yet.
+#[derive(Clone, Copy)]
+struct FinishedResize {
+    thread: u32,
+    at: Instant,
 }
 
 struct InodeState {
     state: FileState,
     descriptors: BTreeMap<u64, (Descriptor, CheckpointEntry)>,
-    /// Records whether the state is dirty. Empty until the file has a writer.
+    /// Records whether the state is dirty, and `kernel_size_max`. Empty until the file has a handle.
     checkpoint: Option<CheckpointEntry>,
     /// Number of changes of the content that are in progress.
     changes: usize,
@@ -285,6 +302,8 @@ struct InodeState {
     valid_epoch: u64,
     /// The latest page epoch for which an invalidation has been requested.
     requested_epoch: u64,
+    /// Upper bound of the size that the kernel has cached, bytes.
+    kernel_size_max: u64,
 }
 
 impl InodeState {
@@ -321,10 +340,12 @@ impl OpenInode {
                 page_epoch_offset: 0,
                 valid_epoch: 0,
                 requested_epoch: 0,
+                kernel_size_max: 0,
             }),
             commits: Arc::default(),
             refreshed: watch::Sender::new(0),
             invalidating: tokio::sync::Mutex::default(),
+            last_resize: tokio::sync::Mutex::default(),
         }
     }
 
@@ -389,7 +410,7 @@ impl OpenInode {
         if next.is_dirty() != previous.is_dirty()
             && let Some(checkpoint) = &inner.checkpoint
         {
-            checkpoint.set(self.inode_record(next));
+            checkpoint.set(self.inode_record(inner));
         }
         match (action, self.file.get()) {
             (FileAction::Enqueue, Some(file)) => {
@@ -401,10 +422,11 @@ impl OpenInode {
         action
     }
 
-    fn inode_record(&self, state: FileState) -> CheckpointRecord {
+    fn inode_record(&self, inner: &InodeState) -> CheckpointRecord {
         CheckpointRecord::Inode {
             ino: self.ino,
-            is_dirty: state.is_dirty(),
+            is_dirty: inner.state.is_dirty(),
+            size_max: inner.kernel_size_max,
         }
     }
 
@@ -427,11 +449,16 @@ impl OpenInode {
         let log = &self.table.checkpoint_log;
         let descriptor = Descriptor::new(access);
         let mut inner = self.inner.lock();
-        if descriptor.is_writer() && inner.checkpoint.is_none() {
-            inner.checkpoint = Some(log.add(self.inode_record(inner.state))?);
+        if inner.checkpoint.is_none() {
+            inner.checkpoint = Some(log.add(self.inode_record(&inner))?);
         }
         let entry = log.add(self.handle_record(handle, &descriptor))?;
         inner.descriptors.insert(handle, (descriptor, entry));
+        drop(inner);
+        if self.may_be_larger_in_kernel() {
+            let corrections = self.mount.cache().size_corrections();
+            corrections.record_open(self.ino, handle);
+        }
         Ok(())
     }
 
@@ -450,12 +477,18 @@ impl OpenInode {
     }
 
     /// Continues the previous server's record of this inode.
-    pub(crate) fn inherit_checkpoint(&self, entry: CheckpointEntry) {
-        self.inner.lock().checkpoint = Some(entry);
+    pub(crate) fn inherit_checkpoint(&self, entry: CheckpointEntry, kernel_size_max: u64) {
+        let mut inner = self.inner.lock();
+        inner.checkpoint = Some(entry);
+        if !inner.state.is_dirty() {
+            inner.kernel_size_max = kernel_size_max;
+        }
     }
 
     /// Removes a handle. Returns whether it was the last writer.
     pub(crate) fn remove_handle(&self, handle: u64) -> bool {
+        let corrections = self.mount.cache().size_corrections();
+        corrections.record_release(self.ino, handle);
         let mut inner = self.inner.lock();
         let removed = inner.descriptors.remove(&handle);
         removed.is_some_and(|(descriptor, _)| descriptor.is_writer()) && !inner.has_writer()
@@ -624,7 +657,9 @@ impl OpenInode {
             .begin_change(None, FileEvent::Replace(visibility))
             .await?;
         let outcome = change.file().replace_content().boxed().await;
-        change.finish(outcome)
+        change.finish(outcome)?;
+        self.set_kernel_size_max(&mut self.inner.lock(), 0);
+        Ok(())
     }
 
     /// Adds `change` to the next commit if the file is dirty, so that the commit cannot undo it.
@@ -894,12 +929,15 @@ impl OpenInode {
     /// Takes note of attributes from the cluster, and returns those that this mount shows.
     pub(crate) fn merge_attr(self: &Arc<Self>, attr: Attr) -> Attr {
         let Some(file) = self.file.get() else {
+            self.record_kernel_size(attr.size);
             return attr;
         };
         if !file.update_attr(&attr) {
             self.mark_outdated();
         }
-        file.attr()
+        let attr = file.attr();
+        self.record_kernel_size(attr.size);
+        attr
     }
 
     /// Returns the attributes. If they may be outdated and the cluster does not respond promptly,
@@ -939,12 +977,109 @@ impl OpenInode {
         let is_outdated = self.is_outdated();
         let attr = file.attr();
         self.table.pages.replace_attr(&attr);
+        self.record_kernel_size(attr.size);
         let ttl = if is_outdated {
             Duration::ZERO
         } else {
             cache.ttl(seq, &[self.ino])
         };
         AttrReply { attr, ttl }
+    }
+
+    /// Records that the kernel may take `size` bytes as the size of the file.
+    pub(crate) fn record_kernel_size(&self, size: u64) {
+        let mut inner = self.inner.lock();
+        if size > inner.kernel_size_max {
+            self.set_kernel_size_max(&mut inner, size);
+        }
+    }
+
+    fn set_kernel_size_max(&self, inner: &mut InodeState, size: u64) {
+        inner.kernel_size_max = size;
+        if let Some(checkpoint) = &inner.checkpoint
+            && !inner.state.is_dirty()
+        {
+            checkpoint.set(self.inode_record(inner));
+        }
+    }
+
+    fn may_be_larger_in_kernel(&self) -> bool {
+        let size = self.file.get().map_or(0, ClusterFile::size);
+        self.mount.cache().is_connected() && self.inner.lock().kernel_size_max > size
+    }
+
+    /// Runs `resize`, which serves a request of `caller` to change the size.
+    pub(crate) async fn resize(
+        &self,
+        caller: Caller,
+        resize: impl Future<Output = Result<AttrReply, Error>>,
+    ) -> Result<AttrReply, Error> {
+        let mut last_resize = self.last_resize.lock().await;
+        let reply = resize.await?;
+        let mut inner = self.inner.lock();
+        if reply.attr.size < inner.kernel_size_max {
+            *last_resize = Some(FinishedResize {
+                thread: caller.pid,
+                at: Instant::now(),
+            });
+        }
+        self.set_kernel_size_max(&mut inner, reply.attr.size);
+        Ok(reply)
+    }
+
+    /// Returns when the kernel can be told that a READ of `range` into its page cache ends at byte
+    /// `end`, without taking the rest for zeros (see `size_correction`).
+    ///
+    /// # Errors
+    /// The kernel must repeat the request.
+    pub(crate) async fn permit_short_read(
+        self: &Arc<Self>,
+        handle: u64,
+        range: Range<u64>,
+        end: u64,
+        caller: Caller,
+    ) -> Result<(), Error> {
+        // The kernel ignores the size that a READ reveals while it is changing the size itself.
+        let last_resize = *self.last_resize.lock().await;
+        if let Some(resize) = last_resize
+            && (resize.thread != caller.pid || caller.pid == 0)
+            && resize.at.elapsed() < SETTLE_TIME
+        {
+            sleep_until(resize.at + SETTLE_TIME).await;
+        }
+        let size = self.file().await?.size().min(end);
+        let is_too_large = self.inner.lock().kernel_size_max > size;
+        let corrections = self.mount.cache().size_corrections();
+        let now = std::time::Instant::now();
+        match corrections.judge(self.ino, handle, range, is_too_large, now) {
+            ShortReadVerdict::Reply => Ok(()),
+            ShortReadVerdict::Correct => {
+                if is_too_large {
+                    self.set_kernel_size_max(&mut self.inner.lock(), end);
+                }
+                self.finish_size_correction();
+                Ok(())
+            }
+            ShortReadVerdict::Reject => {
+                self.finish_size_correction();
+                sleep(INVALIDATION_PAUSE).await;
+                Err(Error::ShortReadRejected)
+            }
+        }
+    }
+
+    /// Makes up for the invalidations that a correction of the size holds, when it has ended.
+    fn finish_size_correction(self: &Arc<Self>) {
+        let inode = Arc::clone(self);
+        self.mount.spawn(async move {
+            let cache = inode.mount.cache();
+            cache.invalidate_attr_and_wait(inode.ino).await;
+            // The pages of a rejected read-ahead remain, and would get only a single attempt.
+            if inode.may_be_larger_in_kernel() {
+                inode.mark_pages_stale();
+                inode.invalidate_stale_pages();
+            }
+        });
     }
 
     fn page_epoch_in(&self, inner: &InodeState) -> u64 {
@@ -1011,22 +1146,25 @@ impl OpenInode {
     pub(crate) async fn update_kernel_attr(&self, file: &ClusterFile) {
         let attr = file.attr();
         let size = attr.size;
+        let cache = self.mount.cache();
+        self.record_kernel_size(size);
         let Some(cached) = self.table.pages.replace_attr(&attr) else {
-            return self.mount.cache().invalidate_attr(self.ino);
+            return cache.invalidate_attr_and_wait(self.ino).await;
         };
         // The kernel follows this mount's own writes.
         if cached.generation == attr.generation && (cached.size == size || file.is_dirty()) {
             return;
         }
-        self.mount.cache().record_and_invalidate_attr(self.ino);
-        if cached.size >= size || !self.mount.cache().is_connected() {
+        cache.record_local_change(self.ino);
+        cache.invalidate_attr_and_wait(self.ino).await;
+        if cached.size >= size || !cache.is_connected() {
             return;
         }
         let extend = async {
             let pieces = file.reader().read_at(size - 1, 1).await?;
             if let Some(last) = pieces.iter().find_map(|piece| piece.first()) {
                 self.invalidate_pages().await;
-                self.mount.cache().extend_size(self.ino, size, *last).await;
+                cache.extend_size(self.ino, size, *last).await;
             }
             Ok::<(), Error>(())
         };
@@ -1041,9 +1179,12 @@ impl Drop for OpenInode {
     fn drop(&mut self) {
         let is_valid = self.state() == FileState::Clean && self.cache_mode().0 == CacheMode::Keep;
         let attr = self.known_attr().filter(|_| is_valid);
+        let data_version = attr.map(|attr| attr.data_version);
+        let size_max = self.inner.lock().kernel_size_max;
         self.table
             .pages
-            .set_version(self.ino, attr.map(|attr| attr.data_version));
+            .record_close(self.ino, data_version, size_max);
+        self.mount.cache().size_corrections().forget(self.ino);
         self.table.remove_uncommitted_name(self.ino);
         self.table.forget(self.ino);
     }
@@ -1076,6 +1217,7 @@ impl ContentChange<'_> {
             self.inode.report(handle, Syscall::Write)?;
         }
         self.inode.mount.cache().record_local_change(self.inode.ino);
+        self.inode.record_kernel_size(self.file.size());
         self.inode.invalidate_stale_pages();
         Ok(outcome?)
     }

@@ -26,6 +26,9 @@ struct CachedFile {
     /// The data version of the pages; `None` if they may be stale or the file is open.
     data_version: Option<u64>,
     attr: Option<KernelAttr>,
+    /// Upper bound of the kernel's size in bytes, since it may ignore the attributes that it is
+    /// given. The open inode keeps the bound while there is one.
+    size_max: Option<u64>,
 }
 
 /// The kernel's view of recently used files.
@@ -41,12 +44,20 @@ impl PageCacheTracker {
         self.0.lock().get_mut(&ino)?.data_version.take()
     }
 
-    /// Records the data version of the cached pages of a file that is no longer open.
-    pub(crate) fn set_version(&self, ino: InodeId, data_version: Option<u64>) {
+    /// Returns an upper bound of the size that the kernel has for a file that is being opened.
+    pub(crate) fn size_max(&self, ino: InodeId) -> u64 {
+        let files = self.0.lock();
+        let known = files.peek(&ino).and_then(|file| file.size_max);
+        known.unwrap_or(u64::MAX)
+    }
+
+    /// Records the data version of the cached pages of a file that is no longer open, and the upper
+    /// bound of its size.
+    pub(crate) fn record_close(&self, ino: InodeId, data_version: Option<u64>, size_max: u64) {
         let mut files = self.0.lock();
-        files
-            .get_or_insert_mut(ino, CachedFile::default)
-            .data_version = data_version;
+        let file = files.get_or_insert_mut(ino, CachedFile::default);
+        file.data_version = data_version;
+        file.size_max = Some(size_max);
     }
 
     /// Returns the generation of the attributes that the kernel was last given.
@@ -58,6 +69,7 @@ impl PageCacheTracker {
     pub(crate) fn replace_attr(&self, attr: &Attr) -> Option<KernelAttr> {
         let mut files = self.0.lock();
         let file = files.get_or_insert_mut(attr.ino, CachedFile::default);
+        file.size_max = file.size_max.max(Some(attr.size));
         file.attr.replace(KernelAttr {
             size: attr.size,
             generation: attr.generation,

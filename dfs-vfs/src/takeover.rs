@@ -1,8 +1,8 @@
 //! Checkpoints of open files and directories for mount takeover.
 //!
 //! When the FUSE server dies, the kernel keeps using its handle numbers. So every handle is
-//! checkpointed with its inode, access mode, sticky error and lock owners, and every inode that has
-//! had a writer with whether it is dirty. The next server restores the handles, and treats the loss
+//! checkpointed with its inode, access mode, sticky error and lock owners, and every open inode
+//! with whether it is dirty and its size. The next server restores the handles, and treats the loss
 //! of dirty data like a failed commit (F6).
 //!
 //! Directory name indexes are too expensive to checkpoint continuously, so they are recorded only
@@ -51,8 +51,13 @@ pub(crate) enum CheckpointRecord {
         /// The system calls that have yet to report a sticky error, as bits.
         unreported: u8,
     },
-    /// An inode that has or had a writer.
-    Inode { ino: InodeId, is_dirty: bool },
+    /// An inode that has or had a handle.
+    Inode {
+        ino: InodeId,
+        is_dirty: bool,
+        /// Upper bound of the kernel's size, bytes. Not kept current while the inode is dirty.
+        size_max: u64,
+    },
     /// The handle through which an owner last locked a file.
     Lock { handle: u64, owner: LockOwnerKey },
     /// An open directory.
@@ -129,7 +134,11 @@ impl CheckpointRecord {
                 HANDLE_KIND,
                 &[handle, ino.0, access as u64, unreported.into()],
             ),
-            Self::Inode { ino, is_dirty } => pack(INODE_KIND, &[ino.0, is_dirty.into()]),
+            Self::Inode {
+                ino,
+                is_dirty,
+                size_max,
+            } => pack(INODE_KIND, &[ino.0, is_dirty.into(), size_max]),
             Self::Lock {
                 handle,
                 owner: (ino, class, owner),
@@ -185,9 +194,10 @@ impl CheckpointRecord {
                     .find(|candidate| *candidate as u64 == access)?,
                 unreported: unreported.try_into().ok()?,
             },
-            (INODE_KIND, [ino, is_dirty, ..]) => Self::Inode {
+            (INODE_KIND, [ino, is_dirty, size_max, ..]) => Self::Inode {
                 ino: InodeId(ino),
                 is_dirty: is_dirty != 0,
+                size_max,
             },
             (LOCK_KIND, [handle, ino, is_record, owner, _]) => {
                 let class = if is_record == 0 {
@@ -331,10 +341,12 @@ mod tests {
             CheckpointRecord::Inode {
                 ino,
                 is_dirty: true,
+                size_max: u64::MAX,
             },
             CheckpointRecord::Inode {
                 ino,
                 is_dirty: false,
+                size_max: 9,
             },
             CheckpointRecord::Lock {
                 handle: 6,

@@ -2,11 +2,14 @@
 
 use std::{
     fs::{self, File},
-    io::{BufRead as _, BufReader, Read as _, Write},
+    io::{BufRead as _, BufReader, ErrorKind, Read as _, Write},
     os::unix::fs::{FileExt as _, MetadataExt as _},
     path::Path,
     process::{Command, Stdio},
-    sync::Barrier,
+    sync::{
+        Barrier,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
 };
 
@@ -329,6 +332,53 @@ fn open_readers_follow_overwrites() -> Result<()> {
         })?;
     }
     drop((local, remote, writer));
+    cluster.finish([one, other])
+}
+
+/// Calls `shorten` 150 times while another thread reads the start of `path`, which never contains
+/// a zero.
+fn ensure_reader_sees_no_zeros(path: &Path, shorten: impl Fn(usize) -> Result<()>) -> Result<()> {
+    let is_done = AtomicBool::new(false);
+    let mut file = File::open(path)?;
+    thread::scope(|scope| {
+        let reader = scope.spawn(|| {
+            let mut page = [0; 4096];
+            for round in (0_u64..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                if round.is_multiple_of(1000) {
+                    file = File::open(path)?;
+                }
+                match file.read_at(&mut page, 0) {
+                    Ok(length) => ensure!(!page[..length].contains(&0), "zeros in {length} bytes"),
+                    Err(error) => ensure!(error.kind() == ErrorKind::Interrupted, error),
+                }
+            }
+            Ok(())
+        });
+        let outcome = (0..150).try_for_each(shorten);
+        is_done.store(true, Ordering::Relaxed);
+        reader.join().expect("the reader does not panic")?;
+        outcome
+    })
+}
+
+#[test]
+fn readers_see_no_zeros_when_a_file_is_shortened() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
+    let path = one.join("f");
+    files::write(&path, &[1; 9000])?;
+    ensure_reader_sees_no_zeros(&other.join("f"), |round| {
+        files::write(&path, &vec![1; [20_000, 3000, 1000][round % 3]])
+    })
+    .context("on another mount")?;
+    let writer = File::options().write(true).open(&path)?;
+    ensure_reader_sees_no_zeros(&path, |_| {
+        writer.write_all_at(&[1; 2000], 1000)?;
+        Ok(writer.set_len(1000)?)
+    })
+    .context("on the same mount")?;
+    drop(writer);
     cluster.finish([one, other])
 }
 

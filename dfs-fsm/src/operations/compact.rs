@@ -88,6 +88,14 @@ fn unchanged_parts(
             }
         }
     }
+    // Otherwise each part would pass over the tombstones of all that it merges with.
+    parts.dedup_by(|next, merged| {
+        let is_continued = merged.is_continued_by(*next);
+        if is_continued {
+            merged.length += next.length;
+        }
+        is_continued
+    });
     parts
 }
 

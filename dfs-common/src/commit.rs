@@ -24,8 +24,8 @@ pub struct FileCommit {
     /// Moves the current content to the trash and starts from an empty file (`O_TRUNC`).
     pub replace: bool,
     /// Takes over the content of another file in constant time, and leaves that file empty. The
-    /// same credential must have created it without a name, in the same subvolume. Requires
-    /// `replace`, and excludes `chunks` and `edits`.
+    /// same credential must have created it without a name, in the same subvolume. Excludes
+    /// `chunks` and `edits`.
     pub move_from: Option<InodeId>,
     /// Chunks that were uploaded for this commit, with the nodes that acknowledged them.
     pub chunks: Vec<ChunkRef>,
@@ -44,6 +44,8 @@ pub enum CommitPrecondition {
     /// This commit creates the file. Otherwise a session that shares the reservation of its name may
     /// commit first.
     Uncreated,
+    /// The file has this [`Attr::data_version`](crate::Attr::data_version).
+    DataVersion(u64),
     /// A directory entry still refers to the file, and the content of the file is unchanged.
     Unchanged {
         /// Directory.

@@ -5,15 +5,14 @@
 //! the client dies in between, the staging inode is garbage-collected.
 //!
 //! A request of any size can exceed the work budget of the state machine, which depends on the
-//! extents that it touches. A batch is then halved, and a single commit is applied in steps. If the
-//! commit determines the whole content, the steps build that in a staging inode, and the file takes
-//! it over atomically. Otherwise they change the file itself, and are visible one by one.
+//! extents that it touches. A batch is then halved, and a single commit is applied in steps to a
+//! staging inode, whose content the file then takes over atomically.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use dfs_common::{
     Attr, ChunkRef, ErrorCode, Extent, InodeId,
-    commit::{Edit, FileCommit, NewInode, NewLink},
+    commit::{CommitPrecondition, Edit, FileCommit, NewInode, NewLink},
     id::Pin,
     layout::FILE_SIZE_MAX,
 };
@@ -166,20 +165,6 @@ impl CommitSender<'_> {
 
     /// Applies a commit that exceeds the work budget.
     async fn send_in_steps(&self, commit: &FileCommit) -> Result<Committed, Error> {
-        if !commit.replace && commit.create.is_none() {
-            self.send_step(FileCommit {
-                chunks: unused_chunks(commit),
-                precondition: commit.precondition.clone(),
-                ..FileCommit::new(commit.ino)
-            })
-            .await?;
-            self.send_edits(commit.ino, commit).await?;
-            let last = FileCommit {
-                attrs: commit.attrs,
-                ..FileCommit::new(commit.ino)
-            };
-            return self.send_step(last).await;
-        }
         let staging = self
             .meta
             .allocate_inode_in(self.session, self.retry)
@@ -192,9 +177,20 @@ impl CommitSender<'_> {
             ..FileCommit::new(staging)
         })
         .await?;
+        let mut precondition = commit.precondition.clone();
+        if !commit.replace && commit.create.is_none() {
+            let kept = match commit.edits.first() {
+                Some(Edit::Truncate { size }) => *size,
+                _ => u64::MAX,
+            };
+            let base = self.copy(commit.ino, 0..kept, staging, 0).await?;
+            precondition.get_or_insert(CommitPrecondition::DataVersion(base.data_version));
+        }
         self.send_edits(staging, commit).await?;
         self.send_step(FileCommit {
-            replace: true,
+            // Another mount that shares the name of a new file may have created it meanwhile.
+            replace: commit.replace || commit.create.is_some(),
+            precondition,
             move_from: Some(staging),
             chunks: Vec::new(),
             edits: Vec::new(),
@@ -228,14 +224,7 @@ impl CommitSender<'_> {
         chunks: &[ChunkRef],
     ) -> Result<(), Error> {
         match edit {
-            Edit::Truncate { size } => {
-                // From the end, so that the file is always a prefix of its old content.
-                let (_, steps) = self.steps_of(ino, size..u64::MAX).await?;
-                for step in steps.iter().rev() {
-                    let edit = Edit::Truncate { size: step.start };
-                    self.send_step(commit_of(ino, &[edit], &[])).await?;
-                }
-            }
+            Edit::Truncate { size } => self.punch_hole(ino, size, u64::MAX).await?,
             Edit::PunchHole { offset, length } => self.punch_hole(ino, offset, length).await?,
             Edit::Write(Extent { offset, data }) => {
                 self.punch_hole(ino, offset, data.length.into()).await?;
@@ -247,7 +236,7 @@ impl CommitSender<'_> {
                 length,
             } => {
                 let range = source_offset..source_offset.saturating_add(length);
-                return self.copy(source, range, ino, offset).await;
+                return self.copy(source, range, ino, offset).await.map(drop);
             }
             Edit::Append(_) | Edit::Extend { .. } => {}
         }
@@ -268,14 +257,15 @@ impl CommitSender<'_> {
         Ok(())
     }
 
-    /// Copies `range` of `source`, which must be another file, to `offset` in `ino`.
+    /// Copies `range` of `source`, which must be another file, to `offset` in `ino`. Returns the
+    /// attributes of the source.
     async fn copy(
         &self,
         source: InodeId,
         range: Range<u64>,
         ino: InodeId,
         offset: u64,
-    ) -> Result<(), Error> {
+    ) -> Result<Attr, Error> {
         let start = range.start;
         let (before, steps) = self.steps_of(source, range).await?;
         let length = steps.last().map_or(0, |last| last.end - start);
@@ -291,10 +281,11 @@ impl CommitSender<'_> {
         }
         let (after, _) = self.page_at(source, FILE_SIZE_MAX).await?;
         if after.data_version != before.data_version {
-            let operation = format!("clone inode {source} while it is being modified");
+            let operation =
+                format!("copy the extents of inode {source} while it is being modified");
             return Err(Error::rejected(ErrorCode::PreconditionFailed, operation));
         }
-        Ok(())
+        Ok(before)
     }
 
     /// Divides the part of `range` that is within a file into consecutive ranges of at most

@@ -137,7 +137,9 @@ fn commit_file(
     let trash_entry = is_replaced
         .then(|| retirement::entry_for_replaced(state, context.now_ns, &inode))
         .flatten();
-    let is_emptied = is_replaced || commit.edits.first() == Some(&Edit::Truncate { size: 0 });
+    let is_emptied = is_replaced
+        || staged.is_some()
+        || commit.edits.first() == Some(&Edit::Truncate { size: 0 });
     let inline_extents = match staged {
         Some(_) => 0,
         None => state.step_extents() as u64,
@@ -214,7 +216,7 @@ fn commit_file(
 
     // An ignored `create` counts too: its sender expects data version 1, and must notice that
     // another commit came first.
-    let is_new_version = commit.create.is_some() || commit.replace || !commit.edits.is_empty();
+    let is_new_version = commit.create.is_some() || is_modified;
     content.data_version += u64::from(is_new_version);
     inode.kind = InodeKind::File(content);
     let has_new_attrs = is_modified || commit.attrs != SetAttr::default();
@@ -252,8 +254,7 @@ fn load_staged(
     let ino = commit.ino;
     let inode = InodeUpdate::load(state, staged)?;
     let origin = garbage::get(state.tables(), staged).map(|entry| entry.origin);
-    let is_valid = commit.replace
-        && commit.chunks.is_empty()
+    let is_valid = commit.chunks.is_empty()
         && commit.edits.is_empty()
         && staged != ino
         && origin == Some(GarbageOrigin::CreatedBy(context.credential))
@@ -266,19 +267,20 @@ fn load_staged(
 
 fn check_precondition(state: &CoreState, commit: &FileCommit) -> Result<(), ApplyError> {
     let ino = commit.ino;
+    let has_version = |data_version| {
+        inode::get(state, ino)
+            .and_then(|inode| inode.file().ok())
+            .is_some_and(|file| file.data_version == data_version)
+    };
     let holds = match &commit.precondition {
         None => true,
         Some(CommitPrecondition::Uncreated) => inode::get(state, ino).is_none(),
+        Some(CommitPrecondition::DataVersion(data_version)) => has_version(*data_version),
         Some(CommitPrecondition::Unchanged {
             parent,
             name,
             data_version,
-        }) => {
-            dentry::get(state, *parent, name) == Some(ino)
-                && inode::get(state, ino)
-                    .and_then(|inode| inode.file().ok())
-                    .is_some_and(|file| file.data_version == *data_version)
-        }
+        }) => dentry::get(state, *parent, name) == Some(ino) && has_version(*data_version),
     };
     if holds {
         Ok(())

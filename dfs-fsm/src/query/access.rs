@@ -647,7 +647,8 @@ impl<'a> AccessChecker<'a> {
                     attrs.mtime = attrs.mtime.and(Some(SetTime::Now));
                 }
                 attrs = self.authorize_attrs(ino, inode, attrs)?;
-                let is_modified = commit.replace || !commit.edits.is_empty();
+                let is_modified =
+                    commit.replace || !commit.edits.is_empty() || commit.move_from.is_some();
                 // An owner's mode change may have followed the write.
                 let is_owners_mode = attrs.mode.is_some() && self.owns(inode);
                 if is_modified

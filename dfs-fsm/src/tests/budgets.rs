@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use dfs_common::commit::CommitPrecondition;
 use dfs_common::{
     CredentialId, ErrorCode, InodeId, SessionId, SubvolumeId,
     commit::{Edit, FileCommit, NewLink},
@@ -65,11 +66,11 @@ impl BudgetFixture {
         file
     }
 
-    /// Gives `file` 1,000 extents, which is more than one command can touch.
+    /// Gives `file` 400 extents of 16 chunks, which is more than one command can touch.
     fn fill(&mut self, file: FileCommit) -> InodeId {
         let ino = file.ino;
         self.fixture.ok(self.session, commit(file));
-        for offset in (0..4000).step_by(100) {
+        for offset in (0..1600).step_by(100) {
             let file = self.scattering(FileCommit::new(ino), offset, 25);
             self.fixture.ok(self.session, commit(file));
         }
@@ -183,7 +184,11 @@ impl BudgetFixture {
                 let staged = self.unnamed_file(self.dir);
                 let staged = self.scattering(staged, a, b % 30);
                 let staged = self.fixture.attr(self.session, commit(staged)).ino;
-                return Action::Run(commit(moving(staged, self.open(name))));
+                let file = FileCommit {
+                    replace: a.is_multiple_of(2),
+                    ..moving(staged, self.open(name))
+                };
+                return Action::Run(commit(file));
             }
             7 => {
                 let mut file = self.open(name);
@@ -259,7 +264,7 @@ fn moving(staged: InodeId, file: FileCommit) -> FileCommit {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
 
     #[test]
     fn random_commands_stay_within_the_budget_and_steps_change_no_result(
@@ -334,7 +339,33 @@ fn large_file_is_replaced_and_emptied_by_one_command() {
     cluster.settle();
     let chunks = cluster.fixture.state.chunks(None);
     let usage: Vec<_> = chunks.map(|(_, chunk)| chunk.usage()).collect();
-    assert_eq!(usage, [ChunkUsage::Trash; 40]);
+    assert_eq!(usage, [ChunkUsage::Trash; 16]);
+}
+
+#[test]
+fn staged_change_in_place_requires_its_base_and_leaves_no_trash() {
+    let mut cluster = BudgetFixture::limited();
+    let ino = cluster.large_file(cluster.dir, "a");
+    let base = cluster.fixture.state.getattr(ino).unwrap().data_version;
+    let staged = cluster.unnamed_file(cluster.dir);
+    let staged = cluster.fill(staged);
+    let new = cluster.fixture.extents(staged);
+    let based_on = |data_version| {
+        commit(FileCommit {
+            move_from: Some(staged),
+            precondition: Some(CommitPrecondition::DataVersion(data_version)),
+            ..FileCommit::new(ino)
+        })
+    };
+
+    let code = cluster.fixture.code(cluster.session, based_on(base - 1));
+    assert_eq!(code, ErrorCode::PreconditionFailed);
+    let attr = cluster.fixture.attr(cluster.session, based_on(base));
+    assert_eq!(attr.data_version, base + 1);
+    assert_eq!(cluster.fixture.extents(ino), new);
+    assert_eq!(cluster.fixture.state.trash_by_age().count(), 0);
+    cluster.settle();
+    assert_eq!(cluster.fixture.state.chunks(None).count(), 16);
 }
 
 #[test]

@@ -59,6 +59,10 @@ impl From<&CommitPrecondition> for v1::CommitPrecondition {
                 uncreated: true,
                 ..Self::default()
             },
+            CommitPrecondition::DataVersion(data_version) => Self {
+                data_version: *data_version,
+                ..Self::default()
+            },
             CommitPrecondition::Unchanged {
                 parent,
                 name,
@@ -77,6 +81,9 @@ impl From<v1::CommitPrecondition> for CommitPrecondition {
     fn from(wire: v1::CommitPrecondition) -> Self {
         if wire.uncreated {
             return Self::Uncreated;
+        }
+        if wire.parent == 0 {
+            return Self::DataVersion(wire.data_version);
         }
         Self::Unchanged {
             parent: InodeId(wire.parent),

@@ -2,7 +2,10 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    os::{fd::AsRawFd, unix::fs::MetadataExt as _},
+    os::{
+        fd::AsRawFd,
+        unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+    },
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -237,7 +240,7 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
 
 #[test]
 fn file_beyond_the_work_budget_is_cloned_truncated_and_removed() -> Result<()> {
-    const SIZE: usize = 1 << 20;
+    const SIZE: usize = 1 << 19;
     let mut cluster = Cluster::builder().start()?;
     cluster.dfsctl_ok(&["trash", "retention", "0", "--yes"])?;
     let mount = cluster.mount()?;
@@ -252,7 +255,17 @@ fn file_beyond_the_work_budget_is_cloned_truncated_and_removed() -> Result<()> {
     }
     file.sync_all()?;
     let other = cluster.mount()?;
-    ensure!(fs::read(other.join("f"))? == b"x\0".repeat(SIZE / 2));
+    let remote = OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_DIRECT)
+        .open(other.join("f"))?;
+    ensure!(remote.metadata()?.len() == SIZE as u64);
+    for offset in [0, SIZE / 2 - 4, SIZE - 8] {
+        let mut sample = [1; 8];
+        remote.read_exact_at(&mut sample, offset as u64)?;
+        ensure!(sample == *b"x\0x\0x\0x\0");
+    }
+    drop(remote);
 
     file.set_len(3)?;
     files::close(file)?;

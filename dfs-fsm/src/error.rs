@@ -106,6 +106,11 @@ pub enum ApplyError {
          directory; to reuse the machine, start it with an empty data directory"
     )]
     RemovedNodeRejoined { name: String },
+    #[error(
+        "the data directories belong to storage node {name}; to continue with them, join with \
+         `--name {name}`"
+    )]
+    DataOfOtherNode { name: String },
     #[error("storage node {name} at {address} is {state} and has this address")]
     NodeAddressInUse {
         name: String,
@@ -364,6 +369,7 @@ impl ApplyError {
             | Self::InvalidRepairLimits { .. }
             | Self::NegativeTrashRetention => ErrorCode::InvalidArgument,
             Self::RemovedNodeRejoined { .. }
+            | Self::DataOfOtherNode { .. }
             | Self::NodeRemoved { .. }
             | Self::DrainOfDeadNode { .. }
             | Self::MaintenanceOfDrainingNode { .. }

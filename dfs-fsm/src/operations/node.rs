@@ -107,6 +107,14 @@ fn check_registration(
             name: node.name.clone(),
         });
     }
+    // The name comes from the credential, so no node can take the place of another.
+    if let Some(node) = known
+        && node.name != request.name
+    {
+        return Err(ApplyError::DataOfOtherNode {
+            name: node.name.clone(),
+        });
+    }
     for other in conflicting_nodes(nodes, request) {
         let name = other.name.clone();
         let address = other.address.clone();

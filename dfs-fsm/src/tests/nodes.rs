@@ -3,7 +3,7 @@
 use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
 
 use super::fixture::*;
-use crate::{AdminAction, Command, CommandReply};
+use crate::{AdminAction, ApplyError, Command, CommandReply};
 
 pub(super) fn register(uuid: u8, name: &str, address: &str) -> Command {
     Command::RegisterNode {
@@ -19,7 +19,10 @@ pub(super) fn register(uuid: u8, name: &str, address: &str) -> Command {
 #[test]
 fn node_id_is_stable_for_uuid() {
     let mut fixture = Fixture::new();
-    let reply = fixture.must(register(1, "renamed", "elsewhere:4000"));
+    let impostor = fixture.apply(register(1, "other", "elsewhere:4000"));
+    let name = "storage-1".to_owned();
+    assert_eq!(impostor, Err(ApplyError::DataOfOtherNode { name }));
+    let reply = fixture.must(register(1, "storage-1", "elsewhere:4000"));
     assert_eq!(
         reply,
         CommandReply::Node {
@@ -30,7 +33,7 @@ fn node_id_is_stable_for_uuid() {
     let node = fixture.state.node(NodeId(1)).expect("registered");
     assert_eq!(
         (node.name.as_str(), node.rack.as_str(), node.incarnation),
-        ("renamed", "r", 77)
+        ("storage-1", "r", 77)
     );
     assert_eq!(
         fixture.must(register(9, "new", "new:4000")),

@@ -32,6 +32,7 @@ mod verify_queue;
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
+    num::NonZeroUsize,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -40,6 +41,7 @@ use dfs_common::{ChunkId, NodeId, SessionId, UploadId, id::Pin, redundancy::Redu
 use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
 use dfs_proto::status::RpcError;
 use dfs_sys::failpoint::{self, Failpoint};
+use lru::LruCache;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 
@@ -68,6 +70,8 @@ const BATCHES_MAX: usize = 8;
 const RESUME_TIME: Duration = Duration::from_secs(600);
 /// Capacity of the message queue, which is drained at least once per tick.
 const MESSAGES_MAX: usize = 1 << 16;
+/// Number of chunks for which the reporter of a surplus replica is remembered.
+const SURPLUS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 
 /// A message from the request path. Messages are only an optimization: if one is dropped, its
 /// orphans wait for their next lookup or for the grace period.
@@ -118,6 +122,8 @@ pub(crate) struct ReplicaTracker {
     orphans: Mutex<OrphanState>,
     messages: mpsc::Sender<WriterMessage>,
     verify_queue: VerifyQueue,
+    /// The node that has reported a replica of a chunk that had enough of them.
+    surplus: Mutex<LruCache<ChunkId, NodeId>>,
 }
 
 impl ReplicaTracker {
@@ -145,6 +151,7 @@ impl ReplicaTracker {
             }),
             messages: sender,
             verify_queue: VerifyQueue::default(),
+            surplus: Mutex::new(LruCache::sparse(SURPLUS_MAX)),
         }
     }
 
@@ -294,7 +301,12 @@ impl ReplicaTracker {
                         tracing::warn!(%node, %chunk, length, "a replica has the wrong length");
                     }
                     Some(record) if record.replicas.contains(&node) => {}
-                    Some(_) => unrecorded.push(*replica),
+                    Some(record) => {
+                        if !metadata.redundancy_of(&record).is_under_replicated() {
+                            self.surplus.lock().put(chunk, node);
+                        }
+                        unrecorded.push(*replica);
+                    }
                     None if metadata.is_pending_delete(node, chunk) => {}
                     None => orphans.push(*replica),
                 }
@@ -311,6 +323,12 @@ impl ReplicaTracker {
         Ok(())
     }
 
+    /// Returns the node whose report has made `chunk` over-replicated. Only its own word supports
+    /// that replica, so it must not displace another.
+    pub(super) fn surplus_reporter(&self, chunk: ChunkId) -> Option<NodeId> {
+        self.surplus.lock().peek(&chunk).copied()
+    }
+
     /// Adds the replicas that jobs have created to the metadata. Those whose chunks are no longer
     /// referenced are deleted once their nodes report them.
     pub(super) async fn record_copies(
@@ -318,6 +336,13 @@ impl ReplicaTracker {
         replicas: Vec<(ChunkId, NodeId)>,
     ) -> Result<(), RpcError> {
         self.forget_losses(replicas.iter().copied());
+        // The report of a copy can overtake the result of its job.
+        for (chunk, node) in &replicas {
+            let mut surplus = self.surplus.lock();
+            if surplus.peek(chunk) == Some(node) {
+                surplus.pop(chunk);
+            }
+        }
         self.add_to_metadata(replicas).await?;
         Ok(())
     }

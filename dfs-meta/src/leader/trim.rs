@@ -88,12 +88,12 @@ impl ReplicaTrimmer {
         }
     }
 
-    /// Abandons stalled deletions and plans a round. `moved_from` returns the node that a rebalance
-    /// is moving a chunk away from, whose replica is trimmed in preference to the others.
-    pub(super) fn tick(&self, moved_from: impl Fn(ChunkId) -> Option<NodeId>) {
+    /// Abandons stalled deletions and plans a round. `preferred` returns the node whose replica of
+    /// a chunk is trimmed in preference to the others.
+    pub(super) fn tick(&self, preferred: impl Fn(ChunkId) -> Option<NodeId>) {
         allow_blocking(|| {
             self.abandon_stalled_deletions();
-            self.plan(moved_from);
+            self.plan(preferred);
         });
     }
 
@@ -118,7 +118,7 @@ impl ReplicaTrimmer {
     }
 
     /// Plans trims for the next over-replicated chunks whose replicas are all on stable nodes.
-    fn plan(&self, moved_from: impl Fn(ChunkId) -> Option<NodeId>) {
+    fn plan(&self, preferred: impl Fn(ChunkId) -> Option<NodeId>) {
         let metadata = self.term.snapshot();
         let report = self.redundancy.latest();
         let grace = self.term.settings().trim_grace;
@@ -144,7 +144,7 @@ impl ReplicaTrimmer {
         drop(cursor);
 
         for chunk in chunks {
-            let preferred = moved_from(chunk);
+            let preferred = preferred(chunk);
             let mut table = self.jobs.table();
             // Taken under the lock, so that it lacks every replica whose deletion has completed.
             let metadata = self.term.snapshot();

@@ -10,7 +10,8 @@ use crate::leader::{
 /// Rank of a replica for deletion; the highest score is deleted. The field order is the policy.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct TrimScore {
-    /// Whether a rebalance is moving the chunk away from the node.
+    /// Whether a rebalance is moving the chunk away from the node, or the node has reported a
+    /// replica that nobody asked for.
     is_preferred: bool,
     /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
     shared_domains: usize,

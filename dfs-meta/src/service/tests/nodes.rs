@@ -1138,6 +1138,24 @@ async fn excess_replica_is_kept_until_others_are_verified() {
 }
 
 #[tokio::test]
+async fn claimed_replica_displaces_no_other() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
+    let (_, chunk) = nodes.store(&mut client, "f", 3).await;
+    // Placement alone would prefer this replica.
+    nodes.0[0].used_bytes = CAPACITY / 50;
+    nodes.heartbeat_round(&[]).await;
+    nodes.0[3].stored.insert(chunk);
+    nodes.0[3].added.push(FakeStorageNode::chunk_entry(&chunk));
+    while nodes.0.iter().all(|node| node.stored.contains(&chunk)) {
+        nodes.heartbeat_round(&[]).await;
+    }
+    assert!(!nodes.0[3].stored.contains(&chunk));
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn wiped_node_is_refused_until_its_predecessor_is_removed() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;

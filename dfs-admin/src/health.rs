@@ -107,6 +107,8 @@ pub enum CheckCode {
     StorageNodeDead,
     /// The leader refuses to register a storage node.
     StorageNodeRefused,
+    /// Two storage nodes have derived different chunks from the same data.
+    CompactionMismatch,
     /// A storage node has seen metadata that the leader lacks.
     TimelineConflict,
     /// A storage node is being drained.
@@ -167,6 +169,7 @@ impl CheckCode {
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
             | Self::StorageNodeRefused
+            | Self::CompactionMismatch
             | Self::TimelineConflict
             | Self::StorageNodeDraining
             | Self::StorageNodeDrained
@@ -249,7 +252,7 @@ pub fn evaluate(
         Some(status) => {
             check_admission(&mut checks, status);
             check_raft_group(&mut checks, status);
-            check_metadata_clocks(&mut checks, &status.leader, members);
+            check_clocks(&mut checks, &status.leader, members, &status.nodes);
             check_chunks(&mut checks, status);
             check_writes(&mut checks, status);
             check_garbage_collection(&mut checks, status);
@@ -350,6 +353,14 @@ fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
             format!("check the disks and the configuration of {name}"),
         );
     }
+    for NodeObjection { name, evidence } in &status.compaction_mismatches {
+        checks.add(
+            CheckCode::CompactionMismatch,
+            name,
+            format!("{name} {evidence}, so the file was not compacted"),
+            "check both for faulty memory or a compromise, and drain and remove the faulty one",
+        );
+    }
 }
 
 fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
@@ -395,13 +406,32 @@ fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
     }
 }
 
-fn check_metadata_clocks(checks: &mut CheckList, leader: &str, members: &[MetaStatusResponse]) {
-    let Some(leader) = members.iter().find(|member| member.name == leader) else {
+/// Compares the clocks with their median, so that a leader with a wrong clock blames no other node.
+fn check_clocks(
+    checks: &mut CheckList,
+    leader: &str,
+    members: &[MetaStatusResponse],
+    nodes: &[NodeStatus],
+) {
+    let mut offsets_ms: Vec<(i64, &str)> = nodes
+        .iter()
+        .filter(|node| is_serving(node.state()))
+        .map(|node| (node.clock_offset_ms, node.name.as_str()))
+        .collect();
+    if let Some(leader) = members.iter().find(|member| member.name == leader) {
+        offsets_ms.extend(members.iter().map(|member| {
+            let offset_ms = member.clock_ns.saturating_sub(leader.clock_ns) / 1_000_000;
+            (offset_ms, member.name.as_str())
+        }));
+    }
+    offsets_ms.sort_unstable();
+    let Some(last) = offsets_ms.len().checked_sub(1) else {
         return;
     };
-    for member in members {
-        let offset_ms = member.clock_ns.saturating_sub(leader.clock_ns) / 1_000_000;
-        check_clock(checks, &member.name, offset_ms);
+    // Of two medians, the one that is closer to the leader's clock.
+    let median_ms = 0.clamp(offsets_ms[last / 2].0, offsets_ms[last.div_ceil(2)].0);
+    for (offset_ms, name) in offsets_ms {
+        check_clock(checks, name, offset_ms.saturating_sub(median_ms));
     }
 }
 
@@ -414,10 +444,10 @@ fn check_clock(checks: &mut CheckList, name: &str, offset_ms: i64) {
         CheckCode::ClockSkew,
         name,
         format!(
-            "the clock of {name} is {} {direction} the metadata leader's",
+            "the clock of {name} is {} {direction} that of most nodes",
             format_duration_ms(offset_ms.unsigned_abs())
         ),
-        format!("synchronize the clocks of {name} and the leader with NTP"),
+        format!("synchronize the clock of {name} with NTP"),
     );
 }
 
@@ -741,7 +771,6 @@ fn check_storage_node(checks: &mut CheckList, status: &ClusterStatusResponse, no
             "run `dfsctl wait replicated` to wait for the rescan and the repair",
         );
     }
-    check_clock(checks, name, node.clock_offset_ms);
 }
 
 fn check_admin_state(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {

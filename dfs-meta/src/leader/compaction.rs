@@ -17,11 +17,15 @@ mod policy;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, sync::Arc, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use dfs_common::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId};
 use dfs_fsm::Command;
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1::NodeObjection};
 use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
 use tracing::Instrument as _;
@@ -51,6 +55,9 @@ pub(crate) struct CompactionReport {
     pub(crate) finished: Vec<(u64, Result<ChunkRef, RpcError>)>,
 }
 
+/// How long a disagreement about a new chunk is reported.
+const MISMATCH_LIFETIME: Duration = Duration::from_secs(86_400);
+
 /// Plans compaction jobs and commits their results.
 pub(crate) struct Compactor {
     term: Arc<LeaderTerm>,
@@ -61,6 +68,8 @@ pub(crate) struct Compactor {
     written: Mutex<BTreeSet<InodeId>>,
     /// Locked before the job table.
     planner: PlannerMutex<CompactionPlanner>,
+    /// When each node last disagreed about a new chunk, and with which node.
+    mismatches: Mutex<BTreeMap<NodeId, (Instant, NodeId)>>,
 }
 
 impl Compactor {
@@ -78,6 +87,7 @@ impl Compactor {
             replicas: Arc::clone(replicas),
             written: Mutex::default(),
             planner: PlannerMutex::new(planner),
+            mismatches: Mutex::default(),
         }
     }
 
@@ -162,7 +172,7 @@ impl Compactor {
                 continue;
             };
             let spec = job.spec().as_compaction().expect("it was accepted as one");
-            let result = check_result(&job, spec, result);
+            let result = self.check_result(&job, spec, result);
             if let Ok(chunk) = &result
                 && spec.phase == CompactionPhase::Write
                 && spec.verifier.is_some()
@@ -197,6 +207,70 @@ impl Compactor {
         if has_results {
             allow_blocking(|| self.plan());
         }
+    }
+
+    /// Checks that a node has reported the chunk that the job describes, and that a verifier agrees with
+    /// the writer.
+    fn check_result(
+        &self,
+        job: &Job,
+        spec: &CompactionSpec,
+        result: Result<ChunkRef, RpcError>,
+    ) -> Result<ChunkRef, RpcError> {
+        let chunk = result?;
+        let is_on_targets = chunk.replicas.len() == spec.targets.len()
+            && spec
+                .targets
+                .iter()
+                .all(|node| chunk.replicas.contains(node));
+        if chunk.id != job.chunk() || chunk.length != job.spec().length() || !is_on_targets {
+            let message = format!("chunk {} does not belong to the job", chunk.id);
+            return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+        }
+        if let (CompactionPhase::Verify { sha256 }, Some(verifier)) = (spec.phase, spec.verifier)
+            && sha256 != chunk.sha256
+        {
+            tracing::warn!(
+                parent: job.span(),
+                writer = %spec.targets[0],
+                %verifier,
+                "two storage nodes have derived different chunks from the same data, so the file is \
+                 not compacted; check both for faulty memory or a compromise"
+            );
+            let writer = spec.targets[0];
+            let now = Instant::now();
+            self.mismatches
+                .lock()
+                .extend([(writer, (now, verifier)), (verifier, (now, writer))]);
+            let message = "the verifier has derived another SHA-256";
+            return Err(RpcError::new(ErrorCode::Corrupt, message));
+        }
+        Ok(chunk)
+    }
+
+    /// Returns the members that have recently disagreed about a new chunk.
+    pub(crate) fn mismatches(&self) -> Vec<NodeObjection> {
+        let metadata = self.term.snapshot();
+        let name_of = |id| {
+            metadata
+                .node(id)
+                .filter(|node| node.is_member())
+                .map(|node| &node.name)
+        };
+        let mut mismatches = self.mismatches.lock();
+        mismatches.retain(|_, (at, _)| at.elapsed() < MISMATCH_LIFETIME);
+        mismatches
+            .iter()
+            .filter_map(|(node, (_, other))| {
+                Some(NodeObjection {
+                    name: name_of(*node)?.clone(),
+                    evidence: format!(
+                        "has derived another chunk from the same data than {}",
+                        name_of(*other)?
+                    ),
+                })
+            })
+            .collect()
     }
 
     async fn commit(
@@ -241,39 +315,6 @@ impl Compactor {
     pub(super) fn stall(&self) -> impl Sized + '_ {
         self.planner.lock()
     }
-}
-
-/// Checks that a node has reported the chunk that the job describes, and that a verifier agrees with
-/// the writer.
-fn check_result(
-    job: &Job,
-    spec: &CompactionSpec,
-    result: Result<ChunkRef, RpcError>,
-) -> Result<ChunkRef, RpcError> {
-    let chunk = result?;
-    let is_on_targets = chunk.replicas.len() == spec.targets.len()
-        && spec
-            .targets
-            .iter()
-            .all(|node| chunk.replicas.contains(node));
-    if chunk.id != job.chunk() || chunk.length != job.spec().length() || !is_on_targets {
-        let message = format!("chunk {} does not belong to the job", chunk.id);
-        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
-    }
-    if let (CompactionPhase::Verify { sha256 }, Some(verifier)) = (spec.phase, spec.verifier)
-        && sha256 != chunk.sha256
-    {
-        tracing::warn!(
-            parent: job.span(),
-            writer = %spec.targets[0],
-            %verifier,
-            "two storage nodes have derived different chunks from the same data, so the file is \
-             not compacted; check both for faulty memory or a compromise"
-        );
-        let message = "the verifier has derived another SHA-256";
-        return Err(RpcError::new(ErrorCode::Corrupt, message));
-    }
-    Ok(chunk)
 }
 
 /// Finishes an accepted job when dropped, even if its heartbeat is cancelled. A command that is

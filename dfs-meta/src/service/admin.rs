@@ -139,6 +139,7 @@ pub(super) async fn handle_cluster_status(
         gc_halted: gc_halted.unwrap_or_default(),
         safe_mode: state.safe_mode().cloned(),
         timeline_conflicts: leader.admission().conflicts(),
+        compaction_mismatches: leader.compactor().mismatches(),
         refused_nodes: leader.admission().refusals(),
         expiring_credentials,
         authority_expires_ns,

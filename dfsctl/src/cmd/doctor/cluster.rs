@@ -456,7 +456,7 @@ fn health_checks(status: &ClusterStatus) -> Vec<Check> {
         });
     }
     let clocks = format!(
-        "all reachable nodes are within {} of the leader",
+        "all reachable nodes are within {} of their median",
         format_duration_ms(CLOCK_SKEW_MAX_MS)
     );
     let disks = "no disk of a reachable node is failed, full or slow".to_owned();

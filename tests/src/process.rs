@@ -138,7 +138,12 @@ impl Process {
         let pid = self
             .pid()
             .with_context(|| format!("{} does not run", self.name))?;
-        send(pid, signal)
+        send(pid, signal)?;
+        // Threads keep running until the one that receives the signal is scheduled.
+        if signal == libc::SIGSTOP {
+            wait::until("the process stops", || is_stopped(pid))?;
+        }
+        Ok(())
     }
 
     /// Pids of the running children; empty if the process has ended.
@@ -310,6 +315,15 @@ pub fn send(pid: u32, signal: i32) -> Result<()> {
         std::io::Error::last_os_error()
     );
     Ok(())
+}
+
+/// Whether no thread of a process can run.
+fn is_stopped(pid: u32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter();
+    threads.flatten().flatten().all(|thread| {
+        let status = fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+        !status.contains("State:\tR") && !status.contains("State:\tS")
+    })
 }
 
 /// The signal that ended a process, if any.

@@ -369,7 +369,10 @@ fn readers_see_no_zeros_when_a_file_is_shortened() -> Result<()> {
     let path = one.join("f");
     files::write(&path, &[1; 9000])?;
     ensure_reader_sees_no_zeros(&other.join("f"), |round| {
-        files::write(&path, &vec![1; [20_000, 3000, 1000][round % 3]])
+        Ok(files::write(
+            &path,
+            &vec![1; [20_000, 3000, 1000][round % 3]],
+        )?)
     })
     .context("on another mount")?;
     let writer = File::options().write(true).open(&path)?;

@@ -205,11 +205,16 @@ async fn clock_jump_does_not_age_garbage() {
     // The first leader's clock is a day behind; the second leader's is correct.
     let start_ns = 3_600_000 * SECOND_NS;
     let corrected_ns = start_ns + 86_400 * SECOND_NS;
+    // The commit uses up its credential's share of an entry.
+    let mut setup = commands();
+    let unlink = setup.split_off(setup.len() - 1);
+    let entries = vec![entry(1, start_ns, setup)];
+    state_machine.apply_entries(entries).await.unwrap();
     for (index, now_ns, commands, aged) in [
-        (1, start_ns, commands(), 0),
-        (2, corrected_ns, Vec::new(), 0),
-        (3, corrected_ns + 59 * SECOND_NS, Vec::new(), 0),
-        (4, corrected_ns + 60 * SECOND_NS, Vec::new(), 1),
+        (2, start_ns, unlink, 0),
+        (3, corrected_ns, Vec::new(), 0),
+        (4, corrected_ns + 59 * SECOND_NS, Vec::new(), 0),
+        (5, corrected_ns + 60 * SECOND_NS, Vec::new(), 1),
     ] {
         let entries = vec![entry(index, now_ns, commands)];
         state_machine.apply_entries(entries).await.unwrap();

@@ -97,7 +97,7 @@ use dfs_proto::status::RpcError;
 use tokio::sync::{Notify, watch};
 
 use self::{
-    admission::AdmissionMonitor,
+    admission::{AdmissionMonitor, HistoryTrust},
     chunk_reports::ChunkReportScheduler,
     clocks::ClockTracker,
     compaction::Compactor,
@@ -153,7 +153,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    fn new(term: LeaderTerm) -> Self {
+    fn new(term: LeaderTerm, trust: HistoryTrust) -> Self {
         let term = Arc::new(term);
         // Several components wake `repair`, and `placement` reads the status of `gc`. They use
         // channels, because the lock order forbids calling a component that is created later.
@@ -213,7 +213,7 @@ impl Leader {
         );
         Self {
             compactor: Compactor::new(&term, &placement, &jobs, &replicas),
-            admission: AdmissionMonitor::new(&term),
+            admission: AdmissionMonitor::new(&term, trust),
             security: SecurityManager::new(&term),
             clocks: ClockTracker::new(&term),
             subvolumes: SubvolumeManager::new(&term),

@@ -10,13 +10,20 @@
 //! | two, or the only one | the cluster enters safe mode |
 //!
 //! A node is identified by the name of its credential, so one machine is one witness.
+//!
+//! A process that leads right after its start cannot know whether its data is current. It
+//! acknowledges no mutation until too few witnesses remain unheard to cause safe mode.
 
 use std::{
-    collections::BTreeMap,
-    sync::Arc,
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
+use dfs_common::node::NodeLiveness;
 use dfs_fsm::{ApplyError, Command, MetaState, SafeModeChange};
 use dfs_proto::{
     status::RpcError,
@@ -30,6 +37,20 @@ use crate::timeline::TimelineEntry;
 /// How long a refusal is reported. A refused node retries several times in this period.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
 
+/// Whether this process knows that its metadata is current. It outlives leadership terms.
+#[derive(Clone, Default)]
+pub(super) struct HistoryTrust(Arc<AtomicBool>);
+
+impl HistoryTrust {
+    pub(super) fn establish(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    fn is_established(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// The relation between the leader's history and what a storage node has seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TimelineVerdict {
@@ -42,8 +63,8 @@ pub(super) enum TimelineVerdict {
 
 #[derive(Default)]
 struct AdmissionState {
-    /// Whether a member has reported a consistent position in this term.
-    is_confirmed: bool,
+    /// The members that have reported a consistent position in this term, by name.
+    confirmations: BTreeSet<String>,
     /// The evidence of each node with a conflict, by name.
     conflicts: BTreeMap<String, String>,
     /// The last refused registration of each name.
@@ -53,13 +74,18 @@ struct AdmissionState {
 /// The objections between the leader and storage nodes.
 pub(crate) struct AdmissionMonitor {
     term: Arc<LeaderTerm>,
+    trust: HistoryTrust,
     state: Mutex<AdmissionState>,
 }
 
 impl AdmissionMonitor {
-    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+    pub(super) fn new(term: &Arc<LeaderTerm>, trust: HistoryTrust) -> Self {
+        if !term.read_local(has_witnesses) {
+            trust.establish();
+        }
         Self {
             term: Arc::clone(term),
+            trust,
             state: Mutex::default(),
         }
     }
@@ -152,26 +178,62 @@ impl AdmissionMonitor {
         is_sufficient.then(|| claims.join("; "))
     }
 
-    /// Records that a member has sent a heartbeat without a conflict.
-    pub(super) fn record_confirmation(&self) {
-        self.state.lock().is_confirmed = true;
+    /// Records that the member `name` has reported a position without a conflict.
+    pub(super) fn record_confirmation(&self, name: &str) {
+        let confirmations = &mut self.state.lock().confirmations;
+        if !confirmations.contains(name) {
+            confirmations.insert(name.to_owned());
+        }
     }
 
-    /// Returns the addresses of the voters, for processes to remember. Returns none until a storage
-    /// node has confirmed this leader, because an old disk image or a rehearsed restore must not
-    /// lead them away from the cluster.
-    pub(crate) fn meta_addresses(&self) -> Vec<String> {
-        let is_confirmed = self.state.lock().is_confirmed;
-        let is_trusted = self.term.read_local(|metadata| {
+    /// Returns whether a storage node has confirmed this leader. Until then it may be an old disk
+    /// image or a rehearsed restore, and must not change what other processes remember.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        let has_confirmation = !self.state.lock().confirmations.is_empty();
+        self.term.read_local(|metadata| {
             let safe_mode = metadata.safe_mode();
             !safe_mode.is_some_and(|state| state.timeline_conflict)
-                && (is_confirmed || !metadata.nodes().any(|node| node.is_member()))
-        });
-        if is_trusted {
+                && (has_confirmation || !has_witnesses(metadata))
+        })
+    }
+
+    /// Returns the addresses of the voters, for processes to remember; none unless
+    /// [`Self::is_confirmed`].
+    pub(crate) fn meta_addresses(&self) -> Vec<String> {
+        if self.is_confirmed() {
             self.term.raft().voter_addresses()
         } else {
             Vec::new()
         }
+    }
+
+    /// Fails with a retryable error while a mutation might be lost because this leader runs from old
+    /// data. In safe mode, the state machine rejects the mutation instead.
+    pub(crate) fn check_history(&self) -> Result<(), RpcError> {
+        if self.trust.is_established() {
+            return Ok(());
+        }
+        let metadata = self.term.snapshot();
+        if metadata.safe_mode().is_some() {
+            return Ok(());
+        }
+        if !self.has_enough_confirmations(&metadata) {
+            return Err(LeaderError::HistoryUnconfirmed.into());
+        }
+        self.trust.establish();
+        Ok(())
+    }
+
+    fn has_enough_confirmations(&self, metadata: &MetaState) -> bool {
+        let state = self.state.lock();
+        let unheard = metadata.nodes().filter(|node| {
+            node.is_member()
+                && node.health == NodeLiveness::Alive
+                && !state.confirmations.contains(&node.name)
+                && !state.conflicts.contains_key(&node.name)
+        });
+        !has_witnesses(metadata)
+            || (!state.confirmations.is_empty() && unheard.count() + state.conflicts.len() < 2)
     }
 
     /// Returns the nodes whose last position was in conflict, by name.
@@ -246,4 +308,8 @@ impl AdmissionMonitor {
             })
             .collect()
     }
+}
+
+fn has_witnesses(metadata: &MetaState) -> bool {
+    metadata.nodes().any(|node| node.is_member())
 }

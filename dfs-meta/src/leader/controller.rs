@@ -10,7 +10,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Leader, LeaderSettings, handover, node_admin,
+    Leader, LeaderSettings,
+    admission::HistoryTrust,
+    handover, node_admin,
     tasks::{TaskSet, infallible},
     term::{self, LeaderTerm},
 };
@@ -26,6 +28,7 @@ struct ControllerInner {
     raft: RaftHandle,
     leadership: watch::Receiver<Leadership>,
     settings: LeaderSettings,
+    trust: HistoryTrust,
     /// Locked only to clone or replace the pointer.
     current: Mutex<Option<Arc<Leader>>>,
 }
@@ -39,6 +42,7 @@ impl Controller {
             leadership: raft.leadership(),
             raft,
             settings,
+            trust: HistoryTrust::default(),
             current: Mutex::new(None),
         };
         Self {
@@ -76,7 +80,8 @@ impl Controller {
             return Err(inner.raft.not_leader());
         }
         let term = LeaderTerm::new(inner.raft.clone(), inner.settings.clone(), term);
-        Ok(Arc::clone(current.insert(Arc::new(Leader::new(term)))))
+        let leader = Leader::new(term, inner.trust.clone());
+        Ok(Arc::clone(current.insert(Arc::new(leader))))
     }
 
     /// Like [`Self::try_leader`], but waits for a leader change in progress to complete, as a
@@ -127,12 +132,22 @@ impl Controller {
 /// group stops.
 pub async fn run(controller: Controller, cancel: CancellationToken) {
     let mut leadership = controller.inner.leadership.clone();
+    let me = controller.inner.raft.status().me.raft_id;
     while !cancel.is_cancelled() && leadership.has_changed().is_ok() {
         leadership.mark_unchanged();
         match controller.try_leader() {
             Ok(leader) => controller.lead(leader, &cancel).await,
             // The loop condition handles cancellation and a closed channel.
-            Err(_) => _ = cancel.run_until_cancelled(leadership.changed()).await,
+            Err(_) => {
+                let since = Instant::now();
+                let leader = leadership.borrow().leader.clone();
+                let is_follower = leader.is_some_and(|leader| leader.raft_id != me);
+                cancel.run_until_cancelled(leadership.changed()).await;
+                // The storage nodes have checked that leader, so a failover need not wait for them.
+                if is_follower && since.elapsed() >= controller.settings().suspect {
+                    controller.inner.trust.establish();
+                }
+            }
         }
     }
 }
@@ -155,9 +170,10 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     });
     tasks.periodic("trim", |leader| {
         infallible(|| {
-            leader
-                .trimmer
-                .tick(|chunk| leader.rebalance.moved_from(chunk))
+            leader.trimmer.tick(|chunk| {
+                let moved_from = leader.rebalance.moved_from(chunk);
+                moved_from.or_else(|| leader.replicas.surplus_reporter(chunk))
+            })
         })
     });
     tasks.periodic("compaction", |leader| {

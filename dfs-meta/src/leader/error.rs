@@ -106,6 +106,12 @@ pub enum LeaderError {
         /// Name of the node.
         name: String,
     },
+    /// The leader has just started, and has not heard from enough storage nodes.
+    #[error(
+        "the metadata has just been started, and accepts changes once the storage nodes have \
+         confirmed that it is current; start them, and see `dfsctl node list`"
+    )]
+    HistoryUnconfirmed,
     /// The storage node is decommissioned.
     #[error("storage node {name} was already removed from the cluster")]
     NodeRemoved {
@@ -186,6 +192,7 @@ impl LeaderError {
             Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,
             // Makes the node try the other metadata nodes.
             Self::NodeFromOtherTimeline { .. } => ErrorCode::Unavailable,
+            Self::HistoryUnconfirmed => ErrorCode::Overloaded,
             Self::MalformedReportPage { .. } => ErrorCode::InvalidArgument,
             Self::DuplicateIdentity { .. } => ErrorCode::AlreadyExists,
             Self::UnknownNodeId { .. } | Self::UnknownNodeName { .. } => ErrorCode::NotFound,

@@ -139,6 +139,9 @@ pub(crate) async fn handle(
     record_status(leader, &heartbeat);
     leader.liveness.evaluate(node).await?;
     let verdict = leader.admission.check(&name, heartbeat.seen).await?;
+    if verdict == TimelineVerdict::Consistent {
+        leader.admission.record_confirmation(&name);
+    }
 
     // The order matters: a recovered volume does not bring back quarantined replicas, and a
     // quarantined replica may already have been replaced by a good one.
@@ -175,15 +178,12 @@ pub(crate) async fn handle(
         ..collect_commands(leader, node).await?
     };
     Ok(match verdict {
-        TimelineVerdict::Consistent => {
-            leader.admission.record_confirmation();
-            NodeCommands {
-                delete: collect_deletions(leader, node, heartbeat.deleted.len()),
-                position: leader.admission.position(),
-                meta_addresses: leader.admission.meta_addresses(),
-                ..commands
-            }
-        }
+        TimelineVerdict::Consistent => NodeCommands {
+            delete: collect_deletions(leader, node, heartbeat.deleted.len()),
+            position: leader.admission.position(),
+            meta_addresses: leader.admission.meta_addresses(),
+            ..commands
+        },
         TimelineVerdict::Conflict => NodeCommands {
             timeline_conflict: true,
             ..commands

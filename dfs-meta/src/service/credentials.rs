@@ -160,7 +160,10 @@ pub(super) async fn handle_refresh(
         };
         update_registry(service, record).await;
     }
-    let is_bundle_stale = request.bundle_version != security.bundle_version();
+    // An older bundle lacks revocations, so only a restore that has taken over may hand it out.
+    let is_bundle_stale = request.bundle_version < security.bundle_version()
+        || (request.bundle_version > security.bundle_version()
+            && leader.admission().is_confirmed());
     Ok(v1::RefreshResponse {
         certificates,
         bundle: is_bundle_stale.then(|| bundle_for(credential.role, issuer.bundle())),

@@ -69,6 +69,7 @@ pub(super) async fn handle_mutate(
     let leader = service.controller.leader().await?;
     access::verify_session(service, caller, id.session).await?;
     access::check_not_read_only(caller)?;
+    leader.admission().check_history()?;
     disk_reserve::check_growth(service, id, &op).await?;
     let mut incomplete_chunks = Vec::new();
     let mut written = Vec::new();

@@ -85,7 +85,15 @@ fn cluster_on_old_image() -> Result<(Cluster, PathBuf)> {
         cluster.kill(name)?;
     }
     swap_disk(&cluster, "meta-1", &image)?;
-    cluster.start_all()?;
+    cluster.start("meta-1")?;
+    let early = cluster.dfsctl(&["--deadline", "5s", "mkdir", "/early"])?;
+    ensure!(
+        early.code != 0 && early.stderr.contains("confirmed that it is current"),
+        "{early:?}"
+    );
+    for name in STORAGE_NODES {
+        cluster.start(name)?;
+    }
     cluster.wait_for_check("SAFE_MODE", "cluster")?;
     Ok((cluster, image))
 }

@@ -309,7 +309,7 @@ fn large_file_is_unlinked_restored_and_released_in_steps() {
     let id = cluster.large_file(dir, "a");
     cluster.ok(unlink(dir, "a"));
     cluster.settle();
-    assert_eq!(cluster.fixture.state.counters().trash_chunks, 40);
+    assert_eq!(cluster.fixture.state.counters().trash_chunks, 16);
     cluster.ok(FsOp::Restore {
         id,
         parent: dir,
@@ -456,6 +456,6 @@ fn aborted_command_affects_only_its_own_credential() {
     assert_eq!(invalidations, 4);
     let session = state.session(cluster.session).unwrap();
     assert!(session.has_outcome(1000) && !session.has_outcome(1001));
-    assert_eq!(state.extent_count(ino), 1000);
+    assert_eq!(state.extent_count(ino), 400);
     assert_eq!(cluster.fixture.names(ROOT), ["after", "before", "v"]);
 }

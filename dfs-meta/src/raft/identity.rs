@@ -112,7 +112,7 @@ pub(super) async fn check_peers(
         feature_version::check_peer(local.settings(), response)?;
         match fork_index(applied.timeline(), &response.timeline) {
             Ok(None) => check_peer(local, consensus, peers, &applied, address, response).await?,
-            Ok(Some(_)) if is_authoritative(response, &applied) => {
+            Ok(Some(_)) if is_authoritative(response, consensus, &applied) => {
                 // Any other node cannot serve its history alone, and may be needed again.
                 if consensus.membership().voter_ids().eq([local.id()]) {
                     local
@@ -140,8 +140,17 @@ pub(super) async fn check_peers(
 }
 
 /// Returns whether the responding node may decide that this node is no longer a member.
-fn is_authoritative(response: &HandshakeResponse, applied: &AppliedState) -> bool {
-    response.leading && response.membership_index >= index_or_zero(*applied.membership().log_id())
+fn is_authoritative(
+    response: &HandshakeResponse,
+    consensus: &Consensus,
+    applied: &AppliedState,
+) -> bool {
+    // After a crash, the log can hold a committed membership that is not applied yet.
+    let newest = *consensus
+        .membership()
+        .log_id()
+        .max(applied.membership().log_id());
+    response.leading && response.membership_index >= index_or_zero(newest)
 }
 
 /// Returns the cluster of the responding node, if it has one.
@@ -209,7 +218,7 @@ async fn check_peer(
     address: &str,
     response: &HandshakeResponse,
 ) -> Result<(), RaftNodeError> {
-    let is_authoritative = is_authoritative(response, applied);
+    let is_authoritative = is_authoritative(response, consensus, applied);
     if is_authoritative && !response.requester_is_member {
         failpoint::hit(Failpoint::RemovalReceived);
         local

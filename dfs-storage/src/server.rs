@@ -31,7 +31,7 @@ use crate::{
     node::{StorageNode, TransferOptions},
     parallel,
     report::{
-        heartbeat::{FatalError, HeartbeatTask, Registration},
+        heartbeat::{FatalError, HeartbeatInterceptor, HeartbeatTask, Registration},
         startup_ping,
         timeline::TimelineWitness,
     },
@@ -147,12 +147,28 @@ impl StorageServer {
     /// # Errors
     /// See [`ServerError`].
     pub async fn start(config: &Config, credentials: Credentials) -> Result<Self, ServerError> {
-        Self::start_with(config, credentials)
+        Self::start_with(config, credentials, None).await
+    }
+
+    /// Like [`StorageServer::start`], but passes every heartbeat through `interceptor`.
+    ///
+    /// # Errors
+    /// See [`ServerError`].
+    pub async fn start_with(
+        config: &Config,
+        credentials: Credentials,
+        interceptor: Option<Box<dyn HeartbeatInterceptor>>,
+    ) -> Result<Self, ServerError> {
+        Self::start_inner(config, credentials, interceptor)
             .await
             .map_err(ServerError::blame_zombie)
     }
 
-    async fn start_with(config: &Config, credentials: Credentials) -> Result<Self, ServerError> {
+    async fn start_inner(
+        config: &Config,
+        credentials: Credentials,
+        interceptor: Option<Box<dyn HeartbeatInterceptor>>,
+    ) -> Result<Self, ServerError> {
         let meta = LeaderClient::new(
             &config.meta,
             Dialer::to_meta(&credentials),
@@ -250,6 +266,7 @@ impl StorageServer {
             identity,
             registration,
             timeline,
+            interceptor,
         );
         tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {

@@ -92,6 +92,15 @@ pub enum FatalError {
     Rejected(RpcError),
 }
 
+/// Sees and may change the heartbeats of a node, so that a test can make the node report falsely.
+pub trait HeartbeatInterceptor: Send + Sync {
+    /// Called before `request` is sent.
+    fn on_request(&self, request: &mut v1::HeartbeatRequest);
+
+    /// Called before the node acts on `response`.
+    fn on_response(&self, response: &mut HeartbeatResponse);
+}
+
 /// The address and topology that the node registers.
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
@@ -108,6 +117,7 @@ pub(crate) struct HeartbeatTask {
     identity: NodeIdentity,
     registration: Registration,
     timeline: TimelineWitness,
+    interceptor: Option<Box<dyn HeartbeatInterceptor>>,
     deletes: DeleteQueue,
     repairs: RepairRunner,
     compactions: CompactionRunner,
@@ -145,6 +155,7 @@ impl HeartbeatTask {
         identity: NodeIdentity,
         registration: Registration,
         timeline: TimelineWitness,
+        interceptor: Option<Box<dyn HeartbeatInterceptor>>,
     ) -> Self {
         let node = writes.node().clone();
         let last_scrub_command = node
@@ -162,6 +173,7 @@ impl HeartbeatTask {
             identity,
             registration,
             timeline,
+            interceptor,
             interval: INTERVAL_BOUNDS.1,
             term: (0, 0),
             leader_incarnation: 0,
@@ -367,11 +379,17 @@ impl HeartbeatTask {
             self.page = None;
             self.requested_page = None;
         }
+        if let Some(interceptor) = &self.interceptor {
+            interceptor.on_request(&mut request);
+        }
         // The deadline is one interval, because the next heartbeat supersedes a retry of this one.
-        let response = self
+        let mut response = self
             .meta
             .send_within(self.interval.max(Duration::from_secs(1)), &request)
             .await;
+        if let (Some(interceptor), Ok(response)) = (&self.interceptor, &mut response) {
+            interceptor.on_response(response);
+        }
         if response.is_err() {
             // Confirmations need not be restored: the leader requests them again.
             unreachable

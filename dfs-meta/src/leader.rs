@@ -212,7 +212,7 @@ impl Leader {
             &jobs,
         );
         Self {
-            compactor: Compactor::new(&term, &placement, &jobs, &replicas),
+            compactor: Compactor::new(&term, &redundancy, &placement, &jobs, &replicas),
             admission: AdmissionMonitor::new(&term, trust),
             security: SecurityManager::new(&term),
             clocks: ClockTracker::new(&term),

@@ -41,6 +41,7 @@ use super::{
         ChunkAllocator,
         policy::{PlacementRules, place},
     },
+    redundancy::RedundancyMonitor,
     replicas::ReplicaTracker,
     term::LeaderTerm,
 };
@@ -61,6 +62,7 @@ const MISMATCH_LIFETIME: Duration = Duration::from_secs(86_400);
 /// Plans compaction jobs and commits their results.
 pub(crate) struct Compactor {
     term: Arc<LeaderTerm>,
+    redundancy: Arc<RedundancyMonitor>,
     placement: Arc<ChunkAllocator>,
     jobs: Arc<JobDispatcher>,
     replicas: Arc<ReplicaTracker>,
@@ -75,6 +77,7 @@ pub(crate) struct Compactor {
 impl Compactor {
     pub(super) fn new(
         term: &Arc<LeaderTerm>,
+        redundancy: &Arc<RedundancyMonitor>,
         placement: &Arc<ChunkAllocator>,
         jobs: &Arc<JobDispatcher>,
         replicas: &Arc<ReplicaTracker>,
@@ -82,6 +85,7 @@ impl Compactor {
         let planner = CompactionPlanner::new(term.settings().compaction.clone(), term.started());
         Self {
             term: Arc::clone(term),
+            redundancy: Arc::clone(redundancy),
             placement: Arc::clone(placement),
             jobs: Arc::clone(jobs),
             replicas: Arc::clone(replicas),
@@ -129,6 +133,10 @@ impl Compactor {
     }
 
     fn plan(&self) {
+        // The result would not be committed.
+        if self.redundancy.latest().stats().missing > 0 {
+            return;
+        }
         let mut planner = self.planner.lock();
         // Held for the whole round, so that the snapshot reflects every finished job, and so that no
         // source is deleted before its job is in the table.
@@ -281,6 +289,13 @@ impl Compactor {
         let chunk = result?;
         if !self.replicas.lost_among([chunk.id].into_iter()).is_empty() {
             let message = "a replica of the new chunk is lost";
+            return Err(RpcError::new(ErrorCode::ChunkMissing, message));
+        }
+        // Storage nodes may be running from old disk images. A chunk written to those disks is gone
+        // when the current ones return, and so is the data that it has replaced.
+        let report = self.redundancy.report(&self.term.snapshot()).await?;
+        if report.stats().missing > 0 {
+            let message = "no file is compacted while chunks are missing";
             return Err(RpcError::new(ErrorCode::ChunkMissing, message));
         }
         failpoint::hit(Failpoint::CompactionReported);

@@ -246,3 +246,27 @@ async fn writer_cannot_choose_the_replicas() {
     assert_eq!(scenario.failures(), 1);
     scenario.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn result_is_not_committed_while_a_chunk_is_missing() {
+    let mut scenario = Scenario::start().await;
+    let extents = scenario.extents();
+    let upload = scenario.client.create("lost").await;
+    let lost = [ChunkId::derive(upload, 0, 0)];
+    let committed = scenario.client.commit_chunks(upload, &lost, &[1, 2, 3]);
+    committed.await.expect("commits");
+    scenario.begin_verification().await;
+    for node in 1..=3 {
+        let request = v1::HeartbeatRequest {
+            removed: vec![id_bytes(lost[0].as_bytes())],
+            compacting: vec![scenario.job_id],
+            ..Default::default()
+        };
+        heartbeat(&scenario.cluster, node, request).await;
+    }
+    assert_eq!(scenario.failures(), 0);
+
+    scenario.report_result(scenario.verifier).await;
+    assert_eq!(scenario.failures(), 1);
+    assert_eq!(scenario.extents(), extents);
+}

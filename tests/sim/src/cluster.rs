@@ -19,12 +19,16 @@ use dfs_rpc::{
     security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials},
     sim_hooks::{SimConnecting, SimHooks, SimIncoming},
 };
-use dfs_storage::engine::inspect::{self, ReplicaLocation};
+use dfs_storage::{
+    engine::inspect::{self, ReplicaLocation},
+    report::heartbeat::HeartbeatInterceptor,
+};
 use dfs_test_model::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     admin::{self, Administrator, ClusterLayout},
+    false_reports::FalseReports,
     net,
     oracle::ranges::CELL_BYTES,
     run::Defect,
@@ -43,6 +47,9 @@ const LOG_FILE_SIZE: ByteSize = ByteSize(8 << 10);
 /// two thirds of it remain, which must exceed the longest outage plus 480 s: the issuer's clock may
 /// be 120 s behind, and a verifier's estimate of the leader's clock 360 s ahead after a jump.
 const SHORT_LIFETIME: Duration = Duration::from_secs(900);
+
+/// Added to the last byte of a node's address to get that of its duplicate.
+const DUPLICATE_HOST_OFFSET: u32 = 100;
 
 /// Forwards all requests to the world that controls the calling thread.
 #[derive(Debug)]
@@ -72,6 +79,13 @@ pub(crate) enum Role {
     SubvolumeAdmin,
 }
 
+/// When an [`Administrator`] rotates the certificate authority.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Rotation {
+    Never,
+    DuringFaults,
+}
+
 /// State of a process that the run can inspect.
 #[derive(Default)]
 pub(crate) struct ProcessProbe {
@@ -84,8 +98,10 @@ pub(crate) struct ProcessProbe {
 pub(crate) struct Process {
     pub(crate) node: NodeIndex,
     pub(crate) role: Role,
+    /// Name of the machine and its disk. A duplicate's differs from the name of its node.
     pub(crate) name: String,
     number: u32,
+    address: SocketAddr,
     pub(crate) starts: u64,
     /// They outlive the process and its disk, like a file on the machine's system disk.
     pub(crate) credentials: Credentials,
@@ -107,6 +123,7 @@ pub(crate) struct SimCluster {
     seed: u64,
     defect: Option<Defect>,
     metas: u32,
+    pub(crate) false_reports: FalseReports,
     pub(crate) admin: Option<Arc<Administrator>>,
     pub(crate) subvolume_admin: Option<Arc<SubvolumeAdministrator>>,
 }
@@ -135,6 +152,7 @@ impl SimCluster {
         root: &Path,
         counts: [u32; 3],
         defect: Option<Defect>,
+        rotation: Rotation,
     ) -> Self {
         let mut rng = Rng::new(seed, 10);
         let mut processes = Vec::new();
@@ -149,8 +167,7 @@ impl SimCluster {
         };
         let issuer =
             CertificateIssuer::generate(first_lifetime).expect("the world provides random numbers");
-        // A defect must be detected by the workload.
-        let has_admin = seed % 13 < 4 && defect.is_none();
+        let has_admin = rotation == Rotation::DuringFaults;
         let marking_time = marking_time(seed).filter(|_| defect.is_none());
         let subvolume_admins = marking_time.is_some().into();
         for (role, credential_role, count) in [
@@ -184,6 +201,7 @@ impl SimCluster {
                     role,
                     name,
                     number,
+                    address: address(role, number),
                     starts: 0,
                     credentials,
                     probe: Arc::default(),
@@ -218,6 +236,7 @@ impl SimCluster {
             seed,
             defect,
             metas,
+            false_reports: FalseReports::new(seed, defect),
             admin: has_admin.then(|| Arc::new(Administrator::new(layout))),
             subvolume_admin,
         }
@@ -236,6 +255,58 @@ impl SimCluster {
         let addresses = addresses(Role::Meta, self.metas);
         let issued = self.issuer.issue(&old.name, old.role, old.scope, addresses);
         process.credentials = issued.expect("the name is valid");
+    }
+
+    /// Issues the credentials of an administrator who is not among the processes.
+    pub(crate) fn issue_admin_credentials(&self, name: &str) -> Credentials {
+        let metas = addresses(Role::Meta, self.metas);
+        let role = credential::Role::Admin;
+        let issued = self.issuer.issue(name, role, AccessScope::default(), metas);
+        issued.expect("the name is valid")
+    }
+
+    /// Passes the credentials of a process through a file, which drops their estimate of cluster time.
+    pub(crate) fn copy_credentials(&self, index: usize) -> Credentials {
+        let _bypass = RealIoGuard::new();
+        let process = &self.processes[index];
+        let dir = self.root.join("credentials");
+        std::fs::create_dir_all(&dir).expect("the directory is created on tmpfs");
+        let path = dir.join(&process.name);
+        process
+            .credentials
+            .save(&path)
+            .expect("the file is written");
+        Credentials::load(&path).expect("the file was just written")
+    }
+
+    /// Adds a machine with a copy of the disk and the credentials of a server, as the last process.
+    pub(crate) fn add_duplicate(&mut self, world: &World, original: usize) -> usize {
+        let Process { role, number, .. } = self.processes[original];
+        let name = format!("{}-copy", self.processes[original].name);
+        let address = address(role, number + DUPLICATE_HOST_OFFSET);
+        let node = world.add_machine(&name, 0, 0);
+        world.net().add_host(address.ip(), node);
+        world
+            .disks()
+            .copy(&self.disk(original), &self.root.join(&name));
+        self.processes.push(Process {
+            node,
+            role,
+            name,
+            number,
+            address,
+            starts: 0,
+            credentials: self.copy_credentials(original),
+            probe: Arc::default(),
+        });
+        self.processes.len() - 1
+    }
+
+    /// Kills a process without notifying its peers. Its disk keeps even the unsynced changes.
+    pub(crate) fn power_off(&self, world: &World, index: usize) {
+        let process = &self.processes[index];
+        world.kill(process.node, true);
+        *process.probe() = ProcessProbe::default();
     }
 
     pub(crate) fn disk(&self, index: usize) -> PathBuf {
@@ -283,7 +354,7 @@ impl SimCluster {
         world.trace_line(&format!("{name} starts"));
         match process.role {
             Role::Meta => {
-                let args = meta_args(&name, process.number, &meta, &disk, quorum, seed);
+                let args = meta_args(process, &meta, &disk, quorum, seed);
                 let shared = self.shared.clone();
                 world.boot(
                     process.node,
@@ -291,8 +362,12 @@ impl SimCluster {
                 );
             }
             Role::Storage => {
-                let args = storage_args(&name, process.number, &meta, &disk, seed);
-                world.boot(process.node, storage_process(args, credentials, probe));
+                let args = storage_args(process, &meta, &disk, seed);
+                let interceptor = self.false_reports.interceptor(index);
+                world.boot(
+                    process.node,
+                    storage_process(args, credentials, interceptor, probe),
+                );
             }
             Role::Client => {
                 let seed = seed ^ (u64::from(process.number) << 32) ^ (process.starts << 40);
@@ -366,18 +441,25 @@ fn has_short_certificates(seed: u64) -> bool {
 }
 
 fn meta_args(
-    name: &str,
-    number: u32,
+    process: &Process,
     meta: &[String],
     disk: &Path,
     quorum: u32,
     seed: u64,
 ) -> Vec<OsString> {
+    let name = &process.credentials.credential().name;
+    let listen = process.address.to_string();
     let peers: Vec<_> = (1..)
         .zip(meta)
-        .map(|(n, address)| format!("meta-{n}={address}"))
+        .map(|(n, address)| {
+            let address = if n == process.number {
+                &listen
+            } else {
+                address
+            };
+            format!("meta-{n}={address}")
+        })
         .collect();
-    let listen = address(Role::Meta, number).to_string();
     let peers = peers.join(",");
     let quorum = quorum.to_string();
     let trash = if seed.is_multiple_of(2) { "0s" } else { "3s" };
@@ -447,10 +529,11 @@ fn data_dirs(disk: &Path, seed: u64) -> Vec<PathBuf> {
     }
 }
 
-fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64) -> Vec<OsString> {
-    let listen = address(Role::Storage, number).to_string();
+fn storage_args(process: &Process, meta: &[String], disk: &Path, seed: u64) -> Vec<OsString> {
+    let name = &process.credentials.credential().name;
+    let listen = process.address.to_string();
     let meta = meta.join(",");
-    let rack = format!("rack-{number}");
+    let rack = format!("rack-{}", process.number);
     let mut args: Vec<OsString> = [
         "dfs-storage",
         "--name",
@@ -497,7 +580,10 @@ fn tunables(settings: leader::LeaderSettings, defect: Option<Defect>) -> leader:
         })
     };
     leader::LeaderSettings {
-        orphan_grace: timeout_unless_defect(Defect::OrphansKept, 26),
+        orphan_grace: match defect {
+            Some(Defect::OrphansDeletedAtOnce) => Duration::ZERO,
+            _ => timeout_unless_defect(Defect::OrphansKept, 26),
+        },
         full_report_interval: seconds(30),
         full_report_delay: seconds(5),
         placement_ttl: seconds(3),
@@ -626,10 +712,13 @@ fn unchecked_compaction(state: &MetaState, cell: CellCopy) -> Option<Command> {
 async fn storage_process(
     args: Vec<OsString>,
     credentials: Credentials,
+    interceptor: Box<dyn HeartbeatInterceptor>,
     probe: Arc<Mutex<ProcessProbe>>,
 ) {
     let config = dfs_storage::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
-    match dfs_storage::server::StorageServer::start(&config, credentials).await {
+    match dfs_storage::server::StorageServer::start_with(&config, credentials, Some(interceptor))
+        .await
+    {
         Ok(mut server) => {
             let reason = server.failed().await.to_string();
             server.stop().await;

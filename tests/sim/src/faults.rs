@@ -69,7 +69,13 @@ impl FaultInjector {
         self.rng.range(50 * MS, 1500 * MS)
     }
 
-    fn record(&mut self, world: &World, line: String) {
+    /// Destroys no data from now on, because the run spends the tolerated loss on something else.
+    pub(crate) fn spare_data(&mut self) {
+        self.victims = [None; 2];
+    }
+
+    /// Adds a fault to the trace and to the log.
+    pub(crate) fn record(&mut self, world: &World, line: String) {
         world.trace_line(&line);
         self.log.push(format!(
             "{:>9.3} {line}",
@@ -532,8 +538,7 @@ impl FaultInjector {
     }
 
     fn replace_disk(&mut self, world: &World, cluster: &mut SimCluster, process_index: usize) {
-        world.kill(cluster.processes[process_index].node, true);
-        *cluster.processes[process_index].probe() = crate::cluster::ProcessProbe::default();
+        cluster.power_off(world, process_index);
         world.disks().wipe(&cluster.disk(process_index));
         let process = &cluster.processes[process_index];
         if process.role == Role::Storage {

@@ -7,9 +7,11 @@
 mod admin;
 mod cluster;
 mod disk;
+mod false_reports;
 mod faults;
 mod mount;
 mod net;
+mod operator;
 mod oracle;
 mod run;
 mod shim;

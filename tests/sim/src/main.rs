@@ -31,7 +31,7 @@ struct Args {
     #[arg(long, value_enum)]
     defect: Option<Defect>,
     /// With --only or --reproduce: inject these scripted faults instead of random ones
-    #[arg(long, value_enum, requires = "seed", conflicts_with = "defect")]
+    #[arg(long, value_enum, requires = "seed")]
     scenario: Option<Scenario>,
     /// Print a line for every seed
     #[arg(long)]

@@ -1,5 +1,6 @@
 //! A single run: start, chaos, recovery and evaluation.
 
+mod mistake;
 mod scenario;
 
 use std::{
@@ -18,13 +19,14 @@ use dfs_fsm::{
 use parking_lot::Mutex;
 
 use crate::{
-    cluster::{Role, SimCluster, SimulatedMachine, has_default_elections},
+    cluster::{Role, Rotation, SimCluster, SimulatedMachine, has_default_elections},
     faults::{FaultInjector, FaultMix},
     oracle::claims::Reservations,
     shim, workload,
-    world::{MS, Ns, SECOND, World},
+    world::{MS, NodeIndex, Ns, SECOND, World},
 };
 
+use mistake::Mistake;
 pub use scenario::Scenario;
 
 /// A bug that is injected on purpose, to check that the simulation detects it.
@@ -54,6 +56,12 @@ pub enum Defect {
     StalenessIgnored,
     /// Storage nodes forget in a power failure how far the metadata had advanced.
     TimelineNotSaved,
+    /// Orphans of unknown origin are deleted without a grace period.
+    OrphansDeletedAtOnce,
+    /// A storage node with empty disks replaces its predecessor without a confirmation.
+    EmptyNodeAccepted,
+    /// The verifier of a compaction agrees with whatever the writer has stored.
+    CompactionNotVerified,
 }
 
 /// Settings of a run.
@@ -148,6 +156,8 @@ impl fmt::Display for RunReport {
 const POLL_INTERVAL: Ns = 500 * MS;
 /// Longest time until the cluster is up.
 const STARTUP_TIMEOUT: Ns = 30 * SECOND;
+/// Duration of the random faults in a run without a mistake.
+const CHAOS_TIME: Ns = 15 * SECOND;
 /// Longest time from the last fault until the cluster has recovered.
 const RECOVERY_TIMEOUT: Ns = 150 * SECOND;
 /// Longest duration of the final reads.
@@ -233,6 +243,10 @@ struct Run {
     cluster: SimCluster,
     faults: FaultInjector,
     settings: RunSettings,
+    mistake: Option<Mistake>,
+    /// Whether a majority of the metadata nodes runs from wrong disks. Nothing else may cause safe
+    /// mode.
+    may_enter_safe_mode: bool,
     violations: Vec<String>,
     recovery_ns: Ns,
     /// The data version and extents of each shared file when it was last examined.
@@ -265,13 +279,23 @@ impl Run {
         let counts = settings
             .scenario
             .map_or([3, 4, 3], Scenario::process_counts);
-        let cluster = SimCluster::new(world, seed, root, counts, settings.defect);
+        let is_random = settings.scenario.is_none() && settings.defect.is_none();
+        let mistake = Mistake::of_seed(seed).filter(|_| is_random);
+        // A defect must be detected by the workload, and a rotation would lock out the operator.
+        let may_rotate = is_random && mistake.is_none();
+        let rotation = if may_rotate && seed % 13 < 4 {
+            Rotation::DuringFaults
+        } else {
+            Rotation::Never
+        };
+        let cluster = SimCluster::new(world, seed, root, counts, settings.defect, rotation);
         let mut faults = FaultInjector::new(seed, &cluster);
         // These defects show only after specific faults, which would be rare among all the others.
         faults.mix = match settings.defect {
             Some(Defect::NamesNotSynced) => FaultMix::LostDirEntries,
             Some(Defect::JobsNotLeased) => FaultMix::LostResponses,
             Some(Defect::StalenessIgnored) => FaultMix::IsolatedMetaNodes,
+            _ if mistake.is_some() => FaultMix::All,
             None if seed % 11 == 8 => FaultMix::IsolatedMetaNodes,
             None if seed % 11 == 5 => FaultMix::LeaderCrashes,
             _ => FaultMix::All,
@@ -280,6 +304,8 @@ impl Run {
             cluster,
             faults,
             settings,
+            mistake,
+            may_enter_safe_mode: false,
             violations: Vec::new(),
             recovery_ns: 0,
             layouts: BTreeMap::new(),
@@ -307,13 +333,15 @@ impl Run {
     }
 
     fn execute(&mut self, world: &World) {
-        if let Some(scenario) = self.settings.scenario {
-            let outcome = scenario.play(self, world);
-            self.violations.extend(outcome.err());
-        } else if self.start(world) {
-            self.chaos(world);
-            self.recover_and_audit(world);
-        }
+        let outcome = match (self.settings.scenario, self.mistake) {
+            (Some(scenario), _) => scenario.play(self, world),
+            (None, Some(mistake)) => mistake.play(self, world),
+            (None, None) => self.start(world).map(|()| {
+                self.chaos(world, CHAOS_TIME);
+                self.recover_and_audit(world);
+            }),
+        };
+        self.violations.extend(outcome.err());
         for at in 0..self.cluster.processes.len() {
             *self.cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
             world.kill(self.cluster.processes[at].node, true);
@@ -329,6 +357,7 @@ impl Run {
             let observed = catch_fault(|| {
                 self.count_compactions();
                 self.check_quotas();
+                self.check_safe_mode();
             });
             match observed {
                 // After an injected disk error, the store of a leader is unreadable until the node
@@ -354,7 +383,24 @@ impl Run {
                 subvolume.usage, subvolume.quota
             ))
         });
-        if let Some(violation) = exceeded
+        self.record_once(exceeded);
+    }
+
+    /// Checks that the leader is not in safe mode without cause.
+    fn check_safe_mode(&mut self) {
+        if !self.may_enter_safe_mode {
+            let reason = self.safe_mode_reason();
+            self.record_once(reason.map(|reason| format!("safe mode without cause: {reason}")));
+        }
+    }
+
+    fn safe_mode_reason(&self) -> Option<String> {
+        let leader = self.cluster.leader()?;
+        leader.read_local(|state| Some(state.safe_mode()?.reason.clone()))
+    }
+
+    fn record_once(&mut self, violation: Option<String>) {
+        if let Some(violation) = violation
             && !self.violations.contains(&violation)
         {
             self.violations.push(violation);
@@ -399,7 +445,8 @@ impl Run {
         done(self)
     }
 
-    fn start(&mut self, world: &World) -> bool {
+    /// Starts all processes. The error describes a violation.
+    fn start(&mut self, world: &World) -> Result<(), String> {
         for at in [
             self.cluster.with_role(Role::Meta),
             self.cluster.with_role(Role::Storage),
@@ -415,8 +462,7 @@ impl Run {
                 .is_some_and(|leader| leader.read_local(|state| state.nodes().count()) == storages)
         });
         if !up {
-            self.violations.push("the cluster did not come up".into());
-            return false;
+            return Err("the cluster did not come up".into());
         }
         let clients: Vec<_> = self.cluster.with_role(Role::Client);
         let names: Vec<_> = clients
@@ -428,16 +474,12 @@ impl Run {
         let prepared = self.on_client(world, STARTUP_TIMEOUT, async move {
             workload::prepare(&credentials, &shared, &names).await
         });
-        if let Err(error) = prepared {
-            self.violations
-                .push(format!("cannot create the initial files: {error}"));
-            return false;
-        }
+        prepared.map_err(|error| format!("cannot create the initial files: {error}"))?;
         let admins = [Role::Admin, Role::SubvolumeAdmin].map(|role| self.cluster.with_role(role));
         for at in [clients, admins.concat()].concat() {
             self.cluster.start(world, at);
         }
-        true
+        Ok(())
     }
 
     /// Kills a client and runs a task on its machine.
@@ -448,6 +490,17 @@ impl Run {
         task: impl Future<Output = Result<(), dfs_vfs::Error>> + Send + 'static,
     ) -> Result<(), String> {
         let node = self.cluster.processes[self.cluster.with_role(Role::Client)[0]].node;
+        self.on_machine(world, node, max, task)
+    }
+
+    /// Replaces the process of a machine by a task, and waits for its result.
+    fn on_machine<E: ToString>(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        max: Ns,
+        task: impl Future<Output = Result<(), E>> + Send + 'static,
+    ) -> Result<(), String> {
         world.kill(node, false);
         let outcome = Arc::new(Mutex::new(None));
         let set = outcome.clone();
@@ -461,9 +514,9 @@ impl Run {
         get().unwrap_or_else(|| Err("timed out".into()))
     }
 
-    fn chaos(&mut self, world: &World) {
+    fn chaos(&mut self, world: &World, duration: Ns) {
         self.wait(world, SECOND);
-        let end = world.now() + 15 * SECOND;
+        let end = world.now() + duration;
         while world.now() < end {
             self.faults.inject(world, &mut self.cluster);
             let pause = self.faults.next_delay();

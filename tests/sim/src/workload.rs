@@ -266,7 +266,7 @@ impl WorkloadState {
         self.inner.lock()
     }
 
-    fn record_violation(&self, text: String) {
+    pub(crate) fn record_violation(&self, text: String) {
         self.lock().violations.push(text);
     }
 

@@ -120,6 +120,20 @@ mod mutants {
         );
     }
 
+    /// Runs `scenario` with every fourth seed from `first` on, until the defect causes a violation
+    /// that contains `check`. That seed must pass without the defect.
+    fn assert_detected_in(scenario: &str, defect: &str, first: u32, check: &str) {
+        for seed in (first..first + 80).step_by(4) {
+            let args = ["--only", &seed.to_string(), "--scenario", scenario];
+            if text(&sim(&[&args[..], &["--defect", defect]].concat())).contains(check) {
+                let control = sim(&args);
+                assert!(control.status.success(), "{control:?}");
+                return;
+            }
+        }
+        panic!("{defect} went unnoticed in 20 seeds");
+    }
+
     #[test]
     fn detects_unsynced_chunks() {
         assert_detected("chunks-not-synced", 1);
@@ -145,14 +159,32 @@ mod mutants {
         assert_detected("slow-clock", 1);
     }
 
+    /// The violation of a run that has lost data through a mistake.
+    const LOST: &str = "a file from before the mistake is lost";
+
     #[test]
     fn detects_chunks_deleted_by_old_metadata() {
-        let defect = ["--defect", "timeline-not-saved"];
-        let output = sim(&[&["--only", "12", "--scenario", "old-images"][..], &defect].concat());
-        let report = text(&output);
-        let mut violations = report.lines().filter(|line| line.contains("VIOLATION: "));
-        let is_loss = |line: &str| !line.contains("safe mode") && !line.contains("panic");
-        assert!(violations.any(is_loss), "{report}");
+        assert_detected_in("old-images", "timeline-not-saved", 12, LOST);
+    }
+
+    #[test]
+    fn detects_good_health_of_old_metadata() {
+        assert_detected_in("old-images", "timeline-not-saved", 7, "health is OK");
+    }
+
+    #[test]
+    fn detects_deletion_of_unexplained_orphans() {
+        assert_detected_in("unnoticed-rollback", "orphans-deleted-at-once", 12, LOST);
+    }
+
+    #[test]
+    fn detects_replacement_of_nodes_with_missing_disks() {
+        assert_detected_in("missing-disks", "empty-node-accepted", 12, LOST);
+    }
+
+    #[test]
+    fn detects_unverified_compaction() {
+        assert_detected_in("false-reports", "compaction-not-verified", 12, "is torn");
     }
 
     #[test]

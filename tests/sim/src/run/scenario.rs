@@ -5,12 +5,15 @@
 
 use dfs_common::InodeId;
 
-use super::{Defect, Run, STARTUP_TIMEOUT};
+use super::{
+    Mistake, Run, STARTUP_TIMEOUT,
+    mistake::{self, DiskMistake},
+};
 use crate::{
-    cluster::{ProcessProbe, Role},
+    cluster::Role,
     mount::Mount,
     workload,
-    world::{MS, RealIoGuard, SECOND, ScheduledCrash, World},
+    world::{MS, SECOND, ScheduledCrash, World},
 };
 
 /// A sequence of faults.
@@ -24,6 +27,13 @@ pub enum Scenario {
     /// After a power failure, two or three metadata nodes start from old disk images. Much later
     /// they get their current disks back.
     OldImages,
+    /// Like `old-images`, but the storage nodes cannot tell, as after a rollback by a second. The
+    /// mistake is undone within the grace period of orphans.
+    UnnoticedRollback,
+    /// All storage nodes start without their disks, and get them back later.
+    MissingDisks,
+    /// One storage node reports falsely.
+    FalseReports,
 }
 
 impl Scenario {
@@ -33,7 +43,7 @@ impl Scenario {
             // Without peers, a node cannot hide the loss of its store by copying theirs.
             Self::UnsyncedRename => [1, 0, 1],
             Self::UnansweredMutation => [1, 3, 1],
-            Self::OldImages => [3, 4, 3],
+            _ => [3, 4, 3],
         }
     }
 
@@ -42,7 +52,16 @@ impl Scenario {
         match self {
             Self::UnsyncedRename => kill_at_each_directory_sync(run, world),
             Self::UnansweredMutation => kill_client_before_response(run, world),
-            Self::OldImages => start_from_old_images(run, world),
+            Self::OldImages => {
+                let plan = DiskMistake::old_metadata(run);
+                mistake::play(run, world, |run, operator| plan.make(run, world, operator))
+            }
+            Self::UnnoticedRollback => mistake::roll_back_unnoticed(run, world),
+            Self::MissingDisks => {
+                let plan = DiskMistake::missing_storage_disks(run);
+                mistake::play(run, world, |run, operator| plan.make(run, world, operator))
+            }
+            Self::FalseReports => Mistake::FalseReports.play(run, world),
         }
     }
 }
@@ -111,19 +130,14 @@ fn start_and_wait(run: &mut Run, world: &World, meta: usize) -> Result<(), Strin
 
 /// Cuts the power of a node, which loses all its unsynced directory changes.
 fn cut_power(run: &Run, world: &World, index: usize) {
-    let process = &run.cluster.processes[index];
-    world.kill(process.node, true);
-    *process.probe() = ProcessProbe::default();
+    run.cluster.power_off(world, index);
     world.disks().undo_dir_changes(&run.cluster.disk(index));
 }
 
 /// Kills the client as soon as a shared directory has its first entry. The histories must explain
 /// that entry, although the client never learned of it.
 fn kill_client_before_response(run: &mut Run, world: &World) -> Result<(), String> {
-    if !run.start(world) {
-        // The violation is recorded already.
-        return Ok(());
-    }
+    run.start(world)?;
     let [meta, client] = [Role::Meta, Role::Client]
         .map(|role| run.cluster.processes[run.cluster.with_role(role)[0]].node);
     world.net().slow_down(meta, client, 20 * MS);
@@ -139,84 +153,5 @@ fn kill_client_before_response(run: &mut Run, world: &World) -> Result<(), Strin
         run.wait(world, MS);
     }
     run.audit(world);
-    Ok(())
-}
-
-/// Runs a majority of the metadata nodes from old images for longer than any grace period. The audit
-/// afterwards must find every write that was acknowledged before.
-fn start_from_old_images(run: &mut Run, world: &World) -> Result<(), String> {
-    if !run.start(world) {
-        return Ok(());
-    }
-    let metas = run.cluster.with_role(Role::Meta);
-    let storages = run.cluster.with_role(Role::Storage);
-    let spared = (run.settings.seed % 4) as usize;
-    let mistaken: Vec<usize> = metas.iter().copied().filter(|at| *at != spared).collect();
-    let power_off = |run: &Run, index: usize| {
-        let process = &run.cluster.processes[index];
-        world.kill(process.node, true);
-        *process.probe() = ProcessProbe::default();
-    };
-    let spare_disk = |run: &Run, index: usize, kind: &str| {
-        let name = &run.cluster.processes[index].name;
-        run.cluster
-            .disk(index)
-            .with_file_name(format!("{kind}-{name}"))
-    };
-
-    run.wait(world, 2 * SECOND);
-    for &meta in &mistaken {
-        power_off(run, meta);
-        let image = spare_disk(run, meta, "image");
-        world.disks().copy(&run.cluster.disk(meta), &image);
-        run.cluster.start(world, meta);
-    }
-    run.wait(world, 10 * SECOND);
-    for index in 0..run.cluster.processes.len() {
-        power_off(run, index);
-    }
-
-    if run.settings.defect == Some(Defect::TimelineNotSaved) {
-        let _bypass = RealIoGuard::new();
-        let dirs = storages.iter().flat_map(|at| run.cluster.data_dirs(*at));
-        for file in dirs
-            .map(|dir| dir.join("TIMELINE"))
-            .filter(|file| file.exists())
-        {
-            std::fs::remove_file(file).expect("the file is removed");
-        }
-    }
-    for &meta in &mistaken {
-        let disk = run.cluster.disk(meta);
-        world.disks().copy(&disk, &spare_disk(run, meta, "current"));
-        world.disks().copy(&spare_disk(run, meta, "image"), &disk);
-    }
-    for &index in mistaken.iter().chain(&storages) {
-        run.cluster.start(world, index);
-    }
-    run.wait(world, 20 * SECOND);
-    if let Some(&current) = metas.iter().find(|at| !mistaken.contains(at)) {
-        run.cluster.start(world, current);
-    }
-    run.wait(world, 60 * SECOND);
-    let leader = run.cluster.leader().ok_or("there is no leader")?;
-    if leader.read_local(|state| state.safe_mode().is_none()) {
-        run.violations
-            .push("old metadata runs without safe mode".into());
-    }
-
-    for &meta in &metas {
-        power_off(run, meta);
-    }
-    for &meta in &mistaken {
-        let current = spare_disk(run, meta, "current");
-        world.disks().copy(&current, &run.cluster.disk(meta));
-    }
-    for index in 0..run.cluster.processes.len() {
-        if !storages.contains(&index) {
-            run.cluster.start(world, index);
-        }
-    }
-    run.recover_and_audit(world);
     Ok(())
 }

@@ -1,0 +1,105 @@
+//! A storage node that lies to the leader. It runs the real code, but its heartbeats are changed.
+//!
+//! The node claims replicas that it lacks, denies replicas that it has, confirms verifications
+//! without reading anything, compacts slices in the wrong order, and invents timeline positions.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use dfs_proto::v1::{ChunkEntry, HeartbeatRequest, HeartbeatResponse};
+use dfs_storage::report::heartbeat::HeartbeatInterceptor;
+use dfs_test_model::rng::Rng;
+use parking_lot::Mutex;
+
+use crate::run::Defect;
+
+/// Decides which storage node lies. Clones share the state.
+#[derive(Clone)]
+pub(crate) struct FalseReports(Arc<Mutex<LiarState>>);
+
+struct LiarState {
+    rng: Rng,
+    defect: Option<Defect>,
+    /// Index of the process that lies.
+    liar: Option<usize>,
+    /// Replicas that any node has reported since the liar's last heartbeat.
+    new_replicas: Vec<ChunkEntry>,
+    /// Chunks that the liar was asked to verify.
+    unverified: Vec<Bytes>,
+    /// Upload ids of the compactions that the liar has falsified.
+    forged_uploads: BTreeSet<Bytes>,
+}
+
+impl FalseReports {
+    pub(crate) fn new(seed: u64, defect: Option<Defect>) -> Self {
+        Self(Arc::new(Mutex::new(LiarState {
+            rng: Rng::new(seed, 51),
+            defect,
+            liar: None,
+            new_replicas: Vec::new(),
+            unverified: Vec::new(),
+            forged_uploads: BTreeSet::new(),
+        })))
+    }
+
+    /// Makes the process with the index `liar` lie, and all others tell the truth.
+    pub(crate) fn set_liar(&self, liar: Option<usize>) {
+        self.0.lock().liar = liar;
+    }
+
+    /// Returns the interceptor for the process with the index `process`.
+    pub(crate) fn interceptor(&self, process: usize) -> Box<dyn HeartbeatInterceptor> {
+        let reports = self.clone();
+        Box::new(LyingInterceptor { process, reports })
+    }
+}
+
+struct LyingInterceptor {
+    process: usize,
+    reports: FalseReports,
+}
+
+impl HeartbeatInterceptor for LyingInterceptor {
+    fn on_request(&self, request: &mut HeartbeatRequest) {
+        let state = &mut *self.reports.0.lock();
+        state.new_replicas.extend_from_slice(&request.added);
+        if state.liar != Some(self.process) {
+            return;
+        }
+        for replica in state.new_replicas.drain(..) {
+            match state.rng.below(8) {
+                0 | 1 => request.added.push(replica),
+                2 => request.removed.push(replica.chunk_id),
+                _ => {}
+            }
+        }
+        request.verified.append(&mut state.unverified);
+        if let Some(seen) = &mut request.seen {
+            match state.rng.below(12) {
+                0 => seen.epoch += 1,
+                1 => seen.index += 1000,
+                2 => seen.proposer = state.rng.next(),
+                _ => {}
+            }
+        }
+    }
+
+    fn on_response(&self, response: &mut HeartbeatResponse) {
+        let state = &mut *self.reports.0.lock();
+        let is_liar = state.liar == Some(self.process);
+        if is_liar {
+            state.unverified.append(&mut response.verify);
+        }
+        for job in &mut response.compact {
+            if is_liar && !job.verify {
+                state.forged_uploads.insert(job.upload_id.clone());
+            }
+            // The defective verifier derives the same wrong chunk as the writer.
+            let agrees = state.defect == Some(Defect::CompactionNotVerified)
+                && state.forged_uploads.contains(&job.upload_id);
+            if is_liar || agrees {
+                job.slices.reverse();
+            }
+        }
+    }
+}

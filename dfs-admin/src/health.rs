@@ -107,6 +107,8 @@ pub enum CheckCode {
     StorageNodeDead,
     /// The leader refuses to register a storage node.
     StorageNodeRefused,
+    /// The leader has just started, and does not know yet whether its metadata is current.
+    HistoryUnconfirmed,
     /// Two storage nodes have derived different chunks from the same data.
     CompactionMismatch,
     /// A storage node has seen metadata that the leader lacks.
@@ -169,6 +171,7 @@ impl CheckCode {
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
             | Self::StorageNodeRefused
+            | Self::HistoryUnconfirmed
             | Self::CompactionMismatch
             | Self::TimelineConflict
             | Self::StorageNodeDraining
@@ -344,6 +347,15 @@ fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 );
             }
         }
+    }
+    if status.history_unconfirmed {
+        checks.add(
+            CheckCode::HistoryUnconfirmed,
+            CLUSTER,
+            "changes wait until the storage nodes have confirmed that the metadata is current"
+                .to_owned(),
+            "start the storage nodes, and check that they reach the metadata leader",
+        );
     }
     for NodeObjection { name, evidence } in &status.refused_nodes {
         checks.add(

@@ -148,6 +148,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         (Code::StorageNodeRefused, "storage-1", |r| {
             r.status.refused_nodes = vec![objection()]
         }),
+        (Code::HistoryUnconfirmed, CLUSTER, |r| {
+            r.status.history_unconfirmed = true
+        }),
         (Code::CompactionMismatch, "storage-1", |r| {
             r.status.compaction_mismatches = vec![objection()]
         }),

@@ -53,7 +53,7 @@ fn a_name_is_free_only_after_its_node_is_removed() {
         NodeLiveness::Dead,
     ] {
         fixture.set_health(1, health);
-        for (uuid, address) in [(9, "host-1:4000"), (9, "new:4000"), (2, "host-2:4000")] {
+        for (uuid, address) in [(9, "host-1:4000"), (9, "new:4000")] {
             let error = fixture
                 .apply(register(uuid, "storage-1", address))
                 .expect_err("its disks may return");

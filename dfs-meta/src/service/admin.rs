@@ -140,6 +140,7 @@ pub(super) async fn handle_cluster_status(
         safe_mode: state.safe_mode().cloned(),
         timeline_conflicts: leader.admission().conflicts(),
         compaction_mismatches: leader.compactor().mismatches(),
+        history_unconfirmed: leader.admission().check_history().is_err(),
         refused_nodes: leader.admission().refusals(),
         expiring_credentials,
         authority_expires_ns,

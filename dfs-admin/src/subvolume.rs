@@ -53,6 +53,10 @@ pub struct SubvolumeView {
     pub snapshots: u64,
     /// Limits on the usage.
     pub quota: v1::Quota,
+    /// The estimated size of its metadata, including that of the trash.
+    pub metadata_bytes: u64,
+    /// The limit on `metadata_bytes`, which follows from the byte quota.
+    pub metadata_limit_bytes: Option<u64>,
     /// Settings that override those of the cluster.
     pub policy: PolicyView,
     /// Number of periodic snapshots that are kept.
@@ -94,6 +98,8 @@ impl From<v1::SubvolumeInfo> for SubvolumeView {
             usage: info.usage.unwrap_or_default(),
             snapshots: info.snapshots,
             quota: info.quota.unwrap_or_default(),
+            metadata_bytes: info.metadata_bytes,
+            metadata_limit_bytes: info.metadata_limit_bytes,
             policy: PolicyView {
                 replicas: policy.replicas,
                 write_once: policy.write_once,

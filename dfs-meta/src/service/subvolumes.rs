@@ -253,6 +253,8 @@ fn subvolume_to_wire(
         path: root_path(state, subvolume).into(),
         usage: Some(subvolume.usage.into()),
         quota: Some(subvolume.quota.into()),
+        metadata_bytes: subvolume.metadata_bytes,
+        metadata_limit_bytes: subvolume.metadata_limit(),
         policy: Some(subvolume.policy.into()),
         effective_replicas: state.replication_of(id),
         effective_write_quorum: state.write_quorum_in(id),

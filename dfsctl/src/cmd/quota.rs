@@ -149,6 +149,13 @@ fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
         .right("%", |info| {
             percent_cell(info.usage.inodes, info.quota.inodes)
         })
+        .right("METADATA", |info| bytes(info.metadata_bytes))
+        .right("LIMIT", |info| {
+            info.metadata_limit_bytes.map_or("-".into(), bytes)
+        })
+        .right("%", |info| {
+            percent_cell(info.metadata_bytes, info.metadata_limit_bytes)
+        })
         .lines()
 }
 
@@ -208,6 +215,8 @@ mod tests {
                 inodes: 1_250_000,
             }),
             quota: Some(Quota { bytes, inodes }),
+            metadata_bytes: 320 << 20,
+            metadata_limit_bytes: inodes.map(|_| 640 << 20),
             ..SubvolumeInfo::default()
         };
         assert_eq!(
@@ -216,9 +225,9 @@ mod tests {
                 info("/frozen", Some(0), None).into(),
             ]),
             [
-                "PATH              USED     LIMIT    %   INODES    LIMIT   %",
-                "/teams/vision  3.0 TiB  10.0 TiB   30  1250000  5000000  25",
-                "/frozen        3.0 TiB       0 B  100  1250000        -   -",
+                "PATH              USED     LIMIT    %   INODES    LIMIT   %   METADATA      LIMIT   %",
+                "/teams/vision  3.0 TiB  10.0 TiB   30  1250000  5000000  25  320.0 MiB  640.0 MiB  50",
+                "/frozen        3.0 TiB       0 B  100  1250000        -   -  320.0 MiB          -   -",
             ]
         );
     }

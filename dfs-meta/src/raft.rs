@@ -43,6 +43,7 @@ mod network;
 mod node;
 mod peer;
 mod peers;
+mod proposal_queue;
 mod proposer;
 mod reader;
 mod recovery;

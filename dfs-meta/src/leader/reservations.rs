@@ -29,6 +29,7 @@ use self::{
     table::{Attempt, CreateMode, MutationId, NameLocks, ReservationTable, ReserveOutcome},
 };
 use super::{LeaderError, term::LeaderTerm};
+use crate::blocking::PlannerMutex;
 
 /// Maximum time that a request waits for mutations of the same name, in addition to the recovery
 /// after a failover.
@@ -37,7 +38,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The name reservations of all sessions.
 pub(crate) struct ReservationManager {
     term: Arc<LeaderTerm>,
-    table: Mutex<ReservationTable>,
+    table: PlannerMutex<ReservationTable>,
     /// Locked after `table`.
     leases: Mutex<DirectoryLeases>,
     /// Wakes the requests that wait for a name lock or for the recovery.
@@ -53,7 +54,7 @@ impl ReservationManager {
         });
         Self {
             term: Arc::clone(term),
-            table: Mutex::new(table),
+            table: PlannerMutex::new(table),
             leases: Mutex::new(DirectoryLeases::new(term.started())),
             unblocked: Notify::new(),
             barrier_needed: Notify::new(),
@@ -248,8 +249,8 @@ impl ReservationManager {
 
     /// Waits until there are proposals with an unknown outcome, and decides them with a barrier.
     ///
-    /// Proposals are applied in the order in which they were queued. Once an empty command is
-    /// applied, every earlier proposal has therefore been applied too, or never will be.
+    /// Mutations and empty commands are applied in the order in which they were queued. Once an empty
+    /// command is applied, every earlier mutation has therefore been applied too, or never will be.
     pub(super) async fn resolve_proposals(&self) -> Result<(), RpcError> {
         let barrier = loop {
             let barrier = self.table.lock().next_barrier();

@@ -3,7 +3,8 @@
 //! Commands that arrive while earlier entries are in flight share the next entry. Under load an
 //! entry has dozens of commands, while a lone command is proposed immediately.
 //!
-//! Commands are applied in the order in which they were queued, or not at all.
+//! Commands of the same [`Priority`] are applied in the order in which they were queued, or not at
+//! all.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,6 +25,7 @@ use super::{
     consensus::{Consensus, unavailable},
     lease::ReadLease,
     peer::MESSAGE_BYTES_MAX,
+    proposal_queue::{Priority, Proposal, ProposalQueue, ProposalSender, Reply},
     tasks::RaftTasks,
 };
 use crate::{
@@ -33,15 +35,8 @@ use crate::{
     wal::LogStore,
 };
 
-/// Maximum number of queued commands.
-const QUEUE_MAX: usize = 4096;
 /// Maximum number of uncommitted entries. More would only make the batches smaller.
 const IN_FLIGHT_MAX: usize = 2;
-/// Maximum number of commands in one entry.
-const COMMANDS_MAX: usize = 512;
-/// Maximum encoded size of the commands in one entry, unless a single command is larger. A follower
-/// flushes this much well within a heartbeat.
-const BYTES_MAX: usize = 1 << 20;
 /// Maximum encoded size of a command. An entry that does not fit in a message would block all later
 /// commits.
 const COMMAND_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 3 * 2;
@@ -52,16 +47,8 @@ const STOPPING: &str = "the node is stopping";
 const REPLACED: &str = "the leader was replaced";
 const LATE: &str = "the change was not committed within the deadline";
 
-type Reply = oneshot::Sender<Result<ApplyResult, RpcError>>;
 /// Completes when an entry is applied or the leadership ends.
 type PendingOutcomes<'a> = BoxFuture<'a, Result<BatchOutcomes, RpcError>>;
-
-/// A queued command.
-struct Proposal {
-    command: v1::LogCommand,
-    bytes: usize,
-    reply: Reply,
-}
 
 /// A batch that openraft has accepted.
 struct InFlightBatch<'a> {
@@ -80,7 +67,7 @@ pub(super) struct Proposer {
     /// They hold the synchronized time.
     credentials: Credentials,
     clock: ClusterClock,
-    queue: mpsc::Sender<Proposal>,
+    queue: ProposalSender,
 }
 
 impl Proposer {
@@ -93,7 +80,7 @@ impl Proposer {
         credentials: Credentials,
         tasks: &RaftTasks,
     ) -> Arc<Self> {
-        let (queue, queued) = mpsc::channel(QUEUE_MAX);
+        let (queue, queued) = ProposalQueue::new();
         let proposer = Arc::new(Self {
             consensus,
             lease,
@@ -127,6 +114,7 @@ impl Proposer {
     /// Queues a command and waits for its outcome.
     pub(super) async fn propose(&self, command: Command) -> Result<ApplyResult, RpcError> {
         self.consensus.admit().await?;
+        let queue = self.queue.with_priority(Priority::of(&command));
         let command = v1::LogCommand::from(&command);
         let bytes = command.encoded_len();
         if bytes > COMMAND_BYTES_MAX {
@@ -140,7 +128,7 @@ impl Proposer {
             bytes,
             reply,
         };
-        timeout_at(deadline, self.queue.send(proposal))
+        timeout_at(deadline, queue.send(proposal))
             .await
             .map_err(|_| RpcError::new(ErrorCode::Overloaded, "too many commands are queued"))?
             .map_err(|_| unavailable(STOPPING))?;
@@ -175,7 +163,7 @@ impl Proposer {
         }
     }
 
-    async fn run(self: Arc<Self>, queued: mpsc::Receiver<Proposal>, log: LogStore) {
+    async fn run(self: Arc<Self>, queued: ProposalQueue, log: LogStore) {
         let slots = Semaphore::new(IN_FLIGHT_MAX);
         // Bounded by `slots`.
         let (submitted, in_flight) = mpsc::unbounded_channel();
@@ -187,22 +175,21 @@ impl Proposer {
 
     async fn submit_batches<'a>(
         &'a self,
-        mut queued: mpsc::Receiver<Proposal>,
+        mut queued: ProposalQueue,
         log: &LogStore,
         slots: &'a Semaphore,
         submitted: mpsc::UnboundedSender<InFlightBatch<'a>>,
     ) {
-        // The first command of the next batch.
-        let mut next = None;
         let mut now_ns = 0;
         loop {
-            if next.is_none() {
-                next = Some(queued.recv().await.expect("`self` holds a sender"));
-            }
+            queued.wait().await;
             let slot = slots.acquire().await.expect("the semaphore stays open");
             // The followers alone can commit entries, so the local disk may fall behind.
             log.wait_for_capacity().await;
-            let (commands, replies) = take_batch(&mut next, &mut queued);
+            let entry = queued.take_entry().into_iter();
+            let (commands, replies): (Vec<_>, Vec<_>) = entry
+                .map(|proposal| (proposal.command, proposal.reply))
+                .unzip();
             if commands.is_empty() {
                 continue;
             }
@@ -285,33 +272,6 @@ impl Proposer {
             }
         }
     }
-}
-
-/// Takes the commands of one entry: `next`, followed by queued ones. Leaves a command that does not
-/// fit in `next`.
-fn take_batch(
-    next: &mut Option<Proposal>,
-    queued: &mut mpsc::Receiver<Proposal>,
-) -> (Vec<v1::LogCommand>, Vec<Reply>) {
-    let mut commands = Vec::new();
-    let mut replies = Vec::new();
-    let mut bytes = 0;
-    while commands.len() < COMMANDS_MAX
-        && let Some(proposal) = next.take().or_else(|| queued.try_recv().ok())
-    {
-        // The caller has timed out with an indeterminate outcome, so the command can be skipped.
-        if proposal.reply.is_closed() {
-            continue;
-        }
-        if !commands.is_empty() && bytes + proposal.bytes > BYTES_MAX {
-            *next = Some(proposal);
-            break;
-        }
-        bytes += proposal.bytes;
-        commands.push(proposal.command);
-        replies.push(proposal.reply);
-    }
-    (commands, replies)
 }
 
 fn fail_all(replies: Vec<Reply>, error: &RpcError) {

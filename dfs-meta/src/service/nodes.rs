@@ -18,6 +18,7 @@ use dfs_proto::{
 };
 use dfs_rpc::security::Caller;
 use dfs_rpc::transport::check_address;
+use prost::Message as _;
 
 use super::{MetaService, addresses, files::sort_healthiest_first, invalid, session::millis};
 use crate::leader::{
@@ -109,6 +110,7 @@ pub(super) async fn handle_heartbeat(
     caller: &Caller,
     mut request: v1::HeartbeatRequest,
 ) -> Result<v1::HeartbeatResponse, RpcError> {
+    let request_bytes = request.encoded_len();
     let load = NodeCounters {
         incarnation: request.incarnation,
         uptime: Duration::from_millis(request.uptime_ms),
@@ -117,7 +119,12 @@ pub(super) async fn handle_heartbeat(
     let request = heartbeat(caller, request)?;
     let node = request.node;
     let leader = service.controller.leader().await?;
-    let commands = heartbeat::handle(&leader, request).await?;
+    let handled = heartbeat::handle(&leader, request);
+    let credential = caller.credential().id;
+    let commands = service
+        .shares
+        .run(credential, request_bytes, handled)
+        .await?;
     if !commands.register_again {
         leader.load().record_node(node, load, Instant::now());
     }

@@ -1,9 +1,8 @@
 //! Shares the queue of Raft proposals between credentials.
 //!
-//! The queue is first in, first out. Each credential may fill about two log entries of it, and its
-//! further requests wait here. However many those are, the commands of other credentials and of the
-//! leader wait for only a few entries, in each of which the state machine bounds the work of the
-//! credential.
+//! Each credential may fill about two log entries of the queue, and its further requests wait
+//! here. However many those are, the commands of other credentials and of the leader wait for only
+//! a few entries, in each of which the state machine bounds the work of the credential.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -23,6 +22,8 @@ const PROPOSAL_BYTES_MIN: usize = 2 << 10;
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum pause of a credential that has exceeded a budget.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// After its pause, it sends one proposal at a time for this many times the failed one's duration.
+const SERIAL_FACTOR: u32 = 4;
 
 /// The shares of all credentials that have proposed a command.
 #[derive(Default)]
@@ -30,14 +31,24 @@ pub(super) struct ProposalShares(Mutex<BTreeMap<CredentialId, Arc<ProposalShare>
 
 struct ProposalShare {
     bytes: Semaphore,
-    paused_until: Mutex<Option<Instant>>,
+    penalty: Mutex<Option<Penalty>>,
+    /// Held by the only proposal in progress during a penalty.
+    serial: tokio::sync::Mutex<()>,
+}
+
+/// The consequences of exceeding a budget.
+#[derive(Clone, Copy)]
+struct Penalty {
+    serial_until: Instant,
+    paused_until: Instant,
 }
 
 impl ProposalShares {
     /// Runs `proposal`, whose request has `bytes`, once it fits into the share of `credential`.
     ///
     /// If the proposal exceeds a budget, the credential pauses for as long as the proposal took. A
-    /// client that keeps doing so leaves the state machine to the others in between.
+    /// client that keeps doing so leaves the state machine to the others in between. Its waiting
+    /// proposals then start one at a time, because together they would fill several entries.
     ///
     /// # Errors
     /// Those of `proposal`, or `Overloaded` if it has not started.
@@ -49,12 +60,22 @@ impl ProposalShares {
     ) -> Result<R, RpcError> {
         let share = self.share_of(credential);
         let weight = bytes.clamp(PROPOSAL_BYTES_MIN, SHARE_BYTES) as u32;
-        let admission = timeout(WAIT_MAX, share.bytes.acquire_many(weight)).await;
-        let _permit = admission.map_err(|_| {
-            let message = "cannot queue the change: the credential has too many in progress";
+        let penalty = || *share.penalty.lock();
+        let admission = timeout(WAIT_MAX, async {
+            let permit = share.bytes.acquire_many(weight).await;
+            if penalty().is_none_or(|penalty| penalty.serial_until <= Instant::now()) {
+                return (permit, None);
+            }
+            (permit, Some(share.serial.lock().await))
+        });
+        let _admitted = admission.await.map_err(|_| {
+            let message = format!(
+                "cannot queue the change: credential {credential} has too many in progress; send \
+                 fewer at a time"
+            );
             RpcError::new(ErrorCode::Overloaded, message)
         })?;
-        let paused_until = *share.paused_until.lock();
+        let paused_until = penalty().map(|penalty| penalty.paused_until);
         if let Some(until) = paused_until.filter(|until| *until > Instant::now()) {
             sleep_until(until).await;
         }
@@ -63,9 +84,16 @@ impl ProposalShares {
         if let Err(error) = &result
             && matches!(error.code, ErrorCode::TooLarge | ErrorCode::Overloaded)
         {
-            let until = Instant::now() + started.elapsed().min(PAUSE_MAX);
-            let mut paused_until = share.paused_until.lock();
-            *paused_until = Some(until).max(*paused_until);
+            let duration = started.elapsed();
+            let paused_until = Instant::now() + duration.min(PAUSE_MAX);
+            let mut penalty = share.penalty.lock();
+            let penalty = penalty.get_or_insert(Penalty {
+                serial_until: paused_until,
+                paused_until,
+            });
+            penalty.paused_until = penalty.paused_until.max(paused_until);
+            let serial_until = paused_until + duration * SERIAL_FACTOR;
+            penalty.serial_until = penalty.serial_until.max(serial_until);
         }
         result
     }
@@ -75,7 +103,8 @@ impl ProposalShares {
         let share = shares.entry(credential).or_insert_with(|| {
             Arc::new(ProposalShare {
                 bytes: Semaphore::new(SHARE_BYTES),
-                paused_until: Mutex::new(None),
+                penalty: Mutex::new(None),
+                serial: tokio::sync::Mutex::new(()),
             })
         });
         Arc::clone(share)
@@ -106,6 +135,20 @@ mod tests {
         assert!(!is_admitted(&shares, GREEDY));
         assert!(is_admitted(&shares, OTHER));
         drop(large);
+        assert!(is_admitted(&shares, GREEDY));
+    }
+
+    #[tokio::test]
+    async fn proposals_start_one_at_a_time_during_a_penalty() {
+        let shares = ProposalShares::default();
+        *shares.share_of(GREEDY).penalty.lock() = Some(Penalty {
+            serial_until: Instant::now() + Duration::from_secs(3600),
+            paused_until: Instant::now(),
+        });
+        let mut first = Box::pin(shares.run::<()>(GREEDY, 0, pending()));
+        assert!(first.as_mut().now_or_never().is_none());
+        assert!(!is_admitted(&shares, GREEDY));
+        drop(first);
         assert!(is_admitted(&shares, GREEDY));
     }
 

@@ -1,0 +1,203 @@
+//! The queue of commands that wait for a log entry.
+//!
+//! The commands of administrators and of heartbeats overtake all others, and get an entry of their
+//! own, so that their outcomes do not wait for the work of clients. Within each [`Priority`], the
+//! queue is first in, first out.
+
+use dfs_fsm::{ApplyResult, Command, SubvolumeChange};
+use dfs_proto::{status::RpcError, v1};
+use tokio::sync::{mpsc, oneshot};
+
+/// Maximum number of queued commands of each priority.
+const QUEUE_MAX: usize = 4096;
+/// Maximum number of commands in one entry.
+const COMMANDS_MAX: usize = 512;
+/// Maximum encoded size of the commands in one entry, unless a single command is larger. A follower
+/// flushes this much well within a heartbeat.
+const BYTES_MAX: usize = 1 << 20;
+
+pub(super) type Reply = oneshot::Sender<Result<ApplyResult, RpcError>>;
+
+/// A queued command.
+pub(super) struct Proposal {
+    pub(super) command: v1::LogCommand,
+    pub(super) bytes: usize,
+    pub(super) reply: Reply,
+}
+
+/// Whether a command overtakes those of clients.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Priority {
+    Urgent,
+    Ordinary,
+}
+
+impl Priority {
+    pub(super) fn of(command: &Command) -> Self {
+        match command {
+            // An empty command is a barrier: it proves that earlier mutations have been decided.
+            Command::RecordEvents { events } if events.is_empty() => Self::Ordinary,
+            // A deletion must not overtake a commit that would prevent it.
+            Command::OpenSession { .. }
+            | Command::CloseSession { .. }
+            | Command::ExpireSessions { .. }
+            | Command::Mutate { .. }
+            | Command::ReleaseInodes { .. }
+            | Command::UpdateReferences
+            | Command::Compact { .. }
+            | Command::DeleteOrphans { .. }
+            | Command::DropTrash { .. }
+            | Command::ForgetReplicas { .. }
+            | Command::Subvolume(SubvolumeChange::Convert { .. } | SubvolumeChange::Reclaim) => {
+                Self::Ordinary
+            }
+            _ => Self::Urgent,
+        }
+    }
+}
+
+/// The sending half of the queue.
+pub(super) struct ProposalSender {
+    urgent: mpsc::Sender<Proposal>,
+    ordinary: mpsc::Sender<Proposal>,
+}
+
+impl ProposalSender {
+    pub(super) fn with_priority(&self, priority: Priority) -> &mpsc::Sender<Proposal> {
+        match priority {
+            Priority::Urgent => &self.urgent,
+            Priority::Ordinary => &self.ordinary,
+        }
+    }
+}
+
+/// The receiving half of the queue.
+pub(super) struct ProposalQueue {
+    urgent: ProposalLane,
+    ordinary: ProposalLane,
+    last_entry: Priority,
+}
+
+impl ProposalQueue {
+    pub(super) fn new() -> (ProposalSender, Self) {
+        let (urgent, urgent_lane) = ProposalLane::new();
+        let (ordinary, ordinary_lane) = ProposalLane::new();
+        let queue = Self {
+            urgent: urgent_lane,
+            ordinary: ordinary_lane,
+            last_entry: Priority::Ordinary,
+        };
+        (ProposalSender { urgent, ordinary }, queue)
+    }
+
+    /// Waits until a command is queued, or the sender is dropped.
+    pub(super) async fn wait(&mut self) {
+        tokio::select! {
+            biased;
+            () = self.urgent.wait() => {}
+            () = self.ordinary.wait() => {}
+        }
+    }
+
+    /// Takes the commands of one entry, which may be none. While both priorities have commands,
+    /// their entries alternate, so that a storage node cannot starve the clients.
+    pub(super) fn take_entry(&mut self) -> Vec<Proposal> {
+        let order = match self.last_entry {
+            Priority::Ordinary => [Priority::Urgent, Priority::Ordinary],
+            Priority::Urgent => [Priority::Ordinary, Priority::Urgent],
+        };
+        for priority in order {
+            let entry = match priority {
+                Priority::Urgent => self.urgent.take_entry(),
+                Priority::Ordinary => self.ordinary.take_entry(),
+            };
+            if !entry.is_empty() {
+                self.last_entry = priority;
+                return entry;
+            }
+        }
+        Vec::new()
+    }
+}
+
+/// The queued commands of one priority.
+struct ProposalLane {
+    /// The first command, if it has been received.
+    next: Option<Proposal>,
+    rest: mpsc::Receiver<Proposal>,
+}
+
+impl ProposalLane {
+    fn new() -> (mpsc::Sender<Proposal>, Self) {
+        let (sender, rest) = mpsc::channel(QUEUE_MAX);
+        (sender, Self { next: None, rest })
+    }
+
+    async fn wait(&mut self) {
+        if self.next.is_none() {
+            self.next = self.rest.recv().await;
+        }
+    }
+
+    fn take_entry(&mut self) -> Vec<Proposal> {
+        let mut entry = Vec::new();
+        let mut bytes = 0;
+        while entry.len() < COMMANDS_MAX
+            && let Some(proposal) = self.next.take().or_else(|| self.rest.try_recv().ok())
+        {
+            // The caller has timed out with an indeterminate outcome, so the command can be skipped.
+            if proposal.reply.is_closed() {
+                continue;
+            }
+            if !entry.is_empty() && bytes + proposal.bytes > BYTES_MAX {
+                self.next = Some(proposal);
+                break;
+            }
+            bytes += proposal.bytes;
+            entry.push(proposal);
+        }
+        entry
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::{CredentialId, NodeId, SessionId};
+    use dfs_fsm::{FsOp, SecurityChange};
+
+    use super::*;
+
+    #[test]
+    fn revocations_and_heartbeats_overtake_mutations_without_starving_them() {
+        let mutation = Command::Mutate {
+            session: SessionId(1),
+            seq: 1,
+            acked: 0,
+            op: FsOp::LeaseInodes { count: 1 },
+        };
+        let barrier = Command::RecordEvents { events: Vec::new() };
+        let revocation = Command::Security(SecurityChange::RevokeCredential(CredentialId([1; 16])));
+        let heartbeat = Command::ConfirmDeleted {
+            node: NodeId(1),
+            chunks: Vec::new(),
+        };
+        let (sender, mut queue) = ProposalQueue::new();
+        let mut outcomes = Vec::new();
+        for command in [&mutation, &mutation, &barrier, &revocation, &heartbeat] {
+            let (reply, outcome) = oneshot::channel();
+            outcomes.push(outcome);
+            let proposal = Proposal {
+                command: command.into(),
+                bytes: BYTES_MAX,
+                reply,
+            };
+            let lane = sender.with_priority(Priority::of(command));
+            assert!(lane.try_send(proposal).is_ok());
+        }
+        for expected in [&revocation, &mutation, &heartbeat, &mutation, &barrier] {
+            let entry = queue.take_entry().into_iter();
+            let commands: Vec<_> = entry.map(|proposal| proposal.command).collect();
+            assert_eq!(commands, [v1::LogCommand::from(expected)]);
+        }
+    }
+}

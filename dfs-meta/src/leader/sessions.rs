@@ -11,13 +11,14 @@ use std::{collections::HashSet, sync::Arc, time::Instant};
 use dfs_common::{InodeId, SessionId, UploadId, commit::NameReservation, id::Pin, lock::Lock};
 use dfs_fsm::{AccessChecker, Command, MetaState};
 use dfs_proto::status::RpcError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::MutexGuard;
 
-use self::table::{FileUser, PINS_MAX, PinReport, PinSnapshot, SessionTable};
+use self::table::{FileUser, PINS_MAX, PINS_PER_STEP, PinReport, PinSnapshot, SessionTable};
 use super::{
     LeaderError, locks::LockManager, pause::PauseDetector, reservations::ReservationManager,
     term::LeaderTerm,
 };
+use crate::blocking::{PlannerMutex, allow_blocking};
 
 struct SessionState {
     table: SessionTable,
@@ -31,7 +32,8 @@ pub(crate) struct SessionManager {
     reservations: Arc<ReservationManager>,
     /// The sessions that existed when the term began.
     inherited: HashSet<SessionId>,
-    state: Mutex<SessionState>,
+    /// A large report holds it for a while.
+    state: PlannerMutex<SessionState>,
 }
 
 impl SessionManager {
@@ -50,7 +52,7 @@ impl SessionManager {
             reservations: Arc::clone(reservations),
             inherited: term
                 .read_local(|metadata| metadata.sessions().map(|session| session.id).collect()),
-            state: Mutex::new(state),
+            state: PlannerMutex::new(state),
         }
     }
 
@@ -112,6 +114,7 @@ impl SessionManager {
     /// Releases the pins, locks and reservations of a session that was removed from the metadata.
     pub(crate) fn closed(&self, session: SessionId) {
         self.lock().0.table.closed(session);
+        self.release_dropped_pins();
         self.locks.retain_sessions(|other| other != session);
         self.reservations.drop_ended_sessions();
     }
@@ -136,6 +139,7 @@ impl SessionManager {
             self.locks.recover(session, locks);
         }
         drop(state);
+        self.release_dropped_pins();
         let is_awaited = self.reservations.renew(session, reservations, captured);
         Ok(need_full || is_awaited)
     }
@@ -173,7 +177,32 @@ impl SessionManager {
             Pin::Inode(ino) => !checker.is_outside(*ino),
             Pin::Upload(upload) => !checker.is_outside(upload.ino()),
         });
+        if report.pins.len() > PINS_PER_STEP {
+            for pins in report.pins.chunks(PINS_PER_STEP) {
+                let (mut state, now) = self.lock();
+                state.table.pin_ahead(session, pins, now);
+                MutexGuard::unlock_fair(state);
+            }
+            if !report.full {
+                // The table would count them twice against its limit. It must still date uploads.
+                report.pins.retain(|pin| matches!(pin, Pin::Upload(_)));
+            }
+        }
         Ok(())
+    }
+
+    /// Releases the pins that a large report or session has dropped, and lets other requests use
+    /// the table in between.
+    fn release_dropped_pins(&self) {
+        let step = || {
+            let mut state = self.state.lock();
+            let has_more = state.table.release_step();
+            MutexGuard::unlock_fair(state);
+            has_more
+        };
+        if step() {
+            allow_blocking(|| while step() {});
+        }
     }
 
     /// Removes the pin of `session` on an upload. Returns whether the session had the pin.
@@ -216,6 +245,7 @@ impl SessionManager {
     /// Expires the sessions whose lease has run out.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
         self.reservations.drop_ended_sessions();
+        self.release_dropped_pins();
         let (metadata, expired) = {
             let (mut state, now) = self.lock();
             // Read under the lock, so that a session that was just opened is included.

@@ -17,6 +17,9 @@ use crate::leader::LeaderError;
 /// has about one per open file.
 pub(super) const PINS_MAX: usize = 1 << 20;
 
+/// Number of pins that are counted or released while the table is locked once: a few milliseconds.
+pub(super) const PINS_PER_STEP: usize = 4096;
+
 #[derive(Debug)]
 struct SessionEntry {
     renewed_at: Instant,
@@ -98,6 +101,14 @@ impl PinSnapshot {
         self.pinned.contains_key(&pin)
     }
 
+    /// Returns the files that any session had open, in no particular order.
+    pub fn open_files(&self) -> impl Iterator<Item = InodeId> {
+        self.pinned.keys().filter_map(|pin| match pin {
+            Pin::Inode(ino) => Some(*ino),
+            Pin::Upload(_) => None,
+        })
+    }
+
     /// Returns whether every session had sent its full set of pins to this leader.
     #[must_use]
     pub fn is_complete(&self) -> bool {
@@ -129,6 +140,8 @@ pub struct SessionTable {
     lease: Duration,
     sessions: HashMap<SessionId, SessionEntry>,
     pinned: PinCounts,
+    /// Pins that sessions have dropped, and that `pinned` still counts. Extra pins are safe.
+    dropped: Vec<Pin>,
 }
 
 impl SessionTable {
@@ -141,6 +154,7 @@ impl SessionTable {
             lease,
             sessions: HashMap::new(),
             pinned: PinCounts::new(),
+            dropped: Vec::new(),
         }
     }
 
@@ -212,30 +226,57 @@ impl SessionTable {
         entry.renewed_at = now;
         entry.was_resumed = false;
         let previous_report = std::mem::replace(&mut entry.reported_at, report.captured(now));
+        let mut replaced = HashSet::new();
         if report.full {
             entry.has_full_pins = true;
-            for pin in std::mem::take(&mut entry.pins) {
-                release(&mut self.pinned, pin);
-            }
+            replaced =
+                std::mem::replace(&mut entry.pins, HashSet::with_capacity(report.pins.len()));
         }
         // Incremental pins are kept even without the full set, because extra pins are safe.
         for pin in report.pins {
-            if entry.pins.insert(pin) {
+            if entry.pins.insert(pin) && !replaced.remove(&pin) {
                 *self.pinned.entry(pin).or_default() += 1;
             }
             if let Pin::Upload(upload) = pin {
                 entry.uploads.entry(upload).or_insert(previous_report);
             }
         }
-        for pin in report.unpins {
-            if entry.pins.remove(&pin) {
-                release(&mut self.pinned, pin);
-            }
-        }
+        let unpinned = report
+            .unpins
+            .into_iter()
+            .filter(|pin| entry.pins.remove(pin));
+        self.dropped.extend(unpinned.chain(replaced));
         entry
             .uploads
             .retain(|upload, _| entry.pins.contains(&Pin::Upload(*upload)));
-        Ok(!entry.has_full_pins)
+        let need_full = !entry.has_full_pins;
+        self.release_step();
+        Ok(need_full)
+    }
+
+    /// Adds some pins of a large report before [`Self::renew`], which then has little left to do.
+    pub(super) fn pin_ahead(&mut self, session: SessionId, pins: &[Pin], now: Instant) {
+        let entry = self
+            .sessions
+            .entry(session)
+            .or_insert_with(|| SessionEntry::new(now, self.term_start));
+        for pin in pins {
+            if entry.pins.insert(*pin) {
+                *self.pinned.entry(*pin).or_default() += 1;
+            }
+        }
+    }
+
+    /// Releases one step of the pins that sessions have dropped. Returns whether more remain.
+    pub(super) fn release_step(&mut self) -> bool {
+        let remaining = self.dropped.len().saturating_sub(PINS_PER_STEP);
+        for pin in self.dropped.split_off(remaining) {
+            release(&mut self.pinned, pin);
+        }
+        if remaining == 0 {
+            self.dropped.shrink_to(PINS_PER_STEP);
+        }
+        remaining > 0
     }
 
     /// Removes one pin of a session. Returns whether the session had it.
@@ -258,9 +299,8 @@ impl SessionTable {
         let Some(entry) = self.sessions.remove(&session) else {
             return;
         };
-        for pin in entry.pins {
-            release(&mut self.pinned, pin);
-        }
+        self.dropped.extend(entry.pins);
+        self.release_step();
     }
 
     /// Whether this leader has received the full set of pins of a session.
@@ -432,6 +472,33 @@ mod tests {
             unpins: files(unpins),
             age: Duration::ZERO,
         }
+    }
+
+    #[test]
+    fn large_report_replaces_the_pins_in_steps() {
+        const STEP: u64 = PINS_PER_STEP as u64;
+        let now = Instant::now();
+        let session = SessionId(1);
+        let mut table = SessionTable::new(Duration::from_secs(60), now);
+        let pins = |inodes: std::ops::Range<u64>| -> Vec<Pin> {
+            inodes.map(InodeId).map(Pin::Inode).collect()
+        };
+        table.opened(session, pins(0..4 * STEP), now).unwrap();
+        let report = PinReport {
+            full: true,
+            pins: pins(3 * STEP..5 * STEP),
+            ..PinReport::default()
+        };
+        table.pin_ahead(session, &report.pins, now);
+        table.renew(session, report, now).unwrap();
+        assert_eq!(table.pinned.len(), 4 * PINS_PER_STEP);
+        assert!(table.release_step());
+        assert!(!table.release_step());
+        let pinned = (0..6 * STEP).filter(|ino| table.is_pinned(Pin::Inode(InodeId(*ino))));
+        assert!(pinned.eq(3 * STEP..5 * STEP));
+        table.closed(session);
+        assert!(!table.release_step());
+        assert!(table.pinned.is_empty());
     }
 
     #[test]

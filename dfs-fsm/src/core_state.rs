@@ -84,6 +84,11 @@ impl CoreState {
         });
     }
 
+    /// Whether the current command or metered read has done the work of one step.
+    pub(crate) fn is_step_spent(&self) -> bool {
+        self.tables.work() > self.limits.step_records
+    }
+
     /// Returns a clone for reading the current state while a command changes it.
     pub(crate) fn savepoint(&mut self) -> Self {
         let invalidations = std::mem::take(&mut self.invalidations);

@@ -81,7 +81,9 @@ pub use components::{
 };
 pub use error::{ApplyError, InvalidChunk, InvalidEdit, RefcountUnderflow, SecurityError};
 pub use invalidation::Invalidation;
-pub use limits::{CLOCK_JUMP_MIN_NS, COMMIT_FILES_MAX, RELEASE_STEP};
+pub use limits::{
+    CLOCK_JUMP_MIN_NS, COMMAND_RECORDS_MAX, COMMIT_FILES_MAX, RELEASE_STEP, TRANSIENT_BYTES_MIN,
+};
 pub use operations::admin::check_admin_action;
 pub use query::{
     access::AccessChecker,

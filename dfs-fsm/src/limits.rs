@@ -9,7 +9,7 @@ pub const CLOCK_JUMP_MIN_NS: i64 = 300_000_000_000;
 pub const COMMIT_FILES_MAX: usize = 4096;
 /// The work budget: the maximum number of records that one command reads and writes, including
 /// those that it rolls back. It is about a second of work, or a change of 100,000 extents.
-pub(crate) const COMMAND_RECORDS_MAX: u64 = 1 << 20;
+pub const COMMAND_RECORDS_MAX: u64 = 1 << 20;
 /// Once a command has accessed this many records, it leaves the work that can wait to later steps.
 const STEP_RECORDS: u64 = 1 << 17;
 /// The records that releasing an extent and its chunk with three replicas accesses.
@@ -22,6 +22,9 @@ pub(crate) const METADATA_BYTES_MIN: u64 = 16 << 20;
 /// It may have one more byte of metadata for this many bytes of its quota. Files without extended
 /// attributes then fit at least as well as into blocks of 4 KiB.
 pub(crate) const QUOTA_BYTES_PER_METADATA_BYTE: u64 = 8;
+/// The uncommitted uploads, and the unlinked open files, that every subvolume with a byte quota may
+/// have, in bytes.
+pub const TRANSIENT_BYTES_MIN: u64 = 256 << 20;
 /// The metadata of an inode with one name, in bytes.
 pub(crate) const INODE_METADATA_BYTES: u64 = 256;
 /// The metadata of each further name, in bytes.

@@ -23,7 +23,10 @@ use crate::{
     core_state::CoreState,
     error::{ApplyError, RefcountUnderflow},
     invalidation::Invalidation,
-    kv::{Direction, RawBytes, StoreFault, StoreView, TableId, Tables, WriteBatch, catch_fault},
+    kv::{
+        Direction, RawBytes, StoreFault, StoreView, TableId, Tables, WriteBatch, catch_fault,
+        catch_overrun,
+    },
     limits::{CLOCK_JUMP_MIN_NS, INODE_METADATA_BYTES},
     operations::{cluster, reclaim, references, restore},
     query::{
@@ -124,6 +127,27 @@ impl MetaState {
                 .scan_raw(table, everything, Direction::Ascending);
             records.map(move |(key, value)| (table, key, value))
         })
+    }
+}
+
+/// The work budget of reads.
+impl MetaState {
+    /// Runs `read` on this state, and interrupts it once it has accessed more than `records_max`
+    /// records, counted as for a command. Returns `None` in that case.
+    ///
+    /// The interruption unwinds, so `read` must not leave shared data half changed.
+    pub fn read_metered<R>(&self, records_max: u64, read: impl FnOnce(&Self) -> R) -> Option<R> {
+        let mut metered = self.clone();
+        metered.core.tables_mut().begin_batch();
+        metered.core.tables().begin_command(records_max);
+        catch_overrun(|| read(&metered))
+    }
+
+    /// Whether a listing in [`MetaState::read_metered`] should end its page, so that it stays far
+    /// below [`COMMAND_RECORDS_MAX`](crate::COMMAND_RECORDS_MAX).
+    #[must_use]
+    pub fn is_step_spent(&self) -> bool {
+        self.core.is_step_spent()
     }
 }
 

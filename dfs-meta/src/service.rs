@@ -28,6 +28,7 @@ mod mutation;
 mod namespace;
 mod nodes;
 mod proposal_shares;
+mod read_budget;
 mod repair;
 mod replication;
 mod reservations;
@@ -53,7 +54,7 @@ use dfs_rpc::staleness::ReadBound;
 pub(crate) use dispatch::add_services;
 use tonic::Status;
 
-use self::proposal_shares::ProposalShares;
+use self::{proposal_shares::ProposalShares, read_budget::ReadTurns};
 use crate::{leader, raft};
 
 /// What the handlers of all services work on.
@@ -62,12 +63,14 @@ struct MetaService {
     raft: raft::RaftHandle,
     controller: leader::Controller,
     shares: Arc<ProposalShares>,
+    turns: Arc<ReadTurns>,
     /// Set only in the copy of the service that handles one follower read.
     read_bound: Option<ReadBound>,
 }
 
 impl MetaService {
-    /// Reads the state within the staleness bound of the request, or else linearizably.
+    /// Reads the state within the staleness bound of the request, or else linearizably. Reads
+    /// whose cost a client controls go through [`read_budget`] instead.
     async fn read_state<R>(&self, f: impl FnOnce(&MetaState) -> R) -> Result<R, RpcError> {
         match self.read_bound {
             Some(bound) => self.raft.read_bounded(bound, f).await,
@@ -75,7 +78,8 @@ impl MetaService {
         }
     }
 
-    /// Like [`Self::read_state`], but runs `f` on the blocking pool, for reads of many records.
+    /// Like [`Self::read_state`], but runs `f` on the blocking pool, for an administrator's reads
+    /// of many records.
     async fn scan_state<R: Send + 'static>(
         &self,
         f: impl FnOnce(&MetaState) -> R + Send + 'static,

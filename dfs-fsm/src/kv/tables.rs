@@ -23,7 +23,7 @@ const TOMBSTONE_RUN_MIN: usize = 8;
 /// All tables as of one instant. Cloning is O(1), and a change does not affect other clones.
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
-    /// Exists while a batch is being applied.
+    /// Exists while a batch is being applied, and in the clone that a metered read uses.
     meter: Option<Arc<WorkMeter>>,
     pending: WriteBatch,
     overlay: WriteBatch,

@@ -66,6 +66,9 @@ pub(crate) fn readdir(
     for (name, child) in names.by_ref().take(limit.clamp(1, READDIR_MAX)) {
         let attr = getattr(state, child)?;
         entries.push(DirEntry { name, attr });
+        if state.is_step_spent() {
+            break;
+        }
     }
     Ok(DirPage {
         entries,

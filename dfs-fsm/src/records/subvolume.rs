@@ -9,7 +9,7 @@ use prost::Message;
 
 use crate::{
     kv::{TableId, TableSchema, TableValue},
-    limits::{METADATA_BYTES_MIN, QUOTA_BYTES_PER_METADATA_BYTE},
+    limits::{METADATA_BYTES_MIN, QUOTA_BYTES_PER_METADATA_BYTE, TRANSIENT_BYTES_MIN},
 };
 
 /// (subvolume, directory) -> the last name that was visited.
@@ -54,6 +54,15 @@ impl Subvolume {
     #[must_use]
     pub fn metadata_limit(&self) -> Option<u64> {
         Some(METADATA_BYTES_MIN + self.quota.bytes? / QUOTA_BYTES_PER_METADATA_BYTE)
+    }
+
+    /// The limit in bytes on each kind of data that has no name and cannot be evicted: uncommitted
+    /// uploads, and unlinked open files. Twice the byte quota leaves room for an old and a new
+    /// version of every file.
+    #[must_use]
+    pub fn transient_limit(&self) -> Option<u64> {
+        let versions = self.quota.bytes?.saturating_mul(2);
+        Some(versions.saturating_add(TRANSIENT_BYTES_MIN))
     }
 
     /// Whether some of its inodes have yet to be assigned to it. Until then, it cannot have

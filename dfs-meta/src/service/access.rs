@@ -91,16 +91,16 @@ pub(super) fn check_not_read_only(caller: &Caller) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Runs `f` in [`MetaService::read_state`], with the caller's checker. `method` names the RPC in the
+/// Runs `f` in [`read_budget::read`], with the caller's checker. `method` names the RPC in the
 /// audit log.
 pub(super) async fn read<R>(
     service: &MetaService,
     caller: &Caller,
     method: &str,
-    f: impl FnOnce(&MetaState, &AccessChecker<'_>) -> Result<R, ApplyError>,
+    f: impl Fn(&MetaState, &AccessChecker<'_>) -> Result<R, ApplyError>,
 ) -> Result<R, RpcError> {
-    service
-        .read_state(|state| f(state, &AccessChecker::new(state, caller.credential())))
+    let checked = |state: &MetaState| f(state, &AccessChecker::new(state, caller.credential()));
+    read_budget::read(service, caller, checked)
         .await?
         .map_err(|error| reject(caller, method, &error))
 }

@@ -222,6 +222,7 @@ pub(crate) fn add_services<L: Clone>(
         raft,
         controller,
         shares: std::sync::Arc::default(),
+        turns: std::sync::Arc::default(),
         read_bound: None,
     };
     server

@@ -21,6 +21,7 @@ use super::{
     capabilities::CallerCapabilities,
     invalid,
     namespace::inode_error,
+    read_budget,
     session::millis,
 };
 use crate::leader::placement::{Allocation, AllocationRequest};
@@ -49,12 +50,11 @@ pub(super) async fn handle_get_layout(
             request.offset
         )));
     }
-    let (attr, page) = service
-        .read_state(|state| {
-            check_readable(state, caller, ino)?;
-            read_layout(state, &request).map_err(|code| inode_error(code, ino))
-        })
-        .await??;
+    let (attr, page) = read_budget::read(service, caller, |state| {
+        check_readable(state, caller, ino)?;
+        read_layout(state, &request).map_err(|code| inode_error(code, ino))
+    })
+    .await??;
     let layout = page.map(|LayoutPage { mut layout, nodes }| {
         let capabilities = CallerCapabilities::new(service, caller);
         for chunk in &mut layout.chunks {
@@ -237,31 +237,30 @@ pub(super) async fn handle_get_chunk_locations(
             .map_or(&[][..], Bytes::as_ref);
         capabilities.check_inquiry("locate", *id, capability)?;
     }
-    service
-        .read_state(|state| {
-            let chunks: Vec<ChunkRef> = ids
+    read_budget::read(service, caller, |state| {
+        let chunks: Vec<ChunkRef> = ids
+            .iter()
+            .filter_map(|id| state.chunk_ref(*id))
+            .map(|mut chunk| {
+                sort_healthiest_first(state, &mut chunk.replicas);
+                chunk
+            })
+            .collect();
+        let nodes = addresses(
+            state,
+            chunks
                 .iter()
-                .filter_map(|id| state.chunk_ref(*id))
-                .map(|mut chunk| {
-                    sort_healthiest_first(state, &mut chunk.replicas);
-                    chunk
-                })
-                .collect();
-            let nodes = addresses(
-                state,
-                chunks
-                    .iter()
-                    .flat_map(|chunk| chunk.replicas.iter().copied())
-                    .chain(request.node_ids.iter().copied().map(NodeId)),
-            );
-            let subvolume = subvolume_in_scope(state, caller, SubvolumeId(request.subvolume));
-            v1::GetChunkLocationsResponse {
-                chunks: chunks.iter().map(Into::into).collect(),
-                nodes: nodes.iter().map(Into::into).collect(),
-                write_quorum: state.write_quorum_in(subvolume),
-            }
-        })
-        .await
+                .flat_map(|chunk| chunk.replicas.iter().copied())
+                .chain(request.node_ids.iter().copied().map(NodeId)),
+        );
+        let subvolume = subvolume_in_scope(state, caller, SubvolumeId(request.subvolume));
+        v1::GetChunkLocationsResponse {
+            chunks: chunks.iter().map(Into::into).collect(),
+            nodes: nodes.iter().map(Into::into).collect(),
+            write_quorum: state.write_quorum_in(subvolume),
+        }
+    })
+    .await
 }
 
 pub(super) async fn handle_report_corruption(

@@ -15,7 +15,7 @@ use dfs_fsm::{AccessChecker, ApplyError, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, files::path_error, invalid, response::PageBudget};
+use super::{MetaService, files::path_error, invalid, read_budget, response::PageBudget};
 use crate::leader::LeaderError;
 
 /// Maximum number of files per response.
@@ -50,15 +50,12 @@ pub(super) async fn handle_list_files(
         return Err(invalid("the cursor path is too long"));
     }
     loop {
-        let credential = caller.credential().clone();
-        let prefix = prefix.clone();
-        let page = service
-            .scan_state(move |state| {
-                let checker = AccessChecker::new(state, &credential);
-                list(state, &checker, &prefix, &after, limit, ENTRIES_PER_READ)
-                    .map_err(|code| path_error(code, &prefix))
-            })
-            .await??;
+        let page = read_budget::large_read(service, caller, |state| {
+            let checker = AccessChecker::new(state, caller.credential());
+            list(state, &checker, &prefix, &after, limit, ENTRIES_PER_READ)
+                .map_err(|code| path_error(code, &prefix))
+        })
+        .await??;
         match page.resume {
             Some(resume) if page.files.is_empty() => after = resume,
             resume => {
@@ -170,7 +167,7 @@ fn list(
             ScanStep::File(name, attr) => {
                 page.files.push(([path.as_slice(), &name].concat(), attr));
                 page_budget.add(path.len() + name.len());
-                if page.files.len() == limit || page_budget.is_spent() {
+                if page.files.len() == limit || page_budget.is_spent() || state.is_step_spent() {
                     page.resume = page.files.last().map(|(path, _)| path.clone());
                     return Ok(page);
                 }
@@ -178,7 +175,7 @@ fn list(
             ScanStep::Directory(name, ino) => {
                 path.extend(name);
                 path.push(b'/');
-                if remaining_budget == 0 {
+                if remaining_budget == 0 || state.is_step_spent() {
                     // The budget is only checked here, where the position can be expressed as a
                     // path. Files are bounded by `limit`.
                     page.resume = Some(path);

@@ -7,7 +7,11 @@ use dfs_fsm::{AccessChecker, MetaState};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, access, session::millis};
+use super::{
+    MetaService, access,
+    read_budget::{self, ReadSize},
+    session::millis,
+};
 use crate::leader::load::{LoadSnapshot, SAMPLE_INTERVAL};
 
 /// Maximum number of clients, and of nodes, in a response.
@@ -24,7 +28,13 @@ pub(super) async fn handle_report_load(
     let report = convert::load::report(request)?;
     let leader = service.controller.leader().await?;
     access::verify_session(service, caller, session).await?;
-    let interval = service.raft.read_local(|state| {
+    let size = ReadSize::of_checks(service, caller, |checker| {
+        let dirs = report.directories.iter().map(|(dir, _)| dir);
+        for ino in dirs.chain(&report.unattributed_sample) {
+            _ = checker.check_reachable(*ino);
+        }
+    });
+    let record = |state: &MetaState| {
         let checker = AccessChecker::new(state, caller.credential());
         leader.load().record_client(
             session,
@@ -34,7 +44,9 @@ pub(super) async fn handle_report_load(
             |dir| checker.check_reachable(dir).is_ok(),
             Instant::now(),
         )
-    });
+    };
+    let recorded = async { Ok(service.raft.read_local(record)) };
+    let interval = read_budget::with_checks(service, caller, size, recorded).await?;
     Ok(v1::ReportLoadResponse {
         interval_ms: u32::try_from(interval.as_millis()).unwrap_or(u32::MAX),
     })

@@ -10,7 +10,7 @@ use dfs_fsm::AccessChecker;
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, access, invalid};
+use super::{MetaService, access, invalid, read_budget};
 
 /// Maximum time that a lock request blocks before the client must retry. Shorter than the timeout
 /// after which a client looks for another leader.
@@ -61,12 +61,14 @@ pub(super) async fn handle_lock(
         .raft
         .read_linearizable(|_| service.raft.changes().end_for(session))
         .await?;
-    let attr = service
-        .raft
-        .read_local(|state| AccessChecker::new(state, caller.credential()).getattr(ino));
+    // The lock is granted, so the request must not fail for lack of them.
+    let attr = read_budget::read(service, caller, |state| {
+        AccessChecker::new(state, caller.credential()).getattr(ino)
+    })
+    .await;
     Ok(v1::LockResponse {
         conflict: None,
-        attr: attr.ok().map(|attr| (&attr).into()),
+        attr: attr.ok().and_then(Result::ok).map(|attr| (&attr).into()),
         // The epoch as `Watch` reports it.
         changes_epoch: changes_end.epoch ^ leader.incarnation(),
         changes_seq: changes_end.number,

@@ -19,7 +19,12 @@ use dfs_rpc::security::Caller;
 use dfs_sys::failpoint::{self, Failpoint};
 use prost::Message as _;
 
-use super::{MetaService, access, capabilities::authorize_commit, disk_reserve, invalid};
+use super::{
+    MetaService, access,
+    capabilities::authorize_commit,
+    disk_reserve, invalid,
+    read_budget::{self, ReadSize},
+};
 use crate::leader::{
     Leader, LeaderError,
     reservations::table::{MutationId, is_refusal},
@@ -61,11 +66,46 @@ pub(super) async fn handle_mutate(
         mutate_request::Op::Rename(op) => op.caller_uid,
         _ => 0,
     };
-    let mut op = FsOp::try_from(wire)?;
-    let id = MutationId {
-        session: SessionId(request.session_id),
-        seq: request.seq,
+    let mutation = Mutation {
+        id: MutationId {
+            session: SessionId(request.session_id),
+            seq: request.seq,
+        },
+        acked: request.acked,
+        op: FsOp::try_from(wire)?,
+        caller_uid,
+        request_bytes,
     };
+    let size = ReadSize::of_checks(service, caller, |checker| {
+        _ = checker.authorize(&mutation.op);
+        for dir in changed_dirs(&mutation.op) {
+            _ = checker.check_reachable(dir);
+        }
+    });
+    read_budget::with_checks(service, caller, size, apply(service, caller, mutation)).await
+}
+
+/// A validated request.
+struct Mutation {
+    id: MutationId,
+    acked: u64,
+    op: FsOp,
+    caller_uid: u32,
+    request_bytes: usize,
+}
+
+async fn apply(
+    service: &MetaService,
+    caller: &Caller,
+    mutation: Mutation,
+) -> Result<v1::MutateResponse, RpcError> {
+    let Mutation {
+        id,
+        acked,
+        mut op,
+        caller_uid,
+        request_bytes,
+    } = mutation;
     let leader = service.controller.leader().await?;
     access::verify_session(service, caller, id.session).await?;
     access::check_not_read_only(caller)?;
@@ -94,7 +134,7 @@ pub(super) async fn handle_mutate(
     let is_audited =
         !caller.credential().scope.is_unrestricted() && !matches!(op, FsOp::Commit { .. });
     let audited_op = is_audited.then(|| op.clone());
-    let proposal = reservations.mutate(id, request.acked, op, caller_uid);
+    let proposal = reservations.mutate(id, acked, op, caller_uid);
     let credential = caller.credential().id;
     let result = service
         .shares

@@ -7,7 +7,7 @@ use dfs_fsm::{AccessChecker, ApplyError, READDIR_MAX, ReplicaClass, StorageNode}
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, access, invalid};
+use super::{MetaService, access, invalid, read_budget};
 
 /// Maximum number of names in a response to `GetNames`.
 const NAMES_MAX: usize = 4096;
@@ -54,29 +54,27 @@ pub(super) async fn handle_get_names(
             request.inodes.len()
         )));
     }
-    let credential = caller.credential().clone();
-    service
-        .scan_state(move |state| {
-            let checker = AccessChecker::new(state, &credential);
-            let mut visited = BTreeSet::new();
-            let mut names = Vec::new();
-            for mut ino in request.inodes.into_iter().map(InodeId) {
-                while names.len() < NAMES_MAX
-                    && visited.insert(ino)
-                    && let Some((parent, name)) = state.name_of(ino)
-                    && checker.check_listable(parent).is_ok()
-                {
-                    names.push(v1::InodeName {
-                        ino: ino.0,
-                        parent: parent.0,
-                        name: name.into(),
-                    });
-                    ino = parent;
-                }
+    read_budget::large_read(service, caller, |state| {
+        let checker = AccessChecker::new(state, caller.credential());
+        let mut visited = BTreeSet::new();
+        let mut names = Vec::new();
+        for mut ino in request.inodes.into_iter().map(InodeId) {
+            while names.len() < NAMES_MAX
+                && visited.insert(ino)
+                && let Some((parent, name)) = state.name_of(ino)
+                && checker.check_listable(parent).is_ok()
+            {
+                names.push(v1::InodeName {
+                    ino: ino.0,
+                    parent: parent.0,
+                    name: name.into(),
+                });
+                ino = parent;
             }
-            v1::GetNamesResponse { names }
-        })
-        .await
+        }
+        v1::GetNamesResponse { names }
+    })
+    .await
 }
 
 pub(super) async fn handle_read_dir(
@@ -168,8 +166,8 @@ pub(super) async fn handle_stat_fs(
     request: v1::StatFsRequest,
 ) -> Result<v1::StatFsResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let (nodes, counters, protected_bytes, replication, limits) = service
-        .read_state(|state| {
+    let (nodes, counters, protected_bytes, replication, limits) =
+        read_budget::read(service, caller, |state| {
             let counted = |node: &&StorageNode| node.replica_class() == ReplicaClass::Counted;
             let nodes: Vec<StorageNode> = state.nodes().filter(counted).cloned().collect();
             let checker = AccessChecker::new(state, caller.credential());

@@ -9,7 +9,10 @@ use dfs_proto::{
 use dfs_rpc::security::Caller;
 use dfs_sys::failpoint::{self, Failpoint};
 
-use super::{MetaService, access, invalid};
+use super::{
+    MetaService, access, invalid,
+    read_budget::{self, ReadSize},
+};
 use crate::leader::reservations::table::{CreateMode, ReserveOutcome};
 
 /// Maximum number of reservations and uploads in one `Abandon` request.
@@ -41,7 +44,11 @@ pub(super) async fn handle_reserve_name(
         .await?;
     }
     let reservations = leader.reservations();
-    let outcome = reservations.reserve(session, &reservation, mode).await?;
+    let size = ReadSize::of_checks(service, caller, |checker| {
+        _ = checker.authorize_reservation(&reservation);
+    });
+    let reserved = reservations.reserve(session, &reservation, mode);
+    let outcome = read_budget::with_checks(service, caller, size, reserved).await?;
     let result = match &outcome {
         ReserveOutcome::Reserved(reservation) => {
             failpoint::hit(Failpoint::NameReserved);

@@ -1,7 +1,7 @@
 //! Sessions: open, renew, close.
 
-use dfs_common::{ClusterId, ErrorCode, SessionId, Uuid};
-use dfs_fsm::{ClusterSettings, Command, CommandReply, MetaState};
+use dfs_common::{ClusterId, ErrorCode, InodeId, SessionId, Uuid};
+use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply, MetaState};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -9,13 +9,27 @@ use dfs_proto::{
 };
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, access, invalid};
+use super::{
+    MetaService, access, invalid,
+    read_budget::{self, ReadSize},
+};
 use crate::leader::sessions::table::PinReport;
 
 /// Maximum length of a client description in bytes.
 const DESCRIPTION_MAX: usize = 1024;
 
 pub(super) async fn handle_open_session(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::OpenSessionRequest,
+) -> Result<v1::OpenSessionResponse, RpcError> {
+    let size = ReadSize::of_checks(service, caller, |checker| {
+        check_pins(checker, request.pins.as_ref());
+    });
+    read_budget::with_checks(service, caller, size, open(service, caller, request)).await
+}
+
+async fn open(
     service: &MetaService,
     caller: &Caller,
     request: v1::OpenSessionRequest,
@@ -62,6 +76,38 @@ pub(super) async fn handle_open_session(
 }
 
 pub(super) async fn handle_renew_session(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::RenewSessionRequest,
+) -> Result<v1::RenewSessionResponse, RpcError> {
+    // On the wire form, because converting the lists is part of the work.
+    let size = ReadSize::of_checks(service, caller, |checker| {
+        check_pins(checker, request.pins.as_ref());
+        check_pins(checker, request.unpins.as_ref());
+        let locked = request.locks.iter().map(|lock| lock.ino);
+        let parents = request.reservations.iter().map(|name| name.parent);
+        for ino in locked.chain(parents) {
+            _ = checker.check_reachable(InodeId(ino));
+        }
+    });
+    read_budget::with_checks(service, caller, size, renew(service, caller, request)).await
+}
+
+fn check_pins(checker: &AccessChecker<'_>, pins: Option<&v1::PinSet>) {
+    let Some(pins) = pins else {
+        return;
+    };
+    let uploads = pins
+        .uploads
+        .iter()
+        .map_while(|id| convert::upload_id(id).ok());
+    let open = pins.inodes.iter().copied().map(InodeId);
+    for ino in open.chain(uploads.map(|upload| upload.ino())) {
+        _ = checker.is_outside(ino);
+    }
+}
+
+async fn renew(
     service: &MetaService,
     caller: &Caller,
     request: v1::RenewSessionRequest,

@@ -15,7 +15,9 @@ use dfs_fsm::{
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, audit_trail, invalid, response::PageBudget, session::millis};
+use super::{
+    MetaService, audit_trail, invalid, read_budget, response::PageBudget, session::millis,
+};
 
 /// Maximum number of entries per response and per `DropTrash` command.
 const PAGE_MAX: usize = 1024;
@@ -40,26 +42,23 @@ pub(super) async fn handle_list_trash(
         limit => limit.min(PAGE_MAX),
     };
     loop {
-        let credential = caller.credential().clone();
-        let filter = filter.clone();
-        let (entries, next) = service
-            .scan_state(move |state| {
-                let checker = AccessChecker::new(state, &credential);
-                let page = filter.page(state, after, limit);
-                let visible = page.ids.iter().filter(|id| checker.may_restore(**id));
-                let entries = visible.filter_map(|id| {
-                    let (mut entry, attr) = state.trashed(*id)?;
-                    entry
-                        .ancestors
-                        .truncate(checker.depth_in_subtree(&entry.path));
-                    let effective_retention_ns = state
-                        .trash_retention_of(attr.subvolume)
-                        .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
-                    Some(entry_to_wire(&entry, &attr, effective_retention_ns))
-                });
-                (entries.collect::<Vec<_>>(), page.next)
-            })
-            .await?;
+        let (entries, next) = read_budget::large_read(service, caller, |state| {
+            let checker = AccessChecker::new(state, caller.credential());
+            let page = filter.page(state, after, limit);
+            let visible = page.ids.iter().filter(|id| checker.may_restore(**id));
+            let entries = visible.filter_map(|id| {
+                let (mut entry, attr) = state.trashed(*id)?;
+                entry
+                    .ancestors
+                    .truncate(checker.depth_in_subtree(&entry.path));
+                let effective_retention_ns = state
+                    .trash_retention_of(attr.subvolume)
+                    .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
+                Some(entry_to_wire(&entry, &attr, effective_retention_ns))
+            });
+            (entries.collect::<Vec<_>>(), page.next)
+        })
+        .await?;
         let next = match (next, entries.last()) {
             (None, _) => None,
             (Some(next), _) if scope.is_unrestricted() => Some(cursor_to_wire(next)),

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_common::SessionId;
+use dfs_common::{ErrorCode, SessionId};
 use dfs_fsm::{AccessChecker, Invalidation, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use tokio::time::{Instant, sleep_until};
 
-use super::{MetaService, access};
+use super::{MetaService, access, read_budget};
 use crate::change_feed::{ChangeBatch, FeedPosition};
 
 /// Maximum number of changes per response, which keeps it below 1 MiB.
@@ -59,9 +59,7 @@ pub(super) async fn handle_watch(
             .await?;
         // The feed may be ahead of the state that was read with it. In that state, an inode that
         // was just created would appear to be hidden from the caller.
-        let batch = service
-            .raft
-            .read_local(|state| retain_visible(state, caller, batch));
+        let batch = retain_visible(service, caller, batch).await?;
         if batch.is_reset || !batch.changes.is_empty() || Instant::now() >= deadline {
             return Ok(to_wire(batch, incarnation, as_of));
         }
@@ -101,14 +99,28 @@ fn read_changes(
     service.raft.changes().since(position, omitted, CHANGES_MAX)
 }
 
-/// Removes the changes that the caller may not see. `state` must include all of them.
-fn retain_visible(state: &MetaState, caller: &Caller, batch: ChangeBatch) -> ChangeBatch {
-    let visible = AccessChecker::new(state, caller.credential()).filter_changes(batch.changes);
-    ChangeBatch {
+/// Removes the changes that the caller may not see. If that exceeds the work budget, which the
+/// files of other clients can cause, the caller must reset its caches instead.
+async fn retain_visible(
+    service: &MetaService,
+    caller: &Caller,
+    batch: ChangeBatch,
+) -> Result<ChangeBatch, RpcError> {
+    if batch.changes.is_empty() || caller.credential().scope.is_unrestricted() {
+        return Ok(batch);
+    }
+    let filter = |state: &MetaState| {
+        AccessChecker::new(state, caller.credential()).filter_changes(batch.changes.clone())
+    };
+    let visible = match read_budget::read(service, caller, filter).await {
+        Err(error) if error.code == ErrorCode::TooLarge => None,
+        result => result?,
+    };
+    Ok(ChangeBatch {
         is_reset: batch.is_reset || visible.is_none(),
         changes: visible.unwrap_or_default(),
         ..batch
-    }
+    })
 }
 
 fn to_wire(batch: ChangeBatch, incarnation: u64, as_of: Duration) -> v1::WatchResponse {

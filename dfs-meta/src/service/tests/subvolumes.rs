@@ -975,3 +975,64 @@ async fn file_reserved_in_a_removed_tree_is_committed_only_after_a_restore() {
     drop(leader);
     fixture.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_of_large_inodes_are_paged_or_refused() {
+    /// With 256 KiB each, they exceed the work budget if they are read in one request.
+    const NAMES: usize = 4096;
+    let mut fixture = Fixture::start().await;
+    let top = fixture.mkdir(ROOT, "top").await;
+    let file = fixture.write(top, "f", 1).await.expect("creates");
+    let linker = TestClient::open(&fixture.cluster, 2).await;
+    let requests: Vec<_> = (1..NAMES as u64)
+        .map(|seq| v1::MutateRequest {
+            session_id: linker.session,
+            seq,
+            acked: 0,
+            op: Some(link(file, top, &seq.to_string())),
+        })
+        .collect();
+    for batch in requests.chunks(256) {
+        let links = batch.iter().cloned().map(|request| {
+            let mut meta = linker.meta.clone();
+            async move { meta.mutate(request).await }
+        });
+        futures::future::try_join_all(links).await.expect("links");
+    }
+    for ino in [top, file] {
+        for n in 0..4 {
+            let op = Op::SetXattr(v1::SetXattr {
+                ino,
+                name: bytes(&format!("user.{n}")),
+                value: vec![0; 65_530].into(),
+                ..Default::default()
+            });
+            fixture.run(op).await;
+        }
+    }
+
+    let mut request = v1::ReadDirRequest {
+        ino: top,
+        ..Default::default()
+    };
+    let mut listed = 0;
+    while listed < NAMES {
+        let page = fixture.client.meta.read_dir(request.clone()).await;
+        let page = into_result(page).expect("lists");
+        listed += page.entries.len();
+        assert_eq!(page.end, listed == NAMES);
+        request.after = page.entries.last().expect("not empty").name.clone();
+    }
+
+    // With an identity mapping, the access check reads the directory of every name.
+    let credentials = fixture.cluster.client_credentials(AccessScope {
+        identity: IdentityMapping::RootSquash,
+        ..AccessScope::default()
+    });
+    let mut meta = fixture.cluster.meta_as(&credentials);
+    let refused = meta.get_attr(v1::GetAttrRequest { ino: file }).await;
+    assert_eq!(code(refused), ErrorCode::TooLarge);
+    let large = meta.get_attr(v1::GetAttrRequest { ino: top }).await;
+    large.expect("is within the budget");
+    fixture.cluster.stop().await;
+}

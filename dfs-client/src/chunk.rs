@@ -43,6 +43,8 @@ pub(crate) struct Placement {
     pub(crate) targets: Vec<v1::ForwardTo>,
     /// Number of these nodes on which the chunk must be durable.
     pub(crate) write_quorum: u32,
+    /// The limit for which the capabilities are valid.
+    pub(crate) upload_limit: Option<v1::UploadLimit>,
 }
 
 impl Placement {
@@ -113,6 +115,7 @@ pub(crate) async fn put(
         address: target.address,
         index: put.id.index,
         attempt: put.id.attempt,
+        upload_limit: placement.upload_limit,
     };
     let in_flight = primary.start_request();
     let body = stream::buffered_body(&header, put.data, &connection.traffic);

@@ -256,7 +256,10 @@ impl Error {
             Self::ChunkUpload {
                 out_of_space: true, ..
             } => ErrorCode::NoSpace,
-            Self::ChunkUpload { source, .. } if is_permanent_upload_error(source.code) => {
+            Self::ChunkUpload { source, .. }
+                if is_permanent_upload_error(source.code)
+                    || source.code == ErrorCode::QuotaExceeded =>
+            {
                 source.code
             }
             Self::ChunkUpload { .. }
@@ -266,6 +269,7 @@ impl Error {
             | Self::WritesLost { .. }
             | Self::ChangesDiscarded { .. } => ErrorCode::Io,
             Self::Endpoints(_) | Self::Address(_) => ErrorCode::InvalidArgument,
+            Self::Stalled { cause, .. } if cause.code == ErrorCode::QuotaExceeded => cause.code,
             Self::Stalled { cause, .. }
                 if matches!(cause.code, ErrorCode::NoSpace | ErrorCode::NoSpaceYet) =>
             {

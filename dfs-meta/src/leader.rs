@@ -92,7 +92,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::SessionId;
+use dfs_common::{SessionId, SubvolumeId};
 use dfs_proto::status::RpcError;
 use tokio::sync::{Notify, watch};
 
@@ -245,6 +245,16 @@ impl Leader {
     /// Checks linearizably that `session` exists and that this term has not ended.
     pub(crate) async fn check_session(&self, session: SessionId) -> Result<(), RpcError> {
         self.term.check_session(session).await
+    }
+
+    /// Checks that the unlinked open files of a subvolume allow it to get new data.
+    pub(crate) fn check_unlinked_files(&self, id: SubvolumeId) -> Result<(), LeaderError> {
+        self.gc.check_unlinked_files(id)
+    }
+
+    #[cfg(test)]
+    pub(crate) async fn measure_unlinked_files(&self) {
+        self.gc.measure_unlinked_files().await.expect("measures");
     }
 
     pub(crate) fn admission(&self) -> &AdmissionMonitor {

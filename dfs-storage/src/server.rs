@@ -36,7 +36,7 @@ use crate::{
         timeline::TimelineWitness,
     },
     scrub::{self, Scrubber},
-    service::{self, short_circuit::DescriptorServer, write_path::WritePath},
+    service::{self, short_circuit::DescriptorServer, uncommitted, write_path::WritePath},
     tasks::{self, quarantine, segments, verify, volume_monitor},
     volume::{
         ReadVerification, Volume,
@@ -259,6 +259,7 @@ impl StorageServer {
         };
         quarantine::start(&node, &meta, limits);
         let writes = Arc::new(WritePath::new(node.clone()));
+        uncommitted::start(&writes, &meta);
         let timeline = TimelineWitness::start(&node, saved_position);
         let heartbeat = HeartbeatTask::new(
             writes.clone(),

@@ -15,6 +15,7 @@ pub(crate) mod read_blocks;
 mod replica;
 pub mod replicate;
 pub(crate) mod short_circuit;
+pub(crate) mod uncommitted;
 mod validate;
 pub(crate) mod write_path;
 

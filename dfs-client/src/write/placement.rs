@@ -244,6 +244,7 @@ impl SubvolumePlacements {
             let placement = Placement {
                 targets: known.cloned().collect(),
                 write_quorum: response.write_quorum,
+                upload_limit: response.upload_limit,
             };
             (!placement.targets.is_empty()).then_some(CachedPlacement {
                 placement,
@@ -269,6 +270,7 @@ mod tests {
             placement: Placement {
                 targets: targets.collect(),
                 write_quorum: 1,
+                upload_limit: None,
             },
             expires_at: Instant::now() + valid,
             quota_remaining_bytes: 100,

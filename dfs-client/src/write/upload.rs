@@ -231,7 +231,12 @@ impl ChunkUpload<'_> {
                     "only {} of {quorum} replicas are durable",
                     stored.nodes.len()
                 );
+                let mut over_quota = None;
                 for (node, error) in &stored.failed {
+                    if error.code == ErrorCode::QuotaExceeded {
+                        over_quota = Some(error.clone());
+                        continue;
+                    }
                     nodes.record_failure(*node);
                     tracing::debug!(%node, %error, "cannot write a replica");
                     let _ = write!(
@@ -245,6 +250,9 @@ impl ChunkUpload<'_> {
                 if stored.nodes.len() >= quorum as usize {
                     return Ok(stored);
                 }
+                if let Some(error) = over_quota {
+                    return Err(error);
+                }
                 primary.record_quorum_failure();
                 let is_full = |(_, error): &(NodeId, RpcError)| error.code == ErrorCode::NoSpace;
                 self.no_space |= !stored.failed.is_empty() && stored.failed.iter().all(is_full);
@@ -252,6 +260,8 @@ impl ChunkUpload<'_> {
                 self.tried.record(&primary.address(), &error);
                 Err(error)
             }
+            // The node is healthy, and accepts a retry once it has credited earlier uploads.
+            Err(error) if error.code == ErrorCode::QuotaExceeded => Err(error),
             Err(error) => {
                 nodes.record_failure(primary.id);
                 self.no_space |= error.code == ErrorCode::NoSpace;

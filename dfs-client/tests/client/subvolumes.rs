@@ -10,7 +10,7 @@ use dfs_common::{
 };
 use dfs_fsm::{Command, CommandReply, SubvolumeChange};
 
-use crate::{CHUNK, Cluster, ROOT, eventually, pattern};
+use crate::{CHUNK, Cluster, ROOT, eventually, pattern, proxy::Fault};
 
 /// A cluster in which `/v` is a subvolume.
 struct Fixture {
@@ -229,5 +229,21 @@ async fn remove_dir_all_needs_one_mutation() -> io::Result<()> {
     dfs.remove_dir_all("/v/a").await?;
     assert_eq!(fixture.cluster.meta().calls("Mutate"), before + 1);
     assert!(!dfs.exists("/v/a").await?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn upload_limit_is_retried_and_blames_no_node() -> io::Result<()> {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = Dfs::from(cluster.connect_impatient().await);
+    cluster.inject_storage("PutChunk", Fault::Reject(ErrorCode::QuotaExceeded));
+    assert_eq!(code(dfs.write("/f", "x").await), ErrorCode::QuotaExceeded);
+    assert!(
+        cluster.puts() > 1,
+        "the node may have credited earlier uploads"
+    );
+    assert_eq!(dfs.client().avoided_nodes(), 0);
+    cluster.heal();
+    dfs.write("/f", "x").await?;
     Ok(())
 }

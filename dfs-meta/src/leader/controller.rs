@@ -186,6 +186,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     tasks.periodic("metadata_pressure", |leader| {
         Box::pin(leader.gc.relieve_metadata_pressure())
     });
+    tasks.periodic("unlinked_files", |leader| {
+        Box::pin(leader.gc.measure_unlinked_files())
+    });
     tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
     tasks.periodic("conversion", |leader| Box::pin(leader.subvolumes.convert()));
     tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));

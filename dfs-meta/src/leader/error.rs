@@ -22,6 +22,18 @@ pub enum LeaderError {
         /// Maximum number of pins per session.
         limit: usize,
     },
+    /// The unlinked open files of a subvolume exceed the limit that follows from its quota.
+    #[error(
+        "cannot write to {path}: its quota allows {limit_bytes} bytes in files that are deleted but \
+         still open; close them (`lsof +L1` on the hosts that `dfsctl clients` lists), or raise the \
+         quota"
+    )]
+    TooManyUnlinkedBytes {
+        /// Root directory of the subvolume.
+        path: String,
+        /// The limit.
+        limit_bytes: u64,
+    },
     /// The reservation table, or the share of one session, is full.
     #[error("cannot reserve the name: too many new files are open; close some and try again")]
     TooManyReservations,
@@ -182,6 +194,7 @@ impl LeaderError {
             Self::Rejected(error) => error.code(),
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::TooManyPins { .. } => ErrorCode::TooLarge,
+            Self::TooManyUnlinkedBytes { .. } => ErrorCode::QuotaExceeded,
             Self::TooManyLocks
             | Self::TooManyReservations
             | Self::NameBusy

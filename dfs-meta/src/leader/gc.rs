@@ -19,6 +19,8 @@
 //!
 //! The files of a removed tree count as garbage since its removal. A process that still has one of its
 //! directories open can open them later, but is protected only from its next pin report on.
+//!
+//! The one exception is a subvolume with too many [`unlinked_files`] while space is low.
 
 mod clock;
 mod eviction;
@@ -26,13 +28,14 @@ mod growth;
 mod metadata_pressure;
 pub(super) mod policy;
 pub(super) mod status;
+mod unlinked_files;
 
 use std::{
     sync::{Arc, Once},
     time::Instant,
 };
 
-use dfs_common::{InodeId, id::Pin};
+use dfs_common::{InodeId, SubvolumeId, id::Pin};
 use dfs_fsm::{BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_sys::failpoint::{self, Failpoint};
@@ -45,6 +48,7 @@ use self::{
     growth::SubvolumeGrowth,
     policy::{ClusterTime, GcPolicy, PinnedGarbage},
     status::{GcStatus, fits_one_write, pending_delete_bytes},
+    unlinked_files::UnlinkedExcess,
 };
 use super::{
     LeaderError, events::EventRecorder, liveness::LivenessMonitor, placement::ChunkAllocator,
@@ -59,6 +63,8 @@ const ENTRY_COST_MAX: u64 = 10_000;
 /// Maximum number of entries of one trash queue that a round examines. Only clock skew makes a round
 /// skip entries.
 const EXPIRY_SCAN_MAX: usize = 1 << 14;
+/// A measurement of the unlinked open files is followed by a pause of this many times its duration.
+const MEASUREMENT_PAUSE_FACTOR: u32 = 20;
 
 /// Frees the space of removed and replaced files.
 pub(super) struct GarbageCollector {
@@ -71,6 +77,7 @@ pub(super) struct GarbageCollector {
     clock: Mutex<ClockMonitor>,
     growth: Mutex<SubvolumeGrowth>,
     held_trash: Mutex<HeldTrash>,
+    unlinked_excess: Mutex<Arc<UnlinkedExcess>>,
     halt_logged: Once,
     status: watch::Sender<GcStatus>,
 }
@@ -95,6 +102,7 @@ impl GarbageCollector {
             clock: Mutex::new(ClockMonitor::new(term.now_ns(), term.started())),
             growth: Mutex::new(SubvolumeGrowth::new(&term.snapshot(), term.started())),
             held_trash: Mutex::default(),
+            unlinked_excess: Mutex::default(),
             halt_logged: Once::new(),
             status,
         }
@@ -155,6 +163,40 @@ impl GarbageCollector {
             }
         }
         Ok(())
+    }
+
+    /// Finds the unlinked open files that exceed the limits of their subvolumes.
+    pub(super) async fn measure_unlinked_files(&self) -> Result<(), RpcError> {
+        let started = tokio::time::Instant::now();
+        let metadata = self.term.snapshot();
+        let has_quota = metadata
+            .subvolumes()
+            .any(|subvolume| subvolume.quota.bytes.is_some());
+        let excess = if has_quota && metadata.oldest_removal_ns().is_some() {
+            let pins = self.sessions.pin_snapshot(&metadata);
+            run_scan(move || UnlinkedExcess::measure(&metadata, pins.open_files())).await?
+        } else {
+            UnlinkedExcess::default()
+        };
+        *self.unlinked_excess.lock() = Arc::new(excess);
+        tokio::time::sleep(started.elapsed() * MEASUREMENT_PAUSE_FACTOR).await;
+        Ok(())
+    }
+
+    /// Checks that a subvolume was within its limit on unlinked open files when they were measured.
+    pub(super) fn check_unlinked_files(&self, id: SubvolumeId) -> Result<(), LeaderError> {
+        if !self.unlinked_excess.lock().contains_subvolume(id) {
+            return Ok(());
+        }
+        let error = self.term.read_local(|metadata| {
+            let subvolume = metadata.subvolume(id)?;
+            let path = metadata.path_of(subvolume.root);
+            Some(LeaderError::TooManyUnlinkedBytes {
+                path: String::from_utf8_lossy(path.as_deref().unwrap_or(b"/")).into_owned(),
+                limit_bytes: subvolume.transient_limit()?,
+            })
+        });
+        error.map_or(Ok(()), Err)
     }
 
     /// The state machine decides with its own clock, which ignores jumps, what has expired.
@@ -408,6 +450,7 @@ impl GarbageCollector {
         };
         let limit = settings.release_batch;
         let cluster = metadata.settings();
+        let excess = Arc::clone(&self.unlinked_excess.lock());
         let (releasable, bytes, pinned) = run_scan(move || {
             let mut pinned = PinnedGarbage::default();
             let releasable = policy::releasable(
@@ -416,6 +459,14 @@ impl GarbageCollector {
                 time,
                 |since_ns, file| {
                     let is_pinned = pins.is_pinned(Pin::Inode(file));
+                    if is_pinned && is_space_low && excess.contains_file(file) {
+                        tracing::warn!(
+                            ino = %file,
+                            "space is low: releasing an unlinked open file that exceeds the limit \
+                             of its subvolume"
+                        );
+                        return false;
+                    }
                     if is_pinned {
                         pinned.add(since_ns, file, allocated_bytes(&metadata, file));
                     }

@@ -1,11 +1,11 @@
 //! Session ownership, and the conversion of the errors of [`AccessChecker`], which has the rules.
 
 use dfs_common::{ErrorCode, InodeId, SessionId, SubvolumeId};
-use dfs_fsm::{AccessChecker, ApplyError, MetaState, SessionRecord};
-use dfs_proto::status::RpcError;
+use dfs_fsm::{AccessChecker, ApplyError, MetaState, SessionRecord, TRANSIENT_BYTES_MIN};
+use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::{Caller, audit};
 
-use super::MetaService;
+use super::{MetaService, read_budget};
 use crate::leader::LeaderError;
 
 /// Returns whether the caller's credential has opened `session`.
@@ -81,6 +81,27 @@ pub(super) fn subvolume_in_scope(
         dir = child.ino;
     }
     SubvolumeId::NONE
+}
+
+/// Returns the limit on the caller's uncommitted uploads. It follows from the subtree and not from a
+/// request, because a client may commit a chunk anywhere in its subtree.
+pub(super) fn upload_limit(state: &MetaState, caller: &Caller) -> Option<v1::UploadLimit> {
+    let mut path = caller.credential().scope.path.components();
+    let root = path.try_fold(InodeId::ROOT, |dir, name| {
+        state.lookup(dir, name).map(|child| child.ino)
+    });
+    let Ok(root) = root else {
+        // Deleting the directory of a tenant must not lift its limit.
+        return Some(v1::UploadLimit {
+            subvolume: SubvolumeId::NONE.0,
+            bytes: TRANSIENT_BYTES_MIN,
+        });
+    };
+    let subvolume = state.subvolume_of(root)?;
+    Some(v1::UploadLimit {
+        subvolume: subvolume.id.0,
+        bytes: subvolume.transient_limit()?,
+    })
 }
 
 /// Fails if the caller's credential is read-only.

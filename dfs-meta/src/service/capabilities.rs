@@ -10,7 +10,7 @@ use dfs_common::{
     commit::FileCommit,
     credential::{Capability, Role},
 };
-use dfs_proto::{convert::NodeAddress, status::RpcError};
+use dfs_proto::{convert::NodeAddress, status::RpcError, v1};
 use dfs_rpc::security::{Caller, CapabilityKeys, Grant};
 
 use super::MetaService;
@@ -49,11 +49,16 @@ impl CallerCapabilities {
         self.issue(Grant::Chunk(chunk), READ_LIFETIME)
     }
 
-    /// Allows the caller to store chunks on `node`.
-    pub(super) fn issue_write(&self, node: &NodeAddress) -> Capability {
+    /// Allows the caller to store chunks on `node`, within `limit`.
+    pub(super) fn issue_write(
+        &self,
+        node: &NodeAddress,
+        limit: Option<v1::UploadLimit>,
+    ) -> Capability {
         let grant = Grant::Write {
             node: node.id,
             address: &node.address,
+            limit,
         };
         self.issue(grant, WRITE_LIFETIME)
     }

@@ -176,9 +176,13 @@ pub(super) async fn handle_allocate_chunks(
     verify_session(service, caller, session).await?;
     let leader = service.controller.leader().await?;
     leader.admission().check_writable()?;
-    let subvolume = service
-        .raft
-        .read_local(|state| subvolume_in_scope(state, caller, SubvolumeId(request.subvolume)));
+    let requested = SubvolumeId(request.subvolume);
+    let (subvolume, upload_limit) = read_budget::read(service, caller, |state| {
+        let subvolume = subvolume_in_scope(state, caller, requested);
+        (subvolume, access::upload_limit(state, caller))
+    })
+    .await?;
+    leader.check_unlinked_files(subvolume)?;
     let allocation = leader.placement().allocate(AllocationRequest {
         session,
         count: request.count as usize,
@@ -207,9 +211,10 @@ pub(super) async fn handle_allocate_chunks(
         valid_ms: millis(service.controller.settings().placement_ttl),
         write_quorum,
         quota_remaining_bytes,
+        upload_limit,
         capabilities: nodes
             .iter()
-            .map(|node| capability_to_wire(capabilities.issue_write(node)))
+            .map(|node| capability_to_wire(capabilities.issue_write(node, upload_limit)))
             .collect(),
     })
 }

@@ -27,6 +27,8 @@ pub enum Grant<'a> {
         node: NodeId,
         /// Its `host:port`.
         address: &'a str,
+        /// The limit that the node enforces on them until they are committed.
+        limit: Option<v1::UploadLimit>,
     },
 }
 
@@ -141,7 +143,16 @@ fn tag(key: &hmac::Key, holder: CredentialId, grant: Grant<'_>, expires_s: u32) 
             context.update(b"c");
             context.update(chunk.as_bytes());
         }
-        Grant::Write { node, address } => {
+        Grant::Write {
+            node,
+            address,
+            limit,
+        } => {
+            if let Some(limit) = limit {
+                context.update(b"l");
+                context.update(&limit.subvolume.to_be_bytes());
+                context.update(&limit.bytes.to_be_bytes());
+            }
             context.update(b"w");
             context.update(&node.0.to_be_bytes());
             context.update(address.as_bytes());

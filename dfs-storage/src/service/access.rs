@@ -82,6 +82,7 @@ impl Requester {
             let grant = Grant::Write {
                 node: NodeId(id),
                 address,
+                limit: header.upload_limit,
             };
             verify(node, caller, capability, grant).map_err(|error| {
                 let error = error.into_rpc_error(&format!("store a chunk on node {id}"));

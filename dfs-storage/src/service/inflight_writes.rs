@@ -53,6 +53,11 @@ impl InflightWrites {
         }
     }
 
+    /// Returns whether a write of `id` is in flight.
+    pub(super) fn contains(&self, id: ChunkId) -> bool {
+        self.entries.lock().contains_key(&id)
+    }
+
     /// Registers a write of `id`.
     ///
     /// # Errors

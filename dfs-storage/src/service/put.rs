@@ -95,6 +95,7 @@ pub(crate) async fn handle(
     let info = validate::put_header(node, &header)?;
     let quorum = validate::forwards(node.member()?.node, &header)?;
     requester.check_write(node, &header, &info)?;
+    let _charge = writes.uncommitted().charge(header.upload_limit, &info)?;
     let channels = header
         .forward
         .iter()

@@ -76,6 +76,7 @@ async fn handle(
     let stall = sender_stall(node);
     let header = ingest::with_stall_timeout(&traffic, stall, reader.header()).await?;
     let info = validate::put_header(node, &header)?;
+    let charge = writes.uncommitted().charge(header.upload_limit, &info)?;
     let length = info.length;
     let permit = node
         .budgets()
@@ -92,7 +93,7 @@ async fn handle(
     node.tasks().spawn(request_id::propagate(async move {
         let result = receive_large(&writes, reader, &traffic, info, permit, &mut responses).await;
         send_result(responses, length, result).await;
-        drop(stream_guard);
+        drop((stream_guard, charge));
     }));
     Ok(stream::response(response_body))
 }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{group_commit::CommitQueue, inflight_writes::InflightWrites};
+use super::{
+    group_commit::CommitQueue, inflight_writes::InflightWrites, uncommitted::UncommittedUploads,
+};
 use crate::node::StorageNode;
 
 /// The writes of a node's local replicas.
@@ -11,6 +13,7 @@ pub(crate) struct WritePath {
     node: Arc<StorageNode>,
     inflight: Arc<InflightWrites>,
     commits: Arc<CommitQueue>,
+    uncommitted: Arc<UncommittedUploads>,
 }
 
 impl WritePath {
@@ -18,6 +21,7 @@ impl WritePath {
         Self {
             inflight: Arc::new(InflightWrites::new(node.clone())),
             commits: Arc::new(CommitQueue::new(node.clone())),
+            uncommitted: Arc::default(),
             node,
         }
     }
@@ -28,6 +32,10 @@ impl WritePath {
 
     pub(super) fn inflight(&self) -> &Arc<InflightWrites> {
         &self.inflight
+    }
+
+    pub(super) fn uncommitted(&self) -> &Arc<UncommittedUploads> {
+        &self.uncommitted
     }
 
     pub(super) fn commits(&self) -> &Arc<CommitQueue> {

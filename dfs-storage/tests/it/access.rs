@@ -42,6 +42,7 @@ fn write_grant(target: &ForwardTo) -> Grant<'_> {
     Grant::Write {
         node: NodeId(target.node_id),
         address: &target.address,
+        limit: None,
     }
 }
 

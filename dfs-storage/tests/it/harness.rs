@@ -94,6 +94,7 @@ pub(crate) fn target(node_id: u32, address: &str) -> ForwardTo {
     let grant = Grant::Write {
         node: NodeId(node_id),
         address,
+        limit: None,
     };
     ForwardTo {
         node_id,
@@ -258,6 +259,7 @@ impl TestNode {
             address: own.address,
             index: index.expect("the id comes from `chunk_id`"),
             attempt: 0,
+            upload_limit: None,
         }
     }
 

@@ -112,6 +112,7 @@ async fn placements_are_only_for_the_owner_of_a_writable_session() {
         let grant = Grant::Write {
             node: NodeId(node.node_id),
             address: &node.address,
+            limit: None,
         };
         let capability = Capability::from_wire(capability);
         let holder = credentials.credential().id;

@@ -23,6 +23,7 @@ mod replicating;
 mod replication;
 mod subvolume_replicas;
 mod timeline;
+mod unlinked_files;
 
 const CAPACITY: u64 = 1 << 30;
 

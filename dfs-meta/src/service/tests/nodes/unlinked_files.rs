@@ -1,0 +1,101 @@
+//! The limit on the unlinked open files of a subvolume.
+
+use dfs_common::{
+    ChunkSlice, InodeId, SubvolumeId,
+    commit::{Edit, NewLink},
+};
+use dfs_proto::status::RpcError;
+
+use super::*;
+use crate::{
+    service::tests::cluster::{CHUNK_SIZE, commit, commit_results, mkdir},
+    test_support::{append_chunks, new_file},
+};
+
+const QUOTA_BYTES: u32 = 64 << 20;
+/// The number of files of the size of the quota that fit into twice the quota plus 256 MiB.
+const FILES_MAX: usize = 6;
+
+/// Creates an open file without a name that is as large as the quota.
+async fn create_temporary(client: &mut TestClient, dir: InodeId) -> InodeId {
+    let ino = client.allocate_inode().await;
+    client.renew(false, &[Pin::Inode(ino)], &[]).await;
+    let chunk = ChunkId::derive(UploadId::generate(ino), 0, 0);
+    let mut file = append_chunks(new_file(ino, dir, b"", NewLink::None), &[chunk], &[1, 2, 3]);
+    file.chunks[0].length = CHUNK_SIZE;
+    let whole = ChunkSlice {
+        chunk: 0,
+        offset: 0,
+        length: CHUNK_SIZE,
+    };
+    file.edits = vec![Edit::Append(whole); (QUOTA_BYTES / CHUNK_SIZE) as usize];
+    let response = client.mutate(commit(&[file])).await.expect("commits");
+    assert_eq!(commit_results(&response), [Ok(ino)]);
+    ino
+}
+
+#[tokio::test]
+async fn excess_stops_new_data_and_is_released_only_when_space_is_low() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let created = client.mutate(mkdir("v")).await.expect("creates");
+    let root = InodeId(created.attr.expect("present").ino);
+    let request = v1::CreateSubvolumeRequest { root: root.0 };
+    let response = cluster.admin().create_subvolume(request).await;
+    let subvolume = response.expect("marks").into_inner().subvolume;
+    let subvolume = subvolume.expect("present").id;
+    let request = v1::SetQuotaRequest {
+        subvolume,
+        bytes: Some(v1::SettingUpdate {
+            value: Some(QUOTA_BYTES.into()),
+        }),
+        inodes: None,
+    };
+    cluster.admin().set_quota(request).await.expect("sets");
+    let leader = cluster.controller().leader().await.expect("leads");
+
+    let mut files = Vec::new();
+    for _ in 0..FILES_MAX {
+        files.push(create_temporary(&mut client, root).await);
+    }
+    leader.measure_unlinked_files().await;
+    let request = v1::AllocateChunksRequest {
+        session_id: client.session,
+        count: 1,
+        subvolume,
+        ..Default::default()
+    };
+    let allocated = client.meta.allocate_chunks(request.clone()).await;
+    allocated.expect("the files fit");
+
+    let excess = create_temporary(&mut client, root).await;
+    let closed = create_temporary(&mut client, root).await;
+    client.renew(false, &[], &[Pin::Inode(closed)]).await;
+    let chunks = FILES_MAX as u64;
+    nodes
+        .until_released(&cluster, &mut client, chunks + 1)
+        .await;
+    leader.measure_unlinked_files().await;
+    let refused = client.meta.allocate_chunks(request).await;
+    let error = RpcError::from(refused.expect_err("one file too many"));
+    assert_eq!(error.code, ErrorCode::QuotaExceeded);
+    assert!(error.message.contains("cannot write to /v"), "{error}");
+    let exists = |ino| {
+        cluster
+            .raft()
+            .read_local(|state| state.getattr(ino).is_ok())
+    };
+    assert!(exists(excess));
+
+    for node in &mut nodes.0 {
+        node.used_bytes = CAPACITY;
+    }
+    nodes.until_released(&cluster, &mut client, chunks).await;
+    assert!(!exists(excess));
+    assert!(files.into_iter().all(exists));
+    leader.measure_unlinked_files().await;
+    let checked = leader.check_unlinked_files(SubvolumeId(subvolume));
+    checked.expect("the remaining files fit");
+    cluster.stop().await;
+}

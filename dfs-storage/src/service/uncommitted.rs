@@ -1,0 +1,206 @@
+//! Bounds the uncommitted chunks that the clients of a subvolume with a quota keep on this node.
+//!
+//! The limit comes with the write capability. Every replica of such an upload is charged before it
+//! is received, and credited once the leader lists it or it has left the disks. The node checks that
+//! in the background, when half of the limit is in use, so no upload waits for the leader.
+//!
+//! The charges are in memory. After a restart, a subvolume can use its limit once more.
+
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use dfs_common::{ChunkId, ErrorCode};
+use dfs_proto::{convert::id_bytes, status::RpcError, v1};
+use dfs_rpc::leader::LeaderClient;
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+use super::write_path::WritePath;
+use crate::engine::ChunkInfo;
+
+/// Maximum number of charges per subvolume, which bounds their memory. A chunk counts at least this
+/// fraction of the limit.
+const CHARGES_MAX: u64 = 1 << 20;
+/// The least that a chunk counts, in bytes.
+const CHARGE_BYTES_MIN: u64 = 4096;
+/// Number of chunks per request to the leader, and of new charges that start a round.
+const BATCH_CHUNKS: usize = 4096;
+/// Minimum pause between two rounds.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// A round is followed by a pause of this many times its duration.
+const PAUSE_FACTOR: u32 = 4;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The replicas that count against an upload limit.
+#[derive(Debug, Default)]
+pub(super) struct UncommittedUploads {
+    state: Mutex<ChargeTable>,
+    round_due: Notify,
+}
+
+#[derive(Debug, Default)]
+struct ChargeTable {
+    /// The sum of the charges of each subvolume.
+    bytes: HashMap<u32, u64>,
+    /// The charges whose requests have ended.
+    ended: VecDeque<Charge>,
+    /// The length of `ended` after the last round.
+    retained: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Charge {
+    chunk: ChunkId,
+    length: u32,
+    subvolume: u32,
+    bytes: u64,
+}
+
+/// Keeps the charge of a request from being credited. Drop it only after the write has begun or
+/// failed.
+#[derive(Debug)]
+pub(super) struct ChargeGuard {
+    uploads: Arc<UncommittedUploads>,
+    charge: Charge,
+}
+
+impl UncommittedUploads {
+    /// Charges a replica that is about to be received, if its upload has a limit.
+    ///
+    /// # Errors
+    /// `QuotaExceeded`. A retry succeeds if enough chunks have been committed or deleted.
+    pub(super) fn charge(
+        self: &Arc<Self>,
+        limit: Option<v1::UploadLimit>,
+        chunk: &ChunkInfo,
+    ) -> Result<Option<ChargeGuard>, RpcError> {
+        let Some(limit) = limit else {
+            return Ok(None);
+        };
+        let charge = Charge {
+            chunk: chunk.id,
+            length: chunk.length,
+            subvolume: limit.subvolume,
+            bytes: u64::from(chunk.length)
+                .max(CHARGE_BYTES_MIN)
+                .max(limit.bytes / CHARGES_MAX),
+        };
+        let mut state = self.state.lock();
+        let has_grown = state.ended.len() >= 2 * state.retained + BATCH_CHUNKS;
+        let used = state.bytes.entry(limit.subvolume).or_default();
+        let total = used.saturating_add(charge.bytes);
+        if has_grown || total > limit.bytes / 2 {
+            self.round_due.notify_one();
+        }
+        if total > limit.bytes {
+            let message = format!(
+                "cannot store chunk {}: the quota of subvolume {} allows {} bytes of uncommitted \
+                 uploads per storage node; close or sync the files that are being written, wait \
+                 until interrupted uploads are deleted, or raise the quota",
+                chunk.id, limit.subvolume, limit.bytes
+            );
+            return Err(RpcError::new(ErrorCode::QuotaExceeded, message));
+        }
+        *used = total;
+        Ok(Some(ChargeGuard {
+            uploads: Arc::clone(self),
+            charge,
+        }))
+    }
+
+    /// Examines every charge whose request has ended, and credits those that no longer apply.
+    async fn settle(&self, writes: &WritePath, meta: &LeaderClient) -> Result<(), RpcError> {
+        let count = self.state.lock().ended.len();
+        for start in (0..count).step_by(BATCH_CHUNKS) {
+            let length = BATCH_CHUNKS.min(count - start);
+            // Only this task removes charges, so the batch stays at the front.
+            let batch: Vec<_> = self.state.lock().ended.range(..length).copied().collect();
+            let uncommitted = uncommitted_among(writes, meta, &batch).await?;
+            let mut state = self.state.lock();
+            state.ended.drain(..length);
+            for charge in batch {
+                if uncommitted.contains(&charge.chunk) {
+                    state.ended.push_back(charge);
+                } else if let Some(used) = state.bytes.get_mut(&charge.subvolume) {
+                    *used -= charge.bytes;
+                }
+            }
+        }
+        let mut state = self.state.lock();
+        state.retained = state.ended.len();
+        state.bytes.retain(|_, used| *used > 0);
+        Ok(())
+    }
+}
+
+impl Drop for ChargeGuard {
+    fn drop(&mut self) {
+        self.uploads.state.lock().ended.push_back(self.charge);
+    }
+}
+
+/// Starts the task that credits charges.
+pub(crate) fn start(writes: &Arc<WritePath>, meta: &Arc<LeaderClient>) {
+    let span = tracing::error_span!("uncommitted");
+    let task = run(Arc::clone(writes), Arc::clone(meta));
+    writes.node().tasks().spawn_job(span, task);
+}
+
+async fn run(writes: Arc<WritePath>, meta: Arc<LeaderClient>) {
+    let uploads = writes.uncommitted();
+    loop {
+        uploads.round_due.notified().await;
+        let started = Instant::now();
+        let pause = match uploads.settle(&writes, &meta).await {
+            Ok(()) => started.elapsed() * PAUSE_FACTOR,
+            Err(error) => {
+                tracing::debug!(%error, "cannot find out which uploads are committed");
+                Duration::ZERO
+            }
+        };
+        sleep(pause.max(PAUSE_MIN)).await;
+    }
+}
+
+/// Returns the chunks of `charges` that are on this node or being written, and that the metadata
+/// does not account for.
+async fn uncommitted_among(
+    writes: &WritePath,
+    meta: &LeaderClient,
+    charges: &[Charge],
+) -> Result<HashSet<ChunkId>, RpcError> {
+    let node = Arc::clone(writes.node());
+    let me = node.member()?.node.0;
+    let ids = charges
+        .iter()
+        .map(|charge| id_bytes(charge.chunk.as_bytes()));
+    let request = v1::GetChunkLocationsRequest {
+        chunk_ids: ids.collect(),
+        ..v1::GetChunkLocationsRequest::default()
+    };
+    let response = meta.send_within(REQUEST_TIMEOUT, &request).await?;
+    // A client can commit a chunk with a false length or replica list.
+    let recorded = response.chunks.iter();
+    let committed: HashSet<(&[u8], u32)> = recorded
+        .filter(|chunk| chunk.replicas.contains(&me))
+        .map(|chunk| (&chunk.chunk_id[..], chunk.length))
+        .collect();
+    // Writes are checked before the disks, so that one that finishes in between is found.
+    let (mut uncommitted, finished): (HashSet<_>, HashSet<_>) = charges
+        .iter()
+        .filter(|charge| !committed.contains(&(&charge.chunk.as_bytes()[..], charge.length)))
+        .map(|charge| charge.chunk)
+        .partition(|chunk| writes.inflight().contains(*chunk));
+    let stored = writes.node().with_volumes(move |_| {
+        let is_stored = |chunk: &ChunkId| !matches!(node.stat_chunk(*chunk), Ok(None));
+        Ok(finished.into_iter().filter(is_stored).collect::<Vec<_>>())
+    });
+    uncommitted.extend(stored.await?);
+    Ok(uncommitted)
+}

@@ -10,6 +10,7 @@ mod basic_io;
 mod bench;
 mod big_directory;
 mod bootstrap;
+mod budgets;
 mod chaos;
 mod clones;
 mod coherence;

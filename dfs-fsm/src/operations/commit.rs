@@ -163,7 +163,7 @@ fn commit_file(
         subvolume::check_quota(
             &before,
             subvolume,
-            growth(&target, link_state, &original, &content),
+            growth(commit, &target, link_state, &original, &content),
         )?;
         // A new inode adds its whole record, and so does the copy in the trash.
         let mut added_bytes = if is_new || trash_entry.is_some() {
@@ -417,8 +417,10 @@ fn apply_edits(
 }
 
 /// The remaining quota that a commit requires. A file without a name is not part of the usage,
-/// so all of it must fit if it grows.
+/// so all of it must fit if it grows by new data. Clones in it take no space, and must be possible at
+/// a full quota, because a large truncation is staged that way.
 fn growth(
+    commit: &FileCommit,
     target: &CommitTarget<'_>,
     link_state: LinkState,
     before: &FileContent,
@@ -428,6 +430,8 @@ fn growth(
     Usage {
         bytes: if added == 0 || link_state == LinkState::Linked {
             added
+        } else if commit.chunks.is_empty() {
+            0
         } else {
             after.allocated_bytes
         },

@@ -194,7 +194,7 @@ async fn uncommitted_among(
     // Writes are checked before the disks, so that one that finishes in between is found.
     let (mut uncommitted, finished): (HashSet<_>, HashSet<_>) = charges
         .iter()
-        .filter(|charge| !committed.contains(&(&charge.chunk.as_bytes()[..], charge.length)))
+        .filter(|charge| !committed.contains(&(charge.chunk.as_bytes(), charge.length)))
         .map(|charge| charge.chunk)
         .partition(|chunk| writes.inflight().contains(*chunk));
     let stored = writes.node().with_volumes(move |_| {

@@ -148,6 +148,7 @@ impl Bootstrap {
         // the state in the data directory.
         self.peers
             .add_addresses(self.local.credentials().meta_addresses());
+        self.tasks.spawn(self.log.clone().write_committed());
         let may_form = startup == StartupState::Fresh
             && self.local.settings().join.is_empty()
             && !self.local.credentials().has_seen_cluster();

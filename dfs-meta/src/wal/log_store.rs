@@ -27,7 +27,7 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::{
     HardState, SEGMENT_BYTES, StoreError, UnreadableEntry, Wal, codec,
@@ -42,6 +42,8 @@ const TAIL_BYTES_MAX: u64 = 32 << 20;
 const TAIL_ENTRIES_MAX: usize = 4096;
 /// Maximum encoded size of the entries in one append request, unless a single entry is larger.
 const MESSAGE_BYTES_MAX: u64 = 2 << 20;
+/// How long the committed log id waits for an append to carry it to the disk.
+const COMMITTED_DELAY: Duration = Duration::from_millis(200);
 
 /// The log. Clones share one log.
 #[derive(Clone)]
@@ -54,6 +56,7 @@ struct LogStoreInner {
     progress: Arc<WriterProgress>,
     view: Mutex<LogView>,
     writer: WalWriter,
+    committed_changed: Notify,
     /// See [`LogStore::unreadable_index`].
     unreadable: watch::Sender<Option<u64>>,
 }
@@ -145,6 +148,7 @@ impl LogStore {
                 progress,
                 view: Mutex::new(view),
                 writer,
+                committed_changed: Notify::new(),
                 unreadable: watch::Sender::new(None),
             }),
         })
@@ -217,6 +221,25 @@ impl LogStore {
         let committed = self.take_committed();
         self.request(|done| WriteRequest::Close { committed, done })
             .await
+    }
+
+    /// Writes the committed log id shortly after it has changed, until the log fails or is closed.
+    /// After a crash, only entries that are known to be committed are protected from a leader that
+    /// runs from old disk images.
+    pub(crate) async fn write_committed(self) {
+        loop {
+            self.shared.committed_changed.notified().await;
+            tokio::time::sleep(COMMITTED_DELAY).await;
+            if let Some(committed) = self.take_committed()
+                && let Err(error) = self
+                    .request(|done| WriteRequest::Committed { committed, done })
+                    .await
+            {
+                // The next append reports a failed disk.
+                tracing::debug!(%error, "cannot write the committed log id");
+                return;
+            }
+        }
     }
 
     /// Waits until the writer's queue has space for more appends.
@@ -530,11 +553,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // The committed log id is written with the next append, because it only speeds up a
-        // restart.
+        // Raft does not need it to be durable, so the next append or `write_committed` writes it.
         let mut view = self.view();
         view.committed = committed;
         view.committed_dirty = true;
+        self.shared.committed_changed.notify_one();
         Ok(())
     }
 
@@ -617,6 +640,33 @@ mod tests {
             1 => (0..10_u64).prop_map(Step::Truncate),
             1 => (0..10_u64).prop_map(Step::Purge),
         ]
+    }
+
+    #[tokio::test]
+    async fn committed_id_is_written_without_another_append() {
+        use openraft::storage::RaftLogStorageExt as _;
+
+        let dir = tempfile::tempdir().unwrap();
+        let id = LogId::new(
+            LeaderId {
+                term: 1,
+                node_id: 1,
+            },
+            0,
+        );
+        let mut log = LogStore::open(dir.path()).unwrap();
+        log.blocking_append([Entry::new_blank(id)]).await.unwrap();
+        let writer = tokio::spawn(log.clone().write_committed());
+        log.save_committed(Some(id)).await.unwrap();
+        while log.view().committed_dirty {
+            tokio::time::sleep(COMMITTED_DELAY).await;
+        }
+        // It has nothing left to write.
+        log.close().await.unwrap();
+        writer.abort();
+
+        let mut reopened = LogStore::open(dir.path()).unwrap();
+        assert_eq!(reopened.read_committed().await.unwrap(), Some(id));
     }
 
     proptest! {

@@ -51,6 +51,8 @@ pub(crate) enum WriteRequest {
         committed: Option<LogId>,
         callback: IOFlushed<TypeConfig>,
     },
+    /// Records the committed log id, when no append has carried it.
+    Committed { committed: LogId, done: Done },
     /// Sets the vote.
     Vote {
         vote: Vote,
@@ -351,6 +353,10 @@ impl WriterThread {
                 self.watermark.vote = Some(vote);
                 self.put_committed(committed);
                 self.wal.put_vote(vote);
+                (Ok(()), Completion::Done(done))
+            }
+            WriteRequest::Committed { committed, done } => {
+                self.put_committed(Some(committed));
                 (Ok(()), Completion::Done(done))
             }
             WriteRequest::Truncate { since, done } => {

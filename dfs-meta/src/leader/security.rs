@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{CredentialId, ErrorCode, SessionId};
+use dfs_common::{CredentialId, ErrorCode, SessionId, credential::Role};
 use dfs_fsm::{Command, SecurityChange, SecurityError, SecurityState};
 use dfs_proto::status::RpcError;
 use dfs_rpc::security::{Caller, CertificateIssuer, generate_capability_key};
@@ -128,7 +128,7 @@ impl SecurityManager {
             return Ok(());
         };
         let before_ns = median_ns.saturating_sub(nanos(EXPIRED_RETENTION));
-        if security.has_expired_before(before_ns) {
+        if security.has_expired_before(before_ns) && !awaits_renewal(&security, median_ns) {
             let change = SecurityChange::PruneExpired { before_ns };
             self.apply(change).await?;
         }
@@ -145,4 +145,15 @@ impl SecurityManager {
     async fn apply(&self, change: SecurityChange) -> Result<(), RpcError> {
         self.term.apply(Command::Security(change)).await.map(drop)
     }
+}
+
+/// Returns whether expired certificates can be renewed, or will have to be because the cluster was
+/// off for too long. An administrator must then be able to list and revoke their credentials.
+fn awaits_renewal(security: &SecurityState, now_ns: i64) -> bool {
+    let storage = security
+        .credentials()
+        .filter(|record| record.credential.role == Role::Storage);
+    let last_expiry_ns = storage.map(|record| record.expires_ns).max();
+    security.renewal_cutoff_ns(now_ns) < now_ns
+        || last_expiry_ns.is_some_and(|expiry_ns| expiry_ns < now_ns)
 }

@@ -344,6 +344,38 @@ async fn leader_applies_the_lifetime_rotates_keys_and_prunes_tokens() {
 }
 
 #[tokio::test]
+async fn expired_credentials_stay_listed_until_the_cluster_is_back() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut storage = cluster.admin_credentials().credential();
+    storage.id = dfs_common::CredentialId([9; 16]);
+    storage.role = dfs_common::credential::Role::Storage;
+    storage.name = "storage-9".to_owned();
+    let record = |expires_ns| {
+        SecurityChange::RecordCredential(CredentialRecord {
+            credential: storage.clone(),
+            created_ns: 1,
+            expires_ns,
+            confirmed_authority: None,
+        })
+    };
+    let tokens = || {
+        cluster
+            .raft()
+            .read_local(|state| state.security().tokens().count())
+    };
+    apply(&cluster, record(1)).await;
+    store_token(&cluster, "ancient", 1, false).await;
+    tokio::time::sleep(cluster.controller().settings().tick * 10).await;
+    assert_eq!(tokens(), 1);
+    let is_listed = |state: &dfs_fsm::MetaState| state.security().credential(storage.id).is_some();
+    assert!(cluster.raft().read_local(is_listed));
+
+    apply(&cluster, record(i64::MAX)).await;
+    wait_until("pruning resumes", || tokens() == 0).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn clients_are_listed_and_evicted() {
     let cluster = start().await;
     let mut client = TestClient::open(&cluster, 1).await;

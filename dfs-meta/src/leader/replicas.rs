@@ -336,14 +336,14 @@ impl ReplicaTracker {
         replicas: Vec<(ChunkId, NodeId)>,
     ) -> Result<(), RpcError> {
         self.forget_losses(replicas.iter().copied());
-        // The report of a copy can overtake the result of its job.
+        self.add_to_metadata(replicas.clone()).await?;
+        // Until now, the report of a copy has looked like a surplus.
+        let mut surplus = self.surplus.lock();
         for (chunk, node) in &replicas {
-            let mut surplus = self.surplus.lock();
             if surplus.peek(chunk) == Some(node) {
                 surplus.pop(chunk);
             }
         }
-        self.add_to_metadata(replicas).await?;
         Ok(())
     }
 

@@ -111,6 +111,12 @@ pub(super) async fn handle_release_backups(
 ) -> Result<v1::ReleaseBackupsResponse, RpcError> {
     let counters = service.raft.read_linearizable(MetaState::counters).await?;
     if !request.dry_run {
+        service
+            .controller
+            .leader()
+            .await?
+            .admission()
+            .check_writable()?;
         let release = Command::Backup(BackupChange::Release);
         service.controller.apply(release).await?;
         audit_trail::record(service, caller, "released the holds of all backups").await;

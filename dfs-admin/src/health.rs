@@ -485,7 +485,8 @@ fn check_metadata_disk(checks: &mut CheckList, member: &MetaStatusResponse) {
             code,
             name,
             format!(
-                "{name} has {} of {} free on its disk, and stops when its log cannot grow",
+                "{name} has {} of {} free on its disk; a leader refuses new files shortly before its disk is \
+                 full, and any node stops when its log cannot grow",
                 bytes(usage.free_bytes),
                 bytes(usage.total_bytes)
             ),

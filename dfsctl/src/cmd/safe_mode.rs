@@ -102,6 +102,7 @@ fn lines(response: &SafeModeResponse) -> Vec<String> {
     }
     if response.restore_unfinished {
         lines.push("nothing is deleted until `dfsctl meta restore-finish`".to_owned());
+        lines.push("credentials and tokens that were revoked in the lost changes are valid again: revoke them once more".to_owned());
     }
     lines
 }

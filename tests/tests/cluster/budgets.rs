@@ -501,6 +501,8 @@ fn expensive_requests_of_a_tenant_stop_neither_neighbors_nor_administrators() ->
                     let error = request.send(&mut session, inodes).await.err();
                     let outcome = (request, error.map(|error| format!("{:?}", error.code)));
                     outcomes.send_if_modified(|outcomes| outcomes.insert(outcome));
+                    // A request can fail without waiting, and the runtime must be able to stop.
+                    tokio::task::yield_now().await;
                 }
             });
         }

@@ -643,6 +643,8 @@ fn credentials_determine_the_cluster_the_subtree_and_the_access() -> Result<()> 
     CertificateIssuer::from_bundle(bundle)?
         .issue("expired", Role::Client, AccessScope::default(), Vec::new())?
         .save(&expired)?;
+    // Cluster time follows clock readings, which are delayed in transit.
+    std::thread::sleep(std::time::Duration::from_secs(2));
     let meta = cluster.meta_addresses();
     fs::copy(&reader, mount_point.join("hidden.pem"))?;
     for (args, cause) in [

@@ -128,11 +128,11 @@ impl TestCluster {
         };
         let handle = cluster.node.handle();
         for _ in 0..12_000 {
-            if handle
+            let is_formed = handle
                 .read_linearizable(|state| state.cluster_id().is_some())
-                .await
-                == Ok(true)
-            {
+                .await;
+            // A leader that began after `add_storage` would wait for those nodes to report.
+            if is_formed == Ok(true) && cluster.controller.try_leader().is_ok() {
                 return cluster;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -557,7 +557,7 @@ impl AcceptedSocket {
                 },
                 Err(reason) => ConnectionPeer::unauthenticated(self.address, reason),
             },
-            Err(error) => ConnectionPeer::rejected(self.address, error),
+            Err(error) => ConnectionPeer::rejected(&credentials, self.address, error),
         };
         let probation = match peer {
             ConnectionPeer::Authenticated { .. } => Probation::until_preface(),

@@ -25,7 +25,7 @@ use tower::{Layer, Service};
 
 use crate::{
     security::{
-        AuthenticationError, Caller, ConnectionCutoff, audit,
+        AuthenticationError, Caller, ConnectionCutoff, Credentials, audit,
         policy::{self, Access},
     },
     stall_timeout::TrafficCounter,
@@ -80,15 +80,26 @@ impl ConnectionPeer {
         }
     }
 
-    /// Returns the peer whose certificate the handshake has rejected.
-    pub(super) fn rejected(address: Option<SocketAddr>, error: AuthenticationError) -> Self {
+    /// Returns the peer whose certificate the server with `credentials` has rejected.
+    pub(super) fn rejected(
+        credentials: &Credentials,
+        address: Option<SocketAddr>,
+        error: AuthenticationError,
+    ) -> Self {
         let expired = match &error {
             AuthenticationError::Expired { peer } => Some(Caller::expired(peer.clone(), address)),
             _ => None,
         };
+        // A server that has just started may have the wrong clock, so the peer should try another.
+        let reason = if expired.is_some() && credentials.synchronized_time_ns().is_none() {
+            let message = format!("by this server's clock, which is not confirmed yet, {error}");
+            RpcError::new(ErrorCode::Unavailable, message)
+        } else {
+            error.into()
+        };
         Self::Unauthenticated {
             address,
-            reason: error.into(),
+            reason,
             expired,
             requests: AtomicUsize::new(0),
         }

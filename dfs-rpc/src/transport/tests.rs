@@ -165,7 +165,16 @@ async fn expired_certificate_is_named_in_the_error() {
     let issuer = issuer();
     let client = issue(&issuer, Role::Client);
     renew(&client, &issuer, wall_clock_ns() / 2).await;
-    let address = serve(&issue(&issuer, Role::Meta), DataEncryption::On).await;
+    let server = issue(&issuer, Role::Meta);
+    let address = serve(&server, DataEncryption::On).await;
+
+    // Until the other nodes have confirmed the server's clock, its verdict is not final.
+    let channel = connect(&address, &Dialer::to_meta(&client), TIMEOUT).expect("a valid address");
+    let mut meta = crate::leader::metadata_service(channel);
+    let error = with_timeout(TIMEOUT, meta.stat_fs(v1::StatFsRequest::default())).await;
+    assert_eq!(error.expect_err("rejected").code, ErrorCode::Unavailable);
+
+    server.synchronize_time(wall_clock_ns());
     let message = rejection(&mut dial(&address, &Dialer::to_meta(&client))).await;
     assert!(message.contains("expired at"), "{message}");
     assert!(message.contains("dfsctl join"), "{message}");

@@ -143,14 +143,14 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
         ErrorCode::NotLeader
         | ErrorCode::Unavailable
         | ErrorCode::Indeterminate
-        | ErrorCode::TimedOut
-        | ErrorCode::Overloaded => Some(
+        | ErrorCode::TimedOut => Some(
             "check --meta or DFS_META_ADDRS; `dfsctl meta status` shows which metadata nodes \
              respond",
         ),
+        ErrorCode::Overloaded => Some("check `dfsctl status`, and run the command again"),
         ErrorCode::NotEnoughNodes => Some("`dfsctl node list` shows which storage nodes are alive"),
         ErrorCode::NoSpace | ErrorCode::NoSpaceYet => {
-            Some("add storage nodes or delete files; `dfsctl df` shows the free space")
+            Some("delete files or add space; `dfsctl status` and `dfsctl df` show what is full")
         }
         ErrorCode::Corrupt | ErrorCode::ChunkMissing => {
             Some("`dfsctl status` shows what is at risk")

@@ -173,13 +173,23 @@ impl LeaderError {
     pub fn tried(&self) -> &AttemptLog {
         &self.tried
     }
+
+    /// Returns whether the last attempt got an answer that explains the failure by itself.
+    fn is_rejection(&self) -> bool {
+        let code = self.source.code;
+        !code.is_retryable()
+            || matches!(
+                code,
+                ErrorCode::Overloaded | ErrorCode::NotEnoughNodes | ErrorCode::NoSpaceYet
+            )
+    }
 }
 
 impl fmt::Display for LeaderError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.source.message)?;
         // The search for the leader does not explain why the leader has rejected a request.
-        if self.source.code.is_retryable() || self.is_ambiguous {
+        if !self.is_rejection() || self.is_ambiguous {
             self.tried.fmt(f)?;
         }
         Ok(())
@@ -187,9 +197,9 @@ impl fmt::Display for LeaderError {
 }
 
 impl From<LeaderError> for RpcError {
-    /// Passes a final error through unchanged. Otherwise the message lists the failed attempts.
+    /// Passes a rejection through unchanged. Otherwise the message lists the failed attempts.
     fn from(error: LeaderError) -> Self {
-        if !error.source.code.is_retryable() {
+        if error.is_rejection() {
             return error.source;
         }
         let message = format!("cannot reach the metadata leader{}", error.tried);
@@ -595,6 +605,13 @@ mod tests {
         assert!(!error.to_string().contains("tried"), "{error}");
         let error = fail_with(&[ErrorCode::NotLeader, ErrorCode::Unavailable]).await;
         assert!(error.to_string().contains("tried"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn retryable_rejection_keeps_only_the_message_of_the_leader() {
+        let error = fail_with(&[ErrorCode::NotLeader, ErrorCode::Overloaded]).await;
+        assert!(!error.to_string().contains("tried"), "{error}");
+        assert_eq!(RpcError::from(error), ErrorCode::Overloaded.into());
     }
 
     #[tokio::test]

@@ -102,7 +102,7 @@ impl SecurityManager {
     }
 
     /// Proposes the changes that are due, and forgets ended sessions and pruned credentials.
-    pub(super) async fn tick(&self) -> Result<(), RpcError> {
+    pub(crate) async fn tick(&self) -> Result<(), RpcError> {
         self.forget_ended_sessions();
         let security = self.term.read_local(|state| state.security().clone());
         self.refreshes.lock().retain(|id, refresh| {

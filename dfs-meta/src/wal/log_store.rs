@@ -228,18 +228,24 @@ impl LogStore {
     /// runs from old disk images.
     pub(crate) async fn write_committed(self) {
         loop {
-            self.shared.committed_changed.notified().await;
-            tokio::time::sleep(COMMITTED_DELAY).await;
-            if let Some(committed) = self.take_committed()
-                && let Err(error) = self
-                    .request(|done| WriteRequest::Committed { committed, done })
-                    .await
-            {
+            if let Err(error) = self.write_next_committed(COMMITTED_DELAY).await {
                 // The next append reports a failed disk.
                 tracing::debug!(%error, "cannot write the committed log id");
                 return;
             }
         }
+    }
+
+    /// Waits for a change of the committed log id, and writes the id unless an append does so
+    /// within `delay`.
+    async fn write_next_committed(&self, delay: Duration) -> io::Result<()> {
+        self.shared.committed_changed.notified().await;
+        tokio::time::sleep(delay).await;
+        let Some(committed) = self.take_committed() else {
+            return Ok(());
+        };
+        self.request(|done| WriteRequest::Committed { committed, done })
+            .await
     }
 
     /// Waits until the writer's queue has space for more appends.
@@ -656,14 +662,11 @@ mod tests {
         );
         let mut log = LogStore::open(dir.path()).unwrap();
         log.blocking_append([Entry::new_blank(id)]).await.unwrap();
-        let writer = tokio::spawn(log.clone().write_committed());
         log.save_committed(Some(id)).await.unwrap();
-        while log.view().committed_dirty {
-            tokio::time::sleep(COMMITTED_DELAY).await;
-        }
-        // It has nothing left to write.
+        log.write_next_committed(Duration::ZERO).await.unwrap();
+        // Otherwise `close` would write the id.
+        assert!(!log.view().committed_dirty);
         log.close().await.unwrap();
-        writer.abort();
 
         let mut reopened = LogStore::open(dir.path()).unwrap();
         assert_eq!(reopened.read_committed().await.unwrap(), Some(id));

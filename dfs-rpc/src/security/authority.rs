@@ -227,7 +227,13 @@ impl CertificateIssuer {
     pub fn check_authority(authority: &v1::CertificateAuthority) -> Result<(), AuthorityError> {
         AuthorityInfo::parse(&authority.certificate)?;
         let issuer = Self::with_authority(authority.clone(), CERTIFICATE_LIFETIME_DEFAULT)?;
-        let file = issuer.issue_file("probe", Role::Client, AccessScope::default(), Vec::new())?;
+        let file = issuer.issue_file(
+            "probe",
+            Role::Client,
+            AccessScope::default(),
+            Vec::new(),
+            wall_clock_ns(),
+        )?;
         let trust = TrustStore::new([&authority.certificate[..]], &[])
             .map_err(|_| AuthorityError::MalformedCertificate)?;
         trust
@@ -314,7 +320,22 @@ impl CertificateIssuer {
         scope: AccessScope,
         meta_addresses: Vec<String>,
     ) -> Result<Credentials, AuthorityError> {
-        let file = self.issue_file(name, role, scope, meta_addresses)?;
+        self.issue_at(name, role, scope, meta_addresses, wall_clock_ns())
+    }
+
+    /// Like [`CertificateIssuer::issue`], but the lifetime of the certificates begins at `now_ns`.
+    ///
+    /// # Errors
+    /// The name is invalid.
+    pub fn issue_at(
+        &self,
+        name: &str,
+        role: Role,
+        scope: AccessScope,
+        meta_addresses: Vec<String>,
+        now_ns: i64,
+    ) -> Result<Credentials, AuthorityError> {
+        let file = self.issue_file(name, role, scope, meta_addresses, now_ns)?;
         Ok(Credentials::in_memory(file).map_err(Box::new)?)
     }
 
@@ -324,6 +345,7 @@ impl CertificateIssuer {
         role: Role,
         scope: AccessScope,
         meta_addresses: Vec<String>,
+        now_ns: i64,
     ) -> Result<CredentialsFile, AuthorityError> {
         let key = generate_key()?;
         let public_key = key.subject_public_key_info();
@@ -335,7 +357,7 @@ impl CertificateIssuer {
         };
         Ok(CredentialsFile {
             private_key: key.serialize_der(),
-            certificates: self.sign(&credential, &public_key, wall_clock_ns())?,
+            certificates: self.sign(&credential, &public_key, now_ns)?,
             bundle: bundle_for(role, &self.bundle),
             meta_addresses,
         })

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_common::credential::{AccessScope, Role};
-use dfs_rpc::security::CertificateIssuer;
+use dfs_rpc::security::wall_clock_ns;
 use dfs_tests::{
     Cluster, Mount, bins, cluster,
     files::{self, errno},
@@ -638,13 +638,17 @@ fn credentials_determine_the_cluster_the_subtree_and_the_access() -> Result<()> 
     files::run("umount", &[text(&mount_point)])?;
 
     let expired = cluster.credentials_file("expired");
-    let mut bundle = cluster.issuer().bundle().clone();
-    bundle.certificate_lifetime_s = 0;
-    CertificateIssuer::from_bundle(bundle)?
-        .issue("expired", Role::Client, AccessScope::default(), Vec::new())?
+    let long_ago_ns = wall_clock_ns() / 2;
+    cluster
+        .issuer()
+        .issue_at(
+            "expired",
+            Role::Client,
+            AccessScope::default(),
+            Vec::new(),
+            long_ago_ns,
+        )?
         .save(&expired)?;
-    // Cluster time follows clock readings, which are delayed in transit.
-    std::thread::sleep(std::time::Duration::from_secs(2));
     let meta = cluster.meta_addresses();
     fs::copy(&reader, mount_point.join("hidden.pem"))?;
     for (args, cause) in [

@@ -346,6 +346,13 @@ async fn leader_applies_the_lifetime_rotates_keys_and_prunes_tokens() {
 #[tokio::test]
 async fn expired_credentials_stay_listed_until_the_cluster_is_back() {
     let cluster = TestCluster::start(fast_settings()).await;
+    // A round that seeds the keys does not prune.
+    let is_seeded = |state: &dfs_fsm::MetaState| state.security().is_seeded();
+    wait_until("the keys are seeded", || {
+        cluster.raft().read_local(is_seeded)
+    })
+    .await;
+    let leader = cluster.controller().leader().await.expect("leads");
     let mut storage = cluster.admin_credentials().credential();
     storage.id = dfs_common::CredentialId([9; 16]);
     storage.role = dfs_common::credential::Role::Storage;
@@ -365,13 +372,14 @@ async fn expired_credentials_stay_listed_until_the_cluster_is_back() {
     };
     apply(&cluster, record(1)).await;
     store_token(&cluster, "ancient", 1, false).await;
-    tokio::time::sleep(cluster.controller().settings().tick * 10).await;
+    leader.security().tick().await.expect("runs");
     assert_eq!(tokens(), 1);
     let is_listed = |state: &dfs_fsm::MetaState| state.security().credential(storage.id).is_some();
     assert!(cluster.raft().read_local(is_listed));
 
     apply(&cluster, record(i64::MAX)).await;
-    wait_until("pruning resumes", || tokens() == 0).await;
+    leader.security().tick().await.expect("runs");
+    assert_eq!(tokens(), 0);
     cluster.stop().await;
 }
 

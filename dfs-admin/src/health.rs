@@ -689,7 +689,7 @@ fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CheckCode::BackupOverdue,
             CLUSTER,
             format!(
-                "the last metadata backup was taken at {} UTC, and its hold {}",
+                "the last metadata backup was taken at {} UTC, and the longest hold {}",
                 format_utc(last.at_ns),
                 describe_expiry(last.at_ns.saturating_add(hold_ns), status.now_ns)
             ),

@@ -24,7 +24,7 @@ pub struct FinishedBackup {
     /// Cluster time of the confirmation, in nanoseconds.
     #[prost(int64, tag = "1")]
     pub at_ns: i64,
-    /// How long it holds its chunks, in seconds.
+    /// Seconds from `at_ns` until the holds of this and all earlier finished backups have ended.
     #[prost(uint32, tag = "2")]
     pub hold_s: u32,
 }
@@ -120,6 +120,11 @@ impl BackupHolds {
 
     pub(crate) fn finish(&mut self, at_ns: i64, hold_s: u32) {
         if hold_s > 0 {
+            // An extra backup with a short hold does not make the next regular one due earlier.
+            let remaining_s = self.0.last_finished.map_or(0, |last| {
+                i64::from(last.hold_s) - at_ns.saturating_sub(last.at_ns) / SECOND_NS
+            });
+            let hold_s = hold_s.max(u32::try_from(remaining_s).unwrap_or(0));
             Arc::make_mut(&mut self.0).last_finished = Some(FinishedBackup { at_ns, hold_s });
         }
     }

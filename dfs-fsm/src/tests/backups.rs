@@ -126,6 +126,19 @@ fn clock_jump_does_not_end_a_hold() {
 }
 
 #[test]
+fn short_hold_does_not_hide_the_rest_of_a_longer_one() {
+    let mut fixture = Fixture::new();
+    let mut finish_after = |seconds: i64, hold_s: u32| {
+        fixture.now_ns += seconds * SECOND_NS;
+        fixture.must(Command::Backup(BackupChange::Finish { hold_s }));
+        fixture.state.last_backup().map(|last| last.hold_s)
+    };
+    assert_eq!(finish_after(0, 1000), Some(1000));
+    assert_eq!(finish_after(100, 10), Some(900));
+    assert_eq!(finish_after(2000, 10), Some(10));
+}
+
+#[test]
 fn release_ends_only_the_existing_holds() {
     let (mut fixture, s, ino) = with_file();
     back_up(&mut fixture, 1000);

@@ -269,6 +269,15 @@ pub fn mode_text(attr: &Attr) -> String {
     text
 }
 
+/// Names the state to which the metadata has gone back, with its time if that is known.
+#[must_use]
+pub fn describe_restored_state(as_of_ns: Option<i64>) -> String {
+    match as_of_ns {
+        Some(as_of_ns) => format!("the state of {} UTC", format_utc(as_of_ns)),
+        None => "an earlier state".to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

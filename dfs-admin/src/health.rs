@@ -16,7 +16,9 @@ use dfs_proto::v1::{
 };
 use serde::Serialize;
 
-use crate::format::{bytes, format_duration_ms, format_utc, pluralize, pluralize_with_verb};
+use crate::format::{
+    bytes, describe_restored_state, format_duration_ms, format_utc, pluralize, pluralize_with_verb,
+};
 
 /// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
 /// after the loss of another node.
@@ -668,9 +670,9 @@ fn check_garbage_collection(checks: &mut CheckList, status: &ClusterStatusRespon
             CheckCode::RestoreUnfinished,
             CLUSTER,
             format!(
-                "the metadata was restored to its state of {} UTC; garbage collection is suspended \
+                "the metadata was restored to {}; garbage collection is suspended \
                  and keeps {}",
-                format_utc(restored.as_of_ns),
+                describe_restored_state(restored.as_of_ns),
                 pluralize(restored.orphan_chunks, "orphan replica")
             ),
             "check the files, then run `dfsctl meta restore-finish`",

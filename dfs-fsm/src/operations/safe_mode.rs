@@ -38,9 +38,9 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SafeModeChange)
         SafeModeChange::Leave => state.cluster_mut().leave_safe_mode(now_ns),
         SafeModeChange::AcceptTimeline { epoch, .. } if *epoch <= header.accepted_epoch => {}
         SafeModeChange::AcceptTimeline { epoch, leap } => {
-            let since_ns = header.safe_mode.as_ref().map(|state| state.since_ns);
             let restored = RestoreInfo {
-                as_of_ns: since_ns.unwrap_or(now_ns),
+                // The state does not record when its history diverged from the lost one.
+                as_of_ns: 0,
                 done_ns: now_ns,
                 rescued: true,
             };

@@ -128,7 +128,7 @@ impl TableValue for ClusterHeader {
 /// Describes a restore or rescue that no administrator has finished yet.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RestoreInfo {
-    /// The state is as of this time, nanoseconds since the Unix epoch.
+    /// The state is as of this time, nanoseconds since the Unix epoch; 0 if unknown.
     #[prost(int64, tag = "1")]
     pub as_of_ns: i64,
     /// When it was restored or rescued.

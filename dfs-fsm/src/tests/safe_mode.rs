@@ -58,6 +58,7 @@ fn timeline_conflict_ends_only_by_accepting_the_loss() {
     fixture.must(accept.clone());
     assert_eq!(fixture.state.safe_mode(), None);
     assert_eq!(reopened(&fixture.state).accepted_epoch(), 5);
+    assert_eq!(fixture.state.restored().map(|info| info.as_of_ns), Some(0));
     assert!(fixture.state.session(session).is_none());
     assert!(!fixture.state.may_collect_garbage(), "orphans are kept");
 

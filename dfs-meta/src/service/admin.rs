@@ -222,7 +222,7 @@ pub(super) async fn handle_file_users(
 fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {
     let restored = service.raft.read_local(|state| state.restored())?;
     Some(v1::RestoreInfo {
-        as_of_ns: restored.as_of_ns,
+        as_of_ns: (restored.as_of_ns != 0).then_some(restored.as_of_ns),
         done_ns: restored.done_ns,
         rescued: restored.rescued,
         // Only the leader tracks orphan chunks.

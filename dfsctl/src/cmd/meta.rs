@@ -6,7 +6,7 @@
 //!   disk_free_bytes, disk_bytes, cluster_id, epoch, version, feature_version, feature_version_max,
 //!   restored: null or {as_of_ns, done_ns, rescued, orphan_chunks}, members: [{name, address,
 //!   voter, leader, reachable, lag}]}`. A member's `reachable` and `lag` are `null` unless the
-//!   reporting node is the leader.
+//!   reporting node is the leader. `as_of_ns` is `null` if it is unknown.
 //! - `meta snapshot` prints `{applied_index}`.
 //! - `meta add` prints a line for each step, `{step, matched_index, target_index}`, then `{added,
 //!   address, replaced}`.
@@ -26,11 +26,11 @@ use clap::{Args, Subcommand};
 use dfs_admin::{
     connection::Connection,
     error::CliError,
-    format::{bytes, escape, hex, pluralize},
+    format::{bytes, describe_restored_state, escape, hex, pluralize},
     health::has_quorum,
     status::describe_releases,
 };
-use dfs_common::units::{HumanDuration, format_utc};
+use dfs_common::units::HumanDuration;
 use dfs_proto::v1::{MetaStatusResponse, TriggerSnapshotRequest};
 use futures::future::join_all;
 use serde::Serialize;
@@ -356,8 +356,8 @@ fn membership_lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
             "restored from a backup"
         };
         lines.push(format!(
-            "the metadata was {recovery_method} and reflects the state of {} UTC",
-            format_utc(restored.as_of_ns)
+            "the metadata was {recovery_method} and reflects {}",
+            describe_restored_state(restored.as_of_ns)
         ));
         lines.push(format!(
             "garbage collection is suspended and keeps {}; run `dfsctl meta restore-finish` \

@@ -11,7 +11,7 @@ use std::{
 
 use dfs_admin::{
     error::CliError,
-    format::{bytes, pluralize},
+    format::{bytes, describe_restored_state, pluralize},
 };
 use dfs_client::transfer::is_stdout;
 use dfs_common::{ErrorCode, units::format_utc};
@@ -286,11 +286,11 @@ pub(super) fn restore_finish(context: &Context, dry_run: bool, yes: bool) -> Res
             .out
             .line("no restore is in progress; nothing was changed");
     };
-    let as_of = format_utc(restored.as_of_ns);
+    let as_of = describe_restored_state(restored.as_of_ns);
     let replicas = pluralize(restored.orphan_chunks, "orphan replica");
     context.out.lines(&[
         format!(
-            "the metadata reflects the state of {as_of} UTC; data written later exists only as \
+            "the metadata reflects {as_of}; data written later exists only as \
          orphan chunks"
         ),
         format!("the storage nodes have reported {replicas} so far and may report more"),

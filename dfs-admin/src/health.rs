@@ -69,6 +69,8 @@ pub enum CheckCode {
     NoMetadataQuorum,
     /// A metadata node has no free space or inodes.
     MetadataDiskFull,
+    /// The leader refuses to add metadata, because it or too many voters are low on disk space.
+    MetadataOutOfSpace,
     /// Chunks have no live replica.
     ChunksMissing,
     /// Chunks have live replicas only on unresponsive nodes.
@@ -153,6 +155,7 @@ impl CheckCode {
             Self::NoLeader
             | Self::NoMetadataQuorum
             | Self::MetadataDiskFull
+            | Self::MetadataOutOfSpace
             | Self::ChunksMissing
             | Self::ChunksUnreadable
             | Self::ChunksEndangered
@@ -350,6 +353,17 @@ fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
             }
         }
     }
+    if !status.metadata_out_of_space.is_empty() {
+        checks.add(
+            CheckCode::MetadataOutOfSpace,
+            CLUSTER,
+            format!(
+                "new files and writes are refused, because {}",
+                status.metadata_out_of_space
+            ),
+            "free space on the disks of these nodes, or enlarge them",
+        );
+    }
     if status.history_unconfirmed {
         checks.add(
             CheckCode::HistoryUnconfirmed,
@@ -487,8 +501,7 @@ fn check_metadata_disk(checks: &mut CheckList, member: &MetaStatusResponse) {
             code,
             name,
             format!(
-                "{name} has {} of {} free on its disk; a leader refuses new files shortly before its disk is \
-                 full, and any node stops when its log cannot grow",
+                "{name} has {} of {} free on its disk, and stops when its log cannot grow",
                 bytes(usage.free_bytes),
                 bytes(usage.total_bytes)
             ),

@@ -28,6 +28,7 @@ mod auto_add;
 mod bootstrap;
 mod consensus;
 mod data_dir;
+mod disk_space;
 mod error;
 mod feature_version;
 mod handle;

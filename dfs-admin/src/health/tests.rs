@@ -133,6 +133,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
             r.chunks().endangered = 1
         }),
         (Code::NoWriteQuorum, CLUSTER, |r| r.status.nodes.truncate(1)),
+        (Code::MetadataOutOfSpace, CLUSTER, |r| {
+            r.status.metadata_out_of_space = "meta-1 is low on disk space".into()
+        }),
         (Code::OutOfSpace, CLUSTER, |r| {
             r.status.out_of_space = "full".into()
         }),

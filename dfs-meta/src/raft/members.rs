@@ -36,6 +36,7 @@ use tokio::sync::{Mutex, MutexGuard, mpsc};
 
 use super::{
     consensus::{Consensus, unavailable},
+    disk_space::{self, LowDisk},
     feature_version,
     identity::cluster_of,
     leader_transfer,
@@ -170,6 +171,25 @@ impl MemberAdmin {
             .voter_ids()
             .filter_map(|id| Some(self.peers.advertised_address(id, membership.get_node(&id)?)))
             .collect()
+    }
+
+    /// Explains why the voters lack the disk space for more metadata; `None` if they have it. Only
+    /// the leader knows about the other voters. Sends no request.
+    pub(crate) fn disk_shortage(&self) -> Option<String> {
+        let membership = self.consensus.membership();
+        let low: Vec<_> = membership
+            .voter_ids()
+            .filter_map(|id| {
+                let free_bytes = if id == self.local.id() {
+                    disk_space::free_bytes_if_low(&self.local.settings().data_dir)?
+                } else {
+                    self.peers.contacted(id)?.low_disk_free_bytes()?
+                };
+                let node = membership.get_node(&id)?.name.as_str();
+                Some(LowDisk { node, free_bytes })
+            })
+            .collect();
+        disk_space::shortage(&self.local.me().name, membership.voter_ids().count(), &low)
     }
 
     /// Asks every member for the id of its credential. Returns the members' names, each with `None`

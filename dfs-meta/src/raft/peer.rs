@@ -77,6 +77,7 @@ struct PeerState {
     last_response: Option<Instant>,
     latency: LatencyMonitor,
     leader_lease: Option<Duration>,
+    low_disk_free_bytes: Option<u64>,
     snapshots: SnapshotTransfers,
 }
 
@@ -162,6 +163,11 @@ impl Peer {
         self.state.lock().leader_lease
     }
 
+    /// The peer's free disk space, if it was below its reserve in its last heartbeat response.
+    pub(super) fn low_disk_free_bytes(&self) -> Option<u64> {
+        self.state.lock().low_disk_free_bytes
+    }
+
     pub(super) fn snapshots(&self) -> SnapshotTransfers {
         self.state.lock().snapshots
     }
@@ -198,6 +204,9 @@ impl Peer {
         };
         let response = self.track(within(timeout, call).await)?;
         self.record_leader_lease(&response);
+        if matches!(rpc, UnaryRpc::Heartbeat) {
+            self.state.lock().low_disk_free_bytes = response.low_disk_free_bytes;
+        }
         // The other calls include a disk flush.
         if matches!(rpc, UnaryRpc::Heartbeat | UnaryRpc::PreVote) {
             self.record_round_trip(start.elapsed());

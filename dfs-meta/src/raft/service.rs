@@ -35,6 +35,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     consensus::{Consensus, Raft, unavailable},
+    disk_space,
     identity::{IdentityClaim, verify_claim},
     lease::ReadLease,
     local_node::LocalNode,
@@ -266,6 +267,7 @@ impl RaftRpcService {
         Ok(RaftResponse {
             payload: encode(response)?,
             leader_lease_ms: millis(self.local.settings().leader_lease()),
+            low_disk_free_bytes: None,
         })
     }
 
@@ -483,7 +485,10 @@ impl RaftService for RaftRpcService {
                 AppendEntriesResponse::Success
             }
         };
-        Ok(Response::new(self.encode_response(&response)?))
+        Ok(Response::new(RaftResponse {
+            low_disk_free_bytes: disk_space::free_bytes_if_low(&self.local.settings().data_dir),
+            ..self.encode_response(&response)?
+        }))
     }
 
     async fn pre_vote(

@@ -100,6 +100,11 @@ pub(super) async fn handle_cluster_status(
     let out_of_space = leader.placement().out_of_space().unwrap_or_default();
     Ok(v1::ClusterStatusResponse {
         out_of_space,
+        metadata_out_of_space: service
+            .raft
+            .member_admin()
+            .disk_shortage()
+            .unwrap_or_default(),
         misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
         restored: restored(service),
         reclaimable: Some(reclaimable_space),

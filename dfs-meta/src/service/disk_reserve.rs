@@ -1,4 +1,4 @@
-//! Keeps the last part of the leader's disk for deletions and administration.
+//! Keeps the last part of the metadata disks for deletions and administration.
 
 use dfs_common::{
     ErrorCode,
@@ -10,12 +10,8 @@ use dfs_proto::status::RpcError;
 use super::MetaService;
 use crate::leader::reservations::table::MutationId;
 
-/// The reserve in percent of the file system: half of the level at which health warns.
-const RESERVE_PERCENT: u64 = 5;
-/// Maximum reserve in bytes.
-const RESERVE_BYTES_MAX: u64 = 1 << 30;
-
-/// Rejects a mutation that adds metadata if only the reserve is free.
+/// Rejects a mutation that adds metadata if the leader, or every majority, has a disk on which
+/// only the reserve is free.
 pub(super) async fn check_growth(
     service: &MetaService,
     id: MutationId,
@@ -24,15 +20,9 @@ pub(super) async fn check_growth(
     if !adds_metadata(op) {
         return Ok(());
     }
-    // A file system that cannot report its usage may still accept writes. `MetaStatus` logs the
-    // error.
-    let Ok(disk) = service.raft.disk_usage() else {
+    let Some(shortage) = service.raft.member_admin().disk_shortage() else {
         return Ok(());
     };
-    let reserve_bytes = RESERVE_BYTES_MAX.min(disk.total_bytes / 100 * RESERVE_PERCENT);
-    if disk.free_bytes >= reserve_bytes {
-        return Ok(());
-    }
     // A retry of an applied mutation must get the cached result.
     let is_applied = service
         .raft
@@ -44,11 +34,8 @@ pub(super) async fn check_growth(
     if is_applied {
         return Ok(());
     }
-    let message = format!(
-        "cannot add metadata: the disk of the metadata leader has {} bytes free, and keeps \
-         {reserve_bytes} for deletions; free space on it, enlarge it, or transfer the leadership",
-        disk.free_bytes
-    );
+    let message =
+        format!("cannot add metadata: {shortage}; free space there, or enlarge the disks");
     Err(RpcError::new(ErrorCode::NoSpace, message))
 }
 

@@ -166,6 +166,51 @@ fn full_metadata_disks_refuse_growth_and_lose_nothing() -> Result<()> {
 }
 
 #[test]
+fn full_follower_disks_refuse_growth_once_no_majority_has_space() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .faults()
+        .expect_log("No space left")
+        .expect_log("the disk is full")
+        .build()?;
+    for name in ["meta-2", "meta-3"] {
+        cluster.small_disk(name, 64 << 20)?;
+    }
+    cluster.start_all()?;
+    cluster.wait_alive(3)?;
+    wait::until("meta-1 leads", || {
+        cluster.leader().is_ok_and(|leader| leader == "meta-1")
+            || cluster
+                .dfsctl(&["meta", "transfer-leader", "meta-1"])
+                .is_ok_and(|output| output.code == 0)
+    })?;
+    let mount = cluster.mount()?;
+    files::write(&mount.join("removed"), b"")?;
+
+    cluster.disk("meta-2")?.fill()?;
+    cluster.wait_for_check("METADATA_DISK_FULL", "meta-2")?;
+    symlink("target", mount.join("accepted"))?;
+
+    cluster.disk("meta-3")?.fill()?;
+    cluster.wait_for_check("METADATA_OUT_OF_SPACE", "cluster")?;
+    ensure!(files::errno(symlink("target", mount.join("link"))) == libc::ENOSPC);
+    fs::remove_file(mount.join("removed"))?;
+
+    // The last report of a follower stands while it is down.
+    cluster.kill("meta-2")?;
+    cluster.wait_for_check("METADATA_NODE_DOWN", "meta-2")?;
+    ensure!(files::errno(symlink("target", mount.join("link"))) == libc::ENOSPC);
+
+    for name in ["meta-2", "meta-3"] {
+        cluster.disk(name)?.free()?;
+    }
+    cluster.start("meta-2")?;
+    cluster.dfsctl_ok(&["wait", "healthy", "--timeout", "2m"])?;
+    symlink("target", mount.join("link"))?;
+    cluster.finish([mount])
+}
+
+#[test]
 fn exhausted_inodes_are_enospc_and_named_by_status() -> Result<()> {
     const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
     let mut cluster = Cluster::builder()

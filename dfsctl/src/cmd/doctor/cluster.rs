@@ -438,6 +438,7 @@ fn health_checks(status: &ClusterStatus) -> Vec<Check> {
         let code = match failed.code {
             CheckCode::ClockSkew => DoctorCode::ClusterClocks,
             CheckCode::MetadataDiskFull
+            | CheckCode::MetadataOutOfSpace
             | CheckCode::MetadataDiskSpaceLow
             | CheckCode::MetadataDiskInodesLow
             | CheckCode::OutOfSpace

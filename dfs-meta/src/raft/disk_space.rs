@@ -1,0 +1,84 @@
+//! Decides whether the voters have enough disk space for the metadata to grow.
+//!
+//! Each node keeps a reserve for deletions and administration. A follower that is below its reserve
+//! says so in its heartbeat responses. Its last report stands while it does not respond, because it
+//! may have stopped on a full disk.
+
+use std::path::Path;
+
+use dfs_sys::atomic_file;
+
+/// The reserve in percent of the file system: half of the level at which health warns.
+const RESERVE_PERCENT: u64 = 5;
+/// Maximum reserve in bytes.
+const RESERVE_BYTES_MAX: u64 = 1 << 30;
+
+/// A node that is below its reserve.
+pub(super) struct LowDisk<'a> {
+    pub(super) node: &'a str,
+    pub(super) free_bytes: u64,
+}
+
+/// Returns the free bytes of the file system of `dir` if they are below the reserve.
+pub(super) fn free_bytes_if_low(dir: &Path) -> Option<u64> {
+    // A file system that cannot report its usage may still accept writes. `MetaStatus` logs the
+    // error.
+    let disk = atomic_file::file_system_usage(dir).ok()?;
+    let reserve_bytes = RESERVE_BYTES_MAX.min(disk.total_bytes / 100 * RESERVE_PERCENT);
+    (disk.free_bytes < reserve_bytes).then_some(disk.free_bytes)
+}
+
+/// Explains why the metadata must not grow: `leader` is among the `low` voters, or the other voters
+/// are no majority. Returns `None` if it may grow.
+pub(super) fn shortage(leader: &str, voter_count: usize, low: &[LowDisk<'_>]) -> Option<String> {
+    let subject = if low.iter().any(|disk| disk.node == leader) {
+        "the metadata leader is"
+    } else if low.len() * 2 >= voter_count && !low.is_empty() {
+        "too many metadata nodes are"
+    } else {
+        return None;
+    };
+    let disks: Vec<String> = low
+        .iter()
+        .map(|disk| format!("{} has {} bytes free", disk.node, disk.free_bytes))
+        .collect();
+    Some(format!("{subject} low on disk space: {}", disks.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shortage_with(voter_count: usize, low: &[&str]) -> Option<String> {
+        let free_bytes = 7;
+        let low: Vec<_> = low
+            .iter()
+            .map(|&node| LowDisk { node, free_bytes })
+            .collect();
+        shortage("a", voter_count, &low)
+    }
+
+    #[test]
+    fn growth_needs_a_majority_with_space() {
+        assert_eq!(shortage_with(1, &[]), None);
+        assert_eq!(shortage_with(3, &["b"]), None);
+        assert_eq!(shortage_with(5, &["b", "c"]), None);
+        assert!(shortage_with(2, &["b"]).is_some());
+        assert!(shortage_with(4, &["b", "c"]).is_some());
+        assert_eq!(
+            shortage_with(3, &["b", "c"]).as_deref(),
+            Some(
+                "too many metadata nodes are low on disk space: b has 7 bytes free, c has 7 bytes free"
+            )
+        );
+    }
+
+    #[test]
+    fn growth_needs_space_on_the_leader() {
+        assert!(shortage_with(1, &["a"]).is_some());
+        assert_eq!(
+            shortage_with(3, &["a"]).as_deref(),
+            Some("the metadata leader is low on disk space: a has 7 bytes free")
+        );
+    }
+}

@@ -92,7 +92,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{SessionId, SubvolumeId};
+use dfs_common::SessionId;
 use dfs_proto::status::RpcError;
 use tokio::sync::{Notify, watch};
 
@@ -247,9 +247,9 @@ impl Leader {
         self.term.check_session(session).await
     }
 
-    /// Checks that the unlinked open files of a subvolume allow it to get new data.
-    pub(crate) fn check_unlinked_files(&self, id: SubvolumeId) -> Result<(), LeaderError> {
-        self.gc.check_unlinked_files(id)
+    /// Returns the subvolumes that get no new data because of their unlinked open files.
+    pub(crate) fn unlinked_excess(&self) -> Arc<gc::unlinked_files::UnlinkedExcess> {
+        self.gc.unlinked_excess()
     }
 
     #[cfg(test)]

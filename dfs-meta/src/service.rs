@@ -43,6 +43,7 @@ mod subvolumes;
 #[cfg(test)]
 mod tests;
 mod trash;
+mod unlinked_files;
 mod watch;
 
 use std::sync::Arc;

@@ -24,13 +24,17 @@ pub enum LeaderError {
     },
     /// The unlinked open files of a subvolume exceed the limit that follows from its quota.
     #[error(
-        "cannot write to {path}: its quota allows {limit_bytes} bytes in files that are deleted but \
-         still open; close them (`lsof +L1` on the hosts that `dfsctl clients` lists), or raise the \
-         quota"
+        "cannot write to {path}: files that are deleted but still open occupy {bytes} bytes, and \
+         its quota allows {limit_bytes}; close them (`lsof +L1` on the hosts that `dfsctl clients` \
+         lists), raise the quota, or end the session that has the largest one open with `dfsctl \
+         clients evict {}`",
+        session_argument(*session)
     )]
     TooManyUnlinkedBytes {
         /// Root directory of the subvolume.
         path: String,
+        /// Total size of the files.
+        bytes: u64,
         /// The limit.
         limit_bytes: u64,
     },
@@ -222,6 +226,10 @@ impl From<LeaderError> for RpcError {
     fn from(error: LeaderError) -> Self {
         Self::new(error.code(), error.to_string())
     }
+}
+
+fn session_argument(session: Option<SessionId>) -> String {
+    session.map_or_else(|| "SESSION".to_owned(), |session| session.0.to_string())
 }
 
 /// Formats the number of usable storage nodes as a clause.

@@ -19,8 +19,6 @@
 //!
 //! The files of a removed tree count as garbage since its removal. A process that still has one of its
 //! directories open can open them later, but is protected only from its next pin report on.
-//!
-//! The one exception is a subvolume with too many [`unlinked_files`] while space is low.
 
 mod clock;
 mod eviction;
@@ -28,14 +26,14 @@ mod growth;
 mod metadata_pressure;
 pub(super) mod policy;
 pub(super) mod status;
-mod unlinked_files;
+pub(super) mod unlinked_files;
 
 use std::{
     sync::{Arc, Once},
     time::Instant,
 };
 
-use dfs_common::{InodeId, SubvolumeId, id::Pin};
+use dfs_common::{InodeId, id::Pin};
 use dfs_fsm::{BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_sys::failpoint::{self, Failpoint};
@@ -78,6 +76,8 @@ pub(super) struct GarbageCollector {
     growth: Mutex<SubvolumeGrowth>,
     held_trash: Mutex<HeldTrash>,
     unlinked_excess: Mutex<Arc<UnlinkedExcess>>,
+    /// Keeps an older measurement from replacing a newer one.
+    measuring: tokio::sync::Mutex<()>,
     halt_logged: Once,
     status: watch::Sender<GcStatus>,
 }
@@ -103,6 +103,7 @@ impl GarbageCollector {
             growth: Mutex::new(SubvolumeGrowth::new(&term.snapshot(), term.started())),
             held_trash: Mutex::default(),
             unlinked_excess: Mutex::default(),
+            measuring: tokio::sync::Mutex::new(()),
             halt_logged: Once::new(),
             status,
         }
@@ -165,8 +166,9 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Finds the unlinked open files that exceed the limits of their subvolumes.
+    /// Finds the subvolumes whose unlinked open files exceed their limits.
     pub(super) async fn measure_unlinked_files(&self) -> Result<(), RpcError> {
+        let _measuring = self.measuring.lock().await;
         let started = tokio::time::Instant::now();
         let metadata = self.term.snapshot();
         let has_quota = metadata
@@ -174,7 +176,9 @@ impl GarbageCollector {
             .any(|subvolume| subvolume.quota.bytes.is_some());
         let excess = if has_quota && metadata.oldest_removal_ns().is_some() {
             let pins = self.sessions.pin_snapshot(&metadata);
-            run_scan(move || UnlinkedExcess::measure(&metadata, pins.open_files())).await?
+            let sessions = Arc::clone(&self.sessions);
+            let user_of = move |ino: InodeId| sessions.users(ino).first().map(|user| user.session);
+            run_scan(move || UnlinkedExcess::measure(&metadata, pins.open_files(), user_of)).await?
         } else {
             UnlinkedExcess::default()
         };
@@ -183,20 +187,9 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Checks that a subvolume was within its limit on unlinked open files when they were measured.
-    pub(super) fn check_unlinked_files(&self, id: SubvolumeId) -> Result<(), LeaderError> {
-        if !self.unlinked_excess.lock().contains_subvolume(id) {
-            return Ok(());
-        }
-        let error = self.term.read_local(|metadata| {
-            let subvolume = metadata.subvolume(id)?;
-            let path = metadata.path_of(subvolume.root);
-            Some(LeaderError::TooManyUnlinkedBytes {
-                path: String::from_utf8_lossy(path.as_deref().unwrap_or(b"/")).into_owned(),
-                limit_bytes: subvolume.transient_limit()?,
-            })
-        });
-        error.map_or(Ok(()), Err)
+    /// Returns the result of the last measurement.
+    pub(super) fn unlinked_excess(&self) -> Arc<UnlinkedExcess> {
+        Arc::clone(&self.unlinked_excess.lock())
     }
 
     /// The state machine decides with its own clock, which ignores jumps, what has expired.
@@ -450,7 +443,6 @@ impl GarbageCollector {
         };
         let limit = settings.release_batch;
         let cluster = metadata.settings();
-        let excess = Arc::clone(&self.unlinked_excess.lock());
         let (releasable, bytes, pinned) = run_scan(move || {
             let mut pinned = PinnedGarbage::default();
             let releasable = policy::releasable(
@@ -459,14 +451,6 @@ impl GarbageCollector {
                 time,
                 |since_ns, file| {
                     let is_pinned = pins.is_pinned(Pin::Inode(file));
-                    if is_pinned && is_space_low && excess.contains_file(file) {
-                        tracing::warn!(
-                            ino = %file,
-                            "space is low: releasing an unlinked open file that exceeds the limit \
-                             of its subvolume"
-                        );
-                        return false;
-                    }
                     if is_pinned {
                         pinned.add(since_ns, file, allocated_bytes(&metadata, file));
                     }

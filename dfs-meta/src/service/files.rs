@@ -182,7 +182,7 @@ pub(super) async fn handle_allocate_chunks(
         (subvolume, access::upload_limit(state, caller))
     })
     .await?;
-    leader.check_unlinked_files(subvolume)?;
+    leader.unlinked_excess().check(subvolume)?;
     let allocation = leader.placement().allocate(AllocationRequest {
         session,
         count: request.count as usize,

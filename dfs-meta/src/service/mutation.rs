@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use dfs_common::{
-    ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
+    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
     commit::{FileCommit, NewLink},
     redundancy::ChunkRedundancy,
 };
@@ -24,6 +24,7 @@ use super::{
     capabilities::authorize_commit,
     disk_reserve, invalid,
     read_budget::{self, ReadSize},
+    unlinked_files::RefusedFiles,
 };
 use crate::leader::{
     Leader, LeaderError,
@@ -113,8 +114,10 @@ async fn apply(
     disk_reserve::check_growth(service, id, &op).await?;
     let mut incomplete_chunks = Vec::new();
     let mut written = Vec::new();
+    let mut refused = RefusedFiles::default();
     if let FsOp::Commit { files } = &mut op {
         authorize_commit(service, caller, id, files).await?;
+        refused = RefusedFiles::refuse(service, caller, &leader, files);
         check_replicas_live(service, &leader, id, files).await?;
         incomplete_chunks = track_incomplete_chunks(service, &leader, files).await;
         let edited = files
@@ -188,15 +191,7 @@ async fn apply(
             for error in files.iter().filter_map(|result| result.as_ref().err()) {
                 access::audit_if_denial(caller, "Mutate", error);
             }
-            response.commits = files
-                .iter()
-                .map(|result| v1::CommitResult {
-                    result: Some(match result {
-                        Ok(attr) => commit_result::Result::Attr(attr.into()),
-                        Err(error) => commit_result::Result::Error(commit_error_to_wire(error)),
-                    }),
-                })
-                .collect();
+            response.commits = results_to_wire(&files, &refused);
         }
         CommandReply::Done => {}
         CommandReply::Cluster { .. }
@@ -285,10 +280,34 @@ fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
     dirs
 }
 
-fn commit_error_to_wire(error: &ApplyError) -> v1::ErrorDetail {
+fn results_to_wire(
+    files: &[Result<Attr, ApplyError>],
+    refused: &RefusedFiles,
+) -> Vec<v1::CommitResult> {
+    let results = files
+        .iter()
+        .enumerate()
+        .map(|(index, result)| match result {
+            Ok(attr) => commit_result::Result::Attr(attr.into()),
+            Err(error) => commit_result::Result::Error(commit_error_to_wire(index, error, refused)),
+        });
+    results
+        .map(|result| v1::CommitResult {
+            result: Some(result),
+        })
+        .collect()
+}
+
+fn commit_error_to_wire(
+    index: usize,
+    error: &ApplyError,
+    refused: &RefusedFiles,
+) -> v1::ErrorDetail {
     let (code, message) = if is_refusal(error) {
         let message = "cannot create the file: its name is reserved for another file";
         (ErrorCode::AlreadyExists, message.to_owned())
+    } else if let Some(refusal) = refused.explain(index, error) {
+        (refusal.code, refusal.message)
     } else {
         (error.code(), error.to_string())
     };

@@ -1,52 +1,79 @@
 //! Measures the unlinked open files of subvolumes with a byte quota. Reads from disk.
 //!
-//! They are not part of the usage, and only the leader knows which files are open. A subvolume above
-//! its [limit](Subvolume::transient_limit) gets no placements, which stops a program that
-//! leaks descriptors. A hostile client can instead pin files that are already in the trash, so while
-//! space is low, the pins beyond the limit do not protect garbage.
+//! They are not part of the usage, and only the leader knows which files are open. An open file is
+//! never released, so a subvolume above its [limit](dfs_fsm::Subvolume::transient_limit) gets no new
+//! data until files are closed or the sessions that have them open end.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashMap;
 
-use dfs_common::{InodeId, SubvolumeId};
-use dfs_fsm::{MetaState, Subvolume};
+use dfs_common::{InodeId, SessionId, SubvolumeId};
+use dfs_fsm::MetaState;
 
-/// The unlinked open files that exceed the limits of their subvolumes.
+use crate::leader::LeaderError;
+
+/// The subvolumes whose unlinked open files exceed their limits.
 #[derive(Debug, Default)]
-pub(super) struct UnlinkedExcess {
-    subvolumes: HashSet<SubvolumeId>,
-    files: HashSet<InodeId>,
+pub(crate) struct UnlinkedExcess {
+    subvolumes: HashMap<SubvolumeId, SubvolumeExcess>,
+}
+
+#[derive(Debug)]
+struct SubvolumeExcess {
+    path: String,
+    bytes: u64,
+    limit_bytes: u64,
+    session: Option<SessionId>,
 }
 
 impl UnlinkedExcess {
-    /// Adds up the `open` files that have no name. Those with the lowest inode numbers fit first.
-    pub(super) fn measure(metadata: &MetaState, open: impl Iterator<Item = InodeId>) -> Self {
+    /// Adds up the `open` files that have no name. `user_of` returns a session that has a file open.
+    pub(super) fn measure(
+        metadata: &MetaState,
+        open: impl Iterator<Item = InodeId>,
+        user_of: impl Fn(InodeId) -> Option<SessionId>,
+    ) -> Self {
+        let mut unlinked: HashMap<SubvolumeId, Vec<(u64, InodeId)>> = HashMap::new();
         let attrs = open.filter_map(|ino| metadata.getattr(ino).ok());
-        let unlinked: BTreeMap<_, _> = attrs
-            .filter(|attr| attr.nlink == 0)
-            .map(|attr| (attr.ino, (attr.subvolume, attr.allocated_bytes)))
-            .collect();
-        let mut totals: BTreeMap<SubvolumeId, u64> = BTreeMap::new();
-        let mut excess = Self::default();
-        for (ino, (id, bytes)) in unlinked {
-            let Some(limit) = metadata.subvolume(id).and_then(Subvolume::transient_limit) else {
-                continue;
-            };
-            let total = totals.entry(id).or_default();
-            if bytes <= limit - *total {
-                *total += bytes;
-            } else {
-                excess.subvolumes.insert(id);
-                excess.files.insert(ino);
-            }
+        for attr in attrs.filter(|attr| attr.nlink == 0) {
+            let files = unlinked.entry(attr.subvolume).or_default();
+            files.push((attr.allocated_bytes, attr.ino));
         }
-        excess
+        let subvolumes = unlinked.into_iter().filter_map(|(id, files)| {
+            let subvolume = metadata.subvolume(id)?;
+            let limit_bytes = subvolume.transient_limit()?;
+            let bytes = files.iter().map(|file| file.0).fold(0, u64::saturating_add);
+            if bytes <= limit_bytes {
+                return None;
+            }
+            let (_, largest) = files.into_iter().max()?;
+            let path = metadata.path_of(subvolume.root);
+            let excess = SubvolumeExcess {
+                path: String::from_utf8_lossy(path.as_deref().unwrap_or(b"/")).into_owned(),
+                bytes,
+                limit_bytes,
+                session: user_of(largest),
+            };
+            Some((id, excess))
+        });
+        Self {
+            subvolumes: subvolumes.collect(),
+        }
     }
 
-    pub(super) fn contains_subvolume(&self, id: SubvolumeId) -> bool {
-        self.subvolumes.contains(&id)
+    pub(crate) fn is_empty(&self) -> bool {
+        self.subvolumes.is_empty()
     }
 
-    pub(super) fn contains_file(&self, ino: InodeId) -> bool {
-        self.files.contains(&ino)
+    /// Checks that a subvolume may get new data.
+    pub(crate) fn check(&self, id: SubvolumeId) -> Result<(), LeaderError> {
+        let Some(excess) = self.subvolumes.get(&id) else {
+            return Ok(());
+        };
+        Err(LeaderError::TooManyUnlinkedBytes {
+            path: excess.path.clone(),
+            bytes: excess.bytes,
+            limit_bytes: excess.limit_bytes,
+            session: excess.session,
+        })
     }
 }

@@ -1,8 +1,8 @@
 //! The limit on the unlinked open files of a subvolume.
 
 use dfs_common::{
-    ChunkSlice, InodeId, SubvolumeId,
-    commit::{Edit, NewLink},
+    ChunkSlice, InodeId,
+    commit::{Edit, FileCommit, NewLink},
 };
 use dfs_proto::status::RpcError;
 
@@ -15,6 +15,17 @@ use crate::{
 const QUOTA_BYTES: u32 = 64 << 20;
 /// The number of files of the size of the quota that fit into twice the quota plus 256 MiB.
 const FILES_MAX: usize = 6;
+
+/// Returns the commit of a new file with one chunk.
+async fn small_file(client: &mut TestClient, dir: InodeId, name: &[u8]) -> FileCommit {
+    let ino = client.allocate_inode().await;
+    let chunk = ChunkId::derive(UploadId::generate(ino), 0, 0);
+    append_chunks(
+        new_file(ino, dir, name, NewLink::Exclusive),
+        &[chunk],
+        &[1, 2, 3],
+    )
+}
 
 /// Creates an open file without a name that is as large as the quota.
 async fn create_temporary(client: &mut TestClient, dir: InodeId) -> InodeId {
@@ -35,7 +46,7 @@ async fn create_temporary(client: &mut TestClient, dir: InodeId) -> InodeId {
 }
 
 #[tokio::test]
-async fn excess_stops_new_data_and_is_released_only_when_space_is_low() {
+async fn excess_stops_new_data_and_open_files_are_never_released() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
@@ -70,32 +81,53 @@ async fn excess_stops_new_data_and_is_released_only_when_space_is_low() {
     allocated.expect("the files fit");
 
     let excess = create_temporary(&mut client, root).await;
-    let closed = create_temporary(&mut client, root).await;
-    client.renew(false, &[], &[Pin::Inode(closed)]).await;
-    let chunks = FILES_MAX as u64;
-    nodes
-        .until_released(&cluster, &mut client, chunks + 1)
-        .await;
+    files.push(excess);
     leader.measure_unlinked_files().await;
     let refused = client.meta.allocate_chunks(request).await;
     let error = RpcError::from(refused.expect_err("one file too many"));
     assert_eq!(error.code, ErrorCode::QuotaExceeded);
     assert!(error.message.contains("cannot write to /v"), "{error}");
+    let next_step = format!("dfsctl clients evict {}", client.session);
+    assert!(error.message.contains(&next_step), "{error}");
+
+    // A client that needs no placement is refused too, but only for new data in the subvolume.
+    let inside = small_file(&mut client, root, b"inside").await;
+    let outside = small_file(&mut client, InodeId::ROOT, b"outside").await;
+    let empty = new_file(
+        client.allocate_inode().await,
+        root,
+        b"empty",
+        NewLink::Exclusive,
+    );
+    let expected = [
+        Err(ErrorCode::QuotaExceeded),
+        Ok(outside.ino),
+        Ok(empty.ino),
+    ];
+    let response = client.mutate(commit(&[inside, outside, empty])).await;
+    assert_eq!(commit_results(&response.expect("applies")), expected);
+
+    // Garbage is released oldest first, so the round that releases `closed` has seen all `files`.
+    let closed = create_temporary(&mut client, InodeId::ROOT).await;
+    for node in &mut nodes.0 {
+        node.used_bytes = CAPACITY;
+    }
+    nodes.heartbeat_round(&[]).await;
+    client.renew(false, &[], &[Pin::Inode(closed)]).await;
+    let chunks = files.len() as u64;
+    nodes.until_released(&cluster, &mut client, chunks).await;
     let exists = |ino| {
         cluster
             .raft()
             .read_local(|state| state.getattr(ino).is_ok())
     };
-    assert!(exists(excess));
-
-    for node in &mut nodes.0 {
-        node.used_bytes = CAPACITY;
-    }
-    nodes.until_released(&cluster, &mut client, chunks).await;
-    assert!(!exists(excess));
     assert!(files.into_iter().all(exists));
+
+    client.renew(false, &[], &[Pin::Inode(excess)]).await;
     leader.measure_unlinked_files().await;
-    let checked = leader.check_unlinked_files(SubvolumeId(subvolume));
-    checked.expect("the remaining files fit");
+    let file = small_file(&mut client, root, b"inside").await;
+    let ino = file.ino;
+    let response = client.mutate(commit(&[file])).await.expect("applies");
+    assert_eq!(commit_results(&response), [Ok(ino)]);
     cluster.stop().await;
 }

@@ -1,0 +1,94 @@
+//! Refuses commits of new data to subvolumes that have too many unlinked open files.
+//!
+//! Refusing placements is not enough: a client caches them, a write capability lasts an hour, and a
+//! client chooses the subvolume for which it requests them.
+//!
+//! The other files of a commit must succeed, and a retry must get the same result. A refused file is
+//! therefore replaced with a commit whose precondition fails in the state machine.
+
+use std::collections::HashMap;
+
+use dfs_common::{
+    ErrorCode, InodeId, SubvolumeId,
+    commit::{CommitPrecondition, FileCommit},
+};
+use dfs_fsm::{ApplyError, MetaState};
+use dfs_proto::status::RpcError;
+use dfs_rpc::security::Caller;
+
+use super::{MetaService, access};
+use crate::leader::Leader;
+
+/// No inode has this number.
+const REFUSED_INODE: InodeId = InodeId(0);
+
+/// The reasons why files of a commit were refused, by the index of the file.
+#[derive(Default)]
+pub(super) struct RefusedFiles(HashMap<usize, String>);
+
+impl RefusedFiles {
+    /// Replaces the `files` that would add chunks to a subvolume above its limit.
+    pub(super) fn refuse(
+        service: &MetaService,
+        caller: &Caller,
+        leader: &Leader,
+        files: &mut [FileCommit],
+    ) -> Self {
+        let mut refused = Self::default();
+        let excess = leader.unlinked_excess();
+        if excess.is_empty() {
+            return refused;
+        }
+        let state = service.raft.read_local(MetaState::clone);
+        // The state machine moves a new file with an invalid parent to the caller's subtree.
+        let own = access::upload_limit(&state, caller).map(|limit| SubvolumeId(limit.subvolume));
+        for (index, file) in files.iter_mut().enumerate() {
+            if file.chunks.is_empty() {
+                continue;
+            }
+            if let Some(id) = own.or_else(|| subvolume_of(&state, file))
+                && let Err(error) = excess.check(id)
+                && access::subvolume_in_scope(&state, caller, id) == id
+            {
+                refused.0.insert(index, error.to_string());
+                *file = failing_commit();
+            }
+        }
+        refused
+    }
+
+    /// Returns the error for the client if the file at `index` has failed because it was refused.
+    pub(super) fn explain(&self, index: usize, error: &ApplyError) -> Option<RpcError> {
+        if !matches!(error, ApplyError::PreconditionFailed { ino } if *ino == REFUSED_INODE) {
+            return None;
+        }
+        // A retry gets the cached failure even if the files have been closed since.
+        let message = self.0.get(&index).map_or(
+            "cannot write the file: deleted files that were still open exceeded the limit of its \
+             quota; write it again",
+            String::as_str,
+        );
+        Some(RpcError::new(ErrorCode::QuotaExceeded, message.to_owned()))
+    }
+}
+
+fn subvolume_of(state: &MetaState, file: &FileCommit) -> Option<SubvolumeId> {
+    let member = match &file.create {
+        Some(new) if state.getattr(file.ino).is_err() => new.parent,
+        Some(_) | None => file.ino,
+    };
+    state.subvolume_of(member).map(|subvolume| subvolume.id)
+}
+
+/// This kind of precondition is checked before access, so it fails alike for all credentials.
+fn failing_commit() -> FileCommit {
+    FileCommit {
+        precondition: Some(CommitPrecondition::Unchanged {
+            parent: InodeId::ROOT,
+            // No entry can have this name.
+            name: b"/".to_vec(),
+            data_version: 0,
+        }),
+        ..FileCommit::new(REFUSED_INODE)
+    }
+}

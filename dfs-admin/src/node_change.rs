@@ -68,6 +68,9 @@ impl NodeChangeView {
                 let until = format_utc(self.node.maintenance_until_ns);
                 format!("{name} is in maintenance until {until} UTC")
             }
+            (NodeAction::Accept, _) => {
+                format!("{name} may register with the disks that it has now")
+            }
             (NodeAction::Remove, _) => format!(
                 "{name} was removed; its data directory cannot be used again and may be deleted"
             ),
@@ -83,6 +86,7 @@ fn serialize_action<S: Serializer>(action: &NodeAction, serializer: S) -> Result
         NodeAction::Undrain => "undrain",
         NodeAction::Maintenance => "maintenance",
         NodeAction::EndMaintenance => "end-maintenance",
+        NodeAction::Accept => "accept",
         NodeAction::Remove => "remove",
     })
 }

@@ -241,6 +241,14 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::SetNodeHealth { node, health, from } => {
             node::set_health(state, now_ns, *node, *health, *from)
         }
+        Command::RecordNodePositions { positions } => {
+            for &(node, position) in positions {
+                state
+                    .cluster_mut()
+                    .set_saved_position(now_ns, node, position);
+            }
+            Ok(CommandReply::Done)
+        }
         Command::RecordEvents { events } => {
             state.cluster_mut().record_events(now_ns, events);
             Ok(CommandReply::Done)

@@ -30,7 +30,7 @@ use crate::{
         AdminAction, BackupChange, Command, CommandBatch, RemovalCheck, SafeModeChange,
         SecurityChange, SubvolumeChange,
     },
-    records::{EventKind, FileExtent, RebalanceChange, node},
+    records::{EventKind, FileExtent, RebalanceChange, SavedPosition, node},
 };
 
 /// A log entry is not a command batch that this release understands.
@@ -142,6 +142,16 @@ impl From<&Command> for v1::LogCommand {
                     node_id: node.0,
                     health: convert::state_to_wire((*health).into()).into(),
                     from: convert::state_to_wire((*from).into()).into(),
+                })
+            }
+            Command::RecordNodePositions { positions } => {
+                let positions = positions.iter().map(|(node, saved)| v1::LogNodePosition {
+                    node_id: node.0,
+                    epoch: saved.epoch,
+                    index: saved.index,
+                });
+                Kind::RecordNodePositions(v1::LogNodePositions {
+                    positions: positions.collect(),
                 })
             }
             Command::ReplicasAdded { replicas } => {
@@ -282,6 +292,18 @@ impl TryFrom<v1::LogCommand> for Command {
                 health: node::liveness(change.health)?,
                 from: node::liveness(change.from)?,
             },
+            Kind::RecordNodePositions(list) => {
+                let positions = list.positions.iter().map(|wire| {
+                    let saved = SavedPosition {
+                        epoch: wire.epoch,
+                        index: wire.index,
+                    };
+                    (NodeId(wire.node_id), saved)
+                });
+                Self::RecordNodePositions {
+                    positions: positions.collect(),
+                }
+            }
             Kind::ReplicasAdded(list) => {
                 if list.chunk_ids.len() != list.node_ids.len() {
                     return Err(invalid("the lists of chunks and nodes differ in length"));
@@ -453,6 +475,7 @@ fn admin_action_to_wire(node: NodeId, action: AdminAction) -> v1::LogAdminister 
         },
         AdminAction::EndMaintenance { expired: false } => message(Action::EndMaintenance),
         AdminAction::EndMaintenance { expired: true } => message(Action::ExpireMaintenance),
+        AdminAction::AcceptDisks => message(Action::AcceptDisks),
         AdminAction::Remove {
             check,
             endangered,
@@ -488,6 +511,7 @@ fn admin_action(wire: &v1::LogAdminister) -> Result<AdminAction, RpcError> {
         },
         Ok(Action::EndMaintenance) => AdminAction::EndMaintenance { expired: false },
         Ok(Action::ExpireMaintenance) => AdminAction::EndMaintenance { expired: true },
+        Ok(Action::AcceptDisks) => AdminAction::AcceptDisks,
         Ok(Action::Remove) => remove(RemovalCheck::Verified { version }),
         Ok(Action::ForceRemove) => remove(RemovalCheck::Forced),
         Ok(Action::Unspecified) | Err(_) => {

@@ -33,7 +33,7 @@ use crate::{
     error::ApplyError,
     records::{
         ClusterKeys, ClusterSettings, CredentialRecord, EventKind, FileExtent, RebalanceChange,
-        RepairLimits, Sha256Digest, TokenRecord,
+        RepairLimits, SavedPosition, Sha256Digest, TokenRecord,
     },
 };
 
@@ -137,6 +137,12 @@ pub enum Command {
         health: NodeLiveness,
         /// The health that the detector based its decision on.
         from: NodeLiveness,
+    },
+    /// Records how far the disks of storage nodes have followed the metadata history. Unknown nodes
+    /// are skipped.
+    RecordNodePositions {
+        /// Storage nodes, each with the position that all of its disks have saved.
+        positions: Vec<(NodeId, SavedPosition)>,
     },
     /// Records replicas from chunk reports. Returns [`CommandReply::Chunks`] with the orphan
     /// chunks.
@@ -616,6 +622,8 @@ pub enum AdminAction {
         /// The window has expired. Rejected if it was extended in the meantime.
         expired: bool,
     },
+    /// Forget the position that the node's disks have saved, so that it may start from an old image.
+    AcceptDisks,
     /// Remove the node permanently, and run the first step of
     /// [`Command::ForgetReplicas`].
     Remove {

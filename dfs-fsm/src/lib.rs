@@ -95,7 +95,7 @@ pub use records::{
     AdminState, ChunkGroup, ChunkRecord, ChunkUsage, ClusterKeys, ClusterSettings,
     CredentialRecord, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind, FileExtent, FormerAncestor,
     LinkState, RebalanceChange, RebalanceState, RepairLimits, ReplicaClass, ReplicaSet,
-    RestoreInfo, Sha256Digest, SnapshotRecord, StorageNode, Subvolume, TokenRecord, TrashCursor,
-    TrashEntry, TrashReason,
+    RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode, Subvolume, TokenRecord,
+    TrashCursor, TrashEntry, TrashReason,
 };
 pub use state::MetaState;

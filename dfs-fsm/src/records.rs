@@ -48,7 +48,7 @@ pub use self::{
     event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},
     extent::FileExtent,
     header::RestoreInfo,
-    node::{AdminState, ReplicaClass, StorageNode},
+    node::{AdminState, ReplicaClass, SavedPosition, StorageNode},
     rebalance::{RebalanceChange, RebalanceState},
     security::{ClusterKeys, CredentialRecord, Sha256Digest, TokenRecord},
     settings::{ClusterSettings, RepairLimits},

@@ -9,6 +9,7 @@
 //! |---|---|---|
 //! | `liveness` | heartbeat times, failure reports, node usage | declares nodes suspect or dead |
 //! | `admission` | timeline conflicts, refused registrations | |
+//! | `disk_history` | positions that the disks of storage nodes have saved | commits them |
 //! | `sessions` | renewal times, pins | expires sessions |
 //! | `locks` | file locks | |
 //! | `reservations` | names of uncommitted files | resolves proposals with an unknown outcome |
@@ -57,6 +58,7 @@ pub(crate) mod chunk_reports;
 mod clocks;
 pub(crate) mod compaction;
 mod controller;
+mod disk_history;
 mod error;
 mod events;
 mod gc;
@@ -101,6 +103,7 @@ use self::{
     chunk_reports::ChunkReportScheduler,
     clocks::ClockTracker,
     compaction::Compactor,
+    disk_history::DiskHistory,
     events::EventRecorder,
     gc::{GarbageCollector, status::GcStatus},
     jobs::JobDispatcher,
@@ -150,6 +153,7 @@ pub(crate) struct Leader {
     subvolumes: SubvolumeManager,
     load: LoadMonitor,
     admission: AdmissionMonitor,
+    disk_history: DiskHistory,
 }
 
 impl Leader {
@@ -214,6 +218,7 @@ impl Leader {
         Self {
             compactor: Compactor::new(&term, &redundancy, &placement, &jobs, &replicas),
             admission: AdmissionMonitor::new(&term, trust),
+            disk_history: DiskHistory::default(),
             security: SecurityManager::new(&term),
             clocks: ClockTracker::new(&term),
             subvolumes: SubvolumeManager::new(&term),

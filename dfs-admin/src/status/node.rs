@@ -43,6 +43,8 @@ pub struct StorageNodeStatus {
     pub last_seen_ms: u64,
     /// When the node entered its current state, in nanoseconds since the Unix epoch; 0 if unknown.
     pub since_ns: i64,
+    /// Log index that all disks of the node have saved. An older image of them is refused.
+    pub saved_index: u64,
     /// Impact of a failure of this node.
     pub failure_impact: FailureImpact,
     /// Whether the node lost a disk and the missing replicas have not been identified yet.
@@ -153,6 +155,7 @@ impl StorageNodeStatus {
             chunk_count: wire.chunk_count,
             last_seen_ms: wire.last_seen_ms,
             since_ns: wire.since_ns,
+            saved_index: wire.saved_index,
             rescan_pending: wire.rescan_pending,
             disks: wire.disks.into_iter().map(DiskStatus::from).collect(),
             failure_impact: FailureImpact {

@@ -281,6 +281,9 @@ fn commands() -> Vec<Command> {
             capacity_bytes: 1,
             incarnation: 2,
         },
+        Command::RecordNodePositions {
+            positions: vec![(NodeId(3), crate::SavedPosition { epoch: 4, index: 5 })],
+        },
         Command::DeregisterNode {
             node: NODE,
             incarnation: 2,
@@ -352,6 +355,7 @@ fn commands() -> Vec<Command> {
         AdminAction::StartMaintenance { until_ns: 1 },
         AdminAction::EndMaintenance { expired: false },
         AdminAction::EndMaintenance { expired: true },
+        AdminAction::AcceptDisks,
         AdminAction::Remove {
             check: RemovalCheck::Verified { version: 3 },
             endangered: 4,

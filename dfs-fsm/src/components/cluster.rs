@@ -14,7 +14,7 @@ use crate::{
     kv::Tables,
     records::{
         AdminState, ClusterHeader, ClusterSettings, EventKind, RebalanceChange,
-        RegistrationRequest, RepairLimits, RestoreInfo,
+        RegistrationRequest, RepairLimits, RestoreInfo, SavedPosition,
     },
 };
 
@@ -204,6 +204,12 @@ impl ClusterState {
     /// Changes the administrative state of a node, without recording an event.
     pub(crate) fn set_admin_state(&mut self, now_ns: i64, id: NodeId, admin: AdminState) {
         self.nodes.update(now_ns, id, |node| node.admin = admin);
+    }
+
+    /// Records the position that the disks of a node have saved, if the node exists.
+    pub(crate) fn set_saved_position(&mut self, now_ns: i64, id: NodeId, position: SavedPosition) {
+        self.nodes
+            .update(now_ns, id, |node| node.saved_position = position);
     }
 
     /// Returns a node that is in maintenance to service.

@@ -81,12 +81,12 @@ impl NodeTable {
             health: previous.map_or(NodeLiveness::Dead, |node| node.health),
             since_ns: previous.map_or(now_ns, |node| node.since_ns),
             admin: previous.map_or(AdminState::InService, |node| node.admin),
+            saved_position: previous.map(|node| node.saved_position).unwrap_or_default(),
         };
         self.nodes.insert(id, Arc::new(node));
     }
 
-    /// Changes the health or the administrative state of a node, if the node exists. Returns the
-    /// previous state and the changed node.
+    /// Changes a node, if it exists. Returns the previous state and the changed node.
     pub(crate) fn update(
         &mut self,
         now_ns: i64,

@@ -27,7 +27,7 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     limits::MAINTENANCE_HOURS_MAX,
-    records::{AdminState, EventKind, ReplicaClass, StorageNode},
+    records::{AdminState, EventKind, ReplicaClass, SavedPosition, StorageNode},
 };
 
 const MAINTENANCE_MAX_NS: i64 = MAINTENANCE_HOURS_MAX * 3600 * 1_000_000_000;
@@ -91,6 +91,10 @@ pub(crate) fn administer(
         }
         AdminAction::EndMaintenance { expired: false } => {
             end_maintenance(state, now_ns, &node, "an administrator ended it");
+        }
+        AdminAction::AcceptDisks => {
+            let cluster = state.cluster_mut();
+            cluster.set_saved_position(now_ns, id, SavedPosition::default());
         }
         AdminAction::Remove {
             check,

@@ -6,7 +6,7 @@ use dfs_common::{
     ErrorCode, NodeId, Uuid,
     node::{NodeLiveness, NodeState},
 };
-use dfs_proto::{convert, status::RpcError};
+use dfs_proto::{convert, status::RpcError, v1::TimelinePosition};
 use prost::Message;
 
 use crate::kv::{TableId, TableSchema, TableValue};
@@ -34,6 +34,27 @@ pub struct StorageNode {
     pub since_ns: i64,
     /// Its administrative state.
     pub admin: AdminState,
+    /// A position that all of its disks have saved. Disks with an earlier one are an old image.
+    pub saved_position: SavedPosition,
+}
+
+/// How far the metadata history had advanced when a storage node saved its position. The default
+/// precedes every position.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct SavedPosition {
+    /// The epoch for storage nodes.
+    pub epoch: u64,
+    /// A log index in that epoch.
+    pub index: u64,
+}
+
+impl From<TimelinePosition> for SavedPosition {
+    fn from(position: TimelinePosition) -> Self {
+        Self {
+            epoch: position.epoch,
+            index: position.index,
+        }
+    }
 }
 
 /// The administrative state of a storage node, independent of its liveness.
@@ -162,6 +183,10 @@ struct StoredNode {
     admin: u32,
     #[prost(int64, tag = "11")]
     maintenance_until_ns: i64,
+    #[prost(uint64, tag = "12")]
+    saved_epoch: u64,
+    #[prost(uint64, tag = "13")]
+    saved_index: u64,
 }
 
 impl TableValue for StorageNode {
@@ -185,6 +210,8 @@ impl TableValue for StorageNode {
             since_ns: self.since_ns,
             admin,
             maintenance_until_ns,
+            saved_epoch: self.saved_position.epoch,
+            saved_index: self.saved_position.index,
         };
         stored.encode_to_vec()
     }
@@ -210,6 +237,10 @@ impl TableValue for StorageNode {
                 },
                 4 => AdminState::Decommissioned,
                 _ => return None,
+            },
+            saved_position: SavedPosition {
+                epoch: stored.saved_epoch,
+                index: stored.saved_index,
             },
         })
     }

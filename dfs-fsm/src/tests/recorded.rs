@@ -406,6 +406,13 @@ fn script() -> Vec<CommandBatch> {
     fixture
         .administer(3, AdminAction::EndMaintenance { expired: false })
         .expect("is maintained");
+    let saved = crate::SavedPosition { epoch: 1, index: 7 };
+    fixture.must(Command::RecordNodePositions {
+        positions: vec![(NodeId(2), saved), (NodeId(3), saved)],
+    });
+    fixture
+        .administer(3, AdminAction::AcceptDisks)
+        .expect("is a member");
     fixture.must(fixture.register(5));
     fixture
         .administer(5, AdminAction::Drain)

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Leader, LeaderSettings,
     admission::HistoryTrust,
-    handover, node_admin,
+    disk_history, handover, node_admin,
     tasks::{TaskSet, infallible},
     term::{self, LeaderTerm},
 };
@@ -202,6 +202,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
         Box::pin(leader.redundancy.refresh_redundancy())
     });
     tasks.continuous("handover", |leader| Box::pin(handover::run(&leader.term)));
+    tasks.continuous("disk history", |leader| {
+        Box::pin(disk_history::record(leader))
+    });
     tasks.continuous("risks", |leader| {
         Box::pin(leader.redundancy.refresh_risks())
     });

@@ -37,6 +37,8 @@ pub enum LeaderError {
         bytes: u64,
         /// The limit.
         limit_bytes: u64,
+        /// A session that has the largest file open, unless the file has just been closed.
+        session: Option<SessionId>,
     },
     /// The reservation table, or the share of one session, is full.
     #[error("cannot reserve the name: too many new files are open; close some and try again")]
@@ -98,6 +100,20 @@ pub enum LeaderError {
         name: String,
         /// Its address.
         address: String,
+    },
+    /// A storage node starts from an old image of its disks.
+    #[error(
+        "its disks are an old image: they end at log entry {found}, but the node had saved entry \
+         {expected}; start it with its current disks or, if they are lost, run \
+         `dfsctl node accept {name}`"
+    )]
+    OldDiskImage {
+        /// Name of the node.
+        name: String,
+        /// Log index of the position on the disks.
+        found: u64,
+        /// Log index of the position that the metadata records.
+        expected: u64,
     },
     /// No storage node has this id.
     #[error("node {node} is not registered")]
@@ -212,6 +228,7 @@ impl LeaderError {
             Self::HistoryUnconfirmed => ErrorCode::Overloaded,
             Self::MalformedReportPage { .. } => ErrorCode::InvalidArgument,
             Self::DuplicateIdentity { .. } => ErrorCode::AlreadyExists,
+            Self::OldDiskImage { .. } => ErrorCode::NodeStateConflict,
             Self::UnknownNodeId { .. } | Self::UnknownNodeName { .. } => ErrorCode::NotFound,
             Self::NodeRemoved { .. }
             | Self::RemovalLosesReadableData { .. }

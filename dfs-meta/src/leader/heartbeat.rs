@@ -75,6 +75,8 @@ pub(crate) struct Heartbeat {
     pub(crate) compaction: CompactionReport,
     /// How far the metadata had advanced when the node last heard from a leader.
     pub(crate) seen: Option<TimelinePosition>,
+    /// A position that all disks of the node have saved.
+    pub(crate) saved: Option<TimelinePosition>,
 }
 
 /// The response to a heartbeat.
@@ -141,6 +143,9 @@ pub(crate) async fn handle(
     let verdict = leader.admission.check(&name, heartbeat.seen).await?;
     if verdict == TimelineVerdict::Consistent {
         leader.admission.record_confirmation(&name);
+        if let Some(saved) = heartbeat.saved {
+            leader.disk_history.report(node, saved);
+        }
     }
 
     // The order matters: a recovered volume does not bring back quarantined replicas, and a

@@ -45,6 +45,8 @@ pub(crate) enum NodeChange {
     Maintenance(Duration),
     /// End maintenance, so that the dead timeout applies again.
     EndMaintenance,
+    /// Let it register although its disks are an old image.
+    Accept,
     /// Remove it permanently.
     Remove {
         /// Whether to remove it even if data is endangered or, provided that the node is
@@ -164,6 +166,9 @@ async fn try_change_node(
         // Its process may have just started and not have sent a heartbeat yet.
         leader.liveness.expect_return(id);
     }
+    if change == NodeChange::Accept {
+        leader.disk_history.forget(id);
+    }
     let action = action(change, now_ns, version, &preview.impact);
     term.apply(Command::Administer { node: id, action }).await?;
     tracing::info!(
@@ -172,7 +177,7 @@ async fn try_change_node(
         ?change,
         "storage node changed by an administrator"
     );
-    if matches!(change, NodeChange::Remove { .. }) {
+    if is_removal {
         leader.admission.forget(&preview.node.name);
     }
     preview.done = true;
@@ -334,6 +339,7 @@ fn action(change: NodeChange, now_ns: i64, version: u64, impact: &NodeImpact) ->
             }
         }
         NodeChange::EndMaintenance => AdminAction::EndMaintenance { expired: false },
+        NodeChange::Accept => AdminAction::AcceptDisks,
         NodeChange::Remove { force } => AdminAction::Remove {
             check: if force {
                 RemovalCheck::Forced
@@ -465,10 +471,13 @@ fn preview(
     let blockers = match change {
         NodeChange::Drain => drain_blockers(state, &impact, free_bytes, targets),
         NodeChange::Remove { .. } => Vec::from_iter(removal_blocker(&node, &impact, accuracy)),
-        NodeChange::Undrain | NodeChange::Maintenance(_) | NodeChange::EndMaintenance => Vec::new(),
+        NodeChange::Undrain
+        | NodeChange::Maintenance(_)
+        | NodeChange::EndMaintenance
+        | NodeChange::Accept => Vec::new(),
     };
     let warnings = match change {
-        NodeChange::Undrain | NodeChange::EndMaintenance => Vec::new(),
+        NodeChange::Undrain | NodeChange::EndMaintenance | NodeChange::Accept => Vec::new(),
         NodeChange::Drain | NodeChange::Maintenance(_) | NodeChange::Remove { .. } => {
             let settings = state.settings();
             let writes = write_warning(

@@ -8,6 +8,7 @@ use dfs_sys::failpoint::{self, Failpoint};
 use super::{
     Leader, LeaderError,
     admission::TimelineVerdict,
+    disk_history,
     liveness::{NodeLoad, detector::FailureReporter},
 };
 
@@ -70,6 +71,9 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
     let verdict = leader.admission.check(&name, seen).await?;
     if verdict == TimelineVerdict::Conflict && previous.is_none() {
         return Err(LeaderError::NodeFromOtherTimeline { name }.into());
+    }
+    if let Some(node) = &previous {
+        disk_history::check(node, seen)?;
     }
     let was_down = previous
         .as_ref()

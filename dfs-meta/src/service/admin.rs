@@ -342,6 +342,7 @@ pub(super) fn node_to_wire(
         drain_remaining: Some(totals_to_wire(to_drain)),
         rescan_pending: stats.rescan_pending,
         clock_offset_ms: stats.clock_offset_ms,
+        saved_index: node.saved_position.index,
     }
 }
 

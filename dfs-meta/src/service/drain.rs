@@ -34,6 +34,7 @@ pub(super) async fn handle_change_node(
             NodeChange::Maintenance(Duration::from_millis(request.duration_ms))
         }
         v1::NodeAction::EndMaintenance => NodeChange::EndMaintenance,
+        v1::NodeAction::Accept => NodeChange::Accept,
         v1::NodeAction::Remove => NodeChange::Remove {
             force: request.force,
         },
@@ -77,6 +78,7 @@ fn describe_change(change: NodeChange, node: &str) -> String {
             )
         }
         NodeChange::EndMaintenance => format!("ended the maintenance of {node}"),
+        NodeChange::Accept => format!("accepted old disks for {node}"),
         NodeChange::Remove { force: false } => format!("removed the storage node {node}"),
         NodeChange::Remove { force: true } => format!("removed the storage node {node} by force"),
     }

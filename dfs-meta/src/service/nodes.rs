@@ -360,6 +360,7 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         full_report_due: request.full_report_due,
         clock_ns: request.now_ns,
         seen: request.seen,
+        saved: request.saved,
         compaction: CompactionReport {
             running: request.compacting,
             finished: request

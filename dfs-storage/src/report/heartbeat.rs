@@ -252,7 +252,11 @@ impl HeartbeatTask {
                 }
                 Err(error) => {
                     // Unlike a missing leader, this may require an administrator.
-                    if error.code == ErrorCode::AlreadyExists && error.message != last_rejection {
+                    let is_refusal = matches!(
+                        error.code,
+                        ErrorCode::AlreadyExists | ErrorCode::NodeStateConflict
+                    );
+                    if is_refusal && error.message != last_rejection {
                         tracing::info!(%error, "the metadata leader does not accept this node yet");
                         last_rejection.clone_from(&error.message);
                     }
@@ -373,6 +377,7 @@ impl HeartbeatTask {
         request.applied_scrub_command = *saved;
         request.full_report_due = full_report_due;
         request.seen = self.timeline.position();
+        request.saved = self.timeline.oldest_saved();
         self.compactions.report(&mut request);
         let has_page = request.full_report.is_some();
         if !has_page && self.page.is_some() {

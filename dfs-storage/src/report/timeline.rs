@@ -1,14 +1,15 @@
 //! Remembers how far the metadata had advanced when this node last heard from a leader.
 //!
 //! The node sends the position with every registration and heartbeat. A leader that lacks it was
-//! started from old data, and must not delete the chunks that it does not know.
+//! started from old data, and must not delete the chunks that it does not know. Conversely, the
+//! leader refuses this node if its disks lack a position that it has reported as saved.
 
 use std::{sync::Arc, time::Duration};
 
 use dfs_proto::v1::TimelinePosition;
 use tokio::sync::watch;
 
-use crate::node::StorageNode;
+use crate::{node::StorageNode, volume::Volume};
 
 /// Minimum time between two saves. The position changes with nearly every heartbeat response.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -16,20 +17,30 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The latest position, which a background task saves.
 pub(crate) struct TimelineWitness {
     position: watch::Sender<Option<TimelinePosition>>,
+    oldest_saved: watch::Receiver<Option<TimelinePosition>>,
 }
 
 impl TimelineWitness {
     /// Starts with the position that was read from the volumes.
     pub(crate) fn start(node: &Arc<StorageNode>, saved: Option<TimelinePosition>) -> Self {
         let (position, changes) = watch::channel(saved);
+        let (saves, oldest_saved) = watch::channel(None);
         let span = tracing::error_span!("timeline");
         node.tasks()
-            .spawn_job(span, save_changes(node.clone(), changes));
-        Self { position }
+            .spawn_job(span, save_changes(node.clone(), changes, saves));
+        Self {
+            position,
+            oldest_saved,
+        }
     }
 
     pub(super) fn position(&self) -> Option<TimelinePosition> {
         *self.position.borrow()
+    }
+
+    /// Returns a position that every volume has reached, including those that are offline.
+    pub(super) fn oldest_saved(&self) -> Option<TimelinePosition> {
+        *self.oldest_saved.borrow()
     }
 
     /// Adopts the position of a leader whose history contains the current one.
@@ -39,32 +50,53 @@ impl TimelineWitness {
     }
 }
 
-/// Saves each position on one volume. The volumes take turns, so that all have a recent one, but a
-/// node with many disks does not sync all of them every few seconds.
+/// Saves the position on one volume at a time. The volumes take turns, so that all have a recent
+/// one, but a node with many disks does not sync all of them every few seconds.
 async fn save_changes(
     node: Arc<StorageNode>,
     mut changes: watch::Receiver<Option<TimelinePosition>>,
+    oldest_saved: watch::Sender<Option<TimelinePosition>>,
 ) {
     let volumes: Vec<_> = node.volumes().iter().cloned().collect();
-    let mut turns = volumes.iter().cycle();
+    let mut saved: Vec<Option<TimelinePosition>> = vec![None; volumes.len()];
+    let mut turns = (0..volumes.len()).cycle();
     while changes.changed().await.is_ok() {
-        let Some(position) = *changes.borrow_and_update() else {
-            continue;
-        };
-        for volume in turns.by_ref().take(volumes.len()) {
-            let volume = volume.clone();
-            let saved = node
-                .pool()
-                .run(move || volume.save_timeline_position(position));
-            // The volume monitor reports failed and full disks.
-            let error = match saved.await {
-                Ok(Ok(true)) => break,
-                Ok(Ok(false)) => continue,
-                Ok(Err(error)) => error.to_string(),
-                Err(error) => error.to_string(),
-            };
-            tracing::debug!(error, "cannot save the timeline position");
+        // Ends when every volume has the latest position or has failed to save it.
+        let mut skipped = 0;
+        while skipped < volumes.len()
+            && let Some(turn) = turns.next()
+        {
+            let latest = *changes.borrow_and_update();
+            if let Some(position) = latest
+                && saved[turn] != latest
+                && save(&node, &volumes[turn], position).await
+            {
+                saved[turn] = latest;
+                let oldest = saved
+                    .iter()
+                    .min_by_key(|saved| saved.map(|position| (position.epoch, position.index)));
+                oldest_saved.send_replace(oldest.copied().flatten());
+                skipped = 0;
+                tokio::time::sleep(SAVE_INTERVAL).await;
+            } else {
+                skipped += 1;
+            }
         }
-        tokio::time::sleep(SAVE_INTERVAL).await;
     }
+}
+
+/// Returns whether `position` is durable on `volume`.
+async fn save(node: &StorageNode, volume: &Arc<Volume>, position: TimelinePosition) -> bool {
+    let volume = volume.clone();
+    let saved = node
+        .pool()
+        .run(move || volume.save_timeline_position(position));
+    // The volume monitor reports failed and full disks.
+    let error = match saved.await {
+        Ok(Ok(is_saved)) => return is_saved,
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    tracing::debug!(error, "cannot save the timeline position");
+    false
 }

@@ -52,6 +52,12 @@ pub enum NodeCommand {
         "dfsctl node maintenance storage-2 --end",
     ])]
     Maintenance(MaintenanceArgs),
+    /// Admit a node that is refused because its disks are an old image
+    ///
+    /// Use it only if the current disks are lost. The replicas that the image lacks are repaired
+    /// from other nodes. If the current disks return later, they are refused in turn.
+    #[command(after_help = examples!["dfsctl node accept storage-2"])]
+    Accept(NodeSelector),
     /// Remove a node from the cluster permanently
     ///
     /// Succeeds if the node is drained, or if it is dead and fully repaired. Otherwise it fails and
@@ -123,6 +129,7 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
             duration_ms: u64::try_from(args.time.0.as_millis()).unwrap_or(u64::MAX),
             ..args.selector.request(NodeAction::Maintenance)
         },
+        NodeCommand::Accept(selector) => selector.request(NodeAction::Accept),
         NodeCommand::Remove(args) => v1::ChangeNodeRequest {
             force: args.force,
             ..args.selector.request(NodeAction::Remove)

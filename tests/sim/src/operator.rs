@@ -11,7 +11,7 @@ use dfs_admin::health::{self, HealthLevel};
 use dfs_client::Credentials;
 use dfs_common::InodeId;
 use dfs_fsm::MetaState;
-use dfs_proto::v1::ClusterStatusRequest;
+use dfs_proto::v1::{ChangeNodeRequest, ClusterStatusRequest, NodeAction};
 use dfs_rpc::leader::LeaderClient;
 use tokio::time::sleep;
 
@@ -84,6 +84,30 @@ impl Operator {
         .await;
         mount.unmount().await?;
         outcome
+    }
+
+    /// Accepts the disks of the storage nodes `names` whenever they are refused. The cluster cannot
+    /// tell an image that is only seconds old from the current disks, which it then refuses.
+    pub(crate) async fn accept_disks(self, names: Vec<String>) {
+        let leader = leader_client(&self.credentials.meta_addresses(), &self.credentials);
+        while !names.is_empty() {
+            sleep(HEALTH_INTERVAL).await;
+            let status = leader.send_within(HEALTH_INTERVAL, &ClusterStatusRequest {});
+            let Ok(status) = status.await else { continue };
+            for refused in status.refused_nodes {
+                if names.contains(&refused.name) && refused.evidence.contains("node accept") {
+                    let request = ChangeNodeRequest {
+                        node: refused.name,
+                        action: NodeAction::Accept.into(),
+                        ..ChangeNodeRequest::default()
+                    };
+                    // After a failure, the node is still refused in the next round.
+                    let accepted = leader.send_within(READ_INTERVAL, &request).await.is_ok();
+                    let line = format!("accepting {}: {accepted}", request.node);
+                    World::with(|world| world.trace_line(&line));
+                }
+            }
+        }
     }
 
     /// Records a violation if the markers cannot be read although health is OK before, during and

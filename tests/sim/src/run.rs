@@ -247,6 +247,8 @@ struct Run {
     /// Whether a majority of the metadata nodes runs from wrong disks. Nothing else may cause safe
     /// mode.
     may_enter_safe_mode: bool,
+    /// Names of the servers in whose place an image or a duplicate has run.
+    replaced_nodes: Vec<String>,
     violations: Vec<String>,
     recovery_ns: Ns,
     /// The data version and extents of each shared file when it was last examined.
@@ -306,6 +308,7 @@ impl Run {
             settings,
             mistake,
             may_enter_safe_mode: false,
+            replaced_nodes: Vec::new(),
             violations: Vec::new(),
             recovery_ns: 0,
             layouts: BTreeMap::new(),

@@ -256,6 +256,49 @@ fn storage_nodes_without_their_disks_are_refused() -> Result<()> {
     cluster.finish([mount])
 }
 
+/// Returns the log index that the metadata records for the disks of the storage node `name`.
+fn saved_index(cluster: &Cluster, name: &str) -> Option<u64> {
+    let status = cluster.status().ok()?;
+    let mut nodes = status["nodes"].as_array()?.iter();
+    nodes.find(|node| node["name"] == name)?["saved_index"].as_u64()
+}
+
+#[test]
+fn storage_node_on_an_old_image_is_refused_until_it_is_accepted() -> Result<()> {
+    const NAME: &str = "storage-1";
+    let mut cluster = builder().start()?;
+    store(&mut cluster, "old")?;
+    cluster.stop(NAME)?;
+    let image = take_image(&cluster, NAME)?;
+    let position = fs::read_to_string(image.join("TIMELINE"))?;
+    let image_index: u64 = position.rsplit(' ').next().unwrap_or("").trim().parse()?;
+    cluster.start(NAME)?;
+    store(&mut cluster, "new")?;
+    wait::until("the leader has recorded a later position", || {
+        saved_index(&cluster, NAME) > Some(image_index)
+    })?;
+
+    // The evidence survives a restart of the leader.
+    cluster.kill(NAME)?;
+    cluster.kill("meta-1")?;
+    swap_disk(&cluster, NAME, &image)?;
+    cluster.start("meta-1")?;
+    cluster.start(NAME)?;
+    cluster.wait_for_check("STORAGE_NODE_REFUSED", NAME)?;
+    let status = cluster.dfsctl(&["status"])?;
+    ensure!(
+        status.stdout.contains("dfsctl node accept storage-1"),
+        "{status:?}"
+    );
+
+    cluster.dfsctl_ok(&["node", "accept", NAME])?;
+    cluster.wait_healthy()?;
+    let mount = cluster.mount()?;
+    check(&mount, "old")?;
+    check(&mount, "new")?;
+    cluster.finish([mount])
+}
+
 #[test]
 fn rehearsed_restore_does_not_redirect_the_administrator() -> Result<()> {
     let cluster = builder().start()?;

@@ -99,7 +99,7 @@ impl Model {
             (AdminAction::EndMaintenance { .. }, AdminState::Maintenance { .. }) => {
                 AdminState::InService
             }
-            (AdminAction::EndMaintenance { .. }, admin) => admin,
+            (AdminAction::EndMaintenance { .. } | AdminAction::AcceptDisks, admin) => admin,
             (AdminAction::Remove { check, .. }, _) => match check {
                 RemovalCheck::Verified {
                     version: OUTDATED_VERSION,

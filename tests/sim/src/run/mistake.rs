@@ -19,6 +19,9 @@ const IMAGE_TIME: Ns = 3 * SECOND;
 /// Time from the start of the workload until the disks are swapped. Every storage node has saved a
 /// timeline position after the images by then, which takes a heartbeat and the save interval.
 const SWAP_TIME: Ns = 7 * SECOND;
+/// Time for a commit to reach every metadata node. If a commit is only on the disks that are set
+/// aside, no running node can know of it.
+const REPLICATION_TIME: Ns = 50 * MS;
 /// Duration of a mistake, unless it needs longer to do harm. It exceeds the time after which a node
 /// is dead.
 const MISTAKE_TIME: Ns = 10 * SECOND;
@@ -86,6 +89,8 @@ pub(super) fn play(
     run.faults.record(world, "the mistake is undone".into());
     run.wait(world, 2 * SECOND);
     world.kill(operator.node(), false);
+    let replaced = std::mem::take(&mut run.replaced_nodes);
+    world.boot(operator.node(), operator.clone().accept_disks(replaced));
     run.recover_and_audit(world);
     read_markers(run, world, &operator)
 }
@@ -138,6 +143,8 @@ fn duplicate_server(run: &mut Run, world: &World, rng: &mut Rng) {
     run.faults.recover(world, &mut run.cluster, true);
     run.cluster.power_off(world, duplicate);
     run.cluster.processes.remove(duplicate);
+    let name = run.cluster.processes[original].name.clone();
+    run.replaced_nodes.push(name);
 }
 
 fn jump_clock(run: &mut Run, world: &World, rng: &mut Rng) {
@@ -248,12 +255,8 @@ impl DiskMistake {
             }
             _ => {}
         }
-        // If every server goes back, nothing is left that could notice it.
-        let images = self
-            .disks
-            .values()
-            .filter(|disk| **disk == WrongDisk::OldImage);
-        if images.count() < servers(run).len() {
+        // If no server has its current disk, nothing is left that could notice a rollback.
+        if self.disks.len() < servers(run).len() {
             world.boot(operator.node(), operator.clone().watch_health());
         }
         self.start_servers(run, world);
@@ -290,7 +293,8 @@ impl DiskMistake {
         let is_tolerated = metas.len() <= 1 && storages.len() <= 1;
         // If the workload ends before the images are taken, they reference no deleted chunk. If it
         // lasts until the swap, compactions are pending.
-        let stop_time = *Rng::new(run.settings.seed, 52).pick(&[SECOND, SWAP_TIME, SWAP_TIME]);
+        let late = SWAP_TIME - REPLICATION_TIME;
+        let stop_time = *Rng::new(run.settings.seed, 52).pick(&[SECOND, late, late]);
         let advance_to = |run: &mut Run, time: Ns| {
             if !is_tolerated && stop_time <= time {
                 run.wait(world, (start + stop_time).saturating_sub(world.now()));
@@ -350,6 +354,8 @@ impl DiskMistake {
             let current = spare_disk(run, index, "current");
             world.disks().copy(&current, &run.cluster.disk(index));
             record(run, world, index, "has its current disk again");
+            let name = run.cluster.processes[index].name.clone();
+            run.replaced_nodes.push(name);
             run.cluster.start(world, index);
         }
         run.may_enter_safe_mode = false;

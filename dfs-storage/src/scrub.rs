@@ -320,11 +320,13 @@ impl Scrubber {
             .next_delay(io_utilization, RemainingWork { chunks, time })
     }
 
-    /// Finishes the pass in progress, if there is one, and schedules the next.
-    pub(crate) fn finish_pass(&self) -> Option<ScrubPass> {
+    /// Finishes the pass in progress and schedules the next, given that no chunk follows `cursor`.
+    /// Returns `None` if the pass is no longer at `cursor`, because it was restarted meanwhile.
+    pub(crate) fn finish_pass(&self, cursor: Option<ChunkId>) -> Option<ScrubPass> {
         let now_ns = unix_now_ns();
         let mut state = self.state();
-        let progress = state.checkpoint.pass.take()?;
+        let pass = &mut state.checkpoint.pass;
+        let progress = pass.take_if(|pass| pass.last_chunk() == cursor)?;
         let interval = self.settings.interval.unwrap_or_default();
         state.checkpoint.next_ns = progress
             .started_ns
@@ -419,6 +421,38 @@ mod tests {
     use super::*;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
+
+    #[test]
+    fn pass_restarted_during_its_last_step_is_not_finished() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let (volume, _) = crate::test_support::open_volume(dir.path());
+        let scrubber = Scrubber::open(
+            volume,
+            ScrubSettings {
+                interval: None,
+                tranquility: 1.0,
+            },
+        );
+        let start = |seq| {
+            scrubber.apply_command(ScrubCommand {
+                seq,
+                action: ScrubAction::Start,
+            });
+        };
+        let last = ChunkId([7; ChunkId::LEN]);
+        start(1);
+        let read = ScrubbedChunk {
+            after: None,
+            id: last,
+            intact_bytes: Some(1),
+            duration: Duration::ZERO,
+        };
+        scrubber.advance(read, 0.0);
+        assert_eq!(scrubber.next_step(0), ScrubStep::Read(Some(last)));
+        start(2);
+        assert!(scrubber.finish_pass(Some(last)).is_none());
+        assert_eq!(scrubber.next_step(0), ScrubStep::Read(None));
+    }
 
     #[test]
     fn pass_scheduled_with_wrong_clock_starts_after_one_interval() {

@@ -176,7 +176,7 @@ async fn step(
         };
     }
     let Some(id) = prefetched.ids.pop_front() else {
-        if let Some(pass) = scrubber.finish_pass() {
+        if let Some(pass) = scrubber.finish_pass(cursor) {
             report_pass(node, scrubber.volume(), pass);
         }
         return Ok(Duration::ZERO);

@@ -197,6 +197,14 @@ pub enum Error {
         /// The file.
         ino: InodeId,
     },
+    /// A lock has ended with an expired session, so another client may hold it now.
+    #[error(
+        "cannot continue without the lock on inode {ino}, which was lost when the session expired: close the file and open it again"
+    )]
+    LockLost {
+        /// The file that was locked.
+        ino: InodeId,
+    },
     /// [`crate::ClusterFile::discard`] was called during the commit.
     #[error("cannot commit inode {ino}: its changes were discarded")]
     ChangesDiscarded {
@@ -267,6 +275,7 @@ impl Error {
             | Self::UploadBacklog { .. }
             | Self::UploadCancelled { .. }
             | Self::WritesLost { .. }
+            | Self::LockLost { .. }
             | Self::ChangesDiscarded { .. } => ErrorCode::Io,
             Self::Endpoints(_) | Self::Address(_) => ErrorCode::InvalidArgument,
             Self::Stalled { cause, .. } if cause.code == ErrorCode::QuotaExceeded => cause.code,

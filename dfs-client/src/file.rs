@@ -44,7 +44,7 @@ pub(crate) use context::FileContext;
 pub use layers::CommitOutcome;
 
 use crate::{
-    Error, FileLayout, NewFile, PinGuard, XattrMode,
+    CallingThread, Error, FileLayout, NewFile, PinGuard, XattrMode,
     meta_client::{MetaClient, Retry},
     read::{ReadAhead, Span, SpanData, SpanSource},
     reservation::{InheritedAttr, Reservation, ReserveMode, ReserveOutcome},
@@ -146,7 +146,8 @@ enum FileOrigin {
 /// them gets [`Error::Stalled`] at its deadline, and the changes are kept. If instead the cluster
 /// or the quota is full, or the cluster rejects a commit or expires the session while there are
 /// changes, the file *fails*: its changes are dropped, and reads, writes and commits return the
-/// error until [`ClusterFile::discard`] is called.
+/// error until [`ClusterFile::discard`] is called. Even a clean file fails, with
+/// [`Error::LockLost`], if the client loses a lock on it.
 ///
 /// # Cancel safety
 /// Every future may be dropped. A write of up to 1 MiB is applied entirely or not at all, and a
@@ -199,18 +200,22 @@ impl ClusterFile {
         attr: Attr,
         pending_inode: Option<PendingInode>,
     ) -> Self {
+        let ino = attr.ino;
+        let origin = match pending_inode {
+            Some(_) => FileOrigin::Created,
+            None => FileOrigin::Opened,
+        };
         let layout = LayoutCache::new(context.registry().cached_ranges());
+        let lock_losses = context.meta().sessions().lost_locks().end();
+        let layers = FileLayers::new(session, lock_losses, attr, layout, pending_inode);
         let inner = FileInner {
             context: context.clone(),
-            ino: attr.ino,
+            ino,
             serial: context.registry().next_serial(),
-            origin: match pending_inode {
-                Some(_) => FileOrigin::Created,
-                None => FileOrigin::Opened,
-            },
+            origin,
             commit_lock: Arc::default(),
             write_lock: tokio::sync::Mutex::default(),
-            state: Mutex::new(FileLayers::new(session, attr, layout, pending_inode)),
+            state: Mutex::new(layers),
             incomplete_append: Mutex::default(),
             changed: Notify::new(),
             _pin: pin,
@@ -329,6 +334,7 @@ impl ClusterFile {
     /// Locks the state, unless the file has failed.
     fn checked_state(&self) -> Result<MutexGuard<'_, FileLayers<ClusterFile>>, Error> {
         let mut state = self.state();
+        state.notice_losses(self.meta().sessions().lost_locks());
         if let Err(error) = state.check() {
             // The check may just have dropped uploads that other tasks are waiting for.
             self.inner.changed.notify_waiters();
@@ -424,7 +430,10 @@ impl ClusterFile {
     /// Drops all uncommitted changes and clears a failure. A commit in flight is given up, but may
     /// still be applied. A file that is not created yet also loses its name.
     pub fn discard(&self) {
-        self.state().discard();
+        let mut state = self.state();
+        state.notice_losses(self.meta().sessions().lost_locks());
+        state.discard();
+        drop(state);
         self.inner.changed.notify_waiters();
     }
 
@@ -449,6 +458,7 @@ impl ClusterFile {
             let operation = format!("set the attributes of inode {}", self.ino());
             Error::rejected(ErrorCode::SessionExpired, operation)
         })?;
+        self.check_caller()?;
         state.set_session(session);
         state
             .dirty(context)
@@ -667,10 +677,16 @@ impl ClusterFile {
                     continue;
                 }
                 self.ensure_session().await?;
+                self.check_caller()?;
                 return Ok(guard);
             }
         };
         self.within_deadline("write", lock).await
+    }
+
+    fn check_caller(&self) -> Result<(), Error> {
+        let caller = CallingThread::current();
+        self.meta().sessions().lost_locks().check_caller(caller)
     }
 
     /// Moves a clean file to a session that is known to be alive, because changes that are made in

@@ -31,6 +31,7 @@
 // 1. Plain types, and components that send no request.
 mod budget;
 mod cache;
+mod caller;
 pub mod cancellation;
 mod clock;
 mod error;
@@ -90,6 +91,7 @@ pub use inode::*;
 pub mod inode {
     pub use dfs_rpc::stall_timeout::StallTimeout;
 
+    pub use crate::caller::CallingThread;
     pub use crate::client::{Client, CreateOutcome};
     pub use crate::clock::ClusterClock;
     pub use crate::file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, FileReader, Seek};
@@ -97,7 +99,7 @@ pub mod inode {
     pub use crate::locks::{LockClient, LockGrant, LockOutcome, LockRequest};
 
     pub use crate::read::ReadStats;
-    pub use crate::session::{PinGuard, RESERVED_RECORD_KINDS, SavedSession};
+    pub use crate::session::{LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession};
     pub use crate::types::{
         DirEntry, DirPage, FilePage, InodeName, ListedFile, MknodOptions, NamespaceChange, NewFile,
         RenameFlags, StatFs, XattrMode,

@@ -1,5 +1,9 @@
 //! File locks. The metadata leader grants them to the client's session, and the client reports them
 //! again after a leader change.
+//!
+//! A lock ends with its session, and the state machine rejects the commits of an expired session.
+//! Fencing therefore only has to keep the former holder from continuing in the next session: its
+//! file fails, and so do all changes of its process (see [`crate::CallingThread`]).
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,9 +19,9 @@ use dfs_sys::failpoint::{self, Failpoint};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
-    Error, WatchCursor,
+    CallingThread, Error, LockLossCursor, WatchCursor,
     meta_client::{MetaClient, Retry, Route},
-    session::SessionTracker,
+    session::{LockLoss, SessionTracker},
 };
 
 /// Pause between attempts to release a lock.
@@ -57,6 +61,13 @@ impl LockRequest {
         owner_locks
             .map(|(_, lock)| *lock)
             .filter(move |lock| lock.start <= self.end && self.start <= lock.end)
+    }
+
+    /// Returns whether `lock` is the owner's, and lies within the range.
+    fn covers(self, lock: &Lock) -> bool {
+        (lock.class, lock.owner.number) == (self.class, self.owner)
+            && self.start <= lock.start
+            && lock.end <= self.end
     }
 
     fn held_by(self, session: SessionId) -> Lock {
@@ -159,8 +170,8 @@ impl LockClient {
     /// call this method in a loop to block longer.
     ///
     /// # Errors
-    /// The deadline expired. The leader may have granted the lock anyway, so it is released in the
-    /// background.
+    /// `SessionExpired`, or the deadline expired. The leader may then have granted the lock anyway,
+    /// so it is released in the background.
     pub async fn try_lock(
         &self,
         ino: InodeId,
@@ -183,11 +194,17 @@ impl LockClient {
         match &outcome {
             Ok(LockOutcome::Granted(_)) => {
                 failpoint::hit(Failpoint::LockGranted);
-                // Cannot fail: a client's own locks never conflict.
                 self.sessions().change_locks(ino, |held, releasing| {
+                    // The loss of a lock that is added after the expiry would go unnoticed.
+                    if session.is_lost() {
+                        let operation = format!("lock inode {ino}");
+                        return Err(Error::rejected(ErrorCode::SessionExpired, operation));
+                    }
+                    // Cannot fail: a client's own locks never conflict.
                     let _ = held.try_lock(ino, lock);
                     releasing.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
-                });
+                    Ok(())
+                })?;
             }
             // flock(2) releases the existing lock on conversion, even if the new lock is not
             // granted.
@@ -245,6 +262,21 @@ impl LockClient {
             .any(|lock| lock.kind == LockMode::Exclusive)
     }
 
+    /// Returns whether a lock on `ino` was lost after `cursor` and has not been released since, and
+    /// moves `cursor` past all losses. Does not block.
+    pub fn take_loss(&self, ino: InodeId, cursor: &mut LockLossCursor) -> bool {
+        self.sessions().lost_locks().advance(cursor, ino) == LockLoss::ThisFile
+    }
+
+    /// Checks whether the [`CallingThread`] may change anything, as far as is known now.
+    ///
+    /// # Errors
+    /// [`Error::LockLost`] if its process has lost an exclusive lock and not released it.
+    pub fn check_caller(&self) -> Result<(), Error> {
+        let caller = CallingThread::current();
+        self.sessions().lost_locks().check_caller(caller)
+    }
+
     /// Sends an unlock request to the leader. The caller must hold the owner's gate.
     async fn send_unlock(&self, ino: InodeId, lock: Lock) -> Result<(), Error> {
         self.send_lock_request(ino, lock, LockAction::Unlock)
@@ -293,13 +325,18 @@ impl LockClient {
         let gate = locks.acquire_gate(ino, request.owner).await;
         // A lock that may have been granted without a response is already being released in the
         // background.
-        let session = request.find_in(ino, &locks.held())?.owner.session;
-        let lock = request.held_by(session);
-        self.sessions().change_locks(ino, |held, releasing| {
-            held.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
-            mark_releasing(ino, lock, held, releasing);
-        });
-        Some((session, gate))
+        let found = request.find_in(ino, &locks.held());
+        if let Some(found) = found {
+            let lock = request.held_by(found.owner.session);
+            self.sessions().change_locks(ino, |held, releasing| {
+                held.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
+                mark_releasing(ino, lock, held, releasing);
+            });
+        }
+        // Last, because a lock can be lost as long as it is held.
+        self.sessions()
+            .release_lost_locks(ino, |lock| request.covers(lock));
+        Some((found?.owner.session, gate))
     }
 
     /// Retries the unlock of all releasing locks in the range of `request` until the leader

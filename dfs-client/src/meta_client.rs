@@ -40,7 +40,7 @@ use tokio::{runtime::Handle, sync::Semaphore, time::Instant};
 use tonic::{Request, Response, Status};
 
 use crate::{
-    ClusterClock, ClusterSettings, Error, Options, XattrMode, cancellation,
+    CallingThread, ClusterClock, ClusterSettings, Error, Options, XattrMode, cancellation,
     session::{ClusterInfo, SavedSession, Session, SessionTracker},
     tasks::BackgroundTasks,
     types::required_attr,
@@ -491,7 +491,7 @@ impl MetaClient {
     }
 
     /// Runs a mutation that does not depend on a session's state. If the session expired before the
-    /// mutation was applied, retries it in a new session.
+    /// mutation was applied, retries it in a new session, unless the caller has lost a lock with it.
     pub(crate) async fn mutate(
         self: &Arc<Self>,
         operation: String,
@@ -499,9 +499,11 @@ impl MetaClient {
     ) -> Result<MutateResponse, Error> {
         let meta = self.clone();
         let retry = Retry::UntilDeadline;
+        let caller = CallingThread::current();
         self.tasks
             .run_to_completion(async move {
                 let session = meta.session().await?;
+                meta.sessions.lost_locks().check_caller(caller)?;
                 match meta
                     .mutate_in_session(&session, retry, &operation, op.clone())
                     .await
@@ -511,6 +513,7 @@ impl MetaClient {
                     result => return result,
                 }
                 let session = meta.session().await?;
+                meta.sessions.lost_locks().check_caller(caller)?;
                 Box::pin(meta.mutate_in_session(&session, retry, &operation, op)).await
             })
             .await

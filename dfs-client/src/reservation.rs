@@ -10,7 +10,7 @@ use dfs_proto::v1::{self, reserve_name_response};
 use dfs_sys::clock::boot_now_ns;
 
 use crate::{
-    Error, NewFile,
+    CallingThread, Error, NewFile,
     meta_client::{MetaClient, Retry, Route},
     session::Session,
     types::EntryName,
@@ -92,6 +92,8 @@ impl Reservation {
         name: NameReservation,
         mode: ReserveMode,
     ) -> Result<ReserveOutcome, Error> {
+        let caller = CallingThread::current();
+        meta.sessions().lost_locks().check_caller(caller)?;
         if session.reservations().has_abandoned(|other| {
             other.ino == name.ino || (other.parent == name.parent && other.name == name.name)
         }) {

@@ -4,6 +4,7 @@
 //! session and what outlives it: the pins, the locks and the checkpoint for the next process.
 
 mod held_locks;
+mod lost_locks;
 mod owned_dirs;
 mod pins;
 mod request_ids;
@@ -19,11 +20,17 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ClusterId, ErrorCode, InodeId, SessionId, Uuid, id::Pin, lock::LockTable};
+use dfs_common::{
+    ClusterId, ErrorCode, InodeId, SessionId, Uuid,
+    id::Pin,
+    lock::{Lock, LockTable},
+};
 use dfs_sys::clock::boot_now_ns;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{Notify, SetOnce, watch};
 
+pub use lost_locks::LockLossCursor;
+pub(crate) use lost_locks::{LockLoss, LostLocks};
 pub use pins::PinGuard;
 pub use resume::{RESERVED_RECORD_KINDS, SavedSession};
 
@@ -225,8 +232,7 @@ impl SessionTracker {
         let session = Arc::new(Session::new(id, RequestIds::after(seqs_after)));
         session.extend_lease(sent_ns, lease);
         if let Some(expired_session) = previous_session.filter(|previous| *previous != id) {
-            let locks = self.locks.lost(expired_session);
-            self.checkpoint.clear_locks();
+            let locks = self.locks.lose(&self.checkpoint, expired_session, || ());
             tracing::warn!(session = %expired_session, locks, "the previous process's session has expired and its locks are lost");
         }
         if previous_session == Some(id) {
@@ -251,11 +257,10 @@ impl SessionTracker {
     /// Records that `session` has expired, and its locks with it.
     pub(crate) fn mark_lost(&self, session: &Session) {
         if !session.is_lost() {
-            let locks = self.locks.lost(session.id);
-            self.checkpoint.clear_locks();
+            let mark_session = || session.mark_lost();
+            let locks = self.locks.lose(&self.checkpoint, session.id, mark_session);
             tracing::warn!(session = %session.id, locks, "session expired: its locks and uncommitted writes are lost");
         }
-        session.mark_lost();
     }
 
     /// Marks `session` as lost if `error` says that it has expired.
@@ -278,12 +283,21 @@ impl SessionTracker {
     }
 
     /// Applies `change` to the held and the releasing locks of `ino`, and checkpoints the result.
-    pub(crate) fn change_locks(
+    pub(crate) fn change_locks<T>(
         &self,
         ino: InodeId,
-        change: impl FnOnce(&mut LockTable, &mut LockTable),
-    ) {
-        self.locks.change(&self.checkpoint, ino, change);
+        change: impl FnOnce(&mut LockTable, &mut LockTable) -> T,
+    ) -> T {
+        self.locks.change(&self.checkpoint, ino, change)
+    }
+
+    pub(crate) fn lost_locks(&self) -> &LostLocks {
+        self.locks.lost()
+    }
+
+    /// Forgets the lost locks on `ino` for which `is_released` holds, and checkpoints the result.
+    pub(crate) fn release_lost_locks(&self, ino: InodeId, is_released: impl Fn(&Lock) -> bool) {
+        self.locks.release_lost(&self.checkpoint, ino, is_released);
     }
 
     /// Waits until the first session is opened, and returns its lease.

@@ -39,13 +39,16 @@ pub(crate) enum Syscall {
     Fsync = 2,
     Close = 4,
     Read = 8,
+    /// Fails only on a fenced handle.
+    Lock = 16,
 }
 
 /// The access mode and the sticky error of one handle.
 ///
 /// A handle that writes at offsets fails until it is released, because continuing would commit a
 /// file with a gap. An appending handle reports the error once to each of write, fsync and close,
-/// so that a log outlives an outage. A reader reports it once, to fsync.
+/// so that a log outlives an outage. A reader reports it once, to fsync. After the loss of a lock on
+/// the file, every handle is *fenced*: all calls fail until it is released.
 #[derive(Debug)]
 pub(crate) struct Descriptor {
     access: Access,
@@ -82,7 +85,17 @@ impl Descriptor {
 
     /// Whether the handle fails until it is released.
     pub(crate) fn is_broken(&self) -> bool {
-        self.access == Access::Write && self.unreported != 0
+        self.is_fenced() || (self.access == Access::Write && self.unreported != 0)
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.unreported & Syscall::Lock as u8 != 0
+    }
+
+    /// Records that a lock on the file was lost.
+    pub(crate) fn fence(&mut self, error: &Error) {
+        self.error = Some(error.clone());
+        self.unreported = u8::MAX;
     }
 
     /// Records that dirty data of the file was lost.
@@ -94,7 +107,7 @@ impl Descriptor {
         self.unreported = match self.access {
             Access::Read => Syscall::Fsync as u8,
             Access::Append => Syscall::Write as u8 | Syscall::Fsync as u8 | Syscall::Close as u8,
-            Access::Write => u8::MAX,
+            Access::Write => !(Syscall::Lock as u8),
         };
     }
 

@@ -1478,6 +1478,10 @@ impl FileSystem {
         data: &[u8],
     ) -> Result<(), Error> {
         let on_behalf_of = match offset {
+            // The kernel does not say whose mapping has dirtied the page.
+            WriteOffset::Mapped(_) if inode.has_fenced_writer() => {
+                return Err(dfs_client::Error::LockLost { ino: inode.ino() }.into());
+            }
             WriteOffset::Mapped(_) if inode.has_working_writer() => None,
             _ => Some(handle),
         };
@@ -1718,6 +1722,8 @@ impl FileSystem {
     ) -> Result<(), Error> {
         // Directories are locked by the kernel, so every handle here is a file's.
         let open = self.handle(handle)?;
+        open.inode.check_failure();
+        open.inode.report(handle, Syscall::Lock)?;
         // A lock survives a crash of this process, but a name reservation does not. Another mount
         // could then create the name again and lock a different inode.
         if open.access != Access::Read && open.inode.is_new() {

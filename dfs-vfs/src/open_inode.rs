@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{ClusterFile, CommitMode, CommitOutcome, PinGuard};
+use dfs_client::{ClusterFile, CommitMode, CommitOutcome, LockLossCursor, PinGuard};
 use dfs_common::{Attr, ErrorCode, InodeId, SetAttr};
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
@@ -288,6 +288,8 @@ struct InodeState {
     last_writer: Option<u64>,
     /// Number of failures so far. An operation that began before one cannot fail the file again.
     failures: u64,
+    /// The lock losses that have been taken into account.
+    lock_losses: LockLossCursor,
 
     /// Number of times that the file may have changed in the cluster.
     notifications: u64,
@@ -334,6 +336,7 @@ impl OpenInode {
                 changes: 0,
                 last_writer: None,
                 failures: 0,
+                lock_losses: LockLossCursor::default(),
                 notifications: 0,
                 refreshed_at: Instant::now(),
                 refreshing_since: None,
@@ -509,6 +512,13 @@ impl OpenInode {
         descriptors.any(|(descriptor, _)| descriptor.is_writer() && !descriptor.is_broken())
     }
 
+    /// Whether a writer is still open that was open when a lock on the file was lost.
+    pub(crate) fn has_fenced_writer(self: &Arc<Self>) -> bool {
+        let inner = self.lock_after_fencing();
+        let mut descriptors = inner.descriptors.values();
+        descriptors.any(|(descriptor, _)| descriptor.is_writer() && descriptor.is_fenced())
+    }
+
     /// Whether a handle other than `handle` may be in the middle of an append.
     fn has_appender_other_than(&self, handle: Option<u64>) -> bool {
         let inner = self.inner.lock();
@@ -549,12 +559,36 @@ impl OpenInode {
 
     /// Fails the file if an upload has failed in the background. Returns whether one has.
     pub(crate) fn check_failure(self: &Arc<Self>) -> bool {
-        let failures = self.inner.lock().failures;
+        let failures = self.lock_after_fencing().failures;
         let Some(error) = self.file.get().and_then(ClusterFile::failure) else {
             return false;
         };
         self.fail(failures, &error.into());
         true
+    }
+
+    /// Locks the state. If a lock on the file has been lost, first discards the dirty data and
+    /// fences every handle.
+    fn lock_after_fencing(self: &Arc<Self>) -> MutexGuard<'_, InodeState> {
+        let locks = self.mount.client().locks();
+        loop {
+            let mut inner = self.inner.lock();
+            if !locks.take_loss(self.ino, &mut inner.lock_losses) {
+                return inner;
+            }
+            let error = Error::from(dfs_client::Error::LockLost { ino: self.ino });
+            tracing::warn!(
+                ino = self.ino.0,
+                "a lock was lost; fencing the open descriptors of its file"
+            );
+            for (handle, (descriptor, entry)) in &mut inner.descriptors {
+                descriptor.fence(&error);
+                entry.set(self.handle_record(*handle, descriptor));
+            }
+            // Reads must reach this process in order to fail.
+            inner.page_epoch_offset += 1;
+            self.discard_locked(inner);
+        }
     }
 
     /// Discards the dirty data and gives every handle a sticky error, unless the file has failed
@@ -629,7 +663,9 @@ impl OpenInode {
         event: FileEvent,
     ) -> Result<ContentChange<'_>, Error> {
         let file = self.file().await?;
-        let mut inner = self.inner.lock();
+        // A truncation that is refused must not make the file private.
+        self.mount.client().locks().check_caller()?;
+        let mut inner = self.lock_after_fencing();
         if let Some(handle) = handle {
             self.report_in(&mut inner, handle, Syscall::Write)?;
         }
@@ -657,6 +693,10 @@ impl OpenInode {
             .begin_change(None, FileEvent::Replace(visibility))
             .await?;
         let outcome = change.file().replace_content().boxed().await;
+        // The loss has been discovered only now, and the file must not stay private.
+        if let Err(error @ dfs_client::Error::LockLost { .. }) = &outcome {
+            self.fail(change.failures, &error.clone().into());
+        }
         change.finish(outcome)?;
         self.set_kernel_size_max(&mut self.inner.lock(), 0);
         Ok(())
@@ -783,7 +823,7 @@ impl OpenInode {
     async fn begin_commit(self: &Arc<Self>, event: FileEvent) -> Option<RunningCommit> {
         let file = self.file.get()?;
         let guard = Arc::clone(&self.commits).read_owned().await;
-        let mut inner = self.inner.lock();
+        let mut inner = self.lock_after_fencing();
         let action = self.apply(&mut inner, event);
         let failures = inner.failures;
         drop(inner);

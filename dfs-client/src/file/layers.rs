@@ -26,7 +26,7 @@ use super::{
 use crate::{
     Error,
     reservation::Reservation,
-    session::Session,
+    session::{LockLoss, LockLossCursor, LostLocks, Session},
     write::{Committed, PlacementRequest},
 };
 
@@ -58,6 +58,8 @@ pub(super) struct FileLayers<F> {
     dirty: Option<Transaction<F>>,
     /// The session that protects the uncommitted changes. Replaced only while there are none.
     session: Arc<Session>,
+    /// The lock losses that have been taken into account.
+    lock_losses: LockLossCursor,
     failure: Option<Error>,
     content_epoch: u64,
     /// Sent with the next commit.
@@ -67,6 +69,7 @@ pub(super) struct FileLayers<F> {
 impl<F: Clone> FileLayers<F> {
     pub(super) fn new(
         session: Arc<Session>,
+        lock_losses: LockLossCursor,
         attr: Attr,
         layout: LayoutCache,
         pending_inode: Option<PendingInode>,
@@ -78,6 +81,7 @@ impl<F: Clone> FileLayers<F> {
             committing: None,
             dirty: None,
             session,
+            lock_losses,
             failure: None,
             content_epoch: 0,
             precondition: None,
@@ -147,11 +151,18 @@ impl<F: Clone> FileLayers<F> {
         self.transactions().next().is_some() || link.is_some_and(|link| link != NewLink::None)
     }
 
-    /// Returns the error of a failed file. This is also where a lost session fails the file.
-    pub(super) fn check(&mut self) -> Result<(), Error> {
-        if self.session.is_lost() && self.is_dirty() {
-            self.fail(Error::WritesLost { ino: self.attr.ino });
+    /// Fails the file if it has lost a lock or the session of its changes.
+    pub(super) fn notice_losses(&mut self, lost_locks: &LostLocks) {
+        let ino = self.attr.ino;
+        match lost_locks.advance(&mut self.lock_losses, ino) {
+            LockLoss::ThisFile => self.fail(Error::LockLost { ino }),
+            _ if self.session.is_lost() && self.is_dirty() => self.fail(Error::WritesLost { ino }),
+            LockLoss::OtherFile | LockLoss::None => {}
         }
+    }
+
+    /// Returns the error of a failed file.
+    pub(super) fn check(&self) -> Result<(), Error> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 

@@ -1,6 +1,9 @@
-//! The file locks that a client holds or is releasing, and their checkpoint.
+//! The file locks that a client holds, is releasing or has lost, and their checkpoint.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use dfs_common::{
     InodeId, SessionId,
@@ -10,20 +13,24 @@ use dfs_proto::{convert, v1};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
-use super::resume::{SavedLocks, SessionCheckpoint};
+use super::{
+    lost_locks::LostLocks,
+    resume::{SavedLocks, SessionCheckpoint},
+};
 
 /// The client's view of its own locks.
 ///
 /// Requests for one owner and inode are serialized by a gate mutex. Otherwise a background release
 /// could remove a lock that the owner has since reacquired.
 ///
-/// Lock order: `held`, then `releasing`.
+/// Lock order: `held`, `releasing`, `lost`.
 #[derive(Debug, Default)]
 pub(crate) struct HeldLocks {
     held: Mutex<LockTable>,
     /// Locks whose release the leader has not yet acknowledged. If this process dies, the next one
     /// releases them. Stored as shared locks, so that they never conflict.
     releasing: Mutex<LockTable>,
+    lost: LostLocks,
     gates: Mutex<HashMap<(InodeId, u64), Arc<Gate>>>,
 }
 
@@ -40,24 +47,44 @@ impl HeldLocks {
             }
             Mutex::new(locks)
         };
+        let lost = LostLocks::default();
+        lost.record(&saved.lost);
         Self {
             held: build_table(saved.held),
             releasing: build_table(saved.releasing),
+            lost,
             ..Self::default()
         }
     }
 
     /// Applies `change` to the held and the releasing locks of `ino`, and checkpoints the result.
-    pub(super) fn change(
+    pub(super) fn change<T>(
         &self,
         checkpoint: &SessionCheckpoint,
         ino: InodeId,
-        change: impl FnOnce(&mut LockTable, &mut LockTable),
-    ) {
+        change: impl FnOnce(&mut LockTable, &mut LockTable) -> T,
+    ) -> T {
         let mut held = self.held();
         let mut releasing = self.releasing();
-        change(&mut held, &mut releasing);
-        checkpoint.set_locks(ino, &held, &releasing);
+        let output = change(&mut held, &mut releasing);
+        checkpoint.set_locks(ino, &held, &releasing, &self.lost.on_file(ino));
+        output
+    }
+
+    /// Forgets the lost locks on `ino` for which `is_released` holds, and checkpoints the result.
+    pub(super) fn release_lost(
+        &self,
+        checkpoint: &SessionCheckpoint,
+        ino: InodeId,
+        is_released: impl Fn(&Lock) -> bool,
+    ) {
+        if self.lost.release(ino, is_released) {
+            self.change(checkpoint, ino, |_, _| ());
+        }
+    }
+
+    pub(crate) fn lost(&self) -> &LostLocks {
+        &self.lost
     }
 
     pub(crate) fn held(&self) -> MutexGuard<'_, LockTable> {
@@ -87,12 +114,32 @@ impl HeldLocks {
             .collect()
     }
 
-    /// Forgets all locks of the expired `session` and returns their number.
-    pub(crate) fn lost(&self, session: SessionId) -> usize {
+    /// Records that the locks of the expired `session` are lost, and returns their number. Then
+    /// calls `mark_session`, before any lock can be added.
+    pub(super) fn lose(
+        &self,
+        checkpoint: &SessionCheckpoint,
+        session: SessionId,
+        mark_session: impl FnOnce(),
+    ) -> usize {
         let mut held = self.held();
-        let before = held.len();
+        let mut releasing = self.releasing();
+        let locks_in = |table: &LockTable| -> Vec<(InodeId, Lock)> {
+            let locks = table.iter().map(|(ino, lock)| (ino, *lock));
+            locks
+                .filter(|(_, lock)| lock.owner.session == session)
+                .collect()
+        };
+        let lost = locks_in(&held);
+        let released = locks_in(&releasing);
+        self.lost.record(&lost);
         held.retain(|other| other != session);
-        self.releasing().retain(|other| other != session);
-        before - held.len()
+        releasing.retain(|other| other != session);
+        let files: BTreeSet<_> = lost.iter().chain(&released).map(|(ino, _)| *ino).collect();
+        for ino in files {
+            checkpoint.set_locks(ino, &held, &releasing, &self.lost.on_file(ino));
+        }
+        mark_session();
+        lost.len()
     }
 }

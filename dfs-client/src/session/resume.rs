@@ -47,6 +47,16 @@ pub(crate) struct SavedLocks {
     pub(crate) held: Vec<(InodeId, Lock)>,
     /// Locks that were released locally, but whose release the leader may not have received.
     pub(crate) releasing: Vec<(InodeId, Lock)>,
+    /// Locks of an expired session that their owners have not released.
+    pub(crate) lost: Vec<(InodeId, Lock)>,
+}
+
+/// The state of a checkpointed lock. The values are those of its record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LockState {
+    Held = 0,
+    Releasing = 1,
+    Lost = 2,
 }
 
 /// The session of the previous process.
@@ -83,11 +93,11 @@ impl SavedSession {
                     saved.session_entry = Some(entry);
                 }
                 LOCK_KIND => {
-                    let (ino, lock, is_releasing) = decode_lock(&record);
-                    let locks = if is_releasing {
-                        &mut saved.locks.releasing
-                    } else {
-                        &mut saved.locks.held
+                    let (ino, lock, state) = decode_lock(&record);
+                    let locks = match state {
+                        LockState::Held => &mut saved.locks.held,
+                        LockState::Releasing => &mut saved.locks.releasing,
+                        LockState::Lost => &mut saved.locks.lost,
                     };
                     locks.push((ino, lock));
                     saved.lock_entries.push((ino, entry));
@@ -124,11 +134,11 @@ fn write_u64(record: &mut Record, at: usize, value: u64) {
     record[at..at + 8].copy_from_slice(&value.to_le_bytes());
 }
 
-fn encode_lock(ino: InodeId, lock: &Lock, is_releasing: bool) -> Record {
+fn encode_lock(ino: InodeId, lock: &Lock, state: LockState) -> Record {
     let mut record = [0; RECORD_BYTES];
     let class = u8::from(lock.class == LockClass::Record);
     let kind = u8::from(lock.kind == LockMode::Exclusive);
-    record[..4].copy_from_slice(&[LOCK_KIND, class, kind, u8::from(is_releasing)]);
+    record[..4].copy_from_slice(&[LOCK_KIND, class, kind, state as u8]);
     record[4..8].copy_from_slice(&lock.pid.to_le_bytes());
     for (at, value) in [
         (8, ino.0),
@@ -142,7 +152,7 @@ fn encode_lock(ino: InodeId, lock: &Lock, is_releasing: bool) -> Record {
     record
 }
 
-fn decode_lock(record: &Record) -> (InodeId, Lock, bool) {
+fn decode_lock(record: &Record) -> (InodeId, Lock, LockState) {
     let lock = Lock {
         class: if record[1] == 1 {
             LockClass::Record
@@ -162,7 +172,12 @@ fn decode_lock(record: &Record) -> (InodeId, Lock, bool) {
         end: read_u64(record, 40),
         pid: u32::from_le_bytes(record[4..8].try_into().expect("4 bytes")),
     };
-    (InodeId(read_u64(record, 8)), lock, record[3] == 1)
+    let state = match record[3] {
+        0 => LockState::Held,
+        1 => LockState::Releasing,
+        _ => LockState::Lost,
+    };
+    (InodeId(read_u64(record, 8)), lock, state)
 }
 
 /// Checkpoints a running client's session for the next process. Does nothing without a record file.
@@ -246,17 +261,26 @@ impl SessionCheckpoint {
         (inner.process_number * SEQS_PER_PROCESS, previous)
     }
 
-    /// Replaces a file's lock records with the held locks and those whose release is
-    /// unacknowledged.
-    pub(crate) fn set_locks(&self, ino: InodeId, held: &LockTable, releasing: &LockTable) {
+    /// Replaces a file's lock records with the held locks, those whose release is unacknowledged,
+    /// and the lost ones.
+    pub(crate) fn set_locks(
+        &self,
+        ino: InodeId,
+        held: &LockTable,
+        releasing: &LockTable,
+        lost: &[Lock],
+    ) {
         let Some(inner) = &self.0 else { return };
-        let records =
-            [(held, false), (releasing, true)]
-                .into_iter()
-                .flat_map(|(locks, is_releasing)| {
-                    let file_locks = locks.iter().filter(move |(file, _)| *file == ino);
-                    file_locks.map(move |(_, lock)| encode_lock(ino, lock, is_releasing))
-                });
+        let records = [(held, LockState::Held), (releasing, LockState::Releasing)]
+            .into_iter()
+            .flat_map(|(locks, state)| {
+                let file_locks = locks.iter().filter(move |(file, _)| *file == ino);
+                file_locks.map(move |(_, lock)| encode_lock(ino, lock, state))
+            })
+            .chain(
+                lost.iter()
+                    .map(|lock| encode_lock(ino, lock, LockState::Lost)),
+            );
         // Write the new records before removing the old ones, so that a crash never loses a lock.
         let entries: Result<Vec<_>, _> = records
             .map(|record| inner.record_file.put(&record))
@@ -270,13 +294,6 @@ impl SessionCheckpoint {
             };
         });
         log_failure(outcome, "lock");
-    }
-
-    /// Removes the records of all locks.
-    pub(crate) fn clear_locks(&self) {
-        if let Some(inner) = &self.0 {
-            Self::state(inner).locks.clear();
-        }
     }
 }
 
@@ -339,14 +356,16 @@ mod tests {
             InodeId(12),
             &locks(&[(12, lock(5, 0)), (12, lock(5, 100)), (14, lock(5, 0))]),
             &none,
+            &[],
         );
         first.set_locks(
             InodeId(12),
             &locks(&[(12, lock(5, 100))]),
             &locks(&[(12, lock(5, 0))]),
+            &[lock(4, 100)],
         );
-        first.set_locks(InodeId(13), &locks(&[(13, lock(5, 0))]), &none);
-        first.set_locks(InodeId(13), &none, &none);
+        first.set_locks(InodeId(13), &locks(&[(13, lock(5, 0))]), &none, &[]);
+        first.set_locks(InodeId(13), &none, &none, &[]);
 
         let saved = reopen(&record_file);
         assert!(saved.has_previous_session());
@@ -354,7 +373,15 @@ mod tests {
         let (second, locks) = SessionCheckpoint::new(saved);
         let held = vec![(InodeId(12), lock(5, 100))];
         let releasing = vec![(InodeId(12), lock(5, 0))];
-        assert_eq!(locks, SavedLocks { held, releasing });
+        let lost = vec![(InodeId(12), lock(4, 100))];
+        assert_eq!(
+            locks,
+            SavedLocks {
+                held,
+                releasing,
+                lost
+            }
+        );
         assert_eq!(second.client_id(), client_id);
         let opened = second.session_opened(client_id, SessionId(5));
         assert_eq!(opened, (2 * SEQS_PER_PROCESS, Some(SessionId(5))));

@@ -264,6 +264,38 @@ async fn session_expiry_fails_only_dirty_files() {
     }
 }
 
+fn whole_file_lock(kind: LockMode) -> LockRequest {
+    LockRequest {
+        class: LockClass::Flock,
+        owner: 1,
+        kind,
+        start: 0,
+        end: u64::MAX,
+        pid: 1,
+    }
+}
+
+#[tokio::test]
+async fn lost_lock_fails_its_file_even_if_that_is_clean() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    for (name, kind) in [("s", LockMode::Shared), ("x", LockMode::Exclusive)] {
+        let file = put(&dfs, name, b"old").await;
+        let request = whole_file_lock(kind);
+        let outcome = dfs.locks().try_lock(file.ino(), request, false).await;
+        assert_eq!(outcome.expect("answered").conflict(), None);
+        cluster.expire_sessions().await;
+        mkdir(&dfs, &format!("{name}.d")).await.expect("retried");
+
+        let error = file.write_at(0, b"new").await.expect_err("fenced");
+        assert!(matches!(error, Error::LockLost { .. }), "{error}");
+        assert_eq!(content(&dfs, file.ino()).await, b"old");
+        file.discard();
+        file.write_at(0, b"new").await.expect("written");
+        commit(&file).await;
+    }
+}
+
 #[tokio::test]
 async fn dirty_file_survives_a_metadata_outage_longer_than_the_lease() {
     let mut cluster = Cluster::with_flags(1, 3, &[("--session-lease", "2s")]).await;

@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_client::Client;
+use dfs_client::{CallingThread, Client};
 use dfs_vfs::{Error, FileSystem, cancellation};
 use fuser::Errno;
 use tokio::{runtime::Handle, time::sleep};
@@ -160,6 +160,7 @@ impl Dispatcher {
         let request = observed.context();
         let _runtime = self.runtime.enter();
         let started = Instant::now();
+        let work = || CallingThread::new(request.pid).sync_scope(work);
         let outcome = match catch_unwind(AssertUnwindSafe(|| request.id.sync_scope(work))) {
             Ok(None) => return Some(reply),
             Ok(Some(outcome)) => {
@@ -238,7 +239,7 @@ impl Dispatcher {
                 self.fs.invalidate_all();
                 return Err(Error::OutcomeUnknown);
             }
-            work.await
+            CallingThread::new(request.pid).scope(work).await
         });
         tokio::pin!(gated_work);
         // Most requests complete without blocking, and need neither a registration nor a timer.

@@ -1,7 +1,7 @@
 //! Locks between mounts: flock(2) and the record locks of fcntl(2).
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{self, Write as _},
     os::{
         fd::AsRawFd as _,
@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{Cluster, Mount, files, process, wait};
+use serde_json::Value;
 
 fn check_return_code(outcome: i32) -> io::Result<()> {
     if outcome == 0 {
@@ -310,6 +311,80 @@ fn locks_of_dead_mount_are_released() -> Result<()> {
     flock(&b, libc::LOCK_EX)?;
     drop((a, b));
     cluster.finish([other])
+}
+
+/// Ends the session of `mount`, which learns of that only from a later request.
+fn end_session(cluster: &Cluster, mount: &Mount) -> Result<()> {
+    let clients: Vec<Value> = serde_json::from_str(&cluster.dfsctl_ok(&["clients", "--json"])?)?;
+    let path = mount.path().to_str().context("a UTF-8 path")?;
+    let client = clients.iter().find(|client| {
+        let description = client["description"].as_str();
+        description.is_some_and(|description| description.contains(path))
+    });
+    let session = client.context("the session of the mount")?["session"].to_string();
+    cluster.dfsctl_ok(&["clients", "evict", &session]).map(drop)
+}
+
+#[test]
+fn descriptors_of_a_lost_lock_fail_until_reopened() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let (one, two) = two(&mut cluster)?;
+    let holder = open(&one)?;
+    let mut appender = File::options().append(true).open(one.join("f"))?;
+    record_lock(&holder, libc::F_SETLK, libc::F_WRLCK, 0, 0)?;
+    end_session(&cluster, &one)?;
+    let successor = open(&two)?;
+    record_lock(&successor, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?;
+    successor.write_all_at(b"second", 0)?;
+    files::close(successor)?;
+
+    // The write can be buffered before the mount learns of the loss.
+    let stale_write = holder.write_all_at(b"first!", 0);
+    ensure!(files::errno(stale_write.and_then(|()| holder.sync_all())) == libc::EIO);
+    let relock = record_lock(&holder, libc::F_SETLK, libc::F_WRLCK, 0, 0);
+    ensure!(files::errno(relock) == libc::EIO);
+    record_lock(&holder, libc::F_SETLK, libc::F_UNLCK, 0, 0).ok();
+    for _ in 0..2 {
+        ensure!(files::errno(holder.write_all_at(b"first!", 0)) == libc::EIO);
+        ensure!(files::errno(appender.write_all(b"first!")) == libc::EIO);
+    }
+
+    let reopened = open(&one)?;
+    record_lock(&reopened, libc::F_SETLK, libc::F_WRLCK, 0, 0)?;
+    reopened.write_all_at(b" third", 6)?;
+    files::close(reopened)?;
+    ensure!(files::errno(files::close(holder)) == libc::EIO);
+    drop(appender);
+    let content = fs::read(two.join("f"))?;
+    ensure!(content.len() == 100 && content.starts_with(b"second third"));
+    cluster.finish([one, two])
+}
+
+#[test]
+fn process_that_lost_an_exclusive_lock_changes_nothing_until_it_unlocks() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let (one, two) = two(&mut cluster)?;
+    let journal = one.join("journal");
+    files::write(&journal, b"kept")?;
+    let holder = open(&one)?;
+    flock(&holder, libc::LOCK_EX)?;
+    end_session(&cluster, &one)?;
+
+    ensure!(files::errno(fs::remove_file(&journal)) == libc::EIO);
+    ensure!(files::errno(File::create(&journal)) == libc::EIO);
+    ensure!(files::errno(File::create(one.join("new"))) == libc::EIO);
+    let from_another_thread = thread::scope(|scope| {
+        let append = || File::options().append(true).open(&journal)?.write_all(b"!");
+        scope.spawn(append).join().expect("does not panic")
+    });
+    ensure!(files::errno(from_another_thread) == libc::EIO);
+    ensure!(fs::read(two.join("journal"))? == b"kept");
+    files::sh("echo unrelated > \"$1\"", &[&one.join("other")])?;
+
+    flock(&holder, libc::LOCK_UN)?;
+    fs::remove_file(&journal)?;
+    drop(holder);
+    cluster.finish([one, two])
 }
 
 #[test]

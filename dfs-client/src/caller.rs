@@ -1,0 +1,42 @@
+//! Identifies the thread of another process on whose behalf an operation runs.
+//!
+//! A process that has lost an exclusive lock may not change anything until it releases that lock,
+//! because the lock may have protected other files too, such as the journal of a database.
+
+use std::path::Path;
+
+tokio::task_local! {
+    static THREAD: CallingThread;
+}
+
+/// A thread, by its id in the PID namespace of this process; 0 if it is outside that namespace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CallingThread(u32);
+
+impl CallingThread {
+    /// Wraps a thread id, as gettid(2) returns it.
+    #[must_use]
+    pub fn new(id: u32) -> Self {
+        Self(id)
+    }
+
+    /// Runs `work` on behalf of this thread.
+    pub fn scope<T>(self, work: impl Future<Output = T>) -> impl Future<Output = T> {
+        THREAD.scope(self, work)
+    }
+
+    /// Like [`Self::scope`], for synchronous work.
+    pub fn sync_scope<T>(self, work: impl FnOnce() -> T) -> T {
+        THREAD.sync_scope(self, work)
+    }
+
+    /// Returns the thread of the current scope, if there is one.
+    pub(crate) fn current() -> Option<Self> {
+        THREAD.try_with(|thread| *thread).ok()
+    }
+
+    /// Returns whether this thread belongs to the process `pid`.
+    pub(crate) fn belongs_to(self, pid: u32) -> bool {
+        self.0 == pid || Path::new(&format!("/proc/{pid}/task/{}", self.0)).exists()
+    }
+}

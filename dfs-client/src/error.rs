@@ -191,8 +191,11 @@ pub enum Error {
         /// Maximum size in bytes.
         limit: u64,
     },
-    /// The session has expired while the file had uncommitted changes.
-    #[error("cannot write inode {ino}: the session has expired and uncommitted writes are lost")]
+    /// The session has expired, and the uncommitted changes of the file cannot safely be committed
+    /// in a new one.
+    #[error(
+        "cannot write inode {ino}: the session has expired, and its uncommitted writes are lost or may conflict with another client; write the file again"
+    )]
     WritesLost {
         /// The file.
         ino: InodeId,

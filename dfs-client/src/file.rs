@@ -2,7 +2,7 @@
 //!
 //! [`ClusterFile`] does the I/O and the waiting. `layers` holds the committed and uncommitted layers
 //! of a file, `transaction` and `changes` one uncommitted layer, and `layout_cache` the committed
-//! one.
+//! one. `resubmit` carries a commit over the expiry of its session.
 //!
 //! Locks, in the order in which they are taken:
 //!
@@ -18,7 +18,7 @@ mod layers;
 mod layout_cache;
 mod new_inode;
 mod registry;
-
+mod resubmit;
 mod transaction;
 
 use std::{collections::BTreeMap, fmt, ops::Range, sync::Arc, time::Duration};
@@ -50,13 +50,14 @@ use crate::{
     reservation::{InheritedAttr, Reservation, ReserveMode, ReserveOutcome},
     session::Session,
     types::{check_name, check_not_snapshot},
-    write::{new_staging_inode, send_commit, send_commits},
+    write::{Committed, new_staging_inode, send_commit, send_commits},
 };
 use changes::{Location, SealedChunk};
 use layers::FileLayers;
 use layout_cache::{LayoutCache, PAGE_EXTENTS};
 use new_inode::PendingInode;
 use registry::BufferOwner;
+use resubmit::EarlierAttempts;
 use transaction::{Transaction, UploadGroup};
 
 /// A write of up to this many bytes is applied entirely or not at all.
@@ -127,6 +128,14 @@ enum WritePosition {
     End(AppendEnd),
 }
 
+/// The commit of one file of a batch, whose chunks are stored.
+struct PreparedCommit {
+    /// Position of the file in the batch.
+    index: usize,
+    uploads: Arc<UploadGroup>,
+    commit: FileCommit,
+}
+
 /// How a [`ClusterFile`] was obtained.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FileOrigin {
@@ -144,10 +153,12 @@ enum FileOrigin {
 /// # Failure
 /// Uploads and commits are retried through an outage of any length. A caller that is waiting for
 /// them gets [`Error::Stalled`] at its deadline, and the changes are kept. If instead the cluster
-/// or the quota is full, or the cluster rejects a commit or expires the session while there are
-/// changes, the file *fails*: its changes are dropped, and reads, writes and commits return the
-/// error until [`ClusterFile::discard`] is called. Even a clean file fails, with
-/// [`Error::LockLost`], if the client loses a lock on it.
+/// or the quota is full, or the cluster rejects a commit, the file *fails*: its changes are dropped,
+/// and reads, writes and commits return the error until [`ClusterFile::discard`] is called.
+///
+/// Changes survive the expiry of the session. They fail with [`Error::WritesLost`] if another client
+/// has changed the file or taken its name, or if the session held an exclusive lock or created the
+/// file exclusively. Even a clean file fails, with [`Error::LockLost`], if the client loses a lock on it.
 ///
 /// # Cancel safety
 /// Every future may be dropped. A write of up to 1 MiB is applied entirely or not at all, and a
@@ -690,7 +701,7 @@ impl ClusterFile {
     }
 
     /// Moves a clean file to a session that is known to be alive, because changes that are made in
-    /// an expired session are lost.
+    /// an expired session must be uploaded twice, and can conflict.
     async fn ensure_session(&self) -> Result<(), Error> {
         let is_doubtful = {
             let state = self.state();
@@ -956,12 +967,16 @@ impl ClusterFile {
             .await;
 
         let mut results = Vec::with_capacity(files.len());
-        let mut sent = Vec::new();
+        let mut prepared = Vec::new();
         for (index, (file, uploads)) in files.iter().zip(uploaded).enumerate() {
             let result = uploads.and_then(|uploads| {
                 let mut state = file.checked_state()?;
                 if let Some(uploads) = uploads {
-                    sent.push((index, uploads, state.send_commit()?));
+                    prepared.push(PreparedCommit {
+                        index,
+                        uploads,
+                        commit: state.send_commit()?,
+                    });
                 }
                 Ok(CommitOutcome {
                     attr: state.committed_attr().clone(),
@@ -971,35 +986,121 @@ impl ClusterFile {
             });
             results.push(result);
         }
-        // All of these files have passed their check, so they are in the same session.
-        let Some((_, first_uploads, _)) = sent.first() else {
-            return results;
-        };
+        for batch in prepared.chunk_by(|a, b| Arc::ptr_eq(a.uploads.session(), b.uploads.session()))
+        {
+            let responses = Self::send_prepared(&context, batch).await;
+            for (prepared, mut response) in batch.iter().zip(responses) {
+                let file = &files[prepared.index];
+                let mut commit = prepared.commit.clone();
+                if let Err(error) = &response
+                    && error.code() == ErrorCode::SessionExpired
+                {
+                    let resubmit = Box::pin(file.resubmit(&prepared.uploads, &mut commit, error));
+                    response = tokio::select! {
+                        biased;
+                        response = resubmit => response,
+                        () = prepared.uploads.cancelled() => Err(Error::ChangesDiscarded { ino: file.ino() }),
+                    };
+                }
+                results[prepared.index] = file.state().finish_commit(commit, response);
+                file.inner.changed.notify_waiters();
+            }
+        }
+        results
+    }
 
+    /// Sends a non-empty batch of commits of one session, and returns a result for each.
+    async fn send_prepared(
+        context: &FileContext,
+        batch: &[PreparedCommit],
+    ) -> Vec<Result<Committed, Error>> {
+        let session = batch[0].uploads.session();
+        if session.is_lost() {
+            let error = Error::rejected(ErrorCode::SessionExpired, "commit files");
+            return vec![Err(error); batch.len()];
+        }
         failpoint::hit(Failpoint::CommitChunksStored);
-        let commits = sent.iter().map(|(_, _, commit)| commit.clone()).collect();
+        let commits = batch
+            .iter()
+            .map(|prepared| prepared.commit.clone())
+            .collect();
         let all_discarded = async {
-            for (_, uploads, _) in &sent {
-                uploads.cancelled().await;
+            for prepared in batch {
+                prepared.uploads.cancelled().await;
             }
         };
         let responses = tokio::select! {
             biased;
-            responses = send_commits(context.meta(), first_uploads.session(), commits, Retry::Forever) => responses,
+            responses = send_commits(context.meta(), session, commits, Retry::Forever) => responses,
             () = all_discarded => {
-                let discarded = sent.iter().map(|(_, _, commit)| commit.ino);
+                let discarded = batch.iter().map(|prepared| prepared.commit.ino);
                 discarded.map(|ino| Err(Error::ChangesDiscarded { ino })).collect()
             }
         };
         if responses.iter().any(Result::is_ok) {
             failpoint::hit(Failpoint::CommitAcknowledged);
         }
-        for ((index, _uploads, commit), response) in sent.into_iter().zip(responses) {
-            let file = &files[index];
-            results[index] = file.state().finish_commit(commit, response);
-            file.inner.changed.notify_waiters();
+        responses
+    }
+
+    /// Repeats `commit`, which has failed with `expiry`, in the current session. Updates `commit` to
+    /// what was sent.
+    async fn resubmit(
+        &self,
+        uploads: &Arc<UploadGroup>,
+        commit: &mut FileCommit,
+        expiry: &Error,
+    ) -> Result<Committed, Error> {
+        let has_own_precondition = commit.precondition.is_some();
+        let mut expiry = expiry.clone();
+        loop {
+            let earlier = match expiry.is_ambiguous() {
+                true => EarlierAttempts::MaybeApplied,
+                false => EarlierAttempts::NotApplied,
+            };
+            let error = match self.resubmit_once(uploads, commit, earlier).await {
+                Ok(committed) => return Ok(committed),
+                Err(error) => error,
+            };
+            match (error.code(), earlier) {
+                (ErrorCode::SessionExpired, EarlierAttempts::NotApplied) => expiry = error,
+                (ErrorCode::SessionExpired, EarlierAttempts::MaybeApplied) => {}
+                // The commit may conflict with its own earlier attempt.
+                (_, EarlierAttempts::MaybeApplied) => return Err(expiry),
+                (ErrorCode::PreconditionFailed | ErrorCode::AlreadyExists, _)
+                    if !has_own_precondition =>
+                {
+                    return Err(Error::WritesLost { ino: self.ino() });
+                }
+                _ => return Err(error),
+            }
         }
-        results
+    }
+
+    async fn resubmit_once(
+        &self,
+        uploads: &Arc<UploadGroup>,
+        commit: &mut FileCommit,
+        earlier: EarlierAttempts,
+    ) -> Result<Committed, Error> {
+        let lost = Error::WritesLost { ino: self.ino() };
+        let (base_version, request) = {
+            let state = self.checked_state()?;
+            (state.base_version(), state.placement_request(uploads))
+        };
+        if !resubmit::guard_against_conflicts(commit, base_version, earlier) {
+            return Err(lost);
+        }
+        let copies = match resubmit::store_again(self.context(), commit, request).await {
+            Err(Error::ChunkLost { .. } | Error::CapabilityRejected { .. }) => return Err(lost),
+            result => result?,
+        };
+        // Checked again, because further sessions may have expired with their locks.
+        self.checked_state()?.continue_in(copies.session().clone());
+        let commits = vec![commit.clone()];
+        let mut responses =
+            send_commits(self.meta(), copies.session(), commits, Retry::Forever).await;
+        responses.remove(0)
     }
 
     /// Takes the changes for a commit and waits until their chunks are stored. Returns `None` if the
@@ -1089,8 +1190,8 @@ impl ClusterFile {
             return Ok(false);
         };
         self.ensure_session().await?;
-        let session = self.checked_state()?.session().clone();
-        let attr = self.attr();
+        let session = self.meta().session().await?;
+        let attr = self.checked_state()?.attr();
         let request = NameReservation {
             parent,
             name: name.to_vec(),
@@ -1123,8 +1224,7 @@ impl ClusterFile {
         };
         // Other clients may share the reservation. Creating the inode without a name ends it for
         // them too; otherwise the name would come back with this inode number.
-        if let Some(commit) = self.unlinked_creation() {
-            let session = self.state().session().clone();
+        if let Some((session, commit)) = self.unlinked_creation() {
             let committed = send_commit(self.meta(), &session, commit).await?;
             if committed.attr.nlink > 0 {
                 drop(guard);
@@ -1138,18 +1238,21 @@ impl ClusterFile {
         Ok(true)
     }
 
-    /// Returns a commit that creates this file empty and unlinked, if it has a reserved name.
-    fn unlinked_creation(&self) -> Option<FileCommit> {
+    /// Returns a commit that creates this file empty and unlinked, and the session for it, if the file
+    /// has a reserved name.
+    fn unlinked_creation(&self) -> Option<(Arc<Session>, FileCommit)> {
         let mut state = self.checked_state().ok()?;
-        let pending = state.pending_inode().filter(|pending| pending.has_name())?;
+        let pending = state.pending_inode()?;
+        let session = pending.reserving_session()?.clone();
         let inode = NewInode {
             link: NewLink::None,
             ..pending.inode().clone()
         };
-        Some(FileCommit {
+        let commit = FileCommit {
             create: Some(inode),
             ..FileCommit::new(self.ino())
-        })
+        };
+        Some((session, commit))
     }
 
     /// Makes the first commit put the file into the trash instead of its directory. Returns false

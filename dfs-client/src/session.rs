@@ -42,7 +42,8 @@ use request_ids::RequestIds;
 use reservation_table::ReservationTable;
 use resume::SessionCheckpoint;
 
-/// A session with the cluster. Uncommitted changes are bound to the session in which they began.
+/// A session with the cluster. Uploaded chunks can be committed only in the session in which
+/// their upload began.
 #[derive(Debug)]
 pub(crate) struct Session {
     id: SessionId,
@@ -259,7 +260,7 @@ impl SessionTracker {
         if !session.is_lost() {
             let mark_session = || session.mark_lost();
             let locks = self.locks.lose(&self.checkpoint, session.id, mark_session);
-            tracing::warn!(session = %session.id, locks, "session expired: its locks and uncommitted writes are lost");
+            tracing::warn!(session = %session.id, locks, "session expired: its locks are lost");
         }
     }
 

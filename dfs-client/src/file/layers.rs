@@ -56,7 +56,10 @@ pub(super) struct FileLayers<F> {
     pending_inode: Option<PendingInode>,
     committing: Option<(Transaction<F>, CommitPhase)>,
     dirty: Option<Transaction<F>>,
-    /// The session that protects the uncommitted changes. Replaced only while there are none.
+    /// Whether another client has changed the content below the uncommitted changes.
+    is_overtaken: bool,
+    /// The session of the next transaction. Replaced while the file is clean, or by a commit that
+    /// has been repeated in a later session.
     session: Arc<Session>,
     /// The lock losses that have been taken into account.
     lock_losses: LockLossCursor,
@@ -80,6 +83,7 @@ impl<F: Clone> FileLayers<F> {
             pending_inode,
             committing: None,
             dirty: None,
+            is_overtaken: false,
             session,
             lock_losses,
             failure: None,
@@ -151,13 +155,17 @@ impl<F: Clone> FileLayers<F> {
         self.transactions().next().is_some() || link.is_some_and(|link| link != NewLink::None)
     }
 
-    /// Fails the file if it has lost a lock or the session of its changes.
+    /// Fails the file if it has lost a lock, or if its changes may depend on a lost lock.
     pub(super) fn notice_losses(&mut self, lost_locks: &LostLocks) {
         let ino = self.attr.ino;
         match lost_locks.advance(&mut self.lock_losses, ino) {
             LockLoss::ThisFile => self.fail(Error::LockLost { ino }),
-            _ if self.session.is_lost() && self.is_dirty() => self.fail(Error::WritesLost { ino }),
+            LockLoss::OtherFile if self.is_dirty() => self.fail(Error::WritesLost { ino }),
             LockLoss::OtherFile | LockLoss::None => {}
+        }
+        let pending = self.pending_inode.as_ref();
+        if pending.is_some_and(PendingInode::has_lost_exclusive_name) {
+            self.fail(Error::WritesLost { ino });
         }
     }
 
@@ -193,8 +201,22 @@ impl<F: Clone> FileLayers<F> {
         }
     }
 
+    /// Moves the file to the `session` in which its commit is about to be repeated.
+    pub(super) fn continue_in(&mut self, session: Arc<Session>) {
+        self.session = session;
+    }
+
+    /// Returns the data version on which the uncommitted changes were made, unless it is known to
+    /// have been replaced.
+    pub(super) fn base_version(&self) -> Option<u64> {
+        (!self.is_overtaken).then_some(self.attr.data_version)
+    }
+
     /// Returns the transaction that receives new changes.
     pub(super) fn dirty(&mut self, context: &Arc<FileContext>) -> &mut Transaction<F> {
+        if self.transactions().next().is_none() {
+            self.is_overtaken = false;
+        }
         self.dirty
             .get_or_insert_with(|| Transaction::new(context, self.session.clone(), self.attr.ino))
     }
@@ -338,6 +360,7 @@ impl<F: Clone> FileLayers<F> {
 
     fn adopt_foreign_version(&mut self, attr: Attr) {
         self.attr = attr;
+        self.is_overtaken = true;
         self.layout.clear();
         self.content_epoch += 1;
         if let Some(pending) = self.pending_inode.take() {

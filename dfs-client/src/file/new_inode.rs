@@ -1,6 +1,8 @@
 //! A file that its first commit will create: its name, the reservation of that name, and its
 //! extended attributes.
 
+use std::sync::Arc;
+
 use dfs_common::{
     ErrorCode, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
@@ -8,7 +10,7 @@ use dfs_common::{
     xattr,
 };
 
-use crate::{XattrMode, reservation::Reservation};
+use crate::{XattrMode, reservation::Reservation, session::Session};
 
 pub(super) struct PendingInode {
     inode: NewInode,
@@ -27,6 +29,20 @@ impl PendingInode {
     /// Returns whether the commit adds a directory entry.
     pub(super) fn has_name(&self) -> bool {
         matches!(self.inode.link, NewLink::Shared | NewLink::Exclusive)
+    }
+
+    /// Returns whether the name was reserved exclusively in a session that has expired. Such a file
+    /// may be a lock, which another client can have taken and released since.
+    pub(super) fn has_lost_exclusive_name(&self) -> bool {
+        let reservation = self.reservation.as_ref();
+        self.inode.link == NewLink::Exclusive
+            && reservation.is_some_and(|reservation| reservation.session().is_lost())
+    }
+
+    /// Returns the session that holds the name, unless there is none or it has expired.
+    pub(super) fn reserving_session(&self) -> Option<&Arc<Session>> {
+        let session = self.reservation.as_ref()?.session();
+        (!session.is_lost()).then_some(session)
     }
 
     pub(super) fn set_name(&mut self, reservation: Reservation) {

@@ -32,7 +32,6 @@ pub(super) struct Transaction<F> {
 
 impl<F> Transaction<F> {
     pub(super) fn new(context: &Arc<FileContext>, session: Arc<Session>, ino: InodeId) -> Self {
-        let upload_id = UploadId::generate(ino);
         Self {
             changes: Changes::new(
                 context.memory().clone(),
@@ -42,14 +41,7 @@ impl<F> Transaction<F> {
             ctime: None,
             staging: BTreeMap::new(),
             staged_hole_bytes: 0,
-            uploads: Arc::new(UploadGroup {
-                context: context.clone(),
-                session,
-                upload_id,
-                cancel: CancellationToken::new(),
-                cleanup: Mutex::new(Cleanup::None),
-                _pin: context.meta().sessions().pin(Pin::Upload(upload_id)),
-            }),
+            uploads: UploadGroup::new(context, session, ino),
         }
     }
 
@@ -156,7 +148,23 @@ pub(super) struct UploadGroup {
 }
 
 impl UploadGroup {
-    /// Returns the session in which the transaction began, and with which it is lost.
+    pub(super) fn new(
+        context: &Arc<FileContext>,
+        session: Arc<Session>,
+        ino: InodeId,
+    ) -> Arc<Self> {
+        let upload_id = UploadId::generate(ino);
+        Arc::new(Self {
+            context: context.clone(),
+            session,
+            upload_id,
+            cancel: CancellationToken::new(),
+            cleanup: Mutex::new(Cleanup::None),
+            _pin: context.meta().sessions().pin(Pin::Upload(upload_id)),
+        })
+    }
+
+    /// Returns the session that has pinned the chunks from the start, and may commit them.
     pub(super) fn session(&self) -> &Arc<Session> {
         &self.session
     }

@@ -104,7 +104,7 @@ impl ChunkReader {
     ///
     /// # Errors
     /// No replica returned valid data before the deadline.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &self,
         chunk: &ChunkRef,
         at: usize,

@@ -10,7 +10,8 @@ use std::{
 };
 
 use dfs_client::{
-    Client, CommitMode, Error, LockRequest, NewFile, Options, SavedSession, cancellation,
+    AppendEnd, Client, ClusterFile, CommitMode, CreateOutcome, Dfs, Error, LockRequest, NewFile,
+    Options, SavedSession, cancellation,
 };
 use dfs_common::{
     ErrorCode,
@@ -25,10 +26,10 @@ use tokio::{
 };
 
 use crate::{
-    ALWAYS, Cluster, LONG_TIMEOUT, ROOT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content, create,
-    eventually,
+    ALWAYS, CHUNK, Cluster, LONG_TIMEOUT, ROOT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content,
+    create, eventually, pattern,
     proxy::{ANY_METHOD, Fault},
-    put,
+    put, read_all,
 };
 
 const UNAVAILABLE: Fault = Fault::Reject(ErrorCode::Unavailable);
@@ -236,12 +237,15 @@ async fn hard_client_waits_until_recovery_cancellation_or_close() {
 }
 
 #[tokio::test]
-async fn session_expiry_fails_only_dirty_files() {
+async fn open_files_and_their_changes_survive_session_expiry() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let clean = put(&dfs, "clean", b"old").await;
     let dirty = put(&dfs, "dirty", b"old").await;
-    dirty.write_at(0, b"new").await.expect("written");
+    dirty.write_at(1, b"ut").await.expect("written");
+    let new = create(&dfs, "new").await;
+    let data = pattern(5 * CHUNK / 2, 1);
+    new.write_at(0, &data).await.expect("written");
     cluster.expire_sessions().await;
     mkdir(&dfs, "d").await.expect("retried in a new session");
     let opened: Vec<v1::OpenSessionRequest> = cluster.meta().requests("OpenSession");
@@ -251,17 +255,108 @@ async fn session_expiry_fails_only_dirty_files() {
         .expect("pins are restored");
     assert!(pins.inodes.contains(&clean.ino().0));
 
-    let error = dirty
-        .commit(CommitMode::Foreground)
-        .await
-        .expect_err("lost");
-    assert!(matches!(error, Error::WritesLost { .. }), "{error}");
-    dirty.discard();
-    for file in [clean, dirty] {
+    for (file, expected) in [(clean, b"bld"), (dirty, b"but")] {
         file.write_at(0, b"b").await.expect("written");
         commit(&file).await;
-        assert_eq!(content(&dfs, file.ino()).await, b"bld");
+        assert_eq!(content(&dfs, file.ino()).await, expected);
     }
+    // The second expiry is discovered by the repeated commit.
+    cluster.expire_sessions().await;
+    commit(&new).await;
+    assert_eq!(dfs.resolve(b"/new").await.expect("named").ino, new.ino());
+    assert_eq!(content(&dfs, new.ino()).await, data);
+    assert_eq!(read_all(&new).await, data);
+}
+
+async fn assert_writes_lost(file: &ClusterFile) {
+    let error = file.commit(CommitMode::Foreground).await.expect_err("lost");
+    assert!(matches!(error, Error::WritesLost { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn only_appends_are_committed_over_later_changes_after_session_expiry() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let unnoticed = put(&dfs, "unnoticed", b"old").await;
+    let refreshed = put(&dfs, "refreshed", b"old").await;
+    let log = put(&dfs, "log", b"old").await;
+    let new = create(&dfs, "new").await;
+    for file in [&unnoticed, &refreshed, &new] {
+        file.write_at(0, b"1st").await.expect("written");
+    }
+    log.append(b" 1st", AppendEnd::Complete)
+        .await
+        .expect("appended");
+    cluster.expire_sessions().await;
+
+    let other = cluster.connect().await;
+    for file in [&unnoticed, &refreshed, &log] {
+        let file = other.open_file(file.ino()).await.expect("opens");
+        file.write_at(0, b"2nd").await.expect("written");
+        commit(&file).await;
+    }
+    let paths = Dfs::from(other.clone());
+    paths.write("/new", "2nd").await.expect("written");
+    refreshed.refresh().await.expect("refreshed");
+
+    for file in [&unnoticed, &refreshed, &new] {
+        assert_writes_lost(file).await;
+    }
+    commit(&log).await;
+    for path in ["/unnoticed", "/refreshed", "/new"] {
+        assert_eq!(paths.read(path).await.expect("read")[..], b"2nd"[..]);
+    }
+    assert_eq!(content(&other, log.ino()).await, b"2nd 1st");
+}
+
+#[tokio::test]
+async fn append_is_not_repeated_if_its_session_expires_after_a_lost_response() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let log = put(&dfs, "log", b"a").await;
+    log.append(b"b", AppendEnd::Complete)
+        .await
+        .expect("appended");
+    cluster.meta().inject("Mutate", Fault::LoseResponse, ALWAYS);
+    let expire = async {
+        let size = || cluster.state(|state| state.getattr(log.ino()).expect("exists").size);
+        eventually("the commit is applied", || size() == 2).await;
+        cluster.expire_sessions().await;
+        cluster.meta().heal();
+    };
+    let (outcome, ()) = tokio::join!(log.commit(CommitMode::Background), expire);
+    let error = outcome.expect_err("the outcome is unknown");
+    assert_eq!(error.code(), ErrorCode::SessionExpired, "{error}");
+    assert_eq!(content(&dfs, log.ino()).await, b"ab");
+}
+
+#[tokio::test]
+async fn changes_that_may_depend_on_a_lock_do_not_survive_session_expiry() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let exclusive = NewFile {
+        exclusive: true,
+        ..NewFile::default()
+    };
+    let created = dfs.create_file(ROOT, b"index.lock", exclusive).await;
+    let CreateOutcome::Created(lock_file) = created.expect("created") else {
+        panic!("the name is taken");
+    };
+    cluster.expire_sessions().await;
+    assert_writes_lost(&lock_file).await;
+
+    let database = put(&dfs, "database", b"old").await;
+    let journal = put(&dfs, "journal", b"old").await;
+    let request = whole_file_lock(LockMode::Exclusive);
+    let outcome = dfs.locks().try_lock(database.ino(), request, false).await;
+    assert_eq!(outcome.expect("answered").conflict(), None);
+    journal
+        .append(b"new", AppendEnd::Complete)
+        .await
+        .expect("appended");
+    cluster.expire_sessions().await;
+    assert_writes_lost(&journal).await;
+    assert_eq!(content(&dfs, journal.ino()).await, b"old");
 }
 
 fn whole_file_lock(kind: LockMode) -> LockRequest {

@@ -28,7 +28,7 @@ pub struct ClientsArgs {
 pub enum ClientsCommand {
     /// End a session
     ///
-    /// Its locks and reserved names are released, and its uncommitted writes fail. A live mount
+    /// Its locks and reserved names are released, and its locked files fail. A live mount
     /// reconnects with a new session unless its credential is revoked.
     #[command(after_help = examples!["dfsctl clients evict 42"])]
     Evict {

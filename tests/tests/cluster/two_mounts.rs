@@ -737,6 +737,33 @@ fn synced_open_file_stays_writable_after_session_expiry() -> Result<()> {
 }
 
 #[test]
+fn private_file_is_committed_after_session_expiry() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "2s")
+        .faults()
+        .start()?;
+    let mount = cluster.mount()?;
+    let path = mount.join("log");
+    let mut writer = files::start_writer(&path)?;
+    let mut input = writer.stdin.take().context("a pipe")?;
+    input.write_all(b"one")?;
+    wait::until("the data is written", || {
+        fs::metadata(&path).is_ok_and(|metadata| metadata.len() == 3)
+    })?;
+    mount.process().signal(libc::SIGSTOP)?;
+    wait::until("the session ends", || {
+        cluster.status().is_ok_and(|status| status["sessions"] == 0)
+    })?;
+    mount.process().signal(libc::SIGCONT)?;
+    input.write_all(b"two")?;
+    drop(input);
+    ensure!(writer.wait()?.success());
+    let other = cluster.mount()?;
+    ensure!(fs::read(other.join("log"))? == b"onetwo");
+    cluster.finish([mount, other])
+}
+
+#[test]
 fn getcwd_works_in_remotely_created_directory() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let creator = cluster.mount()?;

@@ -200,6 +200,16 @@ pub enum Error {
         /// The file.
         ino: InodeId,
     },
+    /// A write was rejected because the commit of its file would exceed the quota.
+    #[error(
+        "cannot write: the quota of {limit} bytes has {free} bytes free; delete files or raise the quota"
+    )]
+    QuotaFull {
+        /// The quota in bytes.
+        limit: u64,
+        /// Bytes of the quota that committed data does not use.
+        free: u64,
+    },
     /// A lock has ended with an expired session, so another client may hold it now.
     #[error(
         "cannot continue without the lock on inode {ino}, which was lost when the session expired: close the file and open it again"
@@ -295,6 +305,7 @@ impl Error {
             Self::ChunkUnavailable { .. } => ErrorCode::Unavailable,
             Self::CapabilityRejected { .. } => ErrorCode::CapabilityExpired,
             Self::FileTooLarge { .. } => ErrorCode::TooLarge,
+            Self::QuotaFull { .. } => ErrorCode::QuotaExceeded,
             Self::MissingField { .. } | Self::Task(_) | Self::Internal(_) => ErrorCode::Internal,
         }
     }

@@ -617,6 +617,7 @@ impl ClusterFile {
     ///
     /// # Errors
     /// `TooLarge`, `ReadOnly` in a snapshot, [`Error::Stalled`], or the file has [failed](Self#failure).
+    /// [`Error::QuotaFull`], with which the file fails only if it is new or its content was replaced.
     pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
         self.write(WritePosition::At(offset), data).await
     }
@@ -645,7 +646,15 @@ impl ClusterFile {
         for piece in data.chunks(ATOMIC_WRITE_BYTES) {
             self.within_deadline("write", self.wait_for_capacity(piece.len()))
                 .await?;
-            self.buffer(position, piece)?;
+            let added_bytes = match position {
+                WritePosition::At(offset) => {
+                    let end = offset + piece.len() as u64;
+                    end.saturating_sub(self.size().max(offset))
+                }
+                WritePosition::End(_) => piece.len() as u64,
+            };
+            self.check_quota(added_bytes).await?;
+            self.buffer(position, piece, added_bytes)?;
             if let WritePosition::At(offset) = &mut position {
                 *offset += piece.len() as u64;
             }
@@ -730,12 +739,29 @@ impl ClusterFile {
         Ok(())
     }
 
-    fn buffer(&self, position: WritePosition, data: &[u8]) -> Result<(), Error> {
+    /// Rejects a change that adds `added_bytes` of data beyond the end, if it exceeds the quota.
+    async fn check_quota(&self, added_bytes: u64) -> Result<(), Error> {
+        let Some(growth) = self.state().growth(added_bytes) else {
+            return Ok(());
+        };
+        self.context()
+            .quotas()
+            .admit(growth)
+            .await
+            .inspect_err(|error| {
+                self.state().reject_write(error);
+                self.inner.changed.notify_waiters();
+            })
+    }
+
+    /// Buffers `data`, of which `added_bytes` lie beyond the end of the file.
+    fn buffer(&self, position: WritePosition, data: &[u8], added_bytes: u64) -> Result<(), Error> {
         let context = self.context();
         let mut state = self.checked_state()?;
         let allocates = !state.has_capacity_for(data.len());
         let transaction = state.dirty(context);
         transaction.touch(context.meta().clock().now());
+        transaction.record_growth(added_bytes);
         let filled = match position {
             WritePosition::At(offset) => transaction.changes.write(offset, data),
             WritePosition::End(_) => transaction.changes.append(data),
@@ -866,7 +892,11 @@ impl ClusterFile {
         let cloned = attr.size;
         if cloned > 0 {
             let end = self.checked_end(offset, cloned)?;
+            let overwritten_bytes = self.size().saturating_sub(offset);
+            let added_bytes = attr.allocated_bytes.saturating_sub(overwritten_bytes);
+            self.check_quota(added_bytes).await?;
             self.change(end, |transaction| {
+                transaction.record_growth(added_bytes);
                 transaction.insert_staged(offset, staging, &attr)
             })
             .await?;

@@ -160,6 +160,16 @@ impl Changes {
         self.buffered.bytes() + self.sealed.bytes()
     }
 
+    /// Returns whether the changes replace all of the content below.
+    pub(super) fn replaces_content(&self) -> bool {
+        self.base == BaseContent::Replaced
+    }
+
+    /// Returns whether the changes may remove data of the content below.
+    pub(super) fn may_free_space(&self) -> bool {
+        self.base != BaseContent::Kept || self.holes.bytes() > 0
+    }
+
     pub(super) fn uploads_in_flight(&self) -> usize {
         self.uploads_in_flight
     }

@@ -7,7 +7,7 @@ use crate::{
     budget::ClientMemory,
     meta_client::MetaClient,
     read::{ChunkLocator, ChunkReader, ReadAhead, ReadAheadPool},
-    write::ChunkWriter,
+    write::{ChunkWriter, QuotaCache},
 };
 
 /// The components below an open file. The client and each of its files hold a reference, and
@@ -18,6 +18,7 @@ pub(crate) struct FileContext {
     locator: Arc<ChunkLocator>,
     readers: Arc<ReadAheadPool>,
     writer: ChunkWriter,
+    quotas: QuotaCache,
     registry: FileRegistry,
 }
 
@@ -32,6 +33,7 @@ impl FileContext {
     ) -> Arc<Self> {
         Arc::new(Self {
             readers: ReadAheadPool::start(meta.clone(), reader, memory.clone()),
+            quotas: QuotaCache::new(meta.clone()),
             meta,
             memory,
             locator,
@@ -58,6 +60,10 @@ impl FileContext {
 
     pub(crate) fn writer(&self) -> &ChunkWriter {
         &self.writer
+    }
+
+    pub(super) fn quotas(&self) -> &QuotaCache {
+        &self.quotas
     }
 
     pub(super) fn registry(&self) -> &FileRegistry {

@@ -12,7 +12,7 @@
 use std::{ops::Range, sync::Arc};
 
 use dfs_common::{
-    Attr, ChunkRef, ErrorCode, InodeId, Layout,
+    Attr, ChunkRef, ErrorCode, InodeId, Layout, SubvolumeId,
     commit::{CommitPrecondition, FileCommit, NewLink},
 };
 
@@ -27,7 +27,7 @@ use crate::{
     Error,
     reservation::Reservation,
     session::{LockLoss, LockLossCursor, LostLocks, Session},
-    write::{Committed, PlacementRequest},
+    write::{Committed, FileGrowth, PlacementRequest},
 };
 
 /// The result of a commit.
@@ -263,6 +263,37 @@ impl<F: Clone> FileLayers<F> {
         PlacementRequest {
             subvolume: self.attr.subvolume,
             additional_bytes,
+        }
+    }
+
+    /// Describes a write that adds `written_bytes` beyond the end, unless no quota can reject it.
+    pub(super) fn growth(&self, written_bytes: u64) -> Option<FileGrowth> {
+        // The leader may or may not have applied the commit in progress when it reports the usage.
+        let committing = self.committing.as_ref();
+        let is_unknown = committing.is_some_and(|(lower, _)| lower.changes.may_free_space());
+        if self.attr.subvolume == SubvolumeId::NONE || written_bytes == 0 || is_unknown {
+            return None;
+        }
+        let lower_bytes = committing.map_or(0, |(lower, _)| lower.changes.dirty_bytes());
+        let base_bytes = self.attr.allocated_bytes.saturating_add(lower_bytes);
+        let pending = self.pending_inode.as_ref();
+        Some(FileGrowth {
+            subvolume: self.attr.subvolume,
+            existing_inode: pending.map_or(self.attr.ino, |pending| pending.inode().parent),
+            written_bytes,
+            additional_bytes: self.dirty.as_ref().map_or(written_bytes, |dirty| {
+                dirty.additional_bytes_min(base_bytes, written_bytes)
+            }),
+        })
+    }
+
+    /// Handles a write that the quota has rejected. A new or rewritten file fails, so that it is
+    /// not published in part. Any other keeps its earlier writes.
+    pub(super) fn reject_write(&mut self, error: &Error) {
+        let dirty = self.dirty.as_ref();
+        let is_new = self.pending_inode.is_some() && self.committing.is_none();
+        if is_new || dirty.is_some_and(|dirty| dirty.changes.replaces_content()) {
+            self.fail(error.clone());
         }
     }
 

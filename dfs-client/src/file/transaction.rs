@@ -27,6 +27,8 @@ pub(super) struct Transaction<F> {
     staging: BTreeMap<InodeId, F>,
     /// Bytes of the staging inodes that are holes.
     staged_hole_bytes: u64,
+    /// Bytes of data that were added beyond the end of the file.
+    grown_bytes: u64,
     uploads: Arc<UploadGroup>,
 }
 
@@ -41,6 +43,7 @@ impl<F> Transaction<F> {
             ctime: None,
             staging: BTreeMap::new(),
             staged_hole_bytes: 0,
+            grown_bytes: 0,
             uploads: UploadGroup::new(context, session, ino),
         }
     }
@@ -81,6 +84,22 @@ impl<F> Transaction<F> {
         self.changes
             .dirty_bytes()
             .saturating_sub(self.staged_hole_bytes)
+    }
+
+    /// Records that `bytes` of data have been added beyond the end of the file.
+    pub(super) fn record_growth(&mut self, bytes: u64) {
+        self.grown_bytes = self.grown_bytes.saturating_add(bytes);
+    }
+
+    /// Returns a lower bound of the space that the commit needs if `added_bytes` more are added
+    /// beyond the end. The content below has `base_bytes` that are not holes.
+    pub(super) fn additional_bytes_min(&self, base_bytes: u64, added_bytes: u64) -> u64 {
+        if self.changes.may_free_space() {
+            let allocated = self.allocated_bytes_min().saturating_add(added_bytes);
+            allocated.saturating_sub(base_bytes)
+        } else {
+            self.grown_bytes.saturating_add(added_bytes)
+        }
     }
 
     pub(super) fn staging_file(&self, ino: InodeId) -> Option<&F> {

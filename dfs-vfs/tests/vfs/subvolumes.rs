@@ -109,9 +109,11 @@ async fn quota_error_of_async_close_is_reported_by_the_next_sync() {
         inodes: Some(10),
     };
     propose(&cluster, SubvolumeChange::SetQuota { id, quota }).await;
+    // Each file fits when it is written.
+    let late = create(&mount, root, "b").await.unwrap();
+    late.pwrite(0, "456").await.unwrap();
     put(&mount, root, "a", "123").await;
-    mount.fsyncdir().await.unwrap();
-    put(&mount, root, "b", "456").await;
+    late.close().await.unwrap();
     assert_eq!(errno(mount.fsyncdir().await), libc::EDQUOT);
     assert_eq!(mount.list(root).await, ["a"]);
     let space = mount.statfs(root).await;

@@ -104,6 +104,31 @@ fn writer_gets_edquot_early_and_leaves_nothing_visible() -> Result<()> {
 }
 
 #[test]
+fn write_fails_when_the_quota_is_full() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 8)?;
+    let mount = cluster.mount()?;
+    files::write(&mount.join("source"), b"data")?;
+    files::write(&mount.join("v/log"), b"1234")?;
+    let mut log = File::options().append(true).open(mount.join("v/log"))?;
+    log.write_all(b"5678")?;
+    ensure!(files::errno(log.write_all(b"9")) == libc::EDQUOT);
+    files::close(log)?;
+    ensure!(fs::read(mount.join("v/log"))? == b"12345678");
+
+    // Neither of these sees the error of close(2).
+    ensure!(files::errno(fs::write(mount.join("v/new"), b"x")) == libc::EDQUOT);
+    ensure!(files::errno(fs::copy(mount.join("source"), mount.join("v/copy"))) == libc::EDQUOT);
+    ensure!(files::errno(fs::write(mount.join("v/log"), b"too large")) == libc::EDQUOT);
+    ensure!(files::names(&mount.join("v"))? == ["log"]);
+    ensure!(fs::read(mount.join("v/log"))? == b"12345678");
+
+    limit_bytes(&cluster, 9)?;
+    files::write(&mount.join("v/new"), b"x")?;
+    cluster.finish([mount])
+}
+
+#[test]
 fn inode_quota_fails_creation() -> Result<()> {
     let mut cluster = start()?;
     // The root of the subvolume counts.

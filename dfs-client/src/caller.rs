@@ -35,7 +35,8 @@ impl CallingThread {
         THREAD.try_with(|thread| *thread).ok()
     }
 
-    /// Returns whether this thread belongs to the process `pid`.
+    /// Returns whether this thread belongs to the process `pid`. All threads outside the namespace
+    /// belong to process 0, because they cannot be told apart.
     pub(crate) fn belongs_to(self, pid: u32) -> bool {
         self.0 == pid || Path::new(&format!("/proc/{pid}/task/{}", self.0)).exists()
     }

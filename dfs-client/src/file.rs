@@ -697,16 +697,20 @@ impl ClusterFile {
                     continue;
                 }
                 self.ensure_session().await?;
-                self.check_caller()?;
                 return Ok(guard);
             }
         };
         self.within_deadline("write", lock).await
     }
 
+    /// Call with the checked state locked until the change is applied: a loss is then either found
+    /// here, or finds the file dirty.
     fn check_caller(&self) -> Result<(), Error> {
         let caller = CallingThread::current();
-        self.meta().sessions().lost_locks().check_caller(caller)
+        self.meta()
+            .sessions()
+            .lost_locks()
+            .check_caller(caller, Some(self.ino()))
     }
 
     /// Moves a clean file to a session that is known to be alive, because changes that are made in
@@ -758,6 +762,7 @@ impl ClusterFile {
     fn buffer(&self, position: WritePosition, data: &[u8], added_bytes: u64) -> Result<(), Error> {
         let context = self.context();
         let mut state = self.checked_state()?;
+        self.check_caller()?;
         let allocates = !state.has_capacity_for(data.len());
         let transaction = state.dirty(context);
         transaction.touch(context.meta().clock().now());
@@ -811,6 +816,7 @@ impl ClusterFile {
         let context = self.context();
         let _guard = self.lock_for_change(reach).await?;
         let mut state = self.checked_state()?;
+        self.check_caller()?;
         let transaction = state.dirty(context);
         transaction.touch(context.meta().clock().now());
         apply(transaction);

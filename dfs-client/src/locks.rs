@@ -268,13 +268,13 @@ impl LockClient {
         self.sessions().lost_locks().advance(cursor, ino) == LockLoss::ThisFile
     }
 
-    /// Checks whether the [`CallingThread`] may change anything, as far as is known now.
+    /// Checks whether the [`CallingThread`] may change the file `ino`, as far as is known now.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if its process has lost an exclusive lock and not released it.
-    pub fn check_caller(&self) -> Result<(), Error> {
+    /// [`Error::LockLost`] if an exclusive lock of its process or on the file is lost and not released.
+    pub fn check_caller(&self, ino: InodeId) -> Result<(), Error> {
         let caller = CallingThread::current();
-        self.sessions().lost_locks().check_caller(caller)
+        self.sessions().lost_locks().check_caller(caller, Some(ino))
     }
 
     /// Sends an unlock request to the leader. The caller must hold the owner's gate.

@@ -503,7 +503,7 @@ impl MetaClient {
         self.tasks
             .run_to_completion(async move {
                 let session = meta.session().await?;
-                meta.sessions.lost_locks().check_caller(caller)?;
+                meta.sessions.lost_locks().check_caller(caller, None)?;
                 match meta
                     .mutate_in_session(&session, retry, &operation, op.clone())
                     .await
@@ -513,7 +513,7 @@ impl MetaClient {
                     result => return result,
                 }
                 let session = meta.session().await?;
-                meta.sessions.lost_locks().check_caller(caller)?;
+                meta.sessions.lost_locks().check_caller(caller, None)?;
                 Box::pin(meta.mutate_in_session(&session, retry, &operation, op)).await
             })
             .await

@@ -93,7 +93,7 @@ impl Reservation {
         mode: ReserveMode,
     ) -> Result<ReserveOutcome, Error> {
         let caller = CallingThread::current();
-        meta.sessions().lost_locks().check_caller(caller)?;
+        meta.sessions().lost_locks().check_caller(caller, None)?;
         if session.reservations().has_abandoned(|other| {
             other.ino == name.ino || (other.parent == name.parent && other.name == name.name)
         }) {

@@ -581,6 +581,9 @@ impl OpenInode {
                 ino = self.ino.0,
                 "a lock was lost; fencing the open descriptors of its file"
             );
+            if inner.state == FileState::Queued {
+                self.table.close_queue.record_error(&error);
+            }
             for (handle, (descriptor, entry)) in &mut inner.descriptors {
                 descriptor.fence(&error);
                 entry.set(self.handle_record(*handle, descriptor));
@@ -664,7 +667,7 @@ impl OpenInode {
     ) -> Result<ContentChange<'_>, Error> {
         let file = self.file().await?;
         // A truncation that is refused must not make the file private.
-        self.mount.client().locks().check_caller()?;
+        self.mount.client().locks().check_caller(self.ino)?;
         let mut inner = self.lock_after_fencing();
         if let Some(handle) = handle {
             self.report_in(&mut inner, handle, Syscall::Write)?;

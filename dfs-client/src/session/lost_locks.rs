@@ -105,18 +105,26 @@ impl LostLocks {
         }
     }
 
-    /// Call after obtaining the session in which `caller` will make a change.
+    /// Call after obtaining the session in which `caller` will make a change, to `file` if that is
+    /// an open file.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if the caller's process has lost an exclusive lock and not released it.
-    pub(crate) fn check_caller(&self, caller: Option<CallingThread>) -> Result<(), Error> {
+    /// [`Error::LockLost`] if an exclusive lock of the caller's process or on `file` is lost and not
+    /// released. The latter stops a child of the holder, which opens the file for itself.
+    pub(crate) fn check_caller(
+        &self,
+        caller: Option<CallingThread>,
+        file: Option<InodeId>,
+    ) -> Result<(), Error> {
         let Some(caller) = caller.filter(|_| self.end() != LockLossCursor::default()) else {
             return Ok(());
         };
         let state = self.state.lock();
-        let mut unreleased = state.unreleased.iter();
-        unreleased
-            .find(|lost| lost.lock.kind == LockMode::Exclusive && caller.belongs_to(lost.lock.pid))
+        state
+            .unreleased
+            .iter()
+            .filter(|lost| lost.lock.kind == LockMode::Exclusive)
+            .find(|lost| Some(lost.ino) == file || caller.belongs_to(lost.lock.pid))
             .map_or(Ok(()), |lost| Err(Error::LockLost { ino: lost.ino }))
     }
 }

@@ -379,6 +379,9 @@ fn process_that_lost_an_exclusive_lock_changes_nothing_until_it_unlocks() -> Res
     });
     ensure!(files::errno(from_another_thread) == libc::EIO);
     ensure!(fs::read(two.join("journal"))? == b"kept");
+    // A child of the holder, as under flock(1), opens the locked file for itself.
+    ensure!(files::sh("echo stale > \"$1\"", &[&one.join("f")]).is_err());
+    ensure!(fs::read(two.join("f"))? == [0; 100]);
     files::sh("echo unrelated > \"$1\"", &[&one.join("other")])?;
 
     flock(&holder, libc::LOCK_UN)?;

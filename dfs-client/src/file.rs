@@ -157,8 +157,9 @@ enum FileOrigin {
 /// and reads, writes and commits return the error until [`ClusterFile::discard`] is called.
 ///
 /// Changes survive the expiry of the session. They fail with [`Error::WritesLost`] if another client
-/// has changed the file or taken its name, or if the session held an exclusive lock or created the
-/// file exclusively. Even a clean file fails, with [`Error::LockLost`], if the client loses a lock on it.
+/// has changed the file or taken its name, if they include a clone, or if the session held an
+/// exclusive lock or created the file exclusively.
+/// Even a clean file fails, with [`Error::LockLost`], if the client loses a lock on it.
 ///
 /// # Cancel safety
 /// Every future may be dropped. A write of up to 1 MiB is applied entirely or not at all, and a

@@ -38,13 +38,22 @@ pub(super) fn guard_against_conflicts(
     earlier: EarlierAttempts,
 ) -> bool {
     let is_unapplied = earlier == EarlierAttempts::NotApplied;
+    // The source of a clone was not pinned either, and the leader releases a large inode in parts.
+    if commit
+        .edits
+        .iter()
+        .any(|edit| matches!(edit, Edit::Copy { .. }))
+    {
+        return false;
+    }
     if let Some(inode) = &mut commit.create {
         // The reservation of the name has ended with the session.
         if inode.link == NewLink::Shared {
             inode.link = NewLink::Exclusive;
         }
         commit.precondition = Some(CommitPrecondition::Uncreated);
-        return true;
+        // The precondition would hold again if the file was created and has been removed since.
+        return is_unapplied;
     }
     let is_append = |edit| matches!(edit, &Edit::Append(_));
     let only_appends = !commit.replace && commit.edits.iter().all(is_append);

@@ -838,7 +838,8 @@ impl WorkloadClient {
             return self.finish(handle, written).await;
         }
         // A truncate comes last, because its reply may wait for a refresh of the attributes.
-        let length = (written.is_ok() && self.rng.once_in(6)).then(|| self.index_below(CELLS + 1));
+        let may_truncate = written.is_ok() && now() == called;
+        let length = (may_truncate && self.rng.once_in(6)).then(|| self.index_below(CELLS + 1));
         edits.extend(length.map(CellEdit::Truncate));
         trace(&format!(
             "{} commits {edits:?} to range file {index}",
@@ -863,16 +864,21 @@ impl WorkloadClient {
     /// that no background commit separates them.
     async fn edit_ranges(&mut self, handle: u64, edits: &mut Vec<CellEdit>) -> Result<(), Error> {
         let kind = self.rng.below(7);
+        let started = now();
         match kind {
             0 | 1 => edits.extend(self.clone_cells(handle).await?),
             2 | 3 => {
                 self.write_cells(handle, edits).await?;
+                // A background commit may have queued behind a write that had to wait.
+                if now() != started {
+                    return Ok(());
+                }
             }
             _ => {}
         }
         let written = self.write_cells(handle, edits).await?;
         // A hole ends at the size that the mount knows, so it must precede the written cells.
-        if kind == 4 && written > 0 {
+        if kind == 4 && written > 0 && now() == started {
             let first = self.index_below(written);
             let end = written.min(first + 2);
             let length = cell_offset(end - first);
@@ -896,8 +902,13 @@ impl WorkloadClient {
         handle: u64,
         edits: &mut Vec<CellEdit>,
     ) -> Result<usize, Error> {
-        let count = 1 + self.index_below(4);
-        let first = self.index_below(CELLS - count + 1);
+        // Only the first change may extend the file, because that can wait for the quota check.
+        let end = match edits.first() {
+            Some(CellEdit::Write { first, values }) => first + values.len(),
+            _ => CELLS,
+        };
+        let count = 1 + self.index_below(end.min(4));
+        let first = self.index_below(end - count + 1);
         let values: Vec<u64> = (0..count).map(|_| self.shared.next_value()).collect();
         self.mount
             .write_at(handle, cell_offset(first), &ranges::encode(&values))

@@ -62,11 +62,11 @@ impl ClockTracker {
     pub(crate) fn tick(&self) {
         let raft = self.term.raft();
         let bounds = self.median_bounds();
-        let estimate_ns = match raft.median_clock_ns() {
-            Ok(previous_ns) => previous_ns,
-            Err(_) if bounds.is_decided => unix_now_ns(),
-            Err(_) => return,
-        };
+        // Without an earlier median, the estimate is only this node's own clock.
+        if !bounds.is_decided && raft.credentials().synchronized_time_ns().is_none() {
+            return;
+        }
+        let estimate_ns = raft.median_clock_ns().unwrap_or_else(|_| unix_now_ns());
         raft.credentials()
             .synchronize_time(estimate_ns.clamp(bounds.low_ns, bounds.high_ns));
     }

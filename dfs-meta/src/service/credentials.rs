@@ -168,7 +168,10 @@ pub(super) async fn handle_refresh(
         certificates,
         bundle: is_bundle_stale.then(|| bundle_for(credential.role, issuer.bundle())),
         meta_addresses: leader.admission().meta_addresses(),
-        now_ns: service.raft.median_clock_ns()?,
+        now_ns: match service.raft.credentials().synchronized_time_ns() {
+            Some(_) => service.raft.median_clock_ns()?,
+            None => 0,
+        },
     })
 }
 

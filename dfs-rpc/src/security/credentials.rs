@@ -283,7 +283,9 @@ impl Credentials {
 
     /// Applies the leader's response, and returns whether the file must be rewritten.
     pub(crate) fn apply(&self, response: v1::RefreshResponse) -> Result<bool, CredentialsError> {
-        self.synchronize_time(response.now_ns);
+        if response.now_ns != 0 {
+            self.synchronize_time(response.now_ns);
+        }
         let current = self.current();
         let mut file = current.file.clone();
         if !response.certificates.is_empty() {

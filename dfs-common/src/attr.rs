@@ -40,7 +40,7 @@ pub enum FileKind {
 }
 
 /// Attributes of an inode.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Attr {
     /// Inode number.
     pub ino: InodeId,
@@ -87,7 +87,7 @@ pub struct Attr {
 
 /// Which of the extended attributes that affect permissions an inode has. The kernel requests them
 /// often, and most inodes have none.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct XattrPresence {
     /// The inode has an access ACL that its mode does not express.
     pub has_access_acl: bool,

@@ -204,6 +204,12 @@ impl InodeId {
         self.0 & Self::SNAPSHOT_FLAG != 0
     }
 
+    /// Whether the inode is in a snapshot, and so never changes. A `.snapshot` directory does.
+    #[must_use]
+    pub const fn is_in_snapshot(self) -> bool {
+        matches!(self.snapshot_parts(), Some((1.., _)))
+    }
+
     /// Splits a number for which [`InodeId::is_snapshot`] holds into the slot of the snapshot (0 for
     /// a `.snapshot` directory) and the number of the original inode.
     #[must_use]

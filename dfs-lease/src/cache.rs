@@ -1,0 +1,682 @@
+//! The client's side of the protocol: its inodes and dentries.
+//!
+//! **Validity.** Every item is stored with the lease that covers it. It may be used while that lease
+//! has not been recalled and the term has not ended.
+//!
+//! **Responses in flight.** A recall can overtake the response that has granted the lease. Every
+//! request therefore takes a [`CacheStamp`] first, and its result is dropped if the item has changed
+//! since. Evicting the record of a change drops the results of all earlier requests.
+//!
+//! **Own changes** are not recalled. [`CacheTable::begin_change`] hides their targets, and the
+//! response replaces or invalidates them.
+
+mod directory;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
+
+use dfs_common::{Attr, FileKind, InodeId};
+
+use self::directory::CachedDirectory;
+pub use self::directory::EntryTarget;
+use crate::{DentryName, LeaseKey, Recall, Target};
+
+/// Memory of an inode without its layout, extended attributes and dentries, bytes.
+const INODE_BYTES: usize = 384;
+/// Number of files of a directory that are opened one by one before layouts come in batches.
+const LAYOUT_MISSES_MIN: u32 = 2;
+/// Size of the first batch of layouts. Each further one is twice as large.
+const LAYOUT_BATCH_MIN: usize = 32;
+/// Number of inodes that are examined for each file of a batch.
+const LAYOUT_SEARCH_FACTOR: usize = 8;
+
+/// Dates a request. Take it before the request is sent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct CacheStamp(u64);
+
+/// How long a lease lasts unless it is recalled.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Validity {
+    /// As long as the holder has a term. The leader has granted the lease.
+    Term,
+    /// Until this time. The data is immutable, or the client accepts that it becomes stale.
+    Until(Duration),
+}
+
+/// A cached value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Leased<T> {
+    /// The value.
+    pub value: T,
+    /// The time for which it stays valid, unless it is recalled. Not zero.
+    pub remaining: Duration,
+}
+
+/// Consecutive entries of a directory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CachedPage {
+    /// The names with their inodes, in byte order.
+    pub entries: Vec<(Arc<[u8]>, EntryTarget)>,
+    /// Whether no entries follow.
+    pub is_last: bool,
+    /// The parent of the directory.
+    pub parent: InodeId,
+}
+
+/// The lease that covers the attributes of an inode.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum AttrLease {
+    Directory { dir: InodeId, since: CacheStamp },
+    Own(Validity),
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+enum LayoutState<L> {
+    Missing,
+    /// It was part of a batch, which omits large layouts.
+    Requested,
+    Cached {
+        layout: L,
+        bytes: usize,
+    },
+}
+
+/// One generation of an inode.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+struct InodeVersion<L> {
+    attr: Attr,
+    lease: AttrLease,
+    layout: LayoutState<L>,
+    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+struct CachedInode<L> {
+    version: Option<Box<InodeVersion<L>>>,
+    directory: Option<Box<CachedDirectory>>,
+    /// When the attributes were last invalidated.
+    invalidated_at: CacheStamp,
+    /// When the lease on the directory last ended, or a name changed while there was none.
+    revoked_at: CacheStamp,
+    /// When anything about the inode last changed.
+    changed_at: CacheStamp,
+    /// Whether it was used since the eviction last passed it.
+    is_referenced: bool,
+}
+
+impl<L> CachedInode<L> {
+    fn bytes(&self) -> usize {
+        let version_bytes = self.version.as_ref().map_or(0, |version| {
+            let xattrs = version.xattrs.iter();
+            let xattr_bytes: usize = xattrs.map(|(name, value)| name.len() + value.len()).sum();
+            match version.layout {
+                LayoutState::Cached { bytes, .. } => xattr_bytes + bytes,
+                LayoutState::Missing | LayoutState::Requested => xattr_bytes,
+            }
+        });
+        INODE_BYTES + version_bytes + self.directory.as_ref().map_or(0, |dir| dir.bytes())
+    }
+}
+
+/// The inode table and the dentry table of one client. `L` is the type of a file's layout.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct CacheTable<L> {
+    inodes: BTreeMap<InodeId, CachedInode<L>>,
+    /// The number of own changes in progress for each target.
+    changing: BTreeMap<Target, u32>,
+    clock: CacheStamp,
+    /// The results of requests from before this stamp are dropped.
+    floor: CacheStamp,
+    term_end: Duration,
+    bytes: usize,
+    bytes_max: usize,
+    /// The position of the eviction, which is the CLOCK algorithm.
+    hand: InodeId,
+}
+
+impl<L> CacheTable<L> {
+    /// Creates a table without a term that uses about `bytes_max` bytes at most.
+    #[must_use]
+    pub fn new(bytes_max: usize) -> Self {
+        Self {
+            inodes: BTreeMap::new(),
+            changing: BTreeMap::new(),
+            clock: CacheStamp::default(),
+            floor: CacheStamp::default(),
+            term_end: Duration::ZERO,
+            bytes: 0,
+            bytes_max,
+            hand: InodeId(0),
+        }
+    }
+
+    /// Dates a request.
+    #[must_use]
+    pub fn stamp(&self) -> CacheStamp {
+        self.clock
+    }
+
+    fn tick(&mut self) -> CacheStamp {
+        self.clock.0 += 1;
+        self.clock
+    }
+
+    /// Returns the end of the current term.
+    #[must_use]
+    pub fn term_end(&self) -> Duration {
+        self.term_end
+    }
+
+    /// Begins a term that lasts until `end`. All recalls that came with it must have been applied.
+    pub fn begin_term(&mut self, end: Duration) {
+        self.term_end = self.term_end.max(end);
+    }
+
+    /// Forgets everything including the term, because the client has become another holder.
+    pub fn reset(&mut self) {
+        self.apply(&Recall::All);
+        self.term_end = Duration::ZERO;
+    }
+
+    // Reads
+
+    fn remaining(&self, validity: Validity, now: Duration) -> Option<Duration> {
+        let end = match validity {
+            Validity::Term => self.term_end,
+            Validity::Until(end) => end,
+        };
+        (now < end).then(|| end - now)
+    }
+
+    fn validity_of(&self, lease: AttrLease) -> Option<Validity> {
+        match lease {
+            AttrLease::Own(validity) => Some(validity),
+            AttrLease::Directory { dir, since } => {
+                let directory = self.inodes.get(&dir)?.directory.as_ref()?;
+                (directory.since() == since).then(|| directory.validity())
+            }
+        }
+    }
+
+    fn reference(&mut self, ino: InodeId) -> Option<&CachedInode<L>> {
+        let inode = self.inodes.get_mut(&ino)?;
+        inode.is_referenced = true;
+        Some(inode)
+    }
+
+    fn version(&mut self, ino: InodeId, now: Duration) -> Option<Leased<&InodeVersion<L>>> {
+        let lease = self.reference(ino)?.version.as_ref()?.lease;
+        if let AttrLease::Directory { dir, .. } = lease {
+            self.reference(dir);
+        }
+        let remaining = self.remaining(self.validity_of(lease)?, now)?;
+        let value = self.inodes.get(&ino)?.version.as_deref()?;
+        Some(Leased { value, remaining })
+    }
+
+    fn directory(&mut self, dir: InodeId, now: Duration) -> Option<Leased<&CachedDirectory>> {
+        let validity = self.reference(dir)?.directory.as_ref()?.validity();
+        let remaining = self.remaining(validity, now)?;
+        let value = self.inodes.get(&dir)?.directory.as_deref()?;
+        Some(Leased { value, remaining })
+    }
+
+    /// Returns the attributes of an inode.
+    pub fn attr(&mut self, ino: InodeId, now: Duration) -> Option<Leased<&Attr>> {
+        let Leased { value, remaining } = self.version(ino, now)?;
+        let value = &value.attr;
+        Some(Leased { value, remaining })
+    }
+
+    /// Returns the attributes of an inode if they stay valid until a recall, even if there is no term.
+    #[must_use]
+    pub fn followed_attr(&self, ino: InodeId) -> Option<&Attr> {
+        let version = self.inodes.get(&ino)?.version.as_ref()?;
+        (self.validity_of(version.lease)? == Validity::Term).then_some(&version.attr)
+    }
+
+    /// Returns the layout of a file.
+    pub fn layout(&mut self, ino: InodeId, now: Duration) -> Option<&L> {
+        match &self.version(ino, now)?.value.layout {
+            LayoutState::Cached { layout, .. } => Some(layout),
+            LayoutState::Missing | LayoutState::Requested => None,
+        }
+    }
+
+    /// Returns the value of an extended attribute.
+    pub fn xattr(&mut self, ino: InodeId, name: &[u8], now: Duration) -> Option<&[u8]> {
+        let mut xattrs = self.version(ino, now)?.value.xattrs.iter();
+        xattrs.find_map(|(known, value)| (known == name).then_some(value.as_slice()))
+    }
+
+    /// Returns what a name refers to, which is `None` if it does not exist.
+    pub fn entry(
+        &mut self,
+        dir: InodeId,
+        name: &[u8],
+        now: Duration,
+    ) -> Option<Leased<Option<EntryTarget>>> {
+        let Leased { value, remaining } = self.directory(dir, now)?;
+        let value = value.get(name)?;
+        Some(Leased { value, remaining })
+    }
+
+    /// Returns the `limit` entries after the name `after`, or fewer at the end of the directory.
+    pub fn page(
+        &mut self,
+        dir: InodeId,
+        after: &[u8],
+        limit: usize,
+        now: Duration,
+    ) -> Option<CachedPage> {
+        let directory = self.directory(dir, now)?.value;
+        let parent = directory.parent()?;
+        let (entries, is_last) = directory.page(after, limit)?;
+        Some(CachedPage {
+            entries,
+            is_last,
+            parent,
+        })
+    }
+
+    // What to prefetch
+
+    /// Returns the name after which a leased directory has not been listed, unless all of it has.
+    pub fn unlisted_after(&mut self, dir: InodeId, now: Duration) -> Option<&[u8]> {
+        self.directory(dir, now)?.value.unlisted_after()
+    }
+
+    /// If `name` has been listed, returns the name that precedes the run of entries without attributes
+    /// before it, going back at most `limit` entries.
+    #[must_use]
+    pub fn start_of_gap(&self, dir: InodeId, name: &[u8], limit: usize) -> Option<&[u8]> {
+        let has_attr = |target: EntryTarget| {
+            let inode = self.inodes.get(&target.ino);
+            let version = inode.and_then(|inode| inode.version.as_ref());
+            version.is_some_and(|version| self.validity_of(version.lease).is_some())
+        };
+        let earlier = self.inodes.get(&dir)?.directory.as_ref()?.before(name)?;
+        let start = earlier
+            .enumerate()
+            .find(|(distance, (_, target))| *distance >= limit || target.is_some_and(has_attr));
+        Some(start.map_or(b"", |(_, (name, _))| name))
+    }
+
+    /// Records that the layout of `ino` is needed. Once that has happened repeatedly in its directory,
+    /// returns up to `limit` files there that lack a layout, beginning with `ino`.
+    pub fn layout_batch(&mut self, ino: InodeId, limit: usize, now: Duration) -> Vec<InodeId> {
+        let lease = match self.version(ino, now).map(|version| version.value) {
+            Some(version) if matches!(version.layout, LayoutState::Missing) => version.lease,
+            Some(_) | None => return Vec::new(),
+        };
+        let AttrLease::Directory { dir, .. } = lease else {
+            return Vec::new();
+        };
+        let directory = self.inodes.get_mut(&dir);
+        let directory = directory.and_then(|inode| inode.directory.as_mut());
+        let misses = directory.map_or(0, |directory| directory.record_layout_miss());
+        let Some(doublings) = misses.checked_sub(LAYOUT_MISSES_MIN) else {
+            return Vec::new();
+        };
+        let limit = limit.min(LAYOUT_BATCH_MIN << doublings.min(8));
+        // The files of a directory were usually created together, and so have similar numbers.
+        let mut batch = Vec::new();
+        let mut take = |(ino, inode): (&InodeId, &mut CachedInode<L>)| {
+            if let Some(version) = &mut inode.version
+                && batch.len() < limit
+                && version.lease == lease
+                && version.attr.kind == FileKind::File
+                && matches!(version.layout, LayoutState::Missing)
+            {
+                version.layout = LayoutState::Requested;
+                batch.push(*ino);
+            }
+        };
+        let searched = limit * LAYOUT_SEARCH_FACTOR;
+        let later = self.inodes.range_mut(ino..);
+        later.take(searched).for_each(&mut take);
+        let earlier = self.inodes.range_mut(..ino).rev();
+        earlier.take(searched).for_each(&mut take);
+        batch
+    }
+
+    // Updates
+
+    /// Applies `change` to the record of an inode, which is created if necessary.
+    fn update<R>(&mut self, ino: InodeId, change: impl FnOnce(&mut CachedInode<L>) -> R) -> R {
+        let inode = self.inodes.entry(ino).or_insert_with(|| {
+            self.bytes += INODE_BYTES;
+            CachedInode {
+                version: None,
+                directory: None,
+                invalidated_at: CacheStamp::default(),
+                revoked_at: CacheStamp::default(),
+                changed_at: CacheStamp::default(),
+                is_referenced: true,
+            }
+        });
+        self.bytes -= inode.bytes();
+        let result = change(inode);
+        self.bytes += inode.bytes();
+        self.evict();
+        result
+    }
+
+    /// Like [`Self::update`], for a change that responses in flight may lack.
+    fn record<R>(
+        &mut self,
+        ino: InodeId,
+        change: impl FnOnce(&mut CachedInode<L>, CacheStamp) -> R,
+    ) -> R {
+        let now = self.tick();
+        self.update(ino, |inode| {
+            inode.changed_at = now;
+            change(inode, now)
+        })
+    }
+
+    fn evict(&mut self) {
+        while self.bytes > self.bytes_max && !self.inodes.is_empty() {
+            let after = (Bound::Excluded(self.hand), Bound::Unbounded);
+            let Some((&ino, inode)) = self.inodes.range_mut(after).next() else {
+                self.hand = InodeId(0);
+                continue;
+            };
+            self.hand = ino;
+            if !std::mem::take(&mut inode.is_referenced) {
+                self.remove(ino);
+            }
+        }
+    }
+
+    fn remove(&mut self, ino: InodeId) {
+        if let Some(inode) = self.inodes.remove(&ino) {
+            self.bytes -= inode.bytes();
+            self.floor = self.floor.max(inode.changed_at);
+        }
+    }
+
+    /// Applies `change` to a directory for which a request at `stamp` has got a lease, unless that has
+    /// ended since.
+    fn update_directory<R>(
+        &mut self,
+        dir: InodeId,
+        validity: Validity,
+        stamp: CacheStamp,
+        now: Duration,
+        change: impl FnOnce(&mut CachedDirectory) -> R,
+    ) -> Option<R> {
+        if stamp < self.floor {
+            return None;
+        }
+        let since = self.tick();
+        self.update(dir, |inode| {
+            if stamp < inode.revoked_at {
+                return None;
+            }
+            inode
+                .directory
+                .take_if(|known| matches!(known.validity(), Validity::Until(end) if end <= now));
+            let new = || Box::new(CachedDirectory::new(since, validity));
+            Some(change(inode.directory.get_or_insert_with(new)))
+        })
+    }
+
+    fn is_changing(&self, dir: InodeId, name: &[u8]) -> bool {
+        !self.changing.is_empty()
+            && self
+                .changing
+                .contains_key(&Target::Name(DentryName::new(dir, name)))
+    }
+
+    /// Stores attributes that a request at `stamp` has returned under the lease `key`. Returns whether
+    /// the table now has them or newer ones.
+    pub fn insert_attr(
+        &mut self,
+        attr: Attr,
+        key: LeaseKey,
+        validity: Validity,
+        stamp: CacheStamp,
+        now: Duration,
+    ) -> bool {
+        let lease = match key {
+            LeaseKey::Inode(_) => Some(AttrLease::Own(validity)),
+            LeaseKey::Directory(dir) => {
+                self.update_directory(dir, validity, stamp, now, |directory| {
+                    let since = directory.since();
+                    AttrLease::Directory { dir, since }
+                })
+            }
+        };
+        let is_usable =
+            stamp >= self.floor && !self.changing.contains_key(&Target::Inode(attr.ino));
+        let Some(lease) = lease.filter(|_| is_usable) else {
+            return false;
+        };
+        self.update(attr.ino, |inode| {
+            if stamp < inode.invalidated_at {
+                return false;
+            }
+            match &mut inode.version {
+                Some(known) if known.attr.generation > attr.generation => {}
+                Some(known) if known.attr == attr => known.lease = lease,
+                Some(_) | None => {
+                    inode.version = Some(Box::new(InodeVersion {
+                        attr,
+                        lease,
+                        layout: LayoutState::Missing,
+                        xattrs: Vec::new(),
+                    }));
+                }
+            }
+            true
+        })
+    }
+
+    fn update_version(&mut self, attr: &Attr, change: impl FnOnce(&mut InodeVersion<L>)) {
+        if self.inodes.contains_key(&attr.ino) {
+            self.update(attr.ino, |inode| {
+                let version = inode.version.as_deref_mut();
+                version.filter(|known| known.attr == *attr).map(change);
+            });
+        }
+    }
+
+    /// Adds the layout, which takes `bytes` of memory, if the inode has the attributes `attr`.
+    pub fn insert_layout(&mut self, attr: &Attr, layout: L, bytes: usize) {
+        self.update_version(attr, |version| {
+            version.layout = LayoutState::Cached { layout, bytes };
+        });
+    }
+
+    /// Adds an extended attribute that was requested while the inode had the attributes `attr`, if it
+    /// still has them.
+    pub fn insert_xattr(&mut self, attr: &Attr, name: &[u8], value: &[u8]) {
+        self.update_version(attr, |version| {
+            version.xattrs.retain(|(known, _)| known != name);
+            version.xattrs.push((name.to_vec(), value.to_vec()));
+        });
+    }
+
+    /// Stores the leased result of a lookup that was sent at `stamp`.
+    pub fn insert_entry(
+        &mut self,
+        (dir, name): (InodeId, &[u8]),
+        target: Option<EntryTarget>,
+        validity: Validity,
+        stamp: CacheStamp,
+        now: Duration,
+    ) {
+        if !self.is_changing(dir, name) {
+            self.update_directory(dir, validity, stamp, now, |directory| {
+                directory.insert(name, target, stamp);
+            });
+        }
+    }
+
+    /// Stores the leased page after the name `after` in `dir`, which was requested at `stamp`.
+    pub fn insert_page(
+        &mut self,
+        (dir, after): (InodeId, &[u8]),
+        page: &CachedPage,
+        validity: Validity,
+        stamp: CacheStamp,
+        now: Duration,
+    ) {
+        let entries = page.entries.iter();
+        let entries: Vec<_> = entries.map(|(name, target)| (&**name, *target)).collect();
+        let known = self.inodes.get(&dir);
+        let is_parent_valid = known.is_none_or(|inode| inode.invalidated_at <= stamp)
+            && !self.changing.contains_key(&Target::Inode(dir));
+        self.update_directory(dir, validity, stamp, now, |directory| {
+            directory.insert_page(after, &entries, page.is_last, stamp);
+            if is_parent_valid {
+                directory.set_parent(Some(page.parent));
+            }
+        });
+        let changing: Vec<_> = self
+            .changing
+            .range(Target::Name(DentryName::new(dir, b""))..)
+            .map_while(|(target, _)| match target {
+                Target::Name(name) if name.dir == dir => Some(name.clone()),
+                Target::Name(_) | Target::Inode(_) => None,
+            })
+            .collect();
+        for name in changing {
+            self.hide_name(&name);
+        }
+    }
+
+    // Invalidation
+
+    /// Applies a recall from the leader.
+    pub fn apply(&mut self, recall: &Recall) {
+        match recall {
+            Recall::Name(name) => {
+                self.invalidate_name(name);
+                if name.dir.is_snapshot() {
+                    self.forget_snapshots();
+                }
+            }
+            Recall::Inode(ino) => self.invalidate_inode(*ino),
+            Recall::Directory(dir) | Recall::Unlisted(dir) => self.record(*dir, |inode, now| {
+                inode.directory = None;
+                inode.revoked_at = now;
+            }),
+            Recall::All => {
+                self.inodes.clear();
+                self.bytes = 0;
+                self.floor = self.tick();
+            }
+        }
+    }
+
+    /// Drops the content of all snapshots, because one of them may have been deleted.
+    fn forget_snapshots(&mut self) {
+        let inodes = self.inodes.keys().rev().copied();
+        let snapshots: Vec<_> = inodes.take_while(|ino| ino.is_snapshot()).collect();
+        for ino in snapshots {
+            self.remove(ino);
+        }
+        self.floor = self.tick();
+    }
+
+    /// Invalidates a name, also in the responses to earlier requests.
+    pub fn invalidate_name(&mut self, name: &DentryName) {
+        self.record(name.dir, |inode, now| match &mut inode.directory {
+            Some(directory) => directory.invalidate(&name.name, now),
+            None => inode.revoked_at = now,
+        });
+    }
+
+    /// Invalidates an inode that may also have moved.
+    fn invalidate_inode(&mut self, ino: InodeId) {
+        self.invalidate_attr(ino);
+        self.forget_parent(ino);
+    }
+
+    /// Invalidates the attributes of an inode, also in the responses to earlier requests.
+    pub fn invalidate_attr(&mut self, ino: InodeId) {
+        self.record(ino, |inode, now| {
+            inode.version = None;
+            inode.invalidated_at = now;
+        });
+    }
+
+    /// Records that a directory may have moved.
+    pub fn forget_parent(&mut self, dir: InodeId) {
+        let inode = self.inodes.get_mut(&dir);
+        if let Some(directory) = inode.and_then(|inode| inode.directory.as_mut()) {
+            directory.set_parent(None);
+        }
+    }
+
+    // Own changes
+
+    /// Makes a name unknown without counting that as a change.
+    fn hide_name(&mut self, name: &DentryName) {
+        self.update(name.dir, |inode| {
+            if let Some(directory) = &mut inode.directory {
+                directory.invalidate(&name.name, CacheStamp::default());
+            }
+        });
+    }
+
+    /// Hides the targets of a change until [`Self::end_change`], because other clients can see the
+    /// change before its response arrives.
+    pub fn begin_change(&mut self, targets: &[Target]) {
+        for target in targets {
+            *self.changing.entry(target.clone()).or_default() += 1;
+            match target {
+                Target::Name(name) => self.hide_name(name),
+                Target::Inode(ino) => {
+                    self.update(*ino, |inode| inode.version = None);
+                    self.forget_parent(*ino);
+                }
+            }
+        }
+    }
+
+    /// Ends [`Self::begin_change`]. The caller then replaces or invalidates everything that the change
+    /// may have affected, before any other call.
+    pub fn end_change(&mut self, targets: &[Target]) {
+        for target in targets {
+            match self.changing.get_mut(target) {
+                Some(count) if *count > 1 => *count -= 1,
+                Some(_) | None => drop(self.changing.remove(target)),
+            }
+        }
+    }
+
+    /// Stores a name from the response to an own change that was sent at `stamp`.
+    pub fn replace_entry(
+        &mut self,
+        name: &DentryName,
+        target: Option<EntryTarget>,
+        stamp: CacheStamp,
+    ) {
+        if self.is_changing(name.dir, &name.name) {
+            return self.invalidate_name(name);
+        }
+        let now = self.record(name.dir, |_, now| now);
+        let replace = |directory: &mut CachedDirectory| {
+            directory.replace(&name.name, target, stamp, now);
+        };
+        let replaced =
+            self.update_directory(name.dir, Validity::Term, stamp, Duration::ZERO, replace);
+        if replaced.is_none() {
+            self.invalidate_name(name);
+        }
+    }
+
+    /// Stores attributes from the response to an own change that was sent at `stamp`. Concurrent
+    /// responses are ordered by their generation.
+    pub fn replace_attr(&mut self, attr: Attr, key: LeaseKey, stamp: CacheStamp) {
+        let ino = attr.ino;
+        self.record(ino, |_, _| ());
+        if !self.insert_attr(attr, key, Validity::Term, stamp, Duration::ZERO) {
+            self.invalidate_attr(ino);
+        }
+    }
+}

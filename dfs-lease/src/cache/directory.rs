@@ -1,0 +1,293 @@
+//! The dentries of one directory, under one lease.
+
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+
+use dfs_common::{FileKind, InodeId, subvolume::SNAPSHOT_DIRECTORY};
+
+use super::{CacheStamp, Validity};
+
+/// Memory of a dentry in addition to its name, bytes.
+const DENTRY_BYTES: usize = 96;
+/// Number of absent names that a directory keeps in any case.
+const ABSENT_MIN: usize = 4096;
+/// The key of `.snapshot`. That name is not listed, so it is kept apart from those that are.
+const SNAPSHOT_KEY: &[u8] = b"";
+
+/// The inode that a name refers to.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct EntryTarget {
+    /// Its number.
+    pub ino: InodeId,
+    /// Its type.
+    pub kind: FileKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum DentryState {
+    Present(EntryTarget),
+    Absent,
+    Unknown,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct CachedDentry {
+    state: DentryState,
+    /// Responses to earlier requests may be older than the last change of the name.
+    changed_at: CacheStamp,
+}
+
+/// The part of a directory in which every name that exists has a dentry.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+enum ListedRange {
+    /// Up to and including this name, which is empty if nothing is listed.
+    Through(Arc<[u8]>),
+    All,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct CachedDirectory {
+    /// Identifies the lease.
+    since: CacheStamp,
+    validity: Validity,
+    dentries: BTreeMap<Arc<[u8]>, CachedDentry>,
+    listed: ListedRange,
+    parent: Option<InodeId>,
+    /// The latest `changed_at` of the dentries that were dropped.
+    pruned_at: CacheStamp,
+    absent_count: usize,
+    bytes: usize,
+    /// Number of files that were opened without a cached layout.
+    layout_misses: u32,
+}
+
+fn key_of(name: &[u8]) -> &[u8] {
+    if name == SNAPSHOT_DIRECTORY {
+        SNAPSHOT_KEY
+    } else {
+        name
+    }
+}
+
+impl CachedDirectory {
+    pub(super) fn new(since: CacheStamp, validity: Validity) -> Self {
+        Self {
+            since,
+            validity,
+            dentries: BTreeMap::new(),
+            listed: ListedRange::Through(Arc::default()),
+            parent: None,
+            pruned_at: CacheStamp::default(),
+            absent_count: 0,
+            bytes: size_of::<Self>(),
+            layout_misses: 0,
+        }
+    }
+
+    pub(super) fn since(&self) -> CacheStamp {
+        self.since
+    }
+
+    pub(super) fn validity(&self) -> Validity {
+        self.validity
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn parent(&self) -> Option<InodeId> {
+        self.parent
+    }
+
+    pub(super) fn set_parent(&mut self, parent: Option<InodeId>) {
+        self.parent = parent;
+    }
+
+    /// Counts a file without a cached layout, and returns the count.
+    pub(super) fn record_layout_miss(&mut self) -> u32 {
+        self.layout_misses = self.layout_misses.saturating_add(1);
+        self.layout_misses
+    }
+
+    fn is_listed(&self, name: &[u8]) -> bool {
+        match &self.listed {
+            ListedRange::Through(last) => name <= &**last,
+            ListedRange::All => true,
+        }
+    }
+
+    /// Returns the name after which the directory has not been listed, unless all of it has.
+    pub(super) fn unlisted_after(&self) -> Option<&[u8]> {
+        match &self.listed {
+            ListedRange::Through(last) => Some(last),
+            ListedRange::All => None,
+        }
+    }
+
+    /// Returns what `name` refers to, if that is known.
+    pub(super) fn get(&self, name: &[u8]) -> Option<Option<EntryTarget>> {
+        let key = key_of(name);
+        match self.dentries.get(key).map(|dentry| dentry.state) {
+            Some(DentryState::Present(target)) => Some(Some(target)),
+            Some(DentryState::Absent) => Some(None),
+            Some(DentryState::Unknown) => None,
+            None => (key != SNAPSHOT_KEY && self.is_listed(key)).then_some(None),
+        }
+    }
+
+    fn put(&mut self, key: &[u8], dentry: CachedDentry) {
+        self.absent_count += usize::from(dentry.state == DentryState::Absent);
+        match self.dentries.get_mut(key) {
+            Some(known) => {
+                self.absent_count -= usize::from(known.state == DentryState::Absent);
+                *known = dentry;
+            }
+            None => {
+                self.bytes += DENTRY_BYTES + key.len();
+                self.dentries.insert(key.into(), dentry);
+            }
+        }
+    }
+
+    /// Stores a result that was requested at `stamp`, unless the name has changed since.
+    fn update(&mut self, key: &[u8], target: Option<EntryTarget>, stamp: CacheStamp) -> bool {
+        let known = self.dentries.get(key);
+        let changed_at = known.map_or(self.pruned_at, |dentry| dentry.changed_at);
+        if changed_at <= stamp {
+            let state = target.map_or(DentryState::Absent, DentryState::Present);
+            self.put(key, CachedDentry { state, changed_at });
+        }
+        changed_at <= stamp
+    }
+
+    /// Stores the result of a lookup that was sent at `stamp`.
+    pub(super) fn insert(&mut self, name: &[u8], target: Option<EntryTarget>, stamp: CacheStamp) {
+        self.update(key_of(name), target, stamp);
+        self.prune();
+    }
+
+    /// Stores the result of this client's own change, which was sent at `stamp` and ends at `now`.
+    pub(super) fn replace(
+        &mut self,
+        name: &[u8],
+        target: Option<EntryTarget>,
+        stamp: CacheStamp,
+        now: CacheStamp,
+    ) {
+        if name == SNAPSHOT_DIRECTORY || !self.update(name, target, stamp) {
+            return self.invalidate(name, now);
+        }
+        if let Some(dentry) = self.dentries.get_mut(name) {
+            dentry.changed_at = now;
+        }
+        self.prune();
+    }
+
+    /// Makes a name unknown, also to the responses to requests from before `now`.
+    pub(super) fn invalidate(&mut self, name: &[u8], now: CacheStamp) {
+        for key in [name, key_of(name)] {
+            let known = self.dentries.get(key);
+            let changed_at = known.map_or(self.pruned_at, |dentry| dentry.changed_at);
+            let dentry = CachedDentry {
+                state: DentryState::Unknown,
+                changed_at: changed_at.max(now),
+            };
+            self.put(key, dentry);
+        }
+    }
+
+    /// Drops the absent names once they outnumber the others, because listings have to skip them.
+    fn prune(&mut self) {
+        if self.absent_count <= ABSENT_MIN.max(self.dentries.len() / 2) {
+            return;
+        }
+        self.dentries.retain(|key, dentry| {
+            if dentry.state == DentryState::Absent {
+                self.pruned_at = self.pruned_at.max(dentry.changed_at);
+                self.bytes -= DENTRY_BYTES + key.len();
+            }
+            dentry.state != DentryState::Absent
+        });
+        self.absent_count = 0;
+    }
+
+    /// Stores the sorted `entries` that follow the name `after`, as requested at `stamp`.
+    pub(super) fn insert_page(
+        &mut self,
+        after: &[u8],
+        entries: &[(&[u8], EntryTarget)],
+        is_last: bool,
+        stamp: CacheStamp,
+    ) {
+        if self.pruned_at > stamp {
+            return;
+        }
+        let last = entries.last().map_or(after, |(name, _)| name);
+        let vanished: Vec<_> = self
+            .after(after)
+            .take_while(|(name, _)| is_last || ***name <= *last)
+            .filter(|(_, dentry)| dentry.state != DentryState::Absent)
+            .map(|(name, _)| name)
+            .filter(|name| {
+                entries
+                    .binary_search_by_key(&&***name, |entry| entry.0)
+                    .is_err()
+            })
+            .cloned()
+            .collect();
+        for name in vanished {
+            self.update(&name, None, stamp);
+        }
+        for (name, target) in entries {
+            self.update(name, Some(*target), stamp);
+        }
+        if self.is_listed(after) && is_last {
+            self.listed = ListedRange::All;
+        } else if self.is_listed(after) && !self.is_listed(last) {
+            self.listed = ListedRange::Through(last.into());
+        }
+        self.prune();
+    }
+
+    fn after(&self, name: &[u8]) -> impl Iterator<Item = (&Arc<[u8]>, &CachedDentry)> {
+        self.dentries
+            .range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded))
+    }
+
+    /// Returns the next `limit` entries after the name `after`, and whether they are the last ones.
+    /// Returns `None` unless all of them are known.
+    pub(super) fn page(&self, after: &[u8], limit: usize) -> Option<(Vec<PageEntry>, bool)> {
+        let mut entries = Vec::new();
+        for (name, dentry) in self.after(after) {
+            match dentry.state {
+                DentryState::Absent => {}
+                _ if entries.len() == limit => return Some((entries, false)),
+                DentryState::Present(target) if self.is_listed(name) => {
+                    entries.push((Arc::clone(name), target));
+                }
+                DentryState::Present(_) | DentryState::Unknown => return None,
+            }
+        }
+        let is_last = self.listed == ListedRange::All;
+        (is_last || entries.len() == limit).then_some((entries, is_last))
+    }
+
+    /// Returns the listed entries before `name`, nearest first.
+    pub(super) fn before(
+        &self,
+        name: &[u8],
+    ) -> Option<impl Iterator<Item = (&[u8], Option<EntryTarget>)>> {
+        let earlier = self
+            .dentries
+            .range::<[u8], _>((Bound::Unbounded, Bound::Excluded(name)));
+        self.is_listed(name).then(|| {
+            earlier.rev().map(|(name, dentry)| match dentry.state {
+                DentryState::Present(target) => (&**name, Some(target)),
+                DentryState::Absent | DentryState::Unknown => (&**name, None),
+            })
+        })
+    }
+}
+
+/// A name and its inode.
+pub(super) type PageEntry = (Arc<[u8]>, EntryTarget);

@@ -1,0 +1,126 @@
+//! The lease protocol that keeps the metadata caches of clients coherent, as pure state machines.
+//!
+//! The model is volume leases (Yin, Alvisi, Dahlin and Lin, "Volume leases for consistency in
+//! large-scale systems", 1999). A client is a *holder* of any number of *leases*, which do not
+//! expire, and of one short *term*, which validates all of them.
+//!
+//! | type | owner | content |
+//! |---|---|---|
+//! | [`LeaseTable`] | the metadata leader | who holds which lease, and the recalls not yet acknowledged |
+//! | [`CacheTable`] | a client | the inodes and dentries that it may use without a request |
+//! | [`KernelLoans`] | a mount | the dentries that its kernel may use without a request |
+//!
+//! # Invariant
+//!
+//! Before a change is proposed, the leader stops granting leases on its [`Target`]s, and sends a
+//! [`Recall`] to every other holder of one. It then waits until each has acknowledged, or until the
+//! term that the holder had at that moment has ended. A holder applies all earlier recalls before it
+//! begins a new term, and its kernel caches nothing beyond the term. No other client therefore has a
+//! valid copy of a target when the change is applied, and reads never wait.
+//!
+//! # Time
+//!
+//! No type reads a clock. A point in time is a [`Duration`] since an origin that the owner of the
+//! type chooses. Clocks need no synchronization, because a holder counts its term from before the
+//! request, and the leader from its arrival.
+
+mod cache;
+mod loans;
+mod table;
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_common::InodeId;
+
+pub use crate::{
+    cache::{CacheStamp, CacheTable, CachedPage, EntryTarget, Leased, Validity},
+    loans::{KERNEL_DELAY_MAX, KernelLoans, Loan},
+    table::{
+        ChangeId, ChangeOrigin, HolderOwner, HolderStats, LeaseLimits, LeaseStats, LeaseTable,
+        ReadStamp, RecallBatch, RecallWait,
+    },
+};
+
+/// Length of a term on the leader's clock. No holder delays a change for longer.
+pub const TERM: Duration = Duration::from_secs(2);
+/// Length of a term on the holder's clock, which may run 1/16 slower than the leader's.
+pub const HOLDER_TERM: Duration = Duration::from_millis(1875);
+
+/// Identifies the leases of one client process with one leader. Never reused, and never 0.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct HolderId(pub u64);
+
+/// What a lease covers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum LeaseKey {
+    /// The present and absent names of a directory, its parent, and the attributes and layouts of
+    /// those entries that have one link and are not directories. The lease survives recalls.
+    Directory(InodeId),
+    /// The attributes and the layout of one inode. The first recall ends the lease.
+    Inode(InodeId),
+}
+
+impl LeaseKey {
+    /// Returns the directory or inode.
+    #[must_use]
+    pub fn ino(self) -> InodeId {
+        match self {
+            Self::Directory(ino) | Self::Inode(ino) => ino,
+        }
+    }
+}
+
+/// A name in a directory, which need not exist.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct DentryName {
+    /// The directory.
+    pub dir: InodeId,
+    /// The name, without `/`.
+    pub name: Arc<[u8]>,
+}
+
+impl DentryName {
+    /// Copies `name`.
+    #[must_use]
+    pub fn new(dir: InodeId, name: &[u8]) -> Self {
+        Self {
+            dir,
+            name: name.into(),
+        }
+    }
+}
+
+/// Something that a change makes stale.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Target {
+    /// What a name refers to.
+    Name(DentryName),
+    /// The attributes and the content of an inode.
+    Inode(InodeId),
+}
+
+/// Tells a holder to stop using a part of its cache.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum Recall {
+    /// The name is about to change. The kernel must forget it too.
+    Name(DentryName),
+    /// The inode is about to change. The kernel must forget its attributes too.
+    Inode(InodeId),
+    /// The lease on a directory has ended. The kernel may keep what it has, because the leader
+    /// recalls changes until the current term ends.
+    Directory(InodeId),
+    /// A name that the holder may not learn is about to change in this directory. The lease has
+    /// ended, and the holder acknowledges when all loans to its kernel have run out.
+    Unlisted(InodeId),
+    /// Everything that the kernel does not cache may have changed.
+    All,
+}
+
+impl From<&Target> for Recall {
+    fn from(target: &Target) -> Self {
+        match target {
+            Target::Name(name) => Self::Name(name.clone()),
+            Target::Inode(ino) => Self::Inode(*ino),
+        }
+    }
+}

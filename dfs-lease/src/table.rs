@@ -1,0 +1,719 @@
+//! The leader's side of the protocol.
+//!
+//! A change takes these steps. The metadata is read between them, so never under the table's lock.
+//!
+//! 1. [`LeaseTable::begin_change`] locks the names, so that they keep referring to the same inodes.
+//! 2. [`LeaseTable::add_inodes`] stops grants on the inodes, so that their leases stay where they are.
+//! 3. [`LeaseTable::recall`] queues the recalls, and [`LeaseTable::poll_wait`] says when they are done.
+//! 4. The change is proposed and applied, and [`LeaseTable::end_change`] allows grants again.
+//!
+//! Administrative commands and background work do not know their targets in advance. Whatever was not
+//! announced is recalled when it has been applied, by [`LeaseTable::applied`].
+
+mod account;
+mod changes;
+mod contention;
+mod holder;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use dfs_common::{CredentialId, InodeId, SessionId};
+
+use self::{
+    account::CredentialAccount, changes::ChangeTracker, contention::ContentionTracker,
+    holder::Holder,
+};
+pub use self::{
+    changes::{ChangeId, ChangeOrigin, ReadStamp},
+    holder::{HolderOwner, HolderStats, RecallBatch},
+};
+use crate::{DentryName, HolderId, LeaseKey, Recall, TERM, Target};
+
+/// Number of recalls that one change queues, beyond one for each lease. Further leases are revoked and
+/// outwaited, which bounds the time for which the change locks the table.
+const RECALLS_PER_CHANGE_MAX: usize = 1 << 14;
+/// Number of unacknowledged recalls of one restricted credential, beyond which its holders are retired.
+const QUEUED_PER_CREDENTIAL_MAX: usize = 1 << 18;
+
+/// Maximum numbers of leases. One takes about 120 bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct LeaseLimits {
+    /// Of all holders together.
+    pub total: usize,
+    /// Of the holders of one restricted credential.
+    pub per_credential: usize,
+    /// Of one holder. From three quarters of it on, each new lease ends an older one.
+    pub per_holder: usize,
+}
+
+impl Default for LeaseLimits {
+    fn default() -> Self {
+        Self {
+            total: 1 << 19,
+            per_credential: 1 << 17,
+            per_holder: 1 << 16,
+        }
+    }
+}
+
+/// Totals of one leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LeaseStats {
+    /// Number of leases.
+    pub leases: u64,
+    /// Number of holders whose term has not ended.
+    pub active_holders: u64,
+    /// Number of directories and files that get no leases.
+    pub contended: u64,
+    /// Number of recalls so far.
+    pub recalls: u64,
+    /// Total time for which changes have waited for holders.
+    pub delay: Duration,
+}
+
+/// A recall that has to take effect.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct AwaitedRecall {
+    position: u64,
+    deadline: Duration,
+}
+
+/// The recalls that one change waits for.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct RecallWait {
+    origin: Option<ChangeOrigin>,
+    /// The change that may be proposed afterwards.
+    change: Option<ChangeId>,
+    since: Duration,
+    /// The end of the leases that were revoked instead of recalling each of their targets.
+    not_before: Duration,
+    awaited: BTreeMap<HolderId, AwaitedRecall>,
+    /// The holders that were awaited, by the inode of their lease.
+    costs: BTreeMap<InodeId, BTreeSet<HolderId>>,
+}
+
+impl RecallWait {
+    fn new(origin: Option<ChangeOrigin>, now: Duration) -> Self {
+        Self {
+            origin,
+            change: None,
+            since: now,
+            not_before: Duration::ZERO,
+            awaited: BTreeMap::new(),
+            costs: BTreeMap::new(),
+        }
+    }
+
+    fn add(&mut self, holder: HolderId, recall: AwaitedRecall) {
+        let known = self.awaited.entry(holder).or_insert(recall);
+        known.position = known.position.max(recall.position);
+        known.deadline = known.deadline.max(recall.deadline);
+    }
+}
+
+/// The leases that one leader has granted.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct LeaseTable {
+    limits: LeaseLimits,
+    last_holder: HolderId,
+    holders: BTreeMap<HolderId, Holder>,
+    /// The newest holder of each session. Its earlier ones are retired.
+    by_session: BTreeMap<SessionId, HolderId>,
+    by_key: BTreeSet<(LeaseKey, HolderId)>,
+    accounts: BTreeMap<CredentialId, CredentialAccount>,
+    /// The last client that was refused a lease for lack of room.
+    crowded_out: Option<HolderOwner>,
+    /// The sessions that may have a term from an earlier leader, and when it ends at the latest.
+    inherited: BTreeMap<SessionId, Duration>,
+    changes: ChangeTracker,
+    contention: ContentionTracker,
+    /// The recalls of changes that were not announced, by the session that made them.
+    unannounced: BTreeMap<Option<SessionId>, RecallWait>,
+    /// The holders that have new recalls.
+    notified: BTreeSet<HolderId>,
+    recalls: u64,
+    delay: Duration,
+}
+
+impl LeaseTable {
+    /// Creates the table of a leader that was elected before `now`, when `sessions` existed. Holder
+    /// ids count up from `incarnation`, which must exceed those of earlier leaders.
+    #[must_use]
+    pub fn new(
+        limits: LeaseLimits,
+        incarnation: u64,
+        sessions: impl IntoIterator<Item = SessionId>,
+        now: Duration,
+    ) -> Self {
+        Self {
+            limits,
+            last_holder: HolderId(incarnation),
+            holders: BTreeMap::new(),
+            by_session: BTreeMap::new(),
+            by_key: BTreeSet::new(),
+            accounts: BTreeMap::new(),
+            crowded_out: None,
+            inherited: sessions.into_iter().map(|id| (id, now + TERM)).collect(),
+            changes: ChangeTracker::default(),
+            contention: ContentionTracker::default(),
+            unannounced: BTreeMap::new(),
+            notified: BTreeSet::new(),
+            recalls: 0,
+            delay: Duration::ZERO,
+        }
+    }
+
+    // Holders
+
+    /// Returns the holder of a client. That is `known` if it is still valid, and otherwise a new one
+    /// without leases. The client's earlier terms end by `previous_term_end`.
+    pub fn register(
+        &mut self,
+        owner: HolderOwner,
+        known: Option<HolderId>,
+        previous_term_end: Duration,
+    ) -> HolderId {
+        if let Some(end) = self.inherited.get_mut(&owner.session) {
+            *end = previous_term_end.min(*end);
+        }
+        if let Some(&id) = self.by_session.get(&owner.session)
+            && let Some(holder) = self.holders.get_mut(&id)
+        {
+            if known == Some(id) && !holder.is_retired() {
+                return id;
+            }
+            holder.retire();
+            self.notified.insert(id);
+            if holder.lease_count() == 0 {
+                self.holders.remove(&id);
+            }
+        }
+        self.last_holder.0 += 1;
+        self.holders.insert(self.last_holder, Holder::new(owner));
+        self.by_session.insert(owner.session, self.last_holder);
+        self.last_holder
+    }
+
+    /// Whether `id` is a valid holder of `credential`.
+    #[must_use]
+    pub fn is_held_by(&self, id: HolderId, credential: CredentialId) -> bool {
+        let holder = self.holders.get(&id).filter(|holder| !holder.is_retired());
+        holder.is_some_and(|holder| holder.owner().credential == credential)
+    }
+
+    /// Begins a new term, unless the credential is suspended. The leadership must be confirmed after
+    /// the request has arrived.
+    pub fn begin_term(&mut self, id: HolderId, now: Duration) -> bool {
+        let Some(holder) = self.holders.get_mut(&id) else {
+            return false;
+        };
+        let account = self.accounts.get(&holder.owner().credential);
+        if holder.is_retired() || account.is_some_and(|account| account.is_suspended(now)) {
+            return false;
+        }
+        holder.begin_term(now);
+        true
+    }
+
+    /// Records that the recalls of a holder up to `position` have taken effect.
+    pub fn acknowledge(&mut self, id: HolderId, position: u64) {
+        if let Some(holder) = self.holders.get_mut(&id) {
+            let credential = holder.owner().credential;
+            let ended = holder.acknowledge(position);
+            self.unindex(id, credential, ended);
+        }
+    }
+
+    /// Returns the recalls to send to a holder, or `None` if it has to register again.
+    #[must_use]
+    pub fn batch(&self, id: HolderId) -> Option<RecallBatch> {
+        self.holders.get(&id)?.batch()
+    }
+
+    /// Returns the holders whose [`Self::batch`] has changed since the last call.
+    pub fn take_notified(&mut self) -> BTreeSet<HolderId> {
+        std::mem::take(&mut self.notified)
+    }
+
+    /// Ends one lease of a holder.
+    pub fn revoke(&mut self, id: HolderId, key: LeaseKey) {
+        if let Some(holder) = self.holders.get_mut(&id) {
+            holder.revoke(key);
+            self.notified.insert(id);
+        }
+    }
+
+    /// Forgets the leases of a client that has closed its session, and so has stopped using them.
+    pub fn close_session(&mut self, session: SessionId) {
+        self.inherited.remove(&session);
+        if let Some(id) = self.by_session.remove(&session) {
+            self.remove_holder(id);
+        }
+    }
+
+    fn remove_holder(&mut self, id: HolderId) {
+        if let Some(holder) = self.holders.remove(&id) {
+            self.unindex(id, holder.owner().credential, holder.keys());
+            self.notified.insert(id);
+        }
+    }
+
+    fn index(&mut self, id: HolderId, credential: CredentialId, key: LeaseKey) {
+        if self.by_key.insert((key, id)) {
+            self.accounts.entry(credential).or_default().add_lease();
+        }
+    }
+
+    fn unindex(
+        &mut self,
+        id: HolderId,
+        credential: CredentialId,
+        keys: impl IntoIterator<Item = LeaseKey>,
+    ) {
+        for key in keys {
+            if self.by_key.remove(&(key, id)) {
+                self.accounts.entry(credential).or_default().remove_lease();
+            }
+        }
+    }
+
+    fn holders_of(&self, key: LeaseKey) -> Vec<HolderId> {
+        let range = (key, HolderId(0))..=(key, HolderId(u64::MAX));
+        self.by_key.range(range).map(|(_, id)| *id).collect()
+    }
+
+    /// Frees what has ended, and retires the holders whose session no longer exists.
+    pub fn tick(&mut self, has_session: impl Fn(SessionId) -> bool, now: Duration) {
+        self.make_room(now);
+        let mut queued: BTreeMap<CredentialId, usize> = BTreeMap::new();
+        for id in self.holders.keys().copied().collect::<Vec<_>>() {
+            let Some(holder) = self.holders.get_mut(&id) else {
+                continue;
+            };
+            let owner = holder.owner();
+            let queued = queued.entry(owner.credential).or_default();
+            *queued += holder.queue_len();
+            let is_excessive = owner.is_restricted
+                && holder.queue_len() > 0
+                && *queued > QUEUED_PER_CREDENTIAL_MAX;
+            if is_excessive || !has_session(owner.session) {
+                holder.retire();
+            }
+            if holder.is_retired() && holder.term_end() <= now {
+                self.remove_holder(id);
+            } else {
+                let ended = holder.expire(now);
+                self.unindex(id, owner.credential, ended);
+            }
+        }
+        let holders = &self.holders;
+        self.by_session.retain(|_, id| holders.contains_key(id));
+        self.accounts.retain(|_, account| !account.is_unused(now));
+        self.inherited.retain(|_, end| now < *end);
+        self.unannounced.retain(|_, wait| {
+            wait.awaited.retain(|_, recall| now < recall.deadline);
+            !wait.awaited.is_empty()
+        });
+        self.changes.expire(now);
+        self.contention.expire(now);
+    }
+
+    /// Retires the largest idle holder among those that have crowded out another.
+    fn make_room(&mut self, now: Duration) {
+        let Some(refused) = self.crowded_out.take() else {
+            return;
+        };
+        let is_full = self.by_key.len() >= self.limits.total;
+        let largest = self
+            .holders
+            .values_mut()
+            .filter(|holder| holder.term_end() <= now)
+            .filter(|holder| is_full || holder.owner().credential == refused.credential)
+            .max_by_key(|holder| holder.lease_count());
+        if let Some(holder) = largest {
+            holder.retire();
+        }
+    }
+
+    // Grants
+
+    /// Dates a read whose result may be leased.
+    #[must_use]
+    pub fn stamp(&self) -> ReadStamp {
+        self.changes.stamp()
+    }
+
+    /// Leases one name, as it was read at `stamp`.
+    pub fn grant_name(
+        &mut self,
+        id: HolderId,
+        name: DentryName,
+        stamp: ReadStamp,
+        now: Duration,
+    ) -> bool {
+        let key = LeaseKey::Directory(name.dir);
+        self.changes.is_stable(&Target::Name(name), id, stamp) && self.grant(id, key, now)
+    }
+
+    /// Leases all names and the parent of `dir`, as they were read at `stamp`.
+    pub fn grant_listing(
+        &mut self,
+        id: HolderId,
+        dir: InodeId,
+        stamp: ReadStamp,
+        now: Duration,
+    ) -> bool {
+        self.changes.are_names_stable(dir, id, stamp)
+            && self.changes.is_stable(&Target::Inode(dir), id, stamp)
+            && self.grant(id, LeaseKey::Directory(dir), now)
+    }
+
+    /// Leases the attributes and the layout of `ino`, as they were read at `stamp`. `parent` is the
+    /// directory whose lease can cover them. Returns the lease that does.
+    pub fn grant_inode(
+        &mut self,
+        id: HolderId,
+        ino: InodeId,
+        parent: Option<InodeId>,
+        stamp: ReadStamp,
+        now: Duration,
+    ) -> Option<LeaseKey> {
+        if !self.changes.is_stable(&Target::Inode(ino), id, stamp) {
+            return None;
+        }
+        let holder = self.holders.get(&id)?;
+        let key = parent
+            .map(LeaseKey::Directory)
+            .filter(|key| holder.is_active(*key))
+            .unwrap_or(LeaseKey::Inode(ino));
+        self.grant(id, key, now).then_some(key)
+    }
+
+    fn grant(&mut self, id: HolderId, key: LeaseKey, now: Duration) -> bool {
+        let Some(holder) = self.holders.get_mut(&id) else {
+            return false;
+        };
+        let owner = holder.owner();
+        if holder.is_retired() || self.contention.record_use(key.ino(), owner.session, now) {
+            return false;
+        }
+        if holder.has(key) {
+            holder.grant(key);
+            return true;
+        }
+        let account = self.accounts.get(&owner.credential);
+        let is_crowded = self.by_key.len() >= self.limits.total
+            || owner.is_restricted
+                && account.is_some_and(|account| account.leases() >= self.limits.per_credential);
+        if is_crowded {
+            self.crowded_out = Some(owner);
+        }
+        if is_crowded || holder.lease_count() >= self.limits.per_holder / 4 * 3 {
+            holder.revoke_next();
+            self.notified.insert(id);
+        }
+        if is_crowded || holder.lease_count() >= self.limits.per_holder {
+            return false;
+        }
+        holder.grant(key);
+        self.index(id, owner.credential, key);
+        true
+    }
+
+    // Changes
+
+    /// Begins a change, and stops grants on `names`. Returns `None` while another change of one of
+    /// them is in progress.
+    pub fn begin_change(
+        &mut self,
+        mut origin: ChangeOrigin,
+        names: &[DentryName],
+    ) -> Option<ChangeId> {
+        // A holder gets leases during its own changes, so a client must not name another's.
+        origin.holder.take_if(|id| {
+            let holder = self.holders.get(id);
+            holder.is_none_or(|holder| holder.owner().session != origin.session)
+        });
+        self.changes.begin(origin, names)
+    }
+
+    /// Stops grants on further inodes that a change affects.
+    pub fn add_inodes(&mut self, change: ChangeId, inodes: &[InodeId]) {
+        let targets = inodes.iter().copied().map(Target::Inode);
+        self.changes.add_targets(change, targets);
+    }
+
+    /// Prepares for a change that moves something from under the lease `from` to `to`. The kernel of
+    /// the client that makes it keeps its copy, so later changes under `to` must reach that client.
+    pub fn carry_over(&mut self, change: ChangeId, from: LeaseKey, to: LeaseKey) {
+        let Some((origin, _)) = self.changes.get(change) else {
+            return;
+        };
+        for id in self.holders_of(from) {
+            if let Some(holder) = self.holders.get_mut(&id)
+                && is_exempt(Some(origin), id, holder)
+            {
+                holder.keep_for_term(to);
+                let credential = holder.owner().credential;
+                self.index(id, credential, to);
+            }
+        }
+    }
+
+    /// Recalls the targets of a change. `parents` has the directory whose lease can cover each inode,
+    /// as read after [`Self::add_inodes`].
+    pub fn recall(
+        &mut self,
+        change: ChangeId,
+        parents: &BTreeMap<InodeId, InodeId>,
+        now: Duration,
+    ) -> RecallWait {
+        let Some((origin, targets)) = self.changes.get(change) else {
+            return RecallWait::new(None, now);
+        };
+        let mut wait = RecallWait::new(Some(origin), now);
+        wait.change = Some(change);
+        let mut recalls: BTreeMap<LeaseKey, Vec<Recall>> = BTreeMap::new();
+        for target in targets {
+            let parent = match target {
+                Target::Name(_) => None,
+                Target::Inode(ino) => parents.get(ino).copied(),
+            };
+            for key in covering_leases(target, parent) {
+                recalls.entry(key).or_default().push(target.into());
+            }
+        }
+        let mut budget = RECALLS_PER_CHANGE_MAX;
+        for (key, recalls) in recalls {
+            let holders = self.affected_holders(key, wait.origin, now);
+            match budget.checked_sub((recalls.len() - 1) * holders.len()) {
+                Some(rest) => {
+                    budget = rest;
+                    for recall in &recalls {
+                        self.send_recall(key, recall, &holders, &mut wait, now);
+                    }
+                }
+                None => {
+                    for id in holders {
+                        self.revoke(id, key);
+                        let end = self.holders.get(&id).map(|holder| holder.lease_end(key));
+                        wait.not_before = wait.not_before.max(end.unwrap_or_default());
+                    }
+                }
+            }
+        }
+        wait
+    }
+
+    /// Records a change under `key`, and returns the holders that it must recall.
+    fn affected_holders(
+        &mut self,
+        key: LeaseKey,
+        origin: Option<ChangeOrigin>,
+        now: Duration,
+    ) -> Vec<HolderId> {
+        if let Some(origin) = origin {
+            self.contention
+                .record_change(key.ino(), origin.session, now);
+        }
+        let mut holders = self.holders_of(key);
+        holders.retain(|id| {
+            let holder = self.holders.get(id);
+            holder.is_some_and(|holder| !is_exempt(origin, *id, holder))
+        });
+        holders
+    }
+
+    fn send_recall(
+        &mut self,
+        key: LeaseKey,
+        recall: &Recall,
+        holders: &[HolderId],
+        wait: &mut RecallWait,
+        now: Duration,
+    ) {
+        for &id in holders {
+            let Some(holder) = self.holders.get_mut(&id) else {
+                continue;
+            };
+            if let Some((position, deadline)) = holder.recall(key, recall.clone()) {
+                self.recalls += 1;
+                self.notified.insert(id);
+                if now < deadline {
+                    wait.add(id, AwaitedRecall { position, deadline });
+                    wait.costs.entry(key.ino()).or_default().insert(id);
+                }
+            }
+            let credential = holder.owner().credential;
+            let ended = holder.expire(now);
+            self.unindex(id, credential, ended);
+        }
+    }
+
+    /// Returns `None` when no holder can use a recalled copy any longer. Otherwise returns the time
+    /// at which to call again, unless a holder registers, acknowledges or closes earlier.
+    pub fn poll_wait(&mut self, wait: &mut RecallWait, now: Duration) -> Option<Duration> {
+        let session = wait.origin.map(|origin| origin.session);
+        let credential = wait.origin.map(|origin| origin.credential);
+        let waited = now.saturating_sub(wait.since);
+        let was_waiting = !wait.awaited.is_empty();
+        wait.awaited.retain(|id, recall| {
+            let Some(holder) = self.holders.get_mut(id) else {
+                return false;
+            };
+            if now < recall.deadline && !holder.has_acked(recall.position) {
+                return true;
+            }
+            holder.record_delay(waited, session);
+            let culprit = holder.owner().credential;
+            if credential != Some(culprit) {
+                let account = self.accounts.entry(culprit).or_default();
+                account.record_delay(wait.since, now);
+            }
+            false
+        });
+        if let Some(deadline) = wait.awaited.values().map(|recall| recall.deadline).min() {
+            return Some(deadline);
+        }
+        if was_waiting {
+            self.delay += waited;
+        }
+        for (ino, holders) in std::mem::take(&mut wait.costs) {
+            let count = u32::try_from(holders.len()).unwrap_or(u32::MAX / 2);
+            if self.contention.charge(ino, count, waited, now) {
+                for key in [LeaseKey::Directory(ino), LeaseKey::Inode(ino)] {
+                    for id in self.holders_of(key) {
+                        self.revoke(id, key);
+                    }
+                }
+            }
+        }
+        let inherited = self
+            .inherited
+            .iter()
+            .filter(|(id, _)| Some(**id) != session);
+        let end = inherited.fold(wait.not_before, |last, (_, end)| last.max(*end));
+        if now < end {
+            return Some(end);
+        }
+        if let Some(change) = wait.change {
+            self.changes.mark_proposed(change);
+        }
+        None
+    }
+
+    /// Ends a change that has been applied, or never will be.
+    pub fn end_change(&mut self, change: ChangeId) {
+        self.changes.end(change);
+    }
+
+    /// Ends a change whose outcome is unknown. Its targets get no leases for a while.
+    pub fn abandon_change(&mut self, change: ChangeId, now: Duration) {
+        self.changes.abandon(change, now);
+    }
+
+    /// Records that a command of `session` has changed `target`, and recalls that unless it was
+    /// announced. `parent` is the directory whose lease could cover the inode before.
+    pub fn applied(
+        &mut self,
+        session: Option<SessionId>,
+        target: &Target,
+        parent: Option<InodeId>,
+        now: Duration,
+    ) {
+        if self.changes.is_announced(target, session) {
+            return;
+        }
+        self.changes.record_change(target);
+        let mut wait = RecallWait::new(None, now);
+        for key in covering_leases(target, parent) {
+            let holders = self.affected_holders(key, None, now);
+            self.send_recall(key, &target.into(), &holders, &mut wait, now);
+        }
+        self.add_unannounced(session, wait);
+    }
+
+    /// Records that an administrative command has changed inodes that it cannot enumerate.
+    pub fn applied_to_all(&mut self, now: Duration) {
+        self.changes.record_change_of_all();
+        let mut wait = RecallWait::new(None, now);
+        for (id, holder) in &mut self.holders {
+            let position = holder.push(Recall::All);
+            let deadline = holder.term_end();
+            self.notified.insert(*id);
+            if now < deadline {
+                wait.add(*id, AwaitedRecall { position, deadline });
+            }
+        }
+        self.add_unannounced(None, wait);
+    }
+
+    fn add_unannounced(&mut self, session: Option<SessionId>, wait: RecallWait) {
+        for (id, recall) in wait.awaited {
+            let empty = || RecallWait::new(None, wait.since);
+            let known = self.unannounced.entry(session).or_insert_with(empty);
+            known.add(id, recall);
+        }
+    }
+
+    /// Returns the recalls that the response to an applied command has to wait for. An administrator
+    /// has no `origin`.
+    #[must_use]
+    pub fn unannounced_wait(&self, origin: Option<ChangeOrigin>, now: Duration) -> RecallWait {
+        let known = self.unannounced.get(&origin.map(|origin| origin.session));
+        RecallWait {
+            awaited: known.map(|wait| wait.awaited.clone()).unwrap_or_default(),
+            ..RecallWait::new(origin, now)
+        }
+    }
+
+    // Statistics
+
+    /// Returns the statistics of the newest holder of `session`.
+    #[must_use]
+    pub fn holder_stats(&self, session: SessionId) -> HolderStats {
+        let id = self.by_session.get(&session);
+        let holder = id.and_then(|id| self.holders.get(id));
+        holder.map(Holder::stats).unwrap_or_default()
+    }
+
+    /// Returns the totals.
+    #[must_use]
+    pub fn stats(&self, now: Duration) -> LeaseStats {
+        let holders = self.holders.values();
+        LeaseStats {
+            leases: self.by_key.len() as u64,
+            active_holders: holders.filter(|holder| now < holder.term_end()).count() as u64,
+            contended: self.contention.contended_count() as u64,
+            recalls: self.recalls,
+            delay: self.delay,
+        }
+    }
+}
+
+/// Returns the leases that can cover `target`. `parent` is the sole directory of an inode.
+fn covering_leases(target: &Target, parent: Option<InodeId>) -> impl Iterator<Item = LeaseKey> {
+    let keys = match target {
+        Target::Name(name) => [Some(LeaseKey::Directory(name.dir)), None, None],
+        Target::Inode(ino) => [
+            Some(LeaseKey::Inode(*ino)),
+            Some(LeaseKey::Directory(*ino)),
+            parent.map(LeaseKey::Directory),
+        ],
+    };
+    keys.into_iter().flatten()
+}
+
+/// Whether a holder needs no recall for a change of `origin`. A retired holder of the same session
+/// is left only with copies in the kernel that makes the change.
+fn is_exempt(origin: Option<ChangeOrigin>, id: HolderId, holder: &Holder) -> bool {
+    origin.is_some_and(|origin| {
+        origin.session == holder.owner().session
+            && (origin.holder == Some(id) || holder.is_retired())
+    })
+}

@@ -1,0 +1,295 @@
+//! The leases, the term and the unacknowledged recalls of one holder.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Bound,
+    time::Duration,
+};
+
+use dfs_common::{CredentialId, SessionId};
+
+use crate::{LeaseKey, Recall, TERM};
+
+/// Number of recalls without a grant in between, after which a lease on a directory ends. Its holder
+/// has probably lost interest, and should stop delaying the writers there.
+const UNUSED_RECALLS_MAX: u32 = 64;
+/// Number of unacknowledged recalls at which a holder loses all its leases.
+const QUEUE_MAX: usize = 1 << 14;
+/// Maximum number of recalls per batch, which keeps a response below 1 MiB.
+const BATCH_MAX: usize = 2048;
+
+/// The client that a holder belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct HolderOwner {
+    /// Its session.
+    pub session: SessionId,
+    /// The credential that has opened the session.
+    pub credential: CredentialId,
+    /// Whether the credential is confined, and therefore gets only a share of the table.
+    pub is_restricted: bool,
+}
+
+/// The oldest recalls that a holder has not acknowledged.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct RecallBatch {
+    /// The recalls, in order.
+    pub recalls: Vec<Recall>,
+    /// The position that acknowledges them.
+    pub position: u64,
+    /// Whether there are no further recalls. Only then may the holder begin a new term.
+    pub is_complete: bool,
+}
+
+/// What one holder holds, and what it has cost other clients.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct HolderStats {
+    /// Number of leases.
+    pub leases: u64,
+    /// Number of recalls so far.
+    pub recalls: u64,
+    /// Total time for which changes have waited for this holder.
+    pub delay: Duration,
+    /// The session whose change has waited last.
+    pub last_delayed: Option<SessionId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum LeaseState {
+    Active {
+        /// Number of recalls since the last grant.
+        recalls: u32,
+    },
+    /// The holder does not use the lease in later terms, so its kernel's copies expire by `until`.
+    Ending {
+        until: Duration,
+        /// The position of a recall whose acknowledgment ends the lease earlier.
+        last_recall: Option<u64>,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct Holder {
+    owner: HolderOwner,
+    term_end: Duration,
+    leases: BTreeMap<LeaseKey, LeaseState>,
+    /// The leases that were made to end, in the order of their ends.
+    ending: VecDeque<(Duration, LeaseKey)>,
+    /// The lease that was last ended to make room.
+    evicted: Option<LeaseKey>,
+    /// The recalls after `acked`. `None` once the holder is retired: it then gets neither terms nor
+    /// recalls, and changes wait for the end of its term.
+    queue: Option<VecDeque<Recall>>,
+    acked: u64,
+    delay: Duration,
+    last_delayed: Option<SessionId>,
+}
+
+impl Holder {
+    pub(super) fn new(owner: HolderOwner) -> Self {
+        Self {
+            owner,
+            term_end: Duration::ZERO,
+            leases: BTreeMap::new(),
+            ending: VecDeque::new(),
+            evicted: None,
+            queue: Some(VecDeque::new()),
+            acked: 0,
+            delay: Duration::ZERO,
+            last_delayed: None,
+        }
+    }
+
+    pub(super) fn owner(&self) -> HolderOwner {
+        self.owner
+    }
+
+    pub(super) fn term_end(&self) -> Duration {
+        self.term_end
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        self.queue.is_none()
+    }
+
+    pub(super) fn retire(&mut self) {
+        self.queue = None;
+    }
+
+    pub(super) fn begin_term(&mut self, now: Duration) {
+        self.term_end = self.term_end.max(now + TERM);
+    }
+
+    pub(super) fn lease_count(&self) -> usize {
+        self.leases.len()
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = LeaseKey> {
+        self.leases.keys().copied()
+    }
+
+    pub(super) fn has(&self, key: LeaseKey) -> bool {
+        self.leases.contains_key(&key)
+    }
+
+    pub(super) fn is_active(&self, key: LeaseKey) -> bool {
+        matches!(self.leases.get(&key), Some(LeaseState::Active { .. }))
+    }
+
+    /// Returns the time by which the copies that exist under `key` have expired.
+    pub(super) fn lease_end(&self, key: LeaseKey) -> Duration {
+        match self.leases.get(&key) {
+            Some(LeaseState::Active { .. }) => self.term_end,
+            Some(LeaseState::Ending { until, .. }) => *until,
+            None => Duration::ZERO,
+        }
+    }
+
+    pub(super) fn queue_len(&self) -> usize {
+        self.queue.as_ref().map_or(0, VecDeque::len)
+    }
+
+    pub(super) fn grant(&mut self, key: LeaseKey) {
+        self.leases.insert(key, LeaseState::Active { recalls: 0 });
+    }
+
+    /// Makes changes under `key` wait for this holder at least until its current term ends.
+    pub(super) fn keep_for_term(&mut self, key: LeaseKey) {
+        if !self.is_active(key) {
+            self.mark_ending(key, None);
+        }
+    }
+
+    fn mark_ending(&mut self, key: LeaseKey, last_recall: Option<u64>) {
+        let until = self.term_end;
+        let previous = self
+            .leases
+            .insert(key, LeaseState::Ending { until, last_recall });
+        if !matches!(previous, Some(LeaseState::Ending { until: known, .. }) if known == until) {
+            self.ending.push_back((until, key));
+        }
+    }
+
+    /// Ends a lease without a change.
+    pub(super) fn revoke(&mut self, key: LeaseKey) {
+        if !self.is_active(key) {
+            return;
+        }
+        match key {
+            LeaseKey::Directory(dir) => {
+                self.push(Recall::Directory(dir));
+                self.mark_ending(key, None);
+            }
+            LeaseKey::Inode(ino) => {
+                let position = self.push(Recall::Inode(ino));
+                self.mark_ending(key, Some(position));
+            }
+        }
+    }
+
+    /// Revokes some lease. The leader cannot see which are in use, so it takes them in turn.
+    pub(super) fn revoke_next(&mut self) {
+        let after = self.evicted.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = self.leases.range((after, Bound::Unbounded)).next();
+        self.evicted = next.map(|(key, _)| *key);
+        if let Some(key) = self.evicted {
+            self.revoke(key);
+        }
+    }
+
+    /// Queues a recall, and returns the position that acknowledges it.
+    pub(super) fn push(&mut self, recall: Recall) -> u64 {
+        match &mut self.queue {
+            Some(queue) if queue.len() < QUEUE_MAX => {
+                queue.push_back(recall);
+                self.acked + queue.len() as u64
+            }
+            Some(_) | None => {
+                self.retire();
+                u64::MAX
+            }
+        }
+    }
+
+    /// Queues a recall of something that the lease `key` covers. Returns its position, and the time
+    /// at which every copy has expired even without an acknowledgment.
+    pub(super) fn recall(&mut self, key: LeaseKey, recall: Recall) -> Option<(u64, Duration)> {
+        let state = *self.leases.get(&key)?;
+        let position = self.push(recall);
+        match (state, key) {
+            (LeaseState::Ending { until, .. }, _) => return Some((position, until)),
+            (LeaseState::Active { .. }, LeaseKey::Inode(_)) => {
+                self.mark_ending(key, Some(position));
+            }
+            (LeaseState::Active { recalls }, LeaseKey::Directory(_)) => {
+                let recalls = recalls + 1;
+                self.leases.insert(key, LeaseState::Active { recalls });
+                if recalls >= UNUSED_RECALLS_MAX {
+                    self.revoke(key);
+                }
+            }
+        }
+        Some((position, self.term_end))
+    }
+
+    pub(super) fn has_acked(&self, position: u64) -> bool {
+        self.acked >= position
+    }
+
+    /// Records that the recalls up to `position` have taken effect. Returns the leases that this ends.
+    pub(super) fn acknowledge(&mut self, position: u64) -> Vec<LeaseKey> {
+        let mut ended = Vec::new();
+        while self.acked < position
+            && let Some(recall) = self.queue.as_mut().and_then(VecDeque::pop_front)
+        {
+            self.acked += 1;
+            if let Recall::Inode(ino) = recall
+                && let key = LeaseKey::Inode(ino)
+                && let Some(LeaseState::Ending { last_recall, .. }) = self.leases.get(&key)
+                && *last_recall == Some(self.acked)
+            {
+                self.leases.remove(&key);
+                ended.push(key);
+            }
+        }
+        ended
+    }
+
+    /// Removes and returns the leases that have ended by `now`.
+    pub(super) fn expire(&mut self, now: Duration) -> Vec<LeaseKey> {
+        let mut ended = Vec::new();
+        while let Some((_, key)) = self.ending.pop_front_if(|(until, _)| *until <= now) {
+            if let Some(LeaseState::Ending { until, .. }) = self.leases.get(&key)
+                && *until <= now
+            {
+                self.leases.remove(&key);
+                ended.push(key);
+            }
+        }
+        ended
+    }
+
+    /// Returns `None` if the holder is retired.
+    pub(super) fn batch(&self) -> Option<RecallBatch> {
+        let queue = self.queue.as_ref()?;
+        let recalls: Vec<_> = queue.iter().take(BATCH_MAX).cloned().collect();
+        Some(RecallBatch {
+            position: self.acked + recalls.len() as u64,
+            is_complete: recalls.len() == queue.len(),
+            recalls,
+        })
+    }
+
+    pub(super) fn record_delay(&mut self, delay: Duration, session: Option<SessionId>) {
+        self.delay += delay;
+        self.last_delayed = session.or(self.last_delayed);
+    }
+
+    pub(super) fn stats(&self) -> HolderStats {
+        HolderStats {
+            leases: self.leases.len() as u64,
+            recalls: self.acked + self.queue_len() as u64,
+            delay: self.delay,
+            last_delayed: self.last_delayed,
+        }
+    }
+}

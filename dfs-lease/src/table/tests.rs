@@ -1,0 +1,237 @@
+use super::*;
+
+const DIR: InodeId = InodeId(1);
+const START: Duration = Duration::ZERO;
+const WRITER: ChangeOrigin = ChangeOrigin {
+    session: SessionId(0),
+    credential: CredentialId([0; 16]),
+    holder: None,
+};
+
+fn owner(session: u64) -> HolderOwner {
+    HolderOwner {
+        session: SessionId(session),
+        credential: CredentialId([1; 16]),
+        is_restricted: true,
+    }
+}
+
+fn table() -> LeaseTable {
+    LeaseTable::new(LeaseLimits::default(), 0, None, START)
+}
+
+/// Registers a holder with a term.
+fn active_holder(table: &mut LeaseTable, session: u64, now: Duration) -> HolderId {
+    let id = table.register(owner(session), None, now);
+    assert!(table.begin_term(id, now));
+    id
+}
+
+fn lease(table: &mut LeaseTable, id: HolderId, dir: InodeId, now: Duration) -> bool {
+    table.grant_listing(id, dir, table.stamp(), now)
+}
+
+/// Changes a name in `dir`, while the holders `prompt` acknowledge at once. Returns when it is applied.
+fn change(
+    table: &mut LeaseTable,
+    dir: InodeId,
+    prompt: &[HolderId],
+    mut now: Duration,
+) -> Duration {
+    let names = [DentryName::new(dir, b"name")];
+    let change = table
+        .begin_change(WRITER, &names)
+        .expect("the name is free");
+    let mut wait = table.recall(change, &BTreeMap::new(), now);
+    for id in prompt {
+        let position = table.batch(*id).expect("registered").position;
+        table.acknowledge(*id, position);
+    }
+    while let Some(due) = table.poll_wait(&mut wait, now) {
+        now = due;
+    }
+    table.end_change(change);
+    now
+}
+
+#[test]
+fn silent_holder_delays_changes_once() {
+    let mut table = table();
+    let id = active_holder(&mut table, 1, START);
+    assert!(lease(&mut table, id, DIR, START) && lease(&mut table, id, InodeId(2), START));
+    assert_eq!(change(&mut table, InodeId(3), &[], START), START);
+    assert_eq!(change(&mut table, DIR, &[], START), TERM);
+    assert_eq!(change(&mut table, InodeId(2), &[], TERM), TERM);
+    let stats = table.holder_stats(SessionId(1));
+    assert_eq!(
+        (stats.delay, stats.last_delayed),
+        (TERM, Some(WRITER.session))
+    );
+}
+
+#[test]
+fn changes_of_one_name_take_turns() {
+    let mut table = table();
+    let names = [DentryName::new(DIR, b"name")];
+    let first = table.begin_change(WRITER, &names).expect("free");
+    assert_eq!(table.begin_change(WRITER, &names), None);
+    table.end_change(first);
+    assert!(table.begin_change(WRITER, &names).is_some());
+}
+
+#[test]
+fn new_leader_waits_until_the_terms_of_inherited_sessions_have_ended() {
+    let sessions = [WRITER.session, SessionId(1), SessionId(2)];
+    let mut table = LeaseTable::new(LeaseLimits::default(), 0, sessions, START);
+    table.register(owner(1), None, TERM / 4);
+    assert_eq!(change(&mut table.clone(), DIR, &[], START), TERM);
+    table.close_session(SessionId(2));
+    assert_eq!(change(&mut table, DIR, &[], START), TERM / 4);
+}
+
+#[test]
+fn directory_of_many_readers_gets_no_leases_while_it_changes() {
+    let mut table = table();
+    let readers: Vec<_> = (1..=1000)
+        .map(|session| active_holder(&mut table, session, START))
+        .collect();
+    assert!(readers.iter().all(|id| lease(&mut table, *id, DIR, START)));
+    change(&mut table, DIR, &readers, START);
+    let recalls = table.stats(START).recalls;
+
+    let mut now = TERM;
+    for _ in 0..10 {
+        table.tick(|_| true, now);
+        for id in &readers {
+            assert!(table.begin_term(*id, now) && !lease(&mut table, *id, DIR, now));
+        }
+        assert_eq!(change(&mut table, DIR, &[], now), now);
+        now += TERM;
+    }
+    assert_eq!(table.stats(now).recalls, recalls);
+    assert!(lease(&mut table, readers[0], DIR, now + 5 * TERM));
+}
+
+#[test]
+fn unused_lease_stops_delaying_writers() {
+    let mut table = table();
+    let id = active_holder(&mut table, 1, START);
+    assert!(lease(&mut table, id, DIR, START));
+    for _ in 0..100 {
+        assert_eq!(change(&mut table, DIR, &[id], START), START);
+    }
+    table.begin_term(id, TERM);
+    assert_eq!(change(&mut table, DIR, &[], TERM), TERM);
+    assert_eq!(table.stats(TERM).leases, 0);
+}
+
+#[test]
+fn credential_that_keeps_delaying_others_gets_no_terms_for_a_while() {
+    let mut table = table();
+    let mut now = START;
+    for dir in (1..=3).map(InodeId) {
+        let id = active_holder(&mut table, dir.0, now);
+        assert!(lease(&mut table, id, dir, now));
+        now = change(&mut table, dir, &[], now);
+    }
+    let id = table.register(owner(9), None, now);
+    assert!(!table.begin_term(id, now));
+    assert!(table.begin_term(id, now + Duration::from_secs(60)));
+}
+
+#[test]
+fn leases_are_bounded_and_idle_holders_make_room() {
+    let limits = LeaseLimits {
+        total: 100,
+        per_credential: 10,
+        per_holder: 8,
+    };
+    let mut table = LeaseTable::new(limits, 0, None, START);
+    let holders = [1, 2].map(|session| active_holder(&mut table, session, START));
+    let granted = holders.map(|id| {
+        let dirs = (1..50).map(InodeId);
+        dirs.filter(|dir| lease(&mut table, id, *dir, START))
+            .count()
+    });
+    assert_eq!(granted, [8, 2]);
+    table.begin_term(holders[1], TERM);
+    table.tick(|_| true, TERM);
+    assert_eq!(table.batch(holders[0]), None);
+    assert!(lease(&mut table, holders[1], InodeId(99), TERM));
+}
+
+#[test]
+fn change_that_was_not_announced_is_recalled_before_its_response() {
+    let mut table = table();
+    let id = active_holder(&mut table, 1, START);
+    let file = InodeId(5);
+    let stamp = table.stamp();
+    assert!(lease(&mut table, id, DIR, START));
+    table.applied(None, &Target::Inode(file), Some(DIR), START);
+    assert_eq!(table.grant_inode(id, file, Some(DIR), stamp, START), None);
+
+    let mut wait = table.unannounced_wait(None, START);
+    assert_eq!(table.poll_wait(&mut wait, START), Some(TERM));
+    let batch = table.batch(id).expect("registered");
+    assert_eq!(batch.recalls, [Recall::Inode(file)]);
+    table.acknowledge(id, batch.position);
+    assert_eq!(table.poll_wait(&mut wait, START), None);
+}
+
+#[test]
+fn replaced_holder_is_awaited_by_others_until_its_term_ends() {
+    let mut table = table();
+    let old = active_holder(&mut table, 1, START);
+    assert!(lease(&mut table, old, DIR, START));
+    let new = active_holder(&mut table, 1, TERM / 2);
+    assert_eq!(change(&mut table, DIR, &[new], TERM / 2), TERM);
+}
+
+#[test]
+fn change_in_the_name_of_another_holder_grants_it_nothing() {
+    let mut table = table();
+    let victim = active_holder(&mut table, 1, START);
+    let forged = ChangeOrigin {
+        holder: Some(victim),
+        ..WRITER
+    };
+    let name = DentryName::new(DIR, b"name");
+    table.begin_change(forged, std::slice::from_ref(&name));
+    assert!(!table.grant_name(victim, name, table.stamp(), START));
+    assert!(!lease(&mut table, victim, DIR, START));
+}
+
+#[test]
+fn large_change_outwaits_many_holders_instead_of_recalling_each_name() {
+    let mut table = table();
+    let holders: Vec<_> = (1..=100)
+        .map(|session| active_holder(&mut table, session, START))
+        .collect();
+    assert!(holders.iter().all(|id| lease(&mut table, *id, DIR, START)));
+    let names: Vec<_> = (0..4096)
+        .map(|number| DentryName::new(DIR, number.to_string().as_bytes()))
+        .collect();
+    let change = table.begin_change(WRITER, &names).expect("free");
+    let mut wait = table.recall(change, &BTreeMap::new(), START);
+    for id in holders {
+        let batch = table.batch(id).expect("registered");
+        assert_eq!(batch.recalls, [Recall::Directory(DIR)]);
+        table.acknowledge(id, batch.position);
+    }
+    assert_eq!(table.poll_wait(&mut wait, START), Some(TERM));
+    assert_eq!(table.poll_wait(&mut wait, TERM), None);
+}
+
+#[test]
+fn unacknowledged_recalls_of_a_credential_are_bounded() {
+    let mut table = table();
+    let holders: Vec<_> = (1..=100)
+        .map(|session| active_holder(&mut table, session, START))
+        .collect();
+    for _ in 0..4096 {
+        table.applied_to_all(START);
+    }
+    table.tick(|_| true, START);
+    let kept = holders.iter().filter(|id| table.batch(**id).is_some());
+    assert_eq!(kept.count(), QUEUED_PER_CREDENTIAL_MAX / 4096);
+}

@@ -82,6 +82,14 @@ pub struct ClientView {
     pub open_files: u64,
     /// Number of file locks.
     pub locks: u64,
+    /// Number of leases on directories and inodes.
+    pub leases: u64,
+    /// Number of recalls that the current leader has sent to the client.
+    pub recalls: u64,
+    /// Total time for which changes have waited for these recalls, in milliseconds.
+    pub delay_ms: u64,
+    /// The session that has waited last; `null` if none has.
+    pub last_delayed_session: Option<u64>,
 }
 
 /// All client sessions at one time.
@@ -119,6 +127,10 @@ impl TryFrom<v1::ListClientsResponse> for ClientList {
                 opened_ns: client.opened_ns,
                 open_files: client.open_files,
                 locks: client.locks,
+                leases: client.leases,
+                recalls: client.recalls,
+                delay_ms: client.delay_ms,
+                last_delayed_session: Some(client.last_delayed_session).filter(|id| *id != 0),
             })
         });
         Ok(Self {

@@ -17,14 +17,13 @@ use dfs_proto::{
 };
 use dfs_rpc::{security::Dialer, stall_timeout::StallTimeout};
 use dfs_sys::failpoint::{self, Failpoint};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    CacheWarmup, ChangeSet, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome,
-    DirEntry, DirPage, Error, FileLayout, FilePage, InodeName, ListedFile, LockClient,
-    MknodOptions, NamespaceChange, NewFile, Options, PinGuard, ReadStats, RenameFlags,
-    SavedSession, StatFs, WatchCursor, XattrMode,
+    CacheWarmup, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome, DirEntry,
+    DirPage, Error, FileLayout, FilePage, InodeName, LeaseHolder, ListedFile, LockClient,
+    MetadataCache, MknodOptions, NamespaceChange, NewFile, Options, PinGuard, ReadStats,
+    RenameFlags, SavedSession, StatFs, XattrMode,
     budget::ClientMemory,
     cache::{DiskCache, DiskCacheStatus},
     file::FileContext,
@@ -350,6 +349,24 @@ impl Client {
         &self.inner.locks
     }
 
+    /// Makes this client cache names, attributes and layouts until the result is dropped. There must
+    /// be only one at a time.
+    ///
+    /// The cache is coherent: the leader recalls what another client is about to change. With
+    /// [`Options::max_staleness`] there are no leases, and results are cached for `timeout` instead.
+    /// A `timeout` of zero disables the cache. It takes up to a quarter of [`Options::memory_bytes`]
+    /// in addition.
+    #[must_use]
+    pub fn cache_metadata(&self, timeout: Duration) -> LeaseHolder {
+        LeaseHolder::new(self.meta().clone(), timeout)
+    }
+
+    /// Returns what this client may use without a request.
+    #[must_use]
+    pub fn metadata_cache(&self) -> &MetadataCache {
+        self.meta().cache()
+    }
+
     async fn query<Q: UnaryRequest>(
         &self,
         operation: &str,
@@ -375,14 +392,28 @@ impl Client {
     pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
         check_name("look up", parent, name)?;
         let operation = format!("look up {}", EntryName(parent, name));
-        if self.meta().is_name_absent(parent, name) {
-            return Err(Error::rejected(ErrorCode::NotFound, operation));
+        let cache = self.metadata_cache();
+        if let Some(found) = cache.lookup(parent, name) {
+            return found.ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation));
         }
         let request = || v1::LookupRequest {
             parent: parent.0,
             name: bytes(name),
         };
-        required_attr(self.query(&operation, request).await?.attr)
+        let ticket = cache.ticket();
+        let route = Route::CachedRead(ticket.holder());
+        let call = self
+            .meta()
+            .call(route, Retry::UntilDeadline, &operation, request);
+        let response = call.await.inspect_err(|error| {
+            if error.code() == ErrorCode::NotFound {
+                cache.insert_lookup(ticket, (parent, name), None, false);
+            }
+        })?;
+        let attr = response.attr.map(Attr::try_from).transpose()?;
+        let found = attr.as_ref().map(|attr| (attr, response.lease));
+        cache.insert_lookup(ticket, (parent, name), found, response.is_name_leased);
+        attr.ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation))
     }
 
     /// Returns the attributes of an inode.
@@ -390,9 +421,32 @@ impl Client {
     /// # Errors
     /// `NotFound`, or the deadline expired.
     pub async fn getattr(&self, ino: InodeId) -> Result<Attr, Error> {
+        let cache = self.metadata_cache();
+        if let Some(cached) = cache.attr(ino) {
+            return Ok(cached.value);
+        }
         let request = || v1::GetAttrRequest { ino: ino.0 };
         let operation = format!("get the attributes of inode {ino}");
-        required_attr(self.query(&operation, request).await?.attr)
+        let ticket = cache.ticket();
+        let route = Route::CachedRead(ticket.holder());
+        let call = self
+            .meta()
+            .call(route, Retry::UntilDeadline, &operation, request);
+        let response = call.await?;
+        let attr = required_attr(response.attr)?;
+        cache.insert_attr(ticket, &attr, response.lease);
+        Ok(attr)
+    }
+
+    /// Checks that the metadata nodes respond. This is no use of the cache.
+    ///
+    /// # Errors
+    /// The credential is rejected, or the deadline expired.
+    pub async fn ping(&self) -> Result<(), Error> {
+        let ino = InodeId::ROOT;
+        let operation = format!("get the attributes of inode {ino}");
+        let request = || v1::GetAttrRequest { ino: ino.0 };
+        self.query(&operation, request).await.map(drop)
     }
 
     /// Returns the first names of `inodes` (at most [`NAME_REQUEST_INODES_MAX`]) and of their
@@ -434,15 +488,26 @@ impl Client {
         limit: u32,
         with_attrs: bool,
     ) -> Result<DirPage, Error> {
+        let limit = limit.clamp(1, 4096);
+        let cache = self.metadata_cache();
+        if let Some(page) = cache.page(ino, after, limit as usize, with_attrs) {
+            return Ok(page);
+        }
         let request = || v1::ReadDirRequest {
             ino: ino.0,
             after: bytes(after),
-            limit: limit.clamp(1, 4096),
+            limit,
             with_attrs,
         };
         let operation = format!("list inode {ino}");
-        let page = self.query(&operation, request).await?;
-        let entries = page
+        let ticket = cache.ticket();
+        let route = Route::CachedRead(ticket.holder());
+        let call = self
+            .meta()
+            .call(route, Retry::UntilDeadline, &operation, request);
+        let response = call.await?;
+        let leases: Vec<u64> = response.entries.iter().map(|entry| entry.lease).collect();
+        let entries = response
             .entries
             .into_iter()
             .map(|wire: v1::DirEntry| {
@@ -454,11 +519,13 @@ impl Client {
                 })
             })
             .collect::<Result<_, _>>()?;
-        Ok(DirPage {
+        let page = DirPage {
             entries,
-            end: page.end,
-            parent: InodeId(page.parent),
-        })
+            end: response.end,
+            parent: InodeId(response.parent),
+        };
+        cache.insert_page(ticket, (ino, after), &page, &leases, response.is_leased);
+        Ok(page)
     }
 
     /// Returns the target of a symbolic link.
@@ -573,40 +640,10 @@ impl Client {
     /// # Errors
     /// `NotFound`, `IsDirectory`, `InvalidArgument` for other kinds, or the deadline expired.
     pub async fn open_file(&self, ino: InodeId) -> Result<ClusterFile, Error> {
-        let (file, _) = self.open_revalidated(ino, None).await?;
-        Ok(file)
+        ClusterFile::open(&self.inner.files, ino).await
     }
 
-    /// Like [`Client::open_file`], and also returns the current layout. If the file still has the
-    /// data version of `cached`, the response carries only attributes.
-    ///
-    /// # Errors
-    /// Same as [`Client::open_file`].
-    pub async fn open_revalidated(
-        &self,
-        ino: InodeId,
-        cached: Option<FileLayout>,
-    ) -> Result<(ClusterFile, FileLayout), Error> {
-        ClusterFile::open(&self.inner.files, ino, cached).await
-    }
-
-    /// Opens a file as `layout` describes it, without a request. The caller must know that the file
-    /// has not changed, for example from [`Client::watch`].
-    ///
-    /// # Errors
-    /// The client has no session and cannot open one before the deadline.
-    pub async fn open_cached(&self, layout: &FileLayout) -> Result<ClusterFile, Error> {
-        let pin = self.pin_inode(layout.attr().ino);
-        let session = self.meta().session_for_read().await?;
-        Ok(ClusterFile::from_layout(
-            &self.inner.files,
-            session,
-            pin,
-            layout,
-        ))
-    }
-
-    /// Fetches the complete layouts of `inodes`, with one request per 256 files. Omits inodes that
+    /// Returns the layouts of `inodes`, with one request per 256 that are not cached. Omits inodes that
     /// do not exist, are not regular files, may not be read, or have more than 8 extents.
     ///
     /// # Errors
@@ -1003,60 +1040,6 @@ impl Client {
         let page = self.locator().layout_page(ino, offset, limit, None).await?;
         let layout = page.layout.ok_or(Error::MissingField { field: "layout" })?;
         Ok((page.attr, layout, page.nodes))
-    }
-
-    /// Returns the changes after `cursor` and advances the cursor. If there are no changes, waits
-    /// up to `wait` (at most 1 s). `include_own` adds this client's own changes.
-    ///
-    /// # Errors
-    /// No leader responds before `deadline`. Earlier results remain valid until they expire.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, `cursor` is unchanged.
-    pub async fn watch(
-        &self,
-        cursor: &mut WatchCursor,
-        include_own: bool,
-        wait: Duration,
-        deadline: std::time::Instant,
-    ) -> Result<ChangeSet, Error> {
-        let meta = self.meta();
-        let session = meta.session_for_read().await?;
-        // Start time of the latest attempt.
-        let sent_at = Mutex::new(std::time::Instant::now());
-        let request = || {
-            *sent_at.lock() = std::time::Instant::now();
-            v1::WatchRequest {
-                session_id: if include_own { 0 } else { session.id().0 },
-                epoch: cursor.epoch,
-                seq: cursor.seq,
-                wait_ms: u64::try_from(wait.as_millis()).unwrap_or(0),
-            }
-        };
-        let retry = Retry::Until(deadline.into());
-        let response = meta
-            .call(Route::LongPoll(wait), retry, "watch for changes", request)
-            .await?;
-        if response.reset {
-            meta.sessions().report_to_new_leader();
-        }
-        *cursor = WatchCursor {
-            epoch: response.epoch,
-            seq: response.seq,
-        };
-        let sent_at = *sent_at.lock();
-        Ok(ChangeSet {
-            is_reset: response.reset,
-            entries: response
-                .entries
-                .into_iter()
-                .map(|entry| (InodeId(entry.parent), entry.name.to_vec()))
-                .collect(),
-            inodes: response.inodes.into_iter().map(InodeId).collect(),
-            as_of: response
-                .complete
-                .then(|| sent_at + Duration::from_micros(response.as_of_us)),
-        })
     }
 }
 

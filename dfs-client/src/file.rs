@@ -44,7 +44,7 @@ pub(crate) use context::FileContext;
 pub use layers::CommitOutcome;
 
 use crate::{
-    CallingThread, Error, FileLayout, NewFile, PinGuard, XattrMode,
+    CallingThread, Error, NewFile, PinGuard, XattrMode,
     meta_client::{MetaClient, Retry},
     read::{ReadAhead, Span, SpanData, SpanSource},
     reservation::{InheritedAttr, Reservation, ReserveMode, ReserveOutcome},
@@ -237,39 +237,20 @@ impl ClusterFile {
         }
     }
 
-    /// See [`Client::open_revalidated`](crate::Client::open_revalidated).
-    pub(crate) async fn open(
-        context: &Arc<FileContext>,
-        ino: InodeId,
-        cached: Option<FileLayout>,
-    ) -> Result<(Self, FileLayout), Error> {
+    /// See [`Client::open_file`](crate::Client::open_file).
+    pub(crate) async fn open(context: &Arc<FileContext>, ino: InodeId) -> Result<Self, Error> {
         // Pin first, so that the inode cannot be released after the response.
         let pin = context.meta().sessions().pin(Pin::Inode(ino));
         let session = context.meta().session_for_read().await?;
-        let version = cached.as_ref().map(|cached| cached.attr().data_version);
-        let page = context
-            .locator()
-            .layout_page(ino, 0, PAGE_EXTENTS, version)
-            .await?;
-        let current = match (page.layout, cached) {
-            (Some(layout), _) => FileLayout::new(page.attr, layout),
-            (None, Some(cached)) => cached.with_attr(page.attr),
-            (None, None) => return Err(Error::MissingField { field: "layout" }),
+        let source = match context.meta().cache().layout(ino) {
+            Some(cached) => cached,
+            None => Box::pin(context.locator().first_page(ino, PAGE_EXTENTS)).await?,
         };
-        Ok((Self::from_layout(context, session, pin, &current), current))
-    }
-
-    pub(crate) fn from_layout(
-        context: &Arc<FileContext>,
-        session: Arc<Session>,
-        pin: PinGuard,
-        source: &FileLayout,
-    ) -> Self {
         let attr = source.attr().clone();
         let file = Self::new(context, session, pin, attr.clone(), None);
         let layout = Some(source.layout().clone());
         file.state().install(attr.data_version, attr, layout, 0..0);
-        file
+        Ok(file)
     }
 
     /// Returns an empty file that its first commit creates with the reserved name.

@@ -30,11 +30,6 @@ impl FileLayout {
         }
     }
 
-    /// Replaces the attributes with newer ones of the same data version.
-    pub(crate) fn with_attr(self, attr: Attr) -> Self {
-        Self { attr, ..self }
-    }
-
     /// Returns the committed attributes.
     #[must_use]
     pub fn attr(&self) -> &Attr {

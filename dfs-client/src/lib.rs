@@ -37,12 +37,12 @@ mod clock;
 mod error;
 mod file_layout;
 mod hash;
+mod metadata_cache;
 mod options;
 mod range_map;
 mod session;
 mod tasks;
 mod types;
-mod watch;
 
 // 2. Connections to the metadata nodes (`MetaClient`) and to the storage nodes (`StoragePool`).
 mod chunk;
@@ -51,6 +51,7 @@ mod meta_client;
 mod storage_pool;
 
 // 3. What a session holds on the leader, and its renewal.
+mod lease_holder;
 mod locks;
 mod renewal;
 mod reservation;
@@ -86,8 +87,8 @@ pub use inode::*;
 
 /// The inode-level API, on which [`Dfs`] and the mount are built.
 ///
-/// [`Client`] addresses inodes by number, and adds file locks, extended attributes, change
-/// notifications and batched commits. [`ClusterFile`] is an open inode without a cursor.
+/// [`Client`] addresses inodes by number, and adds file locks, extended attributes, a
+/// metadata cache and batched commits. [`ClusterFile`] is an open inode without a cursor.
 pub mod inode {
     pub use dfs_rpc::stall_timeout::StallTimeout;
 
@@ -96,13 +97,13 @@ pub mod inode {
     pub use crate::clock::ClusterClock;
     pub use crate::file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, FileReader, Seek};
     pub use crate::file_layout::FileLayout;
+    pub use crate::lease_holder::LeaseHolder;
     pub use crate::locks::{LockClient, LockGrant, LockOutcome, LockRequest};
-
+    pub use crate::metadata_cache::{CacheStatus, MetadataCache};
     pub use crate::read::ReadStats;
     pub use crate::session::{LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession};
     pub use crate::types::{
         DirEntry, DirPage, FilePage, InodeName, ListedFile, MknodOptions, NamespaceChange, NewFile,
         RenameFlags, StatFs, XattrMode,
     };
-    pub use crate::watch::{ChangeSet, WatchCursor};
 }

@@ -19,7 +19,7 @@ use dfs_sys::failpoint::{self, Failpoint};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
-    CallingThread, Error, LockLossCursor, WatchCursor,
+    CallingThread, Error, LockLossCursor,
     meta_client::{MetaClient, Retry, Route},
     session::{LockLoss, SessionTracker},
 };
@@ -118,8 +118,6 @@ impl LockOutcome {
 pub struct LockGrant {
     /// The locked file; `None` if it was never committed.
     pub attr: Option<Attr>,
-    /// A position in the change feed that is past all changes of other clients.
-    pub changes_end: WatchCursor,
 }
 
 /// File locks of one client, obtained from [`crate::Client::locks`].
@@ -159,10 +157,6 @@ impl LockClient {
         }
         Ok(LockOutcome::Granted(Box::new(LockGrant {
             attr: response.attr.map(Attr::try_from).transpose()?,
-            changes_end: WatchCursor {
-                epoch: response.changes_epoch,
-                seq: response.changes_seq,
-            },
         })))
     }
 

@@ -16,12 +16,13 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ClusterId, ErrorCode, InodeId, SessionId, UploadId,
+    Attr, ClusterId, ErrorCode, InodeId, SessionId, UploadId, XattrPresence,
     commit::{INODE_LEASE_MAX, NameReservation},
     id::Pin,
 };
+use dfs_lease::HolderId;
 use dfs_proto::{
-    UnaryRequest, codec, convert,
+    HOLDER_HEADER, UnaryRequest, codec, convert,
     status::RpcError,
     v1::{self, MutateRequest, MutateResponse, mutate_request::Op},
 };
@@ -40,7 +41,8 @@ use tokio::{runtime::Handle, sync::Semaphore, time::Instant};
 use tonic::{Request, Response, Status};
 
 use crate::{
-    CallingThread, ClusterClock, ClusterSettings, Error, Options, XattrMode, cancellation,
+    CallingThread, ClusterClock, ClusterSettings, Error, MetadataCache, Options, XattrMode,
+    cancellation,
     session::{ClusterInfo, SavedSession, Session, SessionTracker},
     tasks::BackgroundTasks,
     types::required_attr,
@@ -70,6 +72,9 @@ const SEAL_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of files per `Seal` request.
 const SEAL_FILES_MAX: usize = 1024;
 
+/// The metadata cache may take this fraction of the memory limit, in addition to it.
+const CACHE_MEMORY_DIVISOR: u64 = 4;
+
 /// Which node serves a request, and what kind of request it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Route {
@@ -78,14 +83,26 @@ pub(crate) enum Route {
     /// The leader, for a request that a timer sends. Its retries trigger no renewal.
     Periodic,
     /// The leader, for a mutation.
-    Mutation,
+    Mutation(Option<HolderId>),
     /// Like `Mutation`, but not sent after its caller has given up: it could destroy data that was
     /// written since.
-    Removal,
+    Removal(Option<HolderId>),
     /// Any node if [`Options::max_staleness`] is set, and otherwise the leader.
     Read,
-    /// Like `Read`, for a request whose response the node may delay by this long.
+    /// Like `Read`, for a request whose response is cached.
+    CachedRead(Option<HolderId>),
+    /// The leader, for a request whose response it may delay by this long.
     LongPoll(Duration),
+}
+
+impl Route {
+    /// Returns the holder in whose name the request is sent.
+    fn holder(self) -> Option<HolderId> {
+        match self {
+            Self::Mutation(holder) | Self::Removal(holder) | Self::CachedRead(holder) => holder,
+            Self::Leader | Self::Periodic | Self::Read | Self::LongPoll(_) => None,
+        }
+    }
 }
 
 /// How long a request is retried while the cluster is unavailable.
@@ -118,6 +135,7 @@ pub(crate) struct MetaClient {
     /// Serves the reads if [`Options::max_staleness`] is set.
     followers: Option<FollowerClient>,
     sessions: SessionTracker,
+    cache: MetadataCache,
     /// Held while a session is opened.
     open_lock: tokio::sync::Mutex<()>,
     clock: Arc<ClusterClock>,
@@ -157,6 +175,7 @@ impl MetaClient {
             leader,
             followers,
             sessions: SessionTracker::new(saved),
+            cache: MetadataCache::new(options.memory_bytes / CACHE_MEMORY_DIVISOR),
             open_lock: tokio::sync::Mutex::default(),
             clock: Arc::default(),
             options,
@@ -176,6 +195,10 @@ impl MetaClient {
 
     pub(crate) fn sessions(&self) -> &SessionTracker {
         &self.sessions
+    }
+
+    pub(crate) fn cache(&self) -> &MetadataCache {
+        &self.cache
     }
 
     pub(crate) fn clock(&self) -> &Arc<ClusterClock> {
@@ -230,7 +253,7 @@ impl MetaClient {
                 _ => Duration::ZERO,
             };
             let response = match (&self.followers, route) {
-                (Some(followers), Route::Read | Route::LongPoll(_)) => {
+                (Some(followers), Route::Read | Route::CachedRead(_)) => {
                     let attempt =
                         |channel, bound: ReadBound| self.attempt(call, channel, bound.request(()));
                     Box::pin(followers.call(limit, wait, attempt)).await
@@ -258,14 +281,20 @@ impl MetaClient {
         if is_retry.swap(true, Ordering::Relaxed) && !is_periodic {
             self.sessions.report_to_new_leader();
         }
-        let status = match self.attempt(call, channel, Request::new(())).await {
+        let mut headers = Request::new(());
+        if let Some(holder) = call.route.holder() {
+            headers
+                .metadata_mut()
+                .insert(HOLDER_HEADER, holder.0.into());
+        }
+        let status = match self.attempt(call, channel, headers).await {
             Err(status) if !is_periodic => status,
             result => return result,
         };
         let error = RpcError::from(status.clone());
         // All replicas of an uploaded chunk are gone. That may be permanent, and a sequence number
         // that stays open would eventually block all other mutations.
-        if matches!(call.route, Route::Mutation | Route::Removal)
+        if matches!(call.route, Route::Mutation(_) | Route::Removal(_))
             && error.code == ErrorCode::NotEnoughNodes
             && !self.options.hard
             && call
@@ -293,7 +322,7 @@ impl MetaClient {
         if is_overdue && !self.keeps_retrying(call.retry) {
             return Err(RpcError::new(ErrorCode::Io, "the operation was cancelled").into());
         }
-        if call.route == Route::Removal && cancellation::is_cancelled() {
+        if matches!(call.route, Route::Removal(_)) && cancellation::is_cancelled() {
             let message = "the caller has cancelled the operation";
             return Err(RpcError::new(ErrorCode::NotPermitted, message).into());
         }
@@ -546,11 +575,12 @@ impl MetaClient {
                 operation: operation.to_owned(),
             });
         };
-        session.owned_dirs().record(&op);
-        let is_mkdir = matches!(op, Op::Mkdir(_));
+        let change = self.cache.begin_change(&op);
         let route = match op {
-            Op::Unlink(_) | Op::Rmdir(_) | Op::RemoveTree(_) | Op::Rename(_) => Route::Removal,
-            _ => Route::Mutation,
+            Op::Unlink(_) | Op::Rmdir(_) | Op::RemoveTree(_) | Op::Rename(_) => {
+                Route::Removal(change.holder())
+            }
+            _ => Route::Mutation(change.holder()),
         };
         let acked = session.request_ids().acked();
         let request = || MutateRequest {
@@ -561,24 +591,14 @@ impl MetaClient {
         };
         let sent_ns = boot_now_ns();
         let response = self.call(route, retry, operation, request).await;
+        match &response {
+            Ok(response) => change.finish(Some(response)),
+            Err(error @ Error::Leader { .. }) if !error.is_ambiguous() => change.finish(None),
+            Err(_) => drop(change),
+        }
         let response = response.inspect_err(|error| self.sessions.check_expiry(session, error))?;
         self.clock.observe(sent_ns, response.now_ns);
-        let mut owned_dirs = session.owned_dirs();
-        if let Some(dir) = response.attr.as_ref().filter(|_| is_mkdir) {
-            owned_dirs.insert(InodeId(dir.ino));
-        }
-        for dir in &response.leased_dirs {
-            owned_dirs.extend_lease(InodeId(*dir), sent_ns);
-        }
         Ok(response)
-    }
-
-    /// Returns whether a directory lease proves that `name` does not exist in `dir`.
-    pub(crate) fn is_name_absent(&self, dir: InodeId, name: &[u8]) -> bool {
-        self.sessions.live_session().is_some_and(|session| {
-            let owned_dirs = session.owned_dirs();
-            owned_dirs.is_absent(dir, name, boot_now_ns())
-        })
     }
 
     /// Returns the current session and an unused inode number.
@@ -697,13 +717,22 @@ impl MetaClient {
 
     /// See [`Client::getxattr`](crate::Client::getxattr).
     pub(crate) async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
+        if let Some(value) = self.cache.xattr(ino, name) {
+            return Ok(value);
+        }
+        // The kernel requests these again whenever it has requested the attributes.
+        let cached = self.cache.attr(ino).filter(|_| XattrPresence::covers(name));
         let operation = format!("get attribute \"{}\" of inode {ino}", name.escape_ascii());
         let request = || v1::GetXattrRequest {
             ino: ino.0,
             name: Bytes::copy_from_slice(name),
         };
         let response = self.call(Route::Read, Retry::UntilDeadline, &operation, request);
-        Ok(response.await?.value.into())
+        let value = response.await?.value;
+        if let Some(attr) = cached {
+            self.cache.insert_xattr(&attr.value, name, &value);
+        }
+        Ok(value.into())
     }
 
     /// See [`Client::listxattr`](crate::Client::listxattr).

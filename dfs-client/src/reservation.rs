@@ -134,11 +134,6 @@ impl Reservation {
             }
         };
         meta.clock().observe(sent_ns, response.now_ns);
-        if response.is_dir_leased {
-            session
-                .owned_dirs()
-                .extend_lease(reservation.name.parent, sent_ns);
-        }
         match response.result {
             Some(reserve_name_response::Result::Reserved(granted)) => {
                 reservation.name = granted.into();

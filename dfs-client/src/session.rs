@@ -5,7 +5,6 @@
 
 mod held_locks;
 mod lost_locks;
-mod owned_dirs;
 mod pins;
 mod request_ids;
 mod reservation_table;
@@ -26,7 +25,7 @@ use dfs_common::{
     lock::{Lock, LockTable},
 };
 use dfs_sys::clock::boot_now_ns;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, SetOnce, watch};
 
 pub use lost_locks::LockLossCursor;
@@ -36,7 +35,6 @@ pub use resume::{RESERVED_RECORD_KINDS, SavedSession};
 
 use crate::{ClusterSettings, Error};
 use held_locks::HeldLocks;
-use owned_dirs::OwnedDirectories;
 use pins::PinSet;
 use request_ids::RequestIds;
 use reservation_table::ReservationTable;
@@ -51,7 +49,6 @@ pub(crate) struct Session {
     reservations: ReservationTable,
     /// The closed write-once files whose `Seal` has not been sent yet.
     unsealed: Mutex<Vec<u64>>,
-    owned_dirs: Mutex<OwnedDirectories>,
     inodes: tokio::sync::Mutex<InodeLease>,
     /// Whether a new leader waits for this session's reservations.
     has_leased_inodes: AtomicBool,
@@ -75,8 +72,6 @@ impl Session {
             request_ids: Arc::new(request_ids),
             reservations: ReservationTable::default(),
             unsealed: Mutex::default(),
-            owned_dirs: Mutex::new(OwnedDirectories::new()),
-
             inodes: tokio::sync::Mutex::default(),
             has_leased_inodes: AtomicBool::new(false),
             lost: AtomicBool::new(false),
@@ -94,10 +89,6 @@ impl Session {
 
     pub(crate) fn reservations(&self) -> &ReservationTable {
         &self.reservations
-    }
-
-    pub(crate) fn owned_dirs(&self) -> MutexGuard<'_, OwnedDirectories> {
-        self.owned_dirs.lock()
     }
 
     pub(crate) async fn lock_inode_lease(&self) -> tokio::sync::MutexGuard<'_, InodeLease> {

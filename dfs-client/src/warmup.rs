@@ -82,7 +82,7 @@ impl CacheWarmup {
     /// [`DiskCacheError::DoesNotFit`] once a chunk that was used since the start of this warmup has
     /// been evicted.
     pub async fn load(&self, ino: InodeId) -> Result<(), Error> {
-        let (file, _) = ClusterFile::open(&self.files, ino, None).await?;
+        let file = ClusterFile::open(&self.files, ino).await?;
         let size = file.size();
         let mut offset = 0;
         while offset < size {

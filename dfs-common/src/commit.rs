@@ -3,16 +3,10 @@
 //! A commit lists edits, not the resulting content. The state machine applies them to whatever the
 //! file contains at that point, so commits of different clients merge.
 
-use std::time::Duration;
-
 use crate::{ChunkRef, ChunkSlice, Extent, InodeId, SetAttr, Timestamp, acl::ACCESS_ACL_XATTR};
 
 /// Maximum number of inode numbers that a session can lease at once.
 pub const INODE_LEASE_MAX: u32 = 1 << 16;
-
-/// Duration of a directory lease, during which no other session adds an entry to a directory. It is
-/// longer than a small mutation takes, and too short for a user of another mount to notice.
-pub const DIRECTORY_LEASE: Duration = Duration::from_millis(50);
 
 /// Changes to one file, applied atomically.
 #[derive(Clone, PartialEq, Eq, Debug)]

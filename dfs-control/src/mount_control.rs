@@ -138,7 +138,7 @@ pub struct MountStatus {
     pub failed: u64,
     /// The last failed operation.
     pub last_error: Option<LastError>,
-    /// How long the kernel may cache dentries and attributes.
+    /// How a mount caches names and attributes.
     pub cache: CacheMode,
     /// Where the data of reads came from.
     pub reads: ReadReport,
@@ -150,17 +150,15 @@ pub struct MountStatus {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CacheMode {
-    /// Long timeouts: the cluster sends change notifications.
+    /// Under leases, which the leader recalls before a change.
     Leased,
-    /// The mount is not in use, and has released its lease until the next operation.
+    /// The mount is not in use, and has let its term end until the next operation.
     Idle,
-    /// At most the attribute timeout. Applies if the kernel cannot invalidate all dentries at once,
-    /// submounts depend on them, caching is off, or no change notification has arrived yet.
+    /// For the attribute timeout, or not at all: the mount uses follower reads, or caching is off.
     Brief,
-    /// At most the attribute timeout, because change notifications have stopped. Older cache
-    /// entries have been invalidated.
+    /// Not at all, because the leader has not renewed the term.
     Lost {
-        /// Time since the last notification, in milliseconds.
+        /// Time without a term, in milliseconds.
         since_ms: u64,
     },
 }

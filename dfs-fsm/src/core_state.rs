@@ -184,17 +184,19 @@ impl CoreState {
         inode.attr(ino, self.subvolumes.get(inode.subvolume))
     }
 
-    /// Reports that `ino` has got or lost a name.
-    pub(crate) fn invalidate_entry(&mut self, parent: InodeId, name: &[u8], ino: InodeId) {
+    /// Reports that a name was added or removed.
+    pub(crate) fn invalidate_entry(&mut self, parent: InodeId, name: &[u8]) {
         let name = name.into();
-        let invalidation = Invalidation::Entry { parent, name, ino };
-        self.invalidations.push(invalidation);
+        self.invalidations
+            .push(Invalidation::Entry { parent, name });
     }
 
-    /// Reports that the attributes or the content of an inode have changed.
-    pub(crate) fn invalidate_inode(&mut self, ino: InodeId) {
-        if self.invalidations.last() != Some(&Invalidation::Inode(ino)) {
-            self.invalidations.push(Invalidation::Inode(ino));
+    /// Reports that the attributes or the content of an inode have changed. `parent` was its sole
+    /// directory.
+    pub(crate) fn invalidate_inode(&mut self, ino: InodeId, parent: Option<InodeId>) {
+        let invalidation = Invalidation::Inode { ino, parent };
+        if self.invalidations.last() != Some(&invalidation) {
+            self.invalidations.push(invalidation);
         }
     }
 

@@ -14,10 +14,13 @@ pub enum Invalidation {
         parent: InodeId,
         /// The name in it.
         name: Arc<[u8]>,
-        /// The inode that got or lost the name.
-        ino: InodeId,
     },
     /// The attributes or the content of an inode changed, or it was deleted with its last name.
     /// Releasing an unlinked file is not reported, because no client has it open.
-    Inode(InodeId),
+    Inode {
+        /// Its number.
+        ino: InodeId,
+        /// Its [sole directory](crate::MetaState::sole_parent) before the change.
+        parent: Option<InodeId>,
+    },
 }

@@ -31,6 +31,7 @@ use crate::{
     operations::{cluster, reclaim, references, restore},
     query::{
         access::{AccessChecker, ReachCache},
+        dentry,
         diff::{self, SnapshotChange},
         extent, inode,
         layout::{self, LayoutWithAttr},
@@ -277,6 +278,19 @@ impl MetaState {
     #[must_use]
     pub fn parent_of(&self, ino: InodeId) -> Option<InodeId> {
         Some(inode::get(&self.core, ino)?.name?.parent)
+    }
+
+    /// The directory of an inode that has exactly one name and is not a directory itself. A lease on
+    /// that directory covers the inode.
+    #[must_use]
+    pub fn sole_parent(&self, ino: InodeId) -> Option<InodeId> {
+        inode::get(&self.core, ino)?.sole_parent()
+    }
+
+    /// The inode that a name refers to.
+    #[must_use]
+    pub fn entry(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+        dentry::get(&self.core, parent, name)
     }
 
     /// The first name of an inode, with its directory; `None` without one.

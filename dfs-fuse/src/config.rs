@@ -79,7 +79,8 @@ pub(crate) struct Args {
     /// Keep flock and fcntl locks local to this mount
     #[arg(long, env = "DFS_LOCAL_LOCKS")]
     pub(crate) local_locks: bool,
-    /// Maximum staleness of cached names and attributes; 0 or none disables caching
+    /// Maximum timeout of names and attributes in the kernel, and with --stale in the mount; 0 or none
+    /// disables caching
     #[arg(
         long,
         env = "DFS_ATTR_TIMEOUT",
@@ -108,10 +109,6 @@ pub(crate) struct Args {
     /// Return from close before the data is durable; fsync waits for all earlier closes
     #[arg(long, env = "DFS_ASYNC_CLOSE")]
     pub(crate) async_close: bool,
-    /// Open cached files for reading without asking the cluster; commits of other mounts become
-    /// visible within --attr-timeout
-    #[arg(long, env = "DFS_NOCTO")]
-    pub(crate) nocto: bool,
     /// Wait for an unreachable cluster indefinitely; blocked processes can still be killed
     #[arg(long, env = "DFS_HARD", overrides_with = "soft")]
     hard: bool,
@@ -185,11 +182,10 @@ Mount options (-o):
   write_once            Allow new files, but no changes to committed files
   allow_other           Allow access by other users (the default for root)
   allow_suid, allow_dev Honor set-user-ID bits and device files (off by default)
-  attr_timeout=TIME     Maximum staleness of cached names and attributes [default: 1s]
+  attr_timeout=TIME     Maximum timeout of cached names and attributes [default: 1s]
   commit_interval=TIME  Interval between commits of open files [default: 5s]
   visibility=live       Show new files to other mounts before they are closed
   async_close           Do not wait in close until the data is durable
-  nocto                 Open cached files for reading without asking the cluster
   hard                  Wait for an unreachable cluster instead of failing
   timeout=TIME          Deadline of an operation, including retries [default: 30s]
   mem=SIZE              Memory for write buffers and read-ahead [default: 256M]
@@ -664,7 +660,6 @@ mod tests {
         let args = parse("a:1 /m -o visibility=live,async_close").expect("valid arguments");
         assert_eq!(args.visibility, Visibility::Live);
         assert!(args.async_close);
-        assert!(!defaults.nocto && parse("a:1 /m -o nocto").expect("valid arguments").nocto);
         assert!(message("a:1 /m -o write_once,visibility=live").contains("cannot combine"));
         assert!(message("a:1 /m -o direct_io").contains("add ro"));
     }

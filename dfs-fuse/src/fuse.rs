@@ -23,13 +23,13 @@ use std::{
     os::unix::ffi::OsStrExt as _,
     path::Path,
     sync::{Arc, atomic::AtomicBool},
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
 use dfs_client::{LockRequest, MknodOptions, RenameFlags, Seek};
 use dfs_common::{FileKind, SetAttr, lock::LockClass};
 use dfs_vfs::{
-    AttrReply, Caller, Error, FallocateMode, FileSystem, LockWait, OpenMode, OpenReply,
+    Caller, EntryReply, Error, FallocateMode, FileSystem, LockWait, OpenMode, OpenReply,
     WRITE_BYTES_MAX, WriteOffset, XattrSetMode,
 };
 use fuser::{
@@ -179,18 +179,17 @@ impl FuseAdapter {
     fn run_create(
         &self,
         request: ObservedRequest,
-        work: impl Future<Output = Result<(AttrReply, OpenReply), Error>> + Send + 'static,
+        work: impl Future<Output = Result<(EntryReply, OpenReply), Error>> + Send + 'static,
         reply: ReplyCreate,
     ) {
         let fs = Arc::clone(&self.fs);
-        let cleanup = move |(_, opened): (AttrReply, OpenReply)| async move {
+        let cleanup = move |(_, opened): (EntryReply, OpenReply)| async move {
             fs.release_orphan_handle(opened.handle).await;
         };
-        let fs = Arc::clone(&self.fs);
-        let send = move |outcome: Result<(AttrReply, OpenReply), Errno>| match outcome {
+        let send = move |outcome: Result<(EntryReply, OpenReply), Errno>| match outcome {
             Ok((created, opened)) => reply.created_with_ttls(
-                &created.ttl,
-                &fs.cache().entry_ttl().min(created.ttl),
+                &created.attr_ttl,
+                &created.entry_ttl,
                 &convert::attr(&created.attr),
                 Generation(0),
                 FileHandle(opened.handle),
@@ -259,50 +258,15 @@ impl Filesystem for FuseAdapter {
         let request = self.begin(Operation::Lookup, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        if let Some(attr_reply) = fs.take_cached_entry(fs.inode(parent.0), &entry) {
-            let send = replies::entry(&fs, reply);
-            return self.dispatcher.run(request, async { Ok(attr_reply) }, send);
-        }
         let caller = convert::caller(req);
-        let work = async move {
-            let dir = fs.inode(parent.0);
-            let seq = fs.cache().change_seq();
-            match fs.lookup(dir, &entry, caller).await {
-                Err(error)
-                    if error.errno() == libc::ENOENT
-                        && fs.may_cache_absence(dir, &entry)
-                        && fs.cache().negative_ttl().is_some() =>
-                {
-                    Ok(None)
-                }
-                attr_reply => attr_reply.map(|attr_reply| {
-                    Some((attr_reply, fs.cache().has_name_changed(seq, dir, &entry)))
-                }),
-            }
-        };
+        let work = async move { fs.lookup(fs.inode(parent.0), &entry, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
-                // Another mount changed the name during the request, and the invalidation has
-                // already been sent.
-                Ok(Some((attr_reply, true))) => {
-                    let attr = convert::attr(&attr_reply.attr);
-                    reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, Generation(0));
-                }
-                Ok(Some((attr_reply, false))) => replies::send_entry(&fs, &attr_reply, reply),
-                // Inode 0 is a cacheable negative entry.
-                Ok(None) => match fs.cache().negative_ttl() {
-                    Some(ttl) => reply.entry_with_ttls(
-                        &Duration::ZERO,
-                        &ttl,
-                        &convert::negative_attr(),
-                        Generation(0),
-                    ),
-                    None => reply.error(Errno::ENOENT),
-                },
+                Ok(found) => replies::send_entry(&found, reply),
                 // On any error other than ENOMEM, the kernel drops the dentry and detaches its
                 // submounts.
-                Err(errno) if errno.code() == libc::EIO && fs.cache().has_submounts() => {
+                Err(errno) if errno.code() == libc::EIO && fs.has_submounts() => {
                     reply.error(Errno::ENOMEM)
                 }
                 Err(errno) => reply.error(errno),
@@ -331,7 +295,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
             self.begin(Operation::Statx, ino, req),
-            async move { fs.statx(fs.inode(ino.0)).await },
+            async move { fs.getattr(fs.inode(ino.0)).await },
             |outcome| match outcome {
                 Ok(found) => reply.statx(&found.ttl, &convert::statx_attr(&found.attr)),
                 Err(errno) => reply.error(stale_if_missing(errno)),
@@ -421,8 +385,7 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.dispatcher
-            .run(request, work, replies::entry(&self.fs, reply));
+        self.dispatcher.run(request, work, replies::entry(reply));
     }
 
     fn mkdir(
@@ -442,7 +405,7 @@ impl Filesystem for FuseAdapter {
         self.dispatcher.run(
             request,
             async move { fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await },
-            replies::entry(&self.fs, reply),
+            replies::entry(reply),
         );
     }
 
@@ -487,7 +450,7 @@ impl Filesystem for FuseAdapter {
         self.dispatcher.run(
             request,
             async move { fs.symlink(fs.inode(parent.0), &link, &target, caller).await },
-            replies::entry(&self.fs, reply),
+            replies::entry(reply),
         );
     }
 
@@ -553,10 +516,9 @@ impl Filesystem for FuseAdapter {
             fs.link(fs.inode(ino.0), fs.inode(newparent.0), &entry)
                 .await
         };
-        let fs = Arc::clone(&self.fs);
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
-                Ok(attr_reply) => replies::send_entry(&fs, &attr_reply, reply),
+                Ok(linked) => replies::send_entry(&linked, reply),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             });
     }
@@ -883,9 +845,7 @@ impl Filesystem for FuseAdapter {
         let request = self.begin(Operation::Opendir, ino, req).with_entries();
         let open = || self.fs.opendir(self.fs.inode(ino.0));
         match self.dispatcher.run_ungated(request, open) {
-            Ok((handle, listing)) => {
-                reply.opened(FileHandle(handle), convert::listing_flags(listing))
-            }
+            Ok(handle) => reply.opened(FileHandle(handle), fuser::FopenFlags::empty()),
             Err(errno) => reply.error(errno),
         }
     }
@@ -938,7 +898,7 @@ impl Filesystem for FuseAdapter {
             let outcome = fs
                 .readdir(fh.0, offset, true, |entry| {
                     // An uncommitted file that was just closed no longer has attributes or a name.
-                    let Some(attr_reply) = entry.attr else {
+                    let Some(found) = entry.attr else {
                         return false;
                     };
                     let name = OsStr::from_bytes(entry.name);
@@ -946,12 +906,12 @@ impl Filesystem for FuseAdapter {
                     if name != "." && name != ".." {
                         load.record_parent(entry.ino, dir);
                     }
-                    let attr = convert::attr(&attr_reply.attr);
+                    let attr = convert::attr(&found.attr);
                     reply.add(
                         INodeNo(entry.ino.0),
                         entry.next,
                         name,
-                        &attr_reply.ttl,
+                        &found.attr_ttl.min(found.entry_ttl),
                         &attr,
                         Generation(0),
                     )

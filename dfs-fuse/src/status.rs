@@ -29,13 +29,12 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use dfs_client::Client;
-use dfs_common::InodeId;
+use dfs_client::{CacheStatus, Client};
 use dfs_control::mount_control::{
     self, ABORT_REQUEST, AbortResponse, CacheMode, DiskCacheReport, InflightOperation, MountStatus,
     ReadReport, STATUS_REQUEST, TRACE_REQUEST, UPGRADE_REQUEST, UpgradeResponse, WARMUP_REQUEST,
 };
-use dfs_vfs::{CacheLeaseState, CheckpointEntry};
+use dfs_vfs::CheckpointEntry;
 use tokio::{runtime::Handle, time::timeout};
 
 use crate::{
@@ -323,7 +322,7 @@ impl StatusService {
         // Bounds each step even on a hard mount.
         let deadline = dfs.options().deadline;
         // Avoid blocking requests for an upgrade that is bound to fail.
-        timeout(deadline, dfs.getattr(InodeId::ROOT))
+        timeout(deadline, dfs.ping())
             .await
             .context("the cluster is unreachable")?
             .context("the cluster is unreachable")?;
@@ -389,7 +388,7 @@ impl StatusService {
             last_error: self.dispatcher.observer().stats().last_error(),
             reads: read_report(dfs),
             disk_cache: disk_cache_report(dfs),
-            cache: cache(self.dispatcher.fs().cache().lease_state()),
+            cache: cache(self.dispatcher.fs().cache_status()),
         }
     }
 }
@@ -427,13 +426,12 @@ fn disk_cache_report(dfs: &Client) -> Option<DiskCacheReport> {
     })
 }
 
-fn cache(lease_state: CacheLeaseState) -> CacheMode {
-    match lease_state {
-        CacheLeaseState::Off => CacheMode::Brief,
-        CacheLeaseState::Leased => CacheMode::Leased,
-        CacheLeaseState::Idle => CacheMode::Idle,
-        CacheLeaseState::Lost(None) => CacheMode::Brief,
-        CacheLeaseState::Lost(Some(since)) => CacheMode::Lost {
+fn cache(status: CacheStatus) -> CacheMode {
+    match status {
+        CacheStatus::Unleased => CacheMode::Brief,
+        CacheStatus::Leased => CacheMode::Leased,
+        CacheStatus::Idle => CacheMode::Idle,
+        CacheStatus::Lost(since) => CacheMode::Lost {
             since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
         },
     }
@@ -456,12 +454,7 @@ fn probe(runtime: &Handle, dfs: &Client) -> Option<String> {
     let dfs = dfs.clone();
     let task = runtime.spawn(async move {
         // Sending fails if the probe has already timed out.
-        let _ = sender.send(
-            dfs.getattr(InodeId::ROOT)
-                .await
-                .err()
-                .map(|error| error.to_string()),
-        );
+        let _ = sender.send(dfs.ping().await.err().map(|error| error.to_string()));
     });
     let response = response.recv_timeout(PROBE_TIMEOUT);
     task.abort();

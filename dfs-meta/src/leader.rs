@@ -13,6 +13,7 @@
 //! | `sessions` | renewal times, pins | expires sessions |
 //! | `locks` | file locks | |
 //! | `reservations` | names of uncommitted files | resolves proposals with an unknown outcome |
+//! | `leases` | what clients cache, recalls, changes in progress | |
 //! | `placement` | bytes recently placed on each node | |
 //! | `volumes` | volume status, scrub commands | |
 //! | `chunk_reports` | full chunk reports | |
@@ -65,6 +66,7 @@ mod gc;
 mod handover;
 pub(crate) mod heartbeat;
 pub(crate) mod jobs;
+pub(crate) mod leases;
 pub(crate) mod liveness;
 pub(crate) mod load;
 mod locks;
@@ -107,6 +109,7 @@ use self::{
     events::EventRecorder,
     gc::{GarbageCollector, status::GcStatus},
     jobs::JobDispatcher,
+    leases::LeaseManager,
     liveness::LivenessMonitor,
     load::LoadMonitor,
     locks::LockManager,
@@ -139,6 +142,7 @@ pub(crate) struct Leader {
     locks: Arc<LockManager>,
     reservations: Arc<ReservationManager>,
     sessions: Arc<SessionManager>,
+    leases: Arc<LeaseManager>,
     placement: Arc<ChunkAllocator>,
     gc: GarbageCollector,
     jobs: Arc<JobDispatcher>,
@@ -217,6 +221,7 @@ impl Leader {
         );
         Self {
             compactor: Compactor::new(&term, &redundancy, &placement, &jobs, &replicas),
+            leases: LeaseManager::new(&term),
             admission: AdmissionMonitor::new(&term, trust),
             disk_history: DiskHistory::default(),
             security: SecurityManager::new(&term),
@@ -240,11 +245,6 @@ impl Leader {
             rebalance,
             trimmer,
         }
-    }
-
-    /// Returns an id that differs between any two leadership terms.
-    pub(crate) fn incarnation(&self) -> u64 {
-        self.term.incarnation()
     }
 
     /// Checks linearizably that `session` exists and that this term has not ended.
@@ -284,6 +284,10 @@ impl Leader {
 
     pub(crate) fn sessions(&self) -> &SessionManager {
         &self.sessions
+    }
+
+    pub(crate) fn leases(&self) -> &Arc<LeaseManager> {
+        &self.leases
     }
 
     pub(crate) fn placement(&self) -> &ChunkAllocator {

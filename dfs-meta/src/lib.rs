@@ -12,7 +12,6 @@
 //! - [`server`] assembles the process from the settings in [`config`].
 
 mod blocking;
-mod change_feed;
 mod clock;
 pub mod config;
 pub mod leader;

@@ -41,6 +41,7 @@ pub(crate) fn register(
             u64::from(is_outdated),
         );
         collect_writers(collector, &leader);
+        collect_leases(collector, &leader);
         collect_storage_nodes(collector, &leader, &nodes);
         collect_repair(collector, &leader, report.stats());
         collect_compaction(collector, &leader);
@@ -233,6 +234,35 @@ fn collect_writers(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
         "dfs_name_reservations",
         "Names of files that are created but not committed yet",
         leader.reservations().count(),
+    );
+}
+
+fn collect_leases(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
+    let stats = leader.leases().stats();
+    collector.gauge(
+        "dfs_leases",
+        "Leases of clients on directories and inodes",
+        stats.leases,
+    );
+    collector.gauge(
+        "dfs_lease_holders",
+        "Clients that use their leases, and that changes wait for",
+        stats.active_holders,
+    );
+    collector.gauge(
+        "dfs_lease_contended_inodes",
+        "Directories and files that get no leases because several clients use them while they change",
+        stats.contended,
+    );
+    collector.counter(
+        "dfs_lease_recalls",
+        "Names and inodes recalled from clients",
+        stats.recalls,
+    );
+    collector.counter(
+        "dfs_lease_wait_seconds",
+        "Time for which changes waited for recalls",
+        stats.delay.as_secs_f64(),
     );
 }
 

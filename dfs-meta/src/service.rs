@@ -20,6 +20,7 @@ mod drain;
 mod events;
 mod files;
 mod follower;
+mod leases;
 mod listing;
 mod load;
 mod locks;
@@ -44,12 +45,12 @@ mod subvolumes;
 mod tests;
 mod trash;
 mod unlinked_files;
-mod watch;
 
 use std::sync::Arc;
 
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_fsm::{MetaState, SecurityState};
+use dfs_lease::HolderId;
 use dfs_proto::{convert::NodeAddress, status::RpcError};
 use dfs_rpc::staleness::ReadBound;
 pub(crate) use dispatch::add_services;
@@ -67,6 +68,8 @@ struct MetaService {
     turns: Arc<ReadTurns>,
     /// Set only in the copy of the service that handles one follower read.
     read_bound: Option<ReadBound>,
+    /// Set only in the copy that handles one request of a client that caches.
+    holder: Option<HolderId>,
 }
 
 impl MetaService {

@@ -39,6 +39,9 @@ include!(concat!(env!("OUT_DIR"), "/unary_requests.rs"));
 /// are compatible, so an incompatible change adds two.
 pub const WIRE_VERSION: u32 = 4;
 
+/// The gRPC metadata key in which a client sends the decimal id of its lease holder.
+pub const HOLDER_HEADER: &str = "dfs-holder";
+
 /// The name of `ReadBlocks` in the role table. It is not a gRPC method; see
 /// [`v1::ReadBlocksRequest`].
 pub const READ_BLOCKS_PATH: &str = "/dfs.v1.StorageService/ReadBlocks";

@@ -1,21 +1,17 @@
-//! What all components of one mount need: the client, the options, the cache lease, and a way to
+//! What all components of one mount need: the client, the options, the kernel, and a way to
 //! run background tasks.
 
-use dfs_client::Client;
+use dfs_client::{Client, MetadataCache};
 use dfs_common::{Attr, credential::AccessScope};
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    cache_lease::CacheLease,
-    error::Error,
-    types::{MountOptions, OpenConsistency},
-};
+use crate::{error::Error, kernel::KernelState, types::MountOptions};
 
 pub(crate) struct MountContext {
     client: Client,
     options: MountOptions,
     scope: AccessScope,
-    cache: CacheLease,
+    kernel: KernelState,
     stopped: CancellationToken,
 }
 
@@ -23,9 +19,9 @@ impl MountContext {
     pub(crate) fn new(client: Client, options: MountOptions) -> Self {
         Self {
             scope: client.options().credentials.credential().scope,
+            kernel: KernelState::new(client.clone(), options.attr_timeout),
             client,
             options,
-            cache: CacheLease::new(options.attr_timeout).with_root(options.root),
             stopped: CancellationToken::new(),
         }
     }
@@ -43,8 +39,12 @@ impl MountContext {
         &self.scope
     }
 
-    pub(crate) fn cache(&self) -> &CacheLease {
-        &self.cache
+    pub(crate) fn cache(&self) -> &MetadataCache {
+        self.client.metadata_cache()
+    }
+
+    pub(crate) fn kernel(&self) -> &KernelState {
+        &self.kernel
     }
 
     /// Runs `task` in the background until it ends or the mount stops.
@@ -71,10 +71,5 @@ impl MountContext {
     /// Whether only the open file that has created the file with `attr` may modify it (F7).
     pub(crate) fn is_write_once(&self, attr: &Attr) -> bool {
         self.options.write_once || attr.write_once
-    }
-
-    /// Whether cached files may be used without validation: with `nocto`, under the cache lease.
-    pub(crate) fn trusts_cached_files(&self) -> bool {
-        self.options.open_consistency == OpenConsistency::Leased && self.cache.use_lease()
     }
 }

@@ -5,36 +5,39 @@
 //! is remembered ([`NameIndex`]), so offsets stay exact even while entries are removed (`rm -r`).
 //! The index survives an upgrade but not a crash. After a crash, a partly read listing fails,
 //! because entries could otherwise be skipped.
+//!
+//! The kernel does not cache listings, because it would do so without a timeout. A repeated listing is
+//! served from the client's metadata cache.
 
 mod name_index;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_client::{DirEntry, DirPage};
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_common::{FileKind, InodeId};
 use dfs_rpc::request_id;
 use futures::FutureExt as _;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use name_index::{CachedListings, NameIndex};
+use name_index::NameIndex;
 
 use crate::{
-    attr_caches::AttrCaches,
-    cache_lease::{ChangeSeq, OpenInodeSet},
     context::MountContext,
     error::Error,
     handles::HandleTable,
     open_inode::OpenInodes,
-    readdir_cache::ReaddirCache,
     scan::FilePrefetcher,
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord, NAMES_BYTES},
-    types::{AttrReply, placeholder_attr},
+    types::{EntryReply, placeholder_attr},
 };
 
 /// Entries per page. With attributes a page takes about 300 KB, so two pages plus one prefetched
 /// take less than 1 MiB.
 const PAGE_ENTRIES: u32 = 2048;
+/// Entries in the first page, if it has attributes. The kernel requests those at the start of every
+/// listing, and later only if the application uses them.
+const FIRST_PAGE_ENTRIES: u32 = 512;
 /// The offset after the last entry. It is the same for all listings, so a reader at the end never
 /// depends on the name index. It fits into a 32-bit `off_t`, and no directory has that many
 /// entries.
@@ -53,26 +56,13 @@ pub struct ReaddirEntry<'a> {
     pub next: u64,
     /// Attributes, if requested. The kernel counts entries with attributes as looked up, except `.`
     /// and `..`.
-    pub attr: Option<AttrReply>,
-}
-
-/// How the kernel may use its cache for a listing.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ListingCacheMode {
-    /// Use the cached listing, and cache new entries.
-    Keep,
-    /// Drop the cached listing, and cache new entries.
-    Fresh,
-    /// Neither use nor fill the cache.
-    Bypass,
+    pub attr: Option<EntryReply>,
 }
 
 /// An open directory.
 struct DirStream {
     ino: InodeId,
     handle: u64,
-    /// Whether the kernel caches this handle's entries.
-    is_cached: bool,
     cursor: Mutex<DirCursor>,
     _recorded: CheckpointEntry,
 }
@@ -84,10 +74,9 @@ struct DirCursor {
     /// Another page of the same listing.
     other: Option<CursorPage>,
     prefetch: Option<PagePrefetch>,
-    index: Arc<NameIndex>,
-    /// Whether the kernel may have returned entries unknown to this cursor, from its cache or from
-    /// the previous server. An offset beyond the last known name then cannot be resolved by listing
-    /// further.
+    index: NameIndex,
+    /// Whether the previous server may have returned entries unknown to this cursor. An offset beyond
+    /// the last known name then cannot be resolved by listing further.
     is_partial: bool,
 }
 
@@ -97,14 +86,11 @@ struct CursorPage {
     entries: Vec<DirEntry>,
     is_last: bool,
     with_attrs: bool,
-    /// Change sequence number when the page was requested.
-    seq: ChangeSeq,
 }
 
 struct PagePrefetch {
     after: Vec<u8>,
     with_attrs: bool,
-    seq: ChangeSeq,
     /// This mount's uncommitted files before the request.
     uncommitted: Vec<DirEntry>,
     task: AbortOnDropHandle<Result<DirPage, dfs_client::Error>>,
@@ -129,29 +115,24 @@ impl CursorPage {
 pub(crate) struct OpenDirs {
     mount: Arc<MountContext>,
     inodes: Arc<OpenInodes>,
-    caches: Arc<AttrCaches>,
     file_prefetcher: Arc<FilePrefetcher>,
     checkpoint_log: CheckpointLog,
     dirs: HandleTable<DirStream>,
-    cached_listings: parking_lot::Mutex<CachedListings>,
 }
 
 impl OpenDirs {
     pub(crate) fn new(
         mount: Arc<MountContext>,
         inodes: Arc<OpenInodes>,
-        caches: Arc<AttrCaches>,
         file_prefetcher: Arc<FilePrefetcher>,
         checkpoint_log: CheckpointLog,
     ) -> Self {
         Self {
             mount,
             inodes,
-            caches,
             file_prefetcher,
             checkpoint_log,
             dirs: HandleTable::new(),
-            cached_listings: parking_lot::Mutex::new(CachedListings::new()),
         }
     }
 
@@ -160,83 +141,29 @@ impl OpenDirs {
         self.dirs.continue_at(first);
     }
 
-    /// The inode of each handle.
-    fn dir_inodes(&self) -> Vec<InodeId> {
-        self.dirs.map(|stream| stream.ino)
-    }
-
-    /// The inodes that the kernel can use without a lookup.
-    pub(crate) fn open_inode_set(&self) -> OpenInodeSet {
-        let files = self.inodes.all().iter().map(|inode| inode.ino()).collect();
-        let mut dirs = self.dir_inodes();
-        dirs.push(self.mount.options().root);
-        OpenInodeSet { files, dirs }
-    }
-
     pub(crate) fn contains(&self, ino: InodeId) -> bool {
-        self.dir_inodes().contains(&ino)
+        self.dirs.map(|stream| stream.ino).contains(&ino)
     }
 
-    /// Opens a directory and decides how the kernel may cache its listing. The kernel shares one
-    /// cached listing among all handles, so only one handle may fill it, and it must be invalidated
-    /// after a change. Listings with uncommitted files are not cached, because those can disappear
-    /// without a change notification. Neither is `.snapshot`, which shows a new snapshot at once.
-    pub(crate) fn open(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
-        let seq = self.mount.cache().change_seq();
-        self.mount.cache().keep_listed_dir_attr(ino);
+    /// Opens a directory, and returns its handle.
+    pub(crate) fn open(&self, ino: InodeId) -> Result<u64, Error> {
         let handle = self.dirs.allocate();
         let _recorded = self
             .checkpoint_log
             .add(CheckpointRecord::Directory { handle, ino })?;
-        // Held to the end, so that only one of two concurrent calls finds the directory unused.
-        let mut listed = self.cached_listings.lock();
-        let is_alone = !self.contains(ino);
-        let may_keep = is_alone
-            && ino != ino.snapshot_directory()
-            && self.mount.cache().use_lease()
-            && self.mount.cache().covers_kernel()
-            && !self.inodes.uncommitted_names().contains_dir(ino);
-        let known = listed.get(ino);
-        let listing = match &known {
-            _ if !may_keep => ListingCacheMode::Bypass,
-            Some((since, _)) if !self.mount.cache().has_changed(*since, &[ino]) => {
-                ListingCacheMode::Keep
-            }
-            Some(_) | None => {
-                listed.put(ino, seq, Arc::default());
-                ListingCacheMode::Fresh
-            }
-        };
-        let order = known.map(|(_, order)| order).unwrap_or_default();
-        let cursor = Mutex::new(DirCursor {
-            index: order,
-            is_partial: listing == ListingCacheMode::Keep,
-            ..DirCursor::default()
-        });
-        let is_cached = listing != ListingCacheMode::Bypass;
-        self.dirs.insert(
+        let stream = DirStream {
+            ino,
             handle,
-            DirStream {
-                ino,
-                handle,
-                is_cached,
-                cursor,
-                _recorded,
-            },
-        );
-        Ok((handle, listing))
+            cursor: Mutex::default(),
+            _recorded,
+        };
+        self.dirs.insert(handle, stream);
+        Ok(handle)
     }
 
     /// Closes a directory handle.
     pub(crate) fn release(&self, handle: u64) {
-        // Held to the end, because the next opendir needs the index of the listing that the kernel
-        // has cached.
-        let mut listed = self.cached_listings.lock();
-        if let Some(stream) = self.dirs.remove(handle).filter(|stream| stream.is_cached) {
-            let dir = stream.ino;
-            let order = Arc::into_inner(stream).map(|stream| stream.cursor.into_inner().index);
-            listed.set_index(dir, order);
-        }
+        self.dirs.remove(handle);
     }
 
     /// Restores a directory handle of the previous server, with its name index.
@@ -248,7 +175,7 @@ impl OpenDirs {
         _recorded: CheckpointEntry,
     ) {
         let cursor = Mutex::new(DirCursor {
-            index: Arc::new(order),
+            index: order,
             is_partial: true,
             ..DirCursor::default()
         });
@@ -257,7 +184,6 @@ impl OpenDirs {
             DirStream {
                 ino,
                 handle,
-                is_cached: false,
                 cursor,
                 _recorded,
             },
@@ -270,7 +196,8 @@ impl OpenDirs {
         let mut recorded = Vec::new();
         for stream in self.dirs.all() {
             let handle = stream.handle;
-            let order = Arc::clone(&stream.cursor.lock().await.index);
+            let cursor = stream.cursor.lock().await;
+            let order = &cursor.index;
             for (part, names) in (0..).zip(order.text().chunks(NAMES_BYTES)) {
                 let mut text = [0; NAMES_BYTES];
                 text[..names.len()].copy_from_slice(names);
@@ -316,10 +243,7 @@ impl OpenDirs {
             .filter(|_| stream.ino != self.mount.options().root)
             .unwrap_or(stream.ino);
         for (at, name, ino) in [(0, &b"."[..], stream.ino), (1, b"..", parent)] {
-            let attr = with_attrs.then(|| AttrReply {
-                attr: placeholder_attr(ino),
-                ttl: Duration::ZERO,
-            });
+            let attr = with_attrs.then(|| EntryReply::uncached(placeholder_attr(ino)));
             if offset <= at
                 && sink(ReaddirEntry {
                     name,
@@ -340,12 +264,10 @@ impl OpenDirs {
                 return Ok(());
             };
             let at = usize::try_from(index - page.first).expect("pages are small");
-            let mut given = at;
-            let mut is_full = false;
             for entry in &page.entries[at..] {
                 index += 1;
                 let attr = with_attrs.then(|| entry.attr.clone()).flatten();
-                let attr = attr.map(|attr| self.entry_reply(page.seq, stream.ino, attr));
+                let attr = attr.map(|attr| self.inodes.entry_reply(stream.ino, &entry.name, attr));
                 let next = if page.is_last && index == page.end() {
                     END
                 } else {
@@ -358,29 +280,15 @@ impl OpenDirs {
                     next,
                     attr,
                 };
-                is_full = sink(entry);
-                if is_full {
-                    break;
+                if sink(entry) {
+                    return Ok(());
                 }
-                given += 1;
             }
-            if !with_attrs {
-                self.caches
-                    .cache_entries(stream.ino, page.seq, &page.entries[at..given]);
-            }
-            if is_full {
+            // The timeouts of these entries are running, so the reply must not wait for a request.
+            if with_attrs {
                 return Ok(());
             }
         }
-    }
-
-    /// Builds the reply for one entry. Its name and attributes share a TTL, so changes of the
-    /// directory count too.
-    fn entry_reply(&self, seq: ChangeSeq, dir: InodeId, attr: Attr) -> AttrReply {
-        let mut found = self.caches.attr_reply(seq, attr);
-        found.ttl = found.ttl.min(self.mount.cache().ttl(seq, &[dir]));
-        self.mount.cache().record_entry_attr(seq, &found);
-        found
     }
 
     /// Makes the page with entry `index` the current one, or the last page if there is no such
@@ -430,8 +338,7 @@ impl OpenDirs {
     }
 
     /// Fetches the page that starts at entry `first`, after the name `after`, and prefetches the
-    /// next page. `with_attrs` says whether the kernel needs attributes; they may be fetched anyway
-    /// for the lookups that are likely to follow.
+    /// next page. `with_attrs` says whether the kernel needs attributes.
     async fn fetch_page(
         &self,
         ino: InodeId,
@@ -444,30 +351,32 @@ impl OpenDirs {
             .prefetch
             .take()
             .filter(|prefetch| prefetch.after == after && (prefetch.with_attrs || !with_attrs));
-        let with_attrs =
-            with_attrs || ReaddirCache::has_room_for(first) && self.mount.cache().use_lease();
-        let (page, with_attrs, seq, mut uncommitted) = match prefetch {
+        let is_probe = with_attrs && first == 0;
+        let (page, with_attrs, mut uncommitted) = match prefetch {
             Some(PagePrefetch {
                 task,
                 with_attrs,
-                seq,
                 uncommitted,
                 ..
             }) => {
                 let page = task
                     .await
                     .map_err(|error| Error::Prefetch(Arc::new(error)))?;
-                (page?, with_attrs, seq, uncommitted)
+                (page?, with_attrs, uncommitted)
             }
             None => {
-                let seq = self.mount.cache().change_seq();
+                let limit = if is_probe {
+                    FIRST_PAGE_ENTRIES
+                } else {
+                    PAGE_ENTRIES
+                };
                 let uncommitted = self.uncommitted_entries(ino, &after);
                 let page = self
                     .mount
                     .client()
-                    .readdir(ino, &after, PAGE_ENTRIES, with_attrs)
+                    .readdir(ino, &after, limit, with_attrs)
                     .await?;
-                (page, with_attrs, seq, uncommitted)
+                (page, with_attrs, uncommitted)
             }
         };
         cursor.parent = Some(page.parent);
@@ -477,14 +386,13 @@ impl OpenDirs {
             let client = self.mount.client().clone();
             let uncommitted = self.uncommitted_entries(ino, &after);
             let name = after.clone();
-            let seq = self.mount.cache().change_seq();
+            let with_attrs = with_attrs && !is_probe;
             let task = tokio::spawn(request_id::propagate(async move {
                 client.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await
             }));
             cursor.prefetch = Some(PagePrefetch {
                 after,
                 with_attrs,
-                seq,
                 uncommitted,
                 task: AbortOnDropHandle::new(task),
             });
@@ -495,13 +403,12 @@ impl OpenDirs {
         // Taken before the request, so that a file that is committed meanwhile is not missed.
         uncommitted.retain(|entry| upto.as_ref().is_none_or(|upto| entry.name <= *upto));
         let entries = merge_entries(page.entries, uncommitted);
-        Arc::make_mut(&mut cursor.index).replace_from(first, &after, &entries);
+        cursor.index.replace_from(first, &after, &entries);
         let before = cursor.page.replace(CursorPage {
             first,
             entries,
             is_last,
             with_attrs,
-            seq,
         });
         // Entries from `first` on may have been renumbered.
         cursor.other = before.filter(|page| page.end() <= first);

@@ -15,8 +15,8 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::{
-    AppendEnd, Client, ClusterFile, CreateOutcome, FileLayout, FileReader, LockRequest,
-    MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, XattrMode,
+    AppendEnd, CacheStatus, Client, ClusterFile, CreateOutcome, FileLayout, FileReader,
+    LockRequest, MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, XattrMode,
 };
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
@@ -24,7 +24,6 @@ use dfs_common::{
     attr::CAPABILITY_XATTR,
     layout::FILE_SIZE_MAX,
     lock::{Lock, LockClass, LockMode},
-    subvolume::SNAPSHOT_DIRECTORY,
 };
 use dfs_sys::{
     failpoint::{self, Failpoint},
@@ -35,25 +34,24 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::{
-    attr_caches::AttrCaches,
-    cache_lease::{CacheLease, ChangeSeq},
-    cancellation, change_feed,
+    cancellation,
     context::MountContext,
     descriptor::{Access, Descriptor, Origin, Syscall},
-    dir::{self, ListingCacheMode, OpenDirs, ReaddirEntry},
+    dir::{self, OpenDirs, ReaddirEntry},
     error::Error,
     file_state::{FileEvent, FileState},
     handles::HandleTable,
+    kernel::KernelCache,
     locks::{self, LockTable, LockWait},
     open_inode::{ContentChange, OpenInode, OpenInodes, StalledCommit},
-    permissions, procfs,
-    readdir_cache::ReaddirCache,
+    permissions, procfs, recalls,
     scan::{FilePrefetcher, Statahead},
     statfs::{RootAttr, StatfsCache},
     takeover::{self, CheckpointEntry, CheckpointLog, CheckpointRecord},
     types::{
-        AttrReply, Caller, CloseMode, CommitStats, FallocateMode, FileSystemSpace, MountOptions,
-        OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset, placeholder_attr,
+        AttrReply, Caller, CloseMode, CommitStats, EntryReply, FallocateMode, FileSystemSpace,
+        MountOptions, OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
+        placeholder_attr,
     },
     xattr::{self, Sha256Cache, XattrSetMode, is_stored_xattr},
 };
@@ -79,11 +77,10 @@ const PAGE_BYTES: u64 = 4096;
 pub struct FileSystem {
     mount: Arc<MountContext>,
     inodes: Arc<OpenInodes>,
-    caches: Arc<AttrCaches>,
     statahead: Arc<Statahead>,
     file_prefetcher: Arc<FilePrefetcher>,
     files: HandleTable<FileHandle>,
-    dirs: Arc<OpenDirs>,
+    dirs: OpenDirs,
     locks: LockTable,
     statfs_cache: StatfsCache,
     sha256s: Sha256Cache,
@@ -116,33 +113,21 @@ impl FileSystem {
     pub fn new(client: Client, options: MountOptions, log: CheckpointLog) -> Arc<Self> {
         let locks = LockTable::new(client.locks().clone(), log.clone());
         let mount = Arc::new(MountContext::new(client, options));
-        let readdir_cache = Arc::new(ReaddirCache::new());
-        let inodes = Arc::new(OpenInodes::new(
-            mount.clone(),
-            log.clone(),
-            readdir_cache.clone(),
-        ));
-        let caches = Arc::new(AttrCaches::new(
-            mount.clone(),
-            inodes.clone(),
-            readdir_cache,
-        ));
-        let file_prefetcher = Arc::new(FilePrefetcher::new(mount.clone(), caches.clone()));
-        let statahead = Statahead::new(mount.clone(), caches.clone(), file_prefetcher.clone());
+        let inodes = Arc::new(OpenInodes::new(mount.clone(), log.clone()));
+        let file_prefetcher = Arc::new(FilePrefetcher::new(mount.clone()));
+        let statahead = Statahead::new(mount.clone(), file_prefetcher.clone());
         let dirs = OpenDirs::new(
             mount.clone(),
             inodes.clone(),
-            caches.clone(),
             file_prefetcher.clone(),
             log.clone(),
         );
         Arc::new(Self {
             inodes,
-            caches,
             statahead: Arc::new(statahead),
             file_prefetcher,
             files: HandleTable::new(),
-            dirs: Arc::new(dirs),
+            dirs,
             locks,
             statfs_cache: StatfsCache::new(log),
             sha256s: Sha256Cache::new(),
@@ -152,16 +137,21 @@ impl FileSystem {
         })
     }
 
-    /// Starts the background tasks: the change feed, background commits and the close queue. Call
-    /// it once, after [`CacheLease::connect`] and [`Self::inherit`]. The tasks end when the file
-    /// system is dropped.
+    /// Connects the kernel's caches. Only the first call has an effect.
+    pub fn connect(&self, kernel: Box<dyn KernelCache>) {
+        self.mount.kernel().connect(kernel);
+    }
+
+    /// Starts the metadata cache and the background tasks: recalls, refreshes, background commits and
+    /// the close queue. Call it once, after [`Self::connect`] and [`Self::inherit`]. The tasks end when
+    /// the file system is dropped.
     pub fn start(&self) {
-        self.mount.spawn(change_feed::follow(
-            self.mount.clone(),
-            self.inodes.clone(),
-            self.caches.clone(),
-            self.dirs.clone(),
-        ));
+        let holder = self
+            .client()
+            .cache_metadata(self.mount.options().attr_timeout);
+        let recalls = recalls::serve(self.mount.clone(), self.inodes.clone(), holder);
+        self.mount.spawn(recalls);
+        self.mount.spawn(self.inodes.clone().refresh_periodically());
         self.mount.spawn(self.inodes.clone().commit_closed_files());
         let options = self.mount.options();
         if !options.write_once && !options.commit_interval.is_zero() {
@@ -201,30 +191,26 @@ impl FileSystem {
         self.inodes.uncommitted_names().name_of(ino)
     }
 
-    /// The cache lease, which provides TTLs and sends invalidations.
-    pub fn cache(&self) -> &CacheLease {
-        self.mount.cache()
+    /// Whether names and attributes are cached under leases.
+    pub fn cache_status(&self) -> CacheStatus {
+        self.mount.cache().status()
+    }
+
+    /// Returns when everything that the kernel has cached so far has timed out.
+    pub async fn outlast_kernel_caches(&self) {
+        tokio::time::sleep(self.mount.options().attr_timeout.min(dfs_lease::TERM)).await;
+    }
+
+    /// Whether other mounts depend on directories of this one.
+    pub fn has_submounts(&self) -> bool {
+        self.mount.kernel().has_submounts()
     }
 
     fn client(&self) -> &Client {
         self.mount.client()
     }
 
-    /// Invalidates the kernel's caches after an operation with an unknown outcome, which may still
-    /// take effect later.
-    pub fn invalidate_all(&self) {
-        self.cache().invalidate_all(&self.dirs.open_inode_set());
-    }
-
     // Attributes
-
-    /// The fast path of [`Self::lookup`]: returns the attributes that a recent listing or
-    /// statahead fetched for `name`, at most once.
-    pub fn take_cached_entry(&self, parent: InodeId, name: &[u8]) -> Option<AttrReply> {
-        let (attr, seq) = self.caches.take_entry(parent, name)?;
-        self.statahead.record_hit(parent, name);
-        Some(self.caches.lookup_reply(seq, attr))
-    }
 
     /// Looks up `name` in the directory `parent`. To resolve file handles, `name` may also be `..`,
     /// or `.` with any kind of inode as `parent`.
@@ -233,7 +219,7 @@ impl FileSystem {
         parent: InodeId,
         name: &[u8],
         caller: Caller,
-    ) -> Result<AttrReply, Error> {
+    ) -> Result<EntryReply, Error> {
         if name == b"." || name == b".." {
             return match self.lookup_by_number(parent, name).await {
                 Err(error) if error.is_not_found() => Err(Error::Stale(parent)),
@@ -250,25 +236,30 @@ impl FileSystem {
         outcome
     }
 
-    /// Whether the kernel may cache that `name` does not exist in `dir`. A snapshot is accessible as
-    /// soon as it has been created, without waiting for the change notification.
-    pub fn may_cache_absence(&self, dir: InodeId, name: &[u8]) -> bool {
-        name != SNAPSHOT_DIRECTORY && dir != dir.snapshot_directory()
-    }
-
-    async fn lookup_name(&self, parent: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
-        self.cache().resume().await;
+    async fn lookup_name(&self, parent: InodeId, name: &[u8]) -> Result<EntryReply, Error> {
         if let Some(inode) = self.uncommitted_file(parent, name).await? {
-            return inode.getattr().await;
+            let attr = inode.file().await?.attr();
+            return Ok(self.inodes.entry_reply(parent, name, attr));
         }
-        self.statahead.wait_for(parent, name).await;
-        if let Some(found) = self.take_cached_entry(parent, name) {
-            return Ok(found);
+        let mut cached = self.mount.cache().lookup(parent, name);
+        if cached.is_none() {
+            self.statahead.wait_for(parent, name).await;
+            cached = self.mount.cache().lookup(parent, name);
         }
-        let seq = self.cache().change_seq();
-        let attr = self.client().lookup(parent, name).boxed().await?;
-        self.statahead.record_miss(parent, name);
-        Ok(self.caches.lookup_reply(seq, attr))
+        if let Some(Some(attr)) = cached {
+            self.statahead.record_hit(parent, name);
+            return Ok(self.inodes.entry_reply(parent, name, attr));
+        }
+        let outcome = self.client().lookup(parent, name).boxed().await;
+        match &outcome {
+            _ if cached.is_some() => {}
+            Ok(_) => self.statahead.record_miss(parent, name),
+            Err(error) if error.code() == ErrorCode::NotFound => {
+                self.statahead.record_absence(parent);
+            }
+            Err(_) => {}
+        }
+        Ok(self.inodes.entry_reply(parent, name, outcome?))
     }
 
     /// Returns the file that this mount has created under `name` and not committed yet.
@@ -277,15 +268,12 @@ impl FileSystem {
         dir: InodeId,
         name: &[u8],
     ) -> Result<Option<Arc<OpenInode>>, Error> {
-        let Some((ino, seq)) = self.inodes.uncommitted_names().get(dir, name) else {
+        let Some(ino) = self.inodes.uncommitted_names().get(dir, name) else {
             return Ok(None);
         };
         let Some(inode) = self.inodes.get(ino).filter(|inode| inode.is_new()) else {
             return Ok(None);
         };
-        if !self.cache().has_name_changed(seq, dir, name) {
-            return Ok(Some(inode));
-        }
         // Another mount may have committed the file, or renamed another file to its name.
         match self
             .client()
@@ -305,16 +293,16 @@ impl FileSystem {
 
     /// Looks up `.` or `..`. A directory outside a subtree mount is stale. A file has no parent
     /// pointer, so its position cannot be checked.
-    async fn lookup_by_number(&self, ino: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
+    async fn lookup_by_number(&self, ino: InodeId, name: &[u8]) -> Result<EntryReply, Error> {
         let root = self.mount.options().root;
         let target = if name == b".." && ino != root {
             self.parent_of(ino).await?
         } else {
             ino
         };
-        let mut found = self.current_attr(target).await?;
-        self.check_reachable(&found.attr)?;
-        if found.attr.kind == FileKind::Directory && root != InodeId::ROOT {
+        let mut attr = self.getattr(target).await?.attr;
+        self.check_reachable(&attr)?;
+        if attr.kind == FileKind::Directory && root != InodeId::ROOT {
             let mut ancestor = target;
             while ancestor != root {
                 if ancestor == InodeId::ROOT {
@@ -330,10 +318,9 @@ impl FileSystem {
         }
         if target == root && root != InodeId::ROOT {
             // The kernel knows the root as inode 1, and must not get a second inode for it.
-            found.attr.ino = InodeId::ROOT;
-            found.ttl = Duration::ZERO;
+            attr.ino = InodeId::ROOT;
         }
-        Ok(found)
+        Ok(EntryReply::uncached(attr))
     }
 
     async fn parent_of(&self, dir: InodeId) -> Result<InodeId, Error> {
@@ -346,54 +333,25 @@ impl FileSystem {
     }
 
     /// Returns the attributes of an inode.
-    ///
-    /// A file that another mount has unlinked, and that is not open here, shows one link. The
-    /// caller has most likely reached it through a stale dentry. With no links, the kernel would
-    /// fail link(2) with ENOENT, instead of sending a request that makes it look the name up again.
     pub async fn getattr(&self, ino: InodeId) -> Result<AttrReply, Error> {
-        let mut found = self.current_attr(ino).await?;
-        if self.check_reachable(&found.attr).is_err() && self.cache().cached_attr(ino).is_none() {
-            found.attr.nlink = 1;
-            found.ttl = Duration::ZERO;
-        }
-        Ok(found)
-    }
-
-    /// Like [`Self::getattr`], but the first call after a lookup or listing needs no RPC. The kernel
-    /// makes that call only to learn the birth time.
-    pub async fn statx(&self, ino: InodeId) -> Result<AttrReply, Error> {
-        match self.cache().take_entry_attr(ino) {
-            Some(found) if self.inodes.get(ino).is_none() => Ok(found),
-            Some(_) | None => self.getattr(ino).await,
-        }
-    }
-
-    async fn current_attr(&self, ino: InodeId) -> Result<AttrReply, Error> {
-        self.cache().resume().await;
+        self.mount.kernel().confirm_inode(ino);
         // A slow refresh keeps a closed file registered. Only open files may fall back to their
         // last known attributes.
         if let Some(inode) = self.inodes.get(ino)
-            && (inode.handle_count() > 0
-                || inode.state() != FileState::Clean
-                || !inode.is_outdated())
+            && (inode.handle_count() > 0 || inode.state() != FileState::Clean)
         {
             return inode.getattr().await;
         }
-        if let Some(found) = self.cache().cached_attr(ino) {
-            if ino == self.mount.options().root {
-                self.statfs_cache.set_root(&found.attr);
+        let is_root = ino == self.mount.options().root;
+        if let Some(cached) = self.mount.cache().attr(ino) {
+            if is_root {
+                self.statfs_cache.set_root(&cached.value);
             }
-            return Ok(found);
+            return Ok(self.inodes.attr_reply(cached.value));
         }
-        if ino == self.mount.options().root {
+        if is_root {
             return self.getattr_root().await;
         }
-        // After a read, the kernel requests the attributes again for the access time.
-        if let Some(cached) = self.caches.trusted_layout(ino) {
-            let attr = cached.layout.attr().clone();
-            return Ok(self.caches.attr_reply(cached.requested_at, attr));
-        }
-        let seq = self.cache().change_seq();
         match self
             .client()
             .getattr(ino)
@@ -401,10 +359,7 @@ impl FileSystem {
             .await
             .map_err(Error::from)
         {
-            Ok(attr) => {
-                self.cache().cache_dir_attr(seq, &attr);
-                Ok(self.caches.attr_reply(seq, attr))
-            }
+            Ok(attr) => Ok(self.inodes.attr_reply(attr)),
             Err(error) if error.is_not_found() && self.dirs.contains(ino) => Ok(AttrReply {
                 attr: Attr {
                     nlink: 0,
@@ -429,7 +384,6 @@ impl FileSystem {
     }
 
     async fn getattr_root(&self) -> Result<AttrReply, Error> {
-        let seq = self.cache().change_seq();
         let root = self.mount.options().root;
         Ok(
             match self
@@ -438,10 +392,7 @@ impl FileSystem {
                 .boxed()
                 .await?
             {
-                RootAttr::Fresh(attr) => {
-                    self.cache().cache_dir_attr(seq, &attr);
-                    self.caches.attr_reply(seq, attr)
-                }
+                RootAttr::Fresh(attr) => self.inodes.attr_reply(attr),
                 RootAttr::Cached(attr) => AttrReply {
                     attr,
                     ttl: Duration::ZERO,
@@ -476,6 +427,23 @@ impl FileSystem {
 
     /// Changes attributes and size. `handle` is set for ftruncate(2).
     pub async fn setattr(
+        &self,
+        ino: InodeId,
+        handle: Option<u64>,
+        size: Option<u64>,
+        change: SetAttr,
+        caller: Caller,
+    ) -> Result<AttrReply, Error> {
+        let attr = self
+            .apply_attrs(ino, handle, size, change, caller)
+            .await?
+            .attr;
+        // Older kernels adopt this reply even if the inode was invalidated since the request.
+        let ttl = Duration::ZERO;
+        Ok(AttrReply { attr, ttl })
+    }
+
+    async fn apply_attrs(
         &self,
         ino: InodeId,
         handle: Option<u64>,
@@ -552,12 +520,9 @@ impl FileSystem {
     }
 
     async fn send_attr_change(&self, ino: InodeId, change: SetAttr) -> Result<AttrReply, Error> {
-        let seq = self.cache().change_seq();
         let attr = self.client().setattr(ino, change).boxed().await?;
-        let reply = self.caches.attr_reply(seq, attr.clone());
-        self.caches.record_mutation(seq, &attr);
         self.check_reachable(&attr)?;
-        Ok(reply)
+        Ok(self.inodes.attr_reply(attr))
     }
 
     /// Prevents the commits of new files from overwriting the modification time of `dir`.
@@ -636,7 +601,7 @@ impl FileSystem {
         let attr = self.getattr(ino).await?.attr;
         if let Some(mode) = permissions::mode_without_set_id(&attr, caller) {
             self.change_attr(ino, mode_change(mode)).await?;
-            self.cache().invalidate_attr(ino);
+            self.mount.kernel().invalidate_attr(ino);
         }
         Ok(())
     }
@@ -663,21 +628,11 @@ impl FileSystem {
         if let Some(inode) = self.inodes.get(ino) {
             return Ok(inode.refreshed_file().await?.attr().xattrs);
         }
-        self.cache().resume().await;
-        if let Some(presence) = self.caches.xattr_presence(ino) {
-            return Ok(presence);
-        }
-        if let Some(found) = self.cache().cached_attr(ino) {
-            return Ok(found.attr.xattrs);
-        }
         // These directories have attributes even during an outage, or after their removal.
         if ino == self.mount.options().root || self.dirs.contains(ino) {
-            return Ok(self.current_attr(ino).await?.attr.xattrs);
+            return Ok(self.getattr(ino).await?.attr.xattrs);
         }
-        let seq = self.cache().change_seq();
-        let attr = self.client().getattr(ino).boxed().await?;
-        self.caches.record_xattr_presence(seq, &attr);
-        Ok(attr.xattrs)
+        Ok(self.client().getattr(ino).boxed().await?.xattrs)
     }
 
     /// Returns the value of a stored or virtual extended attribute.
@@ -782,7 +737,7 @@ impl FileSystem {
                 inode.set_attr_with_commit(change).await?;
             }
         }
-        self.cache().invalidate_attr(ino);
+        self.mount.kernel().invalidate_attr(ino);
         Ok(())
     }
 
@@ -795,17 +750,14 @@ impl FileSystem {
     ) -> Result<(), Error> {
         if let Some(file) = self.new_file(ino).await? {
             file.setxattr(name, value, mode).boxed().await?;
-            // The first commit may have finished in the meantime, and cached older attributes.
-            self.cache().record_local_change(ino);
             return Ok(());
         }
-        let seq = self.cache().change_seq();
         let attr = self
             .client()
             .setxattr(ino, name, value, mode)
             .boxed()
             .await?;
-        self.caches.record_mutation(seq, &attr);
+        self.record_mutation(&attr);
         self.check_reachable(&attr)
     }
 
@@ -821,40 +773,26 @@ impl FileSystem {
         }
         if let Some(file) = self.new_file(ino).await? {
             file.removexattr(name).boxed().await?;
-            self.cache().record_local_change(ino);
             return Ok(());
         }
-        let seq = self.cache().change_seq();
         let attr = self.client().removexattr(ino, name).boxed().await?;
-        self.caches.record_mutation(seq, &attr);
+        self.record_mutation(&attr);
         self.check_reachable(&attr)
     }
 
     // Names
 
-    /// Records a change of the entries `dentries` that was sent at `seq`, and builds the reply.
-    fn record_namespace_change(
-        &self,
-        seq: ChangeSeq,
-        dentries: &[(InodeId, &[u8])],
-        change: &NamespaceChange,
-    ) -> AttrReply {
-        let reply = self.caches.attr_reply(seq, change.attr.clone());
-        for attr in change
-            .dirs
-            .iter()
-            .chain([&change.attr])
-            .chain(&change.replaced)
-        {
-            self.caches.record_mutation(seq, attr);
+    /// Passes the attributes in the response to a mutation on to the open file, if there is one.
+    fn record_mutation(&self, attr: &Attr) {
+        if let Some(inode) = self.inodes.get(attr.ino) {
+            inode.merge_attr(attr.clone());
         }
-        for (dir, name) in dentries {
-            if change.dirs.iter().all(|attr| attr.ino != *dir) {
-                self.cache().record_local_change(*dir);
-            }
-            self.caches.evict_entry(*dir, name);
+    }
+
+    fn record_namespace_change(&self, change: &NamespaceChange) {
+        for attr in [&change.attr].into_iter().chain(&change.replaced) {
+            self.record_mutation(attr);
         }
-        reply
     }
 
     /// Creates a directory.
@@ -864,8 +802,7 @@ impl FileSystem {
         name: &[u8],
         mode: u32,
         caller: Caller,
-    ) -> Result<AttrReply, Error> {
-        let seq = self.cache().change_seq();
+    ) -> Result<EntryReply, Error> {
         let client = self.client();
         let change = client
             .mkdir_with_umask(
@@ -878,7 +815,7 @@ impl FileSystem {
             )
             .boxed()
             .await?;
-        Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
+        Ok(self.inodes.entry_reply(parent, name, change.attr))
     }
 
     /// Creates a symbolic link to `target`.
@@ -888,14 +825,13 @@ impl FileSystem {
         name: &[u8],
         target: &[u8],
         caller: Caller,
-    ) -> Result<AttrReply, Error> {
-        let seq = self.cache().change_seq();
+    ) -> Result<EntryReply, Error> {
         let client = self.client();
         let change = client
             .symlink(parent, name, target, caller.uid, caller.gid)
             .boxed()
             .await?;
-        Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
+        Ok(self.inodes.entry_reply(parent, name, change.attr))
     }
 
     /// Creates a pipe, socket, device or empty file.
@@ -904,10 +840,9 @@ impl FileSystem {
         parent: InodeId,
         name: &[u8],
         node: MknodOptions,
-    ) -> Result<AttrReply, Error> {
-        let seq = self.cache().change_seq();
+    ) -> Result<EntryReply, Error> {
         let change = self.client().mknod(parent, name, node).boxed().await?;
-        Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
+        Ok(self.inodes.entry_reply(parent, name, change.attr))
     }
 
     /// Adds a hard link. A private file is committed first.
@@ -916,21 +851,27 @@ impl FileSystem {
         ino: InodeId,
         parent: InodeId,
         name: &[u8],
-    ) -> Result<AttrReply, Error> {
+    ) -> Result<EntryReply, Error> {
         self.inodes.drain_close_queue().await?;
         if let Some(inode) = self.inodes.get(ino)
             && (inode.is_new() || inode.is_being_rewritten())
         {
             if inode.link_unnamed(parent, name).await? {
-                return inode.getattr().await;
+                let attr = inode.file().await?.attr();
+                return Ok(self
+                    .inodes
+                    .entry_reply(parent, name, attr)
+                    .without_attr_ttl());
             }
             inode
                 .commit(FileEvent::Sync, None, StalledCommit::Fail)
                 .await?;
         }
-        let seq = self.cache().change_seq();
         let change = self.client().link(ino, parent, name).boxed().await?;
-        Ok(self.record_namespace_change(seq, &[(parent, name)], &change))
+        Ok(self
+            .inodes
+            .entry_reply(parent, name, change.attr)
+            .without_attr_ttl())
     }
 
     /// Removes a name. The file stays usable through its open handles.
@@ -944,13 +885,12 @@ impl FileSystem {
             }
             cancellation::check()?;
         }
-        let seq = self.cache().change_seq();
         let change = self
             .client()
             .unlink_as(parent, name, caller.uid)
             .boxed()
             .await?;
-        self.record_namespace_change(seq, &[(parent, name)], &change);
+        self.record_namespace_change(&change);
         Ok(())
     }
 
@@ -958,13 +898,12 @@ impl FileSystem {
     pub async fn rmdir(&self, parent: InodeId, name: &[u8], caller: Caller) -> Result<(), Error> {
         self.inodes.drain_close_queue().await?;
         cancellation::check()?;
-        let seq = self.cache().change_seq();
         let change = self
             .client()
             .rmdir_as(parent, name, caller.uid)
             .boxed()
             .await?;
-        self.record_namespace_change(seq, &[(parent, name)], &change);
+        self.record_namespace_change(&change);
         Ok(())
     }
 
@@ -986,18 +925,16 @@ impl FileSystem {
             self.uncommitted_file(to.0, to.1).await?
         };
         cancellation::check()?;
-        let seq = self.cache().change_seq();
+        self.mount.kernel().prepare_move(from, to);
+        if flags.exchange {
+            self.mount.kernel().prepare_move(to, from);
+        }
         let change = self
             .client()
             .rename_as(from.0, from.1, to.0, to.1, flags, caller.uid)
             .boxed()
             .await?;
-        self.record_namespace_change(seq, &[from, to], &change);
-        // If another mount replaced the source just before, the kernel has moved a stale inode.
-        self.cache().invalidate_entry_later(to.0, to.1);
-        if flags.exchange {
-            self.cache().invalidate_entry_later(from.0, from.1);
-        }
+        self.record_namespace_change(&change);
         if let Some(replaced) = target {
             replaced.unlink_new().await?;
         }
@@ -1027,8 +964,9 @@ impl FileSystem {
 
     // Directories
 
-    /// Opens a directory. Returns its handle, and how the kernel may cache its listing.
-    pub fn opendir(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
+    /// Opens a directory. Returns its handle.
+    pub fn opendir(&self, ino: InodeId) -> Result<u64, Error> {
+        self.mount.kernel().confirm_inode(ino);
         self.dirs.open(ino)
     }
 
@@ -1058,8 +996,7 @@ impl FileSystem {
 
     // Opening files
 
-    /// Opens a regular file, with every commit that has finished on any mount (F5). With
-    /// `nocto`, a file that is opened for reading may lack commits that have not been notified yet.
+    /// Opens a regular file, with every commit that has finished on any mount (F5).
     ///
     /// # Errors
     /// ESTALE at a thread's first attempt to open an unlinked file. The kernel then resolves the
@@ -1075,18 +1012,15 @@ impl FileSystem {
         if mode.modifies() {
             check_not_snapshot(ino)?;
         }
-        let inode = if !mode.modifies() && self.mount.trusts_cached_files() {
-            self.cached_inode(ino).await?
-        } else {
-            self.fetch_inode(ino).await?
-        };
+        self.mount.kernel().confirm_inode(ino);
+        self.file_prefetcher.wait_for(ino).await;
+        let inode = self.fetch_inode(ino).await?;
         if inode.state() == FileState::Lost {
             return Err(Error::Stale(ino));
         }
         let file = inode.file().await?;
         if file.attr().nlink == 0 && !is_retry {
             self.retried_opens.lock().put(caller.pid, ino);
-            self.cache().record_local_change(ino);
             return Err(Error::Stale(ino));
         }
         if mode.modifies() {
@@ -1099,36 +1033,13 @@ impl FileSystem {
             .await
     }
 
-    /// Like [`Self::fetch_inode`], but sends no request if the file is cached and no change has been
-    /// notified.
-    async fn cached_inode(&self, ino: InodeId) -> Result<Arc<OpenInode>, Error> {
-        self.file_prefetcher.wait_for(ino).await;
-        if let Some(inode) = self.inodes.get(ino) {
-            let is_loaded = inode.state() == FileState::Clean && inode.known_attr().is_some();
-            if is_loaded && !inode.is_outdated() {
-                return Ok(inode);
-            }
-        } else if let Some(cached) = self.caches.trusted_layout(ino) {
-            let file = self.client().open_cached(&cached.layout).boxed().await?;
-            let seq = cached.requested_at;
-            let inode = self.inodes.register(&file, FileState::Clean, seq);
-            if !inode.is_outdated() {
-                return Ok(inode);
-            }
-        }
-        self.fetch_inode(ino).await
-    }
-
-    /// Returns the open inode of a regular file, refreshed from the cluster.
+    /// Returns the open inode of a regular file, with every commit of other mounts.
     async fn fetch_inode(&self, ino: InodeId) -> Result<Arc<OpenInode>, Error> {
         let inode = match self.inodes.get(ino) {
             Some(inode) => inode,
             None => {
-                let seq = self.cache().change_seq();
-                let cached = self.caches.layouts().get(ino).map(|cached| cached.layout);
-                let (file, layout) = self.client().open_revalidated(ino, cached).boxed().await?;
-                self.caches.layouts().insert(layout, seq);
-                let inode = self.inodes.register(&file, FileState::Clean, seq);
+                let file = self.client().open_file(ino).boxed().await?;
+                let inode = self.inodes.register(&file, FileState::Clean);
                 // A concurrent call may have registered an older state first.
                 if inode.file().await?.update_attr(&file.attr()) {
                     return Ok(inode);
@@ -1136,9 +1047,7 @@ impl FileSystem {
                 inode
             }
         };
-        if inode.state() != FileState::Unnamed {
-            inode.refresh().await?;
-        }
+        inode.ensure_current().await?;
         Ok(inode)
     }
 
@@ -1155,7 +1064,7 @@ impl FileSystem {
         mode: u32,
         open: OpenMode,
         caller: Caller,
-    ) -> Result<(AttrReply, OpenReply), Error> {
+    ) -> Result<(EntryReply, OpenReply), Error> {
         if let Some(inode) = self.uncommitted_file(parent, name).await? {
             if open.is_exclusive() {
                 return Err(Error::AlreadyExists);
@@ -1164,7 +1073,6 @@ impl FileSystem {
                 .open_existing(&inode.file().await?.attr(), open, caller)
                 .await;
         }
-        let seq = self.cache().change_seq();
         let new = NewFile {
             mode: mode & 0o7777,
             umask: caller.umask,
@@ -1192,15 +1100,14 @@ impl FileSystem {
             Visibility::Commit => FileState::Private,
             Visibility::Live => FileState::Shared,
         };
-        let inode = self.inodes.register(&file, state, seq);
+        let inode = self.inodes.register(&file, state);
         self.inodes
             .uncommitted_names()
-            .insert(parent, name, file.ino(), seq);
-        self.cache().record_listing_change(parent);
+            .insert(parent, name, file.ino());
         let opened = self
             .add_handle(&inode, open, Origin::Emptied, caller)
             .await?;
-        Ok((inode.attr_reply(&file), opened))
+        Ok((self.inodes.entry_reply(parent, name, file.attr()), opened))
     }
 
     /// Opens the inode that [`Self::create`] has found under its name.
@@ -1209,7 +1116,7 @@ impl FileSystem {
         attr: &Attr,
         mode: OpenMode,
         caller: Caller,
-    ) -> Result<(AttrReply, OpenReply), Error> {
+    ) -> Result<(EntryReply, OpenReply), Error> {
         if attr.kind != FileKind::File || !permissions::may_open(attr, mode, caller) {
             return Err(Error::Stale(attr.ino));
         }
@@ -1221,7 +1128,7 @@ impl FileSystem {
         let opened = self
             .add_handle(&inode, mode, Origin::Unchanged, caller)
             .await?;
-        Ok((inode.attr_reply(file), opened))
+        Ok((EntryReply::uncached(inode.attr_reply(file).attr), opened))
     }
 
     /// Creates and opens a file without a name (`O_TMPFILE`). The reply shows one link, which the
@@ -1232,7 +1139,7 @@ impl FileSystem {
         mode: u32,
         open: OpenMode,
         caller: Caller,
-    ) -> Result<(AttrReply, OpenReply), Error> {
+    ) -> Result<(EntryReply, OpenReply), Error> {
         let dir = self.getattr(parent).await?.attr;
         let default_acl = match self.getxattr(parent, DEFAULT_ACL_XATTR).boxed().await {
             Ok(value) => Some(decode_acl(&value)?),
@@ -1251,7 +1158,6 @@ impl FileSystem {
             },
             exclusive: true,
         };
-        let seq = self.cache().change_seq();
         let file = self.client().create_unnamed(&dir, new).boxed().await?;
         // No other mount can append to this file, so its appends can be positional. That avoids
         // implicit commits, after which it could not be linked.
@@ -1261,7 +1167,7 @@ impl FileSystem {
                 .boxed()
                 .await?;
         }
-        let inode = self.inodes.register(&file, FileState::Unnamed, seq);
+        let inode = self.inodes.register(&file, FileState::Unnamed);
         let opened = self
             .add_handle(&inode, open, Origin::Emptied, caller)
             .await?;
@@ -1269,8 +1175,7 @@ impl FileSystem {
             nlink: 1,
             ..file.attr()
         };
-        let ttl = Duration::ZERO;
-        Ok((AttrReply { attr, ttl }, opened))
+        Ok((EntryReply::uncached(attr), opened))
     }
 
     /// Whether a file that is created or truncated with `mode` starts private or shared (F3).
@@ -1744,13 +1649,10 @@ impl FileSystem {
         // On failure the lock stays until unlock or close, because the owner may have held part of
         // the range before.
         let inode = &open.inode;
-        let catch_up = self.cache().catch_up(grant.changes_end);
         if inode.state() == FileState::Unnamed {
-            catch_up.await;
             return Ok(());
         }
-        let (refreshed, ()) = tokio::join!(inode.revalidate(grant.attr), catch_up);
-        refreshed?;
+        inode.revalidate(grant.attr).await?;
         inode.update_kernel_attr(inode.file().await?).await;
         inode.invalidate_pages().await;
         Ok(())
@@ -1908,10 +1810,11 @@ impl FileSystem {
         }
     }
 
-    /// Invalidates everything that the kernel cached under a previous server.
+    /// Invalidates the open files that the kernel has cached under a previous server. Its dentries and
+    /// other attributes expire with the term of that server, for which other mounts wait.
     pub fn invalidate_after_takeover(&self) {
-        self.cache().take_over(&self.dirs.open_inode_set());
         for inode in self.inodes.all() {
+            self.mount.kernel().invalidate_attr(inode.ino());
             inode.invalidate_stale_pages();
         }
     }

@@ -9,9 +9,12 @@
 //! crate decides when it is committed, with the state machine in `file_state`. The rules F1 to F8
 //! that comments refer to are in `docs/semantics.md`.
 //!
-//! The components form layers: `context` (the client and the cache lease), `open_inode` (open files
-//! and their commits), `attr_caches`, `scan` (prefetching), `dir` and `change_feed`. `filesystem`
-//! creates them and delegates to them.
+//! The client's [`MetadataCache`](dfs_client::MetadataCache) is the only cache of names, attributes
+//! and layouts in the process.
+//!
+//! The components form layers: `kernel` (timeouts and invalidations), `context` (the client and the
+//! options), `open_inode` (open files and their commits), `scan` (prefetching), `dir` and `recalls`.
+//! `filesystem` creates them and delegates to them.
 //!
 //! Inode numbers are the cluster's and are never reused. No state is kept for inodes that were only
 //! looked up, so lookup counts and FORGET need no bookkeeping.
@@ -33,10 +36,7 @@
 //! # }
 //! ```
 
-mod attr_caches;
-mod cache_lease;
 pub mod cancellation;
-mod change_feed;
 mod close_queue;
 mod context;
 mod descriptor;
@@ -46,13 +46,13 @@ mod file_state;
 mod filesystem;
 mod handles;
 mod holes;
-mod layout_cache;
+mod kernel;
 mod locks;
 mod open_inode;
 mod page_cache;
 mod permissions;
 mod procfs;
-mod readdir_cache;
+mod recalls;
 mod scan;
 mod size_correction;
 mod statfs;
@@ -60,18 +60,17 @@ mod takeover;
 mod types;
 mod uncommitted_names;
 mod xattr;
-mod xattr_presence;
 
 pub use crate::{
-    cache_lease::{CacheLease, CacheLeaseState, ChangeSeq, KernelCache},
-    dir::{ListingCacheMode, ReaddirEntry},
+    dir::ReaddirEntry,
     error::Error,
     filesystem::FileSystem,
+    kernel::KernelCache,
     locks::LockWait,
     takeover::{CheckpointEntry, CheckpointLog},
     types::{
-        AttrReply, CacheMode, Caller, CloseMode, CommitStats, FallocateMode, FileSystemSpace,
-        LockOwnerKey, MountOptions, OpenConsistency, OpenMode, OpenReply, Visibility,
+        AttrReply, CacheMode, Caller, CloseMode, CommitStats, EntryReply, FallocateMode,
+        FileSystemSpace, LockOwnerKey, MountOptions, OpenMode, OpenReply, Visibility,
         WRITE_BYTES_MAX, WriteOffset,
     },
     xattr::{XattrSetMode, is_stored_xattr},

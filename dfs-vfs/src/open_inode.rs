@@ -16,35 +16,39 @@ use std::{
 };
 
 use dfs_client::{ClusterFile, CommitMode, CommitOutcome, LockLossCursor, PinGuard};
-use dfs_common::{Attr, ErrorCode, InodeId, SetAttr};
+use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
+use dfs_lease::DentryName;
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
-    sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore, watch},
-    time::{Instant, sleep, sleep_until, timeout, timeout_at},
+    sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use crate::{
-    cache_lease::{ChangeSeq, Dentry, OpenInodeSet},
     cancellation,
     close_queue::CloseQueue,
     context::MountContext,
     descriptor::{Access, Descriptor, Syscall},
     error::Error,
     file_state::{FileAction, FileEvent, FileState, Remaining},
+    kernel::NameState,
     page_cache::PageCacheTracker,
-    readdir_cache::ReaddirCache,
     size_correction::{INVALIDATION_PAUSE, SETTLE_TIME, ShortReadVerdict},
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
-    types::{AttrReply, CacheMode, Caller, CloseMode, CommitStats, Visibility},
-    uncommitted_names::UncommittedNames,
+    types::{AttrReply, CacheMode, Caller, CloseMode, CommitStats, EntryReply, Visibility},
+    uncommitted_names::{Dentry, UncommittedNames},
 };
 
-/// How long after the start of a refresh getattr stops waiting for it and uses the known
-/// attributes.
+/// How long getattr waits for a refresh before it uses the known attributes.
 const REFRESH_WAIT: Duration = Duration::from_secs(1);
-/// Delay before a failed background refresh is retried.
-const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Minimum interval at which open files without a lease are refreshed.
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// A recall precedes its change, so a file is refreshed until it has a lease again. This is the delay
+/// before the first attempt; each further one is twice as long.
+const RECALL_DELAY: Duration = Duration::from_millis(2);
+/// Number of these attempts, after which the periodic refresh takes over.
+const RECALL_ATTEMPTS: u32 = 8;
 /// How long open(2) waits for the kernel to accept a larger size. That waits for reads in progress,
 /// and one may be stuck on an unresponsive storage node.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,17 +73,12 @@ pub(crate) struct OpenInodes {
     close_queue: CloseQueue<Arc<OpenInode>>,
     checkpoint_log: CheckpointLog,
     pages: PageCacheTracker,
-    readdir_cache: Arc<ReaddirCache>,
     commit_stats: CommitStats,
     refresh_slots: Semaphore,
 }
 
 impl OpenInodes {
-    pub(crate) fn new(
-        mount: Arc<MountContext>,
-        checkpoint_log: CheckpointLog,
-        readdir_cache: Arc<ReaddirCache>,
-    ) -> Self {
+    pub(crate) fn new(mount: Arc<MountContext>, checkpoint_log: CheckpointLog) -> Self {
         Self {
             mount,
             inodes: Mutex::default(),
@@ -87,7 +86,6 @@ impl OpenInodes {
             close_queue: CloseQueue::new(),
             checkpoint_log,
             pages: PageCacheTracker::new(),
-            readdir_cache,
             commit_stats: CommitStats::default(),
             refresh_slots: Semaphore::new(REFRESHES_MAX),
         }
@@ -101,24 +99,18 @@ impl OpenInodes {
         &self.close_queue
     }
 
-    pub(crate) fn pages(&self) -> &PageCacheTracker {
-        &self.pages
-    }
-
     pub(crate) fn commit_stats(&self) -> &CommitStats {
         &self.commit_stats
     }
 
-    /// Returns the open inode of `file`, which was fetched at `seq`. If the inode is open already,
-    /// `file` is dropped.
+    /// Returns the open inode of `file`. If the inode is open already, `file` is dropped.
     pub(crate) fn register(
         self: &Arc<Self>,
         file: &ClusterFile,
         state: FileState,
-        seq: ChangeSeq,
     ) -> Arc<OpenInode> {
         let ino = file.ino();
-        let inode = self.get_or_insert(ino, || {
+        self.get_or_insert(ino, || {
             let inode = OpenInode::new(self, ino, Some(file.clone()), state);
             let has_valid_pages = !file.is_created()
                 || self.pages.take_version(ino) == Some(file.attr().data_version);
@@ -132,15 +124,7 @@ impl OpenInodes {
             inner.requested_epoch = inode.page_epoch_in(&inner);
             drop(inner);
             inode
-        });
-        if file.is_created() {
-            self.mount.cache().evict_older_attr(&file.attr());
-        }
-        // The change feed may have reported the inode before it was in the table.
-        if self.mount.cache().has_changed(seq, &[ino]) {
-            inode.mark_outdated();
-        }
-        inode
+        })
     }
 
     /// Returns the open inode for a handle of the previous server. It needs no RPC until it is
@@ -190,10 +174,50 @@ impl OpenInodes {
 
     /// Removes a file from the overlay of uncommitted names, and returns its directory and name.
     pub(crate) fn remove_uncommitted_name(&self, ino: InodeId) -> Option<Dentry> {
-        let (dir, name) = self.uncommitted_names.lock().remove(ino)?;
-        self.mount.cache().record_listing_change(dir);
-        self.readdir_cache.evict(dir, &name);
-        Some((dir, name))
+        self.uncommitted_names.lock().remove(ino)
+    }
+
+    /// Takes note of attributes from the cluster. Returns those that this mount shows, which the
+    /// caller passes to the kernel.
+    fn shown_attr(&self, mut attr: Attr) -> Attr {
+        if attr.kind == FileKind::File {
+            if let Some(inode) = self.get(attr.ino) {
+                attr = inode.merge_attr(attr);
+            }
+            self.pages.replace_attr(&attr);
+        }
+        attr
+    }
+
+    /// Builds the reply for `attr`, with the uncommitted changes of this mount on top.
+    pub(crate) fn attr_reply(&self, attr: Attr) -> AttrReply {
+        let attr = self.shown_attr(attr);
+        let ttl = self.mount.kernel().attr_ttl(&attr);
+        AttrReply { attr, ttl }
+    }
+
+    /// Like [`Self::attr_reply`], for the inode of a name.
+    pub(crate) fn entry_reply(&self, dir: InodeId, name: &[u8], attr: Attr) -> EntryReply {
+        let state = match self.uncommitted_names.lock().get(dir, name) {
+            Some(ino) if ino == attr.ino => NameState::Uncommitted,
+            Some(_) | None => NameState::Committed,
+        };
+        let attr = self.shown_attr(attr);
+        self.mount.kernel().lend_entry((dir, name), attr, state)
+    }
+
+    /// Refreshes the open files whose changes are not recalled, so that their pages and mappings follow
+    /// other mounts too (F5).
+    pub(crate) async fn refresh_periodically(self: Arc<Self>) {
+        loop {
+            sleep(self.mount.options().attr_timeout.max(REFRESH_INTERVAL_MIN)).await;
+            for inode in self.all() {
+                let is_in_use = inode.handle_count() > 0 && inode.state() != FileState::Lost;
+                if is_in_use && !inode.is_new() && !inode.is_followed() {
+                    inode.refresh_in_background(1);
+                }
+            }
+        }
     }
 
     /// Waits for earlier closes, so that they keep their order with the next operation (F8).
@@ -262,8 +286,6 @@ pub(crate) struct OpenInode {
     /// Shared by commits. `O_TRUNC` takes it exclusively, so that no earlier commit publishes the
     /// emptied file.
     commits: Arc<RwLock<()>>,
-    /// The value of `InodeState::notifications` before the last successful refresh.
-    refreshed: watch::Sender<u64>,
     /// Held while the kernel invalidates the pages.
     invalidating: tokio::sync::Mutex<()>,
     /// The last request of this mount's kernel to change the size. Locked while it is in progress.
@@ -275,6 +297,15 @@ pub(crate) struct OpenInode {
 struct FinishedResize {
     thread: u32,
     at: Instant,
+}
+
+/// The state of the task that refreshes an open file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum BackgroundRefresh {
+    Idle,
+    Running,
+    /// It waits for a cluster that has not responded promptly, so getattr does not wait as well.
+    Stalled,
 }
 
 struct InodeState {
@@ -291,11 +322,7 @@ struct InodeState {
     /// The lock losses that have been taken into account.
     lock_losses: LockLossCursor,
 
-    /// Number of times that the file may have changed in the cluster.
-    notifications: u64,
-    refreshed_at: Instant,
-    /// When the running background refresh began.
-    refreshing_since: Option<Instant>,
+    background_refresh: BackgroundRefresh,
 
     /// Added to the file's content epoch to form the page epoch, which grows whenever cached pages
     /// become stale.
@@ -337,16 +364,13 @@ impl OpenInode {
                 last_writer: None,
                 failures: 0,
                 lock_losses: LockLossCursor::default(),
-                notifications: 0,
-                refreshed_at: Instant::now(),
-                refreshing_since: None,
+                background_refresh: BackgroundRefresh::Idle,
                 page_epoch_offset: 0,
                 valid_epoch: 0,
                 requested_epoch: 0,
                 kernel_size_max: 0,
             }),
             commits: Arc::default(),
-            refreshed: watch::Sender::new(0),
             invalidating: tokio::sync::Mutex::default(),
             last_resize: tokio::sync::Mutex::default(),
         }
@@ -459,7 +483,7 @@ impl OpenInode {
         inner.descriptors.insert(handle, (descriptor, entry));
         drop(inner);
         if self.may_be_larger_in_kernel() {
-            let corrections = self.mount.cache().size_corrections();
+            let corrections = self.mount.kernel().size_corrections();
             corrections.record_open(self.ino, handle);
         }
         Ok(())
@@ -490,7 +514,7 @@ impl OpenInode {
 
     /// Removes a handle. Returns whether it was the last writer.
     pub(crate) fn remove_handle(&self, handle: u64) -> bool {
-        let corrections = self.mount.cache().size_corrections();
+        let corrections = self.mount.kernel().size_corrections();
         corrections.record_release(self.ino, handle);
         let mut inner = self.inner.lock();
         let removed = inner.descriptors.remove(&handle);
@@ -626,15 +650,21 @@ impl OpenInode {
         self.apply(&mut inner, FileEvent::Fail);
         self.recover(&mut inner);
         drop(inner);
-        let dentry = self.table.remove_uncommitted_name(self.ino);
-        // A commit that was interrupted may still take effect.
-        self.mount.cache().invalidate_all(&OpenInodeSet {
-            files: vec![self.ino],
-            dirs: dentry.into_iter().map(|(dir, _)| dir).collect(),
-        });
-        self.mount.cache().invalidate_attr(self.ino);
+        if let Some(dentry) = self.table.remove_uncommitted_name(self.ino) {
+            self.expire_entry(&dentry);
+        }
+        self.mount.kernel().invalidate_attr(self.ino);
         self.mark_outdated();
         self.invalidate_stale_pages();
+    }
+
+    /// Expires a name that the file has lost, in the background: the caller may hold the kernel's lock
+    /// on the directory.
+    fn expire_entry(&self, (dir, name): &Dentry) {
+        let mount = Arc::clone(&self.mount);
+        let names = vec![DentryName::new(*dir, name)];
+        self.mount
+            .spawn(async move { mount.kernel().expire_entries(names).await });
     }
 
     /// Lets a failed file be used again once the changes from before the failure have ended.
@@ -726,7 +756,6 @@ impl OpenInode {
                 && !inner.has_writer();
             !inner.state.defers_attrs() && !is_closed
         };
-        self.mount.cache().record_local_change(self.ino);
         if is_due {
             self.commit(FileEvent::SyncShared, None, StalledCommit::Fail)
                 .await?;
@@ -741,7 +770,6 @@ impl OpenInode {
         let was_new = file.drop_name().boxed().await?;
         if was_new {
             self.apply(&mut self.inner.lock(), FileEvent::Unlink);
-            self.mount.cache().record_local_change(self.ino);
         }
         self.table.remove_uncommitted_name(self.ino);
         Ok(was_new)
@@ -753,7 +781,6 @@ impl OpenInode {
         dir: InodeId,
         name: &[u8],
     ) -> Result<bool, Error> {
-        let seq = self.mount.cache().change_seq();
         if self.state() != FileState::Unnamed
             || !self.file().await?.set_name(dir, name).boxed().await?
         {
@@ -762,7 +789,7 @@ impl OpenInode {
         self.table
             .uncommitted_names
             .lock()
-            .insert(dir, name, self.ino, seq);
+            .insert(dir, name, self.ino);
         self.apply(&mut self.inner.lock(), FileEvent::Link);
         self.commit(FileEvent::Sync, None, StalledCommit::Fail)
             .await?;
@@ -835,123 +862,132 @@ impl OpenInode {
             file: file.clone(),
             action,
             failures,
-            seq: file.is_dirty().then(|| self.mount.cache().change_seq()),
+            has_changes: file.is_dirty(),
             _guard: guard,
         })
     }
 
-    /// Updates the caches after a commit that was sent at `seq`.
-    fn record_commit(self: &Arc<Self>, seq: ChangeSeq, outcome: CommitOutcome) {
-        let cache = self.mount.cache();
+    /// Updates the kernel's caches after a commit.
+    fn record_commit(self: &Arc<Self>, outcome: CommitOutcome) {
+        let kernel = self.mount.kernel();
         self.table
             .commit_stats
             .succeeded
             .fetch_add(1, Ordering::Relaxed);
-        if self.is_outdated() {
-            cache.record_local_change(self.ino);
-        } else {
-            cache.record_local_attr(seq, outcome.attr.clone());
-        }
         if !outcome.intervened {
             // The kernel has followed the size through its own writes.
             self.table.pages.replace_attr(&outcome.attr);
         }
-        cache.invalidate_attr(self.ino);
+        kernel.invalidate_attr(self.ino);
         let dentry = self.table.remove_uncommitted_name(self.ino);
         // The file went to the trash, but the kernel still has its name.
-        if let Some((dir, name)) = &dentry
+        if let Some(dentry) = &dentry
             && outcome.attr.nlink == 0
         {
-            cache.invalidate_entry_later(*dir, name);
+            self.expire_entry(dentry);
         }
-        match (outcome.parent, dentry) {
-            (Some(parent), _) => {
-                let dir = parent.ino;
-                cache.record_local_attr(seq, parent);
-                cache.invalidate_attr(dir);
-            }
-            (None, Some((dir, _))) => cache.record_and_invalidate_attr(dir),
-            (None, None) => {}
+        let parent = outcome.parent.map(|parent| parent.ino);
+        if let Some(dir) = parent.or(dentry.map(|(dir, _)| dir)) {
+            kernel.invalidate_attr(dir);
         }
         self.invalidate_stale_pages();
     }
 
-    /// Whether the cluster may have changes that this inode lacks.
-    pub(crate) fn is_outdated(&self) -> bool {
-        let notifications = self.inner.lock().notifications;
-        *self.refreshed.borrow() < notifications
+    /// Whether this inode is known to have every commit of other mounts.
+    pub(crate) fn is_current(&self) -> bool {
+        let cache = self.mount.cache();
+        match self.file.get() {
+            Some(file) if file.is_created() => {
+                let cached = cache.attr(self.ino);
+                cached.is_some_and(|cached| file.update_attr(&cached.value))
+            }
+            // Another mount can commit a new file only under its name.
+            Some(_) => {
+                let dentry = self.table.uncommitted_names().name_of(self.ino);
+                let cached = dentry.and_then(|(dir, name)| cache.entry(dir, &name));
+                cached.is_some_and(|cached| cached.value.is_none())
+            }
+            None => false,
+        }
     }
 
-    /// Refreshes the file in the background, because it may have changed in the cluster.
+    /// Whether this inode has every commit up to the next recall.
+    fn is_followed(&self) -> bool {
+        let followed = self.mount.cache().followed_attr(self.ino);
+        let file = self.file.get().zip(followed);
+        self.ino.is_in_snapshot() || file.is_some_and(|(file, attr)| file.update_attr(&attr))
+    }
+
+    /// Refreshes the file in the background, because it has changed in the cluster or is about to.
     pub(crate) fn mark_outdated(self: &Arc<Self>) {
+        self.refresh_in_background(RECALL_ATTEMPTS);
+    }
+
+    /// Refreshes the file until it is followed, but at most `attempts` times.
+    fn refresh_in_background(self: &Arc<Self>, attempts: u32) {
         let mut inner = self.inner.lock();
-        if inner.state == FileState::Unnamed {
+        if inner.state == FileState::Unnamed || inner.background_refresh != BackgroundRefresh::Idle
+        {
             return;
         }
-        inner.notifications += 1;
-        if inner.refreshing_since.is_some() {
-            return;
-        }
-        inner.refreshing_since = Some(Instant::now());
+        inner.background_refresh = BackgroundRefresh::Running;
         drop(inner);
         let inode = Arc::downgrade(self);
         self.mount.spawn(async move {
-            while let Some(inode) = inode.upgrade() {
+            for attempt in 1..=attempts {
+                sleep(RECALL_DELAY * (1 << (attempt - 1))).await;
+                let Some(inode) = inode.upgrade() else {
+                    return;
+                };
                 let slot = inode.table.refresh_slots.acquire().await;
                 let outcome = inode.refresh().await;
                 drop(slot);
-                match outcome {
-                    Ok(()) if inode.end_background_refresh() => return,
-                    Ok(()) => {}
-                    // The file was deleted while this client had no session to pin it.
-                    Err(error) if error.is_not_found() => {
-                        inode.inner.lock().refreshing_since = None;
-                        return;
-                    }
-                    Err(error) => {
-                        tracing::debug!(ino = inode.ino.0, %error, "cannot refresh an open file");
-                        drop(inode);
-                        sleep(REFRESH_RETRY_DELAY).await;
-                    }
+                inode.invalidate_stale_pages();
+                if let Err(error) = &outcome {
+                    tracing::debug!(ino = inode.ino.0, %error, "cannot refresh an open file");
+                }
+                // Locked first, so that a recall either is noticed here or starts another task.
+                let mut inner = inode.inner.lock();
+                if outcome.is_err() || attempt == attempts || inode.is_followed() {
+                    inner.background_refresh = BackgroundRefresh::Idle;
+                    return;
                 }
             }
         });
     }
 
-    /// Returns false if the file must be refreshed once more.
-    fn end_background_refresh(self: &Arc<Self>) -> bool {
+    /// Records that the cluster has responded.
+    fn end_stall(&self) {
         let mut inner = self.inner.lock();
-        let is_current = *self.refreshed.borrow() >= inner.notifications;
-        inner.refreshing_since = (!is_current).then(Instant::now);
-        drop(inner);
-        self.invalidate_stale_pages();
-        is_current
+        if inner.background_refresh == BackgroundRefresh::Stalled {
+            inner.background_refresh = BackgroundRefresh::Running;
+        }
     }
 
     /// Fetches the commits of other mounts (F5). The caller must see to the kernel's caches.
     pub(crate) async fn refresh(self: &Arc<Self>) -> Result<(), Error> {
-        let notifications = self.inner.lock().notifications;
-        let started = Instant::now();
         self.check_failure();
         let was_loaded = self.file.initialized();
         match self.file().await {
-            Ok(file) if was_loaded => {
-                file.refresh().boxed().await?;
-                if file.is_created() {
-                    self.mount.cache().evict_older_attr(&file.attr());
-                }
-            }
+            Ok(file) if was_loaded => drop(file.refresh().boxed().await?),
             // An inherited file that was never committed stays lost.
             Ok(_) | Err(Error::DataLost) => {}
             Err(error) => return Err(error),
         }
-        let mut inner = self.inner.lock();
-        inner.refreshed_at = inner.refreshed_at.max(started);
-        self.recover(&mut inner);
-        drop(inner);
-        self.refreshed
-            .send_modify(|refreshed| *refreshed = notifications.max(*refreshed));
+        self.end_stall();
+        self.recover(&mut self.inner.lock());
         Ok(())
+    }
+
+    /// Like [`Self::refresh`], but sends no request if the file is current.
+    pub(crate) async fn ensure_current(self: &Arc<Self>) -> Result<(), Error> {
+        self.check_failure();
+        match self.state() {
+            FileState::Unnamed => Ok(()),
+            FileState::Failed | FileState::Lost => self.refresh().await,
+            _ if self.is_current() => Ok(()),
+            _ => self.refresh().await,
+        }
     }
 
     /// Like [`Self::refresh`], but sends no request if `current`, the attributes that the leader has
@@ -963,7 +999,6 @@ impl OpenInode {
             && file.is_created()
             && file.update_attr(&attr)
         {
-            self.mount.cache().evict_older_attr(&attr);
             return Ok(());
         }
         self.refresh().await
@@ -975,10 +1010,18 @@ impl OpenInode {
             self.record_kernel_size(attr.size);
             return attr;
         };
-        if !file.update_attr(&attr) {
+        self.end_stall();
+        let is_adopted = file.update_attr(&attr);
+        if !is_adopted {
             self.mark_outdated();
         }
-        let attr = file.attr();
+        // Without a handle, nothing can read the old content.
+        let is_unused = self.state() == FileState::Clean && self.handle_count() == 0;
+        let attr = if !is_adopted && is_unused {
+            attr
+        } else {
+            file.attr()
+        };
         self.record_kernel_size(attr.size);
         attr
     }
@@ -992,39 +1035,32 @@ impl OpenInode {
     /// Returns the file, after waiting briefly for a refresh if its attributes may be outdated.
     pub(crate) async fn refreshed_file(self: &Arc<Self>) -> Result<&ClusterFile, Error> {
         let file = self.file().await?;
-        let cache = self.mount.cache();
-        let has_expired = {
-            let inner = self.inner.lock();
-            inner.refreshing_since.is_none() && inner.refreshed_at.elapsed() >= cache.attr_timeout()
-        };
-        if has_expired && file.is_created() && !cache.use_lease() {
-            self.mark_outdated();
+        let is_stalled = self.inner.lock().background_refresh == BackgroundRefresh::Stalled;
+        if !file.is_created() || self.is_current() || is_stalled {
+            return Ok(file);
         }
-        let (notifications, refreshing_since) = {
-            let inner = self.inner.lock();
-            (inner.notifications, inner.refreshing_since)
-        };
-        if let Some(since) = refreshing_since {
-            let mut refreshed = self.refreshed.subscribe();
-            let done = refreshed.wait_for(|refreshed| *refreshed >= notifications);
-            // After a timeout the inode is still outdated, and the reply is not cached.
-            let _ = timeout_at(since + REFRESH_WAIT, done).await;
+        if let Ok(Ok(())) = timeout(REFRESH_WAIT, self.refresh().boxed()).await {
+            self.invalidate_stale_pages();
+            return Ok(file);
+        }
+        self.mark_outdated();
+        let mut inner = self.inner.lock();
+        if inner.background_refresh == BackgroundRefresh::Running {
+            inner.background_refresh = BackgroundRefresh::Stalled;
         }
         Ok(file)
     }
 
     /// Builds a reply from the known attributes of `file`, which is this inode's.
     pub(crate) fn attr_reply(&self, file: &ClusterFile) -> AttrReply {
-        let cache = self.mount.cache();
-        let seq = cache.change_seq();
-        let is_outdated = self.is_outdated();
+        let kernel = self.mount.kernel();
         let attr = file.attr();
         self.table.pages.replace_attr(&attr);
         self.record_kernel_size(attr.size);
-        let ttl = if is_outdated {
-            Duration::ZERO
-        } else {
-            cache.ttl(seq, &[self.ino])
+        let dentry = self.table.uncommitted_names().name_of(self.ino);
+        let ttl = match dentry {
+            Some((dir, name)) => kernel.name_ttl(dir, &name, None),
+            None => kernel.attr_ttl(&attr),
         };
         AttrReply { attr, ttl }
     }
@@ -1048,7 +1084,7 @@ impl OpenInode {
 
     fn may_be_larger_in_kernel(&self) -> bool {
         let size = self.file.get().map_or(0, ClusterFile::size);
-        self.mount.cache().is_connected() && self.inner.lock().kernel_size_max > size
+        self.mount.kernel().is_connected() && self.inner.lock().kernel_size_max > size
     }
 
     /// Runs `resize`, which serves a request of `caller` to change the size.
@@ -1092,7 +1128,7 @@ impl OpenInode {
         }
         let size = self.file().await?.size().min(end);
         let is_too_large = self.inner.lock().kernel_size_max > size;
-        let corrections = self.mount.cache().size_corrections();
+        let corrections = self.mount.kernel().size_corrections();
         let now = std::time::Instant::now();
         match corrections.judge(self.ino, handle, range, is_too_large, now) {
             ShortReadVerdict::Reply => Ok(()),
@@ -1115,8 +1151,8 @@ impl OpenInode {
     fn finish_size_correction(self: &Arc<Self>) {
         let inode = Arc::clone(self);
         self.mount.spawn(async move {
-            let cache = inode.mount.cache();
-            cache.invalidate_attr_and_wait(inode.ino).await;
+            let kernel = inode.mount.kernel();
+            kernel.invalidate_attr_and_wait(inode.ino).await;
             // The pages of a rejected read-ahead remain, and would get only a single attempt.
             if inode.may_be_larger_in_kernel() {
                 inode.mark_pages_stale();
@@ -1177,7 +1213,7 @@ impl OpenInode {
     pub(crate) async fn invalidate_pages(&self) {
         let _invalidating = self.invalidating.lock().await;
         if let (CacheMode::Drop, epoch) = self.cache_mode() {
-            self.mount.cache().invalidate_data(self.ino, 0).await;
+            self.mount.kernel().invalidate_data(self.ino, 0).await;
             self.confirm_pages(epoch);
         }
     }
@@ -1189,25 +1225,24 @@ impl OpenInode {
     pub(crate) async fn update_kernel_attr(&self, file: &ClusterFile) {
         let attr = file.attr();
         let size = attr.size;
-        let cache = self.mount.cache();
+        let kernel = self.mount.kernel();
         self.record_kernel_size(size);
         let Some(cached) = self.table.pages.replace_attr(&attr) else {
-            return cache.invalidate_attr_and_wait(self.ino).await;
+            return kernel.invalidate_attr_and_wait(self.ino).await;
         };
         // The kernel follows this mount's own writes.
         if cached.generation == attr.generation && (cached.size == size || file.is_dirty()) {
             return;
         }
-        cache.record_local_change(self.ino);
-        cache.invalidate_attr_and_wait(self.ino).await;
-        if cached.size >= size || !cache.is_connected() {
+        kernel.invalidate_attr_and_wait(self.ino).await;
+        if cached.size >= size || !kernel.is_connected() {
             return;
         }
         let extend = async {
             let pieces = file.reader().read_at(size - 1, 1).await?;
             if let Some(last) = pieces.iter().find_map(|piece| piece.first()) {
                 self.invalidate_pages().await;
-                cache.extend_size(self.ino, size, *last).await;
+                kernel.extend_size(self.ino, size, *last).await;
             }
             Ok::<(), Error>(())
         };
@@ -1227,7 +1262,7 @@ impl Drop for OpenInode {
         self.table
             .pages
             .record_close(self.ino, data_version, size_max);
-        self.mount.cache().size_corrections().forget(self.ino);
+        self.mount.kernel().size_corrections().forget(self.ino);
         self.table.remove_uncommitted_name(self.ino);
         self.table.forget(self.ino);
     }
@@ -1259,7 +1294,6 @@ impl ContentChange<'_> {
         if let Some(handle) = self.handle {
             self.inode.report(handle, Syscall::Write)?;
         }
-        self.inode.mount.cache().record_local_change(self.inode.ino);
         self.inode.record_kernel_size(self.file.size());
         self.inode.invalidate_stale_pages();
         Ok(outcome?)
@@ -1280,8 +1314,8 @@ struct RunningCommit {
     file: ClusterFile,
     action: FileAction,
     failures: u64,
-    /// The change sequence number at the start; `None` if there was nothing to commit.
-    seq: Option<ChangeSeq>,
+    /// Whether there was anything to commit.
+    has_changes: bool,
     _guard: OwnedRwLockReadGuard<()>,
 }
 
@@ -1298,8 +1332,8 @@ impl RunningCommit {
     ) -> Result<(), Error> {
         match outcome {
             Ok(outcome) => {
-                if let Some(seq) = self.seq {
-                    self.inode.record_commit(seq, outcome);
+                if self.has_changes {
+                    self.inode.record_commit(outcome);
                 }
                 Ok(())
             }

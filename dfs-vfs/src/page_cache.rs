@@ -60,11 +60,6 @@ impl PageCacheTracker {
         file.size_max = Some(size_max);
     }
 
-    /// Returns the generation of the attributes that the kernel was last given.
-    pub(crate) fn generation(&self, ino: InodeId) -> Option<u64> {
-        Some(self.0.lock().peek(&ino)?.attr?.generation)
-    }
-
     /// Records the attributes that the kernel is given, and returns the previous ones.
     pub(crate) fn replace_attr(&self, attr: &Attr) -> Option<KernelAttr> {
         let mut files = self.0.lock();

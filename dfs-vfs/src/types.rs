@@ -17,7 +17,8 @@ pub struct MountOptions {
     pub root: InodeId,
     /// Whether a file can be modified only through the handle that created it (F7).
     pub write_once: bool,
-    /// Maximum staleness of cached names and attributes; zero disables caching.
+    /// Maximum timeout of the kernel's names and attributes. A client that uses follower reads holds
+    /// no leases, and caches for this time. Zero disables all caching of metadata.
     pub attr_timeout: Duration,
     /// Interval between background commits of shared files; zero disables them.
     pub commit_interval: Duration,
@@ -25,8 +26,6 @@ pub struct MountOptions {
     pub visibility: Visibility,
     /// Whether close(2) waits for its commit.
     pub close_mode: CloseMode,
-    /// Whether open(2) for reading checks for commits of other mounts.
-    pub open_consistency: OpenConsistency,
 }
 
 impl Default for MountOptions {
@@ -38,7 +37,6 @@ impl Default for MountOptions {
             commit_interval: Duration::from_secs(5),
             visibility: Visibility::Commit,
             close_mode: CloseMode::Sync,
-            open_consistency: OpenConsistency::CloseToOpen,
         }
     }
 }
@@ -59,15 +57,6 @@ pub enum CloseMode {
     Sync,
     /// The commit is queued (F8).
     Async,
-}
-
-/// The commits of other mounts that open(2) for reading sees.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum OpenConsistency {
-    /// All that have finished (F5). Every open costs one RPC.
-    CloseToOpen,
-    /// Those whose change notification has arrived (`nocto`). Without a cache lease, all.
-    Leased,
 }
 
 /// The thread that makes a request. The default value is root in an unknown process.
@@ -194,6 +183,36 @@ pub struct AttrReply {
     pub attr: Attr,
     /// How long the attributes may be cached; zero if not at all.
     pub ttl: Duration,
+}
+
+/// A dentry with the attributes of its inode, and how long the kernel may cache each.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct EntryReply {
+    /// The attributes, including uncommitted changes made on this mount.
+    pub attr: Attr,
+    /// How long the attributes may be cached; zero if not at all.
+    pub attr_ttl: Duration,
+    /// How long the dentry may be cached; zero if not at all.
+    pub entry_ttl: Duration,
+}
+
+impl EntryReply {
+    pub(crate) fn uncached(attr: Attr) -> Self {
+        Self {
+            attr,
+            attr_ttl: Duration::ZERO,
+            entry_ttl: Duration::ZERO,
+        }
+    }
+
+    /// For a reply whose attributes the kernel adopts even if it has invalidated the inode since the
+    /// request.
+    pub(crate) fn without_attr_ttl(self) -> Self {
+        Self {
+            attr_ttl: Duration::ZERO,
+            ..self
+        }
+    }
 }
 
 /// Commit counters of this process.

@@ -5,26 +5,26 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use dfs_common::InodeId;
 
-use crate::cache_lease::{ChangeSeq, Dentry};
+/// A directory and a name in it.
+pub(crate) type Dentry = (InodeId, Vec<u8>);
 
 /// A one-to-one map between names and uncommitted files.
 #[derive(Default)]
 pub(crate) struct UncommittedNames {
-    /// The file, and the change sequence number before its name was reserved.
-    by_name: BTreeMap<Dentry, (InodeId, ChangeSeq)>,
+    by_name: BTreeMap<Dentry, InodeId>,
     by_inode: BTreeMap<InodeId, Dentry>,
 }
 
 impl UncommittedNames {
-    pub(crate) fn insert(&mut self, dir: InodeId, name: &[u8], ino: InodeId, seq: ChangeSeq) {
+    pub(crate) fn insert(&mut self, dir: InodeId, name: &[u8], ino: InodeId) {
         self.remove(ino);
-        if let Some((previous, _)) = self.by_name.insert((dir, name.to_vec()), (ino, seq)) {
+        if let Some(previous) = self.by_name.insert((dir, name.to_vec()), ino) {
             self.by_inode.remove(&previous);
         }
         self.by_inode.insert(ino, (dir, name.to_vec()));
     }
 
-    pub(crate) fn get(&self, dir: InodeId, name: &[u8]) -> Option<(InodeId, ChangeSeq)> {
+    pub(crate) fn get(&self, dir: InodeId, name: &[u8]) -> Option<InodeId> {
         if self.by_name.is_empty() {
             return None;
         }
@@ -55,11 +55,7 @@ impl UncommittedNames {
         self.by_name
             .range((Bound::Excluded((dir, after.to_vec())), Bound::Unbounded))
             .take_while(move |((parent, _), _)| *parent == dir)
-            .map(|((_, name), (ino, _))| (name.as_slice(), *ino))
-    }
-
-    pub(crate) fn contains_dir(&self, dir: InodeId) -> bool {
-        self.list(dir, b"").next().is_some()
+            .map(|((_, name), ino)| (name.as_slice(), *ino))
     }
 
     pub(crate) fn files_in(&self, dir: InodeId) -> Vec<InodeId> {

@@ -94,7 +94,7 @@ Workloads that repeat one operation stop after {seconds} s, except for the seque
 | Sequential and random I/O | One file of {large_file_mib} MiB. The write includes `fsync`. Reads use fio with buffered `pread`, 1 MiB at a time if sequential. No block is read twice |
 | Parquet scans | Aggregates by DuckDB {duckdb} over one file of {parquet_mb:.0f} MB with {parquet_rows:,} rows |
 | Small files, `stat`, `ls -l`, rename | One directory of {small_files:,} files, accessed in name order, without `fsync` |
-| `tar x`, `grep -r`, `rm -r` | A tree of {tree_files:,} files of 256 bytes to 64 KiB. Only dfs has the mount option [`nocto`](analytics.md#mount-options) |
+| `tar x`, `grep -r`, `rm -r` | A tree of {tree_files:,} files of 256 bytes to 64 KiB |
 | Overwrite | Random offsets in a file of {overwritten_mib} MiB, with `fdatasync` after each write |
 
 ## Run it

@@ -134,9 +134,9 @@ class Benchmark:
         print(f"    {workload:<40}{rate:>12,.1f} {unit}", flush=True)
         self.rows.append({"workload": workload, "unit": unit, "rate": rate})
 
-    def make_cold(self, *mount_options):
+    def make_cold(self):
         """Empties the caches of the client, and the page cache of the client and the servers."""
-        subprocess.run([self.driver, "remount", self.directory, *mount_options], check=True, timeout=COMMAND_TIMEOUT)
+        subprocess.run([self.driver, "remount", self.directory], check=True, timeout=COMMAND_TIMEOUT)
         os.sync()
         Path("/proc/sys/vm/drop_caches").write_text("3")
         # Neither loading programs from disk nor connecting to the servers is part of a measurement.
@@ -222,17 +222,13 @@ class Benchmark:
         _, rate = repeat(lambda _: self.grep(), range(1000), self.scale.seconds)
         return rate * self.scale.tree_files
 
-    def tree(self, system):
+    def tree(self):
         files = self.scale.tree_files
         _, seconds = timed(command, "tar", "-C", self.root, "-xf", self.inputs / "tree.tar")
         self.record("tar x", "files/s", files / seconds)
         self.make_cold()
         self.record("grep -r, cold", "files/s", files / timed(self.grep)[1])
         self.record("grep -r, warm", "files/s", self.warm_grep_rate())
-        if system.startswith("dfs-"):
-            self.make_cold("nocto")
-            self.grep()
-            self.record("grep -r, warm, with nocto", "files/s", self.warm_grep_rate())
         self.make_cold()
         self.record("rm -r", "files/s", files / timed(command, "rm", "-r", self.root / "tree")[1])
 
@@ -257,7 +253,7 @@ def run(scale, arguments):
     benchmark.parquet()
     benchmark.small_files()
     # Deletes and overwrites come last, because they cause background work: garbage collection and compaction.
-    benchmark.tree(arguments.system)
+    benchmark.tree()
     benchmark.overwrites()
     result = {
         "version": command(arguments.driver, "version").strip(),

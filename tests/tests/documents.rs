@@ -415,6 +415,7 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
         "dfs-client/src",
         "dfs-csi/src",
         "dfs-fuse/src",
+        "dfs-lease/src",
         "dfs-vfs/src",
         "dfs-meta/src",
         "dfs-storage/src",

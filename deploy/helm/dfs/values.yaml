@@ -128,7 +128,7 @@ storageClass:
   parameters:
     # Removed files do not count against a volume's size, so with a trash one pod could fill the cluster.
     trashRetention: "0"
-  # Options of mount.dfs, for example [nocto].
+  # Options of mount.dfs, for example [direct_io].
   mountOptions: []
 
 # Created if csi.snapshotter is enabled.

@@ -107,11 +107,15 @@ impl ChunkLocator {
             limit: limit.clamp(1, 4096),
             unless_data_version,
         };
+        let cache = self.meta.cache();
+        let ticket = cache.ticket();
+        let route = Route::CachedRead(ticket.holder());
         let call = self
             .meta
-            .call(Route::Read, Retry::UntilDeadline, &operation, request);
+            .call(route, Retry::UntilDeadline, &operation, request);
         let response = call.await?;
         let attr = required_attr(response.attr)?;
+        cache.insert_attr(ticket, &attr, response.lease);
         if unless_data_version == Some(attr.data_version) {
             return Ok(LayoutPage {
                 attr,
@@ -133,11 +137,36 @@ impl ChunkLocator {
         })
     }
 
+    /// Fetches the first `limit` extents of a file that is being opened. In a directory whose files
+    /// are opened one after another, the request also fetches the layouts of others.
+    pub(crate) async fn first_page(&self, ino: InodeId, limit: u32) -> Result<FileLayout, Error> {
+        let cache = self.meta.cache();
+        let batch = cache.layout_batch(ino, LAYOUT_BATCH_FILES_MAX);
+        if batch.len() > 1 {
+            let mut layouts = self.small_layouts(&batch).await?.into_iter();
+            if let Some(layout) = layouts.find(|layout| layout.attr().ino == ino) {
+                return Ok(layout);
+            }
+        }
+        let page = self.layout_page(ino, 0, limit, None).await?;
+        let layout = page.layout.ok_or(Error::MissingField { field: "layout" })?;
+        let layout = FileLayout::new(page.attr, layout);
+        cache.insert_layout(&layout);
+        Ok(layout)
+    }
+
     /// See [`Client::small_layouts`](crate::Client::small_layouts).
     pub(crate) async fn small_layouts(&self, inodes: &[InodeId]) -> Result<Vec<FileLayout>, Error> {
         let operation = "get the layouts of files";
         let mut layouts = Vec::with_capacity(inodes.len());
-        for batch in inodes.chunks(LAYOUT_BATCH_FILES_MAX) {
+        let mut missing = Vec::new();
+        for ino in inodes {
+            match self.meta.cache().layout(*ino) {
+                Some(cached) => layouts.push(cached),
+                None => missing.push(*ino),
+            }
+        }
+        for batch in missing.chunks(LAYOUT_BATCH_FILES_MAX) {
             let request = || v1::GetLayoutsRequest {
                 inodes: batch.iter().map(|ino| ino.0).collect(),
             };
@@ -150,7 +179,9 @@ impl ChunkLocator {
                 let wire = file.layout.ok_or(Error::MissingField { field: "layout" })?;
                 let (layout, _) = convert::layout(wire)?;
                 self.moved.update_from(&layout);
-                layouts.push(FileLayout::new(required_attr(file.attr)?, layout));
+                let layout = FileLayout::new(required_attr(file.attr)?, layout);
+                self.meta.cache().insert_layout(&layout);
+                layouts.push(layout);
             }
         }
         Ok(layouts)

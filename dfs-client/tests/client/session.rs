@@ -71,7 +71,13 @@ async fn lookups_in_a_leased_directory_are_local_and_never_stale() {
     let cluster = Cluster::start(1, 0).await;
     let owner = cluster.connect().await;
     let other = cluster.connect().await;
-    other.mkdir(ROOT, b"x", 0o755, 0, 0).await.expect("created");
+    let mut holder = owner.cache_metadata(Duration::from_secs(1));
+    holder.next_recalls().await;
+    tokio::spawn(async move {
+        loop {
+            holder.next_recalls().await;
+        }
+    });
     let mut local_lookups = 0;
     for number in 0..20 {
         let made = owner.mkdir(ROOT, &[b'a' + number], 0o755, 0, 0).await;
@@ -87,12 +93,11 @@ async fn lookups_in_a_leased_directory_are_local_and_never_stale() {
         let foreign = other.symlink(dir, b"foreign", b"t", 0, 0).await;
         foreign.expect("created");
         owner.lookup(dir, b"foreign").await.expect("exists");
-        // The owner gets no further lease.
         let own = owner.symlink(dir, b"later", b"t", 0, 0).await;
         own.expect("created");
         owner.lookup(dir, b"foreign").await.expect("exists");
     }
-    // On a busy machine, a lease can expire before its response arrives.
+    // On a busy machine, a term can end before its renewal arrives.
     assert!(local_lookups > 0);
 }
 

@@ -18,7 +18,6 @@ const SWITCHES: &[&str] = &[
     "hard",
     "local_locks",
     "noatime",
-    "nocto",
     "nodev",
     "noexec",
     "nosuid",

@@ -112,7 +112,7 @@ fn create(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<Subvolume
     adoption::adopt(state, &mut dir, id);
     dir.touch(state);
     dir.store(state);
-    state.invalidate_entry(root, SNAPSHOT_DIRECTORY, root.snapshot_directory());
+    state.invalidate_entry(root, SNAPSHOT_DIRECTORY);
     // A conflict leaves the subvolume converting, and the next step reports it.
     conversion::advance(state, id);
     Ok(id)
@@ -137,7 +137,7 @@ fn remove(state: &mut CoreState, id: SubvolumeId) {
     set_policy(state, id, SubvolumePolicy::default());
     conversion::cancel(state, id);
     state.subvolumes_mut().remove(id);
-    state.invalidate_entry(root, SNAPSHOT_DIRECTORY, root.snapshot_directory());
+    state.invalidate_entry(root, SNAPSHOT_DIRECTORY);
 }
 
 fn check_policy(policy: &SubvolumePolicy) -> Result<(), ApplyError> {
@@ -194,7 +194,7 @@ fn create_snapshot(
     )?;
     let subvolumes = state.subvolumes_mut();
     let snapshot = subvolumes.create_snapshot(now_ns, id, &name, period, token);
-    invalidate_snapshot(state, root, &name, snapshot);
+    invalidate_snapshot(state, root, &name);
     // Scheduled snapshots would displace all other events.
     if period.is_none() {
         let event = EventKind::SnapshotCreated { path, name };
@@ -211,8 +211,7 @@ fn delete_snapshot(state: &mut CoreState, now_ns: i64, id: SnapshotId) -> Result
     state
         .subvolumes_mut()
         .delete_snapshot(now_ns, snapshot.subvolume, id);
-    invalidate_snapshot(state, root, &snapshot.name, id);
-    state.invalidate_inode(root.in_snapshot(id));
+    invalidate_snapshot(state, root, &snapshot.name);
     if snapshot.period.is_none() {
         let event = EventKind::SnapshotDeleted {
             path: path::display(state, root),
@@ -223,8 +222,8 @@ fn delete_snapshot(state: &mut CoreState, now_ns: i64, id: SnapshotId) -> Result
     Ok(())
 }
 
-fn invalidate_snapshot(state: &mut CoreState, root: InodeId, name: &str, id: SnapshotId) {
+fn invalidate_snapshot(state: &mut CoreState, root: InodeId, name: &str) {
     let dir = root.snapshot_directory();
-    state.invalidate_entry(dir, name.as_bytes(), root.in_snapshot(id));
-    state.invalidate_inode(dir);
+    state.invalidate_entry(dir, name.as_bytes());
+    state.invalidate_inode(dir, None);
 }

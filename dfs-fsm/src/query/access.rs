@@ -36,7 +36,6 @@ use crate::{
     command::FsOp,
     core_state::CoreState,
     error::ApplyError,
-    invalidation::Invalidation,
     records::{
         FileContent, FormerAncestor, GarbageOrigin, Inode, InodeKind, S_ISGID, garbage, trash,
     },
@@ -463,42 +462,6 @@ impl<'a> AccessChecker<'a> {
 
     fn sees_xattr(&self, name: &[u8]) -> bool {
         self.identity() == IdentityMapping::Trusted || !name.starts_with(b"trusted.")
-    }
-
-    /// Returns those of the recent `changes` that the credential may know, or `None` if its clients
-    /// must invalidate their whole cache instead. That is the case after a change in a directory
-    /// that it may search but not list, because it may have cached a name that it must not be sent.
-    #[must_use]
-    pub fn filter_changes(&self, changes: Vec<Invalidation>) -> Option<Vec<Invalidation>> {
-        if !self.is_restricted {
-            return Some(changes);
-        }
-        let mut visible = Vec::new();
-        for change in changes {
-            match &change {
-                Invalidation::Inode(ino) if self.reach(*ino) == Reach::Inside => {
-                    visible.push(change);
-                }
-                Invalidation::Inode(_) => {}
-                Invalidation::Entry { parent, name, .. }
-                    if self.next_component(*parent) == Some(&name[..]) =>
-                {
-                    visible.push(change);
-                }
-                Invalidation::Entry { parent, ino, .. } => {
-                    if self.check_listable(*parent).is_ok() {
-                        // The inode's own change is omitted if it was deleted or moved away.
-                        if self.reach(*ino) != Reach::Inside {
-                            visible.push(Invalidation::Inode(*ino));
-                        }
-                        visible.push(change);
-                    } else if self.check(*parent, MAY_SEARCH).is_ok() {
-                        return None;
-                    }
-                }
-            }
-        }
-        Some(visible)
     }
 
     // Mutations

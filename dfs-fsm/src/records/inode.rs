@@ -171,6 +171,12 @@ impl Inode {
         }
     }
 
+    /// See [`MetaState::sole_parent`](crate::MetaState::sole_parent).
+    pub(crate) fn sole_parent(&self) -> Option<InodeId> {
+        let name = self.name.as_ref()?;
+        (self.nlink == 1 && !self.is_directory()).then_some(name.parent)
+    }
+
     pub(crate) fn is_directory(&self) -> bool {
         matches!(self.kind, InodeKind::Directory { .. })
     }

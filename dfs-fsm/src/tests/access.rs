@@ -10,7 +10,7 @@ use dfs_common::{
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::query::inode;
-use crate::{AccessChecker, ApplyError, Command, CommandBatch, FsOp, Invalidation, MetaState};
+use crate::{AccessChecker, ApplyError, Command, CommandBatch, FsOp, MetaState};
 
 const FIXED: IdentityMapping = IdentityMapping::Fixed { uid: 7, gid: 8 };
 
@@ -267,38 +267,6 @@ fn file_that_never_had_a_name_belongs_to_its_creator() {
         let ino = tenant.fixture.attr(session, commit(file)).ino;
         assert_eq!(tenant.read(ino), expected);
     }
-}
-
-#[test]
-fn changes_are_filtered_but_include_a_file_that_leaves() {
-    let mut tenant = Tenant::new(FIXED);
-    let Tenant { a, b, .. } = tenant;
-    let ino = tenant.file(a, "f");
-    tenant.as_admin(rename((a, "f"), (b, "g")));
-    let changes = tenant
-        .checker()
-        .filter_changes(tenant.fixture.changes.clone());
-    let name = b"f"[..].into();
-    let entry = Invalidation::Entry {
-        parent: a,
-        name,
-        ino,
-    };
-    assert_eq!(
-        changes,
-        Some(vec![
-            Invalidation::Inode(ino),
-            entry,
-            Invalidation::Inode(a)
-        ])
-    );
-
-    tenant.set(a, 0, 0, 0o711);
-    tenant.file(a, "unlisted");
-    let changes = tenant
-        .checker()
-        .filter_changes(tenant.fixture.changes.clone());
-    assert_eq!(changes, None);
 }
 
 #[test]

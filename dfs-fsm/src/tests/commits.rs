@@ -115,8 +115,14 @@ fn first_commit_creates_name_attributes_and_content() {
         Ok(b"v".to_vec())
     );
     assert_eq!(fixture.changes.len(), 3);
-    assert!(fixture.changes.contains(&Invalidation::Inode(attr.ino)));
-    assert!(fixture.changes.contains(&Invalidation::Inode(ROOT)));
+    for ino in [attr.ino, ROOT] {
+        let parent = None;
+        assert!(
+            fixture
+                .changes
+                .contains(&Invalidation::Inode { ino, parent })
+        );
+    }
 
     let empty = fixture.publish(s, ROOT, "empty", &[]);
     assert_eq!(
@@ -280,7 +286,11 @@ fn only_content_changes_increment_data_version() {
         (after.data_version, after.size, after.mtime),
         (2, 0, fixture.now())
     );
-    assert_eq!(fixture.changes, [Invalidation::Inode(before.ino)]);
+    let change = Invalidation::Inode {
+        ino: before.ino,
+        parent: Some(ROOT),
+    };
+    assert_eq!(fixture.changes, [change]);
 }
 
 #[test]

@@ -28,6 +28,7 @@ struct StoredVersion {
     scope: HistoryScope,
     usage: Usage,
     metadata_bytes: u64,
+    sole_parent: Option<InodeId>,
 }
 
 impl InodeUpdate {
@@ -42,6 +43,7 @@ impl InodeUpdate {
             scope: inode.history_scope(),
             usage: inode.usage(),
             metadata_bytes: inode.metadata_bytes(),
+            sole_parent: inode.sole_parent(),
         });
         Ok(Self { ino, inode, stored })
     }
@@ -62,7 +64,8 @@ impl InodeUpdate {
     /// Increments the generation, and invalidates the caches of clients.
     pub(crate) fn touch(&mut self, state: &mut CoreState) {
         self.inode.generation += 1;
-        state.invalidate_inode(self.ino);
+        let parent = self.stored.and_then(|stored| stored.sole_parent);
+        state.invalidate_inode(self.ino, parent);
     }
 
     /// Declares that no snapshot from `epoch` on can reach the inode, unless an earlier version of
@@ -107,6 +110,7 @@ impl InodeUpdate {
             scope,
             usage,
             metadata_bytes,
+            ..
         }) = self.stored
         else {
             return HistoryScope::NONE;

@@ -33,7 +33,7 @@ pub(crate) fn add_name(state: &mut CoreState, inode: &mut InodeUpdate, entry: De
 /// Removes one of the names of an inode. The caller updates the times of both inodes.
 pub(crate) fn remove_name(state: &mut CoreState, inode: &mut InodeUpdate, entry: &DentryKey) {
     let ino = inode.ino();
-    remove_dentry(state, entry, ino);
+    remove_dentry(state, entry);
     if inode.is_directory() {
         change_subdirs(state, entry.parent, -1);
     }
@@ -69,14 +69,14 @@ fn insert_dentry(state: &mut CoreState, key: &DentryKey, ino: InodeId) {
     let scope = scope_of(state, key.parent);
     versioned::put(state, DENTRIES, scope, key, &ino.0);
     versioned::note_added(state, DENTRIES, scope, key);
-    state.invalidate_entry(key.parent, &key.name, ino);
+    state.invalidate_entry(key.parent, &key.name);
 }
 
-/// Removes the entry for `ino`.
-fn remove_dentry(state: &mut CoreState, key: &DentryKey, ino: InodeId) {
+/// Removes an entry, which must exist.
+fn remove_dentry(state: &mut CoreState, key: &DentryKey) {
     let scope = scope_of(state, key.parent);
     versioned::delete(state, DENTRIES, scope, key);
-    state.invalidate_entry(key.parent, &key.name, ino);
+    state.invalidate_entry(key.parent, &key.name);
 }
 
 fn scope_of(state: &CoreState, dir: InodeId) -> HistoryScope {

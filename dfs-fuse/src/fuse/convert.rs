@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_common::{Attr, FileKind, SetTime, Timestamp, layout::FILE_BLOCK_BYTES, lock::LockMode};
-use dfs_vfs::{CacheMode, Caller, FileSystemSpace, ListingCacheMode, OpenReply};
+use dfs_vfs::{CacheMode, Caller, FileSystemSpace, OpenReply};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, StatxAttr, TimeOrNow};
 
 /// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
@@ -131,27 +131,6 @@ pub(super) fn attr(attr: &Attr) -> FileAttr {
     }
 }
 
-/// Attributes of a negative entry. The kernel only checks that the inode number is 0.
-pub(super) fn negative_attr() -> FileAttr {
-    FileAttr {
-        ino: INodeNo(0),
-        size: 0,
-        blocks: 0,
-        atime: UNIX_EPOCH,
-        mtime: UNIX_EPOCH,
-        ctime: UNIX_EPOCH,
-        crtime: UNIX_EPOCH,
-        kind: FileType::RegularFile,
-        perm: 0,
-        nlink: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        blksize: BLOCK_BYTES,
-        flags: 0,
-    }
-}
-
 /// Open flags that select the page cache mode and whether the kernel sends FLUSH.
 pub(super) fn fopen_flags(opened: OpenReply) -> FopenFlags {
     let pages = match opened.caching {
@@ -162,17 +141,6 @@ pub(super) fn fopen_flags(opened: OpenReply) -> FopenFlags {
         pages
     } else {
         pages | FopenFlags::FOPEN_NOFLUSH
-    }
-}
-
-/// Open flags that select the readdir cache mode.
-pub(super) fn listing_flags(listing: ListingCacheMode) -> FopenFlags {
-    match listing {
-        ListingCacheMode::Keep => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
-        ListingCacheMode::Fresh => FopenFlags::FOPEN_CACHE_DIR,
-        // Without FOPEN_CACHE_DIR the kernel neither reads nor fills the cache. FOPEN_KEEP_CACHE
-        // only stops it from dropping a listing that other handles use.
-        ListingCacheMode::Bypass => FopenFlags::FOPEN_KEEP_CACHE,
     }
 }
 

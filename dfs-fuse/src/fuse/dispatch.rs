@@ -236,7 +236,8 @@ impl Dispatcher {
                 cancellation::check()?;
             }
             if self.is_unsafe_replay(request) {
-                self.fs.invalidate_all();
+                // The kernel assumes that a failed request has changed nothing.
+                self.fs.outlast_kernel_caches().await;
                 return Err(Error::OutcomeUnknown);
             }
             CallingThread::new(request.pid).scope(work).await
@@ -265,36 +266,18 @@ impl Dispatcher {
         self.observer
             .finish(&mut observed, started.elapsed(), outcome);
         let error = match completion {
-            Ok(outcome) => {
-                if outcome
-                    .as_ref()
-                    .is_err_and(|error| error.errno() == libc::EIO)
-                {
-                    self.invalidate_after_unknown_outcome(request);
-                }
-                return reply(outcome.map_err(|error| replies::errno(&error)));
-            }
+            Ok(outcome) => return reply(outcome.map_err(|error| replies::errno(&error))),
             Err(error) => error,
         };
         cancelled.store(true, Ordering::Release);
         if let Some(stop_waiting) = stop_waiting {
             stop_waiting.store(true, Ordering::Relaxed);
         }
-        self.invalidate_after_unknown_outcome(request);
         reply(Err(replies::errno(&error)));
-        if request.operation.survives_cancellation() {
-            if let Ok(unclaimed) = gated_work.await {
-                cleanup(unclaimed).await;
-            }
-            // The operation may have taken effect since the first invalidation.
-            self.invalidate_after_unknown_outcome(request);
-        }
-    }
-
-    /// The kernel assumes that a failed request changed nothing.
-    fn invalidate_after_unknown_outcome(&self, request: RequestContext) {
-        if request.operation.changes_names() {
-            self.fs.invalidate_all();
+        if request.operation.survives_cancellation()
+            && let Ok(unclaimed) = gated_work.await
+        {
+            cleanup(unclaimed).await;
         }
     }
 

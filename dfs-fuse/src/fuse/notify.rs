@@ -18,7 +18,6 @@ use dfs_daemon::mount_table::{self, Mount};
 use dfs_vfs::KernelCache;
 use fuser::{INodeNo, Notifier};
 use parking_lot::Mutex;
-use procfs::KernelVersion;
 
 /// Sends notifications over the FUSE device.
 pub(crate) struct KernelNotifier {
@@ -114,11 +113,6 @@ fn scan_other_namespaces(mountpoint: &Path, found: &Weak<AtomicBool>) {
     }
 }
 
-/// Whether the kernel version supports `FUSE_NOTIFY_INC_EPOCH`.
-fn supports_epochs() -> bool {
-    KernelVersion::current().is_ok_and(|version| version >= KernelVersion::new(6, 16, 0))
-}
-
 /// Whether the mount table changed since it was opened or last polled.
 fn has_changed(table: &File) -> bool {
     let mut poll = libc::pollfd {
@@ -182,16 +176,7 @@ impl KernelCache for KernelNotifier {
         );
     }
 
-    fn invalidate_listing(&self, dir: InodeId) {
-        // Drops all pages of the directory, which contain the listing.
-        log_failure(
-            "a directory listing",
-            dir,
-            self.notifier.inval_inode(self.kernel_ino(dir), 0, 0),
-        );
-    }
-
-    fn invalidate_entry(&self, parent: InodeId, name: &[u8]) {
+    fn expire_entry(&self, parent: InodeId, name: &[u8]) {
         let kernel_parent = self.kernel_ino(parent);
         let name = OsStr::from_bytes(name);
         // An expired dentry is revalidated before its next use. Dropping it, which is all that
@@ -207,17 +192,5 @@ impl KernelCache for KernelNotifier {
 
     fn has_submounts(&self) -> bool {
         self.submounts.has_submounts()
-    }
-
-    fn invalidate_all_entries(&self) -> bool {
-        // A new epoch would drop the dentries and detach submounts. They expire within a minute
-        // anyway.
-        if self.submounts.has_submounts() {
-            return supports_epochs();
-        }
-        self.notifier
-            .inc_epoch()
-            .inspect_err(|error| tracing::debug!(%error, "cannot invalidate all dentries"))
-            .is_ok()
     }
 }

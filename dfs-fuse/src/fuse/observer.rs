@@ -5,7 +5,7 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc, time::Duration};
 use bytes::Bytes;
 use dfs_client::Client;
 use dfs_common::{InodeId, load::OperationLoad, lock::Lock};
-use dfs_vfs::{AttrReply, Error, FileSystem, FileSystemSpace, OpenReply};
+use dfs_vfs::{AttrReply, EntryReply, Error, FileSystem, FileSystemSpace, OpenReply};
 use fuser::{INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 use tokio::task::JoinHandle;
 
@@ -22,8 +22,6 @@ pub(super) enum RequestOutcome<'a> {
     Success,
     /// The reply describes this inode.
     Inode(InodeId),
-    /// The reply is a negative dentry.
-    NotFound,
     Read(u64),
     Written(u64),
     /// Bytes that the cluster has copied without transferring them.
@@ -62,16 +60,15 @@ impl RequestOutput for AttrReply {
     }
 }
 
-impl RequestOutput for (AttrReply, OpenReply) {
+impl RequestOutput for EntryReply {
     fn outcome(&self) -> RequestOutcome<'_> {
-        self.0.outcome()
+        RequestOutcome::Inode(self.attr.ino)
     }
 }
 
-impl RequestOutput for Option<(AttrReply, bool)> {
+impl RequestOutput for (EntryReply, OpenReply) {
     fn outcome(&self) -> RequestOutcome<'_> {
-        self.as_ref()
-            .map_or(RequestOutcome::NotFound, |(found, _)| found.outcome())
+        self.0.outcome()
     }
 }
 
@@ -262,7 +259,6 @@ impl RequestObserver {
         event.entry = entry;
         match outcome {
             RequestOutcome::Success | RequestOutcome::Inode(_) => {}
-            RequestOutcome::NotFound => event.errno = Some(libc::ENOENT),
             RequestOutcome::Failed(error) => event.errno = Some(error.errno()),
             RequestOutcome::Read(bytes)
             | RequestOutcome::Written(bytes)

@@ -1,9 +1,9 @@
 //! Builds the callbacks that send the result of a request to the kernel.
 
-use std::{io::IoSlice, sync::Arc};
+use std::io::IoSlice;
 
 use bytes::Bytes;
-use dfs_vfs::{AttrReply, Error, FileSystem};
+use dfs_vfs::{AttrReply, EntryReply, Error};
 use fuser::{
     Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr,
 };
@@ -41,27 +41,18 @@ pub(super) fn empty_for_inode(
 }
 
 /// Replies with a directory entry.
-pub(super) fn entry(
-    fs: &Arc<FileSystem>,
-    reply: ReplyEntry,
-) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
-    let fs = Arc::clone(fs);
+pub(super) fn entry(reply: ReplyEntry) -> impl FnOnce(Result<EntryReply, Errno>) + Send + 'static {
     move |outcome| match outcome {
-        Ok(attr_reply) => send_entry(&fs, &attr_reply, reply),
+        Ok(entry) => send_entry(&entry, reply),
         Err(errno) => reply.error(errno),
     }
 }
 
-/// Sends a directory entry with the current dentry TTL.
-pub(super) fn send_entry(fs: &FileSystem, attr_reply: &AttrReply, reply: ReplyEntry) {
-    let attr = convert::attr(&attr_reply.attr);
+/// Sends a directory entry.
+pub(super) fn send_entry(entry: &EntryReply, reply: ReplyEntry) {
+    let attr = convert::attr(&entry.attr);
     // Inode numbers are never reused, so file handles need no generation.
-    reply.entry_with_ttls(
-        &attr_reply.ttl,
-        &fs.cache().entry_ttl(),
-        &attr,
-        Generation(0),
-    );
+    reply.entry_with_ttls(&entry.attr_ttl, &entry.entry_ttl, &attr, Generation(0));
 }
 
 /// Replies with attributes.

@@ -290,11 +290,6 @@ impl<'a> MountStarter<'a> {
                 Visibility::Commit => dfs_vfs::Visibility::Commit,
                 Visibility::Live => dfs_vfs::Visibility::Live,
             },
-            open_consistency: if self.args.nocto {
-                dfs_vfs::OpenConsistency::Leased
-            } else {
-                dfs_vfs::OpenConsistency::CloseToOpen
-            },
             close_mode: if self.args.async_close {
                 CloseMode::Async
             } else {
@@ -374,7 +369,7 @@ impl<'a> MountStarter<'a> {
     ) -> anyhow::Result<SessionResult> {
         let root = fs.inode(InodeId::ROOT.0);
         let notifier = KernelNotifier::new(root, session.notifier(), self.mountpoint.to_owned());
-        fs.cache().connect(Box::new(notifier));
+        fs.connect(Box::new(notifier));
         fs.start();
         let (sender, ended) = oneshot::channel();
         std::thread::Builder::new()

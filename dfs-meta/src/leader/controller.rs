@@ -222,6 +222,7 @@ fn housekeeping(leader: &Leader) {
     let now = Instant::now();
     leader.clocks.tick();
     leader.locks.tick();
+    leader.leases.tick();
     leader.volumes.tick();
     leader.chunk_reports.tick(leader.sessions.upload_horizon());
     leader.replicas.verify_queue().expire(now);

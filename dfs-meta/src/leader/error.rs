@@ -46,6 +46,9 @@ pub enum LeaderError {
     /// An earlier change of the same name is still undecided.
     #[error("cannot check the name yet: an earlier change is still waiting to be committed")]
     NameBusy,
+    /// The leader has stopped sending recalls to a client, which has to register again.
+    #[error("cannot renew the leases: they have ended; register again")]
+    HolderRetired,
     /// The lock table is full.
     #[error("cannot grant the lock: too many locks are held")]
     TooManyLocks,
@@ -218,6 +221,7 @@ impl LeaderError {
             Self::TooManyLocks
             | Self::TooManyReservations
             | Self::NameBusy
+            | Self::HolderRetired
             | Self::LocksNotRecovered
             | Self::RemovalUnchecked { .. } => ErrorCode::Overloaded,
             Self::NotEnoughNodes { .. } => ErrorCode::NotEnoughNodes,

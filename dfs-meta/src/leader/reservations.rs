@@ -3,13 +3,11 @@
 //! A reservation costs no Raft entry. It is not replicated, so a new leader restores the
 //! reservations from session renewals. Every mutation that creates a directory entry or removes a
 //! directory passes through this component, which orders it against the reservations. [`table`]
-//! has the rules; this module adds waiting and the connection to Raft. The same mutations also end
-//! the directory leases of other sessions.
+//! has the rules; this module adds waiting and the connection to Raft.
 //!
 //! A decision is returned to a client only after the leadership has been confirmed, so a deposed
 //! leader neither grants nor refuses a name.
 
-mod directory_leases;
 mod sticky;
 pub mod table;
 
@@ -21,13 +19,9 @@ use std::{
 use dfs_common::{ErrorCode, InodeId, SessionId, commit::NameReservation};
 use dfs_fsm::{Command, CommandReply, FsOp, MetaState};
 use dfs_proto::status::RpcError;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::{
-    directory_leases::DirectoryLeases,
-    table::{Attempt, CreateMode, MutationId, NameLocks, ReservationTable, ReserveOutcome},
-};
+use self::table::{Attempt, CreateMode, MutationId, NameLocks, ReservationTable, ReserveOutcome};
 use super::{LeaderError, term::LeaderTerm};
 use crate::blocking::PlannerMutex;
 
@@ -39,8 +33,6 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct ReservationManager {
     term: Arc<LeaderTerm>,
     table: PlannerMutex<ReservationTable>,
-    /// Locked after `table`.
-    leases: Mutex<DirectoryLeases>,
     /// Wakes the requests that wait for a name lock or for the recovery.
     unblocked: Notify,
     /// Wakes the task that proposes barriers.
@@ -55,7 +47,6 @@ impl ReservationManager {
         Self {
             term: Arc::clone(term),
             table: PlannerMutex::new(table),
-            leases: Mutex::new(DirectoryLeases::new(term.started())),
             unblocked: Notify::new(),
             barrier_needed: Notify::new(),
         }
@@ -129,9 +120,6 @@ impl ReservationManager {
             manager: self,
             locks,
         };
-        if let Some(locks) = &guard.locks {
-            self.wait_for_leases(id.session, locks).await;
-        }
         let command = Command::Mutate {
             session: id.session,
             seq: id.seq,
@@ -146,33 +134,6 @@ impl ReservationManager {
             guard.release();
         }
         result
-    }
-
-    /// Waits until no other session has a lease on a directory that a mutation may add entries to.
-    async fn wait_for_leases(&self, session: SessionId, locks: &NameLocks) {
-        let expires_at = {
-            let mut leases = self.leases.lock();
-            locks.dirs().map(|dir| leases.revoke(dir, session)).max()
-        };
-        if let Some(expires_at) = expires_at.filter(|at| Instant::now() < *at) {
-            tokio::time::sleep_until(expires_at.into()).await;
-        }
-    }
-
-    /// Leases a directory to the session that has just created it. Returns `false` if another
-    /// session has already begun to use the directory.
-    pub(crate) fn lease_new_directory(&self, session: SessionId, dir: InodeId) -> bool {
-        // The table stays locked, so a mutation that is admitted later finds the lease.
-        self.with_table(|table, metadata| {
-            table.stays_empty(metadata, dir)
-                && self.leases.lock().grant(dir, session, Instant::now())
-        })
-    }
-
-    /// Renews the lease on `dir` if `session` owns it. The caller must have confirmed the leadership
-    /// since the request arrived.
-    pub(crate) fn renew_directory_lease(&self, session: SessionId, dir: InodeId) -> bool {
-        self.leases.lock().renew(dir, session, Instant::now())
     }
 
     /// Runs `f` on the table and on the metadata as of after the table was locked.

@@ -1,6 +1,9 @@
 //! The interface between Raft and the rest of the process.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use dfs_common::{ClusterId, ErrorCode, disk_report::FileSystemUsage};
 use dfs_fsm::{ApplyResult, Command, MetaState};
@@ -23,9 +26,8 @@ use super::{
     storage_contacts::StorageContacts,
 };
 use crate::{
-    change_feed::ChangeFeed,
     raft_types::index_or_zero,
-    store::{StateMachine, StoreStats},
+    store::{ChangeObserver, StateMachine, StoreStats},
     timeline::Timeline,
     wal::LogStore,
 };
@@ -231,11 +233,9 @@ impl RaftHandle {
         self.state_machine.newest_event()
     }
 
-    /// The change feed. Within [`RaftHandle::read_linearizable`], it includes every change
-    /// acknowledged before the read. It may be ahead of the state of that read, but not of a state
-    /// that is read later.
-    pub(crate) fn changes(&self) -> &ChangeFeed {
-        self.state_machine.changes()
+    /// Replaces the observer of the changes that this node applies.
+    pub(crate) fn set_change_observer(&self, observer: Weak<dyn ChangeObserver>) {
+        self.state_machine.set_observer(observer);
     }
 
     /// Builds a `NotLeader` error with the leader's address, if known.

@@ -22,9 +22,9 @@ use tonic::{
 
 use super::{
     MetaService, ResponseStream, admin, backup, credentials, disk_usage, drain, events, files,
-    follower, listing, load, locks, members, mutation, namespace, nodes, repair, replication,
-    reservations, response, safe_mode, scrub, security, session, snapshots, subvolumes, trash,
-    watch,
+    follower, leases, listing, load, locks, members, mutation, namespace, nodes, repair,
+    replication, reservations, response, safe_mode, scrub, security, session, snapshots,
+    subvolumes, trash,
 };
 use crate::{leader, raft};
 
@@ -50,7 +50,8 @@ macro_rules! dispatch {
                 Box::pin(async move {
                     let method = stringify!($request).trim_end_matches("Request");
                     let bounded = follower::admit(self, request.metadata(), method).await?;
-                    let service = bounded.as_ref().unwrap_or(self);
+                    let copy = bounded.or_else(|| leases::admit(self, request.metadata()));
+                    let service = copy.as_ref().unwrap_or(self);
                     let caller = authenticate(service, &request, method)?;
                     let handler = |message| $handler(service, &caller, message);
                     let mut result = response::metered(method, request, handler)
@@ -78,7 +79,7 @@ impl MetadataService for MetaService {
         list_xattr(ListXattrRequest) -> ListXattrResponse => namespace::handle_list_xattr;
         get_names(GetNamesRequest) -> GetNamesResponse => namespace::handle_get_names;
         stat_fs(StatFsRequest) -> StatFsResponse => namespace::handle_stat_fs;
-        watch(WatchRequest) -> WatchResponse => watch::handle_watch;
+        renew_leases(RenewLeasesRequest) -> RenewLeasesResponse => leases::handle_renew_leases;
         lock(LockRequest) -> LockResponse => locks::handle_lock;
         mutate(MutateRequest) -> MutateResponse => mutation::handle_mutate;
         reserve_name(ReserveNameRequest) -> ReserveNameResponse => reservations::handle_reserve_name;
@@ -224,6 +225,7 @@ pub(crate) fn add_services<L: Clone>(
         shares: std::sync::Arc::default(),
         turns: std::sync::Arc::default(),
         read_bound: None,
+        holder: None,
     };
     server
         .add_service(

@@ -19,7 +19,7 @@ use super::{
     access::{self, check_not_read_only, check_readable, subvolume_in_scope, verify_session},
     addresses,
     capabilities::CallerCapabilities,
-    invalid,
+    invalid, leases,
     namespace::inode_error,
     read_budget,
     session::millis,
@@ -50,9 +50,12 @@ pub(super) async fn handle_get_layout(
             request.offset
         )));
     }
-    let (attr, page) = read_budget::read(service, caller, |state| {
+    let granter = leases::granter(service, caller);
+    let (attr, page, parent) = read_budget::read(service, caller, |state| {
         check_readable(state, caller, ino)?;
-        read_layout(state, &request).map_err(|code| inode_error(code, ino))
+        let (attr, page) = read_layout(state, &request).map_err(|code| inode_error(code, ino))?;
+        let parent = granter.as_ref().and_then(|_| state.sole_parent(ino));
+        Ok::<_, RpcError>((attr, page, parent))
     })
     .await??;
     let layout = page.map(|LayoutPage { mut layout, nodes }| {
@@ -65,6 +68,7 @@ pub(super) async fn handle_get_layout(
     Ok(v1::GetLayoutResponse {
         attr: Some((&attr).into()),
         layout,
+        lease: leases::grant_inode(granter.as_ref(), ino, parent),
     })
 }
 
@@ -107,6 +111,8 @@ pub(super) async fn handle_get_layouts(
         files.push(v1::GetLayoutResponse {
             attr: Some((&attr).into()),
             layout: Some(layout_to_wire(&layout, &[])),
+            // A client prefetches the layouts of files whose attributes it holds.
+            lease: 0,
         });
     }
     Ok(v1::GetLayoutsResponse {

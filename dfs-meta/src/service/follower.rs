@@ -18,7 +18,6 @@ const FOLLOWER_METHODS: &[&str] = &[
     "GetXattr",
     "ListXattr",
     "StatFs",
-    "Watch",
     "GetLayout",
     "GetLayouts",
     "GetChunkLocations",

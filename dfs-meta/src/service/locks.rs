@@ -55,12 +55,7 @@ pub(super) async fn handle_lock(
     if let Some(conflict) = locks.lock(ino, lock, timeout).await? {
         return Ok(not_granted(ino, Some(conflict)));
     }
-    // The new holder must see all earlier changes. If it already does, this saves it two requests.
-    // The attributes are read last, so that they include every change up to the position.
-    let changes_end = service
-        .raft
-        .read_linearizable(|_| service.raft.changes().end_for(session))
-        .await?;
+    // The new holder must see all earlier commits. If it already does, this saves it a request.
     // The lock is granted, so the request must not fail for lack of them.
     let attr = read_budget::read(service, caller, |state| {
         AccessChecker::new(state, caller.credential()).getattr(ino)
@@ -69,9 +64,6 @@ pub(super) async fn handle_lock(
     Ok(v1::LockResponse {
         conflict: None,
         attr: attr.ok().and_then(Result::ok).map(|attr| (&attr).into()),
-        // The epoch as `Watch` reports it.
-        changes_epoch: changes_end.epoch ^ leader.incarnation(),
-        changes_seq: changes_end.number,
     })
 }
 

@@ -11,6 +11,7 @@ use dfs_fsm::{
     AccessChecker, ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, FsOp, MetaState,
     ReplicaClass,
 };
+use dfs_lease::ChangeOrigin;
 use dfs_proto::{
     status::RpcError,
     v1::{self, commit_result, mutate_request},
@@ -22,12 +23,13 @@ use prost::Message as _;
 use super::{
     MetaService, access,
     capabilities::authorize_commit,
-    disk_reserve, invalid,
+    disk_reserve, invalid, leases,
     read_budget::{self, ReadSize},
     unlinked_files::RefusedFiles,
 };
 use crate::leader::{
     Leader, LeaderError,
+    leases::{ChangeTargets, RecalledChange},
     reservations::table::{MutationId, is_refusal},
 };
 
@@ -82,8 +84,22 @@ pub(super) async fn handle_mutate(
         for dir in changed_dirs(&mutation.op) {
             _ = checker.check_reachable(dir);
         }
+        leases::targets_of(&mutation.op, checker);
     });
-    read_budget::with_checks(service, caller, size, apply(service, caller, mutation)).await
+    let leader = service.controller.leader().await?;
+    let origin = ChangeOrigin {
+        session: mutation.id.session,
+        credential: caller.credential().id,
+        holder: service.holder,
+    };
+    // Delivering a recall may need a turn of this credential, so the waits for recalls hold none.
+    let admitted = admit(service, caller, &leader, mutation);
+    let admitted = read_budget::with_checks(service, caller, size, admitted).await?;
+    let change = leader.leases().recall(origin, &admitted.targets).await?;
+    let applied = apply(service, caller, &leader, admitted, change);
+    let response = read_budget::with_checks(service, caller, size, applied).await?;
+    leader.leases().recall_unannounced(Some(origin)).await;
+    Ok(response)
 }
 
 /// A validated request.
@@ -95,36 +111,77 @@ struct Mutation {
     request_bytes: usize,
 }
 
-async fn apply(
+/// A mutation that has passed the leader's checks.
+struct AdmittedMutation {
+    mutation: Mutation,
+    targets: ChangeTargets,
+    /// See [`track_incomplete_chunks`].
+    incomplete_chunks: Vec<(usize, ChunkId)>,
+    /// The files whose content a commit changes.
+    written: Vec<InodeId>,
+    refused: RefusedFiles,
+}
+
+async fn admit(
     service: &MetaService,
     caller: &Caller,
-    mutation: Mutation,
-) -> Result<v1::MutateResponse, RpcError> {
-    let Mutation {
-        id,
-        acked,
-        mut op,
-        caller_uid,
-        request_bytes,
-    } = mutation;
-    let leader = service.controller.leader().await?;
+    leader: &Leader,
+    mut mutation: Mutation,
+) -> Result<AdmittedMutation, RpcError> {
+    let id = mutation.id;
     access::verify_session(service, caller, id.session).await?;
     access::check_not_read_only(caller)?;
     leader.admission().check_history()?;
-    disk_reserve::check_growth(service, id, &op).await?;
+    disk_reserve::check_growth(service, id, &mutation.op).await?;
     let mut incomplete_chunks = Vec::new();
     let mut written = Vec::new();
     let mut refused = RefusedFiles::default();
-    if let FsOp::Commit { files } = &mut op {
+    if let FsOp::Commit { files } = &mut mutation.op {
         authorize_commit(service, caller, id, files).await?;
-        refused = RefusedFiles::refuse(service, caller, &leader, files);
-        check_replicas_live(service, &leader, id, files).await?;
-        incomplete_chunks = track_incomplete_chunks(service, &leader, files).await;
+        refused = RefusedFiles::refuse(service, caller, leader, files);
+        check_replicas_live(service, leader, id, files).await?;
+        incomplete_chunks = track_incomplete_chunks(service, leader, files).await;
         let edited = files
             .iter()
             .filter(|file| !file.edits.is_empty() || file.move_from.is_some());
         written.extend(edited.map(|file| file.ino));
     }
+    let targets = service.raft.read_local(|state| {
+        leases::targets_of(
+            &mutation.op,
+            &AccessChecker::new(state, caller.credential()),
+        )
+    });
+    Ok(AdmittedMutation {
+        mutation,
+        targets,
+        incomplete_chunks,
+        written,
+        refused,
+    })
+}
+
+async fn apply(
+    service: &MetaService,
+    caller: &Caller,
+    leader: &Leader,
+    admitted: AdmittedMutation,
+    change: RecalledChange<'_>,
+) -> Result<v1::MutateResponse, RpcError> {
+    let AdmittedMutation {
+        mutation,
+        targets,
+        incomplete_chunks,
+        written,
+        refused,
+    } = admitted;
+    let Mutation {
+        id,
+        acked,
+        op,
+        caller_uid,
+        request_bytes,
+    } = mutation;
     let dirs = changed_dirs(&op);
     let is_mkdir = matches!(op, FsOp::Mkdir { .. });
     let applied_failpoint = match &op {
@@ -137,24 +194,25 @@ async fn apply(
     let is_audited =
         !caller.credential().scope.is_unrestricted() && !matches!(op, FsOp::Commit { .. });
     let audited_op = is_audited.then(|| op.clone());
-    let proposal = reservations.mutate(id, acked, op, caller_uid);
     let credential = caller.credential().id;
+    let proposal = reservations.mutate(id, acked, op, caller_uid);
     let result = service
         .shares
         .run(credential, request_bytes, proposal)
         .await;
+    let inodes = match &result {
+        Err(error) if matches!(error.code, ErrorCode::Indeterminate | ErrorCode::Internal) => {
+            drop(change);
+            Vec::new()
+        }
+        Ok(_) | Err(_) => change.end(),
+    };
     let reply = result.inspect_err(|error| {
         if let Some(op) = &audited_op {
             audit_rejection(service, caller, op, error.code);
         }
     })?;
     applied_failpoint.into_iter().for_each(failpoint::hit);
-
-    let leased_dirs = dirs
-        .iter()
-        .filter(|dir| reservations.renew_directory_lease(id.session, **dir))
-        .map(|dir| dir.0)
-        .collect();
 
     // A local read suffices, because this node has just applied the mutation.
     let dirs = service.raft.read_local(|state| {
@@ -168,15 +226,13 @@ async fn apply(
     });
     let mut response = v1::MutateResponse {
         dirs,
-        leased_dirs,
         now_ns: service.raft.now_ns(),
         ..Default::default()
     };
+    let mut new_dir = None;
     match reply {
         CommandReply::Mutated { attr, replaced } => {
-            if is_mkdir && reservations.lease_new_directory(id.session, attr.ino) {
-                response.leased_dirs.push(attr.ino.0);
-            }
+            new_dir = is_mkdir.then_some(attr.ino);
             response.attr = Some((&attr).into());
             response.replaced = replaced.as_deref().map(Into::into);
         }
@@ -206,6 +262,8 @@ async fn apply(
             return Err(LeaderError::UnexpectedReply { action }.into());
         }
     }
+    let changed = (targets.names.as_slice(), inodes.as_slice());
+    leases::add_leases(service, caller, changed, new_dir, &mut response);
     Ok(response)
 }
 

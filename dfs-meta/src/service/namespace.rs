@@ -7,7 +7,7 @@ use dfs_fsm::{AccessChecker, ApplyError, READDIR_MAX, ReplicaClass, StorageNode}
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, access, invalid, read_budget};
+use super::{MetaService, access, invalid, leases, read_budget};
 
 /// Maximum number of names in a response to `GetNames`.
 const NAMES_MAX: usize = 4096;
@@ -18,13 +18,41 @@ pub(super) async fn handle_lookup(
     request: v1::LookupRequest,
 ) -> Result<v1::AttrResponse, RpcError> {
     let parent = InodeId(request.parent);
-    let attr = access::read(service, caller, "Lookup", |_, checker| {
-        checker.lookup(parent, &request.name)
+    let granter = leases::granter(service, caller);
+    let name = &request.name;
+    let (found, may_lease) = access::read(service, caller, "Lookup", |state, checker| {
+        let may_lease = granter.is_some()
+            && dfs_common::name::check(name).is_ok()
+            && checker.check_listable(parent).is_ok();
+        match checker.lookup(parent, name) {
+            Ok(attr) => Ok((Ok(attr), may_lease)),
+            Err(error)
+                if may_lease
+                    && error.code() == ErrorCode::NotFound
+                    && state.getattr(parent).is_ok() =>
+            {
+                Ok((Err(error), may_lease))
+            }
+            Err(error) => Err(error),
+        }
     })
     .await?;
-    Ok(v1::AttrResponse {
-        attr: Some((&attr).into()),
-    })
+    let granter = granter.filter(|_| may_lease);
+    let is_name_leased = granter
+        .as_ref()
+        .is_some_and(|granter| granter.grant_name(parent, name));
+    match found {
+        Ok(attr) => Ok(v1::AttrResponse {
+            lease: leases::grant_entry(granter.as_ref(), parent, &attr),
+            attr: Some((&attr).into()),
+            is_name_leased,
+        }),
+        Err(_) if is_name_leased => Ok(v1::AttrResponse {
+            is_name_leased,
+            ..v1::AttrResponse::default()
+        }),
+        Err(error) => Err(RpcError::new(error.code(), error.to_string())),
+    }
 }
 
 pub(super) async fn handle_get_attr(
@@ -33,12 +61,18 @@ pub(super) async fn handle_get_attr(
     request: v1::GetAttrRequest,
 ) -> Result<v1::AttrResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let attr = access::read(service, caller, "GetAttr", |_, checker| {
-        checker.getattr(ino)
+    let granter = leases::granter(service, caller);
+    let (attr, parent, is_inside) = access::read(service, caller, "GetAttr", |state, checker| {
+        let attr = checker.getattr(ino)?;
+        let parent = granter.as_ref().and_then(|_| state.sole_parent(ino));
+        // The ancestors of a subtree have attributes too, but their changes are hidden.
+        Ok((attr, parent, checker.check_reachable(ino).is_ok()))
     })
     .await?;
     Ok(v1::AttrResponse {
         attr: Some((&attr).into()),
+        lease: leases::grant_inode(granter.as_ref().filter(|_| is_inside), ino, parent),
+        is_name_leased: false,
     })
 }
 
@@ -87,12 +121,15 @@ pub(super) async fn handle_read_dir(
         0 => READDIR_MAX,
         limit => limit.min(READDIR_MAX),
     };
+    let granter = leases::granter(service, caller);
     let page = access::read(service, caller, "ReadDir", |state, checker| {
         checker.check_listable(ino)?;
         let page = state.readdir(ino, &request.after, limit);
         page.map_err(|code| ApplyError::Inode { ino, code })
     })
     .await?;
+    let granter = granter.filter(|granter| granter.grant_listing(ino));
+    let attr_granter = granter.as_ref().filter(|_| request.with_attrs);
     let entries = page
         .entries
         .into_iter()
@@ -101,12 +138,14 @@ pub(super) async fn handle_read_dir(
             ino: entry.attr.ino.0,
             kind: convert::kind_to_wire(entry.attr.kind).into(),
             attr: request.with_attrs.then(|| (&entry.attr).into()),
+            lease: leases::grant_entry(attr_granter, ino, &entry.attr),
         })
         .collect();
     Ok(v1::ReadDirResponse {
         entries,
         end: page.end,
         parent: page.parent.0,
+        is_leased: granter.is_some(),
     })
 }
 

@@ -68,7 +68,6 @@ pub(super) async fn handle_reserve_name(
         write_once,
         result: Some(result),
         now_ns: service.raft.now_ns(),
-        is_dir_leased: reservations.renew_directory_lease(session, reservation.parent),
     })
 }
 

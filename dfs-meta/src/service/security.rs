@@ -299,6 +299,7 @@ pub(super) async fn handle_list_clients(
     let locks = leader.locks().counts();
     let clients = state.sessions().map(|session| {
         let address = leader.security().session_address(session.id);
+        let leases = leader.leases().holder_stats(session.id);
         v1::ClientStatus {
             session_id: session.id.0,
             description: session.description.clone(),
@@ -307,6 +308,10 @@ pub(super) async fn handle_list_clients(
             opened_ns: session.opened_ns,
             open_files: leader.sessions().open_files(session.id),
             locks: locks.get(&session.id).copied().unwrap_or(0),
+            leases: leases.leases,
+            recalls: leases.recalls,
+            delay_ms: super::session::millis(leases.delay),
+            last_delayed_session: leases.last_delayed.map_or(0, |session| session.0),
         }
     });
     Ok(v1::ListClientsResponse {

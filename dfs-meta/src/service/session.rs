@@ -164,6 +164,7 @@ pub(super) async fn handle_close_session(
         .await?;
     let leader = service.controller.try_leader()?;
     leader.sessions().closed(session);
+    leader.leases().close_session(session);
     Ok(v1::CloseSessionResponse {})
 }
 

@@ -4,8 +4,7 @@ use std::{ops::ControlFlow, time::Duration};
 
 use dfs_common::{ErrorCode, SnapshotId, SubvolumeId};
 use dfs_fsm::{
-    ChangeKind, Command, CommandReply, MetaState, SnapshotChange, SnapshotRecord, Subvolume,
-    SubvolumeChange,
+    ChangeKind, CommandReply, MetaState, SnapshotChange, SnapshotRecord, Subvolume, SubvolumeChange,
 };
 use dfs_proto::{convert::subvolume::snapshot_period_to_wire, status::RpcError, v1};
 use dfs_rpc::security::Caller;
@@ -13,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{
     MetaService, ResponseStream, audit_trail, invalid, scan_stream,
-    subvolumes::{display_path, find_subvolume},
+    subvolumes::{apply_change, display_path, find_subvolume},
 };
 use crate::leader::{LeaderError, subvolumes::SCHEDULE_TOKEN};
 
@@ -43,7 +42,7 @@ pub(super) async fn handle_create_snapshot(
         period: None,
         token: request.token,
     };
-    let reply = service.controller.apply(Command::Subvolume(change)).await?;
+    let reply = apply_change(service, change).await?;
     let CommandReply::Snapshot { id } = reply else {
         let action = "create the snapshot";
         return Err(LeaderError::UnexpectedReply { action }.into());
@@ -74,7 +73,7 @@ pub(super) async fn handle_delete_snapshot(
         .await?;
     if let Some(action) = action {
         let change = SubvolumeChange::DeleteSnapshot { snapshot: id };
-        service.controller.apply(Command::Subvolume(change)).await?;
+        apply_change(service, change).await?;
         audit_trail::record(service, caller, action).await;
     }
     Ok(v1::DeleteSnapshotResponse {})

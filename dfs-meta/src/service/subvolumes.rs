@@ -19,6 +19,17 @@ use crate::leader::{Leader, LeaderError};
 /// Maximum number of subvolumes per response.
 const PAGE_MAX: usize = 256;
 
+/// Applies `change`, and waits until every client sees it.
+pub(super) async fn apply_change(
+    service: &MetaService,
+    change: SubvolumeChange,
+) -> Result<CommandReply, RpcError> {
+    let leader = service.controller.leader().await?;
+    let reply = service.controller.apply(Command::Subvolume(change)).await?;
+    leader.leases().recall_unannounced(None).await;
+    Ok(reply)
+}
+
 pub(super) async fn handle_create_subvolume(
     service: &MetaService,
     caller: &Caller,
@@ -30,8 +41,8 @@ pub(super) async fn handle_create_subvolume(
         let subvolume = state.subvolume_of(root);
         subvolume.is_some_and(|subvolume| subvolume.root == root)
     });
-    let command = Command::Subvolume(SubvolumeChange::Create { root });
-    let CommandReply::Subvolume { id } = service.controller.apply(command).await? else {
+    let change = SubvolumeChange::Create { root };
+    let CommandReply::Subvolume { id } = apply_change(service, change).await? else {
         let action = "create the subvolume";
         return Err(LeaderError::UnexpectedReply { action }.into());
     };
@@ -60,8 +71,7 @@ pub(super) async fn handle_remove_subvolume(
         .await?;
     // A retry finds no subvolume, and succeeds.
     if let Some(path) = path {
-        let command = Command::Subvolume(SubvolumeChange::Remove { id });
-        service.controller.apply(command).await?;
+        apply_change(service, SubvolumeChange::Remove { id }).await?;
         audit_trail::record(service, caller, format!("removed subvolume {path}")).await;
     }
     Ok(v1::RemoveSubvolumeResponse {})
@@ -210,6 +220,7 @@ async fn update(
 ) -> Result<v1::UpdateSubvolumeResponse, RpcError> {
     let leader = service.controller.leader().await?;
     leader.subvolumes().update(id, derive).await?;
+    leader.leases().recall_unannounced(None).await;
     let state = service.raft.read_local(MetaState::clone);
     let subvolume = find_subvolume(&state, id)?;
     let action = describe(subvolume, &display_path(&state, subvolume));

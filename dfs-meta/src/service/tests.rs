@@ -8,6 +8,7 @@ mod compaction;
 mod files;
 mod follower;
 mod leader;
+mod leases;
 mod locks;
 mod members;
 mod nodes;

@@ -18,11 +18,12 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
-use dfs_fsm::MetaState;
+use dfs_common::SessionId;
+use dfs_fsm::{Invalidation, MetaState};
 use dfs_rpc::sim_hooks::spawn_blocking;
 use dfs_sys::failpoint::{self, Failpoint};
 use futures::{Stream, StreamExt as _};
@@ -40,12 +41,9 @@ use super::{
     database::DatabaseError,
     run_blocking,
 };
-use crate::{
-    change_feed::ChangeFeed,
-    raft_types::{
-        BatchOutcomes, Entry, LeaderId, LogId, MetaNode, RaftId, SnapshotMeta, StoredMembership,
-        TypeConfig,
-    },
+use crate::raft_types::{
+    BatchOutcomes, Entry, LeaderId, LogId, MetaNode, RaftId, SnapshotMeta, StoredMembership,
+    TypeConfig,
 };
 
 /// Maximum number of entries that are decoded at a time.
@@ -75,6 +73,15 @@ pub struct StoreStats {
     pub checkpoint_time: Duration,
     /// Total time for which apply has waited for a checkpoint.
     pub stall_time: Duration,
+}
+
+/// Learns of changes right after they are published, and before their commands get a response. It
+/// runs in the apply loop, and so must not wait.
+pub(crate) trait ChangeObserver: Send + Sync {
+    /// Reports changes, each with the session that has made it.
+    fn changed(&self, changes: Vec<(Option<SessionId>, Invalidation)>);
+    /// Reports that the attributes of a whole tree have changed, which no invalidation describes.
+    fn all_changed(&self);
 }
 
 /// A Raft snapshot: its position in the log and its content.
@@ -122,7 +129,7 @@ struct StateMachineInner {
     stats: Mutex<StoreStats>,
     /// Number of the newest event in the state.
     newest_event: watch::Sender<u64>,
-    changes: ChangeFeed,
+    observer: Mutex<Option<Weak<dyn ChangeObserver>>>,
 }
 
 impl StateMachine {
@@ -140,7 +147,7 @@ impl StateMachine {
             checkpoint_requested: Notify::new(),
             checkpointer: watch::Sender::new(CheckpointerState::Running),
             stats: Mutex::default(),
-            changes: ChangeFeed::new(),
+            observer: Mutex::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -149,8 +156,7 @@ impl StateMachine {
 
     // Reads
 
-    /// Returns the current state. The change feed contains all changes in it, and it contains all
-    /// changes that were in the feed before the call.
+    /// Returns the current state.
     pub(crate) fn published(&self) -> Arc<AppliedState> {
         self.shared.published.lock().clone()
     }
@@ -175,8 +181,9 @@ impl StateMachine {
         self.shared.newest_event.subscribe()
     }
 
-    pub(crate) fn changes(&self) -> &ChangeFeed {
-        &self.shared.changes
+    /// Replaces the observer of all later changes.
+    pub(crate) fn set_observer(&self, observer: Weak<dyn ChangeObserver>) {
+        *self.shared.observer.lock() = Some(observer);
     }
 
     pub(crate) fn dir(&self) -> &StoreDir {
@@ -207,18 +214,10 @@ impl StateMachine {
         self.shared.checkpoint.lock().header.meta.last_log_id
     }
 
-    /// Replaces the published state, atomically with `update_feed`, and returns the previous one.
-    /// The caller holds the writer lock.
-    fn publish(
-        &self,
-        state: AppliedState,
-        update_feed: impl FnOnce(&ChangeFeed),
-    ) -> Arc<AppliedState> {
+    /// Replaces the published state, and returns the previous one. The caller holds the writer lock.
+    fn publish(&self, state: AppliedState) -> Arc<AppliedState> {
         let last_event = state.state().last_event();
-        let mut published = self.shared.published.lock();
-        let previous = std::mem::replace(&mut *published, Arc::new(state));
-        update_feed(&self.shared.changes);
-        drop(published);
+        let previous = std::mem::replace(&mut *self.shared.published.lock(), Arc::new(state));
         self.shared
             .newest_event
             .send_if_modified(|last| std::mem::replace(last, last_event) != last_event);
@@ -277,11 +276,14 @@ impl StateMachine {
             outcomes,
             invalidations,
         } = output;
-        if next.state().policy_generation() == policy_generation {
-            self.publish(next, |feed| feed.append(invalidations));
-        } else {
-            // The attributes of a whole tree have changed, which no invalidation describes.
-            self.publish(next, ChangeFeed::reset);
+        let has_new_policy = next.state().policy_generation() != policy_generation;
+        self.publish(next);
+        let observer = self.shared.observer.lock().as_ref().and_then(Weak::upgrade);
+        if let Some(observer) = observer {
+            observer.changed(invalidations);
+            if has_new_policy {
+                observer.all_changed();
+            }
         }
         Ok(outcomes)
     }
@@ -384,7 +386,7 @@ impl StateMachine {
         })
         .await?;
         let header = state.header();
-        drop_in_background(self.publish(state, |_| {}));
+        drop_in_background(self.publish(state));
         drop(writer);
         shared.checkpointer.send_modify(|_| {});
 
@@ -405,7 +407,7 @@ impl StateMachine {
         let writer = shared.writer_lock.lock().await;
         let mut state = AppliedState::clone(&self.published());
         state.finish_checkpoint(checkpoint.view.clone());
-        let previous_state = self.publish(state, |_| {});
+        let previous_state = self.publish(state);
         let previous_checkpoint = std::mem::replace(&mut *shared.checkpoint.lock(), checkpoint);
         drop(writer);
         drop_in_background((previous_state, previous_checkpoint));
@@ -463,7 +465,7 @@ impl StateMachine {
         .await?;
 
         let _writer = shared.writer_lock.lock().await;
-        let previous_state = self.publish(store.state, ChangeFeed::reset);
+        let previous_state = self.publish(store.state);
         let previous_checkpoint =
             std::mem::replace(&mut *shared.checkpoint.lock(), store.checkpoint);
         drop_in_background((previous_state, previous_checkpoint));

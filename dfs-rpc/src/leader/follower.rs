@@ -2,8 +2,8 @@
 //!
 //! - **Spread.** Each client orders the nodes at random, starts with the first one, and moves to the
 //!   next one after a failure.
-//! - **Sticky.** It stays with a node that works, because the change feed of another node starts
-//!   with an invalidation of all caches.
+//! - **Sticky.** It stays with a node that works, because another node may first have to catch up
+//!   with what the client has seen.
 //! - **Followers first.** It leaves the leader for the next node. A client of the leader can see
 //!   entries whose commit no follower knows yet, and would have to wait for the election if the
 //!   leader failed then.

@@ -31,7 +31,7 @@ pub fn access(path: &str) -> Option<Access> {
         (
             "MetadataService",
             "OpenSession" | "RenewSession" | "CloseSession" | "Lookup" | "GetAttr" | "ReadDir"
-            | "ReadLink" | "GetXattr" | "ListXattr" | "StatFs" | "Watch" | "Mutate" | "Lock"
+            | "ReadLink" | "GetXattr" | "ListXattr" | "StatFs" | "RenewLeases" | "Mutate" | "Lock"
             | "ReserveName" | "Abandon" | "GetLayout" | "GetLayouts" | "AllocateChunks"
             | "ListFiles" | "GetNames" | "ReportLoad",
         )

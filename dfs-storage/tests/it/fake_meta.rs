@@ -200,7 +200,7 @@ unused! {
     list_xattr(ListXattrRequest) -> ListXattrResponse;
     lock(LockRequest) -> LockResponse;
     stat_fs(StatFsRequest) -> StatFsResponse;
-    watch(WatchRequest) -> WatchResponse;
+    renew_leases(RenewLeasesRequest) -> RenewLeasesResponse;
     mutate(MutateRequest) -> MutateResponse;
     reserve_name(ReserveNameRequest) -> ReserveNameResponse;
     abandon(AbandonRequest) -> AbandonResponse;

@@ -1,24 +1,10 @@
 //! Maps directory offsets to names, so that a listing can resume even after entries were removed.
-//!
-//! The kernel serves a cached listing without a request and may evict it at any time. It then
-//! requests entries from an offset that the handle never saw, so the index is kept for as long as
-//! the kernel may cache the listing.
-
-use std::{num::NonZeroUsize, sync::Arc};
 
 use dfs_client::DirEntry;
-use dfs_common::InodeId;
-use lru::LruCache;
-
-use crate::cache_lease::ChangeSeq;
 
 /// Maximum size of one index, bytes: about a million short names. Beyond it the older names are
-/// evicted, and the next opendir refetches the listing.
+/// evicted.
 const INDEX_BYTES_MAX: usize = 16 << 20;
-/// Maximum total size of the indexes of cached listings, bytes.
-const LISTINGS_BYTES_MAX: usize = 32 << 20;
-/// Number of directories whose listings the kernel may cache. An evicted one is refetched.
-const LISTINGS_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
 /// The names of one listing, in order.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -96,61 +82,11 @@ impl NameIndex {
     }
 }
 
-/// Directories whose listings the kernel may have cached, each with its change sequence number and
-/// name index.
-pub(crate) struct CachedListings {
-    listings: LruCache<InodeId, (ChangeSeq, Arc<NameIndex>)>,
-    /// Total size of the indexes, bytes.
-    bytes: usize,
-}
-
-impl CachedListings {
-    pub(crate) fn new() -> Self {
-        Self {
-            listings: LruCache::new(LISTINGS_MAX),
-            bytes: 0,
-        }
-    }
-
-    pub(super) fn get(&mut self, dir: InodeId) -> Option<(ChangeSeq, Arc<NameIndex>)> {
-        self.listings.get(&dir).cloned()
-    }
-
-    pub(super) fn put(&mut self, dir: InodeId, since: ChangeSeq, order: Arc<NameIndex>) {
-        self.bytes += order.text.len();
-        if let Some((_, (_, replaced))) = self.listings.push(dir, (since, order)) {
-            self.bytes -= replaced.text.len();
-        }
-        while self.bytes > LISTINGS_BYTES_MAX
-            && let Some((_, (_, oldest))) = self.listings.pop_lru()
-        {
-            self.bytes -= oldest.text.len();
-        }
-    }
-
-    /// Replaces the index of a cached listing. If the index lacks the first names, the listing is
-    /// evicted instead.
-    pub(super) fn set_index(&mut self, dir: InodeId, order: Option<Arc<NameIndex>>) {
-        if let Some((since, old)) = self.listings.pop(&dir) {
-            self.bytes -= old.text.len();
-            if let Some(mut order) = order.filter(|order| order.first == 0) {
-                if let Some(order) = Arc::get_mut(&mut order) {
-                    order.text.shrink_to_fit();
-                }
-                self.put(dir, since, order);
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use dfs_common::FileKind;
+    use dfs_common::{FileKind, InodeId};
 
     use super::*;
-    use crate::cache_lease::CacheLease;
 
     fn entries(names: &[&str]) -> Vec<DirEntry> {
         let entry = |name: &&str| DirEntry {
@@ -227,20 +163,5 @@ mod tests {
             (order.before(0), order.before(2048), order.before(2049)),
             (Some(&b""[..]), Some(name.as_bytes()), None)
         );
-    }
-
-    #[test]
-    fn total_index_size_is_bounded() {
-        let mut listed = CachedListings::new();
-        let long = Arc::new(NameIndex::from_parts(0, vec![b'n'; LISTINGS_BYTES_MAX / 4]));
-        let seq = CacheLease::new(Duration::ZERO).change_seq();
-        for dir in 1..=5 {
-            listed.put(InodeId(dir), seq, Arc::default());
-            listed.set_index(InodeId(dir), Some(Arc::clone(&long)));
-        }
-        assert!(listed.get(InodeId(1)).is_none() && listed.get(InodeId(2)).is_some());
-        listed.set_index(InodeId(2), None);
-        assert_eq!(listed.bytes, 3 * long.text.len());
-        assert!(listed.get(InodeId(2)).is_none(), "the listing was evicted");
     }
 }

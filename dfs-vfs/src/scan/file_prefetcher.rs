@@ -10,7 +10,7 @@ use super::{
     PrefetchCompletion,
     detector::{PageCoverage, ScanDetector},
 };
-use crate::{attr_caches::AttrCaches, context::MountContext};
+use crate::context::MountContext;
 
 /// Maximum number of concurrent batches. Each holds at most a quarter of the block cache.
 const BATCHES_MAX: usize = 4;
@@ -18,7 +18,6 @@ const BATCHES_MAX: usize = 4;
 /// The small-file prefetcher of one mount.
 pub(crate) struct FilePrefetcher {
     mount: Arc<MountContext>,
-    caches: Arc<AttrCaches>,
     state: Mutex<PrefetcherState>,
 }
 
@@ -31,17 +30,13 @@ struct PrefetcherState {
 }
 
 impl FilePrefetcher {
-    pub(crate) fn new(mount: Arc<MountContext>, caches: Arc<AttrCaches>) -> Self {
+    pub(crate) fn new(mount: Arc<MountContext>) -> Self {
         let state = Mutex::new(PrefetcherState {
             detector: ScanDetector::new(mount.client().block_cache_bytes()),
             batches: 0,
             pending: HashMap::new(),
         });
-        Self {
-            mount,
-            caches,
-            state,
-        }
+        Self { mount, state }
     }
 
     /// Records the page of `dir` that follows the name `after`. Ignores entries without attributes.
@@ -83,21 +78,7 @@ impl FilePrefetcher {
     }
 
     async fn prefetch(&self, inodes: &[InodeId]) -> Result<(), dfs_client::Error> {
-        let mut layouts = Vec::with_capacity(inodes.len());
-        let mut missing = Vec::new();
-        for &ino in inodes {
-            match self.caches.layouts().get(ino) {
-                Some(cached) if !self.mount.cache().has_changed(cached.requested_at, &[ino]) => {
-                    layouts.push(cached.layout);
-                }
-                Some(_) | None => missing.push(ino),
-            }
-        }
-        let seq = self.mount.cache().change_seq();
-        for layout in self.mount.client().small_layouts(&missing).await? {
-            self.caches.layouts().insert(layout.clone(), seq);
-            layouts.push(layout);
-        }
+        let layouts = self.mount.client().small_layouts(inodes).await?;
         self.mount.client().prefetch_data(&layouts).await;
         Ok(())
     }

@@ -1,9 +1,11 @@
-//! Prefetches directory entries for a process that looks names up in order without listing them,
-//! like statahead in Lustre.
+//! Prefetches directory entries for a process whose lookups keep missing the metadata cache, like
+//! statahead in Lustre.
 //!
-//! A few lookups of ascending names that each needed an RPC start a scan: the entries after the
-//! last name are fetched into the readdir cache. When a lookup reaches the second half of a page,
-//! the next page is fetched, with twice as many entries.
+//! | misses | what is fetched |
+//! |---|---|
+//! | ascending names | the entries after the last one; when a lookup reaches the second half of a page, the next page, with twice as many entries |
+//! | names that were listed without attributes | the entries around the last one |
+//! | names that do not exist, as before every create | the names of the directory, which show that all others are absent |
 
 use std::{num::NonZeroUsize, sync::Arc, time::Duration};
 
@@ -14,12 +16,17 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::{PrefetchCompletion, file_prefetcher::FilePrefetcher};
-use crate::{attr_caches::AttrCaches, context::MountContext};
+use crate::context::MountContext;
 
 /// Number of directories that are tracked.
 const DIRS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 /// Number of consecutive misses of ascending names that start a scan.
 const MISSES_MIN: u32 = 4;
+/// Number of misses of absent names after which the first page of names is fetched, and each further one.
+const ABSENT_MISSES_FIRST: u32 = 2;
+const ABSENT_MISSES_NEXT: u32 = 32;
+/// Number of pages of names after which a directory is too large to be worth knowing completely.
+const NAME_PAGES_MAX: u32 = 16;
 /// Entries in the first page of a scan, which costs little more than a lookup.
 const FIRST_PAGE_ENTRIES: u32 = 32;
 const PAGE_ENTRIES_MAX: u32 = 1024;
@@ -32,7 +39,6 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// The lookup scans of one mount.
 pub(crate) struct Statahead {
     mount: Arc<MountContext>,
-    caches: Arc<AttrCaches>,
     file_prefetcher: Arc<FilePrefetcher>,
     state: Mutex<StataheadState>,
 }
@@ -48,7 +54,30 @@ struct DirLookups {
     last_miss: Vec<u8>,
     /// Number of consecutive misses of ascending names, up to `last_miss`.
     misses: u32,
+    /// Number of misses of listed names, and of absent names, since the last request for such.
+    listed_misses: u32,
+    absent_misses: u32,
+    /// Number of pages of names that were requested in a row.
+    name_pages: u32,
     scan: Option<EntryScan>,
+}
+
+impl DirLookups {
+    fn may_request(&self) -> bool {
+        let progress = self.scan.as_ref().map(|scan| &scan.progress);
+        !matches!(
+            progress,
+            Some(PageProgress::Requested { .. } | PageProgress::Denied)
+        )
+    }
+}
+
+/// A page to prefetch.
+struct PageRequest {
+    dir: InodeId,
+    after: Vec<u8>,
+    limit: u32,
+    with_attrs: bool,
 }
 
 /// The latest page of a scan.
@@ -84,18 +113,13 @@ impl EntryScan {
 }
 
 impl Statahead {
-    pub(crate) fn new(
-        mount: Arc<MountContext>,
-        caches: Arc<AttrCaches>,
-        file_prefetcher: Arc<FilePrefetcher>,
-    ) -> Self {
+    pub(crate) fn new(mount: Arc<MountContext>, file_prefetcher: Arc<FilePrefetcher>) -> Self {
         let state = Mutex::new(StataheadState {
             dirs: LruCache::sparse(DIRS_MAX),
             requests: 0,
         });
         Self {
             mount,
-            caches,
             file_prefetcher,
             state,
         }
@@ -103,25 +127,77 @@ impl Statahead {
 
     /// Records that an RPC has found `name` in `dir`.
     pub(crate) fn record_miss(self: &Arc<Self>, dir: InodeId, name: &[u8]) {
-        if !self.mount.cache().use_lease() {
+        let cache = self.mount.cache();
+        // Without a lease, a page could not be cached either.
+        if cache.entry(dir, name).is_none() {
             return;
         }
         let mut state = self.state.lock();
         let lookups = state.dirs.get_or_insert_mut(dir, DirLookups::default);
-        if name <= lookups.last_miss.as_slice() {
+        if name == lookups.last_miss {
+            return;
+        }
+        if name < lookups.last_miss.as_slice() {
             lookups.misses = 0;
         }
         lookups.misses = lookups.misses.saturating_add(1);
+        lookups.listed_misses = lookups.listed_misses.saturating_add(1);
         name.clone_into(&mut lookups.last_miss);
         let scan = lookups.scan.as_ref();
-        if lookups.misses >= MISSES_MIN && scan.is_none_or(|scan| scan.allows_restart_at(name)) {
-            lookups.misses = 0;
-            let runtime = Handle::current();
-            self.request(&mut state, dir, name.to_vec(), FIRST_PAGE_ENTRIES, &runtime);
+        let (after, limit) = if lookups.listed_misses >= MISSES_MIN
+            && lookups.may_request()
+            && let Some(after) = cache.start_of_gap(dir, name, PAGE_ENTRIES_MAX as usize / 2)
+        {
+            (after, PAGE_ENTRIES_MAX)
+        } else if lookups.misses >= MISSES_MIN
+            && scan.is_none_or(|scan| scan.allows_restart_at(name))
+        {
+            (name.to_vec(), FIRST_PAGE_ENTRIES)
+        } else {
+            return;
+        };
+        lookups.misses = 0;
+        lookups.listed_misses = 0;
+        let page = PageRequest {
+            dir,
+            after,
+            limit,
+            with_attrs: true,
+        };
+        self.request(&mut state, page, &Handle::current());
+    }
+
+    /// Records that an RPC has not found a name in `dir`.
+    pub(crate) fn record_absence(self: &Arc<Self>, dir: InodeId) {
+        let Some(after) = self.mount.cache().unlisted_after(dir) else {
+            return;
+        };
+        let mut state = self.state.lock();
+        let lookups = state.dirs.get_or_insert_mut(dir, DirLookups::default);
+        lookups.absent_misses = lookups.absent_misses.saturating_add(1);
+        let misses_min = if after.is_empty() {
+            lookups.name_pages = 0;
+            ABSENT_MISSES_FIRST
+        } else {
+            ABSENT_MISSES_NEXT
+        };
+        if lookups.absent_misses >= misses_min
+            && lookups.name_pages < NAME_PAGES_MAX
+            && lookups.may_request()
+        {
+            lookups.absent_misses = 0;
+            lookups.name_pages += 1;
+            let page = PageRequest {
+                dir,
+                after,
+                limit: PAGE_ENTRIES_MAX,
+                with_attrs: false,
+            };
+            self.request(&mut state, page, &Handle::current());
         }
     }
 
-    /// Records that the readdir cache has served the lookup of `name` in `dir`.
+    /// Records that the cache has served the lookup of `name` in `dir`.
     pub(crate) fn record_hit(self: &Arc<Self>, dir: InodeId, name: &[u8]) {
         let mut state = self.state.lock();
         let scan = state.dirs.get(&dir).and_then(|dir| dir.scan.as_ref());
@@ -129,10 +205,14 @@ impl Statahead {
             && let PageProgress::Fetched { middle, last } = &scan.progress
             && (middle.as_slice()..=last.as_slice()).contains(&name)
         {
-            let after = last.clone();
-            let limit = (scan.limit * 2).min(PAGE_ENTRIES_MAX);
+            let page = PageRequest {
+                dir,
+                after: last.clone(),
+                limit: (scan.limit * 2).min(PAGE_ENTRIES_MAX),
+                with_attrs: true,
+            };
             let runtime = scan.runtime.clone();
-            self.request(&mut state, dir, after, limit, &runtime);
+            self.request(&mut state, page, &runtime);
         }
     }
 
@@ -159,47 +239,43 @@ impl Statahead {
         }
     }
 
-    async fn fetch_page(
-        &self,
-        dir: InodeId,
-        after: &[u8],
-        limit: u32,
-    ) -> Result<DirPage, dfs_client::Error> {
-        let seq = self.mount.cache().change_seq();
-        let page = self.mount.client().readdir(dir, after, limit, true).await?;
+    async fn fetch_page(&self, request: &PageRequest) -> Result<PageProgress, dfs_client::Error> {
+        let PageRequest {
+            dir,
+            ref after,
+            limit,
+            with_attrs,
+        } = *request;
+        let client = self.mount.client();
+        let page = client.readdir(dir, after, limit, with_attrs).await?;
+        if !with_attrs {
+            return Ok(PageProgress::Ended);
+        }
         self.file_prefetcher.record_page(dir, after, &page);
-        self.caches.cache_entries(dir, seq, &page.entries);
-        Ok(page)
+        Ok(progress_after(&page))
     }
 
-    /// Requests up to `limit` entries after the name `after`, unless too many requests are in
-    /// flight.
-    fn request(
-        self: &Arc<Self>,
-        state: &mut StataheadState,
-        dir: InodeId,
-        after: Vec<u8>,
-        limit: u32,
-        runtime: &Handle,
-    ) {
+    /// Requests a page, unless too many requests are in flight.
+    fn request(self: &Arc<Self>, state: &mut StataheadState, page: PageRequest, runtime: &Handle) {
+        let dir = page.dir;
         if state.requests == REQUESTS_MAX {
             return;
         }
         state.requests += 1;
         let (completion, guard) = PrefetchCompletion::start();
         state.dirs.get_or_insert_mut(dir, DirLookups::default).scan = Some(EntryScan {
-            limit,
+            limit: page.limit,
             completion,
             progress: PageProgress::Requested {
-                after: after.clone(),
+                after: page.after.clone(),
             },
             runtime: runtime.clone(),
         });
         let _runtime = runtime.enter();
         let statahead = Arc::clone(self);
         self.mount.spawn(async move {
-            let progress = match Box::pin(statahead.fetch_page(dir, &after, limit)).await {
-                Ok(page) => progress_after(&page),
+            let progress = match Box::pin(statahead.fetch_page(&page)).await {
+                Ok(progress) => progress,
                 Err(error) if error.code() == ErrorCode::PermissionDenied => PageProgress::Denied,
                 Err(error) => {
                     tracing::debug!(dir = dir.0, %error, "cannot prefetch directory entries");

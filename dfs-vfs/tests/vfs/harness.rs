@@ -6,15 +6,15 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Client, LockRequest, Options};
+use dfs_client::{CacheStatus, Client, LockRequest, Options};
 use dfs_common::{
     Attr, InodeId,
     lock::{LockClass, LockMode},
 };
 use dfs_local_cluster::{LocalCluster, wait_until};
 use dfs_vfs::{
-    CacheLeaseState, CacheMode, Caller, CheckpointLog, Error, FileSystem, KernelCache, LockWait,
-    MountOptions, OpenMode, WriteOffset,
+    CacheMode, Caller, CheckpointLog, Error, FileSystem, KernelCache, LockWait, MountOptions,
+    OpenMode, WriteOffset,
 };
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -62,14 +62,10 @@ impl KernelCache for RecordingKernel {
             .lock()
             .push(PageNotification::Extend(ino, size, last));
     }
-    fn invalidate_listing(&self, _: InodeId) {}
     fn has_submounts(&self) -> bool {
         false
     }
-    fn invalidate_entry(&self, _: InodeId, _: &[u8]) {}
-    fn invalidate_all_entries(&self) -> bool {
-        true
-    }
+    fn expire_entry(&self, _: InodeId, _: &[u8]) {}
 }
 
 pub(crate) async fn connect(cluster: &LocalCluster, deadline: Duration) -> Client {
@@ -122,7 +118,7 @@ impl Mount {
             .await
     }
 
-    /// A mount that gets no change notifications, as if they were delayed.
+    /// A mount that holds no leases, and whose open files do not follow other mounts by themselves.
     pub(crate) async fn unnotified(cluster: &LocalCluster) -> Self {
         let client = connect(cluster, Duration::from_secs(30)).await;
         Self::stopped(client, options(), CheckpointLog::default())
@@ -131,14 +127,14 @@ impl Mount {
     pub(crate) fn stopped(client: Client, options: MountOptions, log: CheckpointLog) -> Self {
         let fs = FileSystem::new(client, options, log);
         let kernel = RecordingKernel::default();
-        fs.cache().connect(Box::new(kernel.clone()));
+        fs.connect(Box::new(kernel.clone()));
         Self { fs, kernel }
     }
 
     pub(crate) async fn started(self) -> Self {
         self.start();
         wait_until("the mount has a lease", || {
-            self.cache().lease_state() == CacheLeaseState::Leased
+            self.cache_status() == CacheStatus::Leased
         })
         .await;
         self
@@ -216,7 +212,7 @@ impl Mount {
 
     /// The names in a directory, without `.` and `..`.
     pub(crate) async fn list(&self, dir: InodeId) -> Vec<String> {
-        let (handle, _) = self.opendir(dir).unwrap();
+        let handle = self.opendir(dir).unwrap();
         let (names, _) = self.list_from(handle, 2, usize::MAX).await.unwrap();
         self.releasedir(handle);
         names
@@ -231,17 +227,23 @@ impl Mount {
     ) -> Result<(Vec<String>, u64), Error> {
         let mut names = Vec::new();
         let mut next = offset;
-        self.readdir(handle, offset, true, |entry| {
-            if names.len() == limit {
-                return true;
+        // Like the kernel, this takes only an empty reply for the end.
+        loop {
+            let count = names.len();
+            self.readdir(handle, next, true, |entry| {
+                if names.len() == limit {
+                    return true;
+                }
+                assert!(entry.attr.is_some());
+                names.push(String::from_utf8(entry.name.to_vec()).unwrap());
+                next = entry.next;
+                false
+            })
+            .await?;
+            if names.len() == count || names.len() == limit {
+                return Ok((names, next));
             }
-            assert!(entry.attr.is_some());
-            names.push(String::from_utf8(entry.name.to_vec()).unwrap());
-            next = entry.next;
-            false
-        })
-        .await?;
-        Ok((names, next))
+        }
     }
 }
 

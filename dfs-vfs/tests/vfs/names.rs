@@ -8,7 +8,7 @@ use dfs_local_cluster::{CHUNK_SIZE, LocalCluster};
 use dfs_vfs::{FallocateMode, MountOptions, OpenMode, XattrSetMode};
 use libc::{ENOENT, ESTALE, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
-use crate::harness::{File, Mount, NOBODY, ROOT, ROOT_USER, errno, eventually, options};
+use crate::harness::{File, Mount, NOBODY, ROOT, ROOT_USER, errno, options};
 
 #[tokio::test]
 async fn uncommitted_file_is_visible_only_on_its_mount() {
@@ -101,10 +101,7 @@ async fn remote_rename_takes_the_name_of_an_uncommitted_file() {
     )
     .await
     .unwrap();
-    eventually("the rename is seen", async || {
-        a.cat("f").await.unwrap() == "winner"
-    })
-    .await;
+    assert_eq!(a.cat("f").await.unwrap(), "winner");
     file.close().await.unwrap();
     assert_eq!(b.cat("f").await.unwrap(), "winner");
 }
@@ -185,7 +182,7 @@ async fn removed_open_directory_has_no_links() {
         .attr
         .ino;
     a.opendir(dir).unwrap();
-    let (handle, _) = b.opendir(dir).unwrap();
+    let handle = b.opendir(dir).unwrap();
     a.rmdir(ROOT, b"d", ROOT_USER).await.unwrap();
     assert_eq!(a.getattr(dir).await.unwrap().attr.nlink, 0);
     assert_eq!(b.getattr(dir).await.unwrap().attr.nlink, 0);
@@ -423,7 +420,7 @@ async fn listing_keeps_its_position_while_entries_are_removed() {
     for name in files {
         a.file(name, O_CREAT | O_WRONLY).await;
     }
-    let (handle, _) = a.opendir(ROOT).unwrap();
+    let handle = a.opendir(ROOT).unwrap();
     let (first, offset) = a.list_from(handle, 2, 5).await.unwrap();
     a.unlink(ROOT, b"0000", ROOT_USER).await.unwrap();
     a.rmdir(ROOT, b"0001", ROOT_USER).await.unwrap();

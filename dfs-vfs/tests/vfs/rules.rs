@@ -393,7 +393,7 @@ async fn f5_open_and_lock_see_earlier_commits_without_a_notification() {
 async fn f5_open_handles_follow_the_inode_even_after_unlink() {
     let cluster = LocalCluster::start().await;
     let a = Mount::new(&cluster).await;
-    // This mount cannot hold a cache lease.
+    // This mount lets the kernel cache no attributes.
     let uncached = MountOptions {
         attr_timeout: Duration::ZERO,
         ..options()

@@ -1,22 +1,15 @@
-//! Prefetching for scans, and `nocto`.
+//! Prefetching for scans.
 
 use std::time::Duration;
 
 use dfs_client::Client;
-use dfs_common::{InodeId, lock::LockClass};
+use dfs_common::InodeId;
 use dfs_local_cluster::LocalCluster;
-use dfs_vfs::{CheckpointLog, MountOptions, OpenConsistency};
+use dfs_vfs::{CheckpointLog, MountOptions};
 use futures::{StreamExt as _, stream};
 use libc::{O_RDONLY, O_RDWR};
 
-use crate::harness::{Mount, ROOT, ROOT_USER, connect, eventually, options};
-
-fn nocto() -> MountOptions {
-    MountOptions {
-        open_consistency: OpenConsistency::Leased,
-        ..options()
-    }
-}
+use crate::harness::{Mount, ROOT, ROOT_USER, connect, options};
 
 fn name(number: usize) -> String {
     format!("f{number:04}")
@@ -61,54 +54,23 @@ async fn thousand_small_files_in_order_take_at_most_100_storage_requests() {
 }
 
 #[tokio::test]
-async fn open_sees_a_commit_at_once_although_the_file_was_prefetched() {
+async fn open_sees_every_commit_although_the_file_was_prefetched() {
     let cluster = LocalCluster::start().await;
     let writer = Mount::new(&cluster).await;
     let inodes = populate(&writer, 10).await;
-    let client = connect(&cluster, Duration::from_secs(30)).await;
-    // Without notifications there is no lease, so `nocto` must have no effect.
-    let reader = Mount::stopped(client.clone(), nocto(), CheckpointLog::default());
+    let (reader, client) = metered(&cluster, options()).await;
     reader.list(ROOT).await;
     scan(&reader, 4).await;
     let requests = client.read_stats().storage_requests;
-    assert_eq!(content(&reader, inodes[8], O_RDONLY).await, name(8));
+    assert_eq!(content(&reader, inodes[6], O_RDONLY).await, name(6));
     assert_eq!(client.read_stats().storage_requests, requests);
 
-    writer.put(&name(9), "rewritten").await;
-    assert_eq!(content(&reader, inodes[9], O_RDONLY).await, "rewritten");
-
-    let leased = Mount::new(&cluster).await;
-    leased.list(ROOT).await;
-    scan(&leased, 4).await;
-    writer.put(&name(8), "rewritten").await;
-    assert_eq!(content(&leased, inodes[8], O_RDONLY).await, "rewritten");
-}
-
-#[tokio::test]
-async fn nocto_follows_notifications_and_local_changes() {
-    let cluster = LocalCluster::start().await;
-    let writer = Mount::new(&cluster).await;
-    let inodes = populate(&writer, 10).await;
-    let reader = Mount::with(&cluster, nocto()).await;
-    reader.list(ROOT).await;
-    scan(&reader, 4).await;
-
     writer.put(&name(9), "remote").await;
-    eventually("the commit is seen", async || {
-        content(&reader, inodes[9], O_RDONLY).await == "remote"
-    })
-    .await;
-
+    assert_eq!(content(&reader, inodes[9], O_RDONLY).await, "remote");
     reader.put(&name(8), "local").await;
     assert_eq!(content(&reader, inodes[8], O_RDONLY).await, "local");
-
     writer.put(&name(7), "for writers").await;
     assert_eq!(content(&reader, inodes[7], O_RDWR).await, "for writers");
-
-    let lock_file = reader.file(&name(0), O_RDONLY).await;
-    writer.put(&name(6), "under lock").await;
-    lock_file.lock(LockClass::Flock).await.unwrap();
-    assert_eq!(content(&reader, inodes[6], O_RDONLY).await, "under lock");
 
     reader
         .unlink(ROOT, name(5).as_bytes(), ROOT_USER)
@@ -119,27 +81,21 @@ async fn nocto_follows_notifications_and_local_changes() {
 }
 
 #[tokio::test]
-async fn prefetched_entry_is_evicted_by_a_remote_unlink() {
+async fn prefetched_entry_is_recalled_by_a_remote_unlink() {
     let cluster = LocalCluster::start().await;
     let writer = Mount::new(&cluster).await;
     populate(&writer, 10).await;
-    let reader = Mount::new(&cluster).await;
+    let (reader, client) = metered(&cluster, options()).await;
     // The fifth lookup waits for the page that the fourth has requested.
     for number in 0..5 {
         reader.stat(&name(number)).await.unwrap();
     }
-    assert!(reader.take_cached_entry(ROOT, name(8).as_bytes()).is_some());
+    let cached = client.metadata_cache().lookup(ROOT, name(9).as_bytes());
+    assert!(cached.is_some_and(|attr| attr.is_some()));
 
-    let seq = reader.cache().change_seq();
     writer
         .unlink(ROOT, name(9).as_bytes(), ROOT_USER)
         .await
         .unwrap();
-    eventually("the change is notified", async || {
-        reader
-            .cache()
-            .has_name_changed(seq, ROOT, name(9).as_bytes())
-    })
-    .await;
     assert_eq!(reader.cat(&name(9)).await, None);
 }

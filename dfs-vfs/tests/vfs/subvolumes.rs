@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use dfs_client::{Client, Options};
 use dfs_common::{
     InodeId, SetAttr, SubvolumeId,
-    subvolume::{Quota, SNAPSHOT_DIRECTORY, SubvolumePolicy},
+    subvolume::{Quota, SNAPSHOT_DIRECTORY},
 };
 use dfs_fsm::{Command, CommandReply, SubvolumeChange};
 use dfs_local_cluster::LocalCluster;
-use dfs_vfs::{CloseMode, Error, ListingCacheMode, MountOptions, OpenMode};
+use dfs_proto::v1::SetPolicyRequest;
+use dfs_vfs::{CloseMode, Error, MountOptions, OpenMode};
 
 use crate::harness::{File, Mount, ROOT, ROOT_USER, errno, options};
 
@@ -64,9 +66,6 @@ async fn snapshot_is_hidden_read_only_and_can_be_cloned() {
     assert_eq!(mount.list(root).await, ["f"]);
     let snapshots = lookup(&mount, root, SNAPSHOT_DIRECTORY).await;
     assert_eq!(mount.list(snapshots).await, ["s"]);
-    let (handle, caching) = mount.opendir(snapshots).unwrap();
-    assert_eq!(caching, ListingCacheMode::Bypass);
-    mount.releasedir(handle);
     let dir = lookup(&mount, snapshots, b"s").await;
     assert_eq!(lookup(&mount, dir, b"..").await, snapshots);
     let ino = lookup(&mount, dir, b"f").await;
@@ -138,11 +137,15 @@ async fn write_once_policy_applies_to_open_inodes_and_stops_background_commits()
     let (root, id) = subvolume(&cluster, &mount).await;
     let ino = put(&mount, root, "old", "x").await;
     let _reader = mount.open_inode(ino, libc::O_RDONLY).await.unwrap();
-    let policy = SubvolumePolicy {
-        write_once: true,
-        ..SubvolumePolicy::default()
+    let request = SetPolicyRequest {
+        subvolume: id.0,
+        write_once: Some(true),
+        ..SetPolicyRequest::default()
     };
-    propose(&cluster, SubvolumeChange::SetPolicy { id, policy }).await;
+    let admin = Client::connect(Options::new(cluster.meta_addresses(), cluster.admin())).await;
+    let timeout = Duration::from_secs(30);
+    let admin = admin.unwrap();
+    admin.leader().send_within(timeout, &request).await.unwrap();
     let reopened = mount.open_inode(ino, libc::O_WRONLY).await;
     assert_eq!(errno(reopened), libc::EPERM);
 

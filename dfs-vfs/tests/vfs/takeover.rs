@@ -109,7 +109,7 @@ async fn upgrade_keeps_files_and_listings_but_a_crash_loses_the_position() {
     old.put("a", "").await;
     let file = old.file("b", O_CREAT | O_RDWR).await;
     file.pwrite(0, "one").await.unwrap();
-    let (dir, _) = old.opendir(ROOT).unwrap();
+    let dir = old.opendir(ROOT).unwrap();
     let (_, offset) = old.list_from(dir, 2, 1).await.unwrap();
     let crashed = successor(&cluster, &records, options(), Exit::Crash).await;
     assert_eq!(errno(crashed.list_from(dir, offset, 9).await), EIO);

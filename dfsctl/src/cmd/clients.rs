@@ -57,6 +57,12 @@ fn list(out: Output, list: &ClientList) -> Result<(), CliError> {
         .left("OPENED", |client| format_age(list.now_ns, client.opened_ns))
         .right("FILES", |client| client.open_files)
         .right("LOCKS", |client| client.locks)
+        .right("LEASES", |client| client.leases)
+        .right("RECALLS", |client| client.recalls)
+        .left("DELAYED", |client| match client.last_delayed_session {
+            Some(session) => format!("{} ms, last {session}", client.delay_ms),
+            None => "-".to_owned(),
+        })
         .left("CLIENT", |client| escape(&client.description));
     out.print(&list.clients, &table.lines())
 }

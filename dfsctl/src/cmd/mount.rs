@@ -281,16 +281,13 @@ fn describe_supervisor(report: &MountStatus) -> String {
 fn describe_cache(cache: CacheMode) -> String {
     match cache {
         CacheMode::Leased => {
-            "names and attributes are cached until the cluster invalidates them".to_owned()
+            "names and attributes are cached until the leader recalls them".to_owned()
         }
         CacheMode::Idle => "idle; caching resumes with the next operation".to_owned(),
         CacheMode::Brief => "names and attributes are cached for a fixed timeout".to_owned(),
         CacheMode::Lost { since_ms } => {
             let since = HumanDuration(Duration::from_millis(since_ms));
-            format!(
-                "the cache was invalidated because no change notification has arrived for \
-                 {since}"
-            )
+            format!("not in use, because the leader has not renewed the leases for {since}")
         }
     }
 }

@@ -131,7 +131,7 @@ impl Mount {
     /// Returns the entries of a directory without `.` and `..`. If they fit into one page, they are
     /// from one point in time.
     pub(crate) async fn list(&self, dir: InodeId) -> Result<Vec<(Vec<u8>, InodeId)>, Error> {
-        let (handle, _) = self.fs.opendir(dir)?;
+        let handle = self.fs.opendir(dir)?;
         let mut entries = Vec::new();
         let listed = self.fs.readdir(handle, 0, false, |entry| {
             if entry.name != b"." && entry.name != b".." {

@@ -96,8 +96,8 @@ async fn read_generation(mount: &Mount, ino: InodeId, rng: &mut Rng) -> Result<u
     let reply = match rng.below(3) {
         0 => fs.getattr(ino).await,
         1 => {
-            fs.lookup(InodeId::ROOT, COUNTER_NAME.as_bytes(), CALLER)
-                .await
+            let found = fs.lookup(InodeId::ROOT, COUNTER_NAME.as_bytes(), CALLER);
+            return Ok(found.await?.attr.generation);
         }
         _ => {
             let handle = mount.open(ino, libc::O_RDONLY).await?;

@@ -776,9 +776,9 @@ impl WorkloadClient {
         self.check_immutable(result?.attr.ino).await
     }
 
-    // Directory leases
+    // New directories
 
-    /// Creates a directory and keeps its lease renewed. Lookups under the lease must find the
+    /// Creates a directory, which is leased as empty. Lookups under the lease must find the
     /// marker as soon as another client has added it.
     async fn use_own_directory(&mut self) -> Result<(), Error> {
         let name = self.unique_name();
@@ -788,7 +788,6 @@ impl WorkloadClient {
         let dir = created.attr.ino;
         self.shared.lock().newest_dir = Some(dir);
         for number in 0..OWN_DIRECTORY_FILES {
-            // Reserving a name renews the lease.
             let (_, handle) = self.mount.create(dir, &[b'a' + number]).await?;
             self.pause(30).await;
             let is_marked = self.shared.lock().marked_dirs.contains(&dir);

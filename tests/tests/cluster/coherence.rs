@@ -1,5 +1,5 @@
-//! Dentries and attributes that the kernel caches for minutes, and their invalidation by changes
-//! through other mounts.
+//! Names and attributes that mounts and their kernels cache under leases, and their recall by changes
+//! through other mounts. No test waits for a change to become visible.
 
 use std::{
     fs,
@@ -7,6 +7,7 @@ use std::{
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::Path,
     process::{Command, Stdio},
+    time::Instant,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -16,6 +17,8 @@ use dfs_tests::{
     wait,
 };
 use serde_json::Value;
+
+use crate::metrics::{MetricsPage, start_with_metrics};
 
 /// The status that a mount reports.
 fn report(mount: &Mount) -> Result<Value> {
@@ -38,8 +41,8 @@ fn is_leased(mount: &Mount) -> bool {
 }
 
 pub(crate) fn wait_leased(mount: &Mount) -> Result<()> {
-    wait::within("the cache lease is valid", wait::SEEN_WITHIN, || {
-        // Any operation makes an idle mount reacquire the lease.
+    wait::within("the mount has a term", wait::SEEN_WITHIN, || {
+        // Any operation makes an idle mount begin a new term.
         is_leased(mount) || (is_idle(mount) && mount.path().exists() && is_leased(mount))
     })
 }
@@ -58,7 +61,7 @@ fn list(dir: &Path) -> Result<String> {
     files::sh("find \"$1\" -printf '%p %s %m %n %i %T@\\n' | sort", &[dir])
 }
 
-/// Two mounts that the cluster notifies of changes, so that they may cache.
+/// Two mounts that have a term, so that they may cache.
 fn start_two_leased_mounts(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
     let one = cluster.mount()?;
     let other = cluster.mount()?;
@@ -68,8 +71,8 @@ fn start_two_leased_mounts(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
 }
 
 #[test]
-fn cached_tree_is_listed_without_requests() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
+fn cached_tree_is_read_without_metadata_requests() -> Result<()> {
+    let (mut cluster, addresses) = start_with_metrics(Cluster::builder())?;
     let (one, other) = start_two_leased_mounts(&mut cluster)?;
     for dir in 0..5 {
         fs::create_dir(one.join(format!("d{dir}")))?;
@@ -77,32 +80,25 @@ fn cached_tree_is_listed_without_requests() -> Result<()> {
             files::write(&one.join(format!("d{dir}/f{file}")), b"x")?;
         }
     }
+    let reads = || -> Result<f64> {
+        let page = MetricsPage::fetch(&addresses["meta-1"])?;
+        let methods = ["Lookup", "GetAttr", "ReadDir", "GetLayout"];
+        let counts = methods.map(|method| page.sum("dfs_rpc_requests_total", method));
+        Ok(counts.iter().sum())
+    };
+    let read_all = || {
+        files::sh(
+            "cat \"$1\"/*/* && ! test -e \"$1\"/d0/missing",
+            &[other.path()],
+        )
+    };
+    wait_leased(&other)?;
     let first = list(other.path())?;
-    // The kernel takes attributes from a listing only if it requested them, and looks up entries
-    // again that were invalidated in the meantime. It therefore takes several rounds until
-    // everything is cached.
-    wait::within(
-        "a cached tree is listed without requests",
-        wait::SEEN_WITHIN,
-        || {
-            let mut shown = String::new();
-            let request_count = count_requests(&other, || {
-                shown = list(other.path())?;
-                Ok(())
-            });
-            // Six directories are opened and closed. The 106 entries should cause no requests.
-            shown == first && request_count.is_ok_and(|request_count| request_count < 40)
-        },
-    )?;
-    let path = other.path().to_str().context("text")?;
-    wait::within(
-        "`ls -l` does not request the security attributes of each file",
-        wait::SEEN_WITHIN,
-        || {
-            count_requests(&other, || files::run("ls", &["-lR", path]).map(drop))
-                .is_ok_and(|request_count| request_count < 40)
-        },
-    )?;
+    read_all()?;
+    let before = reads()?;
+    ensure!(list(other.path())? == first);
+    ensure!(read_all()?.len() == 100);
+    ensure!(reads()? == before, "{} requests", reads()? - before);
     cluster.finish([one, other])
 }
 
@@ -132,49 +128,49 @@ fn remote_change_invalidates_cache() -> Result<()> {
     for name in ["mode", "size", "gone", "from", "linked"] {
         files::write(&one.join("d").join(name), b"x")?;
     }
-    let wait_visible = |what: &str, condition: &dyn Fn(&Path) -> bool| {
-        wait::within(what, wait::SEEN_WITHIN, || condition(&other.join("d")))?;
+    let check_visible = |what: &str, condition: &dyn Fn(&Path) -> bool| {
+        ensure!(condition(&other.join("d")), "{what}");
         // The mount that made the change must see it too.
         ensure!(condition(&one.join("d")), "{what} on the mount itself");
         Ok::<_, anyhow::Error>(())
     };
-    wait_visible("five files are listed", &|d| {
+    check_visible("five files are listed", &|d| {
         files::names(d).is_ok_and(|names| names.len() == 5)
     })?;
     list(other.path())?;
 
     fs::set_permissions(one.join("d/mode"), fs::Permissions::from_mode(0o600))?;
-    wait_visible("the mode change is visible", &|d| {
+    check_visible("the mode change is visible", &|d| {
         fs::metadata(d.join("mode")).is_ok_and(|meta| meta.mode() & 0o777 == 0o600)
     })?;
     files::write(&one.join("d/size"), b"longer")?;
-    wait_visible("the size change is visible", &|d| {
+    check_visible("the size change is visible", &|d| {
         fs::metadata(d.join("size")).is_ok_and(|meta| meta.len() == 6)
     })?;
     fs::remove_file(one.join("d/gone"))?;
-    wait_visible("the unlink is visible", &|d| !d.join("gone").exists())?;
+    check_visible("the unlink is visible", &|d| !d.join("gone").exists())?;
     fs::rename(one.join("d/from"), one.join("d/to"))?;
-    wait_visible("the rename is visible", &|d| {
+    check_visible("the rename is visible", &|d| {
         !d.join("from").exists() && d.join("to").exists()
     })?;
     fs::hard_link(one.join("d/linked"), one.join("d/second"))?;
-    wait_visible("the link count increases", &|d| {
+    check_visible("the link count increases", &|d| {
         fs::metadata(d.join("linked")).is_ok_and(|meta| meta.nlink() == 2)
     })?;
     fs::remove_file(one.join("d/linked"))?;
-    wait_visible("the link count decreases", &|d| {
+    check_visible("the link count decreases", &|d| {
         fs::metadata(d.join("second")).is_ok_and(|meta| meta.nlink() == 1)
     })?;
     fs::create_dir(one.join("d/sub"))?;
-    wait_visible("the new subdirectory is visible", &|d| {
+    check_visible("the new subdirectory is visible", &|d| {
         fs::metadata(d).is_ok_and(|meta| meta.nlink() == 3)
     })?;
     fs::rename(one.join("d/sub"), one.join("sub"))?;
-    wait_visible("the subdirectory is gone", &|d| {
+    check_visible("the subdirectory is gone", &|d| {
         fs::metadata(d).is_ok_and(|meta| meta.nlink() == 2)
     })?;
     // "mode", "size", "to" and "second" are left.
-    wait_visible("the listing is up to date", &|d| {
+    check_visible("the listing is up to date", &|d| {
         files::names(d).is_ok_and(|names| names.len() == 4)
     })?;
     cluster.finish([one, other])
@@ -193,9 +189,7 @@ fn remote_change_invalidates_cached_listing() -> Result<()> {
         files::write(&writer.join(&name), b"x")?;
         names.push(std::ffi::OsString::from(name));
         for mount in [&one, &other] {
-            wait::within("the listing is up to date", wait::SEEN_WITHIN, || {
-                files::names(mount.path()).is_ok_and(|found| found == names)
-            })?;
+            ensure!(files::names(mount.path())? == names);
         }
     }
     // An open directory shows the current entries when it is rewound, as by os.listdir() with a
@@ -216,11 +210,7 @@ fn remote_change_invalidates_cached_listing() -> Result<()> {
     };
     ensure!(count().as_deref() == Some("20"));
     files::write(&one.join("more"), b"x")?;
-    wait::within(
-        "an open directory lists the new entry",
-        wait::SEEN_WITHIN,
-        || count().as_deref() == Some("21"),
-    )?;
+    ensure!(count().as_deref() == Some("21"));
     drop(child_stdin);
     ensure!(child.wait()?.success());
     cluster.finish([one, other])
@@ -235,14 +225,7 @@ fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
     let dir = one.join("d");
     fs::create_dir(&dir)?;
     (0..ENTRIES).try_for_each(|i| fs::create_dir(dir.join(format!("{i:0250}"))))?;
-    wait::within("the kernel caches the listing", wait::SEEN_WITHIN, || {
-        let mut shown = 0;
-        let request_count = count_requests(&one, || {
-            shown = files::names(&dir)?.len();
-            Ok(())
-        });
-        shown == ENTRIES && request_count.is_ok_and(|request_count| request_count < 3)
-    })?;
+    ensure!(files::names(&dir)?.len() == ENTRIES);
     let new = dir.join("new");
     ensure!(!new.exists());
     let mut listing = fs::read_dir(&dir)?;
@@ -252,10 +235,7 @@ fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
     };
     listing.by_ref().take(ENTRIES / 3).try_for_each(remove)?;
     fs::create_dir(other.join("d/new"))?;
-    // The kernel drops the listing before the name.
-    wait::within("the new entry is visible", wait::SEEN_WITHIN, || {
-        new.exists()
-    })?;
+    ensure!(new.exists());
     listing.try_for_each(remove)?;
     let left = files::names(&dir)?;
     ensure!(left == ["new"], "{} entries are left", left.len());
@@ -263,22 +243,12 @@ fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
 }
 
 #[test]
-fn negative_dentry_is_cached_until_created() -> Result<()> {
+fn absent_name_is_recalled_when_it_is_created() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = start_two_leased_mounts(&mut cluster)?;
-    wait::within("the negative dentry is cached", wait::SEEN_WITHIN, || {
-        let request_count = count_requests(&other, || {
-            for _ in 0..50 {
-                ensure!(!other.join("later").exists());
-            }
-            Ok(())
-        });
-        request_count.is_ok_and(|request_count| request_count < 10)
-    })?;
+    ensure!(!other.join("later").exists());
     files::write(&one.join("later"), b"x")?;
-    wait::within("the new entry is visible", wait::SEEN_WITHIN, || {
-        other.join("later").exists()
-    })?;
+    ensure!(other.join("later").exists());
     // A mount sees its own changes immediately.
     ensure!(!other.join("mine").exists());
     files::write(&other.join("mine"), b"x")?;
@@ -326,14 +296,14 @@ fn no_stale_data_while_cluster_is_down() -> Result<()> {
     wait_leased(&mount)?;
     ensure!(fs::metadata(mount.join("f"))?.len() == 1);
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
-    wait::within("the cache lease expires", wait::SEEN_WITHIN, || {
-        !is_leased(&mount)
-    })?;
+    wait::within("the term ends", wait::SEEN_WITHIN, || !is_leased(&mount))?;
     let kept = fs::metadata(mount.join("f"));
     ensure!(
         files::errno(kept) == libc::EIO,
         "possibly stale attributes were returned"
     );
+    // Unlike a lookup, this does not wait for the cluster, and shows that the mount is in use.
+    ensure!(mount.path().exists());
     ensure!(report(&mount)?["cache"]["lost"]["since_ms"].is_number());
     cluster.node("meta-1").signal(libc::SIGCONT)?;
     wait_leased(&mount)?;
@@ -352,18 +322,13 @@ fn partitioned_mount_drops_its_cache() -> Result<()> {
     wait_leased(&one)?;
     wait_leased(&other)?;
     files::write(&one.join("f"), b"x")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        other.join("f").exists()
-    })?;
+    ensure!(other.join("f").exists());
     let hosts: Vec<String> = cluster.nodes().map(|node| node.name().to_owned()).collect();
     let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
     cluster
         .network()?
         .cut(&network::cut_links("mnt-2", &hosts, Direction::Both))?;
     files::write(&one.join("f"), b"longer")?;
-    wait::within("the cache lease expires", wait::SEEN_WITHIN, || {
-        !is_leased(&other)
-    })?;
     ensure!(
         files::errno(fs::metadata(other.join("f"))) == libc::EIO,
         "possibly stale attributes were returned"
@@ -382,17 +347,65 @@ fn failover_only_invalidates_the_cache() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let (one, other) = start_two_leased_mounts(&mut cluster)?;
     files::write(&one.join("f"), b"x")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        other.join("f").exists()
-    })?;
+    ensure!(other.join("f").exists());
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
     files::write(&one.join("f"), b"longer")?;
-    wait::within("the new size is visible", wait::SEEN_WITHIN, || {
-        fs::metadata(other.join("f")).is_ok_and(|meta| meta.len() == 6)
-    })?;
+    ensure!(fs::metadata(other.join("f"))?.len() == 6);
     wait_leased(&other)?;
     cluster.start(&leader)?;
+    cluster.finish([one, other])
+}
+
+#[test]
+fn frozen_mount_delays_a_writer_once_and_serves_nothing_stale() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let (writer, frozen) = start_two_leased_mounts(&mut cluster)?;
+    files::write(&writer.join("f"), b"x")?;
+    ensure!(files::names(frozen.path())? == ["f"] && fs::metadata(frozen.join("f"))?.len() == 1);
+    let pid = report(&frozen)?["pid"].to_string();
+    files::run("kill", &["-STOP", &pid])?;
+    let change = || -> Result<_> {
+        fs::rename(writer.join("f"), writer.join("g"))?;
+        let delayed = total_delay_ms(&cluster)?;
+        let started = Instant::now();
+        (0..10).try_for_each(|dir| fs::create_dir(writer.join(format!("d{dir}"))))?;
+        Ok((delayed, total_delay_ms(&cluster)?, started.elapsed()))
+    };
+    let outcome = change();
+    files::run("kill", &["-CONT", &pid])?;
+    ensure!(!frozen.join("f").exists() && frozen.join("g").exists());
+    let (first, total, elapsed) = outcome?;
+    ensure!(
+        first > 0 && total == first,
+        "delayed by {first} ms, then by {total} ms in {elapsed:?}"
+    );
+    cluster.finish([writer, frozen])
+}
+
+/// The time for which changes have waited for all clients together.
+fn total_delay_ms(cluster: &Cluster) -> Result<u64> {
+    let listing: Value = serde_json::from_str(&cluster.dfsctl_ok(&["clients", "--json"])?)?;
+    let clients = listing.as_array().context("no clients")?.iter();
+    Ok(clients
+        .filter_map(|client| client["delay_ms"].as_u64())
+        .sum())
+}
+
+#[test]
+fn dentry_that_a_mount_has_moved_is_recalled_under_its_new_name() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let (one, other) = start_two_leased_mounts(&mut cluster)?;
+    for round in 0..5 {
+        let from = format!("from{round}");
+        let to = format!("to{round}");
+        fs::create_dir(one.join(&from))?;
+        fs::create_dir(other.join(&to))?;
+        files::write(&one.join(&from).join("f"), b"x")?;
+        fs::rename(one.join(&from).join("f"), one.join(&to).join("g"))?;
+        fs::rename(other.join(&to).join("g"), other.join(&to).join("h"))?;
+        ensure!(!one.join(&to).join("g").exists(), "round {round}");
+    }
     cluster.finish([one, other])
 }
 
@@ -414,7 +427,7 @@ fn short_and_zero_attribute_timeouts_are_honored() -> Result<()> {
     cluster.finish([mount])
 }
 
-/// Makes the commit of a new file fail, after which `mount` invalidates all names in the kernel.
+/// Makes the commit of a new file fail, which changes a name behind the back of the kernel.
 fn fail_commit(mount: &Mount, other: &Mount, name: &str) -> Result<()> {
     let file = fs::File::create_new(mount.join(name))?;
     files::write(&other.join("winner"), b"x")?;
@@ -424,7 +437,7 @@ fn fail_commit(mount: &Mount, other: &Mount, name: &str) -> Result<()> {
 }
 
 #[test]
-fn submount_survives_full_invalidation() -> Result<()> {
+fn submount_survives_failed_commits_and_lookups() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("timeout=8s")?;
     let other = cluster.mount()?;
@@ -443,7 +456,7 @@ fn submount_survives_full_invalidation() -> Result<()> {
             );
         }
         // The inner mount must also survive a failed lookup. The kernel revalidates the dentry when
-        // it expires, after a minute.
+        // it expires.
         cluster.node("meta-1").signal(libc::SIGSTOP)?;
         let lookup_fails = || fs::metadata(inner.join("kept")).is_err();
         let lookup_failed = wait::until("a lookup fails", lookup_fails);
@@ -494,10 +507,10 @@ fn submount_in_other_namespace_survives_invalidation() -> Result<()> {
     let mut line = String::new();
     output_text.read_line(&mut line)?;
     ensure!(line == "up\n", "{line}");
-    wait::until("the mount detects the inner mount", || {
-        report(&mount).is_ok_and(|report| report["cache"] == "brief")
-    })?;
     fail_commit(&mount, &other, "left")?;
+    // The recall expires the dentry of the mount point, although nothing changes.
+    files::write(&other.join("inner/covered"), b"x")?;
+    ensure!(files::errno(fs::remove_dir(other.join("inner"))) == libc::ENOTEMPTY);
     container
         .stdin
         .take()

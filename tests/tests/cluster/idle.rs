@@ -1,4 +1,4 @@
-//! Idle mounts: their load on the metadata nodes, and how they reacquire the cache lease.
+//! Idle mounts: their load on the metadata nodes, and how they begin a new term.
 
 use std::{
     collections::BTreeMap,
@@ -48,7 +48,7 @@ fn idle_mounts_send_few_requests_and_follow_a_new_leader() -> Result<()> {
 
     let counters = || -> Result<[u64; 4]> {
         Ok([
-            served(&addresses, &METAS, "/Watch")?,
+            served(&addresses, &METAS, "/RenewLeases")?,
             served(&addresses, &METAS, "/RenewSession")?,
             served(&addresses, &METAS, "/Refresh")?,
             served(&addresses, &METAS, "/GetAttr")?,
@@ -61,7 +61,7 @@ fn idle_mounts_send_few_requests_and_follow_a_new_leader() -> Result<()> {
     let elapsed = started.elapsed();
     let rounds = |interval_s: u64| elapsed.as_secs() / interval_s + 1;
     let limits = [
-        ("Watch", MOUNTS * rounds(30)),
+        ("RenewLeases", MOUNTS * rounds(30)),
         ("RenewSession", MOUNTS * rounds(9)),
         ("Refresh", MOUNTS * rounds(60) + SERVERS * rounds(3)),
         // A long poll must not be mistaken for a frozen leader, which would start probes.
@@ -75,7 +75,7 @@ fn idle_mounts_send_few_requests_and_follow_a_new_leader() -> Result<()> {
     let leader = cluster.leader()?;
     let successor = METAS.into_iter().find(|name| *name != leader);
     let successor = successor.context("no follower")?;
-    let polls = || served(&addresses, &[successor], "/Watch");
+    let polls = || served(&addresses, &[successor], "/RenewLeases");
     let polls_before = polls()?;
     cluster.dfsctl_ok(&["meta", "transfer-leader", successor])?;
     wait::within("the mounts poll the new leader", PROMPTLY, || {
@@ -96,10 +96,8 @@ fn idle_mount_sees_remote_changes_and_reacquires_its_lease() -> Result<()> {
     files::write(&writer.join("f"), b"x")?;
     fs::set_permissions(writer.path(), fs::Permissions::from_mode(0o751))?;
     ensure!(is_idle(&reader), "a remote change is not a use");
-    wait::within("the changes are visible", PROMPTLY, || {
-        fs::metadata(reader.path()).is_ok_and(|root| root.mode() & 0o777 == 0o751)
-            && files::names(reader.path()).is_ok_and(|names| names == ["f"])
-    })?;
+    ensure!(fs::metadata(reader.path())?.mode() & 0o777 == 0o751);
+    ensure!(files::names(reader.path())? == ["f"]);
     wait_leased(&reader)?;
     ensure!(fs::read(reader.join("f"))? == b"x");
     cluster.finish([writer, reader])

@@ -1,9 +1,9 @@
-//! Requests that scans of small files cause, with and without `nocto`.
+//! Requests that scans of small files cause.
 
 use std::fs;
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Cluster, Mount, files, wait};
+use dfs_tests::{Cluster, Mount, files};
 
 use crate::{
     coherence::wait_leased,
@@ -24,7 +24,7 @@ struct ColdTree {
 }
 
 impl ColdTree {
-    fn start(options: &str) -> Result<Self> {
+    fn start() -> Result<Self> {
         let (mut cluster, addresses) = start_with_metrics(Cluster::builder())?;
         let writer = cluster.mount()?;
         for dir in 0..DIRS {
@@ -35,7 +35,7 @@ impl ColdTree {
         }
         let reader_metrics = address(&cluster, addresses.len())?;
         let reader = cluster.mount_with(&format!(
-            "{options},short_circuit=off,metrics_listen={reader_metrics}"
+            "short_circuit=off,metrics_listen={reader_metrics}"
         ))?;
         wait_leased(&reader)?;
         Ok(Self {
@@ -74,19 +74,8 @@ const METHODS: [&str; 5] = ["Lookup", "GetAttr", "ReadDir", "GetXattr", "GetLayo
 const GREP: &str = "grep -rc old \"$1\"";
 
 #[test]
-fn tree_scan_costs_one_metadata_request_per_file() -> Result<()> {
-    // A long lease, so that a slow machine does not lose it between the passes.
-    let tree = ColdTree::start("attr_timeout=30s")?;
-    let cold = tree.metadata_requests(GREP)?;
-    ensure!((FILES..FILES + 6 * DIRS).contains(&cold), "{cold} cold");
-    let warm = tree.metadata_requests(GREP)?;
-    ensure!((FILES..FILES + DIRS).contains(&warm), "{warm} warm");
-    tree.finish()
-}
-
-#[test]
-fn second_pass_with_nocto_makes_no_request() -> Result<()> {
-    let tree = ColdTree::start("nocto,attr_timeout=30s")?;
+fn second_pass_makes_no_request() -> Result<()> {
+    let tree = ColdTree::start()?;
     let cold = tree.metadata_requests(GREP)?;
     ensure!((1..FILES / 4).contains(&cold), "{cold} requests when cold");
 
@@ -102,15 +91,13 @@ fn second_pass_with_nocto_makes_no_request() -> Result<()> {
     ensure!(tree.storage_requests()? == before);
 
     files::write(&tree.writer.join("tree/d0/f00"), b"new\n")?;
-    wait::within("the commit is seen", wait::SEEN_WITHIN, || {
-        fs::read(tree.reader.join("tree/d0/f00")).is_ok_and(|content| content == b"new\n")
-    })?;
+    ensure!(fs::read(tree.reader.join("tree/d0/f00"))? == b"new\n");
     tree.finish()
 }
 
 #[test]
 fn stat_in_name_order_and_long_listings_need_no_request_per_file() -> Result<()> {
-    let tree = ColdTree::start("attr_timeout=30s")?;
+    let tree = ColdTree::start()?;
     let stat = tree.metadata_requests("cd \"$1/d0\" && stat -c %s $(seq -f f%02g 0 39)")?;
     ensure!((1..FILES_PER_DIR / 3).contains(&stat), "{stat} for stat");
     let listing = tree.metadata_requests("ls -lR \"$1\"")?;

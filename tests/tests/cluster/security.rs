@@ -154,7 +154,7 @@ fn extreme_values_in_any_field_stop_no_server() -> Result<()> {
             let mut caller = ServerChannels::new(&cluster, Some(&issue(&cluster, role)?))?;
             for &path in dfs_proto::METHODS {
                 // A message that sets no known field would start these every time.
-                let is_slow = ["/Backup", "/TriggerSnapshot", "/Watch"]
+                let is_slow = ["/Backup", "/TriggerSnapshot", "/RenewLeases"]
                     .iter()
                     .any(|method| path.ends_with(method));
                 let is_first_role = match policy::access(path).context(path)? {

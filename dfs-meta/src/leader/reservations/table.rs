@@ -120,16 +120,6 @@ pub struct NameLocks {
     created: Vec<InodeId>,
 }
 
-impl NameLocks {
-    /// Returns the directories to which the mutation may add an entry.
-    pub fn dirs(&self) -> impl Iterator<Item = InodeId> {
-        self.targets.iter().filter_map(|target| match target {
-            LockTarget::Entry((dir, _)) => Some(*dir),
-            LockTarget::Directory(_) => None,
-        })
-    }
-}
-
 /// The proposals that a barrier decides: those whose outcome was unknown when it was proposed.
 #[derive(Debug)]
 pub struct ProposalBarrier {
@@ -650,19 +640,6 @@ impl ReservationTable {
         for (session, ino) in ended {
             self.remove_hold(session, ino);
         }
-    }
-
-    /// Returns whether `dir` has no entries, and no mutation in flight may add one.
-    #[must_use]
-    pub fn stays_empty(&self, metadata: &MetaState, dir: InodeId) -> bool {
-        let next_lock = self
-            .locked
-            .range(LockTarget::Entry((dir, Vec::new()))..)
-            .next();
-        !matches!(next_lock, Some(LockTarget::Entry((parent, _))) if *parent == dir)
-            && metadata
-                .readdir(dir, b"", 1)
-                .is_ok_and(|page| page.entries.is_empty())
     }
 
     /// Returns the number of reserved names.

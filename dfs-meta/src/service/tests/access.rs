@@ -571,8 +571,6 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
     let credentials = cluster.client_credentials(scope(IdentityMapping::Trusted));
     let mut client = TestClient::open_as(&cluster, &credentials, 1).await;
     assert_ne!(client.session, victim.session);
-    let start = client.meta.watch(v1::WatchRequest::default()).await;
-    let start = start.expect("watches").into_inner();
     let file = client.allocate_inode().await.0;
     for name in ["own", "removed"] {
         let ino = if name == "own" {
@@ -661,20 +659,11 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
     )
     .expect("opens");
     send!(log, meta, stat_fs, v1::StatFsRequest::default());
-    for session_id in [0, victim.session] {
-        let request = v1::WatchRequest {
-            session_id,
-            epoch: start.epoch,
-            seq: start.seq,
-            wait_ms: 0,
-        };
-        let changes = send!(log, meta, watch, request).expect("watches");
-        assert_eq!(
-            BTreeSet::from_iter(changes.inodes),
-            [dir, file, removed].into()
-        );
-        assert!(changes.entries.iter().all(|entry| entry.parent == dir));
-    }
+    let request = v1::RenewLeasesRequest {
+        session_id: victim.session,
+        ..Default::default()
+    };
+    assert!(send!(log, meta, renew_leases, request).is_none());
 
     let mut admin = AdminServiceClient::new(cluster.channel_as(&credentials));
     let mut listed = BTreeSet::new();

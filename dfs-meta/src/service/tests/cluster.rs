@@ -412,6 +412,23 @@ impl TestClient {
         self.send(self.seq, op).await
     }
 
+    /// Begins a term, acknowledges the recalls up to `acked`, and returns the next ones at once.
+    pub(super) async fn renew_leases(
+        &mut self,
+        holder: u64,
+        acked: u64,
+    ) -> v1::RenewLeasesResponse {
+        let request = v1::RenewLeasesRequest {
+            session_id: self.session,
+            holder,
+            acked,
+            wants_term: true,
+            ..Default::default()
+        };
+        let response = self.meta.renew_leases(request).await;
+        response.expect("renews").into_inner()
+    }
+
     pub(super) async fn allocate_inode(&mut self) -> InodeId {
         if self.inodes.is_empty() {
             let lease = mutate_request::Op::LeaseInodes(v1::LeaseInodes { count: 1024 });

@@ -7,7 +7,6 @@ use dfs_common::{
     commit::{NameReservation, NewLink},
 };
 use dfs_fsm::FsOp;
-use dfs_proto::v1;
 use futures::poll;
 use tokio::time::timeout;
 
@@ -117,18 +116,13 @@ async fn new_leader_waits_for_the_reservations_of_all_sessions() {
     let committed = holder.create("committed").await;
     let stale_list = holder.reservations.clone();
     rival.allocate_inode().await;
-    let mut watch = v1::WatchRequest {
-        session_id: holder.session,
-        ..Default::default()
-    };
-    let position = holder.meta.watch(watch).await.expect("ok").into_inner();
-    watch.epoch = position.epoch;
-    watch.seq = position.seq;
-    assert!(!holder.meta.watch(watch).await.expect("ok").get_ref().reset);
+    let first = holder.renew_leases(0, 0).await.holder;
+    assert_eq!(holder.renew_leases(first, 0).await.holder, first);
 
     let old = cluster.controller().try_leader().expect("leads");
     old.end_term();
-    assert!(holder.meta.watch(watch).await.expect("ok").get_ref().reset);
+    // A new holder id tells the client to report its reservations.
+    assert_ne!(holder.renew_leases(first, 0).await.holder, first);
     let file = new_file(
         committed.ino(),
         InodeId::ROOT,

@@ -781,21 +781,8 @@ async fn scope_and_permissions_apply_inside_snapshots() {
         identity: IdentityMapping::RootSquash,
     });
     let mut client = TestClient::open_as(&fixture.cluster, &credentials, 2).await;
-    let start = into_result(client.meta.watch(v1::WatchRequest::default()).await);
-    let start = start.expect("watches");
     fixture.snapshot(other_id, "hidden").await;
     fixture.snapshot(id, "s").await;
-    let request = v1::WatchRequest {
-        epoch: start.epoch,
-        seq: start.seq,
-        ..Default::default()
-    };
-    let changes = into_result(client.meta.watch(request).await).expect("watches");
-    let created = v1::ChangedEntry {
-        parent: InodeId(root).snapshot_directory().0,
-        name: bytes("s"),
-    };
-    assert_eq!(changes.entries, [created]);
 
     // The permissions at the time of the snapshot apply.
     let open_up = Op::SetAttr(v1::SetAttr {

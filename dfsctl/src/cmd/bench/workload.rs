@@ -288,7 +288,7 @@ impl ThreadWorkload {
                 self.empty_files = stats.latencies.count();
                 Ok(stats)
             }
-            // With close-to-open consistency, this is one round trip to the metadata server.
+            // Under a lease, this needs no request to the metadata server.
             BenchTest::Open => {
                 let indexes = deadline.limit((0..self.empty_files).cycle());
                 self.time_each("open", indexes, |path| File::open(path))

@@ -40,7 +40,7 @@ struct KernelFeature {
     without: &'static str,
 }
 
-const KERNEL_FEATURES: [KernelFeature; 5] = [
+const KERNEL_FEATURES: [KernelFeature; 4] = [
     KernelFeature {
         name: "O_TMPFILE",
         since: (6, 1),
@@ -60,11 +60,6 @@ const KERNEL_FEATURES: [KernelFeature; 5] = [
         name: "mount takeover",
         since: (6, 9),
         without: "a mount does not survive a crash of its process, and an upgrade needs a remount",
-    },
-    KernelFeature {
-        name: "cache lease",
-        since: (6, 16),
-        without: "the kernel caches names and attributes only for attr_timeout",
     },
 ];
 
@@ -267,10 +262,10 @@ mod tests {
     #[test]
     fn kernel_versions_compare_numerically() {
         for (release, missing) in [
-            ("5.15.0-91-generic", 5),
-            ("6.1.0-18-amd64", 4),
-            ("6.9", 1),
-            ("6.12.38+deb13-amd64", 1),
+            ("5.15.0-91-generic", 4),
+            ("6.1.0-18-amd64", 3),
+            ("6.8", 1),
+            ("6.12.38+deb13-amd64", 0),
             ("6.16-rc1", 0),
             ("7.0.1", 0),
         ] {

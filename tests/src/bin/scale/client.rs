@@ -105,17 +105,17 @@ impl ClientSession {
         Ok(attr.context("the response has no attributes")?.ino)
     }
 
-    /// Long-polls the change feed like an idle mount. Returns only with an error.
+    /// Long-polls for recalls like an idle mount. Returns only with an error.
     pub(crate) async fn idle(mut self) -> Result<()> {
-        let mut request = v1::WatchRequest {
+        let mut request = v1::RenewLeasesRequest {
             session_id: self.id,
             wait_ms: 30_000,
             ..Default::default()
         };
         loop {
-            let changes = call!(self.leader, watch, request).await?;
-            request.epoch = changes.epoch;
-            request.seq = changes.seq;
+            let response = call!(self.leader, renew_leases, request).await?;
+            request.holder = response.holder;
+            request.acked = response.position;
             check_tasks(&mut self.renewal)?;
         }
     }

@@ -499,20 +499,6 @@ fn reservations_per_session_are_bounded() {
     assert_eq!(f.exclusive(B, &claim("more", end + 1)), granted(end + 1));
 }
 
-#[test]
-fn directory_with_an_entry_or_a_mutation_in_flight_does_not_stay_empty() {
-    let mut f = Fixture::new();
-    let other = f.make_dir("other");
-    let dir = f.make_dir("dir");
-    assert!(f.table.stays_empty(&f.metadata, dir));
-    let files = vec![new_file(InodeId(2), dir, b"f", NewLink::Shared)];
-    let in_flight = f.start(B, FsOp::Commit { files });
-    assert!(!f.table.stays_empty(&f.metadata, dir));
-    assert!(f.table.stays_empty(&f.metadata, other));
-    f.finish(in_flight).expect("commits");
-    assert!(!f.table.stays_empty(&f.metadata, dir));
-}
-
 /// Returns a fixture whose root is sticky, with the file `own` of user 7, the file `committed` and
 /// the directory `dir` of root, and the name `reserved` that root has reserved.
 fn sticky_fixture() -> Fixture {

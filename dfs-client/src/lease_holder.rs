@@ -1,0 +1,152 @@
+//! Renews the term of a client's leases, and receives their recalls.
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_common::SessionId;
+use dfs_lease::{HOLDER_TERM, HolderId, Recall};
+use dfs_proto::v1;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    Error, MetadataCache,
+    meta_client::{MetaClient, Retry, Route},
+    metadata_cache::CachePolicy,
+};
+
+/// Duration of a long poll while the cache is in use. A response renews the term as of its request,
+/// so at least a term less two polls always remains.
+const ACTIVE_WAIT: Duration = Duration::from_millis(500);
+/// Duration of a long poll while the client is idle. A recall or a new leader still ends it.
+const IDLE_WAIT: Duration = Duration::from_secs(30);
+/// Delay between the polls of an idle client, which limits its cost while others make changes.
+const IDLE_PAUSE: Duration = Duration::from_millis(500);
+/// Time after its wait at which a poll is given up and started again.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after a failed poll.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Lets a client cache metadata for as long as it exists. See
+/// [`Client::cache_metadata`](crate::Client::cache_metadata).
+///
+/// The changes of other clients wait for this one, so the owner must call [`Self::next_recalls`] in a
+/// loop.
+pub struct LeaseHolder {
+    meta: Arc<MetaClient>,
+    /// The position of the recalls that were returned last.
+    position: u64,
+    /// Whether the leader would withhold a term even from an immediate request.
+    was_refused: bool,
+}
+
+impl LeaseHolder {
+    pub(crate) fn new(meta: Arc<MetaClient>, timeout: Duration) -> Self {
+        meta.cache().set_policy(match meta.options().max_staleness {
+            _ if timeout.is_zero() => CachePolicy::Nothing,
+            Some(_) => CachePolicy::Timeout(timeout),
+            None => CachePolicy::Leases,
+        });
+        Self {
+            meta,
+            position: 0,
+            was_refused: false,
+        }
+    }
+
+    /// Acknowledges the recalls of the previous call, renews the term until there are further ones,
+    /// and returns those. They are already applied to the client's own cache; the caller applies them
+    /// to the copies that it has made. Retries through an outage of any length.
+    ///
+    /// # Cancel safety
+    /// The future may be dropped.
+    pub async fn next_recalls(&mut self) -> Vec<Recall> {
+        let meta = Arc::clone(&self.meta);
+        if meta.options().max_staleness.is_some() {
+            return std::future::pending().await;
+        }
+        let cache = meta.cache();
+        loop {
+            if !cache.wants_term() && cache.holder().is_some() && cache.remaining_term().is_zero() {
+                // The next poll handles a timeout like a signal.
+                drop(timeout(IDLE_PAUSE, cache.renewal_needed()).await);
+            }
+            let outcome = tokio::select! {
+                biased;
+                () = cache.renewal_needed() => continue,
+                outcome = self.poll() => outcome,
+            };
+            match outcome {
+                Ok(recalls) if recalls.is_empty() => {}
+                Ok(recalls) => return recalls,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot renew the leases");
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    async fn poll(&mut self) -> Result<Vec<Recall>, Error> {
+        let meta = Arc::clone(&self.meta);
+        let cache = meta.cache();
+        let session = meta.session().await?;
+        let known = cache.holder();
+        let wants_term = cache.wants_term();
+        let wait = if !wants_term {
+            IDLE_WAIT
+        } else if self.was_refused || cache.remaining_term() > 2 * ACTIVE_WAIT {
+            ACTIVE_WAIT
+        } else {
+            Duration::ZERO
+        };
+        // The start of the latest attempt.
+        let sent_at = Mutex::new(Duration::ZERO);
+        let request = || {
+            *sent_at.lock() = MetadataCache::now();
+            self.request(session.id(), known, wants_term, wait)
+        };
+        let retry = Retry::Until(Instant::now() + wait + POLL_TIMEOUT);
+        let response = meta
+            .call(Route::LongPoll(wait), retry, "renew the leases", request)
+            .await
+            .inspect_err(|error| meta.sessions().check_expiry(&session, error))?;
+
+        let holder = HolderId(response.holder);
+        let term_end = response.has_term.then(|| *sent_at.lock() + HOLDER_TERM);
+        let mut recalls: Vec<Recall> = response.recalls.iter().map(Into::into).collect();
+        if !cache.renewed(known, holder, &recalls, term_end) {
+            return Ok(Vec::new());
+        }
+        self.position = response.position;
+        self.was_refused = wants_term && !response.has_term;
+        if known != Some(holder) {
+            meta.sessions().report_to_new_leader();
+            recalls.push(Recall::All);
+        }
+        Ok(recalls)
+    }
+
+    fn request(
+        &self,
+        session: SessionId,
+        holder: Option<HolderId>,
+        wants_term: bool,
+        wait: Duration,
+    ) -> v1::RenewLeasesRequest {
+        let millis = |time: Duration| u64::try_from(time.as_micros().div_ceil(1000));
+        v1::RenewLeasesRequest {
+            session_id: session.0,
+            holder: holder.map_or(0, |holder| holder.0),
+            acked: self.position,
+            wait_ms: millis(wait).unwrap_or(u64::MAX),
+            wants_term,
+            previous_term_ms: millis(self.meta.cache().previous_term()).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+impl Drop for LeaseHolder {
+    fn drop(&mut self) {
+        self.meta.cache().set_policy(CachePolicy::Nothing);
+    }
+}

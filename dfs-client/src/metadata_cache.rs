@@ -1,0 +1,615 @@
+//! The cache of names, attributes and layouts. [`dfs_lease`] has the rules; this module adds the
+//! clock and the wire format. It sends no request.
+//!
+//! The cache is empty unless a [`LeaseHolder`](crate::LeaseHolder) exists. Every read of the client
+//! then consults it, and every response and mutation updates it.
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_common::{Attr, InodeId};
+use dfs_lease::{
+    CacheStamp, CacheTable, CachedPage, DentryName, EntryTarget, HolderId, LeaseKey, Leased,
+    Recall, TERM, Target, Validity,
+};
+use dfs_proto::{
+    convert::{self, lease::lease},
+    v1::{self, mutate_request::Op},
+};
+use dfs_sys::clock::boot_now_ns;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+use crate::{DirEntry, DirPage, FileLayout};
+
+/// Time after the last use of the cache at which the term is no longer renewed.
+const IDLE_DELAY: Duration = Duration::from_secs(3);
+/// How long the content of a snapshot is cached. It cannot change, but it can be deleted.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Age at which a layout is fetched again. Repair and compaction move data without a recall, and
+/// capabilities expire. Reads recover from both, but with extra requests.
+const LAYOUT_AGE_MAX: Duration = Duration::from_secs(600);
+
+/// Whether a client can use its cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CacheStatus {
+    /// The client holds no leases. It caches nothing, or for a fixed time.
+    Unleased,
+    /// The client has a term.
+    Leased,
+    /// The cache has not been used lately, so the term was not renewed.
+    Idle,
+    /// The cache is in use, but there has been no term for this long.
+    Lost(Duration),
+}
+
+/// What a client caches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CachePolicy {
+    Nothing,
+    /// What the leader leases to it.
+    Leases,
+    /// Every result, for this time.
+    Timeout(Duration),
+}
+
+struct CacheState {
+    table: CacheTable<FileLayout>,
+    policy: CachePolicy,
+    holder: Option<HolderId>,
+    /// When the latest term of any holder ends.
+    last_term_end: Duration,
+    /// When the cache was last used, and when that period of use began.
+    used_at: Duration,
+    used_since: Duration,
+}
+
+impl CacheState {
+    fn is_idle(&self, now: Duration) -> bool {
+        now >= self.used_at + IDLE_DELAY
+    }
+}
+
+/// The inodes and dentries that a client may use without a request.
+///
+/// Each read returns `None` unless the value is cached and valid, and otherwise says for how long it
+/// stays valid unless it is recalled. It also keeps the client from becoming idle.
+pub struct MetadataCache {
+    state: Mutex<CacheState>,
+    /// Signals that the cache is in use again, or has given up its holder.
+    renewal_needed: Notify,
+}
+
+/// The state of the cache when a request was sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CacheTicket {
+    holder: Option<HolderId>,
+    policy: CachePolicy,
+    stamp: CacheStamp,
+    sent_at: Duration,
+}
+
+impl CacheTicket {
+    /// Returns the holder in whose name to send the request.
+    pub(crate) fn holder(self) -> Option<HolderId> {
+        self.holder.filter(|_| self.policy == CachePolicy::Leases)
+    }
+
+    /// Returns for how long a result about `ino` may be cached, given whether it `is_leased`.
+    fn validity(self, ino: InodeId, is_leased: bool) -> Option<Validity> {
+        match self.policy {
+            CachePolicy::Nothing => None,
+            CachePolicy::Timeout(timeout) => Some(Validity::Until(self.sent_at + timeout)),
+            CachePolicy::Leases if ino.is_in_snapshot() => {
+                Some(Validity::Until(self.sent_at + SNAPSHOT_TIMEOUT))
+            }
+            CachePolicy::Leases => is_leased.then_some(Validity::Term),
+        }
+    }
+}
+
+impl MetadataCache {
+    pub(crate) fn new(bytes_max: u64) -> Self {
+        let now = Self::now();
+        Self {
+            state: Mutex::new(CacheState {
+                table: CacheTable::new(usize::try_from(bytes_max).unwrap_or(usize::MAX)),
+                policy: CachePolicy::Nothing,
+                holder: None,
+                // A process whose session this one resumes may have left its kernel with a term.
+                last_term_end: now + TERM,
+                used_at: now,
+                used_since: now,
+            }),
+            renewal_needed: Notify::new(),
+        }
+    }
+
+    /// Reads the clock by which terms end. It keeps running while the machine is suspended.
+    #[must_use]
+    pub fn now() -> Duration {
+        Duration::from_nanos(boot_now_ns())
+    }
+
+    /// Locks the state for an operation that wants to use the cache, and returns the time.
+    fn lock_for_use(&self) -> (MutexGuard<'_, CacheState>, Duration) {
+        let mut state = self.state.lock();
+        let now = Self::now();
+        if state.is_idle(now) {
+            state.used_since = now;
+            self.renewal_needed.notify_one();
+        }
+        state.used_at = now;
+        (state, now)
+    }
+
+    /// Returns whether the cache can be used.
+    #[must_use]
+    pub fn status(&self) -> CacheStatus {
+        let state = self.state.lock();
+        let now = Self::now();
+        if state.policy != CachePolicy::Leases {
+            CacheStatus::Unleased
+        } else if now < state.table.term_end() {
+            CacheStatus::Leased
+        } else if state.is_idle(now) {
+            CacheStatus::Idle
+        } else {
+            CacheStatus::Lost(now - state.used_since.max(state.table.term_end()))
+        }
+    }
+
+    /// Whether responses are cached at all.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        self.state.lock().policy != CachePolicy::Nothing
+    }
+
+    // Reads
+
+    /// Returns the committed attributes of an inode.
+    #[must_use]
+    pub fn attr(&self, ino: InodeId) -> Option<Leased<Attr>> {
+        let (mut state, now) = self.lock_for_use();
+        let Leased { value, remaining } = state.table.attr(ino, now)?;
+        let value = value.clone();
+        Some(Leased { value, remaining })
+    }
+
+    /// Returns the attributes of an inode if their next change will be recalled, even if the client
+    /// is idle. This is no use of the cache.
+    #[must_use]
+    pub fn followed_attr(&self, ino: InodeId) -> Option<Attr> {
+        self.state.lock().table.followed_attr(ino).cloned()
+    }
+
+    /// Returns the inode of a name, which is `None` if the name does not exist.
+    #[must_use]
+    pub fn entry(&self, dir: InodeId, name: &[u8]) -> Option<Leased<Option<InodeId>>> {
+        let (mut state, now) = self.lock_for_use();
+        let Leased { value, remaining } = state.table.entry(dir, name, now)?;
+        let value = value.map(|target| target.ino);
+        Some(Leased { value, remaining })
+    }
+
+    /// Returns the attributes of a name, which are `None` if the name does not exist.
+    #[must_use]
+    pub fn lookup(&self, dir: InodeId, name: &[u8]) -> Option<Option<Attr>> {
+        let (mut state, now) = self.lock_for_use();
+        match state.table.entry(dir, name, now)?.value {
+            Some(target) => Some(Some(state.table.attr(target.ino, now)?.value.clone())),
+            None => Some(None),
+        }
+    }
+
+    /// Returns the name after which a leased directory has not been listed, unless all of it has.
+    #[must_use]
+    pub fn unlisted_after(&self, dir: InodeId) -> Option<Vec<u8>> {
+        let (mut state, now) = self.lock_for_use();
+        state.table.unlisted_after(dir, now).map(<[u8]>::to_vec)
+    }
+
+    /// If `name` has been listed, returns the name after which the entries up to it lack attributes,
+    /// going back at most `limit` entries.
+    #[must_use]
+    pub fn start_of_gap(&self, dir: InodeId, name: &[u8], limit: usize) -> Option<Vec<u8>> {
+        let state = self.state.lock();
+        state
+            .table
+            .start_of_gap(dir, name, limit)
+            .map(<[u8]>::to_vec)
+    }
+
+    pub(crate) fn page(
+        &self,
+        dir: InodeId,
+        after: &[u8],
+        limit: usize,
+        with_attrs: bool,
+    ) -> Option<DirPage> {
+        let (mut state, now) = self.lock_for_use();
+        let page = state.table.page(dir, after, limit, now)?;
+        let mut entries = Vec::with_capacity(page.entries.len());
+        for (name, EntryTarget { ino, kind }) in page.entries {
+            let attr = match with_attrs {
+                true => Some(state.table.attr(ino, now)?.value.clone()),
+                false => None,
+            };
+            entries.push(DirEntry {
+                name: name.to_vec(),
+                ino,
+                kind,
+                attr,
+            });
+        }
+        Some(DirPage {
+            entries,
+            end: page.is_last,
+            parent: page.parent,
+        })
+    }
+
+    pub(crate) fn layout(&self, ino: InodeId) -> Option<FileLayout> {
+        let (mut state, now) = self.lock_for_use();
+        let layout = state.table.layout(ino, now)?;
+        (layout.age() < LAYOUT_AGE_MAX).then(|| layout.clone())
+    }
+
+    /// See [`CacheTable::layout_batch`].
+    pub(crate) fn layout_batch(&self, ino: InodeId, limit: usize) -> Vec<InodeId> {
+        let (mut state, now) = self.lock_for_use();
+        state.table.layout_batch(ino, limit, now)
+    }
+
+    pub(crate) fn xattr(&self, ino: InodeId, name: &[u8]) -> Option<Vec<u8>> {
+        let (mut state, now) = self.lock_for_use();
+        state.table.xattr(ino, name, now).map(<[u8]>::to_vec)
+    }
+
+    // Responses
+
+    /// Dates a request whose response is going to be cached.
+    pub(crate) fn ticket(&self) -> CacheTicket {
+        Self::ticket_of(&self.state.lock())
+    }
+
+    fn ticket_of(state: &CacheState) -> CacheTicket {
+        CacheTicket {
+            holder: state.holder,
+            policy: state.policy,
+            stamp: state.table.stamp(),
+            sent_at: Self::now(),
+        }
+    }
+
+    /// Stores attributes with the field `lease` of their response.
+    pub(crate) fn insert_attr(&self, ticket: CacheTicket, attr: &Attr, lease: u64) {
+        insert_attr(&mut self.state.lock().table, ticket, None, attr, lease);
+    }
+
+    /// Stores the result of a lookup: the attributes with their lease, unless the name is absent.
+    pub(crate) fn insert_lookup(
+        &self,
+        ticket: CacheTicket,
+        (dir, name): (InodeId, &[u8]),
+        found: Option<(&Attr, u64)>,
+        is_leased: bool,
+    ) {
+        let table = &mut self.state.lock().table;
+        if let Some(validity) = ticket.validity(dir, is_leased) {
+            let target = found.map(|(attr, _)| EntryTarget {
+                ino: attr.ino,
+                kind: attr.kind,
+            });
+            table.insert_entry((dir, name), target, validity, ticket.stamp, Self::now());
+        }
+        if let Some((attr, lease)) = found {
+            insert_attr(table, ticket, Some(dir), attr, lease);
+        }
+    }
+
+    /// Stores the page after the name `after` in `dir`. `leases` has one element for each entry.
+    pub(crate) fn insert_page(
+        &self,
+        ticket: CacheTicket,
+        (dir, after): (InodeId, &[u8]),
+        page: &DirPage,
+        leases: &[u64],
+        is_leased: bool,
+    ) {
+        let Some(validity) = ticket.validity(dir, is_leased) else {
+            return;
+        };
+        let entries = page.entries.iter().map(|entry| {
+            let (ino, kind) = (entry.ino, entry.kind);
+            (Arc::from(entry.name.as_slice()), EntryTarget { ino, kind })
+        });
+        let names = CachedPage {
+            entries: entries.collect(),
+            is_last: page.end,
+            parent: page.parent,
+        };
+        let table = &mut self.state.lock().table;
+        table.insert_page((dir, after), &names, validity, ticket.stamp, Self::now());
+        for (entry, lease) in page.entries.iter().zip(leases) {
+            if let Some(attr) = &entry.attr {
+                insert_attr(table, ticket, Some(dir), attr, *lease);
+            }
+        }
+    }
+
+    /// Stores a layout if its attributes are cached.
+    pub(crate) fn insert_layout(&self, layout: &FileLayout) {
+        let table = &mut self.state.lock().table;
+        table.insert_layout(layout.attr(), layout.clone(), layout.memory_bytes());
+    }
+
+    /// See [`CacheTable::insert_xattr`].
+    pub(crate) fn insert_xattr(&self, attr: &Attr, name: &[u8], value: &[u8]) {
+        self.state.lock().table.insert_xattr(attr, name, value);
+    }
+
+    /// Prepares for sending the mutation `op`.
+    pub(crate) fn begin_change(&self, op: &Op) -> OwnChange<'_> {
+        let mut state = self.state.lock();
+        let mut change = OwnChange {
+            cache: self,
+            ticket: Self::ticket_of(&state),
+            names: Vec::new(),
+            inodes: Vec::new(),
+            hidden: Vec::new(),
+            is_resolved: state.policy == CachePolicy::Nothing,
+        };
+        if change.is_resolved {
+            return change;
+        }
+        change.add_targets(op);
+        // The client shows what it commits already, and keeps using the file meanwhile.
+        if !matches!(op, Op::Commit(_)) {
+            let now = change.ticket.sent_at;
+            let named = change.names.iter().filter_map(|name| {
+                let target = state.table.entry(name.dir, &name.name, now)?.value?;
+                Some(target.ino)
+            });
+            change.inodes.extend(named);
+            let names = change.names.iter().cloned().map(Target::Name);
+            let inodes = change.inodes.iter().copied().map(Target::Inode);
+            change.hidden = names.chain(inodes).collect();
+            state.table.begin_change(&change.hidden);
+        }
+        change
+    }
+
+    // The holder
+
+    pub(crate) fn set_policy(&self, policy: CachePolicy) {
+        let mut state = self.state.lock();
+        state.policy = policy;
+        state.holder = None;
+        state.table.reset();
+    }
+
+    pub(crate) fn holder(&self) -> Option<HolderId> {
+        self.state.lock().holder
+    }
+
+    /// Whether the client should have a term.
+    pub(crate) fn wants_term(&self) -> bool {
+        let state = self.state.lock();
+        state.policy == CachePolicy::Leases && !state.is_idle(Self::now())
+    }
+
+    /// Completes when an idle cache is used, or the holder is given up.
+    pub(crate) async fn renewal_needed(&self) {
+        self.renewal_needed.notified().await;
+    }
+
+    /// Returns the time for which the current term still lasts.
+    pub(crate) fn remaining_term(&self) -> Duration {
+        let state = self.state.lock();
+        state.table.term_end().saturating_sub(Self::now())
+    }
+
+    /// Returns the time after which nothing from any earlier term is used.
+    pub(crate) fn previous_term(&self) -> Duration {
+        let state = self.state.lock();
+        state.last_term_end.saturating_sub(Self::now())
+    }
+
+    /// Applies the response to a renewal that was sent as the holder `sent_as`. Returns false if that
+    /// holder was given up in the meantime.
+    pub(crate) fn renewed(
+        &self,
+        sent_as: Option<HolderId>,
+        holder: HolderId,
+        recalls: &[Recall],
+        term_end: Option<Duration>,
+    ) -> bool {
+        let mut state = self.state.lock();
+        if state.holder != sent_as {
+            return false;
+        }
+        if state.holder.replace(holder) != Some(holder) {
+            state.table.reset();
+        }
+        for recall in recalls {
+            state.table.apply(recall);
+        }
+        if let Some(end) = term_end {
+            state.table.begin_term(end);
+            state.last_term_end = state.last_term_end.max(end);
+        }
+        true
+    }
+}
+
+/// Stores attributes with the field `lease` of their response. `dir` is the directory in which they
+/// were found.
+fn insert_attr(
+    table: &mut CacheTable<FileLayout>,
+    ticket: CacheTicket,
+    dir: Option<InodeId>,
+    attr: &Attr,
+    wire_lease: u64,
+) {
+    let granted = lease(attr.ino, wire_lease);
+    let Some(validity) = ticket.validity(attr.ino, granted.is_some()) else {
+        return;
+    };
+    // A directory without a lease still groups its files for prefetching.
+    let unleased_dir = dir.filter(|dir| ticket.validity(*dir, false).is_some());
+    let key = granted
+        .or(unleased_dir.map(LeaseKey::Directory))
+        .unwrap_or(LeaseKey::Inode(attr.ino));
+    let now = MetadataCache::now();
+    table.insert_attr(attr.clone(), key, validity, ticket.stamp, now);
+}
+
+/// A mutation in flight. The leader does not recall what it changes from this client, so the client
+/// gives up all its leases if the outcome stays unknown, which includes dropping this value.
+pub(crate) struct OwnChange<'a> {
+    cache: &'a MetadataCache,
+    ticket: CacheTicket,
+    names: Vec<DentryName>,
+    inodes: Vec<InodeId>,
+    hidden: Vec<Target>,
+    is_resolved: bool,
+}
+
+impl OwnChange<'_> {
+    pub(crate) fn holder(&self) -> Option<HolderId> {
+        self.ticket.holder()
+    }
+
+    fn add_name(&mut self, dir: u64, name: &[u8]) {
+        self.names.push(DentryName::new(InodeId(dir), name));
+    }
+
+    fn add_targets(&mut self, op: &Op) {
+        match op {
+            Op::LeaseInodes(_) | Op::Seal(_) => {}
+            Op::Mkdir(op) => self.add_name(op.parent, &op.name),
+            Op::Symlink(op) => self.add_name(op.parent, &op.name),
+            Op::Mknod(op) => self.add_name(op.parent, &op.name),
+            Op::Unlink(op) => self.add_name(op.parent, &op.name),
+            Op::Rmdir(op) => self.add_name(op.parent, &op.name),
+            Op::RemoveTree(op) => self.add_name(op.parent, &op.name),
+            Op::Link(op) => {
+                self.add_name(op.parent, &op.name);
+                self.inodes.push(InodeId(op.ino));
+            }
+            Op::Restore(op) => {
+                self.add_name(op.parent, &op.name);
+                self.inodes.push(InodeId(op.id));
+            }
+            Op::Rename(op) => {
+                self.add_name(op.parent, &op.name);
+                self.add_name(op.new_parent, &op.new_name);
+            }
+            Op::SetAttr(op) => self.inodes.push(InodeId(op.ino)),
+            Op::SetXattr(op) => self.inodes.push(InodeId(op.ino)),
+            Op::RemoveXattr(op) => self.inodes.push(InodeId(op.ino)),
+            Op::Commit(commit) => {
+                for file in &commit.files {
+                    self.inodes.push(InodeId(file.ino));
+                    self.inodes.extend(file.move_from.map(InodeId));
+                    if let Some(new) = &file.create
+                        && matches!(
+                            new.link(),
+                            v1::new_inode::Link::Shared | v1::new_inode::Link::Exclusive
+                        )
+                    {
+                        self.add_name(new.parent, &new.name);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Updates the cache from the response, or from `None` if the mutation was rejected.
+    pub(crate) fn finish(mut self, response: Option<&v1::MutateResponse>) {
+        if std::mem::replace(&mut self.is_resolved, true) {
+            return;
+        }
+        let stamp = self.ticket.stamp;
+        let rejected = v1::MutateResponse::default();
+        let response = response.unwrap_or(&rejected);
+        let table = &mut self.cache.state.lock().table;
+        table.end_change(&self.hidden);
+
+        let mut leased_names = response.leased_names.iter().peekable();
+        for name in &self.names {
+            // The response has the names in the order of the request.
+            let is_next =
+                |next: &&v1::LeasedName| next.parent == name.dir.0 && next.name == *name.name;
+            match leased_names.next_if(is_next).and_then(entry_target) {
+                Some(target) => table.replace_entry(name, target, stamp),
+                None => table.invalidate_name(name),
+            }
+        }
+
+        let mut replaced = std::collections::BTreeSet::new();
+        for changed in &response.changed_inodes {
+            let ino = InodeId(changed.ino);
+            let attr = changed.attr.and_then(|attr| Attr::try_from(attr).ok());
+            if let (Some(attr), Some(key)) = (attr, lease(ino, changed.lease)) {
+                table.replace_attr(attr, key, stamp);
+                replaced.insert(ino);
+            }
+        }
+        // The response to a retry lists what the request would change now, but names what it did.
+        let named = response.attr.iter().chain(&response.replaced);
+        let affected = (self.inodes.iter().copied())
+            .chain(self.names.iter().map(|name| name.dir))
+            .chain(named.map(|attr| InodeId(attr.ino)))
+            .chain(
+                response
+                    .changed_inodes
+                    .iter()
+                    .map(|inode| InodeId(inode.ino)),
+            );
+        for ino in affected {
+            if !replaced.contains(&ino) {
+                table.invalidate_attr(ino);
+            }
+            if !self.names.iter().any(|name| name.dir == ino) {
+                table.forget_parent(ino);
+            }
+        }
+
+        if let (true, Some(dir), [name]) = (
+            response.is_directory_leased,
+            &response.attr,
+            self.names.as_slice(),
+        ) {
+            let empty = CachedPage {
+                entries: Vec::new(),
+                is_last: true,
+                parent: name.dir,
+            };
+            let now = self.ticket.sent_at;
+            table.insert_page((InodeId(dir.ino), b""), &empty, Validity::Term, stamp, now);
+        }
+    }
+}
+
+impl Drop for OwnChange<'_> {
+    fn drop(&mut self) {
+        if self.is_resolved {
+            return;
+        }
+        let mut state = self.cache.state.lock();
+        state.table.end_change(&self.hidden);
+        state.table.reset();
+        state.holder = None;
+        self.cache.renewal_needed.notify_one();
+    }
+}
+
+/// Returns `None` if the kind is unknown.
+fn entry_target(name: &v1::LeasedName) -> Option<Option<EntryTarget>> {
+    let target = EntryTarget {
+        ino: InodeId(name.ino),
+        kind: convert::kind(name.kind).ok()?,
+    };
+    Some((name.ino != 0).then_some(target))
+}

@@ -1,0 +1,389 @@
+//! The leases under which clients cache metadata. [`dfs_lease`] has the rules; this module adds the
+//! clock, the waiting and the connection to the replicated state.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use dfs_common::{CredentialId, InodeId, SessionId};
+use dfs_fsm::Invalidation;
+use dfs_lease::{
+    ChangeId, ChangeOrigin, DentryName, HolderId, HolderOwner, HolderStats, LeaseKey, LeaseLimits,
+    LeaseStats, LeaseTable, ReadStamp, RecallBatch, RecallWait, Target,
+};
+use dfs_proto::status::RpcError;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until, timeout_at},
+};
+
+use super::{LeaderError, term::LeaderTerm};
+use crate::store::ChangeObserver;
+
+/// Maximum time that a change waits for other changes of the same name.
+const NAME_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// What a mutation may change, as far as its request says.
+#[derive(Default, Debug)]
+pub(crate) struct ChangeTargets {
+    /// The names that may be added, removed or replaced.
+    pub(crate) names: Vec<DentryName>,
+    /// The inodes that it changes by number.
+    pub(crate) inodes: Vec<InodeId>,
+    /// Whether the inodes, and those that the names refer to, may gain or lose a name.
+    pub(crate) moves_inodes: bool,
+}
+
+/// A request for a term and for recalls.
+pub(crate) struct LeaseRenewal {
+    pub(crate) owner: HolderOwner,
+    /// The holder that the client believes to be.
+    pub(crate) holder: Option<HolderId>,
+    pub(crate) acked: u64,
+    pub(crate) wants_term: bool,
+    /// Time after which the client uses nothing from its earlier terms.
+    pub(crate) previous_term: Duration,
+    /// Maximum time to wait for a recall.
+    pub(crate) wait: Duration,
+}
+
+/// The response to a [`LeaseRenewal`].
+pub(crate) struct RenewalOutcome {
+    pub(crate) holder: HolderId,
+    pub(crate) batch: RecallBatch,
+    pub(crate) has_term: bool,
+}
+
+struct LeaseState {
+    table: LeaseTable,
+    /// Wakes the long poll of each holder that has one.
+    polls: BTreeMap<HolderId, Weak<Notify>>,
+}
+
+/// The leases of all clients.
+pub(crate) struct LeaseManager {
+    term: Arc<LeaderTerm>,
+    /// The origin of the table's times.
+    started: Instant,
+    state: Mutex<LeaseState>,
+    /// Wakes the changes that wait for holders.
+    acknowledged: Notify,
+    /// Wakes the changes that wait for a name.
+    change_ended: Notify,
+}
+
+/// The locked table. Unlocking it wakes the holders that have new recalls.
+struct LockedTable<'a> {
+    state: MutexGuard<'a, LeaseState>,
+    now: Duration,
+}
+
+impl Drop for LockedTable<'_> {
+    fn drop(&mut self) {
+        for holder in self.state.table.take_notified() {
+            if let Some(poll) = self.state.polls.get(&holder).and_then(Weak::upgrade) {
+                poll.notify_one();
+            }
+        }
+    }
+}
+
+impl LeaseManager {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Arc<Self> {
+        let table = term.read_local(|metadata| {
+            let sessions = metadata.sessions().map(|session| session.id);
+            let limits = LeaseLimits::default();
+            LeaseTable::new(limits, term.incarnation(), sessions, Duration::ZERO)
+        });
+        let manager = Arc::new(Self {
+            term: Arc::clone(term),
+            started: Instant::now(),
+            state: Mutex::new(LeaseState {
+                table,
+                polls: BTreeMap::new(),
+            }),
+            acknowledged: Notify::new(),
+            change_ended: Notify::new(),
+        });
+        let observer = Arc::downgrade(&manager);
+        term.raft().set_change_observer(observer);
+        manager
+    }
+
+    fn lock(&self) -> LockedTable<'_> {
+        LockedTable {
+            state: self.state.lock(),
+            now: self.started.elapsed(),
+        }
+    }
+
+    fn with_table<R>(&self, f: impl FnOnce(&mut LeaseTable, Duration) -> R) -> R {
+        let mut locked = self.lock();
+        let now = locked.now;
+        f(&mut locked.state.table, now)
+    }
+
+    /// Acknowledges recalls, begins a term, and waits for further recalls.
+    pub(crate) async fn renew(&self, renewal: LeaseRenewal) -> Result<RenewalOutcome, RpcError> {
+        // No other leader can have been elected before the term begins.
+        self.term.check_session(renewal.owner.session).await?;
+        let deadline = Instant::now() + renewal.wait;
+        let wakeup = Arc::new(Notify::new());
+        let (holder, has_term) = self.register(&renewal, &wakeup);
+        self.acknowledged.notify_waiters();
+        loop {
+            let batch = self.with_table(|table, _| table.batch(holder));
+            // The retry registers again.
+            let batch = batch.ok_or(LeaderError::HolderRetired)?;
+            let is_new = renewal.holder != Some(holder);
+            if is_new || !batch.recalls.is_empty() || Instant::now() >= deadline {
+                return Ok(RenewalOutcome {
+                    holder,
+                    has_term: has_term && batch.is_complete,
+                    batch,
+                });
+            }
+            tokio::select! {
+                biased;
+                // A new leader waits for this client, so the client must find it soon.
+                () = self.term.wait_until_ended() => return Err(self.term.raft().not_leader()),
+                () = wakeup.notified() => {}
+                () = sleep_until(deadline) => {}
+            }
+        }
+    }
+
+    fn register(&self, renewal: &LeaseRenewal, wakeup: &Arc<Notify>) -> (HolderId, bool) {
+        let mut locked = self.lock();
+        let now = locked.now;
+        let LeaseState { table, polls } = &mut *locked.state;
+        let holder = table.register(renewal.owner, renewal.holder, now + renewal.previous_term);
+        if renewal.holder == Some(holder) {
+            table.acknowledge(holder, renewal.acked);
+        }
+        polls.insert(holder, Arc::downgrade(wakeup));
+        (holder, renewal.wants_term && table.begin_term(holder, now))
+    }
+
+    /// Ends the lease of `holder` on a directory.
+    pub(crate) fn revoke_directory(&self, holder: HolderId, dir: InodeId) {
+        self.with_table(|table, _| table.revoke(holder, LeaseKey::Directory(dir)));
+    }
+
+    /// Forgets the leases of a client that has closed its own session.
+    pub(crate) fn close_session(&self, session: SessionId) {
+        self.with_table(|table, _| table.close_session(session));
+        self.acknowledged.notify_waiters();
+    }
+
+    /// Prepares to lease the results of the reads that follow, if `holder` is one of `credential`.
+    pub(crate) fn granter(
+        self: &Arc<Self>,
+        holder: HolderId,
+        credential: CredentialId,
+    ) -> Option<LeaseGranter> {
+        self.with_table(|table, _| {
+            table.is_held_by(holder, credential).then(|| LeaseGranter {
+                manager: Arc::clone(self),
+                holder,
+                stamp: table.stamp(),
+            })
+        })
+    }
+
+    /// Returns when no other client has a valid copy of anything that a mutation may change. None gets
+    /// one until the result is dropped.
+    pub(crate) async fn recall(
+        &self,
+        origin: ChangeOrigin,
+        targets: &ChangeTargets,
+    ) -> Result<RecalledChange<'_>, RpcError> {
+        let id = self.lock_names(origin, &targets.names).await?;
+        let mut change = RecalledChange {
+            manager: self,
+            id: Some(id),
+            inodes: targets.inodes.clone(),
+        };
+        let named = |name: &DentryName| {
+            self.term
+                .read_local(|metadata| metadata.entry(name.dir, &name.name))
+        };
+        if targets.moves_inodes {
+            change.inodes.extend(targets.names.iter().filter_map(named));
+        }
+        let moved = change.inodes.len() * usize::from(targets.moves_inodes);
+        let moved = change.inodes[..moved].to_vec();
+        change
+            .inodes
+            .extend(targets.names.iter().map(|name| name.dir));
+        change.inodes.sort_unstable();
+        change.inodes.dedup();
+        self.with_table(|table, _| table.add_inodes(id, &change.inodes));
+
+        let parents: BTreeMap<_, _> = self.term.read_local(|metadata| {
+            let children = targets.inodes.iter().chain(&moved);
+            children
+                .filter_map(|ino| Some((*ino, metadata.sole_parent(*ino)?)))
+                .collect()
+        });
+        let wait = self.with_table(|table, now| {
+            for ino in &moved {
+                if let Some(parent) = parents.get(ino) {
+                    table.carry_over(id, LeaseKey::Directory(*parent), LeaseKey::Inode(*ino));
+                }
+            }
+            if let [from, to] = targets.names.as_slice()
+                && targets.moves_inodes
+            {
+                let dirs = [from.dir, to.dir].map(LeaseKey::Directory);
+                table.carry_over(id, dirs[0], dirs[1]);
+                table.carry_over(id, dirs[1], dirs[0]);
+            }
+            table.recall(id, &parents, now)
+        });
+        self.wait(wait).await;
+        Ok(change)
+    }
+
+    async fn lock_names(
+        &self,
+        origin: ChangeOrigin,
+        names: &[DentryName],
+    ) -> Result<ChangeId, RpcError> {
+        let deadline = Instant::now() + NAME_WAIT_MAX;
+        loop {
+            // Created before the attempt, so that a wakeup in between is not missed.
+            let ended = self.change_ended.notified();
+            if let Some(id) = self.with_table(|table, _| table.begin_change(origin, names)) {
+                return Ok(id);
+            }
+            let waited = timeout_at(deadline, ended).await;
+            waited.map_err(|_| LeaderError::NameBusy)?;
+        }
+    }
+
+    /// Takes at most one term.
+    async fn wait(&self, mut wait: RecallWait) {
+        loop {
+            let acknowledged = self.acknowledged.notified();
+            let Some(due) = self.with_table(|table, now| table.poll_wait(&mut wait, now)) else {
+                return;
+            };
+            // The next iteration handles a timeout like an acknowledgment.
+            drop(timeout_at(self.started + due, acknowledged).await);
+        }
+    }
+
+    /// Waits for the recalls of the applied changes of `origin` that [`Self::recall`] has not covered.
+    /// Administrative commands have no origin.
+    pub(crate) async fn recall_unannounced(&self, origin: Option<ChangeOrigin>) {
+        let wait = self.with_table(|table, now| table.unannounced_wait(origin, now));
+        self.wait(wait).await;
+    }
+
+    pub(super) fn tick(&self) {
+        let mut locked = self.lock();
+        let now = locked.now;
+        let LeaseState { table, polls } = &mut *locked.state;
+        // Read under the lock, so that the session of every holder is included.
+        self.term
+            .read_local(|metadata| table.tick(|id| metadata.session(id).is_some(), now));
+        polls.retain(|_, poll| poll.strong_count() > 0);
+    }
+
+    pub(crate) fn holder_stats(&self, session: SessionId) -> HolderStats {
+        self.with_table(|table, _| table.holder_stats(session))
+    }
+
+    pub(crate) fn stats(&self) -> LeaseStats {
+        self.with_table(|table, now| table.stats(now))
+    }
+}
+
+impl ChangeObserver for LeaseManager {
+    fn changed(&self, changes: Vec<(Option<SessionId>, Invalidation)>) {
+        self.with_table(|table, now| {
+            for (session, change) in changes {
+                let (target, parent) = match change {
+                    Invalidation::Entry { parent: dir, name } => {
+                        (Target::Name(DentryName { dir, name }), None)
+                    }
+                    Invalidation::Inode { ino, parent } => (Target::Inode(ino), parent),
+                };
+                table.applied(session, &target, parent, now);
+            }
+        });
+    }
+
+    fn all_changed(&self) {
+        self.with_table(LeaseTable::applied_to_all);
+    }
+}
+
+/// A mutation whose targets are recalled. If it is dropped, its outcome is unknown.
+pub(crate) struct RecalledChange<'a> {
+    manager: &'a LeaseManager,
+    id: Option<ChangeId>,
+    inodes: Vec<InodeId>,
+}
+
+impl RecalledChange<'_> {
+    /// Records that the mutation has been applied or never will be. Returns the inodes that it may
+    /// have changed.
+    pub(crate) fn end(mut self) -> Vec<InodeId> {
+        if let Some(id) = self.id.take() {
+            self.manager.with_table(|table, _| table.end_change(id));
+        }
+        std::mem::take(&mut self.inodes)
+    }
+}
+
+impl Drop for RecalledChange<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            self.manager
+                .with_table(|table, now| table.abandon_change(id, now));
+        }
+        self.manager.change_ended.notify_waiters();
+    }
+}
+
+/// Leases the results of reads that began after it was created, unless they are changing.
+///
+/// The content of a snapshot is immutable, and needs no lease.
+pub(crate) struct LeaseGranter {
+    manager: Arc<LeaseManager>,
+    holder: HolderId,
+    stamp: ReadStamp,
+}
+
+impl LeaseGranter {
+    /// The caller must be allowed to list `dir`, because it learns the names that change there.
+    pub(crate) fn grant_name(&self, dir: InodeId, name: &[u8]) -> bool {
+        let name = DentryName::new(dir, name);
+        !dir.is_in_snapshot()
+            && self
+                .manager
+                .with_table(|table, now| table.grant_name(self.holder, name, self.stamp, now))
+    }
+
+    /// Like [`Self::grant_name`], for all names.
+    pub(crate) fn grant_listing(&self, dir: InodeId) -> bool {
+        !dir.is_in_snapshot()
+            && self
+                .manager
+                .with_table(|table, now| table.grant_listing(self.holder, dir, self.stamp, now))
+    }
+
+    /// Leases an inode whose sole directory is `parent`, and returns the lease that covers it.
+    pub(crate) fn grant_inode(&self, ino: InodeId, parent: Option<InodeId>) -> Option<LeaseKey> {
+        if ino.is_in_snapshot() {
+            return None;
+        }
+        self.manager
+            .with_table(|table, now| table.grant_inode(self.holder, ino, parent, self.stamp, now))
+    }
+}

@@ -1,0 +1,244 @@
+//! `RenewLeases`, and the leases that come with the responses to other requests.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SessionId, commit::NewLink};
+use dfs_fsm::{AccessChecker, FsOp, MetaState};
+use dfs_lease::{DentryName, HolderId, HolderOwner, Recall, TERM};
+use dfs_proto::{
+    HOLDER_HEADER,
+    convert::{self, lease::lease_to_wire},
+    status::RpcError,
+    v1,
+};
+use dfs_rpc::security::Caller;
+use tonic::metadata::MetadataMap;
+
+use super::{MetaService, access, read_budget};
+use crate::leader::leases::{ChangeTargets, LeaseGranter, LeaseRenewal};
+
+/// Maximum duration of a long poll.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// Returns a copy of `service` for the holder in a request's `metadata`, if there is one.
+pub(super) fn admit(service: &MetaService, metadata: &MetadataMap) -> Option<MetaService> {
+    let id = metadata.get(HOLDER_HEADER)?.to_str().ok()?.parse().ok()?;
+    Some(MetaService {
+        holder: Some(HolderId(id)),
+        ..service.clone()
+    })
+}
+
+/// Prepares to lease the results of the reads that follow, if the caller caches.
+pub(super) fn granter(service: &MetaService, caller: &Caller) -> Option<LeaseGranter> {
+    let holder = service.holder?;
+    let leader = service.controller.try_leader().ok()?;
+    leader.leases().granter(holder, caller.credential().id)
+}
+
+/// Leases an inode whose sole directory is `parent`, and encodes the lease.
+pub(super) fn grant_inode(
+    granter: Option<&LeaseGranter>,
+    ino: InodeId,
+    parent: Option<InodeId>,
+) -> u64 {
+    lease_to_wire(granter.and_then(|granter| granter.grant_inode(ino, parent)))
+}
+
+/// Like [`grant_inode`], for an entry of `dir`.
+pub(super) fn grant_entry(granter: Option<&LeaseGranter>, dir: InodeId, attr: &Attr) -> u64 {
+    let is_sole_parent = attr.kind != FileKind::Directory && attr.nlink == 1;
+    grant_inode(granter, attr.ino, is_sole_parent.then_some(dir))
+}
+
+pub(super) async fn handle_renew_leases(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::RenewLeasesRequest,
+) -> Result<v1::RenewLeasesResponse, RpcError> {
+    let session = SessionId(request.session_id);
+    let leader = service.controller.leader().await?;
+    access::verify_session(service, caller, session).await?;
+    let credential = caller.credential();
+    let renewal = LeaseRenewal {
+        owner: HolderOwner {
+            session,
+            credential: credential.id,
+            is_restricted: !credential.scope.is_unrestricted(),
+        },
+        holder: (request.holder != 0).then_some(HolderId(request.holder)),
+        acked: request.acked,
+        wants_term: request.wants_term,
+        previous_term: Duration::from_millis(request.previous_term_ms).min(TERM),
+        wait: Duration::from_millis(request.wait_ms).min(WAIT_MAX),
+    };
+    let mut outcome = leader.leases().renew(renewal).await?;
+    let unlisted = unlisted_directories(service, caller, &outcome.batch.recalls).await?;
+    for dir in &unlisted {
+        leader.leases().revoke_directory(outcome.holder, *dir);
+    }
+    for recall in &mut outcome.batch.recalls {
+        if let Recall::Name(name) = recall
+            && unlisted.contains(&name.dir)
+        {
+            *recall = Recall::Unlisted(name.dir);
+        }
+    }
+    Ok(v1::RenewLeasesResponse {
+        holder: outcome.holder.0,
+        recalls: outcome.batch.recalls.iter().map(Into::into).collect(),
+        position: outcome.batch.position,
+        has_term: outcome.has_term,
+    })
+}
+
+/// Returns the directories of recalled names that the caller may no longer list. If finding out
+/// exceeds the work budget, these are all of them.
+async fn unlisted_directories(
+    service: &MetaService,
+    caller: &Caller,
+    recalls: &[Recall],
+) -> Result<BTreeSet<InodeId>, RpcError> {
+    if caller.credential().scope.is_unrestricted() {
+        return Ok(BTreeSet::new());
+    }
+    let dirs: BTreeSet<_> = recalls
+        .iter()
+        .filter_map(|recall| match recall {
+            Recall::Name(name) => Some(name.dir),
+            Recall::Inode(_) | Recall::Directory(_) | Recall::Unlisted(_) | Recall::All => None,
+        })
+        .collect();
+    let unlisted = |state: &MetaState| {
+        let checker = AccessChecker::new(state, caller.credential());
+        let dirs = dirs.iter().copied();
+        dirs.filter(|dir| checker.check_listable(*dir).is_err())
+            .collect()
+    };
+    match read_budget::read(service, caller, unlisted).await {
+        Err(error) if error.code == ErrorCode::TooLarge => Ok(dirs),
+        result => result,
+    }
+}
+
+/// Returns what `op` may change. That excludes what the caller has no access to, so that a request
+/// which is going to be denied disturbs no other client.
+pub(super) fn targets_of(op: &FsOp, checker: &AccessChecker<'_>) -> ChangeTargets {
+    let mut targets = ChangeTargets::default();
+    match op {
+        FsOp::LeaseInodes { .. } | FsOp::Seal { .. } => {}
+        FsOp::Mkdir { parent, name, .. }
+        | FsOp::Symlink { parent, name, .. }
+        | FsOp::Mknod { parent, name, .. } => targets.names.push(DentryName::new(*parent, name)),
+        FsOp::Unlink { parent, name }
+        | FsOp::Rmdir { parent, name }
+        | FsOp::RemoveTree { parent, name } => {
+            targets.names.push(DentryName::new(*parent, name));
+            targets.moves_inodes = true;
+        }
+        FsOp::Link { ino, parent, name }
+        | FsOp::Restore {
+            id: ino,
+            parent,
+            name,
+        } => {
+            targets.names.push(DentryName::new(*parent, name));
+            targets.inodes.push(*ino);
+            targets.moves_inodes = true;
+        }
+        FsOp::Rename {
+            parent,
+            name,
+            new_parent,
+            new_name,
+            ..
+        } => {
+            targets.names.push(DentryName::new(*parent, name));
+            targets.names.push(DentryName::new(*new_parent, new_name));
+            targets.moves_inodes = true;
+        }
+        FsOp::SetAttr { ino, .. } | FsOp::SetXattr { ino, .. } | FsOp::RemoveXattr { ino, .. } => {
+            targets.inodes.push(*ino);
+        }
+        FsOp::Commit { files } => {
+            for file in files {
+                targets.inodes.push(file.ino);
+                targets.inodes.extend(file.move_from);
+                if let Some(new) = &file.create
+                    && matches!(new.link, NewLink::Shared | NewLink::Exclusive)
+                {
+                    targets.names.push(DentryName::new(new.parent, &new.name));
+                }
+            }
+        }
+    }
+    targets.names.retain(|name| {
+        dfs_common::name::check(&name.name).is_ok()
+            && checker.check_writable_directory(name.dir).is_ok()
+    });
+    targets.inodes.retain(|ino| !checker.is_outside(*ino));
+    targets
+}
+
+/// Adds the current state of the `names` and `inodes` of an applied mutation to its response, as far
+/// as it can be leased. A local read suffices, because this node has just applied the mutation.
+pub(super) fn add_leases(
+    service: &MetaService,
+    caller: &Caller,
+    (names, inodes): (&[DentryName], &[InodeId]),
+    new_dir: Option<InodeId>,
+    response: &mut v1::MutateResponse,
+) {
+    let unleased = inodes.iter().map(|ino| v1::ChangedInode {
+        ino: ino.0,
+        ..v1::ChangedInode::default()
+    });
+    response.changed_inodes.extend(unleased);
+    let Some(granter) = granter(service, caller) else {
+        return;
+    };
+    service.raft.read_local(|state| {
+        let checker = AccessChecker::new(state, caller.credential());
+        for name in names {
+            if checker.check_listable(name.dir).is_err()
+                || !granter.grant_name(name.dir, &name.name)
+            {
+                continue;
+            }
+            let found = state.lookup(name.dir, &name.name).ok();
+            let kind = found.as_ref().map_or(FileKind::File, |attr| attr.kind);
+            response.leased_names.push(v1::LeasedName {
+                parent: name.dir.0,
+                name: Bytes::copy_from_slice(&name.name),
+                ino: found.as_ref().map_or(0, |attr| attr.ino.0),
+                kind: convert::kind_to_wire(kind).into(),
+            });
+            if let Some(attr) = found.filter(|attr| inodes.binary_search(&attr.ino).is_err()) {
+                response.changed_inodes.push(v1::ChangedInode {
+                    ino: attr.ino.0,
+                    ..v1::ChangedInode::default()
+                });
+            }
+        }
+        for changed in &mut response.changed_inodes {
+            let ino = InodeId(changed.ino);
+            // A removed file is rarely used again.
+            let Some(attr) = checker.getattr(ino).ok().filter(|attr| attr.nlink > 0) else {
+                continue;
+            };
+            let parent = match attr.kind {
+                FileKind::Directory => None,
+                _ => state.sole_parent(ino),
+            };
+            changed.lease = grant_inode(Some(&granter), ino, parent);
+            changed.attr = (changed.lease != 0).then(|| (&attr).into());
+        }
+        response.is_directory_leased = new_dir.is_some_and(|dir| {
+            let is_unchanged = state.readdir(dir, b"", 1).is_ok_and(|page| {
+                page.entries.is_empty() && names.iter().any(|name| name.dir == page.parent)
+            });
+            is_unchanged && checker.check_listable(dir).is_ok() && granter.grant_listing(dir)
+        });
+    });
+}

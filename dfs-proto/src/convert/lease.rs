@@ -1,0 +1,54 @@
+//! Conversions of leases and recalls.
+
+use bytes::Bytes;
+use dfs_common::InodeId;
+use dfs_lease::{DentryName, LeaseKey, Recall};
+
+use crate::v1::{self, recall::Kind};
+
+/// Encodes the lease that covers some attributes.
+#[must_use]
+pub fn lease_to_wire(key: Option<LeaseKey>) -> u64 {
+    key.map_or(0, |key| key.ino().0)
+}
+
+/// Decodes the lease that covers the attributes of `ino`.
+#[must_use]
+pub fn lease(ino: InodeId, wire: u64) -> Option<LeaseKey> {
+    match InodeId(wire) {
+        InodeId(0) => None,
+        own if own == ino => Some(LeaseKey::Inode(ino)),
+        dir => Some(LeaseKey::Directory(dir)),
+    }
+}
+
+impl From<&Recall> for v1::Recall {
+    fn from(recall: &Recall) -> Self {
+        let (kind, ino, name) = match recall {
+            Recall::Name(name) => (Kind::Name, name.dir, Bytes::copy_from_slice(&name.name)),
+            Recall::Inode(ino) => (Kind::Inode, *ino, Bytes::new()),
+            Recall::Directory(dir) => (Kind::Directory, *dir, Bytes::new()),
+            Recall::Unlisted(dir) => (Kind::Unlisted, *dir, Bytes::new()),
+            Recall::All => (Kind::All, InodeId(0), Bytes::new()),
+        };
+        Self {
+            kind: kind.into(),
+            ino: ino.0,
+            name,
+        }
+    }
+}
+
+/// An unknown kind recalls everything.
+impl From<&v1::Recall> for Recall {
+    fn from(wire: &v1::Recall) -> Self {
+        let ino = InodeId(wire.ino);
+        match wire.kind() {
+            Kind::Name => Self::Name(DentryName::new(ino, &wire.name)),
+            Kind::Inode => Self::Inode(ino),
+            Kind::Directory => Self::Directory(ino),
+            Kind::Unlisted => Self::Unlisted(ino),
+            Kind::All => Self::All,
+        }
+    }
+}

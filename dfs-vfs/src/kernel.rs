@@ -1,0 +1,283 @@
+//! The kernel's caches: the timeouts that it is given, and the notifications that it is sent.
+//!
+//! The kernel may cache a dentry or attributes only while the client's metadata cache has the same,
+//! and never beyond the term. The end of a term therefore needs no invalidation, and a mount whose
+//! process is frozen serves nothing stale. Absent names and listings are cached only in this process,
+//! so creating a name never needs the kernel's lock on another mount.
+//!
+//! A reply can race with a recall. The kernel itself drops the attributes of an inode that was
+//! invalidated during the request, but that does not cover dentries, or inodes that it has yet to
+//! create. [`KernelLoans`] says when an invalidation of those is effective.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use dfs_client::{Client, MetadataCache};
+use dfs_common::{Attr, InodeId};
+use dfs_lease::{DentryName, KernelLoans};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    size_correction::{INVALIDATION_PAUSE, SizeCorrections},
+    types::EntryReply,
+};
+
+/// Invalidation interface of the kernel's caches.
+pub trait KernelCache: Send + Sync {
+    /// Invalidates the attributes of an inode. Takes no lock that an operation on the inode could
+    /// hold.
+    fn invalidate_attr(&self, ino: InodeId);
+    /// Invalidates cached data from `offset` on. Waits for reads and write-back of that range.
+    fn invalidate_data(&self, ino: InodeId, offset: u64);
+    /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
+    fn extend_size(&self, ino: InodeId, size: u64, last: u8);
+    /// Makes the kernel look a name up again before its next use, without detaching what is mounted
+    /// on it. Waits for operations in the directory.
+    fn expire_entry(&self, parent: InodeId, name: &[u8]);
+    /// Whether there are submounts or bind mounts of this mount's directories.
+    fn has_submounts(&self) -> bool;
+}
+
+/// Whether a file has its name in the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum NameState {
+    Committed,
+    /// This mount is creating the file, which lasts while no other file takes the name.
+    Uncommitted,
+}
+
+/// The connection to the kernel's caches, and the record of what it has been lent.
+pub(crate) struct KernelState {
+    client: Client,
+    timeout_max: Duration,
+    kernel: OnceLock<Arc<dyn KernelCache>>,
+    /// Held while the metadata cache is consulted for a loan. A recall changes that cache first, so
+    /// it either prevents the loan or finds it.
+    loans: Mutex<KernelLoans>,
+    /// Every invalidation of a file needs its permission.
+    size_corrections: Arc<SizeCorrections>,
+}
+
+impl KernelState {
+    pub(crate) fn new(client: Client, timeout_max: Duration) -> Self {
+        Self {
+            client,
+            timeout_max,
+            kernel: OnceLock::new(),
+            loans: Mutex::default(),
+            size_corrections: Arc::default(),
+        }
+    }
+
+    /// Only the first call has an effect.
+    pub(crate) fn connect(&self, kernel: Box<dyn KernelCache>) {
+        let _ = self.kernel.set(Arc::from(kernel));
+    }
+
+    /// Whether there is a kernel whose caches must be invalidated.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.kernel.get().is_some()
+    }
+
+    pub(crate) fn has_submounts(&self) -> bool {
+        let kernel = self.kernel.get();
+        kernel.is_some_and(|kernel| kernel.has_submounts())
+    }
+
+    pub(crate) fn size_corrections(&self) -> &SizeCorrections {
+        &self.size_corrections
+    }
+
+    // Timeouts
+
+    fn timeout(&self, remaining: Option<Duration>) -> Duration {
+        KernelLoans::timeout(remaining.unwrap_or_default()).min(self.timeout_max)
+    }
+
+    /// Returns the timeout of attributes that are `attr` with uncommitted changes on top.
+    pub(crate) fn attr_ttl(&self, attr: &Attr) -> Duration {
+        let cached = self.client.metadata_cache().attr(attr.ino);
+        let cached = cached.filter(|cached| cached.value.generation == attr.generation);
+        self.timeout(cached.map(|cached| cached.remaining))
+    }
+
+    /// Returns the time for which a name keeps referring to `ino` in the cluster, or to nothing.
+    pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], ino: Option<InodeId>) -> Duration {
+        let cached = self.client.metadata_cache().entry(dir, name);
+        let cached = cached.filter(|cached| cached.value == ino);
+        self.timeout(cached.map(|cached| cached.remaining))
+    }
+
+    /// Lends the kernel a dentry with the attributes of its inode.
+    pub(crate) fn lend_entry(
+        &self,
+        (dir, name): (InodeId, &[u8]),
+        attr: Attr,
+        state: NameState,
+    ) -> EntryReply {
+        let mut loans = self.loans.lock();
+        let now = MetadataCache::now();
+        let (entry_ttl, attr_ttl) = match state {
+            NameState::Committed => (
+                self.name_ttl(dir, name, Some(attr.ino)),
+                self.attr_ttl(&attr),
+            ),
+            // The name would vanish with this process, whose successor could not invalidate it.
+            NameState::Uncommitted => (Duration::ZERO, self.name_ttl(dir, name, None)),
+        };
+        let is_lent = !entry_ttl.max(attr_ttl).is_zero()
+            && (!self.is_connected()
+                || loans.lend(DentryName::new(dir, name), attr.ino, entry_ttl, now));
+        if is_lent {
+            EntryReply {
+                attr,
+                attr_ttl,
+                entry_ttl,
+            }
+        } else {
+            EntryReply::uncached(attr)
+        }
+    }
+
+    /// Records that the kernel has named `ino` in a request.
+    pub(crate) fn confirm_inode(&self, ino: InodeId) {
+        self.loans.lock().confirm_inode(ino);
+    }
+
+    /// Records that the kernel is about to move a dentry, which keeps its timeout.
+    pub(crate) fn prepare_move(&self, from: (InodeId, &[u8]), to: (InodeId, &[u8])) {
+        let from = DentryName::new(from.0, from.1);
+        let to = DentryName::new(to.0, to.1);
+        self.loans
+            .lock()
+            .carry_over(&from, to, MetadataCache::now());
+    }
+
+    // Invalidation
+
+    /// Returns when the kernel has expired `names`, or their loans have run out.
+    pub(crate) async fn expire_entries(&self, names: Vec<DentryName>) {
+        let now = MetadataCache::now();
+        let lent: Arc<[_]> = {
+            let loans = self.loans.lock();
+            let with_loan = |name| Some((loans.loan(&name, now)?, name));
+            names.into_iter().filter_map(with_loan).collect()
+        };
+        let (Some(kernel), Some(settled_at), Some(ends_at)) = (
+            self.kernel.get().cloned(),
+            lent.iter().map(|(loan, _)| loan.settled_at).max(),
+            lent.iter().map(|(loan, _)| loan.ends_at).max(),
+        ) else {
+            return;
+        };
+        sleep_until(settled_at).await;
+        let names = Arc::clone(&lent);
+        let expiry = dfs_rpc::sim_hooks::spawn_blocking(move || {
+            for (_, name) in names.iter() {
+                kernel.expire_entry(name.dir, &name.name);
+            }
+        });
+        match timeout(ends_at.saturating_sub(MetadataCache::now()), expiry).await {
+            Ok(Ok(())) => {
+                let mut loans = self.loans.lock();
+                lent.iter().for_each(|(loan, name)| loans.end(name, *loan));
+            }
+            Ok(Err(error)) => {
+                tracing::error!(%error, "cannot expire dentries in the kernel");
+                sleep_until(ends_at).await;
+            }
+            Err(_) => tracing::debug!("a busy directory has kept dentries until their timeout"),
+        }
+    }
+
+    /// Returns when the kernel has invalidated the attributes of `inodes`.
+    pub(crate) async fn recall_attrs(&self, inodes: &[InodeId]) {
+        for ino in inodes {
+            let settled_at = self.loans.lock().inode_settled_at(*ino);
+            sleep_until(settled_at).await;
+            self.invalidate_attr_and_wait(*ino).await;
+        }
+    }
+
+    /// Returns when all dentries that were lent so far have expired.
+    pub(crate) async fn outlast_loans(&self) {
+        let last_end = self.loans.lock().last_end();
+        sleep_until(last_end).await;
+    }
+
+    /// Invalidates the attributes of an inode, including those in replies to earlier requests.
+    pub(crate) fn invalidate_attr(&self, ino: InodeId) {
+        // A correction of the size ends with an invalidation.
+        self.try_invalidate_attr(ino);
+    }
+
+    /// Like [`Self::invalidate_attr`], but waits for a correction of the size to end. Otherwise the
+    /// invalidation would be left to that correction.
+    pub(crate) async fn invalidate_attr_and_wait(&self, ino: InodeId) {
+        while !self.try_invalidate_attr(ino) {
+            sleep(INVALIDATION_PAUSE).await;
+        }
+    }
+
+    /// Returns false if the size is being corrected.
+    fn try_invalidate_attr(&self, ino: InodeId) -> bool {
+        let Some(kernel) = self.kernel.get() else {
+            return true;
+        };
+        let is_permitted = self
+            .size_corrections
+            .permit_invalidation(ino, Instant::now());
+        if is_permitted {
+            kernel.invalidate_attr(ino);
+        }
+        is_permitted
+    }
+
+    /// Invalidates the attributes of a file and its cached data from `offset` on. Waits for reads
+    /// and write-back of those pages.
+    pub(crate) async fn invalidate_data(&self, ino: InodeId, offset: u64) {
+        self.notify_blocking(ino, move |kernel| kernel.invalidate_data(ino, offset))
+            .await;
+    }
+
+    /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
+    pub(crate) async fn extend_size(&self, ino: InodeId, size: u64, last: u8) {
+        self.notify_blocking(ino, move |kernel| {
+            kernel.extend_size(ino, size, last);
+            // A concurrent write may have changed that byte.
+            kernel.invalidate_data(ino, size - 1);
+        })
+        .await;
+    }
+
+    async fn notify_blocking(
+        &self,
+        ino: InodeId,
+        notify: impl FnOnce(&dyn KernelCache) + Send + 'static,
+    ) {
+        let Some(kernel) = self.kernel.get().cloned() else {
+            return;
+        };
+        let size_corrections = Arc::clone(&self.size_corrections);
+        let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
+            // On this thread, so that the notification follows the permission immediately.
+            while !size_corrections.permit_invalidation(ino, Instant::now()) {
+                std::thread::sleep(INVALIDATION_PAUSE);
+            }
+            notify(&*kernel);
+        });
+        if let Err(error) = task.await {
+            tracing::error!(%error, "cannot invalidate the kernel's page cache");
+        }
+    }
+}
+
+/// Sleeps until `time` on the clock of the metadata cache. A timer that is due would still yield.
+async fn sleep_until(time: Duration) {
+    if let Some(remaining) = time.checked_sub(MetadataCache::now()) {
+        sleep(remaining).await;
+    }
+}

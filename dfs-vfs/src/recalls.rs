@@ -1,0 +1,56 @@
+//! Passes the leader's recalls on to the kernel and to open files.
+//!
+//! The change that has caused a recall waits until the next call of [`LeaseHolder::next_recalls`].
+
+use std::sync::Arc;
+
+use dfs_client::LeaseHolder;
+use dfs_lease::{Recall, TERM};
+use tokio::time::timeout;
+
+use crate::{context::MountContext, open_inode::OpenInodes};
+
+/// Applies recalls forever.
+pub(crate) async fn serve(
+    mount: Arc<MountContext>,
+    inodes: Arc<OpenInodes>,
+    mut holder: LeaseHolder,
+) {
+    loop {
+        let recalls = holder.next_recalls().await;
+        // By then every timeout that the kernel had has run out.
+        drop(timeout(TERM, apply(&mount, &inodes, recalls)).await);
+    }
+}
+
+async fn apply(mount: &MountContext, inodes: &OpenInodes, recalls: Vec<Recall>) {
+    let mut changed_names = Vec::new();
+    let mut changed_inodes = Vec::new();
+    let mut has_unlisted_change = false;
+    for recall in recalls {
+        match recall {
+            Recall::Name(name) => {
+                // Another mount may be committing a file that both have created.
+                changed_inodes.extend(inodes.uncommitted_names().get(name.dir, &name.name));
+                changed_names.push(name);
+            }
+            Recall::Inode(ino) => changed_inodes.push(ino),
+            Recall::Unlisted(_) => has_unlisted_change = true,
+            // Open files get new leases at their next periodic refresh.
+            Recall::Directory(_) | Recall::All => {}
+        }
+    }
+    changed_inodes.sort_unstable();
+    changed_inodes.dedup();
+    for inode in changed_inodes.iter().filter_map(|ino| inodes.get(*ino)) {
+        inode.mark_outdated();
+    }
+    let kernel = mount.kernel();
+    tokio::join!(
+        kernel.recall_attrs(&changed_inodes),
+        kernel.expire_entries(changed_names),
+    );
+    if has_unlisted_change {
+        kernel.outlast_loans().await;
+    }
+}

@@ -32,6 +32,7 @@ mod idle;
 mod inotify;
 mod latency;
 mod limits;
+mod linearizability;
 mod links;
 mod live_load;
 mod locks;

@@ -11,9 +11,11 @@ use anyhow::{Result, bail};
 /// Default timeout of a wait. Even slow or busy machines stay far below it.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Changes made through one mount reach the others within a second. This limit is far longer, for
-/// slow machines, but shorter than the minute for which the kernel caches dentries. A longer wait
-/// would not detect a missing invalidation.
+/// Limit for what a mount does in the background within a second: committing an open file,
+/// following another mount through an open descriptor, releasing a lock. It is far longer, for slow
+/// machines, but shorter than the minute for which the kernel caches attributes.
+///
+/// A completed change is visible on every mount at once, and no test waits for that.
 pub const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Shortest interval between two checks of a condition.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_tests::{Cluster, Mount, files, wait};
+use dfs_tests::{Cluster, Mount, files};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, XattrFlags, linkat};
 
 use crate::metrics::{MetricsPage, start_with_metrics};
@@ -57,16 +57,6 @@ fn ensure_output(dir: &Path, script: &str, expected: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a script prints `expected` on a mount that did not make the change.
-fn wait_for_output(dir: &Path, script: &str, expected: &str) -> Result<()> {
-    let mut last = Ok(());
-    wait::within(script, wait::SEEN_WITHIN, || {
-        last = ensure_output(dir, script, expected);
-        last.is_ok()
-    })
-    .with_context(|| format!("{last:?}"))
-}
-
 #[test]
 fn rsync_and_cp_preserve_acls_and_capabilities() -> Result<()> {
     let (cluster, first, second) = start_with_two_mounts()?;
@@ -83,7 +73,7 @@ fn rsync_and_cp_preserve_acls_and_capabilities() -> Result<()> {
         &[&local.join("source"), first.path()],
     )?;
     for copy in ["r", "c"] {
-        wait_for_output(
+        ensure_output(
             second.path(),
             &format!("cd {copy}; getfacl -cn acl; getfacl -cnd dir; getcap cap | grep -c net_raw"),
             "user::rw- user:4711:rw- group::--- mask::rw- other::--- \
@@ -99,7 +89,7 @@ fn rsync_and_cp_preserve_acls_and_capabilities() -> Result<()> {
 fn acl_is_enforced_on_every_mount() -> Result<()> {
     let (cluster, first, second) = start_with_two_mounts()?;
     run(first.path(), "echo x > f; chmod 600 f")?;
-    wait_for_output(second.path(), "stat -c %a f", "600")?;
+    ensure_output(second.path(), "stat -c %a f", "600")?;
     for (change, may_read, may_write) in [
         ("setfacl -m u:4711:rw f", true, true),
         ("chmod g-w f", true, false),
@@ -114,7 +104,7 @@ fn acl_is_enforced_on_every_mount() -> Result<()> {
                 && other_user_can(mount.path(), "echo x >> f") == may_write
         };
         ensure!(is_enforced(&first), "{change}");
-        wait::within(change, wait::SEEN_WITHIN, || is_enforced(&second))?;
+        ensure!(is_enforced(&second));
     }
     cluster.finish([first, second])
 }
@@ -148,12 +138,12 @@ fn default_acl_is_inherited_instead_of_the_umask() -> Result<()> {
     cluster.dfsctl_ok(&["upload", "--file", &upload, "--name", "/d/uploaded"])?;
 
     for dir in [first.path(), second.path()] {
-        wait_for_output(dir, "stat -c %a file fifo dir", "600 600 700")?;
+        ensure_output(dir, "stat -c %a file fifo dir", "600 600 700")?;
         for name in ["file", "fifo", "linked", "uploaded"] {
-            wait_for_output(dir, &format!("getfacl -cnE d/{name}"), FILE_ACL)?;
+            ensure_output(dir, &format!("getfacl -cnE d/{name}"), FILE_ACL)?;
         }
-        wait_for_output(dir, "getfacl -cna d/dir", DIR_ACL)?;
-        wait_for_output(dir, "getfacl -cnd d/dir", DIR_ACL)?;
+        ensure_output(dir, "getfacl -cna d/dir", DIR_ACL)?;
+        ensure_output(dir, "getfacl -cnd d/dir", DIR_ACL)?;
         ensure!(other_user_can(dir, "echo x >> d/file"));
     }
     cluster.finish([first, second])
@@ -182,7 +172,7 @@ fn acl_and_mode_of_an_uncommitted_file_change_in_order() -> Result<()> {
         rustix::fs::fgetxattr(&file, name, &mut uncommitted[..])?;
         files::close(file)?;
 
-        wait_for_output(second.path(), "getfacl -cnE f", ACL)?;
+        ensure_output(second.path(), "getfacl -cnE f", ACL)?;
         let mut committed = [0_u8; 44];
         rustix::fs::getxattr(second.join("f"), name, &mut committed[..])?;
         ensure!(
@@ -214,10 +204,10 @@ fn capability_is_removed_by_write_truncate_and_chown() -> Result<()> {
     run(first.path(), "echo x > f")?;
     for change in ["echo x >> f", "truncate -s 1 f", ": > f", "chown 1 f"] {
         run(first.path(), "setcap cap_net_raw+ep f; chmod 755 f")?;
-        wait_for_output(second.path(), count, "1")?;
+        ensure_output(second.path(), count, "1")?;
         run(first.path(), change)?;
         ensure_output(first.path(), count, "0").context(change)?;
-        wait_for_output(second.path(), count, "0").context(change)?;
+        ensure_output(second.path(), count, "0").context(change)?;
     }
 
     // Capabilities that are set after a write survive the commit of that write.
@@ -231,7 +221,7 @@ fn capability_is_removed_by_write_truncate_and_chown() -> Result<()> {
         rustix::fs::fsetxattr(&file, "security.capability", &value, XattrFlags::empty())?;
         files::close(file)?;
     }
-    wait_for_output(second.path(), "getcap f new | wc -l", "2")?;
+    ensure_output(second.path(), "getcap f new | wc -l", "2")?;
     cluster.finish([first, second])
 }
 
@@ -250,7 +240,7 @@ fn clone_and_trash_keep_the_acls_of_the_source() -> Result<()> {
     fs::remove_file(first.join("tree/acl"))?;
     cluster.dfsctl_ok(&["trash", "restore", "/tree/acl"])?;
     for dir in ["tree", "target/copy"] {
-        wait_for_output(&second.join(dir), list, &expected)?;
+        ensure_output(&second.join(dir), list, &expected)?;
     }
     cluster.finish([first, second])
 }

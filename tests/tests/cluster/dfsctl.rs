@@ -330,10 +330,8 @@ fn namespace_commands() -> Result<()> {
     }
     ensure!(fs::read(mount.join("link/g"))? == b"hello\n");
     cluster.dfsctl_ok(&["mv", "-T", "/h", "/link"])?;
-    // The mount has cached the link, and learns of the rename from the change feed.
-    wait::until("the mount shows the renamed file", || {
-        fs::symlink_metadata(mount.join("link")).is_ok_and(|metadata| metadata.is_file())
-    })?;
+    // The mount has cached the link.
+    ensure!(fs::symlink_metadata(mount.join("link"))?.is_file());
     cluster.dfsctl_ok(&["rm", "/link"])?;
     run_expecting_code(&cluster, 4, &["mkdir", "/d"])?;
     let rejected = run_expecting_code(&cluster, 1, &["rm", "/d"])?;

@@ -78,9 +78,7 @@ fn closing_a_duplicate_commits_and_writes_continue() -> Result<()> {
     );
     file.write_all(b"second")?;
     files::close(file)?;
-    wait::until("the second close is visible", || {
-        fs::read(other.join("f")).is_ok_and(|b| b == b"first second")
-    })?;
+    ensure!(fs::read(other.join("f"))? == b"first second");
     cluster.finish([mount, other])
 }
 

@@ -335,11 +335,7 @@ fn stat_of_growing_file_does_not_wait_for_storage() -> Result<()> {
     let mut reader = fs::File::open(&log)?;
     let mut content = Vec::new();
     reader.read_to_end(&mut content)?;
-    wait::within(
-        "the file is visible on the other mount",
-        wait::SEEN_WITHIN,
-        || remote_log.exists(),
-    )?;
+    ensure!(remote_log.exists());
     fs::File::options()
         .append(true)
         .open(&remote_log)?

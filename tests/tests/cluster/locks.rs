@@ -55,9 +55,7 @@ fn two(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
     let one = cluster.mount()?;
     let two = cluster.mount()?;
     files::write(&one.join("f"), &[0; 100])?;
-    wait::within("the file is seen", wait::SEEN_WITHIN, || {
-        two.join("f").exists()
-    })?;
+    ensure!(two.join("f").exists());
     Ok((one, two))
 }
 

@@ -245,9 +245,7 @@ fn strided_reader_does_not_overfetch() -> Result<()> {
             .sum()
     };
     let before = sent()?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        reader.join("f").exists()
-    })?;
+    ensure!(reader.join("f").exists());
     let file = File::open(reader.join("f"))?;
     let mut piece = [0; 4 << 10];
     for at in (0..content.len()).step_by(512 << 10) {

@@ -21,7 +21,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Cluster, files, wait};
+use dfs_tests::{Cluster, files};
 use proptest::{
     prelude::*,
     test_runner::{Config, FileFailurePersistence, TestCaseError, TestError, TestRunner},
@@ -207,21 +207,7 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
         fs::create_dir(&local)
             .and_then(|()| fs::create_dir(mounts[0].join(&name)))
             .map_err(fail)?;
-        wait::within(
-            "the directory is visible on all mounts",
-            wait::SEEN_WITHIN,
-            || mounts.iter().all(|mount| mount.join(&name).is_dir()),
-        )
-        .map_err(fail)?;
         for (i, (op, mount_index)) in steps.iter().enumerate() {
-            // Earlier changes by other mounts must have arrived here.
-            let expected = tree(&local).map_err(fail)?;
-            wait::within(
-                "the changes of the other mounts are visible",
-                wait::SEEN_WITHIN,
-                || tree(&mounts[*mount_index].join(&name)).is_ok_and(|found| found == expected),
-            )
-            .map_err(|error| fail(format!("before step {i}, {op:?}: {error:#}\n{expected:#?}")))?;
             let wanted = run(&local, op);
             let found = run(&mounts[*mount_index].join(&name), op);
             if wanted != found {
@@ -231,20 +217,17 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
                     summarize(&wanted)
                 )));
             }
-            // A mount sees its own changes immediately.
             let wanted = tree(&local).map_err(fail)?;
-            let found = tree(&mounts[*mount_index].join(&name)).map_err(fail)?;
-            if wanted != found {
-                return Err(fail(format!(
-                    "after step {i}, {op:?}: {found:#?}\ninstead of {wanted:#?}"
-                )));
+            for mount in mounts {
+                let found = tree(&mount.join(&name)).map_err(fail)?;
+                if wanted != found {
+                    return Err(fail(format!(
+                        "after step {i}, {op:?}, on {}: {found:#?}\ninstead of {wanted:#?}",
+                        mount.display()
+                    )));
+                }
             }
         }
-        let left = tree(&local).map_err(fail)?;
-        wait::within("the last change is visible", wait::SEEN_WITHIN, || {
-            tree(&mounts[0].join(&name)).is_ok_and(|found| found == left)
-        })
-        .map_err(fail)?;
         fs::remove_dir_all(&local)
             .and_then(|()| fs::remove_dir_all(mounts[0].join(&name)))
             .map_err(fail)

@@ -15,7 +15,7 @@ use dfs_tests::{
     Cluster, Mount, bins, cluster,
     files::{self, errno},
     mount::is_mounted,
-    program, wait,
+    program,
 };
 
 /// Where mount(8) looks for the helper program. The first path is used to mount the type dfs, the
@@ -402,9 +402,7 @@ fn subtree_can_be_mounted() -> Result<()> {
         "{listed}"
     );
     files::write(&subtree.join("g"), b"y")?;
-    wait::within("the other mount sees the file", wait::SEEN_WITHIN, || {
-        fs::read(root_mount.join("a/b/g")).is_ok()
-    })?;
+    ensure!(fs::read(root_mount.join("a/b/g")).is_ok());
     for (path, word) in [
         ("/a/none", "/a/none"),
         ("/a/file", "directory"),
@@ -422,11 +420,7 @@ fn subtree_can_be_mounted() -> Result<()> {
     // works.
     fs::remove_dir_all(root_mount.join("a/b"))?;
     let is_stale = |error: std::io::Error| error.raw_os_error() == Some(libc::ESTALE);
-    wait::within(
-        "the subtree mount returns ESTALE",
-        wait::SEEN_WITHIN,
-        || fs::metadata(subtree.path()).is_err_and(is_stale),
-    )?;
+    ensure!(fs::metadata(subtree.path()).is_err_and(is_stale));
     cluster.finish([subtree, root_mount])
 }
 

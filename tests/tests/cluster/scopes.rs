@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
 use dfs_common::credential::{AccessScope, IdentityMapping, Role};
-use dfs_tests::{Cluster, Mount, files, wait};
+use dfs_tests::{Cluster, Mount, files};
 
 /// Mounts the directory `dir` with a new credential.
 fn mount(cluster: &Cluster, name: &str, dir: &str, scope: AccessScope) -> Result<Mount> {
@@ -101,9 +101,7 @@ fn check_subtree(cluster: &Cluster, full: &Mount) -> Result<Mount> {
         "private private 1",
     )?;
     fs::rename(full.join("top/a/leaving"), full.join("top/b/left"))?;
-    wait::within("the file to leave the subtree", wait::SEEN_WITHIN, || {
-        !mount.join("leaving").exists()
-    })?;
+    ensure!(!mount.join("leaving").exists());
     Ok(mount)
 }
 

@@ -62,12 +62,6 @@ fn ensure_fails(dir: &Path, command: &str, message: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a mount sees a path that `dfsctl` has created.
-fn wait_visible(path: &Path) -> Result<()> {
-    let what = format!("{} is visible", path.display());
-    wait::within(&what, wait::SEEN_WITHIN, || path.exists())
-}
-
 /// Everything that a snapshot preserves of each inode below `root`, by relative path.
 fn describe_tree(root: &Path) -> Result<BTreeMap<PathBuf, String>> {
     let mut tree = BTreeMap::new();
@@ -172,7 +166,7 @@ fn snapshot_is_a_hidden_read_only_copy() -> Result<()> {
     );
     run(&data, "echo two >> f; rm big; echo new > sub/h")?;
     let first = data.join(".snapshot/first");
-    wait_visible(&first)?;
+    ensure!(first.exists());
     ensure_tree(&first, &before)?;
     ensure!(files::names(&data)? == ["f", "link", "sub"]);
     ensure!(files::names(&data.join(".snapshot"))? == ["first"]);
@@ -217,9 +211,7 @@ fn snapshot_is_a_hidden_read_only_copy() -> Result<()> {
     ensure_rejected(&cluster, 1, "subvolume remove /data", "has snapshots")?;
     ensure_rejected(&cluster, 2, "snapshot delete /data first", "--yes")?;
     dfsctl(&cluster, 0, "snapshot delete /data first --yes")?;
-    wait::within("the snapshot is gone", wait::SEEN_WITHIN, || {
-        !first.exists()
-    })?;
+    ensure!(!first.exists());
 
     // Default names do not collide within one second.
     let names = [
@@ -655,7 +647,7 @@ fn snapshots_under_writes_are_consistent_and_never_change() -> Result<()> {
     let mut snapshots = BTreeMap::new();
     for (snapshot, bounds) in bounds.iter().enumerate() {
         let dir = root.join(snapshot.to_string());
-        wait_visible(&dir)?;
+        ensure!(dir.exists());
         for (writer, steps) in (0..).zip(bounds) {
             ensure_prefix(&dir.join(writer.to_string()), writer, steps)?;
         }
@@ -733,7 +725,7 @@ fn removed_tree_is_restored_as_a_whole() -> Result<()> {
 
     let removed = dfsctl(&cluster, 0, "rm -r /top/data/tree")?;
     ensure!(removed.stderr.contains("trash empty"), "{removed:?}");
-    wait::within("the tree is gone", wait::SEEN_WITHIN, || !tree.exists())?;
+    ensure!(!tree.exists());
     ensure!(column(&cluster, "trash list", "tree")? == json!([true]));
     // Only the top of the tree has lost its name.
     ensure!(column(&cluster, "quota list", "inodes")? == json!([5]));

@@ -293,11 +293,7 @@ fn locks_survive_mount_takeover() -> Result<()> {
     let other = cluster.mount()?;
     for name in ["flocked", "recorded"] {
         files::write(&mount.join(name), &[0; 100])?;
-        wait::within(
-            "the file is visible on the other mount",
-            wait::SEEN_WITHIN,
-            || other.join(name).exists(),
-        )?;
+        ensure!(other.join(name).exists());
     }
     let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path);
     let held = open(&mount.join("flocked"))?;
@@ -333,11 +329,7 @@ fn close_releases_locks_taken_before_takeover() -> Result<()> {
     let mount = DaemonMount::start(&cluster, "m", "")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
-    wait::within(
-        "the file is visible on the other mount",
-        wait::SEEN_WITHIN,
-        || other.join("f").exists(),
-    )?;
+    ensure!(other.join("f").exists());
     let contender = File::options()
         .read(true)
         .write(true)
@@ -389,11 +381,7 @@ fn close_releases_lock_after_takeover_without_cluster() -> Result<()> {
     let mount = DaemonMount::start(&cluster, "m", "timeout=8s")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
-    wait::within(
-        "the file is visible on the other mount",
-        wait::SEEN_WITHIN,
-        || other.join("f").exists(),
-    )?;
+    ensure!(other.join("f").exists());
     let held = File::open(mount.join("f"))?;
     let contender = File::options()
         .read(true)

@@ -3,7 +3,7 @@
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::{Cluster, Mount, bins, files, tools, wait};
+use dfs_tests::{Cluster, Mount, bins, files, tools};
 
 /// Runs a bash script with the mount point as `$1`. The script ends at the first command that
 /// fails.
@@ -178,9 +178,7 @@ fn databases_are_changed_in_turn_by_two_mounts() -> Result<()> {
             &one,
             &format!("sqlite3 \"$1/{name}\" 'pragma journal_mode={mode}; create table t(a, b)'"),
         )?;
-        wait::within("the database is seen", wait::SEEN_WITHIN, || {
-            two.join(&name).exists()
-        })?;
+        ensure!(two.join(&name).exists());
         // One process on each mount that keeps the database open, and short ones beside it.
         let script = format!(
             r#"

@@ -193,9 +193,7 @@ fn restored_file_is_still_written_through_its_open_descriptor() -> Result<()> {
     trash(&cluster, 0, &["restore", "/f"])?;
     file.write_all(b" and more")?;
     files::close(file)?;
-    wait::within("the restored file is visible", wait::SEEN_WITHIN, || {
-        fs::read(mount.join("f")).is_ok_and(|seen| seen == b"text and more")
-    })?;
+    ensure!(fs::read(mount.join("f")).is_ok_and(|seen| seen == b"text and more"));
     cluster.finish([mount])
 }
 
@@ -221,9 +219,7 @@ fn overwritten_content_is_found_by_each_name_of_its_file() -> Result<()> {
         );
     }
     trash(&cluster, 0, &["restore", "/work/f", "--to", "/back"])?;
-    wait::within("the restored file is visible", wait::SEEN_WITHIN, || {
-        fs::read(mount.join("back")).is_ok_and(|seen| seen == b"golden")
-    })?;
+    ensure!(fs::read(mount.join("back")).is_ok_and(|seen| seen == b"golden"));
     cluster.finish([mount])
 }
 

@@ -37,9 +37,7 @@ fn a_file_appears_when_it_is_closed() -> Result<()> {
     );
     ensure!(files::names(reader.path())?.is_empty());
     files::close(file)?;
-    wait::within("the committed file is visible", wait::SEEN_WITHIN, || {
-        fs::metadata(reader.join("f")).is_ok()
-    })?;
+    ensure!(fs::metadata(reader.join("f")).is_ok());
     ensure!(fs::read(reader.join("f"))? == files::noise(1, 2 * CHUNK));
     cluster.finish([writer, reader])
 }
@@ -50,9 +48,7 @@ fn a_replaced_name_is_never_missing() -> Result<()> {
     let writer = cluster.mount()?;
     let reader = cluster.mount()?;
     files::write(&writer.join("f"), b"0")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        fs::metadata(reader.join("f")).is_ok()
-    })?;
+    ensure!(fs::metadata(reader.join("f")).is_ok());
     for round in 0..60 {
         // Replaces the file as an editor does.
         fs::read(reader.join("f"))?;
@@ -73,9 +69,7 @@ fn directory_with_uncommitted_file_is_not_removed() -> Result<()> {
     fs::create_dir(writer.join("d"))?;
     let mut file = File::create(writer.join("d/new"))?;
     file.write_all(b"x")?;
-    wait::within("the directory is visible", wait::SEEN_WITHIN, || {
-        fs::metadata(other.join("d")).is_ok()
-    })?;
+    ensure!(fs::metadata(other.join("d")).is_ok());
     let errno = files::errno(fs::remove_dir(other.join("d")));
     ensure!(errno == libc::ENOTEMPTY, "errno {errno}");
     files::close(file)?;
@@ -119,17 +113,15 @@ fn changes_of_the_tree_are_seen() -> Result<()> {
     let one = cluster.mount()?;
     let two = cluster.mount()?;
     fs::create_dir(one.join("d"))?;
-    wait::within("mkdir", wait::SEEN_WITHIN, || two.join("d").is_dir())?;
+    ensure!(two.join("d").is_dir());
     files::write(&two.join("d/f"), b"x")?;
-    wait::within("create", wait::SEEN_WITHIN, || one.join("d/f").is_file())?;
+    ensure!(one.join("d/f").is_file());
     fs::rename(one.join("d/f"), one.join("d/g"))?;
-    wait::within("rename", wait::SEEN_WITHIN, || {
-        two.join("d/g").is_file() && !two.join("d/f").exists()
-    })?;
+    ensure!(two.join("d/g").is_file() && !two.join("d/f").exists());
     fs::remove_file(two.join("d/g"))?;
-    wait::within("unlink", wait::SEEN_WITHIN, || !one.join("d/g").exists())?;
+    ensure!(!one.join("d/g").exists());
     fs::remove_dir(one.join("d"))?;
-    wait::within("rmdir", wait::SEEN_WITHIN, || !two.join("d").exists())?;
+    ensure!(!two.join("d").exists());
     cluster.finish([one, two])
 }
 
@@ -139,9 +131,7 @@ fn close_to_open_consistency_for_readers() -> Result<()> {
     let one = cluster.mount()?;
     let other = cluster.mount()?;
     files::write(&one.join("f"), b"0")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        other.join("f").exists()
-    })?;
+    ensure!(other.join("f").exists());
     for round in 1..100 {
         let (writer, reader) = if round % 2 == 0 {
             (&one, &other)
@@ -176,9 +166,7 @@ fn close_to_open_consistency_for_writers() -> Result<()> {
         Ok(files::close(file)?)
     };
     files::write(&here.join("f"), b"0")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        fs::metadata(there.join("f")).is_ok()
-    })?;
+    ensure!(fs::metadata(there.join("f")).is_ok());
     // The file stays open on this mount, by a program that has read it and by one that has written
     // it.
     let mut reader = File::options()
@@ -451,9 +439,7 @@ fn writes_commit_after_remote_rename() -> Result<()> {
     let log = File::create(here.join("log"))?;
     log.write_all_at(b"one", 0)?;
     log.sync_all()?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        fs::metadata(there.join("log")).is_ok()
-    })?;
+    ensure!(fs::metadata(there.join("log")).is_ok());
     // Another host rotates the log, and then a new file gets the old name on this mount.
     fs::rename(there.join("log"), there.join("log.1"))?;
     files::write(&here.join("new"), b"new")?;
@@ -474,9 +460,7 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
     // Longer than a chunk, so that the file already has complete chunks and a partial one.
     let mut lines: String = (0..400_000).map(|n| format!("line {n:010}\n")).collect();
     files::write(&one.join("log"), lines.as_bytes())?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || {
-        other.join("log").exists()
-    })?;
+    ensure!(other.join("log").exists());
     let mut tails = Vec::new();
     for (mount, out) in [(&one, "one"), (&other, "other")] {
         let out = cluster.scratch()?.join(out);
@@ -536,9 +520,7 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
         let content = files::noise(u64::from(is_kept_open), 1 << 20);
         let name = format!("log {is_kept_open}");
         files::write(&one.join(&name), &content[..1000])?;
-        wait::within("the file is visible", wait::SEEN_WITHIN, || {
-            other.join(&name).exists()
-        })?;
+        ensure!(other.join(&name).exists());
         let read = |mount: &Mount| -> Result<()> {
             let mut file = File::open(mount.join(&name))?;
             let mut at = 0;
@@ -607,9 +589,7 @@ fn last_rewrite_wins_and_appends_follow_commit_order() -> Result<()> {
     files::close(second)?;
     files::close(first)?;
     for mount in [&one, &two] {
-        wait::within("the last commit wins", wait::SEEN_WITHIN, || {
-            fs::read(mount.join("f")).is_ok_and(|seen| seen == a)
-        })?;
+        ensure!(fs::read(mount.join("f")).is_ok_and(|seen| seen == a));
     }
     let append = |mount: &Path| File::options().append(true).open(mount.join("f"));
     let mut first = append(one.path())?;
@@ -668,15 +648,11 @@ fn rename_target_survives_close_of_earlier_create() -> Result<()> {
     fs::rename(other.join("y"), other.join("x"))?;
     files::close(copy)?;
     for mount in [&one, &other] {
-        wait::within("the moved file is there", wait::SEEN_WITHIN, || {
-            fs::read(mount.join("x")).is_ok_and(|seen| seen == b"moved")
-        })?;
+        ensure!(fs::read(mount.join("x")).is_ok_and(|seen| seen == b"moved"));
     }
     let restored = cluster.dfsctl(&["trash", "restore", "/x", "--to", "/copy"])?;
     ensure!(restored.code == 0, "{restored:?}");
-    wait::within("the copy is not lost", wait::SEEN_WITHIN, || {
-        fs::read(one.join("copy")).is_ok_and(|seen| seen == b"copied")
-    })?;
+    ensure!(fs::read(one.join("copy")).is_ok_and(|seen| seen == b"copied"));
     cluster.finish([one, other])
 }
 
@@ -772,11 +748,8 @@ fn getcwd_works_in_remotely_created_directory() -> Result<()> {
         let name = format!("d{round}");
         fs::create_dir(creator.join(&name))?;
         let dir = worker.join(&name);
-        wait::within("the directory is visible", wait::SEEN_WITHIN, || {
-            fs::metadata(&dir).is_ok()
-        })?;
-        // The change notification arrives a moment later. Then a name that is already in use is
-        // looked up again.
+        ensure!(fs::metadata(&dir).is_ok());
+        // An invalidation of a name that is in use detaches the directory, and `getcwd` fails.
         let script = "for _ in $(seq 20); do /bin/pwd || exit 1; sleep 0.05; done";
         let response = Command::new("sh")
             .args(["-c", script])

@@ -6,7 +6,6 @@ use anyhow::{Result, ensure};
 use dfs_tests::{
     Cluster,
     files::{self, CHUNK},
-    wait,
 };
 
 fn c(bytes: &[u8]) -> CString {
@@ -189,7 +188,7 @@ fn attributes_of_a_file_that_another_mount_has_just_replaced() -> Result<()> {
         Ok(fs::rename(writer.join("f~"), writer.join("f"))?)
     };
     replace()?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || path.exists())?;
+    ensure!(path.exists());
     for _ in 0..30 {
         fs::metadata(&path)?;
         replace()?;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Case, files, wait};
+use dfs_tests::{Case, files};
 use rustix::{
     fs::{CWD, RenameFlags, renameat_with, stat},
     io::Errno,
@@ -45,13 +45,9 @@ pub(super) fn negative_lookup_is_invalidated_by_create(case: &mut Case) -> Resul
         let observed_path = observer.join("f");
         ensure_errno(Errno::NOENT, stat(&observed_path))?;
         write_file(&created, b"x")?;
-        wait::within("the name is found", wait::SEEN_WITHIN, || {
-            stat(&observed_path).is_ok()
-        })?;
+        ensure!(stat(&observed_path).is_ok());
         fs::remove_file(&created)?;
-        wait::within("the name is gone", wait::SEEN_WITHIN, || {
-            stat(&observed_path).is_err_and(|error| error == Errno::NOENT)
-        })?;
+        ensure!(stat(&observed_path).is_err_and(|error| error == Errno::NOENT));
     }
     case.finish([mount, other])
 }
@@ -71,9 +67,7 @@ pub(super) fn replaced_name_resolves_to_new_inode(case: &mut Case) -> Result<()>
         other.join("b"),
         RenameFlags::EXCHANGE,
     )?;
-    wait::within("the names are exchanged", wait::SEEN_WITHIN, || {
-        (inode("a"), inode("b")) == (Ok(b), Ok(a))
-    })?;
+    ensure!((inode("a"), inode("b")) == (Ok(b), Ok(a)));
     ensure!(fs::read(mount.join("a"))? == b"b");
     case.finish([mount, other])
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Case, files, wait};
+use dfs_tests::{Case, files};
 use rustix::fs::OFlags;
 
 use super::{open, start_mount, write_all, write_file};
@@ -96,9 +96,7 @@ pub(super) fn listing_shows_uncommitted_size_locally(case: &mut Case) -> Result<
         sizes(&other.join("d"))?
     );
     drop((old, new));
-    // The other mount has cached the listing, and learns of the commit from the change feed.
-    wait::until("the other mount lists the new file", || {
-        files::names(&other.join("d")).is_ok_and(|names| names.len() == 2)
-    })?;
+    // The other mount has cached the listing.
+    ensure!(files::names(&other.join("d"))?.len() == 2);
     case.finish([mount, other])
 }

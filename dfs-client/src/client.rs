@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkRef, ClusterId, ErrorCode, InodeId, Layout, NodeId, SetAttr, id::Pin,
+    Attr, ChunkRef, ClusterId, ErrorCode, FileKind, InodeId, Layout, NodeId, SetAttr, id::Pin,
     load::LoadReport, name,
 };
 use dfs_proto::{
@@ -414,6 +414,42 @@ impl Client {
         let found = attr.as_ref().map(|attr| (attr, response.lease));
         cache.insert_lookup(ticket, (parent, name), found, response.is_name_leased);
         attr.ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation))
+    }
+
+    /// Looks up `names` as consecutive components of a path below `parent`, with one request per 64.
+    /// The result ends early with an inode that is not a directory, or before a name that does not
+    /// exist.
+    pub(crate) async fn lookup_path(
+        &self,
+        mut parent: InodeId,
+        names: &[&[u8]],
+    ) -> Result<Vec<Attr>, Error> {
+        let mut attrs = Vec::with_capacity(names.len());
+        for batch in names.chunks(name::LOOKUP_NAMES_MAX) {
+            for name in batch {
+                check_name("look up", parent, name)?;
+            }
+            let operation = format!("look up {}", EntryName(parent, &batch.join(&b'/')));
+            let request = || v1::LookupPathRequest {
+                parent: parent.0,
+                names: batch.iter().map(|name| bytes(name)).collect(),
+            };
+            let meta = self.meta();
+            let call = meta.call(Route::Read, Retry::UntilDeadline, &operation, request);
+            let found = match call.await {
+                Err(error) if error.code() == ErrorCode::NotFound => break,
+                response => response?.attrs,
+            };
+            let is_complete = found.len() == batch.len();
+            for attr in found.into_iter().take(batch.len()) {
+                attrs.push(Attr::try_from(attr)?);
+            }
+            match attrs.last() {
+                Some(last) if is_complete && last.kind == FileKind::Directory => parent = last.ino,
+                Some(_) | None => break,
+            }
+        }
+        Ok(attrs)
     }
 
     /// Returns the attributes of an inode.
@@ -977,20 +1013,19 @@ impl Client {
     pub async fn resolve(&self, path: &[u8]) -> Result<Attr, Error> {
         let operation = || format!("resolve path \"{}\"", path.escape_ascii());
         let parts = name::split(path).map_err(|code| Error::rejected(code, operation()))?;
-        let Some((last, dirs)) = parts.split_last() else {
+        if parts.is_empty() {
             return self.getattr(InodeId::ROOT).await;
-        };
-        let mut parent = InodeId::ROOT;
-        for dir in dirs {
-            parent = self
-                .lookup(parent, dir)
-                .await
-                .map_err(|error| error.context(operation()))?
-                .ino;
         }
-        self.lookup(parent, last)
-            .await
-            .map_err(|error| error.context(operation()))
+        let found = self.lookup_path(InodeId::ROOT, &parts).await;
+        let mut attrs = found.map_err(|error| error.context(operation()))?;
+        let is_complete = attrs.len() == parts.len();
+        match attrs.pop() {
+            Some(attr) if is_complete => Ok(attr),
+            Some(attr) if attr.kind != FileKind::Directory => {
+                Err(Error::rejected(ErrorCode::NotDirectory, operation()))
+            }
+            Some(_) | None => Err(Error::rejected(ErrorCode::NotFound, operation())),
+        }
     }
 
     /// Lists up to `limit` files whose path starts with `prefix`, in byte order of their paths,

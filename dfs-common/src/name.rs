@@ -6,6 +6,8 @@ use crate::error::ErrorCode;
 pub const NAME_MAX: usize = 255;
 /// Longest path and symbolic link target in bytes, as on Linux (PATH_MAX).
 pub const PATH_MAX: usize = 4096;
+/// Maximum number of path components that one request looks up.
+pub const LOOKUP_NAMES_MAX: usize = 64;
 /// Maximum number of inodes in one request for their names.
 pub const NAME_REQUEST_INODES_MAX: usize = 256;
 

@@ -2,6 +2,7 @@
 
 use std::{
     ffi::OsStr,
+    iter::once,
     os::unix::ffi::OsStrExt as _,
     path::{Component, Path},
 };
@@ -62,6 +63,8 @@ impl<'a> PathResolver<'a> {
         // The directories from below the root to the current one.
         let mut ancestors = Vec::new();
         let mut symlinks = 0;
+        // The inodes of the next components, last first. `None` if these have not been requested.
+        let mut found: Option<Vec<Attr>> = None;
         loop {
             let parent = ancestors.last().copied().unwrap_or(InodeId::ROOT);
             let Some(name) = remaining.pop() else {
@@ -69,15 +72,24 @@ impl<'a> PathResolver<'a> {
             };
             if name == b".." {
                 ancestors.pop();
+                found = None;
                 continue;
             }
+            if found.is_none() {
+                let following = remaining.iter().rev().take_while(|name| *name != b"..");
+                let names: Vec<_> = once(&name).chain(following).map(Vec::as_slice).collect();
+                let mut attrs = self.client.lookup_path(parent, &names).await?;
+                attrs.reverse();
+                found = Some(attrs);
+            }
             let is_last = remaining.is_empty();
-            let attr = match self.client.lookup(parent, &name).await {
-                Err(error) if is_last && error.code() == ErrorCode::NotFound => {
+            let attr = match found.as_mut().and_then(Vec::pop) {
+                Some(attr) => attr,
+                None if is_last => {
                     let attr = None;
                     return Ok(Resolved::Entry { parent, name, attr });
                 }
-                found => found?,
+                None => return Err(entry_error(ErrorCode::NotFound, &name)),
             };
             let policy = if is_last { last } else { self.policy };
             if attr.kind == FileKind::Symlink && policy == SymlinkPolicy::Follow {
@@ -90,6 +102,7 @@ impl<'a> PathResolver<'a> {
                     ancestors.clear();
                 }
                 push_components(&mut remaining, Path::new(OsStr::from_bytes(&target)));
+                found = None;
             } else if is_last {
                 let attr = Some(attr);
                 return Ok(Resolved::Entry { parent, name, attr });

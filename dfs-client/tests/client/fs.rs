@@ -37,6 +37,30 @@ async fn connects_with_a_credentials_file() -> io::Result<()> {
 }
 
 #[tokio::test]
+async fn cold_path_resolves_in_one_request() -> io::Result<()> {
+    let cluster = Cluster::start(1, 0).await;
+    let dfs = connect(&cluster).await;
+    dfs.create_dir_all("a/b/c/d").await?;
+    let deep = ["x"; 100].join("/");
+    dfs.create_dir_all(&deep).await?;
+    dfs.symlink("b/c", "a/link").await?;
+    let requests = || cluster.meta().calls("LookupPath") + cluster.meta().calls("Lookup");
+    for (path, exists, expected) in [
+        ("a/b/c/d", true, 1),
+        ("a/b/c/missing", false, 1),
+        ("a/missing/c/d", false, 1),
+        ("a/link/d", true, 2),
+        ("a/b/../b/c", true, 2),
+        (&deep, true, 2),
+    ] {
+        let before = requests();
+        assert_eq!(dfs.metadata(path).await.is_ok(), exists, "{path}");
+        assert_eq!(requests() - before, expected, "{path}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn errors_name_the_path_and_have_the_kinds_of_std() -> io::Result<()> {
     let cluster = Cluster::start(1, 3).await;
     let dfs = connect(&cluster).await;

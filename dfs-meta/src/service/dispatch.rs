@@ -72,6 +72,7 @@ impl MetadataService for MetaService {
         close_session(CloseSessionRequest) -> CloseSessionResponse => session::handle_close_session;
         report_load(ReportLoadRequest) -> ReportLoadResponse => load::handle_report_load;
         lookup(LookupRequest) -> AttrResponse => namespace::handle_lookup;
+        lookup_path(LookupPathRequest) -> LookupPathResponse => namespace::handle_lookup_path;
         get_attr(GetAttrRequest) -> AttrResponse => namespace::handle_get_attr;
         read_dir(ReadDirRequest) -> ReadDirResponse => namespace::handle_read_dir;
         read_link(ReadLinkRequest) -> ReadLinkResponse => namespace::handle_read_link;

@@ -12,6 +12,7 @@ use super::{MetaService, invalid};
 /// The RPCs that accept a bound. No other request may be authorized by an old state.
 const FOLLOWER_METHODS: &[&str] = &[
     "Lookup",
+    "LookupPath",
     "GetAttr",
     "ReadDir",
     "ReadLink",

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{ErrorCode, InodeId, SubvolumeId, name::NAME_REQUEST_INODES_MAX};
+use dfs_common::{
+    ErrorCode, FileKind, InodeId, SubvolumeId,
+    name::{LOOKUP_NAMES_MAX, NAME_REQUEST_INODES_MAX},
+};
 use dfs_fsm::{AccessChecker, ApplyError, READDIR_MAX, ReplicaClass, StorageNode};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
@@ -53,6 +56,37 @@ pub(super) async fn handle_lookup(
         }),
         Err(error) => Err(RpcError::new(error.code(), error.to_string())),
     }
+}
+
+pub(super) async fn handle_lookup_path(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::LookupPathRequest,
+) -> Result<v1::LookupPathResponse, RpcError> {
+    if request.names.len() > LOOKUP_NAMES_MAX {
+        return Err(invalid(format!(
+            "cannot look up more than {LOOKUP_NAMES_MAX} names per request"
+        )));
+    }
+    access::read(service, caller, "LookupPath", |_, checker| {
+        let mut attrs = Vec::new();
+        let mut parent = InodeId(request.parent);
+        for name in &request.names {
+            let attr = match checker.lookup(parent, name) {
+                Ok(attr) => attr,
+                // An error about the first directory may have to be audited.
+                Err(error) if error.code() == ErrorCode::NotFound && !attrs.is_empty() => break,
+                Err(error) => return Err(error),
+            };
+            attrs.push((&attr).into());
+            if attr.kind != FileKind::Directory {
+                break;
+            }
+            parent = attr.ino;
+        }
+        Ok(v1::LookupPathResponse { attrs })
+    })
+    .await
 }
 
 pub(super) async fn handle_get_attr(

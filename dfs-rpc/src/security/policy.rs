@@ -33,7 +33,7 @@ pub fn access(path: &str) -> Option<Access> {
             "OpenSession" | "RenewSession" | "CloseSession" | "Lookup" | "GetAttr" | "ReadDir"
             | "ReadLink" | "GetXattr" | "ListXattr" | "StatFs" | "RenewLeases" | "Mutate" | "Lock"
             | "ReserveName" | "Abandon" | "GetLayout" | "GetLayouts" | "AllocateChunks"
-            | "ListFiles" | "GetNames" | "ReportLoad",
+            | "ListFiles" | "LookupPath" | "GetNames" | "ReportLoad",
         )
         | ("AdminService", "ListTrash") => FILE_USERS,
         ("MetadataService", "GetChunkLocations" | "ReportCorruption") => {

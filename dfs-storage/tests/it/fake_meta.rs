@@ -191,6 +191,7 @@ unused! {
     renew_session(RenewSessionRequest) -> RenewSessionResponse;
     close_session(CloseSessionRequest) -> CloseSessionResponse;
     lookup(LookupRequest) -> AttrResponse;
+    lookup_path(LookupPathRequest) -> LookupPathResponse;
     get_attr(GetAttrRequest) -> AttrResponse;
     read_dir(ReadDirRequest) -> ReadDirResponse;
     get_names(GetNamesRequest) -> GetNamesResponse;

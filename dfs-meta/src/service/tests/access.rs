@@ -236,6 +236,13 @@ impl Attacker {
         let meta = &mut self.client.meta;
         let log = &mut self.transcript;
         for name in ["SECRET-dir", "SECRET-file", "SECRET-reserved", ".", ".."] {
+            let names = vec![bytes(name), bytes("SECRET-file")];
+            send!(
+                log,
+                meta,
+                lookup_path,
+                v1::LookupPathRequest { parent: ino, names }
+            );
             let name = bytes(name);
             send!(log, meta, lookup, v1::LookupRequest { parent: ino, name });
         }
@@ -582,7 +589,7 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
         let response = client.mutate(op).await.expect("commits");
         assert_eq!(commit_results(&response), [Ok(InodeId(ino))]);
     }
-    let removed = create(&mut client, unlink(dir, "removed")).await;
+    create(&mut client, unlink(dir, "removed")).await;
 
     let secret_dir = create(&mut victim, mkdir(root, "SECRET-dir", SECRET_ID)).await;
     let sibling = create(&mut victim, mkdir(root, "ab", SECRET_ID)).await;

@@ -48,6 +48,9 @@ const LOG_FILE_SIZE: ByteSize = ByteSize(8 << 10);
 /// be 120 s behind, and a verifier's estimate of the leader's clock 360 s ahead after a jump.
 const SHORT_LIFETIME: Duration = Duration::from_secs(900);
 
+/// Time without a renewal after which a session expires.
+pub(crate) const SESSION_LEASE: Duration = Duration::from_secs(12);
+
 /// Added to the last byte of a node's address to get that of its duplicate.
 const DUPLICATE_HOST_OFFSET: u32 = 100;
 
@@ -462,6 +465,7 @@ fn meta_args(
         .collect();
     let peers = peers.join(",");
     let quorum = quorum.to_string();
+    let session_lease = format!("{}s", SESSION_LEASE.as_secs());
     let trash = if seed.is_multiple_of(2) { "0s" } else { "3s" };
     // Only the larger size allows chunks that are stored as files instead of in segments.
     let chunk_size = if seed % 5 < 2 { "512K" } else { "64K" };
@@ -484,7 +488,7 @@ fn meta_args(
         "--dead-timeout",
         "8s",
         "--session-lease",
-        "12s",
+        &session_lease,
         "--gc-grace",
         "4s",
         "--trash-retention",

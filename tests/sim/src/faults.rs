@@ -9,7 +9,7 @@ use dfs_storage::engine::inspect::ReplicaKind;
 use dfs_test_model::rng::Rng;
 
 use crate::{
-    cluster::{Role, SimCluster},
+    cluster::{Process, Role, SESSION_LEASE, SimCluster},
     world::{DiskFault, MS, Ns, RealIoGuard, SECOND, ScheduledCrash, World},
 };
 
@@ -35,6 +35,8 @@ pub(crate) enum FaultMix {
     LeaderCrashes,
     /// Only partitions of one metadata node from the others, while clients still reach it.
     IsolatedMetaNodes,
+    /// Only a client that holds the lock, and is frozen or cut off until its session has expired.
+    AbsentLockHolder,
 }
 
 /// The faults of a run.
@@ -179,7 +181,37 @@ impl FaultInjector {
             FaultMix::LostResponses => self.lose_responses(world, cluster),
             FaultMix::LeaderCrashes => self.crash_leader(world, cluster),
             FaultMix::IsolatedMetaNodes => self.isolate_meta_node(world, cluster),
+            FaultMix::AbsentLockHolder => self.remove_lock_holder(world, cluster),
         }
+    }
+
+    fn remove_lock_holder(&mut self, world: &World, cluster: &SimCluster) {
+        let records = cluster.shared.lock();
+        let is_holder = |process: &Process| Some(&*process.name) == records.locked_counter.reader();
+        let holder = cluster.processes.iter().position(is_holder);
+        drop(records);
+        let Some(holder) = holder.filter(|_| self.recoveries.is_empty()) else {
+            return;
+        };
+        let Process { node, name, .. } = &cluster.processes[holder];
+        // The other clients get time to take the lock.
+        let absence = SESSION_LEASE.as_secs() * SECOND + SECOND;
+        if self.rng.once_in(2) {
+            world.pause(*node, absence);
+            self.record(world, format!("{name}: frozen with the lock"));
+        } else {
+            for other in cluster.processes.iter().filter(|other| other.node != *node) {
+                world.net().cut(*node, other.node);
+                world.net().cut(other.node, *node);
+            }
+            self.record(world, format!("{name}: cut off with the lock"));
+        }
+        self.schedule_recovery(
+            world,
+            absence,
+            absence + SECOND,
+            Recovery::HealNetwork(holder),
+        );
     }
 
     fn isolate_meta_node(&mut self, world: &World, cluster: &SimCluster) {

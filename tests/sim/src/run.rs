@@ -62,6 +62,12 @@ pub enum Defect {
     EmptyNodeAccepted,
     /// The verifier of a compaction agrees with whatever the writer has stored.
     CompactionNotVerified,
+    /// A mount does not pass recalls on to its kernel.
+    RecallsIgnored,
+    /// A new leader does not wait for the terms that its predecessor has granted.
+    NoWaitAfterFailover,
+    /// A mount commits what was written under a lock that it has lost.
+    LockNotFenced,
 }
 
 /// Settings of a run.
@@ -297,7 +303,9 @@ impl Run {
             Some(Defect::NamesNotSynced) => FaultMix::LostDirEntries,
             Some(Defect::JobsNotLeased) => FaultMix::LostResponses,
             Some(Defect::StalenessIgnored) => FaultMix::IsolatedMetaNodes,
+            Some(Defect::LockNotFenced) => FaultMix::AbsentLockHolder,
             _ if mistake.is_some() => FaultMix::All,
+            None if seed % 11 == 2 => FaultMix::AbsentLockHolder,
             None if seed % 11 == 8 => FaultMix::IsolatedMetaNodes,
             None if seed % 11 == 5 => FaultMix::LeaderCrashes,
             _ => FaultMix::All,

@@ -1,5 +1,6 @@
 //! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
 
+mod locks;
 mod quota;
 pub(crate) mod subvolume_admin;
 
@@ -22,6 +23,7 @@ use dfs_vfs::{Error, FallocateMode, WriteOffset};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::RwLock, time::sleep};
 
+use self::locks::{LockClient, LockedCounter};
 use crate::{
     mount::{CALLER, FILE_BYTES_MAX, Mount},
     oracle::{
@@ -117,6 +119,7 @@ pub(crate) struct WorkloadRecords {
     /// The file whose generation the clients advance and the stale readers observe.
     pub(crate) counter: Option<InodeId>,
     pub(crate) counter_history: CounterHistory,
+    pub(crate) locked_counter: LockedCounter,
     /// The directory with the quota, once the quota is in effect.
     quota_dir: Option<InodeId>,
     quota_history: QuotaHistory,
@@ -355,6 +358,8 @@ pub(crate) async fn prepare(
     shared.lock().claims_dir = Some(ino);
     let ino = make_file(&mount, InodeId::ROOT, stale_reader::COUNTER_NAME.into()).await?;
     shared.lock().counter = Some(ino);
+    let ino = make_file(&mount, InodeId::ROOT, locks::FILE_NAME.into()).await?;
+    shared.lock().locked_counter = LockedCounter::new(ino);
     for index in 0..REGISTERS {
         let ino = make_file(&mount, work_dir, format!("register{index}")).await?;
         shared.lock().registers.push(ino);
@@ -418,6 +423,8 @@ pub(crate) async fn client(
     }
     let write_under_quota = quota::work(mount.clone(), seed, shared.clone());
     workers.push(tokio::spawn(write_under_quota));
+    let lock_client = LockClient::new(mount.clone(), name.clone(), shared.clone(), defect);
+    workers.push(tokio::spawn(lock_client.work(seed)));
     if shared.has_stale_readers {
         let advance = stale_reader::advance_counter(mount.clone(), seed, shared.clone());
         workers.push(tokio::spawn(advance));
@@ -768,6 +775,13 @@ impl WorkloadClient {
         let name = self.name();
         let called = now();
         let result = self.mount.fs.lookup(dir, &[b'a' + name], CALLER).await;
+        if let (Some(Defect::RecallsIgnored), Ok(found)) = (self.defect, &result) {
+            // The kernel answers another lookup just before the timeout of the dentry.
+            sleep(found.entry_ttl).await;
+            let outcome = Outcome::Found(found.attr.ino.0);
+            self.record(object, Call::Lookup { name }, now(), outcome);
+            return Ok(());
+        }
         let outcome = result
             .as_ref()
             .map_or_else(outcome_of, |found| Outcome::Found(found.attr.ino.0));
@@ -1154,6 +1168,9 @@ impl WorkloadClient {
 
     async fn read_everything(&self) -> Result<(), Error> {
         quota::audit(&self.mount, &self.shared).await?;
+        let shared = self.shared.clone();
+        let lock_client = LockClient::new(self.mount.clone(), self.name.clone(), shared, None);
+        lock_client.audit().await?;
         for index in 0..REGISTERS {
             self.read_register(index).await?;
         }

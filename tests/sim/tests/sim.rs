@@ -87,6 +87,11 @@ fn old_metadata_images_lose_no_acknowledged_write() {
     assert_scenario_passes("old-images");
 }
 
+#[test]
+fn new_leader_outwaits_a_holder_that_has_missed_the_failover() {
+    assert_scenario_passes("missed-failover");
+}
+
 /// Searches for injected defects. Each test may run hundreds of seeds.
 mod mutants {
     use super::{sim, text};
@@ -185,6 +190,26 @@ mod mutants {
     #[test]
     fn detects_unverified_compaction() {
         assert_detected_in("false-reports", "compaction-not-verified", 12, "is torn");
+    }
+
+    #[test]
+    fn detects_skipped_invalidation() {
+        assert_detected_by("recalls-ignored", 1, "is not linearizable");
+    }
+
+    #[test]
+    fn detects_missing_wait_after_failover() {
+        assert_detected_in(
+            "missed-failover",
+            "no-wait-after-failover",
+            12,
+            "still cached",
+        );
+    }
+
+    #[test]
+    fn detects_missing_fencing() {
+        assert_detected_by("lock-not-fenced", 1, "locked counter");
     }
 
     #[test]

@@ -3,15 +3,21 @@
 //! A seed finds its bug only with the code on which it first failed. A scenario instead waits for
 //! the state in which the fault matters, so it works with any seed and on changed code.
 
+use std::time::Duration;
+
+use anyhow::ensure;
+use dfs_client::{Client, Options};
 use dfs_common::InodeId;
+use dfs_proto::v1::{RenewLeasesRequest, TransferLeaderRequest};
 
 use super::{
-    Mistake, Run, STARTUP_TIMEOUT,
+    Defect, Mistake, Run, STARTUP_TIMEOUT,
     mistake::{self, DiskMistake},
 };
 use crate::{
+    admin::leader_client,
     cluster::Role,
-    mount::Mount,
+    mount::{CALLER, Mount},
     workload,
     world::{MS, SECOND, ScheduledCrash, World},
 };
@@ -34,6 +40,8 @@ pub enum Scenario {
     MissingDisks,
     /// One storage node reports falsely.
     FalseReports,
+    /// A client with a term misses a change of the leader, and keeps using its cache.
+    MissedFailover,
 }
 
 impl Scenario {
@@ -43,6 +51,7 @@ impl Scenario {
             // Without peers, a node cannot hide the loss of its store by copying theirs.
             Self::UnsyncedRename => [1, 0, 1],
             Self::UnansweredMutation => [1, 3, 1],
+            Self::MissedFailover => [3, 0, 1],
             _ => [3, 4, 3],
         }
     }
@@ -62,6 +71,7 @@ impl Scenario {
                 mistake::play(run, world, |run, operator| plan.make(run, world, operator))
             }
             Self::FalseReports => Mistake::FalseReports.play(run, world),
+            Self::MissedFailover => change_after_missed_failover(run, world),
         }
     }
 }
@@ -154,4 +164,52 @@ fn kill_client_before_response(run: &mut Run, world: &World) -> Result<(), Strin
     }
     run.audit(world);
     Ok(())
+}
+
+/// Removes a name under a new leader, while a client that has cached it renews nothing.
+fn change_after_missed_failover(run: &mut Run, world: &World) -> Result<(), String> {
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    for meta in run.cluster.with_role(Role::Meta) {
+        run.cluster.start(world, meta);
+    }
+    run.wait_for(world, STARTUP_TIMEOUT, |run| run.cluster.leader().is_some());
+    let raft = run.cluster.leader().ok_or("there is no leader")?;
+    let credentials = run.cluster.issue_admin_credentials("holder");
+    let defect = run.settings.defect;
+    let node = run.cluster.processes[run.cluster.with_role(Role::Client)[0]].node;
+    run.on_machine(world, node, STARTUP_TIMEOUT, async move {
+        let addresses = credentials.meta_addresses();
+        let leader = leader_client(&addresses, &credentials);
+        let writer = Mount::connect(&credentials, "writer").await?;
+        workload::make_dir(&writer, InodeId::ROOT, "d".into()).await?;
+
+        let reader = Client::connect(Options::new(addresses, credentials)).await?;
+        let mut holder = reader.cache_metadata(TIMEOUT);
+        holder.next_recalls().await;
+        reader.lookup(InodeId::ROOT, b"d").await?;
+        let is_cached = || {
+            reader
+                .metadata_cache()
+                .lookup(InodeId::ROOT, b"d")
+                .is_some()
+        };
+        let transfer = TransferLeaderRequest::default();
+        leader.send_within(TIMEOUT, &transfer).await?;
+        ensure!(is_cached(), "the term has ended before the change");
+
+        if defect == Some(Defect::NoWaitAfterFailover) {
+            let sessions: Vec<_> =
+                raft.read_local(|state| state.sessions().map(|session| session.id).collect());
+            for session in sessions {
+                let no_earlier_term = RenewLeasesRequest {
+                    session_id: session.0,
+                    ..RenewLeasesRequest::default()
+                };
+                leader.send_within(TIMEOUT, &no_earlier_term).await?;
+            }
+        }
+        writer.fs.rmdir(InodeId::ROOT, b"d", CALLER).await?;
+        ensure!(!is_cached(), "a removed name is still cached");
+        Ok(())
+    })
 }

@@ -320,8 +320,11 @@ impl MetadataCache {
             return;
         };
         let entries = page.entries.iter().map(|entry| {
-            let (ino, kind) = (entry.ino, entry.kind);
-            (Arc::from(entry.name.as_slice()), EntryTarget { ino, kind })
+            let target = EntryTarget {
+                ino: entry.ino,
+                kind: entry.kind,
+            };
+            (Arc::from(entry.name.as_slice()), target)
         });
         let names = CachedPage {
             entries: entries.collect(),

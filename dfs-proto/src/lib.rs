@@ -47,3 +47,5 @@ pub const HOLDER_HEADER: &str = "dfs-holder";
 pub const READ_BLOCKS_PATH: &str = "/dfs.v1.StorageService/ReadBlocks";
 /// Maximum number of ranges in a [`v1::ReadBlocksRequest`].
 pub const READ_BLOCKS_RANGES_MAX: usize = 64;
+/// Maximum number of chunks in a batch of small writes.
+pub const BATCH_CHUNKS_MAX: usize = 256;

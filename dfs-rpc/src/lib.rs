@@ -3,6 +3,7 @@
 
 mod attempts;
 pub mod backoff;
+pub mod batcher;
 pub mod join;
 pub mod leader;
 pub mod memory_budget;

@@ -1,4 +1,5 @@
-//! The `PutChunk`, `GetChunk`, `ReadBlocks` and `StatChunks` RPCs. Retries are up to the callers.
+//! The `PutChunk`, `PutBatch`, `GetChunk`, `ReadBlocks` and `StatChunks` RPCs. Retries are up to the
+//! callers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,13 +10,16 @@ use dfs_common::{
 use dfs_proto::{
     convert,
     status::RpcError,
-    v1::{self, storage_service_client::StorageServiceClient},
+    v1::{
+        self, framed_request::Method, framed_response::Reply,
+        storage_service_client::StorageServiceClient,
+    },
 };
 use dfs_rpc::stream::{self, StreamItem};
 
 use crate::{
     hash::ChunkChecksums,
-    storage_pool::{StorageNode, StoragePool},
+    storage_pool::{InflightGuard, StorageNode, StoragePool},
 };
 
 /// Minimum transfer rate, in bytes per second. The transfer time at this rate is added to the RPC
@@ -45,24 +49,34 @@ pub(crate) struct Placement {
     pub(crate) write_quorum: u32,
     /// The limit for which the capabilities are valid.
     pub(crate) upload_limit: Option<v1::UploadLimit>,
+    /// Bytes that the quota allowed when the placement was fetched.
+    pub(crate) quota_remaining_bytes: u64,
 }
 
 impl Placement {
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.targets.iter().map(|target| NodeId(target.node_id))
     }
+
+    /// Returns the target for `primary`, and the other targets.
+    fn split(&self, primary: NodeId) -> (v1::ForwardTo, Vec<v1::ForwardTo>) {
+        let mut forward = self.targets.clone();
+        let position = forward.iter().position(|to| to.node_id == primary.0);
+        let target = forward.remove(position.expect("the primary is part of the placement"));
+        (target, forward)
+    }
 }
 
 /// A chunk to store.
-pub(crate) struct PutRequest<'a> {
-    pub(crate) cluster_id: ClusterId,
+#[derive(Clone)]
+pub(crate) struct PutRequest {
     pub(crate) id: ChunkIdParts,
     pub(crate) data: Bytes,
-    pub(crate) checksums: &'a ChunkChecksums,
+    pub(crate) checksums: ChunkChecksums,
 }
 
-/// Per-replica outcome of a `PutChunk` RPC.
-#[derive(Debug)]
+/// Per-replica outcome of the upload of a chunk.
+#[derive(Clone, Debug)]
 pub(crate) struct PutOutcome {
     /// Nodes that stored the chunk durably.
     pub(crate) nodes: Vec<NodeId>,
@@ -85,7 +99,7 @@ pub(crate) fn transfer_timeout(rpc_timeout: Duration, bytes: u64) -> Duration {
     rpc_timeout + Duration::from_millis(bytes * 1000 / MIN_BYTES_PER_S)
 }
 
-/// Sends a chunk to `primary`, which forwards it to the other nodes of `placement`.
+/// Streams a chunk to `primary`, which forwards it to the other nodes of `placement`.
 ///
 /// # Errors
 /// The primary or the connection to it failed.
@@ -93,21 +107,20 @@ pub(crate) async fn put(
     nodes: &StoragePool,
     primary: &Arc<StorageNode>,
     placement: &Placement,
+    cluster_id: ClusterId,
     timeout: Duration,
-    put: PutRequest<'_>,
+    put: PutRequest,
 ) -> Result<PutOutcome, RpcError> {
     let connection = nodes.connection(primary)?;
     let length = u32::try_from(put.data.len()).expect("chunks are shorter than 4 GiB");
-    let mut forward = placement.targets.clone();
-    let position = forward.iter().position(|to| to.node_id == primary.id.0);
-    let target = forward.remove(position.expect("the primary is part of the placement"));
+    let (target, forward) = placement.split(primary.id);
     let header = v1::PutChunkHeader {
-        cluster_id: convert::id_bytes(put.cluster_id.as_bytes()),
+        cluster_id: convert::id_bytes(cluster_id.as_bytes()),
         chunk_id: convert::id_bytes(put.id.chunk_id().as_bytes()),
         upload_id: convert::id_bytes(put.id.upload_id.as_bytes()),
         length,
         sha256: convert::id_bytes(&put.checksums.sha256),
-        block_crc32c: put.checksums.block_crcs.clone(),
+        block_crc32c: put.checksums.block_crcs,
         forward,
         write_quorum: placement.write_quorum,
         capability: target.capability,
@@ -133,22 +146,97 @@ pub(crate) async fn put(
     let response: v1::PutChunkResponse = nodes
         .call_with_timeout(timeout, primary, &connection, call)
         .await?;
-    // The duration of a failed attempt reflects the failed replicas, not the primary.
-    if response.stored.len() >= placement.write_quorum as usize {
-        nodes.record_upload_time(in_flight.record_success());
+    Ok(put_outcomes(nodes, in_flight, placement, response, 1)?.remove(0))
+}
+
+/// Sends small chunks that fit into one frame to `primary`, which forwards them to the other nodes
+/// of `placement`. Returns the outcome of each, or `None` if this process or the node has too many
+/// framed connections.
+///
+/// # Errors
+/// The primary or the connection to it failed.
+pub(crate) async fn put_batch(
+    nodes: &StoragePool,
+    primary: &Arc<StorageNode>,
+    placement: &Placement,
+    cluster_id: ClusterId,
+    timeout: Duration,
+    puts: &[&PutRequest],
+) -> Result<Option<Vec<PutOutcome>>, RpcError> {
+    let (target, forward) = placement.split(primary.id);
+    let chunks = puts.iter().map(|put| v1::NewChunk {
+        chunk_id: convert::id_bytes(put.id.chunk_id().as_bytes()),
+        upload_id: convert::id_bytes(put.id.upload_id.as_bytes()),
+        length: u32::try_from(put.data.len()).expect("chunks are shorter than 4 GiB"),
+        sha256: convert::id_bytes(&put.checksums.sha256),
+        block_crc32c: put.checksums.block_crcs.clone(),
+        index: put.id.index,
+        attempt: put.id.attempt,
+    });
+    let method = Method::PutBatch(v1::PutBatchRequest {
+        cluster_id: convert::id_bytes(cluster_id.as_bytes()),
+        node_id: target.node_id,
+        address: target.address,
+        capability: target.capability,
+        forward,
+        write_quorum: placement.write_quorum,
+        upload_limit: placement.upload_limit,
+        chunks: chunks.collect(),
+    });
+    let data = puts.iter().map(|put| put.data.clone()).collect();
+    let in_flight = primary.start_request();
+    let reply = match nodes.call_framed(timeout, primary, method, data).await {
+        Ok(frame) => frame.message,
+        Err(error) if error.code == ErrorCode::Overloaded => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    match reply {
+        Reply::PutBatch(response) => {
+            put_outcomes(nodes, in_flight, placement, response, puts.len()).map(Some)
+        }
+        Reply::Error(error) => Err(error.into()),
+        _ => Err(mismatch()),
     }
-    Ok(PutOutcome {
+}
+
+/// Returns the outcome of each of the `chunks` chunks of an upload, and records its duration.
+fn put_outcomes(
+    nodes: &StoragePool,
+    in_flight: InflightGuard,
+    placement: &Placement,
+    response: v1::PutChunkResponse,
+    chunks: usize,
+) -> Result<Vec<PutOutcome>, RpcError> {
+    let failed = response.failed.into_iter().map(|failure| {
+        let code = ErrorCode::from_wire(failure.code).unwrap_or(ErrorCode::Internal);
+        (
+            NodeId(failure.node_id),
+            RpcError::new(code, failure.message),
+        )
+    });
+    let outcome = PutOutcome {
         nodes: response.stored.into_iter().map(NodeId).collect(),
-        failed: response
-            .failed
-            .into_iter()
-            .map(|f: v1::ReplicaFailure| {
-                let code = ErrorCode::from_wire(f.code).unwrap_or(ErrorCode::Internal);
-                (NodeId(f.node_id), RpcError::new(code, f.message))
-            })
-            .collect(),
-        receipt: Capability::from_wire(&response.capability),
-    })
+        failed: failed.collect(),
+        receipt: Capability::NONE,
+    };
+    // The duration of a failed attempt reflects the failed replicas, not the primary.
+    if outcome.nodes.len() < placement.write_quorum as usize {
+        return Ok(vec![outcome; chunks]);
+    }
+    if response.capabilities.len() != chunks {
+        return Err(mismatch());
+    }
+    nodes.record_upload_time(in_flight.record_success());
+    let outcomes = response.capabilities.iter().map(|receipt| PutOutcome {
+        receipt: Capability::from_wire(receipt),
+        ..outcome.clone()
+    });
+    Ok(outcomes.collect())
+}
+
+fn mismatch() -> RpcError {
+    let message = "the response does not match the request";
+    RpcError::new(ErrorCode::Incompatible, message)
 }
 
 /// Returns a `StatChunks` request for `chunks`.
@@ -290,33 +378,31 @@ pub(crate) async fn read_blocks(
     rpc_timeout: Duration,
 ) -> Result<Vec<Result<ChunkData, RpcError>>, RpcError> {
     let bytes = ranges.iter().map(|range| u64::from(range.length)).sum();
-    let request = v1::ReadBlocksRequest {
+    let requested: Vec<_> = ranges.iter().map(|r| (r.offset, r.length)).collect();
+    let method = Method::ReadBlocks(v1::ReadBlocksRequest {
         cluster_id: convert::id_bytes(cluster_id.as_bytes()),
         node_id: node.id.0,
         ranges,
-    };
+    });
     let timeout = transfer_timeout(rpc_timeout, bytes);
-    let mut response = nodes.read_blocks(timeout, node, &request).await?;
-    if let Some(error) = response.message.error {
-        return Err(error.into());
-    }
-    let mismatch = || {
-        let message = "the response does not match the requested ranges";
-        RpcError::new(ErrorCode::Incompatible, message)
+    let mut frame = nodes.call_framed(timeout, node, method, Vec::new()).await?;
+    let results = match frame.message {
+        Reply::ReadBlocks(response) if response.results.len() == requested.len() => {
+            response.results
+        }
+        Reply::Error(error) => return Err(error.into()),
+        _ => return Err(mismatch()),
     };
-    if response.message.results.len() != request.ranges.len() {
-        return Err(mismatch());
-    }
-    let mut outcomes = Vec::with_capacity(request.ranges.len());
-    for (result, range) in response.message.results.into_iter().zip(&request.ranges) {
+    let mut outcomes = Vec::with_capacity(requested.len());
+    for (result, (offset, length)) in results.into_iter().zip(requested) {
         outcomes.push(match result.result.ok_or_else(mismatch)? {
             v1::range_result::Result::Error(error) => Err(error.into()),
             v1::range_result::Result::Header(header) => {
-                check_header(&header, range.offset, range.length)?;
-                if response.data.len() < range.length as usize {
+                check_header(&header, offset, length)?;
+                if frame.data.len() < length as usize {
                     return Err(mismatch());
                 }
-                let pieces = vec![response.data.split_to(range.length as usize)];
+                let pieces = vec![frame.data.split_to(length as usize)];
                 Ok(ChunkData { header, pieces })
             }
         });

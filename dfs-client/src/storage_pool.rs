@@ -9,12 +9,17 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
-use dfs_proto::{convert::NodeAddress, status::RpcError, v1};
+use dfs_proto::{
+    convert::NodeAddress,
+    status::RpcError,
+    v1::{self, framed_request::Method, framed_response::Reply},
+};
 use dfs_rpc::{
     security::Dialer,
     stall_timeout::{StallTimeout, TimeoutError, TrafficCounter},
-    transport::{self, Channel, Frame, FramedConnection},
+    transport::{self, Channel, FRAMED_DATA_BYTES_MAX, Frame, FramedCall, FramedConnection},
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::{
@@ -22,7 +27,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::framed_pool::FramedPool;
+use crate::framed_pool::FramedPools;
 
 /// How long a node is avoided after a failure: about as long as the cluster takes to mark it
 /// suspect.
@@ -35,9 +40,11 @@ const CONNECTIONS_PER_NODE: usize = 2;
 /// Duration above which a chunk upload is slow, which indicates a slow link or overloaded storage
 /// nodes.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// Maximum concurrent uploads while uploads are slow. Each incomplete upload holds memory on the
-/// storage nodes.
+/// Maximum concurrent uploads of large chunks or full batches while uploads are slow. Each incomplete
+/// upload holds memory on the storage nodes.
 const SLOW_UPLOADS_MAX: usize = 4;
+/// Permits of such an upload. A shorter chunk takes one for each byte, so that a batch can fill up.
+const UPLOAD_PERMITS_MAX: usize = FRAMED_DATA_BYTES_MAX;
 /// Base-2 logarithm of the moving average's divisor: the newest sample has a weight of 1/8.
 const EWMA_SHIFT: u32 = 3;
 /// Half-life of a latency estimate without new samples. A node that was slow once is retried within
@@ -60,7 +67,7 @@ pub(crate) struct StorageNode {
     /// Traffic of all connections to this node.
     pub(crate) traffic: TrafficCounter,
     inner: Mutex<StorageNodeState>,
-    framed: FramedPool,
+    framed: FramedPools,
     in_flight: AtomicUsize,
     next_connection: AtomicUsize,
 }
@@ -142,7 +149,7 @@ impl StoragePool {
             local_host,
             traffic: TrafficCounter::default(),
             uploads_are_slow: AtomicBool::new(true),
-            slow_upload_permits: Semaphore::new(SLOW_UPLOADS_MAX),
+            slow_upload_permits: Semaphore::new(SLOW_UPLOADS_MAX * UPLOAD_PERMITS_MAX),
         }
     }
 
@@ -172,20 +179,30 @@ impl StoragePool {
         })?
     }
 
-    /// Calls `ReadBlocks` on `node`, with a timeout like that of [`Self::call_with_timeout`].
-    pub(crate) async fn read_blocks(
+    /// Sends a request with its `data` to `node` on a framed connection, with a timeout like that of
+    /// [`Self::call_with_timeout`].
+    ///
+    /// # Errors
+    /// The call timed out, or see [`FramedPoolSlot::call`](transport::FramedPoolSlot::call).
+    pub(crate) async fn call_framed(
         &self,
         limit: Duration,
         node: &StorageNode,
-        request: &v1::ReadBlocksRequest,
-    ) -> Result<Frame<v1::ReadBlocksResponse>, RpcError> {
+        method: Method,
+        data: Vec<Bytes>,
+    ) -> Result<Frame<Reply>, RpcError> {
         let connect = || async {
             let address = node.address();
             FramedConnection::connect(&address, &self.dialer, self.connect_timeout, &node.traffic)
                 .await
         };
         let mut timeout = StallTimeout::new(&node.traffic, limit, 0).on_one_connection();
-        let outcome = timeout.wait(node.framed.call(request, connect)).await;
+        let call = async {
+            let slot = node.framed.pool_for(&method).reserve().await;
+            slot.call(FramedCall::new(method, data), connect, || ())
+                .await
+        };
+        let outcome = timeout.wait(call).await;
         outcome.map_err(|error| {
             // Idle connections are not pinged. If the local network has changed, each of them would
             // cost another timeout.
@@ -210,11 +227,18 @@ impl StoragePool {
             .store(time >= SLOW_AFTER, Ordering::Relaxed);
     }
 
-    /// Waits for an upload permit. Returns `None` while uploads are fast and need no permit.
-    pub(crate) async fn upload_permit(&self) -> Option<SemaphorePermit<'_>> {
-        match self.uploads_are_slow.load(Ordering::Relaxed) {
-            true => self.slow_upload_permits.acquire().await.ok(),
-            false => None,
+    /// Waits for the permit to upload a chunk of `bytes`. Returns `None` while uploads are fast and
+    /// need no permit.
+    pub(crate) async fn upload_permit(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        if !self.uploads_are_slow.load(Ordering::Relaxed) {
+            return None;
+        }
+        let permits = bytes.min(UPLOAD_PERMITS_MAX) as u32;
+        // Unlike waiting, this uses none of the task's cooperative budget, whose exhaustion would
+        // split the concurrent uploads of a task into several batches.
+        match self.slow_upload_permits.try_acquire_many(permits) {
+            Ok(permit) => Some(permit),
+            Err(_) => self.slow_upload_permits.acquire_many(permits).await.ok(),
         }
     }
 
@@ -331,7 +355,7 @@ impl StorageNode {
                 latency: None,
                 connections: None,
             }),
-            framed: FramedPool::new(),
+            framed: FramedPools::new(),
             in_flight: AtomicUsize::new(0),
             next_connection: AtomicUsize::new(0),
         }

@@ -24,6 +24,7 @@ pub mod lease;
 pub mod load;
 pub mod security;
 pub mod subvolume;
+mod upload;
 
 use bytes::Bytes;
 use dfs_common::{

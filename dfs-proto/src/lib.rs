@@ -42,10 +42,9 @@ pub const WIRE_VERSION: u32 = 4;
 /// The gRPC metadata key in which a client sends the decimal id of its lease holder.
 pub const HOLDER_HEADER: &str = "dfs-holder";
 
-/// The name of `ReadBlocks` in the role table. It is not a gRPC method; see
-/// [`v1::ReadBlocksRequest`].
-pub const READ_BLOCKS_PATH: &str = "/dfs.v1.StorageService/ReadBlocks";
 /// Maximum number of ranges in a [`v1::ReadBlocksRequest`].
 pub const READ_BLOCKS_RANGES_MAX: usize = 64;
-/// Maximum number of chunks in a batch of small writes.
+/// Maximum number of chunks in a [`v1::PutBatchRequest`] or a [`v1::ReplicateBatchRequest`].
 pub const BATCH_CHUNKS_MAX: usize = 256;
+/// Maximum number of uploads in a [`v1::ReplicateBatchRequest`].
+pub const BATCH_UPLOADS_MAX: usize = 64;

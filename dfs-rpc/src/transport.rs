@@ -5,6 +5,7 @@ mod admission;
 mod authorization;
 mod connection;
 mod framed;
+mod framed_pool;
 #[cfg(test)]
 mod tests;
 
@@ -55,7 +56,8 @@ pub use authorization::{
 };
 pub use connection::Connection;
 use connection::Probation;
-pub use framed::{FRAMED_DATA_BYTES_MAX, Frame, FramedConnection};
+pub use framed::{FRAMED_DATA_BYTES_MAX, Frame, FrameHead, FramedConnection};
+pub use framed_pool::{FramedCall, FramedPool, FramedPoolSlot};
 
 /// Maximum HTTP/2 frame size in bytes. The protocol's default of 16 KiB costs a third of the
 /// throughput. However, pings queue behind a whole frame, so on a slow link larger frames would
@@ -457,7 +459,7 @@ pub fn incoming_with_framed(
     Box::pin(connections.filter_map(move |accepted| match accepted {
         Ok((connection, Protocol::Grpc)) => Some(Ok(connection)),
         Ok((connection, Protocol::Framed)) => {
-            serve_framed(FramedConnection::accepted(connection));
+            serve_framed(FramedConnection::new(connection));
             None
         }
         Err(error) => Some(Err(error)),

@@ -27,6 +27,7 @@ use crate::{
     io_pool::IoPool,
     request_limit::RequestLimiter,
     scrub::Scrubber,
+    service::replicate_batch::BatchReplicator,
     stats::TransferStats,
     task_group::TaskGroup,
     verify_queue::VerifyQueue,
@@ -66,6 +67,7 @@ pub struct StorageNode {
     request_limiter: RequestLimiter,
     buffers: Arc<BufferPool>,
     peers: ChannelPool,
+    replicator: BatchReplicator,
     changes: ReportTracker,
     last_heartbeat: Mutex<(Vec<DiskReport>, Option<Instant>)>,
     stats: TransferStats,
@@ -103,6 +105,7 @@ impl StorageNode {
             budgets: NodeBudgets::new(memory),
             request_limiter: RequestLimiter::default(),
             buffers: BufferPool::new(IDLE_BUFFERS_MAX),
+            replicator: BatchReplicator::new(dialer.clone(), CONNECT_TIMEOUT),
             peers: ChannelPool::new(PEERS_MAX, dialer, CONNECT_TIMEOUT),
             changes: ReportTracker::default(),
             last_heartbeat: Mutex::default(),
@@ -152,6 +155,10 @@ impl StorageNode {
     #[must_use]
     pub fn stats(&self) -> &TransferStats {
         &self.stats
+    }
+
+    pub(crate) fn replicator(&self) -> &BatchReplicator {
+        &self.replicator
     }
 
     pub(crate) fn verify_queue(&self) -> &VerifyQueue {

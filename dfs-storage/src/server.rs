@@ -21,7 +21,7 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, timeout, timeout_at},
 };
-use tracing::{Instrument as _, Span};
+use tracing::Instrument as _;
 
 use crate::{
     budget::MEMORY_PER_PACKED_RECORD,
@@ -253,6 +253,7 @@ impl StorageServer {
         tasks::scrub::start(&node);
         volume_monitor::start(&node, uuid, config.probe_interval.0);
         segments::start(&node);
+        service::replicate_batch::start(&node);
         let limits = quarantine::QuarantineLimits {
             retention: config.quarantine_retention.0,
             bytes: config.quarantine_size.0,
@@ -473,11 +474,10 @@ fn serve(
         .layer(rpc_metrics.clone())
         .add_service(service::StorageRouter::new(writes.clone(), descriptors))
         .add_service(service::ReplicationRouter::new(writes.clone()));
-    let framed_node = node.clone();
+    let framed_writes = writes.clone();
     let serve_framed = move |connection| {
-        let task =
-            service::read_blocks::serve(framed_node.clone(), connection, rpc_metrics.clone());
-        framed_node.tasks().spawn_job(Span::none(), task);
+        let task = service::framed::serve(framed_writes.clone(), connection, rpc_metrics.clone());
+        framed_writes.node().tasks().spawn(task);
     };
     let encryption = config.data_encryption;
     let incoming =

@@ -1,4 +1,4 @@
-//! The gRPC services of a storage node, and the upload pipeline behind them.
+//! The services of a storage node, and the upload pipeline behind them.
 //!
 //! RPCs that carry chunk data are intercepted and handled on raw HTTP bodies, because the generated
 //! server would copy the data. All other RPCs go to the generated server. The wire protocol is the
@@ -6,14 +6,16 @@
 
 pub(crate) mod access;
 mod control;
+pub(crate) mod framed;
 pub(crate) mod get;
 mod group_commit;
 mod inflight_writes;
 mod ingest;
 pub(crate) mod put;
-pub(crate) mod read_blocks;
+mod read_blocks;
 mod replica;
 pub mod replicate;
+pub(crate) mod replicate_batch;
 pub(crate) mod short_circuit;
 pub(crate) mod uncommitted;
 mod validate;

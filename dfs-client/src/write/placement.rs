@@ -62,7 +62,7 @@ impl PlacementCache {
         }
     }
 
-    /// Returns a placement for one new chunk.
+    /// Returns a placement for one large chunk or one batch of small chunks.
     ///
     /// # Errors
     /// The cluster is out of space, the file exceeds the quota, or there are too few nodes until the
@@ -102,8 +102,6 @@ struct PlacementQueue {
 struct CachedPlacement {
     placement: Placement,
     expires_at: Instant,
-    /// Bytes that the quota allowed when the placement was fetched.
-    quota_remaining_bytes: u64,
 }
 
 impl PlacementQueue {
@@ -118,7 +116,7 @@ impl PlacementQueue {
             self.batch_size = (self.batch_size / 2).max(BATCH_MIN);
         }
         let index = self.ready.iter().position(|ready: &CachedPlacement| {
-            additional_bytes <= ready.quota_remaining_bytes
+            additional_bytes <= ready.placement.quota_remaining_bytes
                 && !ready.placement.nodes().any(|node| avoid.contains(&node))
         })?;
         self.ready.remove(index).map(|ready| ready.placement)
@@ -245,11 +243,11 @@ impl SubvolumePlacements {
                 targets: known.cloned().collect(),
                 write_quorum: response.write_quorum,
                 upload_limit: response.upload_limit,
+                quota_remaining_bytes: response.quota_remaining_bytes.unwrap_or(u64::MAX),
             };
             (!placement.targets.is_empty()).then_some(CachedPlacement {
                 placement,
                 expires_at,
-                quota_remaining_bytes: response.quota_remaining_bytes.unwrap_or(u64::MAX),
             })
         });
         self.pool().ready.extend(ready);
@@ -271,9 +269,9 @@ mod tests {
                 targets: targets.collect(),
                 write_quorum: 1,
                 upload_limit: None,
+                quota_remaining_bytes: 100,
             },
             expires_at: Instant::now() + valid,
-            quota_remaining_bytes: 100,
         }
     }
 

@@ -1,18 +1,34 @@
 //! Uploads one chunk to a write quorum of nodes, retrying with new placements until the deadline.
+//!
+//! A large chunk is streamed. The concurrent attempts of small chunks of one subvolume form a batch,
+//! which takes one placement and one request, and costs each replica one sync.
 
-use std::{fmt::Write as _, sync::Arc, time::Duration};
+use std::{
+    fmt::Write as _,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
-use dfs_common::{ChunkRef, ErrorCode, NodeId, UploadId};
-use dfs_proto::status::RpcError;
+use dfs_common::{
+    ChunkRef, ClusterId, ErrorCode, NodeId, SubvolumeId, UploadId, layout::PACKED_BYTES_LIMIT,
+};
+use dfs_proto::{BATCH_CHUNKS_MAX, status::RpcError};
 use dfs_rpc::AttemptLog;
-use dfs_rpc::{backoff::Backoff, stall_timeout::StallTimeout};
+use dfs_rpc::{
+    backoff::Backoff,
+    batcher::{BatchSize, BatchWrites, WriteBatcher},
+    stall_timeout::StallTimeout,
+};
 
 use super::placement::{PlacementCache, PlacementRequest};
 use crate::{
     Error,
     budget::ClientMemory,
-    chunk::{self, ChunkIdParts, PutOutcome},
+    chunk::{self, ChunkIdParts, Placement, PutOutcome, PutRequest},
     error::is_permanent_upload_error,
     hash::{ChunkChecksums, HashPool},
     meta_client::{MetaClient, Retry},
@@ -30,7 +46,8 @@ const ROUND_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct ChunkWriter {
     meta: Arc<MetaClient>,
     storage: Arc<StoragePool>,
-    placements: PlacementCache,
+    sender: Arc<PutSender>,
+    batcher: WriteBatcher<SubvolumeId, SmallPut, BatchReply>,
     memory: Arc<ClientMemory>,
     hash_pool: HashPool,
 }
@@ -43,7 +60,13 @@ impl ChunkWriter {
         hash_pool: HashPool,
     ) -> Self {
         Self {
-            placements: PlacementCache::new(meta.clone(), storage.clone()),
+            sender: Arc::new(PutSender {
+                meta: meta.clone(),
+                storage: storage.clone(),
+                placements: PlacementCache::new(meta.clone(), storage.clone()),
+                is_sequential: AtomicBool::new(false),
+            }),
+            batcher: WriteBatcher::new(BATCH_CHUNKS_MAX),
             meta,
             storage,
             memory,
@@ -76,6 +99,9 @@ impl ChunkWriter {
 
     /// Stores `data` as chunk `index` of `upload_id`. Every attempt uses a new chunk id: the bytes of an
     /// id never change, and after a lost response it is unknown which nodes have them.
+    ///
+    /// Small chunks share a request if their calls are first polled without an intervening wait, as
+    /// by `join_all`.
     ///
     /// # Errors
     /// The error of the metadata (no space, quota exceeded, not enough nodes), or no attempt reached the
@@ -112,22 +138,19 @@ impl ChunkWriter {
         sums: &ChunkChecksums,
     ) -> Result<ChunkRef, Error> {
         let options = self.meta.options();
-        // Leaves time for a second attempt if the first one meets a node that does not answer.
-        let attempt_timeout =
-            chunk::transfer_timeout(options.rpc_timeout + RESPONSE_MARGIN, data.len() as u64)
-                .min(options.deadline);
+        let attempt_timeout = self.sender.attempt_timeout(data.len());
         let _turn = self
             .stall_timeout(options.deadline)
-            .wait(self.storage.upload_permit())
+            .wait(self.storage.upload_permit(data.len()))
             .await
             .map_err(|source| Error::UploadBacklog { index, source })?;
+        // Leaves time for a second attempt if the first one meets a node that does not answer.
         let mut stall_timeout = self
             .storage
             .stall_timeout(options.deadline.max(attempt_timeout * 2));
         let mut state = ChunkUpload {
             writer: self,
             request,
-            attempt_timeout,
             backoff: Backoff::new(options.retry),
             attempts_left: options.retry_attempts_max.unwrap_or(u32::MAX).max(1),
             tried: AttemptLog::default(),
@@ -158,11 +181,149 @@ impl ChunkWriter {
     }
 }
 
+/// An attempt that was sent to a primary.
+#[derive(Clone)]
+struct SentPut {
+    primary: Arc<StorageNode>,
+    quorum: u32,
+    outcome: Result<PutOutcome, RpcError>,
+}
+
+/// The reason that an attempt was not sent.
+#[derive(Clone)]
+enum UnsentPut {
+    NoPlacement(Error),
+    NoPrimary(RpcError),
+}
+
+/// A small chunk in a batch.
+struct SmallPut {
+    request: PlacementRequest,
+    put: PutRequest,
+}
+
+/// What a batch did with one of its chunks.
+#[derive(Clone)]
+enum BatchReply {
+    Attempted(Result<SentPut, UnsentPut>),
+    /// The file does not fit into the quota that the placement of the batch allows. The chunk must
+    /// join another batch, for which the leader decides again.
+    ExceedsPlacement,
+    /// There are too many framed connections. The chunk must be streamed.
+    NoConnection,
+}
+
+/// Makes single attempts. It is separate from [`ChunkWriter`] because a batch may outlive the call
+/// that started it.
+struct PutSender {
+    meta: Arc<MetaClient>,
+    storage: Arc<StoragePool>,
+    placements: PlacementCache,
+    /// Whether the last batch to finish had one chunk, and no small upload has started since.
+    is_sequential: AtomicBool,
+}
+
+impl PutSender {
+    fn attempt_timeout(&self, bytes: usize) -> Duration {
+        let options = self.meta.options();
+        chunk::transfer_timeout(options.rpc_timeout + RESPONSE_MARGIN, bytes as u64)
+            .min(options.deadline)
+    }
+
+    /// Takes a placement and chooses its primary.
+    async fn place(
+        &self,
+        request: PlacementRequest,
+    ) -> Result<(Placement, Arc<StorageNode>), UnsentPut> {
+        let placement = self.placements.take(request).await;
+        let placement = placement.map_err(UnsentPut::NoPlacement)?;
+        let failed_quorum = |id: &NodeId| {
+            let node = self.storage.get(*id);
+            node.is_some_and(|node| node.failed_quorum_recently())
+        };
+        let preferred = placement.nodes().find(|id| !failed_quorum(id));
+        let Some(primary) = preferred.or_else(|| placement.nodes().next()) else {
+            let error = RpcError::new(ErrorCode::NotEnoughNodes, "a placement without nodes");
+            return Err(UnsentPut::NoPrimary(error));
+        };
+        let Some(primary) = self.storage.get(primary) else {
+            let message = format!("node {primary} has no address");
+            let error = RpcError::new(ErrorCode::Internal, message);
+            return Err(UnsentPut::NoPrimary(error));
+        };
+        Ok((placement, primary))
+    }
+
+    async fn stream(
+        &self,
+        cluster_id: ClusterId,
+        request: PlacementRequest,
+        put: PutRequest,
+    ) -> Result<SentPut, UnsentPut> {
+        let (placement, primary) = self.place(request).await?;
+        let timeout = self.attempt_timeout(put.data.len());
+        let outcome = chunk::put(
+            &self.storage,
+            &primary,
+            &placement,
+            cluster_id,
+            timeout,
+            put,
+        );
+        Ok(SentPut {
+            outcome: outcome.await,
+            quorum: placement.write_quorum,
+            primary,
+        })
+    }
+
+    /// Returns a reply for each chunk of `batch`.
+    async fn send_batch(
+        self: Arc<Self>,
+        cluster_id: ClusterId,
+        batch: BatchWrites<SmallPut>,
+    ) -> Vec<BatchReply> {
+        let batch = batch.close();
+        // If the smallest file exceeds the quota then all do, so no file fails because of another.
+        let requests = batch.iter().map(|small| small.request);
+        let request = requests.min_by_key(|request| request.additional_bytes);
+        let (placement, primary) = match self.place(request.expect("not empty")).await {
+            Ok(placed) => placed,
+            Err(error) => return vec![BatchReply::Attempted(Err(error)); batch.len()],
+        };
+        let fits =
+            |small: &SmallPut| small.request.additional_bytes <= placement.quota_remaining_bytes;
+        let fitting = batch.iter().filter(|small| fits(small));
+        let puts: Vec<&PutRequest> = fitting.map(|small| &small.put).collect();
+        let timeout = self.attempt_timeout(puts.iter().map(|put| put.data.len()).sum());
+        let nodes = &self.storage;
+        let sent = chunk::put_batch(nodes, &primary, &placement, cluster_id, timeout, &puts);
+        let outcomes = match sent.await {
+            Ok(Some(outcomes)) => outcomes.into_iter().map(Ok).collect(),
+            Ok(None) => return vec![BatchReply::NoConnection; batch.len()],
+            Err(error) => vec![Err(error); puts.len()],
+        };
+        self.is_sequential
+            .store(batch.len() == 1, Ordering::Relaxed);
+        let mut outcomes = outcomes.into_iter();
+        let reply = |small: &SmallPut| {
+            if !fits(small) {
+                return BatchReply::ExceedsPlacement;
+            }
+            BatchReply::Attempted(Ok(SentPut {
+                primary: primary.clone(),
+                quorum: placement.write_quorum,
+                outcome: outcomes.next().expect("one for each chunk that was sent"),
+            }))
+        };
+        batch.iter().map(reply).collect()
+    }
+}
+
 /// State of storing one chunk.
 struct ChunkUpload<'a> {
     writer: &'a ChunkWriter,
     request: PlacementRequest,
-    attempt_timeout: Duration,
     backoff: Backoff,
     attempts_left: u32,
     tried: AttemptLog,
@@ -177,45 +338,58 @@ impl ChunkUpload<'_> {
         data: &Bytes,
         sums: &ChunkChecksums,
     ) -> Result<Result<PutOutcome, RpcError>, Error> {
-        let placement = self
-            .writer
-            .placements
-            .take(self.request)
-            .await
-            .map_err(|error| Error::Placement {
+        let cluster_id = self.writer.meta.cluster_id().await?;
+        let put = PutRequest {
+            id,
+            data: data.clone(),
+            checksums: sums.clone(),
+        };
+        match self.send(cluster_id, put).await {
+            Ok(sent) => Ok(self.evaluate(&sent.primary, sent.quorum, sent.outcome)),
+            Err(UnsentPut::NoPrimary(error)) => Ok(Err(error)),
+            Err(UnsentPut::NoPlacement(error)) => Err(Error::Placement {
                 index: id.index,
                 source: Box::new(error),
                 tried: std::mem::take(&mut self.tried),
-            })?;
-        let cluster_id = self.writer.meta.cluster_id().await?;
+            }),
+        }
+    }
 
-        let nodes = &self.writer.storage;
-        let failed_quorum = |id: &NodeId| {
-            nodes
-                .get(*id)
-                .is_some_and(|node| node.failed_quorum_recently())
+    async fn send(&self, cluster_id: ClusterId, put: PutRequest) -> Result<SentPut, UnsentPut> {
+        let sender = &self.writer.sender;
+        if put.data.len() < PACKED_BYTES_LIMIT as usize {
+            loop {
+                match self.send_in_batch(cluster_id, put.clone()).await {
+                    BatchReply::Attempted(result) => return result,
+                    BatchReply::ExceedsPlacement => {}
+                    BatchReply::NoConnection => break,
+                }
+            }
+        }
+        // Boxed, so that the future of a small upload stays small.
+        Box::pin(sender.stream(cluster_id, self.request, put)).await
+    }
+
+    async fn send_in_batch(&self, cluster_id: ClusterId, put: PutRequest) -> BatchReply {
+        let writer = self.writer;
+        let request = self.request;
+        let size = BatchSize {
+            chunks: 1,
+            bytes: put.data.len(),
         };
-        let preferred = placement.nodes().find(|id| !failed_quorum(id));
-        let Some(primary) = preferred.or_else(|| placement.nodes().next()) else {
-            return Ok(Err(RpcError::new(
-                ErrorCode::NotEnoughNodes,
-                "a placement without nodes",
-            )));
-        };
-        let Some(primary) = nodes.get(primary) else {
-            return Ok(Err(RpcError::new(
-                ErrorCode::Internal,
-                format!("node {primary} has no address"),
-            )));
-        };
-        let put = chunk::PutRequest {
-            cluster_id,
-            id,
-            data: data.clone(),
-            checksums: sums,
-        };
-        let outcome = chunk::put(nodes, &primary, &placement, self.attempt_timeout, put).await;
-        Ok(self.evaluate(&primary, placement.write_quorum, outcome))
+        let small = SmallPut { request, put };
+        let reply = writer
+            .batcher
+            .submit(request.subvolume, small, size, |batch| {
+                Box::pin(writer.sender.clone().send_batch(cluster_id, batch))
+            });
+        // Polling the reply closes the batch, so the other uploads that can run go first. Yielding
+        // moves a FUSE request to another thread, which a sequential writer is spared.
+        let is_sequential = &writer.sender.is_sequential;
+        if !is_sequential.swap(false, Ordering::Relaxed) {
+            tokio::task::yield_now().await;
+        }
+        reply.await
     }
 
     fn evaluate(

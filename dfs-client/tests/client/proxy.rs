@@ -15,7 +15,11 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, CredentialId, ErrorCode, credential::Role};
-use dfs_proto::{convert::capability_to_wire, status::RpcError, v1};
+use dfs_proto::{
+    convert::capability_to_wire,
+    status::RpcError,
+    v1::{self, framed_request::Method, framed_response::Reply},
+};
 use dfs_rpc::{
     security::{Caller, Credentials, DataEncryption, Dialer, Grant},
     stall_timeout::TrafficCounter,
@@ -50,6 +54,8 @@ pub(crate) fn register_caller(credentials: &Credentials) {
 pub(crate) enum Fault {
     /// Responds with an error instead of forwarding the request.
     Reject(ErrorCode),
+    /// Refuses a framed connection as one too many. gRPC requests are forwarded.
+    RefuseFramed,
     /// Forwards the request, and responds as if the connection had broken.
     LoseResponse,
     /// Delays the request until [`Proxy::heal`].
@@ -224,36 +230,58 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Forwards `ReadBlocks` requests. They get the faults of `GetChunk`, and each range is also
-    /// recorded as a `GetChunk` request, so that tests need not know which of the two a read uses.
-    /// Returns `None` when either connection ends.
+    /// Forwards framed requests. `ReadBlocks` gets the faults of `GetChunk` and `PutBatch` those of
+    /// `PutChunk`, and each range or chunk is also recorded as a request of that method, so that
+    /// tests need not know which of the two a transfer uses. Returns `None` when either connection
+    /// ends.
     async fn serve_framed(self: Arc<Self>, mut client: FramedConnection) -> Option<Infallible> {
-        let caller = client.authorize(dfs_proto::READ_BLOCKS_PATH).ok()?;
+        // Every role may call this method. The node applies the role table to the real one.
+        let caller = client.authorize("/dfs.v1.CredentialService/Refresh").ok()?;
         let credentials = CALLERS.lock()[&caller.credential().id].clone();
         let dialer = Dialer::to_storage(&credentials);
         let traffic = TrafficCounter::default();
         let node = FramedConnection::connect(&self.node_address, &dialer, TIMEOUT, &traffic);
         let mut node = node.await.ok()?;
         loop {
-            let request: v1::ReadBlocksRequest = client.receive(0).await.ok()?.message;
+            let request = client.receive::<v1::FramedRequest>(FRAMED_DATA_BYTES_MAX);
+            let request = request.await.ok()?;
             let mut healed = self.healed.subscribe();
-            let fault = self.take_fault("GetChunk");
-            self.record_ranges(&request);
-            match fault {
-                Some(Fault::Reject(code)) => {
-                    let response = v1::ReadBlocksResponse {
-                        error: Some(RpcError::from(code).into()),
-                        results: Vec::new(),
-                    };
-                    client.send(&response, &[], TIMEOUT).await.ok()?;
-                    continue;
+            let fault = match request.message.method.as_ref()? {
+                Method::ReadBlocks(read) => {
+                    self.record_ranges(read);
+                    self.take_fault("GetChunk")
                 }
-                Some(Fault::HoldRequest) => healed.changed().await.expect("the proxy exists"),
-                _ => {}
+                Method::PutBatch(batch) => {
+                    self.record_chunks(batch);
+                    self.take_fault("PutChunk")
+                }
+                Method::ReplicateBatch(_) => None,
+            };
+            let reply = match fault {
+                Some(Fault::Reject(code)) => Some(Reply::Error(RpcError::from(code).into())),
+                Some(Fault::RefuseFramed) => {
+                    Some(Reply::Refusal(RpcError::from(ErrorCode::Overloaded).into()))
+                }
+                _ => None,
+            };
+            if reply.is_some() {
+                let response = v1::FramedResponse { reply };
+                client.send(&response, &[], TIMEOUT).await.ok()?;
+                continue;
             }
-            node.send(&request, &[], TIMEOUT).await.ok()?;
-            let response = node.receive::<v1::ReadBlocksResponse>(FRAMED_DATA_BYTES_MAX);
-            let response = response.await.ok()?;
+            if let Some(Fault::HoldRequest) = fault {
+                healed.changed().await.expect("the proxy exists");
+            }
+            let data = [request.data];
+            node.send(&request.message, &data, TIMEOUT).await.ok()?;
+            let response = loop {
+                let response = node.receive::<v1::FramedResponse>(FRAMED_DATA_BYTES_MAX);
+                let response = response.await.ok()?;
+                if !matches!(response.message.reply, Some(Reply::InProgress(_))) {
+                    break response;
+                }
+                client.send(&response.message, &[], TIMEOUT).await.ok()?;
+            };
             let mut data = response.data.to_vec();
             match (fault, data.last_mut()) {
                 (Some(Fault::LoseResponse), _) => return None,
@@ -280,6 +308,22 @@ impl Proxy {
                 ..v1::GetChunkRequest::default()
             };
             requests.push(("GetChunk".to_owned(), get.encode_to_vec().into()));
+        }
+    }
+
+    fn record_chunks(&self, request: &v1::PutBatchRequest) {
+        let mut requests = self.requests.lock();
+        requests.push(("PutBatch".to_owned(), request.encode_to_vec().into()));
+        for chunk in &request.chunks {
+            let header = v1::PutChunkHeader {
+                chunk_id: chunk.chunk_id.clone(),
+                ..v1::PutChunkHeader::default()
+            };
+            let put = v1::PutChunkRequest {
+                header: Some(header),
+                data: Bytes::new(),
+            };
+            requests.push(("PutChunk".to_owned(), put.encode_to_vec().into()));
         }
     }
 

@@ -2,7 +2,9 @@
 
 use std::io;
 
-use dfs_client::{CommitMode, Dfs, Error, ErrorCode, NewFile, OpenOptions, transfer::UploadMode};
+use dfs_client::{
+    CommitMode, CreateOutcome, Dfs, Error, ErrorCode, NewFile, OpenOptions, transfer::UploadMode,
+};
 use dfs_common::{
     InodeId, SubvolumeId,
     credential::{AccessScope, Role},
@@ -93,6 +95,27 @@ async fn write_and_upload_stop_at_the_quota() -> io::Result<()> {
     assert!(puts <= 24, "{puts} replicas were stored");
     assert!(!dfs.exists("/v/f").await?);
     dfs.write("/outside", &data).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn file_over_the_quota_does_not_fail_others_in_its_batch() -> io::Result<()> {
+    let fixture = Fixture::start().await;
+    let client = fixture.dfs.client();
+    let mut files = Vec::new();
+    for (name, length) in [(b"a", 9000), (b"b", 100), (b"c", 200)] {
+        let created = client.create_file(fixture.root, name, NewFile::default());
+        let CreateOutcome::Created(file) = created.await? else {
+            panic!("the name is taken");
+        };
+        file.write_at(0, &pattern(length, 1)).await?;
+        files.push(file);
+    }
+    fixture.limit_bytes(8000).await;
+    let results = client.commit_files(&files, CommitMode::Foreground).await;
+    let errors = results.iter().map(|r| r.as_ref().err().map(Error::code));
+    assert!(errors.eq([Some(ErrorCode::QuotaExceeded), None, None]));
+    assert_eq!(fixture.cluster.puts(), 2, "refused at allocation");
     Ok(())
 }
 

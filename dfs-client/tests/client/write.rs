@@ -322,6 +322,45 @@ async fn uncreated_file_can_be_named_and_trashed() {
 }
 
 #[tokio::test]
+async fn concurrent_small_uploads_share_one_placement_and_one_request() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let mut files = Vec::new();
+    for number in 0..256 {
+        let file = create(&dfs, &format!("f{number}")).await;
+        let data = pattern(4096, number);
+        file.write_at(0, &data).await.expect("written");
+        files.push(file);
+    }
+    // One commit uploads only 64 files at a time.
+    let commits = files
+        .chunks(64)
+        .map(|files| dfs.commit_files(files, CommitMode::Foreground));
+    // Otherwise the task would yield before all files have taken their locks.
+    let commits = tokio::task::unconstrained(futures::future::join_all(commits));
+    for result in commits.await.into_iter().flatten() {
+        result.expect("committed");
+    }
+    let batches = cluster.storage.iter().map(|node| node.calls("PutBatch"));
+    let allocations = cluster.meta().calls("AllocateChunks");
+    assert_eq!((cluster.puts(), batches.sum(), allocations), (256, 1, 1));
+    let reader = cluster.connect().await;
+    for (file, number) in files.iter().zip(0..) {
+        assert!(content(&reader, file.ino()).await == pattern(4096, number));
+    }
+}
+
+#[tokio::test]
+async fn small_upload_is_streamed_if_framed_connections_are_refused() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect_impatient().await;
+    cluster.inject_storage("PutChunk", Fault::RefuseFramed);
+    let file = put(&dfs, "f", b"data").await;
+    assert_eq!((cluster.puts(), dfs.avoided_nodes()), (2, 0));
+    assert_eq!(content(&dfs, file.ino()).await, b"data");
+}
+
+#[tokio::test]
 async fn failed_primary_is_retried_with_a_new_chunk_id() {
     let cluster = Cluster::start(1, 4).await;
     let dfs = cluster.connect().await;

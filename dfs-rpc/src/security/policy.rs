@@ -82,12 +82,12 @@ pub fn access(path: &str) -> Option<Access> {
             | "InstallSnapshot" | "FetchSnapshot" | "Handshake" | "ReadIndex",
         ) => META_NODES,
 
-        ("StorageService", "PutChunk" | "ReadBlocks" | "StatChunks") => FILE_USERS,
+        ("StorageService", "PutChunk" | "PutBatch" | "ReadBlocks" | "StatChunks") => FILE_USERS,
         ("StorageService", "GetChunk") => Access::Roles(&[Client, Admin, Storage]),
         ("StorageService", "OpenChunk") => FILE_USERS,
         ("StorageService", "VerifyChunk") => Access::Roles(&[Admin, Storage]),
         ("StorageService", "DeleteChunk" | "NodeStatus") => ADMINS,
-        ("ReplicationService", "ReplicateChunk") => STORAGE_NODES,
+        ("ReplicationService", "ReplicateChunk" | "ReplicateBatch") => STORAGE_NODES,
 
         _ => return None,
     })

@@ -140,9 +140,9 @@ impl ConnectionSlot {
         protocol: Protocol,
     ) -> Result<Arc<AtomicUsize>, RpcError> {
         let limits = match protocol {
-            Protocol::Grpc => self.table.limits,
-            // Reads can fall back to gRPC, so they must not use up its connections.
-            Protocol::Framed => self.table.limits.halved(),
+            // Clients can fall back to gRPC, so they must not use up its connections.
+            Protocol::Framed if credential.role != Role::Storage => self.table.limits.halved(),
+            Protocol::Framed | Protocol::Grpc => self.table.limits,
         };
         let mut state = self.table.state.lock();
         let is_client = credential.role == Role::Client;

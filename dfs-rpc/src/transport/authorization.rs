@@ -227,7 +227,7 @@ where
     })
 }
 
-/// Applies the role table to a connection that carries only the RPC `path`.
+/// Applies the role table to a request for the RPC `path` on a framed connection.
 pub(super) fn authorize_connection(peer: &ConnectionPeer, path: &str) -> Result<Caller, RpcError> {
     match peer {
         ConnectionPeer::Authenticated { caller, .. } => {

@@ -1,4 +1,5 @@
-//! Framed connections, which carry `ReadBlocks`: one request and then its response, without HTTP/2.
+//! Framed connections, which carry small reads and writes: one request and then its response,
+//! without HTTP/2.
 //!
 //! The task that owns a connection reads and writes the socket itself, so a round trip costs one
 //! write and one read on each side and involves no other task. Concurrent requests use separate
@@ -8,14 +9,15 @@
 //! frame := message length (u32) | data length (u32) | request id (u64) | protobuf message | data
 //! ```
 //!
-//! Integers are big-endian. Requests have no data.
+//! Integers are big-endian. The messages are `FramedRequest` and `FramedResponse`.
 
 use std::{
     io::{self, IoSlice},
+    mem,
     time::Duration,
 };
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
 use prost::Message;
@@ -38,23 +40,36 @@ pub const FRAMED_DATA_BYTES_MAX: usize = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES: usize = 16;
 /// Buffer space for the header and the message of a frame whose size is not known yet.
-const USUAL_MESSAGE_BYTES: usize = 512;
+const USUAL_MESSAGE_BYTES: usize = 1024;
+/// Buffer space for discarding data.
+const SKIP_BYTES: usize = 16 << 10;
 
 /// A received frame.
 #[derive(Debug)]
 pub struct Frame<M> {
-    /// The id of the request, if the sender had one.
-    pub request_id: Option<RequestId>,
     /// The decoded message.
     pub message: M,
     /// The bytes that follow the message.
     pub data: Bytes,
 }
 
+/// A frame whose data has not been received yet.
+#[derive(Debug)]
+pub struct FrameHead<M> {
+    /// The id of the request, if the sender had one.
+    pub request_id: Option<RequestId>,
+    /// The decoded message.
+    pub message: M,
+}
+
 /// One end of a framed connection. After an error, or if a call is cancelled, the connection is in
 /// the middle of a frame and must be dropped.
 pub struct FramedConnection {
     connection: Connection,
+    /// Bytes that were read from the connection but not consumed.
+    buffer: BytesMut,
+    /// Bytes of data of the current frame that were not consumed.
+    pending_data_bytes: usize,
 }
 
 impl std::fmt::Debug for FramedConnection {
@@ -64,8 +79,12 @@ impl std::fmt::Debug for FramedConnection {
 }
 
 impl FramedConnection {
-    pub(super) fn accepted(connection: Connection) -> Self {
-        Self { connection }
+    pub(super) fn new(connection: Connection) -> Self {
+        Self {
+            connection,
+            buffer: BytesMut::new(),
+            pending_data_bytes: 0,
+        }
     }
 
     /// Connects to the storage node at `address` (`host:port`). The bytes of the connection are
@@ -96,7 +115,7 @@ impl FramedConnection {
                 RpcError::new(ErrorCode::Unavailable, format!("cannot connect: {cause}"))
             }
         })?;
-        Ok(Self { connection })
+        Ok(Self::new(connection))
     }
 
     /// Returns the client of an accepted connection, if the role table lets it call the RPC `path`.
@@ -126,6 +145,7 @@ impl FramedConnection {
         head.put_u64(RequestId::to_wire(RequestId::current()));
         message.encode(&mut head).map_err(io::Error::other)?;
 
+        let _transfer = self.connection.traffic().begin(data_bytes as u64);
         let mut slices = Vec::with_capacity(1 + data.len());
         slices.push(IoSlice::new(&head));
         slices.extend(data.iter().map(|piece| IoSlice::new(piece)));
@@ -150,38 +170,100 @@ impl FramedConnection {
     ) -> io::Result<Frame<M>> {
         // The message has a checksum of 4 bytes for each 4 KiB of data.
         let capacity = USUAL_MESSAGE_BYTES + data_bytes_max / 1024 + data_bytes_max;
-        let mut buffer = BytesMut::with_capacity(capacity);
-        self.fill(&mut buffer, HEADER_BYTES).await?;
-        let message_bytes = buffer.get_u32() as usize;
-        let data_bytes = buffer.get_u32() as usize;
-        let request_id = RequestId::from_wire(buffer.get_u64());
-        check_lengths(message_bytes, data_bytes, data_bytes_max)?;
+        self.buffer.reserve(capacity);
+        let message = self.receive_head(data_bytes_max).await?.message;
+        let data_bytes = mem::take(&mut self.pending_data_bytes);
         // Only now: bytes that a hung peer never sends must not extend other timeouts.
         let _transfer = self.connection.traffic().begin(data_bytes as u64);
-        self.fill(&mut buffer, message_bytes + data_bytes).await?;
-        if buffer.len() > message_bytes + data_bytes {
-            return Err(invalid("the peer sent a second frame out of turn"));
-        }
-        let mut data = buffer.freeze();
-        let message = M::decode(data.split_to(message_bytes))
+        self.fill(data_bytes).await?;
+        let data = self.buffer.split_to(data_bytes).freeze();
+        // An idle connection must not keep the allocation alive.
+        self.buffer = BytesMut::from(&self.buffer[..]);
+        Ok(Frame { message, data })
+    }
+
+    /// Receives a frame up to its data, so that the caller can check the request and acquire memory
+    /// first. Call [`Self::receive_data`] or [`Self::skip_data`] before receiving the next frame.
+    ///
+    /// # Errors
+    /// See [`Self::receive`].
+    pub async fn receive_head<M: Message + Default>(
+        &mut self,
+        data_bytes_max: usize,
+    ) -> io::Result<FrameHead<M>> {
+        self.buffer.reserve(USUAL_MESSAGE_BYTES);
+        self.fill(HEADER_BYTES).await?;
+        let message_bytes = self.buffer.get_u32() as usize;
+        let data_bytes = self.buffer.get_u32() as usize;
+        let request_id = RequestId::from_wire(self.buffer.get_u64());
+        check_lengths(message_bytes, data_bytes, data_bytes_max)?;
+        self.fill(message_bytes).await?;
+        let message = M::decode(self.buffer.split_to(message_bytes).freeze())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-        Ok(Frame {
+        self.pending_data_bytes = data_bytes;
+        Ok(FrameHead {
             request_id,
             message,
-            data,
         })
     }
 
-    /// Reads until `buffer` has at least `bytes` bytes.
-    async fn fill(&mut self, buffer: &mut BytesMut, bytes: usize) -> io::Result<()> {
-        buffer.reserve(bytes.saturating_sub(buffer.len()));
-        while buffer.len() < bytes {
-            if self.connection.read_buf(buffer).await? == 0 {
-                let message = "the peer closed the connection";
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
-            }
+    /// Returns the bytes of data of the current frame that have not been received or skipped.
+    #[must_use]
+    pub fn pending_data_bytes(&self) -> usize {
+        self.pending_data_bytes
+    }
+
+    /// Receives the data of the current frame, into an allocation of exactly its size.
+    ///
+    /// # Errors
+    /// The connection failed or was closed, or the peer sent nothing for `stall`.
+    pub async fn receive_data(&mut self, stall: Duration) -> io::Result<Bytes> {
+        let mut data = BytesMut::with_capacity(self.pending_data_bytes);
+        data.extend_from_slice(&self.take_buffered_data());
+        while self.pending_data_bytes > 0 {
+            let mut rest = (&mut data).limit(self.pending_data_bytes);
+            let read = read_some(&mut self.connection, &mut rest);
+            self.pending_data_bytes -= timeout(stall, read).await??;
+        }
+        Ok(data.freeze())
+    }
+
+    /// Discards the pending data of the current frame. The caller must apply a timeout.
+    ///
+    /// # Errors
+    /// The connection failed or was closed.
+    pub async fn skip_data(&mut self) -> io::Result<()> {
+        while self.pending_data_bytes > 0 {
+            self.fill(self.pending_data_bytes.min(SKIP_BYTES)).await?;
+            drop(self.take_buffered_data());
         }
         Ok(())
+    }
+
+    fn take_buffered_data(&mut self) -> BytesMut {
+        let bytes = self.pending_data_bytes.min(self.buffer.len());
+        self.pending_data_bytes -= bytes;
+        self.buffer.split_to(bytes)
+    }
+
+    /// Reads until the buffer has at least `bytes` bytes.
+    async fn fill(&mut self, bytes: usize) -> io::Result<()> {
+        self.buffer.reserve(bytes.saturating_sub(self.buffer.len()));
+        while self.buffer.len() < bytes {
+            read_some(&mut self.connection, &mut self.buffer).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Reads at least one byte, and returns the number of bytes read.
+async fn read_some(connection: &mut Connection, buffer: &mut impl BufMut) -> io::Result<usize> {
+    match connection.read_buf(buffer).await? {
+        0 => {
+            let message = "the peer closed the connection";
+            Err(io::Error::new(io::ErrorKind::UnexpectedEof, message))
+        }
+        bytes => Ok(bytes),
     }
 }
 

@@ -8,7 +8,7 @@ use dfs_common::{
     ChunkId, ErrorCode, NodeId,
     credential::{Capability, Role},
 };
-use dfs_proto::{status::RpcError, v1::PutChunkHeader};
+use dfs_proto::{status::RpcError, v1::PutBatchRequest};
 use dfs_rpc::security::{Caller, CapabilityError, Grant, audit};
 
 use crate::{engine::ChunkInfo, node::StorageNode, request_limit::RequestSlot};
@@ -62,41 +62,44 @@ impl Requester {
         })
     }
 
-    /// Checks that the sender may store a chunk under its id, on this node and on every forwarding
-    /// target.
+    /// Checks that the sender of the RPC `method` may store the validated `chunks` of `upload` under
+    /// their ids, on this node and on every forwarding target.
     pub(super) fn check_write(
         &self,
         node: &StorageNode,
-        header: &PutChunkHeader,
-        info: &ChunkInfo,
+        method: &str,
+        upload: &PutBatchRequest,
+        chunks: &[ChunkInfo],
     ) -> Result<(), RpcError> {
         let Self::User(caller) = self else {
             return Ok(());
         };
-        let forwards = header
+        let forwards = upload
             .forward
             .iter()
             .map(|to| (to.node_id, &to.address, &to.capability));
-        let targets = std::iter::once((header.node_id, &header.address, &header.capability));
+        let targets = std::iter::once((upload.node_id, &upload.address, &upload.capability));
         for (id, address, capability) in targets.chain(forwards) {
             let grant = Grant::Write {
                 node: NodeId(id),
                 address,
-                limit: header.upload_limit,
+                limit: upload.upload_limit,
             };
             verify(node, caller, capability, grant).map_err(|error| {
                 let error = error.into_rpc_error(&format!("store a chunk on node {id}"));
-                audited(caller, "PutChunk", error)
+                audited(caller, method, error)
             })?;
         }
         // The receipt allows reading the chunk, so knowing a chunk id must not suffice to write it.
-        if info.id != ChunkId::derive(info.upload_id, header.index, header.attempt) {
-            let message = format!(
-                "cannot store chunk {}: its id is not derived from its upload id",
-                info.id
-            );
-            let error = RpcError::new(ErrorCode::PermissionDenied, message);
-            return Err(audited(caller, "PutChunk", error));
+        for (info, wire) in chunks.iter().zip(&upload.chunks) {
+            if info.id != ChunkId::derive(info.upload_id, wire.index, wire.attempt) {
+                let message = format!(
+                    "cannot store chunk {}: its id is not derived from its upload id",
+                    info.id
+                );
+                let error = RpcError::new(ErrorCode::PermissionDenied, message);
+                return Err(audited(caller, method, error));
+            }
         }
         Ok(())
     }

@@ -58,25 +58,31 @@ impl CommitQueue {
         }
     }
 
-    /// Stores a small chunk on this node and records it for the next chunk report. The returned
-    /// future resolves when the chunk is durable, or with the error of the engine.
+    /// Stores small chunks on this node and records them for the next chunk report. The returned
+    /// future resolves when all are durable, or with the first error of the engine.
     ///
-    /// The write starts with the call, and completes even if the future is dropped.
+    /// The writes start with the call, and complete even if the future is dropped.
     pub(crate) fn store(
         self: &Arc<Self>,
-        chunk: WholeChunk,
-        guard: Arc<WriteGuard>,
-        memory: Arc<MemoryPermit>,
+        chunks: Vec<WholeChunk>,
+        guards: &[Arc<WriteGuard>],
+        memory: &Arc<MemoryPermit>,
     ) -> impl Future<Output = Result<(), RpcError>> + use<> {
-        let (result, receiver) = oneshot::channel();
+        assert_eq!(chunks.len(), guards.len(), "each chunk has a guard");
+        let mut results = Vec::with_capacity(chunks.len());
         let mut writes = self.writes.lock();
         let is_idle = writes.is_none();
-        writes.get_or_insert_default().push_back(QueuedWrite {
-            chunk,
-            guard,
-            _memory: memory,
-            result,
-        });
+        let queue = writes.get_or_insert_default();
+        for (chunk, guard) in chunks.into_iter().zip(guards) {
+            let (result, receiver) = oneshot::channel();
+            results.push(receiver);
+            queue.push_back(QueuedWrite {
+                chunk,
+                guard: guard.clone(),
+                _memory: memory.clone(),
+                result,
+            });
+        }
         drop(writes);
         if is_idle {
             let task = CommitTask {
@@ -86,12 +92,12 @@ impl CommitQueue {
             self.node.tasks().spawn(task.run());
         }
         async move {
-            receiver.await.unwrap_or_else(|_| {
-                Err(RpcError::new(
-                    ErrorCode::Unavailable,
-                    "the storage node is shutting down",
-                ))
-            })
+            for result in results {
+                result.await.map_err(|_| {
+                    RpcError::new(ErrorCode::Unavailable, "the storage node is shutting down")
+                })??;
+            }
+            Ok(())
         }
     }
 
@@ -202,7 +208,7 @@ mod tests {
             let guard = Arc::new(writes.inflight().begin(info.id).expect("begins"));
             let chunk = WholeChunk::new(info, Bytes::from_static(b"x")).expect("intact");
             let memory = Arc::new(MemoryBudget::new(1 << 20).force(1));
-            drop(writes.commits().store(chunk, guard, memory));
+            drop(writes.commits().store(vec![chunk], &[guard], &memory));
             Arc::downgrade(writes.node())
         });
         drop(runtime);

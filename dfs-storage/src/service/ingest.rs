@@ -12,10 +12,10 @@
 //! [`SlowSenderLimiter`] releases memory early. If a queue closes before the declared length, the
 //! sender has aborted and the consumers discard their data.
 //!
-//! Small chunks bypass this pipeline: they are received whole and stored by
+//! Small chunks bypass this pipeline: they arrive whole in a frame and are stored by
 //! [`group_commit`](super::group_commit).
 
-use std::{mem, ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
+use std::{io, mem, ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use dfs_common::ErrorCode;
@@ -24,6 +24,7 @@ use dfs_rpc::memory_budget::{MemoryBudget, MemoryPermit, WeakPermit};
 use dfs_rpc::{
     stall_timeout::{StallTimeout, TrafficCounter},
     stream::{ChunkStreamReader, StreamItem},
+    transport::FramedConnection,
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -33,6 +34,7 @@ use tokio::{
 
 use super::inflight_writes::WriteGuard;
 use crate::{
+    budget::WAIT_LIMIT,
     engine::{ChunkInfo, WholeChunk},
     node::StorageNode,
     volume::ChunkWriter,
@@ -60,6 +62,10 @@ const SLOW_SENDER_BYTES: u64 = 1 << 20;
 /// Time that one batch may take while the budget is contended, as a multiple of the stall timeout.
 /// Otherwise a sender could keep its memory forever by sending a byte before each stall timeout.
 const CONTENDED_BATCH_FACTOR: u32 = 6;
+const TOO_SLOW: &str = "the sender is too slow, and other uploads need its memory";
+
+/// Memory that a small chunk needs in addition to its data, until it is stored.
+const CHUNK_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Maximum bytes of other chunks that may arrive on the connection between two pieces of a chunk.
 const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;
@@ -194,25 +200,57 @@ impl<'a> ChunkReceiver<'a> {
     }
 }
 
-/// Receives a small chunk in full and verifies it.
+/// Acquires the memory for a batch of `chunks` chunks with `data_bytes` of data.
 ///
 /// # Errors
-/// See [`SlowSenderLimiter::next`] and [`WholeChunk::new`].
-pub(crate) async fn receive_whole(
+/// `Overloaded`.
+pub(super) async fn acquire_batch_memory(
+    budget: &MemoryBudget,
+    chunks: usize,
+    data_bytes: usize,
+) -> Result<Arc<MemoryPermit>, RpcError> {
+    let bytes = data_bytes + chunks * CHUNK_OVERHEAD_BYTES;
+    let permit = budget.acquire_within(bytes as u64, WAIT_LIMIT).await?;
+    Ok(Arc::new(permit))
+}
+
+/// Receives the data of a frame, whose memory comes from `budget`.
+///
+/// # Errors
+/// The connection failed, or the sender stalled or is far too slow while the budget is contended.
+pub(super) async fn receive_frame_data(
     node: &StorageNode,
-    mut receiver: ChunkReceiver<'_>,
-    info: ChunkInfo,
-    mut limiter: SlowSenderLimiter<'_>,
-) -> Result<WholeChunk, RpcError> {
-    let mut pieces = Vec::new();
-    while let Some(batch) = limiter.next(&mut receiver, &[]).await? {
-        pieces.extend(batch);
+    budget: &MemoryBudget,
+    connection: &mut FramedConnection,
+) -> io::Result<Bytes> {
+    let stall = node.transfers().stall;
+    let deadline = Instant::now() + stall * CONTENDED_BATCH_FACTOR;
+    let mut data = pin!(connection.receive_data(stall));
+    loop {
+        match timeout(BATCH_WAIT_MAX, &mut data).await {
+            Ok(data) => return data,
+            Err(_) if Instant::now() >= deadline && budget.is_contended() => {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, TOO_SLOW));
+            }
+            Err(_) => {}
+        }
     }
-    let data = match <[Bytes; 1]>::try_from(pieces) {
-        Ok([piece]) => piece,
-        Err(pieces) => pieces.concat().into(),
+}
+
+/// Splits `data`, whose length is the sum of the lengths of `chunks`, and verifies each chunk.
+///
+/// # Errors
+/// See [`WholeChunk::new`].
+pub(super) fn split_batch(
+    node: &StorageNode,
+    chunks: &[ChunkInfo],
+    mut data: Bytes,
+) -> Result<Vec<WholeChunk>, RpcError> {
+    let split = |info: &ChunkInfo| {
+        let chunk = WholeChunk::new(info.clone(), data.split_to(info.length as usize));
+        chunk.map_err(|error| node.to_rpc_error(error))
     };
-    WholeChunk::new(info, data).map_err(|error| node.to_rpc_error(error))
+    chunks.iter().map(split).collect()
 }
 
 /// Shrinks the memory permit of a slow sender when the budget is contended, and aborts a sender
@@ -260,8 +298,7 @@ impl<'a> SlowSenderLimiter<'a> {
             match timeout(BATCH_WAIT_MAX, &mut next).await {
                 Ok(batch) => return batch,
                 Err(_) if Instant::now() >= deadline && self.budget.is_contended() => {
-                    let message = "the sender is too slow, and other uploads need its memory";
-                    return Err(RpcError::new(ErrorCode::TimedOut, message));
+                    return Err(RpcError::new(ErrorCode::TimedOut, TOO_SLOW));
                 }
                 // A request that is waiting for memory may be blocking the next batch, because both
                 // share a connection.

@@ -1,4 +1,4 @@
-//! `PutChunk`: receives an upload as its primary.
+//! `PutChunk` and `PutBatch`: receive an upload as its primary.
 //!
 //! 1. Receive: data streams to the local volume and to all other replicas as it arrives. If the
 //!    client disconnects or the data is corrupt, every consumer discards it.
@@ -8,21 +8,25 @@
 //! 3. Respond, with a capability for the chunk as the receipt. A replica that becomes durable later
 //!    is reported in its own node's heartbeat.
 //!
-//! A small chunk is received whole and verified first. It then goes to the local group commit, and
-//! to each other replica as one message.
+//! The consumers of a stream (the local write and each replica) are separate tasks, so a client that
+//! disconnects after its last byte does not cancel them.
 //!
-//! The consumers (the local write and each replica) are separate tasks, so a client that
-//! disconnects after its last byte does not cancel them. Remote replicas of a failed upload are
-//! orphan chunks, which are deleted after the next full chunk report.
+//! A batch of small chunks is received whole and verified first. It then goes to the local group
+//! commit, and to each other node in one request, which the task of the upload sends itself. Only
+//! replicas that are still pending after the response move to another task. A node counts towards
+//! the quorum once it has stored all chunks of the batch.
+//!
+//! Remote replicas of a failed upload are orphan chunks, which are deleted after the next full chunk
+//! report.
 
-use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt::Write as _, slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
 use dfs_proto::{
     convert::capability_to_wire,
     status::RpcError,
-    v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaFailure},
+    v1::{ForwardTo, PutBatchRequest, PutChunkHeader, PutChunkResponse, ReplicaFailure},
 };
 use dfs_rpc::{
     memory_budget::MemoryPermit,
@@ -32,10 +36,11 @@ use dfs_rpc::{
     transport::Channel,
 };
 use dfs_sys::failpoint::{self, Failpoint};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use http::Response;
 use parking_lot::Mutex;
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, oneshot},
     time::{Instant, timeout_at},
 };
 use tonic::body::Body;
@@ -46,6 +51,8 @@ use super::{
     inflight_writes::WriteGuard,
     ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
     replicate::{self, ReceiverTimeouts},
+    replicate_batch,
+    uncommitted::ChargeGuard,
     validate,
     write_path::WritePath,
 };
@@ -53,6 +60,7 @@ use crate::{
     budget::WAIT_LIMIT,
     engine::{ChunkInfo, WholeChunk},
     node::StorageNode,
+    request_limit::RequestSlot,
     stats::StreamGuard,
 };
 
@@ -81,7 +89,7 @@ pub(super) async fn put_chunk(
     }
 }
 
-pub(crate) async fn handle(
+async fn handle(
     writes: &WritePath,
     requester: &Requester,
     body: Body,
@@ -92,10 +100,8 @@ pub(crate) async fn handle(
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
     let header =
         ingest::with_stall_timeout(traffic, node.transfers().stall, reader.header()).await?;
-    let info = validate::put_header(node, &header)?;
-    let quorum = validate::forwards(node.member()?.node, &header)?;
-    requester.check_write(node, &header, &info)?;
-    let _charge = writes.uncommitted().charge(header.upload_limit, &info)?;
+    let checked = CheckedUpload::new(writes, requester, "PutChunk", &header.clone().into())?;
+    let length = header.length;
     let channels = header
         .forward
         .iter()
@@ -104,154 +110,189 @@ pub(crate) async fn handle(
     let permit = node
         .budgets()
         .uploads()
-        .acquire_within(info.length.into(), WAIT_LIMIT)
+        .acquire_within(length.into(), WAIT_LIMIT)
         .await?;
     let limiter = SlowSenderLimiter::new(node, node.budgets().uploads(), permit.downgrade());
-    let resources = UploadPermit {
-        memory: Arc::new(permit),
-        stream: Arc::new(node.stats().stream_guard()),
-    };
-    let receiver = ChunkReceiver::new(&mut reader, traffic, info.length, node.transfers().stall);
-    let id = info.id;
-    let upload = if info.length < PACKED_BYTES_LIMIT {
-        let chunk = ingest::receive_whole(node, receiver, info.clone(), limiter).await?;
-        let mut upload = PrimaryUpload::new(writes, info, quorum, channels.len())?;
-        upload.start_small(writes.commits(), chunk, header, channels, resources)?;
-        upload
-    } else {
-        let mut upload = PrimaryUpload::new(writes, info, quorum, channels.len())?;
-        let queues = upload.start_large(header, channels, resources)?;
-        upload.receive(receiver, queues, limiter).await?;
-        upload
-    };
-    let mut response = upload.finish().await?;
-    if response.stored.len() >= quorum {
-        response.capability = capability_to_wire(requester.receipt(node, id));
+    let receiver = ChunkReceiver::new(&mut reader, traffic, length, node.transfers().stall);
+    let mut upload = PrimaryUpload::new(writes, checked.chunks, checked.quorum)?;
+    let queues = upload.start_stream(header, channels, Arc::new(permit))?;
+    upload.receive(receiver, queues, limiter).await?;
+    upload.finish(requester).await
+}
+
+/// Uploads a chunk that this node has produced, with this node as the primary.
+pub(crate) async fn put_own_chunk(
+    writes: &WritePath,
+    header: PutChunkHeader,
+    data: Bytes,
+) -> Result<PutChunkResponse, RpcError> {
+    let requester = &Requester::StorageNode;
+    if header.length < PACKED_BYTES_LIMIT {
+        let upload = BatchUpload::admit(writes, requester, header.into(), data.len()).await?;
+        return upload.store(data).await;
     }
-    Ok(response)
+    let traffic = TrafficCounter::default();
+    let body = stream::buffered_body(&header, data, &traffic);
+    handle(writes, requester, body, &traffic).await
 }
 
-/// Resources that an upload holds until its last consumer finishes. The memory is released earlier,
-/// once all consumers have the data.
-struct UploadPermit {
+/// An upload that is valid, authorized and charged to its limit.
+struct CheckedUpload {
+    chunks: Vec<ChunkInfo>,
+    quorum: usize,
+    _charges: Vec<ChargeGuard>,
+}
+
+impl CheckedUpload {
+    fn new(
+        writes: &WritePath,
+        requester: &Requester,
+        method: &str,
+        request: &PutBatchRequest,
+    ) -> Result<Self, RpcError> {
+        let node = writes.node();
+        let chunks = validate::chunks(node, request)?;
+        let quorum = validate::forwards(node.member()?.node, request)?;
+        requester.check_write(node, method, request, &chunks)?;
+        Ok(Self {
+            _charges: writes.charge(request.upload_limit, &chunks)?,
+            chunks,
+            quorum,
+        })
+    }
+}
+
+/// A `PutBatch` request whose data may be received.
+pub(super) struct BatchUpload<'a> {
+    writes: &'a WritePath,
+    requester: &'a Requester,
+    request: PutBatchRequest,
+    checked: CheckedUpload,
     memory: Arc<MemoryPermit>,
-    stream: Arc<StreamGuard>,
+    _slot: RequestSlot,
 }
 
-/// Result of storing one replica.
+impl<'a> BatchUpload<'a> {
+    /// Checks a request that is followed by `data_bytes`, and acquires its memory.
+    pub(super) async fn admit(
+        writes: &'a WritePath,
+        requester: &'a Requester,
+        request: PutBatchRequest,
+        data_bytes: usize,
+    ) -> Result<Self, RpcError> {
+        let slot = requester.admit(writes.node())?;
+        validate::batch_size(slice::from_ref(&request), data_bytes)?;
+        let checked = CheckedUpload::new(writes, requester, "PutBatch", &request)?;
+        let budget = writes.node().budgets().uploads();
+        let memory = ingest::acquire_batch_memory(budget, checked.chunks.len(), data_bytes).await?;
+        Ok(Self {
+            writes,
+            requester,
+            request,
+            checked,
+            memory,
+            _slot: slot,
+        })
+    }
+
+    /// Verifies `data` and stores it on the write quorum.
+    pub(super) async fn store(self, data: Bytes) -> Result<PutChunkResponse, RpcError> {
+        let writes = self.writes;
+        let chunks = ingest::split_batch(writes.node(), &self.checked.chunks, data.clone())?;
+        let mut upload = PrimaryUpload::new(writes, self.checked.chunks, self.checked.quorum)?;
+        upload.start_batch(writes.commits(), chunks, self.request, data, self.memory)?;
+        upload.finish(self.requester).await
+    }
+}
+
+/// Result of storing the chunks of an upload on one node.
 struct ReplicaOutcome {
     node: NodeId,
     result: Result<(), RpcError>,
 }
 
-/// The data for another node's replica.
-enum ReplicaData {
-    Whole(Bytes),
-    Streamed(mpsc::Receiver<Batch>),
-}
-
 struct PrimaryUpload {
     node: Arc<StorageNode>,
-    info: ChunkInfo,
+    /// Not empty.
+    chunks: Vec<ChunkInfo>,
     quorum: usize,
     started_at: Instant,
-    outcome_sender: mpsc::Sender<ReplicaOutcome>,
-    outcomes: mpsc::Receiver<ReplicaOutcome>,
+    outcomes: FuturesUnordered<BoxFuture<'static, ReplicaOutcome>>,
     pending: BTreeSet<NodeId>,
     stored: Vec<NodeId>,
     failed: Vec<(NodeId, RpcError)>,
-    /// Shared with the local write. If the write is never acknowledged, the replica is deleted when
-    /// the upload and that write have both dropped the guard.
-    guard: Arc<WriteGuard>,
+    /// One for each chunk, shared with the local write. If the write is never acknowledged, the
+    /// replica is deleted when the upload and that write have both dropped the guard.
+    guards: Vec<Arc<WriteGuard>>,
+    /// Held until the last consumer finishes.
+    stream: Arc<StreamGuard>,
 }
 
 impl PrimaryUpload {
-    /// Creates an upload that will be forwarded to `forwards` other nodes.
-    fn new(
-        writes: &WritePath,
-        info: ChunkInfo,
-        quorum: usize,
-        forwards: usize,
-    ) -> Result<Self, RpcError> {
-        let guard = Arc::new(writes.inflight().begin(info.id)?);
-        let (outcome_sender, outcomes) = mpsc::channel(1 + forwards);
+    fn new(writes: &WritePath, chunks: Vec<ChunkInfo>, quorum: usize) -> Result<Self, RpcError> {
         Ok(Self {
             node: writes.node().clone(),
-            info,
+            guards: writes.begin(&chunks)?,
+            chunks,
             quorum,
             started_at: Instant::now(),
-            outcome_sender,
-            outcomes,
+            outcomes: FuturesUnordered::new(),
             pending: BTreeSet::new(),
             stored: Vec::new(),
             failed: Vec::new(),
-            guard,
+            stream: Arc::new(writes.node().stats().stream_guard()),
         })
     }
 
-    /// Starts storing a small chunk on every replica.
-    fn start_small(
+    /// Starts storing small chunks, which are concatenated in `data`, on every node.
+    fn start_batch(
         &mut self,
         commits: &Arc<CommitQueue>,
-        chunk: WholeChunk,
-        header: PutChunkHeader,
-        channels: Vec<Channel>,
-        resources: UploadPermit,
+        chunks: Vec<WholeChunk>,
+        request: PutBatchRequest,
+        data: Bytes,
+        memory: Arc<MemoryPermit>,
     ) -> Result<(), RpcError> {
-        let data = chunk.data().clone();
-        let memory = resources.memory.clone();
-        let write = commits.store(chunk, self.guard.clone(), memory);
-        self.spawn_local(write, &resources)?;
-        self.spawn_forwards(header, channels, &resources, || {
-            ReplicaData::Whole(data.clone())
-        });
+        let member = self.node.member()?;
+        let write = commits.store(chunks, &self.guards, &memory);
+        self.add_replica(member.node, store_locally(write));
+        for to in request.forward {
+            let target = NodeId(to.node_id);
+            let limit = request.upload_limit;
+            let request = replicate_batch::request(member.cluster, target, limit, &self.chunks);
+            let node = self.node.clone();
+            let data = data.clone();
+            let memory = memory.clone();
+            // The capability would keep the buffer of the request alive.
+            let address = to.address;
+            self.add_replica(target, async move {
+                let policy = receiver_timeouts(&node);
+                let send = node
+                    .replicator()
+                    .send(&address, request, data, policy, || drop(memory));
+                send.await
+                    .map_err(|error| forward_error(&node, target, &address, error))
+            });
+        }
         Ok(())
     }
 
-    /// Spawns a consumer for every replica of a large chunk, and returns their queues.
-    fn start_large(
-        &mut self,
-        header: PutChunkHeader,
-        channels: Vec<Channel>,
-        resources: UploadPermit,
-    ) -> Result<Vec<mpsc::Sender<Batch>>, RpcError> {
-        let capacity = queue_length(self.info.length);
-        let (sender, queue) = mpsc::channel(capacity);
-        let mut queues = vec![sender];
-        let node = self.node.clone();
-        let info = self.info.clone();
-        let guard = self.guard.clone();
-        let memory = resources.memory.clone();
-        let write = async move { ingest::write_local(&node, info, queue, &guard, memory).await };
-        self.spawn_local(write, &resources)?;
-        self.spawn_forwards(header, channels, &resources, || {
-            let (sender, queue) = mpsc::channel(capacity);
-            queues.push(sender);
-            ReplicaData::Streamed(queue)
-        });
-        Ok(queues)
-    }
-
-    fn spawn_local(
-        &mut self,
-        write: impl Future<Output = Result<(), RpcError>> + Send + 'static,
-        resources: &UploadPermit,
-    ) -> Result<(), RpcError> {
-        self.spawn_replica(self.node.member()?.node, resources, async move {
-            write.await?;
-            failpoint::hit(Failpoint::PrimaryStored);
-            Ok(())
-        });
-        Ok(())
-    }
-
-    fn spawn_forwards(
+    /// Spawns a consumer for every replica of a streamed chunk, and returns their queues.
+    fn start_stream(
         &mut self,
         mut header: PutChunkHeader,
         channels: Vec<Channel>,
-        resources: &UploadPermit,
-        mut data: impl FnMut() -> ReplicaData,
-    ) {
+        memory: Arc<MemoryPermit>,
+    ) -> Result<Vec<mpsc::Sender<Batch>>, RpcError> {
+        let capacity = queue_length(header.length);
+        let (sender, queue) = mpsc::channel(capacity);
+        let mut queues = vec![sender];
+        let node = self.node.clone();
+        let info = self.chunks[0].clone();
+        let guard = self.guards[0].clone();
+        let permit = memory.clone();
+        let write = async move { ingest::write_local(&node, info, queue, &guard, permit).await };
+        self.spawn_replica(self.node.member()?.node, store_locally(write));
         for (to, channel) in std::mem::take(&mut header.forward)
             .into_iter()
             .zip(channels)
@@ -263,39 +304,65 @@ impl PrimaryUpload {
                 capability: Bytes::new(),
                 ..header.clone()
             };
-            let memory = resources.memory.clone();
-            let replica = forward(self.node.clone(), to, channel, header, data(), memory);
-            self.spawn_replica(target, resources, replica);
+            let (sender, queue) = mpsc::channel(capacity);
+            queues.push(sender);
+            let node = self.node.clone();
+            let replica = forward_stream(node, to, channel, header, queue, memory.clone());
+            self.spawn_replica(target, replica);
         }
+        Ok(queues)
     }
 
-    /// Spawns the task that stores the replica on `node`, so that it outlives the response.
-    fn spawn_replica(
+    /// Adds the future that stores the replicas on `node`. It runs while the upload waits.
+    fn add_replica(
         &mut self,
         node: NodeId,
-        resources: &UploadPermit,
         store: impl Future<Output = Result<(), RpcError>> + Send + 'static,
     ) {
         self.pending.insert(node);
-        let outcomes = self.outcome_sender.clone();
-        let stream = resources.stream.clone();
-        self.node.tasks().spawn(request_id::propagate(async move {
-            let result = store.await;
-            // The upload is gone if it has failed or the client has disconnected.
-            let _ = outcomes.send(ReplicaOutcome { node, result }).await;
-            drop(stream);
-        }));
+        let outcome = store.map(move |result| ReplicaOutcome { node, result });
+        self.outcomes.push(Box::pin(outcome));
     }
 
-    /// Waits for the quorum and builds the response.
-    async fn finish(mut self) -> Result<PutChunkResponse, RpcError> {
+    /// Like [`Self::add_replica`], in a task that outlives a cancelled upload.
+    fn spawn_replica(
+        &mut self,
+        node: NodeId,
+        store: impl Future<Output = Result<(), RpcError>> + Send + 'static,
+    ) {
+        let (sender, result) = oneshot::channel();
+        let stream = self.stream.clone();
+        self.node.tasks().spawn(request_id::propagate(async move {
+            // The upload is gone if it has failed or the client has disconnected.
+            let _ = sender.send(store.await);
+            drop(stream);
+        }));
+        self.add_replica(node, async {
+            result.await.map_err(|_| {
+                RpcError::new(ErrorCode::Internal, "the task of the replica was aborted")
+            })?
+        });
+    }
+
+    /// Waits for the quorum and builds the response, with the receipts for `requester`.
+    async fn finish(mut self, requester: &Requester) -> Result<PutChunkResponse, RpcError> {
         self.collect().await;
         if self.stored.len() < self.quorum {
             return self.quorum_failure_response();
         }
         failpoint::hit(Failpoint::QuorumStored);
-        self.guard.mark_acknowledged();
-        Ok(self.respond())
+        let mut response = self.response();
+        for (chunk, guard) in self.chunks.iter().zip(&self.guards) {
+            guard.mark_acknowledged();
+            let receipt = requester.receipt(&self.node, chunk.id);
+            response.capabilities.push(capability_to_wire(receipt));
+        }
+        if !self.pending.is_empty() {
+            let node = self.node.clone();
+            node.tasks()
+                .spawn(request_id::propagate(self.finish_late()));
+        }
+        Ok(response)
     }
 
     /// Forwards the data until it is complete or the quorum is unreachable.
@@ -310,7 +377,7 @@ impl PrimaryUpload {
         loop {
             tokio::select! {
                 biased;
-                Some(outcome) = self.outcomes.recv() => {
+                Some(outcome) = self.outcomes.next() => {
                     self.record(outcome);
                     if self.is_quorum_unreachable() {
                         return Ok(());
@@ -328,7 +395,7 @@ impl PrimaryUpload {
             if self.is_quorum_unreachable() {
                 return;
             }
-            match timeout_at(deadline, self.outcomes.recv()).await {
+            match timeout_at(deadline, self.outcomes.next()).await {
                 Ok(Some(outcome)) => self.record(outcome),
                 Ok(None) | Err(_) => {
                     let error = RpcError::new(
@@ -349,7 +416,7 @@ impl PrimaryUpload {
                 .elapsed()
                 .clamp(STRAGGLER_MIN, STRAGGLER_MAX);
         while !self.pending.is_empty()
-            && let Ok(Some(outcome)) = timeout_at(straggler_deadline, self.outcomes.recv()).await
+            && let Ok(Some(outcome)) = timeout_at(straggler_deadline, self.outcomes.next()).await
         {
             self.record(outcome);
         }
@@ -375,7 +442,7 @@ impl PrimaryUpload {
             "stored only {} of {} required replicas of chunk {}",
             self.stored.len(),
             self.quorum,
-            self.info.id
+            self.chunks[0].id
         );
         for (node, error) in &self.failed {
             let _ = write!(message, "; node {node}: {error}");
@@ -391,15 +458,6 @@ impl PrimaryUpload {
         Ok(self.response())
     }
 
-    fn respond(self) -> PutChunkResponse {
-        let response = self.response();
-        if !self.pending.is_empty() {
-            let node = self.node.clone();
-            node.tasks().spawn(request_id::propagate(self.log_late()));
-        }
-        response
-    }
-
     fn response(&self) -> PutChunkResponse {
         PutChunkResponse {
             stored: self.stored.iter().map(|node| node.0).collect(),
@@ -413,18 +471,17 @@ impl PrimaryUpload {
                 })
                 .collect(),
             pending: self.pending.iter().map(|node| node.0).collect(),
-            capability: Bytes::new(),
+            capabilities: Vec::new(),
         }
     }
 
-    /// Logs the results of replicas that finish after the response.
-    async fn log_late(mut self) {
-        drop(self.outcome_sender);
-        while let Some(ReplicaOutcome { node, result }) = self.outcomes.recv().await {
+    /// Completes the replicas that are pending after the response, and logs their failures.
+    async fn finish_late(mut self) {
+        while let Some(ReplicaOutcome { node, result }) = self.outcomes.next().await {
             match result {
                 Ok(()) => failpoint::hit(Failpoint::LateReplicaStored),
                 Err(error) => {
-                    tracing::info!(chunk = %self.info.id, %node, %error, "a late replica failed; repair will replace it");
+                    tracing::info!(chunk = %self.chunks[0].id, %node, %error, "a late replica failed; repair will replace it");
                 }
             }
         }
@@ -447,22 +504,21 @@ async fn fan_out(
     Ok(())
 }
 
-/// Sends a replica to another node. Releases the memory when that node has acknowledged all data.
-async fn forward(
+async fn store_locally(write: impl Future<Output = Result<(), RpcError>>) -> Result<(), RpcError> {
+    write.await?;
+    failpoint::hit(Failpoint::PrimaryStored);
+    Ok(())
+}
+
+/// Streams a replica to another node. Releases the memory when that node has acknowledged all data.
+async fn forward_stream(
     node: Arc<StorageNode>,
     to: ForwardTo,
     channel: Channel,
     header: PutChunkHeader,
-    data: ReplicaData,
+    queue: mpsc::Receiver<Batch>,
     memory: Arc<MemoryPermit>,
 ) -> Result<(), RpcError> {
-    let policy = ReceiverTimeouts {
-        timeout: node.transfers().stall,
-        contended: Some((
-            node.budgets().uploads(),
-            node.transfers().stall / CONTENDED_STALL_DIVISOR,
-        )),
-    };
     let length = header.length;
     let memory = Mutex::new(Some(memory));
     let on_progress = |received| {
@@ -470,19 +526,25 @@ async fn forward(
             ingest::release_memory(&memory);
         }
     };
-    let result = match data {
-        ReplicaData::Whole(data) => {
-            replicate::send_whole(channel, &header, data, policy, on_progress).await
-        }
-        ReplicaData::Streamed(queue) => {
-            replicate::send(channel, header, queue, policy, on_progress).await
-        }
-    };
-    result.map_err(|error| {
-        let target = NodeId(to.node_id);
-        if error.code == ErrorCode::Indeterminate && node.changes().record_unreachable(target) {
-            tracing::info!(node = %target, address = %to.address, %error, "storage node is unreachable");
-        }
-        RpcError::new(error.code, format!("{}: {}", to.address, error.message))
-    })
+    let policy = receiver_timeouts(&node);
+    let result = replicate::send(channel, header, queue, policy, on_progress).await;
+    result.map_err(|error| forward_error(&node, NodeId(to.node_id), &to.address, error))
+}
+
+fn receiver_timeouts(node: &StorageNode) -> ReceiverTimeouts<'_> {
+    ReceiverTimeouts {
+        timeout: node.transfers().stall,
+        contended: Some((
+            node.budgets().uploads(),
+            node.transfers().stall / CONTENDED_STALL_DIVISOR,
+        )),
+    }
+}
+
+/// Adds the address to the error of a replica, and reports `target` if it is unreachable.
+fn forward_error(node: &StorageNode, target: NodeId, address: &str, error: RpcError) -> RpcError {
+    if error.code == ErrorCode::Indeterminate && node.changes().record_unreachable(target) {
+        tracing::info!(node = %target, %address, %error, "storage node is unreachable");
+    }
+    RpcError::new(error.code, format!("{address}: {}", error.message))
 }

@@ -4,28 +4,20 @@
 //! A range of an open chunk file whose data is in the page cache is read on the thread that
 //! received the request. The other ranges of a request are read by one I/O job.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
-use dfs_daemon::metrics::RpcMetricsLayer;
 use dfs_proto::{
-    READ_BLOCKS_PATH, READ_BLOCKS_RANGES_MAX,
+    READ_BLOCKS_RANGES_MAX,
     status::RpcError,
     v1::{self, GetChunkHeader, ReadBlocksRequest, ReadBlocksResponse, range_result},
 };
-use dfs_rpc::{
-    RequestId,
-    memory_budget::MemoryPermit,
-    transport::{FRAMED_DATA_BYTES_MAX, FramedConnection},
-};
-use tokio::time::timeout;
-use tonic::{Code, Status};
-use tracing::Instrument as _;
+use dfs_rpc::{memory_budget::MemoryPermit, transport::FRAMED_DATA_BYTES_MAX};
 
 use super::{
     access::Requester,
-    get::{self, BlockRange, READER_STALL_FACTOR, RESERVED_BYTES},
+    get::{self, BlockRange, RESERVED_BYTES},
     validate,
 };
 use crate::{
@@ -35,11 +27,6 @@ use crate::{
     request_limit::RequestSlot,
     volume::ReadVerification,
 };
-
-const METHOD: &str = "StorageService/ReadBlocks";
-/// Time without a request after which a connection is closed. Clients close theirs earlier, so this
-/// removes the connections of machines that have disappeared.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A requested range that the caller may read.
 #[derive(Clone, Copy, Debug)]
@@ -52,81 +39,38 @@ struct GrantedRange {
 type RangeOutcome = Result<(GetChunkHeader, Bytes), RpcError>;
 
 /// A response, with the resources that it holds until it has been sent.
-struct BlocksResponse {
+pub(super) struct BlocksResponse {
     outcomes: Vec<RangeOutcome>,
     _memory: Option<MemoryPermit>,
 }
 
-/// Serves the requests of one connection until it is closed or the node stops.
-pub(crate) async fn serve(
-    node: Arc<StorageNode>,
-    mut connection: FramedConnection,
-    metrics: RpcMetricsLayer,
-) {
-    let requester = connection.authorize(READ_BLOCKS_PATH).map(Requester::from);
-    let stall = node.transfers().stall * READER_STALL_FACTOR;
-    loop {
-        let request = match timeout(IDLE_TIMEOUT, connection.receive(0)).await {
-            Ok(Ok(request)) => request,
-            Ok(Err(error)) => return tracing::trace!(%error, "a framed connection has ended"),
-            Err(_) => return,
-        };
-        let mut call = metrics.start(METHOD);
-        let id = request.request_id.unwrap_or_else(RequestId::random);
-        let span = tracing::info_span!(parent: None, "rpc", method = %METHOD, request_id = %id);
-        tracing::trace!(parent: &span, "request received");
-        let response = match &requester {
-            Ok(requester) => {
-                let handled = handle(&node, requester, request.message);
-                id.scope(handled).instrument(span).await
-            }
-            Err(error) => Err(error.clone()),
-        };
-        let (message, data) = encode(&response);
-        if let Err(error) = connection.send(&message, &data, stall).await {
-            return tracing::debug!(%error, "cannot send a response");
+impl BlocksResponse {
+    /// Returns the error of the first range that has failed.
+    pub(super) fn first_error(&self) -> Option<&RpcError> {
+        self.outcomes.iter().find_map(|o| o.as_ref().err())
+    }
+
+    /// Returns the message and the data of the response frame.
+    pub(super) fn encode(&self) -> (ReadBlocksResponse, Vec<Bytes>) {
+        let mut message = ReadBlocksResponse::default();
+        let mut data = Vec::new();
+        for outcome in &self.outcomes {
+            let result = match outcome {
+                Ok((header, bytes)) => {
+                    data.push(bytes.clone());
+                    range_result::Result::Header(header.clone())
+                }
+                Err(error) => range_result::Result::Error(error.clone().into()),
+            };
+            message.results.push(v1::RangeResult {
+                result: Some(result),
+            });
         }
-        let bytes: usize = data.iter().map(Bytes::len).sum();
-        node.stats().record_read(bytes as u64);
-        let error = first_error(&response).cloned();
-        call.set_code(error.map_or(Code::Ok, |error| Status::from(error).code()));
-        if requester.is_err() {
-            return;
-        }
+        (message, data)
     }
 }
 
-fn first_error(response: &Result<BlocksResponse, RpcError>) -> Option<&RpcError> {
-    match response {
-        Ok(response) => response.outcomes.iter().find_map(|o| o.as_ref().err()),
-        Err(error) => Some(error),
-    }
-}
-
-fn encode(response: &Result<BlocksResponse, RpcError>) -> (ReadBlocksResponse, Vec<Bytes>) {
-    let mut message = ReadBlocksResponse::default();
-    let mut data = Vec::new();
-    match response {
-        Ok(response) => {
-            for outcome in &response.outcomes {
-                let result = match outcome {
-                    Ok((header, bytes)) => {
-                        data.push(bytes.clone());
-                        range_result::Result::Header(header.clone())
-                    }
-                    Err(error) => range_result::Result::Error(error.clone().into()),
-                };
-                message.results.push(v1::RangeResult {
-                    result: Some(result),
-                });
-            }
-        }
-        Err(error) => message.error = Some(error.clone().into()),
-    }
-    (message, data)
-}
-
-async fn handle(
+pub(super) async fn handle(
     node: &Arc<StorageNode>,
     requester: &Requester,
     request: ReadBlocksRequest,

@@ -1,14 +1,18 @@
-//! `ReplicateChunk`: receives a replica from another storage node.
+//! `ReplicateChunk` and `ReplicateBatch`: receive replicas from another storage node.
 //!
-//! A large chunk is streamed to its file and acknowledged as it arrives. A small chunk is received
-//! whole, and its response is a single message unless the disk is slow.
+//! A large chunk is streamed to its file and acknowledged as it arrives. Small chunks arrive whole
+//! and go to the group commit.
 
 use std::{slice, sync::Arc, time::Duration};
 
-use dfs_common::{ErrorCode, layout::PACKED_BYTES_LIMIT};
+use bytes::Bytes;
+use dfs_common::ErrorCode;
 use dfs_proto::{
     status::RpcError,
-    v1::{PutChunkHeader, ReplicateChunkResponse},
+    v1::{
+        PutBatchRequest, PutChunkHeader, ReplicaResult, ReplicateBatchRequest,
+        ReplicateBatchResponse, ReplicateChunkResponse,
+    },
 };
 use dfs_rpc::{
     memory_budget::MemoryPermit,
@@ -29,7 +33,7 @@ use super::{
     validate,
     write_path::WritePath,
 };
-use crate::{budget::WAIT_LIMIT, engine::ChunkInfo, node::StorageNode};
+use crate::{budget::WAIT_LIMIT, engine::ChunkInfo, node::StorageNode, stats::StreamGuard};
 
 /// Bytes received between two progress acks. On a slow link, an ack is also sent after `ACK_TIME`,
 /// so that the sender's stall timeout does not expire.
@@ -75,23 +79,21 @@ async fn handle(
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
     let stall = sender_stall(node);
     let header = ingest::with_stall_timeout(&traffic, stall, reader.header()).await?;
-    let info = validate::put_header(node, &header)?;
-    let charge = writes.uncommitted().charge(header.upload_limit, &info)?;
+    let upload = PutBatchRequest::from(header);
+    let mut chunks = validate::chunks(node, &upload)?;
+    let charge = writes.charge(upload.upload_limit, &chunks)?;
+    let info = chunks.remove(0);
     let length = info.length;
     let permit = node
         .budgets()
         .replicas()
         .acquire_within(REPLICA_BYTES_MAX.min(length as usize) as u64, WAIT_LIMIT)
         .await?;
-    if length < PACKED_BYTES_LIMIT {
-        let receiver = ChunkReceiver::new(&mut reader, &traffic, length, stall);
-        return receive_small(writes, receiver, info, permit).await;
-    }
     // Return the response headers immediately, so that the sender receives acks while it sends.
     let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
     let writes = writes.clone();
     node.tasks().spawn(request_id::propagate(async move {
-        let result = receive_large(&writes, reader, &traffic, info, permit, &mut responses).await;
+        let result = receive_stream(&writes, reader, &traffic, info, permit, &mut responses).await;
         send_result(responses, length, result).await;
         drop((stream_guard, charge));
     }));
@@ -127,38 +129,7 @@ fn done(length: u32) -> ReplicateChunkResponse {
     }
 }
 
-async fn receive_small(
-    writes: &WritePath,
-    receiver: ChunkReceiver<'_>,
-    info: ChunkInfo,
-    permit: MemoryPermit,
-) -> Result<Response<Body>, RpcError> {
-    let node = writes.node();
-    let length = info.length;
-    let limiter = SlowSenderLimiter::new(node, node.budgets().replicas(), permit.downgrade());
-    let chunk = ingest::receive_whole(node, receiver, info, limiter).await?;
-    let guard = Arc::new(writes.inflight().begin(chunk.info().id)?);
-    // Keep the replica even if the sender disconnects during the write. It may be the only one left.
-    guard.mark_acknowledged();
-    let stored = writes.commits().store(chunk, guard, Arc::new(permit));
-    let mut stored = Box::pin(async move {
-        stored.await?;
-        failpoint::hit(Failpoint::ReplicaStored);
-        Ok(())
-    });
-    if let Ok(result) = timeout(ACK_TIME, &mut stored).await {
-        return result.map(|()| stream::unary_response(&done(length)));
-    }
-    // The disk is slow. Tell the sender that all data has arrived.
-    let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
-    node.tasks().spawn(request_id::propagate(async move {
-        let _ = responses.send_message(&progress(length)).await;
-        send_result(responses, length, stored.await).await;
-    }));
-    Ok(stream::response(response_body))
-}
-
-async fn receive_large(
+async fn receive_stream(
     writes: &WritePath,
     mut reader: ChunkStreamReader<PutChunkHeader>,
     traffic: &TrafficCounter,
@@ -231,4 +202,70 @@ async fn receive_data(
         }
     }
     Ok(())
+}
+
+/// A `ReplicateBatch` request whose data may be received.
+pub(super) struct IncomingReplicas<'a> {
+    writes: &'a WritePath,
+    uploads: Vec<PutBatchRequest>,
+    memory: Arc<MemoryPermit>,
+    _stream: StreamGuard,
+}
+
+impl<'a> IncomingReplicas<'a> {
+    /// Checks the size of a request that is followed by `data_bytes`, and acquires its memory.
+    pub(super) async fn admit(
+        writes: &'a WritePath,
+        request: ReplicateBatchRequest,
+        data_bytes: usize,
+    ) -> Result<Self, RpcError> {
+        let node = writes.node();
+        let uploads = request.uploads;
+        validate::batch_size(&uploads, data_bytes)?;
+        let chunks = uploads.iter().map(|upload| upload.chunks.len()).sum();
+        let budget = node.budgets().replicas();
+        Ok(Self {
+            writes,
+            uploads,
+            memory: ingest::acquire_batch_memory(budget, chunks, data_bytes).await?,
+            _stream: node.stats().stream_guard(),
+        })
+    }
+
+    /// Stores the chunks. The uploads may be those of different clients, so each fails on its own.
+    pub(super) async fn store(self, mut data: Bytes) -> ReplicateBatchResponse {
+        // All writes are queued before the first wait, so that they share a sync.
+        let mut started = Vec::with_capacity(self.uploads.len());
+        for upload in &self.uploads {
+            let bytes = upload.chunks.iter().map(|c| c.length as usize).sum();
+            started.push(self.start(upload, data.split_to(bytes)));
+        }
+        let mut response = ReplicateBatchResponse::default();
+        for write in started {
+            let result = async { write?.await }.await;
+            match &result {
+                Ok(()) => failpoint::hit(Failpoint::ReplicaStored),
+                Err(error) => tracing::debug!(%error, "cannot receive a replica"),
+            }
+            let error = result.err().map(Into::into);
+            response.results.push(ReplicaResult { error });
+        }
+        response
+    }
+
+    fn start(
+        &self,
+        upload: &PutBatchRequest,
+        data: Bytes,
+    ) -> Result<impl Future<Output = Result<(), RpcError>> + use<>, RpcError> {
+        let node = self.writes.node();
+        let chunks = validate::chunks(node, upload)?;
+        let _charges = self.writes.charge(upload.upload_limit, &chunks)?;
+        let verified = ingest::split_batch(node, &chunks, data)?;
+        let guards = self.writes.begin(&chunks)?;
+        // Keep the replicas even if the sender disconnects during the write. They may be the only
+        // ones left.
+        guards.iter().for_each(|guard| guard.mark_acknowledged());
+        Ok(self.writes.commits().store(verified, &guards, &self.memory))
+    }
 }

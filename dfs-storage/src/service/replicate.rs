@@ -1,4 +1,4 @@
-//! Sends a chunk to another storage node, for uploads (as the data arrives) and for repairs.
+//! Streams a large chunk to another storage node, for uploads (as the data arrives) and for repairs.
 //!
 //! ```text
 //! sender                             receiver
@@ -14,6 +14,8 @@
 //! count.
 
 use std::{
+    convert::Infallible,
+    future::pending,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -26,13 +28,12 @@ use dfs_proto::{
 };
 use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
-    stall_timeout::TrafficCounter,
     stream::{self, BodySender, MessageReader},
     transport::Channel,
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, oneshot},
     time::{Instant, sleep},
 };
 use tonic::body::Body;
@@ -111,8 +112,8 @@ impl ReplicaProgress {
 /// Sends the chunk described by `header`, whose data arrives in `queue`, and returns when the
 /// receiver has stored it durably.
 ///
-/// `on_progress` is called with the total bytes received each time the receiver reports them. Small
-/// chunks produce no progress reports.
+/// `on_progress` is called with the total bytes received each time the receiver reports them. A
+/// chunk that arrives in one batch produces no progress reports.
 ///
 /// # Errors
 /// The receiver's error; [`ErrorCode::Indeterminate`] if the connection failed;
@@ -155,27 +156,28 @@ pub async fn send(
     }
 }
 
-/// Like [`send`], for a small chunk that is complete in memory. The request is one message.
-///
-/// # Errors
-/// See [`send`].
-pub async fn send_whole(
-    mut channel: Channel,
-    header: &PutChunkHeader,
-    data: Bytes,
+/// Awaits `exchange`, which sends data that is complete in memory, with the timeouts of [`send`].
+/// `on_received` is called if `received` resolves first, which means that the receiver has all data.
+pub(super) async fn await_receiver(
+    exchange: impl Future<Output = Result<(), RpcError>>,
+    received: oneshot::Receiver<()>,
     policy: ReceiverTimeouts<'_>,
-    on_progress: impl Fn(u32),
+    on_received: impl FnOnce(),
 ) -> Result<(), RpcError> {
     let progress = ReplicaProgress::new();
     progress.set_awaiting_receiver(true);
-    let body = stream::buffered_body(header, data, &TrafficCounter::default());
-    let exchange = async {
-        let responses = stream::call(&mut channel, stream::request(PATH, body)).await?;
-        receive(responses, header.length, &progress, on_progress).await
+    let record_ack = async {
+        if received.await.is_ok() {
+            progress.touch();
+            progress.all_data_acked.store(true, Ordering::Relaxed);
+            on_received();
+        }
+        pending::<Infallible>().await
     };
     tokio::select! {
         biased;
         outcome = exchange => outcome,
+        never = record_ack => match never {},
         stalled = watch_for_stall(&progress, &policy) => Err(stalled),
     }
 }

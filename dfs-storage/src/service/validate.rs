@@ -2,8 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{ChunkId, ErrorCode, NodeId, checksum, layout::CHUNK_SIZE_MAX};
-use dfs_proto::{convert, status::RpcError, v1::PutChunkHeader};
+use dfs_common::{
+    ChunkId, ErrorCode, NodeId, checksum,
+    layout::{CHUNK_SIZE_MAX, PACKED_BYTES_LIMIT},
+};
+use dfs_proto::{
+    BATCH_CHUNKS_MAX, BATCH_UPLOADS_MAX, convert,
+    status::RpcError,
+    v1::{NewChunk, PutBatchRequest},
+};
 
 use crate::{engine::ChunkInfo, node::StorageNode};
 
@@ -51,49 +58,79 @@ pub(super) fn chunk_id(bytes: &[u8]) -> Result<ChunkId, RpcError> {
     Ok(id)
 }
 
-/// Validates the header of an incoming chunk.
-pub(super) fn put_header(
-    node: &StorageNode,
-    header: &PutChunkHeader,
-) -> Result<ChunkInfo, RpcError> {
-    destination(node, &header.cluster_id, header.node_id)?;
-    if header.length == 0 || header.length > CHUNK_SIZE_MAX {
+/// Checks the sizes of the `uploads` of one frame against the limits, and against the `data_bytes`
+/// that follow them.
+pub(super) fn batch_size(uploads: &[PutBatchRequest], data_bytes: usize) -> Result<(), RpcError> {
+    let chunks = || uploads.iter().flat_map(|upload| &upload.chunks);
+    if uploads.len() > BATCH_UPLOADS_MAX || chunks().count() > BATCH_CHUNKS_MAX {
         return Err(invalid(format!(
-            "the chunk length must be 1 to {CHUNK_SIZE_MAX} bytes, not {}",
-            header.length
+            "a batch may have at most {BATCH_UPLOADS_MAX} uploads and {BATCH_CHUNKS_MAX} chunks"
         )));
     }
-    let blocks = checksum::block_count(header.length.into());
-    if header.block_crc32c.len() != blocks {
+    if chunks().any(|chunk| chunk.length >= PACKED_BYTES_LIMIT) {
+        return Err(invalid(format!(
+            "the chunks of a batch must be shorter than {PACKED_BYTES_LIMIT} bytes"
+        )));
+    }
+    let declared: usize = chunks().map(|chunk| chunk.length as usize).sum();
+    if declared != data_bytes {
+        return Err(invalid(format!(
+            "the frame has {data_bytes} bytes of data for chunks of {declared} bytes"
+        )));
+    }
+    Ok(())
+}
+
+/// Validates the destination and the chunks of an upload. Returns at least one chunk.
+pub(super) fn chunks(
+    node: &StorageNode,
+    upload: &PutBatchRequest,
+) -> Result<Vec<ChunkInfo>, RpcError> {
+    destination(node, &upload.cluster_id, upload.node_id)?;
+    if upload.chunks.is_empty() {
+        return Err(invalid("the upload has no chunks"));
+    }
+    upload.chunks.iter().map(chunk_info).collect()
+}
+
+fn chunk_info(chunk: &NewChunk) -> Result<ChunkInfo, RpcError> {
+    if chunk.length == 0 || chunk.length > CHUNK_SIZE_MAX {
+        return Err(invalid(format!(
+            "the chunk length must be 1 to {CHUNK_SIZE_MAX} bytes, not {}",
+            chunk.length
+        )));
+    }
+    let blocks = checksum::block_count(chunk.length.into());
+    if chunk.block_crc32c.len() != blocks {
         return Err(invalid(format!(
             "received {} block checksums for {blocks} blocks",
-            header.block_crc32c.len()
+            chunk.block_crc32c.len()
         )));
     }
     Ok(ChunkInfo {
-        id: chunk_id(&header.chunk_id)?,
-        upload_id: convert::upload_id(&header.upload_id)?,
-        length: header.length,
-        sha256: convert::sha256(&header.sha256)?,
-        block_crcs: header.block_crc32c.clone(),
+        id: chunk_id(&chunk.chunk_id)?,
+        upload_id: convert::upload_id(&chunk.upload_id)?,
+        length: chunk.length,
+        sha256: convert::sha256(&chunk.sha256)?,
+        block_crcs: chunk.block_crc32c.clone(),
     })
 }
 
 /// Validates the forwarding targets of an upload and returns its write quorum.
-pub(super) fn forwards(local_node: NodeId, header: &PutChunkHeader) -> Result<usize, RpcError> {
+pub(super) fn forwards(local_node: NodeId, upload: &PutBatchRequest) -> Result<usize, RpcError> {
     let mut nodes = BTreeSet::from([local_node.0]);
-    if header.forward.len() > FORWARD_MAX {
+    if upload.forward.len() > FORWARD_MAX {
         return Err(invalid(format!(
             "more than {FORWARD_MAX} forwarding targets"
         )));
     }
-    if let Some(duplicate) = header.forward.iter().find(|to| !nodes.insert(to.node_id)) {
+    if let Some(duplicate) = upload.forward.iter().find(|to| !nodes.insert(to.node_id)) {
         return Err(invalid(format!(
             "node {} is listed twice",
             duplicate.node_id
         )));
     }
-    let quorum = header.write_quorum as usize;
+    let quorum = upload.write_quorum as usize;
     if quorum == 0 {
         return Err(invalid("the write quorum must not be 0"));
     }

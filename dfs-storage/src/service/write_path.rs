@@ -2,10 +2,14 @@
 
 use std::sync::Arc;
 
+use dfs_proto::{status::RpcError, v1::UploadLimit};
+
 use super::{
-    group_commit::CommitQueue, inflight_writes::InflightWrites, uncommitted::UncommittedUploads,
+    group_commit::CommitQueue,
+    inflight_writes::{InflightWrites, WriteGuard},
+    uncommitted::{ChargeGuard, UncommittedUploads},
 };
-use crate::node::StorageNode;
+use crate::{engine::ChunkInfo, node::StorageNode};
 
 /// The writes of a node's local replicas.
 #[derive(Debug)]
@@ -40,5 +44,21 @@ impl WritePath {
 
     pub(super) fn commits(&self) -> &Arc<CommitQueue> {
         &self.commits
+    }
+
+    /// Charges `chunks` to the limit of their upload; see [`UncommittedUploads::charge`].
+    pub(super) fn charge(
+        &self,
+        limit: Option<UploadLimit>,
+        chunks: &[ChunkInfo],
+    ) -> Result<Vec<ChargeGuard>, RpcError> {
+        let charge = |chunk| self.uncommitted.charge(limit, chunk).transpose();
+        chunks.iter().filter_map(charge).collect()
+    }
+
+    /// Registers a write of each of `chunks`; see [`InflightWrites::begin`].
+    pub(super) fn begin(&self, chunks: &[ChunkInfo]) -> Result<Vec<Arc<WriteGuard>>, RpcError> {
+        let begin = |chunk: &ChunkInfo| self.inflight.begin(chunk.id).map(Arc::new);
+        chunks.iter().map(begin).collect()
     }
 }

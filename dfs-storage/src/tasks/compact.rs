@@ -28,7 +28,6 @@ use dfs_proto::{
 };
 use dfs_rpc::{
     memory_budget::MemoryBudget,
-    stall_timeout::TrafficCounter,
     stream::{self, ChunkStreamReader, StreamItem},
 };
 use dfs_sys::failpoint::{self, Failpoint};
@@ -467,9 +466,7 @@ impl CompactionTask {
             node_id: member.node.0,
             ..v1::PutChunkHeader::default()
         };
-        let traffic = TrafficCounter::default();
-        let body = stream::buffered_body(&header, data, &traffic);
-        let response = put::handle(writes, &Requester::StorageNode, body, &traffic).await?;
+        let response = put::put_own_chunk(writes, header, data).await?;
         if response.stored.len() < self.write_quorum as usize {
             let failures: Vec<String> = response
                 .failed

@@ -24,7 +24,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, NodeId};
+use dfs_common::{ChunkId, ClusterId, ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
 use dfs_proto::{
     convert,
     status::RpcError,
@@ -43,7 +43,10 @@ use crate::{
     engine::ChunkInfo,
     node::StorageNode,
     request_limit::RequestSlot,
-    service::replicate::{self, ReceiverTimeouts},
+    service::{
+        replicate::{self, ReceiverTimeouts},
+        replicate_batch,
+    },
     volume::{ChunkReader, ReadVerification},
 };
 
@@ -346,13 +349,7 @@ impl RepairRunner {
             return Err(error);
         }
         let _guard = self.node.stats().stream_guard();
-        let channel = self.node.peers().get(&job.address)?;
         let (queue, batches) = mpsc::channel(READ_AHEAD);
-        let header = header(&info, member.cluster.as_bytes(), job.target);
-        let policy = ReceiverTimeouts {
-            timeout: self.node.transfers().stall,
-            contended: None,
-        };
         let read = async {
             let read = self.read(chunk, &queue).await;
             // If the read failed, closing the queue aborts the transfer.
@@ -360,11 +357,7 @@ impl RepairRunner {
             read
         };
         let complete = Notify::new();
-        let send = replicate::send(channel, header, batches, policy, |bytes| {
-            if bytes >= job.length {
-                complete.notify_one();
-            }
-        });
+        let send = self.send(member.cluster, running, info, batches, &complete);
         let overlap = async {
             complete.notified().await;
             sleep(SYNC_OVERLAP_DELAY).await;
@@ -377,6 +370,46 @@ impl RepairRunner {
         };
         read?;
         sent
+    }
+
+    /// Sends the data in `batches` to the target of the job. Notifies `complete` if the target has
+    /// all data and is still syncing.
+    async fn send(
+        &self,
+        cluster: ClusterId,
+        running: &RunningRepair,
+        info: ChunkInfo,
+        mut batches: mpsc::Receiver<Vec<Bytes>>,
+        complete: &Notify,
+    ) -> Result<(), RpcError> {
+        let job = &running.job;
+        let policy = ReceiverTimeouts {
+            timeout: self.node.transfers().stall,
+            contended: None,
+        };
+        if info.length >= PACKED_BYTES_LIMIT {
+            let channel = self.node.peers().get(&job.address)?;
+            let header = header(&info, cluster.as_bytes(), job.target);
+            let on_progress = |bytes| {
+                if bytes >= job.length {
+                    complete.notify_one();
+                }
+            };
+            return replicate::send(channel, header, batches, policy, on_progress).await;
+        }
+        let mut data = Vec::with_capacity(info.length as usize);
+        while data.len() < info.length as usize {
+            let aborted = || RpcError::new(ErrorCode::Unavailable, "the read has failed");
+            for piece in batches.recv().await.ok_or_else(aborted)? {
+                data.extend_from_slice(&piece);
+            }
+        }
+        let request = replicate_batch::request(cluster, job.target, None, &[info]);
+        let on_received = || complete.notify_one();
+        self.node
+            .replicator()
+            .send(&job.address, request, data.into(), policy, on_received)
+            .await
     }
 
     /// Reads the chunk and verifies every block, so that corruption is never propagated and is

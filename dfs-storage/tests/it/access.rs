@@ -13,7 +13,7 @@ use dfs_proto::{
 use dfs_rpc::security::{Credentials, Grant};
 
 use crate::harness::{
-    ADMIN, CLUSTER, TestNode, capability_of, chunk_id, content, get_raw, issue, put_raw, target,
+    ADMIN, CLUSTER, TestNode, capability_of, chunk_id, content, get_raw, issue, put_stream, target,
 };
 
 const DENIED: ErrorCode = ErrorCode::PermissionDenied;
@@ -134,8 +134,10 @@ async fn upload_needs_a_capability_for_every_node_and_address() {
     cases.push(("unregistered address".to_owned(), header, DENIED));
 
     for (case, header, code) in cases {
-        let result = put_raw(a.channel(), &header, data.clone()).await;
+        let result = a.put_raw(&header, data.clone()).await;
         assert_eq!(result.expect_err(&case).code, code, "{case}");
+        let streamed = put_stream(a.channel(), &header, data.clone()).await;
+        assert_eq!(streamed.expect_err(&case).code, code, "{case}");
     }
     assert!(!a.stores(id) && !b.stores(id));
     rogue
@@ -145,7 +147,7 @@ async fn upload_needs_a_capability_for_every_node_and_address() {
         rogue.accept().is_err(),
         "the primary has dialed the address"
     );
-    let response = put_raw(a.channel(), &valid, data).await.expect("stored");
+    let response = a.put_raw(&valid, data).await.expect("stored");
     assert_eq!(response.stored.len(), 2);
 }
 
@@ -156,7 +158,7 @@ async fn receipt_is_only_for_a_chunk_that_the_caller_has_named_and_stored() {
     let id = chunk_id(1);
     let data = content(1000, 1);
     let response = a.put(id, &data, &[b.forward()], 2).await.expect("stored");
-    let receipt = response.capability;
+    let receipt = response.capabilities[0].clone();
     for node in [&a, &b] {
         assert_eq!(
             get(node, &ADMIN, id, receipt.clone()).await,
@@ -173,10 +175,10 @@ async fn receipt_is_only_for_a_chunk_that_the_caller_has_named_and_stored() {
         upload_id: Bytes::from_static(&[1; 16]),
         ..a.header(id, &data, &[], 1)
     };
-    let error = put_raw(a.channel(), &forged, data.clone()).await;
+    let error = a.put_raw(&forged, data.clone()).await;
     assert_eq!(error.expect_err("a forged chunk id").code, DENIED);
 
     let dead = target(3, crate::harness::NOWHERE);
     let failed = a.put(chunk_id(2), &data, &[dead], 2).await;
-    assert!(failed.expect("a response").capability.is_empty());
+    assert!(failed.expect("a response").capabilities.is_empty());
 }

@@ -11,7 +11,7 @@ use dfs_proto::{
 
 use crate::{
     fake_meta::FakeMeta,
-    harness::{NOWHERE, TestNode, chunk_id, content, eventually, put_raw},
+    harness::{NOWHERE, TestNode, chunk_id, content, eventually},
     meta::start_registered_node,
 };
 
@@ -195,7 +195,7 @@ async fn replica_with_forged_block_checksums_is_never_copied() {
         sha256: id_bytes(&sha256(&genuine)),
         ..peer.header(chunk_id(1), &forged, &[], 1)
     };
-    let stored = put_raw(peer.channel(), &header, forged).await;
+    let stored = peer.put_raw(&header, forged).await;
     stored.expect("only the block checksums are verified");
 
     for slice in [(0, 5_000, 10), (0, 0, 20_000)] {

@@ -18,13 +18,15 @@ use dfs_common::{
     checksum::{block_crcs, sha256},
     credential::{AccessScope, Role},
     disk_report::{ScrubAction, ScrubCommand},
+    layout::PACKED_BYTES_LIMIT,
 };
 use dfs_proto::{
     convert::{capability_to_wire, id_bytes},
     status::RpcError,
     v1::{
-        ForwardTo, GetChunkHeader, GetChunkRequest, PutChunkHeader, PutChunkResponse,
-        StatChunksRequest, storage_service_client::StorageServiceClient,
+        ForwardTo, FramedRequest, FramedResponse, GetChunkHeader, GetChunkRequest, PutBatchRequest,
+        PutChunkHeader, PutChunkResponse, StatChunksRequest, framed_request::Method,
+        framed_response::Reply, storage_service_client::StorageServiceClient,
     },
 };
 use dfs_rpc::{
@@ -34,7 +36,7 @@ use dfs_rpc::{
     },
     stall_timeout::TrafficCounter,
     stream::{self, ChunkStreamReader, MessageReader, StreamItem},
-    transport::{self, Channel},
+    transport::{self, Channel, FRAMED_DATA_BYTES_MAX, FramedConnection},
 };
 use dfs_storage::{
     config::Config,
@@ -52,6 +54,8 @@ use tempfile::TempDir;
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// An address with no listener.
 pub(crate) const NOWHERE: &str = "127.0.0.1:1";
+/// Timeout for opening a framed connection and for sending a frame.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct TestNode {
     pub(crate) id: u32,
@@ -222,6 +226,11 @@ impl TestNode {
         StorageServiceClient::new(self.channel())
     }
 
+    pub(crate) fn data_syncs(&self) -> u64 {
+        let volumes = self.server.node().volumes().iter();
+        volumes.map(|volume| volume.counters().data_syncs()).sum()
+    }
+
     pub(crate) fn tmp_files(&self) -> usize {
         std::fs::read_dir(self.dir.path().join("tmp"))
             .expect("list")
@@ -270,12 +279,28 @@ impl TestNode {
         forward: &[ForwardTo],
         quorum: u32,
     ) -> Result<PutChunkResponse, RpcError> {
-        put_raw(
-            self.channel(),
-            &self.header(id, data, forward, quorum),
-            data.clone(),
-        )
-        .await
+        self.put_raw(&self.header(id, data, forward, quorum), data.clone())
+            .await
+    }
+
+    /// Uploads a chunk with the method that a client uses for its size.
+    pub(crate) async fn put_raw(
+        &self,
+        header: &PutChunkHeader,
+        data: Bytes,
+    ) -> Result<PutChunkResponse, RpcError> {
+        if data.len() >= PACKED_BYTES_LIMIT as usize {
+            return put_stream(self.channel(), header, data).await;
+        }
+        let mut connection = self.framed(&Dialer::to_storage(&ADMIN)).await;
+        put_batch(&mut connection, header.clone().into(), data).await
+    }
+
+    pub(crate) async fn framed(&self, dialer: &Dialer) -> FramedConnection {
+        let address = self.address().to_string();
+        FramedConnection::connect(&address, dialer, TIMEOUT, &TrafficCounter::default())
+            .await
+            .expect("connects")
     }
 
     pub(crate) async fn get(
@@ -325,7 +350,44 @@ pub(crate) fn chunk_file(dir: &Path, id: ChunkId) -> PathBuf {
         .join(format!("{hex}.chunk"))
 }
 
-pub(crate) async fn put_raw(
+/// Sends a request, and returns the first frame of the response that is not a progress report.
+pub(crate) async fn call_framed(
+    connection: &mut FramedConnection,
+    method: Method,
+    data: Bytes,
+) -> (Reply, Bytes) {
+    let request = FramedRequest {
+        method: Some(method),
+    };
+    let data = [data];
+    let sent = connection.send(&request, &data, TIMEOUT).await;
+    sent.expect("sent");
+    loop {
+        let response = connection.receive::<FramedResponse>(FRAMED_DATA_BYTES_MAX);
+        let response = response.await.expect("received");
+        match response.message.reply.expect("present") {
+            Reply::InProgress(_) => {}
+            reply => return (reply, response.data),
+        }
+    }
+}
+
+pub(crate) async fn put_batch(
+    connection: &mut FramedConnection,
+    request: PutBatchRequest,
+    data: Bytes,
+) -> Result<PutChunkResponse, RpcError> {
+    match call_framed(connection, Method::PutBatch(request), data)
+        .await
+        .0
+    {
+        Reply::PutBatch(response) => Ok(response),
+        Reply::Error(error) | Reply::Refusal(error) => Err(error.into()),
+        other => panic!("unexpected reply {other:?}"),
+    }
+}
+
+pub(crate) async fn put_stream(
     mut channel: Channel,
     header: &PutChunkHeader,
     data: Bytes,
@@ -378,7 +440,14 @@ pub(crate) async fn stuck_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHan
     let address = listener.local_addr().expect("address").to_string();
     let task = tokio::spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
-        let mut incoming = transport::incoming(listener, &node_credentials(), DataEncryption::On);
+        let mut framed = Vec::new();
+        let hold = move |connection| framed.push(connection);
+        let mut incoming = transport::incoming_with_framed(
+            listener,
+            &node_credentials(),
+            DataEncryption::On,
+            hold,
+        );
         while let Some(Ok(stream)) = incoming.next().await {
             connections.spawn(async move {
                 let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");

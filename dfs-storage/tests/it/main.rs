@@ -6,6 +6,7 @@ mod engine;
 mod fake_meta;
 mod harness;
 mod meta;
+mod put_batch;
 mod read;
 mod read_blocks;
 mod scrub;

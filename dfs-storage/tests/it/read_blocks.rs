@@ -1,36 +1,27 @@
 //! ReadBlocks, on framed connections.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, checksum, credential::Role};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
-    v1::{ChunkRange, DeleteChunkRequest, ReadBlocksRequest, ReadBlocksResponse, range_result},
+    v1::{
+        ChunkRange, DeleteChunkRequest, FramedResponse, ReadBlocksRequest, framed_request::Method,
+        framed_response::Reply, range_result,
+    },
 };
 use dfs_rpc::{
     security::{Credentials, Dialer, Grant},
-    stall_timeout::TrafficCounter,
-    transport::{FRAMED_DATA_BYTES_MAX, FramedConnection},
+    transport::FramedConnection,
 };
 
 use crate::{
     access::unusable,
-    harness::{ADMIN, CLUSTER, TestNode, chunk_capability, chunk_id, content, issue},
+    harness::{ADMIN, CLUSTER, TestNode, call_framed, chunk_capability, chunk_id, content, issue},
 };
 
-const TIMEOUT: Duration = Duration::from_secs(10);
-
 async fn connect(node: &TestNode, caller: &Credentials) -> FramedConnection {
-    connect_with(node, &Dialer::to_storage(caller)).await
-}
-
-async fn connect_with(node: &TestNode, dialer: &Dialer) -> FramedConnection {
-    let address = node.address().to_string();
-    FramedConnection::connect(&address, dialer, TIMEOUT, &TrafficCounter::default())
-        .await
-        .expect("connects")
+    node.framed(&Dialer::to_storage(caller)).await
 }
 
 fn range(id: ChunkId, offset: u32, length: u32) -> ChunkRange {
@@ -55,25 +46,26 @@ async fn read(
     connection: &mut FramedConnection,
     request: &ReadBlocksRequest,
 ) -> Result<Vec<Result<Bytes, ErrorCode>>, ErrorCode> {
-    connection.send(request, &[], TIMEOUT).await.expect("sent");
-    let response = connection.receive::<ReadBlocksResponse>(FRAMED_DATA_BYTES_MAX);
-    let mut response = response.await.expect("received");
+    let method = Method::ReadBlocks(request.clone());
+    let (reply, mut data) = call_framed(connection, method, Bytes::new()).await;
+    let results = match reply {
+        Reply::ReadBlocks(response) => response.results,
+        Reply::Error(error) | Reply::Refusal(error) => return Err(RpcError::from(error).code),
+        other => panic!("unexpected reply {other:?}"),
+    };
     let mut outcomes = Vec::new();
-    for result in response.message.results {
+    for result in results {
         outcomes.push(match result.result.expect("present") {
             range_result::Result::Error(error) => Err(RpcError::from(error).code),
             range_result::Result::Header(header) => {
-                let data = response.data.split_to(header.length as usize);
+                let data = data.split_to(header.length as usize);
                 assert_eq!(checksum::block_crcs(&data), header.block_crc32c);
                 Ok(data)
             }
         });
     }
-    assert!(response.data.is_empty(), "data without a header");
-    match response.message.error {
-        Some(error) => Err(RpcError::from(error).code),
-        None => Ok(outcomes),
-    }
+    assert!(data.is_empty(), "data without a header");
+    Ok(outcomes)
 }
 
 #[tokio::test]
@@ -159,9 +151,9 @@ async fn caller_needs_a_certificate_a_role_and_a_capability() {
         ),
         (anonymous, ErrorCode::Unauthenticated),
     ] {
-        let mut connection = connect_with(&node, &dialer).await;
+        let mut connection = node.framed(&dialer).await;
         assert_eq!(read(&mut connection, &request).await, Err(code));
-        let next = connection.receive::<ReadBlocksResponse>(0).await;
+        let next = connection.receive::<FramedResponse>(0).await;
         next.expect_err("the node has closed the connection");
     }
 }
@@ -175,12 +167,7 @@ async fn oversized_requests_are_rejected() {
         let outcome = read(&mut connection, &request(&node, ranges)).await;
         assert_eq!(outcome, Err(ErrorCode::InvalidArgument));
     }
-    let with_data = [Bytes::from_static(b"data")];
-    let request = request(&node, Vec::new());
-    connection
-        .send(&request, &with_data, TIMEOUT)
-        .await
-        .expect("sent");
-    let response = connection.receive::<ReadBlocksResponse>(0).await;
-    response.expect_err("the node has closed the connection");
+    let method = Method::ReadBlocks(request(&node, Vec::new()));
+    let (reply, _) = call_framed(&mut connection, method, Bytes::from_static(b"data")).await;
+    assert!(matches!(reply, Reply::Error(_)), "{reply:?}");
 }

@@ -11,6 +11,7 @@ use dfs_proto::{
 };
 use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
+    security::Dialer,
     stream::{self, MessageReader},
     transport::Channel,
 };
@@ -19,8 +20,8 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::harness::{
-    CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer,
-    node_credentials, put_raw, stat_request, stuck_peer, target,
+    ADMIN, CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer,
+    node_credentials, put_batch, stat_request, stuck_peer, target,
 };
 
 async fn start_three_nodes() -> [TestNode; 3] {
@@ -117,14 +118,6 @@ async fn quorum_tolerates_a_dead_replica() {
     .await;
 }
 
-fn data_syncs(node: &TestNode) -> u64 {
-    let volumes = node.server.node().volumes();
-    volumes
-        .iter()
-        .map(|volume| volume.counters().data_syncs())
-        .sum()
-}
-
 #[tokio::test]
 async fn small_uploads_cost_one_sync_per_replica_and_concurrent_ones_share_it() {
     let [a, b, c] = start_three_nodes().await;
@@ -133,21 +126,22 @@ async fn small_uploads_cost_one_sync_per_replica_and_concurrent_ones_share_it() 
         let response = a.put(chunk_id(n), &content(4096, n), &forward, 3).await;
         assert_eq!(response.expect("stored").stored.len(), 3);
     }
-    assert_eq!([&a, &b, &c].map(data_syncs), [10; 3]);
+    assert_eq!([&a, &b, &c].map(TestNode::data_syncs), [10; 3]);
 
-    let channel = a.channel();
     let data = content(4096, 1);
     let headers: Vec<_> = (10..110)
         .map(|n| a.header(chunk_id(n), &data, &forward, 3))
         .collect();
-    let uploads = headers
-        .iter()
-        .map(|header| put_raw(channel.clone(), header, data.clone()));
+    let dialer = Dialer::to_storage(&ADMIN);
+    let mut connections =
+        futures::future::join_all(headers.iter().map(|_| a.framed(&dialer))).await;
+    let uploads = (headers.into_iter().zip(&mut connections))
+        .map(|(header, connection)| put_batch(connection, header.into(), data.clone()));
     for response in futures::future::join_all(uploads).await {
         assert_eq!(response.expect("stored").stored.len(), 3);
     }
     for node in [&a, &b, &c] {
-        assert!(data_syncs(node) < 10 + 50, "{} syncs", data_syncs(node));
+        assert!(node.data_syncs() < 10 + 50, "{} syncs", node.data_syncs());
         assert_eq!(node.server.node().changes().next_report().added.len(), 110);
     }
 }
@@ -159,11 +153,9 @@ async fn failed_small_upload_leaves_no_replica_and_its_space_returns() {
     let data = content(10_000, 1);
     let mut header = a.header(chunk_id(1), &data, &[b.forward()], 2);
     header.block_crc32c[1] ^= 1;
-    let error = put_raw(a.channel(), &header, data.clone())
-        .await
-        .expect_err("corrupt");
+    let error = a.put_raw(&header, data.clone()).await.expect_err("corrupt");
     assert_eq!(error.code, ErrorCode::Corrupt);
-    assert_eq!([&a, &b].map(data_syncs), [0, 0]);
+    assert_eq!([&a, &b].map(TestNode::data_syncs), [0, 0]);
 
     let (hung, task) = stuck_peer(3).await;
     let response = a
@@ -173,7 +165,7 @@ async fn failed_small_upload_leaves_no_replica_and_its_space_returns() {
     assert_eq!(failed(&response), [3]);
     eventually("the segment is removed", || {
         let segments = std::fs::read_dir(a.dir.path().join("segments"));
-        data_syncs(&a) == 1 && segments.expect("lists").count() == 0
+        a.data_syncs() == 1 && segments.expect("lists").count() == 0
     })
     .await;
     task.abort();
@@ -562,14 +554,15 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
     for (n, (expected, change)) in cases.into_iter().enumerate() {
         let mut header = good.clone();
         change(&mut header);
-        let error = put_raw(a.channel(), &header, data.clone())
+        let error = a
+            .put_raw(&header, data.clone())
             .await
             .expect_err("rejected");
         assert_eq!(error.code, expected, "case {n}: {error}");
     }
     let twice = a.header(id, &data, &[b.forward(), b.forward()], 1);
     assert_eq!(
-        put_raw(a.channel(), &twice, data.clone())
+        a.put_raw(&twice, data.clone())
             .await
             .expect_err("twice")
             .code,

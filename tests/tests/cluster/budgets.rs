@@ -242,7 +242,7 @@ impl RawUploader {
             length: header.length,
             sha256: header.sha256,
             replicas: response.stored,
-            capability: response.capability,
+            capability: response.capabilities.into_iter().next().unwrap_or_default(),
         })
     }
 }

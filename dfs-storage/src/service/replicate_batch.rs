@@ -1,0 +1,212 @@
+//! Sends small chunks to other storage nodes with `ReplicateBatch`, for uploads and repairs.
+//!
+//! The caller's task writes the request itself. While all connections to a node are busy, the
+//! waiting uploads are combined into one request, so a slow node gets larger requests rather than a
+//! longer queue.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use dfs_common::{ClusterId, ErrorCode, NodeId};
+use dfs_proto::{
+    BATCH_UPLOADS_MAX,
+    convert::id_bytes,
+    status::RpcError,
+    v1::{
+        NewChunk, PutBatchRequest, ReplicateBatchRequest, UploadLimit, framed_request::Method,
+        framed_response::Reply,
+    },
+};
+use dfs_rpc::{
+    batcher::{BatchSize, BatchWrites, WriteBatcher},
+    security::Dialer,
+    stall_timeout::TrafficCounter,
+    transport::{FramedCall, FramedConnection, FramedPool},
+};
+use parking_lot::Mutex;
+use tokio::{sync::oneshot, time::sleep};
+
+use super::replicate::{self, ReceiverTimeouts};
+use crate::{engine::ChunkInfo, node::StorageNode};
+
+/// Maximum number of connections to one node, and so of concurrent requests.
+const CONNECTIONS_MAX: usize = 8;
+/// Interval at which unused connections are closed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Starts the job that closes unused connections.
+pub(crate) fn start(node: &Arc<StorageNode>) {
+    let swept = node.clone();
+    let span = tracing::error_span!("connections");
+    node.tasks().spawn_job(span, async move {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            swept.replicator().close_unused();
+        }
+    });
+}
+
+/// Returns the request that stores `chunks` on `target`.
+pub(crate) fn request(
+    cluster: ClusterId,
+    target: NodeId,
+    upload_limit: Option<UploadLimit>,
+    chunks: &[ChunkInfo],
+) -> PutBatchRequest {
+    let chunks = chunks.iter().map(|info| NewChunk {
+        chunk_id: id_bytes(info.id.as_bytes()),
+        upload_id: id_bytes(info.upload_id.as_bytes()),
+        length: info.length,
+        sha256: id_bytes(&info.sha256),
+        block_crc32c: info.block_crcs.clone(),
+        ..NewChunk::default()
+    });
+    PutBatchRequest {
+        cluster_id: id_bytes(cluster.as_bytes()),
+        node_id: target.0,
+        upload_limit,
+        chunks: chunks.collect(),
+        ..PutBatchRequest::default()
+    }
+}
+
+/// The framed connections to other storage nodes.
+#[derive(Debug)]
+pub(crate) struct BatchReplicator {
+    dialer: Dialer,
+    connect_timeout: Duration,
+    /// By address.
+    peers: Mutex<BTreeMap<String, Arc<ReplicationPeer>>>,
+}
+
+impl BatchReplicator {
+    pub(crate) fn new(dialer: Dialer, connect_timeout: Duration) -> Self {
+        Self {
+            dialer,
+            connect_timeout,
+            peers: Mutex::default(),
+        }
+    }
+
+    /// Sends the chunks of `request`, concatenated in `data`, and returns when the node at `address`
+    /// has stored them durably. If that is slow, `on_received` is called once the node has all data.
+    ///
+    /// # Errors
+    /// The receiver's error; [`ErrorCode::Indeterminate`] if the connection failed;
+    /// [`ErrorCode::TimedOut`] if the receiver stalled.
+    pub(crate) async fn send(
+        &self,
+        address: &str,
+        request: PutBatchRequest,
+        data: Bytes,
+        policy: ReceiverTimeouts<'_>,
+        on_received: impl FnOnce(),
+    ) -> Result<(), RpcError> {
+        let peer = self.peer(address);
+        let size = BatchSize {
+            chunks: request.chunks.len(),
+            bytes: data.len(),
+        };
+        let (ack, received) = oneshot::channel();
+        let upload = QueuedUpload { request, data, ack };
+        let exchange = peer.batcher.submit((), upload, size, |uploads| {
+            Box::pin(peer.clone().send_batch(uploads))
+        });
+        let result = replicate::await_receiver(exchange, received, policy, on_received).await;
+        result.inspect_err(|error| {
+            // Idle connections are not pinged, so each dead one would cost another timeout.
+            if error.code == ErrorCode::TimedOut {
+                peer.connections.close_all();
+            }
+        })
+    }
+
+    fn peer(&self, address: &str) -> Arc<ReplicationPeer> {
+        let mut peers = self.peers.lock();
+        if let Some(peer) = peers.get(address) {
+            return peer.clone();
+        }
+        let peer = Arc::new(ReplicationPeer {
+            address: address.to_owned(),
+            dialer: self.dialer.clone(),
+            connect_timeout: self.connect_timeout,
+            connections: FramedPool::new(CONNECTIONS_MAX, None),
+            batcher: WriteBatcher::new(BATCH_UPLOADS_MAX),
+        });
+        peers.insert(address.to_owned(), peer.clone());
+        peer
+    }
+
+    fn close_unused(&self) {
+        self.peers.lock().retain(|_, peer| {
+            peer.connections.close_unused();
+            Arc::strong_count(peer) > 1 || peer.connections.has_idle_connection()
+        });
+    }
+}
+
+struct QueuedUpload {
+    request: PutBatchRequest,
+    data: Bytes,
+    /// Signalled when the receiver reports that it has all data.
+    ack: oneshot::Sender<()>,
+}
+
+#[derive(Debug)]
+struct ReplicationPeer {
+    address: String,
+    dialer: Dialer,
+    connect_timeout: Duration,
+    connections: FramedPool,
+    batcher: WriteBatcher<(), QueuedUpload, Result<(), RpcError>>,
+}
+
+impl ReplicationPeer {
+    /// Returns the result of each upload.
+    async fn send_batch(
+        self: Arc<Self>,
+        uploads: BatchWrites<QueuedUpload>,
+    ) -> Vec<Result<(), RpcError>> {
+        let slot = self.connections.reserve().await;
+        let mut request = ReplicateBatchRequest::default();
+        let mut data = Vec::new();
+        let mut acks = Vec::new();
+        for upload in uploads.close() {
+            request.uploads.push(upload.request);
+            data.push(upload.data);
+            acks.push(upload.ack);
+        }
+        let count = acks.len();
+        let on_progress = || {
+            for ack in acks.drain(..) {
+                // The upload is gone if it has timed out.
+                let _ = ack.send(());
+            }
+        };
+        let call = FramedCall::new(Method::ReplicateBatch(request), data);
+        let response = slot.call(call, || self.connect(), on_progress).await;
+        let error = match response.map(|frame| frame.message) {
+            Ok(Reply::ReplicateBatch(response)) if response.results.len() == count => {
+                let errors = response.results.into_iter().map(|result| result.error);
+                return errors
+                    .map(|error| error.map_or(Ok(()), |error| Err(error.into())))
+                    .collect();
+            }
+            Ok(Reply::Error(error)) => error.into(),
+            Ok(_) => RpcError::new(
+                ErrorCode::Incompatible,
+                "the response does not match the request",
+            ),
+            Err(error) if error.code == ErrorCode::Unavailable => {
+                RpcError::new(ErrorCode::Indeterminate, error.message)
+            }
+            Err(error) => error,
+        };
+        vec![Err(error); count]
+    }
+
+    async fn connect(&self) -> Result<FramedConnection, RpcError> {
+        let traffic = TrafficCounter::default();
+        FramedConnection::connect(&self.address, &self.dialer, self.connect_timeout, &traffic).await
+    }
+}

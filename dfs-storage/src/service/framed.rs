@@ -101,7 +101,8 @@ impl FramedServer {
         let name = path.trim_start_matches("/dfs.v1.");
         let mut call = self.metrics.start(name);
         let span = tracing::info_span!(parent: None, "rpc", method = %name, request_id = %id);
-        tracing::trace!(parent: &span, "request received");
+        // With the target of the same line for gRPC requests, so that one filter shows both.
+        tracing::trace!(target: "dfs_rpc::request_id", parent: &span, "request received");
         let requester = match self.connection.authorize(path) {
             Ok(caller) => Requester::from(caller),
             Err(error) => {

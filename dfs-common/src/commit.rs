@@ -3,10 +3,39 @@
 //! A commit lists edits, not the resulting content. The state machine applies them to whatever the
 //! file contains at that point, so commits of different clients merge.
 
-use crate::{ChunkRef, ChunkSlice, Extent, InodeId, SetAttr, Timestamp, acl::ACCESS_ACL_XATTR};
+use crate::{
+    ChunkRef, ChunkSlice, Extent, InodeId, SessionId, SetAttr, Timestamp, acl::ACCESS_ACL_XATTR,
+};
 
 /// Maximum number of inode numbers that a session can lease at once.
 pub const INODE_LEASE_MAX: u32 = 1 << 16;
+
+/// Maximum number of changes that a client with write-behind has logged, and of one batch.
+pub const LOGGED_CHANGES_MAX: usize = 1024;
+
+/// Maximum number of bytes of file data that a client with write-behind has logged.
+pub const LOGGED_BYTES_MAX: u64 = 8 << 20;
+
+/// Maximum number of bytes of metadata that one logged change adds.
+pub const LOGGED_METADATA_BYTES_MAX: u64 = 4096;
+
+/// Maximum number of names that a client has reserved without asking the leader.
+pub const LOCAL_RESERVATIONS_MAX: usize = 256;
+
+/// Holds while no other session has changed a directory, its names, or the files that have their
+/// only name in it. It fences what a client has decided under an exclusive lease that has lapsed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct DirectoryClaim {
+    /// The session that has changed a name last.
+    pub writer: SessionId,
+    /// Grows whenever another session becomes the writer.
+    pub epoch: u64,
+}
+
+impl DirectoryClaim {
+    /// The epoch of the session that has created a directory.
+    pub const FIRST_EPOCH: u64 = 1;
+}
 
 /// Changes to one file, applied atomically.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,6 +67,8 @@ pub enum CommitPrecondition {
     /// This commit creates the file. Otherwise a session that shares the reservation of its name may
     /// commit first.
     Uncreated,
+    /// This claim on the directory of the new file holds. The client has reserved the name locally.
+    Claimed(DirectoryClaim),
     /// The file has this [`Attr::data_version`](crate::Attr::data_version).
     DataVersion(u64),
     /// A directory entry still refers to the file, and the content of the file is unchanged.

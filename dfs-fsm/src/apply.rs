@@ -3,7 +3,7 @@
 //! The tables count every record that a command accesses, so no operation has to. A command that
 //! exceeds its budget is interrupted wherever it is, and rolled back.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
     CredentialId, ErrorCode, InodeId, SessionId,
@@ -21,7 +21,7 @@ use crate::{
     operations::{
         admin,
         attr::{self, XattrMode},
-        backup, chunks, cluster, commit, compact,
+        backup, batch, chunks, cluster, commit, compact,
         entries::{self, NewEntry},
         garbage, node, references,
         rename::{self, EntryRef, RenameMode},
@@ -32,6 +32,7 @@ use crate::{
         dentry, extent, inode,
     },
     records::{EventKind, RegistrationRequest},
+    update::claim,
 };
 
 /// The number of records that a batch can change in a few milliseconds.
@@ -149,7 +150,7 @@ fn attempt(state: &mut CoreState, now_ns: i64, command: &Command) -> Attempt {
     };
     // Only the result of a batch of files can be large, and the client can split that.
     if let Command::Mutate { session, .. } = command
-        && matches!(&outcome, Ok(CommandReply::Committed { files }) if files.len() > 1)
+        && outcome.as_ref().is_ok_and(|reply| reply.file_count() > 1)
         && state.cluster().sessions().exceeds_outcome_budget(*session)
     {
         return Attempt::Aborted(ApplyError::ResultTooLarge);
@@ -324,26 +325,75 @@ pub(crate) fn run_operation(
     op: &FsOp,
 ) -> ApplyResult {
     safe_mode::check_operation(state, op)?;
-    match state.cluster().sessions().restricted_credential(session) {
-        Some(credential) => {
-            let op = AccessChecker::with_cache(state, credential, ReachCache::default())
-                .authorize(op)?;
-            run_authorized(state, now_ns, session, &op)
-        }
-        None => run_authorized(state, now_ns, session, op),
+    let actor = Actor {
+        session,
+        writer: session,
+        new_ino: None,
+    };
+    match op {
+        // It tracks its changes one by one.
+        FsOp::Batch(_) => authorize_and_run(state, now_ns, actor, op),
+        _ => claim::track(state, session, |state| {
+            authorize_and_run(state, now_ns, actor, op)
+        }),
     }
 }
 
-fn run_authorized(
-    state: &mut CoreState,
-    now_ns: i64,
+/// On whose behalf an operation runs.
+#[derive(Clone, Copy)]
+struct Actor {
     session: SessionId,
-    op: &FsOp,
-) -> ApplyResult {
+    /// The session that claims a new directory. It differs for a batch of an expired session.
+    writer: SessionId,
+    /// The number that the client has chosen for a new inode.
+    new_ino: Option<InodeId>,
+}
+
+fn authorize_and_run(state: &mut CoreState, now_ns: i64, actor: Actor, op: &FsOp) -> ApplyResult {
+    let op = match state
+        .cluster()
+        .sessions()
+        .restricted_credential(actor.session)
+    {
+        Some(credential) => {
+            let checker = AccessChecker::with_cache(state, credential, ReachCache::default());
+            if let Some(ino) = actor.new_ino
+                && !state.namespace().is_leased_to(credential.id, ino)
+            {
+                return Err(ApplyError::InodeNotLeased { ino });
+            }
+            checker.authorize(op)?
+        }
+        None => Cow::Borrowed(op),
+    };
+    run_authorized(state, now_ns, actor, &op)
+}
+
+fn run_authorized(state: &mut CoreState, now_ns: i64, actor: Actor, op: &FsOp) -> ApplyResult {
+    let session = actor.session;
     match op {
         FsOp::LeaseInodes { count } => commit::lease_inodes(state, now_ns, session, *count),
         FsOp::Commit { files } => commit::commit_files(state, now_ns, session, files),
         FsOp::Seal { inodes } => commit::seal(state, session, inodes),
+        FsOp::Batch(changes) => batch::apply(
+            state,
+            now_ns,
+            session,
+            changes,
+            |state, time_ns, op, new_ino| {
+                let writer = changes.writer;
+                authorize_and_run(
+                    state,
+                    time_ns,
+                    Actor {
+                        session,
+                        writer,
+                        new_ino,
+                    },
+                    op,
+                )
+            },
+        ),
         FsOp::Mkdir {
             parent,
             name,
@@ -353,6 +403,7 @@ fn run_authorized(
             gid,
         } => {
             let new = NewEntry {
+                ino: actor.new_ino,
                 parent: *parent,
                 name,
                 mode: *mode,
@@ -360,7 +411,7 @@ fn run_authorized(
                 uid: *uid,
                 gid: *gid,
             };
-            entries::mkdir(state, now_ns, &new)
+            entries::mkdir(state, now_ns, &new, actor.writer)
         }
         FsOp::Symlink {
             parent,
@@ -370,6 +421,7 @@ fn run_authorized(
             gid,
         } => {
             let new = NewEntry {
+                ino: actor.new_ino,
                 parent: *parent,
                 name,
                 mode: 0o777,
@@ -390,6 +442,7 @@ fn run_authorized(
             rdev,
         } => {
             let new = NewEntry {
+                ino: actor.new_ino,
                 parent: *parent,
                 name,
                 mode: *mode,
@@ -500,6 +553,10 @@ fn operation_cost(state: &CoreState, op: &FsOp) -> u64 {
         // It looks for the subvolumes in the tree.
         FsOp::RemoveTree { .. } => state.subvolumes().len() as u64,
         FsOp::Seal { inodes } => inodes.len() as u64,
+        FsOp::Batch(batch) => {
+            let commits = batch.files.iter().map(|file| commit_cost(state, file));
+            bounded_sum(commits.chain(batch.operations().map(|op| operation_cost(state, op))))
+        }
         FsOp::Commit { files } => bounded_sum(files.iter().map(|file| commit_cost(state, file))),
         _ => 1,
     }

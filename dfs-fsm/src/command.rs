@@ -525,6 +525,70 @@ pub enum FsOp {
         /// Name in it; it must be free.
         name: Vec<u8>,
     },
+    /// Applies changes in order until one fails, and marks the session as one that writes behind.
+    /// Returns [`CommandReply::BatchApplied`].
+    Batch(ChangeBatch),
+}
+
+impl FsOp {
+    /// Returns the commits of files that the operation contains.
+    #[must_use]
+    pub fn files(&self) -> &[FileCommit] {
+        match self {
+            Self::Commit { files } | Self::Batch(ChangeBatch { files, .. }) => files,
+            _ => &[],
+        }
+    }
+
+    /// Like [`Self::files`], for changing them.
+    pub fn files_mut(&mut self) -> &mut [FileCommit] {
+        match self {
+            Self::Commit { files } | Self::Batch(ChangeBatch { files, .. }) => files,
+            _ => &mut [],
+        }
+    }
+}
+
+/// Changes that a client has decided under exclusive leases, and has already reported as complete.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ChangeBatch {
+    /// Random and not 0. A batch that is repeated in a later session is not applied again.
+    pub id: u64,
+    /// The session that held the leases: the sender's, or one that has ended.
+    pub writer: SessionId,
+    /// At most [`LOGGED_CHANGES_MAX`](dfs_common::commit::LOGGED_CHANGES_MAX).
+    pub changes: Vec<LoggedChange>,
+    /// One for each change without an operation, in the same order.
+    pub files: Vec<FileCommit>,
+}
+
+impl ChangeBatch {
+    /// Returns the directories on which the changes depend, with duplicates.
+    pub fn directories(&self) -> impl Iterator<Item = InodeId> {
+        let claims = self.changes.iter().flat_map(|change| &change.directories);
+        claims.map(|(dir, _)| *dir)
+    }
+
+    /// Returns the operations other than commits.
+    pub fn operations(&self) -> impl Iterator<Item = &FsOp> {
+        self.changes.iter().filter_map(|change| change.op.as_ref())
+    }
+}
+
+/// One change of a [`ChangeBatch`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LoggedChange {
+    /// When the client made the change, in nanoseconds since the Unix epoch. The inodes get this time
+    /// if it is recent, because applications have seen it.
+    pub time_ns: i64,
+    /// The directories on which the writer must still have a
+    /// [claim](dfs_common::commit::DirectoryClaim), each with its epoch.
+    pub directories: Vec<(InodeId, u64)>,
+    /// The leased number of a new directory or symbolic link.
+    pub new_ino: Option<InodeId>,
+    /// `Mkdir`, `Symlink`, `Link`, `Unlink`, `Rmdir`, `Rename` or `SetAttr`. `None` commits the next
+    /// file of the batch.
+    pub op: Option<FsOp>,
 }
 
 /// The result of applying a command.
@@ -597,6 +661,27 @@ pub enum CommandReply {
         /// The new snapshot.
         id: SnapshotId,
     },
+    /// Of [`FsOp::Batch`].
+    BatchApplied {
+        /// Number of changes that were applied.
+        changes: u32,
+        /// The attributes of each committed file directly after its commit. Empty if an earlier
+        /// session has applied the batch.
+        files: Vec<Attr>,
+        /// Why the next change has failed.
+        error: Option<Box<ApplyError>>,
+    },
+}
+
+impl CommandReply {
+    /// Returns the number of files for which the reply has a result.
+    pub(crate) fn file_count(&self) -> usize {
+        match self {
+            Self::Committed { files } => files.len(),
+            Self::BatchApplied { files, .. } => files.len(),
+            _ => 0,
+        }
+    }
 }
 
 /// A transition of the administrative state of a storage node.

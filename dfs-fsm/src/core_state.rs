@@ -200,6 +200,11 @@ impl CoreState {
         }
     }
 
+    /// Returns the invalidations of the command that is being applied, in order.
+    pub(crate) fn invalidations(&self) -> &[Invalidation] {
+        &self.invalidations
+    }
+
     /// Removes the invalidations of the command that was just applied.
     pub(crate) fn drain_invalidations(&mut self) -> impl Iterator<Item = Invalidation> {
         self.invalidations.drain(..)

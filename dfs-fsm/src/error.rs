@@ -285,6 +285,9 @@ pub enum ApplyError {
          cluster"
     )]
     InodeNumbersExhausted,
+
+    #[error("cannot apply a logged change: another client has changed directory {dir}")]
+    ClaimLost { dir: InodeId },
 }
 
 impl ApplyError {
@@ -343,7 +346,9 @@ impl ApplyError {
             Self::InvalidSnapshotName { .. } | Self::InvalidReplicaPolicy { .. } => {
                 ErrorCode::InvalidArgument
             }
-            Self::PreconditionFailed { .. } => ErrorCode::PreconditionFailed,
+            Self::PreconditionFailed { .. } | Self::ClaimLost { .. } => {
+                ErrorCode::PreconditionFailed
+            }
             Self::OutsideSubtree { .. } => ErrorCode::PermissionDenied,
             Self::ReadOnlyCredential | Self::SafeMode => ErrorCode::ReadOnly,
             Self::TooManySessions { .. } | Self::LeaseRateExceeded => ErrorCode::Overloaded,

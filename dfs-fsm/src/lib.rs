@@ -72,9 +72,9 @@ mod tests;
 mod update;
 
 pub use command::{
-    AdminAction, ApplyResult, BackupChange, Command, CommandBatch, CommandReply,
-    FEATURE_VERSION_MAX, FsOp, RemovalCheck, SafeModeChange, SecurityChange, SubvolumeChange,
-    decode_exact,
+    AdminAction, ApplyResult, BackupChange, ChangeBatch, Command, CommandBatch, CommandReply,
+    FEATURE_VERSION_MAX, FsOp, LoggedChange, RemovalCheck, SafeModeChange, SecurityChange,
+    SubvolumeChange, decode_exact,
 };
 pub use components::{
     ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState, SessionRecord,

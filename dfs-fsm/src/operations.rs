@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod attr;
 pub(crate) mod backup;
+pub(crate) mod batch;
 pub(crate) mod chunks;
 pub(crate) mod cluster;
 pub(crate) mod commit;

@@ -31,7 +31,7 @@ pub(crate) use self::{
     extent::{EXTENTS, ExtentMapId},
     garbage::{GARBAGE, GARBAGE_BY_AGE, GarbageEntry, GarbageOrigin},
     header::ClusterHeader,
-    inode::{FileContent, HistoryScope, INODES, Inode, InodeKind, S_ISGID},
+    inode::{DirectoryWriter, FileContent, HistoryScope, INODES, Inode, InodeKind, S_ISGID},
     node::{NODES, RegistrationRequest},
     reference_update::{ADOPTIONS, Adoption, RECOUNTS, ReferenceStates},
     security::{
@@ -40,6 +40,7 @@ pub(crate) use self::{
     },
     snapshot::SNAPSHOTS,
     subvolume::{CONVERSION_QUEUE, SUBVOLUMES},
+    time::observed_or_now,
     trash::{TRASH, TRASH_BY_AGE, TRASH_BY_PATH},
 };
 pub use self::{

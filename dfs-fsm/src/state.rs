@@ -8,8 +8,8 @@ use std::{
 
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ClusterId, CredentialId, ErrorCode, InodeId, NodeId, SessionId,
-    SnapshotId, SubvolumeId, acl::PosixAcl, credential::Credential, redundancy::ChunkRedundancy,
-    subvolume::Usage,
+    SnapshotId, SubvolumeId, acl::PosixAcl, commit::DirectoryClaim, credential::Credential,
+    redundancy::ChunkRedundancy, subvolume::Usage,
 };
 use dfs_proto::v1;
 
@@ -285,6 +285,23 @@ impl MetaState {
     #[must_use]
     pub fn sole_parent(&self, ino: InodeId) -> Option<InodeId> {
         inode::get(&self.core, ino)?.sole_parent()
+    }
+
+    /// The directory whose exclusive lease covers an inode: itself, or that of its first name.
+    #[must_use]
+    pub fn covering_directory(&self, ino: InodeId) -> Option<InodeId> {
+        let inode = inode::get(&self.core, ino)?;
+        if inode.is_directory() {
+            Some(ino)
+        } else {
+            inode.parent()
+        }
+    }
+
+    /// The claim on a directory, if there is one.
+    #[must_use]
+    pub fn claim(&self, dir: InodeId) -> Option<DirectoryClaim> {
+        inode::get(&self.core, dir)?.writer.claim()
     }
 
     /// The inode that a name refers to.

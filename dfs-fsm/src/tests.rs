@@ -5,6 +5,7 @@ mod access;
 mod acls;
 mod admin;
 mod backups;
+mod batches;
 mod budgets;
 mod checker;
 mod checkpoints;

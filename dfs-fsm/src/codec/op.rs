@@ -1,6 +1,9 @@
 //! Conversion of file system operations. `Mutate` requests and log entries use the same messages.
 
-use dfs_common::{InodeId, commit::FileCommit};
+use dfs_common::{
+    ErrorCode, InodeId, SessionId,
+    commit::{FileCommit, LOGGED_CHANGES_MAX},
+};
 use dfs_proto::{
     convert,
     status::RpcError,
@@ -8,7 +11,10 @@ use dfs_proto::{
 };
 use prost::bytes::Bytes;
 
-use crate::command::FsOp;
+use crate::command::{ChangeBatch, FsOp, LoggedChange};
+
+/// Maximum number of directories on which a logged change depends: those of a rename.
+const CLAIMS_PER_CHANGE_MAX: usize = 4;
 
 impl From<&FsOp> for Op {
     fn from(op: &FsOp) -> Self {
@@ -124,6 +130,7 @@ impl From<&FsOp> for Op {
                 parent: parent.0,
                 name: Bytes::copy_from_slice(name),
             }),
+            FsOp::Batch(batch) => Self::Batch(batch.into()),
             FsOp::LeaseInodes { count } => Self::LeaseInodes(v1::LeaseInodes { count: *count }),
         }
     }
@@ -214,7 +221,99 @@ impl TryFrom<Op> for FsOp {
                 parent: InodeId(op.parent),
                 name: op.name.into(),
             },
+            Op::Batch(op) => Self::Batch(op.try_into()?),
             Op::LeaseInodes(op) => Self::LeaseInodes { count: op.count },
         })
     }
+}
+
+impl From<&ChangeBatch> for v1::Batch {
+    fn from(batch: &ChangeBatch) -> Self {
+        let changes = batch.changes.iter().map(|change| {
+            let directories = change.directories.iter();
+            let directories =
+                directories.map(|&(dir, epoch)| v1::ClaimedDirectory { ino: dir.0, epoch });
+            v1::LoggedChange {
+                time_ns: change.time_ns,
+                directories: directories.collect(),
+                new_ino: change.new_ino.map_or(0, |ino| ino.0),
+                request: change.op.as_ref().map(|op| v1::MutateRequest {
+                    op: Some(op.into()),
+                    ..v1::MutateRequest::default()
+                }),
+            }
+        });
+        Self {
+            id: batch.id,
+            writer: batch.writer.0,
+            changes: changes.collect(),
+            files: batch.files.iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl TryFrom<v1::Batch> for ChangeBatch {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::Batch) -> Result<Self, RpcError> {
+        if wire.id == 0 || wire.changes.len() > LOGGED_CHANGES_MAX {
+            return Err(invalid_batch(&format!(
+                "it needs an id, and at most {LOGGED_CHANGES_MAX} changes"
+            )));
+        }
+        let commits = wire
+            .changes
+            .iter()
+            .filter(|change| change.request.is_none());
+        if commits.count() != wire.files.len() {
+            return Err(invalid_batch("its files do not match its commits"));
+        }
+        let changes = wire.changes.into_iter().map(logged_change);
+        let files = wire.files.into_iter().map(FileCommit::try_from);
+        Ok(Self {
+            id: wire.id,
+            writer: SessionId(wire.writer),
+            changes: changes.collect::<Result<_, _>>()?,
+            files: files.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+fn logged_change(wire: v1::LoggedChange) -> Result<LoggedChange, RpcError> {
+    if wire.directories.len() > CLAIMS_PER_CHANGE_MAX {
+        return Err(invalid_batch("a change depends on too many directories"));
+    }
+    let op = match wire.request.map(|request| request.op) {
+        None => None,
+        Some(Some(
+            op @ (Op::Mkdir(_)
+            | Op::Symlink(_)
+            | Op::Link(_)
+            | Op::Unlink(_)
+            | Op::Rmdir(_)
+            | Op::Rename(_)
+            | Op::SetAttr(_)),
+        )) => Some(op.try_into()?),
+        Some(_) => {
+            return Err(invalid_batch(
+                "it contains an operation that cannot be logged",
+            ));
+        }
+    };
+    let directories = wire.directories.iter();
+    Ok(LoggedChange {
+        time_ns: wire.time_ns,
+        directories: directories
+            .map(|dir| (InodeId(dir.ino), dir.epoch))
+            .collect(),
+        new_ino: (wire.new_ino != 0).then_some(InodeId(wire.new_ino)),
+        op,
+    })
+}
+
+fn invalid_batch(cause: &str) -> RpcError {
+    RpcError::new(
+        ErrorCode::InvalidArgument,
+        format!("cannot apply the batch: {cause}"),
+    )
 }

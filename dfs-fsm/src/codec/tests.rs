@@ -10,7 +10,7 @@ use dfs_common::{
 use strum::VariantNames as _;
 
 use super::*;
-use crate::{ClusterSettings, FsOp, RepairLimits};
+use crate::{ChangeBatch, ClusterSettings, FsOp, LoggedChange, RepairLimits};
 
 const NODE: NodeId = NodeId(7);
 const PARENT: InodeId = InodeId(11);
@@ -165,6 +165,28 @@ fn operations() -> Vec<FsOp> {
         FsOp::Seal {
             inodes: vec![INO, PARENT],
         },
+        FsOp::Batch(ChangeBatch {
+            id: 7,
+            writer: SessionId(3),
+            changes: vec![
+                LoggedChange {
+                    time_ns: 5,
+                    directories: vec![(PARENT, 2)],
+                    new_ino: Some(INO),
+                    op: Some(FsOp::Rmdir {
+                        parent: PARENT,
+                        name: name.clone(),
+                    }),
+                },
+                LoggedChange {
+                    time_ns: 6,
+                    directories: Vec::new(),
+                    new_ino: None,
+                    op: None,
+                },
+            ],
+            files: vec![FileCommit::new(INO)],
+        }),
         FsOp::Restore {
             id: INO,
             parent: PARENT,

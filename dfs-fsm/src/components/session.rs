@@ -52,6 +52,8 @@ pub struct SessionRecord {
     pub acked: u64,
     /// Whether it has ever leased inode numbers. Only such a session can hold name reservations.
     pub has_leased_inodes: bool,
+    /// Whether it has ever sent a batch. Only such a session can have changes that it has not sent.
+    pub writes_behind: bool,
     /// The lowest write quorum that was raised during the session.
     earlier_write_quorum: Option<u32>,
     /// The results of the mutations above `acked`.
@@ -95,6 +97,9 @@ fn outcome_bytes(outcome: &ApplyResult) -> u64 {
                 .iter()
                 .map(|file| RESULT_BYTES + file.as_ref().err().map_or(0, error_bytes))
                 .sum(),
+            Ok(CommandReply::BatchApplied { files, error, .. }) => {
+                files.len() as u64 * RESULT_BYTES + error.as_deref().map_or(0, error_bytes)
+            }
             Ok(_) => 0,
             Err(error) => error_bytes(error),
         }
@@ -214,6 +219,7 @@ impl SessionRegistry {
             opened_ns: now_ns,
             acked: 0,
             has_leased_inodes: false,
+            writes_behind: false,
             earlier_write_quorum: None,
             outcomes: OrdMap::new(),
             outcome_bytes: 0,
@@ -310,6 +316,12 @@ impl SessionRegistry {
     pub(crate) fn note_inode_lease(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id) {
             session.has_leased_inodes = true;
+        }
+    }
+
+    pub(crate) fn note_write_behind(&mut self, id: SessionId) {
+        if let Some(session) = self.get_mut(id) {
+            session.writes_behind = true;
         }
     }
 
@@ -416,6 +428,8 @@ struct StoredSession {
     has_leased_inodes: bool,
     #[prost(uint32, optional, tag = "8")]
     earlier_write_quorum: Option<u32>,
+    #[prost(bool, tag = "9")]
+    writes_behind: bool,
 }
 
 impl TableValue for SessionRecord {
@@ -428,6 +442,7 @@ impl TableValue for SessionRecord {
             opened_ns: self.opened_ns,
             acked: self.acked,
             has_leased_inodes: self.has_leased_inodes,
+            writes_behind: self.writes_behind,
             earlier_write_quorum: self.earlier_write_quorum,
         };
         stored.encode_to_vec()
@@ -443,6 +458,7 @@ impl TableValue for SessionRecord {
             opened_ns: stored.opened_ns,
             acked: stored.acked,
             has_leased_inodes: stored.has_leased_inodes,
+            writes_behind: stored.writes_behind,
             earlier_write_quorum: stored.earlier_write_quorum,
             outcomes: OrdMap::new(),
             outcome_bytes: 0,

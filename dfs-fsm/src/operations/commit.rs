@@ -26,14 +26,15 @@ use crate::{
         access::{AccessChecker, ReachCache},
         dentry,
         extent::state_of,
-        history, inode, namespace, path, replicas, replication, subvolume,
+        inode, namespace, path, replicas, replication, subvolume,
     },
     records::{
-        DentryKey, FileContent, FileExtent, GarbageOrigin, INODES, Inode, InodeKind, LinkState,
+        DentryKey, FileContent, FileExtent, GarbageOrigin, Inode, InodeKind, LinkState,
         TrashReason, garbage,
         time::{observed_ctime, seconds},
     },
     update::{
+        claim,
         editor::{ContentEditor, CopySource},
         inode_update::InodeUpdate,
         link,
@@ -198,7 +199,19 @@ fn commit_file(
     match target {
         CommitTarget::Existing => {}
         CommitTarget::Named(new) => link_new_file(state, context.now_ns, &mut inode, new),
-        CommitTarget::Unnamed(retirement) => retirement.record(state, &mut inode),
+        CommitTarget::Unnamed(retirement) => {
+            retirement.record(state, &mut inode);
+            // The file may have been a lock under its reserved name.
+            if let Some(new) = commit
+                .create
+                .as_ref()
+                .filter(|new| new.link == NewLink::None && !new.name.is_empty())
+            {
+                claim::update(state, new.parent, |known| {
+                    known.retaining(|session| session == context.session)
+                });
+            }
+        }
     }
     for chunk in &commit.chunks {
         changes.upload(chunk);
@@ -275,6 +288,9 @@ fn check_precondition(state: &CoreState, commit: &FileCommit) -> Result<(), Appl
     let holds = match &commit.precondition {
         None => true,
         Some(CommitPrecondition::Uncreated) => inode::get(state, ino).is_none(),
+        Some(CommitPrecondition::Claimed(claim)) => commit.create.as_ref().is_some_and(|new| {
+            inode::get(state, new.parent).is_some_and(|dir| dir.writer.claim() == Some(*claim))
+        }),
         Some(CommitPrecondition::DataVersion(data_version)) => has_version(*data_version),
         Some(CommitPrecondition::Unchanged {
             parent,
@@ -313,10 +329,7 @@ fn prepare_new_file<'a>(
     ino: InodeId,
     new: &'a NewInode,
 ) -> Result<(InodeUpdate, CommitTarget<'a>), ApplyError> {
-    // A snapshot may still contain a deleted inode with this number.
-    if !state.namespace().is_allocated(ino) || history::has_old_version(state, INODES, &ino) {
-        return Err(ApplyError::InodeNotLeased { ino });
-    }
+    inode::check_unused(state, ino)?;
     let parent = match new.link {
         NewLink::None => inode::get(state, new.parent),
         NewLink::Shared | NewLink::Trash => {

@@ -4,7 +4,7 @@
 //! that are reserved for such files exist only in the leader's memory.
 
 use dfs_common::{
-    ErrorCode, FileKind, InodeId, Timestamp,
+    ErrorCode, FileKind, InodeId, SessionId, Timestamp,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions},
     name,
     subvolume::Usage,
@@ -16,7 +16,7 @@ use crate::{
     error::ApplyError,
     limits::LINK_METADATA_BYTES,
     query::{dentry, inode, namespace, path, subvolume},
-    records::{DentryKey, FileContent, Inode, InodeKind, S_ISGID, TrashReason},
+    records::{DentryKey, DirectoryWriter, FileContent, Inode, InodeKind, S_ISGID, TrashReason},
     update::{adoption, inode_update::InodeUpdate, link, retirement},
 };
 
@@ -25,6 +25,8 @@ const LINK_MAX: u32 = 65_000;
 
 /// The name, mode and owner of a new inode.
 pub(crate) struct NewEntry<'a> {
+    /// A leased number; `None` to allocate one.
+    pub(crate) ino: Option<InodeId>,
     pub(crate) parent: InodeId,
     pub(crate) name: &'a [u8],
     pub(crate) mode: u32,
@@ -54,7 +56,13 @@ pub(super) fn resolve(
 /// Creates an inode and its name. In a set-group-id directory, the inode inherits the group, and a
 /// directory also inherits the bit. A default ACL is inherited in the same way, except by symbolic
 /// links.
-fn create(state: &mut CoreState, now_ns: i64, new: &NewEntry<'_>, kind: InodeKind) -> ApplyResult {
+fn create(
+    state: &mut CoreState,
+    now_ns: i64,
+    new: &NewEntry<'_>,
+    kind: InodeKind,
+    writer: DirectoryWriter,
+) -> ApplyResult {
     let parent = namespace::check_free(state, new.parent, new.name)?;
     let subvolume = subvolume::containing(state, &parent);
     let one_inode = Usage {
@@ -70,6 +78,7 @@ fn create(state: &mut CoreState, now_ns: i64, new: &NewEntry<'_>, kind: InodeKin
     let now = Timestamp::from_ns(now_ns);
     let mut inode = Inode::new(kind, permissions.mode, new.uid, new.gid, now);
     inode.subvolume = subvolume;
+    inode.writer = writer;
     if let Some(acl) = permissions.access_acl {
         inode.xattrs.insert(ACCESS_ACL_XATTR.into(), acl.encode());
     }
@@ -85,14 +94,24 @@ fn create(state: &mut CoreState, now_ns: i64, new: &NewEntry<'_>, kind: InodeKin
         }
     }
     subvolume::check_metadata_limit(state, subvolume, inode.metadata_bytes())?;
-    let mut inode = InodeUpdate::create(state.namespace_mut().allocate(1)?, inode);
+    let ino = match new.ino {
+        Some(ino) => inode::check_unused(state, ino).map(|()| ino)?,
+        None => state.namespace_mut().allocate(1)?,
+    };
+    let mut inode = InodeUpdate::create(ino, inode);
     link::add_name(state, &mut inode, DentryKey::new(new.parent, new.name));
     link::entries_changed(state, now_ns, new.parent);
     inode.reply(state)
 }
 
-pub(crate) fn mkdir(state: &mut CoreState, now_ns: i64, new: &NewEntry<'_>) -> ApplyResult {
-    create(state, now_ns, new, InodeKind::EMPTY_DIRECTORY)
+pub(crate) fn mkdir(
+    state: &mut CoreState,
+    now_ns: i64,
+    new: &NewEntry<'_>,
+    creator: SessionId,
+) -> ApplyResult {
+    let writer = DirectoryWriter::default().claimed_by(creator);
+    create(state, now_ns, new, InodeKind::EMPTY_DIRECTORY, writer)
 }
 
 pub(crate) fn symlink(
@@ -108,7 +127,13 @@ pub(crate) fn symlink(
         return Err(new.error(ErrorCode::InvalidArgument));
     }
     let target = target.into();
-    create(state, now_ns, new, InodeKind::Symlink { target })
+    create(
+        state,
+        now_ns,
+        new,
+        InodeKind::Symlink { target },
+        DirectoryWriter::default(),
+    )
 }
 
 pub(crate) fn mknod(
@@ -129,7 +154,7 @@ pub(crate) fn mknod(
             return Err(new.error(ErrorCode::InvalidArgument));
         }
     };
-    create(state, now_ns, new, kind)
+    create(state, now_ns, new, kind, DirectoryWriter::default())
 }
 
 pub(crate) fn link(

@@ -70,6 +70,7 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
 pub(crate) fn check_operation(state: &CoreState, op: &FsOp) -> Result<(), ApplyError> {
     match op {
         FsOp::LeaseInodes { .. } | FsOp::Seal { .. } => Ok(()),
+        FsOp::Batch(batch) if batch.changes.is_empty() => Ok(()),
         _ => check_off(state),
     }
 }

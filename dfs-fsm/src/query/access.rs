@@ -467,18 +467,24 @@ impl<'a> AccessChecker<'a> {
     // Mutations
 
     /// Checks a mutation, and returns it with the owners and modes that the identity mapping
-    /// imposes. The files of a commit succeed or fail one by one, so they are not checked here.
+    /// imposes. The files of a commit and the changes of a batch succeed or fail one by one, so
+    /// they are not checked here.
     ///
     /// # Errors
     /// See [`AccessChecker`].
     pub fn authorize<'op>(&self, op: &'op FsOp) -> Result<Cow<'op, FsOp>, ApplyError> {
         self.check_not_read_only()?;
-        if !self.is_restricted || matches!(op, FsOp::Commit { .. }) {
+        // A batch bypasses the reservations of names, which protect the users of a shared directory.
+        if matches!(op, FsOp::Batch(_)) && self.identity() != IdentityMapping::Trusted {
+            return Err(not_permitted(InodeId::ROOT));
+        }
+        if !self.is_restricted || matches!(op, FsOp::Commit { .. } | FsOp::Batch(_)) {
             return Ok(Cow::Borrowed(op));
         }
         let mut op = op.clone();
         match &mut op {
-            FsOp::LeaseInodes { .. } | FsOp::Commit { .. } | FsOp::Seal { .. } => {}
+            FsOp::LeaseInodes { .. } | FsOp::Commit { .. } | FsOp::Seal { .. } | FsOp::Batch(_) => {
+            }
             FsOp::Mkdir {
                 parent, uid, gid, ..
             }
@@ -592,6 +598,11 @@ impl<'a> AccessChecker<'a> {
             && self.lookup(*parent, name).is_err()
         {
             return Err(ApplyError::PreconditionFailed { ino });
+        }
+        if let (Some(CommitPrecondition::Claimed(_)), Some(new)) =
+            (&commit.precondition, &commit.create)
+        {
+            self.check_writable_directory(new.parent)?;
         }
         let mut create = commit.create.clone();
         let mut attrs = commit.attrs;

@@ -41,6 +41,20 @@ impl<'a> InodeOrigin<'a> {
     }
 }
 
+/// Checks that a client may create an inode with the number `ino`.
+pub(crate) fn check_unused(state: &CoreState, ino: InodeId) -> Result<(), ApplyError> {
+    // A snapshot may still contain a deleted inode with this number.
+    let is_unused = !ino.is_snapshot()
+        && state.namespace().is_allocated(ino)
+        && get(state, ino).is_none()
+        && !history::has_old_version(state, INODES, &ino);
+    if is_unused {
+        Ok(())
+    } else {
+        Err(ApplyError::InodeNotLeased { ino })
+    }
+}
+
 /// The inode of a `.snapshot` directory. The permissions of the subvolume's root and those within
 /// each snapshot control the access.
 fn snapshot_directory(state: &CoreState, subvolume: &Subvolume) -> Option<Inode> {

@@ -182,6 +182,9 @@ event_kinds! {
     SnapshotCreated "snapshot-created" { path: String, name: String }
     /// A snapshot of the subvolume at `path` was deleted.
     SnapshotDeleted "snapshot-deleted" { path: String, name: String }
+    /// Changes that a client had reported as complete could not be applied. `path` is the directory
+    /// of the first one.
+    WriteBehindFailed "write-behind-failed" { client: String, path: String, reason: String }
     /// The cluster entered safe mode.
     SafeModeEntered "safe-mode-entered" { reason: String }
     /// The cluster left safe mode.
@@ -198,6 +201,7 @@ impl EventKind {
             | Self::DiskFailed { .. }
             | Self::DiskReadOnly { .. }
             | Self::SafeModeEntered { .. }
+            | Self::WriteBehindFailed { .. }
             | Self::GcHalted { .. } => Severity::Error,
             Self::NodeState {
                 to: NodeState::Dead | NodeState::Suspect,

@@ -279,6 +279,13 @@ pub(crate) fn describe(kind: &EventKind, names: NodeNameLookup<'_>) -> String {
         }
         EventKind::SafeModeEntered { reason } => format!("entered safe mode: {reason}"),
         EventKind::SafeModeLeft {} => "left safe mode".to_owned(),
+        EventKind::WriteBehindFailed {
+            client,
+            path,
+            reason,
+        } => format!(
+            "the logged changes of {client} were stopped in {path}, and its new files go to the trash: {reason}"
+        ),
         EventKind::GcHalted { reason } => format!("garbage collection is stopped: {reason}"),
         EventKind::EventsDropped { events } => {
             let events = pluralize(*events, "more event");

@@ -6,6 +6,7 @@ use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SnapshotId, SubvolumeId, Timestamp,
     XattrPresence,
     acl::{DEFAULT_ACL_XATTR, PosixAcl},
+    commit::DirectoryClaim,
     subvolume::Usage,
 };
 use prost::Message;
@@ -148,6 +149,55 @@ pub(crate) struct Inode {
     /// The first epoch in which the inode was unreachable. Snapshots from then on do not need its
     /// records.
     pub(crate) unlinked_in: Option<SnapshotId>,
+    /// Only of a directory. It is not an attribute, so changing it needs no new generation.
+    pub(crate) writer: DirectoryWriter,
+}
+
+/// The session that has changed a directory last.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct DirectoryWriter {
+    /// `None` once another session has changed the attributes or a file of the directory.
+    #[prost(uint64, optional, tag = "1")]
+    session: Option<u64>,
+    #[prost(uint64, tag = "2")]
+    epoch: u64,
+    /// The id of the last batch that depended on the directory and was applied completely.
+    #[prost(fixed64, tag = "3")]
+    batch: u64,
+}
+
+impl DirectoryWriter {
+    pub(crate) fn claim(self) -> Option<DirectoryClaim> {
+        Some(DirectoryClaim {
+            writer: SessionId(self.session?),
+            epoch: self.epoch,
+        })
+    }
+
+    pub(crate) fn has_applied(self, batch: u64) -> bool {
+        self.batch == batch
+    }
+
+    /// Returns the record after `session` has changed a name.
+    pub(crate) fn claimed_by(self, session: SessionId) -> Self {
+        Self {
+            session: Some(session.0),
+            epoch: self.epoch + u64::from(self.session != Some(session.0)),
+            ..self
+        }
+    }
+
+    /// Returns the record with no claim except one for which `is_kept` holds.
+    pub(crate) fn retaining(self, is_kept: impl FnOnce(SessionId) -> bool) -> Self {
+        Self {
+            session: self.session.filter(|id| is_kept(SessionId(*id))),
+            ..self
+        }
+    }
+
+    pub(crate) fn after_batch(self, batch: u64) -> Self {
+        Self { batch, ..self }
+    }
 }
 
 impl Inode {
@@ -168,6 +218,7 @@ impl Inode {
             name: None,
             subvolume: SubvolumeId::NONE,
             unlinked_in: None,
+            writer: DirectoryWriter::default(),
         }
     }
 
@@ -344,6 +395,8 @@ struct StoredInode {
     target: Vec<u8>,
     #[prost(uint32, tag = "17")]
     rdev: u32,
+    #[prost(message, optional, tag = "18")]
+    writer: Option<DirectoryWriter>,
 }
 
 #[derive(Message)]
@@ -379,6 +432,7 @@ impl TableValue for Inode {
             subvolume: self.subvolume.0,
             xattrs: xattrs.collect(),
             unlinked_in: self.unlinked_in.map(|epoch| epoch.0),
+            writer: self.is_directory().then_some(self.writer),
             ..StoredInode::default()
         };
         match &self.kind {
@@ -425,6 +479,7 @@ impl TableValue for Inode {
             }),
             subvolume: SubvolumeId(stored.subvolume),
             unlinked_in: stored.unlinked_in.map(SnapshotId),
+            writer: stored.writer.unwrap_or_default(),
         })
     }
 }

@@ -21,3 +21,12 @@ pub(crate) fn observed_ctime(now: Timestamp, attrs: &SetAttr) -> Option<Timestam
 pub(crate) fn seconds(ns: i64) -> u32 {
     u32::try_from((ns / 1_000_000_000).max(0)).unwrap_or(u32::MAX)
 }
+
+/// Returns the time for a change that applications have observed at `observed_ns`.
+pub(crate) fn observed_or_now(observed_ns: i64, now_ns: i64) -> i64 {
+    if observed_ns.abs_diff(now_ns) <= OBSERVED_CTIME_AGE_MAX_NS {
+        observed_ns
+    } else {
+        now_ns
+    }
+}

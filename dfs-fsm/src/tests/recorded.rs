@@ -29,9 +29,9 @@ use strum::VariantNames as _;
 
 use super::{fixture::*, nodes::register, security::every_change};
 use crate::{
-    AdminAction, BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommandReply, EventKind,
-    FEATURE_VERSION_MAX, FsOp, MetaState, RebalanceChange, RemovalCheck, RepairLimits, RestoreInfo,
-    SecurityChange, SubvolumeChange,
+    AdminAction, BackupChange, CLOCK_JUMP_MIN_NS, ChangeBatch, Command, CommandBatch, CommandReply,
+    EventKind, FEATURE_VERSION_MAX, FsOp, LoggedChange, MetaState, RebalanceChange, RemovalCheck,
+    RepairLimits, RestoreInfo, SecurityChange, SubvolumeChange,
     codec::{decode_batch, encode_batch},
     kv::TableId,
     records::EVENTS_MAX,
@@ -604,6 +604,21 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         ErrorCode::QuotaExceeded
     );
     fixture.ok(session, FsOp::Seal { inodes: vec![ino] });
+    let change = LoggedChange {
+        time_ns: 0,
+        directories: vec![(root, fixture.state.claim(root).expect("claimed").epoch)],
+        new_ino: None,
+        op: Some(mkdir(root, "logged")),
+    };
+    fixture.ok(
+        session,
+        FsOp::Batch(ChangeBatch {
+            id: 1,
+            writer: session,
+            changes: vec![change],
+            files: Vec::new(),
+        }),
+    );
     assert_eq!(fixture.code(session, append), ErrorCode::NotPermitted);
     fixture.must(snapshot("scheduled", Some(SnapshotPeriod::Daily)));
     let remove_tree = FsOp::RemoveTree {

@@ -1,0 +1,163 @@
+//! Batches of the changes that a client has logged under exclusive leases.
+//!
+//! A batch stops at the first change that fails, so the cluster always holds a prefix of the log.
+
+use std::{borrow::Cow, collections::BTreeSet};
+
+use dfs_common::{Attr, ErrorCode, InodeId, SessionId, commit::DirectoryClaim};
+
+use crate::{
+    command::{ApplyResult, ChangeBatch, CommandReply, FsOp, LoggedChange},
+    core_state::CoreState,
+    error::ApplyError,
+    query::{
+        access::{AccessChecker, ReachCache},
+        dentry, inode,
+    },
+    records::observed_or_now,
+    update::claim,
+};
+
+/// Applies `batch` for `session`. `run` authorizes and runs one operation at the given time, with the
+/// number for its new inode.
+pub(crate) fn apply(
+    state: &mut CoreState,
+    now_ns: i64,
+    session: SessionId,
+    batch: &ChangeBatch,
+    run: impl Fn(&mut CoreState, i64, &FsOp, Option<InodeId>) -> ApplyResult,
+) -> ApplyResult {
+    let writer = batch.writer;
+    if writer != session && state.cluster().sessions().get(writer).is_some() {
+        return Err(ApplyError::inode(ErrorCode::NotPermitted, InodeId::ROOT));
+    }
+    state
+        .cluster_mut()
+        .sessions_mut()
+        .note_write_behind(session);
+    let dirs: BTreeSet<_> = batch.directories().collect();
+    let is_repeated = reachable(state, session, &dirs)
+        .into_iter()
+        .filter_map(|dir| inode::get(state, dir))
+        .any(|dir| dir.writer.has_applied(batch.id));
+    if is_repeated {
+        return Ok(reply(batch.changes.len(), Vec::new(), None));
+    }
+    let mut commits = batch.files.iter();
+    let mut files = Vec::new();
+    for (index, change) in batch.changes.iter().enumerate() {
+        let time_ns = observed_or_now(change.time_ns, now_ns);
+        let (op, new_ino) = match &change.op {
+            Some(op) => (Cow::Borrowed(op), change.new_ino),
+            None => {
+                let files: Vec<_> = commits.next().cloned().into_iter().collect();
+                let new_ino = files.first().map(|file| file.ino);
+                (Cow::Owned(FsOp::Commit { files }), new_ino)
+            }
+        };
+        let applied = check_claims(state, session, writer, change, &op).and_then(|()| {
+            if let CommandReply::Committed { files: results } =
+                claim::track(state, writer, |state| run(state, time_ns, &op, new_ino))?
+            {
+                for result in results {
+                    files.push(result?);
+                }
+            }
+            Ok(())
+        });
+        if let Err(error) = applied {
+            // If the response is lost with the session, a repetition must fail at its first change.
+            for dir in reachable(state, session, &dirs) {
+                claim::update(state, dir, |known| known.retaining(|id| id != writer));
+            }
+            return Ok(reply(index, files, Some(error)));
+        }
+    }
+    for dir in reachable(state, session, &dirs) {
+        claim::update(state, dir, |known| known.after_batch(batch.id));
+    }
+    Ok(reply(batch.changes.len(), files, None))
+}
+
+fn reply(changes: usize, files: Vec<Attr>, error: Option<ApplyError>) -> CommandReply {
+    CommandReply::BatchApplied {
+        changes: changes as u32,
+        files,
+        error: error.map(Box::new),
+    }
+}
+
+/// Returns those of `dirs` that `session` can reach. It may neither learn nor change other claims.
+fn reachable(state: &CoreState, session: SessionId, dirs: &BTreeSet<InodeId>) -> Vec<InodeId> {
+    let mut dirs: Vec<_> = dirs.iter().copied().collect();
+    if let Some(credential) = state.cluster().sessions().restricted_credential(session) {
+        let checker = AccessChecker::with_cache(state, credential, ReachCache::default());
+        dirs.retain(|dir| checker.check_reachable(*dir).is_ok());
+    }
+    dirs
+}
+
+fn check_claims(
+    state: &CoreState,
+    session: SessionId,
+    writer: SessionId,
+    change: &LoggedChange,
+    op: &FsOp,
+) -> Result<(), ApplyError> {
+    for &(dir, epoch) in &change.directories {
+        let claim = inode::get(state, dir).and_then(|dir| dir.writer.claim());
+        if claim != Some(DirectoryClaim { writer, epoch })
+            || reachable(state, session, &BTreeSet::from([dir])).is_empty()
+        {
+            return Err(ApplyError::ClaimLost { dir });
+        }
+    }
+    // A batch recalls no exclusive lease and ignores reservations, so it must stay within its claims.
+    let is_claimed = |dir: &InodeId| change.directories.iter().any(|(claimed, _)| claimed == dir);
+    match changed_directories(state, op)
+        .into_iter()
+        .find(|dir| !is_claimed(dir))
+    {
+        Some(dir) => Err(ApplyError::ClaimLost { dir }),
+        None => Ok(()),
+    }
+}
+
+/// Returns the directories whose claims `op` would end if they were another session's.
+fn changed_directories(state: &CoreState, op: &FsOp) -> Vec<InodeId> {
+    let (names, ino) = match op {
+        FsOp::Commit { files } => {
+            let created = files.iter().filter_map(|file| file.create.as_ref());
+            (
+                created.map(|new| (new.parent, &new.name)).collect(),
+                files.first().map(|file| file.ino),
+            )
+        }
+        FsOp::Mkdir { parent, name, .. }
+        | FsOp::Symlink { parent, name, .. }
+        | FsOp::Unlink { parent, name }
+        | FsOp::Rmdir { parent, name } => (vec![(*parent, name)], None),
+        FsOp::Link { ino, parent, name } => (vec![(*parent, name)], Some(*ino)),
+        FsOp::Rename {
+            parent,
+            name,
+            new_parent,
+            new_name,
+            ..
+        } => (vec![(*parent, name), (*new_parent, new_name)], None),
+        FsOp::SetAttr { ino, .. } => (Vec::new(), Some(*ino)),
+        _ => (Vec::new(), None),
+    };
+    let named = names
+        .iter()
+        .filter_map(|(dir, name)| dentry::get(state, *dir, name));
+    let covering = named.chain(ino).filter_map(|ino| {
+        let inode = inode::get(state, ino)?;
+        if inode.is_directory() {
+            Some(ino)
+        } else {
+            inode.sole_parent()
+        }
+    });
+    names.iter().map(|(dir, _)| *dir).chain(covering).collect()
+}

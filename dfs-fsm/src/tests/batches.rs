@@ -1,0 +1,264 @@
+//! Batches of logged changes, and the claims that fence them.
+
+use dfs_common::{
+    CredentialId, ErrorCode, InodeId, SessionId, SetAttr,
+    commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink},
+    credential::{AccessScope, Credential, IdentityMapping},
+};
+
+use super::{checkpoints::reopened, fixture::*};
+use crate::{ApplyError, ChangeBatch, Command, CommandReply, FsOp, LoggedChange};
+
+/// A session that has created the directory `/dir` with the file `old`.
+struct Writer {
+    fixture: Fixture,
+    session: SessionId,
+    other: SessionId,
+    dir: InodeId,
+    old: InodeId,
+}
+
+impl Writer {
+    fn new() -> Self {
+        let mut fixture = Fixture::new();
+        let session = fixture.session(1);
+        let dir = fixture.mkdir(session, ROOT, "dir");
+        Self {
+            other: fixture.session(2),
+            old: fixture.publish(session, dir, "old", &[1]).ino,
+            fixture,
+            session,
+            dir,
+        }
+    }
+
+    /// Returns a batch that creates `sub/new`, and renames that over `old`.
+    fn batch(&mut self) -> ChangeBatch {
+        let sub = self.fixture.lease(self.session, 2);
+        let file = creating(InodeId(sub.0 + 1), sub, "new");
+        let publish = rename((sub, "new"), (self.dir, "old"));
+        ChangeBatch {
+            id: 7,
+            writer: self.session,
+            changes: vec![
+                LoggedChange {
+                    new_ino: Some(sub),
+                    ..change(&[self.dir], Some(mkdir(self.dir, "sub")))
+                },
+                change(&[sub], None),
+                change(&[sub, self.dir], Some(publish)),
+            ],
+            files: vec![file],
+        }
+    }
+
+    /// Returns the number of applied changes, and the error of the next one.
+    fn send(&mut self, session: SessionId, batch: ChangeBatch) -> (u32, Option<ApplyError>) {
+        match self.fixture.ok(session, FsOp::Batch(batch)) {
+            CommandReply::BatchApplied { changes, error, .. } => {
+                (changes, error.map(|error| *error))
+            }
+            reply => panic!("unexpected reply {reply:?}"),
+        }
+    }
+
+    /// Ends the writer's session, and returns its next one.
+    fn expire(&mut self, number: u8) -> SessionId {
+        let sessions = self.fixture.state.sessions().map(|session| session.id);
+        let sessions = sessions.filter(|id| *id != self.other).collect();
+        self.fixture.must(Command::ExpireSessions { sessions });
+        self.fixture.session(number)
+    }
+
+    fn tenant(&mut self, identity: IdentityMapping) -> (SessionId, InodeId) {
+        let home = self.fixture.mkdir(self.other, ROOT, "home");
+        let scope = AccessScope {
+            path: "/home".parse().unwrap(),
+            read_only: false,
+            identity,
+        };
+        let credential = Credential::client(CredentialId([2; 16]), scope);
+        (self.fixture.session_of(&credential, 3), home)
+    }
+}
+
+fn change(dirs: &[InodeId], op: Option<FsOp>) -> LoggedChange {
+    LoggedChange {
+        time_ns: 0,
+        directories: dirs
+            .iter()
+            .map(|dir| (*dir, DirectoryClaim::FIRST_EPOCH))
+            .collect(),
+        new_ino: None,
+        op,
+    }
+}
+
+fn chmod(ino: InodeId) -> FsOp {
+    let attrs = SetAttr {
+        mode: Some(0o700),
+        ..SetAttr::default()
+    };
+    FsOp::SetAttr { ino, attrs }
+}
+
+#[test]
+fn batch_is_applied_once_across_sessions() {
+    let mut writer = Writer::new();
+    let batch = writer.batch();
+    writer.fixture.mkdir(writer.other, ROOT, "elsewhere");
+    for number in [3, 4] {
+        let session = writer.expire(number);
+        writer.fixture.state = reopened(&writer.fixture.state);
+        assert_eq!(writer.send(session, batch.clone()), (3, None));
+        assert_eq!(writer.fixture.names(writer.dir), ["old", "sub"]);
+        assert_eq!(
+            writer.fixture.look(writer.dir, "old").unwrap().ino,
+            batch.files[0].ino
+        );
+    }
+}
+
+#[test]
+fn every_change_of_another_session_ends_the_claim() {
+    let interferences: [fn(&mut Writer) -> FsOp; 5] = [
+        |writer| mkdir(writer.dir, "theirs"),
+        |writer| chmod(writer.dir),
+        |writer| chmod(writer.old),
+        |writer| {
+            commit(appending(
+                FileCommit::new(writer.old),
+                &[stored(2, &[1, 2, 3])],
+            ))
+        },
+        |writer| {
+            let mut lock = creating(writer.fixture.lease(writer.other, 1), writer.dir, "lock");
+            lock.create.as_mut().unwrap().link = NewLink::None;
+            commit(lock)
+        },
+    ];
+    for interference in interferences {
+        let mut writer = Writer::new();
+        let dir = writer.dir;
+        let batch = writer.batch();
+        let claim = writer.fixture.state.claim(dir).unwrap();
+        let op = interference(&mut writer);
+        writer.fixture.ok(writer.other, op);
+        // A later claim of the same session is another one.
+        writer.fixture.mkdir(writer.session, dir, "later");
+
+        let lock = FileCommit {
+            precondition: Some(CommitPrecondition::Claimed(claim)),
+            ..creating(writer.fixture.lease(writer.session, 1), dir, "lock")
+        };
+        assert_eq!(
+            writer.fixture.code(writer.session, commit(lock)),
+            ErrorCode::PreconditionFailed
+        );
+        assert_eq!(
+            writer.send(writer.session, batch),
+            (0, Some(ApplyError::ClaimLost { dir }))
+        );
+    }
+}
+
+#[test]
+fn failed_batch_leaves_a_prefix_and_cannot_be_repeated() {
+    let mut writer = Writer::new();
+    let dir = writer.dir;
+    let mut batch = writer.batch();
+    batch
+        .changes
+        .insert(1, change(&[dir], Some(unlink(dir, "missing"))));
+    let (changes, error) = writer.send(writer.session, batch.clone());
+    assert_eq!((changes, error.unwrap().code()), (1, ErrorCode::NotFound));
+    assert_eq!(writer.fixture.look(dir, "old").unwrap().ino, writer.old);
+    let session = writer.expire(3);
+    assert_eq!(
+        writer.send(session, batch),
+        (0, Some(ApplyError::ClaimLost { dir }))
+    );
+}
+
+#[test]
+fn tenant_cannot_use_or_end_the_claims_of_others() {
+    let mut writer = Writer::new();
+    let dir = writer.dir;
+    let own = writer.batch();
+    let (tenant, _) = writer.tenant(IdentityMapping::Trusted);
+    assert_eq!(
+        writer.fixture.code(tenant, FsOp::Batch(own.clone())),
+        ErrorCode::NotPermitted
+    );
+    writer.fixture.must(Command::CloseSession {
+        session: writer.session,
+    });
+    assert_eq!(
+        writer.send(tenant, own.clone()),
+        (0, Some(ApplyError::ClaimLost { dir }))
+    );
+    let session = writer.fixture.session(4);
+    assert_eq!(writer.send(session, own), (3, None));
+}
+
+#[test]
+fn tenant_creates_inodes_only_with_its_own_numbers() {
+    let mut writer = Writer::new();
+    let (tenant, home) = writer.tenant(IdentityMapping::Trusted);
+    let ino = writer.fixture.lease(writer.session, 1);
+    for (name, op) in [("a", Some(mkdir)), ("b", None)] {
+        let dir = writer.fixture.mkdir(tenant, home, name);
+        let files = op
+            .is_none()
+            .then(|| creating(ino, dir, "stolen"))
+            .into_iter()
+            .collect();
+        let changes = vec![LoggedChange {
+            new_ino: op.and(Some(ino)),
+            ..change(&[dir], op.map(|op| op(dir, "stolen")))
+        }];
+        let batch = ChangeBatch {
+            id: 1,
+            writer: tenant,
+            changes,
+            files,
+        };
+        assert_eq!(
+            writer.send(tenant, batch),
+            (0, Some(ApplyError::InodeNotLeased { ino }))
+        );
+    }
+}
+
+#[test]
+fn batch_changes_only_what_it_claims() {
+    let mut writer = Writer::new();
+    let dir = writer.dir;
+    for op in [mkdir(dir, "new"), chmod(writer.old), chmod(dir)] {
+        let changes = vec![change(&[], Some(op))];
+        let batch = ChangeBatch {
+            id: 1,
+            writer: writer.other,
+            changes,
+            files: Vec::new(),
+        };
+        assert_eq!(
+            writer.send(writer.other, batch),
+            (0, Some(ApplyError::ClaimLost { dir }))
+        );
+    }
+}
+
+#[test]
+fn mapped_identity_cannot_send_batches() {
+    let mut writer = Writer::new();
+    let (tenant, _) = writer.tenant(IdentityMapping::Fixed { uid: 7, gid: 8 });
+    let batch = ChangeBatch {
+        writer: tenant,
+        ..writer.batch()
+    };
+    assert_eq!(
+        writer.fixture.code(tenant, FsOp::Batch(batch)),
+        ErrorCode::NotPermitted
+    );
+}

@@ -9,6 +9,10 @@
 //!
 //! **Own changes** are not recalled. [`CacheTable::begin_change`] hides their targets, and the
 //! response replaces or invalidates them.
+//!
+//! **Logged changes** take effect in the table at once, and responses cannot overwrite their targets
+//! until they are applied. The table may still forget them. A client therefore sends its log before it
+//! asks the leader about a target for which [`CacheTable::is_logged`] holds.
 
 mod directory;
 #[cfg(test)]
@@ -20,7 +24,7 @@ use dfs_common::{Attr, FileKind, InodeId};
 
 use self::directory::CachedDirectory;
 pub use self::directory::EntryTarget;
-use crate::{DentryName, LeaseKey, Recall, Target};
+use crate::{DentryName, ExclusiveLease, LeaseKey, Recall, Target};
 
 /// Memory of an inode without its layout, extended attributes and dentries, bytes.
 const INODE_BYTES: usize = 384;
@@ -125,6 +129,12 @@ pub struct CacheTable<L> {
     inodes: BTreeMap<InodeId, CachedInode<L>>,
     /// The number of own changes in progress for each target.
     changing: BTreeMap<Target, u32>,
+    /// The number of those that are logged.
+    logged: BTreeMap<Target, u32>,
+    /// The directories that logged changes create, each with an ancestor that the cluster has.
+    uncreated: BTreeMap<InodeId, InodeId>,
+    /// The exclusive leases from requests before this stamp have ended.
+    exclusive_floor: CacheStamp,
     clock: CacheStamp,
     /// The results of requests from before this stamp are dropped.
     floor: CacheStamp,
@@ -142,6 +152,9 @@ impl<L> CacheTable<L> {
         Self {
             inodes: BTreeMap::new(),
             changing: BTreeMap::new(),
+            logged: BTreeMap::new(),
+            uncreated: BTreeMap::new(),
+            exclusive_floor: CacheStamp::default(),
             clock: CacheStamp::default(),
             floor: CacheStamp::default(),
             term_end: Duration::ZERO,
@@ -564,6 +577,14 @@ impl<L> CacheTable<L> {
                 inode.directory = None;
                 inode.revoked_at = now;
             }),
+            Recall::Exclusive => {
+                self.end_exclusive();
+                // If the leases have lapsed, others may have changed these without a recall.
+                for dir in self.uncreated.keys().copied().collect::<Vec<_>>() {
+                    self.apply(&Recall::Directory(dir));
+                    self.invalidate_attr(dir);
+                }
+            }
             Recall::All => {
                 self.inodes.clear();
                 self.bytes = 0;
@@ -642,10 +663,7 @@ impl<L> CacheTable<L> {
     /// may have affected, before any other call.
     pub fn end_change(&mut self, targets: &[Target]) {
         for target in targets {
-            match self.changing.get_mut(target) {
-                Some(count) if *count > 1 => *count -= 1,
-                Some(_) | None => drop(self.changing.remove(target)),
-            }
+            decrement(&mut self.changing, target);
         }
     }
 
@@ -678,5 +696,162 @@ impl<L> CacheTable<L> {
         if !self.insert_attr(attr, key, Validity::Term, stamp, Duration::ZERO) {
             self.invalidate_attr(ino);
         }
+    }
+
+    // Exclusive leases
+
+    /// Returns the exclusive lease on a directory.
+    pub fn exclusive(&mut self, dir: InodeId, now: Duration) -> Option<Leased<ExclusiveLease>> {
+        let floor = self.exclusive_floor;
+        let Leased { value, remaining } = self.directory(dir, now)?;
+        let value = value.exclusive(floor)?;
+        Some(Leased { value, remaining })
+    }
+
+    /// Stores what the response to an own change that was sent at `stamp` says about the exclusive
+    /// lease on `dir`. Returns the previous one.
+    pub fn set_exclusive(
+        &mut self,
+        dir: InodeId,
+        lease: Option<ExclusiveLease>,
+        stamp: CacheStamp,
+    ) -> Option<ExclusiveLease> {
+        let inode = self.inodes.get_mut(&dir)?;
+        let directory = inode.directory.as_mut()?;
+        let previous = directory.exclusive(self.exclusive_floor);
+        let is_current = stamp >= inode.revoked_at.max(self.floor);
+        directory.set_exclusive(lease.filter(|_| is_current), stamp);
+        previous
+    }
+
+    /// Gives up all exclusive leases, including those in responses to earlier requests.
+    pub fn end_exclusive(&mut self) {
+        self.exclusive_floor = self.tick();
+    }
+
+    /// Returns the directory whose lease covers the attributes of `ino`.
+    #[must_use]
+    pub fn covering_directory(&self, ino: InodeId) -> Option<InodeId> {
+        match self.inodes.get(&ino)?.version.as_ref()?.lease {
+            AttrLease::Directory { dir, .. } => Some(dir),
+            AttrLease::Own(_) => None,
+        }
+    }
+
+    // Logged changes
+
+    /// Protects the targets of a logged change from responses until [`Self::end_logged`].
+    pub fn begin_logged(&mut self, targets: &[Target]) {
+        for target in targets {
+            *self.changing.entry(target.clone()).or_default() += 1;
+            *self.logged.entry(target.clone()).or_default() += 1;
+        }
+    }
+
+    /// Ends [`Self::begin_logged`]. The caller then replaces or invalidates each target that is no
+    /// longer logged, before any other call.
+    pub fn end_logged(&mut self, targets: &[Target]) {
+        self.end_change(targets);
+        for target in targets {
+            decrement(&mut self.logged, target);
+        }
+    }
+
+    /// Whether the leader may lack a change of `target`.
+    #[must_use]
+    pub fn is_logged(&self, target: &Target) -> bool {
+        self.logged.contains_key(target)
+    }
+
+    /// Whether the leader may lack a change of a name, or its directory.
+    #[must_use]
+    pub fn is_name_logged(&self, dir: InodeId, name: &[u8]) -> bool {
+        self.has_logged()
+            && (self.uncreated.contains_key(&dir)
+                || self.is_logged(&Target::Name(DentryName::new(dir, name))))
+    }
+
+    /// Whether the leader may lack any change.
+    #[must_use]
+    pub fn has_logged(&self) -> bool {
+        !self.logged.is_empty()
+    }
+
+    /// Whether the response to a request at `stamp` may lack a logged change of `ino`.
+    #[must_use]
+    pub fn may_lack_change(&self, ino: InodeId, stamp: CacheStamp) -> bool {
+        stamp < self.floor
+            || self.is_logged(&Target::Inode(ino))
+            || self
+                .inodes
+                .get(&ino)
+                .is_some_and(|inode| stamp < inode.changed_at)
+    }
+
+    /// Stores the effect of a logged change on a name.
+    pub fn log_entry(&mut self, dir: InodeId, name: &[u8], target: Option<EntryTarget>) {
+        self.record(dir, |inode, now| {
+            if let Some(directory) = &mut inode.directory {
+                directory.replace(name, target, now, now);
+            }
+        });
+    }
+
+    /// Stores the effect of a logged change on an inode, under the lease `key`.
+    pub fn log_attr(&mut self, attr: Attr, key: LeaseKey) {
+        let lease = match key {
+            LeaseKey::Inode(_) => Some(AttrLease::Own(Validity::Term)),
+            LeaseKey::Directory(dir) => {
+                let directory = self
+                    .inodes
+                    .get(&dir)
+                    .and_then(|inode| inode.directory.as_ref());
+                directory.map(|directory| AttrLease::Directory {
+                    dir,
+                    since: directory.since(),
+                })
+            }
+        };
+        self.record(attr.ino, |inode, now| {
+            inode.invalidated_at = now;
+            inode.version = lease.map(|lease| {
+                Box::new(InodeVersion {
+                    attr,
+                    lease,
+                    layout: LayoutState::Missing,
+                    xattrs: Vec::new(),
+                })
+            });
+        });
+    }
+
+    /// Stores an empty directory that a logged change creates in `parent`.
+    pub fn log_directory(&mut self, dir: InodeId, parent: InodeId, lease: ExclusiveLease) {
+        self.uncreated.insert(dir, self.created_ancestor(parent));
+        self.record(dir, |inode, now| {
+            let mut directory = CachedDirectory::new(now, Validity::Term);
+            directory.insert_page(b"", &[], true, now);
+            directory.set_parent(Some(parent));
+            directory.set_exclusive(Some(lease), now);
+            inode.directory = Some(Box::new(directory));
+        });
+    }
+
+    /// Records that the change that creates `dir` has been applied, or never will be.
+    pub fn end_uncreated(&mut self, dir: InodeId) {
+        self.uncreated.remove(&dir);
+    }
+
+    /// Returns `dir`, or if the cluster may not have that yet, an ancestor in the same subvolume.
+    #[must_use]
+    pub fn created_ancestor(&self, dir: InodeId) -> InodeId {
+        self.uncreated.get(&dir).copied().unwrap_or(dir)
+    }
+}
+
+fn decrement(counts: &mut BTreeMap<Target, u32>, target: &Target) {
+    match counts.get_mut(target) {
+        Some(count) if *count > 1 => *count -= 1,
+        Some(_) | None => drop(counts.remove(target)),
     }
 }

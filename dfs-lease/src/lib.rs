@@ -16,7 +16,14 @@
 //! [`Recall`] to every other holder of one. It then waits until each has acknowledged, or until the
 //! term that the holder had at that moment has ended. A holder applies all earlier recalls before it
 //! begins a new term, and its kernel caches nothing beyond the term. No other client therefore has a
-//! valid copy of a target when the change is applied, and reads never wait.
+//! valid copy of a target when the change is applied, and reads need not wait for it.
+//!
+//! # Exclusive leases
+//!
+//! The only client that changes a directory also gets an [`ExclusiveLease`], under which it decides
+//! changes without a request. An access that conflicts with one first recalls all exclusive leases
+//! of that client, which then sends what it has decided. This is the only case in which a read waits.
+//! If the client stays silent for a term, the lease's claim fences what it sends later.
 //!
 //! # Time
 //!
@@ -30,14 +37,14 @@ mod table;
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::InodeId;
+use dfs_common::{InodeId, commit::DirectoryClaim};
 
 pub use crate::{
     cache::{CacheStamp, CacheTable, CachedPage, EntryTarget, Leased, Validity},
     loans::{KERNEL_DELAY_MAX, KernelLoans, Loan},
     table::{
-        ChangeId, ChangeOrigin, HolderOwner, HolderStats, LeaseLimits, LeaseStats, LeaseTable,
-        ReadStamp, RecallBatch, RecallWait,
+        ChangeId, ChangeOrigin, ExclusiveWait, HolderOwner, HolderStats, LeaseLimits, LeaseStats,
+        LeaseTable, ReadStamp, RecallBatch, RecallWait,
     },
 };
 
@@ -45,6 +52,24 @@ pub use crate::{
 pub const TERM: Duration = Duration::from_secs(2);
 /// Length of a term on the holder's clock, which may run 1/16 slower than the leader's.
 pub const HOLDER_TERM: Duration = Duration::from_millis(1875);
+
+/// What the holder of an exclusive lease may decide. The greater mode includes the other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum ExclusiveMode {
+    /// It reserves names. Other clients may read the directory.
+    Names,
+    /// It logs changes. No other client has a lease on the directory or on its files.
+    WriteBehind,
+}
+
+/// The right to decide changes of one directory without a request.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct ExclusiveLease {
+    /// Which changes.
+    pub mode: ExclusiveMode,
+    /// The precondition with which they are sent.
+    pub claim: DirectoryClaim,
+}
 
 /// Identifies the leases of one client process with one leader. Never reused, and never 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -112,6 +137,9 @@ pub enum Recall {
     /// A name that the holder may not learn is about to change in this directory. The lease has
     /// ended, and the holder acknowledges when all loans to its kernel have run out.
     Unlisted(InodeId),
+    /// All exclusive leases have ended. The holder acknowledges when the leader has everything that it
+    /// has decided under them.
+    Exclusive,
     /// Everything that the kernel does not cache may have changed.
     All,
 }

@@ -4,6 +4,8 @@
 //!
 //! 1. [`LeaseTable::begin_change`] locks the names, so that they keep referring to the same inodes.
 //! 2. [`LeaseTable::add_inodes`] stops grants on the inodes, so that their leases stay where they are.
+//!    [`LeaseTable::visit`] recalls the exclusive leases on their directories. If there were any, the
+//!    names may refer to other inodes afterwards, and this step is repeated.
 //! 3. [`LeaseTable::recall`] queues the recalls, and [`LeaseTable::poll_wait`] says when they are done.
 //! 4. The change is proposed and applied, and [`LeaseTable::end_change`] allows grants again.
 //!
@@ -13,6 +15,7 @@
 mod account;
 mod changes;
 mod contention;
+mod exclusive;
 mod holder;
 #[cfg(test)]
 mod tests;
@@ -22,23 +25,26 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{CredentialId, InodeId, SessionId};
+use dfs_common::{CredentialId, InodeId, SessionId, SubvolumeId};
 
 use self::{
     account::CredentialAccount, changes::ChangeTracker, contention::ContentionTracker,
-    holder::Holder,
+    exclusive::ExclusiveTracker, holder::Holder,
 };
 pub use self::{
     changes::{ChangeId, ChangeOrigin, ReadStamp},
     holder::{HolderOwner, HolderStats, RecallBatch},
 };
-use crate::{DentryName, HolderId, LeaseKey, Recall, TERM, Target};
+use crate::{DentryName, ExclusiveMode, HolderId, LeaseKey, Recall, TERM, Target};
 
 /// Number of recalls that one change queues, beyond one for each lease. Further leases are revoked and
 /// outwaited, which bounds the time for which the change locks the table.
 const RECALLS_PER_CHANGE_MAX: usize = 1 << 14;
 /// Number of unacknowledged recalls of one restricted credential, beyond which its holders are retired.
 const QUEUED_PER_CREDENTIAL_MAX: usize = 1 << 18;
+
+/// Number of files with leases of their own from which a directory is not leased for write-behind.
+const READER_LEASES_MAX: usize = 1024;
 
 /// Maximum numbers of leases. One takes about 120 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -66,6 +72,8 @@ impl Default for LeaseLimits {
 pub struct LeaseStats {
     /// Number of leases.
     pub leases: u64,
+    /// Number of directories that are leased exclusively.
+    pub exclusive: u64,
     /// Number of holders whose term has not ended.
     pub active_holders: u64,
     /// Number of directories and files that get no leases.
@@ -116,6 +124,25 @@ impl RecallWait {
     }
 }
 
+/// The recalls of exclusive leases that one access waits for.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct ExclusiveWait {
+    /// The session and the credential that are delayed. A reader may have no session.
+    session: Option<SessionId>,
+    credential: Option<CredentialId>,
+    since: Duration,
+    /// The sessions, each with the serial number of its tenure.
+    awaited: Vec<(SessionId, u64)>,
+}
+
+impl ExclusiveWait {
+    /// Whether there is nothing to wait for.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.awaited.is_empty()
+    }
+}
+
 /// The leases that one leader has granted.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct LeaseTable {
@@ -132,6 +159,13 @@ pub struct LeaseTable {
     inherited: BTreeMap<SessionId, Duration>,
     changes: ChangeTracker,
     contention: ContentionTracker,
+    exclusive: ExclusiveTracker,
+    /// The number of administrative commands in progress, during which no exclusive lease is granted.
+    exclusive_pauses: u32,
+    /// The sole directory of each file that is leased by itself.
+    parents: BTreeMap<InodeId, InodeId>,
+    /// The inverse of `parents`.
+    children: BTreeSet<(InodeId, InodeId)>,
     /// The recalls of changes that were not announced, by the session that made them.
     unannounced: BTreeMap<Option<SessionId>, RecallWait>,
     /// The holders that have new recalls.
@@ -161,6 +195,10 @@ impl LeaseTable {
             inherited: sessions.into_iter().map(|id| (id, now + TERM)).collect(),
             changes: ChangeTracker::default(),
             contention: ContentionTracker::default(),
+            exclusive: ExclusiveTracker::default(),
+            exclusive_pauses: 0,
+            parents: BTreeMap::new(),
+            children: BTreeSet::new(),
             unannounced: BTreeMap::new(),
             notified: BTreeSet::new(),
             recalls: 0,
@@ -188,6 +226,8 @@ impl LeaseTable {
                 return id;
             }
             holder.retire();
+            self.exclusive
+                .retire_holder(owner.session, holder.term_end());
             self.notified.insert(id);
             if holder.lease_count() == 0 {
                 self.holders.remove(&id);
@@ -196,7 +236,13 @@ impl LeaseTable {
         self.last_holder.0 += 1;
         self.holders.insert(self.last_holder, Holder::new(owner));
         self.by_session.insert(owner.session, self.last_holder);
+        self.forward_exclusive_recall(owner.session);
         self.last_holder
+    }
+
+    /// Records that `session` is alive, so that a recall of its exclusive leases keeps waiting.
+    pub fn record_contact(&mut self, session: SessionId, now: Duration) {
+        self.exclusive.record_contact(session, now);
     }
 
     /// Whether `id` is a valid holder of `credential`.
@@ -223,9 +269,10 @@ impl LeaseTable {
     /// Records that the recalls of a holder up to `position` have taken effect.
     pub fn acknowledge(&mut self, id: HolderId, position: u64) {
         if let Some(holder) = self.holders.get_mut(&id) {
-            let credential = holder.owner().credential;
+            let owner = holder.owner();
             let ended = holder.acknowledge(position);
-            self.unindex(id, credential, ended);
+            self.unindex(id, owner.credential, ended);
+            self.forward_exclusive_recall(owner.session);
         }
     }
 
@@ -251,6 +298,7 @@ impl LeaseTable {
     /// Forgets the leases of a client that has closed its session, and so has stopped using them.
     pub fn close_session(&mut self, session: SessionId) {
         self.inherited.remove(&session);
+        self.exclusive.end(session);
         if let Some(id) = self.by_session.remove(&session) {
             self.remove_holder(id);
         }
@@ -279,7 +327,27 @@ impl LeaseTable {
             if self.by_key.remove(&(key, id)) {
                 self.accounts.entry(credential).or_default().remove_lease();
             }
+            match key {
+                LeaseKey::Directory(dir) => self.exclusive.release(dir, id),
+                LeaseKey::Inode(ino) if !self.is_leased(key) => self.set_parent(ino, None),
+                LeaseKey::Inode(_) => {}
+            }
         }
+    }
+
+    fn set_parent(&mut self, ino: InodeId, parent: Option<InodeId>) {
+        if let Some(previous) = self.parents.remove(&ino) {
+            self.children.remove(&(previous, ino));
+        }
+        if let Some(parent) = parent {
+            self.parents.insert(ino, parent);
+            self.children.insert((parent, ino));
+        }
+    }
+
+    fn is_leased(&self, key: LeaseKey) -> bool {
+        let range = (key, HolderId(0))..=(key, HolderId(u64::MAX));
+        self.by_key.range(range).next().is_some()
     }
 
     fn holders_of(&self, key: LeaseKey) -> Vec<HolderId> {
@@ -321,6 +389,10 @@ impl LeaseTable {
         });
         self.changes.expire(now);
         self.contention.expire(now);
+        self.exclusive.expire(now);
+        for session in self.exclusive.sessions().collect::<Vec<_>>() {
+            self.advance_exclusive_recall(session, now);
+        }
     }
 
     /// Retires the largest idle holder among those that have crowded out another.
@@ -391,10 +463,39 @@ impl LeaseTable {
             .map(LeaseKey::Directory)
             .filter(|key| holder.is_active(*key))
             .unwrap_or(LeaseKey::Inode(ino));
-        self.grant(id, key, now).then_some(key)
+        let is_withheld =
+            parent.is_some_and(|dir| self.is_written_behind(dir, holder.owner().session));
+        if is_withheld || !self.grant(id, key, now) {
+            return None;
+        }
+        if key == LeaseKey::Inode(ino) {
+            self.set_parent(ino, parent);
+        }
+        Some(key)
+    }
+
+    /// Whether another session than `reader` may have logged changes in `dir`.
+    fn is_written_behind(&self, dir: InodeId, reader: SessionId) -> bool {
+        let owner = self.exclusive.owner(dir);
+        owner.is_some_and(|(session, mode)| session != reader && mode == ExclusiveMode::WriteBehind)
+    }
+
+    /// Makes changes under `key` wait for a holder until its term ends, although it has no such lease. Its
+    /// kernel has cached an inode that the holder has created in its log.
+    pub fn cover_loan(&mut self, id: HolderId, key: LeaseKey) {
+        if let Some(holder) = self.holders.get_mut(&id) {
+            let credential = holder.owner().credential;
+            holder.grant(key);
+            self.index(id, credential, key);
+            self.revoke(id, key);
+        }
     }
 
     fn grant(&mut self, id: HolderId, key: LeaseKey, now: Duration) -> bool {
+        let reader = self.holders.get(&id).map(|holder| holder.owner().session);
+        if reader.is_some_and(|reader| self.is_written_behind(key.ino(), reader)) {
+            return false;
+        }
         let Some(holder) = self.holders.get_mut(&id) else {
             return false;
         };
@@ -425,6 +526,251 @@ impl LeaseTable {
         true
     }
 
+    // Exclusive leases
+
+    /// Records that `session` may have exclusive leases in `mode` from an earlier leader, who was in office
+    /// until `now` at the latest. Every conflicting access waits for their recall.
+    pub fn inherit_exclusive(&mut self, session: SessionId, mode: ExclusiveMode, now: Duration) {
+        self.exclusive.inherit(session, mode, now + TERM, now);
+    }
+
+    /// Leases `dir` exclusively, in `wanted` or a lesser mode, to a holder that has a read lease on it.
+    /// The claim on the directory must be read afterwards.
+    pub fn grant_exclusive(
+        &mut self,
+        id: HolderId,
+        (dir, subvolume): (InodeId, SubvolumeId),
+        wanted: ExclusiveMode,
+        now: Duration,
+    ) -> Option<ExclusiveMode> {
+        let holder = self
+            .holders
+            .get(&id)
+            .filter(|holder| !holder.is_retired())?;
+        let session = holder.owner().session;
+        if !holder.is_active(LeaseKey::Directory(dir))
+            || self.exclusive_pauses > 0
+            || self
+                .accounts
+                .get(&holder.owner().credential)
+                .is_some_and(|account| account.is_suspended(now))
+            || !self.exclusive.is_available(dir, session, now)
+            || self.changes.has_visitor(dir, session)
+        {
+            return None;
+        }
+        let is_sole_user = wanted == ExclusiveMode::WriteBehind
+            && (self.exclusive.owner(dir) == Some((session, wanted))
+                || self.evict_readers(dir, session, now));
+        let mode = if is_sole_user {
+            wanted
+        } else {
+            ExclusiveMode::Names
+        };
+        self.exclusive.grant((session, id), (dir, subvolume), mode);
+        Some(mode)
+    }
+
+    /// Revokes the leases of idle clients other than `session` on `dir` and its files. Returns false if a
+    /// client with a term has one.
+    fn evict_readers(&mut self, dir: InodeId, session: SessionId, now: Duration) -> bool {
+        let files = self
+            .children
+            .range((dir, InodeId(0))..=(dir, InodeId(u64::MAX)));
+        let keys = [LeaseKey::Directory(dir), LeaseKey::Inode(dir)]
+            .into_iter()
+            .chain(files.map(|(_, ino)| LeaseKey::Inode(*ino)));
+        let mut idle = Vec::new();
+        for (examined, key) in keys.enumerate() {
+            if examined == READER_LEASES_MAX {
+                return false;
+            }
+            for id in self.holders_of(key) {
+                match self.holders.get(&id) {
+                    Some(holder) if holder.owner().session == session => {}
+                    Some(holder) if now < holder.lease_end(key) => return false,
+                    Some(_) | None => idle.push((id, key)),
+                }
+            }
+        }
+        for (id, key) in idle {
+            self.revoke(id, key);
+        }
+        true
+    }
+
+    /// Stops grants of exclusive leases until as many calls of [`Self::resume_exclusive`].
+    pub fn pause_exclusive(&mut self) {
+        self.exclusive_pauses += 1;
+    }
+
+    /// Ends one [`Self::pause_exclusive`].
+    pub fn resume_exclusive(&mut self) {
+        self.exclusive_pauses -= 1;
+    }
+
+    /// Returns the session of a holder.
+    #[must_use]
+    pub fn session_of(&self, id: HolderId) -> Option<SessionId> {
+        Some(self.holders.get(&id)?.owner().session)
+    }
+
+    /// Returns the sessions that have exclusive leases.
+    pub fn exclusive_sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.exclusive.sessions()
+    }
+
+    /// Returns the subvolumes in which `session` was granted its exclusive leases, with the greatest mode.
+    pub fn exclusive_subvolumes(
+        &self,
+        session: SessionId,
+    ) -> impl Iterator<Item = (SubvolumeId, ExclusiveMode)> {
+        self.exclusive.subvolumes(session)
+    }
+
+    /// Returns the sessions that may have logged changes.
+    #[must_use]
+    pub fn writing_behind(&self) -> &BTreeSet<SessionId> {
+        self.exclusive.writing_behind()
+    }
+
+    /// Returns the sessions that may have logged changes in `subvolume`.
+    pub fn writing_behind_in(&self, subvolume: SubvolumeId) -> impl Iterator<Item = SessionId> {
+        let sessions = self.writing_behind().iter().copied();
+        sessions.filter(move |session| self.exclusive.writes_behind_in(*session, subvolume))
+    }
+
+    /// Counts how often a session has left [`Self::writing_behind`]. A read during which this changes may
+    /// lack changes that were logged before it began.
+    #[must_use]
+    pub fn drained_logs(&self) -> u64 {
+        self.exclusive.ended_write_behind()
+    }
+
+    /// Recalls the leases under which other sessions than `reader` may have logged changes in `dirs`.
+    pub fn recall_for_read(
+        &mut self,
+        dirs: &[InodeId],
+        reader: Option<SessionId>,
+        credential: CredentialId,
+        now: Duration,
+    ) -> ExclusiveWait {
+        let sessions = self
+            .exclusive
+            .conflicts(dirs, ExclusiveMode::WriteBehind, reader, now);
+        ExclusiveWait {
+            session: reader,
+            credential: Some(credential),
+            ..self.recall_exclusive(sessions, now)
+        }
+    }
+
+    /// Recalls the exclusive leases of other sessions on `dirs`, and grants them none there until the
+    /// change ends.
+    pub fn visit(&mut self, change: ChangeId, dirs: &[InodeId], now: Duration) -> ExclusiveWait {
+        self.changes.visit(change, dirs);
+        let origin = self.changes.get(change).map(|(origin, _)| origin);
+        let session = origin.map(|origin| origin.session);
+        let sessions = self
+            .exclusive
+            .conflicts(dirs, ExclusiveMode::Names, session, now);
+        ExclusiveWait {
+            session,
+            credential: origin.map(|origin| origin.credential),
+            ..self.recall_exclusive(sessions, now)
+        }
+    }
+
+    /// Recalls all exclusive leases of `sessions`.
+    pub fn recall_exclusive(
+        &mut self,
+        sessions: impl IntoIterator<Item = SessionId>,
+        now: Duration,
+    ) -> ExclusiveWait {
+        let mut awaited = Vec::new();
+        for session in sessions {
+            if let Some(serial) = self.exclusive.recall(session, now) {
+                self.forward_exclusive_recall(session);
+                awaited.push((session, serial));
+            }
+        }
+        ExclusiveWait {
+            session: None,
+            credential: None,
+            since: now,
+            awaited,
+        }
+    }
+
+    /// Queues a recall of the exclusive leases of `session`, if there is one, for its newest holder. Ends
+    /// the leases if that holder has acknowledged it.
+    fn forward_exclusive_recall(&mut self, session: SessionId) {
+        let Some(&id) = self.by_session.get(&session) else {
+            return;
+        };
+        let Some(holder) = self.holders.get_mut(&id) else {
+            return;
+        };
+        let position = self.exclusive.queue_recall(session, id, || {
+            self.recalls += 1;
+            self.notified.insert(id);
+            holder.push(Recall::Exclusive)
+        });
+        if position.is_some_and(|position| holder.has_acked(position)) {
+            self.exclusive.end(session);
+        }
+    }
+
+    /// Ends the exclusive leases of `session` if their recall is overdue. Otherwise returns its deadline.
+    fn advance_exclusive_recall(&mut self, session: SessionId, now: Duration) -> Option<Duration> {
+        let holder = self
+            .by_session
+            .get(&session)
+            .and_then(|id| self.holders.get(id));
+        let term_end = holder.map(Holder::term_end).unwrap_or_default();
+        let deadline = self
+            .exclusive
+            .deadline(session, term_end, holder.map(Holder::owner))?;
+        if deadline <= now {
+            self.exclusive.end(session);
+            return None;
+        }
+        Some(deadline)
+    }
+
+    /// Like [`Self::poll_wait`], for exclusive leases. A holder is awaited for as long as it stays in
+    /// contact, because what it has not sent by then may be lost. Its storage nodes may merely be slow.
+    pub fn poll_exclusive(&mut self, wait: &mut ExclusiveWait, now: Duration) -> Option<Duration> {
+        let waited = now.saturating_sub(wait.since);
+        let was_waiting = !wait.is_empty();
+        let mut next: Option<Duration> = None;
+        wait.awaited.retain(|&(session, serial)| {
+            if self.exclusive.serial(session) == Some(serial)
+                && let Some(deadline) = self.advance_exclusive_recall(session, now)
+            {
+                next = Some(next.map_or(deadline, |next| next.min(deadline)));
+                return true;
+            }
+            if let Some(holder) = self
+                .by_session
+                .get(&session)
+                .and_then(|id| self.holders.get_mut(id))
+            {
+                holder.record_delay(waited, wait.session);
+                let culprit = holder.owner().credential;
+                if wait.credential != Some(culprit) {
+                    let account = self.accounts.entry(culprit).or_default();
+                    account.record_delay(wait.since, now);
+                }
+            }
+            false
+        });
+        if was_waiting && next.is_none() {
+            self.delay += waited;
+        }
+        next
+    }
+
     // Changes
 
     /// Begins a change, and stops grants on `names`. Returns `None` while another change of one of
@@ -440,6 +786,13 @@ impl LeaseTable {
             holder.is_none_or(|holder| holder.owner().session != origin.session)
         });
         self.changes.begin(origin, names)
+    }
+
+    /// Begins a batch of logged changes, and stops grants on `names`. It waits for no other change,
+    /// because those wait for the batch. Whichever holder its session has needs no recall.
+    pub fn begin_batch(&mut self, mut origin: ChangeOrigin, names: &[DentryName]) -> ChangeId {
+        origin.holder = self.by_session.get(&origin.session).copied();
+        self.changes.begin_unlocked(origin, names)
     }
 
     /// Stops grants on further inodes that a change affects.
@@ -679,7 +1032,10 @@ impl LeaseTable {
     pub fn holder_stats(&self, session: SessionId) -> HolderStats {
         let id = self.by_session.get(&session);
         let holder = id.and_then(|id| self.holders.get(id));
-        holder.map(Holder::stats).unwrap_or_default()
+        HolderStats {
+            exclusive: self.exclusive.directory_count(session) as u64,
+            ..holder.map(Holder::stats).unwrap_or_default()
+        }
     }
 
     /// Returns the totals.
@@ -688,6 +1044,7 @@ impl LeaseTable {
         let holders = self.holders.values();
         LeaseStats {
             leases: self.by_key.len() as u64,
+            exclusive: self.exclusive.lease_count() as u64,
             active_holders: holders.filter(|holder| now < holder.term_end()).count() as u64,
             contended: self.contention.contended_count() as u64,
             recalls: self.recalls,

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 use dfs_common::{FileKind, InodeId, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::{CacheStamp, Validity};
+use crate::ExclusiveLease;
 
 /// Memory of a dentry in addition to its name, bytes.
 const DENTRY_BYTES: usize = 96;
@@ -49,6 +50,8 @@ pub(super) struct CachedDirectory {
     /// Identifies the lease.
     since: CacheStamp,
     validity: Validity,
+    /// With the stamp of the request that has got it.
+    exclusive: Option<(ExclusiveLease, CacheStamp)>,
     dentries: BTreeMap<Arc<[u8]>, CachedDentry>,
     listed: ListedRange,
     parent: Option<InodeId>,
@@ -73,6 +76,7 @@ impl CachedDirectory {
         Self {
             since,
             validity,
+            exclusive: None,
             dentries: BTreeMap::new(),
             listed: ListedRange::Through(Arc::default()),
             parent: None,
@@ -89,6 +93,16 @@ impl CachedDirectory {
 
     pub(super) fn validity(&self) -> Validity {
         self.validity
+    }
+
+    /// Returns the exclusive lease, unless it was requested before `floor`.
+    pub(super) fn exclusive(&self, floor: CacheStamp) -> Option<ExclusiveLease> {
+        let (lease, stamp) = self.exclusive?;
+        (stamp >= floor).then_some(lease)
+    }
+
+    pub(super) fn set_exclusive(&mut self, lease: Option<ExclusiveLease>, stamp: CacheStamp) {
+        self.exclusive = lease.map(|lease| (lease, stamp));
     }
 
     pub(super) fn bytes(&self) -> usize {

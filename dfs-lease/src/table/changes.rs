@@ -49,6 +49,8 @@ enum ChangeState {
 struct Change {
     origin: ChangeOrigin,
     targets: Vec<Target>,
+    /// The directories that no other session may get exclusively.
+    visited: Vec<InodeId>,
     state: ChangeState,
 }
 
@@ -56,6 +58,7 @@ struct Change {
 pub(super) struct ChangeTracker {
     changes: BTreeMap<ChangeId, Change>,
     by_target: BTreeSet<(Target, ChangeId)>,
+    by_visit: BTreeSet<(InodeId, ChangeId)>,
     clock: u64,
     /// The value of `clock` after the last change in each bucket.
     changed_at: BTreeMap<u64, u64>,
@@ -77,24 +80,30 @@ impl ChangeTracker {
 
     /// Begins a change of `names`, unless another change of one of them is in progress.
     pub(super) fn begin(&mut self, origin: ChangeOrigin, names: &[DentryName]) -> Option<ChangeId> {
-        let targets: Vec<_> = names.iter().cloned().map(Target::Name).collect();
-        let is_busy = targets
-            .iter()
-            .flat_map(|target| self.changes_of(target))
-            .any(|other| !matches!(other.state, ChangeState::Abandoned { .. }));
-        if is_busy {
-            return None;
-        }
+        let is_busy = names.iter().any(|name| {
+            let target = Target::Name(name.clone());
+            let mut others = self.changes_of(&target);
+            others.any(|other| !matches!(other.state, ChangeState::Abandoned { .. }))
+        });
+        (!is_busy).then(|| self.begin_unlocked(origin, names))
+    }
+
+    pub(super) fn begin_unlocked(
+        &mut self,
+        origin: ChangeOrigin,
+        names: &[DentryName],
+    ) -> ChangeId {
         self.clock += 1;
         let id = ChangeId(self.clock);
         let change = Change {
             origin,
             targets: Vec::new(),
+            visited: Vec::new(),
             state: ChangeState::Recalling,
         };
         self.changes.insert(id, change);
-        self.add_targets(id, targets);
-        Some(id)
+        self.add_targets(id, names.iter().cloned().map(Target::Name));
+        id
     }
 
     pub(super) fn add_targets(&mut self, id: ChangeId, targets: impl IntoIterator<Item = Target>) {
@@ -105,6 +114,22 @@ impl ChangeTracker {
                 }
             }
         }
+    }
+
+    pub(super) fn visit(&mut self, id: ChangeId, dirs: &[InodeId]) {
+        if let Some(change) = self.changes.get_mut(&id) {
+            change
+                .visited
+                .extend(dirs.iter().filter(|dir| self.by_visit.insert((**dir, id))));
+        }
+    }
+
+    /// Whether a change of another session than `session` is in progress in `dir`.
+    pub(super) fn has_visitor(&self, dir: InodeId, session: SessionId) -> bool {
+        let mut visits = self
+            .by_visit
+            .range((dir, ChangeId(0))..=(dir, ChangeId(u64::MAX)));
+        visits.any(|(_, id)| self.changes[id].origin.session != session)
     }
 
     pub(super) fn get(&self, id: ChangeId) -> Option<(ChangeOrigin, &[Target])> {
@@ -132,6 +157,9 @@ impl ChangeTracker {
         let Some(change) = self.changes.remove(&id) else {
             return;
         };
+        for dir in change.visited {
+            self.by_visit.remove(&(dir, id));
+        }
         for target in change.targets {
             self.record_change(&target);
             self.by_target.remove(&(target, id));

@@ -45,6 +45,8 @@ pub struct RecallBatch {
 pub struct HolderStats {
     /// Number of leases.
     pub leases: u64,
+    /// Number of directories that its session has exclusively.
+    pub exclusive: u64,
     /// Number of recalls so far.
     pub recalls: u64,
     /// Total time for which changes have waited for this holder.
@@ -287,6 +289,7 @@ impl Holder {
     pub(super) fn stats(&self) -> HolderStats {
         HolderStats {
             leases: self.leases.len() as u64,
+            exclusive: 0,
             recalls: self.acked + self.queue_len() as u64,
             delay: self.delay,
             last_delayed: self.last_delayed,

@@ -235,3 +235,117 @@ fn unacknowledged_recalls_of_a_credential_are_bounded() {
     let kept = holders.iter().filter(|id| table.batch(**id).is_some());
     assert_eq!(kept.count(), QUEUED_PER_CREDENTIAL_MAX / 4096);
 }
+
+const FILE: InodeId = InodeId(2);
+
+/// Tries to lease `DIR` for write-behind.
+fn write_behind(table: &mut LeaseTable, id: HolderId, now: Duration) -> Option<ExclusiveMode> {
+    assert!(lease(table, id, DIR, now));
+    table.grant_exclusive(
+        id,
+        (DIR, SubvolumeId::NONE),
+        ExclusiveMode::WriteBehind,
+        now,
+    )
+}
+
+fn read(table: &mut LeaseTable, now: Duration) -> ExclusiveWait {
+    table.recall_for_read(&[DIR], None, WRITER.credential, now)
+}
+
+fn acknowledge_all(table: &mut LeaseTable, id: HolderId) -> Vec<Recall> {
+    let batch = table.batch(id).expect("registered");
+    table.acknowledge(id, batch.position);
+    batch.recalls
+}
+
+#[test]
+fn reader_of_a_file_limits_the_mode_until_it_is_idle() {
+    let mut table = table();
+    let writer = active_holder(&mut table, 1, START);
+    let reader = active_holder(&mut table, 2, START);
+    let grant = |table: &mut LeaseTable, now| {
+        table.grant_inode(reader, FILE, Some(DIR), table.stamp(), now)
+    };
+    assert_eq!(grant(&mut table, START), Some(LeaseKey::Inode(FILE)));
+    assert_eq!(
+        write_behind(&mut table, writer, START),
+        Some(ExclusiveMode::Names)
+    );
+    assert!(read(&mut table, START).is_empty());
+
+    assert_eq!(
+        write_behind(&mut table, writer, TERM),
+        Some(ExclusiveMode::WriteBehind)
+    );
+    assert_eq!(acknowledge_all(&mut table, reader), [Recall::Inode(FILE)]);
+    assert_eq!(grant(&mut table, TERM), None);
+    assert!(!lease(&mut table, reader, DIR, TERM));
+}
+
+#[test]
+fn read_waits_for_the_log_and_cools_the_directory_down() {
+    let mut table = table();
+    let writer = active_holder(&mut table, 1, START);
+    write_behind(&mut table, writer, START);
+    let mut wait = read(&mut table, START);
+    assert_eq!(table.poll_exclusive(&mut wait, START), Some(TERM));
+    assert_eq!(acknowledge_all(&mut table, writer), [Recall::Exclusive]);
+    assert_eq!(table.poll_exclusive(&mut wait, START), None);
+    assert_eq!(write_behind(&mut table, writer, TERM), None);
+    assert!(write_behind(&mut table, writer, 5 * TERM).is_some());
+}
+
+/// Returns for how long a read waits for a holder that stays in contact for `alive`.
+fn recall_time(is_restricted: bool, alive: Duration) -> Duration {
+    let mut table = table();
+    let owner = HolderOwner {
+        is_restricted,
+        ..owner(1)
+    };
+    let writer = table.register(owner, None, START);
+    table.begin_term(writer, START);
+    write_behind(&mut table, writer, START);
+    let mut wait = read(&mut table, START);
+    let mut now = START;
+    while table.poll_exclusive(&mut wait, now).is_some() {
+        now += Duration::from_secs(1);
+        if now <= alive {
+            table.record_contact(owner.session, now);
+        }
+    }
+    assert!(read(&mut table, now).is_empty());
+    now
+}
+
+#[test]
+fn recall_waits_while_the_holder_is_in_contact() {
+    let minute = Duration::from_secs(60);
+    assert_eq!(recall_time(false, Duration::ZERO), TERM);
+    assert_eq!(recall_time(false, minute), minute + TERM);
+    assert_eq!(recall_time(true, minute), Duration::from_secs(20));
+}
+
+#[test]
+fn change_in_progress_prevents_exclusive_leases() {
+    let mut table = table();
+    let writer = active_holder(&mut table, 1, START);
+    let change = table.begin_change(WRITER, &[]).expect("no names");
+    assert!(table.visit(change, &[DIR], START).is_empty());
+    assert_eq!(write_behind(&mut table, writer, START), None);
+    table.end_change(change);
+    assert!(write_behind(&mut table, writer, START).is_some());
+}
+
+#[test]
+fn new_leader_recalls_what_a_session_may_have_from_its_predecessor() {
+    let mut table = table();
+    table.inherit_exclusive(SessionId(1), ExclusiveMode::WriteBehind, START);
+    let mut wait = read(&mut table, START);
+    active_holder(&mut table, 1, START);
+    // The response is lost, so the client registers again.
+    let writer = active_holder(&mut table, 1, START);
+    assert!(table.poll_exclusive(&mut wait, START).is_some());
+    assert_eq!(acknowledge_all(&mut table, writer), [Recall::Exclusive]);
+    assert_eq!(table.poll_exclusive(&mut wait, START), None);
+}

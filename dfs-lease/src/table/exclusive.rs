@@ -1,0 +1,304 @@
+//! Which session has which directories exclusively.
+//!
+//! The leases of one session are recalled together, because it has one log for all of them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use dfs_common::{InodeId, SessionId, SubvolumeId};
+
+use super::HolderOwner;
+use crate::{ExclusiveMode, HolderId, TERM};
+
+/// Time after a recall during which its directory is not leased exclusively.
+const COOL_DOWN: Duration = Duration::from_secs(5);
+
+/// Maximum duration of a recall from a restricted credential, which must not block others for good.
+const RESTRICTED_RECALL_MAX: Duration = Duration::from_secs(20);
+
+/// Maximum duration of the recall of inherited leases, which blocks all directories.
+const INHERITED_RECALL_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct GrantedLease {
+    session: SessionId,
+    holder: HolderId,
+    mode: ExclusiveMode,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum TenureState {
+    Held,
+    Recalled {
+        since: Duration,
+        /// The holder that has the recall in its queue, and the position there.
+        queued: Option<(HolderId, u64)>,
+    },
+}
+
+/// The exclusive leases of one session, from the first grant to the end of their recall.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+struct Tenure {
+    /// Distinguishes the tenures of a session.
+    serial: u64,
+    dirs: BTreeSet<InodeId>,
+    /// The subvolumes in which the session has been granted leases, each with the greatest mode.
+    subvolumes: BTreeMap<SubvolumeId, ExclusiveMode>,
+    /// Until when the session counts as alive even if its newest holder has no term.
+    alive_until: Duration,
+    state: TenureState,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+pub(super) struct ExclusiveTracker {
+    leases: BTreeMap<InodeId, GrantedLease>,
+    tenures: BTreeMap<SessionId, Tenure>,
+    /// The sessions that may have leases on any directory from an earlier leader.
+    inherited: BTreeMap<SessionId, ExclusiveMode>,
+    /// The sessions whose tenure includes write-behind.
+    writing_behind: BTreeSet<SessionId>,
+    /// When each directory can be leased again.
+    cooling: BTreeMap<InodeId, Duration>,
+    last_serial: u64,
+    ended_write_behind: u64,
+}
+
+impl ExclusiveTracker {
+    fn tenure(&mut self, session: SessionId, mode: ExclusiveMode) -> &mut Tenure {
+        if mode == ExclusiveMode::WriteBehind {
+            self.writing_behind.insert(session);
+        }
+        self.tenures.entry(session).or_insert_with(|| {
+            self.last_serial += 1;
+            Tenure {
+                serial: self.last_serial,
+                dirs: BTreeSet::new(),
+                subvolumes: BTreeMap::new(),
+                alive_until: Duration::ZERO,
+                state: TenureState::Held,
+            }
+        })
+    }
+
+    /// Assumes that `session` has every directory in `mode` under a term that lasts until `term_end`,
+    /// and recalls that.
+    pub(super) fn inherit(
+        &mut self,
+        session: SessionId,
+        mode: ExclusiveMode,
+        term_end: Duration,
+        now: Duration,
+    ) {
+        self.inherited.insert(session, mode);
+        self.tenure(session, mode).alive_until = term_end;
+        self.recall(session, now);
+    }
+
+    /// Returns the session that has `dir`, with the mode.
+    pub(super) fn owner(&self, dir: InodeId) -> Option<(SessionId, ExclusiveMode)> {
+        let lease = self.leases.get(&dir)?;
+        Some((lease.session, lease.mode))
+    }
+
+    /// Whether `session` may be granted `dir`, as far as exclusive leases are concerned.
+    pub(super) fn is_available(&self, dir: InodeId, session: SessionId, now: Duration) -> bool {
+        let tenure = self.tenures.get(&session);
+        tenure.is_none_or(|tenure| tenure.state == TenureState::Held)
+            && self.owner(dir).is_none_or(|(owner, _)| owner == session)
+            && self.cooling.get(&dir).is_none_or(|until| *until <= now)
+    }
+
+    /// Never lowers the mode, because the session may have logged changes already.
+    pub(super) fn grant(
+        &mut self,
+        (session, holder): (SessionId, HolderId),
+        (dir, subvolume): (InodeId, SubvolumeId),
+        mode: ExclusiveMode,
+    ) {
+        let tenure = self.tenure(session, mode);
+        tenure.dirs.insert(dir);
+        let greatest = tenure.subvolumes.entry(subvolume).or_insert(mode);
+        *greatest = mode.max(*greatest);
+        let mode = self.owner(dir).map_or(mode, |(_, known)| known.max(mode));
+        self.leases.insert(
+            dir,
+            GrantedLease {
+                session,
+                holder,
+                mode,
+            },
+        );
+    }
+
+    /// Records that the read lease of `holder` on `dir` is over. That ends its exclusive lease, unless
+    /// a recall is waiting for it.
+    pub(super) fn release(&mut self, dir: InodeId, holder: HolderId) {
+        let Some(lease) = self.leases.get(&dir).filter(|lease| lease.holder == holder) else {
+            return;
+        };
+        let session = lease.session;
+        if let Some(tenure) = self.tenures.get_mut(&session)
+            && tenure.state == TenureState::Held
+        {
+            self.leases.remove(&dir);
+            tenure.dirs.remove(&dir);
+            if tenure.dirs.is_empty() {
+                self.end(session);
+            }
+        }
+    }
+
+    /// Returns the sessions other than `accessor` that have one of `dirs` in `mode` or a greater one.
+    pub(super) fn conflicts(
+        &mut self,
+        dirs: &[InodeId],
+        mode: ExclusiveMode,
+        accessor: Option<SessionId>,
+        now: Duration,
+    ) -> BTreeSet<SessionId> {
+        let is_conflict = |session, held| held >= mode && Some(session) != accessor;
+        let inherited = self
+            .inherited
+            .iter()
+            .filter(|(session, held)| is_conflict(**session, **held));
+        let mut sessions: BTreeSet<_> = inherited.map(|(session, _)| *session).collect();
+        for dir in dirs {
+            if let Some((session, held)) = self.owner(*dir)
+                && is_conflict(session, held)
+            {
+                self.cooling.insert(*dir, now + COOL_DOWN);
+                sessions.insert(session);
+            }
+        }
+        sessions
+    }
+
+    /// Begins the recall of the leases of `session`, and returns the serial number of its tenure.
+    pub(super) fn recall(&mut self, session: SessionId, now: Duration) -> Option<u64> {
+        let tenure = self.tenures.get_mut(&session)?;
+        if tenure.state == TenureState::Held {
+            tenure.state = TenureState::Recalled {
+                since: now,
+                queued: None,
+            };
+        }
+        Some(tenure.serial)
+    }
+
+    /// Returns the position of the recall of `session` in the queue of `holder`. `push` queues it if
+    /// necessary. Returns `None` if there is no recall.
+    pub(super) fn queue_recall(
+        &mut self,
+        session: SessionId,
+        holder: HolderId,
+        push: impl FnOnce() -> u64,
+    ) -> Option<u64> {
+        let TenureState::Recalled { queued, .. } = &mut self.tenures.get_mut(&session)?.state
+        else {
+            return None;
+        };
+        queued.take_if(|(known, _)| *known != holder);
+        Some(queued.get_or_insert_with(|| (holder, push())).1)
+    }
+
+    /// Returns when the recall of `session` is given up, if its newest holder's term ends at `term_end`.
+    pub(super) fn deadline(
+        &self,
+        session: SessionId,
+        term_end: Duration,
+        owner: Option<HolderOwner>,
+    ) -> Option<Duration> {
+        let tenure = self.tenures.get(&session)?;
+        let TenureState::Recalled { since, .. } = tenure.state else {
+            return None;
+        };
+        let limit = if self.inherited.contains_key(&session) {
+            since + INHERITED_RECALL_MAX
+        } else if owner.is_some_and(|owner| owner.is_restricted) {
+            since + RESTRICTED_RECALL_MAX
+        } else {
+            Duration::MAX
+        };
+        Some(term_end.max(tenure.alive_until).min(limit))
+    }
+
+    /// Records a request of `session`, which extends a recall of its leases by one term.
+    pub(super) fn record_contact(&mut self, session: SessionId, now: Duration) {
+        if let Some(tenure) = self.tenures.get_mut(&session)
+            && tenure.state != TenureState::Held
+        {
+            tenure.alive_until = tenure.alive_until.max(now + TERM);
+        }
+    }
+
+    /// Records that a holder of `session`, whose term ends at `term_end`, has been replaced.
+    pub(super) fn retire_holder(&mut self, session: SessionId, term_end: Duration) {
+        if let Some(tenure) = self.tenures.get_mut(&session) {
+            tenure.alive_until = tenure.alive_until.max(term_end);
+        }
+    }
+
+    pub(super) fn end(&mut self, session: SessionId) {
+        self.inherited.remove(&session);
+        self.ended_write_behind += u64::from(self.writing_behind.remove(&session));
+        for dir in self
+            .tenures
+            .remove(&session)
+            .into_iter()
+            .flat_map(|tenure| tenure.dirs)
+        {
+            self.leases.remove(&dir);
+        }
+    }
+
+    pub(super) fn serial(&self, session: SessionId) -> Option<u64> {
+        self.tenures.get(&session).map(|tenure| tenure.serial)
+    }
+
+    pub(super) fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.tenures.keys().copied()
+    }
+
+    pub(super) fn writing_behind(&self) -> &BTreeSet<SessionId> {
+        &self.writing_behind
+    }
+
+    pub(super) fn ended_write_behind(&self) -> u64 {
+        self.ended_write_behind
+    }
+
+    pub(super) fn subvolumes(
+        &self,
+        session: SessionId,
+    ) -> impl Iterator<Item = (SubvolumeId, ExclusiveMode)> {
+        let tenure = self.tenures.get(&session).into_iter();
+        tenure
+            .flat_map(|tenure| &tenure.subvolumes)
+            .map(|(id, mode)| (*id, *mode))
+    }
+
+    /// Whether `session` may have logged changes in `subvolume`.
+    pub(super) fn writes_behind_in(&self, session: SessionId, subvolume: SubvolumeId) -> bool {
+        let granted = self
+            .tenures
+            .get(&session)
+            .and_then(|tenure| tenure.subvolumes.get(&subvolume));
+        granted.or(self.inherited.get(&session)) == Some(&ExclusiveMode::WriteBehind)
+    }
+
+    pub(super) fn directory_count(&self, session: SessionId) -> usize {
+        self.tenures
+            .get(&session)
+            .map_or(0, |tenure| tenure.dirs.len())
+    }
+
+    pub(super) fn lease_count(&self) -> usize {
+        self.leases.len()
+    }
+
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.cooling.retain(|_, until| now < *until);
+    }
+}

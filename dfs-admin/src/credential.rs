@@ -84,6 +84,8 @@ pub struct ClientView {
     pub locks: u64,
     /// Number of leases on directories and inodes.
     pub leases: u64,
+    /// Number of directories that the client has exclusively.
+    pub exclusive_leases: u64,
     /// Number of recalls that the current leader has sent to the client.
     pub recalls: u64,
     /// Total time for which changes have waited for these recalls, in milliseconds.
@@ -128,6 +130,7 @@ impl TryFrom<v1::ListClientsResponse> for ClientList {
                 open_files: client.open_files,
                 locks: client.locks,
                 leases: client.leases,
+                exclusive_leases: client.exclusive_leases,
                 recalls: client.recalls,
                 delay_ms: client.delay_ms,
                 last_delayed_session: Some(client.last_delayed_session).filter(|id| *id != 0),

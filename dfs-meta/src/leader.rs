@@ -14,6 +14,7 @@
 //! | `locks` | file locks | |
 //! | `reservations` | names of uncommitted files | resolves proposals with an unknown outcome |
 //! | `leases` | what clients cache, recalls, changes in progress | |
+//! | `headroom` | growth of the mutations in progress | |
 //! | `placement` | bytes recently placed on each node | |
 //! | `volumes` | volume status, scrub commands | |
 //! | `chunk_reports` | full chunk reports | |
@@ -64,6 +65,7 @@ mod error;
 mod events;
 mod gc;
 mod handover;
+pub(crate) mod headroom;
 pub(crate) mod heartbeat;
 pub(crate) mod jobs;
 pub(crate) mod leases;
@@ -143,6 +145,7 @@ pub(crate) struct Leader {
     reservations: Arc<ReservationManager>,
     sessions: Arc<SessionManager>,
     leases: Arc<LeaseManager>,
+    pending_growth: headroom::PendingGrowth,
     placement: Arc<ChunkAllocator>,
     gc: GarbageCollector,
     jobs: Arc<JobDispatcher>,
@@ -222,6 +225,7 @@ impl Leader {
         Self {
             compactor: Compactor::new(&term, &redundancy, &placement, &jobs, &replicas),
             leases: LeaseManager::new(&term),
+            pending_growth: headroom::PendingGrowth::default(),
             admission: AdmissionMonitor::new(&term, trust),
             disk_history: DiskHistory::default(),
             security: SecurityManager::new(&term),

@@ -240,6 +240,11 @@ fn collect_writers(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
 fn collect_leases(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
     let stats = leader.leases().stats();
     collector.gauge(
+        "dfs_exclusive_leases",
+        "Directories that one client has exclusively",
+        stats.exclusive,
+    );
+    collector.gauge(
         "dfs_leases",
         "Leases of clients on directories and inodes",
         stats.leases,

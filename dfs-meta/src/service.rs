@@ -24,6 +24,7 @@ mod leases;
 mod listing;
 mod load;
 mod locks;
+mod logged_changes;
 mod members;
 mod mutation;
 mod namespace;

@@ -223,6 +223,7 @@ fn housekeeping(leader: &Leader) {
     leader.clocks.tick();
     leader.locks.tick();
     leader.leases.tick();
+    super::headroom::review(leader);
     leader.volumes.tick();
     leader.chunk_reports.tick(leader.sessions.upload_horizon());
     leader.replicas.verify_queue().expire(now);

@@ -24,6 +24,8 @@ use super::term::LeaderTerm;
 const ENTRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of distinct queued events. Further events are only counted.
 const QUEUE_MAX: usize = 256;
+/// Maximum number of those that clients have caused.
+const CLIENT_EVENTS_MAX: usize = 8;
 /// Aggregated progress is reported after this long without an update.
 const PROGRESS_IDLE: Duration = Duration::from_secs(1);
 /// Aggregated progress is reported at the latest this long after its first update.
@@ -62,6 +64,19 @@ struct EventBatcher {
 
 impl EventBatcher {
     fn push(&mut self, event: EventKind, now: Instant) {
+        // Clients must not fill the queue.
+        let is_of_client = |event: &EventKind| matches!(event, EventKind::WriteBehindFailed { .. });
+        if is_of_client(&event)
+            && self
+                .queue
+                .iter()
+                .filter(|queued| is_of_client(&queued.event))
+                .count()
+                >= CLIENT_EVENTS_MAX
+        {
+            self.dropped += 1;
+            return;
+        }
         let mut event = event;
         for earlier in self.queue.iter_mut().rev() {
             match earlier.event.merge(event) {
@@ -118,13 +133,16 @@ impl EventBatcher {
     }
 }
 
-/// Returns whether a full cluster causes this event continuously.
+/// Returns whether a full cluster or a client can cause this event continuously.
 fn is_recurring(event: &EventKind) -> bool {
     match event {
         EventKind::RepairFailed { reason, .. } => {
             reason.starts_with(&ErrorCode::NoSpace.to_string())
         }
-        event => matches!(event, EventKind::TrashEvicted { .. }),
+        event => matches!(
+            event,
+            EventKind::TrashEvicted { .. } | EventKind::WriteBehindFailed { .. }
+        ),
     }
 }
 

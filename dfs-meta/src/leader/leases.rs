@@ -2,16 +2,17 @@
 //! clock, the waiting and the connection to the replicated state.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::Duration,
 };
 
-use dfs_common::{CredentialId, InodeId, SessionId};
-use dfs_fsm::Invalidation;
+use dfs_common::{CredentialId, InodeId, SessionId, SubvolumeId};
+use dfs_fsm::{Invalidation, MetaState};
 use dfs_lease::{
-    ChangeId, ChangeOrigin, DentryName, HolderId, HolderOwner, HolderStats, LeaseKey, LeaseLimits,
-    LeaseStats, LeaseTable, ReadStamp, RecallBatch, RecallWait, Target,
+    ChangeId, ChangeOrigin, DentryName, ExclusiveMode, ExclusiveWait, HolderId, HolderOwner,
+    HolderStats, LeaseKey, LeaseLimits, LeaseStats, LeaseTable, ReadStamp, RecallBatch, RecallWait,
+    Target,
 };
 use dfs_proto::status::RpcError;
 use parking_lot::{Mutex, MutexGuard};
@@ -35,6 +36,22 @@ pub(crate) struct ChangeTargets {
     pub(crate) inodes: Vec<InodeId>,
     /// Whether the inodes, and those that the names refer to, may gain or lose a name.
     pub(crate) moves_inodes: bool,
+    /// Whether the mutation is a batch of logged changes, which its exclusive leases protect.
+    pub(crate) is_batch: bool,
+}
+
+impl ChangeTargets {
+    /// Returns the inodes that may gain or lose a name.
+    fn moved_inodes(&self, metadata: &MetaState) -> Vec<InodeId> {
+        if !self.moves_inodes {
+            return Vec::new();
+        }
+        let named = self
+            .names
+            .iter()
+            .filter_map(|name| metadata.entry(name.dir, &name.name));
+        self.inodes.iter().copied().chain(named).collect()
+    }
 }
 
 /// A request for a term and for recalls.
@@ -96,7 +113,16 @@ impl LeaseManager {
         let table = term.read_local(|metadata| {
             let sessions = metadata.sessions().map(|session| session.id);
             let limits = LeaseLimits::default();
-            LeaseTable::new(limits, term.incarnation(), sessions, Duration::ZERO)
+            let mut table = LeaseTable::new(limits, term.incarnation(), sessions, Duration::ZERO);
+            for session in metadata.sessions() {
+                let mode = match (session.writes_behind, session.has_leased_inodes) {
+                    (true, _) => ExclusiveMode::WriteBehind,
+                    (false, true) => ExclusiveMode::Names,
+                    (false, false) => continue,
+                };
+                table.inherit_exclusive(session.id, mode, Duration::ZERO);
+            }
+            table
         });
         let manager = Arc::new(Self {
             term: Arc::clone(term),
@@ -161,6 +187,7 @@ impl LeaseManager {
         let now = locked.now;
         let LeaseState { table, polls } = &mut *locked.state;
         let holder = table.register(renewal.owner, renewal.holder, now + renewal.previous_term);
+        table.record_contact(renewal.owner.session, now);
         if renewal.holder == Some(holder) {
             table.acknowledge(holder, renewal.acked);
         }
@@ -201,28 +228,45 @@ impl LeaseManager {
         origin: ChangeOrigin,
         targets: &ChangeTargets,
     ) -> Result<RecalledChange<'_>, RpcError> {
-        let id = self.lock_names(origin, &targets.names).await?;
+        let id = match targets.is_batch {
+            true => self.with_table(|table, _| table.begin_batch(origin, &targets.names)),
+            false => self.lock_names(origin, &targets.names).await?,
+        };
         let mut change = RecalledChange {
             manager: self,
             id: Some(id),
-            inodes: targets.inodes.clone(),
+            inodes: Vec::new(),
         };
-        let named = |name: &DentryName| {
-            self.term
-                .read_local(|metadata| metadata.entry(name.dir, &name.name))
+        let mut visited = BTreeSet::new();
+        let moved = loop {
+            let drained_logs = self.drained_logs();
+            let moved = self
+                .term
+                .read_local(|metadata| targets.moved_inodes(metadata));
+            let dirs = targets.names.iter().map(|name| name.dir);
+            change
+                .inodes
+                .extend(dirs.chain(targets.inodes.iter().chain(&moved).copied()));
+            change.inodes.sort_unstable();
+            change.inodes.dedup();
+            self.with_table(|table, _| table.add_inodes(id, &change.inodes));
+            if targets.is_batch {
+                break moved;
+            }
+            let dirs: Vec<_> = self.term.read_local(|metadata| {
+                let dirs = change
+                    .inodes
+                    .iter()
+                    .filter_map(|ino| metadata.covering_directory(*ino));
+                dirs.filter(|dir| visited.insert(*dir)).collect()
+            });
+            let wait = self.with_table(|table, now| table.visit(id, &dirs, now));
+            self.wait_exclusive(wait).await;
+            // A log that was applied meanwhile may have changed what the names refer to.
+            if dirs.is_empty() || self.drained_logs() == drained_logs {
+                break moved;
+            }
         };
-        if targets.moves_inodes {
-            change.inodes.extend(targets.names.iter().filter_map(named));
-        }
-        let moved = change.inodes.len() * usize::from(targets.moves_inodes);
-        let moved = change.inodes[..moved].to_vec();
-        change
-            .inodes
-            .extend(targets.names.iter().map(|name| name.dir));
-        change.inodes.sort_unstable();
-        change.inodes.dedup();
-        self.with_table(|table, _| table.add_inodes(id, &change.inodes));
-
         let parents: BTreeMap<_, _> = self.term.read_local(|metadata| {
             let children = targets.inodes.iter().chain(&moved);
             children
@@ -230,7 +274,8 @@ impl LeaseManager {
                 .collect()
         });
         let wait = self.with_table(|table, now| {
-            for ino in &moved {
+            // The response to a batch leases everything that it has moved.
+            for ino in moved.iter().filter(|_| !targets.is_batch) {
                 if let Some(parent) = parents.get(ino) {
                     table.carry_over(id, LeaseKey::Directory(*parent), LeaseKey::Inode(*ino));
                 }
@@ -246,6 +291,117 @@ impl LeaseManager {
         });
         self.wait(wait).await;
         Ok(change)
+    }
+
+    /// Returns when no other client reserves names in `dir` locally. None does until the result is dropped.
+    pub(crate) async fn visit(
+        &self,
+        origin: ChangeOrigin,
+        dir: InodeId,
+    ) -> Result<RecalledChange<'_>, RpcError> {
+        let id = self.lock_names(origin, &[]).await?;
+        let change = RecalledChange {
+            manager: self,
+            id: Some(id),
+            inodes: Vec::new(),
+        };
+        let wait = self.with_table(|table, now| table.visit(id, &[dir], now));
+        self.wait_exclusive(wait).await;
+        Ok(change)
+    }
+
+    /// Returns the session of `holder`, if that is one of `credential`.
+    pub(crate) fn session_of(
+        &self,
+        holder: HolderId,
+        credential: CredentialId,
+    ) -> Option<SessionId> {
+        self.with_table(|table, _| {
+            table
+                .session_of(holder)
+                .filter(|_| table.is_held_by(holder, credential))
+        })
+    }
+
+    /// Returns [`Self::drained_logs`] if another session than `reader` may have logged changes.
+    pub(crate) fn foreign_logs(&self, reader: Option<SessionId>) -> Option<u64> {
+        self.with_table(|table, _| {
+            let has_logs = table
+                .writing_behind()
+                .iter()
+                .any(|session| Some(*session) != reader);
+            has_logs.then(|| table.drained_logs())
+        })
+    }
+
+    /// See [`LeaseTable::drained_logs`].
+    pub(crate) fn drained_logs(&self) -> u64 {
+        self.with_table(|table, _| table.drained_logs())
+    }
+
+    /// Returns when the changes that other sessions than `reader` have logged in `dirs` are applied.
+    pub(crate) async fn recall_for_read(
+        &self,
+        dirs: &[InodeId],
+        reader: Option<SessionId>,
+        credential: CredentialId,
+    ) {
+        let wait =
+            self.with_table(|table, now| table.recall_for_read(dirs, reader, credential, now));
+        self.wait_exclusive(wait).await;
+    }
+
+    /// Returns the sessions that may have logged changes.
+    pub(crate) fn writing_behind(&self) -> BTreeSet<SessionId> {
+        self.with_table(|table, _| table.writing_behind().clone())
+    }
+
+    /// Returns the sessions that may have logged changes in `subvolume`.
+    pub(crate) fn writing_behind_in(&self, subvolume: SubvolumeId) -> Vec<SessionId> {
+        self.with_table(|table, _| table.writing_behind_in(subvolume).collect())
+    }
+
+    /// Returns the sessions with exclusive leases, by their subvolume and mode.
+    pub(super) fn exclusive_users(&self) -> BTreeMap<(SubvolumeId, ExclusiveMode), Vec<SessionId>> {
+        let mut users: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        self.with_table(|table, _| {
+            for session in table.exclusive_sessions() {
+                for key in table.exclusive_subvolumes(session) {
+                    users.entry(key).or_default().push(session);
+                }
+            }
+        });
+        users
+    }
+
+    /// Begins to recall all exclusive leases of `sessions`. Pass the result to [`Self::wait_exclusive`]
+    /// to wait for that.
+    pub(crate) fn recall_exclusive(
+        &self,
+        sessions: impl IntoIterator<Item = SessionId>,
+    ) -> ExclusiveWait {
+        self.with_table(|table, now| table.recall_exclusive(sessions, now))
+    }
+
+    /// Returns when all exclusive leases have ended. None is granted until the result is dropped. For
+    /// administrative commands that must include logged changes, or that change what may be logged.
+    pub(crate) async fn pause_exclusive(&self) -> ExclusivePause<'_> {
+        let wait = self.with_table(|table, now| {
+            table.pause_exclusive();
+            let sessions: Vec<_> = table.exclusive_sessions().collect();
+            table.recall_exclusive(sessions, now)
+        });
+        let pause = ExclusivePause(self);
+        self.wait_exclusive(wait).await;
+        pause
+    }
+
+    /// Takes at most one term for a client that is dead. A live one may have to wait for storage nodes.
+    pub(crate) async fn wait_exclusive(&self, mut wait: ExclusiveWait) {
+        if !wait.is_empty() {
+            self.wait_until(|table, now| table.poll_exclusive(&mut wait, now))
+                .await;
+        }
     }
 
     async fn lock_names(
@@ -267,9 +423,18 @@ impl LeaseManager {
 
     /// Takes at most one term.
     async fn wait(&self, mut wait: RecallWait) {
+        self.wait_until(|table, now| table.poll_wait(&mut wait, now))
+            .await;
+    }
+
+    /// Calls `poll` after every acknowledgment and at the time that it returns, until it returns `None`.
+    async fn wait_until(
+        &self,
+        mut poll: impl FnMut(&mut LeaseTable, Duration) -> Option<Duration>,
+    ) {
         loop {
             let acknowledged = self.acknowledged.notified();
-            let Some(due) = self.with_table(|table, now| table.poll_wait(&mut wait, now)) else {
+            let Some(due) = self.with_table(&mut poll) else {
                 return;
             };
             // The next iteration handles a timeout like an acknowledgment.
@@ -320,6 +485,15 @@ impl ChangeObserver for LeaseManager {
 
     fn all_changed(&self) {
         self.with_table(LeaseTable::applied_to_all);
+    }
+}
+
+/// Prevents grants of exclusive leases while it exists.
+pub(crate) struct ExclusivePause<'a>(&'a LeaseManager);
+
+impl Drop for ExclusivePause<'_> {
+    fn drop(&mut self) {
+        self.0.with_table(|table, _| table.resume_exclusive());
     }
 }
 
@@ -376,6 +550,24 @@ impl LeaseGranter {
             && self
                 .manager
                 .with_table(|table, now| table.grant_listing(self.holder, dir, self.stamp, now))
+    }
+
+    /// See [`LeaseTable::grant_exclusive`].
+    pub(crate) fn grant_exclusive(
+        &self,
+        dir: InodeId,
+        subvolume: SubvolumeId,
+        wanted: ExclusiveMode,
+    ) -> Option<ExclusiveMode> {
+        self.manager.with_table(|table, now| {
+            table.grant_exclusive(self.holder, (dir, subvolume), wanted, now)
+        })
+    }
+
+    /// See [`LeaseTable::cover_loan`].
+    pub(crate) fn cover_loan(&self, key: LeaseKey) {
+        self.manager
+            .with_table(|table, _| table.cover_loan(self.holder, key));
     }
 
     /// Leases an inode whose sole directory is `parent`, and returns the lease that covers it.

@@ -128,6 +128,20 @@ impl ChunkAllocator {
         })
     }
 
+    /// Whether enough nodes for a chunk of `subvolume` have `bytes` of free space each.
+    pub(super) fn has_space(
+        &self,
+        metadata: &MetaState,
+        subvolume: SubvolumeId,
+        bytes: u64,
+    ) -> bool {
+        let rules = PlacementRules {
+            chunk_bytes: bytes,
+            ..self.rules(metadata, subvolume)
+        };
+        policy::has_space(&self.candidates(metadata), rules).is_ok()
+    }
+
     /// Returns why a new chunk does not fit; `None` if there is space, or soon will be.
     pub(crate) fn out_of_space(&self) -> Option<String> {
         let metadata = self.term.snapshot();

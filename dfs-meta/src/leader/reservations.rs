@@ -81,6 +81,13 @@ impl ReservationManager {
         self.table.lock().holds(session, ino)
     }
 
+    /// See [`ReservationTable::is_sole_creator`].
+    pub(crate) fn is_sole_creator(&self, session: SessionId, dir: InodeId) -> bool {
+        self.with_table(|table, metadata| {
+            table.is_sole_creator(metadata, session, dir, Instant::now())
+        })
+    }
+
     /// Ends the share of `session` in all reservations. A renewal can restore them.
     pub(super) fn abandon_all(&self, session: SessionId) {
         self.table.lock().abandon_all(session);

@@ -5,7 +5,7 @@ use dfs_fsm::{AccessChecker, ApplyError, MetaState, SessionRecord, TRANSIENT_BYT
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::{Caller, audit};
 
-use super::{MetaService, read_budget};
+use super::{MetaService, logged_changes, read_budget};
 use crate::leader::LeaderError;
 
 /// Returns whether the caller's credential has opened `session`.
@@ -124,6 +124,37 @@ pub(super) async fn read<R>(
     read_budget::read(service, caller, checked)
         .await?
         .map_err(|error| reject(caller, method, &error))
+}
+
+/// Like [`read`], with the logged changes of `ino` and of the `further` inodes that a result reveals.
+pub(super) async fn read_current<R>(
+    service: &MetaService,
+    caller: &Caller,
+    method: &str,
+    ino: InodeId,
+    f: impl Fn(&MetaState, &AccessChecker<'_>) -> Result<R, ApplyError>,
+    further: impl Fn(&R) -> Vec<InodeId>,
+) -> Result<R, RpcError> {
+    let checked = |state: &MetaState| f(state, &AccessChecker::new(state, caller.credential()));
+    let revealed = |result: &Result<R, ApplyError>| {
+        let mut inodes = result.as_ref().map_or_else(|_| Vec::new(), &further);
+        inodes.push(ino);
+        inodes
+    };
+    logged_changes::read(service, caller, checked, revealed)
+        .await?
+        .map_err(|error| reject(caller, method, &error))
+}
+
+/// Like [`read_current`], for a result that reveals only `ino`.
+pub(super) async fn read_inode<R>(
+    service: &MetaService,
+    caller: &Caller,
+    method: &str,
+    ino: InodeId,
+    f: impl Fn(&MetaState, &AccessChecker<'_>) -> Result<R, ApplyError>,
+) -> Result<R, RpcError> {
+    read_current(service, caller, method, ino, f, |_| Vec::new()).await
 }
 
 /// Converts an error for a response, and logs it if it is a denial that the dispatcher cannot

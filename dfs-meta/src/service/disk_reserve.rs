@@ -47,6 +47,7 @@ fn adds_metadata(op: &FsOp) -> bool {
         | FsOp::Link { .. }
         | FsOp::SetXattr { .. } => true,
         FsOp::Commit { files } => files.iter().any(adds_inode_or_extents),
+        FsOp::Batch(batch) => !batch.changes.is_empty(),
         FsOp::LeaseInodes { .. }
         | FsOp::Unlink { .. }
         | FsOp::Rmdir { .. }

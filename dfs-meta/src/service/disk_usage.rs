@@ -7,7 +7,7 @@ use dfs_fsm::MetaState;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, ResponseStream, namespace::inode_error, scan_stream};
+use super::{MetaService, ResponseStream, logged_changes, namespace::inode_error, scan_stream};
 use crate::tree_walker::TreeWalker;
 
 /// Maximum number of files of which some but not all names have been visited; about 25 MB.
@@ -15,9 +15,10 @@ const LINKED_FILES_MAX: usize = 900_000;
 
 pub(super) async fn handle_disk_usage(
     service: &MetaService,
-    _caller: &Caller,
+    caller: &Caller,
     request: v1::DiskUsageRequest,
 ) -> Result<ResponseStream<v1::DiskUsageResponse>, RpcError> {
+    logged_changes::drain_subtree(service, caller).await?;
     let ino = InodeId(request.ino);
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let root = state.getattr(ino).map_err(|code| inode_error(code, ino))?;

@@ -19,7 +19,7 @@ use super::{
     access::{self, check_not_read_only, check_readable, subvolume_in_scope, verify_session},
     addresses,
     capabilities::CallerCapabilities,
-    invalid, leases,
+    invalid, leases, logged_changes,
     namespace::inode_error,
     read_budget,
     session::millis,
@@ -51,12 +51,18 @@ pub(super) async fn handle_get_layout(
         )));
     }
     let granter = leases::granter(service, caller);
-    let (attr, page, parent) = read_budget::read(service, caller, |state| {
-        check_readable(state, caller, ino)?;
-        let (attr, page) = read_layout(state, &request).map_err(|code| inode_error(code, ino))?;
-        let parent = granter.as_ref().and_then(|_| state.sole_parent(ino));
-        Ok::<_, RpcError>((attr, page, parent))
-    })
+    let (attr, page, parent) = logged_changes::read(
+        service,
+        caller,
+        |state| {
+            check_readable(state, caller, ino)?;
+            let (attr, page) =
+                read_layout(state, &request).map_err(|code| inode_error(code, ino))?;
+            let parent = granter.as_ref().and_then(|_| state.sole_parent(ino));
+            Ok::<_, RpcError>((attr, page, parent))
+        },
+        |_| vec![ino],
+    )
     .await??;
     let layout = page.map(|LayoutPage { mut layout, nodes }| {
         let capabilities = CallerCapabilities::new(service, caller);
@@ -82,22 +88,33 @@ pub(super) async fn handle_get_layouts(
             "cannot read more than {LAYOUT_BATCH_FILES_MAX} layouts per request"
         )));
     }
-    let (layouts, nodes, hidden) = access::read(service, caller, "GetLayouts", |state, checker| {
-        let mut layouts = Vec::new();
-        let mut hidden = None;
-        for ino in request.inodes.iter().copied().map(InodeId) {
-            match checker.check_readable(ino) {
-                Ok(()) => layouts.extend(read_small_layout(state, ino)),
-                Err(error @ ApplyError::HiddenInode { .. }) => hidden = Some(error),
-                // A client prefetches the files of a listing without checking their modes.
-                Err(_) => {}
+    let inodes = || request.inodes.iter().copied().map(InodeId);
+    let Some(first) = inodes().next() else {
+        return Ok(v1::GetLayoutsResponse::default());
+    };
+    let (layouts, nodes, hidden) = access::read_current(
+        service,
+        caller,
+        "GetLayouts",
+        first,
+        |state, checker| {
+            let mut layouts = Vec::new();
+            let mut hidden = None;
+            for ino in inodes() {
+                match checker.check_readable(ino) {
+                    Ok(()) => layouts.extend(read_small_layout(state, ino)),
+                    Err(error @ ApplyError::HiddenInode { .. }) => hidden = Some(error),
+                    // A client prefetches the files of a listing without checking their modes.
+                    Err(_) => {}
+                }
             }
-        }
-        let chunks = layouts.iter().flat_map(|file| &file.layout.chunks);
-        let holders = chunks.flat_map(|chunk| chunk.replicas.iter().copied());
-        let nodes = addresses(state, holders);
-        Ok((layouts, nodes, hidden))
-    })
+            let chunks = layouts.iter().flat_map(|file| &file.layout.chunks);
+            let holders = chunks.flat_map(|chunk| chunk.replicas.iter().copied());
+            let nodes = addresses(state, holders);
+            Ok((layouts, nodes, hidden))
+        },
+        |_| inodes().collect(),
+    )
     .await?;
     if let Some(error) = hidden {
         access::audit_if_denial(caller, "GetLayouts", &error);

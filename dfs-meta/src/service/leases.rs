@@ -1,14 +1,26 @@
 //! `RenewLeases`, and the leases that come with the responses to other requests.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SessionId, commit::NewLink};
+use dfs_common::{
+    Attr, ErrorCode, FileKind, InodeId, SessionId,
+    commit::{FileCommit, NewLink},
+    credential::IdentityMapping,
+};
 use dfs_fsm::{AccessChecker, FsOp, MetaState};
-use dfs_lease::{DentryName, HolderId, HolderOwner, Recall, TERM};
+use dfs_lease::{
+    DentryName, ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LeaseKey, Recall, TERM,
+};
 use dfs_proto::{
     HOLDER_HEADER,
-    convert::{self, lease::lease_to_wire},
+    convert::{
+        self,
+        lease::{exclusive_lease_to_wire, lease_to_wire},
+    },
     status::RpcError,
     v1,
 };
@@ -16,7 +28,10 @@ use dfs_rpc::security::Caller;
 use tonic::metadata::MetadataMap;
 
 use super::{MetaService, access, read_budget};
-use crate::leader::leases::{ChangeTargets, LeaseGranter, LeaseRenewal};
+use crate::leader::{
+    Leader, headroom,
+    leases::{ChangeTargets, LeaseGranter, LeaseRenewal},
+};
 
 /// Maximum duration of a long poll.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -107,7 +122,11 @@ async fn unlisted_directories(
         .iter()
         .filter_map(|recall| match recall {
             Recall::Name(name) => Some(name.dir),
-            Recall::Inode(_) | Recall::Directory(_) | Recall::Unlisted(_) | Recall::All => None,
+            Recall::Inode(_)
+            | Recall::Directory(_)
+            | Recall::Unlisted(_)
+            | Recall::Exclusive
+            | Recall::All => None,
         })
         .collect();
     let unlisted = |state: &MetaState| {
@@ -126,8 +145,40 @@ async fn unlisted_directories(
 /// which is going to be denied disturbs no other client.
 pub(super) fn targets_of(op: &FsOp, checker: &AccessChecker<'_>) -> ChangeTargets {
     let mut targets = ChangeTargets::default();
+    if let FsOp::Batch(batch) = op {
+        targets.is_batch = true;
+        if checker.authorize(op).is_err() {
+            return targets;
+        }
+        add_file_targets(&mut targets, &batch.files);
+        for change in &batch.changes {
+            targets.inodes.extend(change.new_ino);
+            change
+                .op
+                .iter()
+                .for_each(|op| add_targets(&mut targets, op));
+        }
+        targets.names.sort_unstable();
+        targets.names.dedup();
+    } else {
+        add_targets(&mut targets, op);
+    }
+    let is_batch = targets.is_batch;
+    targets.names.retain(|name| {
+        // A batch can create the directories of its names.
+        let is_accessible = match is_batch {
+            true => !checker.is_outside(name.dir),
+            false => checker.check_writable_directory(name.dir).is_ok(),
+        };
+        dfs_common::name::check(&name.name).is_ok() && is_accessible
+    });
+    targets.inodes.retain(|ino| !checker.is_outside(*ino));
+    targets
+}
+
+fn add_targets(targets: &mut ChangeTargets, op: &FsOp) {
     match op {
-        FsOp::LeaseInodes { .. } | FsOp::Seal { .. } => {}
+        FsOp::LeaseInodes { .. } | FsOp::Seal { .. } | FsOp::Batch(_) => {}
         FsOp::Mkdir { parent, name, .. }
         | FsOp::Symlink { parent, name, .. }
         | FsOp::Mknod { parent, name, .. } => targets.names.push(DentryName::new(*parent, name)),
@@ -161,35 +212,50 @@ pub(super) fn targets_of(op: &FsOp, checker: &AccessChecker<'_>) -> ChangeTarget
         FsOp::SetAttr { ino, .. } | FsOp::SetXattr { ino, .. } | FsOp::RemoveXattr { ino, .. } => {
             targets.inodes.push(*ino);
         }
-        FsOp::Commit { files } => {
-            for file in files {
-                targets.inodes.push(file.ino);
-                targets.inodes.extend(file.move_from);
-                if let Some(new) = &file.create
-                    && matches!(new.link, NewLink::Shared | NewLink::Exclusive)
-                {
-                    targets.names.push(DentryName::new(new.parent, &new.name));
-                }
-            }
-        }
+        FsOp::Commit { files } => add_file_targets(targets, files),
     }
-    targets.names.retain(|name| {
-        dfs_common::name::check(&name.name).is_ok()
-            && checker.check_writable_directory(name.dir).is_ok()
-    });
-    targets.inodes.retain(|ino| !checker.is_outside(*ino));
-    targets
 }
 
-/// Adds the current state of the `names` and `inodes` of an applied mutation to its response, as far
+fn add_file_targets(targets: &mut ChangeTargets, files: &[FileCommit]) {
+    for file in files {
+        targets.inodes.push(file.ino);
+        targets.inodes.extend(file.move_from);
+        let Some(new) = &file.create else {
+            continue;
+        };
+        match new.link {
+            NewLink::Shared | NewLink::Exclusive => {
+                targets.names.push(DentryName::new(new.parent, &new.name))
+            }
+            // A file that has had a name ends the claim on its directory.
+            NewLink::None if !new.name.is_empty() => targets.inodes.push(new.parent),
+            NewLink::None | NewLink::Trash => {}
+        }
+    }
+}
+
+/// What an applied mutation has changed.
+pub(super) struct AppliedChange<'a> {
+    pub(super) session: SessionId,
+    pub(super) targets: &'a ChangeTargets,
+    /// The inodes that it may have changed, sorted.
+    pub(super) inodes: &'a [InodeId],
+    /// The directories that it has created.
+    pub(super) new_dirs: &'a [InodeId],
+}
+
+/// Adds the current state of the names and inodes of an applied mutation to its response, as far
 /// as it can be leased. A local read suffices, because this node has just applied the mutation.
 pub(super) fn add_leases(
     service: &MetaService,
     caller: &Caller,
-    (names, inodes): (&[DentryName], &[InodeId]),
-    new_dir: Option<InodeId>,
+    leader: &Leader,
+    change: &AppliedChange<'_>,
     response: &mut v1::MutateResponse,
 ) {
+    let names = &change.targets.names;
+    let inodes = change.inodes;
+    let is_batch = change.targets.is_batch;
     let unleased = inodes.iter().map(|ino| v1::ChangedInode {
         ino: ino.0,
         ..v1::ChangedInode::default()
@@ -198,7 +264,8 @@ pub(super) fn add_leases(
     let Some(granter) = granter(service, caller) else {
         return;
     };
-    service.raft.read_local(|state| {
+    let mut is_all_leased = true;
+    let (dirs, new_dirs) = service.raft.read_local(|state| {
         let checker = AccessChecker::new(state, caller.credential());
         for name in names {
             if checker.check_listable(name.dir).is_err()
@@ -233,12 +300,86 @@ pub(super) fn add_leases(
             };
             changed.lease = grant_inode(Some(&granter), ino, parent);
             changed.attr = (changed.lease != 0).then(|| (&attr).into());
+            is_all_leased &= changed.lease != 0;
+            if is_batch && changed.lease == 0 {
+                granter.cover_loan(LeaseKey::Inode(ino));
+            }
         }
-        response.is_directory_leased = new_dir.is_some_and(|dir| {
-            let is_unchanged = state.readdir(dir, b"", 1).is_ok_and(|page| {
-                page.entries.is_empty() && names.iter().any(|name| name.dir == page.parent)
-            });
-            is_unchanged && checker.check_listable(dir).is_ok() && granter.grant_listing(dir)
-        });
+        let mut dirs: BTreeSet<_> = names.iter().map(|name| name.dir).collect();
+        // The response to a repeated batch rests on what that batch says about itself.
+        let new_dirs = change
+            .new_dirs
+            .iter()
+            .filter(|dir| checker.check_reachable(**dir).is_ok());
+        let new_dirs: Vec<_> = new_dirs.copied().collect();
+        for dir in &new_dirs {
+            // The client knows the entries of the directories that its batch has created.
+            let is_known = is_batch
+                || state.readdir(*dir, b"", 1).is_ok_and(|page| {
+                    page.entries.is_empty() && names.iter().any(|name| name.dir == page.parent)
+                });
+            let is_leased =
+                is_known && checker.check_listable(*dir).is_ok() && granter.grant_listing(*dir);
+            response.is_directory_leased = is_leased && !is_batch;
+            if is_leased {
+                dirs.insert(*dir);
+            } else {
+                dirs.remove(dir);
+            }
+        }
+        (dirs, new_dirs)
     });
+    // Another client may be changing an inode that has just moved here, without having recalled anything.
+    let is_settled = is_batch || is_all_leased || !change.targets.moves_inodes;
+    // Only the leader knows what an identity mapping allows.
+    if is_settled && caller.credential().scope.identity == IdentityMapping::Trusted {
+        response.exclusive_leases =
+            grant_exclusive(service, leader, &granter, change.session, dirs);
+    }
+    if is_batch {
+        let leased: BTreeSet<_> = response
+            .exclusive_leases
+            .iter()
+            .map(|lease| lease.dir)
+            .collect();
+        for dir in new_dirs.iter().filter(|dir| !leased.contains(&dir.0)) {
+            granter.cover_loan(LeaseKey::Directory(*dir));
+        }
+    }
+}
+
+/// Leases those of `dirs` exclusively in which `session` is the only writer.
+fn grant_exclusive(
+    service: &MetaService,
+    leader: &Leader,
+    granter: &LeaseGranter,
+    session: SessionId,
+    dirs: BTreeSet<InodeId>,
+) -> Vec<v1::ExclusiveLease> {
+    let grantable = |modes: &mut BTreeMap<_, _>, subvolume| {
+        *modes
+            .entry(subvolume)
+            .or_insert_with(|| headroom::grantable_mode(leader, session, subvolume))
+    };
+    let mut modes = BTreeMap::new();
+    let granted = dirs.into_iter().filter_map(|dir| {
+        let subvolume = service
+            .raft
+            .read_local(|state| state.getattr(dir))
+            .ok()?
+            .subvolume;
+        let mode = granter.grant_exclusive(dir, subvolume, grantable(&mut modes, subvolume)?)?;
+        Some((dir, subvolume, mode))
+    });
+    let granted: Vec<_> = granted.collect();
+    // Checked after the grants: another client has either been counted by now, or recalls the lease.
+    modes.retain(|_, mode| *mode != Some(ExclusiveMode::WriteBehind));
+    let granted = granted.into_iter().filter_map(|(dir, subvolume, mode)| {
+        let mode = mode.min(grantable(&mut modes, subvolume)?);
+        let claim = service.raft.read_local(|state| state.claim(dir))?;
+        let is_sole_writer =
+            claim.writer == session && leader.reservations().is_sole_creator(session, dir);
+        is_sole_writer.then(|| exclusive_lease_to_wire(dir, ExclusiveLease { mode, claim }))
+    });
+    granted.collect()
 }

@@ -15,7 +15,9 @@ use dfs_fsm::{AccessChecker, ApplyError, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, files::path_error, invalid, read_budget, response::PageBudget};
+use super::{
+    MetaService, files::path_error, invalid, logged_changes, read_budget, response::PageBudget,
+};
 use crate::leader::LeaderError;
 
 /// Maximum number of files per response.
@@ -49,6 +51,7 @@ pub(super) async fn handle_list_files(
     if after.len() > PATH_MAX * 256 {
         return Err(invalid("the cursor path is too long"));
     }
+    logged_changes::drain_subtree(service, caller).await?;
     loop {
         let page = read_budget::large_read(service, caller, |state| {
             let checker = AccessChecker::new(state, caller.credential());

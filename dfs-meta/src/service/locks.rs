@@ -10,7 +10,7 @@ use dfs_fsm::AccessChecker;
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
-use super::{MetaService, access, invalid, read_budget};
+use super::{MetaService, access, invalid, logged_changes};
 
 /// Maximum time that a lock request blocks before the client must retry. Shorter than the timeout
 /// after which a client looks for another leader.
@@ -57,9 +57,12 @@ pub(super) async fn handle_lock(
     }
     // The new holder must see all earlier commits. If it already does, this saves it a request.
     // The lock is granted, so the request must not fail for lack of them.
-    let attr = read_budget::read(service, caller, |state| {
-        AccessChecker::new(state, caller.credential()).getattr(ino)
-    })
+    let attr = logged_changes::read(
+        service,
+        caller,
+        |state| AccessChecker::new(state, caller.credential()).getattr(ino),
+        |_| vec![ino],
+    )
     .await;
     Ok(v1::LockResponse {
         conflict: None,

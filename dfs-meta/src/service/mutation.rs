@@ -4,12 +4,13 @@ use std::collections::{BTreeSet, HashMap};
 
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
-    commit::{FileCommit, NewLink},
+    commit::{Edit, FileCommit, LOGGED_BYTES_MAX, NewLink},
     redundancy::ChunkRedundancy,
+    subvolume::Usage,
 };
 use dfs_fsm::{
-    AccessChecker, ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, FsOp, MetaState,
-    ReplicaClass,
+    AccessChecker, ApplyError, COMMIT_FILES_MAX, ChangeBatch, ClusterSettings, CommandReply,
+    EventKind, FsOp, MetaState, ReplicaClass,
 };
 use dfs_lease::ChangeOrigin;
 use dfs_proto::{
@@ -23,12 +24,13 @@ use prost::Message as _;
 use super::{
     MetaService, access,
     capabilities::authorize_commit,
-    disk_reserve, invalid, leases,
+    disk_reserve, invalid, leases, logged_changes,
     read_budget::{self, ReadSize},
     unlinked_files::RefusedFiles,
 };
 use crate::leader::{
-    Leader, LeaderError,
+    Leader, LeaderError, headroom,
+    headroom::GrowthGuard,
     leases::{ChangeTargets, RecalledChange},
     reservations::table::{MutationId, is_refusal},
 };
@@ -55,7 +57,8 @@ pub(super) async fn handle_mutate(
         invalid("the mutation has no operation, or one that this release does not support")
     })?;
     match &wire {
-        mutate_request::Op::Commit(commit) => check_commit_size(commit)?,
+        mutate_request::Op::Commit(commit) => check_commit_size(&commit.files)?,
+        mutate_request::Op::Batch(batch) => check_commit_size(&batch.files)?,
         mutate_request::Op::Seal(seal) if seal.inodes.len() > COMMIT_FILES_MAX => {
             return Err(invalid(format!(
                 "cannot seal more than {COMMIT_FILES_MAX} files per request"
@@ -95,6 +98,7 @@ pub(super) async fn handle_mutate(
     // Delivering a recall may need a turn of this credential, so the waits for recalls hold none.
     let admitted = admit(service, caller, &leader, mutation);
     let admitted = read_budget::with_checks(service, caller, size, admitted).await?;
+    let _growth = make_way(service, caller, &leader, &admitted).await?;
     let change = leader.leases().recall(origin, &admitted.targets).await?;
     let applied = apply(service, caller, &leader, admitted, change);
     let response = read_budget::with_checks(service, caller, size, applied).await?;
@@ -132,11 +136,17 @@ async fn admit(
     access::verify_session(service, caller, id.session).await?;
     access::check_not_read_only(caller)?;
     leader.admission().check_history()?;
-    disk_reserve::check_growth(service, id, &mutation.op).await?;
+    // The leases under which a batch was logged are recalled when the disks run low.
+    let is_logged = matches!(mutation.op, FsOp::Batch(_))
+        && leader.leases().writing_behind().contains(&id.session);
+    if !is_logged {
+        disk_reserve::check_growth(service, id, &mutation.op).await?;
+    }
     let mut incomplete_chunks = Vec::new();
     let mut written = Vec::new();
     let mut refused = RefusedFiles::default();
-    if let FsOp::Commit { files } = &mut mutation.op {
+    let files = mutation.op.files_mut();
+    if !files.is_empty() {
         authorize_commit(service, caller, id, files).await?;
         refused = RefusedFiles::refuse(service, caller, leader, files);
         check_replicas_live(service, leader, id, files).await?;
@@ -159,6 +169,71 @@ async fn admit(
         written,
         refused,
     })
+}
+
+/// Waits for the logs of other clients that a mutation could make fail without touching their
+/// directories: by removing a tree around them, or by using up their quota.
+async fn make_way<'a>(
+    service: &MetaService,
+    caller: &Caller,
+    leader: &'a Leader,
+    admitted: &AdmittedMutation,
+) -> Result<Option<GrowthGuard<'a>>, RpcError> {
+    let AdmittedMutation {
+        mutation, targets, ..
+    } = admitted;
+    let growth = growth_max(&mutation.op);
+    if targets.is_batch
+        && leader
+            .leases()
+            .writing_behind()
+            .contains(&mutation.id.session)
+        && growth.bytes <= LOGGED_BYTES_MAX
+    {
+        // The room has been kept for it.
+        return Ok(None);
+    }
+    if matches!(mutation.op, FsOp::RemoveTree { .. }) && !targets.names.is_empty() {
+        logged_changes::drain_subtree(service, caller).await?;
+    }
+    let subvolumes: BTreeSet<_> = service.raft.read_local(|state| {
+        if state.subvolumes().next().is_none() {
+            return BTreeSet::new();
+        }
+        let dirs = targets.names.iter().map(|name| name.dir);
+        let members = dirs.chain(targets.inodes.iter().copied());
+        members
+            .filter_map(|ino| Some(state.subvolume_of(ino)?.id))
+            .collect()
+    });
+    if subvolumes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(headroom::make_room(leader, subvolumes, growth).await))
+}
+
+/// Returns an upper bound of the usage that `op` adds.
+fn growth_max(op: &FsOp) -> Usage {
+    let files = op.files();
+    if matches!(op, FsOp::Restore { .. }) || files.iter().any(|file| file.move_from.is_some()) {
+        return Usage {
+            bytes: u64::MAX,
+            inodes: u64::MAX,
+        };
+    }
+    let lengths = files
+        .iter()
+        .flat_map(|file| &file.edits)
+        .map(|edit| match edit {
+            Edit::Write(extent) => extent.data.length.into(),
+            Edit::Append(slice) => slice.length.into(),
+            Edit::Copy { length, .. } => *length,
+            Edit::Truncate { .. } | Edit::Extend { .. } | Edit::PunchHole { .. } => 0,
+        });
+    Usage {
+        bytes: lengths.fold(0, u64::saturating_add),
+        inodes: files.len().max(1) as u64,
+    }
 }
 
 async fn apply(
@@ -184,15 +259,20 @@ async fn apply(
     } = mutation;
     let dirs = changed_dirs(&op);
     let is_mkdir = matches!(op, FsOp::Mkdir { .. });
+    let logged = match &op {
+        FsOp::Batch(batch) => logged_directories(batch),
+        _ => Vec::new(),
+    };
     let applied_failpoint = match &op {
         FsOp::LeaseInodes { .. } => Some(Failpoint::InodesLeased),
         FsOp::Commit { .. } => Some(Failpoint::CommitApplied),
+        FsOp::Batch(batch) if !batch.changes.is_empty() => Some(Failpoint::CommitApplied),
         FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
         _ => None,
     };
     let reservations = leader.reservations();
-    let is_audited =
-        !caller.credential().scope.is_unrestricted() && !matches!(op, FsOp::Commit { .. });
+    let is_audited = !caller.credential().scope.is_unrestricted()
+        && !matches!(op, FsOp::Commit { .. } | FsOp::Batch(_));
     let audited_op = is_audited.then(|| op.clone());
     let credential = caller.credential().id;
     let proposal = reservations.mutate(id, acked, op, caller_uid);
@@ -229,10 +309,10 @@ async fn apply(
         now_ns: service.raft.now_ns(),
         ..Default::default()
     };
-    let mut new_dir = None;
+    let mut new_dirs = Vec::new();
     match reply {
         CommandReply::Mutated { attr, replaced } => {
-            new_dir = is_mkdir.then_some(attr.ino);
+            new_dirs.extend(is_mkdir.then_some(attr.ino));
             response.attr = Some((&attr).into());
             response.replaced = replaced.as_deref().map(Into::into);
         }
@@ -249,6 +329,30 @@ async fn apply(
             }
             response.commits = results_to_wire(&files, &refused);
         }
+        CommandReply::BatchApplied {
+            changes,
+            files,
+            error,
+        } => {
+            let committed = incomplete_chunks
+                .into_iter()
+                .filter(|(file, _)| *file < files.len());
+            leader
+                .replicas()
+                .notify_committed(committed.map(|(_, chunk)| chunk).collect());
+            let applied = logged.iter().take(changes as usize);
+            new_dirs.extend(applied.filter_map(|change| change.created));
+            response.applied_changes = changes;
+            response.commits =
+                results_to_wire(&files.iter().cloned().map(Ok).collect::<Vec<_>>(), &refused);
+            if let Some(error) = error {
+                access::audit_if_denial(caller, "Mutate", &error);
+                let detail = commit_error_to_wire(files.len(), &error, &refused);
+                let dir = logged.get(changes as usize).and_then(|change| change.first);
+                record_failed_batch(service, leader, id.session, dir, &detail.message);
+                response.batch_error = Some(detail);
+            }
+        }
         CommandReply::Done => {}
         CommandReply::Cluster { .. }
         | CommandReply::Subvolume { .. }
@@ -262,9 +366,51 @@ async fn apply(
             return Err(LeaderError::UnexpectedReply { action }.into());
         }
     }
-    let changed = (targets.names.as_slice(), inodes.as_slice());
-    leases::add_leases(service, caller, changed, new_dir, &mut response);
+    let change = leases::AppliedChange {
+        session: id.session,
+        targets: &targets,
+        inodes: &inodes,
+        new_dirs: &new_dirs,
+    };
+    leases::add_leases(service, caller, leader, &change, &mut response);
     Ok(response)
+}
+
+/// The directories of one logged change.
+struct LoggedDirectories {
+    /// The first one on which it depends.
+    first: Option<InodeId>,
+    created: Option<InodeId>,
+}
+
+fn logged_directories(batch: &ChangeBatch) -> Vec<LoggedDirectories> {
+    let changes = batch.changes.iter().map(|change| LoggedDirectories {
+        first: change.directories.first().map(|(dir, _)| *dir),
+        created: change
+            .new_ino
+            .filter(|_| matches!(change.op, Some(FsOp::Mkdir { .. }))),
+    });
+    changes.collect()
+}
+
+fn record_failed_batch(
+    service: &MetaService,
+    leader: &Leader,
+    session: SessionId,
+    dir: Option<InodeId>,
+    reason: &str,
+) {
+    let event = service.raft.read_local(|state| {
+        let path = dir.and_then(|dir| state.path_of(dir));
+        EventKind::WriteBehindFailed {
+            client: state
+                .session(session)
+                .map_or_else(String::new, |session| session.description.clone()),
+            path: path.map_or_else(|| "/".to_owned(), |path| path.escape_ascii().to_string()),
+            reason: reason.to_owned(),
+        }
+    });
+    leader.events().record(event);
 }
 
 /// Logs a mutation that has failed with `code` because of the caller's scope, unless the dispatcher
@@ -281,10 +427,10 @@ fn audit_rejection(service: &MetaService, caller: &Caller, op: &FsOp, code: Erro
     }
 }
 
-fn check_commit_size(commit: &v1::Commit) -> Result<(), RpcError> {
-    let files = commit.files.len();
-    let chunks: usize = commit.files.iter().map(|file| file.chunks.len()).sum();
-    let edits: usize = commit.files.iter().map(|file| file.edits.len()).sum();
+fn check_commit_size(commits: &[v1::FileCommit]) -> Result<(), RpcError> {
+    let files = commits.len();
+    let chunks: usize = commits.iter().map(|file| file.chunks.len()).sum();
+    let edits: usize = commits.iter().map(|file| file.edits.len()).sum();
     if files > COMMIT_FILES_MAX || chunks > COMMIT_CHUNKS_MAX || edits > COMMIT_EDITS_MAX {
         return Err(invalid(format!(
             "cannot commit {files} files with {chunks} chunks and {edits} edits: the limits are \
@@ -292,7 +438,7 @@ fn check_commit_size(commit: &v1::Commit) -> Result<(), RpcError> {
         )));
     }
     let replicas_max = ClusterSettings::REPLICATION_MAX as usize;
-    for file in &commit.files {
+    for file in commits {
         if file
             .chunks
             .iter()
@@ -327,7 +473,8 @@ fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
             .filter(|new| matches!(new.link, NewLink::Shared | NewLink::Exclusive))
             .map(|new| new.parent)
             .collect(),
-        FsOp::LeaseInodes { .. }
+        FsOp::Batch(_)
+        | FsOp::LeaseInodes { .. }
         | FsOp::Seal { .. }
         | FsOp::SetAttr { .. }
         | FsOp::SetXattr { .. }

@@ -23,22 +23,29 @@ pub(super) async fn handle_lookup(
     let parent = InodeId(request.parent);
     let granter = leases::granter(service, caller);
     let name = &request.name;
-    let (found, may_lease) = access::read(service, caller, "Lookup", |state, checker| {
-        let may_lease = granter.is_some()
-            && dfs_common::name::check(name).is_ok()
-            && checker.check_listable(parent).is_ok();
-        match checker.lookup(parent, name) {
-            Ok(attr) => Ok((Ok(attr), may_lease)),
-            Err(error)
-                if may_lease
-                    && error.code() == ErrorCode::NotFound
-                    && state.getattr(parent).is_ok() =>
-            {
-                Ok((Err(error), may_lease))
+    let (found, may_lease) = access::read_current(
+        service,
+        caller,
+        "Lookup",
+        parent,
+        |state, checker| {
+            let may_lease = granter.is_some()
+                && dfs_common::name::check(name).is_ok()
+                && checker.check_listable(parent).is_ok();
+            match checker.lookup(parent, name) {
+                Ok(attr) => Ok((Ok(attr), may_lease)),
+                Err(error)
+                    if may_lease
+                        && error.code() == ErrorCode::NotFound
+                        && state.getattr(parent).is_ok() =>
+                {
+                    Ok((Err(error), may_lease))
+                }
+                Err(error) => Err(error),
             }
-            Err(error) => Err(error),
-        }
-    })
+        },
+        |(found, _)| found.iter().map(|attr| attr.ino).collect(),
+    )
     .await?;
     let granter = granter.filter(|_| may_lease);
     let is_name_leased = granter
@@ -68,24 +75,37 @@ pub(super) async fn handle_lookup_path(
             "cannot look up more than {LOOKUP_NAMES_MAX} names per request"
         )));
     }
-    access::read(service, caller, "LookupPath", |_, checker| {
-        let mut attrs = Vec::new();
-        let mut parent = InodeId(request.parent);
-        for name in &request.names {
-            let attr = match checker.lookup(parent, name) {
-                Ok(attr) => attr,
-                // An error about the first directory may have to be audited.
-                Err(error) if error.code() == ErrorCode::NotFound && !attrs.is_empty() => break,
-                Err(error) => return Err(error),
-            };
-            attrs.push((&attr).into());
-            if attr.kind != FileKind::Directory {
-                break;
+    access::read_current(
+        service,
+        caller,
+        "LookupPath",
+        InodeId(request.parent),
+        |_, checker| {
+            let mut attrs = Vec::new();
+            let mut parent = InodeId(request.parent);
+            for name in &request.names {
+                let attr = match checker.lookup(parent, name) {
+                    Ok(attr) => attr,
+                    // An error about the first directory may have to be audited.
+                    Err(error) if error.code() == ErrorCode::NotFound && !attrs.is_empty() => break,
+                    Err(error) => return Err(error),
+                };
+                attrs.push((&attr).into());
+                if attr.kind != FileKind::Directory {
+                    break;
+                }
+                parent = attr.ino;
             }
-            parent = attr.ino;
-        }
-        Ok(v1::LookupPathResponse { attrs })
-    })
+            Ok(v1::LookupPathResponse { attrs })
+        },
+        |response| {
+            response
+                .attrs
+                .iter()
+                .map(|attr| InodeId(attr.ino))
+                .collect()
+        },
+    )
     .await
 }
 
@@ -96,13 +116,14 @@ pub(super) async fn handle_get_attr(
 ) -> Result<v1::AttrResponse, RpcError> {
     let ino = InodeId(request.ino);
     let granter = leases::granter(service, caller);
-    let (attr, parent, is_inside) = access::read(service, caller, "GetAttr", |state, checker| {
-        let attr = checker.getattr(ino)?;
-        let parent = granter.as_ref().and_then(|_| state.sole_parent(ino));
-        // The ancestors of a subtree have attributes too, but their changes are hidden.
-        Ok((attr, parent, checker.check_reachable(ino).is_ok()))
-    })
-    .await?;
+    let (attr, parent, is_inside) =
+        access::read_inode(service, caller, "GetAttr", ino, |state, checker| {
+            let attr = checker.getattr(ino)?;
+            let parent = granter.as_ref().and_then(|_| state.sole_parent(ino));
+            // The ancestors of a subtree have attributes too, but their changes are hidden.
+            Ok((attr, parent, checker.check_reachable(ino).is_ok()))
+        })
+        .await?;
     Ok(v1::AttrResponse {
         attr: Some((&attr).into()),
         lease: leases::grant_inode(granter.as_ref().filter(|_| is_inside), ino, parent),
@@ -156,11 +177,25 @@ pub(super) async fn handle_read_dir(
         limit => limit.min(READDIR_MAX),
     };
     let granter = leases::granter(service, caller);
-    let page = access::read(service, caller, "ReadDir", |state, checker| {
-        checker.check_listable(ino)?;
-        let page = state.readdir(ino, &request.after, limit);
-        page.map_err(|code| ApplyError::Inode { ino, code })
-    })
+    let page = access::read_current(
+        service,
+        caller,
+        "ReadDir",
+        ino,
+        |state, checker| {
+            checker.check_listable(ino)?;
+            let page = state.readdir(ino, &request.after, limit);
+            page.map_err(|code| ApplyError::Inode { ino, code })
+        },
+        |page| {
+            // The directory's own lease covers the other entries.
+            let attrs = page.entries.iter().map(|entry| &entry.attr);
+            let uncovered = attrs.filter(|attr| {
+                request.with_attrs && (attr.kind == FileKind::Directory || attr.nlink > 1)
+            });
+            uncovered.map(|attr| attr.ino).collect()
+        },
+    )
     .await?;
     let granter = granter.filter(|granter| granter.grant_listing(ino));
     let attr_granter = granter.as_ref().filter(|_| request.with_attrs);
@@ -189,7 +224,7 @@ pub(super) async fn handle_read_link(
     request: v1::ReadLinkRequest,
 ) -> Result<v1::ReadLinkResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let target = access::read(service, caller, "ReadLink", |state, checker| {
+    let target = access::read_inode(service, caller, "ReadLink", ino, |state, checker| {
         checker.check_reachable(ino)?;
         let target = state.readlink(ino);
         target.map_err(|code| ApplyError::Inode { ino, code })
@@ -206,7 +241,7 @@ pub(super) async fn handle_get_xattr(
     request: v1::GetXattrRequest,
 ) -> Result<v1::GetXattrResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let value = access::read(service, caller, "GetXattr", |_, checker| {
+    let value = access::read_inode(service, caller, "GetXattr", ino, |_, checker| {
         checker.getxattr(ino, &request.name)
     })
     .await?;
@@ -221,7 +256,7 @@ pub(super) async fn handle_list_xattr(
     request: v1::ListXattrRequest,
 ) -> Result<v1::ListXattrResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let names = access::read(service, caller, "ListXattr", |_, checker| {
+    let names = access::read_inode(service, caller, "ListXattr", ino, |_, checker| {
         checker.listxattr(ino)
     })
     .await?;

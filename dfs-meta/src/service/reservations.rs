@@ -1,6 +1,7 @@
 //! `ReserveName` and `Abandon`: the life of a new file before its first commit.
 
 use dfs_common::{InodeId, SessionId, SubvolumeId, commit::NameReservation};
+use dfs_lease::ChangeOrigin;
 use dfs_proto::{
     convert,
     status::RpcError,
@@ -43,6 +44,12 @@ pub(super) async fn handle_reserve_name(
         })
         .await?;
     }
+    let origin = ChangeOrigin {
+        session,
+        credential: caller.credential().id,
+        holder: None,
+    };
+    let _visit = leader.leases().visit(origin, reservation.parent).await?;
     let reservations = leader.reservations();
     let size = ReadSize::of_checks(service, caller, |checker| {
         _ = checker.authorize_reservation(&reservation);

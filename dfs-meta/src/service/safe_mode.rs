@@ -25,6 +25,9 @@ pub(super) async fn handle_safe_mode(
         SafeModeAction::Enter => {
             let reason = sanitize(&request.reason);
             let command = Command::SafeMode(SafeModeChange::Enter { reason });
+            // An emergency does not wait for a log that is stuck. That is applied after safe mode.
+            let _pause =
+                tokio::time::timeout(dfs_lease::TERM, leader.leases().pause_exclusive()).await;
             service.controller.apply(command).await?;
             audit_trail::record(service, caller, "entered safe mode").await;
         }

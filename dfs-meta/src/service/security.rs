@@ -309,6 +309,7 @@ pub(super) async fn handle_list_clients(
             open_files: leader.sessions().open_files(session.id),
             locks: locks.get(&session.id).copied().unwrap_or(0),
             leases: leases.leases,
+            exclusive_leases: leases.exclusive,
             recalls: leases.recalls,
             delay_ms: super::session::millis(leases.delay),
             last_delayed_session: leases.last_delayed.map_or(0, |session| session.0),

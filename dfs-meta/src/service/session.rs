@@ -1,6 +1,9 @@
 //! Sessions: open, renew, close.
 
-use dfs_common::{ClusterId, ErrorCode, InodeId, SessionId, Uuid};
+use dfs_common::{
+    ClusterId, ErrorCode, InodeId, SessionId, Uuid,
+    commit::{LOCAL_RESERVATIONS_MAX, NameReservation},
+};
 use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply, MetaState};
 use dfs_proto::{
     convert::{self, id_bytes},
@@ -85,7 +88,15 @@ pub(super) async fn handle_renew_session(
         check_pins(checker, request.pins.as_ref());
         check_pins(checker, request.unpins.as_ref());
         let locked = request.locks.iter().map(|lock| lock.ino);
-        let parents = request.reservations.iter().map(|name| name.parent);
+        let local = request
+            .local_reservations
+            .iter()
+            .filter_map(|local| local.reservation.as_ref());
+        let parents = request
+            .reservations
+            .iter()
+            .chain(local)
+            .map(|name| name.parent);
         for ino in locked.chain(parents) {
             _ = checker.check_reachable(InodeId(ino));
         }
@@ -127,12 +138,33 @@ async fn renew(
     let leader = service.controller.leader().await?;
     access::verify_session(service, caller, session).await?;
     leader.security().record_session_address(session, caller);
-    let reservations: Vec<_> = request.reservations.into_iter().map(Into::into).collect();
+    let mut reservations: Vec<NameReservation> =
+        request.reservations.into_iter().map(Into::into).collect();
+    let mut local_inodes = Vec::new();
+    for local in request
+        .local_reservations
+        .into_iter()
+        .take(LOCAL_RESERVATIONS_MAX)
+    {
+        let (Some(reservation), Some(claim)) = (local.reservation, local.claim) else {
+            return Err(invalid("a local reservation needs a name and a claim"));
+        };
+        let reservation = NameReservation::from(reservation);
+        let current = service
+            .raft
+            .read_local(|state| state.claim(reservation.parent));
+        if current == Some(claim.into()) || leader.reservations().holds(session, reservation.ino) {
+            local_inodes.push(reservation.ino);
+            reservations.push(reservation);
+        }
+    }
     let need_full = leader
         .sessions()
         .renew(session, renewal, locks, &reservations)
         .await?;
+    local_inodes.retain(|ino| leader.reservations().holds(session, *ino));
     Ok(v1::RenewSessionResponse {
+        confirmed_reservations: local_inodes.iter().map(|ino| ino.0).collect(),
         leader_term: service.controller.term(),
         need_full,
         bundle_version: service

@@ -25,7 +25,9 @@ pub(super) async fn apply_change(
     change: SubvolumeChange,
 ) -> Result<CommandReply, RpcError> {
     let leader = service.controller.leader().await?;
+    let pause = leader.leases().pause_exclusive().await;
     let reply = service.controller.apply(Command::Subvolume(change)).await?;
+    drop(pause);
     leader.leases().recall_unannounced(None).await;
     Ok(reply)
 }
@@ -219,7 +221,9 @@ async fn update(
     describe: fn(&Subvolume, &str) -> String,
 ) -> Result<v1::UpdateSubvolumeResponse, RpcError> {
     let leader = service.controller.leader().await?;
+    let pause = leader.leases().pause_exclusive().await;
     leader.subvolumes().update(id, derive).await?;
+    drop(pause);
     leader.leases().recall_unannounced(None).await;
     let state = service.raft.read_local(MetaState::clone);
     let subvolume = find_subvolume(&state, id)?;

@@ -16,7 +16,8 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
 use super::{
-    MetaService, audit_trail, invalid, read_budget, response::PageBudget, session::millis,
+    MetaService, audit_trail, invalid, logged_changes, read_budget, response::PageBudget,
+    session::millis,
 };
 
 /// Maximum number of entries per response and per `DropTrash` command.
@@ -36,6 +37,7 @@ pub(super) async fn handle_list_trash(
     let scope = &caller.credential().scope;
     let mut filter = TrashFilter::new(request.filter)?;
     filter.narrow(&scope.path);
+    logged_changes::drain_subtree(service, caller).await?;
     let mut after = cursor(request.after)?;
     let limit = match request.limit as usize {
         0 => PAGE_MAX,
@@ -82,6 +84,7 @@ pub(super) async fn handle_empty_trash(
     caller: &Caller,
     request: v1::EmptyTrashRequest,
 ) -> Result<v1::EmptyTrashResponse, RpcError> {
+    logged_changes::drain_subtree(service, caller).await?;
     let filter = TrashFilter::new(request.filter)?;
     let after = cursor(request.after)?;
     let (page, bytes, trees) = service

@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use dfs_common::{
-    ChunkRef, InodeId,
-    commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
+    ChunkRef, InodeId, SessionId,
+    commit::{
+        CommitPrecondition, DirectoryClaim, Edit, FileCommit, NameReservation, NewInode, NewLink,
+    },
 };
 
 use super::{malformed, set_attr, set_attr_to_wire, timestamp};
@@ -59,6 +61,10 @@ impl From<&CommitPrecondition> for v1::CommitPrecondition {
                 uncreated: true,
                 ..Self::default()
             },
+            CommitPrecondition::Claimed(claim) => Self {
+                claim: Some((*claim).into()),
+                ..Self::default()
+            },
             CommitPrecondition::DataVersion(data_version) => Self {
                 data_version: *data_version,
                 ..Self::default()
@@ -71,7 +77,7 @@ impl From<&CommitPrecondition> for v1::CommitPrecondition {
                 parent: parent.0,
                 name: Bytes::copy_from_slice(name),
                 data_version: *data_version,
-                uncreated: false,
+                ..Self::default()
             },
         }
     }
@@ -82,6 +88,9 @@ impl From<v1::CommitPrecondition> for CommitPrecondition {
         if wire.uncreated {
             return Self::Uncreated;
         }
+        if let Some(claim) = wire.claim {
+            return Self::Claimed(claim.into());
+        }
         if wire.parent == 0 {
             return Self::DataVersion(wire.data_version);
         }
@@ -89,6 +98,24 @@ impl From<v1::CommitPrecondition> for CommitPrecondition {
             parent: InodeId(wire.parent),
             name: wire.name.to_vec(),
             data_version: wire.data_version,
+        }
+    }
+}
+
+impl From<DirectoryClaim> for v1::DirectoryClaim {
+    fn from(claim: DirectoryClaim) -> Self {
+        Self {
+            writer: claim.writer.0,
+            epoch: claim.epoch,
+        }
+    }
+}
+
+impl From<v1::DirectoryClaim> for DirectoryClaim {
+    fn from(wire: v1::DirectoryClaim) -> Self {
+        Self {
+            writer: SessionId(wire.writer),
+            epoch: wire.epoch,
         }
     }
 }

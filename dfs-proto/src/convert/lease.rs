@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dfs_common::InodeId;
-use dfs_lease::{DentryName, LeaseKey, Recall};
+use dfs_lease::{DentryName, ExclusiveLease, ExclusiveMode, LeaseKey, Recall};
 
 use crate::v1::{self, recall::Kind};
 
@@ -22,6 +22,27 @@ pub fn lease(ino: InodeId, wire: u64) -> Option<LeaseKey> {
     }
 }
 
+/// Encodes an exclusive lease on `dir`.
+#[must_use]
+pub fn exclusive_lease_to_wire(dir: InodeId, lease: ExclusiveLease) -> v1::ExclusiveLease {
+    v1::ExclusiveLease {
+        dir: dir.0,
+        claim: Some(lease.claim.into()),
+        allows_write_behind: lease.mode == ExclusiveMode::WriteBehind,
+    }
+}
+
+/// Decodes an exclusive lease with its directory. Returns `None` if it has no claim.
+#[must_use]
+pub fn exclusive_lease(wire: &v1::ExclusiveLease) -> Option<(InodeId, ExclusiveLease)> {
+    let mode = match wire.allows_write_behind {
+        true => ExclusiveMode::WriteBehind,
+        false => ExclusiveMode::Names,
+    };
+    let claim = wire.claim?.into();
+    Some((InodeId(wire.dir), ExclusiveLease { mode, claim }))
+}
+
 impl From<&Recall> for v1::Recall {
     fn from(recall: &Recall) -> Self {
         let (kind, ino, name) = match recall {
@@ -29,6 +50,7 @@ impl From<&Recall> for v1::Recall {
             Recall::Inode(ino) => (Kind::Inode, *ino, Bytes::new()),
             Recall::Directory(dir) => (Kind::Directory, *dir, Bytes::new()),
             Recall::Unlisted(dir) => (Kind::Unlisted, *dir, Bytes::new()),
+            Recall::Exclusive => (Kind::Exclusive, InodeId(0), Bytes::new()),
             Recall::All => (Kind::All, InodeId(0), Bytes::new()),
         };
         Self {
@@ -48,6 +70,7 @@ impl From<&v1::Recall> for Recall {
             Kind::Inode => Self::Inode(ino),
             Kind::Directory => Self::Directory(ino),
             Kind::Unlisted => Self::Unlisted(ino),
+            Kind::Exclusive => Self::Exclusive,
             Kind::All => Self::All,
         }
     }

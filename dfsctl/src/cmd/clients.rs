@@ -58,6 +58,7 @@ fn list(out: Output, list: &ClientList) -> Result<(), CliError> {
         .right("FILES", |client| client.open_files)
         .right("LOCKS", |client| client.locks)
         .right("LEASES", |client| client.leases)
+        .right("EXCLUSIVE", |client| client.exclusive_leases)
         .right("RECALLS", |client| client.recalls)
         .left("DELAYED", |client| match client.last_delayed_session {
             Some(session) => format!("{} ms, last {session}", client.delay_ms),

@@ -29,6 +29,12 @@
 //! drops those that are no longer listed. A new leader blocks all decisions until each session that
 //! may hold reservations has sent a list that it captured in this term, or until a deadline.
 //!
+//! # Exclusive leases
+//!
+//! The holder of an exclusive lease reserves names locally, and reports them only if they last or the
+//! lease is recalled. A commit of such a name, and a batch, carry the claim on their directory. They
+//! fail if the lease has lapsed and another session has changed the directory or reserved a name in it.
+//!
 //! # Restricted credentials
 //!
 //! Their requests are authorized before the table is consulted, so that they neither reveal nor lock
@@ -48,11 +54,11 @@ use std::{
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SessionId, SubvolumeId,
     acl::InitialPermissions,
-    commit::{FileCommit, NameReservation, NewLink},
+    commit::{CommitPrecondition, FileCommit, LOCAL_RESERVATIONS_MAX, NameReservation, NewLink},
     credential::Credential,
     subvolume::Usage,
 };
-use dfs_fsm::{AccessChecker, ApplyError, FsOp, MetaState};
+use dfs_fsm::{AccessChecker, ApplyError, ChangeBatch, FsOp, MetaState};
 use lru::LruCache;
 
 use super::sticky::RemovingUser;
@@ -72,6 +78,9 @@ const MODE_SETGID: u32 = 0o2000;
 /// refuses one file of a commit by substituting an empty commit for this inode. The failure is then
 /// part of the result that a retry gets.
 const REFUSED_INODE: InodeId = InodeId(0);
+
+/// No claim on a directory has this epoch.
+const BROKEN_EPOCH: u64 = 0;
 
 /// Identifies a mutation across retries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -133,7 +142,7 @@ type EntryKey = (InodeId, Vec<u8>);
 enum LockTarget {
     /// An entry that may be created, replaced or removed.
     Entry(EntryKey),
-    /// A directory that may be removed.
+    /// A directory that may be removed, or in which a batch may change any name.
     Directory(InodeId),
 }
 
@@ -142,6 +151,12 @@ struct ReservedName {
     reservation: NameReservation,
     /// Never empty.
     holders: Vec<SessionId>,
+}
+
+impl ReservedName {
+    fn is_foreign(&self, metadata: &MetaState, session: SessionId) -> bool {
+        self.holders != [session] && is_live(metadata, &self.reservation)
+    }
 }
 
 /// The share of one session in a reservation.
@@ -456,13 +471,86 @@ impl ReservationTable {
                 }
                 locks.created.push(file.ino);
                 if is_writable {
+                    self.settle_claim(metadata, id.session, file);
                     self.divert_if_reserved(metadata, file);
                 }
             }
         }
+        if let FsOp::Batch(batch) = op {
+            self.break_contested_claims(metadata, id.session, batch);
+            locks
+                .created
+                .extend(batch.files.iter().map(|file| file.ino));
+        }
         self.locked.extend(effects.targets.iter().cloned());
         locks.targets = effects.targets;
         Attempt::Done(Ok(locks))
+    }
+
+    /// Removes the claim from the commit of a locally reserved name, unless that has to fence it.
+    fn settle_claim(&self, metadata: &MetaState, session: SessionId, file: &mut FileCommit) {
+        let (Some(CommitPrecondition::Claimed(claim)), Some(new)) =
+            (&file.precondition, &mut file.create)
+        else {
+            return;
+        };
+        let is_uncontested = metadata.claim(new.parent) == Some(*claim)
+            && self
+                .live_reservation(metadata, &(new.parent, new.name.clone()))
+                .is_none();
+        if self.holds(session, file.ino) || is_uncontested || metadata.getattr(file.ino).is_ok() {
+            file.precondition = None;
+        } else if new.link == NewLink::Shared {
+            // The file is no lock, so it only needs a free name. It must not go to the trash unnoticed.
+            new.link = NewLink::Exclusive;
+            file.precondition = None;
+        }
+    }
+
+    /// Makes the changes of a batch fail in the directories in which other sessions have reserved names.
+    fn break_contested_claims(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        batch: &mut ChangeBatch,
+    ) {
+        let mut contested: BTreeSet<_> = batch.directories().collect();
+        contested.retain(|dir| {
+            self.names_in(*dir)
+                .any(|name| name.is_foreign(metadata, session))
+        });
+        for (dir, epoch) in batch
+            .changes
+            .iter_mut()
+            .flat_map(|change| &mut change.directories)
+        {
+            if contested.contains(dir) {
+                *epoch = BROKEN_EPOCH;
+            }
+        }
+    }
+
+    /// Whether `session` knows all reservations in `dir`, and so could add further ones locally.
+    #[must_use]
+    pub fn is_sole_creator(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        dir: InodeId,
+        now: Instant,
+    ) -> bool {
+        let mut names = self.names_in(dir);
+        !self.is_recovering(now)
+            && !names
+                .by_ref()
+                .take(LOCAL_RESERVATIONS_MAX)
+                .any(|name| name.is_foreign(metadata, session))
+            && names.next().is_none()
+    }
+
+    fn names_in(&self, dir: InodeId) -> impl Iterator<Item = &ReservedName> {
+        let names = self.names.range((dir, Vec::new())..);
+        names.map_while(move |((parent, _), name)| (*parent == dir).then_some(name))
     }
 
     fn sticky_denial(
@@ -487,10 +575,8 @@ impl ReservationTable {
             return Some(entry_error(entry.0, &entry.1, ErrorCode::AlreadyExists));
         }
         let (entry, dir) = effects.must_be_empty.as_ref()?;
-        self.names
-            .range((*dir, Vec::new())..)
-            .take_while(|((parent, _), _)| parent == dir)
-            .any(|(_, name)| is_live(metadata, &name.reservation))
+        self.names_in(*dir)
+            .any(|name| is_live(metadata, &name.reservation))
             .then(|| entry_error(entry.0, &entry.1, ErrorCode::NotEmpty))
     }
 
@@ -782,6 +868,13 @@ impl NameEffects {
                     Self::removing(metadata, target)
                 }
             }
+            FsOp::Batch(batch) => {
+                let dirs: BTreeSet<_> = batch.directories().collect();
+                Self {
+                    targets: dirs.into_iter().map(LockTarget::Directory).collect(),
+                    ..Self::default()
+                }
+            }
             FsOp::Commit { files } => {
                 let targets = files
                     .iter()
@@ -839,6 +932,7 @@ pub fn affects_names(op: &FsOp) -> bool {
         | FsOp::Restore { .. }
         | FsOp::Rmdir { .. }
         | FsOp::RemoveTree { .. }
+        | FsOp::Batch(_)
         | FsOp::Rename { .. } => true,
         FsOp::Commit { files } => files.iter().any(|file| file.create.is_some()),
         FsOp::LeaseInodes { .. }
@@ -864,7 +958,7 @@ pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &
 /// Like [`prefetch_reservation`], for a mutation. The reservations of a commit have already loaded
 /// its records.
 pub fn prefetch_mutation(metadata: &MetaState, session: SessionId, op: &FsOp) {
-    if matches!(op, FsOp::Commit { .. }) {
+    if matches!(op, FsOp::Commit { .. } | FsOp::Batch(_)) {
         return;
     }
     for target in NameEffects::of(metadata, op).targets {

@@ -7,8 +7,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkRef, ClusterId, ErrorCode, FileKind, InodeId, Layout, NodeId, SetAttr, id::Pin,
-    load::LoadReport, name,
+    Attr, ChunkRef, ClusterId, ErrorCode, FileKind, InodeId, Layout, NodeId, SetAttr,
+    credential::IdentityMapping, id::Pin, load::LoadReport, name,
 };
 use dfs_proto::{
     UnaryRequest,
@@ -29,12 +29,14 @@ use crate::{
     file::FileContext,
     hash::HashPool,
     meta_client::{MetaClient, Retry, Route},
+    metadata_cache::CacheTicket,
     read::{ChunkFetcher, ChunkLocator, ChunkReader, ReadCounters},
     renewal,
     reservation::{Reservation, ReserveOutcome},
     storage_pool::StoragePool,
     types::{EntryName, check_name, check_not_snapshot, required_attr},
     write::ChunkWriter,
+    write_behind::{ChangeLog, CommitCallback, LogObserver, LogSender},
 };
 
 /// Result of [`Client::create_file`].
@@ -57,6 +59,7 @@ pub struct Client {
 
 struct ClientInner {
     locks: LockClient,
+    log: Arc<ChangeLog>,
     storage: Arc<StoragePool>,
     fetcher: Arc<ChunkFetcher>,
     read_counters: Arc<ReadCounters>,
@@ -170,6 +173,7 @@ impl Client {
             .spawn_until_stopped(Box::pin(storage.clone().close_unused_connections()));
         renewal::start(&meta);
         let inner = Arc::new(ClientInner {
+            log: Arc::new(ChangeLog::new(meta.clone())),
             locks: LockClient::new(meta),
             storage,
             fetcher,
@@ -361,6 +365,62 @@ impl Client {
         LeaseHolder::new(self.meta().clone(), timeout)
     }
 
+    /// Makes this client log changes instead of waiting for them, until the result is dropped. There
+    /// must be only one at a time, and its [`LogSender::run`] must be running.
+    ///
+    /// The client logs only what it can decide under exclusive leases, which need
+    /// [`Self::cache_metadata`]. Other clients still see every change that has returned. Returns `None` if
+    /// the credential is read-only or mapped to an identity.
+    #[must_use]
+    pub fn write_behind(&self, observer: Arc<dyn LogObserver>) -> Option<LogSender> {
+        let scope = self.options().credentials.credential().scope;
+        let may_log = scope.identity == IdentityMapping::Trusted && !scope.read_only;
+        may_log.then(|| LogSender::new(self.inner.log.clone(), self.inner.files.clone(), observer))
+    }
+
+    /// Waits until all changes that are logged now are durable or lost; see [`Self::check_log`].
+    ///
+    /// # Errors
+    /// The deadline expired. The changes stay in the log.
+    pub async fn drain_log(&self) -> Result<(), Error> {
+        self.meta().drain_log().await
+    }
+
+    /// Checks that no logged change has been lost.
+    ///
+    /// # Errors
+    /// The loss. Until [`Self::acknowledge_log_failure`], so do all changes of names and attributes.
+    pub fn check_log(&self) -> Result<(), Error> {
+        self.meta().log().check()
+    }
+
+    /// Like [`Self::check_log`], but allows changes again.
+    ///
+    /// # Errors
+    /// The loss, once.
+    pub fn acknowledge_log_failure(&self) -> Result<(), Error> {
+        self.inner.log.acknowledge_failure()
+    }
+
+    /// Records that the process whose session this client resumes has lost logged changes.
+    pub fn inherit_log_failure(&self) {
+        self.meta().log().replace_failure(Some(Error::LogLost));
+    }
+
+    /// Logs the first commit of a small file if that is possible, and returns whether it is. The file then
+    /// has its name for this client. Only in that case `on_commit` is called, for the callback that
+    /// receives the result; it must not call the client.
+    ///
+    /// # Errors
+    /// The log has stayed full until the deadline.
+    pub async fn commit_behind(
+        &self,
+        file: &ClusterFile,
+        on_commit: impl FnOnce() -> CommitCallback,
+    ) -> Result<bool, Error> {
+        self.inner.log.log_commit(file, on_commit).await
+    }
+
     /// Returns what this client may use without a request.
     #[must_use]
     pub fn metadata_cache(&self) -> &MetadataCache {
@@ -377,12 +437,68 @@ impl Client {
             .await
     }
 
+    /// Logs `op` if that is possible, and otherwise sends it.
     async fn change_namespace(&self, operation: String, op: Op) -> Result<NamespaceChange, Error> {
+        let log = &self.inner.log;
+        let logged = match &op {
+            Op::Mkdir(op) => {
+                log.log_creation(InodeId(op.parent), |decision, ino| decision.mkdir(op, ino))
+                    .await?
+            }
+            Op::Symlink(op) => {
+                log.log_creation(InodeId(op.parent), |decision, ino| {
+                    decision.symlink(op, ino)
+                })
+                .await?
+            }
+            Op::Link(op) => log.log(|decision| decision.link(op)).await?,
+            Op::Unlink(op) => log.log(|decision| decision.unlink(op)).await?,
+            Op::Rmdir(op) => log.log(|decision| decision.rmdir(op)).await?,
+            Op::Rename(op) => log.log(|decision| decision.rename(op)).await?,
+            _ => None,
+        };
+        if let Some(change) = logged {
+            return Ok(change);
+        }
+
         NamespaceChange::from_wire(self.meta().mutate(operation, op).await?)
     }
 
     async fn change_inode(&self, operation: String, op: Op) -> Result<Attr, Error> {
         required_attr(self.meta().mutate(operation, op).await?.attr)
+    }
+
+    /// Sends a read whose response is cached, and returns that with its ticket. `inodes` lists the inodes
+    /// whose attributes a response has. If the log changes one of them, it is drained and the read repeated.
+    async fn cached_read<Q: UnaryRequest>(
+        &self,
+        operation: &str,
+        request: impl Fn() -> Q + Sync,
+        inodes: impl Fn(&Q::Response) -> Vec<u64>,
+    ) -> (CacheTicket, Result<Q::Response, Error>) {
+        let meta = self.meta();
+        let send = || async {
+            let ticket = meta.cache().ticket();
+            let route = Route::CachedRead(ticket.holder());
+            (
+                ticket,
+                meta.call(route, Retry::UntilDeadline, operation, &request)
+                    .await,
+            )
+        };
+        let (ticket, response) = send().await;
+        let is_outdated = meta.log().is_enabled()
+            && response.as_ref().is_ok_and(|response| {
+                meta.cache()
+                    .may_lack_changes(ticket, inodes(response).into_iter().map(InodeId))
+            });
+        if !is_outdated {
+            return (ticket, response);
+        }
+        match meta.drain_log().await {
+            Ok(()) => send().await,
+            Err(error) => (ticket, Err(error)),
+        }
     }
 
     /// Looks up `name` in directory `parent`.
@@ -400,12 +516,13 @@ impl Client {
             parent: parent.0,
             name: bytes(name),
         };
-        let ticket = cache.ticket();
-        let route = Route::CachedRead(ticket.holder());
-        let call = self
-            .meta()
-            .call(route, Retry::UntilDeadline, &operation, request);
-        let response = call.await.inspect_err(|error| {
+        self.meta()
+            .drain_log_if(|table| table.is_name_logged(parent, name))
+            .await?;
+        let inodes =
+            |response: &v1::AttrResponse| response.attr.iter().map(|attr| attr.ino).collect();
+        let (ticket, response) = self.cached_read(&operation, request, inodes).await;
+        let response = response.inspect_err(|error| {
             if error.code() == ErrorCode::NotFound {
                 cache.insert_lookup(ticket, (parent, name), None, false);
             }
@@ -424,6 +541,7 @@ impl Client {
         mut parent: InodeId,
         names: &[&[u8]],
     ) -> Result<Vec<Attr>, Error> {
+        self.drain_log().await?;
         let mut attrs = Vec::with_capacity(names.len());
         for batch in names.chunks(name::LOOKUP_NAMES_MAX) {
             for name in batch {
@@ -463,12 +581,9 @@ impl Client {
         }
         let request = || v1::GetAttrRequest { ino: ino.0 };
         let operation = format!("get the attributes of inode {ino}");
-        let ticket = cache.ticket();
-        let route = Route::CachedRead(ticket.holder());
-        let call = self
-            .meta()
-            .call(route, Retry::UntilDeadline, &operation, request);
-        let response = call.await?;
+        self.meta().drain_log_of(ino).await?;
+        let (ticket, response) = self.cached_read(&operation, request, |_| Vec::new()).await;
+        let response = response?;
         let attr = required_attr(response.attr)?;
         cache.insert_attr(ticket, &attr, response.lease);
         Ok(attr)
@@ -536,12 +651,16 @@ impl Client {
             with_attrs,
         };
         let operation = format!("list inode {ino}");
-        let ticket = cache.ticket();
-        let route = Route::CachedRead(ticket.holder());
-        let call = self
-            .meta()
-            .call(route, Retry::UntilDeadline, &operation, request);
-        let response = call.await?;
+        self.meta().drain_log_of(ino).await?;
+        let inodes = |response: &v1::ReadDirResponse| {
+            let attrs = response
+                .entries
+                .iter()
+                .filter_map(|entry| entry.attr.as_ref());
+            attrs.map(|attr| attr.ino).collect()
+        };
+        let (ticket, response) = self.cached_read(&operation, request, inodes).await;
+        let response = response?;
         let leases: Vec<u64> = response.entries.iter().map(|entry| entry.lease).collect();
         let entries = response
             .entries
@@ -570,6 +689,7 @@ impl Client {
     /// `NotFound`, `InvalidArgument` if the inode is not a symbolic link, or the deadline expired.
     pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
         let request = || v1::ReadLinkRequest { ino: ino.0 };
+        self.meta().drain_log_of(ino).await?;
         let operation = format!("read symbolic link {ino}");
         let response = self.query(&operation, request).await?;
         Ok(response.target.into())
@@ -597,6 +717,9 @@ impl Client {
     /// # Errors
     /// The deadline expired.
     pub async fn statfs(&self, ino: InodeId) -> Result<StatFs, Error> {
+        let ino = self
+            .metadata_cache()
+            .inspect(|table| table.created_ancestor(ino));
         let request = || v1::StatFsRequest { ino: ino.0 };
         let response = self.query("get the space usage", request).await?;
         Ok(StatFs {
@@ -957,6 +1080,14 @@ impl Client {
     /// # Errors
     /// `NotFound`, or the deadline expired.
     pub async fn setattr(&self, ino: InodeId, change: SetAttr) -> Result<Attr, Error> {
+        if let Some(attr) = self
+            .inner
+            .log
+            .log(|decision| decision.setattr(ino, &change))
+            .await?
+        {
+            return Ok(attr);
+        }
         let op = Op::SetAttr(convert::set_attr_to_wire(ino, &change));
         self.change_inode(format!("set the attributes of inode {ino}"), op)
             .await
@@ -1039,6 +1170,7 @@ impl Client {
         after: &[u8],
         limit: u32,
     ) -> Result<FilePage, Error> {
+        self.drain_log().await?;
         let request = || v1::ListFilesRequest {
             prefix: bytes(prefix),
             after: bytes(after),

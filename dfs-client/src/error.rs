@@ -200,6 +200,34 @@ pub enum Error {
         /// The file.
         ino: InodeId,
     },
+    /// The name of a new file was reserved under an exclusive lease that has lapsed, and another client has
+    /// changed the directory since.
+    #[error(
+        "cannot create inode {ino}: this client did not respond for a while, and another one has changed the directory meanwhile; write the file again"
+    )]
+    NameLost {
+        /// The file.
+        ino: InodeId,
+    },
+    /// The previous process has ended with changes in its log.
+    #[error(
+        "logged changes were lost with the previous server; no further change is accepted until the mount point is synced"
+    )]
+    LogLost,
+    /// Changes that were reported as complete under write-behind could not be applied.
+    #[error(
+        "cannot apply {changes} logged changes: {source}; {trashed} of their {files} new files are in the trash; no further change is accepted until the mount point is synced"
+    )]
+    LogFailed {
+        /// Number of changes that were dropped.
+        changes: usize,
+        /// Number of new files among them.
+        files: usize,
+        /// Number of those that were saved to the trash.
+        trashed: usize,
+        /// Why the first change has failed.
+        source: Box<Error>,
+    },
     /// A write was rejected because the commit of its file would exceed the quota.
     #[error(
         "cannot write: the quota of {limit} bytes has {free} bytes free; delete files or raise the quota"
@@ -288,6 +316,9 @@ impl Error {
             | Self::UploadBacklog { .. }
             | Self::UploadCancelled { .. }
             | Self::WritesLost { .. }
+            | Self::NameLost { .. }
+            | Self::LogFailed { .. }
+            | Self::LogLost
             | Self::LockLost { .. }
             | Self::ChangesDiscarded { .. } => ErrorCode::Io,
             Self::Endpoints(_) | Self::Address(_) => ErrorCode::InvalidArgument,

@@ -2,7 +2,8 @@
 //!
 //! [`ClusterFile`] does the I/O and the waiting. `layers` holds the committed and uncommitted layers
 //! of a file, `transaction` and `changes` one uncommitted layer, and `layout_cache` the committed
-//! one. `resubmit` carries a commit over the expiry of its session.
+//! one. `resubmit` carries a commit over the expiry of its session, and `logged` is a commit that the
+//! log of write-behind sends.
 //!
 //! Locks, in the order in which they are taken:
 //!
@@ -16,6 +17,7 @@ mod changes;
 mod context;
 mod layers;
 mod layout_cache;
+mod logged;
 mod new_inode;
 mod registry;
 mod resubmit;
@@ -42,6 +44,8 @@ use tokio::{
 
 pub(crate) use context::FileContext;
 pub use layers::CommitOutcome;
+pub(crate) use layers::{LOGGED_FILE_BYTES_MAX, LoggableFile};
+pub(crate) use logged::LoggedCommit;
 
 use crate::{
     CallingThread, Error, NewFile, PinGuard, XattrMode,
@@ -406,6 +410,33 @@ impl ClusterFile {
         self.state().pending_inode().is_none()
     }
 
+    /// Returns whether the first commit of the file is in the log of write-behind.
+    #[must_use]
+    pub fn is_logged(&self) -> bool {
+        self.state().is_logged()
+    }
+
+    /// Returns whether that commit includes all changes so far.
+    #[must_use]
+    pub fn is_covered_by_log(&self) -> bool {
+        self.state().is_covered_by_log()
+    }
+
+    /// Puts the commit of a new and small file into the log, if `append` accepts it. Returns whether it has.
+    pub(crate) fn enter_log(&self, append: impl FnOnce(&LoggableFile) -> bool) -> bool {
+        let (Ok(_commit_guard), Ok(_write_guard)) = (
+            self.inner.commit_lock.try_lock(),
+            self.inner.write_lock.try_lock(),
+        ) else {
+            return false;
+        };
+        let Ok(mut state) = self.checked_state() else {
+            return false;
+        };
+        let logged = state.loggable().filter(append);
+        logged.map(|file| state.enter_log(file.bytes)).is_some()
+    }
+
     /// Returns a counter that grows whenever the content changes other than through this file:
     /// when a refresh, commit or read notices another client's commit, and when uncommitted changes
     /// are dropped.
@@ -621,7 +652,7 @@ impl ClusterFile {
             WritePosition::At(offset) => self.checked_end(offset, data.len() as u64)?,
             WritePosition::End(_) => 0,
         };
-        let _guard = self.lock_for_change(reach).await?;
+        let _guard = self.lock_for_change(reach, Some(data.len() as u64)).await?;
         if let WritePosition::End(_) = position {
             self.checked_end(self.size(), data.len() as u64)?;
         }
@@ -667,8 +698,13 @@ impl ClusterFile {
             })
     }
 
-    /// Takes the write lock for a change of the bytes before the offset `reach`.
-    async fn lock_for_change(&self, reach: u64) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
+    /// Takes the write lock for a change of the bytes before the offset `reach`. A write passes the number
+    /// of its bytes.
+    async fn lock_for_change(
+        &self,
+        reach: u64,
+        written_bytes: Option<u64>,
+    ) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
         check_not_snapshot(self.ino())?;
         let lock = async {
             loop {
@@ -676,6 +712,14 @@ impl ClusterFile {
                 if self.checked_state()?.must_commit_before(reach) {
                     drop(guard);
                     Box::pin(self.commit(CommitMode::Background)).await?;
+                    continue;
+                }
+                if !self
+                    .state()
+                    .admit_change(written_bytes, |bytes| self.meta().log().reserve(bytes))
+                {
+                    drop(guard);
+                    self.meta().drain_log().await?;
                     continue;
                 }
                 self.ensure_session().await?;
@@ -796,7 +840,7 @@ impl ClusterFile {
         apply: impl FnOnce(&mut Transaction<Self>),
     ) -> Result<(), Error> {
         let context = self.context();
-        let _guard = self.lock_for_change(reach).await?;
+        let _guard = self.lock_for_change(reach, None).await?;
         let mut state = self.checked_state()?;
         self.check_caller()?;
         let transaction = state.dirty(context);
@@ -945,17 +989,25 @@ impl ClusterFile {
             }
         }
         let commit = async {
-            let mut guards = Vec::with_capacity(distinct.len());
-            for index in index_by_serial.values() {
-                guards.push(
-                    distinct[*index]
-                        .inner
-                        .commit_lock
-                        .clone()
-                        .lock_owned()
-                        .await,
-                );
-            }
+            // The log needs the commit lock of its files, and one may enter it while it drains.
+            let guards = loop {
+                let log = context.meta().log();
+                log.wait_for(log.end()).await;
+                let mut guards = Vec::with_capacity(distinct.len());
+                for index in index_by_serial.values() {
+                    guards.push(
+                        distinct[*index]
+                            .inner
+                            .commit_lock
+                            .clone()
+                            .lock_owned()
+                            .await,
+                    );
+                }
+                if !distinct.iter().any(Self::is_logged) {
+                    break guards;
+                }
+            };
             let commit = Self::commit_locked(context.clone(), distinct, guards, mode);
             context.meta().tasks().run_to_completion(commit).await
         };
@@ -1020,6 +1072,15 @@ impl ClusterFile {
                         () = prepared.uploads.cancelled() => Err(Error::ChangesDiscarded { ino: file.ino() }),
                     };
                 }
+                if let (Err(error), Some(CommitPrecondition::Claimed(_))) =
+                    (&response, &commit.precondition)
+                    && matches!(
+                        error.code(),
+                        ErrorCode::PreconditionFailed | ErrorCode::AlreadyExists
+                    )
+                {
+                    response = Err(Error::NameLost { ino: file.ino() });
+                }
                 results[prepared.index] = file.state().finish_commit(commit, response);
                 file.inner.changed.notify_waiters();
             }
@@ -1069,7 +1130,10 @@ impl ClusterFile {
         commit: &mut FileCommit,
         expiry: &Error,
     ) -> Result<Committed, Error> {
-        let has_own_precondition = commit.precondition.is_some();
+        let has_own_precondition = !matches!(
+            commit.precondition,
+            None | Some(CommitPrecondition::Claimed(_))
+        );
         let mut expiry = expiry.clone();
         loop {
             let earlier = match expiry.is_ambiguous() {
@@ -1127,6 +1191,14 @@ impl ClusterFile {
         let guard = self.lock_between_records(mode).await;
         let begun = self.checked_state()?.begin_commit(self.context());
         drop(guard);
+        self.upload_begun(begun).await
+    }
+
+    /// Waits until the chunks of a commit that has just begun are stored.
+    async fn upload_begun(
+        &self,
+        begun: Option<(Arc<UploadGroup>, Option<SealedChunk>)>,
+    ) -> Result<Option<Arc<UploadGroup>>, Error> {
         let Some((uploads, last_chunk)) = begun else {
             return Ok(None);
         };
@@ -1171,7 +1243,16 @@ impl ClusterFile {
         if self.is_created() {
             return Ok(None);
         }
-        let lock = async { Ok(self.inner.commit_lock.lock().await) };
+        let lock = async {
+            loop {
+                let guard = self.inner.commit_lock.lock().await;
+                if !self.is_logged() {
+                    return Ok(guard);
+                }
+                drop(guard);
+                self.meta().drain_log().await?;
+            }
+        };
         let guard = self.within_deadline("change", lock).await?;
         Ok((!self.is_created()).then_some(guard))
     }
@@ -1237,6 +1318,9 @@ impl ClusterFile {
     /// # Errors
     /// The deadline expired.
     pub async fn drop_name(&self) -> Result<bool, Error> {
+        if self.unlinked_creation().is_some() {
+            self.meta().drain_log().await?;
+        }
         let Some(guard) = self.lock_if_uncreated().await? else {
             return Ok(false);
         };

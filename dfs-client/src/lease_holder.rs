@@ -12,6 +12,7 @@ use crate::{
     Error, MetadataCache,
     meta_client::{MetaClient, Retry, Route},
     metadata_cache::CachePolicy,
+    session::Session,
 };
 
 /// Duration of a long poll while the cache is in use. A response renews the term as of its request,
@@ -23,6 +24,9 @@ const IDLE_WAIT: Duration = Duration::from_secs(30);
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
 /// Time after its wait at which a poll is given up and started again.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a client that is sending its log shows the leader that it is alive.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(300);
+
 /// Delay after a failed poll.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -117,13 +121,51 @@ impl LeaseHolder {
         if !cache.renewed(known, holder, &recalls, term_end) {
             return Ok(Vec::new());
         }
+        if known != Some(holder) {
+            self.position = 0;
+            meta.sessions().report_to_new_leader();
+        }
+        if recalls.contains(&Recall::Exclusive) {
+            self.hand_over(&session, holder).await;
+        }
         self.position = response.position;
         self.was_refused = wants_term && !response.has_term;
         if known != Some(holder) {
-            meta.sessions().report_to_new_leader();
             recalls.push(Recall::All);
         }
         Ok(recalls)
+    }
+
+    /// Sends the leader what this client has decided under exclusive leases. The leader waits for as long
+    /// as it hears from this client, which meanwhile takes no new term and so delays nothing else.
+    async fn hand_over(&self, session: &Session, holder: HolderId) {
+        let meta = &self.meta;
+        let send = async {
+            meta.log().wait_for(meta.log().end()).await;
+            // The first renewal to finish may have started before the recall.
+            meta.sessions()
+                .renew_until(2, || !session.reservations().has_unconfirmed(|_| true))
+                .await;
+        };
+        let keep_alive = async {
+            loop {
+                sleep(KEEPALIVE_INTERVAL).await;
+                // The recalls in the response stay unacknowledged, so the next poll gets them again.
+                let request = || self.request(session.id(), Some(holder), false, Duration::ZERO);
+                let retry = Retry::Until(Instant::now() + POLL_TIMEOUT);
+                if let Err(error) = meta
+                    .call(Route::Periodic, retry, "renew the leases", request)
+                    .await
+                {
+                    tracing::debug!(%error, "cannot extend the recall of exclusive leases");
+                }
+            }
+        };
+        tokio::select! {
+                  biased;
+                  () = send => {}
+                  () = keep_alive => {}
+        }
     }
 
     fn request(

@@ -37,6 +37,7 @@ mod clock;
 mod error;
 mod file_layout;
 mod hash;
+mod log_progress;
 mod metadata_cache;
 mod options;
 mod range_map;
@@ -63,6 +64,7 @@ mod write;
 // 5. Open files (`ClusterFile`).
 mod file;
 mod warmup;
+mod write_behind;
 
 // 6. The inode-level API (`Client`), which creates and connects the components of layers 1 to 5.
 mod client;
@@ -92,18 +94,21 @@ pub use inode::*;
 pub mod inode {
     pub use dfs_rpc::stall_timeout::StallTimeout;
 
-    pub use crate::caller::CallingThread;
-    pub use crate::client::{Client, CreateOutcome};
-    pub use crate::clock::ClusterClock;
-    pub use crate::file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, FileReader, Seek};
-    pub use crate::file_layout::FileLayout;
-    pub use crate::lease_holder::LeaseHolder;
-    pub use crate::locks::{LockClient, LockGrant, LockOutcome, LockRequest};
-    pub use crate::metadata_cache::{CacheStatus, MetadataCache};
-    pub use crate::read::ReadStats;
-    pub use crate::session::{LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession};
-    pub use crate::types::{
-        DirEntry, DirPage, FilePage, InodeName, ListedFile, MknodOptions, NamespaceChange, NewFile,
-        RenameFlags, StatFs, XattrMode,
+    pub use crate::{
+        caller::CallingThread,
+        client::{Client, CreateOutcome},
+        clock::ClusterClock,
+        file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, FileReader, Seek},
+        file_layout::FileLayout,
+        lease_holder::LeaseHolder,
+        locks::{LockClient, LockGrant, LockOutcome, LockRequest},
+        metadata_cache::{CacheStatus, MetadataCache},
+        read::ReadStats,
+        session::{LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},
+        types::{
+            DirEntry, DirPage, FilePage, InodeName, ListedFile, MknodOptions, NamespaceChange,
+            NewFile, RenameFlags, StatFs, XattrMode,
+        },
+        write_behind::{CommitCallback, LogObserver, LogSender},
     };
 }

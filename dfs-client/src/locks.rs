@@ -146,10 +146,11 @@ impl LockClient {
             lock: Some(convert::lock_to_wire(ino, &lock)),
             action: convert::lock_action_to_wire(action).into(),
         };
+        self.meta.drain_log_of(ino).await?;
         let operation = format!("lock inode {ino}");
         let response = self
             .meta
-            .call(Route::Leader, Retry::UntilDeadline, &operation, request)
+            .call(Route::Holder, Retry::UntilDeadline, &operation, request)
             .await?;
         if let Some(wire) = response.conflict {
             let (_, conflict) = convert::lock(NO_SESSION, &wire)?;

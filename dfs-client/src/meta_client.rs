@@ -20,7 +20,7 @@ use dfs_common::{
     commit::{INODE_LEASE_MAX, NameReservation},
     id::Pin,
 };
-use dfs_lease::HolderId;
+use dfs_lease::{HolderId, Target};
 use dfs_proto::{
     HOLDER_HEADER, UnaryRequest, codec, convert,
     status::RpcError,
@@ -43,6 +43,8 @@ use tonic::{Request, Response, Status};
 use crate::{
     CallingThread, ClusterClock, ClusterSettings, Error, MetadataCache, Options, XattrMode,
     cancellation,
+    log_progress::LogProgress,
+    metadata_cache::LeaseCache,
     session::{ClusterInfo, SavedSession, Session, SessionTracker},
     tasks::BackgroundTasks,
     types::required_attr,
@@ -84,9 +86,13 @@ pub(crate) enum Route {
     Periodic,
     /// The leader, for a mutation.
     Mutation(Option<HolderId>),
+    /// Like `Mutation`, for logged changes. They belong to whichever holder the client is.
+    Batch,
     /// Like `Mutation`, but not sent after its caller has given up: it could destroy data that was
     /// written since.
     Removal(Option<HolderId>),
+    /// The leader, for a request that must not recall this client's own exclusive leases.
+    Holder,
     /// Any node if [`Options::max_staleness`] is set, and otherwise the leader.
     Read,
     /// Like `Read`, for a request whose response is cached.
@@ -97,10 +103,11 @@ pub(crate) enum Route {
 
 impl Route {
     /// Returns the holder in whose name the request is sent.
-    fn holder(self) -> Option<HolderId> {
+    fn holder(self, cache: &MetadataCache) -> Option<HolderId> {
         match self {
             Self::Mutation(holder) | Self::Removal(holder) | Self::CachedRead(holder) => holder,
-            Self::Leader | Self::Periodic | Self::Read | Self::LongPoll(_) => None,
+            Self::Batch | Self::Holder | Self::Read => cache.holder(),
+            Self::Leader | Self::Periodic | Self::LongPoll(_) => None,
         }
     }
 }
@@ -136,6 +143,7 @@ pub(crate) struct MetaClient {
     followers: Option<FollowerClient>,
     sessions: SessionTracker,
     cache: MetadataCache,
+    log: LogProgress,
     /// Held while a session is opened.
     open_lock: tokio::sync::Mutex<()>,
     clock: Arc<ClusterClock>,
@@ -176,6 +184,7 @@ impl MetaClient {
             followers,
             sessions: SessionTracker::new(saved),
             cache: MetadataCache::new(options.memory_bytes / CACHE_MEMORY_DIVISOR),
+            log: LogProgress::default(),
             open_lock: tokio::sync::Mutex::default(),
             clock: Arc::default(),
             options,
@@ -199,6 +208,46 @@ impl MetaClient {
 
     pub(crate) fn cache(&self) -> &MetadataCache {
         &self.cache
+    }
+
+    pub(crate) fn log(&self) -> &LogProgress {
+        &self.log
+    }
+
+    /// Waits until the changes that are logged now have been applied or have failed.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub(crate) async fn drain_log(&self) -> Result<(), Error> {
+        self.wait_for_log(self.log.end()).await
+    }
+
+    /// Like [`Self::drain_log`], up to `position`.
+    pub(crate) async fn wait_for_log(&self, position: u64) -> Result<(), Error> {
+        if position == 0 || self.log.processed() >= position {
+            return Ok(());
+        }
+        let drained = self.wait_within_deadline(Retry::UntilDeadline, self.log.wait_for(position));
+        Box::pin(drained)
+            .await
+            .ok_or_else(|| self.stalled("apply the logged changes".to_owned()))
+    }
+
+    /// Drains the log if the leader may lack a change for which `is_logged` holds.
+    pub(crate) async fn drain_log_if(
+        &self,
+        is_logged: impl FnOnce(&LeaseCache) -> bool,
+    ) -> Result<(), Error> {
+        if self.log.is_enabled() && self.cache.inspect(is_logged) {
+            self.drain_log().await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the next request about `ino` see the logged changes of that inode.
+    pub(crate) async fn drain_log_of(&self, ino: InodeId) -> Result<(), Error> {
+        self.drain_log_if(|table| table.is_logged(&Target::Inode(ino)))
+            .await
     }
 
     pub(crate) fn clock(&self) -> &Arc<ClusterClock> {
@@ -282,7 +331,7 @@ impl MetaClient {
             self.sessions.report_to_new_leader();
         }
         let mut headers = Request::new(());
-        if let Some(holder) = call.route.holder() {
+        if let Some(holder) = call.route.holder(&self.cache) {
             headers
                 .metadata_mut()
                 .insert(HOLDER_HEADER, holder.0.into());
@@ -294,8 +343,10 @@ impl MetaClient {
         let error = RpcError::from(status.clone());
         // All replicas of an uploaded chunk are gone. That may be permanent, and a sequence number
         // that stays open would eventually block all other mutations.
-        if matches!(call.route, Route::Mutation(_) | Route::Removal(_))
-            && error.code == ErrorCode::NotEnoughNodes
+        if matches!(
+            call.route,
+            Route::Mutation(_) | Route::Removal(_) | Route::Batch
+        ) && error.code == ErrorCode::NotEnoughNodes
             && !self.options.hard
             && call
                 .replicas_missing_since
@@ -519,13 +570,15 @@ impl MetaClient {
         }
     }
 
-    /// Runs a mutation that does not depend on a session's state. If the session expired before the
+    /// Runs a mutation that does not depend on a session's state, after all logged changes. If the session expired before the
     /// mutation was applied, retries it in a new session, unless the caller has lost a lock with it.
     pub(crate) async fn mutate(
         self: &Arc<Self>,
         operation: String,
         op: Op,
     ) -> Result<MutateResponse, Error> {
+        self.drain_log().await?;
+        self.log.check()?;
         let meta = self.clone();
         let retry = Retry::UntilDeadline;
         let caller = CallingThread::current();
@@ -566,6 +619,39 @@ impl MetaClient {
         {
             Box::pin(self.report_abandoned(session)).await?;
         }
+        // The leader can take only the reservations into account that it knows.
+        let is_unknown = || {
+            self.cache.update(|table, now| {
+                session
+                    .reservations()
+                    .has_unconfirmed(|reservation| blocks(table, now, reservation, &op))
+            })
+        };
+        if session
+            .reservations()
+            .has_unconfirmed(|reservation| may_block(reservation, &op))
+            && is_unknown()
+        {
+            let reported = Box::pin(
+                self.wait_within_deadline(retry, self.sessions.renew_until(2, || !is_unknown())),
+            );
+            reported
+                .await
+                .ok_or_else(|| self.stalled(operation.to_owned()))?;
+        }
+        // The leader lets a session write behind once it has seen a batch of it.
+        if self.log.is_enabled() && !session.set_write_behind_announced(true) {
+            let batch = v1::Batch {
+                id: u64::MAX,
+                writer: session.id().0,
+                ..v1::Batch::default()
+            };
+            let announced =
+                Box::pin(self.mutate_in_session(session, retry, operation, Op::Batch(batch)));
+            announced
+                .await
+                .inspect_err(|_| _ = session.set_write_behind_announced(false))?;
+        }
         let admission = async {
             let permit = self.mutation_permits.acquire().await;
             (permit, session.request_ids().next().await)
@@ -580,6 +666,7 @@ impl MetaClient {
             Op::Unlink(_) | Op::Rmdir(_) | Op::RemoveTree(_) | Op::Rename(_) => {
                 Route::Removal(change.holder())
             }
+            Op::Batch(_) => Route::Batch,
             _ => Route::Mutation(change.holder()),
         };
         let acked = session.request_ids().acked();
@@ -722,6 +809,7 @@ impl MetaClient {
         }
         // The kernel requests these again whenever it has requested the attributes.
         let cached = self.cache.attr(ino).filter(|_| XattrPresence::covers(name));
+        self.drain_log_of(ino).await?;
         let operation = format!("get attribute \"{}\" of inode {ino}", name.escape_ascii());
         let request = || v1::GetXattrRequest {
             ino: ino.0,
@@ -737,6 +825,7 @@ impl MetaClient {
 
     /// See [`Client::listxattr`](crate::Client::listxattr).
     pub(crate) async fn listxattr(&self, ino: InodeId) -> Result<Vec<Vec<u8>>, Error> {
+        self.drain_log_of(ino).await?;
         let operation = format!("list the extended attributes of inode {ino}");
         let request = || v1::ListXattrRequest { ino: ino.0 };
         let response = self.call(Route::Read, Retry::UntilDeadline, &operation, request);
@@ -778,6 +867,28 @@ impl MetaClient {
         });
         required_attr(self.mutate(operation, op).await?.attr)
     }
+}
+
+/// Like [`may_block`], but rules out the removals that are known to concern another directory.
+fn blocks(table: &mut LeaseCache, now: Duration, reservation: &NameReservation, op: &Op) -> bool {
+    let (parent, name) = match op {
+        Op::Rmdir(op) => (op.parent, &op.name),
+        Op::Rename(op)
+            if op.no_replace
+                && reservation.parent.0 == op.new_parent
+                && reservation.name == op.new_name =>
+        {
+            return true;
+        }
+        Op::Rename(op) => (op.new_parent, &op.new_name),
+        _ => return may_block(reservation, op),
+    };
+    let removed = table.entry(InodeId(parent), name, now);
+    removed.is_none_or(|removed| {
+        removed
+            .value
+            .is_some_and(|target| target.ino == reservation.parent)
+    })
 }
 
 /// Returns whether the leader could reject `op` because of `reservation`.

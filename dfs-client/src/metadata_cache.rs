@@ -4,15 +4,22 @@
 //! The cache is empty unless a [`LeaseHolder`](crate::LeaseHolder) exists. Every read of the client
 //! then consults it, and every response and mutation updates it.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use dfs_common::{Attr, InodeId};
+use dfs_common::{Attr, FileKind, InodeId, commit::DirectoryClaim};
 use dfs_lease::{
-    CacheStamp, CacheTable, CachedPage, DentryName, EntryTarget, HolderId, LeaseKey, Leased,
-    Recall, TERM, Target, Validity,
+    CacheStamp, CacheTable, CachedPage, DentryName, EntryTarget, ExclusiveLease, ExclusiveMode,
+    HolderId, LeaseKey, Leased, Recall, TERM, Target, Validity,
 };
 use dfs_proto::{
-    convert::{self, lease::lease},
+    convert::{
+        self,
+        lease::{exclusive_lease, lease},
+    },
     v1::{self, mutate_request::Op},
 };
 use dfs_sys::clock::boot_now_ns;
@@ -52,8 +59,11 @@ pub(crate) enum CachePolicy {
     Timeout(Duration),
 }
 
+/// The tables of a client.
+pub(crate) type LeaseCache = CacheTable<FileLayout>;
+
 struct CacheState {
-    table: CacheTable<FileLayout>,
+    table: LeaseCache,
     policy: CachePolicy,
     holder: Option<HolderId>,
     /// When the latest term of any holder ends.
@@ -65,7 +75,8 @@ struct CacheState {
 
 impl CacheState {
     fn is_idle(&self, now: Duration) -> bool {
-        now >= self.used_at + IDLE_DELAY
+        // A log that is still being sent needs its leases.
+        now >= self.used_at + IDLE_DELAY && !self.table.has_logged()
     }
 }
 
@@ -86,6 +97,7 @@ pub(crate) struct CacheTicket {
     policy: CachePolicy,
     stamp: CacheStamp,
     sent_at: Duration,
+    had_logged: bool,
 }
 
 impl CacheTicket {
@@ -164,9 +176,20 @@ impl MetadataCache {
         self.state.lock().policy != CachePolicy::Nothing
     }
 
+    /// Runs `f` on the tables. This is no use of the cache.
+    pub(crate) fn inspect<R>(&self, f: impl FnOnce(&LeaseCache) -> R) -> R {
+        f(&self.state.lock().table)
+    }
+
+    /// Runs `f` on the tables with the current time. No recall is applied meanwhile.
+    pub(crate) fn update<R>(&self, f: impl FnOnce(&mut LeaseCache, Duration) -> R) -> R {
+        let (mut state, now) = self.lock_for_use();
+        f(&mut state.table, now)
+    }
+
     // Reads
 
-    /// Returns the committed attributes of an inode.
+    /// Returns the attributes of an inode.
     #[must_use]
     pub fn attr(&self, ino: InodeId) -> Option<Leased<Attr>> {
         let (mut state, now) = self.lock_for_use();
@@ -278,7 +301,18 @@ impl MetadataCache {
             policy: state.policy,
             stamp: state.table.stamp(),
             sent_at: Self::now(),
+            had_logged: state.table.has_logged(),
         }
+    }
+
+    /// Whether the response to a request may lack a change of `inodes` that was logged before it.
+    pub(crate) fn may_lack_changes(
+        &self,
+        ticket: CacheTicket,
+        mut inodes: impl Iterator<Item = InodeId>,
+    ) -> bool {
+        ticket.had_logged
+            && self.inspect(|table| inodes.any(|ino| table.may_lack_change(ino, ticket.stamp)))
     }
 
     /// Stores attributes with the field `lease` of their response.
@@ -360,7 +394,8 @@ impl MetadataCache {
             names: Vec::new(),
             inodes: Vec::new(),
             hidden: Vec::new(),
-            is_resolved: state.policy == CachePolicy::Nothing,
+            // The sender of a batch updates the cache itself.
+            is_resolved: state.policy == CachePolicy::Nothing || matches!(op, Op::Batch(_)),
         };
         if change.is_resolved {
             return change;
@@ -379,7 +414,100 @@ impl MetadataCache {
             change.hidden = names.chain(inodes).collect();
             state.table.begin_change(&change.hidden);
         }
+        // Another client may be changing the inode that moves here. The response says whether the lease holds.
+        let destination = match op {
+            Op::Rename(op) => op
+                .exchange
+                .then_some(op.parent)
+                .into_iter()
+                .chain((op.parent != op.new_parent).then_some(op.new_parent))
+                .collect(),
+            Op::Link(op) => vec![op.parent],
+            Op::Restore(op) => vec![op.parent],
+            _ => Vec::new(),
+        };
+        for dir in destination {
+            state
+                .table
+                .set_exclusive(InodeId(dir), None, change.ticket.stamp);
+        }
         change
+    }
+
+    /// Updates the cache from the response to a batch that was sent with `ticket`. `changes` are the
+    /// applied ones.
+    pub(crate) fn finish_batch<'a>(
+        &self,
+        ticket: CacheTicket,
+        changes: impl Iterator<Item = &'a LoggedTargets>,
+        response: &v1::MutateResponse,
+    ) {
+        let table = &mut self.state.lock().table;
+        let mut targets = BTreeSet::new();
+        let mut new_dirs = Vec::new();
+        let mut new_files = Vec::new();
+        for change in changes {
+            table.end_logged(&change.targets);
+            targets.extend(&change.targets);
+            match change.created {
+                Some(EntryTarget {
+                    ino,
+                    kind: FileKind::Directory,
+                }) => new_dirs.push(ino),
+                Some(EntryTarget {
+                    ino,
+                    kind: FileKind::File,
+                }) => new_files.push(ino),
+                Some(_) | None => {}
+            }
+        }
+        let mut dirs = BTreeSet::new();
+        let mut names = Vec::new();
+        let mut inodes = Vec::new();
+        for target in targets {
+            if let Target::Name(name) = target {
+                dirs.insert(name.dir);
+            }
+            match target {
+                _ if table.is_logged(target) => {}
+                Target::Name(name) => names.push(name.clone()),
+                Target::Inode(ino) => inodes.push(*ino),
+            }
+        }
+        replace_names(table, &names, response, ticket.stamp);
+        replace_inodes(table, inodes.iter().copied(), response, ticket.stamp);
+        // The attributes of a new file were logged before its last writes.
+        for ino in new_files {
+            if table.is_logged(&Target::Inode(ino)) {
+                table.invalidate_attr(ino);
+            }
+        }
+        dirs.extend(&new_dirs);
+        replace_exclusive(table, dirs, response, ticket.stamp);
+        for dir in new_dirs {
+            table.end_uncreated(dir);
+            let mut leases = response.exclusive_leases.iter().filter_map(exclusive_lease);
+            if !leases.any(|(leased, lease)| {
+                leased == dir && lease.claim.epoch == DirectoryClaim::FIRST_EPOCH
+            }) {
+                table.apply(&Recall::Directory(dir));
+            }
+        }
+    }
+
+    /// Gives up all leases, because the client does not know what its own changes have done. `dropped` are
+    /// logged changes that will never be applied.
+    pub(crate) fn give_up<'a>(&self, dropped: impl Iterator<Item = &'a LoggedTargets>) {
+        let mut state = self.state.lock();
+        for change in dropped {
+            state.table.end_logged(&change.targets);
+            if let Some(created) = change.created {
+                state.table.end_uncreated(created.ino);
+            }
+        }
+        state.table.reset();
+        state.holder = None;
+        self.renewal_needed.notify_one();
     }
 
     // The holder
@@ -448,7 +576,7 @@ impl MetadataCache {
 /// Stores attributes with the field `lease` of their response. `dir` is the directory in which they
 /// were found.
 fn insert_attr(
-    table: &mut CacheTable<FileLayout>,
+    table: &mut LeaseCache,
     ticket: CacheTicket,
     dir: Option<InodeId>,
     attr: &Attr,
@@ -465,6 +593,86 @@ fn insert_attr(
         .unwrap_or(LeaseKey::Inode(attr.ino));
     let now = MetadataCache::now();
     table.insert_attr(attr.clone(), key, validity, ticket.stamp, now);
+}
+
+/// Stores `names` as the response to an own change has them, or invalidates them.
+fn replace_names(
+    table: &mut LeaseCache,
+    names: &[DentryName],
+    response: &v1::MutateResponse,
+    stamp: CacheStamp,
+) {
+    let leased = response.leased_names.iter();
+    let leased: BTreeMap<_, _> = leased
+        .map(|name| ((name.parent, &name.name[..]), name))
+        .collect();
+    for name in names {
+        match leased
+            .get(&(name.dir.0, &*name.name))
+            .copied()
+            .and_then(entry_target)
+        {
+            Some(target) => table.replace_entry(name, target, stamp),
+            None => table.invalidate_name(name),
+        }
+    }
+}
+
+/// Like [`replace_names`], for attributes.
+fn replace_inodes(
+    table: &mut LeaseCache,
+    inodes: impl Iterator<Item = InodeId>,
+    response: &v1::MutateResponse,
+    stamp: CacheStamp,
+) {
+    let changed = response.changed_inodes.iter();
+    let changed: BTreeMap<_, _> = changed.map(|inode| (InodeId(inode.ino), inode)).collect();
+    for ino in inodes {
+        let leased = changed.get(&ino).and_then(|changed| {
+            Some((
+                Attr::try_from(changed.attr?).ok()?,
+                lease(ino, changed.lease)?,
+            ))
+        });
+        match leased {
+            Some((attr, key)) => table.replace_attr(attr, key, stamp),
+            None => table.invalidate_attr(ino),
+        }
+    }
+}
+
+/// Like [`replace_names`], for the exclusive leases on `dirs`.
+fn replace_exclusive(
+    table: &mut LeaseCache,
+    dirs: BTreeSet<InodeId>,
+    response: &v1::MutateResponse,
+    stamp: CacheStamp,
+) {
+    let leases: BTreeMap<_, _> = response
+        .exclusive_leases
+        .iter()
+        .filter_map(exclusive_lease)
+        .collect();
+    let writes_behind = |lease: Option<ExclusiveLease>| {
+        lease.is_some_and(|lease| lease.mode == ExclusiveMode::WriteBehind)
+    };
+    let mut is_withdrawn = false;
+    for dir in dirs {
+        let lease = leases.get(&dir).copied();
+        is_withdrawn |=
+            writes_behind(table.set_exclusive(dir, lease, stamp)) && !writes_behind(lease);
+    }
+    // The quota may be running out, which concerns the other directories too.
+    if is_withdrawn {
+        table.end_exclusive();
+    }
+}
+
+/// What a logged change has changed in the cache.
+#[derive(Default)]
+pub(crate) struct LoggedTargets {
+    pub(crate) targets: Vec<Target>,
+    pub(crate) created: Option<EntryTarget>,
 }
 
 /// A mutation in flight. The leader does not recall what it changes from this client, so the client
@@ -489,7 +697,7 @@ impl OwnChange<'_> {
 
     fn add_targets(&mut self, op: &Op) {
         match op {
-            Op::LeaseInodes(_) | Op::Seal(_) => {}
+            Op::LeaseInodes(_) | Op::Seal(_) | Op::Batch(_) => {}
             Op::Mkdir(op) => self.add_name(op.parent, &op.name),
             Op::Symlink(op) => self.add_name(op.parent, &op.name),
             Op::Mknod(op) => self.add_name(op.parent, &op.name),
@@ -534,31 +742,13 @@ impl OwnChange<'_> {
             return;
         }
         let stamp = self.ticket.stamp;
+        let is_applied = response.is_some();
         let rejected = v1::MutateResponse::default();
         let response = response.unwrap_or(&rejected);
         let table = &mut self.cache.state.lock().table;
         table.end_change(&self.hidden);
 
-        let mut leased_names = response.leased_names.iter().peekable();
-        for name in &self.names {
-            // The response has the names in the order of the request.
-            let is_next =
-                |next: &&v1::LeasedName| next.parent == name.dir.0 && next.name == *name.name;
-            match leased_names.next_if(is_next).and_then(entry_target) {
-                Some(target) => table.replace_entry(name, target, stamp),
-                None => table.invalidate_name(name),
-            }
-        }
-
-        let mut replaced = std::collections::BTreeSet::new();
-        for changed in &response.changed_inodes {
-            let ino = InodeId(changed.ino);
-            let attr = changed.attr.and_then(|attr| Attr::try_from(attr).ok());
-            if let (Some(attr), Some(key)) = (attr, lease(ino, changed.lease)) {
-                table.replace_attr(attr, key, stamp);
-                replaced.insert(ino);
-            }
-        }
+        replace_names(table, &self.names, response, stamp);
         // The response to a retry lists what the request would change now, but names what it did.
         let named = response.attr.iter().chain(&response.replaced);
         let affected = (self.inodes.iter().copied())
@@ -570,15 +760,12 @@ impl OwnChange<'_> {
                     .iter()
                     .map(|inode| InodeId(inode.ino)),
             );
-        for ino in affected {
-            if !replaced.contains(&ino) {
-                table.invalidate_attr(ino);
-            }
-            if !self.names.iter().any(|name| name.dir == ino) {
-                table.forget_parent(ino);
-            }
+        let affected: BTreeSet<_> = affected.collect();
+        replace_inodes(table, affected.iter().copied(), response, stamp);
+        let mut dirs: BTreeSet<_> = self.names.iter().map(|name| name.dir).collect();
+        for ino in affected.difference(&dirs) {
+            table.forget_parent(*ino);
         }
-
         if let (true, Some(dir), [name]) = (
             response.is_directory_leased,
             &response.attr,
@@ -591,6 +778,10 @@ impl OwnChange<'_> {
             };
             let now = self.ticket.sent_at;
             table.insert_page((InodeId(dir.ino), b""), &empty, Validity::Term, stamp, now);
+            dirs.insert(InodeId(dir.ino));
+        }
+        if is_applied {
+            replace_exclusive(table, dirs, response, stamp);
         }
     }
 }
@@ -600,11 +791,8 @@ impl Drop for OwnChange<'_> {
         if self.is_resolved {
             return;
         }
-        let mut state = self.cache.state.lock();
-        state.table.end_change(&self.hidden);
-        state.table.reset();
-        state.holder = None;
-        self.cache.renewal_needed.notify_one();
+        self.cache.give_up(std::iter::empty());
+        self.cache.state.lock().table.end_change(&self.hidden);
     }
 }
 

@@ -145,6 +145,12 @@ impl SessionRenewer {
             // A follower read can still open a file that was unlinked this long ago, so garbage
             // collection must treat the pins as that much older.
             let age = created.elapsed() + meta.options().max_staleness.unwrap_or_default();
+            // A logged change of the same name must reach the leader before the reservation.
+            let (reservations, local_reservations) = meta.cache().inspect(|table| {
+                session
+                    .reservations()
+                    .report(|name| !table.is_name_logged(name.parent, &name.name))
+            });
             v1::RenewSessionRequest {
                 session_id: session.id().0,
                 full: delta.full,
@@ -153,13 +159,17 @@ impl SessionRenewer {
                 leader_term: self.term,
                 locks: locks.clone(),
                 age_ms: u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
-                reservations: session.reservations().held_to_wire(),
+                reservations,
+                local_reservations,
             }
         };
         let retry = Retry::Until(created + self.lease.min(meta.options().deadline));
         let response = meta
             .call(Route::Periodic, retry, "renew the session", request)
             .await?;
+        session
+            .reservations()
+            .confirm(&response.confirmed_reservations);
         meta.leader().update_voters(&response.meta_addresses);
         meta.clock().observe(sent_ns, response.now_ns);
         self.bundle_version.send_replace(response.bundle_version);

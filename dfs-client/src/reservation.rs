@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use dfs_common::{
     Attr, InodeId, SubvolumeId,
-    commit::{NameReservation, NewInode, NewLink},
+    commit::{DirectoryClaim, NameReservation, NewInode, NewLink},
+    subvolume::SNAPSHOT_DIRECTORY,
 };
 use dfs_proto::v1::{self, reserve_name_response};
 use dfs_sys::clock::boot_now_ns;
@@ -12,8 +13,8 @@ use dfs_sys::clock::boot_now_ns;
 use crate::{
     CallingThread, Error, NewFile,
     meta_client::{MetaClient, Retry, Route},
-    session::Session,
-    types::EntryName,
+    session::{ReservationOrigin, Session},
+    types::{EntryName, inherited_gid},
 };
 
 /// Whether a reservation may be shared with another creator of the same name.
@@ -46,7 +47,7 @@ pub(crate) struct Reservation {
     /// The inode number in the request.
     requested_ino: InodeId,
     inherited: InheritedAttr,
-    /// Key in the session's table, once the leader has granted the reservation.
+    /// Key in the session's table, once the reservation is granted.
     serial: Option<u64>,
     state: ReservationState,
 }
@@ -82,7 +83,55 @@ impl Reservation {
         } else {
             ReserveMode::Shared
         };
-        Self::request(meta, &session, name, mode).await
+        match Self::reserve_locally(meta, &session, &name, mode)? {
+            Some(reservation) => Ok(ReserveOutcome::Reserved(reservation)),
+            None => Self::request(meta, &session, name, mode).await,
+        }
+    }
+
+    /// Reserves a name without a request, if it is free in a directory that `session` has exclusively.
+    fn reserve_locally(
+        meta: &Arc<MetaClient>,
+        session: &Arc<Session>,
+        request: &NameReservation,
+        mode: ReserveMode,
+    ) -> Result<Option<Self>, Error> {
+        meta.sessions()
+            .lost_locks()
+            .check_caller(CallingThread::current(), None)?;
+        meta.log().check()?;
+        let reservations = session.reservations();
+        // Under the lock of the cache, so that a recall either prevents the reservation or finds it.
+        Ok(meta.cache().update(|table, now| {
+            let claim = table.exclusive(request.parent, now)?.value.claim;
+            let dir = table.attr(request.parent, now)?.value.clone();
+            let is_free = claim.writer == session.id()
+                && request.name != SNAPSHOT_DIRECTORY
+                && table.entry(dir.ino, &request.name, now)?.value.is_none()
+                && !reservations
+                    .may_have(|other| other.parent == dir.ino && other.name == request.name);
+            if !is_free || dir.xattrs.has_default_acl {
+                return None;
+            }
+            let name = NameReservation {
+                mode: request.mode & !request.umask,
+                gid: inherited_gid(&dir, request.gid),
+                ..request.clone()
+            };
+            Some(Self {
+                meta: meta.clone(),
+                session: session.clone(),
+                requested_ino: name.ino,
+                serial: Some(reservations.insert(name.clone(), ReservationOrigin::Local(claim))),
+                name,
+                mode,
+                inherited: InheritedAttr {
+                    subvolume: dir.subvolume,
+                    write_once: dir.write_once,
+                },
+                state: ReservationState::Active,
+            })
+        }))
     }
 
     /// Reserves a name in `session`. A shared reservation may get another creator's inode number.
@@ -99,6 +148,8 @@ impl Reservation {
         }) {
             Box::pin(meta.report_abandoned(session)).await?;
         }
+        meta.drain_log().await?;
+        meta.log().check()?;
         let operation = format!("create {}", EntryName(name.parent, &name.name));
         // Abandons the name if this future is dropped or the response is lost.
         let mut reservation = Self {
@@ -137,7 +188,11 @@ impl Reservation {
         match response.result {
             Some(reserve_name_response::Result::Reserved(granted)) => {
                 reservation.name = granted.into();
-                reservation.serial = Some(session.reservations().insert(reservation.name.clone()));
+                reservation.serial = Some(
+                    session
+                        .reservations()
+                        .insert(reservation.name.clone(), ReservationOrigin::Leader),
+                );
                 reservation.inherited = InheritedAttr {
                     subvolume: SubvolumeId(response.subvolume),
                     write_once: response.write_once,
@@ -164,6 +219,22 @@ impl Reservation {
         self.inherited
     }
 
+    fn origin(&self) -> Option<ReservationOrigin> {
+        self.session
+            .reservations()
+            .origin(self.name.ino, self.serial?)
+    }
+
+    /// Returns the claim under which the name was reserved locally, until a leader has confirmed that.
+    pub(crate) fn claim(&self) -> Option<DirectoryClaim> {
+        self.origin()?.claim()
+    }
+
+    /// Returns whether no other client can have joined the reservation.
+    pub(crate) fn is_unreported(&self) -> bool {
+        matches!(self.origin(), Some(ReservationOrigin::Local(_)))
+    }
+
     /// Returns whether another creator had reserved the name first.
     pub(crate) fn is_joined(&self) -> bool {
         self.name.ino != self.requested_ino
@@ -188,7 +259,7 @@ impl Reservation {
     }
 
     /// Records that the leader has refused the reservation, or that the file's first commit has
-    /// ended it.
+    /// ended it or is going to.
     pub(crate) fn end(mut self) {
         self.state = ReservationState::Ended;
     }

@@ -31,6 +31,7 @@ use tokio::sync::{Notify, SetOnce, watch};
 pub use lost_locks::LockLossCursor;
 pub(crate) use lost_locks::{LockLoss, LostLocks};
 pub use pins::PinGuard;
+pub(crate) use reservation_table::ReservationOrigin;
 pub use resume::{RESERVED_RECORD_KINDS, SavedSession};
 
 use crate::{ClusterSettings, Error};
@@ -52,6 +53,8 @@ pub(crate) struct Session {
     inodes: tokio::sync::Mutex<InodeLease>,
     /// Whether a new leader waits for this session's reservations.
     has_leased_inodes: AtomicBool,
+    /// Whether the leader is told that this session writes behind.
+    announces_write_behind: AtomicBool,
     lost: AtomicBool,
     /// The session cannot expire before this time, according to [`boot_now_ns`].
     leased_until_ns: AtomicU64,
@@ -74,6 +77,7 @@ impl Session {
             unsealed: Mutex::default(),
             inodes: tokio::sync::Mutex::default(),
             has_leased_inodes: AtomicBool::new(false),
+            announces_write_behind: AtomicBool::new(false),
             lost: AtomicBool::new(false),
             leased_until_ns: AtomicU64::new(0),
         }
@@ -103,6 +107,12 @@ impl Session {
     /// Records that the session leases inode numbers. Returns whether it is the first time.
     pub(crate) fn mark_leased_inodes(&self) -> bool {
         !self.has_leased_inodes.swap(true, Ordering::Relaxed)
+    }
+
+    /// Records whether the leader is told that this session writes behind. Returns the previous value.
+    pub(crate) fn set_write_behind_announced(&self, is_announced: bool) -> bool {
+        self.announces_write_behind
+            .swap(is_announced, Ordering::Relaxed)
     }
 
     /// Queues a file for sealing. Returns true if the queue was empty, in which case the caller must

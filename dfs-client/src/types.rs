@@ -10,6 +10,9 @@ use dfs_proto::v1;
 
 use crate::Error;
 
+/// The set-group-id bit of a mode.
+pub(crate) const S_ISGID: u32 = 0o2000;
+
 /// A file to create.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NewFile {
@@ -160,6 +163,15 @@ pub struct FilePage {
     pub files: Vec<ListedFile>,
     /// Whether this is the last page.
     pub end: bool,
+}
+
+/// Returns the group of a new inode in `dir`, whose creator has the group `gid`.
+pub(crate) fn inherited_gid(dir: &Attr, gid: u32) -> u32 {
+    if dir.mode & S_ISGID == 0 {
+        gid
+    } else {
+        dir.gid
+    }
 }
 
 /// Converts the attributes that a response must include.

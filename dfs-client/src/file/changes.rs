@@ -425,6 +425,15 @@ impl Changes {
         false
     }
 
+    /// Returns an upper bound of the number of extents that the commit adds, unless it has clones.
+    pub(super) fn extents_max(&self) -> Option<usize> {
+        let has_clones = self
+            .sealed
+            .iter()
+            .any(|(_, range)| matches!(range.source, Source::Staged(_)));
+        (!has_clones).then(|| self.buffered.len() + self.sealed.len() + self.holes.len())
+    }
+
     /// Returns the commit of these changes. The buffer must be sealed and all chunks uploaded.
     ///
     /// Chunks that were overwritten entirely are listed too, so that the cluster deletes them.
@@ -487,8 +496,7 @@ impl Changes {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::ChunkId;
-    use dfs_common::credential::Capability;
+    use dfs_common::{ChunkId, credential::Capability};
     use proptest::prelude::*;
 
     use super::*;

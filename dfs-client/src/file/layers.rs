@@ -13,7 +13,7 @@ use std::{ops::Range, sync::Arc};
 
 use dfs_common::{
     Attr, ChunkRef, ErrorCode, InodeId, Layout, SubvolumeId,
-    commit::{CommitPrecondition, FileCommit, NewLink},
+    commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink},
 };
 
 use super::{
@@ -48,6 +48,39 @@ enum CommitPhase {
     Sent,
 }
 
+/// Maximum size of a file whose creation is logged, in bytes.
+pub(crate) const LOGGED_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum number of extents of such a file. With the next limit, it keeps the file within
+/// [`LOGGED_METADATA_BYTES_MAX`](dfs_common::commit::LOGGED_METADATA_BYTES_MAX).
+const LOGGED_EXTENTS_MAX: usize = 24;
+
+/// Maximum bytes of extended attributes of such a file.
+const LOGGED_XATTR_BYTES_MAX: usize = 2048;
+
+/// The place of a file's first commit in the log of write-behind.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LogState {
+    Unlogged,
+    /// The commit will include all changes until then. The log counts `bytes` for them.
+    Waiting {
+        bytes: u64,
+    },
+    Sending,
+}
+
+/// A new file whose commit can be logged.
+pub(crate) struct LoggableFile {
+    pub(crate) attr: Attr,
+    pub(crate) parent: InodeId,
+    pub(crate) name: Vec<u8>,
+    pub(crate) keeps_parent_mtime: bool,
+    /// The claim under which the name was reserved, unless the leader holds it.
+    pub(crate) claim: Option<DirectoryClaim>,
+    /// Bytes of data.
+    pub(crate) bytes: u64,
+}
+
 /// The layers of an open file. `F` is an open staging inode.
 pub(super) struct FileLayers<F> {
     attr: Attr,
@@ -67,6 +100,7 @@ pub(super) struct FileLayers<F> {
     content_epoch: u64,
     /// Sent with the next commit.
     precondition: Option<CommitPrecondition>,
+    log: LogState,
 }
 
 impl<F: Clone> FileLayers<F> {
@@ -89,6 +123,7 @@ impl<F: Clone> FileLayers<F> {
             failure: None,
             content_epoch: 0,
             precondition: None,
+            log: LogState::Unlogged,
         }
     }
 
@@ -115,7 +150,9 @@ impl<F: Clone> FileLayers<F> {
     pub(super) fn attr(&self) -> Attr {
         let mut attr = self.attr.clone();
         if let Some(pending) = &self.pending_inode {
-            attr.nlink = pending.has_name().into();
+            if !self.is_logged() {
+                attr.nlink = pending.has_name().into();
+            }
             attr.xattrs = pending.xattr_presence();
         }
         for transaction in self.transactions() {
@@ -160,7 +197,10 @@ impl<F: Clone> FileLayers<F> {
         let ino = self.attr.ino;
         match lost_locks.advance(&mut self.lock_losses, ino) {
             LockLoss::ThisFile => self.fail(Error::LockLost { ino }),
-            LockLoss::OtherFile if self.is_dirty() => self.fail(Error::WritesLost { ino }),
+            // The log handles the loss, so that the data reaches the trash.
+            LockLoss::OtherFile if self.is_dirty() && !self.is_logged() => {
+                self.fail(Error::WritesLost { ino })
+            }
             LockLoss::OtherFile | LockLoss::None => {}
         }
         let pending = self.pending_inode.as_ref();
@@ -353,7 +393,13 @@ impl<F: Clone> FileLayers<F> {
     /// Adopts newer attributes of the committed data version, and ignores any others. A change of
     /// the subvolume's policy does not increment the generation.
     pub(super) fn update_attr(&mut self, attr: &Attr) {
-        if attr.data_version == self.attr.data_version && attr.generation >= self.attr.generation {
+        if self.is_logged() && attr.data_version == 0 {
+            // These are from later changes in the log. The others include the uncommitted layers.
+            self.attr.nlink = attr.nlink;
+            self.attr.ctime = self.attr.ctime.max(attr.ctime);
+        } else if attr.data_version == self.attr.data_version
+            && attr.generation >= self.attr.generation
+        {
             self.attr = attr.clone();
         }
     }
@@ -463,10 +509,111 @@ impl<F: Clone> FileLayers<F> {
             .pending_inode
             .as_ref()
             .map(|pending| pending.inode().clone());
+        let claim = self.pending_inode.as_ref().and_then(PendingInode::claim);
         Ok(FileCommit {
-            precondition: self.precondition.take(),
+            precondition: self
+                .precondition
+                .take()
+                .or(claim.map(CommitPrecondition::Claimed)),
             ..transaction.to_commit(ino, create)
         })
+    }
+
+    pub(super) fn is_logged(&self) -> bool {
+        self.log != LogState::Unlogged
+    }
+
+    /// Returns whether the log will commit everything that has been changed so far.
+    pub(super) fn is_covered_by_log(&self) -> bool {
+        match self.log {
+            LogState::Unlogged => false,
+            LogState::Waiting { .. } => self.failure.is_none(),
+            LogState::Sending => self.failure.is_none() && self.dirty.is_none(),
+        }
+    }
+
+    /// Returns whether the file stays small enough for the log if a write of `bytes` is added.
+    fn fits_log(&self, bytes: u64) -> bool {
+        self.dirty.as_ref().is_none_or(|dirty| {
+            dirty.changes.dirty_bytes() + bytes <= LOGGED_FILE_BYTES_MAX
+                && dirty
+                    .changes
+                    .extents_max()
+                    .is_some_and(|extents| extents < LOGGED_EXTENTS_MAX)
+        }) && bytes <= LOGGED_FILE_BYTES_MAX
+    }
+
+    /// Describes the file if it is new and small, and no commit has begun.
+    pub(super) fn loggable(&self) -> Option<LoggableFile> {
+        let pending = self.pending_inode.as_ref()?;
+        let is_loggable = pending.owns_name()
+            && pending.xattr_bytes() <= LOGGED_XATTR_BYTES_MAX
+            && self.committing.is_none()
+            && self.precondition.is_none()
+            && self.fits_log(0);
+        is_loggable.then(|| LoggableFile {
+            attr: self.attr(),
+            parent: pending.inode().parent,
+            name: pending.inode().name.clone(),
+            keeps_parent_mtime: pending.inode().keeps_parent_mtime,
+            claim: pending.claim(),
+            bytes: self
+                .dirty
+                .as_ref()
+                .map_or(0, |dirty| dirty.changes.dirty_bytes()),
+        })
+    }
+
+    /// Records that the commit of the file, with `bytes` of data, has entered the log.
+    pub(super) fn enter_log(&mut self, bytes: u64) {
+        self.log = LogState::Waiting { bytes };
+        self.attr.nlink = 1;
+        if let Some(pending) = &mut self.pending_inode {
+            pending.log_name();
+        }
+    }
+
+    /// Returns whether the content may change now. While the commit waits in the log, only a small write
+    /// may, and only if `reserve` accepts its `bytes`. Shells close a descriptor before they write.
+    pub(super) fn admit_change(
+        &mut self,
+        bytes: Option<u64>,
+        reserve: impl FnOnce(u64) -> bool,
+    ) -> bool {
+        let LogState::Waiting { bytes: logged } = self.log else {
+            return true;
+        };
+        let Some(bytes) = bytes.filter(|bytes| self.fits_log(*bytes) && reserve(*bytes)) else {
+            return false;
+        };
+        self.log = LogState::Waiting {
+            bytes: logged + bytes,
+        };
+        true
+    }
+
+    /// Records that the log takes the changes now. Returns the bytes that it has counted for them.
+    pub(super) fn begin_sending(&mut self) -> u64 {
+        match std::mem::replace(&mut self.log, LogState::Sending) {
+            LogState::Waiting { bytes } => bytes,
+            LogState::Unlogged | LogState::Sending => 0,
+        }
+    }
+
+    pub(super) fn leave_log(&mut self) {
+        self.log = LogState::Unlogged;
+    }
+
+    /// Returns the attributes that the commit in flight gives a new file.
+    pub(super) fn expected_attr(&self) -> Attr {
+        let mut attr = Attr {
+            data_version: 1,
+            ..self.attr.clone()
+        };
+        if let Some((transaction, _)) = &self.committing {
+            transaction.apply_to(&mut attr);
+        }
+        attr
     }
 
     pub(super) fn set_precondition(&mut self, precondition: CommitPrecondition) {

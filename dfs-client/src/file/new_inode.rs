@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dfs_common::{
     ErrorCode, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
-    commit::{NewInode, NewLink},
+    commit::{DirectoryClaim, NewInode, NewLink},
     xattr,
 };
 
@@ -39,10 +39,39 @@ impl PendingInode {
             && reservation.is_some_and(|reservation| reservation.session().is_lost())
     }
 
-    /// Returns the session that holds the name, unless there is none or it has expired.
+    /// Returns the session for which the leader holds the name, unless there is none or it has expired.
     pub(super) fn reserving_session(&self) -> Option<&Arc<Session>> {
-        let session = self.reservation.as_ref()?.session();
+        let reservation = self.reservation.as_ref();
+        let session = reservation
+            .filter(|reservation| !reservation.is_unreported())?
+            .session();
         (!session.is_lost()).then_some(session)
+    }
+
+    /// Returns the claim on which the name depends, if it was reserved locally.
+    pub(super) fn claim(&self) -> Option<DirectoryClaim> {
+        self.reservation.as_ref()?.claim()
+    }
+
+    /// Returns whether this client alone has reserved the name, in a session that is alive.
+    pub(super) fn owns_name(&self) -> bool {
+        let reservation = self.reservation.as_ref();
+        reservation
+            .is_some_and(|reservation| !reservation.is_joined() && !reservation.session().is_lost())
+    }
+
+    /// Returns the bytes of the names and values of the extended attributes.
+    pub(super) fn xattr_bytes(&self) -> usize {
+        let xattrs = self.inode.xattrs.iter();
+        xattrs.map(|(name, value)| name.len() + value.len()).sum()
+    }
+
+    /// Leaves the name to a logged change, which an exclusive lease protects.
+    pub(super) fn log_name(&mut self) {
+        self.inode.link = NewLink::Exclusive;
+        if let Some(reservation) = self.reservation.take() {
+            reservation.end();
+        }
     }
 
     pub(super) fn set_name(&mut self, reservation: Reservation) {

@@ -93,7 +93,7 @@ async fn read_chunk(context: &FileContext, chunk: &ChunkRef) -> Result<Bytes, Er
     Ok(pieces.concat().into())
 }
 
-async fn retry_forever<T, F: Future<Output = Result<T, Error>>>(
+pub(super) async fn retry_forever<T, F: Future<Output = Result<T, Error>>>(
     context: &FileContext,
     attempt: impl Fn() -> F,
 ) -> Result<T, Error> {

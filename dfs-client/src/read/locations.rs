@@ -100,6 +100,7 @@ impl ChunkLocator {
         limit: u32,
         unless_data_version: Option<u64>,
     ) -> Result<LayoutPage, Error> {
+        self.meta.drain_log_of(ino).await?;
         let operation = format!("get the layout of inode {ino}");
         let request = || v1::GetLayoutRequest {
             ino: ino.0,
@@ -141,6 +142,7 @@ impl ChunkLocator {
     /// are opened one after another, the request also fetches the layouts of others.
     pub(crate) async fn first_page(&self, ino: InodeId, limit: u32) -> Result<FileLayout, Error> {
         let cache = self.meta.cache();
+        self.meta.drain_log_of(ino).await?;
         let batch = cache.layout_batch(ino, LAYOUT_BATCH_FILES_MAX);
         if batch.len() > 1 {
             let mut layouts = self.small_layouts(&batch).await?.into_iter();

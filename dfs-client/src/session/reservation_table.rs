@@ -5,9 +5,33 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{InodeId, UploadId, commit::NameReservation};
+use dfs_common::{
+    InodeId, UploadId,
+    commit::{DirectoryClaim, LOCAL_RESERVATIONS_MAX, NameReservation},
+};
 use dfs_proto::{convert, v1};
 use parking_lot::Mutex;
+
+/// What the leader knows of a reservation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReservationOrigin {
+    /// It was made under an exclusive lease with this claim, and no leader has heard of it.
+    Local(DirectoryClaim),
+    /// A local reservation that a renewal has listed.
+    Reported(DirectoryClaim),
+    /// A leader has granted or confirmed it.
+    Leader,
+}
+
+impl ReservationOrigin {
+    /// Returns the claim on which the reservation still depends.
+    pub(crate) fn claim(self) -> Option<DirectoryClaim> {
+        match self {
+            Self::Local(claim) | Self::Reported(claim) => Some(claim),
+            Self::Leader => None,
+        }
+    }
+}
 
 /// The reservations of one session.
 #[derive(Debug, Default)]
@@ -20,7 +44,7 @@ pub(crate) struct ReservationTable {
 #[derive(Debug, Default)]
 struct TableState {
     /// Keyed by inode and a serial number, because several open files can share a reservation.
-    held: BTreeMap<(InodeId, u64), NameReservation>,
+    held: BTreeMap<(InodeId, u64), (NameReservation, ReservationOrigin)>,
     next_serial: u64,
     /// Abandoned work that the leader has not acknowledged yet, oldest first.
     abandoned_names: Vec<NameReservation>,
@@ -28,12 +52,12 @@ struct TableState {
 }
 
 impl ReservationTable {
-    /// Adds a reservation that the leader has granted, and returns its serial number.
-    pub(crate) fn insert(&self, name: NameReservation) -> u64 {
+    /// Adds a reservation, and returns its serial number.
+    pub(crate) fn insert(&self, name: NameReservation, origin: ReservationOrigin) -> u64 {
         let mut state = self.state.lock();
         let serial = state.next_serial;
         state.next_serial += 1;
-        state.held.insert((name.ino, serial), name);
+        state.held.insert((name.ino, serial), (name, origin));
         serial
     }
 
@@ -46,8 +70,9 @@ impl ReservationTable {
     /// Returns whether the leader must be told, which it is not while another file shares the name.
     pub(crate) fn abandon(&self, name: &NameReservation, serial: Option<u64>) -> bool {
         let mut state = self.state.lock();
-        if let Some(serial) = serial {
-            state.held.remove(&(name.ino, serial));
+        let held = serial.and_then(|serial| state.held.remove(&(name.ino, serial)));
+        if let Some((_, ReservationOrigin::Local(_))) = held {
+            return false;
         }
         let mut sharers = state.held.range((name.ino, 0)..=(name.ino, u64::MAX));
         let is_last = sharers.next().is_none();
@@ -66,8 +91,61 @@ impl ReservationTable {
         !self.state.lock().held.is_empty()
     }
 
-    pub(crate) fn held_to_wire(&self) -> Vec<v1::NameReservation> {
-        self.state.lock().held.values().map(Into::into).collect()
+    pub(crate) fn origin(&self, ino: InodeId, serial: u64) -> Option<ReservationOrigin> {
+        self.state
+            .lock()
+            .held
+            .get(&(ino, serial))
+            .map(|(_, origin)| *origin)
+    }
+
+    /// Whether a local reservation that no leader has confirmed matches `filter`.
+    pub(crate) fn has_unconfirmed(&self, mut filter: impl FnMut(&NameReservation) -> bool) -> bool {
+        let state = self.state.lock();
+        let mut held = state.held.values();
+        held.any(|(name, origin)| *origin != ReservationOrigin::Leader && filter(name))
+    }
+
+    /// Whether a held or abandoned reservation matches `filter`, or there are too many to find out.
+    pub(crate) fn may_have(&self, filter: impl Fn(&NameReservation) -> bool) -> bool {
+        let state = self.state.lock();
+        let held = state.held.values().map(|(name, _)| name);
+        state.held.len() + state.abandoned_names.len() >= LOCAL_RESERVATIONS_MAX
+            || held.chain(&state.abandoned_names).any(filter)
+    }
+
+    /// Returns the reservations for a renewal: those of the leader, and the local ones for which
+    /// `may_report` holds.
+    pub(crate) fn report(
+        &self,
+        may_report: impl Fn(&NameReservation) -> bool,
+    ) -> (Vec<v1::NameReservation>, Vec<v1::LocalReservation>) {
+        let mut granted = Vec::new();
+        let mut local = Vec::new();
+        for (name, origin) in self.state.lock().held.values_mut() {
+            match origin.claim() {
+                None => granted.push((&*name).into()),
+                Some(claim) if may_report(name) => {
+                    *origin = ReservationOrigin::Reported(claim);
+                    local.push(v1::LocalReservation {
+                        reservation: Some((&*name).into()),
+                        claim: Some(claim.into()),
+                    });
+                }
+                Some(_) => {}
+            }
+        }
+        (granted, local)
+    }
+
+    /// Records that the leader holds the local reservations for `inodes`.
+    pub(crate) fn confirm(&self, inodes: &[u64]) {
+        let mut state = self.state.lock();
+        for ino in inodes.iter().copied().map(InodeId) {
+            for (_, (_, origin)) in state.held.range_mut((ino, 0)..=(ino, u64::MAX)) {
+                *origin = ReservationOrigin::Leader;
+            }
+        }
     }
 
     pub(crate) fn abandon_upload(&self, upload_id: UploadId) {

@@ -98,6 +98,10 @@ impl QuotaCache {
     /// Returns the limit and the usage in bytes, unless there is no limit or no prompt response.
     async fn query(&self, ino: InodeId) -> Option<(u64, u64)> {
         let retry = Retry::Until(Instant::now() + QUERY_TIMEOUT);
+        let ino = self
+            .meta
+            .cache()
+            .inspect(|table| table.created_ancestor(ino));
         let request = || v1::StatFsRequest { ino: ino.0 };
         let call = self
             .meta

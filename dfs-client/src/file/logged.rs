@@ -1,0 +1,157 @@
+//! The first commit of a file, as the log of write-behind sends it.
+
+use std::sync::Arc;
+
+use dfs_common::{
+    Attr, InodeId,
+    commit::{CommitPrecondition, FileCommit, NewLink},
+};
+use tokio::sync::OwnedMutexGuard;
+
+use super::{ClusterFile, CommitOutcome, FileContext, resubmit, transaction::UploadGroup};
+use crate::{
+    Error,
+    meta_client::Retry,
+    session::Session,
+    write::{Committed, send_commits},
+};
+
+/// A logged file whose changes have been taken and uploaded, or have failed. Dropping it takes the file
+/// out of the log.
+pub(crate) struct LoggedCommit {
+    file: ClusterFile,
+    /// The commit, with the uploads that pin its chunks.
+    prepared: Result<(FileCommit, Arc<UploadGroup>), Error>,
+    /// The file data that the log has counted.
+    bytes: u64,
+    _commit_guard: OwnedMutexGuard<()>,
+}
+
+impl LoggedCommit {
+    /// Takes the changes of a logged file, and waits until its chunks are stored.
+    pub(crate) async fn upload(file: ClusterFile) -> Self {
+        let commit_guard = Arc::clone(&file.inner.commit_lock).lock_owned().await;
+        let write_guard = file.inner.write_lock.lock().await;
+        let (bytes, begun) = {
+            let mut state = file.state();
+            let bytes = state.begin_sending();
+            (
+                bytes,
+                state.check().map(|()| state.begin_commit(file.context())),
+            )
+        };
+        drop(write_guard);
+        let prepare = async {
+            let uploads = file.upload_begun(begun?).await?;
+            let uploads = uploads.ok_or(Error::ChangesDiscarded { ino: file.ino() })?;
+            Ok((file.checked_state()?.send_commit()?, uploads))
+        };
+        let prepared = prepare.await;
+        Self {
+            file,
+            prepared,
+            bytes,
+            _commit_guard: commit_guard,
+        }
+    }
+
+    /// Returns the current session, waiting through an outage of any length.
+    pub(crate) async fn current_session(context: &FileContext) -> Result<Arc<Session>, Error> {
+        resubmit::retry_forever(context, || context.meta().session()).await
+    }
+
+    /// Returns the commit, or why the file has failed.
+    pub(crate) fn commit(&self) -> Result<&FileCommit, Error> {
+        self.prepared
+            .as_ref()
+            .map(|(commit, _)| commit)
+            .map_err(Error::clone)
+    }
+
+    /// Stores the chunks again if the session that has pinned them has expired.
+    pub(crate) async fn revive(&mut self) {
+        let Ok((commit, uploads)) = &mut self.prepared else {
+            return;
+        };
+        if !uploads.session().is_lost() {
+            return;
+        }
+        let request = self.file.state().placement_request(uploads);
+        match resubmit::store_again(self.file.context(), commit, request).await {
+            Ok(copies) => {
+                self.file.state().continue_in(copies.session().clone());
+                *uploads = copies;
+            }
+            Err(error) => self.prepared = Err(error),
+        }
+    }
+
+    /// Ends the commit, which has given the file the attributes `attr`. They are unknown if it was
+    /// applied in an earlier session.
+    pub(crate) fn finish(self, attr: Option<Attr>) -> Result<CommitOutcome, Error> {
+        let attr = attr.unwrap_or_else(|| self.file.state().expected_attr());
+        self.end(Ok(Committed { attr, parent: None }))
+    }
+
+    /// Commits the file to the trash instead, as the entry `name` of the first of `dirs` that exists.
+    pub(crate) async fn send_to_trash(
+        mut self,
+        dirs: [InodeId; 2],
+        name: Vec<u8>,
+    ) -> Result<CommitOutcome, Error> {
+        if let Ok((
+            FileCommit {
+                create: Some(new), ..
+            },
+            _,
+        )) = &mut self.prepared
+        {
+            new.name = name;
+        }
+        let [preferred, fallback] = dirs;
+        let result = match self.commit_to_trash(preferred).await {
+            Err(_) if preferred != fallback => self.commit_to_trash(fallback).await,
+            result => result,
+        };
+        self.end(result)
+    }
+
+    async fn commit_to_trash(&mut self, dir: InodeId) -> Result<Committed, Error> {
+        loop {
+            self.revive().await;
+            let (commit, uploads) = self.prepared.as_mut().map_err(|error| error.clone())?;
+            commit.precondition = Some(CommitPrecondition::Uncreated);
+            if let Some(new) = &mut commit.create {
+                new.link = NewLink::Trash;
+                new.parent = dir;
+            }
+            let session = uploads.session();
+            let commits = vec![commit.clone()];
+            match send_commits(self.file.meta(), session, commits, Retry::Forever)
+                .await
+                .remove(0)
+            {
+                Err(_) if session.is_lost() && self.file.meta().keeps_retrying(Retry::Forever) => {}
+                result => return result,
+            }
+        }
+    }
+
+    fn end(self, result: Result<Committed, Error>) -> Result<CommitOutcome, Error> {
+        let commit = self
+            .commit()
+            .cloned()
+            .unwrap_or_else(|_| FileCommit::new(self.file.ino()));
+        let mut state = self.file.state();
+        state.leave_log();
+        state.finish_commit(commit, result)
+    }
+}
+
+impl Drop for LoggedCommit {
+    fn drop(&mut self) {
+        self.file.state().leave_log();
+        self.file.meta().log().release(self.bytes);
+        self.file.inner.changed.notify_waiters();
+    }
+}

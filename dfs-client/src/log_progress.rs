@@ -1,0 +1,108 @@
+//! How far the log of write-behind has been applied. Requests that must follow logged changes wait here.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use dfs_common::commit::LOGGED_BYTES_MAX;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::Error;
+
+/// A position in the log is the number of changes up to it.
+#[derive(Default)]
+pub(crate) struct LogProgress {
+    is_enabled: AtomicBool,
+    end: AtomicU64,
+    /// The changes up to here have been applied, or have failed.
+    processed: watch::Sender<u64>,
+    /// The highest position for which somebody has waited.
+    awaited: AtomicU64,
+    /// The file data of the changes that are not processed.
+    bytes: AtomicU64,
+    sender_needed: Notify,
+    /// Why changes were dropped, until that is acknowledged.
+    failure: Mutex<Option<Error>>,
+}
+
+impl LogProgress {
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_enabled(&self, is_enabled: bool) {
+        self.is_enabled.store(is_enabled, Ordering::Release);
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.end.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn processed(&self) -> u64 {
+        *self.processed.borrow()
+    }
+
+    pub(crate) fn awaited(&self) -> u64 {
+        self.awaited.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::SeqCst)
+    }
+
+    /// Counts a change that has been added to the log.
+    pub(crate) fn record_append(&self) {
+        self.end.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Counts further file data, unless the log would then have too much.
+    pub(crate) fn reserve(&self, bytes: u64) -> bool {
+        let add = |held: u64| {
+            held.checked_add(bytes)
+                .filter(|sum| *sum <= LOGGED_BYTES_MAX)
+        };
+        self.bytes
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, add)
+            .is_ok()
+    }
+
+    pub(crate) fn release(&self, bytes: u64) {
+        self.bytes.fetch_sub(bytes, Ordering::SeqCst);
+    }
+
+    /// Counts changes that have been applied, or have failed.
+    pub(crate) fn record_processed(&self, changes: usize) {
+        self.processed
+            .send_modify(|processed| *processed += changes as u64);
+    }
+
+    /// Has the changes up to `position` sent without delay, and waits until they are processed.
+    pub(crate) async fn wait_for(&self, position: u64) {
+        if self.processed() < position {
+            self.awaited.fetch_max(position, Ordering::SeqCst);
+            self.wake_sender();
+            let mut processed = self.processed.subscribe();
+            let reached = processed.wait_for(|processed| *processed >= position).await;
+            reached.map(drop).expect("self owns the sender");
+        }
+    }
+
+    /// Fails while a loss has not been acknowledged. Later changes may depend on the lost ones, such as the
+    /// removal of the files that were copied.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        self.failure.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Returns the previous failure.
+    pub(crate) fn replace_failure(&self, failure: Option<Error>) -> Option<Error> {
+        std::mem::replace(&mut self.failure.lock(), failure)
+    }
+
+    pub(crate) fn wake_sender(&self) {
+        self.sender_needed.notify_one();
+    }
+
+    /// Completes after a call of [`Self::wake_sender`].
+    pub(crate) async fn sender_needed(&self) {
+        self.sender_needed.notified().await;
+    }
+}

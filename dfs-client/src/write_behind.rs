@@ -1,0 +1,309 @@
+//! Write-behind: one ordered, bounded log of the changes that a client decides under exclusive leases.
+//!
+//! A change is logged only if the cache proves that it will succeed. It takes effect in the cache at
+//! once, and [`LogSender`] has it applied shortly afterwards. Every other mutation waits for the log,
+//! and so does a read of something that the log changes and the cache has lost. The cluster therefore
+//! always holds a prefix of what the client has done. If logged changes are lost, the client refuses further
+//! ones until that is acknowledged.
+//!
+//! Locks are taken in this order: the state of a file, the cache, the queue.
+
+mod decision;
+mod sender;
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use dfs_common::{
+    InodeId, SessionId,
+    commit::{LOGGED_BYTES_MAX, LOGGED_CHANGES_MAX},
+};
+use dfs_lease::{DentryName, ExclusiveMode};
+use dfs_proto::v1;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub(crate) use self::decision::Decision;
+pub use self::sender::LogSender;
+use crate::{
+    Error,
+    caller::CallingThread,
+    cancellation,
+    file::{ClusterFile, CommitOutcome, LOGGED_FILE_BYTES_MAX},
+    meta_client::MetaClient,
+    metadata_cache::LoggedTargets,
+    session::LockLossCursor,
+};
+
+/// How long a change waits for others to join its batch.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+
+/// A batch is sent without delay once the log is filled to this fraction.
+const BATCH_FILL_DIVISOR: usize = 4;
+
+/// Receives the result of a logged commit. A file that has gone to the trash has no links.
+pub type CommitCallback = Box<dyn FnOnce(Result<CommitOutcome, Error>) + Send>;
+
+/// Follows the log of a client. The methods must not call the client.
+pub trait LogObserver: Send + Sync {
+    /// The log is about to get a change while it has none.
+    fn on_dirty(&self);
+
+    /// All logged changes have been applied, or their loss has been acknowledged.
+    fn on_clean(&self);
+}
+
+/// One logged change.
+struct LogEntry {
+    /// The session that held the leases.
+    writer: SessionId,
+    /// The locks that had been lost before.
+    lock_losses: LockLossCursor,
+    logged_at: Instant,
+    change: v1::LoggedChange,
+    targets: LoggedTargets,
+    file: Option<LoggedFile>,
+}
+
+/// The new file that a logged change commits.
+struct LoggedFile {
+    file: ClusterFile,
+    name: DentryName,
+    on_commit: CommitCallback,
+}
+
+#[derive(Default)]
+struct LogQueue {
+    /// The changes that the sender has not taken yet.
+    entries: VecDeque<LogEntry>,
+    /// `None` unless a sender exists.
+    observer: Option<Arc<dyn LogObserver>>,
+}
+
+/// The log of one client. Nothing is logged unless a [`LogSender`] exists.
+pub(crate) struct ChangeLog {
+    meta: Arc<MetaClient>,
+    queue: Mutex<LogQueue>,
+}
+
+impl ChangeLog {
+    pub(crate) fn new(meta: Arc<MetaClient>) -> Self {
+        Self {
+            meta,
+            queue: Mutex::default(),
+        }
+    }
+
+    /// Logs a change if `decide` returns its result. Otherwise the caller sends a request.
+    ///
+    /// # Errors
+    /// The calling thread has lost a lock, or the log has stayed full until the deadline.
+    pub(crate) async fn log<R>(
+        &self,
+        decide: impl FnOnce(&mut Decision<'_>) -> Option<R>,
+    ) -> Result<Option<R>, Error> {
+        if !self.wait_for_room().await? {
+            return Ok(None);
+        }
+        let lost_locks = self.meta.sessions().lost_locks();
+        let lock_losses = lost_locks.end();
+        lost_locks.check_caller(CallingThread::current(), None)?;
+        if cancellation::is_cancelled() {
+            return Ok(None);
+        }
+        Ok(self.append(lock_losses, |decision| Some((decide(decision)?, None))))
+    }
+
+    /// Like [`Self::log`], for a change that creates an inode in `parent` with the number that `decide`
+    /// receives.
+    pub(crate) async fn log_creation<R>(
+        &self,
+        parent: InodeId,
+        decide: impl FnOnce(&mut Decision<'_>, InodeId) -> Option<R>,
+    ) -> Result<Option<R>, Error> {
+        let mode = || {
+            self.meta
+                .cache()
+                .update(|table, now| Some(table.exclusive(parent, now)?.value.mode))
+        };
+        if !self.meta.log().is_enabled() || mode() != Some(ExclusiveMode::WriteBehind) {
+            return Ok(None);
+        }
+        let (_, ino) = self.meta.allocate_inode().await?;
+        self.log(|decision| decide(decision, ino)).await
+    }
+
+    /// See [`Client::commit_behind`](crate::Client::commit_behind).
+    pub(crate) async fn log_commit(
+        &self,
+        file: &ClusterFile,
+        on_commit: impl FnOnce() -> CommitCallback,
+    ) -> Result<bool, Error> {
+        if file.is_created() || !self.wait_for_room().await? {
+            return Ok(false);
+        }
+        let lock_losses = self.meta.sessions().lost_locks().end();
+        Ok(file.enter_log(|new| {
+            if !self.meta.log().reserve(new.bytes) {
+                return false;
+            }
+            let logged = self.append(lock_losses, |decision| {
+                decision.create_file(new)?;
+                let file = LoggedFile {
+                    file: file.clone(),
+                    name: DentryName::new(new.parent, &new.name),
+                    on_commit: on_commit(),
+                };
+                Some(((), Some(file)))
+            });
+            if logged.is_none() {
+                self.meta.log().release(new.bytes);
+            }
+            logged.is_some()
+        }))
+    }
+
+    /// Waits until the log can take any change. Returns false if it is disabled.
+    async fn wait_for_room(&self) -> Result<bool, Error> {
+        let progress = self.meta.log();
+        while progress.is_enabled() {
+            let processed = progress.processed();
+            let changes = progress.end() - processed;
+            let has_room = changes < LOGGED_CHANGES_MAX as u64
+                && progress.bytes() + LOGGED_FILE_BYTES_MAX <= LOGGED_BYTES_MAX;
+            if has_room || changes == 0 {
+                return Ok(true);
+            }
+            self.meta.wait_for_log(processed + 1).await?;
+        }
+        Ok(false)
+    }
+
+    /// Runs `decide` and queues its change, with no recall in between.
+    fn append<R>(
+        &self,
+        lock_losses: LockLossCursor,
+        decide: impl FnOnce(&mut Decision<'_>) -> Option<(R, Option<LoggedFile>)>,
+    ) -> Option<R> {
+        let session = self.meta.sessions().live_session()?;
+        let progress = self.meta.log();
+        self.meta.cache().update(|table, now| {
+            let mut queue = self.queue.lock();
+            let observer = queue.observer.as_ref()?;
+            let changes = progress.end() - progress.processed();
+            if changes >= LOGGED_CHANGES_MAX as u64 || progress.check().is_err() {
+                return None;
+            }
+            let mut decision = Decision::new(table, now, &session, self.meta.clock().now());
+            let (result, file) = decide(&mut decision)?;
+            let (change, targets) = decision.finish();
+            if changes == 0 {
+                observer.on_dirty();
+            }
+            let logged_at = Instant::now();
+            queue.entries.push_back(LogEntry {
+                writer: session.id(),
+                lock_losses,
+                logged_at,
+                change,
+                targets,
+                file,
+            });
+            progress.record_append();
+            if queue.entries.len() == 1 || self.is_batch_full(&queue) {
+                progress.wake_sender();
+            }
+            Some(result)
+        })
+    }
+
+    fn is_batch_full(&self, queue: &LogQueue) -> bool {
+        queue.entries.len() >= LOGGED_CHANGES_MAX / BATCH_FILL_DIVISOR
+            || self.meta.log().bytes() >= LOGGED_BYTES_MAX / BATCH_FILL_DIVISOR as u64
+    }
+
+    /// Waits until a batch is due, and removes it from the queue. All earlier ones must be processed.
+    async fn next_batch(&self) -> Vec<LogEntry> {
+        let progress = self.meta.log();
+        loop {
+            let due_at = {
+                let mut queue = self.queue.lock();
+                let due_at = queue
+                    .entries
+                    .front()
+                    .map(|entry| entry.logged_at + BATCH_DELAY);
+                let is_awaited = progress.awaited() > progress.processed();
+                if due_at.is_some_and(|at| {
+                    is_awaited || at <= Instant::now() || self.is_batch_full(&queue)
+                }) {
+                    return take_batch(
+                        &mut queue.entries,
+                        progress.awaited().saturating_sub(progress.processed()),
+                    );
+                }
+                due_at
+            };
+            match due_at {
+                // The next iteration handles a timeout like a notification.
+                Some(at) => drop(tokio::time::timeout_at(at, progress.sender_needed()).await),
+                None => progress.sender_needed().await,
+            }
+        }
+    }
+
+    /// Stops logging until a later response grants exclusive leases, and empties the queue.
+    fn take_all(&self) -> Vec<LogEntry> {
+        self.meta.cache().update(|table, _| {
+            table.end_exclusive();
+            self.queue.lock().entries.drain(..).collect()
+        })
+    }
+
+    /// Counts changes that have been applied or dropped.
+    fn record_processed(&self, changes: usize) {
+        let queue = self.queue.lock();
+        let progress = self.meta.log();
+        if let Some(observer) = &queue.observer
+            && progress.processed() + changes as u64 == progress.end()
+            && progress.check().is_ok()
+        {
+            observer.on_clean();
+        }
+        progress.record_processed(changes);
+    }
+
+    /// See [`Client::acknowledge_log_failure`](crate::Client::acknowledge_log_failure).
+    pub(crate) fn acknowledge_failure(&self) -> Result<(), Error> {
+        let queue = self.queue.lock();
+        let Some(failure) = self.meta.log().replace_failure(None) else {
+            return Ok(());
+        };
+        if let Some(observer) = &queue.observer {
+            observer.on_clean();
+        }
+        Err(failure)
+    }
+
+    /// Starts logging with an observer, and stops without one.
+    fn set_observer(&self, observer: Option<Arc<dyn LogObserver>>) {
+        self.meta.log().set_enabled(observer.is_some());
+        self.queue.lock().observer = observer;
+    }
+}
+
+/// Removes the changes of one writer from the front of `entries`, of which somebody waits for the first
+/// `awaited`.
+fn take_batch(entries: &mut VecDeque<LogEntry>, awaited: u64) -> Vec<LogEntry> {
+    let writer = entries.front().map(|entry| entry.writer);
+    let mut count = entries
+        .iter()
+        .take_while(|entry| Some(entry.writer) == writer)
+        .count();
+    // A file that has just been closed is often written or given attributes right afterwards.
+    let is_last_fresh = entries
+        .back()
+        .is_some_and(|entry| entry.file.is_some() && entry.logged_at.elapsed() < BATCH_DELAY);
+    if count == entries.len() && count as u64 > awaited.max(1) && is_last_fresh {
+        count -= 1;
+    }
+    entries.drain(..count).collect()
+}

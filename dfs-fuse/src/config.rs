@@ -106,9 +106,9 @@ pub(crate) struct Args {
         default_value = "commit"
     )]
     pub(crate) visibility: Visibility,
-    /// Return from close before the data is durable; fsync waits for all earlier closes
-    #[arg(long, env = "DFS_ASYNC_CLOSE")]
-    pub(crate) async_close: bool,
+    /// In directories that only this mount uses, return before a change is durable, as a local disk does
+    #[arg(long, env = "DFS_WRITE_BEHIND")]
+    pub(crate) write_behind: bool,
     /// Wait for an unreachable cluster indefinitely; blocked processes can still be killed
     #[arg(long, env = "DFS_HARD", overrides_with = "soft")]
     hard: bool,
@@ -185,7 +185,7 @@ Mount options (-o):
   attr_timeout=TIME     Maximum timeout of cached names and attributes [default: 1s]
   commit_interval=TIME  Interval between commits of open files [default: 5s]
   visibility=live       Show new files to other mounts before they are closed
-  async_close           Do not wait in close until the data is durable
+  write_behind          Make changes durable within 1 s, as a local disk does
   hard                  Wait for an unreachable cluster instead of failing
   timeout=TIME          Deadline of an operation, including retries [default: 30s]
   mem=SIZE              Memory for write buffers and read-ahead [default: 256M]
@@ -656,10 +656,10 @@ mod tests {
         let defaults = parse("a:1 /m").expect("valid arguments");
         assert_eq!(defaults.commit_interval.0, Duration::from_secs(5));
         assert_eq!(defaults.visibility, Visibility::Commit);
-        assert!(!defaults.async_close);
-        let args = parse("a:1 /m -o visibility=live,async_close").expect("valid arguments");
+        assert!(!defaults.write_behind);
+        let args = parse("a:1 /m -o visibility=live,write_behind").expect("valid arguments");
         assert_eq!(args.visibility, Visibility::Live);
-        assert!(args.async_close);
+        assert!(args.write_behind);
         assert!(message("a:1 /m -o write_once,visibility=live").contains("cannot combine"));
         assert!(message("a:1 /m -o direct_io").contains("add ro"));
     }

@@ -955,7 +955,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
             self.begin(Operation::Fsyncdir, ino, req).with_entries(),
-            async move { fs.fsyncdir().await },
+            async move { fs.fsyncdir(fs.inode(ino.0)).await },
             replies::empty(reply),
         );
     }

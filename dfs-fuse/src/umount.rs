@@ -1,7 +1,7 @@
 //! The helper that umount(8) runs: it waits for the commits of closed files, and then unmounts.
 //!
 //! umount(2) does not wait for a FUSE server, so without this helper nothing would report that a
-//! file closed with `async_close` has been lost. libmount looks for `/sbin/umount.fuse.dfs`, after
+//! change logged with `write_behind` has been lost. libmount looks for `/sbin/umount.fuse.dfs`, after
 //! the type in the mount table, and runs it as `HELPER DIRECTORY [-nlfvr] [-t TYPE] [-N NAMESPACE]`.
 //! For an absolute path it may take the type from statfs(2) instead, and then finds no helper;
 //! `umount -c`, which systemd uses, prevents that.

@@ -3,7 +3,7 @@
 //! [`FileState::next`] is pure. `OpenInode` feeds it events, checkpoints the new state and executes
 //! the action. `docs/architecture.md` has the diagram.
 
-use crate::types::{CloseMode, Visibility};
+use crate::types::Visibility;
 
 /// The state of an open inode, shared by all its handles on this mount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -14,9 +14,9 @@ pub(crate) enum FileState {
     Private,
     /// Dirty, and committed in the background.
     Shared,
-    /// Dirty, and waiting in the close queue (F8).
+    /// Dirty and without a writer. A background commit is about to begin.
     Queued,
-    /// A commit is in progress. Writes continue.
+    /// A commit is in progress, or waits in the log of write-behind (F8). Writes continue.
     Committing,
     /// Private and write-once, and last closed by a killed process (F7).
     Abandoned,
@@ -36,11 +36,11 @@ pub(crate) enum FileEvent {
     /// open(2) with `O_TRUNC` is about to empty the file. No commit is in progress.
     Replace(Visibility),
     /// A descriptor of a writer is closed.
-    Close(CloseMode),
+    Close,
     /// A killed process closes a descriptor of a writer of a write-once file.
     Kill,
     /// The last handle of a writer is released.
-    Release(CloseMode),
+    Release,
     /// fsync(2), or another operation that needs the file to be committed.
     Sync,
     /// Like `Sync`, on behalf of a caller that must not publish a private file.
@@ -79,7 +79,7 @@ pub(crate) enum FileAction {
     Commit,
     /// Commit the file to the trash.
     Trash,
-    /// Add the file to the close queue.
+    /// Commit the file in the background.
     Enqueue,
     /// Drop the dirty data.
     Discard,
@@ -96,7 +96,7 @@ impl FileState {
         };
 
         let commit = (Committing, FileAction::Commit);
-        let enqueue = (Queued, FileAction::Enqueue);
+
         let stay = (self, FileAction::None);
         match (self, event) {
             (Failed | Lost, Event::Write | Event::Replace(_)) => (self, FileAction::Reject),
@@ -120,18 +120,16 @@ impl FileState {
             (Clean, _) => stay,
 
             (Private | Abandoned, Event::Kill) => (Abandoned, FileAction::None),
-            (Abandoned, Event::Release(_)) => (Committing, FileAction::Trash),
+            (Abandoned, Event::Release) => (Committing, FileAction::Trash),
             (Private | Abandoned, Event::SyncShared) => stay,
-            (Queued, Event::Close(CloseMode::Async) | Event::Release(CloseMode::Async)) => stay,
-            (_, Event::Close(CloseMode::Async) | Event::Release(CloseMode::Async)) => enqueue,
-            (_, Event::Close(CloseMode::Sync) | Event::Release(CloseMode::Sync)) => commit,
+            (_, Event::Close | Event::Release) => commit,
             (_, Event::Kill | Event::Sync | Event::SyncShared) | (Shared, Event::Tick) => commit,
 
             // Commits can overlap, so the file may be shared already when the last one ends.
             (Committing | Shared, Event::CommitEnded(remaining)) => match remaining {
                 Remaining::Nothing => (Clean, FileAction::None),
                 Remaining::Open => (Shared, FileAction::None),
-                Remaining::Closed => enqueue,
+                Remaining::Closed => (Queued, FileAction::Enqueue),
             },
             (_, Event::Tick | Event::CommitEnded(_)) => stay,
         }
@@ -153,12 +151,7 @@ impl FileState {
 
 #[cfg(test)]
 mod tests {
-    use super::{
-        CloseMode::{Async, Sync as Wait},
-        FileEvent::*,
-        FileState::*,
-        *,
-    };
+    use super::{FileEvent::*, FileState::*, *};
 
     const STATES: [FileState; 9] = [
         Clean, Private, Shared, Queued, Committing, Abandoned, Unnamed, Failed, Lost,
@@ -167,16 +160,14 @@ mod tests {
     /// One column per state of [`STATES`]. A cell is the next state (`.` if unchanged; `K` is
     /// `Committing`), followed by the action: commit, trash, enqueue, discard or reject.
     #[rustfmt::skip]
-    const TABLE: [(FileEvent, &str); 19] = [
+    const TABLE: [(FileEvent, &str); 17] = [
         //                                 C  P  S  Q  K  A  U  F  L
         (Write,                           "S  .  .  .  .  P  .  .r .r"),
         (Replace(Visibility::Commit),     "P  .  P  P  P  P  .  .r .r"),
         (Replace(Visibility::Live),       "S  .  .  S  S  P  .  .r .r"),
-        (Close(Wait),                     ".  Kc Kc Kc .c Kc .  .  . "),
-        (Close(Async),                    ".  Qe Qe .  Qe Qe .  .  . "),
+        (Close,                           ".  Kc Kc Kc .c Kc .  .  . "),
         (Kill,                            ".  A  Kc Kc .c .  .  .  . "),
-        (Release(Wait),                   ".  Kc Kc Kc .c Kt .  .  . "),
-        (Release(Async),                  ".  Qe Qe .  Qe Kt .  .  . "),
+        (Release,                         ".  Kc Kc Kc .c Kt .  .  . "),
         (Sync,                            ".  Kc Kc Kc .c Kc .  .  . "),
         (SyncShared,                      ".  .  Kc Kc .c .  .  .  . "),
         (Tick,                            ".  .  Kc .  .  .  .  .  . "),
@@ -230,10 +221,8 @@ mod tests {
     #[test]
     fn last_release_leaves_no_named_file_behind() {
         for state in STATES {
-            for mode in [Wait, Async] {
-                let (next, _) = state.next(Release(mode));
-                assert!(!matches!(next, Private | Shared | Abandoned), "{state:?}");
-            }
+            let (next, _) = state.next(Release);
+            assert!(!matches!(next, Private | Shared | Abandoned), "{state:?}");
         }
     }
 }

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use dfs_client::{
     AppendEnd, CacheStatus, Client, ClusterFile, CreateOutcome, FileLayout, FileReader,
-    LockRequest, MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, XattrMode,
+    LockRequest, LogObserver, MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, XattrMode,
 };
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
@@ -45,13 +45,13 @@ use crate::{
     locks::{self, LockTable, LockWait},
     open_inode::{ContentChange, OpenInode, OpenInodes, StalledCommit},
     permissions, procfs, recalls,
+    rename_race::RenameRaceDetector,
     scan::{FilePrefetcher, Statahead},
     statfs::{RootAttr, StatfsCache},
     takeover::{self, CheckpointEntry, CheckpointLog, CheckpointRecord},
     types::{
-        AttrReply, Caller, CloseMode, CommitStats, EntryReply, FallocateMode, FileSystemSpace,
-        MountOptions, OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
-        placeholder_attr,
+        AttrReply, Caller, CommitStats, EntryReply, FallocateMode, FileSystemSpace, MountOptions,
+        OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset, placeholder_attr,
     },
     xattr::{self, Sha256Cache, XattrSetMode, is_stored_xattr},
 };
@@ -89,6 +89,7 @@ pub struct FileSystem {
     /// Threads whose open(2) got ESTALE, each with the inode that its retry may open even if that
     /// is unlinked.
     retried_opens: Mutex<LruCache<u32, InodeId>>,
+    rename_races: RenameRaceDetector,
 }
 
 /// An open file description.
@@ -133,6 +134,7 @@ impl FileSystem {
             sha256s: Sha256Cache::new(),
             logged_rejections: Mutex::new(LruCache::sparse(LOGGED_REJECTIONS_MAX)),
             retried_opens: Mutex::new(LruCache::sparse(RETRIED_OPENS_MAX)),
+            rename_races: RenameRaceDetector::new(),
             mount,
         })
     }
@@ -143,7 +145,7 @@ impl FileSystem {
     }
 
     /// Starts the metadata cache and the background tasks: recalls, refreshes, background commits and
-    /// the close queue. Call it once, after [`Self::connect`] and [`Self::inherit`]. The tasks end when
+    /// write-behind. Call it once, after [`Self::connect`] and [`Self::inherit`]. The tasks end when
     /// the file system is dropped.
     pub fn start(&self) {
         let holder = self
@@ -152,14 +154,21 @@ impl FileSystem {
         let recalls = recalls::serve(self.mount.clone(), self.inodes.clone(), holder);
         self.mount.spawn(recalls);
         self.mount.spawn(self.inodes.clone().refresh_periodically());
-        self.mount.spawn(self.inodes.clone().commit_closed_files());
         let options = self.mount.options();
+        if options.write_behind {
+            match self.client().write_behind(self.inodes.deferred().clone()) {
+                Some(sender) => self.mount.spawn(sender.run()),
+                None => tracing::warn!(
+                    "write_behind has no effect with a credential that is read-only or mapped to an identity"
+                ),
+            }
+        }
         if !options.write_once && !options.commit_interval.is_zero() {
             self.mount.spawn(self.inodes.clone().commit_periodically());
         }
     }
 
-    /// Commits queued and shared files after an unmount, and stops the background tasks.
+    /// Commits the log and the shared files after an unmount, and stops the background tasks.
     pub async fn shutdown(&self) -> Result<(), Error> {
         let outcome = self.syncfs().await;
         self.stop();
@@ -168,7 +177,6 @@ impl FileSystem {
 
     fn stop(&self) {
         self.mount.stop();
-        self.inodes.close_queue().clear();
     }
 
     /// Commit counters of this process.
@@ -227,6 +235,16 @@ impl FileSystem {
             };
         }
         let outcome = self.lookup_name(parent, name).await;
+        let found = outcome.as_ref().ok().map(|found| &found.attr);
+        // The threads of other PID namespaces cannot be told apart.
+        if caller.pid != 0
+            && self
+                .rename_races
+                .has_moved(caller.pid, (parent, name), found)
+            && let Some(attr) = found
+        {
+            return Err(Error::Stale(attr.ino));
+        }
         let mut retried_opens = self.retried_opens.lock();
         match (&outcome, retried_opens.peek_mut(&caller.pid)) {
             (Ok(found), Some(ino)) if found.attr.kind == FileKind::File => *ino = found.attr.ino,
@@ -642,14 +660,8 @@ impl FileSystem {
         }
         let client = self.client();
         match name {
-            b"user.dfs.sha256" => {
-                self.inodes.drain_close_queue().await?;
-                Box::pin(self.sha256s.get(client, ino)).await
-            }
-            b"user.dfs.replicas" => {
-                self.inodes.drain_close_queue().await?;
-                Box::pin(xattr::replicas(client, ino)).await
-            }
+            b"user.dfs.sha256" => Box::pin(self.sha256s.get(client, ino)).await,
+            b"user.dfs.replicas" => Box::pin(xattr::replicas(client, ino)).await,
             _ if name.starts_with(xattr::VIRTUAL_PREFIX) => Err(Error::NoXattr),
             _ if is_stored_xattr(name) => Ok(match self.inodes.get(ino) {
                 Some(inode) => inode.file().await?.getxattr(name).boxed().await?,
@@ -699,7 +711,6 @@ impl FileSystem {
         if name == CAPABILITY_XATTR
             && let Some(inode) = self.inodes.get(ino)
         {
-            self.inodes.drain_close_queue().await?;
             inode
                 .commit(FileEvent::Sync, None, StalledCommit::Fail)
                 .await?;
@@ -852,7 +863,6 @@ impl FileSystem {
         parent: InodeId,
         name: &[u8],
     ) -> Result<EntryReply, Error> {
-        self.inodes.drain_close_queue().await?;
         if let Some(inode) = self.inodes.get(ino)
             && (inode.is_new() || inode.is_being_rewritten())
         {
@@ -868,6 +878,7 @@ impl FileSystem {
                 .await?;
         }
         let change = self.client().link(ino, parent, name).boxed().await?;
+        self.record_namespace_change(&change);
         Ok(self
             .inodes
             .entry_reply(parent, name, change.attr)
@@ -876,7 +887,6 @@ impl FileSystem {
 
     /// Removes a name. The file stays usable through its open handles.
     pub async fn unlink(&self, parent: InodeId, name: &[u8], caller: Caller) -> Result<(), Error> {
-        self.inodes.drain_close_queue().await?;
         let uncommitted = self.uncommitted_file(parent, name).await?;
         cancellation::check()?;
         if let Some(inode) = uncommitted {
@@ -896,7 +906,6 @@ impl FileSystem {
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: InodeId, name: &[u8], caller: Caller) -> Result<(), Error> {
-        self.inodes.drain_close_queue().await?;
         cancellation::check()?;
         let change = self
             .client()
@@ -916,7 +925,7 @@ impl FileSystem {
         flags: RenameFlags,
         caller: Caller,
     ) -> Result<(), Error> {
-        self.inodes.drain_close_queue().await?;
+        self.rename_races.forget(caller.pid);
         self.commit_before_move(from.0, from.1).await?;
         let target = if flags.exchange {
             self.commit_before_move(to.0, to.1).await?;
@@ -982,11 +991,20 @@ impl FileSystem {
         self.dirs.read(handle, offset, with_attrs, sink).await
     }
 
-    /// Waits for earlier closes and reports their errors. Other changes of a directory are durable
-    /// when they return.
-    pub async fn fsyncdir(&self) -> Result<(), Error> {
-        self.inodes.drain_close_queue().await?;
-        self.inodes.close_queue().take_error()
+    /// Waits for all logged changes, and reports their loss. Other changes of a directory are durable when
+    /// they return.
+    ///
+    /// Only a sync of the mount's root acknowledges a loss. Otherwise any program that syncs its own files
+    /// would take the error from the one that it concerns.
+    pub async fn fsyncdir(&self, dir: InodeId) -> Result<(), Error> {
+        self.client().drain_log().await?;
+        let stalled = self.inodes.deferred().take_error();
+        if dir == self.mount.options().root {
+            self.client().acknowledge_log_failure()?;
+        } else {
+            self.client().check_log()?;
+        }
+        stalled
     }
 
     /// Closes a directory handle.
@@ -1500,7 +1518,9 @@ impl FileSystem {
         } else {
             inode.commit(event, Some(handle), StalledCommit::Fail).await
         };
-        inode.report(handle, call).and(outcome)
+        inode.report(handle, call).and(outcome)?;
+        // A program that is told of success may remove what it has copied.
+        Ok(self.client().check_log()?)
     }
 
     /// Handles the close of one descriptor: commits the file if `handle` is a writer (F2), then
@@ -1510,18 +1530,14 @@ impl FileSystem {
         let ino = open.inode.ino();
         let mut outcome = Ok(());
         if open.access != Access::Read {
-            let options = self.mount.options();
             let event = if open.inode.is_write_once() && procfs::is_killed(caller.pid) {
                 FileEvent::Kill
             } else {
-                FileEvent::Close(options.close_mode)
+                FileEvent::Close
             };
             outcome = self
                 .commit_and_report(handle, &open, event, Syscall::Close)
                 .await;
-            if options.close_mode == CloseMode::Async {
-                outcome = outcome.and(self.inodes.close_queue().wait_for_room(&self.mount).await);
-            }
         }
         if self.locks.has_owner((ino, LockClass::Record, lock_owner)) {
             let committed = self
@@ -1536,21 +1552,21 @@ impl FileSystem {
         outcome
     }
 
-    /// Commits all dirty data of the file, whichever handle wrote it, after all earlier closes.
+    /// Commits all dirty data of the file, whichever handle wrote it, after all logged changes.
     pub async fn fsync(&self, handle: u64) -> Result<(), Error> {
         let open = self.handle(handle)?;
-        self.inodes.drain_close_queue().await?;
+        self.client().drain_log().await?;
         let outcome = self
             .commit_and_report(handle, &open, FileEvent::Sync, Syscall::Fsync)
             .await;
-        outcome.and(self.inodes.close_queue().take_error())
+        outcome.and(self.inodes.deferred().take_error())
     }
 
-    /// Commits all queued and shared files, and reports the errors of earlier closes.
+    /// Commits the log and all shared files, and reports the errors of deferred changes.
     pub async fn syncfs(&self) -> Result<(), Error> {
-        self.inodes.drain_close_queue().await?;
+        self.client().drain_log().await?;
         let outcome = self.commit_open_files(FileEvent::SyncShared).await;
-        outcome.and(self.inodes.close_queue().take_error())
+        outcome.and(self.fsyncdir(self.mount.options().root).await)
     }
 
     /// Applies `event` to every open file, and returns the first error.
@@ -1596,11 +1612,12 @@ impl FileSystem {
         let inode = &open.inode;
         let mut outcome = Ok(());
         if inode.remove_handle(handle) {
-            let event = FileEvent::Release(self.mount.options().close_mode);
-            outcome = inode.commit(event, None, StalledCommit::Keep).await;
+            outcome = inode
+                .commit(FileEvent::Release, None, StalledCommit::Keep)
+                .await;
         }
         if self.locks.has_handle(handle) {
-            let drained = self.inodes.drain_close_queue().await;
+            let drained = self.client().drain_log().await.map_err(Error::from);
             let committed = inode
                 .commit(FileEvent::SyncShared, None, StalledCommit::Keep)
                 .await;
@@ -1694,7 +1711,7 @@ impl FileSystem {
         open: &FileHandle,
         event: FileEvent,
     ) -> Result<(), Error> {
-        self.inodes.drain_close_queue().await?;
+        self.client().drain_log().await?;
         open.inode
             .commit(event, Some(handle), StalledCommit::Fail)
             .await
@@ -1713,9 +1730,9 @@ impl FileSystem {
                 return Err(Error::UnlinkedFileOpen(inode.ino()));
             }
         }
-        self.inodes.drain_close_queue().await?;
+        self.client().drain_log().await?;
         self.commit_open_files(FileEvent::Sync).await?;
-        self.inodes.close_queue().peek_error()
+        self.inodes.deferred().peek_error()
     }
 
     /// Checkpoints the name indexes of all open directories for as long as the returned entries
@@ -1766,7 +1783,13 @@ impl FileSystem {
                     let index = indexes.remove(&handle).unwrap_or_default();
                     self.dirs.inherit(handle, ino, index, entry);
                 }
-                CheckpointRecord::Names { .. } => {}
+                CheckpointRecord::Deferred { is_at_risk: true } => {
+                    tracing::warn!(error = %dfs_client::Error::LogLost, "write-behind has failed");
+                    self.client().inherit_log_failure();
+                    self.inodes.deferred().on_dirty();
+                }
+                CheckpointRecord::Names { .. }
+                | CheckpointRecord::Deferred { is_at_risk: false } => {}
                 CheckpointRecord::Root { ino, last } => {
                     self.statfs_cache.inherit_root(last.directory(ino), entry);
                 }
@@ -1799,10 +1822,6 @@ impl FileSystem {
                     ino = ino.0,
                     "uncommitted data was lost with the previous server"
                 );
-                let is_closed = inode.as_ref().is_none_or(|inode| !inode.has_writer());
-                if is_closed && self.mount.options().close_mode == CloseMode::Async {
-                    self.inodes.close_queue().record_error(&Error::DataLost);
-                }
             }
             if let Some(inode) = inode {
                 inode.inherit_checkpoint(entry, size_max);

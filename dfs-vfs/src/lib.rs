@@ -37,8 +37,9 @@
 //! ```
 
 pub mod cancellation;
-mod close_queue;
+
 mod context;
+mod deferred;
 mod descriptor;
 mod dir;
 mod error;
@@ -53,6 +54,7 @@ mod page_cache;
 mod permissions;
 mod procfs;
 mod recalls;
+mod rename_race;
 mod scan;
 mod size_correction;
 mod statfs;
@@ -69,9 +71,8 @@ pub use crate::{
     locks::LockWait,
     takeover::{CheckpointEntry, CheckpointLog},
     types::{
-        AttrReply, CacheMode, Caller, CloseMode, CommitStats, EntryReply, FallocateMode,
-        FileSystemSpace, LockOwnerKey, MountOptions, OpenMode, OpenReply, Visibility,
-        WRITE_BYTES_MAX, WriteOffset,
+        AttrReply, CacheMode, Caller, CommitStats, EntryReply, FallocateMode, FileSystemSpace,
+        LockOwnerKey, MountOptions, OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
     },
     xattr::{XattrSetMode, is_stored_xattr},
 };

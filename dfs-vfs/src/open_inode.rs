@@ -9,13 +9,15 @@
 //!   kernel waits for reads and writes of those pages.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     ops::Range,
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
-use dfs_client::{ClusterFile, CommitMode, CommitOutcome, LockLossCursor, PinGuard};
+use dfs_client::{
+    ClusterFile, CommitCallback, CommitMode, CommitOutcome, LockLossCursor, PinGuard,
+};
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_lease::DentryName;
 use futures::FutureExt as _;
@@ -27,8 +29,8 @@ use tokio::{
 
 use crate::{
     cancellation,
-    close_queue::CloseQueue,
     context::MountContext,
+    deferred::DeferredChanges,
     descriptor::{Access, Descriptor, Syscall},
     error::Error,
     file_state::{FileAction, FileEvent, FileState, Remaining},
@@ -36,7 +38,7 @@ use crate::{
     page_cache::PageCacheTracker,
     size_correction::{INVALIDATION_PAUSE, SETTLE_TIME, ShortReadVerdict},
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
-    types::{AttrReply, CacheMode, Caller, CloseMode, CommitStats, EntryReply, Visibility},
+    types::{AttrReply, CacheMode, Caller, CommitStats, EntryReply, Visibility},
     uncommitted_names::{Dentry, UncommittedNames},
 };
 
@@ -64,13 +66,13 @@ pub(crate) enum StalledCommit {
     Keep,
 }
 
-/// The open inodes of one mount, with the names and the close queue of the uncommitted ones.
+/// The open inodes of one mount, with the names of the uncommitted ones.
 pub(crate) struct OpenInodes {
     mount: Arc<MountContext>,
     /// An inode removes its entry when it is dropped, so none may be dropped under this lock.
     inodes: Mutex<BTreeMap<InodeId, Weak<OpenInode>>>,
     uncommitted_names: Mutex<UncommittedNames>,
-    close_queue: CloseQueue<Arc<OpenInode>>,
+    deferred: Arc<DeferredChanges>,
     checkpoint_log: CheckpointLog,
     pages: PageCacheTracker,
     commit_stats: CommitStats,
@@ -83,7 +85,7 @@ impl OpenInodes {
             mount,
             inodes: Mutex::default(),
             uncommitted_names: Mutex::default(),
-            close_queue: CloseQueue::new(),
+            deferred: Arc::new(DeferredChanges::new(checkpoint_log.clone())),
             checkpoint_log,
             pages: PageCacheTracker::new(),
             commit_stats: CommitStats::default(),
@@ -95,8 +97,8 @@ impl OpenInodes {
         self.uncommitted_names.lock()
     }
 
-    pub(crate) fn close_queue(&self) -> &CloseQueue<Arc<OpenInode>> {
-        &self.close_queue
+    pub(crate) fn deferred(&self) -> &Arc<DeferredChanges> {
+        &self.deferred
     }
 
     pub(crate) fn commit_stats(&self) -> &CommitStats {
@@ -213,45 +215,9 @@ impl OpenInodes {
             sleep(self.mount.options().attr_timeout.max(REFRESH_INTERVAL_MIN)).await;
             for inode in self.all() {
                 let is_in_use = inode.handle_count() > 0 && inode.state() != FileState::Lost;
-                if is_in_use && !inode.is_new() && !inode.is_followed() {
+                if is_in_use && !inode.is_new() && !inode.is_logged() && !inode.is_followed() {
                     inode.refresh_in_background(1);
                 }
-            }
-        }
-    }
-
-    /// Waits for earlier closes, so that they keep their order with the next operation (F8).
-    pub(crate) async fn drain_close_queue(&self) -> Result<(), Error> {
-        self.close_queue.drain(&self.mount).await
-    }
-
-    /// Commits the files of the close queue forever.
-    pub(crate) async fn commit_closed_files(self: Arc<Self>) {
-        loop {
-            let batch = self.close_queue.next_batch().await;
-            let count = batch.len();
-            self.commit_batch(batch).await;
-            self.close_queue.finish_batch(count);
-        }
-    }
-
-    async fn commit_batch(&self, batch: Vec<Arc<OpenInode>>) {
-        let mut seen = BTreeSet::new();
-        let mut commits = Vec::new();
-        let mut mode = CommitMode::Background;
-        for inode in batch {
-            if seen.insert(inode.ino()) {
-                commits.extend(inode.begin_commit(FileEvent::SyncShared).await);
-                if inode.has_appender_other_than(None) {
-                    mode = CommitMode::Periodic;
-                }
-            }
-        }
-        let files: Vec<_> = commits.iter().map(|commit| commit.file().clone()).collect();
-        let outcomes = self.mount.client().commit_files(&files, mode).await;
-        for (commit, outcome) in commits.into_iter().zip(outcomes) {
-            if let Err(error) = commit.finish(outcome.map_err(Error::from), StalledCommit::Fail) {
-                self.close_queue.record_error(&error);
             }
         }
     }
@@ -274,7 +240,7 @@ impl OpenInodes {
     }
 }
 
-/// A regular file that is open, queued or being committed.
+/// A regular file that is open, logged or being committed.
 pub(crate) struct OpenInode {
     ino: InodeId,
     mount: Arc<MountContext>,
@@ -389,9 +355,21 @@ impl OpenInode {
         self.file.get().map(ClusterFile::attr)
     }
 
-    /// Whether the file has never been committed.
+    /// Whether the file has never been committed, and is not in the log either.
     pub(crate) fn is_new(&self) -> bool {
-        self.file.get().is_some_and(|file| !file.is_created())
+        self.file
+            .get()
+            .is_some_and(|file| !file.is_logged() && !file.is_created())
+    }
+
+    /// Whether the first commit of the file is in the log of write-behind.
+    pub(crate) fn is_logged(&self) -> bool {
+        self.file.get().is_some_and(ClusterFile::is_logged)
+    }
+
+    /// Whether the log will commit all changes of the file so far.
+    fn is_covered_by_log(&self) -> bool {
+        self.file.get().is_some_and(ClusterFile::is_covered_by_log)
     }
 
     /// Whether the mount option or the last known policy makes the file write-once (F7).
@@ -440,13 +418,26 @@ impl OpenInode {
             checkpoint.set(self.inode_record(inner));
         }
         match (action, self.file.get()) {
-            (FileAction::Enqueue, Some(file)) => {
-                self.table.close_queue.push(Arc::clone(self), file.size());
-            }
+            (FileAction::Enqueue, Some(_)) => self.commit_in_background(),
             (FileAction::Discard, Some(file)) => file.discard(),
             _ => {}
         }
         action
+    }
+
+    /// Commits a file whose last commit has stalled with no writer left, through an outage of any length.
+    fn commit_in_background(self: &Arc<Self>) {
+        let inode = Arc::clone(self);
+        let commit = async move {
+            let Some(commit) = inode.begin_commit(FileEvent::SyncShared).await else {
+                return;
+            };
+            let outcome = commit.file().commit(CommitMode::Periodic).await;
+            if let Err(error) = commit.finish(outcome.map_err(Error::from), StalledCommit::Fail) {
+                inode.table.deferred.record_error(&error);
+            }
+        };
+        self.mount.spawn(commit.boxed());
     }
 
     fn inode_record(&self, inner: &InodeState) -> CheckpointRecord {
@@ -523,10 +514,6 @@ impl OpenInode {
 
     pub(crate) fn handle_count(&self) -> usize {
         self.inner.lock().descriptors.len()
-    }
-
-    pub(crate) fn has_writer(&self) -> bool {
-        self.inner.lock().has_writer()
     }
 
     /// Whether the file has a writer that has not failed permanently.
@@ -606,7 +593,7 @@ impl OpenInode {
                 "a lock was lost; fencing the open descriptors of its file"
             );
             if inner.state == FileState::Queued {
-                self.table.close_queue.record_error(&error);
+                self.table.deferred.record_error(&error);
             }
             for (handle, (descriptor, entry)) in &mut inner.descriptors {
                 descriptor.fence(&error);
@@ -631,7 +618,7 @@ impl OpenInode {
             .failed
             .fetch_add(1, Ordering::Relaxed);
         if inner.state == FileState::Queued {
-            self.table.close_queue.record_error(error);
+            self.table.deferred.record_error(error);
         }
         for (handle, (descriptor, entry)) in &mut inner.descriptors {
             descriptor.fail(error);
@@ -717,8 +704,8 @@ impl OpenInode {
 
     /// Empties the file for `O_TRUNC`. The old content goes to the trash with the next commit.
     pub(crate) async fn replace(self: &Arc<Self>, visibility: Visibility) -> Result<(), Error> {
-        if self.state() == FileState::Queued {
-            self.table.drain_close_queue().await?;
+        if self.is_logged() {
+            self.mount.client().drain_log().await?;
         }
         let _no_commits = self.mount.with_deadline(self.commits.write()).await?;
         cancellation::check()?;
@@ -750,11 +737,7 @@ impl OpenInode {
                 (_, Some(file)) => file,
             };
             file.set_attr(change)?;
-            // A file without writers returns to the close queue when its commit ends.
-            let is_closed = self.mount.options().close_mode == CloseMode::Async
-                && inner.state == FileState::Committing
-                && !inner.has_writer();
-            !inner.state.defers_attrs() && !is_closed
+            !inner.state.defers_attrs() && !file.is_covered_by_log()
         };
         if is_due {
             self.commit(FileEvent::SyncShared, None, StalledCommit::Fail)
@@ -803,12 +786,51 @@ impl OpenInode {
         handle: Option<u64>,
         on_stall: StalledCommit,
     ) -> Result<(), Error> {
-        let Some(commit) = self.begin_commit(event).await else {
+        let may_log = self.mount.options().write_behind
+            && matches!(event, FileEvent::Close | FileEvent::Release);
+        if may_log && self.is_covered_by_log() {
+            return Ok(());
+        }
+        let Some(mut commit) = self.begin_commit(event).await else {
             return Ok(());
         };
+        if may_log && commit.action == FileAction::Commit && !self.has_appender_other_than(handle) {
+            match self.log_commit(commit, on_stall).await? {
+                Some(unlogged) => commit = unlogged,
+                None => return Ok(()),
+            }
+        }
         // Boxed, because most calls find nothing to commit.
         let outcome = Box::pin(self.run_commit(&commit, event, handle)).await;
         commit.finish(outcome, on_stall)
+    }
+
+    /// Leaves `commit` to the log of write-behind. Returns it if that is not possible.
+    async fn log_commit(
+        &self,
+        commit: RunningCommit,
+        on_stall: StalledCommit,
+    ) -> Result<Option<RunningCommit>, Error> {
+        let file = commit.file().clone();
+        let mut unlogged = Some(commit);
+        let on_commit = || -> CommitCallback {
+            let commit = unlogged.take().expect("called at most once");
+            // The client reports a failure of its log as a whole.
+            Box::new(move |outcome| {
+                drop(commit.finish(outcome.map_err(Error::from), StalledCommit::Fail))
+            })
+        };
+        let logged = self.mount.client().commit_behind(&file, on_commit).await;
+        match (logged, unlogged) {
+            (Err(error), Some(commit)) => commit.finish(Err(error.into()), on_stall).map(|()| None),
+            (Ok(_), Some(commit)) => Ok(Some(commit)),
+            (_, None) => {
+                if let Some((dir, _)) = self.table.remove_uncommitted_name(self.ino) {
+                    self.mount.kernel().invalidate_attr(dir);
+                }
+                Ok(None)
+            }
+        }
     }
 
     async fn run_commit(
@@ -897,7 +919,7 @@ impl OpenInode {
     pub(crate) fn is_current(&self) -> bool {
         let cache = self.mount.cache();
         match self.file.get() {
-            Some(file) if file.is_created() => {
+            Some(file) if file.is_logged() || file.is_created() => {
                 let cached = cache.attr(self.ino);
                 cached.is_some_and(|cached| file.update_attr(&cached.value))
             }

@@ -38,6 +38,8 @@ async fn apply(mount: &MountContext, inodes: &OpenInodes, recalls: Vec<Recall>) 
             Recall::Unlisted(_) => has_unlisted_change = true,
             // Open files get new leases at their next periodic refresh.
             Recall::Directory(_) | Recall::All => {}
+            // The client has sent its log, and the kernel has followed it.
+            Recall::Exclusive => {}
         }
     }
     changed_inodes.sort_unstable();

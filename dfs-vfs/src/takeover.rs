@@ -36,6 +36,7 @@ const DIRECTORY_KIND: u8 = HANDLE_KIND + 3;
 const NAMES_KIND: u8 = HANDLE_KIND + 4;
 const ROOT_KIND: u8 = HANDLE_KIND + 5;
 const SPACE_KIND: u8 = HANDLE_KIND + 6;
+const DEFERRED_KIND: u8 = HANDLE_KIND + 7;
 
 /// Bytes of names in one record.
 pub(super) const NAMES_BYTES: usize = RECORD_BYTES - 24;
@@ -74,6 +75,8 @@ pub(crate) enum CheckpointRecord {
     Root { ino: InodeId, last: LastAttr },
     /// The space of the cluster, for `df`.
     Space(FileSystemSpace),
+    /// Whether changes are logged, or their loss has not been acknowledged.
+    Deferred { is_at_risk: bool },
 }
 
 /// The last known attributes of the root.
@@ -146,6 +149,7 @@ impl CheckpointRecord {
                 let is_record = class == LockClass::Record;
                 pack(LOCK_KIND, &[handle, ino.0, is_record.into(), owner])
             }
+            Self::Deferred { is_at_risk } => pack(DEFERRED_KIND, &[is_at_risk.into()]),
             Self::Directory { handle, ino } => pack(DIRECTORY_KIND, &[handle, ino.0]),
             Self::Names {
                 handle,
@@ -210,6 +214,9 @@ impl CheckpointRecord {
                     owner: (InodeId(ino), class, owner),
                 }
             }
+            (DEFERRED_KIND, [is_at_risk, ..]) => Self::Deferred {
+                is_at_risk: is_at_risk != 0,
+            },
             (DIRECTORY_KIND, [handle, ino, ..]) => Self::Directory {
                 handle,
                 ino: InodeId(ino),

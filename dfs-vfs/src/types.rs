@@ -24,8 +24,8 @@ pub struct MountOptions {
     pub commit_interval: Duration,
     /// When other mounts see a new or rewritten file.
     pub visibility: Visibility,
-    /// Whether close(2) waits for its commit.
-    pub close_mode: CloseMode,
+    /// Whether changes in directories that only this mount uses return before they are durable (F8).
+    pub write_behind: bool,
 }
 
 impl Default for MountOptions {
@@ -36,7 +36,7 @@ impl Default for MountOptions {
             attr_timeout: Duration::from_secs(1),
             commit_interval: Duration::from_secs(5),
             visibility: Visibility::Commit,
-            close_mode: CloseMode::Sync,
+            write_behind: false,
         }
     }
 }
@@ -48,15 +48,6 @@ pub enum Visibility {
     Commit,
     /// Also after the next background commit.
     Live,
-}
-
-/// Whether close(2) waits for its commit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CloseMode {
-    /// The file is durable when close(2) returns.
-    Sync,
-    /// The commit is queued (F8).
-    Async,
 }
 
 /// The thread that makes a request. The default value is root in an unknown process.

@@ -163,7 +163,7 @@ impl MountManager {
         if record.is_none_or(|record| record.staging_path != staging_path) {
             return Ok(());
         }
-        // Data of memory mappings and of `async_close` may still be uncommitted, and the next pod
+        // Data of memory mappings and of `write_behind` may still be uncommitted, and the next pod
         // may start on another node as soon as this call returns.
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while sandbox.state()? != SandboxState::Stopped && Instant::now() < deadline {

@@ -11,7 +11,7 @@ use super::mount_points::BindFlags;
 /// Allowed options without a value.
 const SWITCHES: &[&str] = &[
     "async",
-    "async_close",
+    "write_behind",
     "atime",
     "direct_io",
     "exec",

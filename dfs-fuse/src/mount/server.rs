@@ -12,7 +12,7 @@ use dfs_client::Client;
 use dfs_common::{ErrorCode, FileKind, InodeId};
 use dfs_control::mount_control;
 use dfs_sys::record_file::{InheritedRecords, RecordFile};
-use dfs_vfs::{CheckpointLog, CloseMode, FileSystem, MountOptions};
+use dfs_vfs::{CheckpointLog, FileSystem, MountOptions};
 use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 
 use super::{
@@ -81,7 +81,7 @@ impl RunningMount {
         }
     }
 
-    /// Commits queued closes and all other dirty data after the unmount. Without a `limit`, only a
+    /// Commits logged changes and all other dirty data after the unmount. Without a `limit`, only a
     /// signal ends the wait.
     pub(super) async fn drain(
         &self,
@@ -290,11 +290,7 @@ impl<'a> MountStarter<'a> {
                 Visibility::Commit => dfs_vfs::Visibility::Commit,
                 Visibility::Live => dfs_vfs::Visibility::Live,
             },
-            close_mode: if self.args.async_close {
-                CloseMode::Async
-            } else {
-                CloseMode::Sync
-            },
+            write_behind: self.args.write_behind,
         };
         FileSystem::new(self.dfs.clone(), options, CheckpointLog::new(checkpoint))
     }

@@ -9,3 +9,4 @@ mod rules;
 mod scans;
 mod subvolumes;
 mod takeover;
+mod write_behind;

@@ -1,17 +1,14 @@
-//! The rules F1 to F8 of `docs/semantics.md`.
+//! The rules F1 to F7 of `docs/semantics.md`.
 
 use std::{
     process::Command,
     time::{Duration, Instant},
 };
 
-use dfs_client::{LockRequest, RenameFlags};
-use dfs_common::{
-    SetAttr, SetTime, Timestamp,
-    lock::{LockClass, LockMode},
-};
+use dfs_client::RenameFlags;
+use dfs_common::{SetAttr, SetTime, Timestamp, lock::LockClass};
 use dfs_local_cluster::{LocalCluster, wait_until};
-use dfs_vfs::{Caller, CloseMode, FallocateMode, MountOptions, Visibility, WriteOffset};
+use dfs_vfs::{Caller, FallocateMode, MountOptions, Visibility, WriteOffset};
 use libc::{EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::harness::{Mount, NOBODY, ROOT, ROOT_USER, errno, eventually, options};
@@ -19,13 +16,6 @@ use crate::harness::{Mount, NOBODY, ROOT, ROOT_USER, errno, eventually, options}
 fn periodic() -> MountOptions {
     MountOptions {
         commit_interval: Duration::from_millis(50),
-        ..options()
-    }
-}
-
-fn async_close() -> MountOptions {
-    MountOptions {
-        close_mode: CloseMode::Async,
         ..options()
     }
 }
@@ -572,100 +562,4 @@ async fn f7_file_of_a_killed_writer_goes_to_the_trash() {
         .await
         .unwrap();
     assert_eq!(b.cat("restored").await.unwrap(), "data");
-}
-
-#[tokio::test]
-async fn f8_closes_are_batched_and_keep_their_order() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::with(&cluster, async_close()).await;
-    let b = Mount::new(&cluster).await;
-    let entries = cluster.raft(0).status().applied_index;
-    for number in 0..100 {
-        let ino = a.put(&format!("f{number}"), "data").await;
-        a.setattr(ino, None, None, chmod(0o600), ROOT_USER)
-            .await
-            .unwrap();
-    }
-    assert_eq!(a.list(ROOT).await.len(), 100);
-    assert_eq!(a.cat("f99").await.unwrap(), "data");
-    a.rename(
-        (ROOT, b"f99"),
-        (ROOT, b"done"),
-        RenameFlags::default(),
-        ROOT_USER,
-    )
-    .await
-    .unwrap();
-    let entries = cluster.raft(0).status().applied_index - entries;
-    assert!(entries < 50, "{entries} entries");
-    assert_eq!(b.list(ROOT).await.len(), 100);
-    assert_eq!(b.stat("done").await.unwrap().mode, 0o600);
-
-    a.put("by time", "1").await;
-    eventually("it is committed", async || b.cat("by time").await.is_some()).await;
-    a.put("by fsyncdir", "2").await;
-    a.fsyncdir().await.unwrap();
-    assert_eq!(b.cat("by fsyncdir").await.unwrap(), "2");
-    a.put("by rewrite", "3").await;
-    let _rewriting = a.file("by rewrite", O_WRONLY | O_TRUNC).await;
-    assert_eq!(b.cat("by rewrite").await.unwrap(), "3");
-    a.put("by unmount", "4").await;
-    a.shutdown().await.unwrap();
-    assert_eq!(b.cat("by unmount").await.unwrap(), "4");
-}
-
-#[tokio::test]
-async fn f8_fsync_of_another_file_reports_a_failed_close() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::with(&cluster, async_close()).await;
-    let b = Mount::new(&cluster).await;
-    b.put("other", "").await;
-    let other = a.file("other", O_RDONLY).await;
-    let file = a.file("f", O_CREAT | O_EXCL | O_WRONLY).await;
-    // The exclusive commit fails, because the rename takes its name.
-    b.rename(
-        (ROOT, b"other"),
-        (ROOT, b"f"),
-        RenameFlags::default(),
-        ROOT_USER,
-    )
-    .await
-    .unwrap();
-    file.close().await.unwrap();
-    // An unlock must not consume the error.
-    let lock = LockRequest {
-        class: LockClass::Flock,
-        owner: 1,
-        kind: LockMode::Shared,
-        start: 0,
-        end: i64::MAX as u64,
-        pid: 0,
-    };
-    a.unlock(other.handle, other.ino, lock).await.unwrap();
-    assert_eq!(errno(other.fsync().await), libc::EEXIST);
-    other.fsync().await.unwrap();
-}
-
-#[tokio::test]
-async fn f8_queued_and_open_files_do_not_overwrite_the_time_of_their_directory() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::with(&cluster, async_close()).await;
-    a.put("f", "data").await;
-    let open = a.file("g", libc::O_WRONLY | libc::O_CREAT).await;
-    let mtime = Timestamp::from_ns(1234);
-    let change = SetAttr {
-        mtime: Some(SetTime::At(mtime)),
-        ..SetAttr::default()
-    };
-    a.setattr(ROOT, None, None, change, ROOT_USER)
-        .await
-        .unwrap();
-    open.close().await.unwrap();
-    a.syncfs().await.unwrap();
-    let b = Mount::new(&cluster).await;
-    assert_eq!(b.cat("g").await.as_deref(), Some(""));
-    assert_eq!(b.getattr(ROOT).await.unwrap().attr.mtime, mtime);
-    a.put("h", "data").await;
-    a.syncfs().await.unwrap();
-    assert!(a.getattr(ROOT).await.unwrap().attr.mtime > mtime);
 }

@@ -10,7 +10,7 @@ use dfs_common::{
 use dfs_fsm::{Command, CommandReply, SubvolumeChange};
 use dfs_local_cluster::LocalCluster;
 use dfs_proto::v1::SetPolicyRequest;
-use dfs_vfs::{CloseMode, Error, MountOptions, OpenMode};
+use dfs_vfs::{Error, MountOptions, OpenMode};
 
 use crate::harness::{File, Mount, ROOT, ROOT_USER, errno, options};
 
@@ -95,10 +95,10 @@ async fn snapshot_is_hidden_read_only_and_can_be_cloned() {
 }
 
 #[tokio::test]
-async fn quota_error_of_async_close_is_reported_by_the_next_sync() {
+async fn write_behind_is_synchronous_near_the_quota() {
     let cluster = LocalCluster::start().await;
     let options = MountOptions {
-        close_mode: CloseMode::Async,
+        write_behind: true,
         ..options()
     };
     let mount = Mount::with(&cluster, options).await;
@@ -112,8 +112,7 @@ async fn quota_error_of_async_close_is_reported_by_the_next_sync() {
     let late = create(&mount, root, "b").await.unwrap();
     late.pwrite(0, "456").await.unwrap();
     put(&mount, root, "a", "123").await;
-    late.close().await.unwrap();
-    assert_eq!(errno(mount.fsyncdir().await), libc::EDQUOT);
+    assert_eq!(errno(late.close().await), libc::EDQUOT);
     assert_eq!(mount.list(root).await, ["a"]);
     let space = mount.statfs(root).await;
     assert_eq!((space.total_bytes, space.available_bytes), (4, 1));
@@ -121,8 +120,42 @@ async fn quota_error_of_async_close_is_reported_by_the_next_sync() {
 
     mount.unlink(root, b"a", ROOT_USER).await.unwrap();
     put(&mount, root, "b", "456").await;
-    mount.fsyncdir().await.unwrap();
+    mount.fsyncdir(ROOT).await.unwrap();
     assert_eq!(mount.list(root).await, ["b"]);
+}
+
+#[tokio::test]
+async fn writer_cannot_take_the_quota_of_logged_files() {
+    let cluster = LocalCluster::start().await;
+    let behind = Mount::with(
+        &cluster,
+        MountOptions {
+            write_behind: true,
+            ..options()
+        },
+    )
+    .await;
+    let other = Mount::new(&cluster).await;
+    let (root, id) = subvolume(&cluster, &other).await;
+    let limit = 20 << 20;
+    let quota = Quota {
+        bytes: Some(limit),
+        inodes: None,
+    };
+    propose(&cluster, SubvolumeChange::SetQuota { id, quota }).await;
+    let dir = behind
+        .mkdir(root, b"own", 0o755, ROOT_USER)
+        .await
+        .unwrap()
+        .attr
+        .ino;
+    let large = create(&other, root, "large").await.unwrap();
+    large.pwrite(0, &"x".repeat(limit as usize)).await.unwrap();
+
+    put(&behind, dir, "logged", "data").await;
+    assert_eq!(errno(large.close().await), libc::EDQUOT);
+    behind.fsyncdir(ROOT).await.unwrap();
+    assert_eq!(other.list(dir).await, ["logged"]);
 }
 
 #[tokio::test]

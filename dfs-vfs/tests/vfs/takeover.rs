@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
 
 use dfs_local_cluster::LocalCluster;
 use dfs_sys::record_file::RecordFile;
-use dfs_vfs::{CheckpointLog, CloseMode, MountOptions};
+use dfs_vfs::{CheckpointLog, MountOptions};
 use libc::{EIO, O_APPEND, O_CREAT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use crate::harness::{File, Mount, ROOT, connect, errno, options};
@@ -89,17 +89,20 @@ async fn crash_fails_only_the_files_that_were_dirty() {
 }
 
 #[tokio::test]
-async fn crash_with_queued_files_fails_the_next_fsync() {
+async fn crash_with_logged_changes_fails_the_next_fsync() {
     let cluster = LocalCluster::start().await;
     let options = MountOptions {
-        close_mode: CloseMode::Async,
+        write_behind: true,
         ..options()
     };
     let (old, records) = checkpointed(&cluster, options).await;
+    let old = old.started().await;
+    old.list(ROOT).await;
+    old.put("first", "gets the exclusive lease").await;
     old.put("f", "lost").await;
     let new = successor(&cluster, &records, options, Exit::Crash).await;
-    assert_eq!(errno(new.fsyncdir().await), EIO);
-    new.fsyncdir().await.unwrap();
+    assert_eq!(errno(new.fsyncdir(ROOT).await), EIO);
+    new.fsyncdir(ROOT).await.unwrap();
 }
 
 #[tokio::test]

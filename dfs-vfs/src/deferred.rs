@@ -1,0 +1,56 @@
+//! The changes whose system calls have returned before they were durable (F8): those in the client's
+//! log, and commits that have stalled with no caller left.
+
+use dfs_client::LogObserver;
+use parking_lot::Mutex;
+
+use crate::{CheckpointEntry, CheckpointLog, Error, takeover::CheckpointRecord};
+
+pub(crate) struct DeferredChanges {
+    checkpoint_log: CheckpointLog,
+    /// Tells the next server whether it has a loss of logged changes to report.
+    checkpoint: Mutex<CheckpointEntry>,
+    /// The first failure of a stalled commit that has not been reported.
+    error: Mutex<Option<Error>>,
+}
+
+impl DeferredChanges {
+    pub(crate) fn new(checkpoint_log: CheckpointLog) -> Self {
+        Self {
+            checkpoint_log,
+            checkpoint: Mutex::default(),
+            error: Mutex::default(),
+        }
+    }
+
+    fn set_at_risk(&self, is_at_risk: bool) {
+        let record = CheckpointRecord::Deferred { is_at_risk };
+        self.checkpoint_log
+            .upsert(&mut self.checkpoint.lock(), record);
+    }
+
+    /// Keeps a failure for the next [`Self::take_error`].
+    pub(crate) fn record_error(&self, error: &Error) {
+        self.error.lock().get_or_insert_with(|| error.clone());
+    }
+
+    /// Reports a failure, once.
+    pub(crate) fn take_error(&self) -> Result<(), Error> {
+        self.error.lock().take().map_or(Ok(()), Err)
+    }
+
+    /// Like [`Self::take_error`], but keeps the failure for an application.
+    pub(crate) fn peek_error(&self) -> Result<(), Error> {
+        self.error.lock().clone().map_or(Ok(()), Err)
+    }
+}
+
+impl LogObserver for DeferredChanges {
+    fn on_dirty(&self) {
+        self.set_at_risk(true);
+    }
+
+    fn on_clean(&self) {
+        self.set_at_risk(false);
+    }
+}

@@ -45,6 +45,27 @@ impl Mount {
         name: &str,
         max_staleness: Option<Duration>,
     ) -> Result<Self, Error> {
+        Self::start(credentials, name, max_staleness, MountOptions::default()).await
+    }
+
+    /// Like [`Self::connect`], with write-behind.
+    pub(crate) async fn connect_write_behind(
+        credentials: &Credentials,
+        name: &str,
+    ) -> Result<Self, Error> {
+        let options = MountOptions {
+            write_behind: true,
+            ..MountOptions::default()
+        };
+        Self::start(credentials, name, None, options).await
+    }
+
+    async fn start(
+        credentials: &Credentials,
+        name: &str,
+        max_staleness: Option<Duration>,
+        mount_options: MountOptions,
+    ) -> Result<Self, Error> {
         let options = Options {
             max_staleness,
             description: name.to_owned(),
@@ -63,7 +84,7 @@ impl Mount {
         let client = Client::connect(options).await?;
         let mut options = MountOptions {
             commit_interval: Duration::from_millis(500),
-            ..MountOptions::default()
+            ..mount_options
         };
         if max_staleness.is_some() {
             options.attr_timeout = Duration::ZERO;

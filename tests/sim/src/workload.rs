@@ -1,5 +1,6 @@
 //! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
 
+mod journals;
 mod locks;
 mod quota;
 pub(crate) mod subvolume_admin;
@@ -120,6 +121,7 @@ pub(crate) struct WorkloadRecords {
     pub(crate) counter: Option<InodeId>,
     pub(crate) counter_history: CounterHistory,
     pub(crate) locked_counter: LockedCounter,
+    journals: Vec<journals::Journal>,
     /// The directory with the quota, once the quota is in effect.
     quota_dir: Option<InodeId>,
     quota_history: QuotaHistory,
@@ -423,6 +425,13 @@ pub(crate) async fn client(
     }
     let write_under_quota = quota::work(mount.clone(), seed, shared.clone());
     workers.push(tokio::spawn(write_under_quota));
+    let write_journals = journals::write(credentials.clone(), name.clone(), seed, shared.clone());
+    workers.push(tokio::spawn(write_journals));
+    workers.push(tokio::spawn(journals::visit(
+        mount.clone(),
+        seed,
+        shared.clone(),
+    )));
     let lock_client = LockClient::new(mount.clone(), name.clone(), shared.clone(), defect);
     workers.push(tokio::spawn(lock_client.work(seed)));
     if shared.has_stale_readers {
@@ -1168,6 +1177,7 @@ impl WorkloadClient {
 
     async fn read_everything(&self) -> Result<(), Error> {
         quota::audit(&self.mount, &self.shared).await?;
+        journals::audit(&self.mount, &self.shared).await?;
         let shared = self.shared.clone();
         let lock_client = LockClient::new(self.mount.clone(), self.name.clone(), shared, None);
         lock_client.audit().await?;

@@ -4,7 +4,7 @@
 # is skipped with a message.
 #
 #   scripts/test.sh               the gate: fmt clippy deny build test sim posix analytics console quickstart
-#   scripts/test.sh full          the gate, and then: doc slow dashboard containers bench scale install
+#   scripts/test.sh full          the gate, and then: doc slow write_behind dashboard containers bench scale install
 #   scripts/test.sh quick         the edit-test loop, unoptimized: fmt clippy build unit smoke
 #   scripts/test.sh STEP...       only these steps
 if [ "$*" = quick ]; then
@@ -15,7 +15,7 @@ fi
 . "$(dirname "$0")/lib/common.sh"
 
 gate_steps=(fmt clippy deny build test_and_sim posix analytics console quickstart)
-full_steps=(doc slow dashboard containers bench scale install)
+full_steps=(doc slow write_behind dashboard containers bench scale install)
 
 nextest() {
     need_cargo_tool cargo-nextest cargo-nextest
@@ -112,6 +112,8 @@ step_posix() {
     scripts/suites/pjdfstest.sh
     scripts/suites/fsx.sh 1500 1 2 3 4
 }
+
+step_write_behind() { DFS_WRITE_BEHIND=true step_posix; }
 
 step_analytics() {
     can_mount || return 0

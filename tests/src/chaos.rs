@@ -164,7 +164,7 @@ pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
         cluster.small_disk(name, bytes)?;
     }
     cluster.start_all().context("start")?;
-    let options = format!("attr_timeout=0,timeout={}s", MOUNT_TIMEOUT.as_secs());
+    let options = format!("timeout={}s", MOUNT_TIMEOUT.as_secs());
     let mounts = vec![
         cluster.mount_with(&format!("{options},short_circuit=on"))?,
         cluster.mount_supervised(&options)?,

@@ -259,7 +259,9 @@ fn inodes_without_acls_need_no_requests_for_them() -> Result<()> {
     run(writer.path(), "mkdir -m 775 d; chgrp 4711 d")?;
     let create = format!("umask 027; for n in $(seq {FILES}); do echo x > d/$n; done");
     ensure!(other_user_can(writer.path(), &create));
-    ensure!(requests("ReserveName")? >= f64::from(FILES));
+    // The mount has the directory exclusively.
+    ensure!(requests("ReserveName")? < f64::from(FILES / 2));
+    ensure!(requests("Mutate")? >= f64::from(FILES));
 
     let reader = cluster.mount()?;
     run(reader.path(), "ls -l d; cat d/*")?;

@@ -17,7 +17,7 @@ use dfs_test_model::{
 };
 use dfs_tests::{Cluster, Mount, files};
 
-use crate::coherence::wait_leased;
+use crate::{coherence::wait_leased, rename::renameat2};
 
 const MOUNTS: u64 = 3;
 /// Each round uses a new directory, because one that stays contended is not cached.
@@ -121,10 +121,12 @@ impl Process {
                 let call = Call::Rename {
                     from: name,
                     to,
-                    no_replace: false,
+                    no_replace: true,
                     exchange: false,
                 };
-                let rename = || done(fs::rename(path, names.join(to.to_string())));
+                // The kernel itself decides a replacing rename whose two lookups find the same inode.
+                let to = names.join(to.to_string());
+                let rename = || done(renameat2(&path, &to, libc::RENAME_NOREPLACE));
                 self.record(DIRECTORY, call, rename)
             }
             6 => self.record(CONTENT, Call::Write { value }, || {
@@ -178,9 +180,18 @@ fn prepare(mounts: &[Mount], name: &str) -> Result<()> {
 
 #[test]
 fn three_mounts_with_warm_caches_are_linearizable() -> Result<()> {
+    check_three_mounts("rw")
+}
+
+#[test]
+fn three_mounts_with_write_behind_are_linearizable() -> Result<()> {
+    check_three_mounts("write_behind")
+}
+
+fn check_three_mounts(options: &str) -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mounts: Vec<Mount> = (0..MOUNTS)
-        .map(|_| cluster.mount())
+        .map(|_| cluster.mount_with(options))
         .collect::<Result<_>>()?;
     mounts.iter().try_for_each(wait_leased)?;
     for round in 0..ROUNDS {

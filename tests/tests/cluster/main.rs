@@ -69,4 +69,5 @@ mod tools;
 mod top;
 mod trash;
 mod two_mounts;
+mod write_behind;
 mod xattrs;

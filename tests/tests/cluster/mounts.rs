@@ -728,7 +728,7 @@ fn umount_helper_waits_for_closed_files_and_reports_failures() -> Result<()> {
     let script = "#!/bin/sh\necho helper\nexec /sbin/umount.dfs \"$@\"\n";
     files::sh(&format!("printf %s '{script}' >\"$1\""), &[&wrapper])?;
     chmod(&wrapper, 0o755)?;
-    let mut mount = cluster.mount_with("async_close,timeout=2s")?;
+    let mut mount = cluster.mount_with("write_behind,timeout=2s")?;
     files::write(&mount.join("f"), b"committed")?;
     let umount = "mount --bind \"$1\" /sbin && umount -c \"$2\" && test ! -e \"$2/f\"";
     let args = [
@@ -743,10 +743,12 @@ fn umount_helper_waits_for_closed_files_and_reports_failures() -> Result<()> {
     ensure!(files::run("unshare", &args)?.trim() == "helper");
     ensure!(cluster.dfsctl_ok(&["cat", "/f"])? == "committed");
 
+    crate::coherence::wait_leased(&mount)?;
+    fs::create_dir(mount.join("own"))?;
     for i in 1..=3 {
         cluster.kill(&format!("storage-{i}"))?;
     }
-    files::write(&mount.join("g"), b"lost")?;
+    files::write(&mount.join("own/g"), b"lost")?;
     let failed = cluster::run(&helper, &[text(mount.path())])?;
     ensure!(
         failed.code == 32 && failed.stderr.contains("cannot commit all closed files"),

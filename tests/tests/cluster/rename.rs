@@ -5,7 +5,7 @@ use std::{ffi::CString, fs, io, os::unix::ffi::OsStrExt, path::Path};
 use anyhow::{Result, ensure};
 use dfs_tests::{Cluster, files};
 
-fn renameat2(from: &Path, to: &Path, flags: libc::c_uint) -> io::Result<()> {
+pub(crate) fn renameat2(from: &Path, to: &Path, flags: libc::c_uint) -> io::Result<()> {
     let path =
         |path: &Path| CString::new(path.as_os_str().as_bytes()).expect("no NUL in a test's path");
     let from = path(from);
@@ -137,4 +137,39 @@ fn replaced_file_does_not_reappear_after_unlink() -> Result<()> {
     }
     ensure!(fs::read(mount.join("other"))? == b"new");
     cluster.finish([mount])
+}
+
+#[test]
+fn two_mounts_that_claim_a_file_by_rename_have_one_winner() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mounts = [
+        cluster.mount_with("attr_timeout=0")?,
+        cluster.mount_with("attr_timeout=0")?,
+    ];
+    for round in 0..200 {
+        let job = format!("job{round}");
+        files::write(&mounts[0].join(&job), b"")?;
+        let start = std::sync::Barrier::new(2);
+        let claim = |number: usize| {
+            let mount = &mounts[number];
+            start.wait();
+            // Each round, the second mount is later by another amount.
+            for _ in 0..number * (round % 4) {
+                drop(fs::metadata(mount.join("missing")));
+            }
+            fs::rename(mount.join(&job), mount.join(format!("claimed{round}")))
+        };
+        let results = std::thread::scope(|scope| {
+            let other = scope.spawn(|| claim(1));
+            [claim(0), other.join().expect("does not panic")]
+        });
+        let mut errors =
+            results.map(|result| result.map_or_else(|error| error.raw_os_error(), |()| None));
+        errors.sort_unstable();
+        ensure!(
+            errors == [None, Some(libc::ENOENT)],
+            "round {round}: {errors:?}"
+        );
+    }
+    cluster.finish(mounts)
 }

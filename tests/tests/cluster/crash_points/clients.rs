@@ -93,6 +93,8 @@ fn lost_response_is_replayed() -> Result<()> {
     // A mount leases inode numbers at its first create.
     case.cluster.arm("meta-1", "inodes-leased")?;
     case.under_load(|cluster| cluster.await_crash("meta-1", "inodes-leased"))?;
+    // Below a default ACL, the mount reserves no name locally.
+    files::sh("setfacl -d -m o::r \"$1\"", &[case.mount.path()])?;
     // Files are created with O_EXCL, so a request that took effect twice would fail.
     for point in ["name-reserved:3", "commit-applied:3"] {
         case.crash_under_load("meta-1", point)?;

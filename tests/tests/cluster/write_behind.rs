@@ -1,0 +1,214 @@
+//! Exclusive leases and `-o write_behind` when processes freeze or die.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Result, ensure};
+use dfs_tests::{Cluster, Mount, files, wait};
+use libc::{SIGCONT, SIGSTOP};
+
+use crate::coherence::wait_leased;
+
+/// Creates a directory that `mount` has exclusively.
+fn own_directory(mount: &Mount, name: &str) -> Result<PathBuf> {
+    wait_leased(mount)?;
+    fs::create_dir(mount.join(name))?;
+    sync(mount.path())?;
+    Ok(mount.join(name))
+}
+
+fn sync(dir: &Path) -> std::io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+fn signal_storage(cluster: &mut Cluster, signal: i32) -> Result<()> {
+    (1..=3).try_for_each(|node| cluster.node(&format!("storage-{node}")).signal(signal))
+}
+
+/// Publishes a file by rename while the storage nodes are frozen, so that all changes stay in the log.
+fn log_changes(cluster: &mut Cluster, dir: &Path) -> Result<()> {
+    signal_storage(cluster, SIGSTOP)?;
+    files::write(&dir.join("new"), b"logged")?;
+    fs::create_dir(dir.join("sub"))?;
+    fs::rename(dir.join("new"), dir.join("sub/published"))?;
+    ensure!(fs::read(dir.join("sub/published"))? == b"logged");
+    Ok(())
+}
+
+fn check_applied(dir: &Path) -> Result<()> {
+    ensure!(files::names(dir)? == ["sub"]);
+    ensure!(fs::read(dir.join("sub/published"))? == b"logged");
+    Ok(())
+}
+
+#[test]
+fn changes_are_durable_after_fsync_and_unmount() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mut mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    for barrier in ["fsync", "unmount"] {
+        let dir = own_directory(&mount, barrier)?;
+        let names: Vec<_> = (0..30).map(|number| format!("{number}")).collect();
+        for name in &names {
+            files::write(&dir.join(name), name.as_bytes())?;
+        }
+        if barrier == "fsync" {
+            sync(mount.path())?;
+            mount.kill()?;
+            mount.start_again()?;
+        } else {
+            mount.stop()?;
+        }
+        for name in &names {
+            ensure!(
+                fs::read(other.join(barrier).join(name))? == name.as_bytes(),
+                "{name}"
+            );
+        }
+    }
+    cluster.finish([other])
+}
+
+#[test]
+fn snapshot_and_sdk_include_logged_changes() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount_with("write_behind")?;
+    own_directory(&mount, "v")?;
+    cluster.dfsctl_ok(&["subvolume", "create", "/v"])?;
+    files::write(&own_directory(&mount, "v/a")?.join("f"), b"in the snapshot")?;
+    cluster.dfsctl_ok(&["snapshot", "create", "/v", "s"])?;
+    ensure!(fs::read(mount.join("v/.snapshot/s/a/f"))? == b"in the snapshot");
+    files::write(&own_directory(&mount, "v/b")?.join("f"), b"for the SDK")?;
+    ensure!(cluster.dfsctl_ok(&["cat", "/v/b/f"])? == "for the SDK");
+    cluster.finish([mount])
+}
+
+#[test]
+fn new_leader_waits_for_the_log() -> Result<()> {
+    let mut cluster = Cluster::builder().metas(3).faults().start()?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    let dir = own_directory(&mount, "dir")?;
+    log_changes(&mut cluster, &dir)?;
+    let leader = cluster.leader()?;
+    cluster.kill(&leader)?;
+    signal_storage(&mut cluster, SIGCONT)?;
+    check_applied(&other.join("dir"))?;
+    sync(&dir)?;
+    cluster.start(&leader)?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn other_mounts_wait_while_the_log_waits_for_storage() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount_with("timeout=7s")?;
+    let dir = own_directory(&mount, "dir")?;
+    log_changes(&mut cluster, &dir)?;
+    ensure!(files::errno(fs::create_dir(other.join("dir/sub"))) == libc::EIO);
+    signal_storage(&mut cluster, SIGCONT)?;
+    sync(&dir)?;
+    check_applied(&other.join("dir"))?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn log_outlasts_its_lease_and_its_session() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "3s")
+        .faults()
+        .start()?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    let dir = own_directory(&mount, "dir")?;
+    log_changes(&mut cluster, &dir)?;
+    mount.process().signal(SIGSTOP)?;
+    signal_storage(&mut cluster, SIGCONT)?;
+    // Neither reading the directory nor changing another one conflicts with the log.
+    ensure!(files::names(&other.join("dir"))?.is_empty());
+    files::write(&other.join("elsewhere"), b"")?;
+    let description = mount.path().to_string_lossy();
+    wait::until("the session has expired", || {
+        cluster
+            .dfsctl_ok(&["clients"])
+            .is_ok_and(|clients| !clients.contains(&*description))
+    })?;
+    mount.process().signal(SIGCONT)?;
+    sync(&dir)?;
+    check_applied(&other.join("dir"))?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn conflicting_log_goes_to_the_trash() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .faults()
+        .expect_log("write-behind has failed")
+        .start()?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    let dir = own_directory(&mount, "dir")?;
+    log_changes(&mut cluster, &dir)?;
+    mount.process().signal(SIGSTOP)?;
+    signal_storage(&mut cluster, SIGCONT)?;
+    fs::create_dir(other.join("dir/theirs"))?;
+    mount.process().signal(SIGCONT)?;
+
+    ensure!(files::errno(sync(&dir)) == libc::EIO);
+    ensure!(files::errno(fs::remove_dir(dir.join("theirs"))) == libc::EIO);
+    ensure!(files::errno(File::create(mount.join("done"))) == libc::EIO);
+    ensure!(files::errno(sync(mount.path())) == libc::EIO);
+    sync(&dir)?;
+    ensure!(files::names(&dir)? == ["theirs"]);
+    cluster.dfsctl_ok(&["trash", "restore", "/dir/sub%2Fpublished"])?;
+    ensure!(fs::read(dir.join("sub%2Fpublished"))? == b"logged");
+    wait::until("the event is recorded", || {
+        cluster
+            .dfsctl_ok(&["events"])
+            .is_ok_and(|events| events.contains("were stopped in /dir"))
+    })?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn lock_file_of_a_frozen_mount_is_never_taken_twice() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    let dir = own_directory(&mount, "dir")?;
+    let lock = File::create_new(dir.join("lock"))?;
+    mount.process().signal(SIGSTOP)?;
+    // The reservation is local unless a renewal has just reported it.
+    let taken = File::create_new(other.join("dir/lock")).and_then(|theirs| {
+        fs::remove_file(other.join("dir/lock"))?;
+        files::close(theirs)
+    });
+    mount.process().signal(SIGCONT)?;
+    let kept = files::close(lock);
+    ensure!(taken.is_ok() != kept.is_ok(), "{taken:?}, {kept:?}");
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn crash_during_a_batch_leaves_a_prefix() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mut mount = cluster.mount_with("write_behind")?;
+    for (point, is_applied) in [
+        ("commit-chunks-stored", false),
+        ("commit-acknowledged", true),
+    ] {
+        mount.arm(point)?;
+        let dir = own_directory(&mount, point)?;
+        files::write(&dir.join("f"), b"logged")?;
+        mount.await_crash(point)?;
+        let content = fs::read(dir.join("f")).ok();
+        ensure!(
+            content.as_deref() == is_applied.then_some(b"logged"),
+            "{point}: {content:?}"
+        );
+    }
+    cluster.finish([mount])
+}

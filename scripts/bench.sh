@@ -16,15 +16,15 @@
 #   directory      listing a very large directory; dfs-default only
 #     --entries N    its size (1000000)
 #
-# SYSTEM           dfs-remote, dfs-default, moosefs, glusterfs, ceph or seaweedfs; for `tools` also ext4
-#   --runs N       repetitions of `repair` and `directory` (3)
+# SYSTEM           dfs-remote, dfs-behind, dfs-default, dfs-three, moosefs, glusterfs, ceph or seaweedfs; for `tools` also ext4
+#   --runs N       repetitions of `compare`, `repair` and `directory` (3)
 #   --unsynced     run MooseFS with Debian's defaults, which acknowledge data that is only in the page cache
 #   --smoke        tiny sizes, to check the scripts
 # shellcheck disable=SC2034 # the benchmarks read the options
 . "$(dirname "$0")/lib/common.sh"
 . scripts/bench/disk.sh
 
-all_systems=(dfs-remote dfs-default moosefs glusterfs ceph seaweedfs)
+all_systems=(dfs-remote dfs-behind dfs-default dfs-three moosefs glusterfs ceph seaweedfs)
 benchmark=compare
 systems=()
 scale=full

@@ -3,23 +3,35 @@
 
 supported_systems=("${all_systems[@]}")
 default_systems=("${all_systems[@]}")
-[ "$scale" = full ] || default_systems=(dfs-remote dfs-default)
+[ "$scale" = full ] || default_systems=(dfs-behind dfs-three)
 
 run_benchmark() {
-    local results=$TARGET/bench begun=$SECONDS system
+    local results=$TARGET/bench begun=$SECONDS system run option
     need_pkg fio fio
     need_analytics_tools
     rm -rf "$results"
     mkdir -p "$results"
     with_timeout 120 "$PYTHON" scripts/bench/workloads.py prepare --scale "$scale" --inputs "$base/inputs"
 
-    for system in "${systems[@]}"; do
-        say "$system"
-        start_system "$system" 8 disk
-        with_timeout 300 "$PYTHON" scripts/bench/workloads.py run --scale "$scale" --inputs "$base/inputs" \
-            --system "$system" --driver "$(driver "$system")" --dir "$dir" --output "$results/$system.json"
-        stop_system
+    # The systems take turns, so that a slow period of the machine affects all of them.
+    for run in $(seq "$runs"); do
+        for system in "${systems[@]}"; do
+            say "$system, run $run"
+            start_system "$system" 8 disk
+            with_timeout 300 "$PYTHON" scripts/bench/workloads.py run --scale "$scale" --inputs "$base/inputs" \
+                --system "$system" --driver "$(driver "$system")" --dir "$dir" --output "$results/$system.$run.json"
+            stop_system
+        done
     done
+    if [[ " ${systems[*]} " = *" dfs-three "* ]]; then
+        need_pkg ip iproute2
+        need_pkg git git
+        for option in rw write_behind; do
+            say "round trips with -o $option"
+            with_timeout 600 unshare --net "$PYTHON" scripts/bench/round_trips.py "$(driver dfs)" \
+                "$base/$option/dfs-three" "$results/round-trips-$option.json" $option
+        done
+    fi
 
     say "Results, after $((SECONDS - begun)) s"
     "$PYTHON" scripts/bench/report.py "$results"

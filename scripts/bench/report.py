@@ -1,12 +1,14 @@
 """Writes benchmarks.md and benchmarks.svg from the results of workloads.py, and prints the table.
 
-Usage: report.py DIRECTORY, where DIRECTORY contains SYSTEM.json for each system that was measured.
+Usage: report.py DIRECTORY, where DIRECTORY contains SYSTEM.RUN.json for each run of each system, and
+round-trips-OPTION.json from round_trips.py.
 """
 
 import json
 import os
 import platform
 import re
+import statistics
 import sys
 from dataclasses import dataclass
 from datetime import datetime, timezone
@@ -26,7 +28,9 @@ class System:
 SUBJECT = "dfs-remote"
 SYSTEMS = {
     SUBJECT: System("dfs", "yes", "metadata only", "`--data-encryption off`, `-o short_circuit=off`: reads use TCP, like those of the peers"),
+    "dfs-behind": System("dfs, `write_behind`", "no", "metadata only", "Like *dfs*, with [`-o write_behind`](operations/mounts.md#write-behind)"),
     "dfs-default": System("dfs, defaults", "yes", "yes", "TLS for all connections; reads are short-circuit, because the replicas are on the same host"),
+    "dfs-three": System("dfs, 3 metadata nodes", "yes", "yes", "Like *dfs, defaults*. All three nodes sync their logs to the same disk"),
     "moosefs": System("MooseFS", "yes", "no", "Syncs chunks and its change log, which is not its default"),
     "glusterfs": System("GlusterFS", "no", "no", "Replicated volume with default options"),
     "ceph": System("CephFS", "no", "no", "BlueStore in files, no authentication; `ceph-fuse`, not the kernel client"),
@@ -64,9 +68,9 @@ PAGE = """\
 
 {warning}![Bar chart of selected rows of the table below](benchmarks.svg)
 
-One run of `scripts/bench.sh` on {date}: Linux {kernel}, {cores} cores of {cpu}, {memory:.0f} GiB of memory.
-All servers, the client and the workload share this machine and one disk, so **only the ratios are meaningful**. The run does
-not show the effect of network latency or of more machines. Each value is a single short measurement, and small differences are noise.
+Measured by `scripts/bench.sh` on {date}: Linux {kernel}, {cores} cores of {cpu}, {memory:.0f} GiB of memory.
+All servers, the client and the workload share this machine and one disk, so **only the ratios are meaningful**. The rates do
+not show the effect of network latency or of more machines. Each is the median of {run_count} short runs, and small differences are noise.
 
 ## Results
 
@@ -76,9 +80,16 @@ Higher is better, and the best of dfs and the peers is bold. *Ratio* is the colu
 
 {losses}
 
+## Round trips
+
+Network round trips that a program waits for, per operation, with three metadata nodes and no short-circuit reads. They include those
+between servers. Multiply them by the latency of your network.
+
+{round_trips}
+
 ## Systems
 
-Each system has one metadata server (GlusterFS has none), three data servers, three replicas, a FUSE mount and a new ext4 file system.
+Unless noted, each system has one metadata server (GlusterFS has none), three data servers, three replicas, a FUSE mount and a new ext4 file system.
 A system that is not durable at close returns from `close()` before the data is on disk, which favors it in `create` and `tar x`.
 
 {systems}
@@ -120,11 +131,15 @@ def table(header, alignment, rows):
 
 
 class Report:
-    """The results of one run."""
+    """The results of all runs."""
 
     def __init__(self, directory):
-        paths = {name: directory / f"{name}.json" for name in SYSTEMS}
-        self.runs = {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
+        repetitions = {name: [json.loads(path.read_text()) for path in sorted(directory.glob(f"{name}.*.json"))] for name in SYSTEMS}
+        # The first run of each system.
+        self.runs = {name: runs[0] for name, runs in repetitions.items() if runs}
+        self.run_count = max(map(len, repetitions.values()))
+        paths = {option: directory / f"round-trips-{option}.json" for option in ("rw", "write_behind")}
+        self.round_trips = {option: json.loads(path.read_text()) for option, path in paths.items() if path.exists()}
         if not self.runs:
             sys.exit(f"error: no results in {directory}; run scripts/bench.sh")
         self.peers = [name for name in self.runs if not name.startswith("dfs-")]
@@ -133,9 +148,10 @@ class Report:
         # Rates by workload and system.
         self.rates = {}
         for name, run in self.runs.items():
-            for row in run["rows"]:
+            for index, row in enumerate(run["rows"]):
                 self.units[row["workload"]] = row["unit"]
-                self.rates.setdefault(row["workload"], {})[name] = row["rate"]
+                rate = statistics.median(repetition["rows"][index]["rate"] for repetition in repetitions[name])
+                self.rates.setdefault(row["workload"], {})[name] = rate
         self.first_run = next(iter(self.runs.values()))
         is_smoke = self.first_run["scale"]["name"] == "smoke"
         self.warning = "Smoke run: these numbers are meaningless. " if is_smoke else ""
@@ -172,6 +188,13 @@ class Report:
             lines.append(f"- {workload}: {ratios[workload]:.2f} of {winner.label}{remark if writes else ''}")
         return "\n".join(lines).rstrip()
 
+    def round_trips_table(self):
+        if not self.round_trips:
+            return "They are measured together with the system `dfs-three`."
+        columns = self.round_trips.values()
+        rows = [[workload, *(f"{column[workload]:.1f}" for column in columns)] for workload in self.round_trips["rw"]]
+        return table(["operation", "default", "`write_behind`"], ["---", "---:", "---:"], rows)
+
     def systems_table(self):
         rows = []
         for name, run in self.runs.items():
@@ -190,6 +213,8 @@ class Report:
             memory=os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30,
             results=self.results_table(),
             losses=self.losses(),
+            run_count=self.run_count,
+            round_trips=self.round_trips_table(),
             systems=self.systems_table(),
             duckdb=self.first_run["duckdb"],
             parquet_mb=self.first_run["parquet_bytes"] / 1e6,

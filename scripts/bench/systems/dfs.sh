@@ -5,7 +5,8 @@
 #   scripts/bench/systems/dfs.sh version | start DIR | remount DIR [MOUNT_OPTION] | stop DIR
 #
 # The last component of DIR selects the configuration: dfs-default, or dfs-remote for a client that reads over TCP
-# without data encryption, as the clients of the peers do.
+# without data encryption, as the clients of the peers do. dfs-behind is dfs-remote with write_behind, and dfs-three is
+# dfs-default with three metadata nodes.
 #
 #   BENCH_SERVERS=N   number of storage nodes (default 3)
 #   BENCH_REPAIR=1    declare a storage node dead after five seconds
@@ -18,10 +19,13 @@ if [ "$verb" = version ]; then
 fi
 
 dir=$(realpath -m "${2:?expected a directory}")
+metas=1
 case ${dir##*/} in
 dfs-default) encryption=on options=rw ;;
 dfs-remote) encryption=off options=short_circuit=off ;;
-*) die "the name of $dir must be dfs-default or dfs-remote" ;;
+dfs-behind) encryption=off options=short_circuit=off,write_behind ;;
+dfs-three) encryption=on options=rw metas=3 ;;
+*) die "the name of $dir must be dfs-default, dfs-remote, dfs-behind or dfs-three" ;;
 esac
 
 mount_client() {
@@ -35,11 +39,13 @@ start)
     mkdir -p "$dir/mnt"
     timeouts=()
     [ -z "${BENCH_REPAIR:-}" ] || timeouts=(--heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s)
-    "$BIN/dfsctl" dev up --no-console -m 1 -s "${BENCH_SERVERS:-3}" --dir "$dir/cluster" --data-encryption $encryption \
+    "$BIN/dfsctl" dev up --no-console -m $metas -s "${BENCH_SERVERS:-3}" --dir "$dir/cluster" --data-encryption $encryption \
         "${timeouts[@]}" >/dev/null
     mount_client $options
     ;;
 remount)
+    # A plain umount would not wait for logged changes.
+    sync "$dir/mnt"
     umount "$dir/mnt"
     mount_client "$options${3:+,$3}"
     ;;

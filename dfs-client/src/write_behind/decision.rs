@@ -242,6 +242,9 @@ impl<'a> Decision<'a> {
             return None;
         }
         self.add_inode(file.attr.clone(), &dir, &file.name);
+        // The commit keeps the ctime that the open file had, because `close()` changes no time.
+        self.table
+            .log_attr(file.attr.clone(), LeaseKey::Directory(dir.ino));
         match file.keeps_parent_mtime {
             true => self.set_inode(dir, LeaseKey::Inode(file.parent)),
             false => self.touch(dir),

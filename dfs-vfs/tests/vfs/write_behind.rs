@@ -78,6 +78,17 @@ async fn local_reservation_is_handed_over_to_the_leader() {
 }
 
 #[tokio::test]
+async fn logged_file_keeps_its_ctime() {
+    let cluster = LocalCluster::start().await;
+    let a = write_behind(&cluster).await;
+    a.put("f", "data").await;
+    let logged = a.stat("f").await.unwrap();
+    a.fsyncdir(ROOT).await.unwrap();
+    let b = Mount::new(&cluster).await;
+    assert_eq!(b.stat("f").await.unwrap().ctime, logged.ctime);
+}
+
+#[tokio::test]
 async fn changes_are_batched() {
     let cluster = LocalCluster::start().await;
     let a = write_behind(&cluster).await;

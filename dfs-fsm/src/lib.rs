@@ -93,9 +93,9 @@ pub use query::{
 };
 pub use records::{
     AdminState, ChunkGroup, ChunkRecord, ChunkUsage, ClusterKeys, ClusterSettings,
-    CredentialRecord, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind, FileExtent, FormerAncestor,
-    LinkState, RebalanceChange, RebalanceState, RepairLimits, ReplicaClass, ReplicaSet,
-    RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode, Subvolume, TokenRecord,
-    TrashCursor, TrashEntry, TrashReason,
+    CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind, FileExtent,
+    FormerAncestor, LinkState, RebalanceChange, RebalanceState, RepairLimits, ReplicaClass,
+    ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode, Subvolume,
+    TokenRecord, TrashCursor, TrashEntry, TrashReason,
 };
 pub use state::MetaState;

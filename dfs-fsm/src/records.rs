@@ -46,6 +46,7 @@ pub(crate) use self::{
 pub use self::{
     chunk::{ChunkRecord, ChunkUsage, LinkState, ReplicaSet},
     chunk_index::ChunkGroup,
+    dentry::Dentry,
     event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},
     extent::FileExtent,
     header::RestoreInfo,

@@ -39,7 +39,7 @@ use crate::{
         path, replicas, replication, subvolume,
     },
     records::{
-        ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Event, FileExtent, LinkState,
+        ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Dentry, Event, FileExtent, LinkState,
         RebalanceState, RepairLimits, ReplicaClass, RestoreInfo, SnapshotRecord, StorageNode,
         Subvolume, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage, trash,
     },
@@ -233,6 +233,21 @@ impl MetaState {
     /// `NotFound`, `NotDirectory`.
     pub fn readdir(&self, ino: InodeId, after: &[u8], limit: usize) -> Result<DirPage, ErrorCode> {
         namespace::readdir(&self.core, ino, after, limit)
+    }
+
+    /// Like [`Self::readdir`], but reads no inode of an entry.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`.
+    pub fn read_names(
+        &self,
+        ino: InodeId,
+        after: &[u8],
+        limit: usize,
+    ) -> Result<DirPage<(Vec<u8>, Dentry)>, ErrorCode> {
+        namespace::read_page(&self.core, ino, after, limit, |name, dentry| {
+            Ok((name, dentry))
+        })
     }
 
     /// Target of a symbolic link.

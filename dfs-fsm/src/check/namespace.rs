@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     core_state::CoreState,
-    records::{DentryKey, Inode, InodeKind, LINKS},
+    records::{DENTRIES, DentryKey, Inode, InodeKind, LINKS},
 };
 
 pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
@@ -44,6 +44,13 @@ fn check_names(state: &CoreState, tree: &CurrentTree, violations: &mut Violation
             format!("{}: no such directory", describe(entry))
         });
         entries.entry(*ino).or_default().push(entry.clone());
+    }
+    for (entry, dentry) in state.tables().all(DENTRIES) {
+        let inode = tree.inodes.get(&dentry.ino);
+        violations.require(
+            inode.is_none_or(|inode| inode.file_kind() == dentry.kind),
+            || format!("{}: the inode has another type", describe(&entry)),
+        );
     }
     let mut links: BTreeMap<InodeId, Vec<DentryKey>> = BTreeMap::new();
     for ((ino, entry), ()) in state.tables().all(LINKS) {

@@ -195,7 +195,8 @@ fn check_snapshot(
             *subdirs.entry(ino).or_default() += i64::from(recorded);
             subdirs.entry(entry.parent).and_modify(|count| *count -= 1);
             let entries = dentry::list(state, ino, b"");
-            pending.extend(entries.map(|(name, child)| (DentryKey { parent: ino, name }, child)));
+            pending
+                .extend(entries.map(|(name, child)| (DentryKey { parent: ino, name }, child.ino)));
         }
     }
     for (dir, excess) in subdirs {

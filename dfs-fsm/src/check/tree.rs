@@ -21,7 +21,7 @@ impl CurrentTree {
         let dentries = state.tables().all(DENTRIES);
         Self {
             inodes: inode::after(state, None).collect(),
-            dentries: dentries.map(|(key, ino)| (key, InodeId(ino))).collect(),
+            dentries: dentries.map(|(key, dentry)| (key, dentry.ino)).collect(),
         }
     }
 

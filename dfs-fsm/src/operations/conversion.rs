@@ -12,7 +12,7 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     query::{dentry, path, subvolume},
-    records::{CONVERSION_QUEUE, DentryKey},
+    records::{CONVERSION_QUEUE, Dentry, DentryKey},
     update::{adoption, inode_update::InodeUpdate},
 };
 
@@ -37,7 +37,7 @@ pub(super) enum ConversionStep {
 pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionStep {
     let mut budget = state.limits().step;
     while let Some(((_, dir), after)) = queue(state, id).next() {
-        for (name, ino) in dentry::list(state, dir, &after) {
+        for (name, Dentry { ino, .. }) in dentry::list(state, dir, &after) {
             if budget == 0 {
                 return ConversionStep::Advanced;
             }

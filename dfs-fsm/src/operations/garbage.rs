@@ -6,7 +6,9 @@ use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
     query::{dentry, path},
-    records::{DentryKey, GARBAGE, GARBAGE_BY_AGE, GarbageOrigin, InodeKind, LinkState, garbage},
+    records::{
+        Dentry, DentryKey, GARBAGE, GARBAGE_BY_AGE, GarbageOrigin, InodeKind, LinkState, garbage,
+    },
     update::{
         editor::ContentEditor,
         inode_update::InodeUpdate,
@@ -69,7 +71,7 @@ fn release_entries(
     budget: &mut usize,
 ) {
     let parent = dir.ino();
-    for (name, ino) in dentry::list(state, parent, b"") {
+    for (name, Dentry { ino, .. }) in dentry::list(state, parent, b"") {
         if *budget == 0 || state.step_extents() == 0 {
             return;
         }

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use dfs_common::{InodeId, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_common::{FileKind, InodeId, SnapshotId, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::{
     history,
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     core_state::CoreState,
-    records::{DENTRIES, DentryKey, Inode, LINKS},
+    records::{DENTRIES, Dentry, DentryKey, Inode, LINKS},
 };
 
 /// Returns the inode of an entry, which may be `.snapshot` or below it.
@@ -23,7 +23,7 @@ pub(crate) fn get(state: &CoreState, parent: InodeId, name: &[u8]) -> Option<Ino
         }
         InodeOrigin::Live => {
             let key = DentryKey::new(parent, name);
-            state.tables().get(DENTRIES, &key).map(InodeId)
+            Some(state.tables().get(DENTRIES, &key)?.ino)
         }
         InodeOrigin::SnapshotDirectory(subvolume) => {
             let snapshot = state.subvolumes().snapshot_named(subvolume.id, name)?;
@@ -32,8 +32,8 @@ pub(crate) fn get(state: &CoreState, parent: InodeId, name: &[u8]) -> Option<Ino
         InodeOrigin::Snapshot { snapshot, original } => {
             inode::get(state, parent)?;
             let key = DentryKey::new(original, name);
-            let ino = history::get_at(state.tables(), DENTRIES, snapshot.id, &key)?;
-            Some(InodeId(ino).in_snapshot(snapshot.id))
+            let dentry = history::get_at(state.tables(), DENTRIES, snapshot.id, &key)?;
+            Some(dentry.ino.in_snapshot(snapshot.id))
         }
     }
 }
@@ -43,25 +43,29 @@ pub(crate) fn list(
     state: &CoreState,
     dir: InodeId,
     after: &[u8],
-) -> Box<dyn Iterator<Item = (Vec<u8>, InodeId)>> {
+) -> Box<dyn Iterator<Item = (Vec<u8>, Dentry)>> {
     match InodeOrigin::of(state, dir) {
         None => Box::new(std::iter::empty()),
         Some(InodeOrigin::Live) => {
             let start = DentryKey::new(dir, after);
             let entries = state.tables().scan(DENTRIES, &dir, Bound::Excluded(&start));
-            Box::new(entries.map(|(key, ino)| (key.name, InodeId(ino))))
+            Box::new(entries.map(|(key, dentry)| (key.name, dentry)))
         }
         Some(InodeOrigin::SnapshotDirectory(subvolume)) => {
+            let root = Dentry {
+                ino: subvolume.root,
+                kind: FileKind::Directory,
+            };
             let mut entries: Vec<_> = state
                 .subvolumes()
                 .snapshots(subvolume.id)
                 .filter(|snapshot| snapshot.name.as_bytes() > after)
                 .map(|snapshot| {
                     let name = snapshot.name.clone().into_bytes();
-                    (name, subvolume.root.in_snapshot(snapshot.id))
+                    (name, in_snapshot(root, snapshot.id))
                 })
                 .collect();
-            entries.sort_unstable();
+            entries.sort_unstable_by(|left, right| left.0.cmp(&right.0));
             Box::new(entries.into_iter())
         }
         Some(InodeOrigin::Snapshot { snapshot, original }) => {
@@ -69,8 +73,15 @@ pub(crate) fn list(
             let start = DentryKey::new(original, after);
             let entries = history::scan_at(state.tables(), DENTRIES, id, &original, &start)
                 .filter(move |(key, _)| *key != start);
-            Box::new(entries.map(move |(key, ino)| (key.name, InodeId(ino).in_snapshot(id))))
+            Box::new(entries.map(move |(key, dentry)| (key.name, in_snapshot(dentry, id))))
         }
+    }
+}
+
+fn in_snapshot(dentry: Dentry, snapshot: SnapshotId) -> Dentry {
+    Dentry {
+        ino: dentry.ino.in_snapshot(snapshot),
+        ..dentry
     }
 }
 

@@ -6,7 +6,7 @@ use super::{dentry, history, inode, namespace, path};
 use crate::{
     core_state::CoreState,
     kv::TableId,
-    records::{ChangeEvent, ChangeKey, DENTRIES, DentryKey, INODES, change_index},
+    records::{ChangeEvent, ChangeKey, DENTRIES, Dentry, DentryKey, INODES, change_index},
 };
 
 /// How a path differs between two versions of a subvolume.
@@ -125,8 +125,8 @@ impl SnapshotComparison {
     fn addition(&self, change: &ChangeKey) -> Option<SnapshotChange> {
         let tables = self.state.tables();
         let entry: DentryKey = tables.decode_key(TableId::ChangeIndex, &change.key);
-        let (ino, written_in) = history::version_at(tables, DENTRIES, self.new_epoch, &entry)?;
-        let ino = InodeId(ino);
+        let (Dentry { ino, .. }, written_in) =
+            history::version_at(tables, DENTRIES, self.new_epoch, &entry)?;
         if written_in != change.epoch || self.old.has_entry(&self.state, &entry, ino) {
             return None;
         }
@@ -135,8 +135,7 @@ impl SnapshotComparison {
     }
 
     fn removal(&self, change: &ChangeKey) -> Option<SnapshotChange> {
-        let (entry, ino) = history::retired(self.state.tables(), DENTRIES, change);
-        let ino = InodeId(ino);
+        let (entry, Dentry { ino, .. }) = history::retired(self.state.tables(), DENTRIES, change);
         if self.new.has_entry(&self.state, &entry, ino) {
             return None;
         }

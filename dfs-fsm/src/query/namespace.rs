@@ -10,7 +10,7 @@ use super::{dentry, inode, path};
 use crate::{
     core_state::CoreState,
     error::ApplyError,
-    records::{Inode, InodeKind},
+    records::{Dentry, Inode, InodeKind},
 };
 
 /// Maximum number of entries in one page of a directory: with attributes about 1 MiB on the wire.
@@ -27,9 +27,9 @@ pub struct DirEntry {
 
 /// Some entries of a directory, sorted by the bytes of their names.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DirPage {
+pub struct DirPage<E = DirEntry> {
     /// The entries.
-    pub entries: Vec<DirEntry>,
+    pub entries: Vec<E>,
     /// Whether there are no more entries.
     pub end: bool,
     /// Parent directory; the root is its own parent.
@@ -60,12 +60,25 @@ pub(crate) fn readdir(
     after: &[u8],
     limit: usize,
 ) -> Result<DirPage, ErrorCode> {
+    read_page(state, ino, after, limit, |name, dentry| {
+        let attr = getattr(state, dentry.ino)?;
+        Ok(DirEntry { name, attr })
+    })
+}
+
+/// Reads a page of a directory, with each entry converted by `convert`.
+pub(crate) fn read_page<E>(
+    state: &CoreState,
+    ino: InodeId,
+    after: &[u8],
+    limit: usize,
+    convert: impl Fn(Vec<u8>, Dentry) -> Result<E, ErrorCode>,
+) -> Result<DirPage<E>, ErrorCode> {
     let parent = inode::directory(state, ino)?.parent().unwrap_or(ino);
     let mut names = dentry::list(state, ino, after).fuse();
     let mut entries = Vec::new();
-    for (name, child) in names.by_ref().take(limit.clamp(1, READDIR_MAX)) {
-        let attr = getattr(state, child)?;
-        entries.push(DirEntry { name, attr });
+    for (name, dentry) in names.by_ref().take(limit.clamp(1, READDIR_MAX)) {
+        entries.push(convert(name, dentry)?);
         if state.is_step_spent() {
             break;
         }

@@ -2,12 +2,50 @@
 //!
 //! The first name of an inode is in the inode. The links are only the further names of hard links.
 
-use dfs_common::InodeId;
+use dfs_common::{FileKind, InodeId};
+use prost::Message;
 
-use crate::kv::{Key, KeyBuffer, TableId, TableSchema};
+use super::inode::{decode_kind, encode_kind};
+use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue};
 
-/// (directory, name) -> inode number. Versioned.
-pub(crate) const DENTRIES: TableSchema<DentryKey, u64> = TableSchema::new(TableId::Dentries);
+/// (directory, name) -> inode. Versioned.
+pub(crate) const DENTRIES: TableSchema<DentryKey, Dentry> = TableSchema::new(TableId::Dentries);
+
+/// What a name refers to. It repeats the type, which never changes, so that a listing of names reads
+/// no inodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Dentry {
+    /// The number of the inode.
+    pub ino: InodeId,
+    /// Its type.
+    pub kind: FileKind,
+}
+
+#[derive(Message)]
+struct StoredDentry {
+    #[prost(uint64, tag = "1")]
+    ino: u64,
+    #[prost(uint32, optional, tag = "2")]
+    kind: Option<u32>,
+}
+
+impl TableValue for Dentry {
+    fn encode(&self) -> Vec<u8> {
+        let stored = StoredDentry {
+            ino: self.ino.0,
+            kind: Some(encode_kind(self.kind)),
+        };
+        stored.encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = StoredDentry::decode(bytes).ok()?;
+        Some(Self {
+            ino: InodeId(stored.ino),
+            kind: decode_kind(stored.kind?)?,
+        })
+    }
+}
 
 /// A name in a directory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -28,7 +66,7 @@ impl DentryKey {
 impl Key for DentryKey {
     fn encode(&self, out: &mut KeyBuffer) {
         self.parent.encode(out);
-        self.name.encode(out);
+        Key::encode(&self.name, out);
     }
 
     fn decode(input: &mut &[u8]) -> Option<Self> {

@@ -327,7 +327,7 @@ impl Inode {
         attr
     }
 
-    fn file_kind(&self) -> FileKind {
+    pub(crate) fn file_kind(&self) -> FileKind {
         match self.kind {
             InodeKind::File(_) => FileKind::File,
             InodeKind::Directory { .. } => FileKind::Directory,
@@ -407,16 +407,23 @@ struct StoredXattr {
     value: Vec<u8>,
 }
 
+pub(super) fn encode_kind(kind: FileKind) -> u32 {
+    let position = STORED_KINDS.iter().position(|stored| *stored == kind);
+    position.expect("all kinds are listed") as u32
+}
+
+pub(super) fn decode_kind(stored: u32) -> Option<FileKind> {
+    STORED_KINDS.get(stored as usize).copied()
+}
+
 impl TableValue for Inode {
     fn encode(&self) -> Vec<u8> {
-        let kind = self.file_kind();
-        let kind = STORED_KINDS.iter().position(|stored| *stored == kind);
         let xattrs = self.xattrs.iter().map(|(name, value)| StoredXattr {
             name: name.clone(),
             value: value.clone(),
         });
         let mut stored = StoredInode {
-            kind: kind.expect("all kinds are listed") as u32,
+            kind: encode_kind(self.file_kind()),
             mode: self.mode,
             uid: self.uid,
             gid: self.gid,
@@ -446,7 +453,7 @@ impl TableValue for Inode {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let stored = StoredInode::decode(bytes).ok()?;
-        let kind = match *STORED_KINDS.get(stored.kind as usize)? {
+        let kind = match decode_kind(stored.kind)? {
             FileKind::File => InodeKind::File(stored.content?),
             FileKind::Directory => InodeKind::Directory {
                 subdirs: stored.subdirs,

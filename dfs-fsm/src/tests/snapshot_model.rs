@@ -53,7 +53,17 @@ fn copy_tree(state: &MetaState, root: InodeId) -> TreeCopy {
         let attr = state.getattr(ino).expect("the entry has an inode");
         let mut entries = BTreeMap::new();
         if attr.kind == FileKind::Directory {
-            for entry in state.readdir(ino, b"", 100).expect("a directory").entries {
+            let listed = state.readdir(ino, b"", 100).expect("a directory").entries;
+            let names = state
+                .read_names(ino, b"", 100)
+                .expect("a directory")
+                .entries;
+            assert_eq!(names.len(), listed.len());
+            for (entry, (name, dentry)) in listed.into_iter().zip(names) {
+                assert_eq!(
+                    (&name, dentry.ino, dentry.kind),
+                    (&entry.name, entry.attr.ino, entry.attr.kind)
+                );
                 assert_eq!(state.lookup(ino, &entry.name).as_ref(), Ok(&entry.attr));
                 pending.push((entry.attr.ino, join(&path, &entry.name)));
                 entries.insert(entry.name, original(entry.attr.ino));

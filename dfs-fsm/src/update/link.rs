@@ -7,12 +7,16 @@ use crate::{
     core_state::CoreState,
     error::RefcountUnderflow,
     query::{dentry, inode},
-    records::{DENTRIES, DentryKey, HistoryScope, InodeKind, LINKS},
+    records::{DENTRIES, Dentry, DentryKey, HistoryScope, InodeKind, LINKS},
 };
 
 /// Gives an inode a name, which must be free. The caller updates the times of both inodes.
 pub(crate) fn add_name(state: &mut CoreState, inode: &mut InodeUpdate, entry: DentryKey) {
-    insert_dentry(state, &entry, inode.ino());
+    let dentry = Dentry {
+        ino: inode.ino(),
+        kind: inode.file_kind(),
+    };
+    insert_dentry(state, &entry, dentry);
     if inode.is_directory() {
         change_subdirs(state, entry.parent, 1);
     }
@@ -65,9 +69,9 @@ fn change_subdirs(state: &mut CoreState, dir: InodeId, change: i32) {
 }
 
 /// Adds an entry, which must not exist.
-fn insert_dentry(state: &mut CoreState, key: &DentryKey, ino: InodeId) {
+fn insert_dentry(state: &mut CoreState, key: &DentryKey, dentry: Dentry) {
     let scope = scope_of(state, key.parent);
-    versioned::put(state, DENTRIES, scope, key, &ino.0);
+    versioned::put(state, DENTRIES, scope, key, &dentry);
     versioned::note_added(state, DENTRIES, scope, key);
     state.invalidate_entry(key.parent, &key.name);
 }

@@ -151,15 +151,9 @@ impl CachedDirectory {
 
     fn put(&mut self, key: &[u8], dentry: CachedDentry) {
         self.absent_count += usize::from(dentry.state == DentryState::Absent);
-        match self.dentries.get_mut(key) {
-            Some(known) => {
-                self.absent_count -= usize::from(known.state == DentryState::Absent);
-                *known = dentry;
-            }
-            None => {
-                self.bytes += DENTRY_BYTES + key.len();
-                self.dentries.insert(key.into(), dentry);
-            }
+        match self.dentries.insert(key.into(), dentry) {
+            Some(known) => self.absent_count -= usize::from(known.state == DentryState::Absent),
+            None => self.bytes += DENTRY_BYTES + key.len(),
         }
     }
 
@@ -252,8 +246,16 @@ impl CachedDirectory {
         for name in vanished {
             self.update(&name, None, stamp);
         }
+        // A first listing finds no dentries that it would have to be compared with.
+        let is_new = self.after(after).next().is_none();
         for (name, target) in entries {
-            self.update(name, Some(*target), stamp);
+            if is_new {
+                let state = DentryState::Present(*target);
+                let changed_at = self.pruned_at;
+                self.put(name, CachedDentry { state, changed_at });
+            } else {
+                self.update(name, Some(*target), stamp);
+            }
         }
         if self.is_listed(after) && is_last {
             self.listed = ListedRange::All;

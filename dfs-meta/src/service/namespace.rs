@@ -177,6 +177,26 @@ pub(super) async fn handle_read_dir(
         limit => limit.min(READDIR_MAX),
     };
     let granter = leases::granter(service, caller);
+    if !request.with_attrs {
+        let page = access::read_inode(service, caller, "ReadDir", ino, |state, checker| {
+            checker.check_listable(ino)?;
+            let page = state.read_names(ino, &request.after, limit);
+            page.map_err(|code| ApplyError::Inode { ino, code })
+        })
+        .await?;
+        let entries = page.entries.into_iter().map(|(name, dentry)| v1::DirEntry {
+            name: name.into(),
+            ino: dentry.ino.0,
+            kind: convert::kind_to_wire(dentry.kind).into(),
+            ..v1::DirEntry::default()
+        });
+        return Ok(v1::ReadDirResponse {
+            entries: entries.collect(),
+            end: page.end,
+            parent: page.parent.0,
+            is_leased: granter.is_some_and(|granter| granter.grant_listing(ino)),
+        });
+    }
     let page = access::read_current(
         service,
         caller,
@@ -190,15 +210,12 @@ pub(super) async fn handle_read_dir(
         |page| {
             // The directory's own lease covers the other entries.
             let attrs = page.entries.iter().map(|entry| &entry.attr);
-            let uncovered = attrs.filter(|attr| {
-                request.with_attrs && (attr.kind == FileKind::Directory || attr.nlink > 1)
-            });
+            let uncovered = attrs.filter(|attr| attr.kind == FileKind::Directory || attr.nlink > 1);
             uncovered.map(|attr| attr.ino).collect()
         },
     )
     .await?;
     let granter = granter.filter(|granter| granter.grant_listing(ino));
-    let attr_granter = granter.as_ref().filter(|_| request.with_attrs);
     let entries = page
         .entries
         .into_iter()
@@ -206,8 +223,8 @@ pub(super) async fn handle_read_dir(
             name: entry.name.into(),
             ino: entry.attr.ino.0,
             kind: convert::kind_to_wire(entry.attr.kind).into(),
-            attr: request.with_attrs.then(|| (&entry.attr).into()),
-            lease: leases::grant_entry(attr_granter, ino, &entry.attr),
+            attr: Some((&entry.attr).into()),
+            lease: leases::grant_entry(granter.as_ref(), ino, &entry.attr),
         })
         .collect();
     Ok(v1::ReadDirResponse {

@@ -236,11 +236,9 @@ impl FileSystem {
         }
         let outcome = self.lookup_name(parent, name).await;
         let found = outcome.as_ref().ok().map(|found| &found.attr);
-        // The threads of other PID namespaces cannot be told apart.
-        if caller.pid != 0
-            && self
-                .rename_races
-                .has_moved(caller.pid, (parent, name), found)
+        if self
+            .rename_races
+            .has_moved(caller.pid, (parent, name), found)
             && let Some(attr) = found
         {
             return Err(Error::Stale(attr.ino));

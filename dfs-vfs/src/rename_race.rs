@@ -3,6 +3,9 @@
 //! The kernel looks up the source and then the target. If another mount moves the file in between, both
 //! names lead to one inode, and the kernel reports success without a request. The second lookup
 //! therefore fails with ESTALE, which makes the kernel resolve both paths again.
+//!
+//! A source that the kernel has cached needs no detection: its recall waits for the directory's lock,
+//! which the rename holds. The threads of other PID namespaces all have the id 0, and count as one.
 
 use std::{
     hash::{BuildHasher, RandomState},

@@ -142,22 +142,30 @@ fn replaced_file_does_not_reappear_after_unlink() -> Result<()> {
 #[test]
 fn two_mounts_that_claim_a_file_by_rename_have_one_winner() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mounts = [
-        cluster.mount_with("attr_timeout=0")?,
-        cluster.mount_with("attr_timeout=0")?,
-    ];
+    for (dir, options) in [("uncached", "attr_timeout=0"), ("cached", "rw")] {
+        let mounts = [cluster.mount_with(options)?, cluster.mount_with(options)?];
+        fs::create_dir(mounts[0].join(dir))?;
+        race_for_files(&mounts.each_ref().map(|mount| mount.join(dir)))?;
+        mounts.into_iter().try_for_each(|mut mount| mount.stop())?;
+    }
+    cluster.finish([])
+}
+
+/// Renames files of one directory through two mounts at once, which have both seen the files.
+fn race_for_files(dirs: &[std::path::PathBuf; 2]) -> Result<()> {
     for round in 0..200 {
         let job = format!("job{round}");
-        files::write(&mounts[0].join(&job), b"")?;
+        files::write(&dirs[0].join(&job), b"")?;
+        fs::metadata(dirs[1].join(&job))?;
         let start = std::sync::Barrier::new(2);
         let claim = |number: usize| {
-            let mount = &mounts[number];
+            let dir = &dirs[number];
             start.wait();
             // Each round, the second mount is later by another amount.
             for _ in 0..number * (round % 4) {
-                drop(fs::metadata(mount.join("missing")));
+                drop(fs::metadata(dir.join("missing")));
             }
-            fs::rename(mount.join(&job), mount.join(format!("claimed{round}")))
+            fs::rename(dir.join(&job), dir.join(format!("claimed{round}")))
         };
         let results = std::thread::scope(|scope| {
             let other = scope.spawn(|| claim(1));
@@ -171,5 +179,5 @@ fn two_mounts_that_claim_a_file_by_rename_have_one_winner() -> Result<()> {
             "round {round}: {errors:?}"
         );
     }
-    cluster.finish(mounts)
+    Ok(())
 }

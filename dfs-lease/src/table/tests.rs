@@ -140,6 +140,25 @@ fn credential_that_keeps_delaying_others_gets_no_terms_for_a_while() {
 }
 
 #[test]
+fn credential_that_keeps_its_logs_from_readers_is_suspended() {
+    let mut table = table();
+    let mut now = START;
+    for dir in (1..=3).map(InodeId) {
+        let id = active_holder(&mut table, dir.0, now);
+        assert!(lease(&mut table, id, dir, now));
+        let mode = ExclusiveMode::WriteBehind;
+        let granted = table.grant_exclusive(id, (dir, SubvolumeId::NONE), mode, now);
+        assert_eq!(granted, Some(mode));
+        let mut wait = table.recall_for_read(&[dir], None, WRITER.credential, now);
+        while let Some(due) = table.poll_exclusive(&mut wait, now) {
+            now = due;
+        }
+    }
+    let id = table.register(owner(9), None, now);
+    assert!(!table.begin_term(id, now));
+}
+
+#[test]
 fn leases_are_bounded_and_idle_holders_make_room() {
     let limits = LeaseLimits {
         total: 100,

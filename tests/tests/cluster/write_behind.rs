@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use dfs_common::credential::{AccessScope, Role};
 use dfs_tests::{Cluster, Mount, files, wait};
 use libc::{SIGCONT, SIGSTOP};
 
@@ -170,6 +171,39 @@ fn conflicting_log_goes_to_the_trash() -> Result<()> {
             .dfsctl_ok(&["events"])
             .is_ok_and(|events| events.contains("were stopped in /dir"))
     })?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn log_of_a_removed_directory_goes_to_the_trash_of_the_subtree() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .faults()
+        .expect_log("write-behind has failed")
+        .start()?;
+    let other = cluster.mount()?;
+    cluster.dfsctl_ok(&["mkdir", "/tenant"])?;
+    let scope = AccessScope {
+        path: "/tenant".parse()?,
+        ..AccessScope::default()
+    };
+    let credentials = cluster.issue("tenant", Role::Client, scope)?;
+    let mount = Mount::start(
+        &cluster,
+        &format!("{}:/tenant", cluster.meta_addresses()),
+        &cluster.scratch()?,
+        &format!("write_behind,credentials={}", credentials.display()),
+        cluster.log("tenant"),
+    )?;
+    let dir = own_directory(&mount, "dir")?;
+    log_changes(&mut cluster, &dir)?;
+    mount.process().signal(SIGSTOP)?;
+    signal_storage(&mut cluster, SIGCONT)?;
+    fs::remove_dir(other.join("tenant/dir"))?;
+    mount.process().signal(SIGCONT)?;
+
+    ensure!(files::errno(sync(mount.path())) == libc::EIO);
+    cluster.dfsctl_ok(&["trash", "restore", "/tenant/sub%2Fpublished"])?;
+    ensure!(fs::read(mount.join("sub%2Fpublished"))? == b"logged");
     cluster.finish([mount, other])
 }
 

@@ -1,7 +1,7 @@
 //! Chaos tests: a real cluster, with each process in its own network namespace, runs under many
 //! kinds of faults and is then checked.
 //!
-//! A run consists of one cluster and several rounds. In each round, workers ([`worker`]) use two
+//! A run consists of one cluster and several rounds. In each round, workers ([`worker`]) use three
 //! mounts while the nemesis injects faults according to a schedule derived from the seed
 //! ([`schedule`]). Then all faults end. Within fixed time limits the workers must make progress,
 //! every node must be available, every chunk must be fully replicated, and everything that was
@@ -141,8 +141,10 @@ impl fmt::Display for ChaosReport {
 const SMALL_DISKS: [(&str, u64); 2] = [("storage-4", 768 << 20), ("meta-3", 256 << 20)];
 /// The `timeout` option of the mounts. The deadline of an operation is four times as long.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The mount that has a supervisor.
-const SUPERVISED_MOUNT: &str = "mnt-2";
+/// The mounts that have a supervisor.
+const SUPERVISED_MOUNTS: [&str; 2] = ["mnt-2", "mnt-3"];
+/// The index of the mount with `write_behind`, which is the last one.
+const WRITE_BEHIND_MOUNT: usize = 2;
 
 /// Runs all rounds on a new cluster. Requires root and FUSE.
 ///
@@ -152,7 +154,7 @@ pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
     let builder = Cluster::builder()
         .metas(3)
         .storages(4)
-        .network_namespaces_for_mounts(2)
+        .network_namespaces_for_mounts(3)
         .faults()
         .meta_flag("--session-lease", "12s")
         .meta_flag("--gc-grace", "5s")
@@ -168,6 +170,7 @@ pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
     let mounts = vec![
         cluster.mount_with(&format!("{options},short_circuit=on"))?,
         cluster.mount_supervised(&options)?,
+        cluster.mount_supervised(&format!("{options},write_behind"))?,
     ];
     let mut nemesis = nemesis::Nemesis::new(cluster, mounts, settings.verbose)?;
     for round in 0..settings.rounds {

@@ -1,4 +1,4 @@
-//! Final check after recovery: reads the files of the register and tree workloads through both
+//! Final check after recovery: reads the files of the register and tree workloads through all
 //! mounts. Any failure is a finding.
 
 use std::{

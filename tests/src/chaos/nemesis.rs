@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    ChaosReport, SMALL_DISKS, SUPERVISED_MOUNT, damage,
+    ChaosReport, SMALL_DISKS, SUPERVISED_MOUNTS, damage,
     schedule::{self, ClusterShape, Fault, ScheduledFault},
     workers::Workers,
 };
@@ -81,7 +81,7 @@ impl Nemesis {
             metas: names("meta", 3),
             storages: names("storage", 4),
             mounts: names("mnt", mounts.len()),
-            supervised: vec![SUPERVISED_MOUNT.to_owned()],
+            supervised: SUPERVISED_MOUNTS.map(str::to_owned).into(),
             small_disks,
         };
         let paths = mounts.iter().map(|mount| mount.path().to_owned()).collect();

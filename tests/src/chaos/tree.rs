@@ -1,6 +1,6 @@
 //! The directory tree workload: `cp -a` of a tree whose checksums are kept outside of the cluster,
 //! `sha256sum -c` on both mounts, `mv`, and `rm -r`. If a command succeeds, its changes count as
-//! acknowledged.
+//! acknowledged. With write-behind, a sync of the mount must succeed as well.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result};
 
 use super::{
     journal::{JournalRecord, TreeState},
-    worker::{MountDir, Worker, errno, harness_error},
+    worker::{MountDir, Worker, WorkerKind, errno, harness_error},
 };
 use crate::{files, wait};
 
@@ -56,6 +56,12 @@ struct Trees {
     kept: Vec<Tree>,
 }
 
+/// The directory [`ROOT`] of one mount.
+struct TreeDir {
+    mount: MountDir,
+    trees: MountDir,
+}
+
 /// Result of a program.
 struct ProgramOutput {
     status: ExitStatus,
@@ -80,10 +86,13 @@ impl Trees {
         }
     }
 
-    fn mount_dir(&mut self, mount: usize) -> Result<Option<MountDir>> {
+    fn open_dir(&mut self, mount: usize) -> Result<Option<TreeDir>> {
         let path = self.worker.task.mounts[mount].clone();
         let opened = self.worker.timed("open trees", || {
-            MountDir::open(&path).and_then(|root| root.dir(ROOT))
+            let mount = MountDir::open(&path)?;
+            // A mount that has lost its log refuses changes until it is synced.
+            let trees = mount.dir(ROOT).inspect_err(|_| drop(mount.sync()))?;
+            std::io::Result::Ok(TreeDir { mount, trees })
         })?;
         if opened.is_err() {
             self.worker.pause(50, 300);
@@ -106,6 +115,26 @@ impl Trees {
             what: command.to_owned(),
             succeeded,
         })?)
+    }
+
+    /// Runs a program that changes the tree `name`. Returns whether its changes are acknowledged.
+    fn change(&mut self, dir: &TreeDir, program: &str, args: &[&str], name: &str) -> Result<bool> {
+        let succeeded = self.run(&dir.trees, program, args)?.status.success();
+        if self.worker.task.kind != WorkerKind::Logged {
+            self.record_command(program, succeeded)?;
+            return Ok(succeeded);
+        }
+        // Another mount recalls the log, or the log is left to be sent in the background.
+        if self.worker.rng.once_in(2)
+            && let Some(other) = self.open_dir(1)?
+        {
+            self.run(&other.trees, "ls", &["-l", "-R", name])?;
+        } else {
+            self.worker.pause(0, 1000);
+        }
+        let is_synced = self.worker.timed("sync", || dir.mount.sync())?.is_ok();
+        self.record_command(&format!("{program} and sync"), succeeded && is_synced)?;
+        Ok(succeeded && is_synced)
     }
 
     /// Runs a program in a directory of a mount, and kills it if it takes too long.
@@ -183,7 +212,7 @@ impl Trees {
     }
 
     fn copy(&mut self) -> Result<()> {
-        let Some(mount_dir) = self.mount_dir(0)? else {
+        let Some(dir) = self.open_dir(0)? else {
             return Ok(());
         };
         self.created_count += 1;
@@ -201,9 +230,7 @@ impl Trees {
         };
         self.record_state(&tree, TreeState::Unknown)?;
         let source = source.display().to_string();
-        let output = self.run(&mount_dir, "cp", &["-a", &source, &tree.name])?;
-        let succeeded = output.status.success();
-        self.record_command("cp", succeeded)?;
+        let succeeded = self.change(&dir, "cp", &["-a", &source, &tree.name], &tree.name)?;
         fs::remove_dir_all(source)?;
         if succeeded {
             self.record_state(&tree, TreeState::Complete(tree.name.clone()))?;
@@ -221,12 +248,12 @@ impl Trees {
     /// Verifies a tree on one of the mounts.
     fn check(&mut self, at: usize) -> Result<()> {
         let mount = usize::try_from(self.worker.rng.below(2))?;
-        let Some(mount_dir) = self.mount_dir(mount)? else {
+        let Some(dir) = self.open_dir(mount)? else {
             return Ok(());
         };
         let name = self.kept[at].name.clone();
         let manifest = self.kept[at].manifest.display().to_string();
-        let path = mount_dir.join(&name);
+        let path = dir.trees.join(&name);
         let dir = match self.worker.timed("open tree", || MountDir::open(&path))? {
             Ok(dir) => dir,
             Err(error) => {
@@ -248,17 +275,14 @@ impl Trees {
     }
 
     fn rename(&mut self, at: usize) -> Result<()> {
-        let Some(mount_dir) = self.mount_dir(0)? else {
+        let Some(dir) = self.open_dir(0)? else {
             return Ok(());
         };
         let mut tree = self.kept.swap_remove(at);
         let to = format!("t{:x}-{:x}", tree.number, self.worker.rng.below(1 << 32));
         let from = std::mem::replace(&mut tree.name, to.clone());
         self.record_state(&tree, TreeState::Either(from.clone(), to.clone()))?;
-        let output = self.run(&mount_dir, "mv", &["-T", &from, &to])?;
-        let succeeded = output.status.success();
-        self.record_command("mv", succeeded)?;
-        if succeeded {
+        if self.change(&dir, "mv", &["-T", &from, &to], &to)? {
             self.record_state(&tree, TreeState::Complete(to))?;
             self.kept.push(tree);
         }
@@ -268,19 +292,16 @@ impl Trees {
     }
 
     fn remove(&mut self, at: usize) -> Result<()> {
-        let Some(mount_dir) = self.mount_dir(0)? else {
+        let Some(dir) = self.open_dir(0)? else {
             return Ok(());
         };
         let tree = self.kept.swap_remove(at);
         self.record_state(&tree, TreeState::Unknown)?;
-        let output = self.run(&mount_dir, "rm", &["-r", "-f", &tree.name])?;
-        let succeeded = output.status.success();
-        self.record_command("rm", succeeded)?;
-        if !succeeded {
+        if !self.change(&dir, "rm", &["-r", "-f", &tree.name], &tree.name)? {
             return Ok(());
         }
         self.record_state(&tree, TreeState::Removed(tree.name.clone()))?;
-        let path = mount_dir.join(&tree.name);
+        let path = dir.trees.join(&tree.name);
         if self
             .worker
             .timed("look", || fs::symlink_metadata(&path))?

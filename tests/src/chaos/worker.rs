@@ -26,6 +26,8 @@ pub enum WorkerKind {
     Register,
     /// Trees: cp, sha256sum, mv, rm.
     Tree,
+    /// The same on the mount with write-behind, with a sync after each change.
+    Logged,
     /// Snapshots: create, read, delete.
     Snapshot,
     /// Files in a subvolume with a quota.
@@ -46,7 +48,7 @@ pub struct WorkerArgs {
     /// Random seed
     #[arg(long)]
     pub seed: u64,
-    /// The mount that the worker uses, followed by the other mount
+    /// The mount that the worker uses, followed by the other mounts
     #[arg(long, value_delimiter = ',')]
     pub mounts: Vec<PathBuf>,
     /// Addresses of the metadata nodes, for `dfsctl`
@@ -100,7 +102,7 @@ pub fn work(task: WorkerArgs) -> Result<()> {
     let worker = Worker { journal, rng, task };
     match worker.task.kind {
         WorkerKind::Register => register::work(worker),
-        WorkerKind::Tree => tree::work(worker),
+        WorkerKind::Tree | WorkerKind::Logged => tree::work(worker),
         WorkerKind::Snapshot => snapshots::work(worker),
         WorkerKind::Quota => quota::work(worker),
         WorkerKind::Audit => super::audit::work(worker),
@@ -197,6 +199,11 @@ impl MountDir {
             std::process::id(),
             self.0.as_raw_fd()
         ))
+    }
+
+    /// Calls `fsync(2)`.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.0.sync_all()
     }
 
     /// Opens a subdirectory and creates it if it is missing.

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result};
 
 use super::{
-    MOUNT_TIMEOUT,
+    MOUNT_TIMEOUT, WRITE_BEHIND_MOUNT,
     journal::{self, JournalRecord, now},
     quota, snapshots,
     worker::{self, WorkerArgs, WorkerKind},
@@ -19,11 +19,13 @@ use super::{
 use crate::{Cluster, bins, history::Outcome, process, wait};
 
 /// The number of workers of each kind. Consecutive workers use different mounts.
-const WORKERS: [(WorkerKind, usize); 4] = [
+const WORKERS: [(WorkerKind, usize); 5] = [
     (WorkerKind::Register, 4),
     (WorkerKind::Tree, 2),
     (WorkerKind::Quota, 2),
     (WorkerKind::Snapshot, 1),
+    // A sync acknowledges the loss of a log for the whole mount, so there can be only one.
+    (WorkerKind::Logged, 1),
 ];
 /// Longest time that an operation may take. The kernel makes up to three requests for an operation
 /// (two lookups and one change), each of which may take four timeouts. The mount may also be frozen
@@ -77,8 +79,13 @@ impl Workers {
         seed: u64,
     ) -> Result<()> {
         let mut mounts = self.mounts.clone();
-        let first = usize::try_from(number)? % mounts.len();
-        mounts.rotate_left(first);
+        match kind {
+            WorkerKind::Logged | WorkerKind::Audit => mounts.rotate_left(WRITE_BEHIND_MOUNT),
+            WorkerKind::Register | WorkerKind::Tree | WorkerKind::Snapshot | WorkerKind::Quota => {
+                mounts.truncate(WRITE_BEHIND_MOUNT);
+                mounts.rotate_left(usize::try_from(number)? % WRITE_BEHIND_MOUNT);
+            }
+        }
         let task = WorkerArgs {
             kind,
             number,

@@ -7,11 +7,13 @@
 #       memory with --cache-size 256M, or if the store takes more than 800 bytes per file.
 #   scripts/suites/scale.sh --peers [--nodes N] [--clients N]
 #       Prints the leader's CPU time and memory with 1,000 idle storage nodes and 10,000 idle clients.
+#   scripts/suites/scale.sh --readers [--clients N]
+#       Prints the rate of a writer alone, and while 1,000 clients look into its directory every 2 s.
 . "$(dirname "$0")/../lib/common.sh"
 
 case ${1:-} in
--h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;;
---peers) set -- peers "${@:2}" ;;
+-h | --help) sed -n '2,11s/^# \{0,1\}//p' "$0" && exit ;;
+--peers | --readers) set -- "${1#--}" "${@:2}" ;;
 '') set -- files 10000000 ;;
 [0-9]*) set -- files "$@" ;;
 *) die "unknown option $1; see $0 --help" ;;

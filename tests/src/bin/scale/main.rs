@@ -7,6 +7,7 @@
 mod client;
 mod files;
 mod peers;
+mod readers;
 mod storage_node;
 mod writer;
 
@@ -39,6 +40,12 @@ enum Command {
         #[arg(long, default_value_t = 10_000)]
         clients: u64,
     },
+    /// Measure a writer in a directory that many clients look into
+    Readers {
+        /// Number of reading clients
+        #[arg(long, default_value_t = 1000)]
+        clients: u32,
+    },
 }
 
 /// The test harness blocks the main thread at times. Background tasks run on the workers.
@@ -47,6 +54,7 @@ async fn main() -> Result<()> {
     match Args::parse().command {
         Command::Files { files } => files::measure(files).await,
         Command::Peers { nodes, clients } => peers::measure(nodes, clients).await,
+        Command::Readers { clients } => readers::measure(clients).await,
     }
 }
 

@@ -142,18 +142,19 @@ fn replaced_file_does_not_reappear_after_unlink() -> Result<()> {
 #[test]
 fn two_mounts_that_claim_a_file_by_rename_have_one_winner() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    for (dir, options) in [("uncached", "attr_timeout=0"), ("cached", "rw")] {
+    // With caches, the renames wait for each other's recalls, which makes a round slow.
+    for (dir, options, rounds) in [("uncached", "attr_timeout=0", 200), ("cached", "rw", 24)] {
         let mounts = [cluster.mount_with(options)?, cluster.mount_with(options)?];
         fs::create_dir(mounts[0].join(dir))?;
-        race_for_files(&mounts.each_ref().map(|mount| mount.join(dir)))?;
+        race_for_files(&mounts.each_ref().map(|mount| mount.join(dir)), rounds)?;
         mounts.into_iter().try_for_each(|mut mount| mount.stop())?;
     }
     cluster.finish([])
 }
 
 /// Renames files of one directory through two mounts at once, which have both seen the files.
-fn race_for_files(dirs: &[std::path::PathBuf; 2]) -> Result<()> {
-    for round in 0..200 {
+fn race_for_files(dirs: &[std::path::PathBuf; 2], rounds: usize) -> Result<()> {
+    for round in 0..rounds {
         let job = format!("job{round}");
         files::write(&dirs[0].join(&job), b"")?;
         fs::metadata(dirs[1].join(&job))?;

@@ -132,8 +132,8 @@ step_dashboard() {
 
 step_sim() { scripts/suites/sim.sh 20; }
 
-# The tests that .config/nextest.toml leaves out: the simulation's searches for injected bugs, a minute of chaos, a
-# file with very many extents, and an attack on the leader.
+# The tests that .config/nextest.toml leaves out: the simulation's searches for injected bugs and its determinism,
+# the largest lease model, a minute of chaos, a large tree, a file with very many extents, and an attack on the leader.
 step_slow() {
     can_mount || return 0
     have ip || need_pkg ip iproute2

@@ -362,25 +362,26 @@ async fn small_upload_is_streamed_if_framed_connections_are_refused() {
 
 #[tokio::test]
 async fn failed_primary_is_retried_with_a_new_chunk_id() {
-    let cluster = Cluster::start(1, 4).await;
-    let dfs = cluster.connect().await;
-    cluster.storage[0].inject("PutChunk", Fault::LoseResponse, ALWAYS);
-    cluster.storage[1].inject("PutChunk", Fault::Reject(ErrorCode::Io), 1);
-    let data = pattern(30 * CHUNK, 4);
-    let file = put(&dfs, "f", &data).await;
-    assert!(content(&dfs, file.ino()).await == data);
-    let requests = cluster
-        .storage
-        .iter()
-        .flat_map(|node| node.requests("PutChunk"));
-    let ids: std::collections::BTreeSet<_> = requests
-        .map(|put: v1::PutChunkRequest| put.header.expect("comes first").chunk_id)
-        .collect();
-    assert!(
-        ids.len() > 30 && ids.len() == cluster.puts(),
-        "{}",
-        ids.len()
-    );
+    for fault in [Fault::LoseResponse, Fault::Reject(ErrorCode::Io)] {
+        let cluster = Cluster::start(1, 4).await;
+        let dfs = cluster.connect().await;
+        // The chunks may all travel in one batch, and any node may be its primary.
+        for node in &cluster.storage {
+            node.inject("PutChunk", fault, 1);
+        }
+        let data = pattern(30 * CHUNK, 4);
+        let file = put(&dfs, "f", &data).await;
+        assert!(content(&dfs, file.ino()).await == data);
+        let requests = cluster
+            .storage
+            .iter()
+            .flat_map(|node| node.requests("PutChunk"));
+        let ids: std::collections::BTreeSet<_> = requests
+            .map(|put: v1::PutChunkRequest| put.header.expect("comes first").chunk_id)
+            .collect();
+        assert!(ids.len() > 30, "no chunk was retried");
+        assert_eq!(ids.len(), cluster.puts(), "a chunk id was used twice");
+    }
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use rustls::crypto::{CryptoProvider, ring};
 
-/// Returns the cryptography of ring, with AES-128-GCM and X25519 preferred for their speed.
+/// Returns the cryptography of ring, with X25519 and preferably AES-128-GCM, for their speed.
 #[expect(
     deprecated,
     reason = "ring has no post-quantum key exchange, but the alternative is a large C library"
@@ -16,12 +16,9 @@ pub(super) fn provider() -> &'static Arc<CryptoProvider> {
                 ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
                 ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
             ],
-            // The default prefers P-384, which takes most of the time of a handshake.
-            kx_groups: vec![
-                ring::kx_group::X25519,
-                ring::kx_group::SECP256R1,
-                ring::kx_group::SECP384R1,
-            ],
+            // A rustls server chooses P-384 whenever both sides support it. That costs most of the
+            // time of a handshake, and a second round trip for another key share.
+            kx_groups: vec![ring::kx_group::X25519],
             ..ring::default_provider()
         })
     });

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
     Cluster, Mount,
     chaos::{
-        self, ChaosReport, ChaosSettings,
+        self, ChaosSettings,
         schedule::{Fault, ScheduledFault},
     },
     files,
@@ -24,41 +24,36 @@ use dfs_tests::{
     wait,
 };
 
-/// In 40 s, the schedule of this seed has every kind of fault except corruption of a metadata
-/// node's log; that node loses its whole disk instead.
+/// The seed of the workloads.
 const SEED: u64 = 232_422;
-/// The kinds of faults in that schedule that are possible in any cluster state.
-const GUARANTEED_FAULTS: [&str; 6] = [
-    "cut",
-    "fill disk",
-    "flip bits of chunks",
-    "kill all",
-    "wipe metadata",
-    "wipe storage",
-];
 
 #[test]
 fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
-    let seed = std::env::var("DFS_CHAOS_SEED")
-        .ok()
-        .map(|seed| seed.parse())
-        .transpose()
-        .context("DFS_CHAOS_SEED")?;
-    let seed = seed.unwrap_or(SEED);
-    let report = run_chaos_round(seed, 40, None)
-        .with_context(|| format!("again: scripts/suites/chaos.sh 1 --seed {seed} --rounds 1"))?;
-    let missing_kind = GUARANTEED_FAULTS
-        .into_iter()
-        .find(|kind| seed == SEED && !report.faults.contains_key(*kind));
-    ensure!(
-        missing_kind.is_none(),
-        "there was no fault of the kind {missing_kind:?}"
-    );
-    Ok(())
+    let cut = |host: &str, direction, others: &[&str]| Fault::Cut {
+        host: host.into(),
+        direction,
+        others: others.iter().map(|&other| other.into()).collect(),
+    };
+    let metas = ["meta-1", "meta-2", "meta-3"];
+    let script = [
+        (1, Fault::Stop("mnt-3".into()), 7),
+        (3, Fault::Fill("storage-4".into()), 9),
+        (6, Fault::StopLeader, 6),
+        (13, Fault::KillAll, 1),
+        (16, Fault::KillServing("mnt-3".into()), 0),
+        (18, cut("storage-3", Direction::Both, &metas), 8),
+        (20, Fault::Kill("meta-2".into()), 6),
+        (23, Fault::FlipChunks("storage-1".into()), 0),
+        (24, Fault::WipeMeta("meta-2".into()), 5),
+        (28, Fault::Kill("mnt-1".into()), 3),
+        (31, Fault::Stop("meta-3".into()), 7),
+        (33, cut("storage-1", Direction::Inward, &metas), 5),
+        (36, Fault::WipeStorage("storage-1".into()), 3),
+    ];
+    run_chaos_round(40, &script)
 }
 
-/// The metadata node faults that no seed guarantees, and the kinds that are not in
-/// [`GUARANTEED_FAULTS`].
+/// The metadata node faults, and other kinds that the test above lacks.
 #[test]
 fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_and_wiped()
 -> Result<()> {
@@ -81,27 +76,23 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
         (14, Fault::StopLeader, 10),
         (26, Fault::WipeMeta("meta-2".into()), 1),
     ];
-    let seconds = Duration::from_secs;
-    let to_scheduled_fault = |(at, fault, duration_s)| ScheduledFault {
-        at: seconds(at),
-        fault,
-        duration: seconds(duration_s),
-        salt: at,
-    };
-    run_chaos_round(SEED, 30, Some(script.map(to_scheduled_fault).into())).map(drop)
+    run_chaos_round(30, &script)
 }
 
-/// Runs one round of `seconds`, in which no guarantee may be violated.
-fn run_chaos_round(
-    seed: u64,
-    seconds: u64,
-    script: Option<Vec<ScheduledFault>>,
-) -> Result<ChaosReport> {
+/// Runs one round of `seconds`, in which no guarantee may be violated. `script` has the time and the
+/// duration of each fault, in seconds.
+fn run_chaos_round(seconds: u64, script: &[(u64, Fault, u64)]) -> Result<()> {
+    let script = script.iter().map(|(at, fault, duration)| ScheduledFault {
+        at: Duration::from_secs(*at),
+        fault: fault.clone(),
+        duration: Duration::from_secs(*duration),
+        salt: *at,
+    });
     let report = chaos::run(&ChaosSettings {
-        seed,
+        seed: SEED,
         rounds: 1,
         fault_duration: Duration::from_secs(seconds),
-        script,
+        script: Some(script.collect()),
         verbose: true,
     })?;
     println!("{report}");
@@ -119,7 +110,7 @@ fn run_chaos_round(
         report.histories.0 > 5 && report.histories.1 == 0,
         "too few histories were checked, or a check was inconclusive"
     );
-    Ok(report)
+    Ok(())
 }
 
 struct PartitionedCluster {

@@ -46,7 +46,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// How long snapshots are rejected without being received after one could not be stored or read.
-const REJECTION_TTL: Duration = Duration::from_secs(60);
+/// The time starts short, because the cause may be transient and the group lacks a member meanwhile,
+/// and doubles with each failure.
+pub(super) const REJECTION_TTL_FIRST: Duration = Duration::from_secs(4);
+const REJECTION_TTL_MAX: Duration = Duration::from_secs(60);
 
 /// The payload of the first part of an `InstallSnapshot` call.
 #[derive(Debug, Serialize, Deserialize)]
@@ -237,6 +240,7 @@ pub(super) struct SnapshotReceiver {
 #[derive(Debug)]
 struct RejectedSnapshot {
     at: Instant,
+    ttl: Duration,
     /// Free disk space at that time.
     free_bytes: u64,
     /// The error that was returned.
@@ -265,6 +269,7 @@ impl SnapshotReceiver {
         self.check_rejected(free_bytes)?;
         load(&self.dir, permit, header, parts)
             .await
+            .inspect(|_| *self.rejected.lock() = None)
             .inspect_err(|error| self.record_rejection(free_bytes, error))
     }
 
@@ -280,9 +285,14 @@ impl SnapshotReceiver {
     fn record_rejection(&self, free_bytes: u64, error: &RpcError) {
         // Other errors are transport failures.
         if matches!(error.code, ErrorCode::Io | ErrorCode::Incompatible) {
-            tracing::error!(%error, "cannot use the leader's snapshot; retrying after {REJECTION_TTL:?}");
-            *self.rejected.lock() = Some(RejectedSnapshot {
+            let mut rejected = self.rejected.lock();
+            let ttl = rejected.as_ref().map_or(REJECTION_TTL_FIRST, |previous| {
+                (previous.ttl * 2).min(REJECTION_TTL_MAX)
+            });
+            tracing::error!(%error, "cannot use the leader's snapshot; retrying after {ttl:?}");
+            *rejected = Some(RejectedSnapshot {
                 at: Instant::now(),
+                ttl,
                 free_bytes,
                 error: error.clone(),
             });
@@ -293,7 +303,7 @@ impl SnapshotReceiver {
     fn check_rejected(&self, free_bytes: u64) -> Result<(), RpcError> {
         match &*self.rejected.lock() {
             Some(rejected)
-                if rejected.at.elapsed() < REJECTION_TTL
+                if rejected.at.elapsed() < rejected.ttl
                     && free_bytes <= rejected.free_bytes + rejected.free_bytes / 8 =>
             {
                 Err(rejected.error.clone())

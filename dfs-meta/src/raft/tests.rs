@@ -260,7 +260,7 @@ async fn log_is_not_retained_for_member_that_rejects_snapshots() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unusable_snapshot_is_rejected_by_header_on_retry() {
+async fn unusable_snapshot_is_rejected_by_header_for_a_few_seconds() {
     let group = Group::start(1).await;
     let node = group.node(group.leader().await);
     let me = group.settings(0).me;
@@ -298,6 +298,9 @@ async fn unusable_snapshot_is_rejected_by_header_on_retry() {
     let endless = tokio_stream::once(header.clone()).chain(tokio_stream::pending());
     let again = peer.install(endless, TIMEOUT).await.expect_err("known");
     assert_eq!((again.code, again.message), (first.code, first.message));
+    tokio::time::sleep(super::snapshot_transfer::REJECTION_TTL_FIRST).await;
+    let later = send(b"too short".to_vec()).await;
+    assert_eq!(later.code, ErrorCode::Corrupt, "it is received again");
     group.end().await;
 }
 

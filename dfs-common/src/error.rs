@@ -236,6 +236,17 @@ pub fn is_resource_exhausted(error: &std::io::Error) -> bool {
     )
 }
 
+/// A store on disk cannot return a record.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum StoreFault {
+    /// The stored bytes are damaged.
+    #[error("the store is corrupt: {0}")]
+    Corrupt(String),
+    /// The store cannot be read, but its content may be intact.
+    #[error("cannot read the store: {0}")]
+    Unavailable(String),
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,20 +1,7 @@
 //! Work that may wait for the disk, such as reading many records of the metadata store.
 
+pub(crate) use dfs_store::allow_blocking;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::runtime::{Handle, RuntimeFlavor};
-
-/// Runs `work` on this thread. A worker of a multi-thread runtime first hands its other tasks to a
-/// thread of the blocking pool.
-///
-/// Unlike a spawned blocking task, `work` can borrow, and cannot outlive the task that runs it.
-pub(crate) fn allow_blocking<R>(work: impl FnOnce() -> R) -> R {
-    match Handle::try_current() {
-        Ok(runtime) if runtime.runtime_flavor() == RuntimeFlavor::MultiThread => {
-            tokio::task::block_in_place(work)
-        }
-        _ => work(),
-    }
-}
 
 /// A mutex that may be held while reading the metadata store. Waiting for it does not delay the
 /// other tasks of the runtime.

@@ -2,22 +2,11 @@
 
 use std::panic::{self, AssertUnwindSafe};
 
-/// The store cannot return a record.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum StoreFault {
-    /// The stored bytes are damaged.
-    #[error("the metadata store is corrupt: {0}")]
-    Corrupt(String),
-    /// The store cannot be read, but its content may be intact.
-    #[error("cannot read the metadata store: {0}")]
-    Unavailable(String),
-}
+pub use dfs_common::error::StoreFault;
 
-impl StoreFault {
-    /// Unwinds to the nearest [`catch_fault`].
-    pub(super) fn raise(self) -> ! {
-        panic::resume_unwind(Box::new(self))
-    }
+/// Unwinds to the nearest [`catch_fault`].
+pub(super) fn raise(fault: StoreFault) -> ! {
+    panic::resume_unwind(Box::new(fault))
 }
 
 /// Runs `operation`, which reads or changes a state. Panics propagate.

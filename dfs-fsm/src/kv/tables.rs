@@ -249,7 +249,7 @@ impl Tables {
 
     fn fail(&self, fault: StoreFault) -> ! {
         self.base.report(&fault);
-        fault.raise()
+        super::fault::raise(fault)
     }
 
     // Checkpoints
@@ -702,7 +702,7 @@ mod tests {
         let fault = catch_fault(|| tables.get(SAMPLE, &(1, 2))).unwrap_err();
         assert_eq!(
             fault.to_string(),
-            "cannot read the metadata store: table dentries: a record cannot be decoded"
+            "cannot read the store: table dentries: a record cannot be decoded"
         );
     }
 }

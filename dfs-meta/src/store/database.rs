@@ -1,44 +1,24 @@
 //! The metadata store: the tables of the state machine in one redb file (ADR 0025).
 //!
-//! ```text
-//!   MetaDatabase      commits batches, publishes views
-//!   redb              copy-on-write B-trees and the page cache
-//!   PageFile          page checksums, writes deferred on a full disk, the latched fault
-//!   StoreFile         the file
-//! ```
-//!
-//! Every commit records redb's allocator state (quick repair), so opening the file takes constant
-//! time after a crash. The store is never shut down cleanly: every start takes the recovery path.
+//! `MetaDatabase` commits batches to a [`dfs_store`] database, and publishes a view of each commit.
 
-mod file;
 mod loader;
-mod page_file;
 mod view;
 
 #[cfg(test)]
 mod tests;
 
-use std::{
-    fs::File,
-    io,
-    iter::Peekable,
-    ops::Bound,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{iter::Peekable, ops::Bound, path::Path, sync::Arc};
 
 use dfs_fsm::kv::{StoreFault, StoreView, TableId, WriteBatch};
-use dfs_sys::atomic_file;
+pub(crate) use dfs_store::DatabaseError;
+use dfs_store::{Access, OpenDatabase};
 use parking_lot::RwLock;
 use redb::{ReadableDatabase as _, TableDefinition};
 use tokio::sync::watch;
 
 pub(crate) use self::loader::DatabaseLoader;
-use self::{
-    file::StoreFile,
-    page_file::{Access, PageFile, RedbBackend},
-    view::DatabaseView,
-};
+use self::view::DatabaseView;
 
 /// Contains the header of the last commit.
 const HEADER_TABLE: TableDefinition<'static, (), &[u8]> = TableDefinition::new("commit_header");
@@ -46,60 +26,6 @@ const HEADER_TABLE: TableDefinition<'static, (), &[u8]> = TableDefinition::new("
 type Bytes = &'static [u8];
 /// A table, a key, and the new value, or `None` to delete the key.
 type Change<'a> = (TableId, &'a [u8], Option<&'a [u8]>);
-
-/// The store cannot be opened or written.
-#[derive(Debug, thiserror::Error)]
-pub enum DatabaseError {
-    /// The disk is full. A commit can be retried.
-    #[error("cannot write the metadata store {path}: the disk is full")]
-    DiskFull {
-        /// The file of the store.
-        path: PathBuf,
-    },
-    /// The file is damaged, truncated or on a bad sector.
-    #[error("the metadata store {path} is corrupt: {reason}")]
-    Corrupt {
-        /// The file of the store.
-        path: PathBuf,
-        /// The location and kind of the damage.
-        reason: String,
-    },
-    /// The file is intact, but this version cannot read it.
-    #[error("the metadata store {path} was written by another version of dfs-meta: {reason}")]
-    Version {
-        /// The file of the store.
-        path: PathBuf,
-        /// The unsupported part.
-        reason: String,
-    },
-    /// The input of a bulk load is not in strictly ascending order.
-    #[error("cannot load the metadata store {path}: the records of table {table} are not sorted")]
-    Unsorted {
-        /// The file of the store.
-        path: PathBuf,
-        /// The table of the first record that is out of order.
-        table: &'static str,
-    },
-    /// Any other I/O error.
-    #[error("cannot access the metadata store {path}: {source}")]
-    Io {
-        /// The file of the store.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-}
-
-impl DatabaseError {
-    fn from_io(path: &Path, source: io::Error) -> Self {
-        let path = path.to_owned();
-        if atomic_file::is_full(&source) {
-            Self::DiskFull { path }
-        } else {
-            Self::Io { path, source }
-        }
-    }
-}
 
 /// The size of a store and the effectiveness of its cache.
 #[derive(Clone, Copy, Debug, Default)]
@@ -147,22 +73,11 @@ impl MetaDatabase {
     /// # Errors
     /// The disk is full or fails.
     pub(crate) fn create(path: &Path, cache_bytes: usize) -> Result<Self, DatabaseError> {
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(path)
-            .map_err(|error| DatabaseError::from_io(path, error))?;
-        Self::create_in(path, Box::new(file), cache_bytes)
+        Self::initialize(OpenDatabase::create(path, cache_bytes)?)
     }
 
-    fn create_in(
-        path: &Path,
-        file: Box<dyn StoreFile>,
-        cache_bytes: usize,
-    ) -> Result<Self, DatabaseError> {
-        let database = Self::with_pages(PageFile::create(path, file), cache_bytes)?;
+    fn initialize(empty: OpenDatabase) -> Result<Self, DatabaseError> {
+        let database = Self::new(empty)?;
         database.commit(&WriteBatch::default(), &[])?;
         Ok(database)
     }
@@ -172,7 +87,7 @@ impl MetaDatabase {
     /// # Errors
     /// The file is missing, corrupt or from another version, or the disk fails.
     pub(crate) fn open(path: &Path, cache_bytes: usize) -> Result<Self, DatabaseError> {
-        Self::open_with(path, Access::ReadWrite, cache_bytes)
+        Self::new(OpenDatabase::open(path, Access::ReadWrite, cache_bytes)?)
     }
 
     /// Like [`MetaDatabase::open`], but never writes to the file.
@@ -180,20 +95,11 @@ impl MetaDatabase {
     /// # Errors
     /// See [`MetaDatabase::open`].
     pub(crate) fn open_read_only(path: &Path, cache_bytes: usize) -> Result<Self, DatabaseError> {
-        Self::open_with(path, Access::ReadOnly, cache_bytes)
+        Self::new(OpenDatabase::open(path, Access::ReadOnly, cache_bytes)?)
     }
 
-    fn open_with(path: &Path, access: Access, cache_bytes: usize) -> Result<Self, DatabaseError> {
-        let file = File::options()
-            .read(true)
-            .write(access == Access::ReadWrite)
-            .open(path)
-            .map_err(|error| DatabaseError::from_io(path, error))?;
-        Self::with_pages(PageFile::open(path, Box::new(file), access)?, cache_bytes)
-    }
-
-    fn with_pages(pages: PageFile, cache_bytes: usize) -> Result<Self, DatabaseError> {
-        let database = Arc::new(OpenDatabase::new(pages, cache_bytes)?);
+    fn new(database: OpenDatabase) -> Result<Self, DatabaseError> {
+        let database = Arc::new(database);
         let last_commit = Arc::new(RwLock::new(LastCommit::read(&database)?));
         Ok(Self {
             database,
@@ -227,12 +133,9 @@ impl MetaDatabase {
         changes: impl Iterator<Item = Change<'a>>,
         header: &[u8],
     ) -> Result<(), DatabaseError> {
-        let pages = self.database.pages();
-        // Limits the deferred writes to those of one transaction.
-        pages.flush_deferred()?;
-        write_transaction(self.database.redb(), changes, header)
-            .map_err(|error| pages.error(error))?;
-        pages.flush_deferred()?;
+        self.database
+            .commit(|transaction| write_changes(transaction, changes, header))?;
+        self.database.pages().flush_deferred()?;
         let commit = LastCommit::read(&self.database)?;
         let previous = std::mem::replace(&mut *self.last_commit.write(), commit);
         // Ends the read transaction outside the lock.
@@ -257,58 +160,15 @@ impl MetaDatabase {
     }
 }
 
-/// The redb database, which fails all read transactions when it is dropped. Views therefore share
-/// its ownership.
-#[derive(Debug)]
-struct OpenDatabase {
-    /// `None` only during the drop.
-    redb: Option<redb::Database>,
-    pages: Arc<PageFile>,
-}
-
-impl OpenDatabase {
-    fn new(pages: PageFile, cache_bytes: usize) -> Result<Self, DatabaseError> {
-        let pages = Arc::new(pages);
-        let redb = redb::Builder::new()
-            .set_cache_size(cache_bytes)
-            .create_with_backend(RedbBackend(pages.clone()))
-            .map_err(|error| pages.error(error.into()))?;
-        Ok(Self {
-            redb: Some(redb),
-            pages,
-        })
-    }
-
-    fn redb(&self) -> &redb::Database {
-        self.redb.as_ref().expect("the database is open")
-    }
-
-    fn pages(&self) -> &PageFile {
-        &self.pages
-    }
-}
-
-impl Drop for OpenDatabase {
-    fn drop(&mut self) {
-        // redb commits when it is dropped. That must not touch the file, which may have been
-        // opened again.
-        self.pages.close();
-        // The last view can be dropped on a runtime thread, and freeing the cache takes a while.
-        crate::blocking::allow_blocking(|| self.redb = None);
-    }
-}
-
 fn table_definition(table: TableId) -> TableDefinition<'static, Bytes, Bytes> {
     TableDefinition::new(table.name())
 }
 
-fn write_transaction<'a>(
-    database: &redb::Database,
+fn write_changes<'a>(
+    transaction: &redb::WriteTransaction,
     changes: impl Iterator<Item = Change<'a>>,
     header: &[u8],
 ) -> Result<(), redb::Error> {
-    let mut transaction = database.begin_write()?;
-    transaction.set_quick_repair(true);
     let mut changes = changes.peekable();
     while let Some(&(id, ..)) = changes.peek() {
         let mut table = transaction.open_table(table_definition(id))?;
@@ -320,7 +180,7 @@ fn write_transaction<'a>(
         }
     }
     transaction.open_table(HEADER_TABLE)?.insert((), header)?;
-    Ok(transaction.commit()?)
+    Ok(())
 }
 
 /// Writes one record. If its key is new, also consumes and writes the following records that belong

@@ -3,14 +3,11 @@
 use std::{collections::BTreeMap, fs, io, ops::Bound, path::Path, sync::Arc};
 
 use dfs_fsm::kv::{Direction, StoreFault, StoreView, TableId};
+use dfs_store::{Access, OpenDatabase, PAGE_BYTES, PageFile, SECTOR_BYTES, StoreFile};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::{
-    DatabaseError, DatabaseLoader, MetaDatabase,
-    file::StoreFile,
-    page_file::{Access, PAGE_BYTES, PageFile, SECTOR_BYTES},
-};
+use super::{DatabaseError, DatabaseLoader, MetaDatabase};
 
 /// Smaller than most transactions, so that redb evicts dirty pages.
 const CACHE_BYTES: usize = 32 << 10;
@@ -65,13 +62,14 @@ impl MemoryFile {
     }
 
     fn create(&self) -> MetaDatabase {
-        MetaDatabase::create_in(Path::new("store"), Box::new(self.clone()), CACHE_BYTES).unwrap()
+        let pages = PageFile::create(Path::new("store"), Box::new(self.clone()));
+        MetaDatabase::initialize(OpenDatabase::new(pages, CACHE_BYTES).unwrap()).unwrap()
     }
 
     fn open(&self) -> Result<MetaDatabase, DatabaseError> {
         let file = Box::new(self.clone());
         let pages = PageFile::open(Path::new("store"), file, Access::ReadWrite)?;
-        MetaDatabase::with_pages(pages, CACHE_BYTES)
+        MetaDatabase::new(OpenDatabase::new(pages, CACHE_BYTES)?)
     }
 
     fn record(&self, operation: Operation) {
@@ -380,10 +378,7 @@ fn unknown_format_or_table_is_another_version() {
     transaction.commit().unwrap();
     drop(database);
     let error = file.open().unwrap_err().to_string();
-    assert!(
-        error.ends_with("dfs-meta: table future is unknown"),
-        "{error}"
-    );
+    assert!(error.ends_with("dfs: table future is unknown"), "{error}");
 }
 
 #[test]

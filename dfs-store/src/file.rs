@@ -9,17 +9,19 @@ use std::{
 
 use dfs_sys::page_cache;
 
-use crate::blocking::allow_blocking;
+use crate::allow_blocking;
 
 /// A file with positional I/O.
-pub(super) trait StoreFile: fmt::Debug + Send + Sync {
+pub trait StoreFile: fmt::Debug + Send + Sync {
     /// Fills `buffer`. May be called on a runtime thread.
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// Writes all of `bytes`, extending the file if necessary.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes all earlier writes durable.
     fn sync(&self) -> io::Result<()>;
+    /// Shortens the file to `length` bytes.
     fn truncate(&self, length: u64) -> io::Result<()>;
+    /// Returns the length in bytes.
     fn length(&self) -> io::Result<u64>;
     /// Disk space in use, in bytes, which excludes holes.
     fn allocated_bytes(&self) -> io::Result<u64>;

@@ -14,7 +14,7 @@
 //! syncs them before the header that does (two-phase commit). It never reads a page that it has
 //! not written, so a hole counts as corruption instead of reading as zeros.
 //!
-//! Page 0 is redb's header, which is overwritten in place. It is embedded in the [`Superblock`],
+//! Page 0 is redb's header, which is overwritten in place. It is embedded in the superblock,
 //! which has its own checksum and fits in one sector, the unit that a disk writes atomically.
 //!
 //! # Full disk
@@ -35,19 +35,21 @@ use std::{
     },
 };
 
-use dfs_common::checksum::{crc32c, crc32c_of};
-use dfs_fsm::kv::StoreFault;
+use dfs_common::{
+    checksum::{crc32c, crc32c_of},
+    error::StoreFault,
+};
 use dfs_sys::atomic_file;
 use parking_lot::{Mutex, RwLock};
 use redb::BackendError;
 use tokio::sync::watch;
 
-use super::{DatabaseError, file::StoreFile};
-use crate::blocking::allow_blocking;
+use crate::{DatabaseError, StoreFile, allow_blocking};
 
 /// The page size of redb. Larger pages are multiples of it.
-pub(super) const PAGE_BYTES: usize = 4096;
-pub(super) const SECTOR_BYTES: usize = 512;
+pub const PAGE_BYTES: usize = 4096;
+/// The unit that a disk writes atomically.
+pub const SECTOR_BYTES: usize = 512;
 const CHECKSUM_BYTES: usize = size_of::<u32>();
 /// Number of pages that one page of checksums covers.
 const GROUP_PAGES: u64 = (PAGE_BYTES / CHECKSUM_BYTES) as u64;
@@ -119,7 +121,8 @@ fn take<const N: usize>(input: &mut &[u8]) -> [u8; N] {
 
 /// Whether writes reach the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Access {
+pub enum Access {
+    /// Writes are executed while the disk has space.
     ReadWrite,
     /// All writes are deferred forever, so that redb can recover without changing the file.
     ReadOnly,
@@ -161,7 +164,7 @@ struct WriterState {
 }
 
 /// The pages of one store.
-pub(super) struct PageFile {
+pub struct PageFile {
     path: PathBuf,
     file: Box<dyn StoreFile>,
     writer: Mutex<WriterState>,
@@ -173,7 +176,8 @@ pub(super) struct PageFile {
 
 impl PageFile {
     /// Uses an empty `file`.
-    pub(super) fn create(path: &Path, file: Box<dyn StoreFile>) -> Self {
+    #[must_use]
+    pub fn create(path: &Path, file: Box<dyn StoreFile>) -> Self {
         let superblock = Superblock {
             logical_bytes: 0,
             durable_bytes: 0,
@@ -183,7 +187,10 @@ impl PageFile {
     }
 
     /// Verifies the superblock and the length of `file`.
-    pub(super) fn open(
+    ///
+    /// # Errors
+    /// The file is corrupt or from another version, or the disk fails.
+    pub fn open(
         path: &Path,
         file: Box<dyn StoreFile>,
         access: Access,
@@ -231,7 +238,11 @@ impl PageFile {
         }
     }
 
-    pub(super) fn allocated_bytes(&self) -> Result<u64, DatabaseError> {
+    /// Returns the disk space of the file, in bytes.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn allocated_bytes(&self) -> Result<u64, DatabaseError> {
         let bytes = self.file.allocated_bytes();
         bytes.map_err(|error| fault_error(&self.path, self.latch_io_error("stat", &error)))
     }
@@ -240,7 +251,7 @@ impl PageFile {
     ///
     /// # Errors
     /// The disk is still full, or the store has a fault or is read-only.
-    pub(super) fn flush_deferred(&self) -> Result<(), DatabaseError> {
+    pub fn flush_deferred(&self) -> Result<(), DatabaseError> {
         let mut writer = self.writer.lock();
         if writer.access == Access::ReadOnly {
             let error = io::ErrorKind::ReadOnlyFilesystem.into();
@@ -261,19 +272,20 @@ impl PageFile {
     }
 
     /// Makes all further operations of redb fail, without latching a fault.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
     }
 
     // Faults
 
-    pub(super) fn subscribe_to_fault(&self) -> watch::Receiver<Option<StoreFault>> {
+    /// Subscribes to the first fault. A store with a fault is unusable.
+    pub fn subscribe_to_fault(&self) -> watch::Receiver<Option<StoreFault>> {
         self.fault.subscribe()
     }
 
     /// Records `fault` unless there is an earlier one, and returns the earliest. After a failure,
     /// redb reports only that there was one.
-    pub(super) fn latch(&self, mut fault: StoreFault) -> StoreFault {
+    pub fn latch(&self, mut fault: StoreFault) -> StoreFault {
         self.fault.send_if_modified(|first| {
             let is_first = first.is_none();
             fault = first.get_or_insert_with(|| fault.clone()).clone();
@@ -282,7 +294,8 @@ impl PageFile {
         fault
     }
 
-    pub(super) fn latch_redb_error(&self, error: &redb::Error) -> StoreFault {
+    /// Like [`Self::latch`], for an error of redb.
+    pub fn latch_redb_error(&self, error: &redb::Error) -> StoreFault {
         self.latch(match error {
             redb::Error::Corrupted(reason) => StoreFault::Corrupt(reason.clone()),
             other => StoreFault::Unavailable(other.to_string()),
@@ -295,8 +308,8 @@ impl PageFile {
         )))
     }
 
-    /// Latches and converts an error of an open or a commit.
-    pub(super) fn error(&self, error: redb::Error) -> DatabaseError {
+    /// Latches and converts an error of redb.
+    pub fn error(&self, error: redb::Error) -> DatabaseError {
         let fault = self.latch_redb_error(&error);
         let reason = match error {
             redb::Error::UpgradeRequired(version) => format!("its redb format is {version}"),
@@ -447,7 +460,7 @@ impl fmt::Debug for PageFile {
 
 /// Gives redb access to a [`PageFile`]. It implements no locks: the data directory is locked.
 #[derive(Debug)]
-pub(super) struct RedbBackend(pub(super) Arc<PageFile>);
+pub(crate) struct RedbBackend(pub(crate) Arc<PageFile>);
 
 impl RedbBackend {
     fn pages(&self) -> Result<&PageFile, BackendError> {

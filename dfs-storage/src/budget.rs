@@ -15,10 +15,6 @@ pub(crate) const WAIT_LIMIT: WaitLimit = WaitLimit {
     waiters: 64,
 };
 
-/// Bytes of `--memory` per record in the segment indexes of a node. A record takes about 160 bytes,
-/// so full indexes add about half of `--memory` to the memory for data in flight.
-pub(crate) const MEMORY_PER_PACKED_RECORD: u64 = 256;
-
 /// The memory budgets of a storage node.
 #[derive(Debug)]
 pub(crate) struct NodeBudgets {

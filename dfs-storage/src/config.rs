@@ -43,8 +43,7 @@ pub struct Config {
     /// smaller, but at least 8M of the file system]
     #[arg(long, value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
-    /// Memory for chunk data in flight, at least 16M; the index of small chunks takes up to half as
-    /// much again
+    /// Memory for chunk data in flight, at least 16M
     #[arg(long, default_value = "128M", value_name = "SIZE")]
     pub memory: ByteSize,
     /// Abort a transfer with a peer or client that makes no progress for this long

@@ -24,7 +24,6 @@ use tokio::{
 use tracing::Instrument as _;
 
 use crate::{
-    budget::MEMORY_PER_PACKED_RECORD,
     config::Config,
     engine::{self, VolumeLimits},
     io_pool::IoPool,
@@ -438,7 +437,6 @@ fn volume_limits(config: &Config, dirs: &NodeDirs) -> Vec<VolumeLimits> {
     let devices: Vec<Option<u64>> = usable
         .map(|path| Some(std::fs::metadata(path?).ok()?.dev()))
         .collect();
-    let packed_records = (config.memory.0 / MEMORY_PER_PACKED_RECORD) as usize / devices.len();
     devices
         .iter()
         .map(|device| VolumeLimits {
@@ -448,7 +446,6 @@ fn volume_limits(config: &Config, dirs: &NodeDirs) -> Vec<VolumeLimits> {
                 .iter()
                 .filter(|other| other.is_some() && *other == device)
                 .count() as u64,
-            packed_records,
         })
         .collect()
 }

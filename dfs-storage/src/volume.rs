@@ -459,6 +459,11 @@ impl Volume {
                         cause: cause.to_owned(),
                     });
                 }
+                if let Some(cause) = online.engine.index_failure() {
+                    return Err(ProbeError::IndexFailed {
+                        cause: cause.to_owned(),
+                    });
+                }
                 let kind = if online.is_read_only() {
                     // A file system also becomes read-only when its device dies. Without a write
                     // test, only a read that misses the page cache detects that.

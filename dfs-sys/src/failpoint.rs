@@ -43,6 +43,8 @@ pub enum Failpoint {
     SegmentCopied,
     /// Storage: a segment has no live record, but its file still exists.
     SegmentEmptied,
+    /// Storage: segments are sealed or records are marked as deleted, but the index file lacks that.
+    SegmentIndexOutdated,
     /// Storage: a corrupt record is linked into quarantine, but not marked as deleted.
     RecordQuarantined,
     /// Storage: a record was copied back from quarantine, but is still linked there.

@@ -113,6 +113,12 @@ pub enum EngineError {
         /// The data directory.
         path: PathBuf,
     },
+    /// The index of the segments has failed. The volume goes offline, and is opened again.
+    #[error("cannot use the segment index until its disk is reopened: {cause}")]
+    IndexFailed {
+        /// Message of the first error.
+        cause: String,
+    },
     /// All volumes are offline.
     #[error("every disk of this node has failed")]
     AllVolumesOffline,
@@ -187,7 +193,7 @@ impl EngineError {
     #[must_use]
     pub fn is_disk_error(&self) -> bool {
         let Self::Io { source, .. } = self else {
-            return false;
+            return matches!(self, Self::IndexFailed { .. });
         };
         source.kind() != io::ErrorKind::PermissionDenied && !is_resource_exhausted(source)
     }
@@ -201,7 +207,9 @@ impl EngineError {
             Self::Length { .. } => ErrorCode::InvalidArgument,
             Self::Conflict(_) => ErrorCode::AlreadyExists,
             Self::NoSpace { .. } => ErrorCode::NoSpace,
-            Self::VolumeOffline { .. } | Self::AllVolumesOffline => ErrorCode::Unavailable,
+            Self::VolumeOffline { .. } | Self::IndexFailed { .. } | Self::AllVolumesOffline => {
+                ErrorCode::Unavailable
+            }
             Self::Pool(error) => error.code(),
             Self::VolumeReadOnly { .. } | Self::Io { .. } => ErrorCode::Io,
         }

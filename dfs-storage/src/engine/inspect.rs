@@ -105,7 +105,7 @@ fn is_concurrent_change(error: &io::Error) -> bool {
 /// Lists the live records in the directory of segments, oldest first.
 fn packed_replicas(dir: &Path) -> io::Result<Vec<ReplicaLocation>> {
     let mut found = Vec::new();
-    for name in read::list_segments(dir)? {
+    for name in read::list_segments(dir, 0)? {
         let path = name.path(dir);
         for entry in read::read_contents(&File::open(&path)?, name.salt)?.records {
             if entry.state != RecordState::Deleted {

@@ -1,7 +1,8 @@
 //! Small chunks, packed as records into append-only segment files.
 //!
 //! ```text
-//! DIR/segments/<number>-<salt>.seg
+//! DIR/segments/<group>/<number>-<salt>.seg
+//! DIR/segments/INDEX
 //!
 //!          full, failed write,            footer                  enough of it dead
 //! Active ──────or restart─────► Closed ───written───► Sealed ──────────────────────► removed
@@ -16,8 +17,10 @@
 //!   in the last batch of its segment.
 //! - A segment is removed only when the copies of its live records are durable. If a crash leaves
 //!   two records of a chunk, the newer one wins.
+//! - A record leaves the index without a deletion only together with its whole segment, which the
+//!   audit adopts again if the file returns.
 //!
-//! Lock order: `maintenance`, `appender`, `index`. The index lock is never held during I/O.
+//! Lock order: `maintenance`, `appender`, the overlay of the index.
 
 mod active;
 pub(super) mod format;
@@ -25,7 +28,16 @@ mod index;
 pub(super) mod read;
 
 use std::{
-    collections::BTreeSet, fs::File, io, os::unix::fs::FileExt as _, path::PathBuf, sync::Arc,
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    io,
+    ops::ControlFlow,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
 };
 
 use dfs_common::ChunkId;
@@ -39,8 +51,11 @@ use parking_lot::Mutex;
 pub use self::index::SegmentTask;
 use self::{
     active::{ActiveSegment, SpacePolicy},
-    format::{DELETED_MARK, RecordAddress, RecordEntry, RecordState, SegmentName},
-    index::{IndexedRecord, PendingMark, SegmentIndex},
+    format::{
+        DELETED_MARK, GROUP_SEGMENTS, LIVE_MARK, RecordAddress, RecordEntry, SEGMENT_RECORDS,
+        SegmentName,
+    },
+    index::{IndexHeader, IndexedRecord, PendingMark, SegmentIndex, StoredRecord},
     read::{RecordContent, RecordFile, SegmentContents, SegmentState},
 };
 use super::{
@@ -52,18 +67,15 @@ use super::{
     space::SpaceTracker,
     stored_chunk::{StoredChunk, advise},
 };
+use crate::io_pool::IoSlot;
 
 /// Name of the directory of segments within a data directory.
 pub(super) const SEGMENTS_DIR: &str = "segments";
 /// Maximum bytes of records per write. New chunks wait for at most one such write of a rewrite.
 const BATCH_BYTES_MAX: u32 = 2 << 20;
 
-#[derive(Debug)]
-struct Appender {
-    active: Option<ActiveSegment>,
-    /// Above the number of every segment that has been in the index.
-    next_number: u32,
-}
+/// A record, and the result of reading it.
+type RecordRead<T> = (IndexedRecord, Result<T, EngineError>);
 
 /// The packed chunks of one volume.
 #[derive(Debug)]
@@ -72,138 +84,265 @@ pub(super) struct SegmentStore {
     space: Arc<SpaceTracker>,
     quarantine: Arc<Quarantine>,
     counters: Arc<IoCounters>,
-    /// Serializes everything that deletes or moves records or writes a footer.
+    /// Serializes everything that deletes or moves records, writes a footer or the index file.
     maintenance: Mutex<()>,
-    appender: Mutex<Appender>,
-    index: Mutex<SegmentIndex>,
+    /// The segment that receives new records.
+    appender: Mutex<Option<ActiveSegment>>,
+    index: SegmentIndex,
+    /// The next audit checks the first group from this one.
+    audit_group: AtomicU32,
+    /// Whether segments have disappeared or returned without the store's doing.
+    has_external_changes: AtomicBool,
 }
 
 impl SegmentStore {
-    /// Opens the segments in `dir` and builds the index. The caller must have synced the file
-    /// system, because an earlier process may have been killed between a write and its sync.
+    /// Opens the segments in `dir`, and reads those that the index file lacks. The caller must have
+    /// synced the file system, because an earlier process may have been killed between a write and
+    /// its sync.
     pub(super) fn open(
-        dir: PathBuf,
-        space: Arc<SpaceTracker>,
-        quarantine: Arc<Quarantine>,
-        counters: Arc<IoCounters>,
+        dir: &Path,
+        space: &Arc<SpaceTracker>,
+        quarantine: &Arc<Quarantine>,
+        counters: &Arc<IoCounters>,
     ) -> Result<Self, EngineError> {
-        atomic_file::create_dir_all(&dir).map_err(|e| EngineError::io("create", &dir, e))?;
-        let names = read::list_segments(&dir).map_err(|e| EngineError::io("list", &dir, e))?;
-        let store = Self {
-            dir,
-            space,
-            quarantine,
-            counters,
-            maintenance: Mutex::default(),
-            appender: Mutex::new(Appender {
-                active: None,
-                next_number: names.last().map_or(0, |name| name.number.saturating_add(1)),
-            }),
-            index: Mutex::default(),
-        };
-        for same_number in names.chunk_by(|a, b| a.number == b.number) {
-            let name = same_number[0];
-            if let Some(other) = same_number.get(1) {
-                let cause = io::Error::other(
-                    "another segment has the same number; change the first part of one file name \
-                     to an unused number",
-                );
-                return Err(EngineError::io("load", other.path(&store.dir), cause));
-            }
-            let contents = store.load(name)?;
-            let superseded = store.update_index(|index| index.extend(name, contents));
-            store.write_marks(&superseded);
-            listing::record_scan_progress();
+        atomic_file::create_dir_all(dir).map_err(|e| EngineError::io("create", dir, e))?;
+        let store = Self::new(dir, space, quarantine, counters);
+        let opened = store.index.open_file();
+        match opened.and_then(|header| store.recover(header)) {
+            Err(EngineError::IndexFailed { .. }) => {}
+            recovered => return recovered.map(|()| store),
         }
+        drop(store);
+        space.set_packed(0, 0);
+        let store = Self::new(dir, space, quarantine, counters);
+        store.recover(IndexHeader::default())?;
         Ok(store)
     }
 
-    fn load(&self, name: SegmentName) -> Result<SegmentContents, EngineError> {
+    fn new(
+        dir: &Path,
+        space: &Arc<SpaceTracker>,
+        quarantine: &Arc<Quarantine>,
+        counters: &Arc<IoCounters>,
+    ) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            space: space.clone(),
+            quarantine: quarantine.clone(),
+            counters: counters.clone(),
+            maintenance: Mutex::default(),
+            appender: Mutex::default(),
+            index: SegmentIndex::new(dir, space.clone()),
+            audit_group: AtomicU32::new(0),
+            has_external_changes: AtomicBool::new(false),
+        }
+    }
+
+    /// Adds the segments to the index that its file lacks according to `header`.
+    fn recover(&self, header: IndexHeader) -> Result<(), EngineError> {
+        let newer = read::list_segments(&self.dir, header.next_number)
+            .map_err(|error| EngineError::io("list", &self.dir, error))?;
+        if let Some([_, other]) = newer.windows(2).find(|two| two[0].number == two[1].number) {
+            let cause = io::Error::other(
+                "another segment has the same number; change the first part of one file name to \
+                 an unused number of the same directory",
+            );
+            return Err(EngineError::io("load", other.path(&self.dir), cause));
+        }
+        // A checkpoint would forget those that are not added yet.
+        for name in header.unsealed {
+            self.add_segment(name)?;
+            listing::record_scan_progress();
+        }
+        for name in newer {
+            self.add_segment(name)?;
+            self.limit_memory();
+            listing::record_scan_progress();
+        }
+        self.audit()?;
+        let adoptions = self.index.overlay().adoptions();
+        for task in adoptions {
+            self.maintain(task)?;
+        }
+        // A volume is reported in full whenever it has been opened.
+        self.take_external_changes();
+        Ok(())
+    }
+
+    /// Reads a segment into the index, if it exists. The caller holds the maintenance lock, or is
+    /// the only user of the store.
+    fn add_segment(&self, name: SegmentName) -> Result<(), EngineError> {
+        let Some(contents) = self.load(name)? else {
+            return Ok(());
+        };
+        if contents.state == SegmentState::Unreadable {
+            tracing::error!(path = %name.path(&self.dir).display(), "cannot read all of a segment; its unreadable replicas are reported as missing until the next start");
+        }
+        let appender = self.appender.lock();
+        let ids = contents.records.iter().map(|entry| entry.id);
+        let stored = self.index.stored_records(ids)?;
+        let superseded = self
+            .index
+            .update(|overlay| overlay.extend(name, contents, &stored));
+        drop(appender);
+        self.write_marks(&superseded);
+        Ok(())
+    }
+
+    /// Lists the records of a segment. Returns `None` if its file does not exist.
+    fn load(&self, name: SegmentName) -> Result<Option<SegmentContents>, EngineError> {
         let path = name.path(&self.dir);
         let loaded = File::open(&path).and_then(|file| {
             // After a failed sync, the page cache may hold records that are not on the disk.
             advise(&file, 0, 0, libc::POSIX_FADV_DONTNEED);
             read::read_contents(&file, name.salt)
         });
-        let contents = match loaded {
-            Ok(contents) => contents,
+        match loaded {
+            Ok(contents) => Ok(Some(contents)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             // One bad inode must not fail the volume.
-            Err(error) if is_file_error(&error) => SegmentContents {
+            Err(error) if is_file_error(&error) => Ok(Some(SegmentContents {
                 records: Vec::new(),
                 state: SegmentState::Unreadable,
                 file_bytes: 0,
-            },
-            Err(error) => return Err(EngineError::io("read", path, error)),
-        };
-        if contents.state == SegmentState::Unreadable {
-            tracing::error!(path = %path.display(), "cannot read all of a segment; its unreadable replicas are reported as missing until the next start");
+            })),
+            Err(error) => Err(EngineError::io("read", path, error)),
         }
-        Ok(contents)
     }
 
-    /// Changes the index and updates the space accounting.
-    fn update_index<T>(&self, change: impl FnOnce(&mut SegmentIndex) -> T) -> T {
-        let mut index = self.index.lock();
-        let result = change(&mut index);
-        self.space
-            .set_packed(index.file_bytes(), index.chunk_count());
-        result
+    /// Returns why the index has become unusable, if it has.
+    pub(super) fn index_failure(&self) -> Option<&str> {
+        self.index.failure()
     }
 
-    /// Returns the index entry of a chunk, without I/O.
-    pub(super) fn entry(&self, id: ChunkId) -> Option<RecordEntry> {
-        self.get(id).map(|record| record.entry)
+    /// Returns the index entry of a chunk, if its segment exists. Must not be called with a lock.
+    pub(super) fn entry(&self, id: ChunkId) -> Result<Option<RecordEntry>, EngineError> {
+        Ok(self.find(id)?.map(|record| record.entry))
     }
 
-    fn get(&self, id: ChunkId) -> Option<IndexedRecord> {
-        self.index.lock().get(id)
+    fn find(&self, id: ChunkId) -> Result<Option<IndexedRecord>, EngineError> {
+        match self.index.get(id)? {
+            Some(record) if self.is_missing(record.segment) => {}
+            found => return Ok(found),
+        }
+        // The segment may have been reclaimed after the lookup.
+        let _maintenance = self.maintenance.lock();
+        match self.index.get(id)? {
+            Some(record) if self.remove_if_missing(record.segment)? => {
+                if self.is_current(&record)? {
+                    self.index.delete(&record)?;
+                }
+                self.limit_memory_locked();
+                Ok(None)
+            }
+            found => Ok(found),
+        }
+    }
+
+    fn is_missing(&self, segment: SegmentName) -> bool {
+        read::is_missing(&segment.path(&self.dir))
+    }
+
+    /// Returns whether the file of a segment is missing, and if so removes it from the index. The
+    /// caller holds the maintenance lock.
+    fn remove_if_missing(&self, name: SegmentName) -> Result<bool, EngineError> {
+        if !self.is_missing(name) {
+            return Ok(false);
+        }
+        // The segments of a disk that is unmounted for a moment must stay in the index.
+        read::check_exists(&self.dir).map_err(|e| EngineError::io("find", &self.dir, e))?;
+        self.close(name.number);
+        let summary = self.index.segment(name.number)?;
+        if let Some(summary) = summary.filter(|summary| summary.name == name) {
+            self.index.update(|overlay| overlay.remove_segment(summary));
+            self.has_external_changes.store(true, Ordering::Relaxed);
+        }
+        Ok(true)
     }
 
     /// Returns whether `record` is still the record of its chunk.
-    fn is_current(&self, record: &IndexedRecord) -> bool {
-        self.get(record.entry.id)
-            .is_some_and(|current| current.is_same(record))
-    }
-
-    /// Returns the number of records in memory, including deleted ones.
-    pub(super) fn record_count(&self) -> usize {
-        self.index.lock().record_count()
+    fn is_current(&self, record: &IndexedRecord) -> Result<bool, EngineError> {
+        let current = self.index.get(record.entry.id)?;
+        Ok(current.is_some_and(|current| current.is_same(record)))
     }
 
     /// Returns the number of chunks.
     pub(super) fn chunk_count(&self) -> u64 {
-        self.index.lock().chunk_count()
+        self.index.overlay().totals().chunks
+    }
+
+    /// Calls `visit` with the records above `after` whose segment exists, in id order.
+    fn visit_records(
+        &self,
+        mut after: Option<ChunkId>,
+        mut visit: impl FnMut(IndexedRecord) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>, EngineError> {
+        loop {
+            let (records, end) = self.index.step(after)?;
+            let mut existing = BTreeSet::new();
+            for record in records {
+                let found = if existing.contains(&record.segment) {
+                    Some(record)
+                } else {
+                    self.find(record.entry.id)?
+                };
+                let Some(record) = found else { continue };
+                existing.insert(record.segment);
+                if visit(record).is_break() {
+                    return Ok(ControlFlow::Break(()));
+                }
+            }
+            if end.is_none() {
+                return Ok(ControlFlow::Continue(()));
+            }
+            after = end;
+            if let Some(slot) = IoSlot::current() {
+                slot.record_progress();
+            }
+        }
     }
 
     /// Returns at most `limit` chunk ids above `after`, in order.
-    pub(super) fn ids(&self, after: Option<ChunkId>, limit: usize) -> Vec<ChunkId> {
-        let index = self.index.lock();
-        index
-            .after(after)
-            .take(limit)
-            .map(|entry| entry.id)
-            .collect()
+    pub(super) fn ids(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<Vec<ChunkId>, EngineError> {
+        let mut ids = Vec::new();
+        let visited = self.visit_records(after, |record| {
+            if ids.len() == limit {
+                return ControlFlow::Break(());
+            }
+            ids.push(record.entry.id);
+            ControlFlow::Continue(())
+        });
+        visited.map(|_| ids)
     }
 
-    /// Lists one page of a full chunk report, without I/O.
-    pub(super) fn list(&self, after: Option<ChunkId>, limit: usize) -> ChunkPage {
+    /// Lists one page of a full chunk report. Reads no segment.
+    pub(super) fn list(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<ChunkPage, EngineError> {
         let mut page = ChunkPage::default();
-        for entry in self.index.lock().after(after) {
+        let visited = self.visit_records(after, |record| {
             if page.chunks.len() == limit {
-                return page;
+                return ControlFlow::Break(());
             }
-            if entry.state == RecordState::Damaged {
-                page.damaged(entry.id);
+            if self.index.overlay().is_damaged(&record) {
+                page.damaged(record.entry.id);
             } else {
                 page.chunks.push(ChunkEntry {
-                    id: entry.id,
-                    upload_id: entry.upload_id,
-                    length: entry.length,
+                    id: record.entry.id,
+                    upload_id: record.entry.upload_id,
+                    length: record.entry.length,
                 });
             }
-        }
-        page.last = true;
-        page
+            ControlFlow::Continue(())
+        })?;
+        page.last = visited.is_continue();
+        Ok(page)
     }
 
     fn open_record(&self, record: &IndexedRecord) -> Result<RecordFile, EngineError> {
@@ -214,32 +353,73 @@ impl SegmentStore {
         )
     }
 
-    /// Calls `read` with the record of a chunk. Returns `None` if the chunk is not in the index.
+    /// Calls `read` with the record of a chunk. Returns `None` if no segment has the chunk.
     fn with_record<T>(
         &self,
         id: ChunkId,
         read: impl Fn(RecordFile) -> Result<T, EngineError>,
-    ) -> Option<(IndexedRecord, Result<T, EngineError>)> {
-        loop {
-            let record = self.get(id)?;
-            match self.open_record(&record) {
-                // The segment was reclaimed after the lookup.
-                Err(EngineError::Missing(_)) if !self.is_current(&record) => {}
-                opened => return Some((record, opened.and_then(read))),
+    ) -> Result<Option<RecordRead<T>>, EngineError> {
+        let mut found = self.index.get(id)?;
+        while let Some(record) = found {
+            let opened = self.open_record(&record);
+            // The segment was reclaimed after the lookup, or removed externally.
+            if let Err(EngineError::Missing(_)) = opened {
+                found = self.find(id)?;
+                if found.is_none_or(|current| !current.is_same(&record)) {
+                    continue;
+                }
             }
+            return Ok(Some((record, opened.and_then(read))));
+        }
+        Ok(None)
+    }
+
+    /// Opens a chunk and verifies its header. Returns `None` if no segment has the chunk.
+    pub(super) fn open_chunk(&self, id: ChunkId) -> Result<Option<StoredChunk>, EngineError> {
+        let found = self.with_record(id, RecordFile::into_chunk)?;
+        found.map(|(_, opened)| opened).transpose()
+    }
+
+    /// Verifies a chunk in full. Returns `None` if no segment has the chunk.
+    pub(super) fn verify(&self, id: ChunkId) -> Result<Option<ChunkInfo>, EngineError> {
+        let Some((record, verified)) = self.with_record(id, |file| file.verify())? else {
+            return Ok(None);
+        };
+        let content = verified?;
+        self.confirm_live(&record);
+        Ok(Some(content.chunk.info().clone()))
+    }
+
+    /// Clears the deletion mark of a record that has been verified, because others rely on it now.
+    /// A crash before a checkpoint undoes a deletion in the index but leaves the mark, by which a
+    /// rebuild would drop the record.
+    fn confirm_live(&self, record: &IndexedRecord) {
+        if let Err(error) = self.clear_mark(record) {
+            tracing::debug!(chunk = %record.entry.id, %error, "cannot check the deletion mark of a record");
         }
     }
 
-    /// Opens a chunk and verifies its header. Returns `None` if the chunk is not in the index.
-    pub(super) fn open_chunk(&self, id: ChunkId) -> Option<Result<StoredChunk, EngineError>> {
-        let (_, opened) = self.with_record(id, RecordFile::into_chunk)?;
-        Some(opened)
-    }
-
-    /// Verifies a chunk in full. Returns `None` if the chunk is not in the index.
-    pub(super) fn verify(&self, id: ChunkId) -> Option<Result<ChunkInfo, EngineError>> {
-        let (_, verified) = self.with_record(id, |file| file.verify())?;
-        Some(verified.map(|content| content.chunk.info().clone()))
+    fn clear_mark(&self, record: &IndexedRecord) -> Result<(), EngineError> {
+        let Some(offset) = self.index.footer_mark_offset(record)? else {
+            return Ok(());
+        };
+        let path = record.segment.path(&self.dir);
+        let mut mark = LIVE_MARK;
+        File::open(&path)
+            .and_then(|file| file.read_exact_at(&mut mark, offset))
+            .map_err(|error| EngineError::io("read", &path, error))?;
+        if mark != DELETED_MARK {
+            return Ok(());
+        }
+        let _maintenance = self.maintenance.lock();
+        if !self.is_current(record)? {
+            return Ok(());
+        }
+        let cleared = File::options().write(true).open(&path).and_then(|file| {
+            file.write_all_at(&LIVE_MARK, offset)?;
+            file.sync_data()
+        });
+        cleared.map_err(|error| EngineError::io("write", path, error))
     }
 
     /// Verifies a chunk and quarantines it if two reads find it corrupt. Returns
@@ -251,13 +431,12 @@ impl SegmentStore {
     ) -> Result<VerifyOutcome, EngineError> {
         // The second read distinguishes corruption on disk from corruption in transfer.
         while let Some((record, verified)) =
-            self.with_record(id, |file| file.verify().or_else(|_| file.verify()))
+            self.with_record(id, |file| file.verify().or_else(|_| file.verify()))?
         {
             let reason = match verified {
                 Ok(content) => {
-                    self.index
-                        .lock()
-                        .set_record_state(&record, RecordState::Live);
+                    self.index.overlay().mark_intact(&record);
+                    self.confirm_live(&record);
                     return Ok(VerifyOutcome::Intact(content.chunk.info().clone()));
                 }
                 Err(EngineError::Missing(_)) => break,
@@ -270,21 +449,20 @@ impl SegmentStore {
                 Err(error) => return Err(error),
             };
             let _maintenance = self.maintenance.lock();
-            if !self.is_current(&record) {
+            if !self.is_current(&record)? {
                 continue;
             }
             let path = record.segment.path(&self.dir);
             let address = record.entry.address(record.segment.salt);
             if let Err(error) = self.quarantine.link_record(&path, id, address) {
-                self.index
-                    .lock()
-                    .set_record_state(&record, RecordState::Damaged);
+                self.index.overlay().mark_damaged(&record);
                 return Ok(VerifyOutcome::QuarantineFailed {
                     reason: format!("{reason}; quarantine failed: {error}"),
                 });
             }
             failpoint::hit(Failpoint::RecordQuarantined);
-            self.delete_locked(id);
+            self.delete_locked(id)?;
+            self.persist_deletions_locked();
             return Ok(VerifyOutcome::Quarantined { reason });
         }
         Ok(VerifyOutcome::Missing)
@@ -307,10 +485,11 @@ impl SegmentStore {
         };
         let info = content.chunk.info().clone();
         let mut appender = self.appender.lock();
-        if self.get(replica.id).is_some() {
+        if self.index.get(replica.id)?.is_some() {
             return Ok(None);
         }
-        self.append_batch(&mut appender, &[content], SpacePolicy::IncludeReserve)?;
+        let policy = SpacePolicy::IncludeReserve;
+        self.append_batch(&mut appender, &[content], policy, &BTreeMap::new())?;
         drop(appender);
         failpoint::hit(Failpoint::RecordRestored);
         if let Err(error) = self.quarantine.remove(replica) {
@@ -322,6 +501,7 @@ impl SegmentStore {
     /// Durably appends the chunks that are not in the index, with one write and one sync per
     /// [`BATCH_BYTES_MAX`]. Returns for each chunk whether it was appended.
     pub(super) fn append_new(&self, chunks: &[&WholeChunk]) -> Result<Vec<bool>, EngineError> {
+        self.limit_memory();
         let stored_ns = unix_now_ns();
         let mut appender = self.appender.lock();
         let mut ids = BTreeSet::new();
@@ -329,7 +509,7 @@ impl SegmentStore {
         let mut records = Vec::with_capacity(chunks.len());
         for chunk in chunks {
             let id = chunk.info().id;
-            let is_new = self.get(id).is_none() && ids.insert(id);
+            let is_new = self.index.get(id)?.is_none() && ids.insert(id);
             appended.push(is_new);
             if is_new {
                 records.push(RecordContent {
@@ -339,35 +519,45 @@ impl SegmentStore {
             }
         }
         for batch in batches(&records) {
-            self.append_batch(&mut appender, batch, SpacePolicy::Available)?;
+            self.append_batch(
+                &mut appender,
+                batch,
+                SpacePolicy::Available,
+                &BTreeMap::new(),
+            )?;
         }
         Ok(appended)
     }
 
-    /// Appends at most [`BATCH_BYTES_MAX`] of records and indexes them. Returns the marks of the
-    /// records that they supersede.
+    /// Appends one of the [`batches`] and indexes it. `stored` has the records of the same chunks in
+    /// the index file. Returns the marks of the records that the new ones supersede.
     fn append_batch(
         &self,
-        appender: &mut Appender,
+        appender: &mut Option<ActiveSegment>,
         records: &[RecordContent],
         policy: SpacePolicy,
+        stored: &BTreeMap<ChunkId, StoredRecord>,
     ) -> Result<Vec<PendingMark>, EngineError> {
         let bytes = records.iter().map(record_bytes).sum();
-        if let Some(full) = appender.active.take_if(|active| !active.has_room(bytes)) {
+        if let Some(full) = appender.take_if(|active| !active.has_room(records.len(), bytes)) {
             self.mark_closed(full.name());
         }
         let (file_bytes, _reservation) =
-            ActiveSegment::reserve(appender.active.as_ref(), bytes, &self.space, policy)?;
-        let mut active = match appender.active.take() {
+            ActiveSegment::reserve(appender.as_ref(), bytes, &self.space, policy)?;
+        let mut active = match appender.take() {
             Some(active) => active,
-            None => ActiveSegment::create(&self.dir, appender.next_number, &self.counters)?,
+            None => {
+                let number = self.index.overlay().next_number();
+                ActiveSegment::create(&self.dir, number, &self.counters)?
+            }
         };
         let name = active.name();
         match active.append(records, file_bytes, &self.counters) {
             Ok(contents) => {
-                appender.active = Some(active);
-                appender.next_number = name.number + 1;
-                Ok(self.update_index(|index| index.extend(name, contents)))
+                *appender = Some(active);
+                Ok(self
+                    .index
+                    .update(|overlay| overlay.extend(name, contents, stored)))
             }
             Err(error) => {
                 active.discard_unsynced();
@@ -379,49 +569,82 @@ impl SegmentStore {
 
     fn mark_closed(&self, name: SegmentName) {
         self.index
-            .lock()
+            .overlay()
             .transition(name.number, SegmentState::Active, SegmentState::Closed);
     }
 
     /// Stops appending to the segment with this number.
     fn close(&self, number: u32) {
         let mut appender = self.appender.lock();
-        if let Some(active) = appender
-            .active
-            .take_if(|active| active.name().number == number)
-        {
+        if let Some(active) = appender.take_if(|active| active.name().number == number) {
             self.mark_closed(active.name());
         }
     }
 
-    /// Deletes a chunk and returns whether it existed. A power failure may undo the deletion.
-    pub(super) fn delete(&self, id: ChunkId) -> bool {
+    /// Deletes a chunk and returns whether it existed. A crash before [`Self::persist_deletions`],
+    /// or a power failure, may undo the deletion.
+    pub(super) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
         // Deletions of chunk files must not wait for a rewrite.
-        if self.get(id).is_none() {
-            return false;
+        if self.index.get(id)?.is_none() {
+            return Ok(false);
         }
         let _maintenance = self.maintenance.lock();
         self.delete_locked(id)
     }
 
-    /// Deletes a chunk if its segment was removed externally.
-    pub(super) fn delete_if_file_missing(&self, id: ChunkId) {
-        let _maintenance = self.maintenance.lock();
-        if let Some((_, Err(EngineError::Missing(_)))) = self.with_record(id, Ok) {
-            self.update_index(|index| index.delete(id));
+    fn delete_locked(&self, id: ChunkId) -> Result<bool, EngineError> {
+        let Some(record) = self.index.get(id)? else {
+            return Ok(false);
+        };
+        let mark = self.index.delete(&record)?;
+        self.write_marks(mark.as_slice());
+        self.limit_memory_locked();
+        Ok(true)
+    }
+
+    /// Writes the deletions to the index file, if it has any of the deleted chunks. A failure is
+    /// left to the maintenance rounds, because a full disk must be able to delete.
+    pub(super) fn persist_deletions(&self) {
+        if self.index.overlay().has_deletions() {
+            let _maintenance = self.maintenance.lock();
+            self.persist_deletions_locked();
         }
     }
 
-    fn delete_locked(&self, id: ChunkId) -> bool {
-        let mark = self.update_index(|index| index.delete(id));
-        self.write_marks(mark.as_slice());
-        mark.is_some()
+    fn persist_deletions_locked(&self) {
+        if self.index.overlay().has_deletions() {
+            self.run_or_postpone(SegmentTask::Checkpoint);
+        }
+    }
+
+    /// Seals segments and writes a checkpoint if the maintenance rounds have fallen behind.
+    fn limit_memory(&self) {
+        if !self.index.overlay().urgent_tasks().is_empty() {
+            let _maintenance = self.maintenance.lock();
+            self.limit_memory_locked();
+        }
+    }
+
+    fn limit_memory_locked(&self) {
+        let tasks = self.index.overlay().urgent_tasks();
+        for task in tasks {
+            self.run_or_postpone(task);
+        }
+    }
+
+    /// Runs a task whose failure must not fail the caller. A maintenance round repeats and reports
+    /// it.
+    fn run_or_postpone(&self, task: SegmentTask) {
+        if let Err(error) = self.run(task) {
+            tracing::debug!(?task, %error, "segment maintenance is postponed");
+        }
     }
 
     /// Persists deletions, without a sync. The caller holds the maintenance lock.
     ///
     /// A failure does not fail the deletion, because a full copy-on-write file system rejects even
-    /// an overwrite, and only deletions can free space there. The next footer includes the marks.
+    /// an overwrite, and only deletions can free space there. The next footer includes the marks, and
+    /// a segment in the index file needs them only for a rebuild.
     fn write_marks(&self, marks: &[PendingMark]) {
         for marks in marks.chunk_by(|a, b| a.segment == b.segment) {
             let name = marks[0].segment;
@@ -432,9 +655,9 @@ impl SegmentStore {
                     .try_for_each(|mark| file.write_all_at(&DELETED_MARK, mark.offset))
             });
             if let Err(error) = written {
-                tracing::warn!(path = %path.display(), %error, "cannot mark records as deleted; the segment will be sealed again");
+                tracing::warn!(path = %path.display(), %error, "cannot mark records as deleted");
                 self.close(name.number);
-                self.index.lock().transition(
+                self.index.overlay().transition(
                     name.number,
                     SegmentState::Sealed,
                     SegmentState::Closed,
@@ -445,32 +668,45 @@ impl SegmentStore {
 
     /// Starts a maintenance round and returns its tasks, without I/O.
     pub(super) fn plan_maintenance(&self) -> Vec<SegmentTask> {
-        self.index.lock().next_round(self.space.level())
+        self.index.overlay().next_round(self.space.level())
     }
 
     /// Runs a maintenance task. Returns the chunks that it found damaged.
     pub(super) fn maintain(&self, task: SegmentTask) -> Result<Vec<ChunkId>, EngineError> {
         let _maintenance = self.maintenance.lock();
-        let (number, result) = match task {
-            SegmentTask::Seal(number) => (number, self.seal(number).map(|()| Vec::new())),
-            SegmentTask::Reclaim(number) => (number, self.reclaim(number)),
+        let damaged = self.run(task)?;
+        self.limit_memory_locked();
+        Ok(damaged)
+    }
+
+    fn run(&self, task: SegmentTask) -> Result<Vec<ChunkId>, EngineError> {
+        let result = match task {
+            SegmentTask::Seal(number) => self.seal(number).map(|()| Vec::new()),
+            SegmentTask::Reclaim(number) => self.reclaim(number),
+            SegmentTask::Adopt(number) => self.adopt(number).map(|()| Vec::new()),
+            SegmentTask::Checkpoint => self.index.checkpoint().map(|()| Vec::new()),
         };
-        result.inspect_err(|_| self.index.lock().postpone(number))
+        match result {
+            Ok(_) => self.index.overlay().record_success(task),
+            Err(_) => self.index.overlay().postpone(task),
+        }
+        result
     }
 
     /// Seals all segments, including the active one.
     pub(super) fn seal_all(&self) -> Result<(), EngineError> {
         let _maintenance = self.maintenance.lock();
-        let unsealed = self.index.lock().unsealed();
-        for number in unsealed {
-            self.close(number);
-            self.seal(number)?;
+        let unsealed: Vec<_> = self.index.overlay().unsealed().copied().collect();
+        for summary in unsealed {
+            self.close(summary.name.number);
+            self.seal(summary.name.number)?;
         }
         Ok(())
     }
 
     fn seal(&self, number: u32) -> Result<(), EngineError> {
-        let Some((name, SegmentState::Closed, records)) = self.index.lock().segment(number) else {
+        let segment = self.index.overlay().records_of(number);
+        let Some((name, SegmentState::Closed, records)) = segment else {
             return Ok(());
         };
         let Some(offset) = records.last().map(|last| u64::from(last.end())) else {
@@ -497,68 +733,138 @@ impl SegmentStore {
             }
             return Err(EngineError::io("seal", path, error));
         }
-        self.update_index(|index| {
-            index.set_file_bytes(number, file_bytes);
-            index.transition(number, SegmentState::Closed, SegmentState::Sealed);
+        self.index.update(|overlay| {
+            overlay.set_file_bytes(number, file_bytes);
+            overlay.transition(number, SegmentState::Closed, SegmentState::Sealed);
         });
         Ok(())
+    }
+
+    /// Returns the records of a segment that are the current ones of their chunks.
+    fn live_records(&self, segment: SegmentName) -> Result<Vec<IndexedRecord>, EngineError> {
+        let in_memory = self.index.overlay().records_of(segment.number);
+        let entries = match in_memory {
+            Some((_, _, entries)) => entries,
+            None => self.load(segment)?.map_or(Vec::new(), |file| file.records),
+        };
+        let mut records = Vec::new();
+        // The marks are ignored, because a crash may have undone a deletion only in the index.
+        for entry in entries {
+            let current = self.index.get(entry.id)?;
+            records.extend(current.filter(|record| record.is_at(segment, entry.offset)));
+        }
+        Ok(records)
     }
 
     /// Copies the intact records of a segment, and removes it if no damaged ones remain.
     fn reclaim(&self, number: u32) -> Result<Vec<ChunkId>, EngineError> {
         self.close(number);
-        let Some((segment, _, entries)) = self.index.lock().segment(number) else {
+        let Some(segment) = self.index.segment(number)?.map(|summary| summary.name) else {
             return Ok(Vec::new());
         };
+        let records = self.live_records(segment)?;
+        let live_count = records.len();
         let mut intact = Vec::new();
         let mut damaged = Vec::new();
-        for entry in entries {
-            if entry.state != RecordState::Live {
+        for record in records {
+            if self.index.overlay().is_damaged(&record) {
                 continue;
             }
-            let record = IndexedRecord { segment, entry };
             match self.open_record(&record).and_then(|file| file.read()) {
                 Ok(content) => intact.push(content),
                 Err(error) if error.is_replica_damage() => {
-                    self.index
-                        .lock()
-                        .set_record_state(&record, RecordState::Damaged);
-                    damaged.push(entry.id);
+                    self.index.overlay().mark_damaged(&record);
+                    damaged.push(record.entry.id);
                 }
                 Err(error) => return Err(error),
             }
         }
         for batch in batches(&intact) {
-            let originals = self.append_batch(
-                &mut self.appender.lock(),
-                batch,
-                SpacePolicy::IncludeReserve,
-            )?;
+            let ids = batch.iter().map(|content| content.chunk.info().id);
+            let stored = self.index.stored_records(ids)?;
+            let policy = SpacePolicy::IncludeReserve;
+            let originals = self.append_batch(&mut self.appender.lock(), batch, policy, &stored)?;
             failpoint::hit(Failpoint::SegmentCopied);
             self.write_marks(&originals);
         }
-        // The index entry goes first, so that a missing file always means an external removal.
-        if self.update_index(|index| index.is_dead(number) && index.remove_segment(number)) {
-            failpoint::hit(Failpoint::SegmentEmptied);
-            let path = segment.path(&self.dir);
-            atomic_file::remove_file(&path).map_err(|e| EngineError::io("remove", path, e))?;
+        if intact.len() < live_count {
+            return Ok(damaged);
+        }
+        match self.index.segment(number)? {
+            Some(summary) if summary.live_records == 0 => {
+                failpoint::hit(Failpoint::SegmentEmptied);
+                let path = segment.path(&self.dir);
+                atomic_file::remove_file(&path).map_err(|e| EngineError::io("remove", path, e))?;
+                self.index.update(|overlay| overlay.remove_segment(summary));
+            }
+            // The file no longer lists all of its records. Scrub will quarantine the others.
+            _ => self.index.overlay().postpone(SegmentTask::Reclaim(number)),
         }
         Ok(damaged)
     }
 
-    /// Drops the segments whose files were removed externally. Returns whether there were any.
-    pub(super) fn drop_removed(&self) -> io::Result<bool> {
-        let known = self.index.lock().names();
-        let found = read::list_segments(&self.dir)?;
-        let mut any_removed = false;
-        for name in known {
-            if found.binary_search(&name).is_err() {
+    fn adopt(&self, number: u32) -> Result<(), EngineError> {
+        let Some(name) = self.index.overlay().take_stray(number) else {
+            return Ok(());
+        };
+        if self.index.segment(number)?.is_some() || self.is_missing(name) {
+            return Ok(());
+        }
+        self.add_segment(name)?;
+        self.has_external_changes.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Compares the next group with the index: drops the segments whose files were removed
+    /// externally, and plans the adoption of those that have returned.
+    pub(super) fn audit(&self) -> Result<(), EngineError> {
+        let list_error = |error| EngineError::io("list", &self.dir, error);
+        let groups = read::list_groups(&self.dir).map_err(list_error)?;
+        let cursor = self.audit_group.load(Ordering::Relaxed);
+        let group = match self.first_group_from(cursor, &groups)? {
+            Some(group) => group,
+            None => self.first_group_from(0, &groups)?.unwrap_or(0),
+        };
+        self.audit_group.store(group + 1, Ordering::Relaxed);
+
+        let first = group * GROUP_SEGMENTS;
+        let is_complete = group < self.index.overlay().next_number() / GROUP_SEGMENTS;
+        let known = self
+            .index
+            .visit_segments(first..=first + (GROUP_SEGMENTS - 1))?;
+        let found = read::list_group(&self.dir, group).map_err(list_error)?;
+        for name in &known {
+            if found.binary_search(name).is_err() {
                 let _maintenance = self.maintenance.lock();
-                self.close(name.number);
-                any_removed |= self.update_index(|index| index.remove_segment(name.number));
+                self.remove_if_missing(*name)?;
             }
         }
-        Ok(any_removed)
+        for name in found.iter().filter(|name| !known.contains(name)) {
+            self.index.overlay().add_stray(*name);
+        }
+        if is_complete
+            && found.is_empty()
+            && let Err(error) = fs::remove_dir(format::group_dir(&self.dir, group))
+        {
+            tracing::debug!(group, %error, "cannot remove a directory without segments");
+        }
+        Ok(())
+    }
+
+    /// Returns the first group from `first` that is among `groups` or in the index.
+    fn first_group_from(&self, first: u32, groups: &[u32]) -> Result<Option<u32>, EngineError> {
+        let Some(number) = first.checked_mul(GROUP_SEGMENTS) else {
+            return Ok(None);
+        };
+        let indexed = self.index.first_segment_from(number)?;
+        let indexed = indexed.map(|number| number / GROUP_SEGMENTS);
+        let listed = groups.iter().copied().find(|group| *group >= first);
+        Ok(indexed.into_iter().chain(listed).min())
+    }
+
+    /// Returns whether segments have disappeared or returned since the last call.
+    pub(super) fn take_external_changes(&self) -> bool {
+        self.has_external_changes.swap(false, Ordering::Relaxed)
     }
 }
 
@@ -566,12 +872,13 @@ fn record_bytes(record: &RecordContent) -> u32 {
     format::record_bytes(record.chunk.info().length)
 }
 
-/// Splits `records` into runs of at most [`BATCH_BYTES_MAX`].
+/// Splits `records` into runs of at most [`BATCH_BYTES_MAX`] that fit into a segment.
 fn batches(mut records: &[RecordContent]) -> impl Iterator<Item = &[RecordContent]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let count = records
             .iter()
+            .take(SEGMENT_RECORDS)
             .take_while(|record| {
                 bytes += record_bytes(record);
                 bytes <= BATCH_BYTES_MAX

@@ -1,16 +1,9 @@
 //! The chunks of one volume: small ones in segments, and the others in chunk files.
 //!
-//! A chunk is normally in only one of the two stores. Concurrent writes while the index is nearly
-//! full can put it into both, so lookups try the segments first and deletions cover both.
+//! A chunk is normally in only one of the two stores. A write that falls back to a file, for
+//! example after a failed lookup, can put it into both, so lookups try the segments first and deletions cover both.
 
-use std::{
-    io,
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{io, path::Path, sync::Arc};
 
 use dfs_common::ChunkId;
 
@@ -36,8 +29,6 @@ pub struct VolumeLimits {
     pub reserve: Option<u64>,
     /// Number of this node's volumes on the same file system, which share its free space.
     pub share: u64,
-    /// Number of records in the segment index above which small chunks become chunk files.
-    pub packed_records: usize,
 }
 
 /// The result of [`VolumeEngine::pack`] for one chunk.
@@ -45,8 +36,7 @@ pub struct VolumeLimits {
 pub enum PackOutcome {
     /// The chunk is durable in a segment.
     Packed(WriteOutcome),
-    /// The chunk must be written as a chunk file: it is too large, the index is full, or the file
-    /// exists already.
+    /// The chunk must be written as a chunk file: it is too large, or the file exists already.
     NeedsFile,
     /// Different content is stored under the chunk's id.
     Conflict,
@@ -59,14 +49,12 @@ pub struct VolumeEngine {
     segments: SegmentStore,
     space: Arc<SpaceTracker>,
     quarantine: Arc<Quarantine>,
-    packed_records_max: usize,
-    /// Whether segments were found removed externally.
-    segments_removed: AtomicBool,
 }
 
 impl VolumeEngine {
-    /// Opens the store in `dir`: creates missing directories, counts the chunk files and loads the
-    /// segment index.
+    /// Opens the store in `dir`: creates missing directories, counts the chunk files if there are
+    /// few, and reads the segments that are not in the index file. That is all of them if the file
+    /// is missing or corrupt.
     ///
     /// # Errors
     /// A directory cannot be created or read.
@@ -84,19 +72,12 @@ impl VolumeEngine {
         let quarantine = Arc::new(Quarantine::open(dir.join(QUARANTINE_DIR))?);
         // This also syncs the file system, which the segment store requires.
         let files = FileStore::open(dir, space.clone(), quarantine.clone(), counters.clone())?;
-        let segments = SegmentStore::open(
-            dir.join(SEGMENTS_DIR),
-            space.clone(),
-            quarantine.clone(),
-            counters,
-        )?;
+        let segments = SegmentStore::open(&dir.join(SEGMENTS_DIR), &space, &quarantine, &counters)?;
         Ok(Self {
             files: Arc::new(files),
             segments,
             space,
             quarantine,
-            packed_records_max: limits.packed_records,
-            segments_removed: AtomicBool::new(false),
         })
     }
 
@@ -109,8 +90,8 @@ impl VolumeEngine {
         &self,
         id: ChunkId,
     ) -> Result<Option<(std::fs::File, ChunkInfo)>, EngineError> {
-        match self.segments.open_chunk(id) {
-            Some(packed) => packed.map(|_| None),
+        match self.segments.open_chunk(id)? {
+            Some(_) => Ok(None),
             None => self.files.export_file(id).map(Some),
         }
     }
@@ -125,16 +106,12 @@ impl VolumeEngine {
         let mut undecided: Vec<usize> = (0..chunks.len()).collect();
         // A second pass handles chunks that occur twice or that another thread has just appended.
         while !undecided.is_empty() {
-            let room = self
-                .packed_records_max
-                .saturating_sub(self.segments.record_count());
             let mut new = Vec::new();
             for position in undecided.drain(..) {
                 let info = chunks[position].info();
                 if let Some(outcome) = self.compare_with_record(info)? {
                     outcomes[position] = outcome;
-                } else if new.len() < room
-                    && format::is_valid_length(info.length)
+                } else if format::is_valid_length(info.length)
                     // An error must fail only this chunk, so it is left to the write of the file.
                     && matches!(self.files.contains(info.id), Ok(false))
                 {
@@ -156,9 +133,6 @@ impl VolumeEngine {
     /// Compares a chunk with its existing record. Returns `None` if there is no intact record, and
     /// then leaves none in the index.
     fn compare_with_record(&self, info: &ChunkInfo) -> Result<Option<PackOutcome>, EngineError> {
-        if self.segments.entry(info.id).is_none() {
-            return Ok(None);
-        }
         match self
             .segments
             .verify_or_quarantine(info.id, OnUnreadable::Quarantine)?
@@ -172,10 +146,9 @@ impl VolumeEngine {
             }
             VerifyOutcome::QuarantineFailed { reason } => {
                 tracing::warn!(chunk = %info.id, reason, "deleting a corrupt replica to store a new one");
-                self.segments.delete(info.id);
+                self.segments.delete(info.id)?;
             }
-            // The segment was removed externally, or the chunk has just been deleted.
-            VerifyOutcome::Missing => self.segments.delete_if_file_missing(info.id),
+            VerifyOutcome::Missing => {}
         }
         Ok(None)
     }
@@ -204,8 +177,8 @@ impl VolumeEngine {
         self.segments.seal_all()
     }
 
-    /// Returns whether the chunk and segment directories are still in place. Also scans for removed
-    /// subdirectories and segments; see [`Self::take_dirs_removed`].
+    /// Returns whether the chunk and segment directories are still in place. Also scans some of
+    /// them for external changes; see [`Self::take_dirs_removed`].
     ///
     /// # Errors
     /// A directory cannot be read.
@@ -213,21 +186,26 @@ impl VolumeEngine {
         if !self.files.is_root_unchanged()? {
             return Ok(false);
         }
-        match self.segments.drop_removed() {
-            Ok(any_removed) => {
-                self.segments_removed
-                    .fetch_or(any_removed, Ordering::Relaxed);
-                Ok(true)
+        match self.segments.audit() {
+            Ok(()) => Ok(true),
+            Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                Ok(false)
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(error),
+            Err(EngineError::Io { source, .. }) => Err(source),
+            Err(error) => Err(io::Error::other(error)),
         }
     }
 
-    /// Returns whether chunk directories or segments were found externally removed since the last
-    /// call.
+    /// Returns whether chunk directories or segments were found externally removed, or segments have
+    /// returned, since the last call.
     pub fn take_dirs_removed(&self) -> bool {
-        self.files.take_dirs_removed() | self.segments_removed.swap(false, Ordering::Relaxed)
+        self.files.take_dirs_removed() | self.segments.take_external_changes()
+    }
+
+    /// Returns why the segment index has become unusable, if it has. Opening the engine again
+    /// recovers or rebuilds the index.
+    pub fn index_failure(&self) -> Option<&str> {
+        self.segments.index_failure()
     }
 
     /// Returns the number of chunks and the bytes that they occupy, without I/O.
@@ -248,7 +226,7 @@ impl VolumeEngine {
     /// An I/O error.
     pub fn ids(&self, after: Option<ChunkId>, limit: usize) -> Result<Vec<ChunkId>, EngineError> {
         let mut ids = self.files.ids(after, limit)?;
-        ids.extend(self.segments.ids(after, limit));
+        ids.extend(self.segments.ids(after, limit)?);
         ids.sort_unstable();
         ids.dedup();
         ids.truncate(limit);
@@ -313,7 +291,7 @@ impl VolumeEngine {
     /// # Errors
     /// An I/O error.
     pub fn contains(&self, id: ChunkId) -> Result<bool, EngineError> {
-        Ok(self.segments.entry(id).is_some() || self.files.contains(id)?)
+        Ok(self.segments.entry(id)?.is_some() || self.files.contains(id)?)
     }
 
     /// Returns when the chunk was stored, in nanoseconds since the Unix epoch by the local clock,
@@ -322,7 +300,7 @@ impl VolumeEngine {
     /// # Errors
     /// An I/O error.
     pub fn stored_ns(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
-        match self.segments.entry(id) {
+        match self.segments.entry(id)? {
             Some(entry) => Ok(Some(entry.stored_ns)),
             None => self.files.stored_ns(id),
         }
@@ -361,8 +339,8 @@ impl VolumeEngine {
     /// # Errors
     /// The chunk is missing, its footer or header is invalid, or an I/O error occurred.
     pub fn open_chunk(&self, id: ChunkId) -> Result<Arc<StoredChunk>, EngineError> {
-        match self.segments.open_chunk(id) {
-            Some(packed) => packed.map(Arc::new),
+        match self.segments.open_chunk(id)? {
+            Some(packed) => Ok(Arc::new(packed)),
             None => self.files.open_chunk(id),
         }
     }
@@ -372,18 +350,24 @@ impl VolumeEngine {
     /// # Errors
     /// The chunk is missing or corrupt, or an I/O error occurred.
     pub fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
-        self.segments
-            .verify(id)
-            .unwrap_or_else(|| self.files.verify(id))
+        match self.segments.verify(id)? {
+            Some(info) => Ok(info),
+            None => self.files.verify(id),
+        }
     }
 
     /// Deletes a chunk and returns whether it existed. The deletion is not synced, so a power
-    /// failure may undo it.
+    /// failure may undo it. So may a crash before [`Self::persist_deletions`].
     ///
     /// # Errors
     /// An I/O error.
     pub fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
-        Ok(self.segments.delete(id) | self.files.delete(id)?)
+        Ok(self.segments.delete(id)? | self.files.delete(id)?)
+    }
+
+    /// Makes the deletions so far survive a crash of the process, unless the disk is full or fails.
+    pub fn persist_deletions(&self) {
+        self.segments.persist_deletions();
     }
 
     /// Lists at most `limit` chunks with ids above `after`, in id order. Memory use is bounded by
@@ -394,7 +378,7 @@ impl VolumeEngine {
     pub fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
         let pages = vec![
             self.files.list(after, limit)?,
-            self.segments.list(after, limit),
+            self.segments.list(after, limit)?,
         ];
         Ok(ChunkPage::merge(pages, limit))
     }

@@ -170,6 +170,8 @@ fn delete_all(
             }
         }
     }
+    // A chunk that returned after its deletion was confirmed would be kept as an unexplained orphan.
+    volumes.persist_deletions();
     (deleted, failed)
 }
 

@@ -1,4 +1,5 @@
-//! Segment maintenance: seals full segments and reclaims the space of deleted records.
+//! Segment maintenance: seals full segments, writes them to the index file, and reclaims the space
+//! of deleted records.
 //!
 //! Each volume runs one task at a time. A round without work does no I/O.
 

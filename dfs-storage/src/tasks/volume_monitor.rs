@@ -82,7 +82,7 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid, in
         }
         if volume.take_dirs_removed() {
             tracing::warn!(
-                "chunk directories or segments were removed; requesting a full chunk report"
+                "chunk directories or segments were removed or added; requesting a full chunk report"
             );
             node.changes().request_full_report();
             report_missing(&node, node.changes().recent_chunks());

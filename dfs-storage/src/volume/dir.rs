@@ -199,7 +199,7 @@ impl From<NodeMembership> for MembershipTable {
 
 impl data_dir::Identity for VolumeIdentity {
     const KIND: &'static str = "storage";
-    const FORMAT: u32 = 5;
+    const FORMAT: u32 = 6;
     const RECOVERY_HINT: &'static str =
         "restore it from a backup, or remove the directory and let repair refill the node";
     // These may be written to the bare mount point while the disk is being unmounted.
@@ -580,7 +580,7 @@ mod tests {
                 "format 9",
             ),
             (
-                "kind = \"storage\"\nformat = 5\nnode_uuid = \"zz\"\nname = \"\"\n",
+                "kind = \"storage\"\nformat = 6\nnode_uuid = \"zz\"\nname = \"\"\n",
                 "damaged",
             ),
         ] {

@@ -49,6 +49,12 @@ pub enum ProbeError {
         /// Message of the listing error.
         cause: String,
     },
+    /// The segment index is corrupt, or cannot be read or written.
+    #[error("its segment index must be reopened or rebuilt: {cause}")]
+    IndexFailed {
+        /// Message of the first error.
+        cause: String,
+    },
     /// The probe succeeded, but another call has been blocked for this long.
     #[error("part of it has not responded for {} s", .0.as_secs())]
     CallHung(Duration),

@@ -330,6 +330,19 @@ impl VolumeSet {
         }
     }
 
+    /// Calls [`VolumeEngine::persist_deletions`] on the writable volumes.
+    pub(crate) fn persist_deletions(&self) {
+        for volume in self.iter().filter(|volume| volume.is_writable()) {
+            let persisted = volume.with_engine(|engine| {
+                engine.persist_deletions();
+                Ok(())
+            });
+            if let Err(error) = persisted {
+                tracing::debug!(%error, "cannot persist deletions");
+            }
+        }
+    }
+
     /// Lists one page of a full chunk report.
     ///
     /// # Errors
@@ -438,7 +451,6 @@ mod tests {
                 dir,
                 VolumeLimits {
                     share: 2,
-                    packed_records: 16,
                     ..VolumeLimits::default()
                 },
                 crate::test_support::PROBE_INTERVAL,

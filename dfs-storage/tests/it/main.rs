@@ -10,6 +10,7 @@ mod put_batch;
 mod read;
 mod read_blocks;
 mod scrub;
+mod segment_index;
 mod segments;
 mod short_circuit;
 mod upload;

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     env, fs,
     os::unix::{fs::FileExt as _, process::ExitStatusExt as _},
+    panic::UnwindSafe,
     path::{Path, PathBuf},
     process::Command,
     sync::{
@@ -19,6 +20,7 @@ use dfs_storage::engine::{
     inspect::{self, ReplicaKind},
 };
 use dfs_sys::failpoint;
+use tempfile::TempDir;
 
 use crate::harness::{chunk_id, content, flip_byte, info, locate};
 
@@ -27,38 +29,38 @@ const LIMITS: VolumeLimits = VolumeLimits {
     capacity: None,
     reserve: Some(0),
     share: 1,
-    packed_records: usize::MAX,
 };
 
-fn open(dir: &Path) -> VolumeEngine {
+pub(crate) fn open(dir: &Path) -> VolumeEngine {
     VolumeEngine::open(dir, LIMITS, Arc::default()).expect("opens")
 }
 
-fn open_counted(dir: &Path) -> (VolumeEngine, Arc<IoCounters>) {
+pub(crate) fn open_counted(dir: &Path) -> (VolumeEngine, Arc<IoCounters>) {
     let counters = Arc::<IoCounters>::default();
     let engine = VolumeEngine::open(dir, LIMITS, counters.clone()).expect("opens");
     (engine, counters)
 }
 
-fn chunk(n: u64, length: usize) -> WholeChunk {
+pub(crate) fn chunk(n: u64, length: usize) -> WholeChunk {
     let data = content(length, n);
     WholeChunk::new(info(chunk_id(n), &data), data).expect("valid")
 }
 
 /// Stores the chunks with one group commit.
-fn store(engine: &VolumeEngine, numbers: impl IntoIterator<Item = u64>, length: usize) {
+pub(crate) fn store(engine: &VolumeEngine, numbers: impl IntoIterator<Item = u64>, length: usize) {
     let chunks: Vec<_> = numbers.into_iter().map(|n| chunk(n, length)).collect();
     let outcomes = engine.pack(&chunks.iter().collect::<Vec<_>>());
     assert_eq!(outcomes.expect("stores"), vec![CREATED; chunks.len()]);
 }
 
-fn delete(engine: &VolumeEngine, numbers: impl IntoIterator<Item = u64>) {
+pub(crate) fn delete(engine: &VolumeEngine, numbers: impl IntoIterator<Item = u64>) {
     for n in numbers {
         assert!(engine.delete(chunk_id(n)).expect("deletes"), "chunk {n}");
     }
+    engine.persist_deletions();
 }
 
-fn assert_readable(engine: &VolumeEngine, n: u64) {
+pub(crate) fn assert_readable(engine: &VolumeEngine, n: u64) {
     let stored = engine.open_chunk(chunk_id(n)).expect("opens");
     let mut data = vec![0; stored.info().length as usize];
     stored.read_at(&mut data, 0).expect("reads");
@@ -66,7 +68,7 @@ fn assert_readable(engine: &VolumeEngine, n: u64) {
 }
 
 /// Asserts that the engine has exactly these chunks, and that they are intact.
-fn assert_stores(engine: &VolumeEngine, numbers: impl IntoIterator<Item = u64>) {
+pub(crate) fn assert_stores(engine: &VolumeEngine, numbers: impl IntoIterator<Item = u64>) {
     let mut expected = Vec::new();
     for n in numbers {
         assert_readable(engine, n);
@@ -78,7 +80,7 @@ fn assert_stores(engine: &VolumeEngine, numbers: impl IntoIterator<Item = u64>) 
 }
 
 /// Runs one maintenance round, and returns the chunks that it found damaged.
-fn maintain(engine: &VolumeEngine) -> Vec<ChunkId> {
+pub(crate) fn maintain(engine: &VolumeEngine) -> Vec<ChunkId> {
     let tasks = engine.plan_maintenance().into_iter();
     tasks
         .flat_map(|task| engine.maintain(task).expect("succeeds"))
@@ -86,12 +88,12 @@ fn maintain(engine: &VolumeEngine) -> Vec<ChunkId> {
 }
 
 /// Runs the maintenance rounds of a node that is idle for five seconds.
-fn settle(engine: &VolumeEngine) -> Vec<ChunkId> {
+pub(crate) fn settle(engine: &VolumeEngine) -> Vec<ChunkId> {
     (0..5).flat_map(|_| maintain(engine)).collect()
 }
 
-fn segments(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir.join("segments")).expect("lists");
+pub(crate) fn segments(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir.join("segments/000000")).expect("lists");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
     paths.sort();
     paths
@@ -100,6 +102,26 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 fn segment_bytes(dir: &Path) -> u64 {
     let paths = segments(dir).into_iter();
     paths.map(|path| path.metadata().expect("stat").len()).sum()
+}
+
+/// Runs `test` in a tmpfs of `size`. That requires root, so it is skipped otherwise, except in CI.
+pub(crate) fn with_tmpfs(size: &str, test: impl FnOnce(&TempDir) + UnwindSafe) {
+    let tmp = tempfile::tempdir().expect("tmp");
+    let mounted = Command::new("mount")
+        .args(["-t", "tmpfs", "-o", &format!("size={size}"), "dfs-test"])
+        .arg(tmp.path())
+        .output();
+    if !mounted.is_ok_and(|output| output.status.success()) {
+        assert!(env::var_os("CI").is_none(), "cannot mount a tmpfs");
+        eprintln!("skipped: cannot mount a tmpfs here");
+        return;
+    }
+    let result = std::panic::catch_unwind(|| test(&tmp));
+    let unmounted = Command::new("umount").arg(tmp.path()).status();
+    assert!(unmounted.expect("umount runs").success());
+    if let Err(panic) = result {
+        std::panic::resume_unwind(panic);
+    }
 }
 
 fn corrupt(dir: &Path, n: u64) {
@@ -151,7 +173,11 @@ fn synced_small_chunk_costs_one_sync_and_at_most_16_kib() {
             assert!(counters.written_bytes() <= count * (16 << 10));
             assert!(segment_bytes(tmp.path()) <= count * (8 << 10));
         }
-        assert_eq!(counters.metadata_syncs(), 1, "the new segment's directory");
+        assert_eq!(
+            counters.metadata_syncs(),
+            2,
+            "the new segment's directories"
+        );
     }
 }
 
@@ -362,13 +388,9 @@ fn write_is_idempotent_and_replaces_only_a_corrupt_record() {
 }
 
 #[test]
-fn full_index_falls_back_to_chunk_files_and_pages_cover_both() {
+fn pages_cover_segments_and_chunk_files() {
     let tmp = tempfile::tempdir().expect("tmp");
-    let limits = VolumeLimits {
-        packed_records: 20,
-        ..LIMITS
-    };
-    let engine = VolumeEngine::open(tmp.path(), limits, Arc::default()).expect("opens");
+    let engine = open(tmp.path());
     let large = chunk(99, PACKED_BYTES_LIMIT as usize);
     assert_eq!(
         engine.pack(&[&large]).expect("runs"),
@@ -377,10 +399,6 @@ fn full_index_falls_back_to_chunk_files_and_pages_cover_both() {
     store(&engine, 0..20, 100);
     for n in 20..30 {
         let chunk = chunk(n, 100);
-        assert_eq!(
-            engine.pack(&[&chunk]).expect("runs"),
-            [PackOutcome::NeedsFile]
-        );
         let mut writer = engine.begin(chunk.info().clone()).expect("begins");
         writer
             .append(std::slice::from_ref(chunk.data()))
@@ -432,19 +450,9 @@ fn capacity_is_enforced_and_reclaimed_when_exhausted() {
     assert_stores(&engine, 2..12);
 }
 
-/// Requires root to mount a tmpfs; skipped otherwise.
 #[test]
 fn failed_write_is_not_acknowledged_and_does_not_affect_later_records() {
-    let tmp = tempfile::tempdir().expect("tmp");
-    let mounted = Command::new("mount")
-        .args(["-t", "tmpfs", "-o", "size=2m", "dfs-test"])
-        .arg(tmp.path())
-        .output();
-    if !mounted.is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: cannot mount a tmpfs here");
-        return;
-    }
-    let result = std::panic::catch_unwind(|| {
+    with_tmpfs("2m", |tmp| {
         let engine = open(tmp.path());
         store(&engine, 0..4, 10_000);
         // Without its preallocated blocks, the next append runs out of space in the middle.
@@ -467,11 +475,6 @@ fn failed_write_is_not_acknowledged_and_does_not_affect_later_records() {
         drop(engine);
         assert_stores(&open(tmp.path()), [1, 2, 3, 6]);
     });
-    let unmounted = Command::new("umount").arg(tmp.path()).status();
-    assert!(unmounted.expect("umount runs").success());
-    if let Err(panic) = result {
-        std::panic::resume_unwind(panic);
-    }
 }
 
 #[test]
@@ -540,7 +543,9 @@ fn crash_workload() {
         println!("stored {n}");
     }
     engine.seal_segments().expect("seals");
+    maintain(&engine);
     for n in 0..6 {
+        println!("deleting {n}");
         delete(&engine, [n]);
         println!("deleted {n}");
     }
@@ -566,6 +571,10 @@ fn segments_survive_each_crash_point() {
         "segment-written:5",
         "segment-written:11",
         "segment-footer-written",
+        "segment-index-outdated",
+        "segment-index-outdated:2",
+        "segment-index-outdated:7",
+        "segment-index-outdated:8",
         "segment-copied",
         "segment-emptied",
         "record-quarantined",
@@ -597,7 +606,8 @@ fn segments_survive_each_crash_point() {
             };
             match step {
                 "stored" => stored.insert(n),
-                "deleted" => deleted.insert(n),
+                "deleting" => stored.remove(&n),
+                "deleted" => stored.insert(n) && deleted.insert(n),
                 "corrupted" => corrupted.insert(n),
                 "repaired" => corrupted.remove(&n),
                 _ => panic!("unknown step: {line}"),
@@ -620,6 +630,7 @@ fn segments_survive_each_crash_point() {
         for id in engine.ids(None, 100).expect("lists") {
             engine.delete(id).expect("deletes");
         }
+        engine.persist_deletions();
         drop(engine);
         let engine = open(tmp.path());
         assert_stores(&engine, []);

@@ -164,36 +164,11 @@ async fn failed_small_upload_leaves_no_replica_and_its_space_returns() {
         .expect("a response");
     assert_eq!(failed(&response), [3]);
     eventually("the segment is removed", || {
-        let segments = std::fs::read_dir(a.dir.path().join("segments"));
-        a.data_syncs() == 1 && segments.expect("lists").count() == 0
+        let segments = std::fs::read_dir(a.dir.path().join("segments/000000"));
+        a.data_syncs() == 1 && segments.is_ok_and(|segments| segments.count() == 0)
     })
     .await;
     task.abort();
-}
-
-#[tokio::test]
-async fn small_upload_becomes_a_file_when_the_index_is_full() {
-    // This much memory allows 65,536 records.
-    let a = TestNode::start(1, &["--memory", "16M"]).await;
-    let data = content(1, 1);
-    let template = crate::harness::info(chunk_id(0), &data);
-    let chunks: Vec<_> = (1..=65_536_u32)
-        .map(|n| {
-            let mut info = template.clone();
-            info.id.0[..4].copy_from_slice(&n.to_be_bytes());
-            dfs_storage::engine::WholeChunk::new(info, data.clone()).expect("valid")
-        })
-        .collect();
-    a.server
-        .node()
-        .volumes()
-        .pack(&chunks[1..])
-        .expect("stored");
-    for n in [1, 2] {
-        a.put_local(n, &data).await;
-        assert_eq!(a.file(chunk_id(n)).exists(), n == 2);
-        assert!(a.get(chunk_id(n), 0, 0).await.expect("reads").1 == data);
-    }
 }
 
 /// Returns the nodes that failed to store a replica.

@@ -34,7 +34,6 @@ fn open(dir: &Path) -> VolumeEngine {
     let limits = VolumeLimits {
         reserve: Some(0),
         share: 1,
-        packed_records: 1000,
         ..VolumeLimits::default()
     };
     VolumeEngine::open(dir, limits, Arc::default()).expect("a corrupt segment is not fatal")
@@ -42,8 +41,8 @@ fn open(dir: &Path) -> VolumeEngine {
 
 fn exercise(segment: &[u8], deletions: u8) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let segments = dir.path().join("segments");
-    fs::create_dir(&segments).expect("writable");
+    let segments = dir.path().join("segments/000000");
+    fs::create_dir_all(&segments).expect("writable");
     fs::write(segments.join(format!("00000000-{SALT:016x}.seg")), segment).expect("writable");
 
     let engine = open(dir.path());
@@ -125,7 +124,7 @@ fn add_seeds() {
 }
 
 fn add_seed_from(dir: &Path) {
-    let mut files = fs::read_dir(dir.join("segments")).expect("exists");
+    let mut files = fs::read_dir(dir.join("segments/000000")).expect("exists");
     let path = files.next().expect("one segment").expect("lists").path();
     let mut segment = fs::read(path).expect("readable");
     // Drop most of the preallocated zeros.

@@ -1,10 +1,9 @@
 //! Appends records to the active segment.
 
 use std::{
-    ffi::CString,
     fs::{self, File},
     io,
-    os::unix::{ffi::OsStrExt as _, fs::FileExt as _},
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -15,8 +14,8 @@ use dfs_sys::{
 };
 
 use super::{
-    format::{self, SEGMENT_BYTES, SegmentName},
-    read::{RecordContent, SegmentContents, SegmentState},
+    format::{self, SEGMENT_BYTES, SEGMENT_RECORDS, SegmentName},
+    read::{RecordContent, SegmentContents, SegmentState, check_exists},
 };
 use crate::engine::{
     chunk::PAGE_BYTES,
@@ -48,6 +47,7 @@ pub(super) struct ActiveSegment {
     file: File,
     /// End of the durable records.
     end: u32,
+    records: usize,
     file_bytes: u64,
 }
 
@@ -62,6 +62,8 @@ impl ActiveSegment {
         let salt = rand::random::<u64>() | 1;
         let name = SegmentName { number, salt };
         let path = name.path(dir);
+        let group = path.parent().expect("a segment is in a group").to_owned();
+        create_group(&group, counters).map_err(|error| EngineError::io("create", &group, error))?;
         let file = File::options()
             .write(true)
             .create_new(true)
@@ -72,15 +74,16 @@ impl ActiveSegment {
             path,
             file,
             end: 0,
+            records: 0,
             file_bytes: 0,
         };
         failpoint::hit(Failpoint::SegmentCreated);
         counters.record_metadata_sync();
-        match atomic_file::sync_dir(dir) {
+        match atomic_file::sync_dir(&group) {
             Ok(()) => Ok(segment),
             Err(error) => {
                 segment.discard_unsynced();
-                Err(EngineError::io("sync", dir, error))
+                Err(EngineError::io("sync", group, error))
             }
         }
     }
@@ -89,9 +92,9 @@ impl ActiveSegment {
         self.name
     }
 
-    /// Returns whether `bytes` of records fit.
-    pub(super) fn has_room(&self, bytes: u32) -> bool {
-        self.end + bytes <= SEGMENT_BYTES
+    /// Returns whether that many `records` of `bytes` in total fit.
+    pub(super) fn has_room(&self, records: usize, bytes: u32) -> bool {
+        self.records + records <= SEGMENT_RECORDS && self.end + bytes <= SEGMENT_BYTES
     }
 
     /// Returns the size of the file after an append of `bytes`, and reserves the growth.
@@ -163,6 +166,7 @@ impl ActiveSegment {
         // Writes through the descriptor also succeed after the file was removed externally.
         check_exists(&self.path).map_err(|error| EngineError::io("find", &self.path, error))?;
         self.end = end;
+        self.records += records.len();
         self.file_bytes = file_bytes;
         Ok(SegmentContents {
             records: entries,
@@ -186,13 +190,14 @@ impl ActiveSegment {
     }
 }
 
-/// Checks that `path` exists. Unlike `stat`, `access` does not read the timestamps, which would
-/// make recent kernels update the inode at every write.
-fn check_exists(path: &Path) -> io::Result<()> {
-    let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
-    // SAFETY: `path` is NUL-terminated and outlives the call.
-    match unsafe { libc::access(path.as_ptr(), libc::F_OK) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
+/// Durably creates the directory of a group unless it exists, but never its parent, which is missing
+/// if the disk was unmounted.
+fn create_group(group: &Path, counters: &IoCounters) -> io::Result<()> {
+    match fs::create_dir(group) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        created => created?,
     }
+    // An earlier attempt may have failed between the two steps.
+    counters.record_metadata_sync();
+    atomic_file::sync_parent(group)
 }

@@ -33,6 +33,10 @@ use crate::engine::chunk::ChunkInfo;
 
 /// Maximum bytes of records in a segment. A rewrite copies at most half of that.
 pub(in crate::engine) const SEGMENT_BYTES: u32 = 8 << 20;
+/// Maximum number of records that are appended to a segment, which limits its index in memory.
+pub(super) const SEGMENT_RECORDS: usize = 8192;
+/// Number of consecutive segment numbers that share a directory, called a *group*.
+pub(super) const GROUP_SEGMENTS: u32 = 1024;
 /// The mark of a deleted record.
 pub(super) const DELETED_MARK: [u8; 4] = *b"DEAD";
 /// Offset of the mark in a record.
@@ -40,7 +44,8 @@ pub(super) const MARK_OFFSET: u32 = 8;
 /// Length of the fixed part at the end of a footer.
 pub(super) const TRAILER_BYTES: usize = 16;
 
-const LIVE_MARK: [u8; 4] = [0; 4];
+/// The mark of a new record.
+pub(super) const LIVE_MARK: [u8; 4] = [0; 4];
 /// Length of a record header without the block checksums.
 const FIXED_HEADER_BYTES: usize = 120;
 /// Offset of the first field that the header CRC covers.
@@ -67,9 +72,9 @@ impl SegmentName {
         (*file_name == *name.file_name()).then_some(name)
     }
 
-    /// Returns the path of the segment in the directory `dir`.
+    /// Returns the path of the segment below the directory of segments `dir`.
     pub(in crate::engine) fn path(self, dir: &Path) -> PathBuf {
-        dir.join(self.file_name())
+        group_dir(dir, self.number / GROUP_SEGMENTS).join(self.file_name())
     }
 
     fn file_name(self) -> String {
@@ -77,11 +82,22 @@ impl SegmentName {
     }
 }
 
+/// Returns the directory of a group within the directory of segments `dir`.
+pub(super) fn group_dir(dir: &Path, group: u32) -> PathBuf {
+    dir.join(format!("{group:06x}"))
+}
+
+/// Parses the name of the directory of a group. Returns `None` for foreign files.
+pub(super) fn parse_group(file_name: &OsStr) -> Option<u32> {
+    let group = u32::from_str_radix(file_name.to_str()?, 16).ok()?;
+    (group <= u32::MAX / GROUP_SEGMENTS && *file_name == *format!("{group:06x}")).then_some(group)
+}
+
 /// The state of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum RecordState {
     Live,
-    /// Live, but the last read failed or found it corrupt. Not persisted.
+    /// Live, but a scan has found it corrupt. Not persisted.
     Damaged,
     Deleted,
 }
@@ -96,7 +112,7 @@ impl RecordState {
     }
 }
 
-/// A record as the footer and the in-memory index describe it.
+/// A record as the footer and the index describe it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) struct RecordEntry {
     pub(in crate::engine) id: ChunkId,
@@ -170,7 +186,7 @@ fn header_crc(offset: u32, header: &[u8]) -> u32 {
     checksum::crc32c_of(&[&offset.to_le_bytes(), &header[CHECKED_OFFSET..]])
 }
 
-fn take_array<const N: usize>(bytes: &mut &[u8]) -> [u8; N] {
+pub(super) fn take_array<const N: usize>(bytes: &mut &[u8]) -> [u8; N] {
     let mut array = [0; N];
     bytes.copy_to_slice(&mut array);
     array

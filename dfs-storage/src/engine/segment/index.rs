@@ -1,53 +1,90 @@
-//! The in-memory index of a volume's segments, and the policy for sealing and reclaiming them.
-//! Does no I/O.
+//! The index of a volume's segments: where the record of each chunk is, and how much of each segment
+//! is live.
 //!
-//! Invariant: `chunks` refers to exactly the records that are not deleted, at most one per chunk.
+//! The index [`file`] has the sealed segments as of the last *checkpoint*. The [`overlay`] in memory
+//! has the other segments and the later deletions. Neither the memory nor the time of a start
+//! therefore depends on the number of chunks, and an append does not write to the file.
+//!
+//! The file is derived from the segments, and is rebuilt if it is missing or corrupt. It may have
+//! records of a segment that no longer exists, so a record counts only if its segment file exists.
+//!
+//! The lock of the overlay is never held during I/O. The caller serializes checkpoints and all
+//! changes other than appends of new chunks.
 
-use std::{collections::BTreeMap, ops::Bound};
+mod file;
+mod overlay;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use dfs_common::ChunkId;
+use dfs_store::DatabaseError;
+use dfs_sys::failpoint::{self, Failpoint};
+use parking_lot::{Mutex, MutexGuard};
 
+use self::{file::IndexFile, overlay::OverlayLookup};
+pub(super) use self::{file::IndexHeader, overlay::IndexOverlay};
 use super::{
-    format::{self, RecordEntry, RecordState, SegmentName},
-    read::{SegmentContents, SegmentState},
+    format::{self, RecordEntry, SegmentName},
+    read,
 };
-use crate::engine::space::SpaceLevel;
+use crate::engine::{error::EngineError, space::SpaceTracker};
 
-/// Full maintenance rounds without a deletion before a segment is rewritten. Records tend to die in
-/// bursts, and copying records that are about to die is wasted work.
-const QUIET_ROUNDS: u64 = 2;
-/// Maintenance rounds before a failed task is retried. Frequent errors would take the volume
-/// offline because of one bad file.
-const RETRY_ROUNDS: u64 = 60;
+/// Name of the index file in the directory of segments.
+const INDEX_FILE: &str = "INDEX";
+/// Maximum number of records in one step of a listing.
+const STEP_RECORDS: usize = 256;
 
-/// Background work on the segment with the given number.
+/// Background work on the segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SegmentTask {
-    /// Write the footer, so that startup need not scan the segment.
+    /// Write the footer of the segment with this number, so that it can enter the index file.
     Seal(u32),
-    /// Copy the live records to the active segment and remove the file.
+    /// Copy the live records of the segment to the active segment and remove the file.
     Reclaim(u32),
-}
-
-/// The position of a record in the index.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Slot {
-    segment: u32,
-    record: u32,
+    /// Add a segment to the index that was missing and has returned.
+    Adopt(u32),
+    /// Write the sealed segments and the deletions to the index file.
+    Checkpoint,
 }
 
 /// A copy of a record's index entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IndexedRecord {
     pub(super) segment: SegmentName,
+    /// The number of records before it in the segment.
+    slot: u32,
     pub(super) entry: RecordEntry,
 }
 
 impl IndexedRecord {
     /// Returns whether both describe the same bytes on disk.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        self.segment == other.segment && self.entry.offset == other.entry.offset
+        self.is_at(other.segment, other.entry.offset)
     }
+
+    /// Returns whether the record starts at `offset` of `segment`.
+    pub(super) fn is_at(&self, segment: SegmentName, offset: u32) -> bool {
+        self.segment == segment && self.entry.offset == offset
+    }
+
+    /// Returns the segment number and the offset, which ascend in the order of writing.
+    fn position(&self) -> (u32, u32) {
+        (self.segment.number, self.entry.offset)
+    }
+}
+
+/// A record in the index file, with everything that is needed to replace it without I/O.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StoredRecord {
+    record: IndexedRecord,
+    summary: Option<SegmentSummary>,
+    /// Whether its segment file does not exist.
+    is_missing: bool,
 }
 
 /// The place where the deletion of a record must be persisted.
@@ -57,277 +94,211 @@ pub(super) struct PendingMark {
     pub(super) offset: u64,
 }
 
-#[derive(Debug)]
-struct Segment {
-    name: SegmentName,
-    state: SegmentState,
-    /// All records in file order, including deleted ones.
-    records: Vec<RecordEntry>,
+/// The size of a segment and of its live part.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SegmentSummary {
+    pub(super) name: SegmentName,
     file_bytes: u64,
-    /// Bytes of the records that are not deleted.
+    /// Number of records, including deleted ones.
+    records: u32,
+    /// The offset that follows the last record.
+    records_end: u32,
+    pub(super) live_records: u32,
     live_bytes: u32,
-    last_deletion_round: u64,
-    /// The first round in which the segment may be sealed or rewritten.
-    retry_round: u64,
 }
 
-impl Segment {
-    fn records_end(&self) -> u32 {
-        self.records.last().map_or(0, RecordEntry::end)
-    }
-
-    fn mark(&self, record: u32) -> PendingMark {
-        let offset = if self.state == SegmentState::Sealed {
-            u64::from(self.records_end()) + format::footer_mark_offset(self.records.len(), record)
-        } else {
-            (self.records[record as usize].offset + format::MARK_OFFSET).into()
-        };
-        PendingMark {
-            segment: self.name,
-            offset,
+impl SegmentSummary {
+    fn empty(name: SegmentName) -> Self {
+        Self {
+            name,
+            file_bytes: 0,
+            records: 0,
+            records_end: 0,
+            live_records: 0,
+            live_bytes: 0,
         }
     }
 
-    fn next_task(&self, round: u64, space: SpaceLevel) -> Option<SegmentTask> {
-        let is_quiet = round > self.last_deletion_round + QUIET_ROUNDS;
-        let reclaim = Some(SegmentTask::Reclaim(self.name.number));
-        if self.state == SegmentState::Unreadable {
-            return None;
-        }
-        if self.live_bytes == 0 && (is_quiet || self.state != SegmentState::Active) {
-            return reclaim;
-        }
-        if round < self.retry_round {
-            return None;
-        }
-        // A rewrite copies at most one byte for each byte it frees, or nine if the space is needed.
-        let live_bytes_max = match space {
-            SpaceLevel::Ample => self.records_end() / 2,
-            SpaceLevel::Low => self.records_end() / 10 * 9,
-        };
-        // Damaged records cannot be copied and wait for quarantine.
-        if is_quiet
-            && self.live_bytes <= live_bytes_max
-            && self
-                .records
-                .iter()
-                .any(|record| record.state == RecordState::Live)
-        {
-            return reclaim;
-        }
-        (self.state == SegmentState::Closed).then_some(SegmentTask::Seal(self.name.number))
+    /// Returns the offset of the mark of one of its records, if the segment is sealed.
+    fn footer_mark_offset(&self, record: &IndexedRecord) -> u64 {
+        u64::from(self.records_end) + format::footer_mark_offset(self.records as usize, record.slot)
+    }
+}
+
+/// The sum of several segments.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SegmentTotals {
+    pub(super) chunks: u64,
+    file_bytes: u64,
+}
+
+impl SegmentTotals {
+    fn subtract(&mut self, segment: &SegmentSummary) {
+        self.chunks -= u64::from(segment.live_records);
+        self.file_bytes -= segment.file_bytes;
     }
 }
 
 /// The segments of one volume and their records.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SegmentIndex {
-    segments: BTreeMap<u32, Segment>,
-    chunks: BTreeMap<ChunkId, Slot>,
-    /// Number of records in all segments, including deleted ones.
-    records: usize,
-    file_bytes: u64,
-    /// Number of maintenance rounds so far.
-    round: u64,
+    dir: PathBuf,
+    file: IndexFile,
+    overlay: Mutex<IndexOverlay>,
+    space: Arc<SpaceTracker>,
 }
 
 impl SegmentIndex {
-    /// Returns the number of chunks.
-    pub(super) fn chunk_count(&self) -> u64 {
-        self.chunks.len() as u64
+    /// Creates an empty index for the segments in `dir`.
+    pub(super) fn new(dir: &Path, space: Arc<SpaceTracker>) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            file: IndexFile::empty(dir.join(INDEX_FILE)),
+            overlay: Mutex::default(),
+            space,
+        }
     }
 
-    /// Returns the number of records in memory, including deleted ones.
-    pub(super) fn record_count(&self) -> usize {
-        self.records
+    /// Opens the index file, if there is one. The header says which segments it lacks.
+    pub(super) fn open_file(&self) -> Result<IndexHeader, EngineError> {
+        let (view, header) = self.file.open()?;
+        self.update(|overlay| *overlay = IndexOverlay::new(view, &header));
+        Ok(header)
     }
 
-    /// Returns the total size of the segment files.
-    pub(super) fn file_bytes(&self) -> u64 {
-        self.file_bytes
+    /// Returns why the index has become unusable, if it has.
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.file.failure()
     }
 
-    /// Returns all segments, oldest first.
-    pub(super) fn names(&self) -> Vec<SegmentName> {
-        self.segments.values().map(|segment| segment.name).collect()
+    /// Locks the part in memory, for operations that change no totals.
+    pub(super) fn overlay(&self) -> MutexGuard<'_, IndexOverlay> {
+        self.overlay.lock()
     }
 
-    /// Returns the numbers of the segments that are not sealed.
-    pub(super) fn unsealed(&self) -> Vec<u32> {
-        self.segments
-            .values()
-            .filter(|segment| segment.state != SegmentState::Sealed)
-            .map(|segment| segment.name.number)
-            .collect()
+    /// Changes the part in memory and updates the space accounting.
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut IndexOverlay) -> T) -> T {
+        let mut overlay = self.overlay();
+        let result = change(&mut overlay);
+        let totals = overlay.totals();
+        self.space.set_packed(totals.file_bytes, totals.chunks);
+        result
     }
 
-    pub(super) fn get(&self, id: ChunkId) -> Option<IndexedRecord> {
-        self.chunks.get(&id).map(|slot| self.resolve(*slot))
+    fn check<T>(&self, read: Result<T, DatabaseError>) -> Result<T, EngineError> {
+        read.map_err(|error| self.file.fail(error))
     }
 
-    /// Iterates over the chunks with ids above `after`, in id order.
-    pub(super) fn after(&self, after: Option<ChunkId>) -> impl Iterator<Item = RecordEntry> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.chunks
-            .range((start, Bound::Unbounded))
-            .map(|(_, slot)| self.resolve(*slot).entry)
+    pub(super) fn get(&self, id: ChunkId) -> Result<Option<IndexedRecord>, EngineError> {
+        let lookup = self.overlay().record(id);
+        match lookup {
+            OverlayLookup::Known(record) => Ok(record),
+            OverlayLookup::Unchanged(view) => self.check(view.record(id)),
+        }
     }
 
-    /// Returns the name, state and records of a segment.
-    pub(super) fn segment(
+    /// Returns the next records above `after` in id order, and the id up to which they are
+    /// complete, or `None` if no more follow.
+    pub(super) fn step(
         &self,
-        number: u32,
-    ) -> Option<(SegmentName, SegmentState, Vec<RecordEntry>)> {
-        let segment = self.segments.get(&number)?;
-        Some((segment.name, segment.state, segment.records.clone()))
+        after: Option<ChunkId>,
+    ) -> Result<(Vec<IndexedRecord>, Option<ChunkId>), EngineError> {
+        let page = self.overlay().page(after, STEP_RECORDS);
+        let mut records = self.check(page.view.records_after(after, STEP_RECORDS))?;
+        let last = STEP_RECORDS - 1;
+        let ends = [
+            records.get(last).map(|record| record.entry.id),
+            page.records.get(last).map(|record| record.entry.id),
+            page.removed.get(last).copied(),
+        ];
+        let end = ends.into_iter().flatten().min();
+        records.retain(|record| page.removed.binary_search(&record.entry.id).is_err());
+        records.extend(page.records);
+        records.retain(|record| end.is_none_or(|end| record.entry.id <= end));
+        records.sort_unstable_by_key(|record| record.entry.id);
+        Ok((records, end))
     }
 
-    fn resolve(&self, slot: Slot) -> IndexedRecord {
-        let segment = &self.segments[&slot.segment];
-        IndexedRecord {
-            segment: segment.name,
-            entry: segment.records[slot.record as usize],
-        }
-    }
-
-    /// Adds `contents` to the end of a segment, which is created if it is new.
-    ///
-    /// A new record supersedes an older record of its chunk, unless only the older one is intact.
-    /// Returns the marks of the superseded records.
-    pub(super) fn extend(
-        &mut self,
-        name: SegmentName,
-        contents: SegmentContents,
-    ) -> Vec<PendingMark> {
-        let segment = self.segments.entry(name.number).or_insert(Segment {
-            name,
-            state: contents.state,
-            records: Vec::new(),
-            file_bytes: 0,
-            live_bytes: 0,
-            last_deletion_round: 0,
-            retry_round: 0,
-        });
-        let first = segment.records.len() as u32;
-        segment.records.extend_from_slice(&contents.records);
-        segment.live_bytes += contents
-            .records
-            .iter()
-            .filter(|entry| entry.state != RecordState::Deleted)
-            .map(|entry| format::record_bytes(entry.length))
-            .sum::<u32>();
-        self.records += contents.records.len();
-        self.set_file_bytes(name.number, contents.file_bytes);
-
-        let mut marks = Vec::new();
-        for (entry, record) in contents.records.iter().zip(first..) {
-            if entry.state == RecordState::Deleted {
-                continue;
-            }
-            let new = Slot {
-                segment: name.number,
-                record,
-            };
-            let Some(old) = self.chunks.insert(entry.id, new) else {
-                continue;
-            };
-            if entry.state == RecordState::Damaged
-                && self.resolve(old).entry.state == RecordState::Live
-            {
-                self.chunks.insert(entry.id, old);
-                marks.push(self.delete_record(new));
-            } else {
-                marks.push(self.delete_record(old));
+    /// Looks up the records of `ids` that are in the file, for [`IndexOverlay::extend`].
+    pub(super) fn stored_records(
+        &self,
+        ids: impl Iterator<Item = ChunkId>,
+    ) -> Result<BTreeMap<ChunkId, StoredRecord>, EngineError> {
+        let view = self.overlay().view();
+        let mut found = BTreeMap::new();
+        for id in ids {
+            if let Some(record) = self.check(view.record(id))? {
+                let stored = StoredRecord {
+                    record,
+                    summary: self.segment(record.segment.number)?,
+                    is_missing: read::is_missing(&record.segment.path(&self.dir)),
+                };
+                found.insert(id, stored);
             }
         }
-        marks
+        Ok(found)
     }
 
-    /// Deletes a chunk. Returns the mark to write, or `None` if the chunk does not exist.
-    pub(super) fn delete(&mut self, id: ChunkId) -> Option<PendingMark> {
-        let slot = self.chunks.remove(&id)?;
-        Some(self.delete_record(slot))
+    /// Deletes the current record of a chunk. Returns the mark to write, if any.
+    pub(super) fn delete(
+        &self,
+        record: &IndexedRecord,
+    ) -> Result<Option<PendingMark>, EngineError> {
+        let summary = self.segment(record.segment.number)?;
+        Ok(self.update(|overlay| overlay.delete(record, summary)))
     }
 
-    fn delete_record(&mut self, slot: Slot) -> PendingMark {
-        let segment = self
-            .segments
-            .get_mut(&slot.segment)
-            .expect("a slot refers to a segment");
-        let entry = &mut segment.records[slot.record as usize];
-        entry.state = RecordState::Deleted;
-        segment.live_bytes -= format::record_bytes(entry.length);
-        segment.last_deletion_round = self.round;
-        segment.mark(slot.record)
-    }
-
-    /// Sets a record to [`RecordState::Live`] or [`RecordState::Damaged`], unless it has been
-    /// deleted or moved.
-    pub(super) fn set_record_state(&mut self, record: &IndexedRecord, state: RecordState) {
-        if let Some(slot) = self.chunks.get(&record.entry.id).copied()
-            && self.resolve(slot).is_same(record)
-            && let Some(segment) = self.segments.get_mut(&slot.segment)
-        {
-            segment.records[slot.record as usize].state = state;
-        }
-    }
-
-    /// Changes the state of a segment if it is `from`.
-    pub(super) fn transition(&mut self, number: u32, from: SegmentState, to: SegmentState) {
-        if let Some(segment) = self.segments.get_mut(&number)
-            && segment.state == from
-        {
-            segment.state = to;
-            segment.records.shrink_to_fit();
-        }
-    }
-
-    pub(super) fn set_file_bytes(&mut self, number: u32, file_bytes: u64) {
-        if let Some(segment) = self.segments.get_mut(&number) {
-            self.file_bytes = self.file_bytes - segment.file_bytes + file_bytes;
-            segment.file_bytes = file_bytes;
-        }
-    }
-
-    /// Removes a segment with all its records. Returns whether it existed.
-    pub(super) fn remove_segment(&mut self, number: u32) -> bool {
-        let Some(segment) = self.segments.remove(&number) else {
-            return false;
-        };
-        for entry in &segment.records {
-            if entry.state != RecordState::Deleted {
-                self.chunks.remove(&entry.id);
+    pub(super) fn segment(&self, number: u32) -> Result<Option<SegmentSummary>, EngineError> {
+        let lookup = self.overlay().segment(number);
+        match lookup {
+            OverlayLookup::Known(summary) => Ok(summary),
+            OverlayLookup::Unchanged(view) => {
+                Ok(self.check(view.segments(number..=number, 1))?.pop())
             }
         }
-        self.records -= segment.records.len();
-        self.file_bytes -= segment.file_bytes;
-        true
     }
 
-    /// Returns whether a segment exists and all its records are deleted.
-    pub(super) fn is_dead(&self, number: u32) -> bool {
-        self.segments
-            .get(&number)
-            .is_some_and(|segment| segment.live_bytes == 0)
+    /// Returns the offset of the mark of a record, if the file has its segment.
+    pub(super) fn footer_mark_offset(
+        &self,
+        record: &IndexedRecord,
+    ) -> Result<Option<u64>, EngineError> {
+        let number = record.segment.number;
+        let view = self.overlay().view();
+        let stored = self.check(view.segments(number..=number, 1))?.pop();
+        let stored = stored.filter(|summary| summary.name == record.segment);
+        Ok(stored.map(|summary| summary.footer_mark_offset(record)))
     }
 
-    /// Postpones sealing or rewriting a segment after a failure.
-    pub(super) fn postpone(&mut self, number: u32) {
-        if let Some(segment) = self.segments.get_mut(&number) {
-            segment.retry_round = self.round + RETRY_ROUNDS;
+    /// Returns the lowest number of a segment that is at least `first`. It may just have been
+    /// removed.
+    pub(super) fn first_segment_from(&self, first: u32) -> Result<Option<u32>, EngineError> {
+        let view = self.overlay().view();
+        let stored = self.check(view.segments(first..=u32::MAX, 1))?;
+        let stored = stored.iter().map(|summary| summary.name.number);
+        Ok(stored.chain(self.overlay().first_segment_from(first)).min())
+    }
+
+    /// Returns the segments with the given numbers, and lets the next rounds consider them for a
+    /// rewrite. Concurrent changes may be missing.
+    pub(super) fn visit_segments(
+        &self,
+        numbers: RangeInclusive<u32>,
+    ) -> Result<BTreeSet<SegmentName>, EngineError> {
+        let view = self.overlay().view();
+        let stored = self.check(view.segments(numbers.clone(), usize::MAX))?;
+        Ok(self.overlay().merge_segments(numbers, &view, stored))
+    }
+
+    /// Durably moves the sealed segments and the deletions to the file.
+    pub(super) fn checkpoint(&self) -> Result<(), EngineError> {
+        if self.overlay().has_changes() {
+            failpoint::hit(Failpoint::SegmentIndexOutdated);
+            let view = self.file.commit(|| self.overlay().changes())?;
+            let previous = self.overlay().complete_checkpoint(view);
+            // Ends the read transaction outside the lock.
+            drop(previous);
         }
-    }
-
-    /// Starts a maintenance round and returns its tasks. Segments with the least live data come
-    /// first, because they free space for the others.
-    pub(super) fn next_round(&mut self, space: SpaceLevel) -> Vec<SegmentTask> {
-        self.round += 1;
-        let mut tasks: Vec<(u32, SegmentTask)> = self
-            .segments
-            .values()
-            .filter_map(|segment| Some((segment.live_bytes, segment.next_task(self.round, space)?)))
-            .collect();
-        tasks.sort_by_key(|(live_bytes, _)| *live_bytes);
-        tasks.into_iter().map(|(_, task)| task).collect()
+        self.file.flush()
     }
 }

@@ -1,18 +1,20 @@
 //! Reads segment files: their lists of records, and single records.
 
 use std::{
+    ffi::CString,
     fs::{self, File},
     io,
-    os::unix::fs::FileExt as _,
+    os::unix::{ffi::OsStrExt as _, fs::FileExt as _},
     path::{Path, PathBuf},
 };
 
 use dfs_common::{ChunkId, checksum};
 
-use super::format::{self, RecordAddress, RecordEntry, SEGMENT_BYTES, SegmentName};
+use super::format::{self, GROUP_SEGMENTS, RecordAddress, RecordEntry, SEGMENT_BYTES, SegmentName};
 use crate::engine::{
     chunk::{ChunkInfo, PAGE_BYTES, WholeChunk},
     error::{Corruption, EngineError, is_file_error},
+    shard,
     stored_chunk::{ReplicaFile, StoredChunk, advise},
 };
 
@@ -39,14 +41,54 @@ pub(in crate::engine) struct SegmentContents {
     pub(super) file_bytes: u64,
 }
 
-/// Lists the segments in `dir`, oldest first. Skips foreign files.
-pub(in crate::engine) fn list_segments(dir: &Path) -> io::Result<Vec<SegmentName>> {
+/// Lists the segments in `dir` whose number is at least `first`, oldest first.
+pub(in crate::engine) fn list_segments(dir: &Path, first: u32) -> io::Result<Vec<SegmentName>> {
     let mut names = Vec::new();
+    for group in list_groups(dir)? {
+        if group >= first / GROUP_SEGMENTS {
+            names.extend(list_group(dir, group)?);
+        }
+    }
+    names.retain(|name| name.number >= first);
+    Ok(names)
+}
+
+/// Lists the groups in `dir`, in order. Skips foreign files.
+pub(super) fn list_groups(dir: &Path) -> io::Result<Vec<u32>> {
+    let mut groups = Vec::new();
     for entry in fs::read_dir(dir)? {
+        groups.extend(format::parse_group(&entry?.file_name()));
+    }
+    groups.sort_unstable();
+    Ok(groups)
+}
+
+/// Lists the segments of a group, oldest first. Skips foreign files.
+pub(super) fn list_group(dir: &Path, group: u32) -> io::Result<Vec<SegmentName>> {
+    let mut names = Vec::new();
+    let entries = shard::read_dir(&format::group_dir(dir, group))?;
+    for entry in entries.into_iter().flatten() {
         names.extend(SegmentName::parse(&entry?.file_name()));
     }
+    names.retain(|name| name.number / GROUP_SEGMENTS == group);
     names.sort_unstable();
     Ok(names)
+}
+
+/// Checks that `path` exists. Unlike `stat`, `access` does not read the timestamps, which would
+/// make recent kernels update the inode at every write.
+pub(super) fn check_exists(path: &Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
+    // SAFETY: `path` is NUL-terminated and outlives the call.
+    match unsafe { libc::access(path.as_ptr(), libc::F_OK) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Returns whether `path` is known not to exist. Other errors are left to a read of the file.
+pub(super) fn is_missing(path: &Path) -> bool {
+    check_exists(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Lists the records of a segment from its footer, or by a scan if it has no valid footer.

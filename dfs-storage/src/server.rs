@@ -36,7 +36,7 @@ use crate::{
     },
     scrub::{self, Scrubber},
     service::{self, short_circuit::DescriptorServer, uncommitted, write_path::WritePath},
-    tasks::{self, quarantine, segments, verify, volume_monitor},
+    tasks::{self, file_count, quarantine, segments, verify, volume_monitor},
     volume::{
         ReadVerification, Volume,
         dir::VolumeDirError,
@@ -252,6 +252,7 @@ impl StorageServer {
         tasks::scrub::start(&node);
         volume_monitor::start(&node, uuid, config.probe_interval.0);
         segments::start(&node);
+        file_count::start(&node);
         service::replicate_batch::start(&node);
         let limits = quarantine::QuarantineLimits {
             retention: config.quarantine_retention.0,

@@ -4,6 +4,7 @@
 
 pub(crate) mod compact;
 pub(crate) mod delete;
+pub(crate) mod file_count;
 pub(crate) mod quarantine;
 pub(crate) mod repair;
 pub(crate) mod scrub;

@@ -6,7 +6,8 @@
 //! DIR/quarantine/                corrupt replicas, see engine::quarantine
 //! ```
 //!
-//! Lock order: the chunk's lock stripe, then the open-chunk cache. The stripe is held across check
+//! Lock order: the counter's lock of the directory, the chunk's lock stripe, then the open-chunk
+//! cache. The stripe is held across check
 //! and rename, across unlink and cache invalidation, and across open and cache insertion, so a
 //! chunk is never counted twice and never stays cached after its deletion. Stripes are not held
 //! during data I/O.
@@ -31,9 +32,10 @@ use super::{
     counters::IoCounters,
     direct::AlignedBufferPool,
     error::{EngineError, is_file_error},
+    file_count::{CountedChange, FileCounter},
     footer, listing,
     quarantine::{Quarantine, QuarantinedFile},
-    shard::ShardTree,
+    shard::{self, ShardTree},
     space::SpaceTracker,
     stored_chunk::StoredChunk,
 };
@@ -53,7 +55,7 @@ pub(super) struct FileStore {
     shards: ShardTree,
     /// Device and inode number of the chunk directory.
     root_inode: (u64, u64),
-    space: Arc<SpaceTracker>,
+    totals: FileCounter,
     quarantine: Arc<Quarantine>,
     counters: Arc<IoCounters>,
     direct_buffers: AlignedBufferPool,
@@ -67,7 +69,7 @@ pub(super) struct FileStore {
 
 impl FileStore {
     /// Opens the store in the data directory `dir`: creates missing directories, removes temporary
-    /// files, syncs the file system and counts the chunks.
+    /// files, syncs the file system and starts to count the chunks.
     pub(super) fn open(
         dir: &Path,
         space: Arc<SpaceTracker>,
@@ -82,17 +84,19 @@ impl FileStore {
         remove_files(&tmp).map_err(|e| EngineError::io("list", &tmp, e))?;
         let root =
             fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("stat", &chunks, e))?;
-        let shards = ShardTree::new(chunks, counters.clone());
-        let count = listing::count(&shards)?;
-        if count.foreign > 0 {
-            tracing::warn!(dir = %shards.root().display(), files = count.foreign, "ignoring files that are not chunks");
+        // A read-only volume acknowledges no write, so nothing depends on the sync.
+        if let Err(error) = shard::sync_file_system(&chunks)
+            && !atomic_file::is_read_only(&error)
+        {
+            return Err(EngineError::io("sync", chunks, error));
         }
-        space.add(count.bytes, count.chunks);
+        let shards = ShardTree::new(chunks, counters.clone());
+        let totals = FileCounter::open(&shards, space)?;
         Ok(Self {
             tmp,
             shards,
             root_inode: (root.dev(), root.ino()),
-            space,
+            totals,
             quarantine,
             counters,
             direct_buffers: AlignedBufferPool::default(),
@@ -134,6 +138,16 @@ impl FileStore {
         self.shards.take_dirs_removed()
     }
 
+    /// See [`FileCounter::has_work`].
+    pub(super) fn needs_count(&self) -> bool {
+        self.totals.has_work()
+    }
+
+    /// See [`FileCounter::step`].
+    pub(super) fn count(&self) -> Result<(), EngineError> {
+        self.record_unreadable(self.totals.step())
+    }
+
     /// Returns at most `limit` chunk ids above `after`, in order. Opens no chunk file.
     pub(super) fn ids(
         &self,
@@ -144,7 +158,7 @@ impl FileStore {
     }
 
     /// Returns the error that prevents listing the chunks, if any. It persists until the
-    /// engine is reopened, which fails while the directories are unreadable.
+    /// engine is reopened.
     pub(super) fn unreadable(&self) -> Option<&str> {
         self.unreadable.get().map(String::as_str)
     }
@@ -152,7 +166,13 @@ impl FileStore {
     /// Records the error if a listing failed because several subdirectories are unreadable despite
     /// retries. Errors on the root directory are not recorded, because every probe checks the root.
     fn record_unreadable<T>(&self, listed: Result<T, EngineError>) -> Result<T, EngineError> {
-        if let Err(error @ EngineError::Io { path, .. }) = &listed
+        if let Err(
+            error @ EngineError::Io {
+                action: "list",
+                path,
+                ..
+            },
+        ) = &listed
             && error.is_file_error()
             && path != self.shards.root()
         {
@@ -302,13 +322,14 @@ impl FileStore {
     pub(super) fn commit(&self, tmp: &Path, info: &ChunkInfo) -> Result<WriteOutcome, EngineError> {
         let path = self.shards.file(info.id);
         let io_error = |e| EngineError::io("commit", &path, e);
+        let change = self.totals.begin_change(info.id);
         let _stripe = self.lock_stripe(info.id);
         let is_known_corrupt = self.unquarantined.lock().contains(&info.id);
         let mut overwritten_bytes = None;
         match StoredChunk::open_file(&path, info.id) {
             Err(EngineError::Missing(_)) => {}
             _ if is_known_corrupt => {
-                overwritten_bytes = self.quarantine_before_replace(info.id, &path)?
+                overwritten_bytes = self.quarantine_before_replace(&change, info.id, &path)?
             }
             Ok(existing) if existing.info() == info => {
                 // The file may be from a process that crashed between rename and fsync.
@@ -318,18 +339,18 @@ impl FileStore {
             Ok(_) => return Err(EngineError::Conflict(info.id)),
             Err(EngineError::Corrupt { source, .. }) => {
                 tracing::warn!(chunk = %info.id, reason = %source, "quarantining a corrupt replica to store a new one");
-                overwritten_bytes = self.quarantine_before_replace(info.id, &path)?;
+                overwritten_bytes = self.quarantine_before_replace(&change, info.id, &path)?;
             }
             Err(error) => return Err(error),
         }
         self.shards.commit(tmp, info.id).map_err(io_error)?;
         if let Some(size) = overwritten_bytes {
-            self.space.remove(size, 1);
+            change.remove(size);
         }
         if is_known_corrupt {
             self.unquarantined.lock().remove(&info.id);
         }
-        self.space.add(footer::file_bytes(info.length), 1);
+        change.add(footer::file_bytes(info.length));
         Ok(WriteOutcome::Created)
     }
 
@@ -337,10 +358,11 @@ impl FileStore {
     /// size of the corrupt file, which the caller will overwrite.
     fn quarantine_before_replace(
         &self,
+        change: &CountedChange<'_>,
         id: ChunkId,
         path: &Path,
     ) -> Result<Option<u64>, EngineError> {
-        let Err(error) = self.move_to_quarantine(id, path) else {
+        let Err(error) = self.move_to_quarantine(change, id, path) else {
             return Ok(None);
         };
         tracing::warn!(chunk = %id, %error, "cannot quarantine a corrupt replica; overwriting it with an intact one");
@@ -351,12 +373,17 @@ impl FileStore {
     }
 
     /// Moves a chunk file to quarantine. The caller holds the stripe.
-    fn move_to_quarantine(&self, id: ChunkId, path: &Path) -> Result<(), EngineError> {
+    fn move_to_quarantine(
+        &self,
+        change: &CountedChange<'_>,
+        id: ChunkId,
+        path: &Path,
+    ) -> Result<(), EngineError> {
         let io_error = |e| EngineError::io("quarantine", path, e);
         self.open_chunks.lock().pop(&id);
         let size = fs::symlink_metadata(path).map_err(io_error)?.len();
         self.quarantine.insert(path, id, size).map_err(io_error)?;
-        self.space.remove(size, 1);
+        change.remove(size);
         Ok(())
     }
 
@@ -367,9 +394,12 @@ impl FileStore {
         path: &Path,
         inode: u64,
     ) -> Result<bool, EngineError> {
+        let change = self.totals.begin_change(id);
         let _stripe = self.lock_stripe(id);
         match fs::symlink_metadata(path) {
-            Ok(meta) if meta.ino() == inode => self.move_to_quarantine(id, path).map(|()| true),
+            Ok(meta) if meta.ino() == inode => {
+                self.move_to_quarantine(&change, id, path).map(|()| true)
+            }
             Ok(_) => Ok(false),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(e) => Err(EngineError::io("stat", path, e)),
@@ -379,6 +409,7 @@ impl FileStore {
     /// Moves an intact replica out of quarantine. Returns `false` if the chunk file already exists.
     fn move_from_quarantine(&self, replica: &QuarantinedFile) -> Result<bool, EngineError> {
         let path = self.shards.file(replica.id);
+        let change = self.totals.begin_change(replica.id);
         let _stripe = self.lock_stripe(replica.id);
         if path
             .try_exists()
@@ -392,7 +423,7 @@ impl FileStore {
             .and_then(|()| self.shards.rename_into_place(replica.path(), replica.id))
             .map_err(|e| EngineError::io("restore", &path, e))?;
         self.quarantine.subtract_from_stats(replica);
-        self.space.add(replica.bytes, 1);
+        change.add(replica.bytes);
         // If the sync fails, a crash may undo the rename. The replica is then restored again.
         if let Err(error) = self.shards.sync(replica.id) {
             tracing::warn!(chunk = %replica.id, %error, "cannot sync the restore of a replica from quarantine");
@@ -403,6 +434,7 @@ impl FileStore {
     /// Unlinks a chunk file, without a sync, and returns whether it existed.
     pub(super) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
         let path = self.shards.file(id);
+        let change = self.totals.begin_change(id);
         let _stripe = self.lock_stripe(id);
         self.open_chunks.lock().pop(&id);
         let removed = fs::symlink_metadata(&path)
@@ -413,7 +445,7 @@ impl FileStore {
             Err(error) => return Err(EngineError::io("remove", path, error)),
         };
         self.unquarantined.lock().remove(&id);
-        self.space.remove(size, 1);
+        change.remove(size);
         Ok(true)
     }
 }

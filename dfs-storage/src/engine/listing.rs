@@ -1,4 +1,4 @@
-//! Scans the chunk directories: counts chunks at startup and lists pages for full chunk reports.
+//! Scans the chunk directories: lists pages for full chunk reports.
 
 use std::{
     io,
@@ -8,19 +8,14 @@ use std::{
 };
 
 use dfs_common::ChunkId;
-use dfs_sys::atomic_file;
 
 use super::{
     chunk::{ChunkEntry, ChunkPage},
     error::{EngineError, is_file_error},
-    shard::{self, ShardTree},
+    shard,
     stored_chunk::StoredChunk,
 };
 use crate::io_pool::IoSlot;
-
-/// Number of threads for the startup scan. `stat` blocks on a cold cache, so more threads than
-/// cores help, but a rotating disk gains nothing beyond this number.
-const SCAN_THREADS: usize = 4;
 
 /// Maximum threads that open the files of a page, and minimum files per thread. A rotating disk
 /// serves parallel requests faster than sequential ones.
@@ -52,87 +47,6 @@ pub(crate) fn scan_progress() -> u64 {
 /// Records that a startup scan has made progress.
 pub(super) fn record_scan_progress() {
     SCAN_PROGRESS.fetch_add(1, Ordering::Relaxed);
-}
-
-/// Result of the startup scan.
-#[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
-pub(super) struct ScanTotals {
-    pub(super) bytes: u64,
-    pub(super) chunks: u64,
-    pub(super) foreign: u64,
-}
-
-/// Counts all chunks by name and size; footers are not read.
-pub(super) fn count(shards: &ShardTree) -> Result<ScanTotals, EngineError> {
-    let root = shards.root();
-    // A read-only volume acknowledges no write, so nothing depends on the sync.
-    if let Err(error) = shard::sync_file_system(root)
-        && !atomic_file::is_read_only(&error)
-    {
-        return Err(EngineError::io("sync", root, error));
-    }
-    let tops = shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))?;
-    let next = AtomicUsize::new(0);
-    let lister = DirLister::new(LIST_RETRY_DELAY);
-    let worker = || {
-        let mut count = ScanTotals::default();
-        while let Some(top) = tops.get(next.fetch_add(1, Ordering::Relaxed)) {
-            count_top(shards, *top, &lister, &mut count)?;
-        }
-        Ok(count)
-    };
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..SCAN_THREADS).map(|_| scope.spawn(worker)).collect();
-        threads
-            .into_iter()
-            .try_fold(ScanTotals::default(), |sum, thread| {
-                let part: Result<ScanTotals, EngineError> =
-                    thread.join().expect("the scan does not panic");
-                let part = part?;
-                Ok(ScanTotals {
-                    bytes: sum.bytes + part.bytes,
-                    chunks: sum.chunks + part.chunks,
-                    foreign: sum.foreign + part.foreign,
-                })
-            })
-    })
-}
-
-fn count_top(
-    shards: &ShardTree,
-    top: u8,
-    lister: &DirLister,
-    count: &mut ScanTotals,
-) -> Result<(), EngineError> {
-    let dir = shards.root().join(format!("{top:02x}"));
-    for leaf in lister.list(&dir, shard::subdirs)? {
-        let dir = shard::leaf_dir(shards.root(), top, leaf);
-
-        for entry in lister.list(&dir, |dir| {
-            shard::read_dir(dir)?
-                .into_iter()
-                .flatten()
-                .collect::<io::Result<Vec<_>>>()
-        })? {
-            if shard::parse_chunk_name(&entry.file_name(), top, leaf).is_some() {
-                // One bad inode must not fail the volume. The full chunk report lists the chunk as
-                // damaged.
-                match entry.metadata() {
-                    Ok(meta) => count.bytes += meta.len(),
-                    Err(error) if is_file_error(&error) => {
-                        tracing::warn!(path = %entry.path().display(), %error, "cannot stat a chunk file");
-                    }
-                    Err(error) => return Err(EngineError::io("list", &dir, error)),
-                }
-                count.chunks += 1;
-            } else {
-                count.foreign += 1;
-            }
-        }
-        shards.mark_durable(top, leaf);
-        record_scan_progress();
-    }
-    Ok(())
 }
 
 /// Lists one page of a full chunk report.
@@ -188,10 +102,10 @@ pub(super) fn ids(
     limit: usize,
 ) -> Result<Vec<ChunkId>, EngineError> {
     let mut chunk_ids = Vec::new();
-    let lister = DirLister::new(LIST_RETRY_DELAY);
+    let lister = DirLister::default();
     let first_dir = after.map_or([0, 0], |id| [id.0[0], shard::leaf_of(id)]);
     for top in shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))? {
-        let dir = root.join(format!("{top:02x}"));
+        let dir = shard::top_dir(root, top);
         if top < first_dir[0] {
             continue;
         }
@@ -211,9 +125,16 @@ pub(super) fn ids(
 }
 
 /// Reads the chunk directories of one volume, with retries.
-struct DirLister {
+#[derive(Debug)]
+pub(super) struct DirLister {
     retry_delay: Duration,
     unreadable_dirs: AtomicUsize,
+}
+
+impl Default for DirLister {
+    fn default() -> Self {
+        Self::new(LIST_RETRY_DELAY)
+    }
 }
 
 impl DirLister {
@@ -227,11 +148,11 @@ impl DirLister {
     /// Lists `dir`. A directory that stays unreadable is treated as empty, so its replicas are
     /// considered lost until a later report can read it. If several directories are unreadable, the
     /// disk is failing and the call returns an error.
-    fn list<T>(
+    pub(super) fn list<T: Default>(
         &self,
         dir: &Path,
-        list: impl Fn(&Path) -> io::Result<Vec<T>>,
-    ) -> Result<Vec<T>, EngineError> {
+        list: impl Fn(&Path) -> io::Result<T>,
+    ) -> Result<T, EngineError> {
         let started = Instant::now();
         let mut tries = 1;
         let error = loop {
@@ -254,7 +175,7 @@ impl DirLister {
             return Err(EngineError::io("list", dir, error));
         }
         tracing::error!(path = %dir.display(), %error, "cannot read a chunk directory; its replicas are reported as missing");
-        Ok(Vec::new())
+        Ok(T::default())
     }
 }
 

@@ -28,6 +28,9 @@ use dfs_sys::{
 
 use super::counters::IoCounters;
 
+/// Number of second-level directories in a first-level one.
+pub(super) const LEAVES_PER_TOP: u8 = 16;
+
 /// The tree of chunk directories.
 #[derive(Debug)]
 pub(super) struct ShardTree {
@@ -96,10 +99,14 @@ impl ShardTree {
         leaf_dir(&self.root, id.0[0], leaf_of(id))
     }
 
-    /// Marks a directory as durable. Used by the startup scan, after `syncfs`.
+    /// Marks a first-level directory as durable. Only valid after `syncfs` and before any write.
+    pub(super) fn mark_top_durable(&self, top: u8) {
+        self.durable_tops[usize::from(top)].store(true, Ordering::Release);
+    }
+
+    /// Like [`Self::mark_top_durable`], for a second-level directory.
     pub(super) fn mark_durable(&self, top: u8, leaf: u8) {
         self.durable[index(top, leaf)].store(true, Ordering::Release);
-        self.durable_tops[usize::from(top)].store(true, Ordering::Release);
     }
 
     /// Durably renames a synced file into place: creates the directories, renames the file, then
@@ -176,7 +183,8 @@ pub(super) fn leaf_of(id: ChunkId) -> u8 {
     id.0[1] >> 4
 }
 
-fn index(top: u8, leaf: u8) -> usize {
+/// Numbers the second-level directories, from 0 to 4,095.
+pub(super) fn index(top: u8, leaf: u8) -> usize {
     usize::from(top) << 4 | usize::from(leaf & 0xf)
 }
 
@@ -185,9 +193,14 @@ pub(super) fn chunk_path(root: &Path, id: ChunkId) -> PathBuf {
     leaf_dir(root, id.0[0], leaf_of(id)).join(format!("{id}.chunk"))
 }
 
+/// Path of a first-level directory.
+pub(super) fn top_dir(root: &Path, top: u8) -> PathBuf {
+    root.join(format!("{top:02x}"))
+}
+
 /// Path of a second-level directory.
 pub(super) fn leaf_dir(root: &Path, top: u8, leaf: u8) -> PathBuf {
-    root.join(format!("{top:02x}")).join(format!("{leaf:02x}"))
+    top_dir(root, top).join(format!("{leaf:02x}"))
 }
 
 /// The subdirectories of `dir` with two-digit names, in order; none if `dir` does not exist.

@@ -1,6 +1,6 @@
 //! Space accounting for a volume.
 //!
-//! Used bytes and chunks are counted at startup and then maintained in memory, so a query costs one
+//! Used bytes and chunks are maintained in memory by the two stores, so a query costs one
 //! `statvfs`. Writes reserve their space in advance, so concurrent writers cannot exceed the limit
 //! together.
 
@@ -86,15 +86,10 @@ impl SpaceTracker {
         }
     }
 
-    pub(super) fn add(&self, bytes: u64, chunks: u64) {
-        self.used.fetch_add(bytes, Ordering::Relaxed);
-        self.chunks.fetch_add(chunks, Ordering::Relaxed);
-    }
-
-    pub(super) fn remove(&self, bytes: u64, chunks: u64) {
-        // Files added externally were never counted, so the counters must saturate at zero.
-        saturating_sub(&self.used, bytes);
-        saturating_sub(&self.chunks, chunks);
+    /// Sets the total size and the number of the chunk files.
+    pub(super) fn set_files(&self, bytes: u64, chunks: u64) {
+        self.used.store(bytes, Ordering::Relaxed);
+        self.chunks.store(chunks, Ordering::Relaxed);
     }
 
     /// Sets the total size of the segments and the number of chunks in them.
@@ -272,13 +267,11 @@ mod tests {
             Err(EngineError::NoSpace { available: 300, .. })
         ));
         drop(first);
-        space.add(500, 1);
+        space.set_files(500, 1);
         let usage = space.usage().expect("usage");
         assert_eq!(
             (usage.available_bytes, usage.capacity_bytes, usage.chunks),
             (400, 900, 1)
         );
-        space.remove(900, 3);
-        assert_eq!(space.usage().expect("usage").used_bytes, 0);
     }
 }

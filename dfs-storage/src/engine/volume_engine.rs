@@ -208,6 +208,21 @@ impl VolumeEngine {
         self.segments.index_failure()
     }
 
+    /// Returns whether [`Self::count_files`] has work to do, without I/O.
+    #[must_use]
+    pub fn needs_count(&self) -> bool {
+        self.files.needs_count()
+    }
+
+    /// Counts some of the chunk files that were there when the engine was opened, or saves the
+    /// totals for the next start. Until all are counted, the totals are an estimate.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn count_files(&self) -> Result<(), EngineError> {
+        self.files.count()
+    }
+
     /// Returns the number of chunks and the bytes that they occupy, without I/O.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command, sync::Ar
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
 use dfs_storage::engine::{
-    EngineError, OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WriteOutcome,
+    EngineError, OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WriteOutcome, footer,
 };
 use proptest::prelude::*;
 
@@ -445,4 +445,44 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
         "counted at startup"
     );
     assert_eq!(engine.ids(None, 2).expect("lists").len(), 2);
+}
+
+#[test]
+fn many_files_are_counted_after_the_start_and_their_totals_are_saved() {
+    const FILES: u64 = 5000;
+    let tmp = tempfile::tempdir().expect("tmp");
+    let data = content(10, 1);
+    let file_bytes = footer::file_bytes(10);
+    for id in (0..FILES).map(chunk_id) {
+        let path = chunk_file(tmp.path(), id);
+        fs::create_dir_all(path.parent().expect("has a parent")).expect("creates");
+        fs::write(
+            path,
+            [&data[..], &footer::encode(&info(id, &data))].concat(),
+        )
+        .expect("writes");
+    }
+    let engine = open(tmp.path());
+    assert!(engine.counts().0 < FILES / 2, "{:?}", engine.counts());
+    // Some of the changes are in directories that have been counted.
+    for n in 0..20 {
+        assert!(engine.delete(chunk_id(n)).expect("deletes"));
+    }
+    for n in FILES..FILES + 10 {
+        store(&engine, chunk_id(n), &data).expect("stores");
+    }
+    engine.count_files().expect("counts");
+    let totals = |files| (files, files * file_bytes);
+    assert_eq!(
+        (engine.counts(), engine.needs_count()),
+        (totals(FILES - 10), false)
+    );
+    drop(engine);
+
+    fs::remove_file(chunk_file(tmp.path(), chunk_id(100))).expect("removes");
+    let engine = open(tmp.path());
+    assert!(engine.delete(chunk_id(101)).expect("deletes"));
+    assert_eq!(engine.counts(), totals(FILES - 11), "the estimate");
+    engine.count_files().expect("counts");
+    assert_eq!(engine.counts(), totals(FILES - 12));
 }

@@ -6,6 +6,7 @@
 pub mod acl;
 pub mod attr;
 pub mod checksum;
+pub mod chunk_digest;
 pub mod commit;
 pub mod credential;
 pub mod disk_report;

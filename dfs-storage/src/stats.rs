@@ -19,6 +19,7 @@ pub struct TransferStats {
     bytes_written: AtomicU64,
     bytes_read: AtomicU64,
     repair_bytes: AtomicU64,
+    report_bytes: AtomicU64,
     streams: Arc<AtomicU32>,
     requests: Arc<RequestCounters>,
 }
@@ -40,6 +41,12 @@ impl TransferStats {
     #[must_use]
     pub fn repair_bytes(&self) -> u64 {
         self.repair_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes of the pages of full chunk reports that were sent, and of their requests.
+    #[must_use]
+    pub fn report_bytes(&self) -> u64 {
+        self.report_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the number of chunk streams in progress.
@@ -74,6 +81,11 @@ impl TransferStats {
     pub(crate) fn record_repair_read(&self, bytes: u64) {
         self.record_read(bytes);
         self.repair_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_report(&self, message: &impl prost::Message) {
+        self.report_bytes
+            .fetch_add(message.encoded_len() as u64, Ordering::Relaxed);
     }
 
     /// Counts a stream as active until the guard is dropped.

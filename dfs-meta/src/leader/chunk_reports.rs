@@ -9,10 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId};
+use dfs_common::{ChunkId, NodeId, chunk_digest::ChunkRangeDigest};
 use parking_lot::Mutex;
 
-use self::schedule::{PageDiff, PageRequest, ReportPage, ReportSchedule};
+use self::schedule::{PageDiff, PageRequest, PageResponse, ReportSchedule};
 use super::{LeaderError, term::LeaderTerm};
 
 /// Time until a node that lost a volume is rescanned again, while uploads from before the loss
@@ -108,8 +108,12 @@ impl ChunkReportScheduler {
         self.state.lock().schedule.nodes_in_progress().collect()
     }
 
-    /// Returns the page to request from `node`, if any, and whether it starts a full report.
-    pub(super) fn next_request(&self, node: NodeId) -> (Option<PageRequest>, bool) {
+    /// Returns the page to request from `node`, if any, with the digest of what the metadata has
+    /// there. Also returns whether the request starts a full report.
+    pub(super) fn next_request(
+        &self,
+        node: NodeId,
+    ) -> (Option<(PageRequest, ChunkRangeDigest)>, bool) {
         let mut state = self.state.lock();
         let schedule = &mut state.schedule;
         let was_in_progress = schedule.is_in_progress(node);
@@ -125,21 +129,33 @@ impl ChunkReportScheduler {
                 let chunks = metadata.chunks_on(node, request.after);
                 chunks.take(request.limit as usize).collect()
             });
-            self.state.lock().schedule.capture(node, request, recorded);
+            state = self.state.lock();
+            state.schedule.capture(node, request, recorded);
         }
-        (request, starts_report)
+        let digest = request
+            .as_ref()
+            .and_then(|request| state.schedule.digest(node, request.id));
+        (request.zip(digest), starts_report)
     }
 
     /// Compares a page with the metadata. Returns `None` if its request was superseded.
     pub(super) fn compare_page(
         &self,
         node: NodeId,
-        page: ReportPage,
+        response: PageResponse,
     ) -> Result<Option<PageDiff>, LeaderError> {
-        self.state
-            .lock()
-            .schedule
-            .compare_page(node, page, self.next_regular_report())
+        let schedule = &mut self.state.lock().schedule;
+        match response {
+            PageResponse::Matches(request_id) => {
+                Ok(schedule.digest(node, request_id).map(|digest| PageDiff {
+                    end: digest.end,
+                    ..PageDiff::default()
+                }))
+            }
+            PageResponse::Differs(page) => {
+                schedule.compare_page(node, page, self.next_regular_report())
+            }
+        }
     }
 
     /// Advances the report after the differences of a page have been applied.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use dfs_common::{
     ChunkId, NodeId,
+    chunk_digest::ChunkRangeDigest,
     disk_report::{DiskEvent, DiskEventKind, DiskReport, ScrubCommand},
     node::NodeLiveness,
 };
@@ -24,7 +25,7 @@ use dfs_sys::failpoint::{self, Failpoint};
 use super::{
     Leader,
     admission::TimelineVerdict,
-    chunk_reports::schedule::{PageRequest, ReportPage, ReportedReplica},
+    chunk_reports::schedule::{PageRequest, PageResponse, ReportedReplica},
     compaction::CompactionReport,
     jobs::table::Job,
     liveness::NodeLoad,
@@ -56,7 +57,7 @@ pub(crate) struct Heartbeat {
     /// retransmission.
     pub(crate) seq: u64,
     /// A page of the full chunk report.
-    pub(crate) page: Option<ReportPage>,
+    pub(crate) page: Option<PageResponse>,
     /// Replicas that the node was asked to verify and found intact.
     pub(crate) verified: Vec<ChunkId>,
     /// Corrupt replicas that the node has quarantined.
@@ -96,8 +97,8 @@ pub(crate) struct NodeCommands {
     pub(crate) verify: Vec<ChunkId>,
     /// A scrub command that the node has not executed yet.
     pub(crate) scrub: Option<ScrubCommand>,
-    /// The page of the full chunk report to send next.
-    pub(crate) full_report: Option<PageRequest>,
+    /// The page of the full chunk report to send next, unless it has this digest.
+    pub(crate) full_report: Option<(PageRequest, ChunkRangeDigest)>,
     /// Whether the node should send its next heartbeat immediately, to poll for repair jobs.
     pub(crate) more: bool,
     /// Term of the leader.
@@ -268,9 +269,9 @@ fn apply_disk_events(leader: &Leader, node: NodeId, events: Vec<DiskEvent>) {
 async fn apply_report_page(
     leader: &Leader,
     node: NodeId,
-    page: ReportPage,
+    page: PageResponse,
 ) -> Result<(), RpcError> {
-    let request_id = page.request_id;
+    let request_id = page.request_id();
     let Some(diff) = leader.chunk_reports.compare_page(node, page)? else {
         return Ok(());
     };
@@ -381,7 +382,7 @@ async fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands,
     })
 }
 
-fn next_report_request(leader: &Leader, node: NodeId) -> Option<PageRequest> {
+fn next_report_request(leader: &Leader, node: NodeId) -> Option<(PageRequest, ChunkRangeDigest)> {
     let (request, starts_report) = leader.chunk_reports.next_request(node);
     if starts_report {
         leader.replicas.full_report_started(node);

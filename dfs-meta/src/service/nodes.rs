@@ -22,7 +22,7 @@ use prost::Message as _;
 
 use super::{MetaService, addresses, files::sort_healthiest_first, invalid, session::millis};
 use crate::leader::{
-    chunk_reports::schedule::{ReportPage, ReportedReplica},
+    chunk_reports::schedule::{PageResponse, ReportPage, ReportedReplica},
     compaction::CompactionReport,
     heartbeat::{self, Heartbeat, NodeCommands},
     jobs::{
@@ -194,15 +194,18 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
             .collect(),
         repair: repair.collect(),
         compact: compact.collect(),
-        full_report: commands.full_report.map(|page| v1::ChunkReportRequest {
-            after: page
-                .after
-                .map(|chunk| id_bytes(chunk.as_bytes()))
-                .unwrap_or_default(),
-            limit: page.limit,
-            report_id: page.id,
-            ids_only: page.ids_only,
-        }),
+        full_report: commands
+            .full_report
+            .map(|(page, recorded)| v1::ChunkReportRequest {
+                after: page
+                    .after
+                    .map(|chunk| id_bytes(chunk.as_bytes()))
+                    .unwrap_or_default(),
+                limit: page.limit,
+                report_id: page.id,
+                ids_only: page.ids_only,
+                recorded: Some(recorded.into()),
+            }),
         more: commands.more,
         leader_term: commands.term,
         leader_incarnation: commands.leader_incarnation,
@@ -322,11 +325,14 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
     let page = request
         .full_report
         .map(|page| {
-            Ok::<_, RpcError>(ReportPage {
+            if page.matches {
+                return Ok(PageResponse::Matches(page.report_id));
+            }
+            Ok::<_, RpcError>(PageResponse::Differs(ReportPage {
                 request_id: page.report_id,
                 chunks: chunk_entries(page.chunks)?,
                 last: page.last,
-            })
+            }))
         })
         .transpose()?;
     Ok(Heartbeat {

@@ -3,13 +3,14 @@
 
 use dfs_common::{
     Uuid,
+    chunk_digest::ChunkRangeDigest,
     disk_report::{
         DiskEvent, DiskEventKind, DiskReport, FileSystemUsage, ScrubAction, ScrubCommand,
         ScrubPass, ScrubReport, ScrubState,
     },
 };
 
-use super::{id_bytes, malformed};
+use super::{chunk_id, id_bytes, malformed, sha256};
 use crate::{status::RpcError, v1};
 
 /// Maximum length of a path or reason in characters.
@@ -215,6 +216,28 @@ impl TryFrom<v1::ScrubCommand> for ScrubCommand {
         Ok(Self {
             seq: wire.seq,
             action: scrub_action(wire.action)?,
+        })
+    }
+}
+
+impl From<ChunkRangeDigest> for v1::ChunkRangeDigest {
+    fn from(digest: ChunkRangeDigest) -> Self {
+        let end = digest.end.map(|id| id_bytes(id.as_bytes()));
+        Self {
+            end: end.unwrap_or_default(),
+            sha256: id_bytes(&digest.sha256),
+        }
+    }
+}
+
+impl TryFrom<&v1::ChunkRangeDigest> for ChunkRangeDigest {
+    type Error = RpcError;
+
+    fn try_from(wire: &v1::ChunkRangeDigest) -> Result<Self, RpcError> {
+        let end = (!wire.end.is_empty()).then(|| chunk_id(&wire.end));
+        Ok(Self {
+            end: end.transpose()?,
+            sha256: sha256(&wire.sha256)?,
         })
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use dfs_common::{
     ChunkId, UploadId,
     checksum::{self, BLOCK_BYTES, BlockMismatch},
+    chunk_digest::ChunkRangeDigest,
 };
 
 use super::error::EngineError;
@@ -130,6 +131,8 @@ pub struct ChunkPage {
 /// Maximum number of damaged chunks per page. Further damaged chunks appear in a later report,
 /// after the listed chunks are quarantined.
 const DAMAGED_MAX: usize = 1024;
+/// A page that is too short is extended by at least 1/N of its limit at a time.
+const FILL_DIVISOR: usize = 8;
 
 impl ChunkPage {
     /// Adds a damaged chunk. Damaged chunks do not count against the page limit, so that paging by
@@ -138,6 +141,34 @@ impl ChunkPage {
         if self.damaged.len() < DAMAGED_MAX {
             self.damaged.push(id);
         }
+    }
+
+    /// Returns whether the page covers the range of `digest`, and has the same chunks in it.
+    pub(crate) fn has_digest(&self, digest: ChunkRangeDigest) -> bool {
+        let ids = self.chunks.iter().map(|entry| entry.id);
+        // The end of a range is one of its chunks, so a page that stops earlier has another digest.
+        (self.last || digest.end.is_some()) && ChunkRangeDigest::new(ids, digest.end) == digest
+    }
+
+    /// Concatenates the pages that `list` returns for a cursor and a limit, from `after` until they have `limit`
+    /// chunks or end.
+    pub(crate) fn fill(
+        mut after: Option<ChunkId>,
+        limit: usize,
+        list: impl Fn(Option<ChunkId>, usize) -> Result<ChunkPage, EngineError>,
+    ) -> Result<ChunkPage, EngineError> {
+        let mut filled = ChunkPage::default();
+        while !filled.last && filled.chunks.len() < limit {
+            let page = list(
+                after,
+                (limit - filled.chunks.len()).max(limit / FILL_DIVISOR),
+            )?;
+            after = page.chunks.last().map(|entry| entry.id);
+            filled.chunks.extend(page.chunks);
+            page.damaged.into_iter().for_each(|id| filled.damaged(id));
+            filled.last = page.last;
+        }
+        Ok(Self::merge(vec![filled], limit))
     }
 
     /// Merges pages of the same id range from several stores. The result ends where the first

@@ -45,7 +45,7 @@ use super::{
     timeline::TimelineWitness,
 };
 use crate::{
-    engine::SpaceUsage,
+    engine::{ChunkPage, SpaceUsage},
     node::StorageNode,
     service::write_path::WritePath,
     tasks::{
@@ -380,6 +380,9 @@ impl HeartbeatTask {
         request.saved = self.timeline.oldest_saved();
         self.compactions.report(&mut request);
         let has_page = request.full_report.is_some();
+        if let Some(page) = &request.full_report {
+            self.node.stats().record_report(page);
+        }
         if !has_page && self.page.is_some() {
             self.page = None;
             self.requested_page = None;
@@ -552,6 +555,7 @@ impl HeartbeatTask {
 
     /// Starts listing a full-report page, unless that page is already in progress.
     fn request_page(&mut self, request: &ChunkReportRequest) {
+        self.node.stats().record_report(request);
         let after = match convert::chunk_id(&request.after) {
             Ok(id) => Some(id),
             Err(_) if request.after.is_empty() => None,
@@ -569,17 +573,23 @@ impl HeartbeatTask {
         self.requested_page = Some((report_id, after));
         self.node.changes().start_page();
         let ids_only = request.ids_only;
+        // Without a valid digest, the page is sent in full.
+        let recorded = request.recorded.as_ref();
+        let recorded = recorded.and_then(|digest| digest.try_into().ok());
         let node = self.node.clone();
         let pages = self.pages.0.clone();
         let span = tracing::error_span!(parent: None, "chunk_report", report_id);
         self.node.tasks().spawn_job(span, async move {
             let page = node
                 .with_volumes(move |volumes| {
-                    if ids_only {
-                        volumes.list_ids_only(after, limit)
-                    } else {
-                        volumes.list(after, limit)
-                    }
+                    // A page of several volumes may end before the range of the digest does.
+                    ChunkPage::fill(after, limit, |after, limit| {
+                        if ids_only {
+                            volumes.list_ids_only(after, limit)
+                        } else {
+                            volumes.list(after, limit)
+                        }
+                    })
                 })
                 .await;
             // The receiver lives as long as the node.
@@ -587,6 +597,7 @@ impl HeartbeatTask {
                 .send(ListedPage {
                     report_id,
                     after,
+                    recorded,
                     page,
                 })
                 .await;

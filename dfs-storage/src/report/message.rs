@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, NodeId, disk_report::DiskReport};
+use dfs_common::{ChunkId, NodeId, chunk_digest::ChunkRangeDigest, disk_report::DiskReport};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -23,6 +23,8 @@ use crate::{
 pub(super) struct ListedPage {
     pub(super) report_id: u64,
     pub(super) after: Option<ChunkId>,
+    /// The digest of the chunks that the leader expects.
+    pub(super) recorded: Option<ChunkRangeDigest>,
     pub(super) page: Result<ChunkPage, RpcError>,
 }
 
@@ -38,15 +40,22 @@ impl ListedPage {
         if page.chunks.is_empty() && !page.last {
             return None;
         }
-        Some(ChunkReportPage {
+        let mut wire = ChunkReportPage {
             after: self
                 .after
                 .map(|id| id_bytes(id.as_bytes()))
                 .unwrap_or_default(),
-            chunks: wire_entries(&page.chunks),
-            last: page.last,
             report_id: self.report_id,
-        })
+            matches: self
+                .recorded
+                .is_some_and(|recorded| page.has_digest(recorded)),
+            ..ChunkReportPage::default()
+        };
+        if !wire.matches {
+            wire.chunks = wire_entries(&page.chunks);
+            wire.last = page.last;
+        }
+        Some(wire)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_common::chunk_digest::ChunkRangeDigest;
 use dfs_common::{ErrorCode, Uuid};
 use dfs_daemon::data_dir::DataDirError;
 use dfs_proto::{
@@ -379,7 +380,7 @@ async fn full_chunk_report_is_paged() {
             after: after.clone(),
             limit: 10,
             report_id: 3,
-            ids_only: false,
+            ..Default::default()
         };
         let page = page_sent(&meta, request).await;
         assert_eq!((page.report_id, &page.after), (3, &after));
@@ -390,6 +391,40 @@ async fn full_chunk_report_is_paged() {
         }
     }
     assert_eq!(found, ids);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn page_is_sent_only_if_its_digest_differs() {
+    let (meta, address) = FakeMeta::start().await;
+    let node = start_registered_node(&meta, address).await;
+    for n in 0..6 {
+        node.put_local(n, &content(100, n)).await;
+    }
+    let mut ids: Vec<_> = (0..7).map(chunk_id).collect();
+    ids.sort_unstable();
+    let stored: Vec<_> = ids.iter().copied().filter(|id| node.stores(*id)).collect();
+    let cases = [
+        (&stored[..], None, 10, true),
+        (&stored[..4], Some(stored[3]), 4, true),
+        (&ids[..], None, 10, false),
+        (&stored[1..], None, 10, false),
+        // The page ends before the range does.
+        (&stored[..4], None, 4, false),
+    ];
+    for (report_id, (recorded, end, limit, matches)) in (1..).zip(cases) {
+        let digest = ChunkRangeDigest::new(recorded.iter().copied(), end);
+        let request = ChunkReportRequest {
+            limit,
+            report_id,
+            recorded: Some(digest.into()),
+            ..Default::default()
+        };
+        let page = page_sent(&meta, request).await;
+        assert_eq!(
+            (page.report_id, page.matches, page.chunks.is_empty()),
+            (report_id, matches, matches)
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

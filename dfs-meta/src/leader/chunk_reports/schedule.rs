@@ -5,6 +5,9 @@
 //! for its range are captured *before* the request is first sent. Only those can be found missing,
 //! because they were durable before the node began to list.
 //!
+//! A request carries a digest of the captured replicas. A node that has exactly those says so,
+//! instead of sending the page.
+//!
 //! A node that has lost a volume is first *rescanned* for chunk ids only. This finds the lost
 //! replicas within minutes, whereas a full report reads every chunk's footer and may take hours.
 //! The first report of each node under a leader also starts with a rescan, in case the previous
@@ -20,7 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId, UploadId};
+use dfs_common::{ChunkId, NodeId, UploadId, chunk_digest::ChunkRangeDigest};
 
 use crate::leader::LeaderError;
 
@@ -82,6 +85,23 @@ pub(crate) struct ReportPage {
     pub(crate) last: bool,
 }
 
+/// The response of a node to a [`PageRequest`].
+#[derive(Clone, Debug)]
+pub(crate) enum PageResponse {
+    /// The node has exactly the chunks that were captured for the request with this id.
+    Matches(u64),
+    Differs(ReportPage),
+}
+
+impl PageResponse {
+    pub(crate) fn request_id(&self) -> u64 {
+        match self {
+            Self::Matches(request_id) => *request_id,
+            Self::Differs(page) => page.request_id,
+        }
+    }
+}
+
 /// Result of comparing a page with the metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PageDiff {
@@ -119,8 +139,8 @@ struct OutstandingRequest {
 #[derive(Debug)]
 struct CapturedReplicas {
     expected: BTreeSet<ChunkId>,
-    /// Whether the metadata has more replicas after `expected`.
-    truncated: bool,
+    /// Its range has an end if the metadata may have more replicas after `expected`.
+    digest: ChunkRangeDigest,
 }
 
 /// Full chunk reports that are scheduled or in progress.
@@ -304,11 +324,21 @@ impl ReportSchedule {
         if let Some(outstanding) = run.and_then(|run| run.outstanding.as_mut())
             && outstanding.id == request.id
         {
+            let is_truncated = recorded.len() >= request.limit as usize;
+            let end = recorded.last().copied().filter(|_| is_truncated);
             outstanding.captured.get_or_insert(CapturedReplicas {
-                truncated: recorded.len() >= request.limit as usize,
+                digest: ChunkRangeDigest::new(recorded.iter().copied(), end),
                 expected: recorded,
             });
         }
+    }
+
+    /// Returns the digest of the replicas that were captured for a request, or `None` if the request
+    /// was superseded.
+    pub(crate) fn digest(&self, node: NodeId, request_id: u64) -> Option<ChunkRangeDigest> {
+        let purpose = self.purpose(node, request_id)?;
+        let run = self.in_progress.get(&(node, purpose))?;
+        Some(run.outstanding.as_ref()?.captured.as_ref()?.digest)
     }
 
     /// Takes a slot of length `interval` from the rate limiter. Limiting the page rate instead of
@@ -358,7 +388,7 @@ impl ReportSchedule {
             return Ok(None);
         };
         let mut expected = captured.expected.clone();
-        let truncated = captured.truncated;
+        let record_end = captured.digest.end;
         let after = run.after;
         if !is_ordered(&page, after) {
             match purpose {
@@ -371,11 +401,6 @@ impl ReportSchedule {
             None
         } else {
             page.chunks.last().map(|replica| replica.chunk)
-        };
-        let record_end = if truncated {
-            expected.last().copied()
-        } else {
-            None
         };
         let end = match (page_end, record_end) {
             (Some(a), Some(b)) => Some(a.min(b)),

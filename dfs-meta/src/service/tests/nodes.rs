@@ -230,6 +230,7 @@ impl FakeStorageNode {
                 chunks,
                 last,
                 report_id: report_request.report_id,
+                matches: false,
             });
         }
         response

@@ -23,6 +23,9 @@ cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --
 say "Costs of small files and small writes, at full size"
 DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(/^costs::/)'
 
+say "A storage node with 3.3 million chunks"
+DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(/^dense::/)'
+
 for round in $(seq "$rounds"); do
     say "Failures, round $round of $rounds"
     cargo nextest run --cargo-profile "$BUILD_PROFILE" --workspace -E 'package(dfs-tests) and test(/^(failures|restart|dev|full)::/)'

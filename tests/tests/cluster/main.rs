@@ -17,6 +17,7 @@ mod coherence;
 mod costs;
 mod cp_tree;
 mod crash_points;
+mod dense;
 mod dev;
 mod dfsctl;
 mod disk_cache;

@@ -23,7 +23,7 @@ cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --
 say "Costs of small files and small writes, at full size"
 DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(/^costs::/)'
 
-say "A storage node with 3.3 million chunks"
+say "A storage node with 3.3 million chunks, which takes about half an hour"
 DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(/^dense::/)'
 
 for round in $(seq "$rounds"); do

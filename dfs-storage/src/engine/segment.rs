@@ -157,6 +157,13 @@ impl SegmentStore {
         for name in newer {
             self.add_segment(name)?;
             self.limit_memory();
+            if self.index.overlay().is_full() {
+                let cause = io::Error::other(
+                    "the disk is full or read-only; free 200 bytes per small chunk, or copy the \
+                     data directory to a writable disk",
+                );
+                return Err(EngineError::io("rebuild the index of", &self.dir, cause));
+            }
             listing::record_scan_progress();
         }
         self.audit()?;

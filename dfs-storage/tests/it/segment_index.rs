@@ -6,9 +6,12 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
+    sync::Arc,
 };
 
-use dfs_storage::engine::{EngineError, PackOutcome, SegmentTask, VolumeEngine, WriteOutcome};
+use dfs_storage::engine::{
+    EngineError, PackOutcome, SegmentTask, VolumeEngine, VolumeLimits, WriteOutcome,
+};
 use proptest::prelude::*;
 
 use crate::{
@@ -228,6 +231,28 @@ fn read_only_disk_uses_its_index_file() {
         let engine = open(tmp.path());
         assert_stores(&engine, 0..10);
         assert_eq!(engine.plan_maintenance(), [], "nothing was rebuilt");
+    });
+}
+
+#[test]
+fn large_index_is_not_rebuilt_in_memory() {
+    const CHUNKS: u64 = 110_000;
+    with_tmpfs("64m", |tmp| {
+        let engine = open(tmp.path());
+        for first in (0..CHUNKS).step_by(1000) {
+            store(&engine, first..first + 1000, 1);
+        }
+        drop(engine);
+        fs::remove_file(index_file(tmp.path())).expect("removes");
+        let filler = tmp.path().join("filler");
+        fs::write(&filler, vec![1; 64 << 20]).expect_err("fills the disk");
+        let opened = VolumeEngine::open(tmp.path(), VolumeLimits::default(), Arc::default());
+        let error = opened.expect_err("has no space for the index").to_string();
+        assert!(error.contains("cannot rebuild the index of"), "{error}");
+
+        fs::remove_file(filler).expect("removes");
+        let ids = open(tmp.path()).ids(None, usize::MAX).expect("lists");
+        assert_eq!(ids.len() as u64, CHUNKS);
     });
 }
 

@@ -32,6 +32,8 @@ const RETRY_ROUNDS: u64 = 60;
 /// Records and removals in memory above which a checkpoint does not wait for the next round. They
 /// take about 5 MB.
 const BACKLOG_MAX: usize = 4 * SEGMENT_RECORDS;
+/// Records in memory above which a rebuild gives up if it cannot write the file.
+const UNWRITTEN_MAX: usize = 3 * BACKLOG_MAX;
 /// Number of segments in memory above which those that the file has are forgotten. The audit finds
 /// them again.
 const SEGMENTS_MAX: usize = 4096;
@@ -615,6 +617,11 @@ impl IndexOverlay {
         let segments = self.segments.values();
         let seals = segments.filter_map(|segment| segment.seal_task(self.round));
         seals.chain([SegmentTask::Checkpoint]).collect()
+    }
+
+    /// Returns whether so many checkpoints have failed that no further segment may be loaded.
+    pub(in crate::engine::segment) fn is_full(&self) -> bool {
+        self.records > UNWRITTEN_MAX
     }
 
     /// Starts a maintenance round and returns its tasks. Segments with the least live data come

@@ -11,6 +11,7 @@ const SERIALIZED: &[(&str, &[&str])] = &[
     ("ChunkCounts", &[]),
     ("ChunkTotals", &[]),
     ("DetectorSettings", &[]),
+    ("ErasureTotals", &[]),
     ("FileUser", &[]),
     ("LastBackup", &[]),
     ("Load", &[]),

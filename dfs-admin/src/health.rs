@@ -103,6 +103,8 @@ pub enum CheckCode {
     ChunksRecomputing,
     /// Replicas of a chunk share a failure domain.
     ChunksMisplaced,
+    /// The racks or nodes cannot hold the stripes that an erasure coding policy asks for.
+    ErasurePolicyUnmet,
     /// Fewer storage nodes than the replication factor accept new chunks.
     TooFewStorageNodes,
     /// A storage node is suspect outside of maintenance.
@@ -114,7 +116,7 @@ pub enum CheckCode {
     /// The leader has just started, and does not know yet whether its metadata is current.
     HistoryUnconfirmed,
     /// Two storage nodes have derived different chunks from the same data.
-    CompactionMismatch,
+    DerivationMismatch,
     /// A storage node has seen metadata that the leader lacks.
     TimelineConflict,
     /// A storage node is being drained.
@@ -172,12 +174,13 @@ impl CheckCode {
             | Self::ChunksUnderReplicated
             | Self::ChunksRecomputing
             | Self::ChunksMisplaced
+            | Self::ErasurePolicyUnmet
             | Self::TooFewStorageNodes
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
             | Self::StorageNodeRefused
             | Self::HistoryUnconfirmed
-            | Self::CompactionMismatch
+            | Self::DerivationMismatch
             | Self::TimelineConflict
             | Self::StorageNodeDraining
             | Self::StorageNodeDrained
@@ -381,11 +384,11 @@ fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
             format!("check the disks and the configuration of {name}"),
         );
     }
-    for NodeObjection { name, evidence } in &status.compaction_mismatches {
+    for NodeObjection { name, evidence } in &status.derivation_mismatches {
         checks.add(
-            CheckCode::CompactionMismatch,
+            CheckCode::DerivationMismatch,
             name,
-            format!("{name} {evidence}, so the file was not compacted"),
+            format!("{name} {evidence}, so the result was discarded"),
             "check both for faulty memory or a compromise, and drain and remove the faulty one",
         );
     }
@@ -578,6 +581,15 @@ fn check_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CLUSTER,
             "the chunk counts are being recomputed, and may be out of date",
             "wait until the metadata leader has scanned the affected chunks",
+        );
+    }
+    if !status.erasure_problem.is_empty() {
+        checks.add(
+            CheckCode::ErasurePolicyUnmet,
+            CLUSTER,
+            status.erasure_problem.clone(),
+            "start or add storage nodes, or choose another scheme with `dfsctl erasure set` or \
+             `dfsctl policy set`",
         );
     }
     if let Some(message) = describe_misplaced(status.misplaced) {

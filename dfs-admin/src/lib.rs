@@ -10,6 +10,7 @@
 
 pub mod connection;
 pub mod credential;
+pub mod erasure;
 pub mod error;
 pub mod event;
 pub mod exit;

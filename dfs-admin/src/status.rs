@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::{
     connection::Connection,
+    erasure,
     format::{
         bytes, escape, format_duration_ms, format_utc, hex, percent, pluralize, pluralize_with_verb,
     },
@@ -45,12 +46,15 @@ pub struct ClusterStatus {
     /// Chunks that files reference, by replication state; `null` if no leader responded.
     pub chunks: Option<ChunkCounts>,
     /// Histogram of the same chunks by number of live replicas. The last bucket, `live == 4`,
-    /// counts chunks with four or more.
+    /// counts chunks with four or more. A member of a stripe counts as having one replica for each
+    /// node failure that it takes to lose it.
     pub replicas: Vec<v1::ReplicaHistogramBucket>,
     /// Chunks whose replicas share a failure domain; `null` until the first placement audit ends.
     pub misplaced: Option<v1::MisplacedChunks>,
     /// Repair progress.
     pub repair: RepairProgress,
+    /// The space of erasure-coded chunks.
+    pub erasure: v1::ErasureTotals,
     /// Unreferenced data that awaits garbage collection.
     pub garbage: GarbageTotals,
     /// Space that no file uses but that is not free yet.
@@ -202,6 +206,7 @@ impl ClusterStatus {
             }),
             replicas: wire.replica_histogram,
             misplaced: wire.misplaced,
+            erasure: wire.erasure.unwrap_or_default(),
             repair,
             garbage: GarbageTotals {
                 bytes: wire.garbage_bytes,
@@ -306,6 +311,8 @@ impl ClusterStatus {
             .collect();
         if descriptions.is_empty() {
             "none".to_owned()
+        } else if self.erasure.stripes > 0 {
+            format!("{}, or the equivalent in stripes", descriptions.join(", "))
         } else {
             descriptions.join(", ")
         }
@@ -418,6 +425,7 @@ impl ClusterStatus {
             return details;
         };
         details.push(("storage", self.describe_storage()));
+        details.extend(erasure::describe_totals(self.erasure).map(|text| ("erasure", text)));
         details.push((
             "chunks",
             format!(

@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
-use dfs_common::{ErrorCode, FileKind, InodeId};
+use dfs_common::{
+    ErrorCode, FileKind, InodeId,
+    erasure::{ErasureMode, ErasurePolicy},
+};
 use dfs_proto::v1;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use tokio::time::sleep;
 
 use crate::{
     connection::Connection,
+    erasure::{ErasureSettings, policy_of},
     error::{CliError, PathContext as _},
     files::stat_path,
     format::escape,
@@ -67,6 +71,9 @@ pub struct SubvolumeView {
     /// The trash retention of the policy, or else of the cluster.
     #[serde(skip)]
     pub effective_trash_retention: Duration,
+    /// The erasure coding settings of the policy, or else of the cluster.
+    #[serde(skip)]
+    pub effective_erasure: ErasureSettings,
 }
 
 /// The policy of a subvolume. A setting that is `None` is taken from the cluster.
@@ -78,11 +85,32 @@ pub struct PolicyView {
     pub write_once: bool,
     /// How long the trash keeps entries, in milliseconds.
     pub trash_retention_ms: Option<i64>,
+    /// `off` or the scheme of erasure coding.
+    #[serde(serialize_with = "serialize_mode")]
+    pub erasure: Option<ErasureMode>,
+    /// The age at which chunks are encoded, in seconds.
+    pub erasure_after_s: Option<u32>,
+}
+
+impl PolicyView {
+    /// The settings for erasure coding.
+    #[must_use]
+    pub fn erasure_policy(self) -> ErasurePolicy {
+        ErasurePolicy {
+            mode: self.erasure,
+            after_s: self.erasure_after_s,
+        }
+    }
+}
+
+fn serialize_mode<S: Serializer>(mode: &Option<ErasureMode>, out: S) -> Result<S::Ok, S::Error> {
+    mode.map(|mode| mode.to_string()).serialize(out)
 }
 
 impl From<v1::SubvolumeInfo> for SubvolumeView {
     fn from(info: v1::SubvolumeInfo) -> Self {
         let policy = info.policy.unwrap_or_default();
+        let erasure = policy_of(policy.erasure);
         let blocked = Some(info.conversion_blocked).filter(|reason| !reason.is_empty());
         let retention_ns = info.effective_trash_retention_ns.unsigned_abs();
         Self {
@@ -104,9 +132,12 @@ impl From<v1::SubvolumeInfo> for SubvolumeView {
                 replicas: policy.replicas,
                 write_once: policy.write_once,
                 trash_retention_ms: policy.trash_retention_ns.map(|ns| ns / 1_000_000),
+                erasure: erasure.mode,
+                erasure_after_s: erasure.after_s,
             },
             schedule: info.schedule.unwrap_or_default(),
             effective_replicas: info.effective_replicas,
+            effective_erasure: info.effective_erasure.into(),
             effective_trash_retention: Duration::from_nanos(retention_ns),
         }
     }

@@ -1,5 +1,5 @@
-//! The `PutChunk`, `PutBatch`, `GetChunk`, `ReadBlocks` and `StatChunks` RPCs. Retries are up to the
-//! callers.
+//! The `PutChunk`, `PutBatch`, `GetChunk`, `ReadBlocks`, `DecodeChunk` and `StatChunks` RPCs. Retries
+//! are up to the callers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use dfs_common::{
     ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId, UploadId, credential::Capability,
 };
 use dfs_proto::{
-    convert,
+    DECODE_BYTES_MAX, convert,
     status::RpcError,
     v1::{
         self, framed_request::Method, framed_response::Reply,
@@ -16,6 +16,7 @@ use dfs_proto::{
     },
 };
 use dfs_rpc::stream::{self, StreamItem};
+use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::{
     hash::ChunkChecksums,
@@ -25,6 +26,9 @@ use crate::{
 /// Minimum transfer rate, in bytes per second. The transfer time at this rate is added to the RPC
 /// timeout.
 const MIN_BYTES_PER_S: u64 = 1 << 20;
+
+/// Maximum number of concurrent `DecodeChunk` requests for one range.
+const DECODES_MAX: usize = 4;
 
 /// The inputs of a new chunk's id.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +133,7 @@ pub(crate) async fn put(
         index: put.id.index,
         attempt: put.id.attempt,
         upload_limit: placement.upload_limit,
+        may_use_reserve: false,
     };
     let in_flight = primary.start_request();
     let body = stream::buffered_body(&header, put.data, &connection.traffic);
@@ -342,6 +347,58 @@ pub(crate) async fn get(
             call,
         )
         .await
+}
+
+/// Has `node` compute a range like that of [`get`] from the stripe of the chunk.
+///
+/// # Errors
+/// The node or the connection failed, or the node could not decode the range.
+pub(crate) async fn decode(
+    nodes: &StoragePool,
+    node: &StorageNode,
+    cluster_id: ClusterId,
+    chunk: &ChunkRef,
+    (offset, length): (u32, u32),
+    rpc_timeout: Duration,
+) -> Result<ChunkData, RpcError> {
+    let end = offset + length;
+    let decode_part = |start: u32| async move {
+        let length = (end - start).min(DECODE_BYTES_MAX as u32);
+        let request = v1::DecodeChunkRequest {
+            cluster_id: convert::id_bytes(cluster_id.as_bytes()),
+            node_id: node.id.0,
+            range: Some(range_to_wire(chunk, (start, length))),
+        };
+        let connection = nodes.connection(node)?;
+        let mut client = StorageServiceClient::new(connection.channel.clone());
+        let call = async move { Ok(client.decode_chunk(request).await?.into_inner()) };
+        let timeout = transfer_timeout(rpc_timeout, length.into());
+        let response = nodes
+            .call_with_timeout(timeout, node, &connection, call)
+            .await?;
+        let header = response.header.ok_or_else(mismatch)?;
+        check_header(&header, start, length)?;
+        if response.data.len() != length as usize {
+            return Err(mismatch());
+        }
+        Ok((header, response.data))
+    };
+    let parts: Vec<_> = (offset..end)
+        .step_by(DECODE_BYTES_MAX)
+        .map(decode_part)
+        .collect();
+    let mut parts = futures::stream::iter(parts).buffered(DECODES_MAX);
+    let (header, first) = parts.try_next().await?.ok_or_else(mismatch)?;
+    let mut data = ChunkData {
+        header,
+        pieces: vec![first],
+    };
+    while let Some((header, piece)) = parts.try_next().await? {
+        data.header.length += header.length;
+        data.header.block_crc32c.extend(header.block_crc32c);
+        data.pieces.push(piece);
+    }
+    Ok(data)
 }
 
 fn check_header(header: &v1::GetChunkHeader, offset: u32, length: u32) -> Result<(), RpcError> {

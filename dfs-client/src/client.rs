@@ -729,6 +729,7 @@ impl Client {
             available_bytes: response.available_bytes,
             inodes: response.inodes,
             replication: response.replication,
+            erasure: response.erasure.map(TryInto::try_into).transpose()?,
             quota: response.quota.map(Into::into).unwrap_or_default(),
             usage: response.usage.map(Into::into).unwrap_or_default(),
         })

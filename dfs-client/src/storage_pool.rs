@@ -33,7 +33,7 @@ use crate::framed_pool::FramedPools;
 /// suspect.
 const AVOID_TIME: Duration = Duration::from_secs(10);
 /// Wait time after which a node that loses a hedged read counts as failed rather than slow.
-const HUNG_AFTER: Duration = Duration::from_millis(500);
+pub(crate) const HUNG_AFTER: Duration = Duration::from_millis(500);
 /// HTTP/2 connections per node. Each connection is served by one thread, so a second one lets large
 /// transfers overlap.
 const CONNECTIONS_PER_NODE: usize = 2;
@@ -113,6 +113,11 @@ pub(crate) struct ReadScore {
 }
 
 impl ReadScore {
+    /// Returns whether the node has failed recently, or is suspect or dead.
+    pub(crate) fn is_unhealthy(self) -> bool {
+        self.unhealthy
+    }
+
     /// Returns the score of the replica that all clients prefer for a chunk. The chunk is then open
     /// and cached on one node rather than on each, until that node is twice as loaded as another.
     pub(crate) fn preferred(self) -> Self {

@@ -3,7 +3,9 @@
 use std::fmt;
 
 use dfs_common::{
-    Attr, ErrorCode, FileKind, InodeId, name,
+    Attr, ErrorCode, FileKind, InodeId,
+    erasure::ErasureScheme,
+    name,
     subvolume::{Quota, Usage},
 };
 use dfs_proto::v1;
@@ -138,13 +140,25 @@ pub struct StatFs {
     pub available_bytes: u64,
     /// Number of inodes in use.
     pub inodes: u64,
-    /// Replication factor of the subvolume or the cluster. Divide raw bytes by it to get usable
-    /// bytes.
+    /// Replication factor of the subvolume or the cluster.
     pub replication: u32,
+    /// The scheme with which its cold data is encoded; `None` if it stays replicated.
+    pub erasure: Option<ErasureScheme>,
     /// Quota of the subvolume; unlimited outside of subvolumes.
     pub quota: Quota,
     /// Usage of the subvolume; zero outside of subvolumes.
     pub usage: Usage,
+}
+
+impl StatFs {
+    /// Converts raw bytes to the bytes of large files that they hold, once these are cold.
+    #[must_use]
+    pub fn usable_bytes(&self, raw_bytes: u64) -> u64 {
+        match self.erasure {
+            Some(scheme) => scheme.usable_bytes(raw_bytes),
+            None => raw_bytes / u64::from(self.replication.max(1)),
+        }
+    }
 }
 
 /// A file found by the prefix of its path.

@@ -101,6 +101,10 @@ bytes_id!(
     UploadId, 16
 );
 bytes_id!(
+    /// Identifies a stripe of erasure-coded chunks. It is the [`UploadId`] of the parity chunks.
+    StripeId, 16
+);
+bytes_id!(
     /// Identifies a credential: the first 16 bytes of the SHA-256 of its public key.
     CredentialId, 16
 );
@@ -268,6 +272,20 @@ impl UploadId {
     }
 }
 
+impl StripeId {
+    /// A fresh identifier for a stripe that begins with `chunk`.
+    #[must_use]
+    pub fn generate(chunk: ChunkId) -> Self {
+        Self(UploadId::generate(chunk.ino()).0)
+    }
+
+    /// The upload under which the jobs of the stripe store chunks.
+    #[must_use]
+    pub fn upload_id(self) -> UploadId {
+        UploadId(self.0)
+    }
+}
+
 /// An object that a client uses and that the leader must not garbage-collect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Pin {
@@ -330,6 +348,14 @@ impl ChunkId {
         Self::from_hashes(&name, upload_id.ino(), name)
     }
 
+    /// The id of the parity chunk `index` of a stripe. No client can store a chunk under it either.
+    #[must_use]
+    pub fn of_parity(stripe: StripeId, index: u8) -> Self {
+        let mut input = [index; StripeId::LEN + 1];
+        input[..StripeId::LEN].copy_from_slice(&stripe.0);
+        Self::from_hashes(&sha256(&stripe.0), stripe.upload_id().ino(), sha256(&input))
+    }
+
     fn from_hashes(shard_hash: &[u8; 32], ino: InodeId, name: [u8; 32]) -> Self {
         let mut prefix = ino.0.to_be_bytes();
         prefix[..2].copy_from_slice(&shard_hash[..2]);
@@ -365,10 +391,16 @@ impl ChunkId {
         self.0.first_chunk().expect("an id starts with its prefix")
     }
 
+    /// The inode that the chunk was written for.
+    #[must_use]
+    pub fn ino(&self) -> InodeId {
+        InodeId(u64::from_be_bytes(*self.prefix()) & InodeId::ORIGINAL_MASK)
+    }
+
     /// The group of the inode that the chunk was written for.
     #[must_use]
     pub fn group(&self) -> MetaGroupId {
-        InodeId(u64::from_be_bytes(*self.prefix())).group()
+        self.ino().group()
     }
 
     /// The SHA-256 part, which is unique by itself.

@@ -10,6 +10,7 @@ pub mod chunk_digest;
 pub mod commit;
 pub mod credential;
 pub mod disk_report;
+pub mod erasure;
 pub mod error;
 pub mod id;
 pub mod layout;
@@ -29,7 +30,7 @@ pub use attr::{Attr, FileKind, SetAttr, SetTime, XattrPresence};
 pub use error::ErrorCode;
 pub use id::{
     ChunkId, ClusterId, CredentialId, InodeId, MetaGroupId, NodeId, SessionId, SnapshotId,
-    SubvolumeId, UploadId, Uuid,
+    StripeId, SubvolumeId, UploadId, Uuid,
 };
 pub use layout::{ChunkRef, ChunkSlice, Extent, Layout};
 pub use time::Timestamp;

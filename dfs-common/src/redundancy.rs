@@ -1,6 +1,9 @@
 //! The rule that decides whether a chunk is safe, endangered or lost.
 
-/// The replicas of a chunk, given the state of their nodes.
+use crate::{id::NodeId, layout::Replicas};
+
+/// The replicas of a chunk, given the state of their nodes. A member of a stripe counts as having as
+/// many replicas as it takes node failures to lose it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ChunkRedundancy {
     /// Replicas on nodes that are neither dead nor removed.
@@ -9,6 +12,9 @@ pub struct ChunkRedundancy {
     pub counted: u32,
     /// The replication factor of the chunk's subvolume; at least 1.
     pub wanted: u32,
+    /// The replicas that repair has to add. A member of a stripe may lack redundancy only because
+    /// of the other members, and then needs none.
+    pub missing: u32,
 }
 
 /// How well a chunk is protected, from worst to best.
@@ -32,10 +38,42 @@ impl ChunkRedundancy {
     /// The redundancy of a chunk with `replicas` replicas, none of them on a draining node.
     #[must_use]
     pub fn with_replicas(replicas: u32, wanted: u32) -> Self {
+        Self::new(replicas, replicas, wanted)
+    }
+
+    /// The redundancy of a replicated chunk.
+    #[must_use]
+    pub fn new(live: u32, counted: u32, wanted: u32) -> Self {
         Self {
-            live: replicas,
-            counted: replicas,
+            live,
+            counted,
             wanted,
+            missing: wanted.saturating_sub(counted),
+        }
+    }
+
+    /// The redundancy of the member `index` of a stripe. `live` and `counted` describe the same
+    /// stripe, with the nodes that the fields of these names count.
+    #[must_use]
+    pub fn of_member(
+        live: &StripeHolders,
+        counted: &StripeHolders,
+        index: usize,
+        need: MemberNeed,
+    ) -> Self {
+        let wanted = (live.members.len() - live.data_count) as u32 + 1;
+        let own = counted.members[index].len() as u32;
+        let missing = match need {
+            _ if live.is_decodable() => counted.lacks_own_node(index).into(),
+            // The stripe protects nothing until some nodes return, so replicas take its place.
+            MemberNeed::Content => wanted.saturating_sub(own),
+            MemberNeed::Decoding => (own == 0 && !live.members[index].is_empty()).into(),
+        };
+        Self {
+            live: live.failures_to_lose(index),
+            counted: counted.failures_to_lose(index),
+            wanted,
+            missing,
         }
     }
 
@@ -62,13 +100,155 @@ impl ChunkRedundancy {
     /// Whether repair has to add a replica.
     #[must_use]
     pub fn is_under_replicated(self) -> bool {
-        self.level() < RedundancyLevel::Safe
+        self.missing > 0
     }
 
     /// Whether a replica can be trimmed.
     #[must_use]
     pub fn is_over_replicated(self) -> bool {
         self.level() == RedundancyLevel::Excess
+    }
+}
+
+/// What a member of a stripe is kept for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MemberNeed {
+    /// A file, a snapshot or a backup needs its bytes.
+    Content,
+    /// It is parity or deleted data, which serves only to decode the others.
+    Decoding,
+}
+
+/// The nodes that hold each member of a stripe.
+///
+/// Normally each member is on one node of its own. While replicas move or after nodes return, a
+/// member may have several, and a node may hold several members, of which only one counts.
+#[derive(Clone, Debug)]
+pub struct StripeHolders {
+    data_count: usize,
+    members: Vec<Replicas>,
+}
+
+impl StripeHolders {
+    /// Describes a stripe of which the first `data_count` members are data chunks.
+    #[must_use]
+    pub fn new(data_count: usize, members: impl IntoIterator<Item = Replicas>) -> Self {
+        Self {
+            data_count,
+            members: members.into_iter().collect(),
+        }
+    }
+
+    /// The nodes of the member `index`.
+    #[must_use]
+    pub fn of(&self, index: usize) -> &[NodeId] {
+        &self.members[index]
+    }
+
+    /// Replaces the nodes of the member `index`.
+    pub fn set(&mut self, index: usize, nodes: Replicas) {
+        self.members[index] = nodes;
+    }
+
+    /// The nodes of all members, each once.
+    #[must_use]
+    pub fn nodes(&self) -> Replicas {
+        let mut nodes: Replicas = self.members.iter().flatten().copied().collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes
+    }
+
+    /// Whether enough members are present to compute the others.
+    #[must_use]
+    pub fn is_decodable(&self) -> bool {
+        self.present() >= self.data_count
+    }
+
+    /// Whether every member is on a node of its own.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.spread() == self.members.len()
+    }
+
+    /// Whether some members are present only on nodes that others need.
+    #[must_use]
+    pub fn is_crowded(&self) -> bool {
+        self.spread() < self.present()
+    }
+
+    /// The nodes on which the member `index` would add no redundancy, because the others need them.
+    #[must_use]
+    pub fn reserved_by_others(&self, index: usize) -> Replicas {
+        let mut others = self.clone();
+        others.members[index].clear();
+        let spread = others.spread();
+        let mut nodes = others.nodes();
+        nodes.retain(|node| {
+            let mut without_node = others.clone();
+            for holders in &mut without_node.members {
+                holders.retain(|holder| holder != node);
+            }
+            without_node.spread() < spread
+        });
+        nodes
+    }
+
+    /// The number of node failures that it takes to lose the member `index`.
+    #[must_use]
+    pub fn failures_to_lose(&self, index: usize) -> u32 {
+        let own = self.members[index].len();
+        if !self.is_decodable() {
+            return own as u32;
+        }
+        let to_break_stripe = self.spread().saturating_sub(self.data_count) + 1;
+        (to_break_stripe + own.saturating_sub(1)) as u32
+    }
+
+    /// Whether the member `index` has no node, or competes for its nodes with other members.
+    fn lacks_own_node(&self, index: usize) -> bool {
+        let spread = self.spread();
+        if spread == self.members.len() {
+            return false;
+        }
+        let mut others = self.clone();
+        others.members[index].clear();
+        others.spread() == spread
+    }
+
+    fn present(&self) -> usize {
+        let present = self.members.iter().filter(|nodes| !nodes.is_empty());
+        present.count()
+    }
+
+    /// The number of members that can have a node of their own.
+    fn spread(&self) -> usize {
+        self.assign().into_iter().flatten().count()
+    }
+
+    /// Gives as many members as possible one of their nodes, no two the same: a maximum bipartite
+    /// matching, found with augmenting paths (Kuhn, 1955).
+    fn assign(&self) -> Vec<Option<NodeId>> {
+        let mut assigned = vec![None; self.members.len()];
+        for index in 0..self.members.len() {
+            self.augment(index, &mut assigned, &mut Replicas::new());
+        }
+        assigned
+    }
+
+    fn augment(&self, index: usize, assigned: &mut [Option<NodeId>], tried: &mut Replicas) -> bool {
+        for &node in &self.members[index] {
+            if tried.contains(&node) {
+                continue;
+            }
+            tried.push(node);
+            let owner = assigned.iter().position(|other| *other == Some(node));
+            if owner.is_none_or(|owner| self.augment(owner, assigned, tried)) {
+                assigned[index] = Some(node);
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -88,12 +268,64 @@ mod tests {
             (4, 3, 3, RedundancyLevel::Safe),
             (4, 4, 3, RedundancyLevel::Excess),
         ] {
-            let redundancy = ChunkRedundancy {
-                live,
-                counted,
-                wanted,
-            };
+            let redundancy = ChunkRedundancy::new(live, counted, wanted);
             assert_eq!(redundancy.level(), expected, "{redundancy:?}");
         }
+    }
+
+    /// A stripe with two data chunks.
+    fn holders(members: &[&[u32]]) -> StripeHolders {
+        let nodes = |ids: &&[u32]| ids.iter().copied().map(NodeId).collect();
+        StripeHolders::new(2, members.iter().map(nodes))
+    }
+
+    /// Returns (live, missing) of each member, none of them on a draining node.
+    fn members(nodes: &[&[u32]]) -> Vec<(u32, u32)> {
+        let stripe = holders(nodes);
+        let need = |index| match index {
+            0 | 1 => MemberNeed::Content,
+            _ => MemberNeed::Decoding,
+        };
+        (0..nodes.len())
+            .map(|index| ChunkRedundancy::of_member(&stripe, &stripe, index, need(index)))
+            .map(|redundancy| (redundancy.live, redundancy.missing))
+            .collect()
+    }
+
+    #[test]
+    fn only_the_lost_members_of_a_stripe_need_repair() {
+        assert_eq!(members(&[&[1], &[2], &[3], &[4]]), [(3, 0); 4]);
+        assert_eq!(
+            members(&[&[], &[2], &[3], &[4]]),
+            [(2, 1), (2, 0), (2, 0), (2, 0)]
+        );
+        assert_eq!(
+            members(&[&[], &[2], &[], &[4]]),
+            [(1, 1), (1, 0), (1, 1), (1, 0)]
+        );
+    }
+
+    #[test]
+    fn data_that_survives_its_stripe_is_replicated() {
+        assert_eq!(
+            members(&[&[], &[2], &[], &[]]),
+            [(0, 3), (1, 2), (0, 0), (0, 0)]
+        );
+    }
+
+    #[test]
+    fn members_on_one_node_count_once() {
+        assert_eq!(
+            members(&[&[1], &[1], &[3], &[4]]),
+            [(2, 1), (2, 1), (2, 0), (2, 0)]
+        );
+        assert!(holders(&[&[1], &[1], &[3], &[]]).is_crowded());
+        assert!(holders(&[&[1, 2], &[1], &[3], &[4]]).is_complete());
+    }
+
+    #[test]
+    fn a_node_with_an_excess_replica_can_take_another_member() {
+        let stripe = holders(&[&[1, 2], &[], &[3], &[4]]);
+        assert_eq!(stripe.reserved_by_others(1)[..], [NodeId(3), NodeId(4)]);
     }
 }

@@ -1,5 +1,7 @@
 //! The settings of subvolumes: directory trees with their own snapshots, quota and policy.
 
+use crate::erasure::ErasurePolicy;
+
 /// The hidden directory in the root of a subvolume that contains its snapshots.
 pub const SNAPSHOT_DIRECTORY: &[u8] = b".snapshot";
 
@@ -30,6 +32,8 @@ pub struct SubvolumePolicy {
     pub write_once: bool,
     /// How long content stays in the trash, in nanoseconds; 0 keeps nothing.
     pub trash_retention_ns: Option<i64>,
+    /// How cold chunks are stored.
+    pub erasure: ErasurePolicy,
 }
 
 /// The interval of a scheduled snapshot.

@@ -13,7 +13,8 @@ use dfs_admin::{
 };
 use dfs_common::{
     Attr, ChunkRef, Extent, Layout, NodeId,
-    redundancy::{ChunkRedundancy, RedundancyLevel},
+    erasure::Stripe,
+    redundancy::{ChunkRedundancy, MemberNeed, RedundancyLevel, StripeHolders},
 };
 use dfs_proto::v1::NodeState;
 
@@ -30,7 +31,6 @@ const PAGE_EXTENTS: u32 = 32;
 #[derive(Template)]
 #[template(path = "replica_map.html")]
 pub(crate) struct ReplicaMap {
-    replication: u32,
     /// The nodes that hold a replica of any extent of the page, by rack and name.
     nodes: Vec<ReplicaHolder>,
     extents: Vec<ExtentRow>,
@@ -69,7 +69,8 @@ struct ExtentRow {
     length: String,
     chunk: String,
     holders: Vec<ReplicaHolder>,
-    live_replicas: usize,
+    /// How many of its replicas, or of the members of its stripe, are live.
+    live: String,
     tone: Tone,
 }
 
@@ -77,19 +78,28 @@ impl ExtentRow {
     fn new(
         extent: &Extent,
         chunk: &ChunkRef,
+        stripe: Option<&Stripe>,
         nodes: &BTreeMap<NodeId, ReplicaHolder>,
+        status: &ClusterStatus,
         replication: u32,
     ) -> Self {
         let mut holders: Vec<_> = chunk.replicas.iter().map(|id| nodes[id].clone()).collect();
         holders.sort_by(|a, b| a.name.cmp(&b.name));
-        let live_replicas = holders.iter().filter(|node| node.is_live).count();
+        let (redundancy, live) = match stripe.and_then(|s| Some((s, s.index_of(chunk.id)?))) {
+            Some((stripe, index)) => describe_member(stripe, index, status),
+            None => {
+                let live = holders.iter().filter(|node| node.is_live).count() as u32;
+                let redundancy = ChunkRedundancy::with_replicas(live, replication);
+                (redundancy, format!("{live} of {replication}"))
+            }
+        };
         Self {
             offset: extent.offset,
             length: bytes(extent.data.length.into()),
             chunk: chunk.id.to_string(),
             holders,
-            live_replicas,
-            tone: match ChunkRedundancy::with_replicas(live_replicas as u32, replication).level() {
+            live,
+            tone: match redundancy.level() {
                 RedundancyLevel::Lost => Tone::Err,
                 RedundancyLevel::Endangered | RedundancyLevel::Degraded => Tone::Warn,
                 _ => Tone::Ok,
@@ -118,13 +128,18 @@ impl ReplicaMap {
     ) -> Result<Self, CliError> {
         let response = dfs.client().layout(attr.ino, offset, PAGE_EXTENTS).await;
         let (_, layout, _) = response.context("cannot show", path)?;
+        let ids: Vec<_> = layout.chunks.iter().map(|chunk| chunk.id).collect();
+        let located = dfs.admin().locate_chunks(&ids).await?;
         let holders = holders(&layout, status);
         let extents: Vec<_> = layout
             .extents
             .iter()
             .map(|extent| {
                 let chunk = &layout.chunks[extent.data.chunk as usize];
-                ExtentRow::new(extent, chunk, &holders, replication)
+                let stripe = located
+                    .get(&chunk.id)
+                    .and_then(|found| found.stripe.as_deref());
+                ExtentRow::new(extent, chunk, stripe, &holders, status, replication)
             })
             .collect();
         let mut nodes: Vec<_> = holders.into_values().collect();
@@ -139,7 +154,6 @@ impl ReplicaMap {
             bytes(attr.size)
         );
         Ok(Self {
-            replication,
             nodes,
             extents,
             scope: if offset > 0 || next.is_some() {
@@ -169,6 +183,27 @@ impl ReplicaMap {
             format!("{extents} fully replicated{}", self.scope),
         )
     }
+}
+
+/// Returns the redundancy of the member `index` of `stripe`, and a count of the live members.
+fn describe_member(
+    stripe: &Stripe,
+    index: usize,
+    status: &ClusterStatus,
+) -> (ChunkRedundancy, String) {
+    let is_live = |id: &NodeId| {
+        let node = status.nodes.iter().find(|node| node.id == id.0);
+        node.is_none_or(StorageNodeStatus::is_serving)
+    };
+    let members = stripe.members.iter();
+    let live = members.map(|member| member.replicas.iter().copied().filter(is_live).collect());
+    let live = StripeHolders::new(stripe.data_count(), live);
+    let count = stripe.members.len();
+    let present = (0..count).filter(|at| !live.of(*at).is_empty()).count();
+    (
+        ChunkRedundancy::of_member(&live, &live, index, MemberNeed::Content),
+        format!("{present} of {count} in a {} stripe", stripe.scheme),
+    )
 }
 
 /// Returns every node that holds a replica of a chunk in `layout`.

@@ -111,11 +111,15 @@ impl<'a> SubvolumeSummary<'a> {
             Duration::ZERO => "no trash".to_owned(),
             retention => format!("trash kept for {}", HumanDuration(retention)),
         };
-        if self.info.policy.write_once {
-            format!("write-once, {trash}")
-        } else {
-            trash
-        }
+        let erasure = self.info.effective_erasure;
+        let encoded = erasure.mode.scheme().map(|_| erasure.describe());
+        let write_once = self.info.policy.write_once.then(|| "write-once".to_owned());
+        let settings: Vec<String> = encoded
+            .into_iter()
+            .chain(write_once)
+            .chain([trash])
+            .collect();
+        settings.join(", ")
     }
 }
 

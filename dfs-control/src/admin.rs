@@ -3,12 +3,13 @@
 
 mod request;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use dfs_client::{Client, Credentials, Error, LocalFileError};
 use dfs_common::{
-    CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId,
+    ChunkId, ChunkRef, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId,
     credential::{AccessScope, Role},
+    erasure::Stripe,
 };
 use dfs_proto::{
     convert,
@@ -31,6 +32,17 @@ pub use self::request::AdminRequest;
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A streamed response fails if it stalls for this long.
 const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of chunks per `GetChunkLocations` RPC.
+const LOCATE_BATCH_MAX: usize = 1024;
+
+/// The metadata of a chunk.
+#[derive(Clone, Debug)]
+pub struct LocatedChunk {
+    /// The chunk, with its recorded replicas.
+    pub chunk: ChunkRef,
+    /// Its stripe; `None` if it is replicated.
+    pub stripe: Option<Arc<Stripe>>,
+}
 
 /// The administrative API of a cluster.
 ///
@@ -49,6 +61,37 @@ impl AdminClient {
         Self {
             client: client.clone(),
         }
+    }
+
+    /// Returns the metadata of those of the chunks `ids` that exist.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn locate_chunks(
+        &self,
+        ids: &[ChunkId],
+    ) -> Result<HashMap<ChunkId, LocatedChunk>, Error> {
+        let mut chunks = HashMap::new();
+        for batch in ids.chunks(LOCATE_BATCH_MAX) {
+            let ids = batch.iter().map(|id| convert::id_bytes(id.as_bytes()));
+            let request = v1::GetChunkLocationsRequest {
+                chunk_ids: ids.collect(),
+                ..v1::GetChunkLocationsRequest::default()
+            };
+            let response = self.send(request).await?;
+            let mut stripes = HashMap::new();
+            for stripe in response.stripes {
+                let stripe = Arc::new(Stripe::try_from(stripe)?);
+                let members = stripe.members.iter();
+                stripes.extend(members.map(|member| (member.id, Arc::clone(&stripe))));
+            }
+            for chunk in response.chunks {
+                let chunk = ChunkRef::try_from(chunk)?;
+                let stripe = stripes.get(&chunk.id).cloned();
+                chunks.insert(chunk.id, LocatedChunk { chunk, stripe });
+            }
+        }
+        Ok(chunks)
     }
 
     /// Sends `request` to the leader, retrying until the client's deadline.

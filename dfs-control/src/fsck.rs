@@ -8,6 +8,9 @@
 //! therefore rechecked against fresh metadata, and skipped nodes are retried after a few minutes.
 //! Confirmed discrepancies are reported to the leader, which schedules repair. A chunk that is
 //! deleted during the check, for example by an overwrite or by compaction, is not a discrepancy.
+//!
+//! The health of an erasure-coded chunk depends on all members of its stripe, so those are checked
+//! with it.
 
 mod layout_pager;
 
@@ -27,8 +30,10 @@ use dfs_client::{Client, Error};
 use dfs_common::{
     ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId,
     checksum::{self, BLOCK_BYTES},
+    erasure::{ErasureScheme, Stripe},
+    layout::Replicas,
     node::NodeState,
-    redundancy::{ChunkRedundancy, RedundancyLevel},
+    redundancy::{ChunkRedundancy, MemberNeed, RedundancyLevel, StripeHolders},
 };
 use dfs_proto::{convert, status::RpcError, v1, v1::storage_service_client::StorageServiceClient};
 
@@ -42,11 +47,11 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, seq::IndexedRandom as _};
 use serde::{Serialize, Serializer};
 
-use crate::AdminClient;
+use crate::{AdminClient, LocatedChunk};
 
 /// Number of chunks checked at a time.
 const WINDOW_CHUNKS: usize = 4096;
-/// Maximum number of chunks per `StatChunks` or `GetChunkLocations` RPC.
+/// Maximum number of chunks per `StatChunks` RPC.
 const STAT_BATCH_MAX: usize = 1024;
 /// Concurrent verifications per node. Two keep the disk busy while a response is in transit.
 const VERIFY_PARALLEL: usize = 2;
@@ -180,6 +185,8 @@ struct NodeList {
     replication: usize,
     /// The replication factors of the subvolumes.
     subvolume_replication: HashMap<SubvolumeId, usize>,
+    /// Whether the cluster has any erasure-coded chunks.
+    has_stripes: bool,
     fetched_at: Instant,
 }
 
@@ -202,6 +209,7 @@ impl NodeList {
                 .iter()
                 .map(|info| (SubvolumeId(info.id), info.effective_replicas as usize))
                 .collect(),
+            has_stripes: status.erasure.is_some_and(|totals| totals.stripes > 0),
             fetched_at: Instant::now(),
         };
 
@@ -296,6 +304,8 @@ pub struct ChunkFinding {
     pub health: ChunkHealth,
     /// The replication factor of the file.
     pub replication: usize,
+    /// The state of the chunk's stripe; `None` if the chunk is replicated.
+    pub stripe: Option<StripeFinding>,
     /// Nodes with a good replica: a verified one or, without verification, a recorded one that
     /// exists. An unrecorded, unverified replica does not count, because it may have been removed
     /// from the metadata for being corrupt.
@@ -308,6 +318,19 @@ pub struct ChunkFinding {
     pub unreachable: Vec<NodeId>,
     /// Nodes with a replica that is not recorded in the metadata.
     pub unrecorded: Vec<NodeId>,
+}
+
+/// The stripe of a chunk with a problem.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StripeFinding {
+    /// Its scheme.
+    pub scheme: ErasureScheme,
+    /// Its number of members.
+    pub members: usize,
+    /// Number of members with a good replica.
+    pub good_members: usize,
+    /// Whether the chunk is not part of the file, but only protects the part at this offset.
+    pub is_other_member: bool,
 }
 
 /// A node that has failed to respond during a check.
@@ -347,6 +370,8 @@ pub struct FsckStats {
     pub replicas: u64,
     /// Total size of the chunks in bytes, not counting replication.
     pub bytes: u64,
+    /// Number of the chunks that are erasure-coded.
+    pub encoded_chunks: u64,
 }
 
 /// A chunk to check.
@@ -356,6 +381,9 @@ struct FileChunk {
     subvolume: SubvolumeId,
     offset: u64,
     chunk: ChunkRef,
+    stripe: Option<Arc<Stripe>>,
+    /// [`MemberNeed::Decoding`] for another member of the stripe of the file's chunk at `offset`.
+    need: MemberNeed,
 }
 
 /// The responses of all nodes for a set of chunks.
@@ -545,6 +573,8 @@ impl Fsck {
                         subvolume: current.subvolume,
                         offset,
                         chunk: chunk.clone(),
+                        stripe: None,
+                        need: MemberNeed::Content,
                     }));
                     if window.len() >= WINDOW_CHUNKS {
                         self.check_window(files, std::mem::take(&mut window), &mut on_event)
@@ -561,13 +591,22 @@ impl Fsck {
     async fn check_window(
         &self,
         files: &[FsckTarget],
-        window: Vec<FileChunk>,
+        mut window: Vec<FileChunk>,
         on_event: &mut impl FnMut(FsckEvent<'_>),
     ) -> Result<(), Error> {
         if window.is_empty() {
             return Ok(());
         }
         let mut list = self.list();
+        // A layout does not show stripes, but an encoded chunk usually has a single replica.
+        let has_few_replicas = |file_chunk: &FileChunk| {
+            file_chunk.chunk.replicas.len() < self.replication(file_chunk.subvolume)
+        };
+        if list.has_stripes || window.iter().any(has_few_replicas) {
+            window = self.refresh_chunks(window).await?;
+        }
+        let own_chunks = window.len();
+        add_other_members(&mut window);
         let mut replicas = window
             .iter()
             .flat_map(|file_chunk| file_chunk.chunk.replicas.iter());
@@ -617,13 +656,15 @@ impl Fsck {
         self.report_bad_replicas(findings.iter().map(|(_, finding)| finding))
             .await?;
         // Report a corrupt replica even if its node has since deleted or replaced it.
-        let mut corrupt_in_first_pass: HashMap<(usize, u64), Vec<NodeId>> = suspicious
+        let mut corrupt_in_first_pass: HashMap<(usize, u64, ChunkId), Vec<NodeId>> = suspicious
             .into_iter()
-            .map(|(file_chunk, finding)| ((file_chunk.file, file_chunk.offset), finding.corrupt))
+            .map(|(file_chunk, found)| {
+                ((file_chunk.file, found.offset, found.chunk), found.corrupt)
+            })
             .collect();
         for (file, finding) in &mut findings {
             let previously_corrupt = corrupt_in_first_pass
-                .remove(&(*file, finding.offset))
+                .remove(&(*file, finding.offset, finding.chunk))
                 .unwrap_or_default();
             let removed_since: Vec<_> = previously_corrupt
                 .into_iter()
@@ -636,9 +677,11 @@ impl Fsck {
         }
         findings.retain(|(_, finding)| !finding.is_healthy());
         findings.sort_by_key(|(file, finding)| (*file, finding.offset));
+        let window = &window[..own_chunks];
         on_event(FsckEvent::Progress(FsckStats {
             files: 0,
             chunks: window.len() as u64,
+            encoded_chunks: window.iter().filter(|chunk| chunk.stripe.is_some()).count() as u64,
             replicas: results
                 .present
                 .values()
@@ -655,30 +698,34 @@ impl Fsck {
         Ok(())
     }
 
-    /// Returns `file_chunks` with their current replica lists, omitting deleted chunks.
+    /// Returns `file_chunks` with their current replica lists and stripes, omitting deleted chunks.
     async fn refresh_chunks(
         &self,
         mut file_chunks: Vec<FileChunk>,
     ) -> Result<Vec<FileChunk>, Error> {
         let current = self.locate(&file_chunks).await?;
         file_chunks.retain_mut(|file_chunk| {
-            let chunk = current.get(&file_chunk.chunk.id);
-            chunk
-                .map(|chunk| file_chunk.chunk.replicas.clone_from(&chunk.replicas))
-                .is_some()
+            let Some(LocatedChunk { chunk, stripe }) = current.get(&file_chunk.chunk.id) else {
+                return false;
+            };
+            file_chunk.chunk.replicas.clone_from(&chunk.replicas);
+            file_chunk.stripe.clone_from(stripe);
+            stripe.is_some() || file_chunk.need == MemberNeed::Content
         });
         Ok(file_chunks)
     }
 
-    /// Omits the chunks that have been deleted, or whose replicas have moved, since `file_chunks`
+    /// Omits the chunks that have been deleted, or whose replicas or stripe have changed, since `file_chunks`
     /// was fetched.
     async fn retain_recorded(
         &self,
         mut file_chunks: Vec<FileChunk>,
     ) -> Result<Vec<FileChunk>, Error> {
         let current = self.locate(&file_chunks).await?;
-        file_chunks.retain(|FileChunk { chunk, .. }| {
-            current.get(&chunk.id).is_some_and(|now| {
+        let id_of = |stripe: &Option<Arc<Stripe>>| stripe.as_ref().map(|stripe| stripe.id);
+        file_chunks.retain(|FileChunk { chunk, stripe, .. }| {
+            current.get(&chunk.id).is_some_and(|located| {
+                let now = &located.chunk;
                 let has_lost = chunk
                     .replicas
                     .iter()
@@ -687,34 +734,27 @@ impl Fsck {
                     .replicas
                     .iter()
                     .any(|node| !chunk.replicas.contains(node));
-                !(has_lost && has_gained)
+                !(has_lost && has_gained) && id_of(stripe) == id_of(&located.stripe)
             })
         });
         Ok(file_chunks)
     }
 
     /// Returns the metadata of those `file_chunks` that still exist.
-    async fn locate(&self, file_chunks: &[FileChunk]) -> Result<HashMap<ChunkId, ChunkRef>, Error> {
-        let mut chunks = HashMap::new();
-        for batch in file_chunks.chunks(STAT_BATCH_MAX) {
-            let ids = batch.iter().map(|file_chunk| file_chunk.chunk.id);
-            let request = v1::GetChunkLocationsRequest {
-                chunk_ids: ids.map(|id| convert::id_bytes(id.as_bytes())).collect(),
-                ..v1::GetChunkLocationsRequest::default()
-            };
-            let response = self.admin.send(request).await?;
-            for chunk in response.chunks {
-                let chunk = ChunkRef::try_from(chunk)?;
-                chunks.insert(chunk.id, chunk);
-            }
-        }
-        Ok(chunks)
+    async fn locate(
+        &self,
+        file_chunks: &[FileChunk],
+    ) -> Result<HashMap<ChunkId, LocatedChunk>, Error> {
+        let ids: Vec<ChunkId> = file_chunks.iter().map(|found| found.chunk.id).collect();
+        self.admin.locate_chunks(&ids).await
     }
 
     async fn query_nodes(&self, list: &NodeList, window: &[FileChunk]) -> StatResults {
-        let chunks: BTreeMap<ChunkId, &ChunkRef> = window
-            .iter()
-            .map(|file_chunk| (file_chunk.chunk.id, &file_chunk.chunk))
+        let stripes = window.iter().filter_map(|found| found.stripe.as_ref());
+        let chunks: BTreeMap<ChunkId, &ChunkRef> = stripes
+            .flat_map(|stripe| &stripe.members)
+            .chain(window.iter().map(|file_chunk| &file_chunk.chunk))
+            .map(|chunk| (chunk.id, chunk))
             .collect();
         let responses =
             future::join_all(list.nodes.iter().map(|node| self.query_node(node, &chunks))).await;
@@ -834,6 +874,7 @@ impl Fsck {
     fn may_await_replica_ack(&self, file_chunk: &FileChunk, finding: &ChunkFinding) -> bool {
         !self.is_degraded.load(Ordering::Relaxed)
             && finding.health == ChunkHealth::UnderReplicated
+            && file_chunk.stripe.is_none()
             && file_chunk.chunk.replicas.len() < finding.replication
     }
 
@@ -865,6 +906,23 @@ impl Fsck {
         }
         Ok(())
     }
+}
+
+/// Adds the members that the stripes of `window` have besides its chunks, each once.
+fn add_other_members(window: &mut Vec<FileChunk>) {
+    let mut listed: BTreeSet<ChunkId> = window.iter().map(|found| found.chunk.id).collect();
+    let mut others = Vec::new();
+    for file_chunk in window.iter() {
+        let members = file_chunk.stripe.iter().flat_map(|stripe| &stripe.members);
+        for member in members.filter(|member| listed.insert(member.id)) {
+            others.push(FileChunk {
+                chunk: member.clone(),
+                need: MemberNeed::Decoding,
+                ..file_chunk.clone()
+            });
+        }
+    }
+    window.extend(others);
 }
 
 fn stat_request(chunks: &[&ChunkRef]) -> v1::StatChunksRequest {
@@ -908,36 +966,59 @@ fn evaluate(
         .into_iter()
         .filter(|node| !present.contains(node) && !corrupt.contains(node))
         .collect();
-    let (recorded, unrecorded): (Vec<NodeId>, Vec<NodeId>) = present
-        .iter()
-        .copied()
-        .partition(|node| chunk.replicas.contains(node));
-    let good = if verified { present } else { recorded };
-    let redundancy =
-        |replicas: usize| ChunkRedundancy::with_replicas(replicas as u32, replication as u32);
-    let may_return = unresponsive
-        .iter()
-        .filter(|node| results.not_dead.contains(node))
-        .count();
-    let health = match redundancy(good.len()).level() {
-        RedundancyLevel::Lost
-            if unrecorded.is_empty()
-                && unresponsive
-                    .iter()
-                    .all(|node| results.replaced.contains(node)) =>
-        {
-            ChunkHealth::Lost
-        }
+    let mut unrecorded = present;
+    unrecorded.retain(|node| !chunk.replicas.contains(node));
+    // The good replicas of a chunk, and its recorded ones on the unresponsive nodes that `may_count`.
+    let holders = |chunk: &ChunkRef, may_count: &dyn Fn(&NodeId) -> bool| -> Replicas {
+        let present = results.present.get(&chunk.id).into_iter().flatten();
+        let good = present.filter(|node| verified || chunk.replicas.contains(node));
+        let unknown = (chunk.replicas.iter())
+            .filter(|node| results.unresponsive.contains(node) && may_count(node));
+        good.chain(unknown).copied().collect()
+    };
+    let stripe = file_chunk.stripe.as_deref();
+    let redundancy = |may_count: &dyn Fn(&NodeId) -> bool| {
+        let Some((stripe, index)) = stripe.and_then(|s| Some((s, s.index_of(chunk.id)?))) else {
+            let replicas = holders(chunk, may_count).len();
+            return ChunkRedundancy::with_replicas(replicas as u32, replication as u32);
+        };
+        let members = stripe
+            .members
+            .iter()
+            .map(|member| holders(member, may_count));
+        let members = StripeHolders::new(stripe.data_count(), members);
+        ChunkRedundancy::of_member(&members, &members, index, file_chunk.need)
+    };
+    let good = holders(chunk, &|_| false).to_vec();
+    let is_gone = || {
+        let at_best = redundancy(&|node| !results.replaced.contains(node));
+        unrecorded.is_empty() && at_best.level() == RedundancyLevel::Lost
+    };
+    let health = match redundancy(&|_| false).level() {
+        // What this member means for the file shows in the health of the file's own chunk.
+        _ if file_chunk.need == MemberNeed::Decoding => ChunkHealth::Full,
+        RedundancyLevel::Lost if is_gone() => ChunkHealth::Lost,
         RedundancyLevel::Lost => ChunkHealth::Unknown,
         RedundancyLevel::Safe | RedundancyLevel::Excess => ChunkHealth::Full,
-        _ if redundancy(good.len() + may_return).has_enough_live() => ChunkHealth::Unconfirmed,
+        _ if redundancy(&|node| results.not_dead.contains(node)).has_enough_live() => {
+            ChunkHealth::Unconfirmed
+        }
         _ => ChunkHealth::UnderReplicated,
     };
+    let stripe = stripe.map(|stripe| StripeFinding {
+        scheme: stripe.scheme,
+        members: stripe.members.len(),
+        good_members: (stripe.members.iter())
+            .filter(|member| !holders(member, &|_| false).is_empty())
+            .count(),
+        is_other_member: file_chunk.need == MemberNeed::Decoding,
+    });
     ChunkFinding {
         offset: file_chunk.offset,
         chunk: chunk.id,
         health,
         replication,
+        stripe,
         good,
         missing,
         corrupt,
@@ -948,7 +1029,10 @@ fn evaluate(
 
 impl ChunkFinding {
     fn is_healthy(&self) -> bool {
-        self.health == ChunkHealth::Full && !self.is_fault() && self.unrecorded.is_empty()
+        // The replicas that a new stripe has replaced are unrecorded until they are deleted.
+        self.health == ChunkHealth::Full
+            && !self.is_fault()
+            && (self.unrecorded.is_empty() || self.stripe.is_some())
     }
 
     /// Returns whether a replica is missing or corrupt, or the chunk is lost. Unresponsive nodes
@@ -985,6 +1069,8 @@ mod tests {
                 replicas,
                 capability: Capability::NONE,
             },
+            stripe: None,
+            need: MemberNeed::Content,
         }
     }
 

@@ -8,11 +8,13 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 use dfs_common::{
     CredentialId, ErrorCode, InodeId, SessionId,
     commit::{Edit, FileCommit},
+    erasure::ErasureScheme,
 };
 
 use crate::{
     command::{
-        ApplyResult, BackupChange, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange,
+        ApplyResult, BackupChange, Command, CommandBatch, CommandReply, ErasureChange, FsOp,
+        SubvolumeChange,
     },
     core_state::CoreState,
     error::ApplyError,
@@ -23,7 +25,7 @@ use crate::{
         attr::{self, XattrMode},
         backup, batch, chunks, cluster, commit, compact,
         entries::{self, NewEntry},
-        garbage, node, references,
+        erasure, garbage, node, references,
         rename::{self, EntryRef, RenameMode},
         safe_mode, subvolume_change, trash,
     },
@@ -282,7 +284,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
             ino,
             chunk,
             sources,
-        } => compact::compact(state, *ino, chunk, sources),
+        } => compact::compact(state, now_ns, *ino, chunk, sources),
         Command::SetTrashRetention { retention_ns } => {
             state.trash_mut().set_retention(*retention_ns)?;
             Ok(CommandReply::Done)
@@ -290,6 +292,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::DropTrash { ids } => Ok(trash::drop_entries(state, ids)),
         Command::Backup(change) => backup::apply(state, now_ns, *change),
         Command::Subvolume(change) => subvolume_change::apply(state, now_ns, change),
+        Command::Erasure(change) => erasure::apply(state, change),
     }
 }
 
@@ -536,6 +539,9 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
         | Command::ConfirmDeleted { chunks, .. }
         | Command::DeleteOrphans { chunks, .. } => chunks.len() as u64,
         Command::Compact { sources, .. } => sources.len() as u64,
+        Command::Erasure(ErasureChange::RemoveStripes(ids)) => {
+            ids.len() as u64 * u64::from(ErasureScheme::DATA_MAX)
+        }
         Command::Mutate { op, .. } => operation_cost(state, op),
         _ => 1,
     }

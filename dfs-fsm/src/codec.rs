@@ -11,12 +11,14 @@ mod tests;
 use std::collections::BTreeMap;
 
 use dfs_common::{
-    ChunkId, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId,
-    Uuid,
+    ChunkId, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SessionId, SnapshotId, StripeId,
+    SubvolumeId, Uuid,
 };
 use dfs_proto::{
     convert::{
-        self, id_bytes,
+        self,
+        erasure::stripe_id,
+        id_bytes,
         security::credential_id,
         subvolume::{snapshot_period, snapshot_period_to_wire},
     },
@@ -27,8 +29,8 @@ use prost::{Message, bytes::Bytes};
 
 use crate::{
     command::{
-        AdminAction, BackupChange, Command, CommandBatch, RemovalCheck, SafeModeChange,
-        SecurityChange, SubvolumeChange,
+        AdminAction, BackupChange, Command, CommandBatch, ErasureChange, RemovalCheck,
+        SafeModeChange, SecurityChange, SubvolumeChange,
     },
     records::{EventKind, FileExtent, RebalanceChange, SavedPosition, node},
 };
@@ -233,6 +235,16 @@ impl From<&Command> for v1::LogCommand {
                 write_quorum: *write_quorum,
             }),
             Command::Security(change) => change.into(),
+            Command::Erasure(change) => match change {
+                ErasureChange::SetPolicy(policy) => Kind::SetErasurePolicy((*policy).into()),
+                ErasureChange::CreateStripe { stripe, replaces } => {
+                    Kind::CreateStripe(v1::LogCreateStripe {
+                        stripe: Some(stripe.into()),
+                        replaces: Some(stripe_ids_to_wire(replaces)),
+                    })
+                }
+                ErasureChange::RemoveStripes(ids) => Kind::RemoveStripes(stripe_ids_to_wire(ids)),
+            },
         };
         Self { kind: Some(kind) }
     }
@@ -322,6 +334,16 @@ impl TryFrom<v1::LogCommand> for Command {
                 inodes: list.ids.into_iter().map(InodeId).collect(),
             },
             Kind::Compact(compact) => compact_command(compact)?,
+            Kind::SetErasurePolicy(policy) => {
+                Self::Erasure(ErasureChange::SetPolicy(policy.try_into()?))
+            }
+            Kind::CreateStripe(create) => Self::Erasure(ErasureChange::CreateStripe {
+                stripe: create.stripe.unwrap_or_default().try_into()?,
+                replaces: stripe_ids(&create.replaces.unwrap_or_default())?,
+            }),
+            Kind::RemoveStripes(ids) => {
+                Self::Erasure(ErasureChange::RemoveStripes(stripe_ids(&ids)?))
+            }
             Kind::ConfirmDeleted(list) => Self::ConfirmDeleted {
                 node: NodeId(list.node_id),
                 chunks: chunk_ids(&list.chunk_ids)?,
@@ -432,6 +454,16 @@ pub fn index_chunks(extents: &[FileExtent]) -> (Vec<ChunkId>, Vec<Extent>) {
         });
     }
     (chunks, indexed)
+}
+
+fn stripe_ids_to_wire(ids: &[StripeId]) -> v1::LogStripeIds {
+    v1::LogStripeIds {
+        ids: ids.iter().map(|id| id_bytes(id.as_bytes())).collect(),
+    }
+}
+
+fn stripe_ids(wire: &v1::LogStripeIds) -> Result<Vec<StripeId>, RpcError> {
+    wire.ids.iter().map(|id| stripe_id(id)).collect()
 }
 
 fn compact_command(wire: v1::LogCompact) -> Result<Command, RpcError> {
@@ -602,7 +634,7 @@ impl TryFrom<v1::LogSubvolume> for SubvolumeChange {
             },
             Change::SetPolicy(policy) => Self::SetPolicy {
                 id,
-                policy: policy.into(),
+                policy: policy.try_into()?,
             },
             Change::SetSchedule(schedule) => Self::SetSchedule {
                 id,

@@ -21,8 +21,9 @@
 
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ClusterId, CredentialId, FileKind, InodeId, NodeId, SessionId,
-    SetAttr, SnapshotId, SubvolumeId, Uuid,
+    SetAttr, SnapshotId, StripeId, SubvolumeId, Uuid,
     commit::FileCommit,
+    erasure::{ErasurePolicy, Stripe},
     node::NodeLiveness,
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
@@ -260,6 +261,27 @@ pub enum Command {
     Subvolume(SubvolumeChange),
     /// Enters or leaves safe mode.
     SafeMode(SafeModeChange),
+    /// Changes the stripes, or the cluster's settings for them.
+    Erasure(ErasureChange),
+}
+
+/// A change to erasure coding.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ErasureChange {
+    /// Replaces the settings of the cluster.
+    SetPolicy(ErasurePolicy),
+    /// Records a stripe whose parity is durable and verified. The other replicas of its data chunks
+    /// leave the metadata. They get no pending deletes, because the leader deletes them only while
+    /// the stripe is intact.
+    CreateStripe {
+        /// Each member lists the one node that keeps it, which is recorded already for a data chunk.
+        stripe: Stripe,
+        /// Stripes to remove. The new one must contain all their members whose content is needed.
+        replaces: Vec<StripeId>,
+    },
+    /// Removes those of the stripes whose data chunks are all dead or fully replicated, and releases
+    /// their parity and dead members.
+    RemoveStripes(Vec<StripeId>),
 }
 
 /// A transition of safe mode, in which files cannot be changed and nothing is deleted. All of them

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use dfs_common::{Attr, ChunkId, InodeId};
+use dfs_common::{Attr, ChunkId, InodeId, StripeId};
 
 use crate::{
     components::{
@@ -14,7 +14,7 @@ use crate::{
     invalidation::Invalidation,
     kv::Tables,
     limits::{RECORDS_PER_EXTENT, WorkLimits},
-    records::{CHUNKS, ChunkRecord, Inode},
+    records::{CHUNKS, ChunkRecord, Inode, STRIPES, StripeRecord},
 };
 
 /// The tables and the components, which queries read and commands change. Cloning is O(1).
@@ -177,6 +177,10 @@ impl CoreState {
 
     pub(crate) fn chunk(&self, id: ChunkId) -> Option<ChunkRecord> {
         self.tables.get(CHUNKS, &id)
+    }
+
+    pub(crate) fn stripe(&self, id: StripeId) -> Option<StripeRecord> {
+        self.tables.get(STRIPES, &id)
     }
 
     /// The attributes of an inode, with those that it inherits from its subvolume.

@@ -4,7 +4,7 @@
 //! appended, and their fields never change.
 
 use dfs_common::{
-    ChunkId, CredentialId, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
+    ChunkId, CredentialId, ErrorCode, InodeId, NodeId, SessionId, StripeId, SubvolumeId,
     commit::INODE_LEASE_MAX,
     layout::FILE_SIZE_MAX,
     node::{NodeLiveness, NodeState},
@@ -288,6 +288,25 @@ pub enum ApplyError {
 
     #[error("cannot apply a logged change: another client has changed directory {dir}")]
     ClaimLost { dir: InodeId },
+    #[error("cannot record stripe {stripe}: {source}")]
+    InvalidStripe {
+        stripe: StripeId,
+        source: InvalidStripe,
+    },
+}
+
+/// Why a new stripe was rejected. Most causes are changes that have happened during its job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum InvalidStripe {
+    #[error("it exists already, or its members do not fit its scheme or share a node")]
+    Malformed,
+    #[error("node {node} is not in service")]
+    NodeUnavailable { node: NodeId },
+    #[error("chunk {chunk} was deleted, has lost a replica or has another policy")]
+    MemberChanged { chunk: ChunkId },
+    #[error("chunk {chunk} of a stripe that it replaces is still needed")]
+    MemberLeftOut { chunk: ChunkId },
 }
 
 impl ApplyError {
@@ -364,6 +383,7 @@ impl ApplyError {
             | Self::InodeNotLeased { .. }
             | Self::TooManyFiles { .. }
             | Self::InvalidCompaction { .. }
+            | Self::InvalidStripe { .. }
             | Self::InvalidMove { .. }
             | Self::InvalidChunk { .. }
             | Self::SelfAcknowledged { .. }

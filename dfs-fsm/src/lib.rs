@@ -73,13 +73,15 @@ mod update;
 
 pub use command::{
     AdminAction, ApplyResult, BackupChange, ChangeBatch, Command, CommandBatch, CommandReply,
-    FEATURE_VERSION_MAX, FsOp, LoggedChange, RemovalCheck, SafeModeChange, SecurityChange,
-    SubvolumeChange, decode_exact,
+    ErasureChange, FEATURE_VERSION_MAX, FsOp, LoggedChange, RemovalCheck, SafeModeChange,
+    SecurityChange, SubvolumeChange, decode_exact,
 };
 pub use components::{
     ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState, SessionRecord,
 };
-pub use error::{ApplyError, InvalidChunk, InvalidEdit, RefcountUnderflow, SecurityError};
+pub use error::{
+    ApplyError, InvalidChunk, InvalidEdit, InvalidStripe, RefcountUnderflow, SecurityError,
+};
 pub use invalidation::Invalidation;
 pub use limits::{
     CLOCK_JUMP_MIN_NS, COMMAND_RECORDS_MAX, COMMIT_FILES_MAX, RELEASE_STEP, TRANSIENT_BYTES_MIN,
@@ -92,10 +94,11 @@ pub use query::{
     namespace::{DirEntry, DirPage, READDIR_MAX},
 };
 pub use records::{
-    AdminState, ChunkGroup, ChunkRecord, ChunkUsage, ClusterKeys, ClusterSettings,
+    AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterKeys, ClusterSettings,
     CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind, FileExtent,
     FormerAncestor, LinkState, RebalanceChange, RebalanceState, RepairLimits, ReplicaClass,
-    ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode, Subvolume,
-    TokenRecord, TrashCursor, TrashEntry, TrashReason,
+    ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode,
+    StripeMember, StripeMembership, StripeRecord, Subvolume, TokenRecord, TrashCursor, TrashEntry,
+    TrashReason,
 };
 pub use state::MetaState;

@@ -10,6 +10,7 @@ pub(crate) mod commit;
 pub(crate) mod compact;
 mod conversion;
 pub(crate) mod entries;
+pub(crate) mod erasure;
 pub(crate) mod garbage;
 pub(crate) mod node;
 pub(crate) mod reclaim;

@@ -19,6 +19,7 @@ mod reference_update;
 mod security;
 mod settings;
 mod snapshot;
+mod stripe;
 mod subvolume;
 pub(crate) mod time;
 pub(crate) mod trash;
@@ -39,13 +40,14 @@ pub(crate) use self::{
         TOKENS,
     },
     snapshot::SNAPSHOTS,
+    stripe::{CROWDED_STRIPES, STRIPES},
     subvolume::{CONVERSION_QUEUE, SUBVOLUMES},
     time::observed_or_now,
     trash::{TRASH, TRASH_BY_AGE, TRASH_BY_PATH},
 };
 pub use self::{
     chunk::{ChunkRecord, ChunkUsage, LinkState, ReplicaSet},
-    chunk_index::ChunkGroup,
+    chunk_index::{ChunkGroup, ChunkRole},
     dentry::Dentry,
     event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},
     extent::FileExtent,
@@ -55,6 +57,7 @@ pub use self::{
     security::{ClusterKeys, CredentialRecord, Sha256Digest, TokenRecord},
     settings::{ClusterSettings, RepairLimits},
     snapshot::SnapshotRecord,
+    stripe::{StripeMember, StripeMembership, StripeRecord},
     subvolume::Subvolume,
     trash::{FormerAncestor, TrashCursor, TrashEntry, TrashReason},
 };

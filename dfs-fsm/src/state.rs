@@ -8,8 +8,14 @@ use std::{
 
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ClusterId, CredentialId, ErrorCode, InodeId, NodeId, SessionId,
-    SnapshotId, SubvolumeId, acl::PosixAcl, commit::DirectoryClaim, credential::Credential,
-    redundancy::ChunkRedundancy, subvolume::Usage,
+    SnapshotId, StripeId, SubvolumeId,
+    acl::PosixAcl,
+    commit::DirectoryClaim,
+    credential::Credential,
+    erasure::{ErasurePolicy, ErasureScheme, Stripe},
+    layout::Replicas,
+    redundancy::ChunkRedundancy,
+    subvolume::Usage,
 };
 use dfs_proto::v1;
 
@@ -39,9 +45,10 @@ use crate::{
         path, replicas, replication, subvolume,
     },
     records::{
-        ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Dentry, Event, FileExtent, LinkState,
-        RebalanceState, RepairLimits, ReplicaClass, RestoreInfo, SnapshotRecord, StorageNode,
-        Subvolume, TrashCursor, TrashEntry, chunk, chunk_index, event_text, garbage, trash,
+        CROWDED_STRIPES, ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Dentry, Event,
+        FileExtent, LinkState, RebalanceState, RepairLimits, ReplicaClass, RestoreInfo,
+        SnapshotRecord, StorageNode, StripeRecord, Subvolume, TrashCursor, TrashEntry, chunk,
+        chunk_index, event_text, garbage, trash,
     },
 };
 
@@ -606,6 +613,25 @@ impl MetaState {
         replication::factor_of(&self.core, id)
     }
 
+    /// The scheme with which the cold chunks of a subvolume are encoded; `None` if they stay
+    /// replicated.
+    #[must_use]
+    pub fn erasure_scheme_of(&self, id: SubvolumeId) -> Option<ErasureScheme> {
+        replication::scheme_of(&self.core, id)
+    }
+
+    /// The age in seconds at which the chunks of a subvolume are cold.
+    #[must_use]
+    pub fn erasure_after_s(&self, id: SubvolumeId) -> u32 {
+        replication::erasure_after_s(&self.core, id)
+    }
+
+    /// The cluster's settings for erasure coding.
+    #[must_use]
+    pub fn erasure_policy(&self) -> ErasurePolicy {
+        self.core.cluster().header().erasure
+    }
+
     /// The number of durable replicas that a new chunk of a subvolume needs.
     #[must_use]
     pub fn write_quorum_in(&self, id: SubvolumeId) -> u32 {
@@ -761,7 +787,67 @@ impl MetaState {
         &self,
         group: ChunkGroup,
     ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
-        chunk_index::records_in(self.core.tables(), group)
+        chunk_index::records_in(self.core.tables(), group, ChunkId::MIN)
+    }
+
+    /// The chunks of a group from `first` on, followed by those below `first`.
+    pub fn records_around(
+        &self,
+        group: ChunkGroup,
+        first: ChunkId,
+    ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
+        let below = self
+            .records_in(group)
+            .take_while(move |(id, _)| *id < first);
+        chunk_index::records_in(self.core.tables(), group, first).chain(below)
+    }
+
+    /// The record of the stripe that `chunk` is a member of.
+    #[must_use]
+    pub fn stripe_of(&self, chunk: &ChunkRecord) -> Option<StripeRecord> {
+        self.core.stripe(chunk.stripe?.id)
+    }
+
+    /// The records of the members of a stripe, data chunks first; none if it does not exist.
+    #[must_use]
+    pub fn stripe_members(&self, id: StripeId) -> Vec<(ChunkId, ChunkRecord)> {
+        let members = self.core.stripe(id).into_iter().flat_map(|s| s.members);
+        members
+            .filter_map(|member| Some((member.id, self.chunk(member.id)?)))
+            .collect()
+    }
+
+    /// A stripe as storage nodes see it: with all nodes that hold its members, whatever their state.
+    #[must_use]
+    pub fn stripe(&self, id: StripeId) -> Option<Stripe> {
+        let record = self.core.stripe(id)?;
+        let members = record
+            .members
+            .iter()
+            .map(|member| self.chunk_ref(member.id));
+        Some(Stripe {
+            id,
+            codec: record.codec,
+            scheme: record.scheme,
+            members: members.collect::<Option<_>>()?,
+        })
+    }
+
+    /// The stripes in which members share a node.
+    pub fn crowded_stripes(&self) -> impl Iterator<Item = StripeId> + use<> {
+        self.core.tables().all(CROWDED_STRIPES).map(|(id, ())| id)
+    }
+
+    /// The number of [`MetaState::crowded_stripes`], without a scan.
+    #[must_use]
+    pub fn crowded_stripe_count(&self) -> u64 {
+        self.core.chunks().crowded_stripes()
+    }
+
+    /// The nodes that hold `chunk` or another member of its stripe, whatever their state.
+    #[must_use]
+    pub fn supporting_nodes(&self, chunk: &ChunkRecord) -> Replicas {
+        replication::supporting_nodes(&self.core, chunk)
     }
 
     /// How the replicas on a node count. Those on an unknown node are lost.
@@ -770,7 +856,7 @@ impl MetaState {
         self.core.cluster().nodes().replica_class(node)
     }
 
-    /// Counts the replicas of a chunk, and looks up its replication factor.
+    /// Counts the replicas of a chunk, and looks up its replication factor or its stripe.
     #[must_use]
     pub fn redundancy_of(&self, chunk: &ChunkRecord) -> ChunkRedundancy {
         self.redundancy_among(chunk, |_| true)
@@ -787,7 +873,8 @@ impl MetaState {
         replication::redundancy_among(&self.core, chunk, includes)
     }
 
-    /// A counter that advances whenever a chunk record is created, changed or removed.
+    /// A counter that advances whenever a chunk record is created, changed or removed, or a policy
+    /// of erasure coding changes.
     #[must_use]
     pub fn chunks_version(&self) -> u64 {
         self.core.chunks().chunks_version()

@@ -28,5 +28,6 @@ mod safe_mode;
 pub(crate) mod security;
 mod sessions;
 mod snapshot_model;
+pub(crate) mod stripes;
 mod subvolumes;
 mod trash;

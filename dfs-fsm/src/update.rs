@@ -11,4 +11,6 @@ pub(crate) mod inode_update;
 pub(crate) mod link;
 pub(crate) mod refcount;
 pub(crate) mod retirement;
+pub(crate) mod stripe_release;
+pub(crate) mod stripe_store;
 pub(crate) mod versioned;

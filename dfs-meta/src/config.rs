@@ -159,6 +159,10 @@ pub struct Config {
     /// disables compaction
     #[arg(long, default_value = "64M", value_name = "SIZE")]
     pub compaction_rate: ByteSize,
+    /// Bytes of data per second that erasure coding may convert, for each storage node of the
+    /// cluster; 0 stops the conversion
+    #[arg(long, default_value = "10M", value_name = "SIZE")]
+    pub erasure_rate: ByteSize,
     /// For tests: compact without delay and with the lowest thresholds
     #[arg(long, hide = true)]
     pub compaction_eager: bool,
@@ -253,6 +257,7 @@ impl Config {
                 bytes_per_s: self.compaction_rate.0,
                 ..compaction
             },
+            erasure_bytes_per_s: self.erasure_rate.0,
             heartbeat: self.heartbeat_interval.0,
             suspect: self.suspect_timeout.0,
             dead: self.dead_timeout.0,

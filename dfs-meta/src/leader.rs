@@ -24,6 +24,7 @@
 //! | `rebalance` | moves, placement audit | plans moves |
 //! | `trim` | scan position | plans trims |
 //! | `compaction` | recently written files | plans compactions |
+//! | `stripes` | the tasks of the last survey | plans the creation, repacking and removal of stripes |
 //! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
 //! | `subvolumes` | blocked conversions | converts directories, reclaims deleted snapshots, runs snapshot schedules |
 //! | `events` | unproposed events | proposes them |
@@ -45,7 +46,7 @@
 //! of subvolumes. Reading the replicated state takes no lock, but may wait for the disk.
 //!
 //! Client requests never wait for planning. The planners (`repair`, `rebalance`, `trim`,
-//! `compaction`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
+//! `compaction`, `stripes`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
 //! tables, and mutations, renewals, file locks and allocations take neither a planner's lock nor
 //! that of the job table. A planner reads records inside `allow_blocking`, a bounded number per
 //! round, and keeps no snapshot between rounds. These locks are `PlannerMutex`es, so a heartbeat
@@ -87,6 +88,7 @@ mod security;
 pub mod sessions;
 pub mod settings;
 pub(crate) mod stats;
+pub(crate) mod stripes;
 pub(crate) mod subvolumes;
 mod tasks;
 mod term;
@@ -123,6 +125,7 @@ use self::{
     reservations::ReservationManager,
     security::SecurityManager,
     sessions::SessionManager,
+    stripes::StripeManager,
     subvolumes::SubvolumeManager,
     term::LeaderTerm,
     trim::ReplicaTrimmer,
@@ -154,6 +157,7 @@ pub(crate) struct Leader {
     rebalance: Rebalancer,
     trimmer: ReplicaTrimmer,
     compactor: Compactor,
+    stripes: StripeManager,
     redundancy: Arc<RedundancyMonitor>,
     security: SecurityManager,
     clocks: ClockTracker,
@@ -224,6 +228,7 @@ impl Leader {
         );
         Self {
             compactor: Compactor::new(&term, &redundancy, &placement, &jobs, &replicas),
+            stripes: StripeManager::new(&term, &events, &redundancy, &placement, &jobs, &replicas),
             leases: LeaseManager::new(&term),
             pending_growth: headroom::PendingGrowth::default(),
             admission: AdmissionMonitor::new(&term, trust),
@@ -302,6 +307,10 @@ impl Leader {
         &self.compactor
     }
 
+    pub(crate) fn stripes(&self) -> &StripeManager {
+        &self.stripes
+    }
+
     pub(crate) fn rebalance(&self) -> &Rebalancer {
         &self.rebalance
     }
@@ -350,6 +359,7 @@ impl Leader {
         (
             self.rebalance.stall(),
             self.compactor.stall(),
+            self.stripes.stall(),
             self.repair.stall(),
             self.gc.stall(),
             self.replicas.stall(),

@@ -45,6 +45,11 @@ pub(crate) fn register(
         collect_storage_nodes(collector, &leader, &nodes);
         collect_repair(collector, &leader, report.stats());
         collect_compaction(collector, &leader);
+        collect_erasure(
+            collector,
+            &leader,
+            &raft.read_local(leader::stripes::totals),
+        );
     });
 }
 
@@ -363,5 +368,38 @@ fn collect_compaction(collector: &mut MetricWriter<'_>, leader: &leader::Leader)
         "dfs_meta_compaction_backlog_files",
         "Files that wait to be examined or compacted",
         backlog_files,
+    );
+}
+
+fn collect_erasure(
+    collector: &mut MetricWriter<'_>,
+    leader: &leader::Leader,
+    totals: &dfs_proto::v1::ErasureTotals,
+) {
+    collector.gauge("dfs_meta_stripes", "Erasure-coded stripes", totals.stripes);
+    let kinds = [
+        ("data", totals.data_bytes),
+        ("parity", totals.parity_bytes),
+        ("dead", totals.dead_bytes),
+        ("replicated", totals.replicated_bytes),
+    ];
+    collector.gauges(
+        "dfs_meta_erasure_bytes",
+        "Bytes of data, parity and deleted data in stripes, and of data that awaits encoding",
+        kinds
+            .into_iter()
+            .map(|(kind, bytes)| ([("kind", kind)], bytes)),
+    );
+    let jobs = leader.jobs().table();
+    collector.counter(
+        "dfs_meta_erasure_converted_bytes",
+        "Bytes of data that were encoded, repacked or replicated again since this node became the \
+         leader",
+        jobs.meter(JobKind::Encoding).totals().1,
+    );
+    collector.counter(
+        "dfs_meta_erasure_failures",
+        "Jobs of that conversion that failed or expired since this node became the leader",
+        jobs.failures(JobKind::Encoding),
     );
 }

@@ -17,6 +17,7 @@ mod disk_reserve;
 mod disk_usage;
 mod dispatch;
 mod drain;
+mod erasure;
 mod events;
 mod files;
 mod follower;

@@ -20,6 +20,7 @@ macro_rules! same_fields {
 
 pub mod commit;
 pub mod disk;
+pub mod erasure;
 pub mod lease;
 pub mod load;
 pub mod security;

@@ -37,13 +37,15 @@ include!(concat!(env!("OUT_DIR"), "/unary_requests.rs"));
 
 /// Version of the protocol between dfs processes. Processes whose versions differ by at most one
 /// are compatible, so an incompatible change adds two.
-pub const WIRE_VERSION: u32 = 7;
+pub const WIRE_VERSION: u32 = 9;
 
 /// The gRPC metadata key in which a client sends the decimal id of its lease holder.
 pub const HOLDER_HEADER: &str = "dfs-holder";
 
 /// Maximum number of ranges in a [`v1::ReadBlocksRequest`].
 pub const READ_BLOCKS_RANGES_MAX: usize = 64;
+/// Maximum length of the range in a [`v1::DecodeChunkRequest`], in bytes.
+pub const DECODE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of chunks in a [`v1::PutBatchRequest`] or a [`v1::ReplicateBatchRequest`].
 pub const BATCH_CHUNKS_MAX: usize = 256;
 /// Maximum number of uploads in a [`v1::ReplicateBatchRequest`].

@@ -3,6 +3,9 @@
 //! Uploads and incoming replicas have separate budgets because an upload on this node waits for
 //! replicas on other nodes, so a shared budget could deadlock two nodes. An incoming replica waits
 //! only for the local disk and therefore always completes.
+//!
+//! Background jobs and degraded reads hold memory while they read from other nodes, so each has a
+//! budget of its own too. These come on top of the configured total, which most nodes never exceed.
 
 use std::time::Duration;
 
@@ -21,16 +24,21 @@ pub(crate) struct NodeBudgets {
     uploads: MemoryBudget,
     replicas: MemoryBudget,
     reads: MemoryBudget,
+    jobs: MemoryBudget,
+    decodes: MemoryBudget,
 }
 
 impl NodeBudgets {
-    /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads.
+    /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads. Jobs
+    /// and degraded reads get a further quarter each.
     pub(crate) fn new(total: u64) -> Self {
         let write_budget_bytes = total / 8 * 3;
         Self {
             uploads: MemoryBudget::new(write_budget_bytes),
             replicas: MemoryBudget::new(write_budget_bytes),
             reads: MemoryBudget::new(total - 2 * write_budget_bytes),
+            jobs: MemoryBudget::new(total / 4),
+            decodes: MemoryBudget::new(total / 4),
         }
     }
 
@@ -47,5 +55,15 @@ impl NodeBudgets {
     /// Returns the budget for chunks being read.
     pub(crate) fn reads(&self) -> &MemoryBudget {
         &self.reads
+    }
+
+    /// Returns the budget for compaction and stripe jobs.
+    pub(crate) fn jobs(&self) -> &MemoryBudget {
+        &self.jobs
+    }
+
+    /// Returns the budget for degraded reads.
+    pub(crate) fn decodes(&self) -> &MemoryBudget {
+        &self.decodes
     }
 }

@@ -43,7 +43,8 @@ pub struct Config {
     /// smaller, but at least 8M of the file system]
     #[arg(long, value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
-    /// Memory for chunk data in flight, at least 16M
+    /// Memory for chunk data in flight, at least 16M. Background jobs and degraded reads may each
+    /// take another quarter of it
     #[arg(long, default_value = "128M", value_name = "SIZE")]
     pub memory: ByteSize,
     /// Abort a transfer with a peer or client that makes no progress for this long

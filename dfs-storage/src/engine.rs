@@ -33,7 +33,7 @@ pub use error::{Corruption, EngineError, FooterError};
 pub(crate) use listing::scan_progress;
 pub use quarantine::QuarantinedFile;
 pub use segment::SegmentTask;
-pub use space::SpaceUsage;
+pub use space::{SpaceClass, SpaceUsage};
 pub use stored_chunk::StoredChunk;
 pub(crate) use stored_chunk::evict_page_cache;
 pub use volume_engine::{PackOutcome, VolumeEngine, VolumeLimits};

@@ -5,12 +5,13 @@
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | `erasure` | the Reed-Solomon code |
 //! | [`engine`] | segments and chunk files on one volume |
 //! | [`volume`] | data directories, their identity and health |
 //! | [`scrub`], [`chunk_report`], `verify_queue` | progress of the scrub, and pending work |
 //! | [`node`] | the components that services and tasks share |
 //! | [`service`] | gRPC services and the upload pipeline |
-//! | `tasks` | deletion, repair, compaction, verification, scrub and the maintenance of volumes |
+//! | `tasks` | deletion, repair, compaction, stripe jobs, verification, scrub and the maintenance of volumes |
 //! | [`report`] | registration and heartbeats |
 //! | [`server`] | startup and shutdown |
 
@@ -19,6 +20,7 @@ mod buffers;
 pub mod chunk_report;
 pub mod config;
 pub mod engine;
+mod erasure;
 mod io_pool;
 mod metrics;
 pub mod node;

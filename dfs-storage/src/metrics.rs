@@ -50,8 +50,12 @@ pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
         collector.counter("dfs_storage_read_bytes", help, stats.bytes_read());
         let help = "Bytes sent to other nodes to repair or move replicas";
         collector.counter("dfs_storage_repair_sent_bytes", help, stats.repair_bytes());
+        let help = "Bytes decoded from stripes for readers that could not use a chunk's own node";
+        collector.counter("dfs_storage_decoded_bytes", help, stats.decoded_bytes());
         let help = "Bytes of full chunk reports and of the leader's requests for them";
         collector.counter("dfs_storage_chunk_report_bytes", help, stats.report_bytes());
+        let help = "Full chunk reports that were completed";
+        collector.counter("dfs_storage_chunk_reports", help, stats.reports());
     });
 }
 

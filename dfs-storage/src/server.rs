@@ -272,7 +272,7 @@ impl StorageServer {
         );
         tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
-            serve_task: serve(&writes, listener, config, rpc_metrics),
+            serve_task: serve(&writes, &meta, listener, config, rpc_metrics),
             heartbeat: spawn_heartbeat(&node, heartbeat),
             node,
             meta,
@@ -461,6 +461,7 @@ fn advertised_address(config: &Config, address: SocketAddr) -> String {
 
 fn serve(
     writes: &Arc<WritePath>,
+    meta: &Arc<LeaderClient>,
     listener: Listener,
     config: &Config,
     rpc_metrics: RpcMetricsLayer,
@@ -468,9 +469,14 @@ fn serve(
     let node = writes.node();
     let stop = node.tasks().stop_token();
     let descriptors = start_descriptor_server(node, config);
+    let decoder = service::decode::ChunkDecoder::new(node.clone(), meta.clone());
     let server = transport::server()
         .layer(rpc_metrics.clone())
-        .add_service(service::StorageRouter::new(writes.clone(), descriptors))
+        .add_service(service::StorageRouter::new(
+            writes.clone(),
+            decoder,
+            descriptors,
+        ))
         .add_service(service::ReplicationRouter::new(writes.clone()));
     let framed_writes = writes.clone();
     let serve_framed = move |connection| {

@@ -6,6 +6,7 @@
 
 pub(crate) mod access;
 mod control;
+pub(crate) mod decode;
 pub(crate) mod framed;
 pub(crate) mod get;
 mod group_commit;
@@ -13,7 +14,8 @@ mod inflight_writes;
 mod ingest;
 pub(crate) mod put;
 mod read_blocks;
-mod replica;
+pub(crate) mod replica;
+pub(crate) mod replica_reader;
 pub mod replicate;
 pub(crate) mod replicate_batch;
 pub(crate) mod short_circuit;
@@ -35,7 +37,9 @@ use http::{Request, Response};
 use tonic::{body::Body, server::NamedService};
 use tower_service::Service;
 
-use self::{access::Requester, short_circuit::DescriptorServer, write_path::WritePath};
+use self::{
+    access::Requester, decode::ChunkDecoder, short_circuit::DescriptorServer, write_path::WritePath,
+};
 
 /// Maximum size of a unary request in bytes: twice that of the largest `StatChunks`.
 const UNARY_REQUEST_BYTES_MAX: usize = 512 << 10;
@@ -51,8 +55,12 @@ pub(crate) struct StorageRouter {
 
 impl StorageRouter {
     /// Creates the service. Without `descriptors`, it refuses short-circuit reads.
-    pub(crate) fn new(writes: Arc<WritePath>, descriptors: Option<Arc<DescriptorServer>>) -> Self {
-        let control = control::ControlService::new(writes.node().clone(), descriptors);
+    pub(crate) fn new(
+        writes: Arc<WritePath>,
+        decoder: ChunkDecoder,
+        descriptors: Option<Arc<DescriptorServer>>,
+    ) -> Self {
+        let control = control::ControlService::new(writes.node().clone(), decoder, descriptors);
         let control =
             StorageServiceServer::new(control).max_decoding_message_size(UNARY_REQUEST_BYTES_MAX);
         Self { writes, control }

@@ -19,7 +19,9 @@ pub struct TransferStats {
     bytes_written: AtomicU64,
     bytes_read: AtomicU64,
     repair_bytes: AtomicU64,
+    decoded_bytes: AtomicU64,
     report_bytes: AtomicU64,
+    reports: AtomicU64,
     streams: Arc<AtomicU32>,
     requests: Arc<RequestCounters>,
 }
@@ -43,10 +45,22 @@ impl TransferStats {
         self.repair_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the part of [`TransferStats::bytes_read`] that was decoded for degraded reads.
+    #[must_use]
+    pub fn decoded_bytes(&self) -> u64 {
+        self.decoded_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns the bytes of the pages of full chunk reports that were sent, and of their requests.
     #[must_use]
     pub fn report_bytes(&self) -> u64 {
         self.report_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of full chunk reports whose last page the leader has received.
+    #[must_use]
+    pub fn reports(&self) -> u64 {
+        self.reports.load(Ordering::Relaxed)
     }
 
     /// Returns the number of chunk streams in progress.
@@ -83,9 +97,18 @@ impl TransferStats {
         self.repair_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    pub(crate) fn record_decoded(&self, bytes: u64) {
+        self.record_read(bytes);
+        self.decoded_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     pub(crate) fn record_report(&self, message: &impl prost::Message) {
         self.report_bytes
             .fetch_add(message.encoded_len() as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_report_end(&self) {
+        self.reports.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a stream as active until the guard is dropped.

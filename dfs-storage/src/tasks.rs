@@ -2,12 +2,14 @@
 //!
 //! All queues are bounded. The leader repeats commands that were dropped.
 
-pub(crate) mod compact;
+mod compact;
 pub(crate) mod delete;
+pub(crate) mod derivation;
 pub(crate) mod file_count;
 pub(crate) mod quarantine;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 pub(crate) mod segments;
+mod stripe;
 pub(crate) mod verify;
 pub(crate) mod volume_monitor;

@@ -50,7 +50,7 @@ pub use self::{
 };
 use crate::{
     engine::{
-        ChunkFileWriter, ChunkInfo, EngineError, IoCounters, PackOutcome, StoredChunk,
+        ChunkFileWriter, ChunkInfo, EngineError, IoCounters, PackOutcome, SpaceClass, StoredChunk,
         VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome, evict_page_cache,
     },
     io_pool::IoSlot,
@@ -400,10 +400,14 @@ impl Volume {
     ///
     /// # Errors
     /// See [`VolumeEngine::begin`].
-    pub(super) fn begin(self: &Arc<Self>, info: ChunkInfo) -> Result<ChunkWriter, EngineError> {
+    pub(super) fn begin(
+        self: &Arc<Self>,
+        info: ChunkInfo,
+        class: SpaceClass,
+    ) -> Result<ChunkWriter, EngineError> {
         self.check_not_read_only()?;
         let online = self.online()?;
-        let inner = self.call(&online, || online.engine.begin(info))?;
+        let inner = self.call(&online, || online.engine.begin(info, class))?;
         Ok(ChunkWriter(MonitoredHandle::new(inner, self, online)))
     }
 
@@ -829,7 +833,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let (volume, _) = open_volume(dir.path());
         let info = crate::test_support::chunk_info(ChunkId([1; ChunkId::LEN]), b"x");
-        let mut writer = volume.begin(info.clone()).expect("begins");
+        let mut writer = volume
+            .begin(info.clone(), SpaceClass::Regular)
+            .expect("begins");
         writer.append(&[Bytes::from_static(b"x")]).expect("appends");
         writer.finish().expect("finishes");
         let chunk = volume.open_chunk(info.id).expect("opens");

@@ -110,6 +110,16 @@ pub enum Failpoint {
     CompactionReported,
     /// Metadata leader: a compaction is committed, but the storage node has no response.
     CompactionApplied,
+    /// Storage: one output of a stripe job is durable, but perhaps not the others.
+    StripeMemberStored,
+    /// Storage: a stripe job or its verification is complete, but not reported to the leader.
+    StripeJobFinished,
+    /// Metadata leader: the outputs of a stripe job were reported, but nothing is proposed.
+    StripeReported,
+    /// Metadata leader: the new replicas of a stripe job are recorded, but its stripe is unchanged.
+    StripeReplicasRecorded,
+    /// Metadata leader: a stripe was created or removed, but no node has a delete command.
+    StripeApplied,
     /// Metadata leader: trash entries have become garbage, but no garbage is released.
     TrashDropped,
     /// Metadata leader: garbage was released, but no node has a delete command.

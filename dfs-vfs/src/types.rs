@@ -235,15 +235,15 @@ pub struct FileSystemSpace {
 
 impl From<StatFs> for FileSystemSpace {
     fn from(stats: StatFs) -> Self {
-        let replicas = u64::from(stats.replication.max(1));
-        let cluster_free = stats.capacity_bytes.saturating_sub(stats.used_bytes) / replicas;
+        let cluster_free =
+            stats.usable_bytes(stats.capacity_bytes.saturating_sub(stats.used_bytes));
         // df(1) shows the difference as used, so the total grows with a usage above the limit.
         let (total_bytes, free_bytes) = match stats.quota.bytes {
             Some(limit) => (
                 limit.max(stats.usage.bytes),
                 limit.saturating_sub(stats.usage.bytes),
             ),
-            None => (stats.capacity_bytes / replicas, cluster_free),
+            None => (stats.usable_bytes(stats.capacity_bytes), cluster_free),
         };
         let (total_inodes, free_inodes) = match stats.quota.inodes {
             Some(limit) => (
@@ -257,7 +257,7 @@ impl From<StatFs> for FileSystemSpace {
             free_bytes,
             available_bytes: free_bytes
                 .min(cluster_free)
-                .min(stats.available_bytes / replicas),
+                .min(stats.usable_bytes(stats.available_bytes)),
             total_inodes,
             free_inodes,
         }
@@ -303,6 +303,7 @@ mod tests {
             available_bytes: 800,
             inodes: 50,
             replication: 2,
+            erasure: None,
             quota: Quota {
                 bytes: limit,
                 inodes: None,

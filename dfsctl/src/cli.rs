@@ -9,8 +9,8 @@ use dfs_daemon::manual::Shell;
 
 use crate::{
     cmd::{
-        bench, ca, clients, clone, console, credential, dev, doctor, events, explain, fs, fsck,
-        meta, mount, namespace, node,
+        bench, ca, clients, clone, console, credential, dev, doctor, erasure, events, explain, fs,
+        fsck, meta, mount, namespace, node,
         policy::{self, PolicyCommand},
         quota::{self, QuotaCommand},
         rebalance,
@@ -138,7 +138,7 @@ pub enum Command {
         "dfsctl quota list",
     ])]
     Quota(quota::QuotaArgs),
-    /// Set the replicas, write-once and trash retention of a directory
+    /// Set the replicas, erasure coding, write-once and trash retention of a directory
     #[command(after_help = examples![
         "dfsctl policy set /scratch --replicas 2",
         "dfsctl policy list",
@@ -283,6 +283,9 @@ pub enum Command {
     /// Show or change the replication factor
     #[command(after_help = examples!["dfsctl replication", "dfsctl replication set 3"])]
     Replication(replication::ReplicationArgs),
+    /// Show or change the erasure coding of cold data
+    #[command(after_help = examples!["dfsctl erasure", "dfsctl erasure set 4+2"])]
+    Erasure(erasure::ErasureArgs),
     /// Create a cluster, with this machine as its first metadata node
     ///
     /// Creates the certificate authority, the node's configuration and credentials, and
@@ -455,6 +458,7 @@ impl Command {
             | Self::Rebalance(_)
             | Self::SafeMode(_)
             | Self::Replication(_)
+            | Self::Erasure(_)
             | Self::Init(_)
             | Self::Join(_)
             | Self::Token(_)

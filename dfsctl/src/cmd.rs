@@ -9,6 +9,7 @@ pub mod console;
 pub mod credential;
 pub mod dev;
 pub mod doctor;
+pub mod erasure;
 pub mod events;
 pub mod explain;
 pub mod fs;
@@ -89,6 +90,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Scrub(args) => scrub::run(&context, &args),
         Command::Rebalance(args) => rebalance::run(&context, &args),
         Command::Replication(args) => replication::run(&context, &args),
+        Command::Erasure(args) => erasure::run(&context, &args),
         Command::SafeMode(args) => safe_mode::run(&context, &args),
         Command::Node(args) => node::run(&context, &args),
         Command::Init(args) => setup::init(&context, &args),

@@ -42,11 +42,11 @@ const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Administration",
         &[
-            "node",
+            "node, rebalance",
             "meta, safe-mode",
             "replication",
+            "erasure",
             "repair, scrub",
-            "rebalance",
         ],
     ),
     ("Security", &["token, credential", "clients", "ca"]),
@@ -87,6 +87,10 @@ const SHARED_SUMMARIES: &[(&str, &str)] = &[
     (
         "meta, safe-mode",
         "Manage the metadata nodes, stop all changes",
+    ),
+    (
+        "node, rebalance",
+        "List, drain and remove storage nodes, even out their usage",
     ),
     ("df, du", "Show the space of the cluster or of a directory"),
     (

@@ -154,8 +154,8 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         (Code::HistoryUnconfirmed, CLUSTER, |r| {
             r.status.history_unconfirmed = true
         }),
-        (Code::CompactionMismatch, "storage-1", |r| {
-            r.status.compaction_mismatches = vec![objection()]
+        (Code::DerivationMismatch, "storage-1", |r| {
+            r.status.derivation_mismatches = vec![objection()]
         }),
         (Code::MetadataNodeDown, "meta-2", |r| {
             r.status.members[1].reachable = false
@@ -180,6 +180,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         }),
         (Code::ChunksUnderReplicated, CLUSTER, |r| {
             r.chunks().under_replicated = 1
+        }),
+        (Code::ErasurePolicyUnmet, CLUSTER, |r| {
+            r.status.erasure_problem = "4+2 needs 6 storage nodes".into();
         }),
         (Code::ChunksMisplaced, CLUSTER, |r| {
             r.status.misplaced.get_or_insert_default().chunks = 1

@@ -7,6 +7,10 @@
 //!        │ capability rejected ──► try the next one; then the reader fetches the layout again
 //!   none left ──► refresh locations ──► try new replicas now, unreachable ones until the deadline
 //! ```
+//!
+//! The stripe of an erasure-coded chunk acts as one more replica, which a storage node decodes. It
+//! ranks after the healthy replicas and before the others. A layout does not say whether a chunk is
+//! encoded, because that changes while the file is open: the reader asks when it needs to know.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -21,13 +25,13 @@ use dfs_rpc::AttemptLog;
 use dfs_rpc::backoff::{Backoff, BackoffPolicy};
 
 use dfs_rpc::transport::FRAMED_DATA_BYTES_MAX;
-use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use super::{
     buffer_chain::BufferChain,
     hedge::{HEDGE_MAX, HedgePolicy},
-    locations::ChunkLocator,
+    locations::{ChunkLocation, ChunkLocator},
     short_circuit::ShortCircuitReader,
     stats::ReadCounters,
 };
@@ -36,11 +40,15 @@ use crate::{
     chunk::{self, ChunkData},
     hash::HashPool,
     meta_client::MetaClient,
-    storage_pool::{StorageNode, StoragePool},
+    storage_pool::{HUNG_AFTER, StorageNode, StoragePool},
 };
 
 /// Maximum delay between rounds over all replicas, short enough to notice a recovered node quickly.
 const ROUND_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Time after which a second node is asked to decode a range. A decoder needs a part of it to pass
+/// over a member that hangs.
+const DECODER_HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// A range of a chunk that starts at a block boundary, and ends at one or at the end of the chunk.
 #[derive(Clone, Debug)]
@@ -127,6 +135,8 @@ impl ChunkFetcher {
             offset,
             len,
             replicas,
+            decoders: Replicas::new(),
+            is_stripe_lost: false,
             bad_nodes: Vec::new(),
             is_capability_rejected: false,
             pending: Vec::new(),
@@ -139,7 +149,8 @@ impl ChunkFetcher {
                 .get(*id)
                 .is_none_or(|node| node.failed_recently())
         });
-        if all_failed {
+        fetch.decoders = self.locator.decoders_of(chunk.id);
+        if all_failed && fetch.decoders.is_empty() {
             // On timeout or error, use the old locations.
             let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh_locations()).await;
         }
@@ -157,7 +168,8 @@ impl ChunkFetcher {
                     return Err(fetch.into_unavailable());
                 }
             }
-            let known_replica_count = fetch.replicas.len();
+            let known_replicas = fetch.replicas.clone();
+            let had_decoders = !fetch.decoders.is_empty();
             let refreshed = stall_timeout
                 .wait(fetch.refresh_locations())
                 .await
@@ -168,10 +180,9 @@ impl ChunkFetcher {
                     tried: fetch.tried,
                 });
             }
-            let has_candidates = fetch
-                .replicas
-                .iter()
-                .any(|node| !fetch.bad_nodes.contains(node));
+            let has_decoders = !fetch.decoders.is_empty();
+            let has_candidates = (has_decoders && !fetch.is_stripe_lost)
+                || (fetch.replicas.iter()).any(|node| !fetch.bad_nodes.contains(node));
             if refreshed && !has_candidates {
                 if may_be_stale {
                     // The file may have been overwritten, or the chunk moved, without the follower's
@@ -185,8 +196,9 @@ impl ChunkFetcher {
                     tried: fetch.tried,
                 });
             }
-            if fetch.replicas.len() > known_replica_count {
-                // The chunk has moved, so try its new nodes without backoff.
+            let has_moved = (fetch.replicas.iter()).any(|node| !known_replicas.contains(node));
+            if has_moved || (has_decoders && !had_decoders) {
+                // The chunk has moved or is encoded, so try its new nodes without backoff.
                 continue;
             }
             let delay = backoff.next_delay(&mut rand::rng());
@@ -301,6 +313,87 @@ impl ChunkFetcher {
         Ok((self.verify(chunk, data).await?, latency))
     }
 
+    /// Has one of `decoders` compute a range from the stripe of `chunk`. Without decoders, asks the
+    /// leader for them first.
+    async fn decode(
+        &self,
+        chunk: &ChunkRef,
+        cluster_id: ClusterId,
+        mut decoders: Replicas,
+        range: (u32, u32),
+    ) -> Result<BufferChain, RpcError> {
+        if decoders.is_empty() {
+            let location = self.locator.locate(chunk).await;
+            let location = location.map_err(|error| RpcError::new(error.code(), error.to_string()));
+            decoders = location?.decoders;
+        }
+        let mut queue = self.rank(chunk.id, &decoders);
+        let mut running = FuturesUnordered::new();
+        let mut waiting: Vec<NodeId> = Vec::new();
+        let mut last_error = RpcError::new(ErrorCode::NotFound, "the chunk is not in a stripe");
+        loop {
+            if let Some(node) = queue.pop_front() {
+                waiting.push(node.id);
+                running.push(async move {
+                    let _in_flight = node.start_request();
+                    self.counters.storage_requests.add(1);
+                    let timeout = self.meta.options().rpc_timeout;
+                    let data =
+                        chunk::decode(&self.storage, &node, cluster_id, chunk, range, timeout);
+                    let verified = async { self.verify(chunk, data.await?).await };
+                    (node.id, verified.await)
+                });
+            }
+            let finished = loop {
+                let checked_at = Instant::now();
+                let traffic_bytes = self.storage.traffic.bytes();
+                match tokio::time::timeout(DECODER_HEDGE_DELAY, running.next()).await {
+                    Ok(None) => return Err(last_error),
+                    Ok(finished) => break finished,
+                    // On a slow link, a second response would only compete with the first.
+                    Err(_)
+                        if self
+                            .storage
+                            .traffic
+                            .was_busy(traffic_bytes, checked_at.elapsed()) => {}
+                    Err(_) => break None,
+                }
+            };
+            let Some((node, outcome)) = finished else {
+                waiting
+                    .iter()
+                    .for_each(|node| self.storage.record_failure(*node));
+                continue;
+            };
+            waiting.retain(|other| *other != node);
+            last_error = match outcome {
+                Ok(data) => return Ok(data),
+                Err(error) => error,
+            };
+            match last_error.code {
+                // Every decoder would give the same response.
+                ErrorCode::ChunkMissing | ErrorCode::NotFound => return Err(last_error),
+                ErrorCode::NotEnoughNodes | ErrorCode::Overloaded => {}
+                code if rejects_capability(code) => {}
+                _ => self.storage.record_failure(node),
+            }
+        }
+    }
+
+    /// Returns the known ones among the `nodes` that can serve a chunk, best first.
+    fn rank(&self, chunk: ChunkId, nodes: &[NodeId]) -> VecDeque<Arc<StorageNode>> {
+        let preferred = preferred_replica(chunk, nodes);
+        let mut nodes: Vec<_> = nodes
+            .iter()
+            .filter_map(|id| self.storage.get(*id))
+            .collect();
+        nodes.sort_by_cached_key(|node| match self.storage.score(node) {
+            score if Some(node.id) == preferred => score.preferred(),
+            score => score,
+        });
+        nodes.into()
+    }
+
     /// Reads a small range with `ReadBlocks`, and a large one with `GetChunk`.
     async fn request_range(
         &self,
@@ -367,6 +460,10 @@ struct ChunkFetch<'a> {
     offset: usize,
     len: usize,
     replicas: Vec<NodeId>,
+    /// Empty unless the chunk is known to be in a stripe.
+    decoders: Replicas,
+    /// Whether a decoder has found too many members of the stripe corrupt or missing.
+    is_stripe_lost: bool,
     /// Nodes whose replica is corrupt or missing.
     bad_nodes: Vec<NodeId>,
     /// Whether a server has rejected the chunk's capability.
@@ -374,6 +471,19 @@ struct ChunkFetch<'a> {
     /// Requests that are awaiting a response.
     pending: Vec<PendingRead>,
     tried: AttemptLog,
+}
+
+/// Where a range can come from.
+enum ReadSource {
+    Replica(Arc<StorageNode>),
+    /// The stripe that the chunk is in, or may be in.
+    Stripe,
+}
+
+/// The result of reading from one [`ReadSource`].
+enum ReadOutcome {
+    Replica(Arc<StorageNode>, Result<(BufferChain, Duration), RpcError>),
+    Stripe(Result<BufferChain, RpcError>),
 }
 
 /// A read request that is awaiting a response.
@@ -406,51 +516,76 @@ impl PendingRead {
 }
 
 impl ChunkFetch<'_> {
-    /// Tries the replicas, best first, until one returns valid data.
+    /// Tries the replicas and the stripe, best first, until one returns valid data.
     async fn try_replicas(&mut self) -> Option<BufferChain> {
         let mut queue = self.candidates();
         let mut running = FuturesUnordered::new();
         let hedge_policy = &self.fetcher.hedge_policy;
         let hedge_delay = hedge_policy.delay_while_stalled(self.len);
-        let first = queue.pop_front()?;
-        self.pending = vec![PendingRead::new(first.clone())];
-        running.push(self.attempt(first));
+        self.pending.clear();
+        running.push(self.attempt(self.next_known(&mut queue)?));
         loop {
             let checked_at = Instant::now();
             let traffic_bytes_before = self.fetcher.storage.traffic.bytes();
             tokio::select! {
-                Some((node, outcome)) = running.next() => {
-                    self.pending.retain(|other| other.node.id != node.id);
-                    match outcome {
-                        Ok((pieces, latency)) => {
-                            self.fetcher.hedge_policy.record(self.len, latency);
-                            // Penalize the slower nodes, or they would be tried first again.
-                            self.pending.iter().for_each(|slow| slow.node.record_hedge_loss(slow.sent_at.elapsed()));
-                            return Some(pieces);
-                        }
-                        Err(error) => self.record_failure(&node, &error),
+                Some(outcome) = running.next() => {
+                    if let Some(pieces) = self.record_outcome(outcome) {
+                        // Penalize the slower nodes, or they would be tried first again.
+                        self.pending.iter().for_each(|slow| slow.node.record_hedge_loss(slow.sent_at.elapsed()));
+                        return Some(pieces);
                     }
-                    match queue.pop_front() {
-                        Some(next) => {
-                            self.pending.push(PendingRead::new(next.clone()));
-                            running.push(self.attempt(next));
-                        }
+                    match self.next_known(&mut queue) {
+                        Some(next) => running.push(self.attempt(next)),
                         None if running.is_empty() => return None,
                         None => {}
                     }
                 }
                 () = tokio::time::sleep(hedge_delay), if !queue.is_empty() => {
                     let is_busy = self.fetcher.storage.traffic.was_busy(traffic_bytes_before, checked_at.elapsed());
-                    if !(is_busy && self.may_be_queued())
-                        && hedge_policy.try_acquire_credit()
-                        && let Some(next) = queue.pop_front()
-                    {
-                        self.pending.push(PendingRead::new(next.clone()));
+                    // Unlike a replica, a stripe cannot take over the reads of a hung node just by
+                    // being faster. The hedge that wins makes the node count as failed.
+                    let is_hung = matches!(queue.front(), Some(ReadSource::Stripe))
+                        && self.pending.iter_mut().all(|read| read.idle_time() >= HUNG_AFTER);
+                    let is_due = is_hung
+                        || (!(is_busy && self.may_be_queued()) && hedge_policy.try_acquire_credit());
+                    if is_due && let Some(next) = queue.pop_front() {
                         running.push(self.attempt(next));
                     }
                 }
             }
         }
+    }
+
+    /// Takes the next source after a failure. If that is a stripe whose existence is unknown, the
+    /// round ends instead, because the locations are refreshed next.
+    fn next_known(&self, queue: &mut VecDeque<ReadSource>) -> Option<ReadSource> {
+        let is_unknown = matches!(queue.front()?, ReadSource::Stripe) && self.decoders.is_empty();
+        (!is_unknown).then(|| queue.pop_front())?
+    }
+
+    /// Returns the data if the read has succeeded.
+    fn record_outcome(&mut self, outcome: ReadOutcome) -> Option<BufferChain> {
+        match outcome {
+            ReadOutcome::Replica(node, result) => {
+                self.pending.retain(|other| other.node.id != node.id);
+                match result {
+                    Ok((pieces, latency)) => {
+                        self.fetcher.hedge_policy.record(self.len, latency);
+                        return Some(pieces);
+                    }
+                    Err(error) => self.record_failure(&node, &error),
+                }
+            }
+            ReadOutcome::Stripe(Ok(pieces)) => return Some(pieces),
+            ReadOutcome::Stripe(Err(error)) => {
+                self.is_stripe_lost = error.code == ErrorCode::ChunkMissing;
+                self.is_capability_rejected |= rejects_capability(error.code);
+                if error.code != ErrorCode::NotFound {
+                    self.tried.record("its stripe", &error);
+                }
+            }
+        }
+        None
     }
 
     /// Returns whether the latest request may merely be queued behind other transfers on a slow
@@ -467,20 +602,16 @@ impl ChunkFetch<'_> {
         last.idle_time() < HEDGE_MAX && last.sent_at.elapsed() < hedge_delay
     }
 
-    fn candidates(&self) -> VecDeque<Arc<StorageNode>> {
-        let nodes = self
-            .replicas
-            .iter()
-            .filter(|id| !self.bad_nodes.contains(id));
-        let mut nodes: Vec<_> = nodes
-            .filter_map(|id| self.fetcher.storage.get(*id))
-            .collect();
-        let preferred = preferred_replica(self.chunk.id, &self.replicas);
-        nodes.sort_by_cached_key(|node| match self.fetcher.storage.score(node) {
-            score if Some(node.id) == preferred => score.preferred(),
-            score => score,
-        });
-        nodes.into()
+    fn candidates(&self) -> VecDeque<ReadSource> {
+        let mut nodes = self.fetcher.rank(self.chunk.id, &self.replicas);
+        nodes.retain(|node| !self.bad_nodes.contains(&node.id));
+        let is_before_stripe = |node: &&Arc<StorageNode>| {
+            self.decoders.is_empty() || !self.fetcher.storage.score(node).is_unhealthy()
+        };
+        let position = nodes.iter().take_while(is_before_stripe).count();
+        let mut sources: VecDeque<_> = nodes.into_iter().map(ReadSource::Replica).collect();
+        sources.insert(position, ReadSource::Stripe);
+        sources
     }
 
     fn record_failure(&mut self, node: &Arc<StorageNode>, error: &RpcError) {
@@ -505,9 +636,9 @@ impl ChunkFetch<'_> {
     /// # Errors
     /// The leader does not accept the credentials, so further attempts are pointless.
     async fn refresh_locations(&mut self) -> Result<bool, Error> {
-        let current_replicas = match self.fetcher.locator.locate(self.chunk).await {
-            Ok(current_replicas) => current_replicas,
-            Err(error) if error.code() == ErrorCode::NotFound => Replicas::new(),
+        let location = match self.fetcher.locator.locate(self.chunk).await {
+            Ok(location) => location,
+            Err(error) if error.code() == ErrorCode::NotFound => ChunkLocation::default(),
             Err(error) if error.code() == ErrorCode::Unauthenticated => return Err(error),
             Err(error) => {
                 self.is_capability_rejected |= rejects_capability(error.code());
@@ -515,6 +646,13 @@ impl ChunkFetch<'_> {
                 return Ok(false);
             }
         };
+        let current_replicas = location.replicas;
+        self.decoders = location.decoders;
+        if !self.decoders.is_empty() {
+            // The layout may list the replicas from before the chunk was encoded.
+            self.replicas = current_replicas.to_vec();
+            return Ok(true);
+        }
         if current_replicas.is_empty() && !self.bad_nodes.is_empty() {
             // The chunk is being deleted, so do not wait for its unreachable replicas.
             self.replicas.clear();
@@ -546,21 +684,29 @@ impl ChunkFetch<'_> {
 /// The future of an attempt does not borrow `self`, so that the replica lists can change while it
 /// runs.
 impl<'a> ChunkFetch<'a> {
-    fn attempt(
-        &self,
-        node: Arc<StorageNode>,
-    ) -> impl Future<Output = (Arc<StorageNode>, Result<(BufferChain, Duration), RpcError>)> + use<'a>
-    {
+    fn attempt(&mut self, source: ReadSource) -> impl Future<Output = ReadOutcome> + use<'a> {
         let fetcher = self.fetcher;
         let chunk = self.chunk;
         let cluster_id = self.cluster_id;
         let offset = self.offset;
         let len = self.len;
-        async move {
-            let outcome = fetcher
-                .read_replica(chunk, cluster_id, &node, offset, len)
-                .await;
-            (node, outcome)
+        match source {
+            ReadSource::Replica(node) => {
+                self.pending.push(PendingRead::new(node.clone()));
+                let read = async move {
+                    let outcome = fetcher
+                        .read_replica(chunk, cluster_id, &node, offset, len)
+                        .await;
+                    ReadOutcome::Replica(node, outcome)
+                };
+                read.left_future()
+            }
+            ReadSource::Stripe => {
+                let decoders = self.decoders.clone();
+                let decode = fetcher.decode(chunk, cluster_id, decoders, narrow(offset, len));
+                // Boxed, so that the future of a healthy read stays small.
+                Box::pin(decode).map(ReadOutcome::Stripe).right_future()
+            }
         }
     }
 }

@@ -34,6 +34,18 @@ const REPORTED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 /// report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// How long the decoders of a chunk are used before the leader is asked again. The chunk may have
+/// been rebuilt by then, or its node may be back.
+const DECODERS_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Where a chunk can be read.
+#[derive(Debug, Default)]
+pub(super) struct ChunkLocation {
+    pub(super) replicas: Replicas,
+    /// Nodes that can compute the chunk from its stripe; empty if it is replicated.
+    pub(super) decoders: Replicas,
+}
+
 /// Latest known replicas of chunks that were not found where their layout says.
 #[derive(Debug)]
 struct LocationCache(Mutex<LruCache<ChunkId, Replicas>>);
@@ -77,6 +89,8 @@ pub(crate) struct ChunkLocator {
     meta: Arc<MetaClient>,
     storage: Arc<StoragePool>,
     moved: LocationCache,
+    /// The decoders of chunks that were located recently, and when.
+    decoders: Mutex<LruCache<ChunkId, (Replicas, Instant)>>,
     /// When each bad replica was last reported.
     reported: Mutex<LruCache<(ChunkId, NodeId), Instant>>,
 }
@@ -87,6 +101,7 @@ impl ChunkLocator {
             meta,
             storage,
             moved: LocationCache::new(),
+            decoders: Mutex::new(LruCache::sparse(MOVED_MAX)),
             reported: Mutex::new(LruCache::new(REPORTED_MAX)),
         }
     }
@@ -194,11 +209,19 @@ impl ChunkLocator {
         self.moved.replicas_of(chunk)
     }
 
+    /// Returns the nodes that can decode `chunk`, if it was recently found to be in a stripe.
+    pub(super) fn decoders_of(&self, chunk: ChunkId) -> Replicas {
+        match self.decoders.lock().get(&chunk) {
+            Some((nodes, at)) if at.elapsed() < DECODERS_LIFETIME => nodes.clone(),
+            _ => Replicas::new(),
+        }
+    }
+
     /// Fetches the replica locations of a chunk and caches them.
     ///
     /// # Errors
     /// `NotFound` if the chunk has been deleted, or the deadline expired.
-    pub(super) async fn locate(&self, chunk: &ChunkRef) -> Result<Replicas, Error> {
+    pub(super) async fn locate(&self, chunk: &ChunkRef) -> Result<ChunkLocation, Error> {
         let operation = format!("locate chunk {}", chunk.id);
         let request = || v1::GetChunkLocationsRequest {
             chunk_ids: vec![convert::id_bytes(chunk.id.as_bytes())],
@@ -220,7 +243,15 @@ impl ChunkLocator {
         if !replicas.is_empty() {
             self.moved.0.lock().put(chunk.id, replicas.clone());
         }
-        Ok(replicas)
+        let decoders = response.decoders.first();
+        let decoders = decoders.map_or_else(Replicas::new, |d| convert::replicas(&d.node_ids));
+        if decoders.is_empty() {
+            self.decoders.lock().pop(&chunk.id);
+        } else {
+            let entry = (decoders.clone(), Instant::now());
+            self.decoders.lock().put(chunk.id, entry);
+        }
+        Ok(ChunkLocation { replicas, decoders })
     }
 
     /// Fetches the addresses of `nodes`. Returns the current write quorum of `subvolume`.
@@ -289,7 +320,7 @@ impl ChunkLocator {
 
     async fn report(&self, chunk: &ChunkRef, node: NodeId, error: &RpcError) -> Result<(), Error> {
         let missing = error.code == ErrorCode::ChunkMissing;
-        if missing && !self.locate(chunk).await?.contains(&node) {
+        if missing && !self.locate(chunk).await?.replicas.contains(&node) {
             tracing::debug!(chunk = %chunk.id, %node, "the chunk was deleted or has moved to other nodes");
             return Ok(());
         }

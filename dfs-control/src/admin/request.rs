@@ -75,6 +75,8 @@ unary_requests! {
     RepairNowRequest, "start an immediate repair";
     SetRepairLimitsRequest, "set the repair limits";
     SetReplicationRequest, "set the replication factor";
+    SetErasureRequest, "set erasure coding";
+    ErasureStatusRequest, "get the status of erasure coding";
     ScrubStatusRequest, "get the scrub status";
     ControlScrubRequest, "send the scrub command";
     RemoveMetaNodeRequest, "remove the metadata node";

@@ -10,8 +10,8 @@ use crate::{
     core_state::CoreState,
     query::replicas,
     records::{
-        CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkUsage, HELD_CHUNKS, PENDING_DELETES,
-        chunk,
+        CHUNKS_BY_GROUP, CHUNKS_BY_NODE, CROWDED_STRIPES, ChunkGroup, ChunkUsage, HELD_CHUNKS,
+        PENDING_DELETES, STRIPES, StripeMembership, chunk,
     },
 };
 
@@ -21,6 +21,7 @@ pub(super) fn violations(state: &CoreState) -> Vec<String> {
     check_records(state, &mut violations);
     check_index_entries(state, &mut violations);
     check_pending_deletes(state, &mut violations);
+    check_stripes(state, &mut violations);
     violations
 }
 
@@ -40,6 +41,12 @@ fn check_records(state: &CoreState, violations: &mut Vec<String>) {
             && !tables.contains(HELD_CHUNKS, &(deadline_s, id))
         {
             violations.push(format!("the hold of chunk {id} is not indexed"));
+        }
+        if let Some(membership) = chunk.stripe
+            && (state.stripe(membership.id))
+                .is_none_or(|stripe| stripe.members.get(membership.index).map(|m| m.id) != Some(id))
+        {
+            violations.push(format!("stripe {} does not list chunk {id}", membership.id));
         }
         if !chunk.replicas.is_sorted_by(|a, b| a < b) {
             violations.push(format!("chunk {id}: replicas are not sorted"));
@@ -101,6 +108,38 @@ fn check_index_entries(state: &CoreState, violations: &mut Vec<String>) {
                 "{group:?} has no chunk with the prefix {prefix:02x?}"
             ));
         }
+    }
+}
+
+/// Every stripe agrees with the records of its members, and is indexed if it is crowded.
+fn check_stripes(state: &CoreState, violations: &mut Vec<String>) {
+    let tables = state.tables();
+    let mut crowded = 0;
+    for (id, stripe) in tables.all(STRIPES) {
+        for (index, member) in stripe.members.iter().enumerate() {
+            let membership = StripeMembership {
+                id,
+                scheme: stripe.scheme,
+                data_count: stripe.data_count(),
+                index,
+            };
+            if state.chunk(member.id).is_none_or(|chunk| {
+                chunk.stripe != Some(membership) || chunk.replicas[..] != member.replicas[..]
+            }) {
+                violations.push(format!("stripe {id} disagrees with chunk {}", member.id));
+            }
+        }
+        crowded += u64::from(stripe.is_crowded());
+        if stripe.is_crowded() != tables.contains(CROWDED_STRIPES, &id) {
+            violations.push(format!("stripe {id} is indexed wrongly"));
+        }
+    }
+    let indexed = tables.all(CROWDED_STRIPES).count() as u64;
+    let recorded = state.chunks().crowded_stripes();
+    if indexed != crowded || recorded != crowded {
+        violations.push(format!(
+            "{crowded} stripes are crowded, {indexed} indexed and {recorded} counted"
+        ));
     }
 }
 

@@ -119,8 +119,12 @@ fn check_references(state: &CoreState, violations: &mut Violations) {
         found.bytes += u64::from(extent.length);
     }
     for (id, chunk) in chunks {
-        violations.require((chunk.refs() == 0) == chunk.held_until_s.is_some(), || {
-            format!("chunk {id} must be either referenced or held by a backup")
+        let is_needed = match chunk.held_until_s {
+            Some(_) => chunk.refs() == 0,
+            None => chunk.refs() > 0 || chunk.stripe.is_some(),
+        };
+        violations.require(is_needed, || {
+            format!("chunk {id} must be referenced, held by a backup or in a stripe")
         });
         let recorded = ChunkReferences {
             extents: LinkState::ALL.map(|link_state| chunk.refs_from(link_state)),

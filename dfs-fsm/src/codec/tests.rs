@@ -4,6 +4,7 @@ use dfs_common::{
     ChunkRef, ClusterId, FileKind, SetAttr, SetTime, SnapshotId, SubvolumeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::Capability,
+    erasure::{ErasureMode, ErasurePolicy},
     node::{NodeLiveness, NodeState},
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
@@ -215,6 +216,10 @@ fn subvolume_changes() -> Vec<SubvolumeChange> {
                 replicas: Some(2),
                 write_once: true,
                 trash_retention_ns: Some(0),
+                erasure: ErasurePolicy {
+                    mode: Some(ErasureMode::Off),
+                    after_s: Some(0),
+                },
             },
         },
         SubvolumeChange::SetSchedule {
@@ -387,6 +392,16 @@ fn commands() -> Vec<Command> {
     ];
     let changes = crate::tests::security::every_change();
     commands.extend(changes.into_iter().map(Command::Security));
+    let stripe = crate::tests::stripes::stripe("4+2", &[(2, 4), (1, 3)], &[2, 1]);
+    let erasure_changes = [
+        ErasureChange::SetPolicy(crate::tests::stripes::policy("10+4")),
+        ErasureChange::RemoveStripes(vec![stripe.id]),
+        ErasureChange::CreateStripe {
+            replaces: vec![stripe.id],
+            stripe,
+        },
+    ];
+    commands.extend(erasure_changes.map(Command::Erasure));
     commands.extend(subvolume_changes().into_iter().map(Command::Subvolume));
     commands.extend(actions.map(|action| Command::Administer { node: NODE, action }));
     commands.extend(operations().into_iter().map(|op| Command::Mutate {

@@ -128,7 +128,7 @@ pub(crate) struct ChunkSummary {
     /// Contains no empty totals.
     groups: OrdMap<(ChunkGroup, ChunkUsage), ChunkTotals>,
     /// Sums of `groups`, indexed by [`ChunkUsage`].
-    by_usage: [UsageTotals; 6],
+    by_usage: [UsageTotals; 7],
     /// Sum over `nodes`.
     pending_deletes: u64,
 }
@@ -141,6 +141,8 @@ struct SummaryHeader {
     cluster_version: u64,
     /// Set by the first reference count underflow; see `update::refcount`.
     gc_halt: Option<RefcountUnderflow>,
+    /// Number of entries in the table of crowded stripes.
+    crowded_stripes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -184,7 +186,15 @@ impl ChunkSummary {
 
     /// The counters of chunks and replicas. The others are 0.
     pub(crate) fn counters(&self) -> ClusterCounters {
-        let [linked, snapshot, trash, garbage, _unreferenced, backup] = self.by_usage;
+        let [
+            linked,
+            snapshot,
+            trash,
+            garbage,
+            _unreferenced,
+            backup,
+            _stripe,
+        ] = self.by_usage;
         ClusterCounters {
             chunks: linked.chunks.chunks,
             file_bytes: linked.chunks.bytes,
@@ -255,6 +265,19 @@ impl ChunkSummary {
     /// Advances the dependency version of one node.
     pub(crate) fn invalidate_scans_of(&mut self, node: NodeId) {
         self.node_mut(node).version += 1;
+    }
+
+    /// Advances the version of the chunks, because a policy of erasure coding has changed.
+    pub(crate) fn note_erasure_policy_change(&mut self) {
+        self.header.chunks_version += 1;
+    }
+
+    pub(crate) fn crowded_stripes(&self) -> u64 {
+        self.header.crowded_stripes
+    }
+
+    pub(crate) fn add_crowded_stripes(&mut self, count: i64) {
+        self.header.crowded_stripes = self.header.crowded_stripes.saturating_add_signed(count);
     }
 
     pub(crate) fn gc_halt(&self) -> Option<RefcountUnderflow> {
@@ -353,6 +376,8 @@ struct StoredSummaryHeader {
     halted_by_chunk: Option<Vec<u8>>,
     #[prost(uint64, optional, tag = "4")]
     halted_by_inode: Option<u64>,
+    #[prost(uint64, tag = "5")]
+    crowded_stripes: u64,
 }
 
 impl TableValue for SummaryHeader {
@@ -367,6 +392,7 @@ impl TableValue for SummaryHeader {
             cluster_version: self.cluster_version,
             halted_by_chunk,
             halted_by_inode,
+            crowded_stripes: self.crowded_stripes,
         };
         stored.encode_to_vec()
     }
@@ -382,6 +408,7 @@ impl TableValue for SummaryHeader {
             chunks_version: stored.chunks_version,
             cluster_version: stored.cluster_version,
             gc_halt,
+            crowded_stripes: stored.crowded_stripes,
         })
     }
 }

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use dfs_common::{ClusterId, NodeId, SessionId, Uuid, credential::Credential, node::NodeLiveness};
+use dfs_common::{
+    ClusterId, NodeId, SessionId, Uuid, credential::Credential, erasure::ErasurePolicy,
+    node::NodeLiveness,
+};
 use dfs_proto::v1::SafeModeState;
 
 use super::{
@@ -107,6 +110,10 @@ impl ClusterState {
         }
         self.header_mut().repair_limits = limits;
         Ok(CommandReply::Done)
+    }
+
+    pub(crate) fn set_erasure_policy(&mut self, policy: ErasurePolicy) {
+        self.header_mut().erasure = policy;
     }
 
     /// Changes the replication factor and the write quorum. No chunk record changes: the leader

@@ -1,7 +1,9 @@
 //! The encoding of keys. Encoded keys sort like their values, and none is a prefix of another key
 //! of the same type, so keys can be concatenated.
 
-use dfs_common::{ChunkId, CredentialId, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId};
+use dfs_common::{
+    ChunkId, CredentialId, InodeId, NodeId, SessionId, SnapshotId, StripeId, SubvolumeId,
+};
 use smallvec::SmallVec;
 
 /// Holds an encoded key, usually without allocating.
@@ -97,6 +99,7 @@ newtype_key!(
     NodeId,
     SessionId,
     SnapshotId,
+    StripeId,
     SubvolumeId
 );
 

@@ -50,6 +50,8 @@ pub enum TableId {
     ChunksByNode = 44,
     ChunksByGroup = 45,
     PendingDeletes = 46,
+    Stripes = 47,
+    CrowdedStripes = 48,
 
     BackupHolds = 55,
     HeldChunks = 56,

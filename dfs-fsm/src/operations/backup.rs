@@ -5,7 +5,7 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     records::chunk_index,
-    update::chunk_store,
+    update::{chunk_store, stripe_release::ShrunkStripes},
 };
 
 pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: BackupChange) -> ApplyResult {
@@ -22,13 +22,15 @@ fn expire(state: &mut CoreState, now_ns: i64) -> Result<(), ApplyError> {
     state.chunks().check_gc_running()?;
     state.backups_mut().expire(now_ns);
     let clock_s = state.backups().clock_s(now_ns);
+    let mut shrunk = ShrunkStripes::default();
     for id in chunk_index::held_until(state.tables(), clock_s).take(state.limits().step) {
-        if let Some(chunk) = state.chunk(id) {
-            chunk_store::store(state, id, Some(&chunk), None);
-            for node in &chunk.replicas {
-                chunk_store::add_pending_delete(state, *node, id, chunk.length);
-            }
+        if let Some(before) = state.chunk(id) {
+            let mut after = before.clone();
+            after.held_until_s = None;
+            chunk_store::store_or_release(state, id, Some(&before), &after);
+            shrunk.observe(&after);
         }
     }
+    shrunk.remove_unused(state);
     Ok(())
 }

@@ -214,7 +214,7 @@ fn commit_file(
         }
     }
     for chunk in &commit.chunks {
-        changes.upload(chunk);
+        changes.upload(chunk, context.now_ns);
     }
     refcount::apply(state, changes, subvolume);
     if let Some(mut staged) = staged {

@@ -24,6 +24,7 @@ use crate::{
 
 pub(crate) fn compact(
     state: &mut CoreState,
+    now_ns: i64,
     ino: InodeId,
     chunk: &ChunkRef,
     sources: &[FileExtent],
@@ -58,7 +59,7 @@ pub(crate) fn compact(
         inode.store(state);
     }
     // This deletes the chunk unless something references it.
-    changes.upload(chunk);
+    changes.upload(chunk, now_ns);
     refcount::apply(state, changes, subvolume);
     Ok(CommandReply::Compacted { bytes })
 }

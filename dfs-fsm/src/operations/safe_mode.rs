@@ -57,6 +57,7 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
     match command {
         Command::ReleaseInodes { .. }
         | Command::Compact { .. }
+        | Command::Erasure(_)
         | Command::DeleteOrphans { .. }
         | Command::DropTrash { .. }
         | Command::Backup(BackupChange::Expire)

@@ -155,6 +155,10 @@ fn check_policy(policy: &SubvolumePolicy) -> Result<(), ApplyError> {
 fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: SubvolumePolicy) {
     let replication = replication::factor_of(state, id);
     let write_quorum = replication::write_quorum_in(state, id);
+    let current = state.subvolumes().get(id);
+    if current.is_some_and(|current| current.policy.erasure != policy.erasure) {
+        state.chunks_mut().note_erasure_policy_change();
+    }
     state.subvolumes_mut().set_policy(id, policy);
     if replication::factor_of(state, id) != replication {
         state.chunks_mut().invalidate_scans();

@@ -1,31 +1,58 @@
-//! The replication factor and the redundancy of a chunk.
+//! The replication factor, the erasure coding scheme and the redundancy of a chunk.
 
-use dfs_common::{SubvolumeId, redundancy::ChunkRedundancy};
+use dfs_common::{
+    NodeId, SubvolumeId,
+    erasure::{ERASURE_AFTER_DEFAULT_S, ErasureMode, ErasureScheme},
+    layout::Replicas,
+    redundancy::ChunkRedundancy,
+};
 
 use crate::{
     core_state::CoreState,
     records::{ChunkRecord, ReplicaClass, StorageNode, Subvolume},
 };
 
-/// Counts the replicas of `chunk` on the nodes that `includes` accepts.
+/// Counts the replicas of `chunk`, and of the other members of its stripe, on the nodes that
+/// `includes` accepts.
 pub(crate) fn redundancy_among(
     state: &CoreState,
     chunk: &ChunkRecord,
     includes: impl Fn(&StorageNode) -> bool,
 ) -> ChunkRedundancy {
-    let mut redundancy = ChunkRedundancy::with_replicas(0, factor_of(state, chunk.subvolume));
-    let nodes = state.cluster().nodes();
-    let holders = chunk.replicas.iter().filter_map(|node| nodes.get(*node));
-    for node in holders.filter(|node| includes(node)) {
-        let class = node.replica_class();
-        redundancy.live += u32::from(class != ReplicaClass::Lost);
-        redundancy.counted += u32::from(class == ReplicaClass::Counted);
+    let class_of = |node: NodeId| {
+        let node = state.cluster().nodes().get(node);
+        node.filter(|node| includes(node))
+            .map_or(ReplicaClass::Lost, StorageNode::replica_class)
+    };
+    let is_live = |node| class_of(node) != ReplicaClass::Lost;
+    let is_counted = |node| class_of(node) == ReplicaClass::Counted;
+    if let Some(membership) = chunk.stripe
+        && let Some(mut stripe) = state.stripe(membership.id)
+    {
+        // The record may be an earlier version than the one that the stripe repeats.
+        stripe.members[membership.index].replicas = chunk.replicas[..].into();
+        let live = stripe.holders(is_live);
+        let counted = stripe.holders(is_counted);
+        return ChunkRedundancy::of_member(&live, &counted, membership.index, chunk.need());
     }
-    redundancy
+    let holders = || chunk.replicas.iter().copied();
+    ChunkRedundancy::new(
+        holders().filter(|node| is_live(*node)).count() as u32,
+        holders().filter(|node| is_counted(*node)).count() as u32,
+        factor_of(state, chunk.subvolume),
+    )
+}
+
+/// The nodes that hold `chunk` or another member of its stripe.
+pub(crate) fn supporting_nodes(state: &CoreState, chunk: &ChunkRecord) -> Replicas {
+    match chunk.stripe.and_then(|stripe| state.stripe(stripe.id)) {
+        Some(stripe) => stripe.holders(|_| true).nodes(),
+        None => chunk.replicas[..].into(),
+    }
 }
 
 /// Set in the subvolume id of a chunk that files in several subvolumes may reference. Its
-/// replication factor is at least the cluster's, so that a policy cannot endanger the files outside.
+/// redundancy is at least the cluster's, so that a policy cannot endanger the files outside.
 const SHARED_FLAG: u32 = 1 << 31;
 
 /// The subvolume whose policy the chunks with this id follow.
@@ -43,13 +70,47 @@ pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
     }
 }
 
+/// The scheme of cold chunks, for the same ids as [`factor_of`]; `None` if they stay replicated.
+pub(crate) fn scheme_of(state: &CoreState, id: SubvolumeId) -> Option<ErasureScheme> {
+    let header = state.cluster().header();
+    let cluster = header.erasure.mode.and_then(ErasureMode::scheme);
+    let own = governing(state, id).and_then(|subvolume| subvolume.policy.erasure.mode);
+    let cluster_replicas = assured_replicas(header.settings.replication, cluster);
+    match own {
+        Some(ErasureMode::On(scheme))
+            if id.0 & SHARED_FLAG != 0 && scheme.equivalent_replicas() < cluster_replicas =>
+        {
+            cluster
+        }
+        Some(mode) => mode.scheme(),
+        None => cluster,
+    }
+}
+
+/// The age in seconds at which a chunk is cold, for the same ids as [`factor_of`].
+pub(crate) fn erasure_after_s(state: &CoreState, id: SubvolumeId) -> u32 {
+    governing(state, id)
+        .and_then(|subvolume| subvolume.policy.erasure.after_s)
+        .or(state.cluster().header().erasure.after_s)
+        .unwrap_or(ERASURE_AFTER_DEFAULT_S)
+}
+
+/// The number of replicas that a chunk is worth at least, before and after it is encoded.
+fn assured_replicas(factor: u32, scheme: Option<ErasureScheme>) -> u32 {
+    scheme.map_or(factor, |scheme| factor.min(scheme.equivalent_replicas()))
+}
+
 /// The id for a chunk of `current` that a file in `joining` also references. The chunk follows the
-/// policy of the subvolume that wants more replicas.
+/// policy that tolerates more failures.
 pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeId) -> SubvolumeId {
     let current = SubvolumeId(current.0 | SHARED_FLAG);
     let joining = SubvolumeId(joining.0 | SHARED_FLAG);
     let has_subvolume = governing(state, current).is_some();
-    if has_subvolume && factor_of(state, current) >= factor_of(state, joining) {
+    let strength = |id| {
+        let factor = factor_of(state, id);
+        (assured_replicas(factor, scheme_of(state, id)), factor)
+    };
+    if has_subvolume && strength(current) >= strength(joining) {
         current
     } else {
         joining

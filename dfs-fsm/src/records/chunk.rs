@@ -1,12 +1,15 @@
-//! The chunk table: one record for each chunk that is referenced or that a backup holds.
+//! The chunk table: one record for each chunk that is referenced, that a backup holds, or that is
+//! in a stripe.
 
 use std::ops::{Bound, Deref};
 
 use dfs_common::{
     ChunkId, ChunkRef, NodeId, SubvolumeId, credential::Capability, layout::Replicas,
+    redundancy::MemberNeed,
 };
 use prost::Message;
 
+use super::stripe::{StoredMembership, StripeMembership};
 use crate::kv::{TableId, TableSchema, TableValue, Tables};
 
 /// Chunk records by id. Only `chunk_store::store` writes it.
@@ -71,6 +74,8 @@ pub enum ChunkUsage {
     Unreferenced = 4,
     /// It has no reference, but a metadata backup holds it.
     Backup = 5,
+    /// Only its stripe needs it: it is parity, or data that was deleted.
+    Stripe = 6,
 }
 
 impl ChunkUsage {
@@ -115,7 +120,7 @@ impl<'a> IntoIterator for &'a ReplicaSet {
     }
 }
 
-/// The record of a chunk that is referenced or held.
+/// The record of a chunk that is referenced, held or in a stripe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkRecord {
     /// Length in bytes.
@@ -127,6 +132,11 @@ pub struct ChunkRecord {
     /// The argument of [`MetaState::replication_of`](crate::MetaState::replication_of): the id of a
     /// subvolume, which may no longer exist, with a flag if clones outside share the chunk.
     pub subvolume: SubvolumeId,
+    /// The cluster time of its commit, in seconds. Only a data chunk that is large enough to be
+    /// encoded has one.
+    pub written_s: Option<u32>,
+    /// Its place in a stripe; `None` if it is replicated.
+    pub stripe: Option<StripeMembership>,
     /// Number of extents that reference it, indexed by [`LinkState`].
     pub(crate) refs: [u32; 4],
     /// The sum of the lengths of these extents.
@@ -145,6 +155,8 @@ impl ChunkRecord {
             sha256: chunk.sha256,
             replicas: ReplicaSet::default(),
             subvolume,
+            written_s: None,
+            stripe: None,
             refs: [0; 4],
             referenced_bytes: 0,
             generation,
@@ -153,7 +165,8 @@ impl ChunkRecord {
     }
 
     /// Number of extents that reference the chunk, including those of snapshots, the trash and
-    /// garbage. It is 0 only while a backup holds the chunk or garbage collection is halted.
+    /// garbage. It is 0 only while a backup or a stripe needs the chunk, or garbage collection is
+    /// halted.
     #[must_use]
     pub fn refs(&self) -> u64 {
         self.refs.into_iter().map(u64::from).sum()
@@ -183,6 +196,7 @@ impl ChunkRecord {
         ];
         let without_reference = match self.held_until_s {
             Some(_) => ChunkUsage::Backup,
+            None if self.stripe.is_some() => ChunkUsage::Stripe,
             None => ChunkUsage::Unreferenced,
         };
         by_precedence
@@ -197,8 +211,24 @@ impl ChunkRecord {
         self.usage().is_retained()
     }
 
+    /// Whether it is expected to stay, so that moving it is worthwhile.
+    #[must_use]
+    pub fn is_long_lived(&self) -> bool {
+        self.is_retained() || self.usage() == ChunkUsage::Stripe
+    }
+
+    /// Whether anything but its stripe needs it.
+    #[must_use]
+    pub fn need(&self) -> MemberNeed {
+        match self.usage() {
+            ChunkUsage::Stripe => MemberNeed::Decoding,
+            _ => MemberNeed::Content,
+        }
+    }
+
     /// The chunk as readers see it, without a capability.
-    pub(crate) fn into_chunk_ref(self, id: ChunkId) -> ChunkRef {
+    #[must_use]
+    pub fn into_chunk_ref(self, id: ChunkId) -> ChunkRef {
         ChunkRef {
             id,
             length: self.length,
@@ -243,6 +273,10 @@ struct StoredChunkRecord {
     generation: u32,
     #[prost(int64, optional, tag = "11")]
     held_until_s: Option<i64>,
+    #[prost(fixed32, optional, tag = "12")]
+    written_s: Option<u32>,
+    #[prost(message, optional, tag = "13")]
+    stripe: Option<StoredMembership>,
 }
 
 impl TableValue for ChunkRecord {
@@ -260,6 +294,8 @@ impl TableValue for ChunkRecord {
             referenced_bytes: self.referenced_bytes,
             generation: self.generation,
             held_until_s: self.held_until_s,
+            written_s: self.written_s,
+            stripe: self.stripe.map(Into::into),
         };
         stored.encode_to_vec()
     }
@@ -271,6 +307,11 @@ impl TableValue for ChunkRecord {
             sha256: stored.sha256.try_into().ok()?,
             replicas: ReplicaSet(stored.replicas.into_iter().map(NodeId).collect()),
             subvolume: SubvolumeId(stored.subvolume),
+            written_s: stored.written_s,
+            stripe: match stored.stripe {
+                Some(membership) => Some(membership.parse()?),
+                None => None,
+            },
             refs: [
                 stored.linked_refs,
                 stored.trashed_refs,
@@ -286,6 +327,8 @@ impl TableValue for ChunkRecord {
 
 #[cfg(test)]
 mod tests {
+    use dfs_common::{StripeId, erasure::ErasureScheme};
+
     use super::*;
 
     fn record(refs: [u32; 4]) -> ChunkRecord {
@@ -298,6 +341,8 @@ mod tests {
             sha256: [7; 32],
             replicas,
             subvolume: SubvolumeId::NONE,
+            written_s: None,
+            stripe: None,
             refs,
             referenced_bytes: 4 << 20,
             generation: 0,
@@ -315,6 +360,13 @@ mod tests {
             subvolume: SubvolumeId(9),
             generation: 2,
             held_until_s: Some(0),
+            written_s: Some(0),
+            stripe: Some(StripeMembership {
+                id: StripeId::generate(ChunkId::MIN),
+                scheme: ErasureScheme::new(10, 4).unwrap(),
+                data_count: 9,
+                index: 12,
+            }),
             ..record([1, 2, 3, 4])
         };
         assert_eq!(ChunkRecord::decode(&shared.encode()), Some(shared));

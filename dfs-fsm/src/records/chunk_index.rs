@@ -3,7 +3,7 @@
 //! | table | key | value |
 //! |---|---|---|
 //! | [`CHUNKS_BY_NODE`] | node, id prefix | |
-//! | [`CHUNKS_BY_GROUP`] | subvolume, number of replicas, id prefix | |
+//! | [`CHUNKS_BY_GROUP`] | subvolume, number of replicas, role, id prefix | |
 //! | [`HELD_CHUNKS`] | deadline, chunk id | |
 //! | [`PENDING_DELETES`] | node, chunk id | length |
 //!
@@ -19,7 +19,7 @@
 
 use std::ops::Bound;
 
-use dfs_common::{ChunkId, NodeId, SubvolumeId};
+use dfs_common::{ChunkId, NodeId, SubvolumeId, erasure::ErasureScheme, redundancy::MemberNeed};
 
 use super::chunk::{self, ChunkRecord, IdPrefix};
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, Tables};
@@ -42,13 +42,93 @@ pub(crate) fn records_on(
         .filter(move |(id, chunk)| Some(*id) > after && chunk.replicas.contains(&node))
 }
 
-/// The chunks of one subvolume that have the same number of recorded replicas.
+/// The part that a chunk has in erasure coding.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum ChunkRole {
+    /// It is replicated, and too small to be encoded.
+    Small,
+    /// It is replicated, and can be encoded.
+    Large,
+    /// It is a data chunk of a stripe.
+    Data(ErasureScheme),
+    /// It is a data chunk that only its stripe still needs.
+    Dead(ErasureScheme),
+    /// It is parity.
+    Parity(ErasureScheme),
+    /// It is parity of a stripe with at most half the data chunks of its scheme, so that two such
+    /// stripes can be merged.
+    ShortParity(ErasureScheme),
+}
+
+impl ChunkRole {
+    fn of(chunk: &ChunkRecord) -> Self {
+        let Some(stripe) = chunk.stripe else {
+            return chunk.written_s.map_or(Self::Small, |_| Self::Large);
+        };
+        let is_data = stripe.index < stripe.data_count;
+        match chunk.need() {
+            MemberNeed::Content => Self::Data(stripe.scheme),
+            MemberNeed::Decoding if is_data => Self::Dead(stripe.scheme),
+            MemberNeed::Decoding if stripe.data_count * 2 <= stripe.scheme.data() as usize => {
+                Self::ShortParity(stripe.scheme)
+            }
+            MemberNeed::Decoding => Self::Parity(stripe.scheme),
+        }
+    }
+
+    /// The scheme of the chunk's stripe; `None` if it is replicated.
+    #[must_use]
+    pub fn scheme(self) -> Option<ErasureScheme> {
+        match self {
+            Self::Small | Self::Large => None,
+            Self::Data(scheme)
+            | Self::Dead(scheme)
+            | Self::Parity(scheme)
+            | Self::ShortParity(scheme) => Some(scheme),
+        }
+    }
+}
+
+/// One byte for the variant, followed by K and M if it has a scheme.
+impl Key for ChunkRole {
+    fn encode(&self, out: &mut KeyBuffer) {
+        out.push(match self {
+            Self::Small => 0,
+            Self::Large => 1,
+            Self::Data(_) => 2,
+            Self::Dead(_) => 3,
+            Self::Parity(_) => 4,
+            Self::ShortParity(_) => 5,
+        });
+        if let Some(scheme) = self.scheme() {
+            (scheme.data() as u8, scheme.parity() as u8).encode(out);
+        }
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Self> {
+        let with_scheme = match u8::decode(input)? {
+            0 => return Some(Self::Small),
+            1 => return Some(Self::Large),
+            2 => Self::Data,
+            3 => Self::Dead,
+            4 => Self::Parity,
+            5 => Self::ShortParity,
+            _ => return None,
+        };
+        let (data, parity) = <(u8, u8)>::decode(input)?;
+        ErasureScheme::new(data.into(), parity.into()).map(with_scheme)
+    }
+}
+
+/// The chunks of one subvolume that have the same role and the same number of recorded replicas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ChunkGroup {
     /// See [`ChunkRecord::subvolume`].
     pub subvolume: SubvolumeId,
     /// Number of replicas, whatever the state of their nodes. 255 stands for 255 or more.
     pub replicas: u8,
+    /// Whether the chunks are in stripes, or could be.
+    pub role: ChunkRole,
 }
 
 impl ChunkGroup {
@@ -58,20 +138,22 @@ impl ChunkGroup {
         Self {
             subvolume: chunk.subvolume,
             replicas: u8::try_from(chunk.replicas.len()).unwrap_or(u8::MAX),
+            role: ChunkRole::of(chunk),
         }
     }
 }
 
 impl Key for ChunkGroup {
     fn encode(&self, out: &mut KeyBuffer) {
-        (self.subvolume, self.replicas).encode(out);
+        (self.subvolume, self.replicas, self.role).encode(out);
     }
 
     fn decode(input: &mut &[u8]) -> Option<Self> {
-        let (subvolume, replicas) = Key::decode(input)?;
+        let (subvolume, replicas, role) = Key::decode(input)?;
         Some(Self {
             subvolume,
             replicas,
+            role,
         })
     }
 }
@@ -80,16 +162,18 @@ impl Key for ChunkGroup {
 pub(crate) const CHUNKS_BY_GROUP: TableSchema<(ChunkGroup, IdPrefix), ()> =
     TableSchema::new(TableId::ChunksByGroup);
 
-/// The chunks of `group`, sorted.
+/// The chunks of `group` that are not below `first`, sorted.
 pub(crate) fn records_in(
     tables: &Tables,
     group: ChunkGroup,
+    first: ChunkId,
 ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
-    let entries = tables.scan(CHUNKS_BY_GROUP, &group, Bound::Unbounded);
+    let start = (group, chunk::prefix_of(first));
+    let entries = tables.scan(CHUNKS_BY_GROUP, &group, Bound::Included(&start));
     let tables = tables.clone();
     entries
         .flat_map(move |((_, prefix), ())| chunk::with_prefix(&tables, prefix))
-        .filter(move |(_, chunk)| ChunkGroup::of(chunk) == group)
+        .filter(move |(id, chunk)| *id >= first && ChunkGroup::of(chunk) == group)
 }
 
 /// The chunks that only backups hold, by the end of their hold.

@@ -1,6 +1,6 @@
 //! The single record with the settings and the counters of the cluster.
 
-use dfs_common::ClusterId;
+use dfs_common::{ClusterId, erasure::ErasurePolicy};
 use dfs_proto::{convert, v1};
 use prost::Message;
 
@@ -21,6 +21,7 @@ pub(crate) struct ClusterHeader {
     pub(crate) cluster_id: Option<ClusterId>,
     pub(crate) settings: ClusterSettings,
     pub(crate) repair_limits: RepairLimits,
+    pub(crate) erasure: ErasurePolicy,
     pub(crate) next_session: u64,
     pub(crate) next_node: u32,
     /// The running rebalance, or the last one.
@@ -39,6 +40,7 @@ impl Default for ClusterHeader {
             cluster_id: None,
             settings: ClusterSettings::default(),
             repair_limits: RepairLimits::default(),
+            erasure: ErasurePolicy::default(),
             next_session: 1,
             next_node: 1,
             rebalance: RebalanceState::default(),
@@ -84,6 +86,8 @@ struct StoredClusterHeader {
     rebalance: Option<RebalanceState>,
     #[prost(message, optional, tag = "8")]
     restored: Option<RestoreInfo>,
+    #[prost(message, optional, tag = "9")]
+    erasure: Option<v1::ErasurePolicy>,
     #[prost(message, optional, tag = "20")]
     safe_mode: Option<v1::SafeModeState>,
     #[prost(uint64, tag = "21")]
@@ -97,6 +101,7 @@ impl TableValue for ClusterHeader {
             cluster_id: self.cluster_id.map(|id| id.as_bytes().to_vec()),
             settings: Some(self.settings.into()),
             repair_limits: Some(self.repair_limits.into()),
+            erasure: Some(self.erasure.into()),
             next_session: self.next_session,
             next_node: self.next_node,
             rebalance: Some(self.rebalance),
@@ -115,6 +120,7 @@ impl TableValue for ClusterHeader {
             cluster_id: cluster_id.transpose().ok()?,
             settings: stored.settings?.into(),
             repair_limits: stored.repair_limits?.into(),
+            erasure: stored.erasure.unwrap_or_default().try_into().ok()?,
             next_session: stored.next_session,
             next_node: stored.next_node,
             rebalance: stored.rebalance?,

@@ -1,6 +1,6 @@
 //! The settings of the cluster.
 
-use dfs_common::layout::CHUNK_SIZE_DEFAULT;
+use dfs_common::layout::{CHUNK_SIZE_DEFAULT, PACKED_BYTES_LIMIT};
 use dfs_proto::v1;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,13 @@ pub struct ClusterSettings {
 impl ClusterSettings {
     /// Maximum replication factor.
     pub const REPLICATION_MAX: u32 = 16;
+
+    /// The length in bytes from which a chunk can be encoded. For shorter ones, the records and
+    /// requests of a stripe would cost more than the space is worth.
+    #[must_use]
+    pub fn encoded_bytes_min(self) -> u32 {
+        self.chunk_size.min(PACKED_BYTES_LIMIT)
+    }
 
     /// Returns the settings with another replication factor and write quorum; `None` if either is
     /// out of range.

@@ -122,7 +122,7 @@ impl TableValue for Subvolume {
             usage: stored.usage?.into(),
             metadata_bytes: stored.metadata_bytes,
             quota: stored.quota?.into(),
-            policy: stored.policy?.into(),
+            policy: stored.policy?.try_into().ok()?,
             schedule: stored.schedule?.into(),
             is_converting: stored.is_converting,
             snapshots_generation: stored.snapshots_generation,

@@ -170,11 +170,7 @@ fn node_state_changes_the_redundancy_but_no_record() {
         .administer(3, crate::AdminAction::Drain)
         .expect("may be drained");
     let chunk = fixture.state.chunk(chunk_id(1)).expect("is recorded");
-    let expected = dfs_common::redundancy::ChunkRedundancy {
-        live: 2,
-        counted: 1,
-        wanted: 3,
-    };
+    let expected = dfs_common::redundancy::ChunkRedundancy::new(2, 1, 3);
     assert_eq!(fixture.state.redundancy_of(&chunk), expected);
     assert_eq!(fixture.state.chunks_version(), version);
 }
@@ -201,6 +197,7 @@ fn chunks_with_the_same_prefix_share_index_entries() {
         let group = ChunkGroup {
             subvolume: SubvolumeId::NONE,
             replicas,
+            role: crate::ChunkRole::Large,
         };
         fixture.state.records_in(group).map(|(id, _)| id).collect()
     };

@@ -30,8 +30,8 @@ use strum::VariantNames as _;
 use super::{fixture::*, nodes::register, security::every_change};
 use crate::{
     AdminAction, BackupChange, CLOCK_JUMP_MIN_NS, ChangeBatch, Command, CommandBatch, CommandReply,
-    EventKind, FEATURE_VERSION_MAX, FsOp, LoggedChange, MetaState, RebalanceChange, RemovalCheck,
-    RepairLimits, RestoreInfo, SecurityChange, SubvolumeChange,
+    ErasureChange, EventKind, FEATURE_VERSION_MAX, FsOp, LoggedChange, MetaState, RebalanceChange,
+    RemovalCheck, RepairLimits, RestoreInfo, SecurityChange, SubvolumeChange,
     codec::{decode_batch, encode_batch},
     kv::TableId,
     records::EVENTS_MAX,
@@ -508,6 +508,7 @@ fn script() -> Vec<CommandBatch> {
         leap: 0,
     }));
     fixture.must(Command::FinishRestore);
+    script_stripes(&mut fixture);
     fixture.batches
 }
 
@@ -548,6 +549,38 @@ fn script_large_file(fixture: &mut Fixture, session: SessionId) {
     }
 }
 
+/// The life of a stripe, during which two of its members share a node.
+fn script_stripes(fixture: &mut Fixture) {
+    let session = fixture.session(9);
+    let nodes = [21, 22, 23].map(|n| match fixture.must(fixture.register(n)) {
+        CommandReply::Node { node, .. } => node.0,
+        other => panic!("{other:?}"),
+    });
+    let [first, second, third] = nodes;
+    let chunks = [stored(90, &nodes), stored(91, &nodes)];
+    fixture.publish_chunks(session, ROOT, "encoded", &chunks);
+    let policy = super::stripes::policy("2+1");
+    fixture.must(Command::Erasure(ErasureChange::SetPolicy(policy)));
+    let stripe = super::stripes::stripe("2+1", &[(90, first), (91, second)], &[third]);
+    let id = stripe.id;
+    let replaces = Vec::new();
+    fixture.must(Command::Erasure(ErasureChange::CreateStripe {
+        stripe,
+        replaces,
+    }));
+    let replicas = vec![(chunk_id(90), NodeId(second))];
+    fixture.must(Command::ReplicasAdded { replicas });
+    let chunks = vec![chunk_id(90)];
+    let node = NodeId(first);
+    fixture.must(Command::ReplicasLost { node, chunks });
+    let replicas = [90, 91]
+        .into_iter()
+        .flat_map(|n| nodes.map(|node| (chunk_id(n), NodeId(node))));
+    let replicas = replicas.collect();
+    fixture.must(Command::ReplicasAdded { replicas });
+    fixture.must(Command::Erasure(ErasureChange::RemoveStripes(vec![id])));
+}
+
 /// The life of a subvolume, from its conversion to its removal.
 fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
     let root = fixture.mkdir(session, ROOT, "subvolume");
@@ -570,6 +603,7 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         replicas: Some(2),
         write_once: true,
         trash_retention_ns: Some(0),
+        erasure: super::stripes::policy("2+1"),
     };
     let schedule = SnapshotSchedule {
         hourly: 1,

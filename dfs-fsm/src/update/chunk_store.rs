@@ -1,16 +1,17 @@
 //! Creation, change and removal of chunk records and pending deletes.
 //!
-//! A chunk has a record exactly as long as it is referenced or a backup holds it. Every change goes
-//! through [`store`], which maintains the indexes and the summary.
+//! A chunk has a record exactly as long as it is referenced, a backup holds it, or it is in a stripe.
+//! Every change goes through [`store`], which maintains the indexes, the summary and the stripe.
 
 use dfs_common::{ChunkId, NodeId};
 
+use super::stripe_store;
 use crate::{
     core_state::CoreState,
     kv::Tables,
     query::{replicas, replication},
     records::{
-        CHUNKS, CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkRecord, HELD_CHUNKS,
+        CHUNKS, CHUNKS_BY_GROUP, CHUNKS_BY_NODE, ChunkGroup, ChunkRecord, ChunkUsage, HELD_CHUNKS,
         PENDING_DELETES,
         chunk::{self, holders_only_of},
     },
@@ -37,12 +38,33 @@ pub(crate) fn store(
         index(state.tables_mut(), id, before, after);
     }
     state.chunks_mut().replace_chunk(before, after);
-    if let (Some(before), Some(after)) = (before, after)
-        && has_become_more_dependent(state, before, after)
-    {
-        for node in &after.replicas {
-            state.chunks_mut().invalidate_scans_of(*node);
+    let (Some(before), Some(after)) = (before, after) else {
+        return;
+    };
+    if before.replicas != after.replicas {
+        stripe_store::update_member(state, after);
+    }
+    if has_become_more_dependent(state, before, after) {
+        for node in replication::supporting_nodes(state, after) {
+            state.chunks_mut().invalidate_scans_of(node);
         }
+    }
+}
+
+/// Like [`store`], but if nothing needs `after`, removes the record and schedules the deletion of
+/// the replicas.
+pub(crate) fn store_or_release(
+    state: &mut CoreState,
+    id: ChunkId,
+    before: Option<&ChunkRecord>,
+    after: &ChunkRecord,
+) {
+    if after.usage() != ChunkUsage::Unreferenced || state.chunks().gc_halt().is_some() {
+        return store(state, id, before, Some(after));
+    }
+    store(state, id, before, None);
+    for node in &after.replicas {
+        add_pending_delete(state, *node, id, after.length);
     }
 }
 

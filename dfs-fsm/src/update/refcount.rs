@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use dfs_common::{ChunkId, ChunkRef, SubvolumeId};
 
 use super::chunk_store::{self, store};
+use super::stripe_release::ShrunkStripes;
 use crate::{
     core_state::CoreState,
     error::RefcountUnderflow,
@@ -33,7 +34,8 @@ struct RefcountChange {
     /// Indexed by [`LinkState`].
     extents: [i64; 4],
     bytes: i64,
-    upload: Option<ChunkRef>,
+    /// The chunk as it was uploaded, and the cluster time of its commit in nanoseconds.
+    upload: Option<(ChunkRef, i64)>,
 }
 
 impl RefcountChanges {
@@ -51,10 +53,10 @@ impl RefcountChanges {
 
     /// Records the replicas of a chunk that has passed
     /// `validate_chunks`. They are deleted if it is unused.
-    pub(crate) fn upload(&mut self, chunk: &ChunkRef) {
+    pub(crate) fn upload(&mut self, chunk: &ChunkRef, now_ns: i64) {
         match &mut self.0.entry(chunk.id).or_default().upload {
-            Some(listed) => listed.replicas.extend_from_slice(&chunk.replicas),
-            unlisted => *unlisted = Some(chunk.clone()),
+            Some((listed, _)) => listed.replicas.extend_from_slice(&chunk.replicas),
+            unlisted => *unlisted = Some((chunk.clone(), now_ns)),
         }
     }
 }
@@ -74,21 +76,25 @@ impl RefcountChange {
 }
 
 /// Applies the changes of files in `subvolume`, and schedules the deletion of chunks without a
-/// reference, unless a backup holds them. A chunk of another subvolume that gains a reference becomes shared.
+/// reference, unless a backup or a stripe needs them. A chunk of another subvolume that gains a
+/// reference becomes shared.
 pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: SubvolumeId) {
+    let mut shrunk = ShrunkStripes::default();
     for (id, change) in changes.0 {
         let before = state.chunk(id);
         let mut chunk = match (&before, &change.upload) {
             (Some(before), _) => before.clone(),
-            (None, Some(upload)) => {
-                ChunkRecord::new(upload, subvolume, state.backups().generation())
-            }
+            (None, Some((upload, now_ns))) => new_record(state, upload, subvolume, *now_ns),
             (None, None) => {
                 state.chunks_mut().halt_gc(RefcountUnderflow::Chunk(id));
                 continue;
             }
         };
-        for node in change.upload.iter().flat_map(|upload| &upload.replicas) {
+        for node in change
+            .upload
+            .iter()
+            .flat_map(|(upload, _)| &upload.replicas)
+        {
             if may_hold(state, *node, id) {
                 chunk.replicas.add(*node);
             }
@@ -104,14 +110,23 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         } else if before.as_ref().is_some_and(|before| before.refs() > 0) {
             chunk.held_until_s = state.backups().deadline_for(chunk.generation);
         }
-        if chunk.usage() != ChunkUsage::Unreferenced || state.chunks().gc_halt().is_some() {
-            store(state, id, before.as_ref(), Some(&chunk));
-        } else {
-            store(state, id, before.as_ref(), None);
-            for node in &chunk.replicas {
-                chunk_store::add_pending_delete(state, *node, id, chunk.length);
-            }
-        }
+        chunk_store::store_or_release(state, id, before.as_ref(), &chunk);
+        shrunk.observe(&chunk);
+    }
+    shrunk.remove_unused(state);
+}
+
+fn new_record(
+    state: &CoreState,
+    upload: &ChunkRef,
+    subvolume: SubvolumeId,
+    now_ns: i64,
+) -> ChunkRecord {
+    let is_large = upload.length >= state.cluster().header().settings.encoded_bytes_min();
+    let now_s = u32::try_from(now_ns.max(0) / 1_000_000_000).unwrap_or(u32::MAX);
+    ChunkRecord {
+        written_s: is_large.then_some(now_s),
+        ..ChunkRecord::new(upload, subvolume, state.backups().generation())
     }
 }
 

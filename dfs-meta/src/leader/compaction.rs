@@ -4,8 +4,7 @@
 //!   commit or scan ──► planner ── job ──► writer ── hash ──► verifier ── hash ──► Command::Compact
 //! ```
 //!
-//! Jobs travel in heartbeat responses, and results in heartbeats. The new chunk replaces data that
-//! carries its writer's checksum, so it is committed only if two nodes have derived the same hash.
+//! Jobs travel in heartbeat responses, and results in heartbeats. See `jobs::derivation`.
 //!
 //! The command repoints only bytes that have not changed since the job was planned, so a job needs
 //! no lock on its file. While a job exists, the replica tracker spares its new chunk, and the
@@ -17,25 +16,21 @@ mod policy;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId};
+use dfs_common::{ChunkId, ChunkRef, ErrorCode, InodeId};
 use dfs_fsm::Command;
-use dfs_proto::{status::RpcError, v1::NodeObjection};
+use dfs_proto::status::RpcError;
 use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
-use tracing::Instrument as _;
 
 use self::planner::{CompactionPlanner, FILES_MAX};
 use super::{
     jobs::{
         JobDispatcher,
+        derivation::{NextStep, unexpected_result},
         spec::{CompactionPhase, CompactionSpec, JobKind, JobSpec},
-        table::{Job, JobOutcome},
+        table::Job,
     },
     placement::{
         ChunkAllocator,
@@ -46,18 +41,6 @@ use super::{
     term::LeaderTerm,
 };
 use crate::blocking::{PlannerMutex, allow_blocking};
-
-/// The compaction jobs of a storage node, according to its heartbeat.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct CompactionReport {
-    /// Ids of the running jobs.
-    pub(crate) running: Vec<u64>,
-    /// Ids of the finished jobs, each with its new chunk or its error.
-    pub(crate) finished: Vec<(u64, Result<ChunkRef, RpcError>)>,
-}
-
-/// How long a disagreement about a new chunk is reported.
-const MISMATCH_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// Plans compaction jobs and commits their results.
 pub(crate) struct Compactor {
@@ -70,8 +53,6 @@ pub(crate) struct Compactor {
     written: Mutex<BTreeSet<InodeId>>,
     /// Locked before the job table.
     planner: PlannerMutex<CompactionPlanner>,
-    /// When each node last disagreed about a new chunk, and with which node.
-    mismatches: Mutex<BTreeMap<NodeId, (Instant, NodeId)>>,
 }
 
 impl Compactor {
@@ -91,7 +72,6 @@ impl Compactor {
             replicas: Arc::clone(replicas),
             written: Mutex::default(),
             planner: PlannerMutex::new(planner),
-            mismatches: Mutex::default(),
         }
     }
 
@@ -167,126 +147,43 @@ impl Compactor {
         }
     }
 
-    /// Passes the results in a heartbeat of `node` to their verifiers or commits them, and fails the
-    /// jobs that the node has lost.
-    pub(super) async fn apply_report(&self, node: NodeId, report: CompactionReport) {
-        let has_results = !report.finished.is_empty();
-        for (id, result) in report.finished {
-            let Some(job) = self
-                .jobs
-                .table()
-                .accept_compaction(node, id, Instant::now())
-            else {
-                continue;
-            };
-            let spec = job.spec().as_compaction().expect("it was accepted as one");
-            let result = self.check_result(&job, spec, result);
-            if let Ok(chunk) = &result
-                && spec.phase == CompactionPhase::Write
-                && spec.verifier.is_some()
-            {
-                self.jobs
-                    .table()
-                    .begin_verification(chunk.id, chunk.sha256, Instant::now());
-                self.jobs.notify_planned();
-                continue;
-            }
-            let mut accepted = AcceptedJob {
-                jobs: &self.jobs,
-                job: &job,
-                outcome: JobOutcome::Failed(RpcError::new(
-                    ErrorCode::Indeterminate,
-                    "the heartbeat with the result was cancelled",
-                )),
-            };
-            accepted.outcome = match self
-                .commit(spec, result)
-                .instrument(job.span().clone())
-                .await
-            {
-                Ok(()) => JobOutcome::Succeeded,
-                Err(error) => JobOutcome::Failed(error),
-            };
-        }
-        self.jobs
-            .table()
-            .fail_lost_compactions(node, &report.running, Instant::now());
-        // The response to this heartbeat can then carry the next job.
-        if has_results {
-            allow_blocking(|| self.plan());
-        }
+    /// Plans a round between two ticks, so that the response to a heartbeat with a result can carry
+    /// the next job.
+    pub(super) fn replan(&self) {
+        allow_blocking(|| self.plan());
     }
 
-    /// Checks that a node has reported the chunk that the job describes, and that a verifier agrees with
-    /// the writer.
-    fn check_result(
+    /// Passes the chunk that a node has reported to its verifier, or commits it.
+    pub(super) async fn apply_result(
         &self,
         job: &Job,
         spec: &CompactionSpec,
-        result: Result<ChunkRef, RpcError>,
-    ) -> Result<ChunkRef, RpcError> {
-        let chunk = result?;
+        chunk: ChunkRef,
+    ) -> Result<NextStep, RpcError> {
         let is_on_targets = chunk.replicas.len() == spec.targets.len()
             && spec
                 .targets
                 .iter()
                 .all(|node| chunk.replicas.contains(node));
         if chunk.id != job.chunk() || chunk.length != job.spec().length() || !is_on_targets {
-            let message = format!("chunk {} does not belong to the job", chunk.id);
-            return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+            return Err(unexpected_result());
         }
-        if let (CompactionPhase::Verify { sha256 }, Some(verifier)) = (spec.phase, spec.verifier)
-            && sha256 != chunk.sha256
-        {
-            tracing::warn!(
-                parent: job.span(),
-                writer = %spec.targets[0],
-                %verifier,
-                "two storage nodes have derived different chunks from the same data, so the file is \
-                 not compacted; check both for faulty memory or a compromise"
-            );
-            let writer = spec.targets[0];
-            let now = Instant::now();
-            self.mismatches
-                .lock()
-                .extend([(writer, (now, verifier)), (verifier, (now, writer))]);
-            let message = "the verifier has derived another SHA-256";
-            return Err(RpcError::new(ErrorCode::Corrupt, message));
+        match (spec.phase, spec.verifier) {
+            (CompactionPhase::Write, Some(_)) => {
+                let sha256 = chunk.sha256;
+                Ok(NextStep::Verify(JobSpec::Compaction(CompactionSpec {
+                    phase: CompactionPhase::Verify { sha256 },
+                    ..spec.clone()
+                })))
+            }
+            (CompactionPhase::Verify { sha256 }, Some(verifier)) if sha256 != chunk.sha256 => {
+                Err(self.jobs.mismatches().record(spec.targets[0], verifier))
+            }
+            _ => self.commit(spec, chunk).await.map(|()| NextStep::Finish),
         }
-        Ok(chunk)
     }
 
-    /// Returns the members that have recently disagreed about a new chunk.
-    pub(crate) fn mismatches(&self) -> Vec<NodeObjection> {
-        let metadata = self.term.snapshot();
-        let name_of = |id| {
-            metadata
-                .node(id)
-                .filter(|node| node.is_member())
-                .map(|node| &node.name)
-        };
-        let mut mismatches = self.mismatches.lock();
-        mismatches.retain(|_, (at, _)| at.elapsed() < MISMATCH_LIFETIME);
-        mismatches
-            .iter()
-            .filter_map(|(node, (_, other))| {
-                Some(NodeObjection {
-                    name: name_of(*node)?.clone(),
-                    evidence: format!(
-                        "has derived another chunk from the same data than {}",
-                        name_of(*other)?
-                    ),
-                })
-            })
-            .collect()
-    }
-
-    async fn commit(
-        &self,
-        spec: &CompactionSpec,
-        result: Result<ChunkRef, RpcError>,
-    ) -> Result<(), RpcError> {
-        let chunk = result?;
+    async fn commit(&self, spec: &CompactionSpec, chunk: ChunkRef) -> Result<(), RpcError> {
         if !self.replicas.lost_among([chunk.id].into_iter()).is_empty() {
             let message = "a replica of the new chunk is lost";
             return Err(RpcError::new(ErrorCode::ChunkMissing, message));
@@ -329,21 +226,5 @@ impl Compactor {
     #[cfg(test)]
     pub(super) fn stall(&self) -> impl Sized + '_ {
         self.planner.lock()
-    }
-}
-
-/// Finishes an accepted job when dropped, even if its heartbeat is cancelled. A command that is
-/// still in flight then precedes any deletion of its chunk in the log.
-struct AcceptedJob<'a> {
-    jobs: &'a JobDispatcher,
-    job: &'a Job,
-    outcome: JobOutcome,
-}
-
-impl Drop for AcceptedJob<'_> {
-    fn drop(&mut self) {
-        let Self { jobs, job, outcome } = self;
-        jobs.table()
-            .finish(job.chunk(), job.id(), outcome.clone(), Instant::now());
     }
 }

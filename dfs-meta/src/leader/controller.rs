@@ -179,6 +179,7 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     tasks.periodic("compaction", |leader| {
         infallible(|| leader.compactor.tick())
     });
+    tasks.periodic("stripes", |leader| Box::pin(leader.stripes.tick()));
     tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
     tasks.periodic("references", |leader| {
         Box::pin(leader.gc.update_references())

@@ -49,6 +49,12 @@ pub enum LeaderError {
     /// The leader has stopped sending recalls to a client, which has to register again.
     #[error("cannot renew the leases: they have ended; register again")]
     HolderRetired,
+    /// The storage nodes cannot hold what an erasure coding policy asks for.
+    #[error("{reason}; add storage nodes or choose another scheme")]
+    ErasureImpossible {
+        /// What is lacking.
+        reason: String,
+    },
     /// The lock table is full.
     #[error("cannot grant the lock: too many locks are held")]
     TooManyLocks,
@@ -237,6 +243,7 @@ impl LeaderError {
             Self::NodeRemoved { .. }
             | Self::RemovalLosesReadableData { .. }
             | Self::QuorumTooHigh { .. }
+            | Self::ErasureImpossible { .. }
             | Self::ReplicasDoNotFit { .. } => ErrorCode::NotPermitted,
             Self::ScanFailed { .. } | Self::UnexpectedReply { .. } => ErrorCode::Internal,
         }

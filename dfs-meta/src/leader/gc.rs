@@ -50,7 +50,7 @@ use self::{
 };
 use super::{
     LeaderError, events::EventRecorder, liveness::LivenessMonitor, placement::ChunkAllocator,
-    redundancy::RedundancyMonitor, run_scan, sessions::SessionManager, term::LeaderTerm,
+    redundancy::RedundancyMonitor, run_scan, sessions::SessionManager, stripes, term::LeaderTerm,
 };
 
 /// Maximum number of commands per step and round. This frees a million files within minutes.
@@ -344,7 +344,7 @@ impl GarbageCollector {
             if let CommandReply::TrashDropped { files, bytes } = reply {
                 failpoint::hit(Failpoint::TrashDropped);
                 self.status
-                    .send_modify(|status| status.record_evicted(files));
+                    .send_modify(|status| status.record_evicted(files, Instant::now()));
                 self.events.record(EventKind::TrashEvicted {
                     files,
                     bytes,
@@ -360,7 +360,9 @@ impl GarbageCollector {
     ///
     /// Space that is already being freed counts as free, unless it is on a dead node or pinned.
     /// Excess replicas, for example after a cancelled drain, count as free only while new chunks
-    /// still fit, because they are trimmed after a grace period that writers cannot wait for.
+    /// still fit, because they are trimmed after a grace period that writers cannot wait for. So do
+    /// the dead members of stripes, which wait for repacking. They also count for a while after an
+    /// eviction, or every round would evict the same amount again.
     fn bytes_to_evict(&self, metadata: &MetaState) -> u64 {
         let counters = metadata.counters();
         if counters.trash_files == 0 && counters.garbage_files == 0 {
@@ -373,10 +375,18 @@ impl GarbageCollector {
             .bytes_to_free(metadata, headroom_per_mille)
             .saturating_sub(self.status().unpinned_garbage_bytes(metadata))
             .saturating_sub(pending_delete_bytes);
-        if needed_bytes == 0 || self.bytes_to_free(metadata, headroom_per_mille / 5) > 0 {
-            return needed_bytes;
+        if needed_bytes == 0 {
+            return 0;
         }
-        needed_bytes.saturating_sub(self.redundancy.latest().stats().excess_bytes)
+        let dead_bytes = stripes::totals(metadata).dead_bytes;
+        let expected_bytes = if self.bytes_to_free(metadata, headroom_per_mille / 5) == 0 {
+            self.redundancy.latest().stats().excess_bytes + dead_bytes
+        } else if self.status().has_evicted_recently(Instant::now()) {
+            dead_bytes
+        } else {
+            0
+        };
+        needed_bytes.saturating_sub(expected_bytes)
     }
 
     /// Returns the replica bytes to free so that enough nodes have space for a few chunks plus

@@ -8,9 +8,9 @@
 //!
 //! An incremental report is acknowledged only after its effects are committed; until then the node
 //! retransmits it. Commands are derived again for every response, so a lost response loses nothing.
-//! Only copies and compactions are sent once, and planned again if they are lost.
+//! Only copies, compactions and stripe jobs are sent once, and planned again if they are lost.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dfs_common::{
     ChunkId, NodeId,
@@ -21,13 +21,17 @@ use dfs_common::{
 use dfs_fsm::EventKind;
 use dfs_proto::{status::RpcError, v1::TimelinePosition};
 use dfs_sys::failpoint::{self, Failpoint};
+use tracing::Instrument as _;
 
 use super::{
     Leader,
     admission::TimelineVerdict,
     chunk_reports::schedule::{PageRequest, PageResponse, ReportedReplica},
-    compaction::CompactionReport,
-    jobs::table::Job,
+    jobs::{
+        derivation::{AcceptedJob, DerivationReport, DerivedChunks, unexpected_result},
+        spec::{JobKind, JobSpec},
+        table::Job,
+    },
     liveness::NodeLoad,
     replicas::QuarantinedReplica,
 };
@@ -72,8 +76,8 @@ pub(crate) struct Heartbeat {
     pub(crate) full_report_due: bool,
     /// The node's clock in nanoseconds since the Unix epoch; 0 if not reported.
     pub(crate) clock_ns: i64,
-    /// Running and finished compaction jobs.
-    pub(crate) compaction: CompactionReport,
+    /// Running and finished compactions and stripe jobs.
+    pub(crate) derivations: DerivationReport,
     /// How far the metadata had advanced when the node last heard from a leader.
     pub(crate) seen: Option<TimelinePosition>,
     /// A position that all disks of the node have saved.
@@ -89,7 +93,7 @@ pub(crate) struct NodeCommands {
     pub(crate) acked_seq: u64,
     /// Replicas to delete.
     pub(crate) delete: Vec<ChunkId>,
-    /// New repairs, moves and compactions.
+    /// New repairs, moves, compactions and stripe jobs.
     pub(crate) jobs: Vec<Job>,
     /// Number of non-urgent repair jobs to run concurrently.
     pub(crate) streams: u32,
@@ -174,10 +178,7 @@ pub(crate) async fn handle(
     if let Some(page) = heartbeat.page {
         apply_report_page(leader, node, page).await?;
     }
-    leader
-        .compactor
-        .apply_report(node, heartbeat.compaction)
-        .await;
+    apply_derivations(leader, node, heartbeat.derivations).await;
 
     let commands = NodeCommands {
         acked_seq: heartbeat.seq,
@@ -266,6 +267,48 @@ fn apply_disk_events(leader: &Leader, node: NodeId, events: Vec<DiskEvent>) {
     }
 }
 
+/// Passes the results of `node` to their verifiers or commits them, and fails the jobs that the node
+/// has lost.
+async fn apply_derivations(leader: &Leader, node: NodeId, report: DerivationReport) {
+    let mut kinds = Vec::new();
+    for (id, result) in report.finished {
+        let Some(accepted) = AcceptedJob::accept(&leader.jobs, node, id) else {
+            continue;
+        };
+        let job = accepted.job();
+        kinds.push(job.spec().kind());
+        let apply = async {
+            match (job.spec(), result) {
+                (JobSpec::Compaction(spec), Ok(DerivedChunks::Compacted(chunk))) => {
+                    leader.compactor.apply_result(job, spec, chunk).await
+                }
+                (JobSpec::Stripe(spec), Ok(DerivedChunks::Stripe(hashes))) => {
+                    leader.stripes.apply_result(spec, Ok(hashes)).await
+                }
+                (JobSpec::Stripe(spec), Err(error)) => {
+                    leader.stripes.apply_result(spec, Err(error)).await
+                }
+                (_, Err(error)) => Err(error),
+                (_, Ok(_)) => Err(unexpected_result()),
+            }
+        };
+        let next = apply.instrument(job.span().clone()).await;
+        accepted.conclude(next);
+    }
+    let now = Instant::now();
+    (leader.jobs.table()).fail_lost_derivations(node, &report.running, now);
+    // The response to this heartbeat can then carry the next jobs.
+    if kinds.contains(&JobKind::Compaction) {
+        leader.compactor.replan();
+    }
+    if kinds.contains(&JobKind::Encoding) {
+        leader.stripes.plan();
+    }
+    if kinds.contains(&JobKind::Repair) {
+        leader.repair.wake();
+    }
+}
+
 async fn apply_report_page(
     leader: &Leader,
     node: NodeId,
@@ -291,7 +334,7 @@ async fn apply_report_page(
 
 /// Returns whether `node` has repair jobs, or may get some at any moment because another node is
 /// suspect. If that node is declared dead, repair must not wait for the next heartbeat. Neither must
-/// the two nodes of a compaction, which take turns.
+/// the two nodes of a compaction or stripe job, which take turns.
 fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
     let now_ns = leader.term.now_ns();
     let expects_repair = leader.term.read_local(|metadata| {
@@ -303,7 +346,7 @@ fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
             })
     });
     let table = leader.jobs.table();
-    expects_repair || table.loads().sending(node).chunks > 0 || table.is_compacting(node)
+    expects_repair || table.loads().sending(node).chunks > 0 || table.derivations(node) > 0
 }
 
 fn empty_response(leader: &Leader) -> NodeCommands {

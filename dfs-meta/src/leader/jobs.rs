@@ -1,4 +1,5 @@
-//! The jobs that storage nodes run for the leader: repairs, moves, trims and compactions.
+//! The jobs that storage nodes run for the leader: repairs, moves, trims, compactions and stripe
+//! jobs.
 //!
 //! ```text
 //!   planner ──► queued ──► issued in a heartbeat response ──► result committed ──► job ends
@@ -13,6 +14,7 @@
 //! # Invariants
 //!
 //! - A chunk has at most one job. A repair replaces a trim; otherwise the earlier job stays.
+//! - A stripe job claims all its members, which get no other job until it ends.
 //! - A job ends only after its result is in the replicated state. A snapshot that is taken while
 //!   the table is locked therefore reflects every finished job, and no work is planned twice.
 //! - Every job has a timeout, except while its result is being committed.
@@ -20,6 +22,7 @@
 //!   deletion command cannot hit a replica that the metadata relies on.
 
 pub(crate) mod backoff;
+pub(crate) mod derivation;
 mod load;
 pub(crate) mod spec;
 pub(crate) mod table;
@@ -34,6 +37,7 @@ use parking_lot::MutexGuard;
 use tokio::sync::{Notify, futures::Notified};
 
 use self::{
+    derivation::MismatchLog,
     spec::{JobKind, JobSpec},
     table::{Job, JobTable},
 };
@@ -45,6 +49,7 @@ pub(crate) struct JobDispatcher {
     term: Arc<LeaderTerm>,
     table: PlannerMutex<JobTable>,
     planned: Notify,
+    mismatches: MismatchLog,
 }
 
 impl JobDispatcher {
@@ -54,6 +59,7 @@ impl JobDispatcher {
             term: Arc::clone(term),
             table: PlannerMutex::new(table),
             planned: Notify::new(),
+            mismatches: MismatchLog::default(),
         }
     }
 
@@ -61,6 +67,11 @@ impl JobDispatcher {
     /// must not call this.
     pub(crate) fn table(&self) -> MutexGuard<'_, JobTable> {
         self.table.lock()
+    }
+
+    /// Returns the disagreements between the writers and verifiers of jobs.
+    pub(crate) fn mismatches(&self) -> &MismatchLog {
+        &self.mismatches
     }
 
     /// Wakes the heartbeats that are waiting for jobs.
@@ -105,7 +116,7 @@ fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec) -> bool {
     };
     metadata.chunk(chunk).is_some_and(|record| {
         let is_being_moved =
-            spec.kind() == JobKind::Move && metadata.rebalance().running && record.is_retained();
+            spec.kind() == JobKind::Move && metadata.rebalance().running && record.is_long_lived();
         let is_missing = metadata.redundancy_of(&record).is_under_replicated() || copy.urgent;
         (is_missing || is_being_moved)
             && record.replicas.contains(&copy.source)

@@ -11,15 +11,15 @@ use dfs_common::{
     text::{pluralize, pluralize_with_verb},
 };
 use dfs_fsm::{
-    AdminAction, AdminState, ChunkTotals, Command, MetaState, RemovalCheck, ReplicaClass,
-    StorageNode, check_admin_action,
+    AdminAction, AdminState, ChunkRecord, ChunkTotals, Command, MetaState, RemovalCheck,
+    ReplicaClass, StorageNode, check_admin_action,
 };
 use dfs_proto::status::RpcError;
 
 use super::{
     Leader, LeaderError, nanos,
     placement::policy::Candidate,
-    redundancy::{NodeImpact, RemovalEffect},
+    redundancy::{NodeImpact, RemovalEffect, nodes_relied_on},
     run_scan,
     scan_budget::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
 };
@@ -406,6 +406,7 @@ fn scan_chunks(
     for (id, chunk) in state
         .records_on(node, None)
         .take_while(|_| budget.try_step())
+        .flat_map(|(id, chunk)| with_dependent_members(state, node, id, chunk))
     {
         let listed = match scan.impact.add(state, node, &chunk) {
             RemovalEffect::Tolerable => continue,
@@ -432,6 +433,20 @@ fn scan_chunks(
         }
     }
     scan
+}
+
+/// Returns a chunk on `node`, and the members of its stripe that are elsewhere but rely on that node.
+fn with_dependent_members(
+    state: &MetaState,
+    node: NodeId,
+    id: ChunkId,
+    chunk: ChunkRecord,
+) -> impl Iterator<Item = (ChunkId, ChunkRecord)> {
+    let members = chunk.stripe.map(|stripe| state.stripe_members(stripe.id));
+    let dependent = members.into_iter().flatten().filter(move |(_, member)| {
+        !member.replicas.contains(&node) && nodes_relied_on(state, member).contains(&node)
+    });
+    std::iter::once((id, chunk)).chain(dependent)
 }
 
 fn larger(a: ChunkTotals, b: ChunkTotals) -> ChunkTotals {
@@ -629,6 +644,20 @@ fn drain_blockers(
     if impact.to_copy.chunks > 0 && targets < replication {
         blockers.push(format!(
             "every chunk needs {replication} replicas, but only {} alive and in service",
+            pluralize_with_verb(targets as u64, "other node")
+        ));
+    }
+    let schemes = state
+        .chunk_groups()
+        .filter_map(|(group, ..)| group.role.scheme());
+    if let Some(scheme) = schemes.max_by_key(|scheme| scheme.width())
+        && impact.to_copy.chunks > 0
+        && targets < scheme.width() as usize
+    {
+        blockers.push(format!(
+            "stripes of {scheme} need {} nodes, but only {} alive and in service; add a node, or \
+             change the erasure coding policy",
+            scheme.width(),
             pluralize_with_verb(targets as u64, "other node")
         ));
     }

@@ -96,19 +96,30 @@ impl ClusterView {
         })
     }
 
-    /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked file
-    /// or a snapshot, because no others are trimmed. It must also be fully replicated, with no
-    /// replica on a draining node.
+    /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked file,
+    /// a snapshot or a stripe, because no others are trimmed. It must also be fully replicated, with
+    /// no replica on a draining node.
     fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
         let redundancy = self.metadata.redundancy_of(record);
-        record.is_retained()
+        record.is_long_lived()
             && redundancy.level() == RedundancyLevel::Safe
             && redundancy.live == redundancy.counted
     }
 
     /// Returns whether one of the chunk's replicas can be moved now.
     fn is_movable(&self, record: &ChunkRecord) -> bool {
-        self.can_spare_replica(record) && replica_states_known(&record.replicas, &self.candidates)
+        self.can_spare_replica(record)
+            && replica_states_known(&self.metadata.supporting_nodes(record), &self.candidates)
+    }
+
+    /// Returns the move of a replica of this chunk that improves its spread, or that of its stripe.
+    fn improving_move(
+        &self,
+        topology: &Topology<'_>,
+        record: &ChunkRecord,
+    ) -> Option<(NodeId, NodeId)> {
+        let best = topology.improving_move(&self.metadata.supporting_nodes(record));
+        best.filter(|(from, _)| record.replicas.contains(from))
     }
 
     /// Returns whether a chunk that `planner` is not moving may be waiting for a trim.
@@ -122,7 +133,7 @@ impl ClusterView {
             .take(WINDOW_CHUNKS)
             .filter_map(|chunk| self.metadata.chunk(chunk))
             .any(|record| {
-                record.is_retained() && self.metadata.redundancy_of(&record).is_over_replicated()
+                record.is_long_lived() && self.metadata.redundancy_of(&record).is_over_replicated()
             })
     }
 }
@@ -260,8 +271,7 @@ impl Rebalancer {
         let mut last_chunk = None;
         let mut scanned = 0;
         for (chunk, record) in view.metadata.chunks(audit.cursor()).take(AUDIT_CHUNKS) {
-            if view.can_spare_replica(&record)
-                && topology.improving_move(&record.replicas).is_some()
+            if view.can_spare_replica(&record) && view.improving_move(&topology, &record).is_some()
             {
                 audit.record_misplaced(chunk);
             }
@@ -322,7 +332,7 @@ impl Rebalancer {
                 let awaits_trim = view.metadata.chunk(chunk).is_some_and(|record| {
                     record.replicas.contains(&replica_move.to)
                         && record.replicas.contains(&replica_move.from)
-                        && record.is_retained()
+                        && record.is_long_lived()
                         && view.metadata.redundancy_of(&record).is_over_replicated()
                 });
                 is_copying(chunk) || awaits_trim
@@ -420,7 +430,7 @@ impl Rebalancer {
                     continue;
                 }
                 let Some(to) = destination(
-                    &record.replicas,
+                    &view.metadata.supporting_nodes(&record),
                     record.length,
                     source,
                     usage,
@@ -464,7 +474,7 @@ impl Rebalancer {
             let Some(record) = record.filter(|record| view.is_movable(record)) else {
                 continue;
             };
-            let Some((from, to)) = topology.improving_move(&record.replicas) else {
+            let Some((from, to)) = view.improving_move(&topology, &record) else {
                 continue;
             };
             let replica_move = ReplicaMove {

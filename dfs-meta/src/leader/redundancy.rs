@@ -31,7 +31,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-pub(super) use self::impact::RemovalEffect;
+pub(super) use self::impact::{RemovalEffect, nodes_relied_on};
 pub(crate) use self::{
     impact::NodeImpact,
     report::{RedundancyReport, RedundancyStats},

@@ -1,4 +1,5 @@
-//! Re-replicates under-replicated chunks: plans repair jobs and records their results.
+//! Re-replicates under-replicated chunks and rebuilds lost members of stripes: plans repair jobs, and
+//! records the results of copies.
 //!
 //! The candidates come from the latest [`RedundancyReport`], which may be outdated, so each one is
 //! checked against the current state. Heartbeats need the job table, and a check may read the disk.
@@ -11,7 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, ErrorCode, NodeId, node::NodeState, redundancy::ChunkRedundancy};
+use dfs_common::{
+    ChunkId, ErrorCode, NodeId, erasure::ErasureScheme, node::NodeState,
+    redundancy::ChunkRedundancy,
+};
 use dfs_fsm::{ChunkRecord, EventKind, MetaState, StorageNode};
 use dfs_proto::status::RpcError;
 use dfs_sys::{
@@ -208,7 +212,7 @@ impl RepairScheduler {
         allow_blocking(|| {
             let mut round = PlanningRound::begin(self);
             for chunk in chunks {
-                round.plan_chunk(*chunk, |record, _| record.is_retained());
+                round.plan_chunk(*chunk, |record, _| record.is_long_lived());
             }
         });
         self.plan(report);
@@ -356,7 +360,7 @@ impl RepairScheduler {
             let metadata = self.term.snapshot();
             let request = self.request(&metadata, *chunk, &metadata.chunk(*chunk)?);
             let planned = self.with_planner(&table, &metadata, &candidates, |planner| {
-                planner.plan_repair(&request, &mut rand::rng())
+                planner.plan(&request, &mut rand::rng())
             });
             let copy = table.job(*chunk).and_then(|job| job.spec().as_copy());
             Some(ChunkRepairStatus {
@@ -392,7 +396,7 @@ impl RepairScheduler {
         self.sample().iter().any(|chunk| match chunk.wait {
             Some(RepairWait::NoTarget) => targets
                 .iter()
-                .any(|node| !chunk.request.replicas.contains(&node.id)),
+                .any(|node| !chunk.request.occupied().contains(&node.id)),
             Some(RepairWait::Backoff) => chunk
                 .failure
                 .as_ref()
@@ -571,7 +575,7 @@ impl<'a> PlanningRound<'a> {
             });
             match outcome {
                 Some(Err(RepairWait::Busy | RepairWait::Throttled)) => consecutive_busy += 1,
-                Some(Ok(_)) => consecutive_busy = 0,
+                Some(Ok(())) => consecutive_busy = 0,
                 Some(Err(_)) | None => {}
             }
             if consecutive_busy >= CONSECUTIVE_BUSY_MAX || index + 1 == window {
@@ -614,7 +618,7 @@ impl<'a> PlanningRound<'a> {
         &mut self,
         chunk: ChunkId,
         is_eligible: impl FnOnce(&ChunkRecord, ChunkRedundancy) -> bool,
-    ) -> Option<Result<CopySpec, RepairWait>> {
+    ) -> Option<Result<(), RepairWait>> {
         let scheduler = self.scheduler;
         let mut table = scheduler.jobs.table();
         // Taken under the lock, so that it contains the replica of every finished job.
@@ -625,19 +629,29 @@ impl<'a> PlanningRound<'a> {
             return None;
         }
         let planned = scheduler.with_planner(&table, &metadata, &self.candidates, |planner| {
-            planner.plan_repair(&request, &mut rand::rng())
+            planner.plan(&request, &mut rand::rng())
         });
-        match planned {
-            Ok(copy) => {
-                table.insert(chunk, JobSpec::Repair(copy), Instant::now());
-                if let Ok(at) = self.candidates.binary_search_by_key(&copy.target, |c| c.id) {
-                    self.candidates[at].outstanding_bytes += u64::from(copy.length);
+        if matches!(planned, Err(RepairWait::Running)) && request.urgent {
+            table.escalate(chunk);
+        }
+        Some(planned.map(|spec| {
+            let (key, targets) = match &spec {
+                JobSpec::Stripe(rebuild) => {
+                    let targets = rebuild.outputs.iter().map(|(_, target)| *target);
+                    (rebuild.key(), targets.collect())
+                }
+                other => (
+                    chunk,
+                    Vec::from_iter(other.as_copy().map(|copy| copy.target)),
+                ),
+            };
+            table.insert(key, spec, Instant::now());
+            for target in targets {
+                if let Ok(at) = self.candidates.binary_search_by_key(&target, |c| c.id) {
+                    self.candidates[at].outstanding_bytes += u64::from(request.length);
                 }
             }
-            Err(RepairWait::Running) if request.urgent => table.escalate(chunk),
-            Err(_) => {}
-        }
-        Some(planned)
+        }))
     }
 }
 
@@ -665,10 +679,14 @@ fn suspects_may_endanger_chunks(
     if suspects.is_empty() {
         return false;
     }
+    let schemes = metadata
+        .chunk_groups()
+        .filter_map(|(group, ..)| group.role.scheme());
     let lowest_redundant_target = metadata
         .subvolumes()
         .map(|subvolume| metadata.replication_of(subvolume.id))
         .chain([metadata.settings().replication])
+        .chain(schemes.map(ErasureScheme::equivalent_replicas))
         .filter(|target| *target >= 2)
         .min();
     lowest_redundant_target.is_some_and(|target| {

@@ -20,8 +20,8 @@
 //! | any other, because it may belong to a file that the metadata has lost | after `--orphan-grace`, once the upload cannot be committed |
 //!
 //! [`PinSnapshot::may_commit`] decides whether an upload can still be committed. The state machine
-//! checks every deletion again, so a commit whose pin has just been removed is safe. The chunk of a
-//! compaction job is kept for as long as the job exists.
+//! checks every deletion again, so a commit whose pin has just been removed is safe. The chunks of a
+//! compaction or stripe job are kept for as long as the job exists.
 //!
 //! A replica is considered lost only if its node reports that chunk id. Nodes repeat their reports
 //! to a new or restarted leader.
@@ -56,7 +56,7 @@ use super::{
     LeaderError,
     chunk_reports::{ChunkReportScheduler, schedule::ReportedReplica},
     events::EventRecorder,
-    jobs::{JobDispatcher, spec::JobKind, table::Job},
+    jobs::JobDispatcher,
     sessions::{SessionManager, table::PinSnapshot},
     term::LeaderTerm,
 };
@@ -632,10 +632,10 @@ impl ReplicaTracker {
     }
 
     fn look_up(&self, due: Vec<DueOrphan>) -> LookupResult {
-        // The jobs are read first. A job ends only after its command is applied, so the chunk of a
-        // successful compaction is either among these or in the snapshot.
+        // The jobs are read first. A job ends only after its command is applied, so the chunks of
+        // a successful job are either among these or in the snapshot.
         let table = self.jobs.table();
-        let compacted: HashSet<ChunkId> = table.jobs(JobKind::Compaction).map(Job::chunk).collect();
+        let derived: HashSet<ChunkId> = table.new_chunks().collect();
         drop(table);
         let metadata = self.term.snapshot();
         let pins = self.sessions.pin_snapshot(&metadata);
@@ -653,7 +653,7 @@ impl ReplicaTracker {
                     result.resolved.push((chunk, node));
                 }
                 Some(_) => result.unrecorded.push((chunk, node)),
-                None if compacted.contains(&chunk) => result.pinned.push((chunk, node)),
+                None if derived.contains(&chunk) => result.pinned.push((chunk, node)),
                 None if may_delete && is_deletable(&orphan, &pins) => {
                     result.deletable.entry(node).or_default().push(orphan);
                 }
@@ -735,10 +735,11 @@ impl ReplicaTracker {
 
     /// Stops relying on the replicas of `chunks` on `node`, which are gone.
     fn invalidate(&self, node: NodeId, chunks: &[ChunkId]) {
-        // Cancel the trims first, because they may count these replicas as verified.
+        // Cancel the jobs first, because they may count these replicas as verified.
         let mut table = self.jobs.table();
         for chunk in chunks {
             table.cancel_trim(*chunk);
+            table.cancel_conversion(*chunk, Instant::now());
         }
         drop(table);
         self.remember_losses(node, chunks);

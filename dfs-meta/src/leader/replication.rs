@@ -58,7 +58,10 @@ pub(crate) async fn change(
     let demand = ReplicaDemand {
         bytes_by_factor: metadata
             .chunk_groups()
-            .map(|(group, _, totals)| (wanted(group.subvolume), totals.bytes))
+            .map(|(group, _, totals)| match group.role.scheme() {
+                Some(_) => (1, totals.bytes),
+                None => (wanted(group.subvolume), totals.bytes),
+            })
             .collect(),
         copy_bytes: report.bytes_to_copy(wanted),
     };

@@ -54,6 +54,9 @@ pub struct LeaderSettings {
     pub trim_grace: Duration,
     /// If set, the leader makes this the lifetime of the cluster's certificates.
     pub certificate_lifetime: Option<Duration>,
+    /// Bytes of data per second and storage node that are converted to stripes or back; 0 stops the
+    /// conversion.
+    pub erasure_bytes_per_s: u64,
     /// Limits of repair.
     pub repair: RepairSettings,
     /// Thresholds and limits of compaction.
@@ -137,6 +140,7 @@ impl Default for LeaderSettings {
             reserve_bytes: 0,
             trim_grace: Duration::from_secs(60),
             certificate_lifetime: None,
+            erasure_bytes_per_s: 10 << 20,
             repair: RepairSettings::default(),
             compaction: CompactionSettings::default(),
         }

@@ -153,13 +153,30 @@ impl ReplicaTrimmer {
             };
             let redundancy = metadata.redundancy_of(&record);
             let replicas = &record.replicas;
-            if redundancy.is_over_replicated()
-                && replicas.iter().all(|node| stable.contains(node))
-                && table.has_capacity(JobKind::Trim)
-                && !table.is_deleting(chunk, replicas)
-                && let Some(trim) =
-                    planner::plan(replicas, redundancy.wanted, &candidates, preferred)
+            if !redundancy.is_over_replicated()
+                || !replicas.iter().all(|node| stable.contains(node))
+                || !table.has_capacity(JobKind::Trim)
+                || table.is_deleting(chunk, replicas)
             {
+                continue;
+            }
+            let trim = match record.stripe.zip(metadata.stripe_of(&record)) {
+                None => planner::plan(replicas, redundancy.wanted, &candidates, preferred),
+                // Two trims could each leave a member on the same node.
+                Some((_, stripe))
+                    if stripe.members.iter().any(|member| {
+                        table.job(member.id).is_some()
+                            || table.is_deleting(member.id, &member.replicas)
+                    }) =>
+                {
+                    None
+                }
+                Some((membership, stripe)) => {
+                    let holders = stripe.holders(|node| is_in_service(&metadata, node));
+                    planner::plan_member(&holders, membership.index, &candidates, preferred)
+                }
+            };
+            if let Some(trim) = trim {
                 table.insert(chunk, JobSpec::Trim(trim), Instant::now());
             }
         }
@@ -260,7 +277,7 @@ impl ReplicaTrimmer {
 }
 
 /// Returns whether the victim is recorded, and the verified replicas that are recorded on nodes in
-/// service suffice without it.
+/// service suffice without it. For a member of a stripe, the other members must be in service too.
 fn is_safe_to_trim(
     metadata: &MetaState,
     chunk: ChunkId,
@@ -268,13 +285,26 @@ fn is_safe_to_trim(
     verified: &[NodeId],
 ) -> bool {
     metadata.chunk(chunk).is_some_and(|record| {
-        let remaining = metadata.redundancy_among(&record, |node| {
-            verified.contains(&node.id) && node.state() == NodeState::Alive
-        });
+        let mut remaining = Replicas::from_slice(&record.replicas);
+        remaining.retain(|node| verified.contains(node) && is_in_service(metadata, *node));
+        let is_enough = match record.stripe.zip(metadata.stripe_of(&record)) {
+            Some((membership, stripe)) => {
+                let mut holders = stripe.holders(|node| is_in_service(metadata, node));
+                holders.set(membership.index, remaining);
+                holders.is_complete()
+            }
+            None => !metadata
+                .redundancy_among(&record, |node| remaining.contains(&node.id))
+                .is_under_replicated(),
+        };
         record.replicas.contains(&victim)
             && metadata.redundancy_of(&record).is_over_replicated()
-            && !remaining.is_under_replicated()
+            && is_enough
     })
+}
+
+fn is_in_service(metadata: &MetaState, node: NodeId) -> bool {
+    metadata.node(node).map(StorageNode::state) == Some(NodeState::Alive)
 }
 
 /// Returns whether the replica on `node` may be deleted now: either the chunk no longer exists, or

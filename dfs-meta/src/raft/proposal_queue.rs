@@ -45,6 +45,7 @@ impl Priority {
             | Command::ReleaseInodes { .. }
             | Command::UpdateReferences
             | Command::Compact { .. }
+            | Command::Erasure(_)
             | Command::DeleteOrphans { .. }
             | Command::DropTrash { .. }
             | Command::ForgetReplicas { .. }

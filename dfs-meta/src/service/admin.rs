@@ -29,6 +29,7 @@ use crate::{
         rebalance::placement_audit::MisplacedCount,
         redundancy::{NodeRisk, RedundancyStats},
         stats::{self, NodeStats, ReclaimableSpace},
+        stripes,
     },
     raft::MemberStatus,
 };
@@ -144,7 +145,12 @@ pub(super) async fn handle_cluster_status(
         gc_halted: gc_halted.unwrap_or_default(),
         safe_mode: state.safe_mode().cloned(),
         timeline_conflicts: leader.admission().conflicts(),
-        compaction_mismatches: leader.compactor().mismatches(),
+        derivation_mismatches: leader.jobs().mismatches().recent(&state),
+        erasure: Some(stripes::totals(&state)),
+        erasure_problem: leader
+            .stripes()
+            .topology_problem(&state)
+            .unwrap_or_default(),
         history_unconfirmed: leader.admission().check_history().is_err(),
         refused_nodes: leader.admission().refusals(),
         expiring_credentials,

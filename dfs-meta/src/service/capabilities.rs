@@ -68,6 +68,11 @@ impl CallerCapabilities {
         self.keys.issue(self.holder, grant, expires_ns)
     }
 
+    /// Whether the caller is a storage node or an administrator.
+    pub(super) fn may_locate_any_chunk(&self) -> bool {
+        matches!(self.role, Role::Storage | Role::Admin)
+    }
+
     /// Checks that the caller may locate `chunk` or report one of its replicas. Storage nodes and
     /// administrators may do so for any chunk.
     pub(super) fn check_inquiry(
@@ -76,7 +81,7 @@ impl CallerCapabilities {
         chunk: ChunkId,
         capability: &[u8],
     ) -> Result<(), RpcError> {
-        if matches!(self.role, Role::Storage | Role::Admin) {
+        if self.may_locate_any_chunk() {
             return Ok(());
         }
         self.verify(verb, chunk, Capability::from_wire(capability))

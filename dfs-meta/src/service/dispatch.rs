@@ -21,8 +21,8 @@ use tonic::{
 };
 
 use super::{
-    MetaService, ResponseStream, admin, backup, credentials, disk_usage, drain, events, files,
-    follower, leases, listing, load, locks, members, mutation, namespace, nodes, repair,
+    MetaService, ResponseStream, admin, backup, credentials, disk_usage, drain, erasure, events,
+    files, follower, leases, listing, load, locks, members, mutation, namespace, nodes, repair,
     replication, reservations, response, safe_mode, scrub, security, session, snapshots,
     subvolumes, trash,
 };
@@ -116,6 +116,8 @@ impl AdminService for MetaService {
         repair_now(RepairNowRequest) -> RepairNowResponse => repair::handle_repair_now;
         set_repair_limits(SetRepairLimitsRequest) -> SetRepairLimitsResponse => repair::handle_set_repair_limits;
         set_replication(SetReplicationRequest) -> SetReplicationResponse => replication::handle_set_replication;
+        set_erasure(SetErasureRequest) -> SetErasureResponse => erasure::handle_set_erasure;
+        erasure_status(ErasureStatusRequest) -> ErasureStatusResponse => erasure::handle_erasure_status;
         scrub_status(ScrubStatusRequest) -> ScrubStatusResponse => scrub::handle_scrub_status;
         control_scrub(ControlScrubRequest) -> ControlScrubResponse => scrub::handle_control_scrub;
         remove_meta_node(RemoveMetaNodeRequest) -> RemoveMetaNodeResponse => members::handle_remove_meta_node;

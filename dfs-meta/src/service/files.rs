@@ -1,8 +1,11 @@
 //! File layouts, chunk placement, replica locations and corruption reports.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkRef, ErrorCode, FileKind, InodeId, Layout, NodeId, SessionId, SubvolumeId,
+    Attr, ErrorCode, FileKind, InodeId, Layout, NodeId, SessionId, SubvolumeId,
+    credential::Role,
     layout::{FILE_SIZE_MAX, LAYOUT_BATCH_FILES_MAX, Replicas},
     node::NodeState,
 };
@@ -266,26 +269,40 @@ pub(super) async fn handle_get_chunk_locations(
         capabilities.check_inquiry("locate", *id, capability)?;
     }
     read_budget::read(service, caller, |state| {
-        let chunks: Vec<ChunkRef> = ids
-            .iter()
-            .filter_map(|id| state.chunk_ref(*id))
-            .map(|mut chunk| {
-                sort_healthiest_first(state, &mut chunk.replicas);
-                chunk
-            })
-            .collect();
-        let nodes = addresses(
-            state,
-            chunks
-                .iter()
-                .flat_map(|chunk| chunk.replicas.iter().copied())
-                .chain(request.node_ids.iter().copied().map(NodeId)),
-        );
+        let mut response = v1::GetChunkLocationsResponse::default();
+        let mut nodes: Vec<NodeId> = request.node_ids.iter().copied().map(NodeId).collect();
+        let mut stripes = BTreeSet::new();
+        for (id, record) in ids.iter().filter_map(|id| Some((*id, state.chunk(*id)?))) {
+            let mut supporting = state.supporting_nodes(&record);
+            nodes.extend(&supporting);
+            if let Some(stripe) = record.stripe {
+                stripes.insert(stripe.id);
+                supporting.retain(|node| !record.replicas.contains(node));
+                response.decoders.push(v1::ChunkDecoders {
+                    chunk_id: convert::id_bytes(id.as_bytes()),
+                    node_ids: replicas_to_wire(&supporting),
+                });
+            }
+            let mut chunk = record.into_chunk_ref(id);
+            sort_healthiest_first(state, &mut chunk.replicas);
+            response.chunks.push((&chunk).into());
+        }
+        if capabilities.may_locate_any_chunk() {
+            for mut stripe in stripes.into_iter().filter_map(|id| state.stripe(id)) {
+                // No layout has the capabilities with which `fsck` checks parity and dead members.
+                if caller.credential().role == Role::Admin {
+                    for member in &mut stripe.members {
+                        member.capability = capabilities.issue_read(member.id);
+                    }
+                }
+                response.stripes.push((&stripe).into());
+            }
+        }
         let subvolume = subvolume_in_scope(state, caller, SubvolumeId(request.subvolume));
         v1::GetChunkLocationsResponse {
-            chunks: chunks.iter().map(Into::into).collect(),
-            nodes: nodes.iter().map(Into::into).collect(),
+            nodes: addresses(state, nodes).iter().map(Into::into).collect(),
             write_quorum: state.write_quorum_in(subvolume),
+            ..response
         }
     })
     .await

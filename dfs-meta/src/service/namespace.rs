@@ -291,7 +291,7 @@ pub(super) async fn handle_stat_fs(
     request: v1::StatFsRequest,
 ) -> Result<v1::StatFsResponse, RpcError> {
     let ino = InodeId(request.ino);
-    let (nodes, counters, protected_bytes, replication, limits) =
+    let (nodes, counters, protected_bytes, (replication, erasure), limits) =
         read_budget::read(service, caller, |state| {
             let counted = |node: &&StorageNode| node.replica_class() == ReplicaClass::Counted;
             let nodes: Vec<StorageNode> = state.nodes().filter(counted).cloned().collect();
@@ -299,13 +299,13 @@ pub(super) async fn handle_stat_fs(
             let subvolume = state
                 .subvolume_of(ino)
                 .filter(|_| checker.check_reachable(ino).is_ok());
-            let replication = state.replication_of(subvolume.map_or(SubvolumeId::NONE, |s| s.id));
+            let id = subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
             let limits = subvolume.map(|subvolume| (subvolume.quota, subvolume.usage));
             (
                 nodes,
                 state.counters(),
                 state.protected_trash_bytes(),
-                replication,
+                (state.replication_of(id), state.erasure_scheme_of(id)),
                 limits,
             )
         })
@@ -325,6 +325,7 @@ pub(super) async fn handle_stat_fs(
         available_bytes: available,
         inodes: counters.inodes,
         replication,
+        erasure: erasure.map(Into::into),
         quota: limits.map(|(quota, _)| quota.into()),
         usage: limits.map(|(_, usage)| usage.into()),
     })

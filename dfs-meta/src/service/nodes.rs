@@ -14,7 +14,7 @@ use dfs_proto::{
     WIRE_VERSION,
     convert::{self, disk::sanitize, id_bytes},
     status::RpcError,
-    v1::{self, compaction_result::Outcome},
+    v1::{self, derivation_result::Outcome},
 };
 use dfs_rpc::security::Caller;
 use dfs_rpc::transport::check_address;
@@ -23,10 +23,10 @@ use prost::Message as _;
 use super::{MetaService, addresses, files::sort_healthiest_first, invalid, session::millis};
 use crate::leader::{
     chunk_reports::schedule::{PageResponse, ReportPage, ReportedReplica},
-    compaction::CompactionReport,
     heartbeat::{self, Heartbeat, NodeCommands},
     jobs::{
-        spec::{CompactionPhase, CompactionSpec, CopySpec},
+        derivation::{DerivationReport, DerivedChunks},
+        spec::{CompactionPhase, CompactionSpec, CopySpec, StripePhase, StripePurpose, StripeSpec},
         table::Job,
     },
     liveness::NodeLoad,
@@ -182,6 +182,9 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
     let repair = jobs
         .clone()
         .filter_map(|job| copy_to_wire(&state, job, job.spec().as_copy()?));
+    let stripe_jobs = jobs
+        .clone()
+        .filter_map(|job| Some(stripe_job_to_wire(&state, job, job.spec().as_stripe()?)));
     let compact =
         jobs.filter_map(|job| Some(compaction_to_wire(&state, job, job.spec().as_compaction()?)));
     v1::HeartbeatResponse {
@@ -194,6 +197,7 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
             .collect(),
         repair: repair.collect(),
         compact: compact.collect(),
+        stripe_jobs: stripe_jobs.collect(),
         full_report: commands
             .full_report
             .map(|(page, recorded)| v1::ChunkReportRequest {
@@ -258,10 +262,45 @@ fn compaction_to_wire(state: &MetaState, job: &Job, spec: &CompactionSpec) -> v1
     }
 }
 
+fn stripe_job_to_wire(state: &MetaState, job: &Job, spec: &StripeSpec) -> v1::StripeJob {
+    let is_new = matches!(spec.purpose, StripePurpose::Encode { .. });
+    let action = match (spec.phase, is_new) {
+        (StripePhase::Write, true) => v1::StripeAction::Encode,
+        (StripePhase::Verify, true) => v1::StripeAction::VerifyParity,
+        (StripePhase::Write, false) => v1::StripeAction::Restore,
+        (StripePhase::Verify, false) => v1::StripeAction::VerifyReplicas,
+    };
+    let sources = spec
+        .stripe
+        .members
+        .iter()
+        .flat_map(|member| &member.replicas);
+    let nodes = sources.chain(spec.outputs.iter().map(|(_, node)| node));
+    let outputs = spec.outputs.iter().map(|(index, node)| v1::StripeOutput {
+        member: *index as u32,
+        node_id: node.0,
+    });
+    v1::StripeJob {
+        job_id: job.id(),
+        action: action.into(),
+        stripe: Some((&spec.stripe).into()),
+        outputs: outputs.collect(),
+        nodes: addresses(state, nodes.copied())
+            .iter()
+            .map(Into::into)
+            .collect(),
+        lease_ms: millis(job.timeout()),
+    }
+}
+
 /// A malformed result fails only its job. Rejecting the heartbeat would make the node resend it.
-fn compaction_result(wire: v1::CompactionResult) -> (u64, Result<ChunkRef, RpcError>) {
+fn derivation_result(wire: v1::DerivationResult) -> (u64, Result<DerivedChunks, RpcError>) {
     let result = match wire.outcome {
-        Some(Outcome::Chunk(chunk)) => ChunkRef::try_from(chunk),
+        Some(Outcome::Chunk(chunk)) => ChunkRef::try_from(chunk).map(DerivedChunks::Compacted),
+        Some(Outcome::Stripe(result)) => (result.parity_sha256.iter())
+            .map(|hash| convert::sha256(hash))
+            .collect::<Result<_, _>>()
+            .map(DerivedChunks::Stripe),
         Some(Outcome::Error(error)) => Err(node_error(error.code, sanitize(&error.message))),
         None => Err(invalid("the result has no outcome")),
     };
@@ -367,13 +406,9 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         clock_ns: request.now_ns,
         seen: request.seen,
         saved: request.saved,
-        compaction: CompactionReport {
-            running: request.compacting,
-            finished: request
-                .compacted
-                .into_iter()
-                .map(compaction_result)
-                .collect(),
+        derivations: DerivationReport {
+            running: request.deriving,
+            finished: request.derived.into_iter().map(derivation_result).collect(),
         },
     })
 }

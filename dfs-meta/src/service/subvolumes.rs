@@ -157,6 +157,7 @@ pub(super) async fn handle_set_policy(
             replicas: replicas.unwrap_or(current.policy.replicas),
             write_once: request.write_once.unwrap_or(current.policy.write_once),
             trash_retention_ns: retention_ns.unwrap_or(current.policy.trash_retention_ns),
+            erasure: current.policy.erasure,
         };
         SubvolumeChange::SetPolicy { id, policy }
     };
@@ -274,6 +275,7 @@ fn subvolume_to_wire(
         effective_replicas: state.replication_of(id),
         effective_write_quorum: state.write_quorum_in(id),
         effective_trash_retention_ns: state.trash_retention_of(id),
+        effective_erasure: Some(super::erasure::effective_policy(state, id)),
         schedule: Some(subvolume.schedule.into()),
         snapshots: state.snapshots(id).count() as u64,
         converting: subvolume.is_converting(),

@@ -7,16 +7,35 @@ use crate::{status::RpcError, v1};
 
 same_fields!(Usage { bytes, inodes });
 same_fields!(Quota { bytes, inodes });
-same_fields!(SubvolumePolicy {
-    replicas,
-    write_once,
-    trash_retention_ns
-});
 same_fields!(SnapshotSchedule {
     hourly,
     daily,
     weekly
 });
+
+impl From<SubvolumePolicy> for v1::SubvolumePolicy {
+    fn from(policy: SubvolumePolicy) -> Self {
+        Self {
+            replicas: policy.replicas,
+            write_once: policy.write_once,
+            trash_retention_ns: policy.trash_retention_ns,
+            erasure: Some(policy.erasure.into()),
+        }
+    }
+}
+
+impl TryFrom<v1::SubvolumePolicy> for SubvolumePolicy {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::SubvolumePolicy) -> Result<Self, RpcError> {
+        Ok(Self {
+            replicas: wire.replicas,
+            write_once: wire.write_once,
+            trash_retention_ns: wire.trash_retention_ns,
+            erasure: wire.erasure.unwrap_or_default().try_into()?,
+        })
+    }
+}
 
 /// Parses the period of a snapshot; `None` for a snapshot that was not scheduled.
 ///

@@ -52,7 +52,8 @@ pub fn access(path: &str) -> Option<Access> {
             | "RepairStatus" | "RepairQueue" | "RepairNow" | "SetRepairLimits" | "SetReplication"
             | "FileUsers" | "ListEvents" | "RemoveMetaNode" | "TransferLeader" | "Backup"
             | "ScrubStatus" | "ControlScrub" | "FinishRestore" | "ChangeNode" | "Rebalance"
-            | "SafeMode" | "DeleteOrphans" | "FinishBackup" | "ReleaseBackups",
+            | "SafeMode" | "DeleteOrphans" | "FinishBackup" | "ReleaseBackups" | "SetErasure"
+            | "ErasureStatus",
         )
         | (
             "AdminService",
@@ -82,7 +83,10 @@ pub fn access(path: &str) -> Option<Access> {
             | "InstallSnapshot" | "FetchSnapshot" | "Handshake" | "ReadIndex",
         ) => META_NODES,
 
-        ("StorageService", "PutChunk" | "PutBatch" | "ReadBlocks" | "StatChunks") => FILE_USERS,
+        (
+            "StorageService",
+            "PutChunk" | "PutBatch" | "ReadBlocks" | "DecodeChunk" | "StatChunks",
+        ) => FILE_USERS,
         ("StorageService", "GetChunk") => Access::Roles(&[Client, Admin, Storage]),
         ("StorageService", "OpenChunk") => FILE_USERS,
         ("StorageService", "VerifyChunk") => Access::Roles(&[Admin, Storage]),

@@ -23,11 +23,24 @@ const RESERVE_MAX: u64 = 1 << 30;
 /// which the leader evicts trash.
 const LOW_PERCENT: u64 = 10;
 
+/// Number of chunks by which [`SpaceClass::Reclaiming`] may exceed the limits.
+const OVERDRAFT_CHUNKS: u64 = 4;
+
 /// Whether a volume is about to run out of space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SpaceLevel {
     Ample,
     Low,
+}
+
+/// How full a write may make a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SpaceClass {
+    /// It leaves the reserve free.
+    Regular,
+    /// It may use a part of the reserve, because it is needed to free more space than it takes.
+    /// Otherwise a full cluster could neither encode its chunks nor repack its stripes.
+    Reclaiming,
 }
 
 /// Space usage of an engine.
@@ -116,6 +129,16 @@ impl SpaceTracker {
     }
 
     pub(super) fn usage(&self) -> Result<SpaceUsage, EngineError> {
+        let usage = self.usage_beyond_reserve(0)?;
+        let free = usage.capacity_bytes - usage.used_bytes;
+        let low_bytes = usage.capacity_bytes / 100 * LOW_PERCENT + 2 * u64::from(SEGMENT_BYTES);
+        self.is_low.store(free < low_bytes, Ordering::Relaxed);
+        Ok(usage)
+    }
+
+    /// Returns the usage as if the limits were `overdraft` bytes higher. Half of the file system's
+    /// reserve stays free in any case.
+    fn usage_beyond_reserve(&self, overdraft: u64) -> Result<SpaceUsage, EngineError> {
         let fs_stats = statvfs(&self.dir)
             .map_err(|e| EngineError::io("query the free space of", &self.dir, e))?;
         let total = fs_stats.f_blocks * fs_stats.f_frsize;
@@ -136,10 +159,13 @@ impl SpaceTracker {
         let rewrite_bytes = u64::from(SEGMENT_BYTES).min(total / 8);
         let file_system_reserve = self.reserve.unwrap_or(reserve.max(rewrite_bytes));
         let free = (available / self.volumes_on_file_system)
-            .saturating_sub(file_system_reserve)
-            .min(capacity.saturating_sub(used).saturating_sub(reserve));
-        let low_bytes = (used + free) / 100 * LOW_PERCENT + 2 * u64::from(SEGMENT_BYTES);
-        self.is_low.store(free < low_bytes, Ordering::Relaxed);
+            .saturating_sub(file_system_reserve - overdraft.min(file_system_reserve / 2))
+            .min(
+                capacity
+                    .saturating_add(overdraft)
+                    .saturating_sub(used)
+                    .saturating_sub(reserve),
+            );
         Ok(SpaceUsage {
             capacity_bytes: used + free,
             used_bytes: used,
@@ -149,8 +175,15 @@ impl SpaceTracker {
     }
 
     /// Reserves `bytes` for a write.
-    pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Result<Reservation, EngineError> {
-        let usage = self.usage()?;
+    pub(super) fn reserve(
+        self: &Arc<Self>,
+        bytes: u64,
+        class: SpaceClass,
+    ) -> Result<Reservation, EngineError> {
+        let usage = match class {
+            SpaceClass::Regular => self.usage()?,
+            SpaceClass::Reclaiming => self.usage_beyond_reserve(bytes * OVERDRAFT_CHUNKS)?,
+        };
         if usage.available_bytes < bytes {
             return Err(EngineError::NoSpace {
                 path: self.dir.clone(),
@@ -261,9 +294,9 @@ mod tests {
             Some(100),
             1,
         ));
-        let first = space.reserve(600).expect("fits");
+        let first = space.reserve(600, SpaceClass::Regular).expect("fits");
         assert!(matches!(
-            space.reserve(400),
+            space.reserve(400, SpaceClass::Regular),
             Err(EngineError::NoSpace { available: 300, .. })
         ));
         drop(first);

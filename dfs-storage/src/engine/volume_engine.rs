@@ -14,7 +14,7 @@ use super::{
     file_store::FileStore,
     quarantine::{QUARANTINE_DIR, Quarantine, QuarantinedFile},
     segment::{SEGMENTS_DIR, SegmentStore, SegmentTask, format},
-    space::{SpaceTracker, SpaceUsage},
+    space::{SpaceClass, SpaceTracker, SpaceUsage},
     stored_chunk::StoredChunk,
     writer::ChunkFileWriter,
 };
@@ -342,11 +342,15 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// [`EngineError::NoSpace`] if the chunk does not fit, or an I/O error.
-    pub fn begin(&self, info: ChunkInfo) -> Result<ChunkFileWriter, EngineError> {
+    pub fn begin(
+        &self,
+        info: ChunkInfo,
+        class: SpaceClass,
+    ) -> Result<ChunkFileWriter, EngineError> {
         if self.compare_with_record(&info)? == Some(PackOutcome::Conflict) {
             return Err(EngineError::Conflict(info.id));
         }
-        ChunkFileWriter::create(self.files.clone(), &self.space, info)
+        ChunkFileWriter::create(self.files.clone(), &self.space, info, class)
     }
 
     /// Opens a chunk for reading.

@@ -19,7 +19,7 @@ use super::{
     error::EngineError,
     file_store::FileStore,
     footer,
-    space::{Reservation, SpaceTracker},
+    space::{Reservation, SpaceClass, SpaceTracker},
 };
 
 /// Maximum number of slices per `writev` (`IOV_MAX` on Linux).
@@ -63,8 +63,9 @@ impl ChunkFileWriter {
         store: Arc<FileStore>,
         space: &Arc<SpaceTracker>,
         info: ChunkInfo,
+        class: SpaceClass,
     ) -> Result<Self, EngineError> {
-        let reservation = space.reserve(footer::file_bytes(info.length))?;
+        let reservation = space.reserve(footer::file_bytes(info.length), class)?;
         let path = store.tmp_path(info.id);
         let use_direct_io = info.length >= DIRECT_BYTES_MIN;
         let (file, direct) =

@@ -49,7 +49,7 @@ use crate::{
     node::StorageNode,
     service::write_path::WritePath,
     tasks::{
-        compact::CompactionRunner, delete::DeleteQueue, repair::RepairRunner,
+        delete::DeleteQueue, derivation::DerivationRunner, repair::RepairRunner,
         volume_monitor::report_missing,
     },
     volume::{
@@ -120,7 +120,7 @@ pub(crate) struct HeartbeatTask {
     interceptor: Option<Box<dyn HeartbeatInterceptor>>,
     deletes: DeleteQueue,
     repairs: RepairRunner,
-    compactions: CompactionRunner,
+    derivations: DerivationRunner,
     interval: Duration,
     /// Highest (metadata epoch, leader term) seen in a response.
     term: (u64, u64),
@@ -165,7 +165,7 @@ impl HeartbeatTask {
             .max()
             .unwrap_or(0);
         Self {
-            compactions: CompactionRunner::new(writes),
+            derivations: DerivationRunner::new(writes, meta.clone()),
             deletes: DeleteQueue::start(&node),
             repairs: RepairRunner::start(node.clone(), meta.clone()),
             node,
@@ -378,7 +378,7 @@ impl HeartbeatTask {
         request.full_report_due = full_report_due;
         request.seen = self.timeline.position();
         request.saved = self.timeline.oldest_saved();
-        self.compactions.report(&mut request);
+        self.derivations.report(&mut request);
         let has_page = request.full_report.is_some();
         if let Some(page) = &request.full_report {
             self.node.stats().record_report(page);
@@ -407,8 +407,12 @@ impl HeartbeatTask {
                 self.node.changes().restore_full_report_due();
             }
         } else {
-            self.compactions.acknowledge(&request);
-            if has_page {
+            self.derivations.acknowledge(&request);
+            if let Some(page) = &request.full_report {
+                let range = self.page.as_ref().and_then(|listed| listed.recorded);
+                if page.last || (page.matches && range.is_some_and(|range| range.end.is_none())) {
+                    self.node.stats().record_report_end();
+                }
                 failpoint::hit(Failpoint::ChunkReportSent);
             }
         }
@@ -521,7 +525,12 @@ impl HeartbeatTask {
         self.deletes.submit(chunk_ids(&response.delete), self.term);
         self.repairs
             .submit(&response.repair, response.repair_streams);
-        self.compactions.submit(response.compact);
+        for job in response.compact {
+            self.derivations.submit_compaction(job);
+        }
+        for job in response.stripe_jobs {
+            self.derivations.submit_stripe_job(job);
+        }
         self.node.verify_queue().submit(chunk_ids(&response.verify));
         if let Some(command) = response.scrub {
             self.apply_scrub_command(command);

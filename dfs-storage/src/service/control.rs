@@ -1,4 +1,4 @@
-//! The unary RPCs: open, delete, verify, stat and status.
+//! The unary RPCs: open, decode, delete, verify, stat and status.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -12,7 +12,7 @@ use dfs_proto::{
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{access::Requester, short_circuit::DescriptorServer, validate};
+use super::{access::Requester, decode::ChunkDecoder, short_circuit::DescriptorServer, validate};
 use crate::{
     engine::{Corruption, EngineError},
     node::StorageNode,
@@ -25,13 +25,22 @@ const STAT_MAX: usize = 4096;
 #[derive(Debug)]
 pub(super) struct ControlService {
     node: Arc<StorageNode>,
+    decoder: ChunkDecoder,
     /// `None` if short-circuit reads are disabled.
     descriptors: Option<Arc<DescriptorServer>>,
 }
 
 impl ControlService {
-    pub(super) fn new(node: Arc<StorageNode>, descriptors: Option<Arc<DescriptorServer>>) -> Self {
-        Self { node, descriptors }
+    pub(super) fn new(
+        node: Arc<StorageNode>,
+        decoder: ChunkDecoder,
+        descriptors: Option<Arc<DescriptorServer>>,
+    ) -> Self {
+        Self {
+            node,
+            decoder,
+            descriptors,
+        }
     }
 }
 
@@ -72,6 +81,15 @@ impl StorageService for ControlService {
         _: Request<v1::GetChunkRequest>,
     ) -> Result<Response<Self::GetChunkStream>, Status> {
         Err(intercepted())
+    }
+
+    async fn decode_chunk(
+        &self,
+        request: Request<v1::DecodeChunkRequest>,
+    ) -> Result<Response<v1::DecodeChunkResponse>, Status> {
+        let requester = Requester::of(request.extensions())?;
+        let decoded = self.decoder.handle(&requester, request.into_inner());
+        Ok(Response::new(decoded.await?))
     }
 
     async fn open_chunk(

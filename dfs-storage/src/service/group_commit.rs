@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use super::inflight_writes::WriteGuard;
 use crate::{
-    engine::{EngineError, PackOutcome, WholeChunk, WriteOutcome},
+    engine::{EngineError, PackOutcome, SpaceClass, WholeChunk, WriteOutcome},
     node::StorageNode,
 };
 
@@ -176,7 +176,7 @@ async fn write_file(node: Arc<StorageNode>, write: QueuedWrite) {
     let placement = write.guard.placement().clone();
     let chunk = write.chunk.clone();
     let written = node.with_volumes(move |volumes| {
-        let mut writer = volumes.begin(&placement, chunk.info().clone())?;
+        let mut writer = volumes.begin(&placement, chunk.info().clone(), SpaceClass::Regular)?;
         writer.append(std::slice::from_ref(chunk.data()))?;
         writer.finish()
     });

@@ -35,7 +35,7 @@ use tokio::{
 use super::inflight_writes::WriteGuard;
 use crate::{
     budget::WAIT_LIMIT,
-    engine::{ChunkInfo, WholeChunk},
+    engine::{ChunkInfo, SpaceClass, WholeChunk},
     node::StorageNode,
     volume::ChunkWriter,
 };
@@ -382,6 +382,7 @@ pub(crate) fn release_memory(memory: &Mutex<Option<Arc<MemoryPermit>>>) {
 pub(crate) async fn write_local(
     node: &Arc<StorageNode>,
     info: ChunkInfo,
+    class: SpaceClass,
     queue: mpsc::Receiver<Batch>,
     guard: &WriteGuard,
     memory: Arc<MemoryPermit>,
@@ -409,7 +410,7 @@ pub(crate) async fn write_local(
         let placement = guard.placement().clone();
         let step = node.with_volumes(move |volumes| {
             let mut writer = match state {
-                WriteState::New(info) => Box::new(volumes.begin(&placement, info)?),
+                WriteState::New(info) => Box::new(volumes.begin(&placement, info, class)?),
                 WriteState::Started(writer) => writer,
             };
             writer.append(&batch)?;

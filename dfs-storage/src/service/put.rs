@@ -58,7 +58,7 @@ use super::{
 };
 use crate::{
     budget::WAIT_LIMIT,
-    engine::{ChunkInfo, WholeChunk},
+    engine::{ChunkInfo, SpaceClass, WholeChunk},
     node::StorageNode,
     request_limit::RequestSlot,
     stats::StreamGuard,
@@ -291,7 +291,9 @@ impl PrimaryUpload {
         let info = self.chunks[0].clone();
         let guard = self.guards[0].clone();
         let permit = memory.clone();
-        let write = async move { ingest::write_local(&node, info, queue, &guard, permit).await };
+        let write = async move {
+            ingest::write_local(&node, info, SpaceClass::Regular, queue, &guard, permit).await
+        };
         self.spawn_replica(self.node.member()?.node, store_locally(write));
         for (to, channel) in std::mem::take(&mut header.forward)
             .into_iter()
@@ -302,6 +304,7 @@ impl PrimaryUpload {
                 write_quorum: 1,
                 node_id: to.node_id,
                 capability: Bytes::new(),
+                may_use_reserve: false,
                 ..header.clone()
             };
             let (sender, queue) = mpsc::channel(capacity);

@@ -33,7 +33,12 @@ use super::{
     validate,
     write_path::WritePath,
 };
-use crate::{budget::WAIT_LIMIT, engine::ChunkInfo, node::StorageNode, stats::StreamGuard};
+use crate::{
+    budget::WAIT_LIMIT,
+    engine::{ChunkInfo, SpaceClass},
+    node::StorageNode,
+    stats::StreamGuard,
+};
 
 /// Bytes received between two progress acks. On a slow link, an ack is also sent after `ACK_TIME`,
 /// so that the sender's stall timeout does not expire.
@@ -79,6 +84,11 @@ async fn handle(
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
     let stall = sender_stall(node);
     let header = ingest::with_stall_timeout(&traffic, stall, reader.header()).await?;
+    let class = if header.may_use_reserve {
+        SpaceClass::Reclaiming
+    } else {
+        SpaceClass::Regular
+    };
     let upload = PutBatchRequest::from(header);
     let mut chunks = validate::chunks(node, &upload)?;
     let charge = writes.charge(upload.upload_limit, &chunks)?;
@@ -93,11 +103,41 @@ async fn handle(
     let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
     let writes = writes.clone();
     node.tasks().spawn(request_id::propagate(async move {
-        let result = receive_stream(&writes, reader, &traffic, info, permit, &mut responses).await;
+        let result = receive_stream(
+            &writes,
+            reader,
+            &traffic,
+            info,
+            class,
+            permit,
+            &mut responses,
+        )
+        .await;
         send_result(responses, length, result).await;
         drop((stream_guard, charge));
     }));
     Ok(stream::response(response_body))
+}
+
+/// Stores a large chunk that this node has produced in a file of its own.
+///
+/// # Errors
+/// The engine failed.
+pub(crate) async fn store_local(
+    writes: &WritePath,
+    info: ChunkInfo,
+    class: SpaceClass,
+    data: Bytes,
+) -> Result<(), RpcError> {
+    let node = writes.node();
+    let guard = writes.inflight().begin(info.id)?;
+    let (queue, incoming) = mpsc::channel(1);
+    queue.try_send(vec![data]).expect("the queue is empty");
+    // The caller has accounted for the data.
+    let memory = Arc::new(node.budgets().replicas().force(0));
+    ingest::write_local(node, info, class, incoming, &guard, memory).await?;
+    guard.mark_acknowledged();
+    Ok(())
 }
 
 /// Ends a streamed response.
@@ -134,6 +174,7 @@ async fn receive_stream(
     mut reader: ChunkStreamReader<PutChunkHeader>,
     traffic: &TrafficCounter,
     info: ChunkInfo,
+    class: SpaceClass,
     permit: MemoryPermit,
     responses: &mut BodySender,
 ) -> Result<(), RpcError> {
@@ -143,7 +184,7 @@ async fn receive_stream(
     let limiter = SlowSenderLimiter::new(node, node.budgets().replicas(), permit.downgrade());
     let guard = writes.inflight().begin(info.id)?;
     let (queue, incoming) = mpsc::channel(QUEUED_BATCHES_MAX);
-    let write = ingest::write_local(node, info, incoming, &guard, Arc::new(permit));
+    let write = ingest::write_local(node, info, class, incoming, &guard, Arc::new(permit));
     let write_finished = Notify::new();
     let write = async {
         let written = write.await;

@@ -21,8 +21,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
+use dfs_common::{ErrorCode, NodeId};
 use dfs_proto::{
+    convert,
     status::RpcError,
     v1::{PutChunkHeader, ReplicateChunkResponse},
 };
@@ -39,6 +40,7 @@ use tokio::{
 use tonic::body::Body;
 
 use super::ingest::batch_bytes;
+use crate::engine::ChunkInfo;
 
 /// gRPC path of the call.
 pub(super) const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
@@ -153,6 +155,22 @@ pub async fn send(
     tokio::select! {
         outcome = exchange => outcome,
         stalled = watch_for_stall(&progress, &policy) => Err(stalled),
+    }
+}
+
+/// Returns the header that sends a replica of a chunk to `target`.
+pub(crate) fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> PutChunkHeader {
+    PutChunkHeader {
+        cluster_id: convert::id_bytes(cluster_id),
+        chunk_id: convert::id_bytes(info.id.as_bytes()),
+        upload_id: convert::id_bytes(info.upload_id.as_bytes()),
+        length: info.length,
+        sha256: convert::id_bytes(&info.sha256),
+        block_crc32c: info.block_crcs.clone(),
+        forward: vec![],
+        write_quorum: 1,
+        node_id: target.0,
+        ..PutChunkHeader::default()
     }
 }
 

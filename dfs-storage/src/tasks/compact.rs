@@ -2,137 +2,51 @@
 //!
 //! A job reads the source chunks, from this node if possible, and uploads the new chunk with this
 //! node as the primary. The leader then sends the job to a second node for verification: that node
-//! derives the chunk again and compares it with the stored replicas. Local reads and the upload call
-//! the RPC handlers directly, so they are checked, limited and reported like those of a client.
+//! derives the chunk again and compares it with the stored replicas.
 //!
 //! A node can forge the block checksums that it sends, and could mislead both the writer and the
 //! verifier. Data from another node is therefore used only if it matches the SHA-256 in the
 //! metadata, or if two nodes return the same bytes.
-//!
-//! Heartbeats carry the results. Nothing is persisted: if a result is lost, the new chunk is an
-//! orphan and the leader plans the job again.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use dfs_common::{
     ChunkId, ChunkRef, ChunkSlice, ErrorCode, NodeId, UploadId,
-    checksum::{self, BLOCK_BYTES, BlockVerifier, Sha256},
+    checksum::{self, BLOCK_BYTES},
     credential::Capability,
     layout::CHUNK_SIZE_MAX,
 };
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
-    v1::{self, compaction_result::Outcome},
+    v1,
 };
-use dfs_rpc::{
-    memory_budget::MemoryBudget,
-    stream::{self, ChunkStreamReader, StreamItem},
-};
+use dfs_rpc::{leader::LeaderClient, memory_budget::MemoryBudget};
 use dfs_sys::failpoint::{self, Failpoint};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use tokio::time::timeout;
 
 use crate::{
-    budget::WAIT_LIMIT,
     node::StorageNode,
-    service::{access::Requester, get, put, write_path::WritePath},
+    service::{put, replica_reader::ReplicaReader, write_path::WritePath},
 };
 
-/// Maximum number of running jobs and unreported results. The leader assigns fewer.
-const JOBS_MAX: usize = 16;
 /// Maximum number of concurrent source reads per job.
 const READS_MAX: usize = 8;
 /// Memory for the concurrent reads of a job, unless a single read needs more.
 const READ_BYTES_MIN: u64 = 1 << 20;
-const GET_CHUNK_PATH: &str = "/dfs.v1.StorageService/GetChunk";
 
-enum CompactionState {
-    Running,
-    Finished(Outcome),
-}
-
-/// Runs compaction jobs, and keeps their results until a heartbeat has delivered them.
-pub(crate) struct CompactionRunner {
-    writes: Arc<WritePath>,
-    jobs: Arc<Mutex<BTreeMap<u64, CompactionState>>>,
-}
-
-impl CompactionRunner {
-    pub(crate) fn new(writes: Arc<WritePath>) -> Self {
-        Self {
-            writes,
-            jobs: Arc::default(),
-        }
-    }
-
-    /// Starts jobs. The leader cancels those that do not fit, because no heartbeat lists them.
-    pub(crate) fn submit(&self, new_jobs: Vec<v1::CompactionJob>) {
-        for job in new_jobs {
-            let id = job.job_id;
-            {
-                let mut jobs = self.jobs.lock();
-                if jobs.len() >= JOBS_MAX || jobs.contains_key(&id) {
-                    continue;
-                }
-                jobs.insert(id, CompactionState::Running);
-            }
-            let writes = Arc::clone(&self.writes);
-            let jobs = Arc::clone(&self.jobs);
-            let span = tracing::error_span!(parent: None, "compaction", job = id);
-            self.writes.node().tasks().spawn_job(span, async move {
-                let outcome = execute(&writes, job).await;
-                jobs.lock().insert(id, CompactionState::Finished(outcome));
-                writes.node().changes().wake();
-            });
-        }
-    }
-
-    /// Adds the running jobs and the results to a heartbeat.
-    pub(crate) fn report(&self, heartbeat: &mut v1::HeartbeatRequest) {
-        for (id, state) in self.jobs.lock().iter() {
-            match state {
-                CompactionState::Running => heartbeat.compacting.push(*id),
-                CompactionState::Finished(outcome) => {
-                    heartbeat.compacted.push(v1::CompactionResult {
-                        job_id: *id,
-                        outcome: Some(outcome.clone()),
-                    })
-                }
-            }
-        }
-    }
-
-    /// Forgets the results in a heartbeat to which the leader has responded.
-    pub(crate) fn acknowledge(&self, heartbeat: &v1::HeartbeatRequest) {
-        let mut jobs = self.jobs.lock();
-        for result in &heartbeat.compacted {
-            jobs.remove(&result.job_id);
-        }
-    }
-}
-
-async fn execute(writes: &WritePath, wire: v1::CompactionJob) -> Outcome {
-    let lease = Duration::from_millis(wire.lease_ms);
-    let work = async { CompactionTask::parse(wire)?.run(writes).await };
-    let result = timeout(lease, work).await.unwrap_or_else(|_| {
-        Err(RpcError::new(
-            ErrorCode::TimedOut,
-            "the compaction lease expired",
-        ))
-    });
-    match result {
-        Ok(chunk) => {
-            failpoint::hit(Failpoint::CompactionStored);
-            Outcome::Chunk((&chunk).into())
-        }
-        Err(error) => {
-            tracing::info!(%error, "compaction failed");
-            Outcome::Error(error.into())
-        }
-    }
+/// Runs a job, and returns the chunk that it has written or verified.
+pub(super) async fn run(
+    writes: &WritePath,
+    meta: &Arc<LeaderClient>,
+    mut job: v1::CompactionJob,
+) -> Result<ChunkRef, RpcError> {
+    let reader = ReplicaReader::new(writes.node(), meta, std::mem::take(&mut job.nodes));
+    let chunk = CompactionTask::parse(job, reader)?.run(writes).await?;
+    failpoint::hit(Failpoint::CompactionStored);
+    Ok(chunk)
 }
 
 /// The part of one source chunk that a job reads.
@@ -176,11 +90,11 @@ struct CompactionTask {
     reads: Vec<SourceRead>,
     targets: Vec<NodeId>,
     write_quorum: u32,
-    addresses: BTreeMap<NodeId, String>,
+    reader: ReplicaReader,
 }
 
 impl CompactionTask {
-    fn parse(wire: v1::CompactionJob) -> Result<Self, RpcError> {
+    fn parse(wire: v1::CompactionJob, reader: ReplicaReader) -> Result<Self, RpcError> {
         let chunks = wire
             .sources
             .into_iter()
@@ -206,10 +120,6 @@ impl CompactionTask {
         if !(1..=CHUNK_SIZE_MAX as usize).contains(&length) {
             return Err(malformed("the new chunk would be empty or too long"));
         }
-        let addresses = wire
-            .nodes
-            .into_iter()
-            .map(|node| (NodeId(node.node_id), node.address));
         Ok(Self {
             action: if wire.verify {
                 CompactionAction::Verify
@@ -221,13 +131,8 @@ impl CompactionTask {
             reads: reads.into_values().collect(),
             targets: wire.targets.into_iter().map(NodeId).collect(),
             write_quorum: wire.write_quorum,
-            addresses: addresses.collect(),
+            reader,
         })
-    }
-
-    fn address(&self, node: NodeId) -> Result<&str, RpcError> {
-        let address = self.addresses.get(&node).map(String::as_str);
-        address.ok_or_else(|| malformed("the address of a node is missing"))
     }
 
     async fn run(&self, writes: &WritePath) -> Result<ChunkRef, RpcError> {
@@ -238,11 +143,8 @@ impl CompactionTask {
             .iter()
             .map(|read| read.range.len() as u64)
             .fold(READ_BYTES_MIN, u64::max);
-        let memory = node
-            .budgets()
-            .reads()
-            .acquire_within(self.length as u64 + read_bytes, WAIT_LIMIT)
-            .await?;
+        let bytes = self.length as u64 + read_bytes;
+        let memory = node.budgets().jobs().acquire(bytes).await;
         let data = self.concatenate(node, read_bytes).await?;
         memory.downgrade().shrink_to(self.length as u64);
         match self.action {
@@ -304,7 +206,7 @@ impl CompactionTask {
         let mut last_error = malformed("a source has no replicas");
         let mut unconfirmed = Vec::new();
         for replica in replicas {
-            match self.read_replica(node, chunk, replica, range, range).await {
+            match self.reader.read(chunk, replica, range, range).await {
                 Ok(data) if replica == local || *range == whole => return Ok(data),
                 Ok(data) => {
                     let hash = move || (checksum::sha256(&data), data);
@@ -319,102 +221,12 @@ impl CompactionTask {
         }
         // Reading a whole chunk for a small slice is expensive, so it is the last resort.
         for (replica, _) in unconfirmed {
-            match self.read_replica(node, chunk, replica, &whole, range).await {
+            match self.reader.read(chunk, replica, &whole, range).await {
                 Ok(data) => return Ok(data),
                 Err(error) => last_error = error,
             }
         }
         Err(last_error)
-    }
-
-    /// Like [`Self::fetch`], with a timeout and an error that names the replica.
-    async fn read_replica(
-        &self,
-        node: &Arc<StorageNode>,
-        chunk: &ChunkRef,
-        replica: NodeId,
-        fetched: &Range<u32>,
-        kept: &Range<u32>,
-    ) -> Result<Vec<u8>, RpcError> {
-        let id = chunk.id;
-        let attempt = self.fetch(node, chunk, replica, fetched, kept);
-        let error = match timeout(node.transfers().stall, attempt).await {
-            Ok(Ok(data)) => return Ok(data),
-            Ok(Err(error)) => error,
-            Err(_) => ErrorCode::TimedOut.into(),
-        };
-        if error.code == ErrorCode::Corrupt {
-            tracing::warn!(chunk = %id, %replica, %error, "compaction has read a corrupt replica");
-            if replica == node.member()?.node {
-                node.on_read_error(id, &error);
-            }
-        }
-        let message = format!(
-            "cannot read chunk {id} from node {replica}: {}",
-            error.message
-        );
-        Err(RpcError::new(error.code, message))
-    }
-
-    /// Reads the range `fetched` of one replica, and returns its subrange `kept`. The data is
-    /// verified against the replica's block checksums, and a whole chunk against its SHA-256 too.
-    async fn fetch(
-        &self,
-        node: &Arc<StorageNode>,
-        chunk: &ChunkRef,
-        replica: NodeId,
-        fetched: &Range<u32>,
-        kept: &Range<u32>,
-    ) -> Result<Vec<u8>, RpcError> {
-        let member = node.member()?;
-        let request = stream::message_body(&v1::GetChunkRequest {
-            chunk_id: id_bytes(chunk.id.as_bytes()),
-            offset: fetched.start,
-            length: fetched.len() as u32,
-            capability: Bytes::new(),
-            node_id: replica.0,
-            cluster_id: id_bytes(member.cluster.as_bytes()),
-        });
-        let response = if replica == member.node {
-            get::handle(node, &Requester::StorageNode, request).await?
-        } else {
-            let mut channel = node.peers().get(self.address(replica)?)?;
-            stream::call(&mut channel, stream::request(GET_CHUNK_PATH, request)).await?
-        };
-
-        let mut reader = ChunkStreamReader::<v1::GetChunkHeader>::new(response);
-        let header = reader.header().await?;
-        if header.sha256 != chunk.sha256[..] || header.offset != fetched.start {
-            return Err(corrupt("the replica has another SHA-256 or range"));
-        }
-        let mut data = Vec::with_capacity(kept.len());
-        let mut verifier = BlockVerifier::new(header.block_crc32c);
-        let mut hasher = (*fetched == (0..chunk.length)).then(Sha256::default);
-        let mut offset = fetched.start as usize;
-        while let Some(item) = reader.next().await? {
-            let piece = match item {
-                StreamItem::Data(piece) if offset + piece.len() <= fetched.end as usize => piece,
-                _ => return Err(corrupt("the response is too long")),
-            };
-            verifier.update(&piece).map_err(corrupt)?;
-            if let Some(hasher) = &mut hasher {
-                hasher.update(&piece);
-            }
-            let in_piece = |at: u32| (at as usize).saturating_sub(offset).min(piece.len());
-            data.extend_from_slice(&piece[in_piece(kept.start)..in_piece(kept.end)]);
-            offset += piece.len();
-        }
-        if offset < fetched.end as usize {
-            return Err(RpcError::new(
-                ErrorCode::Indeterminate,
-                "the response ended early",
-            ));
-        }
-        verifier.finish().map_err(corrupt)?;
-        if hasher.is_some_and(|hasher| hasher.finish() != chunk.sha256) {
-            return Err(corrupt("the data does not match its SHA-256"));
-        }
-        Ok(data)
     }
 
     /// Checks that every target except the writer has stored `data`. The writer could serve other
@@ -428,8 +240,7 @@ impl CompactionTask {
             capability: Capability::NONE,
         };
         for target in self.targets.iter().skip(1) {
-            self.read_replica(node, &chunk, *target, &(0..chunk.length), &(0..0))
-                .await?;
+            self.reader.verify(&chunk, *target).await?;
         }
         Ok(chunk)
     }
@@ -449,7 +260,7 @@ impl CompactionTask {
             if *target != member.node {
                 forward.push(v1::ForwardTo {
                     node_id: target.0,
-                    address: self.address(*target)?.to_owned(),
+                    address: self.reader.address(*target)?.to_owned(),
                     capability: Bytes::new(),
                 });
             }
@@ -491,8 +302,4 @@ fn malformed(cause: &str) -> RpcError {
         ErrorCode::InvalidArgument,
         format!("malformed compaction job: {cause}"),
     )
-}
-
-fn corrupt(cause: impl ToString) -> RpcError {
-    RpcError::new(ErrorCode::Corrupt, cause.to_string())
 }

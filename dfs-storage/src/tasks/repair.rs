@@ -28,7 +28,7 @@ use dfs_common::{ChunkId, ClusterId, ErrorCode, NodeId, layout::PACKED_BYTES_LIM
 use dfs_proto::{
     convert,
     status::RpcError,
-    v1::{PutChunkHeader, RepairJob, RepairOutcome, ReportRepairResultRequest},
+    v1::{RepairJob, RepairOutcome, ReportRepairResultRequest},
 };
 use dfs_rpc::{leader::LeaderClient, stream::MESSAGE_BYTES};
 use dfs_sys::failpoint::{self, Failpoint};
@@ -389,7 +389,7 @@ impl RepairRunner {
         };
         if info.length >= PACKED_BYTES_LIMIT {
             let channel = self.node.peers().get(&job.address)?;
-            let header = header(&info, cluster.as_bytes(), job.target);
+            let header = replicate::header(&info, cluster.as_bytes(), job.target);
             let on_progress = |bytes| {
                 if bytes >= job.length {
                     complete.notify_one();
@@ -468,21 +468,6 @@ async fn send_results(
         if let Err(error) = sent {
             tracing::info!(%error, jobs = request.outcomes.len(), "cannot report repair results; their leases will expire");
         }
-    }
-}
-
-fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> PutChunkHeader {
-    PutChunkHeader {
-        cluster_id: convert::id_bytes(cluster_id),
-        chunk_id: convert::id_bytes(info.id.as_bytes()),
-        upload_id: convert::id_bytes(info.upload_id.as_bytes()),
-        length: info.length,
-        sha256: convert::id_bytes(&info.sha256),
-        block_crc32c: info.block_crcs.clone(),
-        forward: vec![],
-        write_quorum: 1,
-        node_id: target.0,
-        ..PutChunkHeader::default()
     }
 }
 

@@ -227,6 +227,8 @@ fn report_pass(node: &StorageNode, volume: &Volume, pass: ScrubPass) {
     );
     node.changes()
         .record_event(volume.event(DiskEventKind::Pass(pass)));
+    // A pass reads only the files that exist, and nobody else would miss a parity chunk.
+    node.changes().request_full_report();
 }
 
 #[cfg(test)]

@@ -141,7 +141,11 @@ mod tests {
         let info = crate::test_support::chunk_info(ChunkId([1; ChunkId::LEN]), b"x");
         let mut writer = node
             .volumes()
-            .begin(&Default::default(), info.clone())
+            .begin(
+                &Default::default(),
+                info.clone(),
+                crate::engine::SpaceClass::Regular,
+            )
             .expect("begins");
         writer
             .append(&[bytes::Bytes::from_static(b"x")])

@@ -16,8 +16,8 @@ use dfs_common::{ChunkId, UploadId};
 use super::{ChunkReader, ChunkWriter, Volume};
 use crate::{
     engine::{
-        ChunkEntry, ChunkInfo, ChunkPage, EngineError, PackOutcome, SpaceUsage, VolumeEngine,
-        WholeChunk,
+        ChunkEntry, ChunkInfo, ChunkPage, EngineError, PackOutcome, SpaceClass, SpaceUsage,
+        VolumeEngine, WholeChunk,
     },
     io_pool::IoSlot,
 };
@@ -255,14 +255,15 @@ impl VolumeSet {
         &self,
         placement: &SharedPlacement,
         info: ChunkInfo,
+        class: SpaceClass,
     ) -> Result<ChunkWriter, EngineError> {
         // Reuse the volume that already has the chunk, to avoid a duplicate replica.
         match self.locate(info.id) {
-            Ok(Some(volume)) => volume.begin(info),
-            Ok(None) => self.on_best(placement, |volume| volume.begin(info.clone())),
+            Ok(Some(volume)) => volume.begin(info, class),
+            Ok(None) => self.on_best(placement, |volume| volume.begin(info.clone(), class)),
             Err(error) => {
                 tracing::debug!(chunk = %info.id, %error, "cannot check whether a disk has the chunk");
-                self.on_best(placement, |volume| volume.begin(info.clone()))
+                self.on_best(placement, |volume| volume.begin(info.clone(), class))
             }
         }
     }
@@ -468,7 +469,9 @@ mod tests {
             let volumes: Vec<_> = volumes.iter().collect();
             let obstacle = volumes[bad].path().join("chunks/07");
             std::fs::write(&obstacle, "not a directory").expect("writes");
-            let mut writer = volumes[good].begin(info.clone()).expect("begins");
+            let mut writer = volumes[good]
+                .begin(info.clone(), SpaceClass::Regular)
+                .expect("begins");
             writer
                 .append(&[bytes::Bytes::from_static(b"x")])
                 .expect("appends");
@@ -487,6 +490,7 @@ mod tests {
         let mut writer = volumes.begin(
             &SharedPlacement::default(),
             crate::test_support::chunk_info(id, b"x"),
+            SpaceClass::Regular,
         )?;
         writer.append(&[bytes::Bytes::from_static(b"x")])?;
         writer.finish().map(drop)

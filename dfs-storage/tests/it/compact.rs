@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dfs_common::{ChunkId, ChunkRef, ErrorCode, UploadId, checksum::sha256};
 use dfs_proto::{
     convert::id_bytes,
-    v1::{self, compaction_result::Outcome},
+    v1::{self, derivation_result::Outcome},
 };
 
 use crate::{
@@ -75,10 +75,10 @@ impl Cluster {
         let mut outcome = None;
         eventually("the result is reported and then forgotten", || {
             self.meta.with(|state| {
-                let mut results = state.heartbeats.iter().flat_map(|beat| &beat.compacted);
+                let mut results = state.heartbeats.iter().flat_map(|beat| &beat.derived);
                 outcome = results.next().and_then(|result| result.outcome.clone());
                 let last = state.heartbeats.last();
-                outcome.is_some() && last.is_some_and(|beat| beat.compacted.is_empty())
+                outcome.is_some() && last.is_some_and(|beat| beat.derived.is_empty())
             })
         })
         .await;
@@ -88,7 +88,7 @@ impl Cluster {
     async fn assert_stores(&self, job: v1::CompactionJob, expected: &[u8]) {
         let chunk = match self.run(job).await {
             Outcome::Chunk(chunk) => ChunkRef::try_from(chunk).expect("valid"),
-            Outcome::Error(error) => panic!("{error:?}"),
+            other => panic!("{other:?}"),
         };
         assert_eq!(chunk.id, ChunkId::of_compaction(FILE));
         assert_eq!(chunk.length as usize, expected.len());
@@ -103,7 +103,7 @@ impl Cluster {
     async fn assert_fails(&self, job: v1::CompactionJob, code: ErrorCode) {
         match self.run(job).await {
             Outcome::Error(error) => assert_eq!(error.code, code as u32, "{error:?}"),
-            Outcome::Chunk(chunk) => panic!("stored {chunk:?}"),
+            other => panic!("{other:?}"),
         }
     }
 }

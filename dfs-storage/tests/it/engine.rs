@@ -5,7 +5,8 @@ use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command, sync::Ar
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
 use dfs_storage::engine::{
-    EngineError, OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WriteOutcome, footer,
+    EngineError, OnUnreadable, SpaceClass, VerifyOutcome, VolumeEngine, VolumeLimits, WriteOutcome,
+    footer,
 };
 use proptest::prelude::*;
 
@@ -25,7 +26,7 @@ fn open(dir: &Path) -> VolumeEngine {
 }
 
 fn store(engine: &VolumeEngine, id: ChunkId, data: &Bytes) -> Result<WriteOutcome, EngineError> {
-    let mut writer = engine.begin(info(id, data))?;
+    let mut writer = engine.begin(info(id, data), SpaceClass::Regular)?;
     writer.append(std::slice::from_ref(data))?;
     writer.finish()
 }
@@ -47,7 +48,7 @@ proptest! {
         let engine = open(tmp.path());
         let data = content(length, 1);
 let id = chunk_id(1);
-        let mut writer = engine.begin(info(id, &data)).expect("begins");
+        let mut writer = engine.begin(info(id, &data), SpaceClass::Regular).expect("begins");
         let mut rest = data.clone();
         let mut pieces = vec![];
         for cut in cuts {
@@ -111,7 +112,9 @@ fn corrupt_data_never_becomes_visible() {
     let id = chunk_id(3);
     let mut bad = data.to_vec();
     bad[70_000] ^= 1;
-    let mut writer = engine.begin(info(id, &data)).expect("begins");
+    let mut writer = engine
+        .begin(info(id, &data), SpaceClass::Regular)
+        .expect("begins");
     let error = writer.append(&[Bytes::from(bad)]).expect_err("damaged");
     assert!(
         matches!(error, EngineError::CorruptInTransit { .. }),
@@ -119,7 +122,9 @@ fn corrupt_data_never_becomes_visible() {
     );
     drop(writer);
     for length in [199_999, 200_001] {
-        let mut writer = engine.begin(info(id, &data)).expect("begins");
+        let mut writer = engine
+            .begin(info(id, &data), SpaceClass::Regular)
+            .expect("begins");
         let error = writer
             .append(&[content(length, 3)])
             .and_then(|()| writer.finish())
@@ -171,7 +176,7 @@ fn recovery_removes_temporary_files_and_counts_chunks() {
     let usage = engine.usage().expect("usage");
     // Simulate a crash that leaves a partially written file.
     let mut writer = engine
-        .begin(info(chunk_id(99), &content(5000, 99)))
+        .begin(info(chunk_id(99), &content(5000, 99)), SpaceClass::Regular)
         .expect("begins");
     writer
         .append(&[content(5000, 99).slice(..2000)])
@@ -305,7 +310,7 @@ fn full_disk_returns_no_space_and_leaves_no_file() {
         let engine = open(tmp.path());
         // Another process fills the disk after the engine has reserved the space.
         let mut writer = engine
-            .begin(info(chunk_id(1), &content(1 << 20, 1)))
+            .begin(info(chunk_id(1), &content(1 << 20, 1)), SpaceClass::Regular)
             .expect("begins");
         fs::write(tmp.path().join("other"), vec![1; 1800 << 10]).expect("fill");
         let error = writer

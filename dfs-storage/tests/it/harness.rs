@@ -263,6 +263,7 @@ impl TestNode {
             block_crc32c: info.block_crcs,
             forward: forward.to_vec(),
             write_quorum: quorum,
+            may_use_reserve: false,
             capability: own.capability,
             node_id: self.id,
             address: own.address,

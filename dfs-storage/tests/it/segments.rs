@@ -15,8 +15,8 @@ use std::{
 
 use dfs_common::{ChunkId, ErrorCode};
 use dfs_storage::engine::{
-    EngineError, IoCounters, OnUnreadable, PACKED_BYTES_LIMIT, PackOutcome, VerifyOutcome,
-    VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome,
+    EngineError, IoCounters, OnUnreadable, PACKED_BYTES_LIMIT, PackOutcome, SpaceClass,
+    VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome,
     inspect::{self, ReplicaKind},
 };
 use dfs_sys::failpoint;
@@ -374,7 +374,7 @@ fn write_is_idempotent_and_replaces_only_a_corrupt_record() {
         [CREATED, exists, PackOutcome::Conflict]
     );
     assert!(matches!(
-        engine.begin(chunk(1, 300_000).info().clone()),
+        engine.begin(chunk(1, 300_000).info().clone(), SpaceClass::Regular),
         Err(EngineError::Conflict(_))
     ));
     corrupt(tmp.path(), 1);
@@ -399,7 +399,9 @@ fn pages_cover_segments_and_chunk_files() {
     store(&engine, 0..20, 100);
     for n in 20..30 {
         let chunk = chunk(n, 100);
-        let mut writer = engine.begin(chunk.info().clone()).expect("begins");
+        let mut writer = engine
+            .begin(chunk.info().clone(), SpaceClass::Regular)
+            .expect("begins");
         writer
             .append(std::slice::from_ref(chunk.data()))
             .expect("appends");

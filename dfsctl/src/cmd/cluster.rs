@@ -144,6 +144,8 @@ struct CapacityView {
     backup_bytes: u64,
     available_bytes: u64,
     replication: u32,
+    /// The scheme of cold data, which then determines `storable_bytes`.
+    erasure: Option<String>,
     storable_bytes: u64,
     inodes: u64,
 }
@@ -156,7 +158,8 @@ pub(super) fn df(context: &Context) -> Result<(), CliError> {
         backup_bytes: space.backup_bytes,
         available_bytes: space.available_bytes,
         replication: space.replication,
-        storable_bytes: space.available_bytes / u64::from(space.replication.max(1)),
+        erasure: space.erasure.map(|scheme| scheme.to_string()),
+        storable_bytes: space.usable_bytes(space.available_bytes),
         inodes: space.inodes,
     };
     let table = Table::new(std::slice::from_ref(&view))
@@ -166,7 +169,10 @@ pub(super) fn df(context: &Context) -> Result<(), CliError> {
         .right("USE%", |view| {
             format!("{} %", percent(view.used_bytes, view.capacity_bytes))
         })
-        .right("REPLICAS", |view| view.replication)
+        .right("REPLICAS", |view| match &view.erasure {
+            Some(scheme) => format!("{}, then {scheme}", view.replication),
+            None => view.replication.to_string(),
+        })
         .right("STORABLE", |view| bytes(view.storable_bytes))
         .right("INODES", |view| view.inodes)
         .right("BACKUPS", |view| bytes(view.backup_bytes));

@@ -350,6 +350,14 @@ impl FileDiagnosis {
         if self.verdict() == Verdict::Good {
             reasons.push(match self.fsck_summary.stats.chunks {
                 0 => "the file has no chunks".to_owned(),
+                n if self.fsck_summary.stats.encoded_chunks > 0 => format!(
+                    "the file has {}, of which {} in intact stripes",
+                    pluralize(n, "chunk"),
+                    match self.fsck_summary.stats.encoded_chunks {
+                        1 => "1 is".to_owned(),
+                        encoded => format!("{encoded} are"),
+                    }
+                ),
                 n => format!(
                     "the file has {} with {} each",
                     pluralize(n, "chunk"),

@@ -83,6 +83,7 @@ impl FsckTotals {
             FsckEvent::Progress(stats) => {
                 self.stats.files += stats.files;
                 self.stats.chunks += stats.chunks;
+                self.stats.encoded_chunks += stats.encoded_chunks;
                 self.stats.replicas += stats.replicas;
                 self.stats.bytes += stats.bytes;
             }
@@ -290,7 +291,7 @@ impl FindingView {
     fn new(fsck: &Fsck, path: &[u8], finding: &ChunkFinding) -> Self {
         let names = |nodes: &[NodeId]| nodes.iter().map(|node| fsck.name(*node)).collect();
         let good = finding.good.len() as u64;
-        let summary = match finding.health {
+        let describe = || match finding.health {
             ChunkHealth::Lost => "NO GOOD REPLICA".to_owned(),
             ChunkHealth::Unknown if finding.unreachable.is_empty() => {
                 "only replicas that the metadata does not list".to_owned()
@@ -304,6 +305,18 @@ impl FindingView {
             }
             ChunkHealth::Full => describe_replicas(fsck, good),
         };
+        let summary = finding.stripe.map_or_else(describe, |stripe| {
+            let subject = match finding.health {
+                _ if stripe.is_other_member => "protects this part of the file",
+                ChunkHealth::Lost => "NO GOOD REPLICA, and cannot be decoded",
+                ChunkHealth::Unknown => "cannot be decoded from the reachable nodes",
+                _ => "readable",
+            };
+            format!(
+                "{subject}; {} of the {} members of its {} stripe are good",
+                stripe.good_members, stripe.members, stripe.scheme
+            )
+        });
         Self {
             path: NameField::path(path),
             offset: finding.offset,

@@ -229,8 +229,8 @@ fn lines(change: &NodeChangeView) -> Vec<String> {
     // Too few nodes and too little space have the same remedy.
     if change.action == NodeAction::Drain && !change.blockers.is_empty() {
         lines.push(
-            "add a storage node so that the drain can finish, or lower the replication factor \
-             with `dfsctl replication set`"
+            "add a storage node so that the drain can finish, or lower the redundancy with \
+             `dfsctl replication set` or `dfsctl erasure set`"
                 .to_owned(),
         );
     }

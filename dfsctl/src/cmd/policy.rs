@@ -1,7 +1,7 @@
 //! Per-directory settings: `policy set`, `policy list` and `policy clear`.
 //!
 //! JSON: `set` and `clear` print the [`SubvolumeView`], and `list` an array of those
-//! that have a policy.
+//! that have a policy. `set --dry-run` prints an [`ErasurePreview`].
 
 use std::{ffi::OsString, slice, time::Duration};
 
@@ -9,15 +9,23 @@ use clap::{ArgGroup, Args, Subcommand};
 use dfs_admin::{
     connection::Connection,
     error::CliError,
-    format::pluralize,
+    format::{escape, pluralize},
     path::cluster_path,
     status::ClusterStatus,
     subvolume::{self, PolicyView, SubvolumeView},
 };
-use dfs_common::units::HumanDuration;
+use dfs_common::{
+    erasure::{ErasureMode, ErasurePolicy},
+    units::HumanDuration,
+};
 use dfs_proto::v1::{SetPolicyRequest, SettingUpdate, TrashRetentionRequest};
 
-use super::{conversion::find_or_create, quota::set_to, trash};
+use super::{
+    conversion::find_or_create,
+    erasure::{ErasurePreview, ErasureRequest, ErasureStatus, seconds},
+    quota::set_to,
+    trash,
+};
 use crate::{context::Context, help::examples, output::Output, table::Table};
 
 /// `dfsctl policy`.
@@ -34,10 +42,12 @@ pub enum PolicyCommand {
     /// Change settings for everything in a directory
     ///
     /// Makes the directory a subvolume. The settings apply to existing files too; replicas are
-    /// added or deleted in the background. A setting that is not given stays unchanged.
+    /// added, deleted or encoded in the background. A setting that is not given stays unchanged.
+    #[command(override_usage = "dfsctl policy set [OPTIONS] <PATH>")]
     #[command(after_help = examples![
         "dfsctl policy set /scratch --replicas 2 --trash-retention 0",
         "dfsctl policy set /archive --write-once",
+        "dfsctl policy set /archive --erasure 4+2 --erasure-after 1d --dry-run",
     ])]
     Set(SetArgs),
     /// List all policies
@@ -72,7 +82,16 @@ pub struct SetArgs {
     /// How long the trash keeps entries, such as 12h or 7d; 0 keeps nothing
     #[arg(long, value_name = "TIME", group = "settings")]
     pub trash_retention: Option<HumanDuration>,
-    /// Do not ask before deleting replicas or trash entries
+    /// Store cold data in stripes of K data chunks and M parity chunks, such as 4+2; or off
+    #[arg(long, value_name = "K+M", group = "settings")]
+    pub erasure: Option<ErasureMode>,
+    /// Age at which data is encoded [default: as in the cluster, initially 1h]
+    #[arg(long, value_name = "TIME", group = "settings")]
+    pub erasure_after: Option<HumanDuration>,
+    /// Show the effect of --erasure on the space without changing anything
+    #[arg(long, requires = "erasure")]
+    pub dry_run: bool,
+    /// Do not ask before reducing redundancy or deleting trash entries
     #[arg(short, long)]
     pub yes: bool,
 }
@@ -92,7 +111,10 @@ pub struct ClearArgs {
     /// Clear only the trash retention
     #[arg(long)]
     pub trash_retention: bool,
-    /// Do not ask before deleting replicas or trash entries
+    /// Clear only the settings of erasure coding
+    #[arg(long)]
+    pub erasure: bool,
+    /// Do not ask before reducing redundancy or deleting trash entries
     #[arg(short, long)]
     pub yes: bool,
 }
@@ -111,9 +133,9 @@ pub(super) fn run(context: &Context, args: &PolicyArgs) -> Result<(), CliError> 
 }
 
 async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
-    let info = find_or_create(out, dfs, &cluster_path(&args.path)?).await?;
-    let request = SetPolicyRequest {
-        subvolume: info.id,
+    let path = cluster_path(&args.path)?;
+    let mut request = SetPolicyRequest {
+        subvolume: 0,
         replicas: args.replicas.map(|replicas| set_to(replicas.into())),
         write_once: args.write_once.then_some(true),
         // The leader rejects a retention that is too long.
@@ -121,26 +143,113 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
             .trash_retention
             .map(|time| set_to(time.0.as_nanos().try_into().unwrap_or(u64::MAX))),
     };
+    let mut erasure = None;
+    // Checked first, so that a refusal does not leave a new subvolume behind.
+    if args.erasure.is_some() || args.erasure_after.is_some() {
+        let (_, info) = subvolume::look_up(dfs, &path).await?;
+        let current = info.as_ref().map(|info| info.policy).unwrap_or_default();
+        let after_s = args.erasure_after.map(seconds).transpose()?;
+        let policy = ErasurePolicy {
+            mode: args.erasure.or(current.erasure),
+            after_s: after_s.or(current.erasure_after_s),
+        };
+        let preview = preview_erasure(dfs, &path, info.as_ref(), &request, policy).await?;
+        if args.dry_run {
+            return preview.print_dry_run(out);
+        }
+        if !args.yes {
+            preview.confirm(out, &format!("/{}", escape(&path))).await?;
+        }
+        erasure = Some((policy, preview));
+    }
+    let info = find_or_create(out, dfs, &path).await?;
+    request.subvolume = info.id;
     if !args.yes {
         confirm_change(out, dfs, &info, &request).await?;
     }
-    apply(out, dfs, &info, request).await
+    apply(out, dfs, &info, request, erasure).await
 }
 
 async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), CliError> {
     let info = subvolume::find(dfs, &cluster_path(&args.path)?).await?;
     let mut request = clear_request(&info);
-    if args.replicas || args.write_once || args.trash_retention {
+    let is_selective = args.replicas || args.write_once || args.trash_retention || args.erasure;
+    if is_selective {
         request.replicas.take_if(|_| !args.replicas);
         request.write_once.take_if(|_| !args.write_once);
         request
             .trash_retention_ns
             .take_if(|_| !args.trash_retention);
     }
+    let mut erasure = None;
+    if args.erasure || !is_selective {
+        erasure = preview_cleared_erasure(dfs, &info, &request).await?;
+    }
     if !args.yes {
+        if let Some(preview) = &erasure {
+            preview.confirm(out, &info.path.to_string()).await?;
+        }
         confirm_change(out, dfs, &info, &request).await?;
     }
-    apply(out, dfs, &info, request).await
+    let erasure = erasure.map(|preview| (ErasurePolicy::default(), preview));
+    apply(out, dfs, &info, request, erasure).await
+}
+
+/// Returns the effect of giving up the subvolume's own erasure coding settings together with `request`;
+/// `None` if it has none.
+pub(super) async fn preview_cleared_erasure(
+    dfs: &Connection,
+    info: &SubvolumeView,
+    request: &SetPolicyRequest,
+) -> Result<Option<ErasurePreview>, CliError> {
+    let cleared = ErasurePolicy::default();
+    if info.policy.erasure_policy() == cleared {
+        return Ok(None);
+    }
+    let path = info.path.as_bytes();
+    let preview = preview_erasure(dfs, path, Some(info), request, cleared).await?;
+    Ok(Some(preview))
+}
+
+/// Returns the effect of `policy` and `request` on the directory `path`. `info` is its subvolume, if
+/// it is one already.
+async fn preview_erasure(
+    dfs: &Connection,
+    path: &[u8],
+    info: Option<&SubvolumeView>,
+    request: &SetPolicyRequest,
+    policy: ErasurePolicy,
+) -> Result<ErasurePreview, CliError> {
+    let cluster = ErasureStatus::fetch(dfs, 0).await?.settings;
+    let cluster_replicas = ClusterStatus::fetch(dfs).await?.settings.replication;
+    let before = info.map_or((cluster, cluster_replicas), |info| {
+        (info.effective_erasure, info.effective_replicas)
+    });
+    let replicas = match request.replicas.map(|update| update.value) {
+        None => before.1,
+        Some(None) => cluster_replicas,
+        Some(Some(replicas)) => replicas as u32,
+    };
+    let after = (cluster.overridden_by(policy), replicas);
+    if let Some(info) = info {
+        let subvolume = info.id;
+        return ErasureRequest { subvolume, policy }
+            .preview(dfs, before, after)
+            .await;
+    }
+    // The leader checks the scheme as if it were the cluster's, and the files give the space. Turning
+    // it off needs no check until the subvolume exists.
+    let checked = ErasureRequest {
+        subvolume: 0,
+        policy: ErasurePolicy {
+            mode: Some(after.0.mode.scheme().map_or(cluster.mode, ErasureMode::On)),
+            after_s: None,
+        },
+    };
+    let preview = checked.preview(dfs, before, after).await?;
+    preview
+        .measure(dfs, path, (cluster.mode, cluster_replicas))
+        .await
 }
 
 /// The request that clears the whole policy of a subvolume.
@@ -158,9 +267,17 @@ async fn apply(
     dfs: &Connection,
     before: &SubvolumeView,
     request: SetPolicyRequest,
+    erasure: Option<(ErasurePolicy, ErasurePreview)>,
 ) -> Result<(), CliError> {
+    if let Some((policy, _)) = erasure {
+        let subvolume = before.id;
+        ErasureRequest { subvolume, policy }.apply(dfs).await?;
+    }
     let after = SubvolumeView::from(dfs.admin().set_policy(request).await?);
     out.print_change(&after, &table_lines(slice::from_ref(&after)))?;
+    if let Some((_, preview)) = &erasure {
+        preview.note_conversion(out);
+    }
     if after.effective_replicas > before.effective_replicas {
         let nodes = dfs.admin().cluster_status().await?.nodes.len();
         if nodes < after.effective_replicas as usize {
@@ -227,6 +344,10 @@ fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
                 origin(info.policy.replicas)
             )
         })
+        .left("ERASURE", |info| {
+            let origin = origin(info.policy.erasure);
+            format!("{}{origin}", info.effective_erasure.describe())
+        })
         .left("WRITE-ONCE", |info| {
             if info.policy.write_once { "yes" } else { "no" }
         })
@@ -263,22 +384,28 @@ mod tests {
             effective_trash_retention_ns: 86_400_000_000_000,
             ..SubvolumeInfo::default()
         };
+        let encoded = ErasurePolicy {
+            mode: "4+2".parse().ok(),
+            after_s: Some(3600),
+        };
         let scratch = SubvolumeInfo {
             path: "/scratch".into(),
             policy: Some(SubvolumePolicy {
                 replicas: Some(2),
                 write_once: false,
                 trash_retention_ns: Some(0),
+                erasure: Some(encoded.into()),
             }),
             effective_replicas: 2,
+            effective_erasure: Some(encoded.into()),
             ..SubvolumeInfo::default()
         };
         assert_eq!(
             table_lines(&[archive.into(), scratch.into()]),
             [
-                "PATH      REPLICAS     WRITE-ONCE  TRASH RETENTION",
-                "/archive  3 (cluster)  yes         1d (cluster)",
-                "/scratch  2            no          0",
+                "PATH      REPLICAS     ERASURE        WRITE-ONCE  TRASH RETENTION",
+                "/archive  3 (cluster)  off (cluster)  yes         1d (cluster)",
+                "/scratch  2            4+2 after 1h   no          0",
             ]
         );
     }

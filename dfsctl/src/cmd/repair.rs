@@ -162,7 +162,13 @@ fn status_lines(status: &RepairStatusView) -> Vec<String> {
         ),
         ("limits", describe_limits(status.limits)),
     ]);
-    let mut sections = vec![vec![headline(progress)], details];
+    let headline = match (chunks.missing, progress.missing_replicas) {
+        (1.., 0) => {
+            "repair cannot restore the missing chunks; `dfsctl fsck /` names their files".into()
+        }
+        _ => headline(progress),
+    };
+    let mut sections = vec![vec![headline], details];
     if !status.nodes.is_empty() {
         let table = Table::new(&status.nodes)
             .left("STORAGE", |node| escape(&node.name))

@@ -82,7 +82,11 @@ async fn remove(out: Output, dfs: &Connection, args: &RemoveArgs) -> Result<(), 
     let info = subvolume::find(dfs, &path).await?;
     // With snapshots, the leader rejects the request, so there is nothing to confirm.
     if !args.yes && info.snapshots == 0 {
-        policy::confirm_change(out, dfs, &info, &policy::clear_request(&info)).await?;
+        let request = policy::clear_request(&info);
+        if let Some(preview) = policy::preview_cleared_erasure(dfs, &info, &request).await? {
+            preview.confirm(out, &info.path.to_string()).await?;
+        }
+        policy::confirm_change(out, dfs, &info, &request).await?;
     }
     dfs.admin().remove_subvolume(SubvolumeId(info.id)).await?;
     out.note(format!("/{} is now an ordinary directory", escape(&path)));

@@ -1,6 +1,7 @@
 //! `wait`: blocks until the cluster reaches a given state.
 //!
-//! JSON: the last [`ClusterStatus`] received, even after a timeout.
+//! JSON: the last [`ClusterStatus`] received, even after a timeout. For `encoded`, the document of
+//! `dfsctl erasure`.
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use dfs_admin::{
 use dfs_common::units::HumanDuration;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::erasure::ErasureStatus;
 use crate::context::Context;
 
 /// Interval between status requests.
@@ -48,13 +50,15 @@ pub enum TargetState {
     Healthy,
     /// Every chunk is fully replicated and the health level is not ERR
     Replicated,
+    /// All data that was written so far is stored as its erasure coding policy says
+    Encoded,
 }
 
 impl TargetState {
     fn is_reached(self, status: &ClusterStatus) -> bool {
         match self {
             Self::Healthy => status.health.level == HealthLevel::Ok,
-            Self::Replicated => status.health.replicated,
+            Self::Replicated | Self::Encoded => status.health.replicated,
         }
     }
 }
@@ -64,6 +68,9 @@ impl TargetState {
 pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
     let target = args.state;
     let timeout = args.timeout;
+    if target == TargetState::Encoded {
+        return wait_until_encoded(context, timeout);
+    }
     let (last_status, failure) = context.with_client(async |dfs| {
         let deadline = Instant::now() + timeout.0;
         let mut last_status: Option<ClusterStatus> = None;
@@ -125,6 +132,36 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
         context.out.print_change(status, &lines)?;
     }
     failure.map_or(Ok(()), Err)
+}
+
+fn wait_until_encoded(context: &Context, timeout: HumanDuration) -> Result<(), CliError> {
+    let status = context.with_client(async |dfs| {
+        let deadline = Instant::now() + timeout.0;
+        let mut status = ErasureStatus::fetch(dfs, 0).await?;
+        // Later writes do not count, or a busy cluster would never get there.
+        let started_ns = status.now_ns;
+        let mut next_note = Instant::now();
+        while let Some(pending) = &status.pending
+            && Instant::now() + POLL_INTERVAL < deadline
+        {
+            if Instant::now() >= next_note {
+                context.out.note(format!("waiting: {pending}"));
+                next_note = Instant::now() + NOTE_INTERVAL;
+            }
+            sleep(POLL_INTERVAL).await;
+            match timeout_at(deadline, ErasureStatus::fetch(dfs, started_ns)).await {
+                Ok(Ok(current)) => status = current,
+                Ok(Err(error)) if error.exit != ExitStatus::Unreachable => return Err(error),
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+        Ok(status)
+    })?;
+    context.out.print_change(&status, &status.lines())?;
+    status.pending.map_or(Ok(()), |pending| {
+        let message = format!("timed out after {timeout}; {pending}");
+        Err(CliError::unhealthy(message))
+    })
 }
 
 fn timeout_error(

@@ -15,10 +15,9 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkRef, InodeId, SubvolumeId, UploadId, credential::Capability, layout::Replicas,
-    redundancy::RedundancyLevel,
+    ChunkRef, InodeId, NodeId, SubvolumeId, UploadId, credential::Capability, layout::Replicas,
 };
-use dfs_fsm::{FileExtent, LinkState, MetaState, codec::index_chunks};
+use dfs_fsm::{FileExtent, LinkState, MetaState, ReplicaClass, codec::index_chunks};
 use rand::seq::IteratorRandom as _;
 
 use super::policy::{self, WindowExtent};
@@ -355,9 +354,11 @@ fn read_window(
         if index == JOB_EXTENTS_MAX {
             return Some((window, extent.offset));
         }
+        // A lost member of a stripe has to be rebuilt first.
+        let is_live = |node: &NodeId| metadata.replica_class(*node) != ReplicaClass::Lost;
         let Some(chunk) = metadata
             .chunk(extent.chunk)
-            .filter(|chunk| metadata.redundancy_of(chunk).level() != RedundancyLevel::Lost)
+            .filter(|chunk| chunk.replicas.iter().any(is_live))
         else {
             continue;
         };

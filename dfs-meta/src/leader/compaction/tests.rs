@@ -232,7 +232,7 @@ impl Cluster {
                 let spec = job.spec().as_compaction().expect("a compaction");
                 let accepted = self
                     .table
-                    .accept_compaction(spec.targets[0], job.id(), self.now);
+                    .accept_result(spec.targets[0], job.id(), self.now);
                 assert!(accepted.is_some());
                 let bytes = job.spec().length().into();
                 let chunk = self.store(job.spec().length());
@@ -467,19 +467,17 @@ fn result_is_accepted_once_and_only_from_the_running_job() {
     let node = expired.spec().runners()[0];
     assert!(cluster.table.job(expired.chunk()).is_some());
     cluster.now += lease;
-    let accepted = cluster
-        .table
-        .accept_compaction(node, expired.id(), cluster.now);
+    let accepted = cluster.table.accept_result(node, expired.id(), cluster.now);
     assert!(accepted.is_none());
 
     let lost = cluster.wait_for_jobs().remove(0);
     assert!(cluster.table.job(expired.chunk()).is_none());
     let failed_at = cluster.now;
-    cluster.table.fail_lost_compactions(node, &[], failed_at);
+    cluster.table.fail_lost_derivations(node, &[], failed_at);
     assert!(
         cluster
             .table
-            .accept_compaction(node, lost.id(), failed_at)
+            .accept_result(node, lost.id(), failed_at)
             .is_none()
     );
 
@@ -488,14 +486,14 @@ fn result_is_accepted_once_and_only_from_the_running_job() {
     assert!(now >= failed_at + CompactionSettings::default().backoff);
     let table = &mut cluster.table;
     assert_eq!(table.failures(JobKind::Compaction), 2);
-    table.fail_lost_compactions(node, &[job.id()], now);
-    assert!(table.accept_compaction(NODES[1], job.id(), now).is_none());
-    assert!(table.accept_compaction(node, job.id(), now).is_some());
-    assert!(table.accept_compaction(node, job.id(), now).is_none());
+    table.fail_lost_derivations(node, &[job.id()], now);
+    assert!(table.accept_result(NODES[1], job.id(), now).is_none());
+    assert!(table.accept_result(node, job.id(), now).is_some());
+    assert!(table.accept_result(node, job.id(), now).is_none());
 
     // The new chunk stays protected for as long as the proposal takes.
     table.expire(now + lease * 2, |_| None);
-    table.fail_lost_compactions(node, &[], now + lease * 2);
+    table.fail_lost_derivations(node, &[], now + lease * 2);
     assert!(table.job(job.chunk()).is_some());
 }
 

@@ -19,6 +19,7 @@ const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct GcStatus {
     pinned: PinnedGarbage,
     trash_evicted: u64,
+    evicted_at: Option<Instant>,
     /// Replica bytes of the trash that the last round needed, but could not evict.
     unevictable_bytes: u64,
     /// Until when released space is expected to appear in heartbeats.
@@ -44,8 +45,14 @@ impl GcStatus {
         self.unevictable_bytes = bytes;
     }
 
-    pub(super) fn record_evicted(&mut self, files: u64) {
+    pub(super) fn record_evicted(&mut self, files: u64, now: Instant) {
         self.trash_evicted += files;
+        self.evicted_at = Some(now);
+    }
+
+    /// Returns whether repacking may still be freeing the space of the last eviction.
+    pub(super) fn has_evicted_recently(&self, now: Instant) -> bool {
+        (self.evicted_at).is_some_and(|at| now.saturating_duration_since(at) < FREEING_TIME_MAX)
     }
 
     /// Records that enough space for a chunk is being released.

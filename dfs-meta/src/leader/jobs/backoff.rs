@@ -105,7 +105,9 @@ impl BackoffTable {
         now: Instant,
     ) {
         let message: String = cause.message.chars().take(MESSAGE_CHARS_MAX).collect();
-        for node in [copy.target, copy.source] {
+        // The node that rebuilds a chunk is also its target.
+        let source = Some(copy.source).filter(|source| *source != copy.target);
+        for node in std::iter::once(copy.target).chain(source) {
             let earlier = self.get(chunk, node).map_or(0, |backoff| backoff.failures);
             if self.copies.len() >= COPIES_MAX
                 && let Some(first) = self.copies.values().min_by_key(|backoff| backoff.until)
@@ -116,7 +118,7 @@ impl BackoffTable {
             let backoff = CopyBackoff {
                 chunk,
                 node,
-                was_source: node == copy.source,
+                was_source: node != copy.target,
                 failures: earlier + 1,
                 last_failure: now,
                 until: now + delay.min(self.copy_delay_max),

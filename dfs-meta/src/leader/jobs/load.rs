@@ -12,7 +12,7 @@ use std::{
 use dfs_common::{ErrorCode, NodeId};
 use dfs_fsm::ChunkTotals;
 
-use super::spec::{CopySpec, JobSpec};
+use super::spec::{CopySpec, JobKind, JobSpec};
 use crate::leader::settings::LeaderSettings;
 
 /// Time after a target's last failure at which its reduced job limit expires.
@@ -24,6 +24,12 @@ struct NodeJobs {
     sends: [ChunkTotals; 2],
     receives: [ChunkTotals; 2],
     compactions: usize,
+    /// The members that rebuilds will store on it.
+    rebuilt: ChunkTotals,
+    /// The rebuilds that it writes.
+    rebuilds: usize,
+    /// The other stripe jobs that it writes.
+    encodings: usize,
     /// When the node last received a replica or, before that, when its first job was planned. Set
     /// only while it is a target or has failed recently.
     last_progress: Option<Instant>,
@@ -46,6 +52,7 @@ pub(crate) struct LoadTable {
     nodes: BTreeMap<NodeId, NodeJobs>,
     /// Number of nodes with copies to send.
     sources: usize,
+    rebuilds: usize,
 }
 
 impl LoadTable {
@@ -58,6 +65,7 @@ impl LoadTable {
             compactions_max: settings.compaction.jobs_per_node,
             nodes: BTreeMap::new(),
             sources: 0,
+            rebuilds: 0,
         }
     }
 
@@ -71,9 +79,20 @@ impl LoadTable {
         sum(self.node(node).sends)
     }
 
-    /// Returns the copies that have `node` as their target.
+    /// Returns the copies and rebuilt chunks that have `node` as their target.
     pub(crate) fn receiving(&self, node: NodeId) -> ChunkTotals {
-        sum(self.node(node).receives)
+        let load = self.node(node);
+        sum([sum(load.receives), load.rebuilt])
+    }
+
+    /// Returns the number of rebuilds that `node` writes, and that of all nodes.
+    pub(super) fn rebuilds(&self, node: NodeId) -> (usize, usize) {
+        (self.node(node).rebuilds, self.rebuilds)
+    }
+
+    /// Returns the number of jobs of [`JobKind::Encoding`] that `node` writes.
+    pub(crate) fn encodings(&self, node: NodeId) -> usize {
+        self.node(node).encodings
     }
 
     /// Returns the number of compactions that `node` runs.
@@ -129,6 +148,14 @@ impl LoadTable {
             JobSpec::Compaction(compaction) => {
                 self.node_mut(compaction.targets[0]).compactions += 1;
             }
+            JobSpec::Stripe(job) if spec.kind() == JobKind::Repair => {
+                self.rebuilds += 1;
+                self.node_mut(job.writer).rebuilds += 1;
+                for (member, target) in job.new_replicas() {
+                    self.node_mut(target).rebuilt += ChunkTotals::one(member.length);
+                }
+            }
+            JobSpec::Stripe(job) => self.node_mut(job.writer).encodings += 1,
             JobSpec::Trim(_) => {}
         }
     }
@@ -148,6 +175,14 @@ impl LoadTable {
             JobSpec::Compaction(compaction) => {
                 self.node_mut(compaction.targets[0]).compactions -= 1;
             }
+            JobSpec::Stripe(job) if spec.kind() == JobKind::Repair => {
+                self.rebuilds -= 1;
+                self.node_mut(job.writer).rebuilds -= 1;
+                for (member, target) in job.new_replicas() {
+                    self.node_mut(target).rebuilt -= ChunkTotals::one(member.length);
+                }
+            }
+            JobSpec::Stripe(job) => self.node_mut(job.writer).encodings -= 1,
             JobSpec::Trim(_) => {}
         }
     }

@@ -1,6 +1,9 @@
 //! The kinds of jobs, and what a planner specifies for each.
 
-use dfs_common::{ChunkRef, InodeId, NodeId, UploadId, layout::Replicas, node::NodeState};
+use dfs_common::{
+    ChunkId, ChunkRef, InodeId, NodeId, StripeId, UploadId, erasure::Stripe, layout::Replicas,
+    node::NodeState,
+};
 use dfs_fsm::FileExtent;
 
 /// A kind of job. Each has its own bandwidth limit and statistics.
@@ -10,10 +13,12 @@ pub(crate) enum JobKind {
     Move,
     Trim,
     Compaction,
+    /// The creation or removal of a stripe.
+    Encoding,
 }
 
 impl JobKind {
-    pub(super) const COUNT: usize = 4;
+    pub(super) const COUNT: usize = 5;
 }
 
 /// The work that a planner wants done for one chunk.
@@ -27,6 +32,9 @@ pub(crate) enum JobSpec {
     Trim(TrimSpec),
     /// Writes a new chunk. The job belongs to that chunk, not to its sources.
     Compaction(CompactionSpec),
+    /// Writes members of a stripe. The job has [a key of its own](StripeSpec::key), and claims all
+    /// members.
+    Stripe(Box<StripeSpec>),
 }
 
 /// A copy of a replica to another node.
@@ -82,6 +90,75 @@ pub(crate) enum CompactionPhase {
     },
 }
 
+/// Writes to the members of one stripe.
+#[derive(Clone, Debug)]
+pub(crate) struct StripeSpec {
+    /// Each member lists the replicas that the job may read.
+    pub(crate) stripe: Stripe,
+    pub(crate) purpose: StripePurpose,
+    /// The replicas to create, as pairs of a member's index and a node.
+    pub(crate) outputs: Vec<(usize, NodeId)>,
+    /// The node that reads the sources and sends the outputs.
+    pub(crate) writer: NodeId,
+    /// The node that checks the outputs, unless the job takes no redundancy away.
+    pub(crate) verifier: Option<NodeId>,
+    pub(crate) phase: StripePhase,
+}
+
+/// What a stripe job achieves.
+#[derive(Clone, Debug)]
+pub(crate) enum StripePurpose {
+    /// Creates the stripe, from replicated chunks or from the needed members of other stripes.
+    Encode {
+        /// The node that keeps each member.
+        homes: Vec<NodeId>,
+        replaces: Vec<StripeId>,
+    },
+    /// Computes lost members.
+    Rebuild {
+        /// As in [`CopySpec`].
+        urgent: bool,
+    },
+    /// Gives the data chunks their replicas back, and removes the stripe.
+    Replicate,
+}
+
+/// The step that a stripe job is in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StripePhase {
+    Write,
+    /// The outputs are stored. A new stripe now has the writer's hashes for its parity, and lists
+    /// only the replicas that will remain, so that the verifier reads exactly those.
+    Verify,
+}
+
+impl StripeSpec {
+    /// The key of the job in the table: an id that no member has.
+    pub(crate) fn key(&self) -> ChunkId {
+        ChunkId::of_parity(self.stripe.id, u8::MAX)
+    }
+
+    /// The replicas that the job creates.
+    pub(crate) fn new_replicas(&self) -> impl Iterator<Item = (&ChunkRef, NodeId)> {
+        let outputs = self.outputs.iter();
+        outputs.map(|(index, node)| (&self.stripe.members[*index], *node))
+    }
+
+    /// The new replicas as if they were copied from the writer, for the backoffs of repair.
+    pub(super) fn as_copies(&self) -> impl Iterator<Item = (ChunkId, CopySpec)> {
+        self.new_replicas().map(|(member, target)| {
+            let copy = CopySpec {
+                length: member.length,
+                sha256: member.sha256,
+                source: self.writer,
+                target,
+                urgent: matches!(self.purpose, StripePurpose::Rebuild { urgent: true }),
+            };
+            (member.id, copy)
+        })
+    }
+}
+
 impl JobSpec {
     pub(crate) fn kind(&self) -> JobKind {
         match self {
@@ -89,28 +166,54 @@ impl JobSpec {
             Self::Move(_) => JobKind::Move,
             Self::Trim(_) => JobKind::Trim,
             Self::Compaction(_) => JobKind::Compaction,
+            Self::Stripe(job) => match job.purpose {
+                StripePurpose::Rebuild { .. } => JobKind::Repair,
+                StripePurpose::Encode { .. } | StripePurpose::Replicate => JobKind::Encoding,
+            },
         }
     }
 
     pub(crate) fn as_copy(&self) -> Option<&CopySpec> {
         match self {
             Self::Repair(copy) | Self::Move(copy) => Some(copy),
-            Self::Trim(_) | Self::Compaction(_) => None,
+            Self::Trim(_) | Self::Compaction(_) | Self::Stripe(_) => None,
         }
     }
 
     pub(crate) fn as_compaction(&self) -> Option<&CompactionSpec> {
         match self {
             Self::Compaction(compaction) => Some(compaction),
-            Self::Repair(_) | Self::Move(_) | Self::Trim(_) => None,
+            Self::Repair(_) | Self::Move(_) | Self::Trim(_) | Self::Stripe(_) => None,
+        }
+    }
+
+    pub(crate) fn as_stripe(&self) -> Option<&StripeSpec> {
+        match self {
+            Self::Stripe(job) => Some(job),
+            Self::Repair(_) | Self::Move(_) | Self::Trim(_) | Self::Compaction(_) => None,
         }
     }
 
     pub(crate) fn is_urgent(&self) -> bool {
-        self.as_copy().is_some_and(|copy| copy.urgent)
+        match self {
+            Self::Repair(copy) | Self::Move(copy) => copy.urgent,
+            Self::Stripe(job) => matches!(job.purpose, StripePurpose::Rebuild { urgent: true }),
+            Self::Trim(_) | Self::Compaction(_) => false,
+        }
     }
 
-    /// Returns the bytes that the job writes, counting one replica.
+    /// Returns the writer and the verifier of a job whose results travel in heartbeats; none for a
+    /// copy or a trim.
+    pub(super) fn derivers(&self) -> impl Iterator<Item = NodeId> + use<> {
+        let nodes = match self {
+            Self::Compaction(job) => [Some(job.targets[0]), job.verifier],
+            Self::Stripe(job) => [Some(job.writer), job.verifier],
+            Self::Repair(_) | Self::Move(_) | Self::Trim(_) => [None, None],
+        };
+        nodes.into_iter().flatten()
+    }
+
+    /// Returns the bytes that the job writes, counting one replica, or the bytes that it encodes.
     pub(crate) fn length(&self) -> u32 {
         match self {
             Self::Repair(copy) | Self::Move(copy) => copy.length,
@@ -118,6 +221,14 @@ impl JobSpec {
             Self::Compaction(compaction) => {
                 compaction.sources.iter().map(|extent| extent.length).sum()
             }
+            Self::Stripe(job) => match job.purpose {
+                StripePurpose::Rebuild { .. } => {
+                    job.new_replicas().map(|(member, _)| member.length).sum()
+                }
+                StripePurpose::Encode { .. } | StripePurpose::Replicate => {
+                    job.stripe.data().iter().map(|chunk| chunk.length).sum()
+                }
+            },
         }
     }
 
@@ -129,6 +240,10 @@ impl JobSpec {
             Self::Compaction(compaction) => match compaction.phase {
                 CompactionPhase::Write => &compaction.targets[..1],
                 CompactionPhase::Verify { .. } => compaction.verifier.as_slice(),
+            },
+            Self::Stripe(job) => match job.phase {
+                StripePhase::Write => std::slice::from_ref(&job.writer),
+                StripePhase::Verify => job.verifier.as_slice(),
             },
         }
     }
@@ -147,6 +262,20 @@ impl JobSpec {
             Self::Trim(trim) => trim.verifiers.iter().all(is_in_service),
             // Nothing waits for a compaction, so it is left to fail or time out.
             Self::Compaction(_) => true,
+            // The repair of its members waits for it, so any node that it needs must respond.
+            Self::Stripe(job) => {
+                let is_responsive = |node: &NodeId| {
+                    matches!(
+                        state_of(*node),
+                        Some(NodeState::Alive | NodeState::Draining | NodeState::Maintenance)
+                    )
+                };
+                let targets_are_in_service = match &job.purpose {
+                    StripePurpose::Encode { homes, .. } => homes.iter().all(is_in_service),
+                    _ => job.outputs.iter().all(|(_, node)| is_in_service(node)),
+                };
+                targets_are_in_service && self.runners().iter().all(is_responsive)
+            }
         }
     }
 }

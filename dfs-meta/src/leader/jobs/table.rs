@@ -14,7 +14,7 @@ use tracing::{Span, info_span};
 use super::{
     backoff::BackoffTable,
     load::LoadTable,
-    spec::{CompactionPhase, JobKind, JobSpec},
+    spec::{JobKind, JobSpec, StripePurpose},
     throttle::Throttle,
     throughput::{RunSummary, ThroughputMeter},
 };
@@ -35,11 +35,19 @@ const TRIMS_MAX: usize = 1024;
 const TRIM_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of verification requests in one heartbeat response.
 const VERIFICATIONS_PER_RESPONSE_MAX: usize = 64;
-/// Maximum number of deletions. The next round finds the other excess replicas again.
-const DELETIONS_MAX: usize = 10_000;
+/// Maximum number of deletions on one node, which may be unable to execute them. Chunk reports and
+/// later rounds find its other excess replicas again.
+const DELETIONS_PER_NODE_MAX: usize = 4096;
 /// Time after which a deletion that cannot be issued is abandoned. It exceeds the time for which a
 /// storage node keeps a command, so that no earlier command is executed afterwards.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum number of jobs of [`JobKind::Encoding`], which bounds the leader's memory.
+const ENCODINGS_MAX: usize = 1024;
+/// Rebuilds that a node is given per stream, so that it has work until its next heartbeat.
+const REBUILDS_PER_STREAM: usize = 2;
+/// Maximum number of rebuilds of one node. Each reads K chunks within its timeout.
+const REBUILDS_PER_NODE_MAX: usize = 16;
 
 /// A job in progress.
 #[derive(Clone, Debug)]
@@ -124,8 +132,14 @@ pub(crate) struct JobTable {
     queued: BTreeSet<(NodeId, ChunkId)>,
     /// The verifications that trims are waiting for.
     unverified: BTreeSet<(NodeId, ChunkId)>,
-    /// The victims of completed trims until their nodes have deleted them, each with the time when
-    /// the deletion was decided or last issued. They are not jobs, because a chunk that loses
+    /// The compactions and stripe jobs, by their writers and verifiers.
+    derivations: BTreeSet<(NodeId, ChunkId)>,
+    /// The members of the stripes that have a job, each with the key of that job.
+    claimed: BTreeMap<ChunkId, ChunkId>,
+    /// The parity of the encodings that have not succeeded, until it is taken.
+    abandoned_parity: Vec<ChunkId>,
+    /// The victims of completed trims, and the replicas that a stripe has replaced, until their nodes
+    /// have deleted them. Each has the time when that was decided or last issued. They are not jobs, because a chunk that loses
     /// another replica meanwhile must be repaired at once.
     deletions: BTreeMap<(NodeId, ChunkId), Instant>,
     loads: LoadTable,
@@ -148,6 +162,9 @@ impl JobTable {
             }),
             queued: BTreeSet::new(),
             unverified: BTreeSet::new(),
+            derivations: BTreeSet::new(),
+            claimed: BTreeMap::new(),
+            abandoned_parity: Vec::new(),
             deletions: BTreeMap::new(),
             loads: LoadTable::new(settings),
             backoffs: BackoffTable::new(settings),
@@ -193,6 +210,7 @@ impl JobTable {
             }
             JobKind::Trim => self.count(kind) < TRIMS_MAX,
             JobKind::Compaction => self.count(kind) < self.settings.compaction.jobs_max,
+            JobKind::Encoding => self.count(kind) < ENCODINGS_MAX,
         }
     }
 
@@ -217,6 +235,19 @@ impl JobTable {
         let has_stream = self.loads.sources() < self.limits.streams_total as usize
             || self.loads.sending(source).chunks > 0;
         self.loads.can_send(source, urgent) && (urgent || has_stream)
+    }
+
+    /// Returns whether `writer` may be given another rebuild.
+    pub(crate) fn can_rebuild(&self, writer: NodeId) -> bool {
+        let (own, total) = self.loads.rebuilds(writer);
+        let own_max = self.limits.streams_per_node as usize * REBUILDS_PER_STREAM;
+        own < own_max.min(REBUILDS_PER_NODE_MAX) && total < self.limits.streams_total as usize
+    }
+
+    /// Returns whether `chunk` has a job other than a trim, or a stripe job has claimed it.
+    pub(crate) fn is_busy(&self, chunk: ChunkId) -> bool {
+        let job = self.job(chunk);
+        self.claimed.contains_key(&chunk) || job.is_some_and(|job| job.spec.kind() != JobKind::Trim)
     }
 
     /// Returns how many copies of each priority a source may run concurrently: its share of the
@@ -257,16 +288,32 @@ impl JobTable {
         }
     }
 
-    /// Adds a job, unless the chunk already has one. Only a repair replaces another job, namely a
-    /// trim. Returns whether the job was added.
+    /// Like [`Self::refill`], for [`JobKind::Encoding`], whose limit grows with the cluster.
+    pub(crate) fn refill_encoding(&mut self, bytes_per_s: u64, now: Instant) {
+        let throttle = &mut self.kind_mut(JobKind::Encoding).throttle;
+        throttle.refill(bytes_per_s, now);
+    }
+
+    /// Adds a job, unless the chunk already has one or is claimed. Only repairs and stripe jobs
+    /// replace other jobs, namely trims. Returns whether the job was added.
     pub(crate) fn insert(&mut self, chunk: ChunkId, spec: JobSpec, now: Instant) -> bool {
         let kind = spec.kind();
         if kind == JobKind::Repair {
             self.cancel_trim(chunk);
         }
-        if self.jobs.contains_key(&chunk) {
+        let members = spec.as_stripe().map_or(&[][..], |job| &job.stripe.members);
+        if self.jobs.contains_key(&chunk)
+            || self.claimed.contains_key(&chunk)
+            || members.iter().any(|member| self.is_busy(member.id))
+        {
             return false;
         }
+        for member in members {
+            self.cancel_trim(member.id);
+            self.claimed.insert(member.id, chunk);
+        }
+        self.derivations
+            .extend(spec.derivers().map(|node| (node, chunk)));
         // Verification requests are small, so every heartbeat response repeats them.
         let (state, index) = match kind {
             JobKind::Trim => (JobState::Running, &mut self.unverified),
@@ -342,12 +389,12 @@ impl JobTable {
         issued
     }
 
-    /// Accepts the result of a compaction, at most once, and suspends its timeout. Returns `None`
-    /// unless `node` is running the job and the job has not timed out. The caller must
+    /// Accepts the result of a compaction or stripe job, at most once, and suspends its timeout.
+    /// Returns `None` unless `node` is running the job and the job has not timed out. The caller must
     /// [finish](Self::finish) an accepted job, or [have it verified](Self::begin_verification).
-    pub(crate) fn accept_compaction(&mut self, node: NodeId, id: u64, now: Instant) -> Option<Job> {
+    pub(crate) fn accept_result(&mut self, node: NodeId, id: u64, now: Instant) -> Option<Job> {
         let chunk = self
-            .running_compactions(node)
+            .running_derivations(node)
             .find(|job| job.id == id && job.age(now) < job.timeout)?
             .chunk;
         let job = self.jobs.get_mut(&chunk)?;
@@ -355,32 +402,36 @@ impl JobTable {
         Some(job.clone())
     }
 
-    /// Queues the accepted compaction of `chunk` for its verifier, with a new timeout. `sha256` is
-    /// the hash that the writer has reported.
-    pub(crate) fn begin_verification(&mut self, chunk: ChunkId, sha256: [u8; 32], now: Instant) {
-        if let Some(job) = self.jobs.get_mut(&chunk)
-            && let JobSpec::Compaction(compaction) = &mut job.spec
-            && let Some(verifier) = compaction.verifier
-        {
-            compaction.phase = CompactionPhase::Verify { sha256 };
+    /// Queues the accepted job of `chunk` for its verifier, with a new timeout. `spec` must differ
+    /// from the job's only in what the verification needs.
+    pub(crate) fn begin_verification(&mut self, chunk: ChunkId, spec: JobSpec, now: Instant) {
+        if let Some(job) = self.jobs.get_mut(&chunk) {
+            self.queued
+                .extend(spec.runners().iter().map(|node| (*node, chunk)));
+            job.spec = spec;
             job.state = JobState::Queued;
             job.since = now;
-            self.queued.insert((verifier, chunk));
         }
     }
 
-    /// Returns whether `node` is the writer or the verifier of a compaction.
-    pub(crate) fn is_compacting(&self, node: NodeId) -> bool {
-        self.jobs(JobKind::Compaction)
-            .filter_map(|job| job.spec.as_compaction())
-            .any(|spec| spec.targets[0] == node || spec.verifier == Some(node))
+    /// Returns the number of compactions and stripe jobs of which `node` is the writer or verifier.
+    pub(crate) fn derivations(&self, node: NodeId) -> usize {
+        self.derivations.range(replicas_of(node)).count()
     }
 
-    /// Fails the compactions that were issued to `node` but are not among those that it is
-    /// `running`.
-    pub(crate) fn fail_lost_compactions(&mut self, node: NodeId, running: &[u64], now: Instant) {
+    /// Returns the chunks that jobs are writing and that are not in the metadata yet.
+    pub(crate) fn new_chunks(&self) -> impl Iterator<Item = ChunkId> {
+        let stripes = self.jobs(JobKind::Encoding);
+        let stripes = stripes.filter_map(|job| job.spec.as_stripe());
+        let parity = stripes.flat_map(|job| job.stripe.parity());
+        (self.jobs(JobKind::Compaction).map(Job::chunk)).chain(parity.map(|chunk| chunk.id))
+    }
+
+    /// Fails the compactions and stripe jobs that were issued to `node` but are not among those that
+    /// it is `running`.
+    pub(crate) fn fail_lost_derivations(&mut self, node: NodeId, running: &[u64], now: Instant) {
         let lost: Vec<(ChunkId, u64)> = self
-            .running_compactions(node)
+            .running_derivations(node)
             .filter(|job| !running.contains(&job.id))
             .map(|job| (job.chunk, job.id))
             .collect();
@@ -398,6 +449,13 @@ impl JobTable {
         let Some(job) = self.remove(chunk) else {
             return;
         };
+        if let JobSpec::Stripe(stripe_job) = &job.spec
+            && matches!(stripe_job.purpose, StripePurpose::Encode { .. })
+            && !matches!(outcome, JobOutcome::Succeeded)
+        {
+            let parity = stripe_job.stripe.parity().iter();
+            self.abandoned_parity.extend(parity.map(|chunk| chunk.id));
+        }
         match outcome {
             JobOutcome::Succeeded => self.record_success(&job, now),
             JobOutcome::Failed(cause) => self.record_failure(&job, &cause, now),
@@ -452,6 +510,21 @@ impl JobTable {
         }
     }
 
+    /// Cancels the conversion that has claimed `chunk`, unless its result is being committed.
+    pub(crate) fn cancel_conversion(&mut self, chunk: ChunkId, now: Instant) {
+        if let Some(job) = self.claimed.get(&chunk).and_then(|key| self.job(*key))
+            && job.spec.kind() == JobKind::Encoding
+            && job.state != JobState::Committing
+        {
+            self.finish(job.chunk, job.id, JobOutcome::Cancelled, now);
+        }
+    }
+
+    /// Returns the parity of the encodings that have failed or were cancelled since the last call.
+    pub(crate) fn take_abandoned_parity(&mut self) -> Vec<ChunkId> {
+        std::mem::take(&mut self.abandoned_parity)
+    }
+
     /// Returns the replicas that `node` should verify for trims.
     pub(crate) fn verifications(&self, node: NodeId) -> Vec<ChunkId> {
         self.unverified
@@ -484,7 +557,7 @@ impl JobTable {
             return None;
         }
         let victim = trim.victim;
-        if self.deletions.len() >= DELETIONS_MAX || !is_safe(victim, &verified) {
+        if !self.has_room_for_deletion(victim) || !is_safe(victim, &verified) {
             self.cancel(chunk);
             return None;
         }
@@ -493,7 +566,29 @@ impl JobTable {
         Some(victim)
     }
 
-    /// Returns whether a trim is deleting the replica of `chunk` on any of `nodes`.
+    /// Starts the deletion of replicas that are about to leave the metadata.
+    pub(crate) fn begin_deletions(&mut self, replicas: &[(NodeId, ChunkId)], now: Instant) {
+        for &(node, chunk) in replicas {
+            if self.has_room_for_deletion(node) {
+                self.deletions.insert((node, chunk), now);
+            }
+        }
+    }
+
+    fn has_room_for_deletion(&self, node: NodeId) -> bool {
+        let mut deletions = self.deletions.range(replicas_of(node));
+        deletions.nth(DELETIONS_PER_NODE_MAX - 1).is_none()
+    }
+
+    /// Returns the number of replicas that are being deleted on the nodes that `includes` accepts.
+    pub(crate) fn deletion_count(&self, includes: impl Fn(NodeId) -> bool) -> usize {
+        self.deletions
+            .keys()
+            .filter(|(node, _)| includes(*node))
+            .count()
+    }
+
+    /// Returns whether the replica of `chunk` on any of `nodes` is being deleted.
     pub(crate) fn is_deleting(&self, chunk: ChunkId, nodes: &[NodeId]) -> bool {
         nodes
             .iter()
@@ -554,8 +649,10 @@ impl JobTable {
         &mut self.kinds[kind as usize]
     }
 
-    fn running_compactions(&self, node: NodeId) -> impl Iterator<Item = &Job> {
-        self.jobs(JobKind::Compaction)
+    fn running_derivations(&self, node: NodeId) -> impl Iterator<Item = &Job> {
+        self.derivations
+            .range(replicas_of(node))
+            .map(|(_, chunk)| &self.jobs[chunk])
             .filter(move |job| job.state == JobState::Running && job.spec.runners() == [node])
     }
 
@@ -572,6 +669,12 @@ impl JobTable {
             }
             JobSpec::Trim(_) => TRIM_TIMEOUT,
             JobSpec::Compaction(_) => self.settings.compaction.lease,
+            JobSpec::Stripe(job) => {
+                // Twice the time of a copy per four chunks to read.
+                let reads = job.stripe.data_count().div_ceil(4) as u32;
+                let length = job.stripe.member_length();
+                self.settings.repair.job_timeout_for(length) * 2 * reads
+            }
         }
     }
 
@@ -585,6 +688,17 @@ impl JobTable {
         let job = self.jobs.remove(&chunk)?;
         self.kind_mut(job.spec.kind()).chunks.remove(&chunk);
         self.loads.remove(&job.spec);
+        for node in job.spec.derivers() {
+            self.derivations.remove(&(node, chunk));
+        }
+        for member in job
+            .spec
+            .as_stripe()
+            .iter()
+            .flat_map(|job| &job.stripe.members)
+        {
+            self.claimed.remove(&member.id);
+        }
         for node in job.spec.runners() {
             self.queued.remove(&(*node, chunk));
             self.unverified.remove(&(*node, chunk));
@@ -599,6 +713,9 @@ impl JobTable {
         if let Some(copy) = job.spec.as_copy() {
             self.loads.record_success(copy, now);
             self.backoffs.record_copy_success(job.chunk, copy);
+        }
+        for (chunk, copy) in job.spec.as_stripe().iter().flat_map(|job| job.as_copies()) {
+            self.backoffs.record_copy_success(chunk, &copy);
         }
     }
 
@@ -618,6 +735,13 @@ impl JobTable {
             JobSpec::Compaction(compaction) => {
                 self.backoffs.record_file_failure(compaction.ino, now);
             }
+            JobSpec::Stripe(rebuild) if job.spec.kind() == JobKind::Repair => {
+                for (chunk, copy) in rebuild.as_copies() {
+                    self.backoffs.record_copy_failure(chunk, &copy, cause, now);
+                }
+            }
+            // The next survey finds the work again, and is delayed after a failure.
+            JobSpec::Stripe(_) => {}
             // A trim fails only by timing out, which is delay enough.
             JobSpec::Trim(_) => {}
         }
@@ -641,6 +765,9 @@ fn span(id: u64, chunk: ChunkId, spec: &JobSpec) -> Span {
         JobSpec::Trim(trim) => info_span!(parent: None, "trim", id, %chunk, victim = %trim.victim),
         JobSpec::Compaction(job) => {
             info_span!(parent: None, "compaction", id, ino = %job.ino, node = %job.targets[0])
+        }
+        JobSpec::Stripe(job) => {
+            info_span!(parent: None, "stripe", id, stripe = %job.stripe.id, node = %job.writer)
         }
     }
 }

@@ -213,7 +213,7 @@ pub(crate) fn choose_target<'a, R: Rng>(
 }
 
 /// Scores `candidate`, given the other nodes that have or will have a replica.
-fn score<'a>(
+pub(crate) fn score<'a>(
     candidate: &Candidate,
     others: impl Iterator<Item = &'a Candidate>,
     is_busy: bool,

@@ -108,10 +108,17 @@ impl<'a> Topology<'a> {
         replica_indices: &[usize],
     ) -> Option<(usize, usize, usize)> {
         let name = &self.candidates[*rack.first()?].rack;
-        let shared_min = replica_indices
-            .iter()
-            .filter(|other| **other != from && self.candidates[**other].rack == *name)
-            .count();
+        let others_in = |rack: &str| {
+            let others = replica_indices.iter().filter(|other| **other != from);
+            others
+                .filter(|other| self.candidates[**other].rack == rack)
+                .count()
+        };
+        let shared_min = others_in(name);
+        // Leaving a shared host does not make up for a rack that holds more.
+        if shared_min > others_in(&self.candidates[from].rack) {
+            return None;
+        }
         let mut best: Option<(usize, usize, usize)> = None;
         for index in rack
             .iter()

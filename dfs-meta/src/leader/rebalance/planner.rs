@@ -358,6 +358,13 @@ pub(crate) fn destination(
             .map(|other| candidate.shared_domains(other))
             .sum::<usize>()
     };
+    // Leaving a shared host does not make up for a rack that holds more.
+    let in_rack = |node: &Candidate| {
+        others
+            .iter()
+            .filter(|other| other.rack == node.rack)
+            .count()
+    };
     usage
         .targets(from, length)
         .into_iter()
@@ -367,6 +374,7 @@ pub(crate) fn destination(
                 && !target.recently_failed
                 && target.has_space(length.into(), reserve_bytes)
                 && shared_domains(target) <= shared_domains(source)
+                && in_rack(target) <= in_rack(source)
         })
         .map(|target| target.id)
 }

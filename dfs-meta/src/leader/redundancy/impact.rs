@@ -3,9 +3,10 @@
 
 use dfs_common::{
     NodeId,
+    layout::Replicas,
     redundancy::{ChunkRedundancy, RedundancyLevel},
 };
-use dfs_fsm::{ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass};
+use dfs_fsm::{ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass, StorageNode};
 
 /// The effect that losing one node would have on its chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -27,7 +28,7 @@ pub(crate) struct NodeImpact {
 }
 
 impl NodeImpact {
-    /// Counts a chunk that has a replica on `node`, and returns the effect on that chunk.
+    /// Counts a chunk that [relies on](nodes_relied_on) `node`, and returns the effect on that chunk.
     pub(in crate::leader) fn add(
         &mut self,
         state: &MetaState,
@@ -36,7 +37,10 @@ impl NodeImpact {
     ) -> RemovalEffect {
         let totals = ChunkTotals::one(chunk.length);
         let class = state.replica_class(node);
-        self.stored += totals;
+        let is_holder = chunk.replicas.contains(&node);
+        if is_holder {
+            self.stored += totals;
+        }
 
         let without_node = state.redundancy_among(chunk, |other| other.id != node);
         let needs_copy = match class {
@@ -44,7 +48,7 @@ impl NodeImpact {
             ReplicaClass::Draining | ReplicaClass::Counted => without_node.is_under_replicated(),
         };
         // Repair does not copy chunks without a reference.
-        if needs_copy && chunk.usage() != ChunkUsage::Unreferenced {
+        if is_holder && needs_copy && chunk.usage() != ChunkUsage::Unreferenced {
             self.to_copy += totals;
         }
 
@@ -71,6 +75,22 @@ pub(in crate::leader) enum RemovalEffect {
     Tolerable,
     Endangered,
     Lost,
+}
+
+/// Returns the holders of `chunk`. If it can be read only through its stripe, also returns the
+/// responsive nodes of that.
+pub(in crate::leader) fn nodes_relied_on(state: &MetaState, chunk: &ChunkRecord) -> Replicas {
+    let is_responsive = |node: &NodeId| state.node(*node).is_some_and(StorageNode::is_responsive);
+    let is_decoded = chunk.stripe.is_some()
+        && !chunk.replicas.iter().any(is_responsive)
+        && (state.redundancy_among(chunk, StorageNode::is_responsive)).level()
+            != RedundancyLevel::Lost;
+    if !is_decoded {
+        return chunk.replicas[..].into();
+    }
+    let mut nodes = state.supporting_nodes(chunk);
+    nodes.retain(|node| is_responsive(node) || chunk.replicas.contains(node));
+    nodes
 }
 
 /// Returns the redundancy of `chunk` without `node` and without the unresponsive nodes.

@@ -10,7 +10,7 @@ use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkTotals, ChunkUsage, MetaState, Repli
 
 use super::{
     candidates::{CandidateList, CandidateSelector},
-    scan::{ScanBasis, ScanPlan},
+    scan::{ScanBasis, ScanPlan, assumed_redundancy},
 };
 
 /// Maximum length of one list of candidates: 4 MB. There is one list of over-replicated chunks, and
@@ -33,7 +33,8 @@ pub(crate) struct RedundancyStats {
     pub(crate) missing: u64,
     /// Those of `full` that need more replicas elsewhere, because some are on draining nodes.
     pub(crate) moving: u64,
-    /// Number of missing replicas of chunks that have a live one, including those of `moving`.
+    /// Number of missing replicas of chunks that have a live one, including those of `moving`, and
+    /// of missing members of stripes that can be rebuilt.
     pub(crate) missing_replicas: u64,
     /// Bytes of these replicas.
     pub(crate) missing_bytes: u64,
@@ -59,6 +60,7 @@ impl RedundancyStats {
             live,
             counted,
             wanted,
+            missing,
         } = redundancy;
         let level = redundancy.level();
         let chunks = totals.chunks;
@@ -83,43 +85,44 @@ impl RedundancyStats {
                 RedundancyLevel::Draining | RedundancyLevel::Safe | RedundancyLevel::Excess => {}
             }
         }
+        if level != RedundancyLevel::Lost && (usage.is_retained() || usage == ChunkUsage::Stripe) {
+            let missing = totals.times(missing);
+            self.missing_replicas += missing.chunks;
+            self.missing_bytes += missing.bytes;
+        }
         if !usage.is_retained() {
             return;
         }
         self.chunks += chunks;
         self.by_live[live.min(4) as usize] += totals;
         match level {
-            RedundancyLevel::Lost => {
-                self.missing += chunks;
-                return;
-            }
+            RedundancyLevel::Lost => self.missing += chunks,
             RedundancyLevel::Endangered => {
                 self.under_replicated += chunks;
                 self.endangered += chunks;
             }
             RedundancyLevel::Degraded => self.under_replicated += chunks,
-            RedundancyLevel::Draining => {
+            RedundancyLevel::Draining if missing > 0 => {
                 self.full += chunks;
                 self.moving += chunks;
             }
-            RedundancyLevel::Safe | RedundancyLevel::Excess => self.full += chunks,
+            RedundancyLevel::Draining | RedundancyLevel::Safe | RedundancyLevel::Excess => {
+                self.full += chunks;
+            }
         }
-        let missing = totals.times(wanted.saturating_sub(counted));
-        self.missing_replicas += missing.chunks;
-        self.missing_bytes += missing.bytes;
     }
 }
 
-/// The totals of all chunks by subvolume, usage and redundancy.
+/// The totals of all chunks by group, usage and redundancy.
 #[derive(Debug, Default)]
-struct RedundancyHistogram(BTreeMap<(SubvolumeId, ChunkUsage, ChunkRedundancy), ChunkTotals>);
+struct RedundancyHistogram(BTreeMap<(ChunkGroup, ChunkUsage, ChunkRedundancy), ChunkTotals>);
 
 impl RedundancyHistogram {
     /// Assumes that all recorded replicas are counted, which needs no scan.
     fn from_totals(state: &MetaState) -> Self {
         let buckets = state.chunk_groups().map(|(group, usage, totals)| {
             let redundancy = assumed_redundancy(state, group);
-            ((group.subvolume, usage, redundancy), totals)
+            ((group, usage, redundancy), totals)
         });
         Self(buckets.collect())
     }
@@ -133,7 +136,7 @@ impl RedundancyHistogram {
     }
 
     fn bucket(&mut self, chunk: &ChunkRecord, redundancy: ChunkRedundancy) -> &mut ChunkTotals {
-        let key = (chunk.subvolume, chunk.usage(), redundancy);
+        let key = (ChunkGroup::of(chunk), chunk.usage(), redundancy);
         self.0.entry(key).or_default()
     }
 
@@ -144,11 +147,6 @@ impl RedundancyHistogram {
         }
         stats
     }
-}
-
-/// The redundancy of a chunk in `group` whose replicas are all counted.
-fn assumed_redundancy(state: &MetaState, group: ChunkGroup) -> ChunkRedundancy {
-    ChunkRedundancy::with_replicas(group.replicas.into(), state.replication_of(group.subvolume))
 }
 
 /// The redundancy of all chunks at one instant. Its size does not depend on the number of chunks.
@@ -268,15 +266,16 @@ impl RedundancyReport {
     }
 
     /// Returns the bytes to copy until every chunk has as many live replicas as `wanted` returns for
-    /// its subvolume. Garbage and chunks without a live replica are left out.
+    /// its subvolume. Garbage, stripes and chunks without a live replica are left out.
     pub(crate) fn bytes_to_copy(&self, wanted: impl Fn(SubvolumeId) -> u32) -> u64 {
         let mut missing = ChunkTotals::default();
-        for (&(subvolume, usage, redundancy), totals) in &self.histogram.0 {
+        for (&(group, usage, redundancy), totals) in &self.histogram.0 {
             let is_lost = redundancy.level() == RedundancyLevel::Lost;
             if !is_lost
+                && group.role.scheme().is_none()
                 && (usage.is_retained() || matches!(usage, ChunkUsage::Trash | ChunkUsage::Backup))
             {
-                missing += totals.times(wanted(subvolume).saturating_sub(redundancy.live));
+                missing += totals.times(wanted(group.subvolume).saturating_sub(redundancy.live));
             }
         }
         missing.bytes

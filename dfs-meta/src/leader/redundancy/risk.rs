@@ -6,8 +6,8 @@ use dfs_common::{NodeId, node::NodeLiveness, redundancy::RedundancyLevel};
 use dfs_fsm::{ChunkTotals, MetaState, ReplicaClass, StorageNode};
 
 use super::{
-    impact::{NodeImpact, survivors},
-    scan::{ScanBasis, ScanPlan},
+    impact::{NodeImpact, nodes_relied_on, survivors},
+    scan::{ScanBasis, ScanPlan, assumed_redundancy},
 };
 
 /// The cost of the failure of one node, in chunks that linked files or snapshots reference.
@@ -44,7 +44,7 @@ impl RiskReport {
                 && state.redundancy_of(chunk).level() != RedundancyLevel::Lost;
             let is_retained = chunk.is_retained();
             report.unreadable += u64::from(is_retained && is_unreadable);
-            for &node in &chunk.replicas {
+            for node in nodes_relied_on(state, chunk) {
                 let impact = report.impacts.entry(node).or_default();
                 impact.add(state, node, chunk);
                 if is_retained && state.replica_class(node) != ReplicaClass::Lost {
@@ -64,7 +64,8 @@ impl RiskReport {
         ScanPlan::new(
             state,
             |node| node.replica_class() != ReplicaClass::Counted || !node.is_responsive(),
-            |group| group.replicas <= 2,
+            // A stripe that lacks one member may lack others.
+            |group| group.replicas == 0 || assumed_redundancy(state, group).live <= 2,
         )
     }
 

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{ChunkId, NodeId, SubvolumeId};
+use dfs_common::{ChunkId, NodeId, SubvolumeId, redundancy::ChunkRedundancy};
 use dfs_fsm::{ChunkGroup, ChunkRecord, MetaState, ReplicaClass, StorageNode};
 
-/// The chunks on some nodes together with the chunks of some groups.
+/// The chunks on some nodes, the chunks of some groups, and the stripes of all these. The members of
+/// a stripe have their redundancy in common.
 pub(super) struct ScanPlan {
     nodes: BTreeSet<NodeId>,
     groups: BTreeSet<ChunkGroup>,
@@ -21,7 +22,7 @@ impl ScanPlan {
         let mut plan = Self {
             nodes: BTreeSet::new(),
             groups: BTreeSet::new(),
-            size: 0,
+            size: state.crowded_stripe_count(),
         };
         for node in state.nodes().filter(|node| includes_node(node)) {
             let replicas = state.replicas_on(node.id).chunks;
@@ -39,33 +40,66 @@ impl ScanPlan {
         plan
     }
 
-    /// The number of records that the scan reads.
+    /// The number of chunks from which the scan starts. It also reads the other members of stripes.
     pub(super) fn size(&self) -> u64 {
         self.size
     }
 
     /// Calls `visit` once for each chunk.
     pub(super) fn run(&self, state: &MetaState, mut visit: impl FnMut(ChunkId, &ChunkRecord)) {
+        let mut visit_with_stripe = |id: ChunkId, chunk: ChunkRecord| {
+            let Some(membership) = chunk.stripe else {
+                return visit(id, &chunk);
+            };
+            // A stripe is visited in the turn of its first selected member.
+            let members = state.stripe_members(membership.id);
+            let mut earlier = members.iter().take(membership.index);
+            if !earlier.any(|(_, member)| self.selects(member)) {
+                members.iter().for_each(|(id, member)| visit(*id, member));
+            }
+        };
         for node in &self.nodes {
             for (id, chunk) in state.records_on(*node, None) {
                 if self.first_holder(&chunk) == Some(*node) {
-                    visit(id, &chunk);
+                    visit_with_stripe(id, chunk);
                 }
             }
         }
         for group in &self.groups {
             for (id, chunk) in state.records_in(*group) {
                 if self.first_holder(&chunk).is_none() {
-                    visit(id, &chunk);
+                    visit_with_stripe(id, chunk);
                 }
             }
         }
+        for stripe in state.crowded_stripes() {
+            let members = state.stripe_members(stripe);
+            if !members.iter().any(|(_, member)| self.selects(member)) {
+                members.iter().for_each(|(id, member)| visit(*id, member));
+            }
+        }
+    }
+
+    fn selects(&self, chunk: &ChunkRecord) -> bool {
+        self.first_holder(chunk).is_some() || self.groups.contains(&ChunkGroup::of(chunk))
     }
 
     /// The node in whose turn a chunk is visited.
     fn first_holder(&self, chunk: &ChunkRecord) -> Option<NodeId> {
         let mut holders = chunk.replicas.iter().copied();
         holders.find(|node| self.nodes.contains(node))
+    }
+}
+
+/// The redundancy of a chunk in `group` whose replicas are all counted, and whose stripe is otherwise
+/// intact.
+pub(super) fn assumed_redundancy(state: &MetaState, group: ChunkGroup) -> ChunkRedundancy {
+    let replicas = u32::from(group.replicas);
+    match group.role.scheme() {
+        Some(scheme) => {
+            ChunkRedundancy::with_replicas(replicas + scheme.parity(), scheme.equivalent_replicas())
+        }
+        None => ChunkRedundancy::with_replicas(replicas, state.replication_of(group.subvolume)),
     }
 }
 

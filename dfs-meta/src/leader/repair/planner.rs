@@ -9,15 +9,16 @@ use std::time::{Duration, Instant};
 
 use dfs_common::{
     ChunkId, NodeId,
+    erasure::Stripe,
     layout::Replicas,
-    redundancy::{ChunkRedundancy, RedundancyLevel},
+    redundancy::{ChunkRedundancy, RedundancyLevel, StripeHolders},
 };
-use dfs_fsm::{ChunkRecord, MetaState, StorageNode};
+use dfs_fsm::{ChunkRecord, MetaState, ReplicaClass, StorageNode};
 use rand::Rng;
 
 use crate::leader::{
     jobs::{
-        spec::{CopySpec, JobKind},
+        spec::{CopySpec, JobKind, JobSpec, StripePhase, StripePurpose, StripeSpec},
         table::JobTable,
     },
     placement::policy::{self as placement, Availability, Candidate},
@@ -48,23 +49,75 @@ pub(crate) struct RepairRequest {
     pub(crate) urgent: bool,
     /// Whether the chunk is new, so that its last replicas are probably still being written.
     pub(crate) is_new: bool,
+    /// `None` if the chunk is replicated.
+    pub(crate) member: Option<MemberRequest>,
+}
+
+/// The stripe of a chunk that may need another replica.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberRequest {
+    /// Lists only the replicas on responsive nodes.
+    stripe: Stripe,
+    /// The position of the chunk among the members.
+    index: usize,
+    /// The replicas on nodes that are neither dead nor removed.
+    live: StripeHolders,
+    /// Those of them on nodes that are not draining.
+    counted: StripeHolders,
+    /// The replicas of each member on unresponsive nodes as well.
+    recorded: StripeHolders,
+}
+
+impl MemberRequest {
+    fn new(metadata: &MetaState, record: &ChunkRecord) -> Option<Self> {
+        let membership = record.stripe?;
+        let stored = metadata.stripe_of(record)?;
+        let mut stripe = metadata.stripe(membership.id)?;
+        for member in &mut stripe.members {
+            member.replicas = responsive(metadata, &member.replicas);
+        }
+        Some(Self {
+            stripe,
+            index: membership.index,
+            live: stored.holders(|node| metadata.replica_class(node) != ReplicaClass::Lost),
+            counted: stored.holders(|node| metadata.replica_class(node) == ReplicaClass::Counted),
+            recorded: stored.holders(|_| true),
+        })
+    }
+}
+
+/// Returns those of `nodes` whose replicas can be read.
+pub(in crate::leader) fn responsive(metadata: &MetaState, nodes: &[NodeId]) -> Replicas {
+    let nodes = nodes.iter().filter_map(|id| metadata.node(*id));
+    let readable = nodes.filter(|node| node.is_member() && node.is_responsive());
+    readable.map(|node| node.id).collect()
 }
 
 impl RepairRequest {
     /// Describes a chunk that is not new.
     pub(super) fn new(metadata: &MetaState, chunk: ChunkId, record: &ChunkRecord) -> Self {
-        let holders = record.replicas.iter().filter_map(|id| metadata.node(*id));
-        let sources = holders.filter(|node| node.is_member() && node.is_responsive());
         Self {
             chunk,
             length: record.length,
             sha256: record.sha256,
             replicas: record.replicas.iter().copied().collect(),
-            sources: sources.map(|node| node.id).collect(),
+            sources: responsive(metadata, &record.replicas),
             redundancy: metadata.redundancy_of(record),
             urgent: is_urgent(metadata, record),
             is_new: false,
+            member: MemberRequest::new(metadata, record),
         }
+    }
+
+    /// Returns the nodes on which another replica would add no redundancy.
+    pub(super) fn occupied(&self) -> Replicas {
+        let mut nodes = self.replicas.clone();
+        // The data of a broken stripe is replicated like any other.
+        if let Some(member) = self.member.as_ref().filter(|m| m.live.is_decodable()) {
+            nodes.extend(member.live.reserved_by_others(member.index));
+            nodes.extend(member.counted.reserved_by_others(member.index));
+        }
+        nodes
     }
 
     fn copy(&self, source: NodeId, target: NodeId) -> CopySpec {
@@ -81,7 +134,11 @@ impl RepairRequest {
 /// Returns whether a chunk is endangered if only the replicas on responsive nodes count.
 pub(super) fn is_urgent(metadata: &MetaState, record: &ChunkRecord) -> bool {
     let readable = metadata.redundancy_among(record, StorageNode::is_responsive);
+    // An intact member of an endangered stripe gains more from a rebuild of the others.
     readable.level() == RedundancyLevel::Endangered
+        && (record.stripe.is_none()
+            || responsive(metadata, &record.replicas).is_empty()
+            || metadata.redundancy_of(record).is_under_replicated())
 }
 
 /// Why a chunk gets no repair job now.
@@ -93,7 +150,7 @@ pub(crate) enum RepairWait {
     Running,
     /// The chunk is new, and its last replica is probably still being written.
     Grace,
-    /// No responsive node has a replica.
+    /// No responsive node has a replica, and too few have other members of its stripe.
     NoSource,
     /// No live node without a replica has free space.
     NoTarget,
@@ -117,14 +174,28 @@ pub(super) struct RepairPlanner<'a> {
 }
 
 impl RepairPlanner<'_> {
-    /// Returns the repair that a chunk needs, or why the chunk must wait.
+    /// Returns the copy or the rebuild that a chunk needs, or why the chunk must wait.
+    pub(super) fn plan(
+        &self,
+        request: &RepairRequest,
+        rng: &mut impl Rng,
+    ) -> Result<JobSpec, RepairWait> {
+        match &request.member {
+            Some(member) if request.sources.is_empty() => {
+                let rebuild = self.plan_rebuild(request, member, rng)?;
+                Ok(JobSpec::Stripe(Box::new(rebuild)))
+            }
+            _ => self.plan_repair(request, rng).map(JobSpec::Repair),
+        }
+    }
+
+    /// Returns the copy that a chunk needs, or why the chunk must wait.
     pub(super) fn plan_repair(
         &self,
         request: &RepairRequest,
         rng: &mut impl Rng,
     ) -> Result<CopySpec, RepairWait> {
-        let job = self.table.job(request.chunk);
-        if job.is_some_and(|job| job.spec().kind() != JobKind::Trim) {
+        if self.is_busy(request) {
             return Err(RepairWait::Running);
         }
         if request.sources.is_empty() {
@@ -138,19 +209,105 @@ impl RepairPlanner<'_> {
         if request.is_new && are_all_intact {
             return Err(RepairWait::Grace);
         }
+        self.check_limits(request)?;
+        let source = self.choose_source(request, rng).ok_or(RepairWait::Busy)?;
+        let target = self.find_target(request, &request.occupied(), rng)?;
+        Ok(request.copy(source, target))
+    }
+
+    /// Returns the job that computes a member without a readable replica, together with all others
+    /// that are lost and have a target. The target of the first one does the work, which spreads
+    /// rebuilds over the cluster as placement spreads chunks.
+    fn plan_rebuild(
+        &self,
+        request: &RepairRequest,
+        member: &MemberRequest,
+        rng: &mut impl Rng,
+    ) -> Result<StripeSpec, RepairWait> {
+        let MemberRequest { stripe, index, .. } = member;
+        if self.is_busy(request) {
+            return Err(RepairWait::Running);
+        }
+        let readable = stripe.members.iter().map(|chunk| chunk.replicas.clone());
+        let readable = StripeHolders::new(stripe.data_count(), readable);
+        // Suspect nodes usually return, so their members are rebuilt only if no failure is left.
+        let mut holders = if request.urgent {
+            readable.clone()
+        } else {
+            member.live.clone()
+        };
+        if !readable.is_decodable() || !holders.of(*index).is_empty() {
+            return Err(RepairWait::NoSource);
+        }
+        self.check_limits(request)?;
+        let mut outputs = Vec::new();
+        let others = (0..stripe.members.len()).filter(|other| other != index);
+        for lost in std::iter::once(*index).chain(others) {
+            if !holders.of(lost).is_empty() {
+                continue;
+            }
+            let lost_request = RepairRequest {
+                chunk: stripe.members[lost].id,
+                length: stripe.members[lost].length,
+                member: None,
+                ..request.clone()
+            };
+            let mut occupied = holders.reserved_by_others(lost);
+            occupied.extend(member.counted.reserved_by_others(lost));
+            occupied.extend_from_slice(member.recorded.of(lost));
+            match self.find_target(&lost_request, &occupied, rng) {
+                Ok(target) => {
+                    holders.set(lost, Replicas::from_slice(&[target]));
+                    outputs.push((lost, target));
+                }
+                Err(wait) if lost == *index => return Err(wait),
+                Err(_) => {}
+            }
+        }
+        let mut targets = outputs.iter().map(|(_, target)| *target);
+        let writer = targets.find(|target| self.table.can_rebuild(*target));
+        Ok(StripeSpec {
+            stripe: stripe.clone(),
+            purpose: StripePurpose::Rebuild {
+                urgent: request.urgent,
+            },
+            writer: writer.ok_or(RepairWait::Busy)?,
+            outputs,
+            verifier: None,
+            phase: StripePhase::Write,
+        })
+    }
+
+    /// Returns whether the chunk has a job. The members of a stripe get one at a time, because two
+    /// jobs could choose the same target.
+    fn is_busy(&self, request: &RepairRequest) -> bool {
+        let mut members = request.member.iter().flat_map(|m| &m.stripe.members);
+        self.table.is_busy(request.chunk) || members.any(|other| self.table.is_busy(other.id))
+    }
+
+    fn check_limits(&self, request: &RepairRequest) -> Result<(), RepairWait> {
         if !request.urgent && self.table.is_throttled(JobKind::Repair) {
             return Err(RepairWait::Throttled);
         }
         if !request.urgent && !self.table.has_capacity(JobKind::Repair) {
             return Err(RepairWait::Busy);
         }
-        let source = self.choose_source(request, rng).ok_or(RepairWait::Busy)?;
+        Ok(())
+    }
+
+    /// Returns the best target outside `occupied` that is not deleting the chunk.
+    fn find_target(
+        &self,
+        request: &RepairRequest,
+        occupied: &[NodeId],
+        rng: &mut impl Rng,
+    ) -> Result<NodeId, RepairWait> {
         // Only the chosen target is checked for a deletion, because there may be thousands of nodes.
         let mut deleting = Vec::new();
         loop {
-            let target = self.choose_target(request, &deleting, rng)?;
+            let target = self.choose_target(request, occupied, &deleting, rng)?;
             if !self.would_delete(target, request.chunk) {
-                return Ok(request.copy(source, target));
+                return Ok(target);
             }
             deleting.push(target);
         }
@@ -165,6 +322,7 @@ impl RepairPlanner<'_> {
         rng: &mut impl Rng,
     ) -> Option<CopySpec> {
         if self.availability(request, target) != Availability::Now
+            || self.is_busy(request)
             || self.would_delete(target, request.chunk)
             || self.table.is_deleting(request.chunk, &request.replicas)
         {
@@ -202,13 +360,14 @@ impl RepairPlanner<'_> {
     fn choose_target(
         &self,
         request: &RepairRequest,
+        occupied: &[NodeId],
         excluded: &[NodeId],
         rng: &mut impl Rng,
     ) -> Result<NodeId, RepairWait> {
         let mut find = |availability: &dyn Fn(NodeId) -> Availability| {
             let best = placement::choose_target(
                 self.candidates,
-                &request.replicas,
+                occupied,
                 request.length.into(),
                 self.settings.reserve_bytes,
                 availability,

@@ -1,6 +1,11 @@
 //! Chooses which excess replica to delete. Pure.
 
-use dfs_common::{NodeId, node::NodeState, redundancy::ChunkRedundancy};
+use dfs_common::{
+    NodeId,
+    layout::Replicas,
+    node::NodeState,
+    redundancy::{ChunkRedundancy, StripeHolders},
+};
 
 use crate::leader::{
     jobs::spec::TrimSpec,
@@ -35,27 +40,75 @@ pub(super) fn plan(
     candidates: &[Candidate],
     preferred: Option<NodeId>,
 ) -> Option<TrimSpec> {
-    let in_service: Vec<&Candidate> = replicas
-        .iter()
-        .filter_map(|id| placement::find(candidates, *id))
-        .filter(|node| node.state == NodeState::Alive)
-        .collect();
-    if !ChunkRedundancy::with_replicas(in_service.len() as u32, wanted).is_over_replicated() {
+    let mut verifiers = Replicas::from_slice(replicas);
+    verifiers.retain(|id| is_in_service(candidates, *id));
+    if !ChunkRedundancy::with_replicas(verifiers.len() as u32, wanted).is_over_replicated() {
         return None;
     }
-    let others = |id: NodeId| in_service.iter().filter(move |other| other.id != id);
-    let victim = in_service.iter().max_by_key(|node| TrimScore {
-        is_preferred: preferred == Some(node.id),
-        shared_domains: others(node.id).map(|o| node.shared_domains(o)).sum(),
-        recently_failed: node.recently_failed,
-        utilization: node.used_bytes.saturating_mul(1000) / node.capacity_bytes.max(1),
-        id: node.id,
-    })?;
+    let victim = worst_placed(&verifiers, &verifiers, candidates, preferred)?;
+    verifiers.retain(|id| *id != victim);
     Some(TrimSpec {
-        victim: victim.id,
-        verifiers: others(victim.id).map(|other| other.id).collect(),
+        victim,
+        verifiers,
         required: wanted as usize,
     })
+}
+
+/// Like [`plan`], for the member `index` of a stripe. `in_service` has the replicas on nodes in
+/// service. Returns `None` unless every member keeps a node of its own.
+pub(super) fn plan_member(
+    in_service: &StripeHolders,
+    index: usize,
+    candidates: &[Candidate],
+    preferred: Option<NodeId>,
+) -> Option<TrimSpec> {
+    let without = |victim: NodeId| -> Replicas {
+        let own = in_service.of(index).iter().copied();
+        own.filter(|node| *node != victim).collect()
+    };
+    let mut spare = Replicas::from_slice(in_service.of(index));
+    spare.retain(|victim| {
+        let mut remaining = in_service.clone();
+        remaining.set(index, without(*victim));
+        remaining.is_complete()
+    });
+    let victim = worst_placed(&spare, &in_service.nodes(), candidates, preferred)?;
+    let verifiers = without(victim);
+    Some(TrimSpec {
+        victim,
+        required: verifiers.len(),
+        verifiers,
+    })
+}
+
+fn is_in_service(candidates: &[Candidate], id: NodeId) -> bool {
+    placement::find(candidates, id).is_some_and(|node| node.state == NodeState::Alive)
+}
+
+/// Returns the one of `victims` with the highest [`TrimScore`] among `all`.
+fn worst_placed(
+    victims: &[NodeId],
+    all: &[NodeId],
+    candidates: &[Candidate],
+    preferred: Option<NodeId>,
+) -> Option<NodeId> {
+    let find = |id: &NodeId| placement::find(candidates, *id);
+    let others = |id: NodeId| {
+        all.iter()
+            .filter(move |other| **other != id)
+            .filter_map(find)
+    };
+    let victim = victims
+        .iter()
+        .filter_map(find)
+        .max_by_key(|node| TrimScore {
+            is_preferred: preferred == Some(node.id),
+            shared_domains: others(node.id).map(|o| node.shared_domains(o)).sum(),
+            recently_failed: node.recently_failed,
+            utilization: node.used_bytes.saturating_mul(1000) / node.capacity_bytes.max(1),
+            id: node.id,
+        });
+    victim.map(|node| node.id)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use dfs_common::{
 use dfs_fsm::FileExtent;
 use dfs_proto::{
     convert::{self, id_bytes},
-    v1::{self, compaction_result::Outcome},
+    v1::{self, derivation_result::Outcome},
 };
 
 use super::cluster::{TestClient, TestCluster, commit, fast_settings};
@@ -110,7 +110,7 @@ impl Scenario {
                     upload_id: job.upload_id.clone(),
                     length: chunk.length,
                 }],
-                compacting: vec![job.job_id],
+                deriving: vec![job.job_id],
                 ..Default::default()
             };
             heartbeat(&cluster, node, request).await;
@@ -128,11 +128,11 @@ impl Scenario {
     }
 
     /// Lets the orphan grace period pass, and returns the chunks that the runner is told to delete.
-    async fn deletions(&mut self, compacting: &[u64]) -> BTreeSet<ChunkId> {
+    async fn deletions(&mut self, deriving: &[u64]) -> BTreeSet<ChunkId> {
         tokio::time::sleep(2 * ORPHAN_GRACE).await;
         self.client.renew(true, &[], &[]).await;
         let request = v1::HeartbeatRequest {
-            compacting: compacting.to_vec(),
+            deriving: deriving.to_vec(),
             ..Default::default()
         };
         let response = heartbeat(&self.cluster, self.runner, request).await;
@@ -143,7 +143,7 @@ impl Scenario {
 
     async fn report_result(&self, node: u32) {
         let request = v1::HeartbeatRequest {
-            compacted: vec![v1::CompactionResult {
+            derived: vec![v1::DerivationResult {
                 job_id: self.job_id,
                 outcome: Some(Outcome::Chunk((&self.chunk).into())),
             }],
@@ -259,7 +259,7 @@ async fn result_is_not_committed_while_a_chunk_is_missing() {
     for node in 1..=3 {
         let request = v1::HeartbeatRequest {
             removed: vec![id_bytes(lost[0].as_bytes())],
-            compacting: vec![scenario.job_id],
+            deriving: vec![scenario.job_id],
             ..Default::default()
         };
         heartbeat(&scenario.cluster, node, request).await;

@@ -21,7 +21,7 @@ use crate::engine::{
     chunk::PAGE_BYTES,
     counters::IoCounters,
     error::EngineError,
-    space::{Reservation, SpaceTracker},
+    space::{Reservation, SpaceClass, SpaceTracker},
 };
 
 /// Maximum bytes of zeros that are written ahead of the records.
@@ -116,13 +116,16 @@ impl ActiveSegment {
             let preallocated = (end + (end / 4).min(PREALLOCATION_MAX))
                 .next_multiple_of(PAGE_BYTES)
                 .min(SEGMENT_BYTES.into());
-            match space.reserve(preallocated - file_bytes) {
+            match space.reserve(preallocated - file_bytes, SpaceClass::Regular) {
                 Ok(reservation) => return Ok((preallocated, Some(reservation))),
                 Err(EngineError::NoSpace { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok((end, Some(space.reserve(end - file_bytes)?)))
+        Ok((
+            end,
+            Some(space.reserve(end - file_bytes, SpaceClass::Regular)?),
+        ))
     }
 
     /// Appends `records` with one write and one `fdatasync`, and extends the file to `file_bytes`.

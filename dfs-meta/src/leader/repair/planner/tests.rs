@@ -113,11 +113,12 @@ impl Fixture {
             replicas: stored.replicas.clone(),
             urgent: sources.len() == 1,
             sources,
-            redundancy: ChunkRedundancy {
-                live: live.len() as u32,
-                counted: live.iter().filter(|node| !node.draining).count() as u32,
-                wanted: 3,
-            },
+            redundancy: ChunkRedundancy::new(
+                live.len() as u32,
+                live.iter().filter(|node| !node.draining).count() as u32,
+                3,
+            ),
+            member: None,
             is_new: stored.is_new,
         }
     }

@@ -1,0 +1,144 @@
+//! Creates and removes stripes.
+//!
+//! Both take redundancy away from chunks, long after the leader has planned it. So each checks here
+//! that the redundancy which takes its place is recorded, and that the policy still asks for it.
+
+use dfs_common::{ChunkRef, NodeId, StripeId, erasure::Stripe, redundancy::StripeHolders};
+
+use crate::{
+    command::{ApplyResult, CommandReply, ErasureChange},
+    core_state::CoreState,
+    error::{ApplyError, InvalidStripe},
+    query::{replicas, replication},
+    records::{
+        ChunkRecord, ReplicaClass, ReplicaSet, StripeMember, StripeMembership, StripeRecord,
+    },
+    update::{
+        chunk_store,
+        stripe_release::{needed_members, remove},
+        stripe_store,
+    },
+};
+
+/// Applies [`Command::Erasure`](crate::Command::Erasure).
+pub(crate) fn apply(state: &mut CoreState, change: &ErasureChange) -> ApplyResult {
+    match change {
+        ErasureChange::SetPolicy(policy) => {
+            state.cluster_mut().set_erasure_policy(*policy);
+            state.chunks_mut().note_erasure_policy_change();
+        }
+        ErasureChange::CreateStripe { stripe, replaces } => {
+            check_may_delete(state)?;
+            check_stripe(state, stripe, replaces).map_err(|source| ApplyError::InvalidStripe {
+                stripe: stripe.id,
+                source,
+            })?;
+            create(state, stripe);
+            for id in replaces {
+                remove(state, *id);
+            }
+        }
+        ErasureChange::RemoveStripes(ids) => {
+            check_may_delete(state)?;
+            for id in ids {
+                if needed_members(state, *id).all(|(_, chunk)| is_replicated(state, chunk)) {
+                    remove(state, *id);
+                }
+            }
+        }
+    }
+    Ok(CommandReply::Done)
+}
+
+fn check_may_delete(state: &CoreState) -> Result<(), ApplyError> {
+    state.chunks().check_gc_running()?;
+    match state.cluster().header().restored {
+        Some(_) => Err(ApplyError::RestoreUnfinished),
+        None => Ok(()),
+    }
+}
+
+/// Whether a member has enough replicas to do without its stripe.
+fn is_replicated(state: &CoreState, mut chunk: ChunkRecord) -> bool {
+    chunk.stripe = None;
+    !replication::redundancy_among(state, &chunk, |_| true).is_under_replicated()
+}
+
+fn check_stripe(
+    state: &CoreState,
+    stripe: &Stripe,
+    replaces: &[StripeId],
+) -> Result<(), InvalidStripe> {
+    let homes = stripe.members.iter().map(|member| member.replicas.clone());
+    if !stripe.is_well_formed()
+        || !stripe.members.iter().all(|chunk| chunk.replicas.len() == 1)
+        || !StripeHolders::new(stripe.data_count(), homes).is_complete()
+        || state.stripe(stripe.id).is_some()
+    {
+        return Err(InvalidStripe::Malformed);
+    }
+    if let Some(node) = stripe.members.iter().map(home_of).find(|node| {
+        let node = state.cluster().nodes().get(*node);
+        node.is_none_or(|node| {
+            !node.is_responsive() || node.replica_class() != ReplicaClass::Counted
+        })
+    }) {
+        return Err(InvalidStripe::NodeUnavailable { node });
+    }
+    let is_current_data = |chunk: &ChunkRef| {
+        state.chunk(chunk.id).is_some_and(|record| {
+            (record.length, record.sha256) == (chunk.length, chunk.sha256)
+                && record.written_s.is_some()
+                && record.replicas.contains(&home_of(chunk))
+                && record.stripe.is_none_or(|old| replaces.contains(&old.id))
+                && replication::scheme_of(state, record.subvolume) == Some(stripe.scheme)
+        })
+    };
+    let is_new_parity = |chunk: &ChunkRef| {
+        state.chunk(chunk.id).is_none() && replicas::may_hold(state, home_of(chunk), chunk.id)
+    };
+    let changed_data = stripe.data().iter().find(|chunk| !is_current_data(chunk));
+    let changed = changed_data.or_else(|| stripe.parity().iter().find(|c| !is_new_parity(c)));
+    if let Some(chunk) = changed {
+        return Err(InvalidStripe::MemberChanged { chunk: chunk.id });
+    }
+    let mut needed = replaces.iter().flat_map(|id| needed_members(state, *id));
+    match needed.find(|(id, _)| stripe.index_of(*id).is_none()) {
+        Some((chunk, _)) => Err(InvalidStripe::MemberLeftOut { chunk }),
+        None => Ok(()),
+    }
+}
+
+fn home_of(member: &ChunkRef) -> NodeId {
+    member.replicas[0]
+}
+
+/// Records a stripe that has passed [`check_stripe`].
+fn create(state: &mut CoreState, stripe: &Stripe) {
+    let members = stripe.members.iter().map(|member| StripeMember {
+        id: member.id,
+        replicas: member.replicas.clone(),
+    });
+    let record = StripeRecord {
+        codec: stripe.codec,
+        scheme: stripe.scheme,
+        members: members.collect(),
+    };
+    stripe_store::store(state, stripe.id, None, Some(&record));
+    let first = state.chunk(stripe.members[0].id).expect("it was checked");
+    for (index, member) in stripe.members.iter().enumerate() {
+        let before = state.chunk(member.id);
+        let mut after = before.clone().unwrap_or_else(|| {
+            ChunkRecord::new(member, first.subvolume, state.backups().generation())
+        });
+        after.replicas = ReplicaSet::default();
+        after.replicas.add(home_of(member));
+        after.stripe = Some(StripeMembership {
+            id: stripe.id,
+            scheme: stripe.scheme,
+            data_count: stripe.data_count(),
+            index,
+        });
+        chunk_store::store(state, member.id, before.as_ref(), Some(&after));
+    }
+}

@@ -1,0 +1,64 @@
+//! Removal of stripes, together with the members that were kept only for them.
+
+use std::collections::BTreeSet;
+
+use dfs_common::{ChunkId, StripeId, redundancy::MemberNeed};
+
+use super::{chunk_store, stripe_store};
+use crate::{core_state::CoreState, records::ChunkRecord};
+
+/// The stripes that have lost needed members during an update.
+///
+/// They are examined only at its end, because it may still reference one of their dead members again.
+#[derive(Default)]
+pub(crate) struct ShrunkStripes(BTreeSet<StripeId>);
+
+impl ShrunkStripes {
+    /// Takes note of the new version of a chunk's record.
+    pub(crate) fn observe(&mut self, chunk: &ChunkRecord) {
+        if chunk.need() == MemberNeed::Decoding {
+            self.0.extend(chunk.stripe.map(|membership| membership.id));
+        }
+    }
+
+    /// Removes those that have no needed member left.
+    pub(crate) fn remove_unused(self, state: &mut CoreState) {
+        for id in self.0 {
+            if state.chunks().gc_halt().is_none() && needed_members(state, id).next().is_none() {
+                remove(state, id);
+            }
+        }
+    }
+}
+
+/// The members of a stripe whose content is needed.
+pub(crate) fn needed_members(
+    state: &CoreState,
+    id: StripeId,
+) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + '_ {
+    let members = state
+        .stripe(id)
+        .into_iter()
+        .flat_map(|stripe| stripe.members);
+    members
+        .filter_map(|member| Some((member.id, state.chunk(member.id)?)))
+        .filter(|(_, chunk)| chunk.need() == MemberNeed::Content)
+}
+
+/// Removes a stripe, and releases the members that were kept only for it.
+pub(crate) fn remove(state: &mut CoreState, id: StripeId) {
+    let Some(stripe) = state.stripe(id) else {
+        return;
+    };
+    stripe_store::store(state, id, Some(&stripe), None);
+    for member in &stripe.members {
+        // A member may have moved on to the stripe that replaces this one.
+        if let Some(before) = state.chunk(member.id)
+            && before.stripe.is_some_and(|membership| membership.id == id)
+        {
+            let mut after = before.clone();
+            after.stripe = None;
+            chunk_store::store_or_release(state, member.id, Some(&before), &after);
+        }
+    }
+}

@@ -1,0 +1,386 @@
+//! Chooses the nodes for a stripe, and turns a task into a job. Pure: the caller passes the metadata,
+//! the job table, the nodes and randomness.
+//!
+//! Each member gets a node of its own. If the cluster has several racks, none holds more than M
+//! members, so that the stripe survives the loss of a rack. The same goes for hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_common::{
+    ChunkId, ChunkRef, NodeId, StripeId,
+    credential::Capability,
+    erasure::{ErasureCodec, ErasureScheme, Stripe},
+    layout::Replicas,
+    node::NodeState,
+    redundancy::MemberNeed,
+    text::pluralize_with_verb,
+};
+use dfs_fsm::{MetaState, ReplicaClass};
+use rand::Rng;
+
+use super::survey::StripeTask;
+use crate::leader::{
+    jobs::{
+        spec::{JobKind, StripePhase, StripePurpose, StripeSpec},
+        table::JobTable,
+    },
+    placement::policy::{self as placement, Availability, Candidate},
+    repair::planner::responsive,
+    settings::LeaderSettings,
+};
+
+/// Maximum number of jobs that a node writes. It runs as many at once as its memory allows.
+const JOBS_PER_NODE: usize = 4;
+
+/// Why a task gets no job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TaskObstacle {
+    /// It has to wait for other jobs.
+    Busy,
+    /// Its chunks have changed since the survey, or have other jobs.
+    Outdated,
+    NoSpace,
+}
+
+/// How many members of a stripe one rack and one host may hold.
+#[derive(Clone, Copy)]
+struct DomainLimits {
+    per_rack: usize,
+    per_host: usize,
+}
+
+impl DomainLimits {
+    /// Nodes that are down count too, so that the limits do not change when a rack fails.
+    fn new(candidates: &[Candidate], scheme: ErasureScheme) -> Self {
+        let limit = |domain: fn(&Candidate) -> &str| {
+            let staying = candidates.iter().filter(|node| is_staying(node));
+            match staying.map(domain).collect::<BTreeSet<_>>().len() {
+                0 | 1 => usize::MAX,
+                _ => scheme.parity() as usize,
+            }
+        };
+        Self {
+            per_rack: limit(|node| &node.rack),
+            per_host: limit(|node| &node.host),
+        }
+    }
+
+    fn allow(self, node: &Candidate, chosen: &[&Candidate]) -> bool {
+        let in_rack = chosen.iter().filter(|other| other.rack == node.rack);
+        let on_host = chosen.iter().filter(|other| other.host == node.host);
+        chosen.iter().all(|other| other.id != node.id)
+            && in_rack.count() < self.per_rack
+            && on_host.count() < self.per_host
+    }
+}
+
+fn is_staying(node: &Candidate) -> bool {
+    node.state != NodeState::Decommissioned && !node.draining
+}
+
+/// Checks that the nodes in service can hold a full stripe, whatever their free space.
+///
+/// # Errors
+/// The reason why they cannot.
+pub(super) fn check_topology(
+    candidates: &[Candidate],
+    scheme: ErasureScheme,
+) -> Result<(), String> {
+    let width = scheme.width() as usize;
+    let in_service = || candidates.iter().filter(|c| c.state == NodeState::Alive);
+    let nodes = in_service().count();
+    if nodes < width {
+        return Err(format!(
+            "{scheme} needs {width} storage nodes, but {} in service",
+            pluralize_with_verb(nodes as u64, "node")
+        ));
+    }
+    let limits = DomainLimits::new(candidates, scheme);
+    let mut chosen = Vec::new();
+    for node in in_service() {
+        if chosen.len() < width && limits.allow(node, &chosen) {
+            chosen.push(node);
+        }
+    }
+    if chosen.len() == width {
+        return Ok(());
+    }
+    let mut racks: BTreeMap<&str, usize> = BTreeMap::new();
+    in_service().for_each(|node| *racks.entry(&node.rack).or_default() += 1);
+    let in_racks: usize = racks
+        .values()
+        .map(|nodes| limits.per_rack.min(*nodes))
+        .sum();
+    let domain = if in_racks < width { "rack" } else { "host" };
+    Err(format!(
+        "{scheme} survives the loss of a {domain} only with at most {} of its {width} chunks in each, \
+         but the {domain}s then have room for {}",
+        scheme.parity(),
+        chosen.len()
+    ))
+}
+
+/// The inputs of planning.
+pub(super) struct StripePlanner<'a> {
+    settings: &'a LeaderSettings,
+    metadata: &'a MetaState,
+    table: &'a JobTable,
+    /// Their outstanding bytes grow with each job.
+    candidates: &'a mut [Candidate],
+}
+
+impl<'a> StripePlanner<'a> {
+    pub(super) fn new(
+        settings: &'a LeaderSettings,
+        metadata: &'a MetaState,
+        table: &'a JobTable,
+        candidates: &'a mut [Candidate],
+    ) -> Self {
+        Self {
+            settings,
+            metadata,
+            table,
+            candidates,
+        }
+    }
+
+    pub(super) fn plan(
+        &mut self,
+        task: &StripeTask,
+        rng: &mut impl Rng,
+    ) -> Result<StripeSpec, TaskObstacle> {
+        let spec = match task {
+            StripeTask::Encode {
+                scheme,
+                chunks,
+                replaces,
+            } => self.plan_encoding(*scheme, chunks, replaces, rng)?,
+            StripeTask::Replicate(id) => self.plan_replication(*id, rng)?,
+        };
+        let grown = match &spec.purpose {
+            StripePurpose::Encode { homes, .. } => homes.clone(),
+            _ => spec.outputs.iter().map(|(_, node)| *node).collect(),
+        };
+        for node in grown {
+            if let Ok(at) = self.candidates.binary_search_by_key(&node, |c| c.id) {
+                self.candidates[at].outstanding_bytes += u64::from(spec.stripe.member_length());
+            }
+        }
+        Ok(spec)
+    }
+
+    fn plan_encoding(
+        &self,
+        scheme: ErasureScheme,
+        chunks: &[ChunkId],
+        replaces: &[StripeId],
+        rng: &mut impl Rng,
+    ) -> Result<StripeSpec, TaskObstacle> {
+        let metadata = self.metadata;
+        let mut members = Vec::new();
+        for id in chunks {
+            let record = metadata.chunk(*id).ok_or(TaskObstacle::Outdated)?;
+            let readable = responsive(metadata, &record.replicas);
+            if readable.is_empty()
+                || record.stripe.is_some_and(|old| !replaces.contains(&old.id))
+                || metadata.erasure_scheme_of(record.subvolume) != Some(scheme)
+                || self.table.is_busy(*id)
+                || self.table.is_deleting(*id, &record.replicas)
+            {
+                return Err(TaskObstacle::Outdated);
+            }
+            members.push(ChunkRef {
+                replicas: readable,
+                ..record.into_chunk_ref(*id)
+            });
+        }
+        let id = StripeId::generate(chunks[0]);
+        let length = members.iter().map(|chunk| chunk.length).max().unwrap_or(0);
+        members.extend((0..scheme.parity() as u8).map(|index| ChunkRef {
+            id: ChunkId::of_parity(id, index),
+            length,
+            sha256: [0; 32],
+            replicas: Replicas::new(),
+            capability: Capability::NONE,
+        }));
+        let stripe = Stripe {
+            id,
+            codec: ErasureCodec::Cauchy,
+            scheme,
+            members,
+        };
+        let homes = match self.choose_homes(&stripe, &[], rng) {
+            Some(homes) => homes,
+            // A full node may take a member if the job frees another there. That borrows from its
+            // reserve, so such jobs run one at a time.
+            None if self.table.count(JobKind::Encoding) > 0 => return Err(TaskObstacle::Busy),
+            None => {
+                let relieved = self.relieved_nodes(&stripe, replaces);
+                let homes = self.choose_homes(&stripe, &relieved, rng);
+                homes.ok_or(TaskObstacle::NoSpace)?
+            }
+        };
+        let outputs = homes.iter().copied().enumerate();
+        let outputs =
+            outputs.filter(|(index, home)| !stripe.members[*index].replicas.contains(home));
+        // The nodes of the parity come first, because they need not send it.
+        let workers: Vec<NodeId> = homes.iter().rev().copied().collect();
+        let (writer, verifier) = self.choose_workers(&workers)?;
+        Ok(StripeSpec {
+            outputs: outputs.collect(),
+            stripe,
+            purpose: StripePurpose::Encode {
+                homes,
+                replaces: replaces.to_vec(),
+            },
+            writer,
+            verifier: Some(verifier),
+            phase: StripePhase::Write,
+        })
+    }
+
+    /// Returns the nodes that hold a replica which the new `stripe` may make unnecessary.
+    fn relieved_nodes(&self, stripe: &Stripe, replaces: &[StripeId]) -> Vec<NodeId> {
+        let old_members = replaces
+            .iter()
+            .flat_map(|id| self.metadata.stripe_members(*id));
+        let released = old_members.flat_map(|(_, chunk)| chunk.replicas.to_vec());
+        let replicas = stripe
+            .data()
+            .iter()
+            .flat_map(|chunk| chunk.replicas.to_vec());
+        released.chain(replicas).collect()
+    }
+
+    /// Chooses a node for each member. Within the best spread, a data chunk stays where it is, and
+    /// otherwise the placement policy decides. `relieved` nodes need no free space.
+    fn choose_homes(
+        &self,
+        stripe: &Stripe,
+        relieved: &[NodeId],
+        rng: &mut impl Rng,
+    ) -> Option<Vec<NodeId>> {
+        let limits = DomainLimits::new(self.candidates, stripe.scheme);
+        let mut chosen: Vec<&Candidate> = Vec::new();
+        let mut homes = vec![None; stripe.members.len()];
+        // In the first pass, only chunks that can stay get a node, so that no other takes theirs.
+        for must_stay in [true, false] {
+            for (member, home) in stripe.members.iter().zip(&mut homes) {
+                if home.is_some() {
+                    continue;
+                }
+                let is_holder = |node: &Candidate| member.replicas.contains(&node.id);
+                let has_space = |node: &Candidate| {
+                    relieved.contains(&node.id)
+                        || node.has_space(member.length.into(), self.settings.reserve_bytes)
+                };
+                let best = (self.candidates.iter())
+                    .filter(|node| node.state == NodeState::Alive && limits.allow(node, &chosen))
+                    .filter(|node| is_holder(node) || has_space(node))
+                    .filter(|node| !self.table.is_deleting(member.id, &[node.id]))
+                    .min_by_key(|node| {
+                        let others = chosen.iter().copied();
+                        let score = placement::score(node, others, false, "", rng.random());
+                        (score.shared_domains, !is_holder(node), score)
+                    });
+                if let Some(node) = best.filter(|node| is_holder(node) || !must_stay) {
+                    chosen.push(node);
+                    *home = Some(node.id);
+                }
+            }
+        }
+        homes.into_iter().collect()
+    }
+
+    /// Returns a writer and a verifier among `nodes`, each the first of the least loaded.
+    fn choose_workers(&self, nodes: &[NodeId]) -> Result<(NodeId, NodeId), TaskObstacle> {
+        let loads = self.table.loads();
+        let writer = nodes
+            .iter()
+            .copied()
+            .min_by_key(|node| loads.encodings(*node));
+        let writer = writer.filter(|node| loads.encodings(*node) < JOBS_PER_NODE);
+        let writer = writer.ok_or(TaskObstacle::Busy)?;
+        let others = nodes.iter().copied().filter(|node| *node != writer);
+        let verifier = others.min_by_key(|node| self.table.derivations(*node));
+        Ok((writer, verifier.ok_or(TaskObstacle::Outdated)?))
+    }
+
+    fn plan_replication(
+        &self,
+        id: StripeId,
+        rng: &mut impl Rng,
+    ) -> Result<StripeSpec, TaskObstacle> {
+        let metadata = self.metadata;
+        let mut stripe = metadata.stripe(id).ok_or(TaskObstacle::Outdated)?;
+        let mut outputs = Vec::new();
+        for (index, (chunk, record)) in metadata.stripe_members(id).into_iter().enumerate() {
+            if self.table.is_busy(chunk) || self.table.is_deleting(chunk, &record.replicas) {
+                return Err(TaskObstacle::Outdated);
+            }
+            stripe.members[index].replicas = responsive(metadata, &record.replicas);
+            if record.need() == MemberNeed::Decoding {
+                continue;
+            }
+            let mut holders = record.replicas.to_vec();
+            let is_counted =
+                |node: &&NodeId| metadata.replica_class(**node) == ReplicaClass::Counted;
+            let counted = holders.iter().filter(is_counted).count();
+            for _ in counted..metadata.replication_of(record.subvolume) as usize {
+                let target = self.choose_target(chunk, record.length, &holders, rng);
+                let target = target.ok_or(TaskObstacle::NoSpace)?;
+                holders.push(target);
+                outputs.push((index, target));
+            }
+        }
+        let holders = stripe
+            .members
+            .iter()
+            .flat_map(|member| member.replicas.to_vec());
+        let workers: Vec<NodeId> = outputs
+            .iter()
+            .map(|(_, node)| *node)
+            .chain(holders)
+            .collect();
+        let (writer, verifier) = self.choose_workers(&workers)?;
+        Ok(StripeSpec {
+            stripe,
+            purpose: StripePurpose::Replicate,
+            outputs,
+            writer,
+            verifier: Some(verifier),
+            phase: StripePhase::Write,
+        })
+    }
+
+    /// Chooses the node for another replica. It must keep the headroom below which trash is evicted.
+    fn choose_target(
+        &self,
+        chunk: ChunkId,
+        length: u32,
+        holders: &[NodeId],
+        rng: &mut impl Rng,
+    ) -> Option<NodeId> {
+        let availability = |id: NodeId| {
+            let has_headroom = placement::find(self.candidates, id).is_some_and(|node| {
+                let headroom = node.capacity_bytes / 1000 * self.settings.trash_headroom_per_mille;
+                node.has_space(u64::from(length) + node.outstanding_bytes, headroom)
+            });
+            match has_headroom && !self.table.is_deleting(chunk, &[id]) {
+                true => Availability::Now,
+                false => Availability::No,
+            }
+        };
+        let reserve_bytes = self.settings.reserve_bytes;
+        let bytes = length.into();
+        placement::choose_target(
+            self.candidates,
+            holders,
+            bytes,
+            reserve_bytes,
+            &availability,
+            rng,
+        )
+        .map(|(node, _)| node.id)
+    }
+}

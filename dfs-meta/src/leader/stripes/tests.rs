@@ -1,0 +1,343 @@
+//! Runs the survey and the planner against the real state machine. Every job succeeds at once.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use dfs_common::{
+    ChunkId, ChunkRef, ChunkSlice, ClusterId, FileKind, InodeId, NodeId, SessionId, UploadId, Uuid,
+    commit::{Edit, FileCommit},
+    credential::Capability,
+    erasure::{ErasureMode, ErasurePolicy, ErasureScheme, Stripe},
+    node::NodeState,
+};
+use dfs_fsm::{
+    ClusterSettings, Command, CommandBatch, CommandReply, ErasureChange, FsOp, MetaState,
+};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
+
+use super::{
+    planner::{StripePlanner, check_topology},
+    survey::{ChunkGrouping, StripeSurvey},
+    totals, verification_of,
+};
+use crate::leader::{
+    jobs::{spec::StripePurpose, table::JobTable},
+    placement::policy::Candidate,
+    settings::LeaderSettings,
+};
+
+const MIB: u32 = 1 << 20;
+const SECOND_NS: i64 = 1_000_000_000;
+
+fn scheme(text: &str) -> ErasureScheme {
+    let mode = text.parse().ok();
+    mode.and_then(ErasureMode::scheme).expect("a scheme")
+}
+
+/// Nodes on hosts of their own, as many in each rack as `racks` says.
+fn candidates(racks: &[usize]) -> Vec<Candidate> {
+    let racks = racks.iter().enumerate();
+    let racks = racks.flat_map(|(rack, nodes)| std::iter::repeat_n(rack, *nodes));
+    let nodes = (1..).zip(racks).map(|(id, rack)| Candidate {
+        id: NodeId(id),
+        state: NodeState::Alive,
+        draining: false,
+        rack: format!("rack-{rack}"),
+        host: format!("host-{id}"),
+        capacity_bytes: 1 << 40,
+        used_bytes: 0,
+        outstanding_bytes: 0,
+        active_streams: 0,
+        recently_failed: false,
+    });
+    nodes.collect()
+}
+
+struct Cluster {
+    state: MetaState,
+    nodes: Vec<Candidate>,
+    now_ns: i64,
+    session: SessionId,
+    seq: u64,
+    rng: StdRng,
+    /// Every stripe that was ever created.
+    stripes: Vec<Stripe>,
+}
+
+impl Cluster {
+    fn new(racks: &[usize], mode: &str, after_s: u32) -> Self {
+        let mut cluster = Self {
+            state: MetaState::default(),
+            nodes: candidates(racks),
+            now_ns: SECOND_NS,
+            session: SessionId(0),
+            seq: 0,
+            rng: StdRng::seed_from_u64(1),
+            stripes: Vec::new(),
+        };
+        cluster.apply(Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings: ClusterSettings::default(),
+        });
+        for node in cluster.nodes.clone() {
+            cluster.apply(Command::RegisterNode {
+                uuid: Uuid([node.id.0 as u8; 16]),
+                name: node.host.clone(),
+                address: format!("{}:4000", node.host),
+                rack: node.rack,
+                capacity_bytes: node.capacity_bytes,
+                incarnation: 1,
+            });
+        }
+        let CommandReply::Session { session } = cluster.apply(Command::OpenSession {
+            client_id: Uuid([99; 16]),
+            description: String::new(),
+            credential: crate::test_support::unrestricted(),
+        }) else {
+            panic!("no session");
+        };
+        cluster.session = session;
+        cluster.apply(Command::Erasure(ErasureChange::SetPolicy(ErasurePolicy {
+            mode: Some(ErasureMode::On(scheme(mode))),
+            after_s: Some(after_s),
+        })));
+        cluster
+    }
+
+    fn apply(&mut self, command: Command) -> CommandReply {
+        let mut results = self.state.apply(&CommandBatch {
+            now_ns: self.now_ns,
+            commands: vec![command],
+        });
+        results.remove(0).expect("the command is valid")
+    }
+
+    fn mutate(&mut self, op: FsOp) -> CommandReply {
+        self.seq += 1;
+        self.apply(Command::Mutate {
+            session: self.session,
+            seq: self.seq,
+            acked: self.seq - 1,
+            op,
+        })
+    }
+
+    /// Creates a file with chunks of these lengths, each on three random nodes.
+    fn create(&mut self, lengths: &[u32]) -> InodeId {
+        let CommandReply::Mutated { attr, .. } = self.mutate(FsOp::Mknod {
+            parent: InodeId::ROOT,
+            name: self.seq.to_string().into(),
+            kind: FileKind::File,
+            mode: 0o644,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+        }) else {
+            panic!("no inode");
+        };
+        let upload = UploadId::generate(attr.ino);
+        let mut file = FileCommit::new(attr.ino);
+        for (index, &length) in (0..).zip(lengths) {
+            let nodes = self.nodes.iter().map(|node| node.id);
+            file.chunks.push(ChunkRef {
+                id: ChunkId::derive(upload, index.into(), 0),
+                length,
+                sha256: [1; 32],
+                replicas: nodes.choose_multiple(&mut self.rng, 3).into(),
+                capability: Capability::NONE,
+            });
+            file.edits.push(Edit::Append(ChunkSlice {
+                chunk: index,
+                offset: 0,
+                length,
+            }));
+        }
+        self.commit(file);
+        attr.ino
+    }
+
+    fn truncate(&mut self, ino: InodeId) {
+        self.commit(FileCommit {
+            edits: vec![Edit::Truncate { size: 0 }],
+            ..FileCommit::new(ino)
+        });
+    }
+
+    fn commit(&mut self, file: FileCommit) {
+        let reply = self.mutate(FsOp::Commit { files: vec![file] });
+        assert!(matches!(&reply, CommandReply::Committed { files } if files[0].is_ok()));
+    }
+
+    /// Lets `seconds` pass, and does all the work that is due then.
+    fn convert_after(&mut self, seconds: i64) {
+        self.now_ns += seconds * SECOND_NS;
+        let settings = LeaderSettings::default();
+        let table = JobTable::new(&settings, 0, Instant::now());
+        for _ in 0..10 {
+            let survey = StripeSurvey::run(
+                &self.state,
+                &self.nodes,
+                ChunkGrouping::ByFile,
+                self.now_ns,
+                self.rng.random(),
+            );
+            if survey.describe_work().is_none() {
+                return;
+            }
+            for task in survey.tasks() {
+                let mut planner =
+                    StripePlanner::new(&settings, &self.state, &table, &mut self.nodes);
+                let spec = planner.plan(task, &mut self.rng).expect("can be placed");
+                assert_ne!(Some(spec.writer), spec.verifier);
+                let data = spec
+                    .outputs
+                    .iter()
+                    .filter(|(index, _)| *index < spec.stripe.data_count());
+                let replicas = data.map(|(index, node)| (spec.stripe.members[*index].id, *node));
+                let replicas = replicas.collect();
+                self.apply(Command::ReplicasAdded { replicas });
+                let hashes = vec![[2; 32]; spec.stripe.parity().len()];
+                let stripe = verification_of(&spec, &hashes).expect("complete").stripe;
+                let StripePurpose::Encode { replaces, .. } = spec.purpose else {
+                    panic!("the policy has not changed");
+                };
+                self.stripes.push(stripe.clone());
+                self.apply(Command::Erasure(ErasureChange::CreateStripe {
+                    stripe,
+                    replaces,
+                }));
+            }
+        }
+        panic!("the conversion does not settle");
+    }
+
+    /// The bytes on the disks per byte of those chunks that are large enough for stripes.
+    fn overhead(&self) -> f64 {
+        let sums = totals(&self.state);
+        let encoded = sums.data_bytes + sums.parity_bytes + sums.dead_bytes;
+        (encoded + 3 * sums.replicated_bytes) as f64
+            / (sums.data_bytes + sums.replicated_bytes) as f64
+    }
+}
+
+#[test]
+fn topology_must_survive_the_loss_of_a_rack_or_host() {
+    let check = |racks: &[usize], mode| check_topology(&candidates(racks), scheme(mode));
+    for (racks, mode) in [
+        (&[6][..], "4+2"),
+        (&[2, 2, 2], "4+2"),
+        (&[4, 4, 4, 2], "10+4"),
+    ] {
+        assert_eq!(check(racks, mode), Ok(()));
+    }
+    for (racks, mode, reason) in [
+        (&[5][..], "4+2", "needs 6 storage nodes"),
+        (&[10, 10], "4+2", "the racks then have room for 4"),
+        (&[9, 9, 2], "6+3", "the racks then have room for 8"),
+    ] {
+        let error = check(racks, mode).expect_err(mode);
+        assert!(error.contains(reason), "{error}");
+    }
+    let mut on_two_hosts = candidates(&[6]);
+    for node in &mut on_two_hosts {
+        node.host = (node.id.0 % 2).to_string();
+    }
+    let error = check_topology(&on_two_hosts, scheme("4+2")).expect_err("two hosts");
+    assert!(error.contains("the hosts then have room for 4"), "{error}");
+}
+
+#[test]
+fn no_rack_gets_more_than_m_members() {
+    let mut cluster = Cluster::new(&[6, 3, 2], "4+2", 0);
+    cluster.create(&[4 * MIB; 200]);
+    cluster.convert_after(0);
+    assert_eq!(cluster.stripes.len(), 50);
+    for stripe in &cluster.stripes {
+        let mut racks: BTreeMap<&str, usize> = BTreeMap::new();
+        for member in &stripe.members {
+            let node = &cluster.nodes[member.replicas[0].0 as usize - 1];
+            *racks.entry(&node.rack).or_default() += 1;
+        }
+        assert_eq!(racks.into_values().max(), Some(2));
+    }
+}
+
+#[test]
+fn full_cluster_is_converted_by_mixing_files() {
+    let mut cluster = Cluster::new(&[6], "4+2", 0);
+    let nodes = cluster.nodes.clone();
+    for half in nodes.chunks(3).cycle().take(8) {
+        cluster.nodes = half.to_vec();
+        cluster.create(&[MIB; 4]);
+    }
+    cluster.nodes = nodes;
+    for node in &mut cluster.nodes {
+        node.used_bytes = node.capacity_bytes;
+    }
+    let settings = LeaderSettings::default();
+    let table = JobTable::new(&settings, 0, Instant::now());
+    let Cluster {
+        state,
+        nodes,
+        now_ns,
+        rng,
+        ..
+    } = &mut cluster;
+    let placeable = [ChunkGrouping::ByFile, ChunkGrouping::Random].map(|grouping| {
+        let survey = StripeSurvey::run(state, nodes, grouping, *now_ns, 1);
+        let mut planner = StripePlanner::new(&settings, state, &table, nodes);
+        survey
+            .tasks()
+            .iter()
+            .any(|task| planner.plan(task, rng).is_ok())
+    });
+    assert_eq!(placeable, [false, true]);
+}
+
+#[test]
+fn only_cold_and_large_chunks_are_encoded() {
+    let mut cluster = Cluster::new(&[6], "4+2", 100);
+    cluster.create(&[MIB; 6]);
+    cluster.create(&[MIB / 4 - 1; 4]);
+    cluster.convert_after(99);
+    assert_eq!(cluster.stripes.len(), 0);
+    cluster.convert_after(1);
+    assert_eq!(cluster.stripes.len(), 1);
+    // No other chunks have arrived to fill the second stripe.
+    cluster.convert_after(10);
+    let lengths: Vec<usize> = cluster.stripes.iter().map(Stripe::data_count).collect();
+    assert_eq!(lengths, [4, 2]);
+}
+
+#[test]
+fn files_that_fill_stripes_need_no_repacking() {
+    let mut cluster = Cluster::new(&[7], "4+2", 0);
+    let files: Vec<InodeId> = (0..20).map(|_| cluster.create(&[4 * MIB; 8])).collect();
+    cluster.convert_after(10);
+    files
+        .iter()
+        .step_by(2)
+        .for_each(|ino| cluster.truncate(*ino));
+    cluster.convert_after(10);
+    assert_eq!(cluster.stripes.len(), 40);
+    assert_eq!(cluster.overhead(), 1.5);
+}
+
+#[test]
+fn space_stays_bounded_for_files_of_any_size() {
+    for (mode, nodes) in [("2+1", 3), ("4+2", 7), ("6+3", 9), ("10+4", 15)] {
+        let mut cluster = Cluster::new(&[nodes], mode, 0);
+        let mut files = Vec::new();
+        for _ in 0..1000 {
+            let length = cluster.rng.random_range(MIB / 4..=4 * MIB);
+            files.push(cluster.create(&[length]));
+        }
+        cluster.convert_after(10);
+        assert!(cluster.overhead() <= 1.55, "{mode}: {}", cluster.overhead());
+        for ino in files.into_iter().choose_multiple(&mut cluster.rng, 500) {
+            cluster.truncate(ino);
+        }
+        cluster.convert_after(10);
+        assert!(cluster.overhead() <= 1.8, "{mode}: {}", cluster.overhead());
+    }
+}

@@ -1,0 +1,268 @@
+//! `DecodeChunk`: computes a range of a data chunk from the other members of its stripe.
+//!
+//! The other members may belong to files that the caller cannot read. That is why a storage node
+//! decodes, and why neither the response nor an error tells anything about them.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    num::NonZeroUsize,
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use dfs_common::{
+    ChunkId, ChunkRef, ErrorCode, NodeId,
+    checksum::{self, BLOCK_BYTES},
+    erasure::Stripe,
+};
+use dfs_proto::{DECODE_BYTES_MAX, convert::id_bytes, status::RpcError, v1};
+use dfs_rpc::leader::LeaderClient;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use lru::LruCache;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::{access::Requester, replica_reader::ReplicaReader, validate};
+use crate::{budget::WAIT_LIMIT, erasure::StripeCode, node::StorageNode};
+
+/// Number of chunks whose stripes are cached: a few MB.
+const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
+/// How long a stripe is cached, and how long a node that has failed is tried last.
+const MEMORY_TIME: Duration = Duration::from_secs(10);
+/// Time without any completed read after which another member is read as well.
+const HEDGE_DELAY: Duration = Duration::from_millis(200);
+/// How long the leader is asked for a stripe.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A stripe, and the means to read it.
+#[derive(Debug)]
+struct LocatedStripe {
+    stripe: Stripe,
+    /// The index of the chunk by which it was looked up.
+    index: usize,
+    reader: ReplicaReader,
+    located_at: Instant,
+}
+
+/// Serves degraded reads.
+#[derive(Debug)]
+pub(crate) struct ChunkDecoder {
+    node: Arc<StorageNode>,
+    meta: Arc<LeaderClient>,
+    stripes: Mutex<LruCache<ChunkId, Arc<LocatedStripe>>>,
+    /// When each node last failed, or was too slow.
+    failures: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+impl ChunkDecoder {
+    pub(crate) fn new(node: Arc<StorageNode>, meta: Arc<LeaderClient>) -> Self {
+        Self {
+            node,
+            meta,
+            stripes: Mutex::new(LruCache::new(CACHED_MAX)),
+            failures: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn handle(
+        &self,
+        requester: &Requester,
+        request: v1::DecodeChunkRequest,
+    ) -> Result<v1::DecodeChunkResponse, RpcError> {
+        let node = &self.node;
+        let _slot = requester.admit(node)?;
+        validate::destination(node, &request.cluster_id, request.node_id)?;
+        let range = request.range.unwrap_or_default();
+        let id = validate::chunk_id(&range.chunk_id)?;
+        requester.check_read(node, "DecodeChunk", id, &range.capability)?;
+        let range = range.offset..range.offset.saturating_add(range.length);
+        let cached = self.stripes.lock().get(&id).cloned();
+        // If the cached stripe fails, its members may have moved.
+        if let Some(cached) = cached.filter(|cached| cached.located_at.elapsed() < MEMORY_TIME)
+            && let Ok(response) = self.decode(&cached, range.clone()).await
+        {
+            return Ok(response);
+        }
+        let located = Arc::new(self.locate(id).await?);
+        self.stripes.lock().put(id, Arc::clone(&located));
+        self.decode(&located, range).await
+    }
+
+    async fn locate(&self, id: ChunkId) -> Result<LocatedStripe, RpcError> {
+        let request = v1::GetChunkLocationsRequest {
+            chunk_ids: vec![id_bytes(id.as_bytes())],
+            ..v1::GetChunkLocationsRequest::default()
+        };
+        let mut response = self.meta.send_within(LOCATE_TIMEOUT, &request).await?;
+        let stripe = response.stripes.pop().map(Stripe::try_from).transpose()?;
+        let located = stripe.and_then(|stripe| {
+            Some(LocatedStripe {
+                index: stripe.data().iter().position(|chunk| chunk.id == id)?,
+                stripe,
+                reader: ReplicaReader::new(&self.node, &self.meta, response.nodes),
+                located_at: Instant::now(),
+            })
+        });
+        located.ok_or_else(|| {
+            let message = format!("cannot decode chunk {id}: it is not in a stripe");
+            RpcError::new(ErrorCode::NotFound, message)
+        })
+    }
+
+    async fn decode(
+        &self,
+        located: &LocatedStripe,
+        range: Range<u32>,
+    ) -> Result<v1::DecodeChunkResponse, RpcError> {
+        let LocatedStripe { stripe, index, .. } = located;
+        let chunk = &stripe.members[*index];
+        check_range(chunk, &range)?;
+        let length = range.len();
+        // The sources, and as many decoded and encoded ranges as there are parity chunks.
+        let bytes = (stripe.members.len() + stripe.parity().len()) * length;
+        let budget = self.node.budgets().decodes();
+        // The size of the reservation would reveal the number of members.
+        let _memory = (budget.acquire_within(bytes as u64, WAIT_LIMIT).await).map_err(|_| {
+            RpcError::new(ErrorCode::Overloaded, "cannot allocate memory for the read")
+        })?;
+        let sources = self.read_sources(located, &range).await?;
+        let code = StripeCode::of(stripe);
+        let index = *index;
+        let decode = move || {
+            let data = code.decode_verified(&sources, index, length)?;
+            Ok::<_, RpcError>((checksum::block_crcs(&data), data))
+        };
+        let (block_crc32c, data) = self.node.pool().run(decode).await??;
+        self.node.stats().record_decoded(length as u64);
+        Ok(v1::DecodeChunkResponse {
+            header: Some(v1::GetChunkHeader {
+                chunk_length: chunk.length,
+                offset: range.start,
+                length: length as u32,
+                sha256: id_bytes(&chunk.sha256),
+                block_crc32c,
+            }),
+            data: data.into(),
+        })
+    }
+
+    /// Returns `range` of K other members, each with its index. Reads no more unless one fails or is
+    /// slow.
+    async fn read_sources(
+        &self,
+        located: &LocatedStripe,
+        range: &Range<u32>,
+    ) -> Result<Vec<(usize, Vec<u8>)>, RpcError> {
+        let stripe = &located.stripe;
+        let needed = stripe.data_count();
+        // The range of a member that ends before it consists of padding.
+        let mut sources: Vec<(usize, Vec<u8>)> = (0..stripe.members.len())
+            .filter(|index| stripe.members[*index].length <= range.start)
+            .map(|index| (index, Vec::new()))
+            .collect();
+        let mut untried = self.rank_replicas(located)?;
+        let mut pending: Vec<(usize, NodeId)> = Vec::new();
+        let mut reads = FuturesUnordered::new();
+        let mut hedges = 0;
+        let mut is_any_unreachable = false;
+        while sources.len() < needed {
+            while sources.len() + pending.len() < needed + hedges
+                && let Some(at) = untried.iter().position(|(index, _)| {
+                    sources.iter().all(|(other, _)| other != index)
+                        && pending.iter().all(|(other, _)| other != index)
+                })
+            {
+                let (index, replica) = untried.remove(at).expect("it was found");
+                pending.push((index, replica));
+                reads.push(async move {
+                    let member = &stripe.members[index];
+                    let end = range.end.next_multiple_of(BLOCK_BYTES as u32);
+                    let blocks = range.start..end.min(member.length);
+                    let data = located.reader.read(member, replica, &blocks, &blocks).await;
+                    (index, replica, data)
+                });
+            }
+            let finished = tokio::select! {
+                biased;
+                finished = reads.next() => finished,
+                () = sleep(HEDGE_DELAY) => {
+                    pending.iter().for_each(|(_, replica)| self.record_failure(*replica));
+                    hedges = pending.len();
+                    continue;
+                }
+            };
+            let Some((index, replica, data)) = finished else {
+                return Err(undecodable(
+                    stripe.members[located.index].id,
+                    is_any_unreachable,
+                ));
+            };
+            pending.retain(|(other, _)| *other != index);
+            match data {
+                Ok(data) => sources.push((index, data)),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot read a member of a stripe");
+                    if !matches!(error.code, ErrorCode::Corrupt | ErrorCode::ChunkMissing) {
+                        is_any_unreachable = true;
+                        self.record_failure(replica);
+                    }
+                }
+            }
+        }
+        Ok(sources)
+    }
+
+    /// Returns the replicas of the other members as (index, node), best first. Data chunks precede
+    /// parity, because each parity chunk among the sources means another chunk to decode.
+    fn rank_replicas(
+        &self,
+        located: &LocatedStripe,
+    ) -> Result<VecDeque<(usize, NodeId)>, RpcError> {
+        let local = self.node.member()?.node;
+        let members = located.stripe.members.iter().enumerate();
+        let mut replicas: Vec<(usize, NodeId)> = members
+            .filter(|(index, _)| *index != located.index)
+            .flat_map(|(index, member)| member.replicas.iter().map(move |node| (index, *node)))
+            .collect();
+        let mut failures = self.failures.lock();
+        failures.retain(|_, at| at.elapsed() < MEMORY_TIME);
+        replicas.sort_by_key(|(_, node)| {
+            let is_unresponsive = !located.reader.is_responsive(*node);
+            (is_unresponsive, failures.contains_key(node), *node != local)
+        });
+        Ok(replicas.into())
+    }
+
+    fn record_failure(&self, node: NodeId) {
+        self.failures.lock().insert(node, Instant::now());
+    }
+}
+
+fn check_range(chunk: &ChunkRef, range: &Range<u32>) -> Result<(), RpcError> {
+    let is_boundary = |offset: u32| (offset as usize).is_multiple_of(BLOCK_BYTES);
+    if (1..=DECODE_BYTES_MAX).contains(&range.len())
+        && range.end <= chunk.length
+        && is_boundary(range.start)
+        && (is_boundary(range.end) || range.end == chunk.length)
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot decode the bytes {range:?} of chunk {}: the range must consist of its blocks, and \
+         have at most {DECODE_BYTES_MAX} bytes",
+        chunk.id
+    );
+    Err(RpcError::new(ErrorCode::InvalidArgument, message))
+}
+
+fn undecodable(chunk: ChunkId, is_any_unreachable: bool) -> RpcError {
+    let (code, state) = if is_any_unreachable {
+        (ErrorCode::NotEnoughNodes, "unreachable")
+    } else {
+        (ErrorCode::ChunkMissing, "lost")
+    };
+    let message =
+        format!("cannot decode chunk {chunk}: too many members of its stripe are {state}");
+    RpcError::new(code, message)
+}

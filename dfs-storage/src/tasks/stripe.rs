@@ -1,0 +1,325 @@
+//! Executes stripe jobs: computes parity, rebuilds lost members, copies members, and verifies what
+//! another node has written.
+//!
+//! Every source is read whole and checked against the SHA-256 in the metadata, and so is every member
+//! that is computed, except new parity. That has no SHA-256 yet, so the leader has a second node
+//! compute it again.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dfs_common::{
+    ChunkRef, ErrorCode, NodeId, checksum, erasure::Stripe, layout::PACKED_BYTES_LIMIT,
+};
+use dfs_proto::{
+    convert::{id_bytes, malformed},
+    status::RpcError,
+    v1::{self, StripeAction},
+};
+use dfs_rpc::{leader::LeaderClient, stream::MESSAGE_BYTES};
+use dfs_sys::failpoint::{self, Failpoint};
+use futures::{StreamExt as _, future::try_join_all, stream};
+use tokio::sync::mpsc;
+
+use crate::{
+    engine::{ChunkInfo, SpaceClass},
+    erasure::StripeCode,
+    service::{
+        replica,
+        replica_reader::ReplicaReader,
+        replicate::{self, ReceiverTimeouts},
+        replicate_batch,
+        write_path::WritePath,
+    },
+};
+
+/// Number of sources that a job reads at a time.
+const READS_MAX: usize = 2;
+
+/// Runs a job.
+pub(super) async fn run(
+    writes: &WritePath,
+    meta: &Arc<LeaderClient>,
+    job: v1::StripeJob,
+) -> Result<v1::StripeResult, RpcError> {
+    let action = job.action();
+    let stripe = Stripe::try_from(job.stripe.unwrap_or_default())?;
+    let outputs = job.outputs.iter();
+    let outputs: Vec<(usize, NodeId)> = outputs
+        .map(|output| (output.member as usize, NodeId(output.node_id)))
+        .collect();
+    if outputs
+        .iter()
+        .any(|(index, _)| *index >= stripe.members.len())
+    {
+        return Err(malformed("output of a stripe job"));
+    }
+    let mut task = StripeTask {
+        reader: ReplicaReader::new(writes.node(), meta, job.nodes),
+        writes,
+        stripe,
+        outputs,
+    };
+    let parity_sha256 = match action {
+        StripeAction::Encode => task.encode().await?,
+        StripeAction::VerifyParity => task.verify_parity().await?,
+        StripeAction::Restore => task.restore().await.map(|()| Vec::new())?,
+        StripeAction::VerifyReplicas => task.read_back().await.map(|()| Vec::new())?,
+        StripeAction::Unspecified => return Err(malformed("action of a stripe job")),
+    };
+    failpoint::hit(Failpoint::StripeJobFinished);
+    Ok(v1::StripeResult {
+        parity_sha256: parity_sha256.iter().map(|hash| id_bytes(hash)).collect(),
+    })
+}
+
+/// The content of a member, with its checksums.
+struct MemberData {
+    index: usize,
+    info: ChunkInfo,
+    data: Bytes,
+}
+
+/// A validated stripe job.
+struct StripeTask<'a> {
+    writes: &'a WritePath,
+    reader: ReplicaReader,
+    /// A member loses its replicas here once they have all failed.
+    stripe: Stripe,
+    /// Pairs of a member's index and the node that gets a replica of it.
+    outputs: Vec<(usize, NodeId)>,
+}
+
+impl StripeTask<'_> {
+    /// Stores the parity and the data chunks that move. Returns the SHA-256 of each parity chunk.
+    async fn encode(&mut self) -> Result<Vec<[u8; 32]>, RpcError> {
+        let _memory = self.reserve_memory(self.stripe.parity().len()).await;
+        let parity = self.compute(&self.parity_indexes()).await?;
+        let hashes = parity.iter().map(|member| member.info.sha256).collect();
+        self.store_all(parity, SpaceClass::Reclaiming).await?;
+        for index in self.output_members() {
+            if index < self.stripe.data_count() {
+                self.copy(index, SpaceClass::Reclaiming).await?;
+            }
+        }
+        Ok(hashes)
+    }
+
+    /// Returns the SHA-256 that each parity chunk must have. If the writer has reported the same, also
+    /// checks that the nodes have those bytes.
+    async fn verify_parity(&mut self) -> Result<Vec<[u8; 32]>, RpcError> {
+        let memory = self.reserve_memory(self.stripe.parity().len()).await;
+        let parity = self.compute(&self.parity_indexes()).await?;
+        let hashes: Vec<_> = parity.into_iter().map(|chunk| chunk.info.sha256).collect();
+        drop(memory);
+        let reported = self.stripe.parity().iter().map(|chunk| &chunk.sha256);
+        if reported.eq(&hashes) {
+            self.read_back().await?;
+        }
+        Ok(hashes)
+    }
+
+    /// Stores the outputs. All that have no replica are computed together, from one read of K members.
+    async fn restore(&mut self) -> Result<(), RpcError> {
+        let (lost, present): (Vec<usize>, Vec<usize>) = (self.output_members().into_iter())
+            .partition(|index| self.stripe.members[*index].replicas.is_empty());
+        let _memory = self.reserve_memory(lost.len()).await;
+        if !lost.is_empty() {
+            let rebuilt = self.compute(&lost).await?;
+            let expected = |member: &MemberData| self.stripe.members[member.index].sha256;
+            if let Some(wrong) = rebuilt.iter().find(|m| m.info.sha256 != expected(m)) {
+                let chunk = wrong.info.id;
+                tracing::error!(%chunk, "a rebuilt chunk has the wrong SHA-256 and is discarded");
+                let message = format!("chunk {chunk} was rebuilt with the wrong SHA-256");
+                return Err(RpcError::new(ErrorCode::Internal, message));
+            }
+            self.store_all(rebuilt, SpaceClass::Regular).await?;
+        }
+        for index in present {
+            self.copy(index, SpaceClass::Regular).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_back(&self) -> Result<(), RpcError> {
+        for (index, node) in &self.outputs {
+            let member = &self.stripe.members[*index];
+            self.reader.verify(member, *node).await?;
+        }
+        Ok(())
+    }
+
+    fn parity_indexes(&self) -> Vec<usize> {
+        (self.stripe.data_count()..self.stripe.members.len()).collect()
+    }
+
+    /// The indexes of the members among the outputs, each once.
+    fn output_members(&self) -> Vec<usize> {
+        let is_output = |index: &usize| self.outputs.iter().any(|(member, _)| member == index);
+        (0..self.stripe.members.len()).filter(is_output).collect()
+    }
+
+    /// One reservation covers the outputs and the reads, so that jobs cannot deadlock.
+    async fn reserve_memory(&self, computed: usize) -> impl Sized + use<> {
+        let bytes = (computed + READS_MAX) as u64 * u64::from(self.stripe.member_length());
+        self.writes.node().budgets().jobs().acquire(bytes).await
+    }
+
+    /// Computes the members `wanted` from K others. If one of those fails, starts over without it.
+    async fn compute(&mut self, wanted: &[usize]) -> Result<Vec<MemberData>, RpcError> {
+        let mut last_error = None;
+        loop {
+            let is_source = |index: &usize| {
+                !wanted.contains(index) && !self.stripe.members[*index].replicas.is_empty()
+            };
+            let sources: Vec<usize> = (0..self.stripe.members.len())
+                .filter(is_source)
+                .take(self.stripe.data_count())
+                .collect();
+            if sources.len() < self.stripe.data_count() {
+                return Err(last_error.unwrap_or_else(|| malformed("sources of a stripe job")));
+            }
+            match self.combine(&sources, wanted).await? {
+                Ok(outputs) => {
+                    let members = wanted.iter().zip(outputs);
+                    let checksummed = members.map(|(index, data)| self.checksum(*index, data));
+                    return try_join_all(checksummed).await;
+                }
+                Err((failed, error)) => {
+                    self.stripe.members[failed].replicas.clear();
+                    last_error = Some(error);
+                }
+            }
+        }
+    }
+
+    /// The inner error names the source that could not be read.
+    async fn combine(
+        &self,
+        sources: &[usize],
+        wanted: &[usize],
+    ) -> Result<Result<Vec<Vec<u8>>, (usize, RpcError)>, RpcError> {
+        let length = self.stripe.member_length() as usize;
+        let mut combiner = StripeCode::of(&self.stripe).combine(sources, wanted, length)?;
+        let reads: Vec<_> = (sources.iter().copied().enumerate())
+            .map(|(position, index)| async move {
+                (position, self.read(&self.stripe.members[index]).await)
+            })
+            .collect();
+        let mut reads = stream::iter(reads).buffer_unordered(READS_MAX);
+        while let Some((position, data)) = reads.next().await {
+            let data = match data {
+                Ok(data) => data,
+                Err(error) => return Ok(Err((sources[position], error))),
+            };
+            let add = move || combiner.add(position, &data).map(|()| combiner);
+            combiner = self.writes.node().pool().run(add).await??;
+        }
+        Ok(Ok(combiner.finish()))
+    }
+
+    /// Reads any replica of `member`, preferably the local one.
+    async fn read(&self, member: &ChunkRef) -> Result<Vec<u8>, RpcError> {
+        let local = self.writes.node().member()?.node;
+        let mut replicas = member.replicas.clone();
+        replicas.sort_by_key(|replica| *replica != local);
+        let mut last_error = malformed("source of a stripe job");
+        for replica in replicas {
+            match self.reader.read_whole(member, replica).await {
+                Ok(data) => return Ok(data),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Removes the padding from the content of a member, and computes its checksums.
+    async fn checksum(&self, index: usize, mut data: Vec<u8>) -> Result<MemberData, RpcError> {
+        let ChunkRef { id, length, .. } = self.stripe.members[index];
+        let upload_id = self.stripe.id.upload_id();
+        data.truncate(length as usize);
+        let describe = move || MemberData {
+            index,
+            info: ChunkInfo {
+                id,
+                upload_id,
+                length,
+                sha256: checksum::sha256(&data),
+                block_crcs: checksum::block_crcs(&data),
+            },
+            data: data.into(),
+        };
+        Ok(self.writes.node().pool().run(describe).await?)
+    }
+
+    async fn copy(&self, index: usize, class: SpaceClass) -> Result<(), RpcError> {
+        let data = self.read(&self.stripe.members[index]).await?;
+        let member = self.checksum(index, data).await?;
+        self.store_all(vec![member], class).await
+    }
+
+    /// Stores each of `members` on the nodes that the outputs name for it.
+    async fn store_all(&self, members: Vec<MemberData>, class: SpaceClass) -> Result<(), RpcError> {
+        let stores = self.outputs.iter().filter_map(|(index, target)| {
+            let member = members.iter().find(|member| member.index == *index)?;
+            Some(self.store(member, *target, class))
+        });
+        try_join_all(stores).await.map(drop)
+    }
+
+    async fn store(
+        &self,
+        member: &MemberData,
+        target: NodeId,
+        class: SpaceClass,
+    ) -> Result<(), RpcError> {
+        self.send(member, target, class).await.map_err(|error| {
+            let id = member.info.id;
+            let message = format!(
+                "cannot store chunk {id} on node {target}: {}",
+                error.message
+            );
+            RpcError::new(error.code, message)
+        })?;
+        failpoint::hit(Failpoint::StripeMemberStored);
+        Ok(())
+    }
+
+    async fn send(
+        &self,
+        MemberData { info, data, .. }: &MemberData,
+        target: NodeId,
+        class: SpaceClass,
+    ) -> Result<(), RpcError> {
+        let node = self.writes.node();
+        let membership = node.member()?;
+        let address = self.reader.address(target)?;
+        let timeouts = ReceiverTimeouts {
+            timeout: node.transfers().stall,
+            contended: None,
+        };
+        if info.length < PACKED_BYTES_LIMIT {
+            let chunks = std::slice::from_ref(info);
+            let request = replicate_batch::request(membership.cluster, target, None, chunks);
+            let replicator = node.replicator();
+            let sent = replicator.send(address, request, data.clone(), timeouts, || ());
+            return sent.await;
+        }
+        if target == membership.node {
+            return replica::store_local(self.writes, info.clone(), class, data.clone()).await;
+        }
+        let header = v1::PutChunkHeader {
+            may_use_reserve: class == SpaceClass::Reclaiming,
+            ..replicate::header(info, membership.cluster.as_bytes(), target)
+        };
+        let pieces = data
+            .chunks(MESSAGE_BYTES)
+            .map(|piece| data.slice_ref(piece));
+        let (queue, batches) = mpsc::channel(1);
+        queue
+            .try_send(pieces.collect())
+            .expect("the queue is empty");
+        let channel = node.peers().get(address)?;
+        replicate::send(channel, header, batches, timeouts, |_| ()).await
+    }
+}

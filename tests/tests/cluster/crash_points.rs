@@ -7,6 +7,7 @@ mod compaction;
 mod metadata;
 mod repair;
 mod storage;
+mod stripes;
 mod subvolumes;
 
 use std::{

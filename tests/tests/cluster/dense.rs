@@ -20,9 +20,8 @@ const NODE: &str = "storage-1";
 const FILES_PER_DIR: u64 = 1000;
 /// One in this many chunks is a chunk file.
 const CHUNK_FILE_STEP: usize = 11;
-/// Size of an entry of a full chunk report, and entries per page.
+/// Size of an entry of a full chunk report.
 const REPORT_ENTRY_BYTES: u64 = 64;
-const REPORT_PAGE: u64 = 1000;
 
 #[test]
 fn dense_node_starts_quickly_in_bounded_memory_and_reconciles_by_digests() -> Result<()> {
@@ -52,15 +51,11 @@ fn dense_node_starts_quickly_in_bounded_memory_and_reconciles_by_digests() -> Re
     })?;
     let dense_start = time_first_read(&mut cluster)?;
 
-    // The node has registered again, so the leader asks for a full chunk report. It is complete when
-    // its bytes stop growing.
-    let mut report_bytes = 0;
+    // The node has registered again, so the leader asks for a full chunk report.
     wait::within("the chunk report is complete", limit, || {
-        thread::sleep(Duration::from_secs(2));
-        let bytes = metric("dfs_storage_chunk_report_bytes_total").map_or(0, |bytes| bytes as u64);
-        // Each page names the chunk id after which it starts, and so does its request.
-        std::mem::replace(&mut report_bytes, bytes) == bytes && bytes > chunks / REPORT_PAGE * 80
+        metric("dfs_storage_chunk_reports_total").is_ok_and(|reports| reports > 0.0)
     })?;
+    let report_bytes = metric("dfs_storage_chunk_report_bytes_total")? as u64;
     peak_bytes = peak_bytes.max(cluster.node(NODE).peak_memory()?);
     println!(
         "{chunks} chunks: peak {} MiB, first read after {dense_start:?} ({sparse_start:?} with \

@@ -24,6 +24,7 @@ mod disk_cache;
 mod disks;
 mod doctor;
 mod drain;
+mod erasure;
 mod failures;
 mod follower_reads;
 mod full;

@@ -3,8 +3,9 @@
 use std::{
     ffi::OsString,
     net::SocketAddr,
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -20,8 +21,9 @@ use dfs_rpc::{
     sim_hooks::{SimConnecting, SimHooks, SimIncoming},
 };
 use dfs_storage::{
-    engine::inspect::{self, ReplicaLocation},
+    engine::inspect::{self, ReplicaKind, ReplicaLocation},
     report::heartbeat::HeartbeatInterceptor,
+    volume::set::VolumeSet,
 };
 use dfs_test_model::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
@@ -93,6 +95,7 @@ pub(crate) enum Rotation {
 #[derive(Default)]
 pub(crate) struct ProcessProbe {
     pub(crate) raft: Option<raft::RaftHandle>,
+    volumes: Weak<VolumeSet>,
     /// Why the process exited on its own.
     pub(crate) exit_reason: Option<String>,
 }
@@ -328,6 +331,30 @@ impl SimCluster {
             .iter()
             .flat_map(|dir| inspect::replicas(dir).expect("the data directory is readable"))
             .collect()
+    }
+
+    /// Returns the content of `chunk`, if any disk has an intact replica.
+    pub(crate) fn read_chunk(&self, chunk: &ChunkRef) -> Option<Vec<u8>> {
+        let storages = self.with_role(Role::Storage).into_iter();
+        let replicas = storages.flat_map(|index| self.replicas(index));
+        replicas
+            .filter(|replica| replica.id == chunk.id)
+            .find_map(|replica| {
+                let _bypass = RealIoGuard::new();
+                let mut data = vec![0; chunk.length as usize];
+                let file = std::fs::File::open(&replica.path).ok()?;
+                file.read_exact_at(&mut data, replica.offset).ok()?;
+                (dfs_common::checksum::sha256(&data) == chunk.sha256).then_some(data)
+            })
+    }
+
+    /// Whether a replica on the disk of a storage node is a record that the node has deleted. The
+    /// deletion is durable in the index, but a power failure may undo its mark in the segment.
+    pub(crate) fn is_deleted_record(&self, index: usize, replica: &ReplicaLocation) -> bool {
+        let _bypass = RealIoGuard::new();
+        let volumes = self.processes[index].probe().volumes.upgrade();
+        replica.kind == ReplicaKind::Packed
+            && volumes.is_some_and(|volumes| matches!(volumes.locate(replica.id), Ok(None)))
     }
 
     pub(crate) fn with_role(&self, role: Role) -> Vec<usize> {
@@ -724,6 +751,7 @@ async fn storage_process(
         .await
     {
         Ok(mut server) => {
+            probe.lock().volumes = Arc::downgrade(server.node().volumes());
             let reason = server.failed().await.to_string();
             server.stop().await;
             record_exit(&probe, &config.name, reason);

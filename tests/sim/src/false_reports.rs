@@ -1,12 +1,13 @@
 //! A storage node that lies to the leader. It runs the real code, but its heartbeats are changed.
 //!
 //! The node claims replicas that it lacks, denies replicas that it has, confirms verifications
-//! without reading anything, compacts slices in the wrong order, and invents timeline positions.
+//! without reading anything, compacts slices in the wrong order, computes parity from data in the wrong
+//! order, and invents timeline positions.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use dfs_proto::v1::{ChunkEntry, HeartbeatRequest, HeartbeatResponse};
+use dfs_proto::v1::{ChunkEntry, HeartbeatRequest, HeartbeatResponse, StripeAction};
 use dfs_storage::report::heartbeat::HeartbeatInterceptor;
 use dfs_test_model::rng::Rng;
 use parking_lot::Mutex;
@@ -26,7 +27,7 @@ struct LiarState {
     new_replicas: Vec<ChunkEntry>,
     /// Chunks that the liar was asked to verify.
     unverified: Vec<Bytes>,
-    /// Upload ids of the compactions that the liar has falsified.
+    /// Upload ids of the compactions and stripes that the liar has falsified.
     forged_uploads: BTreeSet<Bytes>,
 }
 
@@ -99,6 +100,31 @@ impl HeartbeatInterceptor for LyingInterceptor {
                 && state.forged_uploads.contains(&job.upload_id);
             if is_liar || agrees {
                 job.slices.reverse();
+            }
+        }
+        for job in &mut response.stripe_jobs {
+            let action = job.action();
+            let Some(stripe) = &mut job.stripe else {
+                continue;
+            };
+            let is_forged = match action {
+                StripeAction::Encode => is_liar,
+                StripeAction::VerifyParity => {
+                    is_liar
+                        || state.defect == Some(Defect::ParityNotVerified)
+                            && state.forged_uploads.contains(&stripe.stripe_id)
+                }
+                _ => false,
+            };
+            let parity = stripe.scheme.map_or(0, |scheme| scheme.parity as usize);
+            if is_forged && stripe.members.len() >= parity + 2 {
+                if action == StripeAction::Encode {
+                    state.forged_uploads.insert(stripe.stripe_id.clone());
+                }
+                stripe.members.swap(0, 1);
+                for output in job.outputs.iter_mut().filter(|output| output.member < 2) {
+                    output.member ^= 1;
+                }
             }
         }
     }

@@ -48,6 +48,7 @@ struct SeedTotals {
     operations: u64,
     reads: u64,
     compactions: u64,
+    stripes: u64,
     subvolumes: SubvolumeCounts,
     faults: u64,
 }
@@ -102,6 +103,7 @@ impl SeedRunner<'_> {
         totals.operations += count(" operations");
         totals.reads += count(" reads");
         totals.compactions += count(" compactions");
+        totals.stripes += count(" stripes");
         totals.subvolumes.snapshots += count(" snapshots");
         totals.subvolumes.snapshot_checks += count(" snapshot checks");
         totals.subvolumes.removed_trees += count(" removed trees");
@@ -142,13 +144,14 @@ impl SeedRunner<'_> {
         let mut totals = self.totals.into_inner();
         totals.failed_seeds.sort_unstable();
         println!(
-            "{} seeds from {} on, {} with violations: {} operations, {} reads, {} compactions, {}, {} faults, {:.1} s",
+            "{} seeds from {} on, {} with violations: {} operations, {} reads, {} compactions, {} stripes, {}, {} faults, {:.1} s",
             totals.seeds,
             self.args.from,
             totals.failed_seeds.len(),
             totals.operations,
             totals.reads,
             totals.compactions,
+            totals.stripes,
             totals.subvolumes,
             totals.faults,
             self.started.elapsed().as_secs_f64()

@@ -27,7 +27,6 @@ use crate::{
 const NAME: &str = "operator";
 /// Number of marker files: enough to have replicas on every storage node.
 const MARKERS: u64 = 4;
-const MARKER_BYTES: usize = 1000;
 /// Interval between two health checks, and the timeout of each.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after the markers were read.
@@ -54,12 +53,17 @@ impl Operator {
         self.node
     }
 
+    /// With erasure coding, the markers are large enough for stripes.
+    fn marker_bytes(&self) -> usize {
+        self.shared.erasure.get().map_or(1000, |_| 270_000)
+    }
+
     pub(crate) async fn write_markers(self) -> Result<(), dfs_vfs::Error> {
         let mount = Mount::connect(&self.credentials, NAME).await?;
         for number in 1..=MARKERS {
             let (_, handle) = mount.create(InodeId::ROOT, &marker_name(number)).await?;
             mount
-                .write_at(handle, 0, &pattern(number, MARKER_BYTES))
+                .write_at(handle, 0, &pattern(number, self.marker_bytes()))
                 .await?;
             mount.close(handle).await?;
         }
@@ -75,7 +79,7 @@ impl Operator {
                 let found = mount.fs.lookup(InodeId::ROOT, &name, CALLER).await?;
                 let bytes = mount.read_file(found.attr.ino).await?.bytes;
                 ensure!(
-                    bytes == pattern(number, MARKER_BYTES),
+                    bytes == pattern(number, self.marker_bytes()),
                     "marker {number} has changed"
                 );
             }

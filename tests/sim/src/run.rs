@@ -10,18 +10,19 @@ use std::{
     sync::{Arc, Once, atomic::Ordering},
 };
 
-use dfs_common::{ChunkId, InodeId, node::NodeState};
+use dfs_common::{ChunkId, InodeId, StripeId, checksum::sha256, erasure::Stripe, node::NodeState};
 use dfs_fsm::{
-    FileExtent, MetaState, StorageNode,
+    ChunkRole, FileExtent, MetaState, StorageNode,
     check::check,
     kv::{MemoryStore, StoreFault, catch_fault},
 };
 use parking_lot::Mutex;
 
 use crate::{
+    admin::leader_client,
     cluster::{Role, Rotation, SimCluster, SimulatedMachine, has_default_elections},
     faults::{FaultInjector, FaultMix},
-    oracle::claims::Reservations,
+    oracle::{claims::Reservations, parity::parity_chunk},
     shim, workload,
     world::{MS, NodeIndex, Ns, SECOND, World},
 };
@@ -62,6 +63,8 @@ pub enum Defect {
     EmptyNodeAccepted,
     /// The verifier of a compaction agrees with whatever the writer has stored.
     CompactionNotVerified,
+    /// The verifier of a stripe agrees with whatever parity the writer has stored.
+    ParityNotVerified,
     /// A mount does not pass recalls on to its kernel.
     RecallsIgnored,
     /// A new leader does not wait for the terms that its predecessor has granted.
@@ -125,6 +128,8 @@ pub struct RunReport {
     pub reads: u64,
     /// Number of compactions of shared files that were observed; a lower bound.
     pub compactions: u64,
+    /// Number of stripes that were observed; a lower bound.
+    pub stripes: usize,
     /// Snapshots, tree removals and quota rejections.
     pub subvolumes: SubvolumeCounts,
     /// Virtual seconds from the last fault until the cluster had recovered, and of the whole run.
@@ -140,11 +145,12 @@ impl fmt::Display for RunReport {
         let (operations, unknown) = self.operations;
         write!(
             f,
-            "seed {}: {operations} operations ({unknown} unknown), {} reads, {} compactions, {}, {} faults, healed in {:.1} s, {:.1} s in all, \
+            "seed {}: {operations} operations ({unknown} unknown), {} reads, {} compactions, {} stripes, {}, {} faults, healed in {:.1} s, {:.1} s in all, \
              trace {:016x}",
             self.seed,
             self.reads,
             self.compactions,
+            self.stripes,
             self.subvolumes,
             self.faults.len(),
             self.seconds.0,
@@ -260,6 +266,7 @@ struct Run {
     /// The data version and extents of each shared file when it was last examined.
     layouts: BTreeMap<InodeId, (u64, Vec<FileExtent>)>,
     compactions: u64,
+    stripes: BTreeSet<StripeId>,
 }
 
 fn run_on_this_thread(settings: &RunSettings) -> RunReport {
@@ -297,6 +304,16 @@ impl Run {
             Rotation::Never
         };
         let cluster = SimCluster::new(world, seed, root, counts, settings.defect, rotation);
+        let erasure = match settings.scenario {
+            Some(Scenario::WrongParity) => Some("2+2"),
+            _ if !is_random || seed % 23 >= 15 => None,
+            // A mistake may cost two disks, which three replicas survive too.
+            _ if mistake.is_some() => Some("2+2"),
+            _ => Some(["2+1", "2+2", "3+1"][(seed % 23 % 3) as usize]),
+        };
+        if let Some(mode) = erasure {
+            cluster.shared.erasure.get_or_init(|| mode);
+        }
         let mut faults = FaultInjector::new(seed, &cluster);
         // These defects show only after specific faults, which would be rare among all the others.
         faults.mix = match settings.defect {
@@ -321,6 +338,7 @@ impl Run {
             recovery_ns: 0,
             layouts: BTreeMap::new(),
             compactions: 0,
+            stripes: BTreeSet::new(),
         };
         run.inject_defect(world);
         run
@@ -367,6 +385,7 @@ impl Run {
             world.run();
             let observed = catch_fault(|| {
                 self.count_compactions();
+                self.check_stripes();
                 self.check_quotas();
                 self.check_safe_mode();
             });
@@ -438,6 +457,40 @@ impl Run {
         });
     }
 
+    /// Checks the parity of each new stripe, unless a fault has already destroyed some of its data.
+    fn check_stripes(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
+            return;
+        };
+        let new_stripes: Vec<Stripe> = leader.read_local(|state| {
+            let groups = state.chunk_groups().map(|(group, ..)| group);
+            groups
+                .filter(|group| {
+                    matches!(group.role, ChunkRole::Parity(_) | ChunkRole::ShortParity(_))
+                })
+                .flat_map(|group| state.records_in(group))
+                .filter_map(|(_, chunk)| chunk.stripe)
+                .filter(|membership| self.stripes.insert(membership.id))
+                .filter_map(|membership| state.stripe(membership.id))
+                .collect()
+        });
+        for stripe in new_stripes {
+            let data = stripe
+                .data()
+                .iter()
+                .map(|chunk| self.cluster.read_chunk(chunk));
+            let Some(data) = data.collect::<Option<Vec<_>>>() else {
+                continue;
+            };
+            for (index, chunk) in stripe.parity().iter().enumerate() {
+                if sha256(&parity_chunk(&data, index)) != chunk.sha256 {
+                    let violation = format!("stripe {} has wrong parity", stripe.id);
+                    self.record_once(Some(violation));
+                }
+            }
+        }
+    }
+
     /// Waits until `done` returns true, checking regularly. Returns `false` after `max`.
     fn wait_for(
         &mut self,
@@ -474,6 +527,16 @@ impl Run {
         });
         if !up {
             return Err("the cluster did not come up".into());
+        }
+        if let Some(&mode) = self.cluster.shared.erasure.get() {
+            let credentials = self.cluster.issue_admin_credentials("erasure");
+            let metas = credentials.meta_addresses();
+            let node = self.cluster.processes[self.cluster.with_role(Role::Client)[0]].node;
+            self.on_machine(world, node, STARTUP_TIMEOUT, async move {
+                let leader = leader_client(&metas, &credentials);
+                workload::subvolume_admin::set_erasure(&leader, 0, mode).await
+            })
+            .map_err(|error| format!("cannot enable erasure coding: {error}"))?;
         }
         let clients: Vec<_> = self.cluster.with_role(Role::Client);
         let names: Vec<_> = clients
@@ -579,6 +642,13 @@ impl Run {
         for at in self.cluster.with_role(Role::Client) {
             world.kill(self.cluster.processes[at].node, false);
         }
+        // Parity is only read while a member is unavailable.
+        let storages = self.cluster.with_role(Role::Storage);
+        let absent = (self.cluster.shared.erasure.get())
+            .map(|_| storages[self.settings.seed as usize / 23 % storages.len()]);
+        if let Some(index) = absent {
+            self.cluster.power_off(world, index);
+        }
         let credentials = self.cluster.first_client_credentials();
         let shared = self.cluster.shared.clone();
         let seed = self.settings.seed;
@@ -588,6 +658,9 @@ impl Run {
         if let Err(error) = audited {
             self.violations
                 .push(format!("the final read failed: {error}"));
+        }
+        if let Some(index) = absent {
+            self.cluster.start(world, index);
         }
     }
 
@@ -625,7 +698,7 @@ impl Run {
                 return Some(format!("node {} is {}", node.name, node.state()));
             }
             let under_replicated = state.chunks(None).find(|(_, record)| {
-                record.is_retained() && state.redundancy_of(record).is_under_replicated()
+                record.is_long_lived() && state.redundancy_of(record).is_under_replicated()
             });
             if let Some((chunk, record)) = under_replicated {
                 return Some(format!("chunk {chunk} is under-replicated: {record:?}"));
@@ -686,7 +759,8 @@ impl Run {
                 continue;
             };
             let recorded: BTreeSet<ChunkId> = state.chunks_on(node.id, None).collect();
-            let replicas = self.cluster.replicas(at);
+            let mut replicas = self.cluster.replicas(at);
+            replicas.retain(|replica| !self.cluster.is_deleted_record(at, replica));
             let on_disk: BTreeSet<ChunkId> = replicas.iter().map(|replica| replica.id).collect();
             if let Some(chunk) = recorded.difference(&on_disk).next() {
                 return Some(format!(
@@ -795,6 +869,7 @@ impl Run {
             operations,
             reads,
             compactions: self.compactions,
+            stripes: self.stripes.len(),
             subvolumes,
             seconds: (seconds(self.recovery_ns), total),
             failures,

@@ -8,7 +8,7 @@ pub(crate) mod subvolume_admin;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -83,6 +83,8 @@ pub(crate) struct WorkloadState {
     pub(crate) stop: AtomicBool,
     /// The storage nodes whose disks were replaced, by name.
     pub(crate) wiped_nodes: Mutex<Vec<String>>,
+    /// The cluster's mode of erasure coding, in the runs that have one.
+    pub(crate) erasure: OnceLock<&'static str>,
     values: AtomicU64,
     /// Whether each client machine also has a mount that uses follower reads.
     has_stale_readers: bool,
@@ -524,6 +526,8 @@ impl WorkloadClient {
         let length = match self.rng.below(20) {
             // Too large for a segment, unless the chunk size splits it.
             0 => self.rng.range(263_000, 280_000),
+            // Only such files have chunks that are large enough for stripes.
+            5..8 if self.shared.erasure.get().is_some() => self.rng.range(263_000, 280_000),
             1..5 => self.rng.range(2_000, 70_000),
             _ => self.rng.range(20, 2_000),
         };

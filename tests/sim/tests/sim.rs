@@ -45,6 +45,7 @@ fn summary(output: &str) -> &str {
 fn workload_exercises_every_feature() {
     let mut unused = vec![
         "compactions",
+        "stripes",
         "snapshots",
         "removed trees",
         "quota rejections",
@@ -190,6 +191,17 @@ mod mutants {
     #[test]
     fn detects_unverified_compaction() {
         assert_detected_in("false-reports", "compaction-not-verified", 12, "is torn");
+    }
+
+    /// The control run has the same wrong parity, which the verifier must reject.
+    #[test]
+    fn detects_unverified_parity() {
+        assert_detected_in(
+            "wrong-parity",
+            "parity-not-verified",
+            12,
+            "has wrong parity",
+        );
     }
 
     #[test]

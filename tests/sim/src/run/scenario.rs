@@ -40,6 +40,8 @@ pub enum Scenario {
     MissingDisks,
     /// One storage node reports falsely.
     FalseReports,
+    /// The same with erasure coding, so that the node also writes wrong parity.
+    WrongParity,
     /// A client with a term misses a change of the leader, and keeps using its cache.
     MissedFailover,
 }
@@ -70,7 +72,7 @@ impl Scenario {
                 let plan = DiskMistake::missing_storage_disks(run);
                 mistake::play(run, world, |run, operator| plan.make(run, world, operator))
             }
-            Self::FalseReports => Mistake::FalseReports.play(run, world),
+            Self::FalseReports | Self::WrongParity => Mistake::FalseReports.play(run, world),
             Self::MissedFailover => change_after_missed_failover(run, world),
         }
     }

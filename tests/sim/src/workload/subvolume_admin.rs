@@ -1,7 +1,7 @@
 //! The administrator of the subvolumes. During the faults, it sets the quota, makes the workload's
-//! directory a subvolume, takes, reads and deletes snapshots, changes the schedule and the replica
-//! policy, and removes and restores trees. Afterwards it reads the remaining snapshots once more,
-//! and deletes all snapshots.
+//! directory a subvolume, takes, reads and deletes snapshots, changes the schedule, the replicas and
+//! the erasure coding, and removes and restores trees. Afterwards it reads the remaining snapshots
+//! once more, and deletes all snapshots.
 //!
 //! A request with an unknown outcome is either repeated, or its object is abandoned until the final
 //! cleanup. A snapshot is read only between the response to its creation and the request to delete
@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, anyhow};
 use dfs_client::Credentials;
-use dfs_common::{ErrorCode, InodeId, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_common::{ErrorCode, InodeId, erasure::ErasurePolicy, subvolume::SNAPSHOT_DIRECTORY};
 use dfs_proto::{
     status::RpcError,
     v1::{self, admin_service_client::AdminServiceClient},
@@ -216,6 +216,11 @@ impl SubvolumeAdministrator {
                 0 => return set_hourly_snapshots(leader, subvolume, rng.below(3) as u32).await,
                 // With fewer than two replicas, the loss of a disk would lose data.
                 1 => return set_replicas(leader, subvolume, rng.range(2, 4)).await,
+                2 if let Some(&of_cluster) = self.shared.erasure.get() => {
+                    let modes = ["off", "2+2", of_cluster];
+                    let mode = *rng.pick(&modes);
+                    return set_erasure(leader, subvolume, mode).await;
+                }
                 _ => self.begin_snapshot(),
             }
         }
@@ -569,6 +574,29 @@ async fn set_replicas(leader: &LeaderClient, subvolume: u32, replicas: u64) -> a
     };
     call(leader, request, |mut service, request| async move {
         service.set_policy(request).await
+    })
+    .await?;
+    Ok(())
+}
+
+/// Has a subvolume, or the cluster for 0, encode its chunks at once.
+pub(crate) async fn set_erasure(
+    leader: &LeaderClient,
+    subvolume: u32,
+    mode: &str,
+) -> anyhow::Result<()> {
+    trace(&format!("erasure coding {mode} is requested"));
+    let policy = ErasurePolicy {
+        mode: Some(mode.parse()?),
+        after_s: Some(0),
+    };
+    let request = v1::SetErasureRequest {
+        subvolume,
+        policy: Some(policy.into()),
+        dry_run: false,
+    };
+    call(leader, request, |mut service, request| async move {
+        service.set_erasure(request).await
     })
     .await?;
     Ok(())

@@ -16,7 +16,7 @@ use crate::{
 
 /// Maximum number of replicas that one fault corrupts.
 const CHUNKS_MAX: usize = 20;
-/// Number of bits to flip in a log at a time.
+/// Number of bits to flip in a log or an index at a time.
 const LOG_BITS: usize = 8;
 
 /// The files below a directory, sorted.
@@ -84,7 +84,8 @@ fn damage_files(
     Ok(count)
 }
 
-/// Flips one bit in each of several replicas. Returns their number.
+/// Flips one bit in each of several replicas, and sometimes in the index of the segments. Returns the
+/// number of replicas.
 pub(super) fn flip_chunks(data: &Path, salt: u64) -> Result<usize> {
     let mut rng = Rng::new(salt, 1);
     let mut count = 0;
@@ -92,6 +93,11 @@ pub(super) fn flip_chunks(data: &Path, salt: u64) -> Result<usize> {
         let offset = replica.offset + rng.below(replica.length.max(1));
         count += damage_files(&[replica.path], |file, _| {
             flip_bit(file, offset, rng.below(8))
+        })?;
+    }
+    if rng.once_in(3) {
+        damage_files(&[data.join("segments/INDEX")], |file, length| {
+            (0..LOG_BITS).try_for_each(|_| flip_bit(file, rng.below(length), rng.below(8)))
         })?;
     }
     Ok(count)

@@ -130,6 +130,9 @@ impl Nemesis {
         script: Option<&[ScheduledFault]>,
     ) -> Result<()> {
         println!("round of seed {seed}");
+        let erasure = ["2+1", "2+2"][(seed % 2) as usize];
+        self.cluster
+            .dfsctl_ok(&["erasure", "set", erasure, "--after", "0", "--yes"])?;
         self.workers.start(&self.cluster, seed)?;
         let mut start_time = Instant::now();
         for scheduled in script.map_or_else(

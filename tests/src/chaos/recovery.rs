@@ -80,6 +80,11 @@ impl Nemesis {
             recovery_time.as_secs_f64()
         ));
         self.report.recovery_time = self.report.recovery_time.max(recovery_time);
+        let erasure: Value =
+            serde_json::from_str(&self.cluster.dfsctl_ok(&["erasure", "--json"])?)?;
+        let label = "stripes at the end of a round".to_owned();
+        *self.report.event_counts.entry(label).or_default() +=
+            erasure["stripes"].as_u64().unwrap_or(0);
         self.workers
             .launch(&self.cluster, WorkerKind::Audit, AUDITOR, 0)?;
         self.require(

@@ -336,8 +336,8 @@ fn open_file_can_be_truncated_after_enospc() -> Result<()> {
 }
 
 /// Restores the metadata while the disk of a storage node has no free block. `probe` is the content
-/// of the node's last disk probe file.
-fn restore_with_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
+/// of the node's last disk probe file, and `length` that of the only file.
+fn restore_with_full_disk(probe: &str, length: usize) -> Result<(Cluster, Mount)> {
     let mut cluster = Cluster::builder()
         .faults()
         .storage_flag("--reserve", "0")
@@ -346,7 +346,7 @@ fn restore_with_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
     cluster.small_disk(FULL_NODE, 64 << 20)?;
     cluster.start_all()?;
     let mut mount = cluster.mount()?;
-    files::write(&mount.join("f"), &files::noise(1, 100_000))?;
+    files::write(&mount.join("f"), &files::noise(1, length))?;
     cluster.wait_healthy()?;
     let backup = cluster.scratch()?.join("backup").display().to_string();
     cluster.dfsctl_ok(&["meta", "backup", &backup])?;
@@ -391,18 +391,20 @@ fn has_recorded_restore(cluster: &Cluster) -> bool {
 
 #[test]
 fn full_storage_node_rejoins_after_restore() -> Result<()> {
-    let (cluster, mount) = restore_with_full_disk("takes a block")?;
+    // Not in a segment, whose index would compete for the block that the probe file gives up.
+    const LENGTH: usize = 300_000;
+    let (cluster, mount) = restore_with_full_disk("takes a block", LENGTH)?;
     wait::until("the node records the restore", || {
         has_recorded_restore(&cluster)
     })?;
     cluster.wait_healthy()?;
-    ensure!(fs::read(mount.join("f"))? == files::noise(1, 100_000));
+    ensure!(fs::read(mount.join("f"))? == files::noise(1, LENGTH));
     cluster.finish([mount])
 }
 
 #[test]
 fn storage_node_without_free_blocks_serves_reads_after_restore() -> Result<()> {
-    let (mut cluster, mount) = restore_with_full_disk("")?;
+    let (mut cluster, mount) = restore_with_full_disk("", 100_000)?;
     wait::until("the node logs the error", || {
         logs::tail(&cluster.log(FULL_NODE), 200).contains("every data directory is full")
     })?;

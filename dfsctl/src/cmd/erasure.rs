@@ -3,7 +3,7 @@
 //!
 //! JSON: `{erasure, erasure_after_s, pending, bytes_per_s, stripes, data_bytes, parity_bytes,
 //! dead_bytes, replicated_bytes}`. `pending` is `null` once the conversion is complete. `set` prints an
-//! [`ErasurePreview`].
+//! `ErasurePreview`.
 
 use clap::{Args, Subcommand};
 use dfs_admin::{

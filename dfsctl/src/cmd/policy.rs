@@ -1,7 +1,7 @@
 //! Per-directory settings: `policy set`, `policy list` and `policy clear`.
 //!
 //! JSON: `set` and `clear` print the [`SubvolumeView`], and `list` an array of those
-//! that have a policy. `set --dry-run` prints an [`ErasurePreview`].
+//! that have a policy. `set --dry-run` prints an `ErasurePreview`.
 
 use std::{ffi::OsString, slice, time::Duration};
 

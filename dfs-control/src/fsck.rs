@@ -597,6 +597,15 @@ impl Fsck {
         if window.is_empty() {
             return Ok(());
         }
+        // Counted first, because the chunks that are deleted meanwhile leave the window.
+        let mut stats = FsckStats {
+            chunks: window.len() as u64,
+            bytes: window
+                .iter()
+                .map(|file_chunk| u64::from(file_chunk.chunk.length))
+                .sum(),
+            ..FsckStats::default()
+        };
         let mut list = self.list();
         // A layout does not show stripes, but an encoded chunk usually has a single replica.
         let has_few_replicas = |file_chunk: &FileChunk| {
@@ -605,7 +614,7 @@ impl Fsck {
         if list.has_stripes || window.iter().any(has_few_replicas) {
             window = self.refresh_chunks(window).await?;
         }
-        let own_chunks = window.len();
+        stats.encoded_chunks = window.iter().filter(|chunk| chunk.stripe.is_some()).count() as u64;
         add_other_members(&mut window);
         let mut replicas = window
             .iter()
@@ -677,21 +686,9 @@ impl Fsck {
         }
         findings.retain(|(_, finding)| !finding.is_healthy());
         findings.sort_by_key(|(file, finding)| (*file, finding.offset));
-        let window = &window[..own_chunks];
-        on_event(FsckEvent::Progress(FsckStats {
-            files: 0,
-            chunks: window.len() as u64,
-            encoded_chunks: window.iter().filter(|chunk| chunk.stripe.is_some()).count() as u64,
-            replicas: results
-                .present
-                .values()
-                .map(|nodes| nodes.len() as u64)
-                .sum(),
-            bytes: window
-                .iter()
-                .map(|file_chunk| u64::from(file_chunk.chunk.length))
-                .sum(),
-        }));
+        let holders = results.present.values();
+        stats.replicas = holders.map(|nodes| nodes.len() as u64).sum();
+        on_event(FsckEvent::Progress(stats));
         for (file, finding) in findings {
             on_event(FsckEvent::Finding(&files[file], finding));
         }

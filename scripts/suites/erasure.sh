@@ -3,10 +3,11 @@
 # rates from cold caches, as medians of three paired runs, and the rates of repair. The results are in
 # docs/operations/erasure-coding.md. Needs root, FUSE, and nine times MIB of space in TMPDIR or /var/tmp.
 #
-#   scripts/suites/erasure.sh [MIB=1024]
+#   scripts/suites/erasure.sh [MIB=1024] [ERASURE_RATE=10M]
 . "$(dirname "$0")/../lib/common.sh"
 
 mib=${1:-1024}
+erasure_rate=${2:-10M}
 [ "$(id -u)" = 0 ] || die "dropping the page cache needs root"
 can_mount || die "the benchmark needs FUSE"
 need_toolchain
@@ -18,7 +19,8 @@ dir=$(mktemp -d -p "${TMPDIR:-/var/tmp}")
 mnt=$dir/mnt
 trap 'dfsctl dev down --dir "$dir/cluster" --quiet >/dev/null || true; rm -rf --one-file-system "$dir"' EXIT
 dfsctl dev up --dir "$dir/cluster" --storage-nodes 7 --mount "$mnt" --no-console --dead-timeout 1h \
-    --mount-opt short_circuit=off --meta-arg=--trash-retention=0 --meta-arg=--gc-grace=1s --quiet >/dev/null
+    --mount-opt short_circuit=off --meta-arg=--trash-retention=0 --meta-arg=--gc-grace=1s \
+    --meta-arg=--erasure-rate="$erasure_rate" --quiet >/dev/null
 . "$dir/cluster/env"
 
 write_file() {

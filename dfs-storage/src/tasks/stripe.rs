@@ -94,7 +94,7 @@ impl StripeTask<'_> {
     /// Stores the parity and the data chunks that move. Returns the SHA-256 of each parity chunk.
     async fn encode(&mut self) -> Result<Vec<[u8; 32]>, RpcError> {
         let _memory = self.reserve_memory(self.stripe.parity().len()).await;
-        let parity = self.compute(&self.parity_indexes()).await?;
+        let parity = self.compute_members(&self.parity_indexes()).await?;
         let hashes = parity.iter().map(|member| member.info.sha256).collect();
         self.store_all(parity, SpaceClass::Reclaiming).await?;
         for index in self.output_members() {
@@ -110,7 +110,8 @@ impl StripeTask<'_> {
     async fn verify_parity(&mut self) -> Result<Vec<[u8; 32]>, RpcError> {
         let memory = self.reserve_memory(self.stripe.parity().len()).await;
         let parity = self.compute(&self.parity_indexes()).await?;
-        let hashes: Vec<_> = parity.into_iter().map(|chunk| chunk.info.sha256).collect();
+        let hash_all = move || parity.iter().map(|data| checksum::sha256(data)).collect();
+        let hashes: Vec<_> = self.writes.node().pool().run(hash_all).await?;
         drop(memory);
         let reported = self.stripe.parity().iter().map(|chunk| &chunk.sha256);
         if reported.eq(&hashes) {
@@ -125,7 +126,7 @@ impl StripeTask<'_> {
             .partition(|index| self.stripe.members[*index].replicas.is_empty());
         let _memory = self.reserve_memory(lost.len()).await;
         if !lost.is_empty() {
-            let rebuilt = self.compute(&lost).await?;
+            let rebuilt = self.compute_members(&lost).await?;
             let expected = |member: &MemberData| self.stripe.members[member.index].sha256;
             if let Some(wrong) = rebuilt.iter().find(|m| m.info.sha256 != expected(m)) {
                 let chunk = wrong.info.id;
@@ -165,8 +166,14 @@ impl StripeTask<'_> {
         self.writes.node().budgets().jobs().acquire(bytes).await
     }
 
+    /// Like [`Self::compute`], with the checksums that are needed to store the members.
+    async fn compute_members(&mut self, wanted: &[usize]) -> Result<Vec<MemberData>, RpcError> {
+        let members = wanted.iter().zip(self.compute(wanted).await?);
+        try_join_all(members.map(|(index, data)| self.describe(*index, data, None))).await
+    }
+
     /// Computes the members `wanted` from K others. If one of those fails, starts over without it.
-    async fn compute(&mut self, wanted: &[usize]) -> Result<Vec<MemberData>, RpcError> {
+    async fn compute(&mut self, wanted: &[usize]) -> Result<Vec<Vec<u8>>, RpcError> {
         let mut last_error = None;
         loop {
             let is_source = |index: &usize| {
@@ -180,10 +187,12 @@ impl StripeTask<'_> {
                 return Err(last_error.unwrap_or_else(|| malformed("sources of a stripe job")));
             }
             match self.combine(&sources, wanted).await? {
-                Ok(outputs) => {
-                    let members = wanted.iter().zip(outputs);
-                    let checksummed = members.map(|(index, data)| self.checksum(*index, data));
-                    return try_join_all(checksummed).await;
+                Ok(mut outputs) => {
+                    for (index, data) in wanted.iter().zip(&mut outputs) {
+                        // Removes the padding.
+                        data.truncate(self.stripe.members[*index].length as usize);
+                    }
+                    return Ok(outputs);
                 }
                 Err((failed, error)) => {
                     self.stripe.members[failed].replicas.clear();
@@ -233,18 +242,22 @@ impl StripeTask<'_> {
         Err(last_error)
     }
 
-    /// Removes the padding from the content of a member, and computes its checksums.
-    async fn checksum(&self, index: usize, mut data: Vec<u8>) -> Result<MemberData, RpcError> {
+    /// Computes the checksums of a member. `verified` is its SHA-256, if a read has just checked it.
+    async fn describe(
+        &self,
+        index: usize,
+        data: Vec<u8>,
+        verified: Option<[u8; 32]>,
+    ) -> Result<MemberData, RpcError> {
         let ChunkRef { id, length, .. } = self.stripe.members[index];
         let upload_id = self.stripe.id.upload_id();
-        data.truncate(length as usize);
         let describe = move || MemberData {
             index,
             info: ChunkInfo {
                 id,
                 upload_id,
                 length,
-                sha256: checksum::sha256(&data),
+                sha256: verified.unwrap_or_else(|| checksum::sha256(&data)),
                 block_crcs: checksum::block_crcs(&data),
             },
             data: data.into(),
@@ -253,8 +266,9 @@ impl StripeTask<'_> {
     }
 
     async fn copy(&self, index: usize, class: SpaceClass) -> Result<(), RpcError> {
-        let data = self.read(&self.stripe.members[index]).await?;
-        let member = self.checksum(index, data).await?;
+        let chunk = &self.stripe.members[index];
+        let data = self.read(chunk).await?;
+        let member = self.describe(index, data, Some(chunk.sha256)).await?;
         self.store_all(vec![member], class).await
     }
 

@@ -46,6 +46,9 @@ const SECRET: &[&str] = &[
     ".dfs.v1.CapabilityKey",
     ".dfs.v1.JoinToken",
     ".dfs.v1.JoinRequest",
+    ".dfs.v1.AccessKeyRecord",
+    ".dfs.v1.CreateAccessKeyRequest",
+    ".dfs.v1.GetAccessKeyResponse",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

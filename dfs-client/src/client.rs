@@ -13,7 +13,7 @@ use dfs_common::{
 use dfs_proto::{
     UnaryRequest,
     convert::{self, NodeAddress},
-    v1::{self, mutate_request::Op},
+    v1::{self, list_files_request::Depth, mutate_request::Op},
 };
 use dfs_rpc::{security::Dialer, stall_timeout::StallTimeout};
 use dfs_sys::failpoint::{self, Failpoint};
@@ -21,12 +21,12 @@ use tokio::time::Instant;
 
 use crate::{
     CacheWarmup, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome, DirEntry,
-    DirPage, Error, FileLayout, FilePage, InodeName, LeaseHolder, ListedFile, LockClient,
-    MetadataCache, MknodOptions, NamespaceChange, NewFile, Options, PinGuard, ReadStats,
-    RenameFlags, SavedSession, StatFs, XattrMode,
+    DirPage, Error, FileLayout, FilePage, InodeName, LeaseHolder, ListDepth, ListQuery, ListedFile,
+    LockClient, MetadataCache, MknodOptions, NamespaceChange, NewFile, Options, PathLookup,
+    PinGuard, ReadStats, RenameFlags, SavedSession, StatFs, XattrMode,
     budget::ClientMemory,
     cache::{DiskCache, DiskCacheStatus},
-    file::FileContext,
+    file::{FileContext, SharedFileState},
     hash::HashPool,
     meta_client::{MetaClient, Retry, Route},
     metadata_cache::CacheTicket,
@@ -127,7 +127,7 @@ impl Client {
     async fn start(options: Options, saved: Option<SavedSession>) -> Result<Self, Error> {
         let credentials = &options.credentials;
         let is_expired = credentials.expires_ns() < credentials.cluster_time_ns();
-        let client = Self::new(options, saved)?;
+        let client = Self::new(options, saved, None)?;
         if is_expired {
             // The first request fails with the same error.
             let renewal = client.refresh_credentials(client.options().rpc_timeout);
@@ -136,7 +136,22 @@ impl Client {
         Ok(client)
     }
 
-    fn new(options: Options, saved: Option<SavedSession>) -> Result<Self, Error> {
+    /// Creates a client for other credentials, which has its own session and connections, but takes its
+    /// write buffers and read-ahead from the memory budget of this one. A server that acts for many
+    /// users thus has one limit. [`Options::memory_bytes`] of the new client only sizes its caches.
+    /// Does not contact the cluster.
+    ///
+    /// # Errors
+    /// The options are invalid.
+    pub fn with_shared_memory(&self, options: Options) -> Result<Self, Error> {
+        Self::new(options, None, Some(self.inner.files.shared().clone()))
+    }
+
+    fn new(
+        options: Options,
+        saved: Option<SavedSession>,
+        shared: Option<SharedFileState>,
+    ) -> Result<Self, Error> {
         let meta = MetaClient::new(options, saved)?;
         let options = meta.options();
         let storage = Arc::new(StoragePool::new(
@@ -150,7 +165,9 @@ impl Client {
             .map(|cache| DiskCache::start(cache, options.memory_bytes, options.deadline))
             .transpose()?;
         let split = split_memory(options.memory_bytes);
-        let memory = ClientMemory::new(split.budget, split.idle_buffers);
+        let shared = shared.unwrap_or_else(|| {
+            SharedFileState::new(ClientMemory::new(split.budget, split.idle_buffers))
+        });
         let hash_pool = HashPool::new();
         let read_counters = Arc::new(ReadCounters::default());
         let locator = Arc::new(ChunkLocator::new(meta.clone(), storage.clone()));
@@ -167,8 +184,13 @@ impl Client {
             disk_cache,
             read_counters.clone(),
         );
-        let writer = ChunkWriter::new(meta.clone(), storage.clone(), memory.clone(), hash_pool);
-        let files = FileContext::start(meta.clone(), memory, locator, reader, writer);
+        let writer = ChunkWriter::new(
+            meta.clone(),
+            storage.clone(),
+            shared.memory().clone(),
+            hash_pool,
+        );
+        let files = FileContext::start(meta.clone(), shared, locator, reader, writer);
         meta.tasks()
             .spawn_until_stopped(Box::pin(storage.clone().close_unused_connections()));
         renewal::start(&meta);
@@ -534,21 +556,28 @@ impl Client {
     }
 
     /// Looks up `names` as consecutive components of a path below `parent`, with one request per 64.
-    /// The result ends early with an inode that is not a directory, or before a name that does not
-    /// exist.
-    pub(crate) async fn lookup_path(
+    /// Follows no symbolic link. With `xattr_prefix`, also returns those extended attributes of the last
+    /// component whose names start with it, as of the same instant as its attributes.
+    ///
+    /// # Errors
+    /// `InvalidArgument` or `NameTooLong` for an invalid name, `PermissionDenied` if a directory may
+    /// not be searched or the extended attributes may not be read, or the deadline expired.
+    pub async fn lookup_path(
         &self,
         mut parent: InodeId,
         names: &[&[u8]],
-    ) -> Result<Vec<Attr>, Error> {
+        xattr_prefix: Option<&[u8]>,
+    ) -> Result<PathLookup, Error> {
         self.drain_log().await?;
-        let mut attrs = Vec::with_capacity(names.len());
+        let mut lookup = PathLookup::default();
         for batch in names.chunks(name::LOOKUP_NAMES_MAX) {
             for name in batch {
                 check_name("look up", parent, name)?;
             }
             let operation = format!("look up {}", EntryName(parent, &batch.join(&b'/')));
+            let is_last = lookup.attrs.len() + batch.len() == names.len();
             let request = || v1::LookupPathRequest {
+                xattr_prefix: bytes(xattr_prefix.filter(|_| is_last).unwrap_or_default()),
                 parent: parent.0,
                 names: batch.iter().map(|name| bytes(name)).collect(),
             };
@@ -556,18 +585,21 @@ impl Client {
             let call = meta.call(Route::Read, Retry::UntilDeadline, &operation, request);
             let found = match call.await {
                 Err(error) if error.code() == ErrorCode::NotFound => break,
-                response => response?.attrs,
+                response => response?,
             };
-            let is_complete = found.len() == batch.len();
-            for attr in found.into_iter().take(batch.len()) {
-                attrs.push(Attr::try_from(attr)?);
+            let is_complete = found.attrs.len() == batch.len();
+            for attr in found.attrs.into_iter().take(batch.len()) {
+                lookup.attrs.push(Attr::try_from(attr)?);
             }
-            match attrs.last() {
+            for v1::Xattr { name, value } in found.xattrs {
+                lookup.xattrs.insert(name.into(), value.into());
+            }
+            match lookup.attrs.last() {
                 Some(last) if is_complete && last.kind == FileKind::Directory => parent = last.ino,
                 Some(_) | None => break,
             }
         }
-        Ok(attrs)
+        Ok(lookup)
     }
 
     /// Returns the attributes of an inode.
@@ -778,7 +810,7 @@ impl Client {
     }
 
     /// Returns a new file without a name in the subvolume of the directory `dir`, like `O_TMPFILE`.
-    /// See [`ClusterFile::set_name`].
+    /// See [`ClusterFile::set_name`] and [`ClusterFile::publish`].
     ///
     /// # Errors
     /// `ReadOnly` in a snapshot, or the deadline expired.
@@ -1003,9 +1035,34 @@ impl Client {
             parent: parent.0,
             name: bytes(name),
             caller_uid,
+            ..v1::Rmdir::default()
         });
         self.change_namespace(format!("remove directory {}", EntryName(parent, name)), op)
             .await
+    }
+
+    /// Like [`Self::rmdir`], but only if the name refers to the directory `expected`, and that has not
+    /// changed since it had these attributes.
+    ///
+    /// # Errors
+    /// Also `PreconditionFailed`.
+    pub async fn rmdir_unchanged(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        expected: &Attr,
+    ) -> Result<NamespaceChange, Error> {
+        check_name("remove directory", parent, name)?;
+        let op = Op::Rmdir(v1::Rmdir {
+            parent: parent.0,
+            name: bytes(name),
+            caller_uid: 0,
+            expected_ino: expected.ino.0,
+            expected_generation: expected.generation,
+        });
+        // Never logged, because only the state machine evaluates the condition.
+        let operation = format!("remove directory {}", EntryName(parent, name));
+        NamespaceChange::from_wire(self.meta().mutate(operation, op).await?)
     }
 
     /// Removes a directory with everything in it, atomically and in constant time. The tree becomes
@@ -1148,8 +1205,8 @@ impl Client {
         if parts.is_empty() {
             return self.getattr(InodeId::ROOT).await;
         }
-        let found = self.lookup_path(InodeId::ROOT, &parts).await;
-        let mut attrs = found.map_err(|error| error.context(operation()))?;
+        let found = self.lookup_path(InodeId::ROOT, &parts, None).await;
+        let mut attrs = found.map_err(|error| error.context(operation()))?.attrs;
         let is_complete = attrs.len() == parts.len();
         match attrs.pop() {
             Some(attr) if is_complete => Ok(attr),
@@ -1160,24 +1217,27 @@ impl Client {
         }
     }
 
-    /// Lists up to `limit` files whose path starts with `prefix`, in byte order of their paths,
-    /// starting after the path `after` (empty for the first page).
+    /// Lists a page of the entries whose path starts with a prefix, in byte order of their paths. Omits
+    /// the entries of directories that the credential may not read.
     ///
     /// # Errors
-    /// The deadline expired.
-    pub async fn list_files(
-        &self,
-        prefix: &[u8],
-        after: &[u8],
-        limit: u32,
-    ) -> Result<FilePage, Error> {
+    /// `PermissionDenied` if the prefix is outside the subtree of the credential, or the deadline
+    /// expired.
+    pub async fn list_files(&self, query: ListQuery<'_>) -> Result<FilePage, Error> {
         self.drain_log().await?;
-        let request = || v1::ListFilesRequest {
-            prefix: bytes(prefix),
-            after: bytes(after),
-            limit,
+        let depth = match query.depth {
+            ListDepth::Files => Depth::Files,
+            ListDepth::Tree => Depth::Tree,
+            ListDepth::Directory => Depth::Directory,
         };
-        let operation = format!("list files \"{}*\"", prefix.escape_ascii());
+        let request = || v1::ListFilesRequest {
+            prefix: bytes(query.prefix),
+            after: bytes(query.after),
+            limit: query.limit,
+            depth: depth.into(),
+            xattr_name: bytes(query.xattr.unwrap_or_default()),
+        };
+        let operation = format!("list files \"{}*\"", query.prefix.escape_ascii());
         let page = self.query(&operation, request).await?;
         Ok(FilePage {
             files: page
@@ -1187,6 +1247,7 @@ impl Client {
                     Ok::<_, Error>(ListedFile {
                         path: wire.path.into(),
                         attr: required_attr(wire.attr)?,
+                        xattr: wire.xattr.map(Into::into),
                     })
                 })
                 .collect::<Result<_, _>>()?,

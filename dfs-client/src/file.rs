@@ -42,13 +42,13 @@ use tokio::{
     time::Instant,
 };
 
-pub(crate) use context::FileContext;
+pub(crate) use context::{FileContext, SharedFileState};
 pub use layers::CommitOutcome;
 pub(crate) use layers::{LOGGED_FILE_BYTES_MAX, LoggableFile};
 pub(crate) use logged::LoggedCommit;
 
 use crate::{
-    CallingThread, Error, NewFile, PinGuard, XattrMode,
+    CallingThread, Error, FileVersion, NewFile, PinGuard, PutCondition, XattrMode,
     meta_client::{MetaClient, Retry},
     read::{ReadAhead, Span, SpanData, SpanSource},
     reservation::{InheritedAttr, Reservation, ReserveMode, ReserveOutcome},
@@ -926,7 +926,10 @@ impl ClusterFile {
             let end = self.checked_end(offset, cloned)?;
             let overwritten_bytes = self.size().saturating_sub(offset);
             let added_bytes = attr.allocated_bytes.saturating_sub(overwritten_bytes);
-            self.check_quota(added_bytes).await?;
+            // The clones in a file without a name count only when it gets one.
+            if self.attr().nlink > 0 {
+                self.check_quota(added_bytes).await?;
+            }
             self.change(end, |transaction| {
                 transaction.record_growth(added_bytes);
                 transaction.insert_staged(offset, staging, &attr)
@@ -1312,6 +1315,41 @@ impl ClusterFile {
         self.checked_state()?.set_name(reservation)
     }
 
+    /// Commits a file from [`Client::create_unnamed`](crate::Client::create_unnamed) as `name` in
+    /// `parent`, with one request. Whatever has that name loses it atomically, as in a rename, provided
+    /// that `condition` holds at that moment. The bits of `umask` are cleared from the mode, unless the
+    /// directory has a default ACL.
+    ///
+    /// # Errors
+    /// After `NotFound`, if the directory no longer exists, and after `QuotaExceeded`, the file keeps
+    /// its content and can be published again. `PreconditionFailed`, `IsDirectory`, `NotPermitted` if
+    /// the name belongs to a write-once file, `InvalidArgument` if this file has a name or was committed
+    /// before, and those of [`ClusterFile::commit`].
+    pub async fn publish(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        umask: u32,
+        condition: Option<PutCondition>,
+    ) -> Result<CommitOutcome, Error> {
+        check_name("create", parent, name)?;
+        let guard = self.lock_if_uncreated().await?;
+        self.ensure_session().await?;
+        let precondition = condition.map(|condition| condition.at(parent, name.to_vec()));
+        let link = NewLink::Replacing { umask };
+        self.checked_state()?
+            .prepare_publication(link, parent, name, precondition)?;
+        drop(guard);
+        match self.commit(CommitMode::Foreground).await {
+            // The name is reserved for a file that another client has not committed yet.
+            Err(error) if error.code() == ErrorCode::AlreadyExists => Err(Error::rejected(
+                ErrorCode::PreconditionFailed,
+                "publish the file",
+            )),
+            result => result,
+        }
+    }
+
     /// Removes the name of a file that is not created yet. Returns false without doing anything if
     /// the file is created, also if another client has just created it.
     ///
@@ -1533,6 +1571,25 @@ impl FileReader {
         self.read(offset..offset.saturating_add(len as u64))
             .await
             .map_err(|error| error.context(format!("read inode {}", self.file.ino())))
+    }
+
+    /// Like [`FileReader::read_at`], but returns only bytes of `version`. A series of these reads
+    /// therefore never mixes two commits.
+    ///
+    /// # Errors
+    /// Also `PreconditionFailed` if the file has moved to another version.
+    pub async fn read_version(
+        &self,
+        version: FileVersion,
+        offset: u64,
+        len: usize,
+    ) -> Result<Vec<Bytes>, Error> {
+        let pieces = self.read_at(offset, len).await?;
+        if FileVersion::of(&self.file.attr()) != version {
+            let operation = format!("read inode {} while it is being modified", self.file.ino());
+            return Err(Error::rejected(ErrorCode::PreconditionFailed, operation));
+        }
+        Ok(pieces)
     }
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Error> {

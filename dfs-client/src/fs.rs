@@ -24,14 +24,14 @@ mod resolve;
 pub use dfs::Dfs;
 pub use dir::{DirBuilder, DirEntry, ReadDir};
 pub use file::File;
-pub use metadata::{FileVersion, Metadata};
+pub use metadata::Metadata;
 pub use open_options::OpenOptions;
-pub use put::PutCondition;
 pub use resolve::SymlinkPolicy;
 
 use std::path::Path;
 
 use crate::Error;
+pub use crate::types::{FileVersion, PutCondition};
 
 /// Awaits `work`, and adds `operation` and `path` to its error.
 fn with_path<T>(

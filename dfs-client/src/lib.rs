@@ -106,8 +106,8 @@ pub mod inode {
         read::ReadStats,
         session::{LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},
         types::{
-            DirEntry, DirPage, FilePage, InodeName, ListedFile, MknodOptions, NamespaceChange,
-            NewFile, RenameFlags, StatFs, XattrMode,
+            DirEntry, DirPage, FilePage, InodeName, ListDepth, ListQuery, ListedFile, MknodOptions,
+            NamespaceChange, NewFile, PathLookup, RenameFlags, StatFs, XattrMode,
         },
         write_behind::{CommitCallback, LogObserver, LogSender},
     };

@@ -1,9 +1,10 @@
 //! Arguments and results of operations, and the checks of arguments that need no request.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use dfs_common::{
     Attr, ErrorCode, FileKind, InodeId,
+    commit::CommitPrecondition,
     erasure::ErasureScheme,
     name,
     subvolume::{Quota, Usage},
@@ -28,6 +29,85 @@ pub struct NewFile {
     pub gid: u32,
     /// Fail with `AlreadyExists` if the name is taken.
     pub exclusive: bool,
+}
+
+/// Identifies the committed content of a regular file, like an HTTP entity tag.
+///
+/// The version at a path changes with every commit that writes to the file, and when another file
+/// takes its name. A change of permissions or times does not affect it. See
+/// [`Dfs::put`](crate::Dfs::put).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct FileVersion {
+    ino: InodeId,
+    data_version: u64,
+}
+
+impl FileVersion {
+    /// Returns the version that has these attributes.
+    #[must_use]
+    pub fn of(attr: &Attr) -> Self {
+        Self {
+            ino: attr.ino,
+            data_version: attr.data_version,
+        }
+    }
+}
+
+/// The state of a name that a conditional write requires.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PutCondition {
+    /// Nothing has the name, and no other handle is creating it.
+    IfAbsent,
+    /// The name refers to a file with this version.
+    IfVersion(FileVersion),
+}
+
+impl PutCondition {
+    pub(crate) fn at(self, parent: InodeId, name: Vec<u8>) -> CommitPrecondition {
+        let file = match self {
+            Self::IfAbsent => None,
+            Self::IfVersion(version) => Some((version.ino, version.data_version)),
+        };
+        CommitPrecondition::Entry { parent, name, file }
+    }
+}
+
+/// The result of [`Client::lookup_path`](crate::Client::lookup_path).
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PathLookup {
+    /// The inodes of the leading names. They end with one that is not a directory, or before a name
+    /// that does not exist.
+    pub attrs: Vec<Attr>,
+    /// The requested extended attributes of the last name, if all names exist.
+    pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+/// The entries that a [`ListQuery`] selects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ListDepth {
+    /// Everything but directories, at any depth.
+    #[default]
+    Files,
+    /// Also the directories, whose paths end with `/`. The directory in which the prefix ends is not
+    /// listed, and the listing fails unless the credential may read it.
+    Tree,
+    /// Like `Tree`, without the entries of the listed directories.
+    Directory,
+}
+
+/// Selects a page for [`Client::list_files`](crate::Client::list_files).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ListQuery<'a> {
+    /// The start of all paths, compared as bytes.
+    pub prefix: &'a [u8],
+    /// The path after which the page starts, which need not exist; empty for the first page.
+    pub after: &'a [u8],
+    /// Maximum number of entries, at most 4096; 0 selects that maximum.
+    pub limit: u32,
+    /// The entries to list.
+    pub depth: ListDepth,
+    /// The name of an extended attribute to return with each entry.
+    pub xattr: Option<&'a [u8]>,
 }
 
 /// A FIFO, socket, device node or empty file to create.
@@ -168,6 +248,8 @@ pub struct ListedFile {
     pub path: Vec<u8>,
     /// Attributes of the file.
     pub attr: Attr,
+    /// The value of [`ListQuery::xattr`], unless the file lacks it or the credential may not read it.
+    pub xattr: Option<Vec<u8>>,
 }
 
 /// A page of the files with a common prefix, in byte order of their paths.

@@ -71,14 +71,15 @@ pub enum CommitPrecondition {
     Claimed(DirectoryClaim),
     /// The file has this [`Attr::data_version`](crate::Attr::data_version).
     DataVersion(u64),
-    /// A directory entry still refers to the file, and the content of the file is unchanged.
-    Unchanged {
+    /// A directory entry refers to a certain version of a file, or does not exist.
+    Entry {
         /// Directory.
         parent: InodeId,
         /// Name in the directory.
         name: Vec<u8>,
-        /// The expected [`Attr::data_version`](crate::Attr::data_version).
-        data_version: u64,
+        /// The file and its [`Attr::data_version`](crate::Attr::data_version); `None` if the name
+        /// must be free.
+        file: Option<(InodeId, u64)>,
     },
 }
 
@@ -96,6 +97,15 @@ impl FileCommit {
             attrs: SetAttr::default(),
             precondition: None,
         }
+    }
+
+    /// Returns whether the precondition is that a name is free.
+    #[must_use]
+    pub fn requires_free_name(&self) -> bool {
+        matches!(
+            self.precondition,
+            Some(CommitPrecondition::Entry { file: None, .. })
+        )
     }
 }
 
@@ -134,6 +144,23 @@ pub enum NewLink {
     Exclusive,
     /// The file goes to the trash under its name.
     Trash,
+    /// The file gets its name. Whatever has the name loses it, as in a rename. The name was not
+    /// reserved, so the commit applies the default ACL and the group of the directory.
+    Replacing {
+        /// Bits to clear from the mode, unless the directory has a default ACL.
+        umask: u32,
+    },
+}
+
+impl NewLink {
+    /// Returns whether the commit is meant to add a directory entry.
+    #[must_use]
+    pub fn adds_name(self) -> bool {
+        match self {
+            Self::Shared | Self::Exclusive | Self::Replacing { .. } => true,
+            Self::None | Self::Trash => false,
+        }
+    }
 }
 
 /// One change to the content of a file. Offsets, lengths and sizes are in bytes.

@@ -38,6 +38,8 @@ pub enum Role {
     Client,
     /// An administrator, who can also use the whole file system.
     Admin,
+    /// An S3 gateway. It reaches files only with the credentials of the access keys.
+    S3,
 }
 
 impl Role {

@@ -8,7 +8,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use dfs_client::{Client, Credentials, Error, LocalFileError};
 use dfs_common::{
     ChunkId, ChunkRef, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId,
-    credential::{AccessScope, Role},
+    credential::{AccessScope, Credential, Role},
     erasure::Stripe,
 };
 use dfs_proto::{
@@ -19,7 +19,7 @@ use dfs_proto::{
 use dfs_rpc::{
     join::TokenSecret,
     leader::admin_service,
-    security::Dialer,
+    security::{AccessKeyId, Dialer, PrivateKey},
     transport::{self, Channel},
     with_timeout,
 };
@@ -27,6 +27,33 @@ use rand::Rng as _;
 use tonic::{Response, Status, Streaming};
 
 pub use self::request::AdminRequest;
+
+/// An S3 access key, without its secret.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AccessKey {
+    /// The credential with which gateways serve its requests.
+    pub credential: Credential,
+    /// When it was created, in nanoseconds since the Unix epoch.
+    pub created_ns: i64,
+}
+
+impl AccessKey {
+    fn from_wire(wire: v1::AccessKeyStatus) -> Result<Self, Error> {
+        let credential = wire.credential.ok_or(Error::MissingField {
+            field: "credential",
+        })?;
+        Ok(Self {
+            credential: credential.try_into()?,
+            created_ns: wire.created_ns,
+        })
+    }
+
+    /// Returns the value of `AWS_ACCESS_KEY_ID`.
+    #[must_use]
+    pub fn id(&self) -> AccessKeyId {
+        AccessKeyId(self.credential.id)
+    }
+}
 
 /// Delay before a membership change is retried while there is no leader.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -457,6 +484,69 @@ impl AdminClient {
             ttl_s: ttl.as_secs(),
         };
         self.send(request).await
+    }
+
+    /// Records `key` as an S3 access key, unless it is one already.
+    ///
+    /// # Errors
+    /// `InvalidArgument` for an invalid name, or the deadline expired.
+    pub async fn create_access_key(
+        &self,
+        key: &PrivateKey,
+        name: &str,
+        scope: &AccessScope,
+    ) -> Result<AccessKey, Error> {
+        let request = v1::CreateAccessKeyRequest {
+            private_key: key.der().clone(),
+            name: name.to_owned(),
+            scope: Some(scope.into()),
+        };
+        AccessKey::from_wire(self.send(request).await?.key.unwrap_or_default())
+    }
+
+    /// Returns the access keys that are not revoked, oldest first.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn list_access_keys(&self) -> Result<Vec<AccessKey>, Error> {
+        let keys = self.send(v1::ListAccessKeysRequest {}).await?.keys;
+        keys.into_iter().map(AccessKey::from_wire).collect()
+    }
+
+    /// Returns the secret of an access key, and credentials to act with it. Needs the role s3.
+    ///
+    /// # Errors
+    /// `NotFound` if the key is unknown or revoked, or the deadline expired.
+    pub async fn open_access_key(&self, id: AccessKeyId) -> Result<(String, Credentials), Error> {
+        let id = convert::id_bytes(id.0.as_bytes());
+        let response = self.send(v1::GetAccessKeyRequest { id }).await?;
+        let key = PrivateKey::from_der(response.private_key)
+            .map_err(|error| Error::InvalidResponse(error.into()))?;
+        let credentials = key
+            .credentials(response.certified.unwrap_or_default())
+            .map_err(|error| Error::Credentials(error.into()))?;
+        Ok((key.secret_access_key(), credentials))
+    }
+
+    /// Returns a certificate (DER) for an HTTPS server with `key` and `names`, and its lifetime. Needs
+    /// the role s3.
+    ///
+    /// # Errors
+    /// `InvalidArgument` for an invalid name, or the deadline expired.
+    pub async fn certify_host(
+        &self,
+        key: &PrivateKey,
+        names: &[String],
+    ) -> Result<(Vec<u8>, Duration), Error> {
+        let request = v1::CertifyHostRequest {
+            public_key: key.public_key().clone(),
+            names: names.to_vec(),
+        };
+        let response = self.send(request).await?;
+        Ok((
+            response.certificate.into(),
+            Duration::from_secs(response.lifetime_s),
+        ))
     }
 
     /// Revokes the join token that has this [`v1::TokenRecord::secret_sha256`].

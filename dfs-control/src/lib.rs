@@ -13,4 +13,4 @@ pub mod restore;
 
 mod admin;
 
-pub use admin::{AdminClient, AdminRequest, LocatedChunk};
+pub use admin::{AccessKey, AdminClient, AdminRequest, LocatedChunk};

@@ -457,7 +457,11 @@ fn run_authorized(state: &mut CoreState, now_ns: i64, actor: Actor, op: &FsOp) -
         }
         FsOp::Link { ino, parent, name } => entries::link(state, now_ns, *ino, *parent, name),
         FsOp::Unlink { parent, name } => entries::unlink(state, now_ns, *parent, name),
-        FsOp::Rmdir { parent, name } => entries::rmdir(state, now_ns, *parent, name),
+        FsOp::Rmdir {
+            parent,
+            name,
+            expected,
+        } => entries::rmdir(state, now_ns, *parent, name, *expected),
         FsOp::RemoveTree { parent, name } => entries::remove_tree(state, now_ns, *parent, name),
         FsOp::Rename {
             parent,

@@ -402,6 +402,9 @@ impl TryFrom<v1::LogCommand> for Command {
             Kind::CreateToken(token) => {
                 Self::Security(SecurityChange::CreateToken(token.try_into()?))
             }
+            Kind::CreateAccessKey(record) => {
+                Self::Security(SecurityChange::CreateAccessKey(record.try_into()?))
+            }
             Kind::RevokeToken(hash) => {
                 Self::Security(SecurityChange::RevokeToken(convert::sha256(&hash)?))
             }
@@ -667,6 +670,7 @@ impl From<&SecurityChange> for Kind {
                 ..keys.into()
             }),
             SecurityChange::CreateToken(token) => Self::CreateToken(token.into()),
+            SecurityChange::CreateAccessKey(record) => Self::CreateAccessKey(record.into()),
             SecurityChange::RevokeToken(hash) => Self::RevokeToken(id_bytes(hash)),
             SecurityChange::RecordCredential(record) => Self::RecordCredential(record.into()),
             SecurityChange::RevokeCredential(id) => Self::RevokeCredential(id_bytes(id.as_bytes())),

@@ -33,8 +33,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     error::ApplyError,
     records::{
-        ClusterKeys, ClusterSettings, CredentialRecord, EventKind, FileExtent, RebalanceChange,
-        RepairLimits, SavedPosition, Sha256Digest, TokenRecord,
+        AccessKeyRecord, ClusterKeys, ClusterSettings, CredentialRecord, EventKind, FileExtent,
+        RebalanceChange, RepairLimits, SavedPosition, Sha256Digest, TokenRecord,
     },
 };
 
@@ -482,6 +482,8 @@ pub enum FsOp {
         parent: InodeId,
         /// Name in it.
         name: Vec<u8>,
+        /// The inode that the name must refer to, and the generation that it must have.
+        expected: Option<(InodeId, u64)>,
     },
     /// Renames or moves an entry.
     Rename {
@@ -781,6 +783,8 @@ pub enum SecurityChange {
     CreateToken(TokenRecord),
     /// Revokes the token with this secret. Credentials that it has granted stay valid.
     RevokeToken(Sha256Digest),
+    /// Adds an access key, unless it exists. Revoking its credential removes it.
+    CreateAccessKey(AccessKeyRecord),
     /// Adds or updates a credential that is not revoked. An existing record keeps its creation
     /// time, and its confirmed authority unless the new record has one.
     RecordCredential(CredentialRecord),

@@ -94,11 +94,11 @@ pub use query::{
     namespace::{DirEntry, DirPage, READDIR_MAX},
 };
 pub use records::{
-    AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterKeys, ClusterSettings,
-    CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind, FileExtent,
-    FormerAncestor, LinkState, RebalanceChange, RebalanceState, RepairLimits, ReplicaClass,
-    ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode,
-    StripeMember, StripeMembership, StripeRecord, Subvolume, TokenRecord, TrashCursor, TrashEntry,
-    TrashReason,
+    AccessKeyRecord, AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterKeys,
+    ClusterSettings, CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind,
+    FileExtent, FormerAncestor, LinkState, RebalanceChange, RebalanceState, RepairLimits,
+    ReplicaClass, ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord,
+    StorageNode, StripeMember, StripeMembership, StripeRecord, Subvolume, TokenRecord, TrashCursor,
+    TrashEntry, TrashReason,
 };
 pub use state::MetaState;

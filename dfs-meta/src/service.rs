@@ -8,6 +8,7 @@
 //! Otherwise followers respond with `NotLeader` and the leader's address.
 
 mod access;
+mod access_keys;
 mod admin;
 mod audit_trail;
 mod backup;

@@ -37,7 +37,7 @@ include!(concat!(env!("OUT_DIR"), "/unary_requests.rs"));
 
 /// Version of the protocol between dfs processes. Processes whose versions differ by at most one
 /// are compatible, so an incompatible change adds two.
-pub const WIRE_VERSION: u32 = 9;
+pub const WIRE_VERSION: u32 = 11;
 
 /// The gRPC metadata key in which a client sends the decimal id of its lease holder.
 pub const HOLDER_HEADER: &str = "dfs-holder";

@@ -71,7 +71,10 @@ async fn run(
     mut bundle_versions: Option<watch::Receiver<u64>>,
 ) -> Infallible {
     let mut last_error = None;
-    let is_server = matches!(credentials.credential().role, Role::Meta | Role::Storage);
+    let is_server = matches!(
+        credentials.credential().role,
+        Role::Meta | Role::Storage | Role::S3
+    );
     loop {
         if is_server || last_error.is_some() {
             reload(credentials).await;

@@ -12,6 +12,7 @@
 //! key, and presents all of them. A peer accepts it if it trusts any one. No process therefore
 //! depends on the order in which the others learn of the rotation.
 
+mod access_key;
 pub mod audit;
 mod authority;
 mod capability;
@@ -24,6 +25,7 @@ mod provider;
 pub(crate) mod tls;
 mod trust;
 
+pub use access_key::{AccessKeyId, MalformedAccessKeyId, PrivateKey};
 pub(crate) use authority::generate_key;
 pub use authority::{
     AuthorityError, AuthorityInfo, CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, bundle_for,

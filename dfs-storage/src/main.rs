@@ -19,23 +19,8 @@ fn main() -> ExitCode {
         return exit;
     }
     let config = Config::load(args).unwrap_or_else(|error| error.exit());
-    keep_large_buffers();
+    dfs_sys::allocator::keep_large_buffers();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
-}
-
-/// Tunes glibc to retain freed 1 MiB network buffers. By default it maps and unmaps each one, and
-/// the page faults cost about 10 % of CPU time. Arenas are limited because memory freed in one
-/// cannot be reused by another.
-fn keep_large_buffers() {
-    for (option, value) in [
-        (libc::M_MMAP_THRESHOLD, 32 << 20),
-        (libc::M_TRIM_THRESHOLD, 64 << 20),
-        (libc::M_ARENA_MAX, 4),
-    ] {
-        // The result is ignored, because these options only affect performance.
-        // SAFETY: mallopt only sets parameters of the allocator, and no other thread runs yet.
-        unsafe { libc::mallopt(option, value) };
-    }
 }
 
 async fn serve(config: &Config, mut shutdown: ShutdownSignal) -> Result<(), ServerError> {

@@ -253,6 +253,14 @@ pub enum Failpoint {
     CsiSnapshotRecorded,
     /// CSI controller: a snapshot is deleted, but its record is not.
     CsiSnapshotDeleted,
+    /// S3 gateway: a directory was created for a key, but is not marked as implicit.
+    S3DirectoryCreated,
+    /// S3 gateway: an object is deleted, but the directories that were created for it exist.
+    S3ObjectDeleted,
+    /// S3 gateway: the directory of a multipart upload exists, but does not name its key.
+    S3UploadCreated,
+    /// S3 gateway: the object of a multipart upload is committed, but its parts are not removed.
+    S3UploadCompleted,
 }
 
 impl Failpoint {

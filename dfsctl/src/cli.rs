@@ -15,7 +15,7 @@ use crate::{
         quota::{self, QuotaCommand},
         rebalance,
         repair::{self, RepairCommand},
-        replication, safe_mode, scrub, setup,
+        replication, s3, safe_mode, scrub, setup,
         snapshot::{self, SnapshotCommand},
         subvolume::{self, SubvolumeCommand},
         token, top, transfer,
@@ -307,6 +307,9 @@ pub enum Command {
     /// Create, list and revoke join tokens
     #[command(after_help = examples!["dfsctl token create --role storage", "dfsctl token list"])]
     Token(token::TokenArgs),
+    /// Manage the access keys of the S3 gateway
+    #[command(after_help = examples!["dfsctl s3 key create --path /datasets --ro", "dfsctl s3 key list"])]
+    S3(s3::S3Args),
     /// List, revoke and issue credentials
     #[command(after_help = examples!["dfsctl credential list", "dfsctl credential revoke web-1"])]
     Credential(credential::CredentialArgs),
@@ -462,6 +465,7 @@ impl Command {
             | Self::Init(_)
             | Self::Join(_)
             | Self::Token(_)
+            | Self::S3(_)
             | Self::Credential(_)
             | Self::Clients(_)
             | Self::Ca(_)

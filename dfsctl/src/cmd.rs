@@ -23,6 +23,7 @@ pub mod quota;
 pub mod rebalance;
 pub mod repair;
 pub mod replication;
+pub mod s3;
 pub mod safe_mode;
 pub mod scrub;
 pub mod setup;
@@ -97,6 +98,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Join(args) => setup::join(&context, &args),
         Command::Token(args) => token::run(&context, &args),
         Command::Credential(args) => credential::run(&context, &args),
+        Command::S3(args) => s3::run(&context, &args),
         Command::Clients(args) => clients::run(&context, &args),
         Command::Ca(args) => ca::run(&context, &args),
         Command::Doctor(args) => doctor::run(&context, &args),

@@ -49,7 +49,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "repair, scrub",
         ],
     ),
-    ("Security", &["token, credential", "clients", "ca"]),
+    ("Security", &["token, credential", "clients", "ca, s3"]),
     (
         "This machine",
         &[
@@ -111,6 +111,10 @@ const SHARED_SUMMARIES: &[(&str, &str)] = &[
         "List files by prefix, delete them by name or id",
     ),
     ("token, credential", "Manage join tokens and credentials"),
+    (
+        "ca, s3",
+        "Manage the certificate authority, and S3 access keys",
+    ),
     ("init, join", "Create a cluster, or join one with a token"),
     (
         "mount, warmup",

@@ -10,35 +10,53 @@ use crate::{
     write::{ChunkWriter, QuotaCache},
 };
 
+/// The memory budget, and the open files that use it. Clones are shared, also between clients.
+#[derive(Clone)]
+pub(crate) struct SharedFileState {
+    memory: Arc<ClientMemory>,
+    registry: Arc<FileRegistry>,
+}
+
+impl SharedFileState {
+    pub(crate) fn new(memory: Arc<ClientMemory>) -> Self {
+        Self {
+            memory,
+            registry: Arc::default(),
+        }
+    }
+
+    pub(crate) fn memory(&self) -> &Arc<ClientMemory> {
+        &self.memory
+    }
+}
+
 /// The components below an open file. The client and each of its files hold a reference, and
 /// dropping the last one stops the background tasks.
 pub(crate) struct FileContext {
     meta: Arc<MetaClient>,
-    memory: Arc<ClientMemory>,
+    shared: SharedFileState,
     locator: Arc<ChunkLocator>,
     readers: Arc<ReadAheadPool>,
     writer: ChunkWriter,
     quotas: QuotaCache,
-    registry: FileRegistry,
 }
 
 impl FileContext {
     /// Creates the context, and starts its background task.
     pub(crate) fn start(
         meta: Arc<MetaClient>,
-        memory: Arc<ClientMemory>,
+        shared: SharedFileState,
         locator: Arc<ChunkLocator>,
         reader: ChunkReader,
         writer: ChunkWriter,
     ) -> Arc<Self> {
         Arc::new(Self {
-            readers: ReadAheadPool::start(meta.clone(), reader, memory.clone()),
+            readers: ReadAheadPool::start(meta.clone(), reader, shared.memory.clone()),
             quotas: QuotaCache::new(meta.clone()),
             meta,
-            memory,
+            shared,
             locator,
             writer,
-            registry: FileRegistry::default(),
         })
     }
 
@@ -47,7 +65,11 @@ impl FileContext {
     }
 
     pub(crate) fn memory(&self) -> &Arc<ClientMemory> {
-        &self.memory
+        &self.shared.memory
+    }
+
+    pub(crate) fn shared(&self) -> &SharedFileState {
+        &self.shared
     }
 
     pub(crate) fn locator(&self) -> &ChunkLocator {
@@ -67,7 +89,7 @@ impl FileContext {
     }
 
     pub(super) fn registry(&self) -> &FileRegistry {
-        &self.registry
+        &self.shared.registry
     }
 
     pub(super) fn new_read_ahead(&self) -> Arc<ReadAhead> {

@@ -356,6 +356,30 @@ impl<F: Clone> FileLayers<F> {
         Ok(true)
     }
 
+    /// Makes the next commit give a name to a file that has none and is not created yet.
+    pub(super) fn prepare_publication(
+        &mut self,
+        link: NewLink,
+        parent: InodeId,
+        name: &[u8],
+        precondition: Option<CommitPrecondition>,
+    ) -> Result<(), Error> {
+        let Some(pending) = self
+            .pending_inode
+            .as_mut()
+            .filter(|pending| !pending.has_name())
+        else {
+            let operation = format!(
+                "publish inode {}, which is named or committed",
+                self.attr.ino
+            );
+            return Err(Error::rejected(ErrorCode::InvalidArgument, operation));
+        };
+        pending.set_link(link, parent, name);
+        self.precondition = precondition;
+        Ok(())
+    }
+
     /// Returns where the byte at `at` is, and for how many bytes that holds. `at` must be less than
     /// the file size.
     pub(super) fn locate(&self, at: u64) -> (Location<'_>, u64) {
@@ -641,6 +665,16 @@ impl<F: Clone> FileLayers<F> {
             Err(error) => {
                 if !error.is_ambiguous() && !commit.chunks.is_empty() {
                     transaction.uploads().set_cleanup(Cleanup::Abandon);
+                }
+                if let Some(pending) = &mut self.pending_inode
+                    && let NewLink::Replacing { .. } = pending.inode().link
+                    && matches!(error.code(), ErrorCode::NotFound | ErrorCode::QuotaExceeded)
+                    && self.dirty.is_none()
+                {
+                    // The caller can remove the cause, and publish the same chunks again.
+                    pending.set_link(NewLink::None, pending.inode().parent, b"");
+                    self.dirty = Some(transaction);
+                    return Err(error);
                 }
                 self.content_epoch += 1;
                 self.fail(error.clone());

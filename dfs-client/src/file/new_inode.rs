@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use dfs_common::{
-    ErrorCode, XattrPresence,
+    ErrorCode, InodeId, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
     commit::{DirectoryClaim, NewInode, NewLink},
     xattr,
@@ -28,7 +28,7 @@ impl PendingInode {
 
     /// Returns whether the commit adds a directory entry.
     pub(super) fn has_name(&self) -> bool {
-        matches!(self.inode.link, NewLink::Shared | NewLink::Exclusive)
+        self.inode.link.adds_name()
     }
 
     /// Returns whether the name was reserved exclusively in a session that has expired. Such a file
@@ -80,6 +80,13 @@ impl PendingInode {
         self.inode.name.clone_from(&reservation.get().name);
         self.inode.keeps_parent_mtime = false;
         self.reservation = Some(reservation);
+    }
+
+    /// Sets a name that needs no reservation.
+    pub(super) fn set_link(&mut self, link: NewLink, parent: InodeId, name: &[u8]) {
+        self.inode.link = link;
+        self.inode.parent = parent;
+        self.inode.name = name.to_vec();
     }
 
     pub(super) fn keep_parent_mtime(&mut self) {

@@ -51,7 +51,9 @@ pub(super) fn guard_against_conflicts(
         if inode.link == NewLink::Shared {
             inode.link = NewLink::Exclusive;
         }
-        commit.precondition = Some(CommitPrecondition::Uncreated);
+        if !matches!(commit.precondition, Some(CommitPrecondition::Entry { .. })) {
+            commit.precondition = Some(CommitPrecondition::Uncreated);
+        }
         // The precondition would hold again if the file was created and has been removed since.
         return is_unapplied;
     }

@@ -690,10 +690,10 @@ async fn read_one_version(reader: &FileReader) -> Result<Option<(Vec<u8>, FileVe
     data.try_reserve_exact(size)
         .map_err(|_| Error::rejected(ErrorCode::TooLarge, format!("allocate {size} bytes")))?;
     for offset in (0..attr.size).step_by(READ_BYTES_MAX) {
-        let pieces = reader.read_at(offset, READ_BYTES_MAX).await?;
-        if FileVersion::of(&reader.file().attr()) != version {
-            return Ok(None);
-        }
+        let pieces = match reader.read_version(version, offset, READ_BYTES_MAX).await {
+            Err(error) if error.code() == ErrorCode::PreconditionFailed => return Ok(None),
+            pieces => pieces?,
+        };
         for piece in pieces {
             data.extend_from_slice(&piece);
         }

@@ -16,7 +16,7 @@ use futures::{
 };
 
 use super::{Dfs, Metadata, process_owner, with_path};
-use crate::{Client, Error};
+use crate::{Client, Error, ListQuery};
 
 /// Directory entries per request; the server's maximum.
 const PAGE_ENTRIES: u32 = 4096;
@@ -163,7 +163,13 @@ async fn directory_page(
 }
 
 async fn prefix_page(client: &Client, prefix: &[u8], after: &[u8]) -> Result<EntryPage, Error> {
-    let page = client.list_files(prefix, after, TREE_PAGE_ENTRIES).await?;
+    let query = ListQuery {
+        prefix,
+        after,
+        limit: TREE_PAGE_ENTRIES,
+        ..ListQuery::default()
+    };
+    let page = client.list_files(query).await?;
     let last = page.files.last().filter(|_| !page.end);
     let next = last.map(|file| file.path.clone());
     let entries = page.files.into_iter().map(|file| DirEntry {

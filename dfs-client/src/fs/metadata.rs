@@ -6,31 +6,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use dfs_common::{Attr, FileKind, InodeId, Timestamp};
+use dfs_common::{Attr, FileKind, Timestamp};
+
+use crate::FileVersion;
 
 /// The attributes of a file, directory or symbolic link, like [`std::fs::Metadata`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Metadata(Attr);
-
-/// Identifies the committed content of a regular file, like an HTTP entity tag.
-///
-/// The version at a path changes with every commit that writes to the file, and when another file
-/// takes its name. A change of permissions or times does not affect it. See
-/// [`Dfs::put`](super::Dfs::put).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct FileVersion {
-    ino: InodeId,
-    data_version: u64,
-}
-
-impl FileVersion {
-    pub(super) fn of(attr: &Attr) -> Self {
-        Self {
-            ino: attr.ino,
-            data_version: attr.data_version,
-        }
-    }
-}
 
 impl Metadata {
     pub(super) fn new(attr: Attr) -> Self {

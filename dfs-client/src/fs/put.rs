@@ -1,23 +1,14 @@
 //! Conditional writes.
 //!
 //! The checks in this module only save an upload. The state machine decides when it applies the
-//! commit with its [`CommitPrecondition`].
+//! commit with its precondition.
 
 use std::path::Path;
 
-use dfs_common::{ErrorCode, commit::CommitPrecondition};
+use dfs_common::ErrorCode;
 
-use super::{Dfs, FileVersion, OpenOptions, resolve::Resolved};
-use crate::{ClusterFile, Error, types::check_modifiable};
-
-/// The state of a path that [`Dfs::put`] requires.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PutCondition {
-    /// Nothing has the name, and no other handle is creating it.
-    IfAbsent,
-    /// The path leads to a file with this version.
-    IfVersion(FileVersion),
-}
+use super::{Dfs, OpenOptions, resolve::Resolved};
+use crate::{ClusterFile, Error, FileVersion, PutCondition, types::check_modifiable};
 
 /// Returns an empty file whose first commit fails unless `condition` holds for `path`.
 pub(super) async fn open(
@@ -38,12 +29,7 @@ pub(super) async fn open(
             attr: Some(attr),
         } if FileVersion::of(&attr) == expected => {
             check_modifiable(&attr)?;
-            let precondition = CommitPrecondition::Unchanged {
-                parent,
-                name,
-                data_version: attr.data_version,
-            };
-            (precondition, attr.ino)
+            (condition.at(parent, name), attr.ino)
         }
         _ => return Err(precondition_failed()),
     };

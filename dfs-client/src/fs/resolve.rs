@@ -78,7 +78,7 @@ impl<'a> PathResolver<'a> {
             if found.is_none() {
                 let following = remaining.iter().rev().take_while(|name| *name != b"..");
                 let names: Vec<_> = once(&name).chain(following).map(Vec::as_slice).collect();
-                let mut attrs = self.client.lookup_path(parent, &names).await?;
+                let mut attrs = self.client.lookup_path(parent, &names, None).await?.attrs;
                 attrs.reverse();
                 found = Some(attrs);
             }

@@ -395,7 +395,7 @@ fn parse_result(
     let parent = commit
         .create
         .as_ref()
-        .filter(|inode| matches!(inode.link, NewLink::Shared | NewLink::Exclusive))
+        .filter(|inode| inode.link.adds_name())
         .and_then(|inode| dirs.iter().find(|dir| dir.ino == inode.parent.0))
         .map(|dir| Attr::try_from(*dir))
         .transpose()?;

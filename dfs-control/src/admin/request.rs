@@ -109,6 +109,10 @@ unary_requests! {
     RetireAuthoritiesRequest, "retire the old authority";
     ListClientsRequest, "list the clients";
     EvictClientRequest, "evict the client";
+    CreateAccessKeyRequest, "create the access key";
+    ListAccessKeysRequest, "list the access keys";
+    GetAccessKeyRequest, "get the access key";
+    CertifyHostRequest, "get a host certificate";
     GetChunkLocationsRequest, "locate chunks";
     ReportCorruptionRequest, "report a bad replica";
 }

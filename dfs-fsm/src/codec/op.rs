@@ -80,7 +80,13 @@ impl From<&FsOp> for Op {
                 name: Bytes::copy_from_slice(name),
                 caller_uid: 0,
             }),
-            FsOp::Rmdir { parent, name } => Self::Rmdir(v1::Rmdir {
+            FsOp::Rmdir {
+                parent,
+                name,
+                expected,
+            } => Self::Rmdir(v1::Rmdir {
+                expected_ino: expected.map_or(0, |(ino, _)| ino.0),
+                expected_generation: expected.map_or(0, |(_, generation)| generation),
                 parent: parent.0,
                 name: Bytes::copy_from_slice(name),
                 caller_uid: 0,
@@ -189,6 +195,8 @@ impl TryFrom<Op> for FsOp {
             Op::Rmdir(op) => Self::Rmdir {
                 parent: InodeId(op.parent),
                 name: op.name.into(),
+                expected: (op.expected_ino != 0)
+                    .then_some((InodeId(op.expected_ino), op.expected_generation)),
             },
             Op::RemoveTree(op) => Self::RemoveTree {
                 parent: InodeId(op.parent),

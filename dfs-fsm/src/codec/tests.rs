@@ -90,10 +90,10 @@ fn operations() -> Vec<FsOp> {
         ],
         attrs,
         move_from: Some(PARENT),
-        precondition: Some(dfs_common::commit::CommitPrecondition::Unchanged {
+        precondition: Some(dfs_common::commit::CommitPrecondition::Entry {
             parent: PARENT,
             name: name.clone(),
-            data_version: 10,
+            file: Some((PARENT, 10)),
         }),
     };
     vec![
@@ -138,6 +138,7 @@ fn operations() -> Vec<FsOp> {
         FsOp::Rmdir {
             parent: PARENT,
             name: name.clone(),
+            expected: Some((PARENT, 3)),
         },
         FsOp::Rename {
             parent: PARENT,
@@ -177,6 +178,7 @@ fn operations() -> Vec<FsOp> {
                     op: Some(FsOp::Rmdir {
                         parent: PARENT,
                         name: name.clone(),
+                        expected: Some((PARENT, 3)),
                     }),
                 },
                 LoggedChange {

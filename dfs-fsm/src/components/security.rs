@@ -1,5 +1,5 @@
-//! The replicated security state: certificate authorities, capability keys, join tokens, the
-//! registry of credentials, and revocations.
+//! The replicated security state: certificate authorities, capability keys, join tokens, S3
+//! access keys, the registry of credentials, and revocations.
 //!
 //! Certificates are self-contained, so the registry grants nothing: it serves listings and the
 //! checks before an authority is retired. The state machine does not parse keys or certificates;
@@ -23,8 +23,9 @@ use crate::{
     error::SecurityError,
     kv::Tables,
     records::{
-        AUTHORITIES_MAX, CAPABILITY_KEYS_MAX, CLUSTER_KEYS, CREDENTIALS, ClusterKeys,
-        CredentialRecord, REVOKED_CREDENTIALS, Sha256Digest, TOKENS, TokenRecord,
+        ACCESS_KEYS, AUTHORITIES_MAX, AccessKeyRecord, CAPABILITY_KEYS_MAX, CLUSTER_KEYS,
+        CREDENTIALS, ClusterKeys, CredentialRecord, REVOKED_CREDENTIALS, Sha256Digest, TOKENS,
+        TokenRecord,
     },
 };
 
@@ -38,6 +39,8 @@ pub struct SecurityState {
     keys: Arc<ClusterKeys>,
     tokens: OrdMap<Sha256Digest, Arc<TokenRecord>>,
     credentials: OrdMap<CredentialId, Arc<CredentialRecord>>,
+    /// Has no revoked credential.
+    access_keys: OrdMap<CredentialId, Arc<AccessKeyRecord>>,
     /// Never pruned, because a revoked metadata node could renew its own certificate.
     revoked: OrdMap<CredentialId, ()>,
     /// Derived from `keys` and `revoked`.
@@ -95,6 +98,17 @@ impl SecurityState {
     /// Returns all recorded credentials, including revoked ones, sorted by id.
     pub fn credentials(&self) -> impl Iterator<Item = &CredentialRecord> {
         self.credentials.values().map(Arc::as_ref)
+    }
+
+    /// Returns the access key of a credential, unless that is revoked.
+    #[must_use]
+    pub fn access_key(&self, id: CredentialId) -> Option<&AccessKeyRecord> {
+        self.access_keys.get(&id).map(Arc::as_ref)
+    }
+
+    /// Returns the access keys that are not revoked, sorted by id.
+    pub fn access_keys(&self) -> impl Iterator<Item = &AccessKeyRecord> {
+        self.access_keys.values().map(Arc::as_ref)
     }
 
     /// Returns whether a credential has been revoked.
@@ -173,7 +187,16 @@ impl SecurityState {
                 Arc::make_mut(token.ok_or(SecurityError::UnknownToken)?).revoked = true;
             }
             SecurityChange::RecordCredential(record) => self.record_credential(record)?,
+            SecurityChange::CreateAccessKey(record) => {
+                let id = record.credential.id;
+                if self.is_revoked(id) {
+                    return Err(SecurityError::CredentialRevoked { id });
+                }
+                let entry = self.access_keys.entry(id);
+                entry.or_insert_with(|| Arc::new(record.clone()));
+            }
             SecurityChange::RevokeCredential(id) => {
+                self.access_keys.remove(id);
                 self.revoked.insert(*id, ());
                 self.update_bundle_version();
             }
@@ -280,6 +303,7 @@ impl SecurityState {
             keys: tables.get(CLUSTER_KEYS, &()).unwrap_or_default(),
             tokens: tables.load_map(TOKENS),
             credentials: tables.load_map(CREDENTIALS),
+            access_keys: tables.load_map(ACCESS_KEYS),
             revoked: tables.load_map(REVOKED_CREDENTIALS),
             bundle_version: 0,
         };
@@ -293,6 +317,7 @@ impl SecurityState {
         }
         tables.save_map(TOKENS, &saved.tokens, &self.tokens);
         tables.save_map(CREDENTIALS, &saved.credentials, &self.credentials);
+        tables.save_map(ACCESS_KEYS, &saved.access_keys, &self.access_keys);
         tables.save_map(REVOKED_CREDENTIALS, &saved.revoked, &self.revoked);
     }
 

@@ -65,6 +65,7 @@ pub enum TableId {
     Tokens = 66,
     Credentials = 67,
     RevokedCredentials = 68,
+    AccessKeys = 69,
 }
 
 impl TableId {

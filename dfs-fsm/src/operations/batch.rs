@@ -136,7 +136,7 @@ fn changed_directories(state: &CoreState, op: &FsOp) -> Vec<InodeId> {
         FsOp::Mkdir { parent, name, .. }
         | FsOp::Symlink { parent, name, .. }
         | FsOp::Unlink { parent, name }
-        | FsOp::Rmdir { parent, name } => (vec![(*parent, name)], None),
+        | FsOp::Rmdir { parent, name, .. } => (vec![(*parent, name)], None),
         FsOp::Link { ino, parent, name } => (vec![(*parent, name)], Some(*ino)),
         FsOp::Rename {
             parent,

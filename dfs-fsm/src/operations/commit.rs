@@ -10,13 +10,14 @@
 use std::borrow::Cow;
 
 use dfs_common::{
-    Attr, ChunkRef, ChunkSlice, CredentialId, InodeId, SessionId, SetAttr, SubvolumeId, Timestamp,
+    Attr, ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SessionId, SetAttr, SubvolumeId,
+    Timestamp,
     attr::CAPABILITY_XATTR,
     commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
     subvolume::Usage,
 };
 
-use super::attr::initial_xattrs;
+use super::{attr::initial_xattrs, entries};
 use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
@@ -280,7 +281,7 @@ fn load_staged(
 
 fn check_precondition(state: &CoreState, commit: &FileCommit) -> Result<(), ApplyError> {
     let ino = commit.ino;
-    let has_version = |data_version| {
+    let has_version = |ino, data_version| {
         inode::get(state, ino)
             .and_then(|inode| inode.file().ok())
             .is_some_and(|file| file.data_version == data_version)
@@ -291,12 +292,11 @@ fn check_precondition(state: &CoreState, commit: &FileCommit) -> Result<(), Appl
         Some(CommitPrecondition::Claimed(claim)) => commit.create.as_ref().is_some_and(|new| {
             inode::get(state, new.parent).is_some_and(|dir| dir.writer.claim() == Some(*claim))
         }),
-        Some(CommitPrecondition::DataVersion(data_version)) => has_version(*data_version),
-        Some(CommitPrecondition::Unchanged {
-            parent,
-            name,
-            data_version,
-        }) => dentry::get(state, *parent, name) == Some(ino) && has_version(*data_version),
+        Some(CommitPrecondition::DataVersion(data_version)) => has_version(ino, *data_version),
+        Some(CommitPrecondition::Entry { parent, name, file }) => {
+            dentry::get(state, *parent, name) == file.map(|(ino, _)| ino)
+                && file.is_none_or(|(ino, data_version)| has_version(ino, data_version))
+        }
     };
     if holds {
         Ok(())
@@ -336,22 +336,24 @@ fn prepare_new_file<'a>(
             Some(namespace::check_entry(state, new.parent, &new.name)?)
         }
         NewLink::Exclusive => Some(namespace::check_free(state, new.parent, &new.name)?),
+        NewLink::Replacing { .. } => Some(check_replaceable(state, new)?),
     };
-    let subvolume = parent.and_then(|parent| {
-        state
-            .subvolumes()
-            .get(subvolume::containing(state, &parent))
-    });
+    let subvolume = parent
+        .as_ref()
+        .and_then(|parent| state.subvolumes().get(subvolume::containing(state, parent)));
     let is_write_once = subvolume.is_some_and(|subvolume| subvolume.policy.write_once);
     let kind = InodeKind::File(FileContent {
         writer: is_write_once.then_some(context.session.0),
         ..FileContent::new(context.now_ns)
     });
-    let inode = Inode {
+    let mut inode = Inode {
         xattrs: initial_xattrs(&kind, &new.xattrs).map_err(|code| ApplyError::inode(code, ino))?,
         subvolume: subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id),
         ..Inode::new(kind, new.mode, new.uid, new.gid, new.btime)
     };
+    if let (NewLink::Replacing { umask }, Some(parent)) = (new.link, &parent) {
+        entries::inherit_permissions(&mut inode, parent, umask);
+    }
     let inode = InodeUpdate::create(ino, inode);
 
     let now_ns = context.now_ns;
@@ -373,11 +375,37 @@ fn prepare_new_file<'a>(
         NewLink::Shared if dentry::get(state, new.parent, &new.name).is_some() => {
             TrashReason::Replaced
         }
-        NewLink::Shared | NewLink::Exclusive => return Ok((inode, CommitTarget::Named(new))),
+        NewLink::Shared | NewLink::Exclusive | NewLink::Replacing { .. } => {
+            return Ok((inode, CommitTarget::Named(new)));
+        }
     };
     let entry = DentryKey::new(new.parent, &new.name);
     let retirement = Retirement::choose(state, now_ns, &inode, &entry, reason);
     Ok((inode, CommitTarget::Unnamed(retirement)))
+}
+
+/// Checks that a new file may take its name from whatever has it, and returns the directory.
+fn check_replaceable(state: &CoreState, new: &NewInode) -> Result<Inode, ApplyError> {
+    let dir = namespace::check_entry(state, new.parent, &new.name)?;
+    let Some(ino) = dentry::get(state, new.parent, &new.name) else {
+        return Ok(dir);
+    };
+    let replaced = inode::require(state, ino)?;
+    if replaced.is_directory() {
+        return Err(ApplyError::entry(
+            ErrorCode::IsDirectory,
+            new.parent,
+            &new.name,
+        ));
+    }
+    // Unlike a rename, this is how a client overwrites a file.
+    match state.subvolumes().get(replaced.subvolume) {
+        Some(subvolume) if subvolume.policy.write_once => Err(ApplyError::WriteOnce {
+            ino,
+            path: path::display(state, subvolume.root),
+        }),
+        Some(_) | None => Ok(dir),
+    }
 }
 
 fn apply_edits(
@@ -453,7 +481,15 @@ fn growth(
 }
 
 fn link_new_file(state: &mut CoreState, now_ns: i64, inode: &mut InodeUpdate, new: &NewInode) {
-    link::add_name(state, inode, DentryKey::new(new.parent, &new.name));
+    let entry = DentryKey::new(new.parent, &new.name);
+    if let Some(replaced) = dentry::get(state, new.parent, &new.name)
+        && let Ok(replaced) = InodeUpdate::load(state, replaced)
+    {
+        retirement::drop_link(state, now_ns, replaced, &entry, |state, replaced| {
+            retirement::retire(state, now_ns, replaced, &entry, TrashReason::Replaced);
+        });
+    }
+    link::add_name(state, inode, entry);
     if !new.keeps_parent_mtime {
         link::entries_changed(state, now_ns, new.parent);
     } else if let Ok(mut parent) = InodeUpdate::load(state, new.parent) {

@@ -53,32 +53,16 @@ pub(super) fn resolve(
     InodeUpdate::load(state, ino)
 }
 
-/// Creates an inode and its name. In a set-group-id directory, the inode inherits the group, and a
-/// directory also inherits the bit. A default ACL is inherited in the same way, except by symbolic
-/// links.
-fn create(
-    state: &mut CoreState,
-    now_ns: i64,
-    new: &NewEntry<'_>,
-    kind: InodeKind,
-    writer: DirectoryWriter,
-) -> ApplyResult {
-    let parent = namespace::check_free(state, new.parent, new.name)?;
-    let subvolume = subvolume::containing(state, &parent);
-    let one_inode = Usage {
-        bytes: 0,
-        inodes: 1,
-    };
-    subvolume::check_quota(state, subvolume, one_inode)?;
-    let default_acl = match kind {
+/// Applies `umask` or the default ACL of `parent` to a new inode. In a set-group-id directory, the
+/// inode inherits the group, and a directory also inherits the bit. A default ACL is inherited in the
+/// same way, except by symbolic links.
+pub(super) fn inherit_permissions(inode: &mut Inode, parent: &Inode, umask: u32) {
+    let default_acl = match inode.kind {
         InodeKind::Symlink { .. } => None,
         _ => parent.default_acl(),
     };
-    let permissions = InitialPermissions::new(new.mode, new.umask, default_acl.as_ref());
-    let now = Timestamp::from_ns(now_ns);
-    let mut inode = Inode::new(kind, permissions.mode, new.uid, new.gid, now);
-    inode.subvolume = subvolume;
-    inode.writer = writer;
+    let permissions = InitialPermissions::new(inode.mode, umask, default_acl.as_ref());
+    inode.mode = permissions.mode;
     if let Some(acl) = permissions.access_acl {
         inode.xattrs.insert(ACCESS_ACL_XATTR.into(), acl.encode());
     }
@@ -93,6 +77,28 @@ fn create(
             inode.mode |= S_ISGID;
         }
     }
+}
+
+/// Creates an inode and its name.
+fn create(
+    state: &mut CoreState,
+    now_ns: i64,
+    new: &NewEntry<'_>,
+    kind: InodeKind,
+    writer: DirectoryWriter,
+) -> ApplyResult {
+    let parent = namespace::check_free(state, new.parent, new.name)?;
+    let subvolume = subvolume::containing(state, &parent);
+    let one_inode = Usage {
+        bytes: 0,
+        inodes: 1,
+    };
+    subvolume::check_quota(state, subvolume, one_inode)?;
+    let now = Timestamp::from_ns(now_ns);
+    let mut inode = Inode::new(kind, new.mode, new.uid, new.gid, now);
+    inode.subvolume = subvolume;
+    inode.writer = writer;
+    inherit_permissions(&mut inode, &parent, new.umask);
     subvolume::check_metadata_limit(state, subvolume, inode.metadata_bytes())?;
     let ino = match new.ino {
         Some(ino) => inode::check_unused(state, ino).map(|()| ino)?,
@@ -208,8 +214,14 @@ pub(crate) fn rmdir(
     now_ns: i64,
     parent: InodeId,
     name: &[u8],
+    expected: Option<(InodeId, u64)>,
 ) -> ApplyResult {
     let inode = resolve(state, parent, name)?;
+    if let Some((ino, generation)) = expected
+        && (inode.ino(), inode.generation) != (ino, generation)
+    {
+        return Err(ApplyError::PreconditionFailed { ino });
+    }
     check_empty_directory(state, &inode, parent, name)?;
     remove(state, now_ns, inode, &DentryKey::new(parent, name))
 }

@@ -460,6 +460,29 @@ impl<'a> AccessChecker<'a> {
         Ok(names)
     }
 
+    /// Returns the extended attributes whose names start with `prefix`, as names and values. The
+    /// ancestors of the subtree have none.
+    ///
+    /// # Errors
+    /// Those of [`Self::check_readable`].
+    pub fn xattrs_with_prefix(
+        &self,
+        ino: InodeId,
+        prefix: &[u8],
+    ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, ApplyError> {
+        if self.is_restricted && self.next_component(ino).is_some() {
+            return Ok(BTreeMap::new());
+        }
+        self.check_readable(ino)?;
+        let inode = inode::require(self.state, ino)?;
+        let mut xattrs = inode.xattrs;
+        xattrs.retain(|name, _| name.starts_with(prefix) && self.sees_xattr(name));
+        if let Some(acl) = xattrs.get_mut(ACCESS_ACL_XATTR) {
+            *acl = self.getxattr(ino, ACCESS_ACL_XATTR)?;
+        }
+        Ok(xattrs)
+    }
+
     fn sees_xattr(&self, name: &[u8]) -> bool {
         self.identity() == IdentityMapping::Trusted || !name.starts_with(b"trusted.")
     }
@@ -515,7 +538,7 @@ impl<'a> AccessChecker<'a> {
                 self.check_writable_directory(*parent)?;
                 self.check_link_source(*ino)?;
             }
-            FsOp::Unlink { parent, name } | FsOp::Rmdir { parent, name } => {
+            FsOp::Unlink { parent, name } | FsOp::Rmdir { parent, name, .. } => {
                 self.check_removal(*parent, name)?;
             }
             FsOp::RemoveTree { parent, name } => {
@@ -594,10 +617,12 @@ impl<'a> AccessChecker<'a> {
     ) -> Result<Cow<'c, FileCommit>, ApplyError> {
         let ino = commit.ino;
         // A precondition must not reveal an entry that the credential cannot look up.
-        if let Some(CommitPrecondition::Unchanged { parent, name, .. }) = &commit.precondition
-            && self.lookup(*parent, name).is_err()
-        {
-            return Err(ApplyError::PreconditionFailed { ino });
+        if let Some(CommitPrecondition::Entry { parent, name, file }) = &commit.precondition {
+            if file.is_none() {
+                self.check(*parent, MAY_SEARCH)?;
+            } else if self.lookup(*parent, name).is_err() {
+                return Err(ApplyError::PreconditionFailed { ino });
+            }
         }
         if let (Some(CommitPrecondition::Claimed(_)), Some(new)) =
             (&commit.precondition, &commit.create)
@@ -667,6 +692,9 @@ impl<'a> AccessChecker<'a> {
                 None
             }
         };
+        if let NewLink::Replacing { .. } = new.link {
+            self.check_removal(new.parent, &new.name)?;
+        }
         if new
             .xattrs
             .iter()

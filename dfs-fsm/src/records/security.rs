@@ -1,6 +1,6 @@
 //! The records of keys, tokens and credentials. They are stored as the messages of the Raft log.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use dfs_common::{
     CredentialId,
@@ -16,6 +16,7 @@ use dfs_proto::{
     v1::{self, CapabilityKey, CertificateAuthority},
 };
 use prost::Message;
+use prost::bytes::Bytes;
 
 use crate::kv::{TableId, TableSchema, TableValue};
 
@@ -76,6 +77,48 @@ pub struct CredentialRecord {
     pub expires_ns: i64,
     /// The newest authority from which the holder is known to have a certificate.
     pub confirmed_authority: Option<Sha256Digest>,
+}
+
+/// An S3 access key: a client credential whose private key the cluster keeps for its gateways.
+#[derive(Clone, PartialEq, Eq)]
+pub struct AccessKeyRecord {
+    /// The credential with which gateways serve the requests that the key has signed.
+    pub credential: Credential,
+    /// PKCS #8, DER.
+    pub private_key: Bytes,
+    /// When it was created, in nanoseconds since the Unix epoch.
+    pub created_ns: i64,
+}
+
+impl fmt::Debug for AccessKeyRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AccessKeyRecord")
+            .field("credential", &self.credential)
+            .finish_non_exhaustive()
+    }
+}
+
+impl From<&AccessKeyRecord> for v1::AccessKeyRecord {
+    fn from(record: &AccessKeyRecord) -> Self {
+        Self {
+            credential: Some((&record.credential).into()),
+            private_key: record.private_key.clone(),
+            created_ns: record.created_ns,
+        }
+    }
+}
+
+impl TryFrom<v1::AccessKeyRecord> for AccessKeyRecord {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::AccessKeyRecord) -> Result<Self, RpcError> {
+        let credential = wire.credential.ok_or_else(|| malformed("credential"))?;
+        Ok(Self {
+            credential: credential.try_into()?,
+            private_key: wire.private_key,
+            created_ns: wire.created_ns,
+        })
+    }
 }
 
 impl From<v1::TrustBundle> for ClusterKeys {
@@ -171,6 +214,19 @@ pub(crate) const CREDENTIALS: TableSchema<CredentialId, Arc<CredentialRecord>> =
 
 pub(crate) const REVOKED_CREDENTIALS: TableSchema<CredentialId, ()> =
     TableSchema::new(TableId::RevokedCredentials);
+
+pub(crate) const ACCESS_KEYS: TableSchema<CredentialId, Arc<AccessKeyRecord>> =
+    TableSchema::new(TableId::AccessKeys);
+
+impl TableValue for AccessKeyRecord {
+    fn encode(&self) -> Vec<u8> {
+        v1::AccessKeyRecord::from(self).encode_to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        v1::AccessKeyRecord::decode(bytes).ok()?.try_into().ok()
+    }
+}
 
 impl TableValue for ClusterKeys {
     fn encode(&self) -> Vec<u8> {

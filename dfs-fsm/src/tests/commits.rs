@@ -627,10 +627,10 @@ fn precondition_requires_the_same_entry_and_data_version() {
     fixture.ok(session, commit(creating(first, ROOT, "f")));
     fixture.ok(session, commit(creating(second, ROOT, "g")));
     let conditional = |data_version| FileCommit {
-        precondition: Some(CommitPrecondition::Unchanged {
+        precondition: Some(CommitPrecondition::Entry {
             parent: ROOT,
             name: b"f".to_vec(),
-            data_version,
+            file: Some((first, data_version)),
         }),
         ..editing(first, &[], &[Edit::Extend { size: 1 }])
     };
@@ -648,4 +648,76 @@ fn precondition_requires_the_same_entry_and_data_version() {
 
     fixture.ok(session, rename((ROOT, "other"), (ROOT, "f")));
     fixture.ok(session, commit(conditional(2)));
+}
+
+#[test]
+fn replacing_commit_takes_the_name_only_if_its_precondition_holds() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    let first = fixture.lease(session, 2);
+    let second = InodeId(first.0 + 1);
+    let replacing = |ino, file| FileCommit {
+        precondition: Some(CommitPrecondition::Entry {
+            parent: ROOT,
+            name: b"f".to_vec(),
+            file,
+        }),
+        ..linked_as(
+            creating(ino, ROOT, "f"),
+            NewLink::Replacing { umask: 0o077 },
+        )
+    };
+    let failed = ErrorCode::PreconditionFailed;
+
+    assert_rejected(
+        &mut fixture,
+        session,
+        replacing(first, Some((second, 1))),
+        failed,
+    );
+    fixture.ok(session, commit(replacing(first, None)));
+    assert_rejected(&mut fixture, session, replacing(second, None), failed);
+    assert_rejected(
+        &mut fixture,
+        session,
+        replacing(second, Some((first, 2))),
+        failed,
+    );
+    let attr = fixture.attr(session, commit(replacing(second, Some((first, 1)))));
+    assert_eq!(
+        (attr.mode, fixture.look(ROOT, "f")),
+        (0o600, Ok(attr.clone()))
+    );
+    assert_eq!(fixture.state.getattr(first).map(|old| old.nlink), Ok(0));
+}
+
+#[test]
+fn conditional_rmdir_fails_after_any_change_of_the_directory() {
+    let mut fixture = Fixture::new();
+    let session = fixture.session(1);
+    let removal = |attr: &dfs_common::Attr| FsOp::Rmdir {
+        parent: ROOT,
+        name: b"d".to_vec(),
+        expected: Some((attr.ino, attr.generation)),
+    };
+    let removed = fixture.attr(session, mkdir(ROOT, "d"));
+    fixture.ok(session, removal(&removed));
+    let created = fixture.attr(session, mkdir(ROOT, "d"));
+    assert_eq!(
+        fixture.code(session, removal(&removed)),
+        ErrorCode::PreconditionFailed
+    );
+    let mark = FsOp::SetXattr {
+        ino: created.ino,
+        name: b"user.mark".to_vec(),
+        value: Vec::new(),
+        create: false,
+        replace: false,
+    };
+    let marked = fixture.attr(session, mark);
+    assert_eq!(
+        fixture.code(session, removal(&created)),
+        ErrorCode::PreconditionFailed
+    );
+    fixture.ok(session, removal(&marked));
 }

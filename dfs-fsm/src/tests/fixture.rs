@@ -72,6 +72,7 @@ pub(super) fn rmdir(parent: InodeId, name: &str) -> FsOp {
     FsOp::Rmdir {
         parent,
         name: name.as_bytes().to_vec(),
+        expected: None,
     }
 }
 

@@ -284,7 +284,7 @@ impl Model {
                 self.remove_dentry(&dentry, TrashReason::Removed);
                 ino
             }
-            FsOp::Rmdir { parent, name } => {
+            FsOp::Rmdir { parent, name, .. } => {
                 let dentry = (parent.0, name.clone());
                 let ino = self.resolve(&dentry)?;
                 self.check_directory(ino)?;
@@ -383,6 +383,11 @@ impl Model {
             Some(_) if ino >= self.next_ino => return Err(ErrorCode::InvalidArgument),
             Some((NewLink::None, _)) => {}
             Some((NewLink::Exclusive, dentry)) => self.check_free(dentry)?,
+            Some((NewLink::Replacing { .. }, dentry))
+                if self.resolve(dentry).is_ok_and(|ino| self.is_directory(ino)) =>
+            {
+                return Err(ErrorCode::IsDirectory);
+            }
             Some((_, dentry)) => self.check_directory(dentry.0)?,
             None if self.is_directory(ino) => return Err(ErrorCode::IsDirectory),
             None if !self.inodes.contains_key(&ino) => return Err(ErrorCode::NotFound),
@@ -413,6 +418,10 @@ impl Model {
             match link {
                 NewLink::None => {}
                 NewLink::Trash => self.retire(ino, &dentry, TrashReason::Removed),
+                NewLink::Replacing { .. } if self.dentries.contains_key(&dentry) => {
+                    self.remove_dentry(&dentry, TrashReason::Replaced);
+                    self.dentries.insert(dentry, ino);
+                }
                 _ if self.dentries.contains_key(&dentry) => {
                     self.retire(ino, &dentry, TrashReason::Replaced);
                 }

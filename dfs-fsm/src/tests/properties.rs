@@ -120,7 +120,8 @@ impl History {
         file.create.as_mut().expect("creates a file").link = match raw[5] % 8 {
             0 => NewLink::None,
             1 => NewLink::Trash,
-            2..5 => NewLink::Exclusive,
+            2..4 => NewLink::Exclusive,
+            4..6 => NewLink::Replacing { umask: 0 },
             _ => NewLink::Shared,
         };
         self.commit_op(raw, file)

@@ -8,7 +8,7 @@ use dfs_proto::v1::{CapabilityKey, CertificateAuthority};
 
 use super::{checkpoints::reopened, fixture::Fixture};
 use crate::{
-    ClusterKeys, Command, CredentialRecord, SecurityChange, TokenRecord,
+    AccessKeyRecord, ClusterKeys, Command, CredentialRecord, SecurityChange, TokenRecord,
     records::CAPABILITY_KEYS_MAX,
 };
 
@@ -64,6 +64,14 @@ fn record(n: u8, expires_ns: i64) -> CredentialRecord {
     }
 }
 
+fn access_key(n: u8) -> AccessKeyRecord {
+    AccessKeyRecord {
+        credential: record(n, 0).credential,
+        private_key: vec![SECRET_BYTE; 8].into(),
+        created_ns: 2,
+    }
+}
+
 fn seed(n: u8) -> SecurityChange {
     SecurityChange::Seed {
         keys: ClusterKeys {
@@ -92,6 +100,7 @@ pub(crate) fn every_change() -> Vec<SecurityChange> {
         SecurityChange::RevokeToken([2; 32]),
         SecurityChange::RecordCredential(record(201, 400)),
         SecurityChange::RevokeCredential(CredentialId([201; 16])),
+        SecurityChange::CreateAccessKey(access_key(202)),
         SecurityChange::AddAuthority(authority(2)),
         SecurityChange::RetireAuthorities(authority(2).fingerprint()),
         SecurityChange::AddCapabilityKey(capability_key(2)),
@@ -200,6 +209,21 @@ fn revocation_ends_sessions_and_is_permanent() {
     assert_eq!(fixture.state.security().credential(id), Some(&owner));
     let again = SecurityChange::RecordCredential(owner);
     assert_eq!(rejection(&mut fixture, again), ErrorCode::Unauthenticated);
+}
+
+#[test]
+fn retried_creation_does_not_reinstate_a_revoked_access_key() {
+    let mut fixture = seeded();
+    let id = access_key(202).credential.id;
+    let create = SecurityChange::CreateAccessKey(access_key(202));
+    must(&mut fixture, create.clone());
+    assert_eq!(
+        fixture.state.security().access_key(id),
+        Some(&access_key(202))
+    );
+    must(&mut fixture, SecurityChange::RevokeCredential(id));
+    assert_eq!(rejection(&mut fixture, create), ErrorCode::Unauthenticated);
+    assert_eq!(fixture.state.security().access_key(id), None);
 }
 
 #[test]

@@ -146,7 +146,7 @@ struct Identity {
 
 impl data_dir::Identity for Identity {
     const KIND: &'static str = "metadata";
-    const FORMAT: u32 = 7;
+    const FORMAT: u32 = 8;
     const RECOVERY_HINT: &'static str = "restore it, or move the data directory away so that this \
                                          node resynchronizes from the others";
 }
@@ -431,7 +431,7 @@ mod tests {
             ("kind = \"metadata\"\nformat = 4", "another version"),
             ("kind = 7", "damaged"),
             (
-                "kind = \"metadata\"\nformat = 7\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
+                "kind = \"metadata\"\nformat = 8\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
                 "damaged",
             ),
         ] {

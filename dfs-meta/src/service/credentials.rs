@@ -52,7 +52,9 @@ async fn join(
     };
     // A join does not prove possession of the key, so it must not alter another holder's record.
     let existing = security.credential(credential.id);
-    if existing.is_some_and(|record| record.credential != credential) {
+    if existing.is_some_and(|record| record.credential != credential)
+        || security.access_key(credential.id).is_some()
+    {
         return Err(unauthenticated(
             "cannot join: the key belongs to another credential; run `dfsctl join TOKEN`, which \
              generates a new key"
@@ -151,7 +153,9 @@ pub(super) async fn handle_refresh(
             confirmed_authority.is_none() || record.confirmed_authority == confirmed_authority;
         record.credential == *credential && has_expiry && has_authority
     });
-    if !is_recorded {
+    // A gateway gets new certificates for an access key whenever it needs them. An unused key must
+    // neither be listed as expired nor delay the rotation of the authority.
+    if !is_recorded && security.access_key(credential.id).is_none() {
         let record = CredentialRecord {
             credential: credential.clone(),
             created_ns: now_ns,

@@ -21,10 +21,10 @@ use tonic::{
 };
 
 use super::{
-    MetaService, ResponseStream, admin, backup, credentials, disk_usage, drain, erasure, events,
-    files, follower, leases, listing, load, locks, members, mutation, namespace, nodes, repair,
-    replication, reservations, response, safe_mode, scrub, security, session, snapshots,
-    subvolumes, trash,
+    MetaService, ResponseStream, access_keys, admin, backup, credentials, disk_usage, drain,
+    erasure, events, files, follower, leases, listing, load, locks, members, mutation, namespace,
+    nodes, repair, replication, reservations, response, safe_mode, scrub, security, session,
+    snapshots, subvolumes, trash,
 };
 use crate::{leader, raft};
 
@@ -188,6 +188,8 @@ impl CredentialService for MetaService {
     dispatch! {
         refresh(RefreshRequest) -> RefreshResponse => credentials::handle_refresh;
         open_renewal_window(OpenRenewalWindowRequest) -> OpenRenewalWindowResponse => credentials::handle_open_renewal_window;
+        get_access_key(GetAccessKeyRequest) -> GetAccessKeyResponse => access_keys::handle_get_access_key;
+        certify_host(CertifyHostRequest) -> CertifyHostResponse => access_keys::handle_certify_host;
     }
 
     async fn join(
@@ -213,6 +215,8 @@ impl SecurityService for MetaService {
         retire_authorities(RetireAuthoritiesRequest) -> RetireAuthoritiesResponse => security::handle_retire_authorities;
         list_clients(ListClientsRequest) -> ListClientsResponse => security::handle_list_clients;
         evict_client(EvictClientRequest) -> EvictClientResponse => security::handle_evict_client;
+        create_access_key(CreateAccessKeyRequest) -> CreateAccessKeyResponse => access_keys::handle_create_access_key;
+        list_access_keys(ListAccessKeysRequest) -> ListAccessKeysResponse => access_keys::handle_list_access_keys;
     }
 }
 

@@ -183,7 +183,7 @@ fn add_targets(targets: &mut ChangeTargets, op: &FsOp) {
         | FsOp::Symlink { parent, name, .. }
         | FsOp::Mknod { parent, name, .. } => targets.names.push(DentryName::new(*parent, name)),
         FsOp::Unlink { parent, name }
-        | FsOp::Rmdir { parent, name }
+        | FsOp::Rmdir { parent, name, .. }
         | FsOp::RemoveTree { parent, name } => {
             targets.names.push(DentryName::new(*parent, name));
             targets.moves_inodes = true;
@@ -226,6 +226,10 @@ fn add_file_targets(targets: &mut ChangeTargets, files: &[FileCommit]) {
         match new.link {
             NewLink::Shared | NewLink::Exclusive => {
                 targets.names.push(DentryName::new(new.parent, &new.name))
+            }
+            NewLink::Replacing { .. } => {
+                targets.names.push(DentryName::new(new.parent, &new.name));
+                targets.moves_inodes = true;
             }
             // A file that has had a name ends the claim on its directory.
             NewLink::None if !new.name.is_empty() => targets.inodes.push(new.parent),

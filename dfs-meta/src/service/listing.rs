@@ -12,7 +12,10 @@ use std::collections::VecDeque;
 
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX};
 use dfs_fsm::{AccessChecker, ApplyError, MetaState};
-use dfs_proto::{status::RpcError, v1};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, list_files_request::Depth},
+};
 use dfs_rpc::security::Caller;
 
 use super::{
@@ -39,9 +42,14 @@ pub(super) async fn handle_list_files(
         return Err(path_error(ErrorCode::NameTooLong, &prefix));
     }
     let prefix = limit_to_subtree(prefix, &caller.credential().scope.path)?;
-    let limit = match request.limit as usize {
-        0 => LIST_MAX,
-        limit => limit.min(LIST_MAX),
+    let query = ListQuery {
+        prefix: &prefix,
+        depth: request.depth(),
+        xattr_name: &request.xattr_name,
+        limit: match request.limit as usize {
+            0 => LIST_MAX,
+            limit => limit.min(LIST_MAX),
+        },
     };
     let mut after = if request.after.is_empty() {
         Vec::new()
@@ -55,20 +63,15 @@ pub(super) async fn handle_list_files(
     loop {
         let page = read_budget::large_read(service, caller, |state| {
             let checker = AccessChecker::new(state, caller.credential());
-            list(state, &checker, &prefix, &after, limit, ENTRIES_PER_READ)
+            list(state, &checker, &query, &after, ENTRIES_PER_READ)
                 .map_err(|code| path_error(code, &prefix))
         })
         .await??;
         match page.resume {
             Some(resume) if page.files.is_empty() => after = resume,
             resume => {
-                let files = page.files.iter();
-                let files = files.map(|(path, attr)| v1::ListedFile {
-                    path: path.clone().into(),
-                    attr: Some(attr.into()),
-                });
                 return Ok(v1::ListFilesResponse {
-                    files: files.collect(),
+                    files: page.files,
                     end: resume.is_none(),
                 });
             }
@@ -95,10 +98,20 @@ fn limit_to_subtree(prefix: Vec<u8>, subtree: &SubtreePath) -> Result<Vec<u8>, L
     }
 }
 
+/// What to list.
+struct ListQuery<'a> {
+    prefix: &'a [u8],
+    depth: Depth,
+    /// Empty if no extended attribute is wanted.
+    xattr_name: &'a [u8],
+    /// Maximum number of entries of a page.
+    limit: usize,
+}
+
 /// One page of the listing.
 #[derive(Debug, Default, PartialEq)]
 struct ListPage {
-    files: Vec<(Vec<u8>, Attr)>,
+    files: Vec<v1::ListedFile>,
     /// Cursor for the next page, if any. The cursor of a directory ends with `/`.
     resume: Option<Vec<u8>>,
 }
@@ -128,16 +141,16 @@ struct DirScan {
     deferred: Vec<(Vec<u8>, InodeId)>,
 }
 
-/// Lists one page of at most `limit` files after `after`, visiting about `budget` entries at most. Omits
-/// the directories that `checker` does not allow to be listed.
+/// Lists one page after `after`, visiting about `budget` entries at most. Omits the entries of the
+/// directories that `checker` does not allow to be listed.
 fn list(
     state: &MetaState,
     checker: &AccessChecker<'_>,
-    prefix: &[u8],
+    query: &ListQuery<'_>,
     after: &[u8],
-    limit: usize,
     budget: usize,
 ) -> Result<ListPage, ErrorCode> {
+    let prefix = query.prefix;
     let base_len = prefix
         .iter()
         .rposition(|b| *b == b'/')
@@ -146,6 +159,9 @@ fn list(
     let Some(ino) = find_directory(state, base)? else {
         return Ok(ListPage::default());
     };
+    if query.depth != Depth::Files {
+        checker.check_listable(ino).map_err(|error| error.code())?;
+    }
     let rest = match after.strip_prefix(base) {
         Some(rest) => rest,
         None if after < base => b"",
@@ -156,6 +172,9 @@ fn list(
         DirScan::new(ino, base.len(), name_prefix.to_vec()),
         rest,
     );
+    if query.depth == Depth::Directory {
+        frames.truncate(1);
+    }
     let mut path = [base, rest].concat();
     let mut page_budget = PageBudget::default();
     let mut page = ListPage::default();
@@ -166,25 +185,41 @@ fn list(
             continue;
         }
         path.truncate(frame.path_len);
+        let mut add_entry = |path: Vec<u8>, attr: &Attr| {
+            let xattr = (!query.xattr_name.is_empty())
+                .then(|| checker.getxattr(attr.ino, query.xattr_name).ok())
+                .flatten();
+            page_budget.add(path.len() + xattr.as_ref().map_or(0, Vec::len));
+            let is_full = page.files.len() + 1 == query.limit
+                || page_budget.is_spent()
+                || state.is_step_spent();
+            page.resume = is_full.then(|| path.clone());
+            page.files.push(v1::ListedFile {
+                path: path.into(),
+                attr: Some(attr.into()),
+                xattr: xattr.map(Into::into),
+            });
+            is_full
+        };
         match frame.next() {
             ScanStep::File(name, attr) => {
-                page.files.push(([path.as_slice(), &name].concat(), attr));
-                page_budget.add(path.len() + name.len());
-                if page.files.len() == limit || page_budget.is_spent() || state.is_step_spent() {
-                    page.resume = page.files.last().map(|(path, _)| path.clone());
+                if add_entry([path.as_slice(), &name].concat(), &attr) {
                     return Ok(page);
                 }
             }
             ScanStep::Directory(name, ino) => {
                 path.extend(name);
                 path.push(b'/');
+                if query.depth != Depth::Files && add_entry(path.clone(), &state.getattr(ino)?) {
+                    return Ok(page);
+                }
                 if remaining_budget == 0 || state.is_step_spent() {
                     // The budget is only checked here, where the position can be expressed as a
-                    // path. Files are bounded by `limit`.
+                    // path. Files are bounded by the limit.
                     page.resume = Some(path);
                     return Ok(page);
                 }
-                if frames.len() < DEPTH_MAX {
+                if query.depth != Depth::Directory && frames.len() < DEPTH_MAX {
                     frames.push(DirScan::new(ino, path.len(), Vec::new()));
                 }
             }

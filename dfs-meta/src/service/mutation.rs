@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
-    commit::{Edit, FileCommit, LOGGED_BYTES_MAX, NewLink},
+    commit::{Edit, FileCommit, LOGGED_BYTES_MAX},
     redundancy::ChunkRedundancy,
     subvolume::Usage,
 };
@@ -470,7 +470,7 @@ fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
         FsOp::Commit { files } => files
             .iter()
             .filter_map(|file| file.create.as_ref())
-            .filter(|new| matches!(new.link, NewLink::Shared | NewLink::Exclusive))
+            .filter(|new| new.link.adds_name())
             .map(|new| new.parent)
             .collect(),
         FsOp::Batch(_)

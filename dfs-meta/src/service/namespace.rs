@@ -96,7 +96,24 @@ pub(super) async fn handle_lookup_path(
                 }
                 parent = attr.ino;
             }
-            Ok(v1::LookupPathResponse { attrs })
+            let mut response = v1::LookupPathResponse {
+                attrs,
+                xattrs: Vec::new(),
+            };
+            if let Some(last) = response.attrs.last()
+                && response.attrs.len() == request.names.len()
+                && !request.xattr_prefix.is_empty()
+            {
+                let xattrs =
+                    checker.xattrs_with_prefix(InodeId(last.ino), &request.xattr_prefix)?;
+                response
+                    .xattrs
+                    .extend(xattrs.into_iter().map(|(name, value)| v1::Xattr {
+                        name: name.into(),
+                        value: value.into(),
+                    }));
+            }
+            Ok(response)
         },
         |response| {
             response

@@ -130,6 +130,7 @@ pub(super) async fn handle_revoke_credential(
     let id = credential_id(&request.id)?;
     let security = service.security().await?;
     let credential = security.credential(id).map(|record| &record.credential);
+    let credential = credential.or(security.access_key(id).map(|record| &record.credential));
     let description = credential.map_or_else(|| id.short(), Credential::to_string);
     if id == caller.credential().id {
         return Err(not_permitted(format!(

@@ -83,11 +83,11 @@ fn subvolume_of(state: &MetaState, file: &FileCommit) -> Option<SubvolumeId> {
 /// This kind of precondition is checked before access, so it fails alike for all credentials.
 fn failing_commit() -> FileCommit {
     FileCommit {
-        precondition: Some(CommitPrecondition::Unchanged {
+        precondition: Some(CommitPrecondition::Entry {
             parent: InodeId::ROOT,
             // No entry can have this name.
             name: b"/".to_vec(),
-            data_version: 0,
+            file: Some((InodeId::ROOT, 0)),
         }),
         ..FileCommit::new(REFUSED_INODE)
     }

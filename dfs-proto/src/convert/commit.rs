@@ -69,14 +69,11 @@ impl From<&CommitPrecondition> for v1::CommitPrecondition {
                 data_version: *data_version,
                 ..Self::default()
             },
-            CommitPrecondition::Unchanged {
-                parent,
-                name,
-                data_version,
-            } => Self {
+            CommitPrecondition::Entry { parent, name, file } => Self {
                 parent: parent.0,
                 name: Bytes::copy_from_slice(name),
-                data_version: *data_version,
+                ino: file.map_or(0, |(ino, _)| ino.0),
+                data_version: file.map_or(0, |(_, data_version)| data_version),
                 ..Self::default()
             },
         }
@@ -94,10 +91,10 @@ impl From<v1::CommitPrecondition> for CommitPrecondition {
         if wire.parent == 0 {
             return Self::DataVersion(wire.data_version);
         }
-        Self::Unchanged {
+        Self::Entry {
             parent: InodeId(wire.parent),
             name: wire.name.to_vec(),
-            data_version: wire.data_version,
+            file: (wire.ino != 0).then_some((InodeId(wire.ino), wire.data_version)),
         }
     }
 }
@@ -122,11 +119,12 @@ impl From<v1::DirectoryClaim> for DirectoryClaim {
 
 impl From<&NewInode> for v1::NewInode {
     fn from(new: &NewInode) -> Self {
-        let link = match new.link {
-            NewLink::None => Link::None,
-            NewLink::Shared => Link::Shared,
-            NewLink::Exclusive => Link::Exclusive,
-            NewLink::Trash => Link::Trash,
+        let (link, umask) = match new.link {
+            NewLink::None => (Link::None, 0),
+            NewLink::Shared => (Link::Shared, 0),
+            NewLink::Exclusive => (Link::Exclusive, 0),
+            NewLink::Trash => (Link::Trash, 0),
+            NewLink::Replacing { umask } => (Link::Replacing, umask),
         };
         let xattrs = new.xattrs.iter().map(|(name, value)| v1::Xattr {
             name: Bytes::copy_from_slice(name),
@@ -134,6 +132,7 @@ impl From<&NewInode> for v1::NewInode {
         });
         Self {
             link: link.into(),
+            umask,
             parent: new.parent.0,
             name: Bytes::copy_from_slice(&new.name),
             mode: new.mode,
@@ -155,6 +154,7 @@ impl TryFrom<v1::NewInode> for NewInode {
             Link::Shared => NewLink::Shared,
             Link::Exclusive => NewLink::Exclusive,
             Link::Trash => NewLink::Trash,
+            Link::Replacing => NewLink::Replacing { umask: wire.umask },
         };
         let xattrs = wire
             .xattrs

@@ -29,6 +29,7 @@ pub fn role_to_wire(role: Role) -> i32 {
         Role::Storage => v1::Role::Storage,
         Role::Client => v1::Role::Client,
         Role::Admin => v1::Role::Admin,
+        Role::S3 => v1::Role::S3,
     };
     wire.into()
 }
@@ -43,6 +44,7 @@ pub fn role(wire: i32) -> Result<Role, RpcError> {
         Ok(v1::Role::Storage) => Ok(Role::Storage),
         Ok(v1::Role::Client) => Ok(Role::Client),
         Ok(v1::Role::Admin) => Ok(Role::Admin),
+        Ok(v1::Role::S3) => Ok(Role::S3),
         Ok(v1::Role::Unspecified) | Err(_) => Err(malformed("role")),
     }
 }
@@ -136,4 +138,12 @@ macro_rules! opaque_debug {
     };
 }
 
-opaque_debug!(CertificateAuthority, CapabilityKey, JoinToken, JoinRequest);
+opaque_debug!(
+    CertificateAuthority,
+    CapabilityKey,
+    JoinToken,
+    JoinRequest,
+    AccessKeyRecord,
+    CreateAccessKeyRequest,
+    GetAccessKeyResponse
+);

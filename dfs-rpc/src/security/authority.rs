@@ -309,6 +309,28 @@ impl CertificateIssuer {
             .collect()
     }
 
+    /// Issues a certificate (DER) for an HTTPS server with these DNS names and IP addresses. It names
+    /// no credential, so no process of the cluster accepts it. The oldest authority signs it.
+    ///
+    /// # Errors
+    /// The key or a name is malformed.
+    pub fn certify_host(
+        &self,
+        names: &[String],
+        public_key: &[u8],
+        now_ns: i64,
+    ) -> Result<Bytes, AuthorityError> {
+        let key = SubjectPublicKeyInfo::from_der(public_key)?;
+        let signer = self.signers.first().ok_or(AuthorityError::NoAuthority)?;
+        let mut params = certificate_params("dfs S3 gateway", now_ns, self.lifetime());
+        params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        Ok(params.signed_by(&key, signer)?.der().to_vec().into())
+    }
+
     /// Generates a key and issues complete credentials for it. `meta_addresses` may be empty.
     ///
     /// # Errors

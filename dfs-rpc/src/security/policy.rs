@@ -3,7 +3,7 @@
 //! The table is the first of two checks. The handlers then apply the caller's
 //! [`AccessScope`](dfs_common::credential::AccessScope) and capabilities.
 
-use dfs_common::credential::Role::{self, Admin, Client, Meta, Storage};
+use dfs_common::credential::Role::{self, Admin, Client, Meta, S3, Storage};
 
 /// The callers that an RPC accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,6 +27,8 @@ pub fn access(path: &str) -> Option<Access> {
         ("CredentialService", "Join") => Access::Anonymous,
         ("CredentialService", "Refresh") => Access::Roles(Role::ALL),
         ("CredentialService", "OpenRenewalWindow") => META_NODES,
+        ("CredentialService", "GetAccessKey" | "CertifyHost") => Access::Roles(&[S3]),
+        ("SecurityService", "ListAccessKeys") => Access::Roles(&[Admin, S3]),
 
         (
             "MetadataService",
@@ -74,7 +76,7 @@ pub fn access(path: &str) -> Option<Access> {
             "SecurityService",
             "CreateToken" | "ListTokens" | "RevokeToken" | "ListCredentials" | "RevokeCredential"
             | "ListAuthorities" | "AddAuthority" | "RetireAuthorities" | "ListClients"
-            | "EvictClient",
+            | "EvictClient" | "CreateAccessKey",
         ) => ADMINS,
 
         (

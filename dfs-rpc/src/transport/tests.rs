@@ -37,6 +37,20 @@ impl CredentialService for EchoService {
         Err(Status::unimplemented("only `Refresh` is echoed"))
     }
 
+    async fn get_access_key(
+        &self,
+        _: Request<v1::GetAccessKeyRequest>,
+    ) -> Result<Response<v1::GetAccessKeyResponse>, Status> {
+        Err(Status::unimplemented("only `Refresh` is echoed"))
+    }
+
+    async fn certify_host(
+        &self,
+        _: Request<v1::CertifyHostRequest>,
+    ) -> Result<Response<v1::CertifyHostResponse>, Status> {
+        Err(Status::unimplemented("only `Refresh` is echoed"))
+    }
+
     async fn refresh(
         &self,
         request: Request<v1::RefreshRequest>,

@@ -95,7 +95,7 @@ pub struct RenewArgs {
 /// The role and the restrictions of a new token or credential.
 #[derive(Args, Debug)]
 pub struct GrantArgs {
-    /// meta, storage, client or admin
+    /// meta, storage, client, admin or s3
     #[arg(long, value_name = "ROLE", value_parser = parse_role)]
     pub role: Role,
     /// Restrict a client to this directory of the cluster
@@ -145,7 +145,7 @@ impl GrantArgs {
 
 fn parse_role(text: &str) -> Result<Role, &'static str> {
     text.parse()
-        .map_err(|_| "expected meta, storage, client or admin")
+        .map_err(|_| "expected meta, storage, client, admin or s3")
 }
 
 /// `dfsctl credential issue`.
@@ -264,7 +264,7 @@ impl CredentialInfo {
 /// Describes the files that a role can use. Servers use none.
 pub(super) fn describe_scope(role: Role, scope: &AccessScope) -> String {
     match role {
-        Role::Meta | Role::Storage => "-".to_owned(),
+        Role::Meta | Role::Storage | Role::S3 => "-".to_owned(),
         Role::Client | Role::Admin => scope.to_string(),
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/cluster.json      names, ports and options of the processes
 //! DIR/env               environment variables, to be sourced by a shell; mode 0600
-//! DIR/credentials/      NAME.pem for each process, admin.pem and console.token; mode 0700
+//! DIR/credentials/      NAME.pem for each process, admin.pem, console.token and s3.key; mode 0700
 //! DIR/data/NAME/        data directory of each process
 //! DIR/log/NAME.log      its standard output and error, appended
 //! DIR/run/NAME.pid      its pid
@@ -16,7 +16,7 @@
 //! and `launch` starts them.
 //!
 //! JSON: `up`, `status` and `down` print `{dir, running, replication, meta_addrs, leader, mount:
-//! {path, mounted, responding} or null, console_url or null, processes: [{name, state, pid,
+//! {path, mounted, responding} or null, console_url or null, s3_url or null, processes: [{name, state, pid,
 //! address, resident_bytes, log}]}`, where `state` is `running`, `paused` or `dead`. `start`,
 //! `stop`, `kill`, `pause` and `resume` print one element of `processes`.
 
@@ -109,7 +109,7 @@ pub struct ProcessArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterDirArgs,
-    /// meta-N, storage-N, mount or console
+    /// meta-N, storage-N, mount, console or s3
     #[arg(value_name = "NAME")]
     pub name: ProcessName,
 }
@@ -207,6 +207,7 @@ fn control(
         return Err(match name {
             ProcessName::Mount => error.hint("run `dfsctl dev up --mount PATH` to add a mount"),
             ProcessName::Console => error.hint("run `dfsctl dev up --console` to add it"),
+            ProcessName::S3 => error.hint("run `dfsctl dev up --s3` to add it"),
             _ => error.hint(format!("its processes are {}", names.join(", "))),
         });
     }

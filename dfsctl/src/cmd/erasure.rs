@@ -13,6 +13,7 @@ use dfs_admin::{
     format::{bytes, escape, pluralize},
     status::ClusterStatus,
 };
+use dfs_client::ListQuery;
 use dfs_common::{
     erasure::{ErasureMode, ErasurePolicy},
     units::HumanDuration,
@@ -266,7 +267,12 @@ impl ErasurePreview {
         loop {
             let page = dfs
                 .client()
-                .list_files(&prefix, &after, LISTING_PAGE)
+                .list_files(ListQuery {
+                    prefix: &prefix,
+                    after: &after,
+                    limit: LISTING_PAGE,
+                    ..ListQuery::default()
+                })
                 .await?;
             for file in &page.files {
                 let size = file.attr.allocated_bytes;

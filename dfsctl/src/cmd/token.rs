@@ -145,7 +145,7 @@ fn create(context: &Context, args: &CreateArgs) -> Result<(), CliError> {
     })
 }
 
-async fn warn_unless_directory(
+pub(super) async fn warn_unless_directory(
     out: Output,
     dfs: &Connection,
     path: &SubtreePath,

@@ -129,9 +129,19 @@ fn is_privileged(role: Role, path: &str) -> bool {
         || path.ends_with("/DeleteChunk");
     let is_raft = path.contains("RaftService") || path.ends_with("/OpenRenewalWindow");
     let is_node_rpc = path.ends_with("/RegisterNode") || path.ends_with("/ReplicateChunk");
+    let is_gateway_rpc = path.ends_with("/GetAccessKey") || path.ends_with("/CertifyHost");
     match role {
-        Role::Client => is_administrative || is_raft || is_node_rpc,
-        Role::Storage => is_administrative || is_raft || path.ends_with("/Mutate"),
+        Role::Client => is_administrative || is_raft || is_node_rpc || is_gateway_rpc,
+        Role::Storage => {
+            is_administrative || is_raft || is_gateway_rpc || path.ends_with("/Mutate")
+        }
+        Role::S3 => {
+            let is_allowed = is_gateway_rpc
+                || ["/Join", "/Refresh", "/ListAccessKeys"]
+                    .iter()
+                    .any(|name| path.ends_with(name));
+            !is_allowed
+        }
         Role::Admin => is_raft || is_node_rpc,
         Role::Meta => false,
     }

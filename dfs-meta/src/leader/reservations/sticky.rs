@@ -43,7 +43,7 @@ impl RemovingUser {
         }
         let removed = match op {
             FsOp::Unlink { parent, name }
-            | FsOp::Rmdir { parent, name }
+            | FsOp::Rmdir { parent, name, .. }
             | FsOp::Rename {
                 parent,
                 name,

@@ -438,10 +438,11 @@ impl ReservationTable {
         {
             return Attempt::Blocked;
         }
-        // A commit does not wait for the recovery, because its client has reserved its names.
+        // Any other commit does not wait for the recovery, because its client has reserved its names.
         let needs_recovery = effects.must_be_free.is_some()
             || effects.must_be_empty.is_some()
-            || !protected.is_empty();
+            || !protected.is_empty()
+            || op.files().iter().any(FileCommit::requires_free_name);
         if needs_recovery && self.is_recovering(now) {
             return Attempt::Blocked;
         }
@@ -582,6 +583,7 @@ impl ReservationTable {
 
     fn divert_if_reserved(&self, metadata: &MetaState, file: &mut FileCommit) {
         let ino = file.ino;
+        let requires_free_name = file.requires_free_name();
         let Some(new) = &mut file.create else {
             return;
         };
@@ -594,7 +596,11 @@ impl ReservationTable {
         match new.link {
             NewLink::Exclusive => *file = FileCommit::new(REFUSED_INODE),
             NewLink::Shared => new.link = NewLink::Trash,
-            NewLink::None | NewLink::Trash => {}
+            NewLink::Replacing { .. } if requires_free_name => {
+                *file = FileCommit::new(REFUSED_INODE)
+            }
+            // Like a rename, a replacing commit ends the reservation.
+            NewLink::Replacing { .. } | NewLink::None | NewLink::Trash => {}
         }
     }
 
@@ -839,7 +845,7 @@ impl NameEffects {
             | FsOp::Mknod { parent, name, .. }
             | FsOp::Link { parent, name, .. }
             | FsOp::Restore { parent, name, .. } => Self::creating((*parent, name.clone())),
-            FsOp::Rmdir { parent, name } => Self::removing(metadata, (*parent, name.clone())),
+            FsOp::Rmdir { parent, name, .. } => Self::removing(metadata, (*parent, name.clone())),
             FsOp::RemoveTree { parent, name } => Self {
                 must_be_empty: None,
                 ..Self::removing(metadata, (*parent, name.clone()))
@@ -879,7 +885,7 @@ impl NameEffects {
                 let targets = files
                     .iter()
                     .filter_map(|file| file.create.as_ref())
-                    .filter(|new| matches!(new.link, NewLink::Shared | NewLink::Exclusive))
+                    .filter(|new| new.link.adds_name())
                     .map(|new| LockTarget::Entry((new.parent, new.name.clone())))
                     .collect();
                 Self {

@@ -18,7 +18,13 @@ fn list_all(
 ) -> Result<ListPage, ErrorCode> {
     let credential = crate::test_support::unrestricted();
     let checker = AccessChecker::new(state, &credential);
-    list(state, &checker, prefix, after, limit, budget)
+    let query = ListQuery {
+        prefix,
+        depth: Depth::Files,
+        xattr_name: b"",
+        limit,
+    };
+    list(state, &checker, &query, after, budget)
 }
 
 struct Tree {
@@ -116,7 +122,7 @@ fn list_all_pages(state: &MetaState, prefix: &[u8], limit: usize, budget: usize)
     let mut found: Vec<Vec<u8>> = Vec::new();
     for _ in 0..10_000 {
         let page = list_all(state, prefix, &after, limit, budget).expect("lists");
-        found.extend(page.files.into_iter().map(|(path, _)| path));
+        found.extend(page.files.into_iter().map(|file| file.path.to_vec()));
         match page.resume {
             Some(resume) => after = resume,
             None => return found,
@@ -153,6 +159,45 @@ proptest! {
     }
 }
 
+proptest! {
+    #[test]
+    fn directories_are_listed_in_byte_order_after_any_path(
+        paths in proptest::collection::vec(path(), 0..40),
+        prefix in prop_oneof![Just(b"/".to_vec()), path(), path().prop_map(|path| [&path[..], b"/"].concat())],
+        start in prop_oneof![Just(Vec::new()), path(), path().prop_map(|path| [&path[..], b"/"].concat())],
+        depth in prop_oneof![Just(Depth::Tree), Just(Depth::Directory)],
+        limit in 1..8usize,
+        budget in 1..20usize,
+    ) {
+        let mut tree = Tree::new();
+        let mut model = BTreeSet::new();
+        for path in paths.into_iter().filter(|path| tree.create_file(path)) {
+            let ends = (2..=path.len()).filter(|end| *end == path.len() || path[end - 1] == b'/');
+            model.extend(ends.map(|end| path[..end].to_vec()));
+        }
+        model.retain(|path| {
+            let rest = path.strip_prefix(&prefix[..]);
+            let is_nested = rest.is_some_and(|rest| rest.iter().rev().skip(1).any(|byte| *byte == b'/'));
+            rest.is_some_and(|rest| !rest.is_empty() || !prefix.ends_with(b"/"))
+                && *path > start
+                && !(is_nested && depth == Depth::Directory)
+        });
+
+        let credential = crate::test_support::unrestricted();
+        let checker = AccessChecker::new(&tree.state, &credential);
+        let query = ListQuery { prefix: &prefix, depth, xattr_name: b"", limit };
+        let mut found = Vec::new();
+        let mut after = Some(start);
+        while let Some(cursor) = after {
+            let page = list(&tree.state, &checker, &query, &cursor, budget).expect("lists");
+            found.extend(page.files.into_iter().map(|file| file.path.to_vec()));
+            prop_assert!(found.len() <= model.len());
+            after = page.resume;
+        }
+        prop_assert_eq!(found, Vec::from_iter(model));
+    }
+}
+
 #[test]
 fn large_directory_is_paginated() {
     let mut tree = Tree::new();
@@ -167,6 +212,32 @@ fn large_directory_is_paginated() {
         11
     );
     assert!(list_all_pages(&tree.state, b"/nothing/here", 10, 10).is_empty());
+}
+
+#[test]
+fn page_reads_records_in_proportion_to_its_size() {
+    let is_full_size = std::env::var_os("DFS_TEST_FULL_SIZE").is_some();
+    let entries = if is_full_size { 1_000_000 } else { 20_000 };
+    let mut tree = Tree::new();
+    for n in 0..entries {
+        assert!(tree.create_file(format!("/d/{n:07}").as_bytes()));
+    }
+    let credential = crate::test_support::unrestricted();
+    let after = format!("/d/{:07}", entries / 2);
+    for depth in [Depth::Tree, Depth::Directory] {
+        let query = ListQuery {
+            prefix: b"/d/",
+            depth,
+            xattr_name: b"user.tag",
+            limit: 1000,
+        };
+        let page = tree.state.read_metered(5 * query.limit as u64, |state| {
+            let checker = AccessChecker::new(state, &credential);
+            list(state, &checker, &query, after.as_bytes(), ENTRIES_PER_READ)
+        });
+        let page = page.expect("within the budget").expect("lists");
+        assert_eq!(page.files.len(), query.limit);
+    }
 }
 
 #[test]
@@ -201,7 +272,7 @@ fn pages_of_long_paths_are_bounded_in_bytes() {
         .collect();
     assert!(expected.iter().all(|path| tree.create_file(path)));
     let first = list_all(&tree.state, b"/", b"", LIST_MAX, ENTRIES_PER_READ).expect("lists");
-    let bytes: usize = first.files.iter().map(|(path, _)| path.len()).sum();
+    let bytes: usize = first.files.iter().map(|file| file.path.len()).sum();
     assert!(bytes < 1_100_000, "{bytes} bytes");
     assert!(list_all_pages(&tree.state, b"/", LIST_MAX, ENTRIES_PER_READ) == expected);
 }

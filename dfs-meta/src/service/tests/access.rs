@@ -241,7 +241,11 @@ impl Attacker {
                 log,
                 meta,
                 lookup_path,
-                v1::LookupPathRequest { parent: ino, names }
+                v1::LookupPathRequest {
+                    parent: ino,
+                    names,
+                    xattr_prefix: bytes("user.")
+                }
             );
             let name = bytes(name);
             send!(log, meta, lookup, v1::LookupRequest { parent: ino, name });
@@ -392,6 +396,7 @@ impl Attacker {
                     parent: ino,
                     name: bytes(name),
                     caller_uid: 0,
+                    ..Default::default()
                 }),
                 Op::RemoveTree(v1::RemoveTree {
                     parent: ino,
@@ -691,7 +696,7 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
             let request = v1::ListFilesRequest {
                 prefix: bytes(path),
                 after: bytes(after),
-                limit: 0,
+                ..v1::ListFilesRequest::default()
             };
             let files = send!(log, meta, list_files, request)
                 .unwrap_or_default()

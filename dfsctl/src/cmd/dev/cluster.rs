@@ -10,6 +10,7 @@ use std::{
 };
 
 use dfs_admin::{error::CliError, format::quote_path};
+use dfs_rpc::security::PrivateKey;
 use dfs_sys::atomic_file::{self, DirLock};
 use rustix::process::Signal;
 
@@ -30,6 +31,10 @@ pub(super) const ADMIN: &str = "admin";
 pub(super) const ENV_FILE: &str = "env";
 const SPEC_FILE: &str = "cluster.json";
 const CONSOLE_TOKEN_FILE: &str = "credentials/console.token";
+/// The access key in the environment file: PKCS #8 in hexadecimal.
+const ACCESS_KEY_FILE: &str = "credentials/s3.key";
+/// The region that S3 clients handle best. The gateway accepts any.
+const REGION: &str = "us-east-1";
 const SUBDIRECTORIES: [&str; 4] = ["credentials", "data", "log", "run"];
 
 /// How long to wait for another dfsctl; longer than any start or stop takes.
@@ -126,6 +131,9 @@ impl DevCluster {
         if args.no_console {
             self.stop(&[ProcessName::Console], out)?;
         }
+        if args.no_s3 {
+            self.stop(&[ProcessName::S3], out)?;
+        }
         if needs_restart && self.has_running_process() {
             out.note(
                 "the new options apply only to processes started from now on; run `dev down` and \
@@ -187,6 +195,29 @@ impl DevCluster {
         Ok(Some(format!("http://{address}/?token={}", token.trim())))
     }
 
+    /// Returns the URL of the S3 gateway, if the cluster has one.
+    pub(super) fn s3_url(&self) -> Option<String> {
+        let address = self.spec.address(ProcessName::S3);
+        self.spec.s3.then(|| format!("http://{address}"))
+    }
+
+    /// Returns the access key of the environment file, which is generated on the first call.
+    pub(super) fn access_key(&self) -> Result<PrivateKey, CliError> {
+        let path = self.dir.join(ACCESS_KEY_FILE);
+        if !path.exists() {
+            let key = PrivateKey::generate().map_err(CliError::local)?;
+            write_private_file(&path, &hex::encode(key.der()))?;
+        }
+        let text = fs::read(&path).map_err(failed("read", &path))?;
+        let key = hex::decode(text)
+            .ok()
+            .and_then(|der| PrivateKey::from_der(der.into()).ok());
+        key.ok_or_else(|| {
+            CliError::local(format!("cannot parse {}", path.display()))
+                .hint("remove the file to get a new access key")
+        })
+    }
+
     /// Records that the cluster may hold data from now on.
     pub(super) fn mark_served(&mut self) -> Result<(), CliError> {
         if self.spec.served {
@@ -214,7 +245,7 @@ impl DevCluster {
     /// Content of the environment file, in POSIX shell syntax. Sourcing it twice does not extend
     /// `PATH` twice.
     fn env_text(&self) -> Result<String, CliError> {
-        let variables = [
+        let mut variables = vec![
             ("DFS_META_ADDRS", Some(self.spec.meta_addresses().join(","))),
             (
                 "DFS_CREDENTIALS",
@@ -224,6 +255,19 @@ impl DevCluster {
             ("DFS_MOUNT", self.spec.mount.clone()),
             ("DFS_CONSOLE_URL", self.console_url()?),
         ];
+        // Without a gateway, these belong to the user and are left alone.
+        if let Some(url) = self.s3_url() {
+            let key = self.access_key()?;
+            variables.extend([
+                ("AWS_ENDPOINT_URL", Some(url)),
+                ("AWS_ACCESS_KEY_ID", Some(key.access_key_id().to_string())),
+                ("AWS_SECRET_ACCESS_KEY", Some(key.secret_access_key())),
+                ("AWS_SESSION_TOKEN", None),
+                ("AWS_REGION", Some(REGION.to_owned())),
+                ("AWS_DEFAULT_REGION", Some(REGION.to_owned())),
+                ("AWS_ALLOW_HTTP", Some("true".to_owned())),
+            ]);
+        }
         let mut text = "# Written by dfsctl dev up. Use: . ./env\n".to_owned();
         for (name, value) in variables {
             text += &match value {
@@ -298,6 +342,12 @@ impl DevCluster {
                 "--token-file".to_owned(),
                 format!("{dir}/{CONSOLE_TOKEN_FILE}"),
             ],
+            ProcessName::S3 => [
+                "--credentials".to_owned(),
+                self.credentials_file(&name.to_string())
+                    .display()
+                    .to_string(),
+            ],
         }
     }
 
@@ -310,7 +360,7 @@ impl DevCluster {
         let mut mount_options = spec.mount_options.iter().flat_map(|list| list.split(','));
         let has_own_credentials = name == ProcessName::Mount
             && mount_options.any(|option| option.starts_with("credentials="));
-        if !has_own_credentials {
+        if !has_own_credentials && name != ProcessName::S3 {
             let file = self.credentials_file(&name.to_string());
             words.extend(["--credentials".to_owned(), file.display().to_string()]);
         }
@@ -345,7 +395,7 @@ impl DevCluster {
                 }
                 words.extend(["-f".to_owned(), "--supervise".to_owned()]);
             }
-            ProcessName::Console => {
+            ProcessName::Console | ProcessName::S3 => {
                 words.extend([format!("--listen={address}"), format!("--meta={metas}")]);
             }
         }

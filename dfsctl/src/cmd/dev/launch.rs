@@ -24,7 +24,7 @@ use crate::{
 
 /// Interval between checks whether the processes are ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout of one attempt to connect to the console.
+/// Timeout of one attempt to connect to the console or the gateway.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes from the end of the log to show when a process failed.
 const TAIL_BYTES: u64 = 4 << 10;
@@ -81,6 +81,9 @@ impl Launcher<'_> {
         if matches!(group, [ProcessName::Storage(_), ..]) {
             self.cluster.mark_served()?;
         }
+        if group == [ProcessName::S3] && self.has_quorum() {
+            self.probe.create_access_key(&self.cluster.access_key()?)?;
+        }
         group
             .iter()
             .try_for_each(|name| self.ensure_running(*name))?;
@@ -118,6 +121,7 @@ impl Launcher<'_> {
             ProcessName::Storage(_) => Role::Storage,
             ProcessName::Mount => Role::Client,
             ProcessName::Console => Role::Admin,
+            ProcessName::S3 => Role::S3,
         };
         credentials::ensure(cluster, &name.to_string(), role)?;
 
@@ -204,7 +208,7 @@ impl Launcher<'_> {
                 let point = Path::new(&address);
                 mounts::is_mounted(point)? && mounts::responds(point)
             }
-            ProcessName::Console => address
+            ProcessName::Console | ProcessName::S3 => address
                 .parse()
                 .is_ok_and(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()),
         };
@@ -259,6 +263,14 @@ fn program(name: ProcessName) -> Result<PathBuf, CliError> {
         ProcessName::Meta(_) => &["dfs-meta"],
         ProcessName::Storage(_) => &["dfs-storage"],
         ProcessName::Mount => &MOUNT_PROGRAMS,
+        ProcessName::S3 => {
+            return find_program(&["dfs-s3"]).ok_or_else(|| {
+                CliError::not_found("cannot find the program dfs-s3").hint(
+                    "put it in the directory of dfsctl or in PATH; `cargo build --release -p dfs-s3 \
+                     --features gateway --ignore-rust-version` builds it",
+                )
+            });
+        }
         ProcessName::Console => {
             return std::env::current_exe()
                 .map_err(|error| CliError::io("cannot find the program dfsctl", &error));

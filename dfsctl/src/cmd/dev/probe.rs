@@ -5,9 +5,13 @@ use std::time::Duration;
 
 use dfs_admin::error::CliError;
 use dfs_client::{Client, Options};
-use dfs_common::credential::Role;
+use dfs_common::{
+    ErrorCode,
+    credential::{AccessScope, Role},
+};
 use dfs_control::AdminClient;
 use dfs_proto::v1::{self, NodeState};
+use dfs_rpc::security::PrivateKey;
 use tokio::time::timeout;
 
 use super::{
@@ -31,7 +35,6 @@ impl<'a> ReadinessProbe<'a> {
     pub(super) fn new(context: &'a Context, cluster: &DevCluster) -> Result<Self, CliError> {
         let credentials = credentials::ensure(cluster, ADMIN, Role::Admin)?;
         let options = Options {
-            deadline: PROBE_TIMEOUT,
             description: "dfsctl dev".into(),
             ..Options::new(cluster.spec().meta_addresses(), credentials)
         };
@@ -68,6 +71,19 @@ impl<'a> ReadinessProbe<'a> {
                         NodeState::Alive | NodeState::Draining | NodeState::Maintenance
                     )
             })
+    }
+
+    /// Registers the access key of the environment file, unless the cluster has it.
+    pub(super) fn create_access_key(&self, key: &PrivateKey) -> Result<(), CliError> {
+        let scope = AccessScope::default();
+        let created = self.admin.create_access_key(key, "dev", &scope);
+        match self.context.block_on(created) {
+            Ok(_) => Ok(()),
+            Err(error) if error.code() == ErrorCode::Unauthenticated => {
+                Err(CliError::from(error).hint("remove credentials/s3.key to get a new access key"))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Returns `None` if the request fails or takes too long.

@@ -29,11 +29,15 @@ pub enum ProcessName {
     Mount,
     /// The web console.
     Console,
+    /// The S3 gateway.
+    S3,
 }
 
 /// The text does not name a process.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0:?} is not a process of a local cluster: expected meta-N, storage-N, mount or console")]
+#[error(
+    "{0:?} is not a process of a local cluster: expected meta-N, storage-N, mount, console or s3"
+)]
 pub struct ParseNameError(String);
 
 impl ProcessName {
@@ -50,6 +54,7 @@ impl fmt::Display for ProcessName {
             Self::Storage(n) => write!(f, "storage-{n}"),
             Self::Mount => f.write_str("mount"),
             Self::Console => f.write_str("console"),
+            Self::S3 => f.write_str("s3"),
         }
     }
 }
@@ -72,6 +77,7 @@ impl FromStr for ProcessName {
             Some(("storage", n)) => number(n).map(Self::Storage),
             None if text == "mount" => Ok(Self::Mount),
             None if text == "console" => Ok(Self::Console),
+            None if text == "s3" => Ok(Self::S3),
             _ => Err(error()),
         }
     }
@@ -98,6 +104,12 @@ pub struct SpecArgs {
     /// Forget an earlier --no-console
     #[arg(long, conflicts_with = "no_console")]
     pub console: bool,
+    /// Run an S3 gateway, and put an access key into DIR/env
+    #[arg(long)]
+    pub s3: bool,
+    /// Forget an earlier --s3
+    #[arg(long, conflicts_with = "s3")]
+    pub no_s3: bool,
     /// Replication factor, at most S [default: 3]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replication: Option<u32>,
@@ -148,6 +160,8 @@ pub(super) struct ClusterSpec {
     /// Mount point, absolute.
     pub(super) mount: Option<String>,
     pub(super) console: bool,
+    #[serde(default)]
+    pub(super) s3: bool,
     /// Port by process name, from the first start of the process. The port of a metadata node is part
     /// of the Raft membership and therefore never changes.
     pub(super) ports: BTreeMap<String, u16>,
@@ -229,6 +243,9 @@ impl ClusterSpec {
             self.console = args.console;
         }
 
+        if args.s3 || args.no_s3 {
+            self.s3 = args.s3;
+        }
         let before = self.clone();
         let meta = &mut self.meta_options;
         meta.set("--heartbeat-interval", args.heartbeat_interval);
@@ -267,6 +284,7 @@ impl ClusterSpec {
             .chain((1..=self.storage_nodes).map(ProcessName::Storage))
             .chain(self.mount.is_some().then_some(ProcessName::Mount))
             .chain(self.console.then_some(ProcessName::Console))
+            .chain(self.s3.then_some(ProcessName::S3))
             .collect()
     }
 
@@ -274,7 +292,7 @@ impl ClusterSpec {
         (1..=self.meta_nodes).map(ProcessName::Meta)
     }
 
-    /// The address of a node or of the console, or the mount point. Empty if there is none yet.
+    /// The address of a node, the console or the gateway, or the mount point. Empty if there is none yet.
     pub(super) fn address(&self, name: ProcessName) -> String {
         let address = match name {
             ProcessName::Mount => self.mount.clone(),

@@ -33,6 +33,8 @@ pub(super) struct DevStatus {
     mount: Option<DevMount>,
     /// Login URL of the web console; `null` if the cluster has none.
     console_url: Option<String>,
+    /// URL of the S3 gateway; `null` if the cluster has none.
+    s3_url: Option<String>,
     processes: Vec<ProcessStatus>,
     #[serde(skip)]
     storage_nodes: u32,
@@ -107,6 +109,7 @@ impl DevStatus {
             leader,
             mount,
             console_url: cluster.console_url()?,
+            s3_url: cluster.s3_url(),
             processes,
             storage_nodes: spec.storage_nodes,
         })
@@ -172,6 +175,7 @@ impl DevStatus {
                 .iter()
                 .map(|url| format!("web console: {url}")),
         );
+        lines.extend(self.s3_url.iter().map(|url| format!("S3 gateway: {url}")));
         lines.push("next steps:".into());
         lines.push(format!(
             "  . {}    # credentials, mount point and programs for this shell",

@@ -17,7 +17,7 @@ use dfs_admin::{
     health::{CLOCK_SKEW_MAX_MS, CheckCode, HealthLevel},
     status::{ClusterStatus, complete_status},
 };
-use dfs_client::{Client, Credentials, Options};
+use dfs_client::{Client, Credentials, ListQuery, Options};
 use dfs_common::{ErrorCode, credential::Role};
 use dfs_control::{AdminClient, config::ClientArgs};
 use dfs_proto::v1::{self, NodeState};
@@ -336,7 +336,11 @@ async fn sample_storage_addresses(dfs: &Connection) -> Result<BTreeSet<String>, 
     let prefix = format!("{}/", scope.path.as_str().trim_end_matches('/'));
     let page = dfs
         .client()
-        .list_files(prefix.as_bytes(), b"", SAMPLED_FILES)
+        .list_files(ListQuery {
+            prefix: prefix.as_bytes(),
+            limit: SAMPLED_FILES,
+            ..ListQuery::default()
+        })
         .await?;
     let layouts = page
         .files

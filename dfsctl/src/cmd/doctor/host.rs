@@ -219,7 +219,7 @@ fn check_open_files(process: &LocalProcess) -> Check {
         return Check::skip(code, object, "cannot inspect the process; run as root");
     };
     let minimum = match process.role {
-        Role::Meta | Role::Storage => SERVER_OPEN_FILES_MIN,
+        Role::Meta | Role::Storage | Role::S3 => SERVER_OPEN_FILES_MIN,
         Role::Client | Role::Admin => CLIENT_OPEN_FILES_MIN,
     };
     let message = format!("{open} of {limit} file descriptors in use");

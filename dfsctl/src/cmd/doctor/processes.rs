@@ -34,7 +34,7 @@ impl LocalProcess {
     /// Returns the program name and the pid, as in `dfs-meta[71]`.
     pub(super) fn label(&self) -> String {
         match self.role {
-            Role::Meta | Role::Storage => format!("dfs-{}[{}]", self.role, self.pid),
+            Role::Meta | Role::Storage | Role::S3 => format!("dfs-{}[{}]", self.role, self.pid),
             Role::Client | Role::Admin => format!("mount.dfs[{}]", self.pid),
         }
     }

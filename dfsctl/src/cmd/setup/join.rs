@@ -55,11 +55,16 @@ pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliE
             "with --credentials, no configuration is written unless --root is given too".to_owned()
         } else {
             format!(
-                "the token has the role {}, not that of a server",
+                "the token has the role {}, not that of a metadata or storage node",
                 token.role
             )
         };
         return Err(CliError::usage(format!("cannot use {option}: {cause}")));
+    }
+    // The service user must be able to renew the credentials of the packaged gateway.
+    let is_for_service = token.role == Role::S3 && given_file.is_none();
+    if is_for_service {
+        machine.create_state_dir()?;
     }
     let file = match given_file {
         Some(file) => file,
@@ -72,12 +77,23 @@ pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliE
     let name = args.node.name.clone();
     let name = name.unwrap_or_else(|| default_name(token.role));
     let credentials = exchange(context, &token, &name, &file)?;
-    credentials.save(&file).map_err(CliError::local)?;
+    if is_for_service {
+        machine.save_server_credentials(&credentials, &file)?;
+    } else {
+        credentials.save(&file).map_err(CliError::local)?;
+    }
 
     if context.out.json {
         return print_json(context, &credentials, &file, None, None);
     }
     let mut lines = joined_lines(&credentials, &file);
+    if token.role == Role::S3 {
+        lines.push(
+            "write /etc/dfs/s3.toml, for which /usr/share/doc/dfs-s3/examples has an example, and run:"
+                .to_owned(),
+        );
+        lines.push("  systemctl enable --now dfs-s3".to_owned());
+    }
     if token.role == Role::Client {
         lines.push("mount the file system with:".to_owned());
         lines.push(format!("  {}", mount_command(&credentials, &file)));

@@ -109,7 +109,7 @@ impl Machine {
     /// The user has no home directory.
     pub(super) fn credentials_file(&self, role: Role) -> Result<PathBuf, CliError> {
         let name = format!("{role}.pem");
-        if matches!(role, Role::Meta | Role::Storage) {
+        if matches!(role, Role::Meta | Role::Storage | Role::S3) {
             return Ok(self.dir(STATE_DIR).join(name));
         }
         if self.root.is_some() || is_superuser() {

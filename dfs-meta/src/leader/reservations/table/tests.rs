@@ -215,6 +215,7 @@ fn rmdir(name: &str) -> FsOp {
     FsOp::Rmdir {
         parent: ROOT,
         name: name.into(),
+        expected: None,
     }
 }
 

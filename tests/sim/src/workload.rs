@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Credentials, MknodOptions, RenameFlags};
+use dfs_client::{Client, Credentials, MknodOptions, NewFile, PutCondition, RenameFlags};
 use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_test_model::{
     history::{self, Call, Object, Operation, Outcome, Verdict},
@@ -411,11 +411,14 @@ pub(crate) async fn client(
             Err(_) => sleep(Duration::from_millis(500)).await,
         }
     };
+    let gateway = Client::connect_lazy(mount.client.options().clone()).await;
+    let gateway = gateway.expect("the mount has the same options");
     let locks = Arc::new(MountLocks::default());
     let mut workers = Vec::new();
     for worker in 0..WORKERS {
         let client = WorkloadClient {
             mount: mount.clone(),
+            gateway: gateway.clone(),
             locks: locks.clone(),
             name: format!("{name}.{worker}"),
             staging_dir: shared.lock().staging_dirs[&name],
@@ -449,6 +452,7 @@ pub(crate) async fn client(
             shared.record_violation(format!("client {name} panicked: {error}"));
         }
     }
+    gateway.close().await;
     if let Err(error) = mount.unmount().await {
         shared.record_violation(format!(
             "{name} has dirty data after its last close: {error}"
@@ -469,6 +473,8 @@ struct MountLocks {
 
 struct WorkloadClient {
     mount: Mount,
+    /// A session without caches, like that of an S3 gateway.
+    gateway: Client,
     locks: Arc<MountLocks>,
     name: String,
     staging_dir: InodeId,
@@ -490,7 +496,8 @@ impl WorkloadClient {
                 }
                 0 | 1 => ("write register", self.write_register(register).await),
                 2 | 3 => ("read register", self.read_register(register).await),
-                4 | 5 => ("put", self.put().await),
+                4 => ("put", self.put().await),
+                5 => ("publish", self.publish().await),
                 6 => ("unlink", self.unlink().await),
                 7 => ("rename", self.rename().await),
                 8 => ("make", self.make().await),
@@ -711,6 +718,46 @@ impl WorkloadClient {
             .await;
         self.end_with(operation_index, &result);
         result
+    }
+
+    /// Like `put`, but with a single commit that is conditional half of the time.
+    async fn publish(&mut self) -> Result<(), Error> {
+        let (object, dir) = self.directory();
+        let name = self.name();
+        let bytes = self.new_content();
+        let parent = self.gateway.getattr(dir).await?;
+        let new_file = NewFile {
+            mode: 0o644,
+            ..NewFile::default()
+        };
+        let file = self.gateway.create_unnamed(&parent, new_file).await?;
+        let checksum = digest(&bytes);
+        self.shared
+            .lock()
+            .immutable_checksums
+            .insert(file.ino(), checksum);
+        file.write_at(0, &bytes)
+            .await
+            .inspect_err(|_| file.discard())?;
+        let ino = file.ino().0;
+        let (call, condition) = if self.rng.once_in(2) {
+            (Call::Link { name, ino }, Some(PutCondition::IfAbsent))
+        } else {
+            (Call::Put { name, ino }, None)
+        };
+        let operation_index = self.begin(object, call);
+        let result = file.publish(dir, &[b'a' + name], 0, condition).await;
+        file.discard();
+        let outcome = match &result {
+            Ok(_) => Outcome::Done,
+            Err(error) if error.code() == ErrorCode::PreconditionFailed && condition.is_some() => {
+                Outcome::Exists
+            }
+            Err(_) => Outcome::Unknown,
+        };
+        self.end(operation_index, outcome);
+        result?;
+        Ok(())
     }
 
     async fn unlink(&mut self) -> Result<(), Error> {
@@ -1236,8 +1283,10 @@ pub(crate) async fn audit(
     seed: u64,
     shared: &Arc<WorkloadState>,
 ) -> Result<(), Error> {
+    let mount = Mount::connect(credentials, "auditor").await?;
     let mut client = WorkloadClient {
-        mount: Mount::connect(credentials, "auditor").await?,
+        gateway: mount.client.clone(),
+        mount,
         locks: Arc::default(),
         name: "auditor".into(),
         staging_dir: InodeId::ROOT,

@@ -8,6 +8,8 @@ TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 # The cargo profile: release, gate or dev (see Cargo.toml). Scripts inherit it from the script that calls them.
 export BUILD_PROFILE=${BUILD_PROFILE:-release}
 BIN=$TARGET/${BUILD_PROFILE/#dev/debug}
+# Selects all packages for cargo, with the S3 gateway. Its library s3s declares a newer Rust than it needs.
+WORKSPACE=(--workspace --features dfs-s3/gateway --ignore-rust-version)
 cd "$ROOT"
 
 # Prints a heading.
@@ -68,6 +70,17 @@ install_pkg() {
         die "apt-get install $* failed"
 }
 
+# install_servers PACKAGE...: installs Debian packages without starting their services.
+install_servers() (
+    local policy=/usr/sbin/policy-rc.d
+    if [ ! -e $policy ]; then
+        trap 'rm /usr/sbin/policy-rc.d' EXIT
+        printf '#!/bin/sh\nexit 101\n' >$policy
+        chmod +x $policy
+    fi
+    install_pkg "$@"
+)
+
 # Ensures that everything needed for a build is installed.
 need_toolchain() {
     # shellcheck disable=SC1091 # written by rustup, if at all
@@ -83,6 +96,15 @@ need_cargo_tool() {
     note "building $2 (once)"
     # Not optimized: this halves the build time, and the tool has little to do.
     cargo install --locked --quiet --debug "$2"
+}
+
+# need_conda_package COMMAND PACKAGE: installs a program that Debian does not have from conda-forge, below target/.
+need_conda_package() {
+    PATH=$PATH:$TARGET/$2/bin
+    have "$1" && return 0
+    have micromamba || die "cannot install $2: install micromamba, or put $1 on PATH"
+    note "installing $2"
+    timeout 600 micromamba create --yes --quiet --prefix "$TARGET/$2" --channel conda-forge "$2"
 }
 
 # need_python_packages REQUIREMENT...: installs packages from PyPI into a virtual environment, and sets PYTHON to its
@@ -138,8 +160,17 @@ build() {
     fi
 }
 
-# Builds the programs and the test tools: sim, dfs-chaos and dfs-scale.
-build_all() { build_packages --workspace "$@"; }
+# Like build, but with the CSI driver and the S3 gateway.
+build_programs() {
+    if [ "$BUILD_PROFILE" = release ]; then
+        build -p dfs-csi -p dfs-s3 --features dfs-s3/gateway --ignore-rust-version "$@"
+    else
+        build_all "$@"
+    fi
+}
+
+# Builds all programs and the test tools: sim, dfs-chaos and dfs-scale.
+build_all() { build_packages "${WORKSPACE[@]}" "$@"; }
 
 build_packages() {
     cargo build --profile "$BUILD_PROFILE" --bins "$@"

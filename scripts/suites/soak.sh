@@ -14,19 +14,19 @@ build_all
 
 say "A file of ${DFS_TEST_BIG_GIB:=5} GiB"
 export DFS_TEST_BIG_GIB
-cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(memory::)'
+cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak "${WORKSPACE[@]}" --no-capture -E 'package(dfs-tests) and test(memory::)'
 
 say "A tree: ${DFS_TEST_TREE:=/usr/share}"
 export DFS_TEST_TREE
-cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(cp_tree::real_tree)'
+cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak "${WORKSPACE[@]}" --no-capture -E 'package(dfs-tests) and test(cp_tree::real_tree)'
 
 say "Costs of small files and small writes, at full size"
-DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(/^costs::/)'
+DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak "${WORKSPACE[@]}" --no-capture -E 'package(dfs-tests) and test(/^costs::/)'
 
 say "A storage node with 3.3 million chunks, which takes about half an hour"
-DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(/^dense::/)'
+DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak "${WORKSPACE[@]}" --no-capture -E 'package(dfs-tests) and test(/^dense::/)'
 
 for round in $(seq "$rounds"); do
     say "Failures, round $round of $rounds"
-    cargo nextest run --cargo-profile "$BUILD_PROFILE" --workspace -E 'package(dfs-tests) and test(/^(failures|restart|dev|full)::/)'
+    cargo nextest run --cargo-profile "$BUILD_PROFILE" "${WORKSPACE[@]}" -E 'package(dfs-tests) and test(/^(failures|restart|dev|full)::/)'
 done

@@ -14,6 +14,17 @@ use strum::VariantArray as _;
 #[path = "../../dfs-fuse/src/config.rs"]
 mod mount_config;
 
+// The library of the gateway is empty unless it is built with its feature, but its options need no s3s.
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "only the options are needed here"
+)]
+#[path = "../../dfs-s3/src/config.rs"]
+mod s3_config;
+
+const GATEWAY_CRASH_TESTS: &str = "scripts/suites/s3/test_failures.py";
+
 fn document(name: &str) -> PathBuf {
     bins::repository().join("docs").join(name)
 }
@@ -302,6 +313,7 @@ fn check(program: &str, mut command: Command) -> Result<()> {
 fn option_tables_match_programs() -> Result<()> {
     check("dfs-meta", dfs_meta::config::command())?;
     check("dfs-storage", dfs_storage::config::command())?;
+    check("dfs-s3", s3_config::command())?;
     check("mount.dfs", mount_config::Args::command())?;
     check("dfsctl", dfsctl::command())
 }
@@ -369,6 +381,11 @@ fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
     let mut tests = cluster_tests()?;
     tests.extend(tests_below("dfs-storage/tests/it")?);
     tests.extend(tests_below("dfs-csi/tests/controller")?);
+    let gateway_tests = fs::read_to_string(bins::repository().join(GATEWAY_CRASH_TESTS))?;
+    let functions = gateway_tests
+        .lines()
+        .filter_map(|line| line.strip_prefix("def ")?.split('(').next());
+    tests.extend(functions.map(|name| format!("test_failures::{name}")));
     let known: BTreeSet<&str> = Failpoint::ALL.iter().map(|point| point.name()).collect();
     let mut named = BTreeSet::new();
     for row in table.lines().skip(1) {
@@ -418,6 +435,7 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
         "dfs-lease/src",
         "dfs-vfs/src",
         "dfs-meta/src",
+        "dfs-s3/src",
         "dfs-storage/src",
         "dfsctl/src",
     ])?;
@@ -425,7 +443,7 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
         "tests/tests/cluster",
         "dfs-csi/tests/controller",
         "dfs-storage/tests/it",
-    ])?;
+    ])? + &fs::read_to_string(root.join(GATEWAY_CRASH_TESTS))?;
     for point in Failpoint::ALL {
         ensure!(
             code.contains(&format!("Failpoint::{point:?}")),
@@ -445,6 +463,7 @@ fn port_table_matches_code() -> Result<()> {
     for (program, port) in [
         ("dfs-meta", dfs_common::ports::META),
         ("dfs-storage", dfs_common::ports::STORAGE),
+        ("dfs-s3", dfs_common::ports::S3),
     ] {
         let row = format!("| `{program}` | {port} |");
         ensure!(text.contains(&row), "no row {row:?} in the port table");

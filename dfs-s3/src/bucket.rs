@@ -1,0 +1,222 @@
+//! Buckets: the top-level directories whose names S3 allows.
+
+use std::collections::HashMap;
+
+use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery};
+use dfs_common::InodeId;
+use s3s::{
+    S3ErrorCode, S3Request, S3Response,
+    dto::{
+        Bucket, CreateBucketInput, CreateBucketOutput, DeleteBucketInput, DeleteBucketOutput,
+        GetBucketLocationInput, GetBucketLocationOutput, HeadBucketInput, HeadBucketOutput,
+        ListBucketsInput, ListBucketsOutput,
+    },
+    path::check_bucket_name,
+};
+
+use crate::{
+    destination::{UMASK, ignore},
+    error::{GatewayError, Result, not_implemented, reject},
+    object::{self, MARKER, OBJECT_XATTR},
+    path::{look_up_bucket, no_such_bucket},
+};
+
+/// The region that every bucket reports. Requests may be signed for any region.
+const REGION: &str = "us-east-1";
+/// Maximum number of buckets of one response, as on Amazon S3.
+const BUCKETS_MAX: usize = 10_000;
+/// Maximum number of empty directories that are removed with a bucket.
+const EMPTY_DIRECTORIES_MAX: usize = 100_000;
+
+pub(crate) async fn create_bucket(
+    client: &Client,
+    request: S3Request<CreateBucketInput>,
+) -> Result<S3Response<CreateBucketOutput>> {
+    let CreateBucketInput {
+        bucket,
+        create_bucket_configuration,
+        ..
+    } = request.input;
+    if create_bucket_configuration.is_some_and(|it| it.tags.is_some() || it.bucket.is_some()) {
+        return Err(not_implemented("bucket tags and directory buckets"));
+    }
+    // Looked up first, because tools create their bucket with keys that may only use it.
+    let mut found = client
+        .lookup_path(InodeId::ROOT, &[bucket.as_bytes()], None)
+        .await?;
+    if found.attrs.is_empty() {
+        let root = client.getattr(InodeId::ROOT).await?;
+        let name = bucket.as_bytes();
+        match client
+            .mkdir_with_umask(root.ino, name, 0o777, UMASK, root.uid, root.gid)
+            .await
+        {
+            Ok(_) => {
+                return Ok(S3Response::new(CreateBucketOutput {
+                    location: Some(format!("/{bucket}")),
+                    ..CreateBucketOutput::default()
+                }));
+            }
+            failed => ignore(failed, ErrorCode::AlreadyExists)?,
+        }
+        found = client.lookup_path(root.ino, &[name], None).await?;
+    }
+    Err(match found.attrs.first() {
+        Some(attr) if attr.kind == FileKind::Directory => reject(
+            S3ErrorCode::BucketAlreadyOwnedByYou,
+            format!("the directory /{bucket} exists"),
+        ),
+        Some(_) | None => reject(
+            S3ErrorCode::BucketAlreadyExists,
+            format!("/{bucket} is a file"),
+        ),
+    })
+}
+
+pub(crate) async fn head_bucket(
+    client: &Client,
+    request: S3Request<HeadBucketInput>,
+) -> Result<S3Response<HeadBucketOutput>> {
+    look_up_bucket(client, &request.input.bucket).await?;
+    Ok(S3Response::new(HeadBucketOutput {
+        bucket_region: Some(REGION.to_owned()),
+        ..HeadBucketOutput::default()
+    }))
+}
+
+pub(crate) async fn get_bucket_location(
+    client: &Client,
+    request: S3Request<GetBucketLocationInput>,
+) -> Result<S3Response<GetBucketLocationOutput>> {
+    look_up_bucket(client, &request.input.bucket).await?;
+    // No constraint stands for `REGION`.
+    Ok(S3Response::new(GetBucketLocationOutput::default()))
+}
+
+pub(crate) async fn list_buckets(
+    client: &Client,
+    request: S3Request<ListBucketsInput>,
+) -> Result<S3Response<ListBucketsOutput>> {
+    let input = request.input;
+    let limit = input
+        .max_buckets
+        .map_or(BUCKETS_MAX, |max| (max.max(1) as usize).min(BUCKETS_MAX));
+    let prefix = input.prefix.as_deref().unwrap_or_default();
+    let after = input.continuation_token.as_deref().unwrap_or_default();
+    let mut found = find(client, prefix, after, limit + 1).await?;
+    let continuation_token = (found.len() > limit).then(|| found[limit - 1].0.clone());
+    found.truncate(limit);
+    let buckets = found.into_iter().map(|(name, attr)| Bucket {
+        name: Some(name),
+        creation_date: Some(object::timestamp(attr.btime)),
+        ..Bucket::default()
+    });
+    Ok(S3Response::new(ListBucketsOutput {
+        buckets: Some(buckets.collect()),
+        continuation_token,
+        owner: None,
+        prefix: input.prefix,
+    }))
+}
+
+/// Returns the first `limit` buckets after `after` that start with `prefix` and that the access key can
+/// reach, sorted by name.
+pub(crate) async fn find(
+    client: &Client,
+    prefix: &str,
+    after: &str,
+    limit: usize,
+) -> Result<Vec<(String, Attr)>> {
+    let select = |name: &[u8], attr: Option<Attr>| {
+        let name = str::from_utf8(name).ok()?;
+        let is_wanted = check_bucket_name(name) && name.starts_with(prefix) && name > after;
+        Some((
+            name.to_owned(),
+            attr.filter(|attr| is_wanted && attr.kind == FileKind::Directory)?,
+        ))
+    };
+    let scope = client.options().credentials.credential().scope;
+    if let Some(name) = scope.path.components().next() {
+        let mut found = client.lookup_path(InodeId::ROOT, &[name], None).await?;
+        return Ok(Vec::from_iter(select(name, found.attrs.pop())));
+    }
+    let mut buckets = Vec::new();
+    let mut cursor = Some(after.as_bytes().to_vec());
+    while let Some(start) = cursor.filter(|_| buckets.len() < limit) {
+        let page = client.readdir(InodeId::ROOT, &start, 4096, true).await?;
+        cursor = page
+            .entries
+            .last()
+            .filter(|_| !page.end)
+            .map(|last| last.name.clone());
+        buckets.extend(
+            page.entries
+                .into_iter()
+                .filter_map(|entry| select(&entry.name, entry.attr)),
+        );
+    }
+    buckets.truncate(limit);
+    Ok(buckets)
+}
+
+/// A bucket without objects may have directories from a mount, which no S3 client could remove. Each is
+/// removed with rmdir, so a concurrent write is never lost.
+pub(crate) async fn delete_bucket(
+    client: &Client,
+    request: S3Request<DeleteBucketInput>,
+) -> Result<S3Response<DeleteBucketOutput>> {
+    let bucket = &request.input.bucket;
+    let root = look_up_bucket(client, bucket).await?;
+    let prefix = format!("/{bucket}/").into_bytes();
+    let mut inodes = HashMap::from([(prefix.clone(), root.ino)]);
+    let mut removals = vec![(InodeId::ROOT, bucket.as_bytes().to_vec())];
+    let mut cursor = Some(Vec::new());
+    while let Some(after) = cursor {
+        let query = ListQuery {
+            prefix: &prefix,
+            after: &after,
+            limit: 256,
+            depth: ListDepth::Tree,
+            xattr: Some(OBJECT_XATTR.as_bytes()),
+        };
+        let page = client.list_files(query).await?;
+        cursor = page
+            .files
+            .last()
+            .filter(|_| !page.end)
+            .map(|last| last.path.clone());
+        for entry in page.files {
+            let dir = entry
+                .path
+                .strip_suffix(b"/")
+                .filter(|_| entry.xattr.as_deref() != Some(MARKER));
+            let removal = dir.and_then(|dir| {
+                let (parent, name) = dir.split_at(dir.iter().rposition(|byte| *byte == b'/')? + 1);
+                Some((*inodes.get(parent)?, name.to_vec()))
+            });
+            match removal {
+                Some(removal) if removals.len() < EMPTY_DIRECTORIES_MAX => removals.push(removal),
+                Some(_) | None => return Err(not_empty(&entry.path)),
+            }
+            inodes.insert(entry.path, entry.attr.ino);
+        }
+    }
+    for (parent, name) in removals.into_iter().rev() {
+        match client.rmdir(parent, &name).await {
+            Err(error) if error.code() == ErrorCode::NotEmpty => return Err(not_empty(&name)),
+            Err(error) if error.code() == ErrorCode::NotFound && parent == InodeId::ROOT => {
+                return Err(no_such_bucket(bucket));
+            }
+            result => ignore(result, ErrorCode::NotFound)?,
+        }
+    }
+    Ok(S3Response::new(DeleteBucketOutput::default()))
+}
+
+fn not_empty(entry: &[u8]) -> GatewayError {
+    let message = format!(
+        "cannot delete the bucket because of \"{}\"; delete its objects and abort its uploads first",
+        entry.escape_ascii()
+    );
+    reject(S3ErrorCode::BucketNotEmpty, message)
+}

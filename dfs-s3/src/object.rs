@@ -1,0 +1,327 @@
+//! A file or directory as an object, and the extended attributes that hold what only S3 has.
+//!
+//! Mounts change files without updating these attributes, and copy the attributes to other files. The
+//! entity tag therefore names the inode and the data version for which it was computed, and the
+//! checksum and the part sizes count only together with it.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
+
+use dfs_client::{Attr, Client, FileKind};
+use dfs_common::InodeId;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use s3s::{
+    S3ErrorCode,
+    dto::{ETag, ETagCondition, Metadata, Timestamp},
+};
+
+use crate::{
+    error::{GatewayError, Result, reject},
+    implicit,
+    path::{self, ObjectPath},
+};
+
+/// The start of the names of all attributes. A content header is stored under its name after this.
+pub(crate) const XATTR_PREFIX: &str = "user.s3.";
+/// On a file: `INODE.VERSION ETAG`. On a directory: [`MARKER`], or the mark of [`implicit`].
+pub(crate) const OBJECT_XATTR: &str = "user.s3.object";
+/// `ALGORITHM VALUE`, as in `crc32 y/Q5Jg==`.
+pub(crate) const CHECKSUM_XATTR: &str = "user.s3.checksum";
+/// The tags, encoded like a query string.
+pub(crate) const TAGS_XATTR: &str = "user.s3.tags";
+/// See [`encode_part_sizes`].
+pub(crate) const PARTS_XATTR: &str = "user.s3.parts";
+/// The multipart upload that has created the object.
+pub(crate) const UPLOAD_ID_XATTR: &str = "user.s3.completes";
+/// The start of the names of user metadata.
+const METADATA_PREFIX: &str = "user.s3.meta.";
+
+/// The directory was put as an object, and is listed as one.
+pub(crate) const MARKER: &[u8] = b"marker";
+
+const CONTENT_HEADERS: [&str; 6] = [
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-language",
+    "content-type",
+    "expires",
+];
+/// Maximum size of the names and values of user metadata in bytes, as on Amazon S3.
+const METADATA_BYTES_MAX: usize = 2048;
+/// The MD5 of no bytes.
+const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
+/// The end of the year 9999, in seconds since the Unix epoch. S3 cannot express later times.
+const TIME_MAX_S: i64 = 253_402_300_799;
+
+/// Extended attributes, by name.
+pub(crate) type Xattrs = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Returns the attributes for the content headers and the user metadata of a request.
+pub(crate) fn describe(headers: &HeaderMap, metadata: Option<&Metadata>) -> Result<Xattrs> {
+    let mut xattrs = Xattrs::new();
+    for name in CONTENT_HEADERS {
+        let Some(value) = headers.get(name) else {
+            continue;
+        };
+        let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
+        if name == "content-encoding" {
+            // This encoding only describes the request.
+            let encodings = value
+                .split(',')
+                .filter(|encoding| encoding.trim() != "aws-chunked");
+            value = encodings.collect::<Vec<_>>().join(",").trim().to_owned();
+        }
+        if !value.is_empty() {
+            xattrs.insert(format!("{XATTR_PREFIX}{name}").into(), value.into());
+        }
+    }
+    let mut bytes = 0;
+    for (name, value) in metadata.into_iter().flatten() {
+        bytes += name.len() + value.len();
+        xattrs.insert(
+            format!("{METADATA_PREFIX}{name}").into(),
+            value.clone().into(),
+        );
+    }
+    if bytes > METADATA_BYTES_MAX {
+        let message =
+            format!("the metadata has {bytes} bytes, and the limit is {METADATA_BYTES_MAX}");
+        return Err(reject(S3ErrorCode::MetadataTooLarge, message));
+    }
+    Ok(xattrs)
+}
+
+/// Returns the value of [`OBJECT_XATTR`] for the first commit of the file `ino`.
+pub(crate) fn bind_etag(ino: InodeId, etag: &str) -> Vec<u8> {
+    format!("{ino}.1 {etag}").into()
+}
+
+/// Returns the entity tag in `object_xattr`, if it was computed for this content.
+fn stored_etag<'a>(attr: &Attr, object_xattr: Option<&'a [u8]>) -> Option<&'a str> {
+    let (version, etag) = str::from_utf8(object_xattr?).ok()?.split_once(' ')?;
+    let is_valid = etag
+        .bytes()
+        .all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    let ino = attr
+        .ino
+        .snapshot_parts()
+        .map_or(attr.ino, |(_, original)| original);
+    (is_valid && version == format!("{ino}.{}", attr.data_version)).then_some(etag)
+}
+
+/// Returns the entity tag of an inode whose [`OBJECT_XATTR`] is `object_xattr`.
+pub(crate) fn etag_of(attr: &Attr, object_xattr: Option<&[u8]>) -> ETag {
+    ETag::Strong(match stored_etag(attr, object_xattr) {
+        _ if attr.kind == FileKind::Directory => EMPTY_ETAG.to_owned(),
+        Some(etag) => etag.to_owned(),
+        // Clients take a tag without a dash for the MD5 of the content, and compare the two.
+        None => format!("{:016x}{:016x}-1", attr.ino.0, attr.data_version),
+    })
+}
+
+/// Returns the size of an inode as an object.
+pub(crate) fn size_of(attr: &Attr) -> u64 {
+    if attr.kind == FileKind::Directory {
+        0
+    } else {
+        attr.size
+    }
+}
+
+/// Converts a time to whole seconds, so that listings agree with `Last-Modified`.
+pub(crate) fn timestamp(time: dfs_common::Timestamp) -> Timestamp {
+    let seconds = time.seconds().clamp(0, TIME_MAX_S).unsigned_abs();
+    (SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).into()
+}
+
+/// Encodes sizes as runs of a size and a count. Even 10,000 different ones fit into an attribute.
+pub(crate) fn encode_part_sizes(sizes: &[u64]) -> Vec<u8> {
+    let runs = sizes
+        .chunk_by(PartialEq::eq)
+        .map(|run| (run[0], run.len() as u16));
+    postcard::to_stdvec(&runs.collect::<Vec<_>>()).expect("integers can be serialized")
+}
+
+/// The conditions of a read, or on the source of a copy.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadConditions<'a> {
+    pub(crate) if_match: Option<&'a ETagCondition>,
+    pub(crate) if_none_match: Option<&'a ETagCondition>,
+    pub(crate) if_modified_since: Option<&'a Timestamp>,
+    pub(crate) if_unmodified_since: Option<&'a Timestamp>,
+}
+
+/// The result of [`StoredObject::evaluate`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ConditionOutcome {
+    Holds,
+    /// The client has the current content.
+    NotModified,
+    Fails,
+}
+
+/// A regular file or a directory, with its S3 attributes.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredObject {
+    attr: Attr,
+    xattrs: Xattrs,
+}
+
+impl StoredObject {
+    /// Looks up an object. Symbolic links, special files and implicit directories are not objects.
+    pub(crate) async fn find(client: &Client, path: ObjectPath<'_>) -> Result<Option<Self>> {
+        let names = path.names();
+        let mut lookup = path::look_up(client, &names, Some(XATTR_PREFIX.as_bytes())).await?;
+        if lookup.attrs.len() < names.len() {
+            return Ok(None);
+        }
+        let object = Self {
+            attr: lookup.attrs.remove(names.len() - 1),
+            xattrs: lookup.xattrs,
+        };
+        let is_object = if path.is_directory() {
+            object.attr.kind == FileKind::Directory
+                && !implicit::is_marked(object.xattr(OBJECT_XATTR))
+        } else {
+            object.attr.kind == FileKind::File
+        };
+        Ok(is_object.then_some(object))
+    }
+
+    /// Like [`Self::find`], but fails with `NoSuchKey`.
+    pub(crate) async fn require(client: &Client, path: ObjectPath<'_>) -> Result<Self> {
+        Self::find(client, path)
+            .await?
+            .ok_or_else(|| no_such_key(path))
+    }
+
+    pub(crate) fn attr(&self) -> &Attr {
+        &self.attr
+    }
+
+    /// Adopts later attributes of the same inode.
+    pub(crate) fn update(&mut self, attr: Attr) {
+        self.attr = attr;
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        size_of(&self.attr)
+    }
+
+    pub(crate) fn etag(&self) -> ETag {
+        etag_of(&self.attr, self.xattr(OBJECT_XATTR))
+    }
+
+    /// Returns the entity tag if it derives from the content, so that a copy has it too.
+    pub(crate) fn content_etag(&self) -> Option<&str> {
+        stored_etag(&self.attr, self.xattr(OBJECT_XATTR))
+    }
+
+    pub(crate) fn last_modified(&self) -> Timestamp {
+        timestamp(self.attr.mtime)
+    }
+
+    pub(crate) fn xattr(&self, name: &str) -> Option<&[u8]> {
+        self.xattrs.get(name.as_bytes()).map(Vec::as_slice)
+    }
+
+    /// Returns an attribute that describes the content, unless that has changed since.
+    pub(crate) fn content_xattr(&self, name: &str) -> Option<&[u8]> {
+        self.content_etag().and(self.xattr(name))
+    }
+
+    /// Returns the attributes that [`describe`] has produced.
+    pub(crate) fn description(&self) -> Xattrs {
+        let mut xattrs = self.xattrs.clone();
+        xattrs.retain(|name, _| {
+            name.starts_with(METADATA_PREFIX.as_bytes())
+                || CONTENT_HEADERS
+                    .iter()
+                    .any(|header| name[XATTR_PREFIX.len()..] == *header.as_bytes())
+        });
+        xattrs
+    }
+
+    /// Returns a content header, unless a mount has set it to something that HTTP cannot carry.
+    pub(crate) fn content_header(&self, name: &str) -> Option<String> {
+        let value = str::from_utf8(self.xattr(&format!("{XATTR_PREFIX}{name}"))?).ok()?;
+        HeaderValue::from_str(value)
+            .is_ok()
+            .then(|| value.to_owned())
+    }
+
+    /// Returns the user metadata, within the limits that a PUT has.
+    pub(crate) fn metadata(&self) -> Metadata {
+        let entries = self.xattrs.iter().filter_map(|(name, value)| {
+            let name =
+                HeaderName::from_bytes(name.strip_prefix(METADATA_PREFIX.as_bytes())?).ok()?;
+            Some((name.to_string(), str::from_utf8(value).ok()?.to_owned()))
+        });
+        let mut bytes = 0;
+        entries
+            .take_while(|(name, value)| {
+                bytes += name.len() + value.len();
+                bytes <= METADATA_BYTES_MAX
+            })
+            .collect()
+    }
+
+    /// Returns the sizes of the parts; `None` unless the content is that of a multipart upload.
+    pub(crate) fn part_sizes(&self) -> Option<Vec<u64>> {
+        let runs: Vec<(u64, u16)> = postcard::from_bytes(self.content_xattr(PARTS_XATTR)?).ok()?;
+        let sizes = runs
+            .into_iter()
+            .flat_map(|(size, count)| std::iter::repeat_n(size, count.into()));
+        let sizes: Vec<u64> = sizes.take(u16::MAX.into()).collect();
+        let total = sizes
+            .iter()
+            .try_fold(0_u64, |total, size| total.checked_add(*size));
+        (total == Some(self.size())).then_some(sizes)
+    }
+
+    /// Evaluates `conditions` in the order of RFC 9110, section 13.2.2.
+    pub(crate) fn evaluate(&self, conditions: ReadConditions<'_>) -> ConditionOutcome {
+        let etag = self.etag();
+        let modified = self.last_modified();
+        let is_changed = match conditions.if_match {
+            Some(condition) => condition
+                .as_etag()
+                .is_some_and(|other| !other.strong_cmp(&etag)),
+            None => conditions
+                .if_unmodified_since
+                .is_some_and(|since| modified > *since),
+        };
+        let is_known = match conditions.if_none_match {
+            Some(condition) => condition
+                .as_etag()
+                .is_none_or(|other| other.weak_cmp(&etag)),
+            None => conditions
+                .if_modified_since
+                .is_some_and(|since| modified <= *since),
+        };
+        match (is_changed, is_known) {
+            (true, _) => ConditionOutcome::Fails,
+            (false, true) => ConditionOutcome::NotModified,
+            (false, false) => ConditionOutcome::Holds,
+        }
+    }
+}
+
+pub(crate) fn no_such_key(path: ObjectPath<'_>) -> GatewayError {
+    let message = format!(
+        "the bucket {} has no object {:?}",
+        path.bucket(),
+        path.key()
+    );
+    reject(S3ErrorCode::NoSuchKey, message)
+}
+
+pub(crate) fn precondition_failed() -> GatewayError {
+    reject(
+        S3ErrorCode::PreconditionFailed,
+        "a condition of the request does not hold",
+    )
+}

@@ -1,0 +1,145 @@
+//! The paths of buckets and keys. A path is looked up name by name, and no symbolic link is followed.
+
+use dfs_client::{Attr, Client, FileKind, PathLookup};
+use dfs_common::{InodeId, name};
+use s3s::{S3ErrorCode, dto::CopySource};
+
+use crate::error::{GatewayError, Result, not_implemented, reject};
+
+/// The start of the names of the directories with multipart uploads. No key may lead into one.
+pub(crate) const UPLOADS_PREFIX: &str = ".s3-uploads";
+
+/// A bucket and a key that a file system can hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ObjectPath<'a> {
+    bucket: &'a str,
+    key: &'a str,
+}
+
+impl<'a> ObjectPath<'a> {
+    /// `bucket` must be a valid bucket name, as s3s ensures.
+    pub(crate) fn new(bucket: &'a str, key: &'a str) -> Result<Self> {
+        let mut names = key.strip_suffix('/').unwrap_or(key).split('/');
+        if fits_xml(key)
+            && names.all(|name| name::check(name.as_bytes()).is_ok() && !is_reserved(name))
+        {
+            return Ok(Self { bucket, key });
+        }
+        let message = format!(
+            "cannot use the key {key:?} as a path: the parts between its slashes must have 1 to 255 \
+             bytes and no control character, and must not be \".\" or \"..\" or start with \
+             {UPLOADS_PREFIX:?}"
+        );
+        Err(reject(S3ErrorCode::InvalidArgument, message))
+    }
+
+    pub(crate) fn of_copy_source(source: &'a CopySource) -> Result<Self> {
+        match source {
+            CopySource::Bucket {
+                bucket,
+                key,
+                version_id,
+            } => {
+                check_unversioned(version_id.as_deref())?;
+                Self::new(bucket, key)
+            }
+            CopySource::AccessPoint { .. } | CopySource::Outpost { .. } => {
+                Err(not_implemented("access points"))
+            }
+        }
+    }
+
+    pub(crate) fn bucket(&self) -> &'a str {
+        self.bucket
+    }
+
+    pub(crate) fn key(&self) -> &'a str {
+        self.key
+    }
+
+    /// Returns whether the key ends with a slash, and so names a directory.
+    pub(crate) fn is_directory(&self) -> bool {
+        self.key.ends_with('/')
+    }
+
+    /// Returns the components of the path, of which there are at least two.
+    pub(crate) fn names(&self) -> Vec<&'a [u8]> {
+        let names = std::iter::once(self.bucket).chain(self.key.split_terminator('/'));
+        names.map(str::as_bytes).collect()
+    }
+}
+
+/// Returns whether XML can hold `key`. One that it cannot hold would make listings fail.
+pub(crate) fn fits_xml(key: &str) -> bool {
+    key.chars()
+        .all(|c| matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..))
+}
+
+/// Returns whether keys may not have the component `name`.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    name.starts_with(UPLOADS_PREFIX)
+}
+
+/// Accepts only the version that every object of a bucket without versioning has.
+pub(crate) fn check_unversioned(version_id: Option<&str>) -> Result<()> {
+    match version_id {
+        None | Some("null") => Ok(()),
+        Some(_) => Err(not_implemented("object versions")),
+    }
+}
+
+/// Looks up `names`, the first of which is a bucket. The result has at least that.
+pub(crate) async fn look_up(
+    client: &Client,
+    names: &[&[u8]],
+    xattr_prefix: Option<&[u8]>,
+) -> Result<PathLookup> {
+    let lookup = client
+        .lookup_path(InodeId::ROOT, names, xattr_prefix)
+        .await?;
+    match lookup.attrs.first() {
+        Some(bucket) if bucket.kind == FileKind::Directory => Ok(lookup),
+        Some(_) | None => Err(no_such_bucket(&String::from_utf8_lossy(names[0]))),
+    }
+}
+
+/// Returns the directory of a bucket.
+pub(crate) async fn look_up_bucket(client: &Client, bucket: &str) -> Result<Attr> {
+    let mut lookup = look_up(client, &[bucket.as_bytes()], None).await?;
+    Ok(lookup.attrs.remove(0))
+}
+
+pub(crate) fn no_such_bucket(bucket: &str) -> GatewayError {
+    reject(
+        S3ErrorCode::NoSuchBucket,
+        format!("there is no directory /{bucket}"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_cannot_leave_their_bucket_or_share_a_path() {
+        let long = "x".repeat(256);
+        for key in [
+            "",
+            "/",
+            "/a",
+            "a//b",
+            "a//",
+            ".",
+            "./a",
+            "a/../b",
+            "..",
+            "a\0",
+            "a/.s3-uploads.0/b",
+            &long,
+        ] {
+            assert!(ObjectPath::new("bucket", key).is_err(), "{key:?}");
+        }
+        let path = ObjectPath::new("bucket", "..a/b /").expect("valid");
+        assert_eq!(path.names(), [&b"bucket"[..], b"..a", b"b "]);
+    }
+}

@@ -1,0 +1,232 @@
+//! `GetObject` and `HeadObject`.
+//!
+//! A GET reads one version of one inode. A PUT replaces the inode, so it does not disturb a GET. If a
+//! mount overwrites the file and the old data is no longer reachable, the response is cut short.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use dfs_client::{Client, Error, ErrorCode, FileKind, FileReader, FileVersion};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::{HeaderMap, header};
+use s3s::{
+    S3Error, S3ErrorCode, S3Request, S3Response,
+    dto::{
+        self, GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, StreamingBlob,
+    },
+};
+use sync_wrapper::SyncStream;
+
+use crate::{
+    access::AdmittedRequest,
+    body::ObjectChecksum,
+    error::{GatewayError, Result, contended, reject},
+    object::{self, CHECKSUM_XATTR, ConditionOutcome, ReadConditions, StoredObject},
+    path::{ObjectPath, check_unversioned},
+    tagging,
+};
+
+/// Bytes per read. Read-ahead, which has its own budget, provides the parallelism.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// The part of an object that a request selects.
+struct SelectedRange {
+    bytes: Range<u64>,
+    /// `None` for the whole object.
+    content_range: Option<String>,
+    parts_count: Option<i32>,
+}
+
+impl SelectedRange {
+    fn new(object: &StoredObject, range: Option<&dto::Range>, part: Option<i32>) -> Result<Self> {
+        let size = object.size();
+        let mut parts_count = None;
+        let bytes = match (range, part) {
+            (None, None) => None,
+            (Some(range), None) => Some(range.check(size).map_err(S3Error::from)?),
+            (None, Some(part)) => {
+                let sizes = object.part_sizes();
+                parts_count = sizes.as_ref().map(|sizes| sizes.len() as i32);
+                Some(part_range(&sizes.unwrap_or_else(|| vec![size]), part)?)
+            }
+            (Some(_), Some(_)) => {
+                let message = "a request cannot have both a range and a part number";
+                return Err(reject(S3ErrorCode::InvalidRequest, message));
+            }
+        };
+        let partial = bytes.as_ref().filter(|bytes| !bytes.is_empty());
+        Ok(Self {
+            content_range: partial
+                .map(|bytes| format!("bytes {}-{}/{size}", bytes.start, bytes.end - 1)),
+            bytes: bytes.unwrap_or(0..size),
+            parts_count,
+        })
+    }
+}
+
+fn part_range(sizes: &[u64], part: i32) -> Result<Range<u64>> {
+    let Some(count) = usize::try_from(part)
+        .ok()
+        .filter(|part| (1..=sizes.len()).contains(part))
+    else {
+        let message = format!("the object has {} parts", sizes.len());
+        let mut error =
+            S3Error::with_message(S3ErrorCode::Custom("InvalidPartNumber".into()), message);
+        error.set_status_code(http::StatusCode::RANGE_NOT_SATISFIABLE);
+        return Err(error.into());
+    };
+    let end = sizes[..count].iter().sum();
+    Ok(end - sizes[count - 1]..end)
+}
+
+/// Returns the response to a GET or a HEAD without its body, and the bytes that it describes. The two
+/// have the same fields, but s3s has a type for each.
+macro_rules! respond {
+    ($output:ident, $object:expr, $input:expr) => {{
+        let (object, input): (&StoredObject, _) = ($object, $input);
+        let conditions = ReadConditions {
+            if_match: input.if_match.as_ref(),
+            if_none_match: input.if_none_match.as_ref(),
+            if_modified_since: input.if_modified_since.as_ref(),
+            if_unmodified_since: input.if_unmodified_since.as_ref(),
+        };
+        check_unversioned(input.version_id.as_deref())?;
+        check_conditions(object, conditions)?;
+        let selected = SelectedRange::new(object, input.range.as_ref(), input.part_number)?;
+        let mut headers = HeaderMap::new();
+        if input.checksum_mode.is_some() && selected.content_range.is_none() {
+            let checksum = object
+                .content_xattr(CHECKSUM_XATTR)
+                .and_then(ObjectChecksum::from_xattr);
+            headers.extend(
+                checksum
+                    .as_ref()
+                    .map(ObjectChecksum::to_headers)
+                    .unwrap_or_default(),
+            );
+        }
+        let content_type = object.content_header("content-type");
+        let output = $output {
+            accept_ranges: Some("bytes".to_owned()),
+            cache_control: object.content_header("cache-control"),
+            content_disposition: object.content_header("content-disposition"),
+            content_encoding: object.content_header("content-encoding"),
+            content_language: object.content_header("content-language"),
+            content_length: Some((selected.bytes.end - selected.bytes.start) as i64),
+            content_range: selected.content_range,
+            content_type: content_type.or_else(|| Some("application/octet-stream".to_owned())),
+            e_tag: Some(object.etag()),
+            expires: object.content_header("expires"),
+            last_modified: Some(object.last_modified()),
+            metadata: Some(object.metadata()),
+            parts_count: selected.parts_count,
+            tag_count: Some(tagging::tags_of(object).len() as i32).filter(|count| *count > 0),
+            ..$output::default()
+        };
+        (S3Response::with_headers(output, headers), selected.bytes)
+    }};
+}
+
+fn check_conditions(object: &StoredObject, conditions: ReadConditions<'_>) -> Result<()> {
+    match object.evaluate(conditions) {
+        ConditionOutcome::Holds => Ok(()),
+        ConditionOutcome::Fails => Err(object::precondition_failed()),
+        ConditionOutcome::NotModified => {
+            let etag = object.etag().to_http_header().ok();
+            let mut error = S3Error::new(S3ErrorCode::NotModified);
+            error.set_headers(etag.map(|etag| (header::ETAG, etag)).into_iter().collect());
+            Err(error.into())
+        }
+    }
+}
+
+pub(crate) async fn head_object(
+    client: &Client,
+    request: S3Request<HeadObjectInput>,
+) -> Result<S3Response<HeadObjectOutput>> {
+    let input = &request.input;
+    let object = StoredObject::require(client, ObjectPath::new(&input.bucket, &input.key)?).await?;
+    Ok(respond!(HeadObjectOutput, &object, input).0)
+}
+
+pub(crate) async fn get_object(
+    client: &Client,
+    mut request: S3Request<GetObjectInput>,
+) -> Result<S3Response<GetObjectOutput>> {
+    let input = &mut request.input;
+    let mut object =
+        StoredObject::require(client, ObjectPath::new(&input.bucket, &input.key)?).await?;
+    if object.attr().kind == FileKind::Directory {
+        return Ok(respond!(GetObjectOutput, &object, &*input).0);
+    }
+    let file = client
+        .open_file(object.attr().ino)
+        .await
+        .map_err(unless_changed)?;
+    // A mount may have written to the file since the lookup.
+    object.update(file.attr());
+    // A time never matches, because an object can change twice within its second.
+    if let Some(expected) = request.headers.get(header::IF_RANGE)
+        && object.etag().to_http_header().ok().as_ref() != Some(expected)
+    {
+        input.range = None;
+    }
+    let (mut response, bytes) = respond!(GetObjectOutput, &object, &*input);
+    let mut content = ObjectContent {
+        reader: file.reader(),
+        version: FileVersion::of(object.attr()),
+        remaining: bytes,
+        _request: AdmittedRequest::of(&request.extensions)?,
+    };
+    // Until the headers are sent, a failure can still be reported as an S3 error.
+    let first = content.next_pieces().await.map_err(unless_changed)?;
+    response.output.body = Some(match &first[..] {
+        [whole] if content.remaining.is_empty() => whole.clone().into(),
+        _ => content.into_stream(first),
+    });
+    Ok(response)
+}
+
+/// Keeps a concurrent change from looking like a missing key or a failed condition.
+fn unless_changed(error: Error) -> GatewayError {
+    match error.code() {
+        ErrorCode::NotFound | ErrorCode::PreconditionFailed => contended("the object"),
+        _ => error.into(),
+    }
+}
+
+/// The bytes of a response that have not been read yet.
+struct ObjectContent {
+    reader: FileReader,
+    version: FileVersion,
+    remaining: Range<u64>,
+    /// The request counts against the limits until its body has been sent.
+    _request: AdmittedRequest,
+}
+
+impl ObjectContent {
+    async fn next_pieces(&mut self) -> std::result::Result<Vec<Bytes>, Error> {
+        let offset = self.remaining.start;
+        let length = (self.remaining.end - offset).min(PIECE_BYTES);
+        let pieces = self
+            .reader
+            .read_version(self.version, offset, length as usize)
+            .await?;
+        self.remaining.start += length;
+        Ok(pieces)
+    }
+
+    fn into_stream(self, first: Vec<Bytes>) -> StreamingBlob {
+        let rest = stream::try_unfold(self, async |mut content| {
+            if content.remaining.is_empty() {
+                return Ok::<_, Error>(None);
+            }
+            let pieces = content.next_pieces().await;
+            let pieces =
+                pieces.inspect_err(|error| tracing::warn!("a GET was cut short: {error}"))?;
+            Ok(Some((stream::iter(pieces).map(Ok::<_, Error>), content)))
+        });
+        let all = stream::iter(first).map(Ok).chain(rest.try_flatten());
+        StreamingBlob::wrap(SyncStream::new(all))
+    }
+}

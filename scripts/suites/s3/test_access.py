@@ -1,0 +1,221 @@
+"""Access keys, signatures and HTTPS."""
+
+import json
+import os
+import subprocess
+import urllib.error
+import urllib.request
+
+import pytest
+from harness import MIB, PART, dfsctl, exchange, fails_with, free_address, metric, signed_head, wait_until
+
+
+def status_of(url, method="GET", data=None, headers=None):
+    try:
+        with urllib.request.urlopen(urllib.request.Request(url, data, headers or {}, method=method)) as response:
+            return response.status
+    except urllib.error.HTTPError as error:
+        return error.code
+
+
+def test_requests_need_a_valid_signature(cluster, bucket):
+    bucket.put("f", b"secret")
+    key = cluster.create_key("--name", "leaked")
+    assert status_of(f"{cluster.url}/{bucket.name}/f") == status_of(cluster.url) == 403
+    with fails_with("SignatureDoesNotMatch"):
+        bucket.through(cluster.client(key={**key, "secret_access_key": "0" * 40})).get("f")
+    with fails_with("InvalidAccessKeyId"):
+        bucket.through(cluster.client(key={**key, "access_key_id": "DFS" + "0" * 32})).get("f")
+
+    holder = bucket.through(cluster.client(key=key))
+    url = holder.client.generate_presigned_url("get_object", {"Bucket": bucket.name, "Key": "f"})
+    assert holder.get("f") == b"secret" and status_of(url) == 200
+    listed = dfsctl("s3", "key", "list")
+    assert key["access_key_id"] in listed and key["secret_access_key"] not in listed
+    dfsctl("s3", "key", "revoke", "leaked")
+    with fails_with("InvalidAccessKeyId"):
+        holder.get("f")
+    assert status_of(url) == 403 and key["access_key_id"] not in dfsctl("s3", "key", "list")
+    assert key["access_key_id"] in dfsctl("events")
+
+
+def test_presigned_put_cannot_be_turned_into_a_copy(bucket):
+    bucket.put("secret", b"secret")
+    url = bucket.client.generate_presigned_url("put_object", {"Bucket": bucket.name, "Key": "upload"})
+    assert status_of(url, "PUT", b"", {"x-amz-copy-source": f"{bucket.name}/secret"}) == 403
+    assert status_of(url + "&x-id=CopyObject", "PUT", b"") == 403
+    assert status_of(url, "PUT", b"data") == 200 and bucket.get("upload") == b"data"
+
+
+def test_nothing_leaves_the_subtree_of_a_key(cluster, s3, bucket):
+    for key in ["secret", "team-b/secret", "team/own"]:
+        bucket.put(key, b"data")
+    (bucket.path / "team/file-link").symlink_to("../secret")
+    (bucket.path / "team/dir-link").symlink_to("../team-b")
+    team = bucket.through(cluster.client(key=cluster.create_key("--name", "team", "--path", f"/{bucket.name}/team")))
+
+    for key, code in [
+        ("secret", "AccessDenied"),
+        ("missing", "AccessDenied"),
+        ("team-b/secret", "AccessDenied"),
+        ("team/../secret", "InvalidArgument"),
+        ("team/file-link", "NoSuchKey"),
+        ("team/dir-link/secret", "NoSuchKey"),
+    ]:
+        with fails_with(code):
+            team.get(key)
+        with fails_with(code):
+            team.copy_object(Key="team/stolen", CopySource=f"{bucket.name}/{key}")
+    for key, code in [("secret", "AccessDenied"), ("team/../secret", "InvalidArgument"), ("team/dir-link/secret", "InvalidRequest")]:
+        with fails_with(code):
+            team.put(key, b"changed")
+    with fails_with("AccessDenied"):
+        team.delete_object(Key="secret")
+    with fails_with("AccessDenied"):
+        team.keys(Prefix="team-b/")
+    with fails_with("AccessDenied"):
+        team.client.create_bucket(Bucket="another")
+    assert team.keys() == ["team/own"] and team.keys(Prefix="team/../") == team.keys(Prefix="team/dir-link/") == []
+    assert team.list_objects_v2(Delimiter="/")["CommonPrefixes"] == [{"Prefix": "team/"}]
+    assert [entry["Name"] for entry in team.client.list_buckets()["Buckets"]] == [bucket.name]
+
+    team.put("team/file-link", b"replaces the link")
+    team.complete_multipart_upload(**team.upload_parts("team/large", [bytes(PART), b"x"]))
+    assert bucket.get("secret") == bucket.get("team-b/secret") == b"data"
+    audit_log = (cluster.directory / "cluster/log/meta-1.log").read_text().splitlines()
+    assert any("denied" in line and "client team" in line for line in audit_log)
+
+
+def test_read_only_key_changes_nothing(cluster, bucket):
+    bucket.put("dir/f", b"data")
+    reader = bucket.through(cluster.client(key=cluster.create_key("--ro")))
+    for request in [
+        lambda: reader.put("dir/f", bytes(2 * MIB)),
+        lambda: reader.put("new/"),
+        lambda: reader.delete_object(Key="dir/f"),
+        lambda: reader.copy_object(Key="g", CopySource=f"{bucket.name}/dir/f"),
+        lambda: reader.create_multipart_upload(Key="g"),
+        lambda: reader.delete_object_tagging(Key="dir/f"),
+    ]:
+        with fails_with("AccessDenied"):
+            request()
+    assert reader.get("dir/f") == b"data" and bucket.tree() == ["dir", "dir/f"]
+
+
+def test_key_with_a_user_has_its_permissions(cluster, bucket):
+    for key in ["private", "public", "closed/f"]:
+        bucket.put(key, b"data")
+    (bucket.path / "private").chmod(0o600)
+    (bucket.path / "closed").chmod(0o711)
+    bucket.path.chmod(0o1777)
+    user = bucket.through(cluster.client(key=cluster.create_key("--uid", "1000")))
+    for request in [
+        lambda: user.get("private"),
+        lambda: user.copy_object(Key="stolen", CopySource=f"{bucket.name}/private"),
+        lambda: user.put("public"),
+        lambda: user.put("closed/g"),
+        lambda: user.keys(Prefix="closed/"),
+    ]:
+        with fails_with("AccessDenied"):
+            request()
+    user.complete_multipart_upload(**user.upload_parts("own/f", [bytes(PART), b"x"]))
+    user.put("own/f", b"again")
+    assert (bucket.path / "own/f").stat().st_uid == 1000
+    user.delete_object(Key="own/f")
+    assert bucket.tree() == ["closed", "closed/f", "private", "public"]
+
+    (bucket.path / ".s3-uploads.1000").mkdir(0o777)
+    with fails_with("AccessDenied"):
+        user.create_multipart_upload(Key="own/f")
+
+
+def test_gateway_credential_reaches_no_file(cluster, bucket):
+    credentials = cluster.directory / "cluster/credentials/s3.pem"
+    for command in [["ls", "/"], ["s3", "key", "create"]]:
+        result = subprocess.run(["dfsctl", "--credentials", credentials, *command], capture_output=True, text=True)
+        assert result.returncode != 0 and "may not call" in result.stderr
+
+
+@pytest.mark.parametrize("issuer", ["cluster", "operator"])
+def test_https(cluster, bucket, start_gateway, tmp_path, issuer):
+    host = free_address().split(":")[0]
+    authority = tmp_path / "authority.pem"
+    if issuer == "cluster":
+        authority.write_text(dfsctl("ca", "show", "--pem"))
+        gateway = start_gateway("--tls-name", f"s3.example.net,{host}")
+    else:
+        key = tmp_path / "key.pem"
+        names = ["-subj", "/CN=gateway", "-addext", f"subjectAltName=IP:{host}"]
+        subprocess.run(["openssl", "req", "-x509", "-noenc", "-keyout", key, "-out", authority, *names], check=True)
+        gateway = start_gateway("--tls-cert", authority, "--tls-key", key)
+    secure = bucket.through(cluster.client(gateway.url, verify=str(authority)))
+    # Over HTTPS, boto3 sends the body in chunks with a checksum trailer.
+    for size, algorithm in [(0, "CRC32"), (100, "SHA1"), (3 * MIB + 1, "SHA256")]:
+        data = os.urandom(size)
+        secure.put("f", data, ChecksumAlgorithm=algorithm)
+        response = secure.get_object(Key="f")
+        assert f"Checksum{algorithm}" in response and "ContentEncoding" not in response
+        assert response["Body"].read() == data == (bucket.path / "f").read_bytes()
+    secure.complete_multipart_upload(**secure.upload_parts("f", [bytes(PART), b"x"], ChecksumAlgorithm="CRC32"))
+    assert (bucket.path / "f").read_bytes() == bytes(PART) + b"x"
+
+
+def test_plain_http_needs_loopback_or_an_option(cluster):
+    result = subprocess.run(["dfs-s3", "--listen", "0.0.0.0:4090"], capture_output=True, text=True)
+    assert result.returncode == 2 and "--allow-http" in result.stderr
+
+
+def test_virtual_hosts_metrics_and_shutdown(bucket, start_gateway):
+    bucket.put("dir/f", b"data")
+    address = free_address()
+    gateway = start_gateway("--domain", "s3.example.net", "--metrics-listen", address)
+    head = signed_head("GET", f"{gateway.url}/dir/f", {"Host": f"{bucket.name}.s3.example.net"})
+    assert exchange(gateway.url, head).endswith(b"\r\n\r\ndata")
+    wait_until(lambda: status_of(f"http://{address}/readyz") == 200)
+    assert metric(address, 'dfs_s3_requests_total{operation="GetObject",status="200"}') == 1
+
+    def has_session():
+        return f"dfs-s3 at {gateway.address}" in json.dumps(json.loads(dfsctl("clients", "--json")))
+
+    assert has_session()
+    gateway.process.terminate()
+    assert gateway.process.wait() == 0 and not has_session()
+
+
+@pytest.mark.parametrize("change", ["chmod 700", "chown 1001", "setfacl -m u:1002:-", "dfsctl quota set --inodes 9"])
+def test_directory_with_settings_outlives_its_last_object(bucket, change):
+    bucket.put("private/plain/a")
+    subprocess.run([*change.split(), bucket.path / "private"], check=True)
+    bucket.delete_object(Key="private/plain/a")
+    assert bucket.tree() == ["private"]
+
+
+def test_directories_with_an_inherited_acl_vanish(bucket):
+    subprocess.run(["setfacl", "-d", "-m", "u:1002:rwx", bucket.path], check=True)
+    bucket.put("a/b/c")
+    bucket.delete_object(Key="a/b/c")
+    assert bucket.tree() == []
+
+
+def test_directory_of_a_key_outlives_its_last_object(cluster, bucket):
+    bucket.put("team/a")
+    tenant = bucket.through(cluster.client(key=cluster.create_key("--path", f"/{bucket.name}/team")))
+    bucket.delete_object(Key="team/a")
+    tenant.put("team/b")
+
+
+def test_private_file_stays_private(bucket):
+    def permissions():
+        return subprocess.check_output(["getfacl", "--absolute-names", "--numeric", bucket.path / "f"])
+
+    bucket.put("f", b"secret")
+    os.chown(bucket.path / "f", 1001, 1002)
+    for acl in ["u::rwx,g::rw,o::-", "u::rw,u:1003:r,g::-,o::-"]:
+        subprocess.run(["setfacl", "--set", acl, bucket.path / "f"], check=True)
+        expected = permissions()
+        bucket.copy_object(Key="f", CopySource=f"{bucket.name}/f", MetadataDirective="REPLACE")
+        bucket.put("f", b"newer")
+        bucket.complete_multipart_upload(**bucket.upload_parts("f", [b"newest"]))
+        assert permissions() == expected
+    bucket.copy_object(Key="copy", CopySource=f"{bucket.name}/f")
+    assert (bucket.path / "copy").stat().st_mode & 0o007 == 0

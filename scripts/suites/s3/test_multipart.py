@@ -1,0 +1,131 @@
+"""Multipart uploads and copies."""
+
+import hashlib
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+from harness import PART, dfsctl, fails_with, wait_until
+
+
+def test_any_gateway_continues_an_upload(cluster, bucket, start_gateway):
+    other = bucket.through(cluster.client(start_gateway().url))
+    bodies = [os.urandom(PART + 1), os.urandom(PART), b"end"]
+    completion = bucket.upload_parts("dir/f", [bodies[0], b"replaced", bodies[2]], Metadata={"a": "b"}, ContentType="a/b")
+    upload = {"Key": "dir/f", "UploadId": completion["UploadId"]}
+    parts = completion["MultipartUpload"]["Parts"]
+    parts[1]["ETag"] = other.upload_part(**upload, PartNumber=2, Body=bodies[1])["ETag"]
+    other.upload_part(**upload, PartNumber=9, Body=b"unused")
+    pages = other.client.get_paginator("list_parts").paginate(Bucket=bucket.name, MaxParts=3, **upload)
+    assert [(part["PartNumber"], part["Size"]) for page in pages for part in page["Parts"]] == [(1, PART + 1), (2, PART), (3, 3), (9, 6)]
+    assert bucket.keys() == []
+
+    digests = b"".join(hashlib.md5(body).digest() for body in bodies)
+    etag = f'"{hashlib.md5(digests).hexdigest()}-3"'
+    assert other.complete_multipart_upload(**completion, IfNoneMatch="*")["ETag"] == etag
+    # A client that has lost the response sends the request again.
+    assert bucket.complete_multipart_upload(**completion, IfNoneMatch="*")["ETag"] == etag
+    assert (bucket.path / "dir/f").read_bytes() == b"".join(bodies) and bucket.tree() == ["dir", "dir/f"]
+    second = bucket.get_object(Key="dir/f", PartNumber=2)
+    assert (second["PartsCount"], second["ETag"], second["Metadata"], second["ContentType"]) == (3, etag, {"a": "b"}, "a/b")
+    assert second["Body"].read() == bodies[1]
+    with fails_with("InvalidPartNumber"):
+        bucket.get("dir/f", PartNumber=4)
+
+
+def test_copies_and_completion_need_no_storage_node(cluster, bucket):
+    data = os.urandom(PART + 100)
+    bucket.put("source", data)
+    source = f"{bucket.name}/source"
+    completion = bucket.upload_parts("joined", [data])
+    upload = {"Key": "joined", "UploadId": completion["UploadId"]}
+    with cluster.storage_paused():
+        bucket.copy_object(Key="copy", CopySource=source)
+        copied = bucket.upload_part_copy(**upload, PartNumber=2, CopySource=source, CopySourceRange="bytes=10-19")
+        completion["MultipartUpload"]["Parts"].append({"PartNumber": 2, "ETag": copied["CopyPartResult"]["ETag"]})
+        bucket.complete_multipart_upload(**completion)
+    with fails_with("PreconditionFailed"):
+        bucket.copy_object(Key="copy", CopySource=source, CopySourceIfMatch='"0"')
+    bucket.put("source", b"changed")
+    assert bucket.get("copy") == data and bucket.get("joined") == data + data[10:20]
+
+
+def test_invalid_completions_keep_the_upload_and_the_old_object(bucket):
+    bucket.put("f", b"old")
+    completion = bucket.upload_parts("f", [b"small", b"last"])
+    upload = {"Key": "f", "UploadId": completion["UploadId"]}
+    first, last = completion["MultipartUpload"]["Parts"]
+    for code, parts, condition in [
+        ("EntityTooSmall", [first, last], {}),
+        ("InvalidPartOrder", [last, first], {}),
+        ("InvalidPart", [{**last, "ETag": first["ETag"]}], {}),
+        ("InvalidPart", [{**last, "PartNumber": 3}], {}),
+        ("PreconditionFailed", [last], {"IfNoneMatch": "*"}),
+        ("NotImplemented", [last], {"ChecksumCRC32": "AAAAAA=="}),
+    ]:
+        with fails_with(code):
+            bucket.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts}, **condition)
+    for wrong in [{"Key": "g"}, {"UploadId": "../../f"}]:
+        with fails_with("NoSuchUpload"):
+            bucket.upload_part(**{**upload, **wrong}, PartNumber=1, Body=b"x")
+    bucket.abort_multipart_upload(**upload)
+    with fails_with("NoSuchUpload"):
+        bucket.complete_multipart_upload(**completion)
+    assert bucket.get("f") == b"old" and bucket.tree() == ["f"]
+
+
+def test_uploads_are_listed_by_key_and_age(bucket):
+    started = [(key, bucket.create_multipart_upload(Key=key)["UploadId"]) for key in ["b", "a/1", "b", "a/2", "c"]]
+    paginator = bucket.client.get_paginator("list_multipart_uploads")
+    pages = paginator.paginate(Bucket=bucket.name, MaxUploads=1)
+    listed = [(upload["Key"], upload["UploadId"]) for page in pages for upload in page["Uploads"]]
+    assert listed == sorted(started, key=lambda upload: upload[0])
+    result = paginator.paginate(Bucket=bucket.name, MaxUploads=1, Delimiter="/").build_full_result()
+    assert result["CommonPrefixes"] == [{"Prefix": "a/"}] and len(result["Uploads"]) == 3
+
+
+def test_parts_count_against_the_quota_once(bucket):
+    dfsctl("quota", "set", bucket.path, "--bytes", "12M")
+    dfsctl("policy", "set", bucket.path, "--write-once")
+    bodies = [os.urandom(PART), os.urandom(PART)]
+    completion = bucket.upload_parts("f", bodies)
+    upload = {"Key": "f", "UploadId": completion["UploadId"]}
+    with fails_with("QuotaExceeded"):
+        bucket.upload_part(**upload, PartNumber=3, Body=bytes(PART))
+    for _ in range(2):
+        bucket.upload_part(**upload, PartNumber=3, Body=b"again")
+    bucket.complete_multipart_upload(**completion)
+    assert bucket.get("f") == b"".join(bodies) and bucket.tree() == ["f"]
+
+
+def test_abandoned_uploads_expire(bucket, start_gateway):
+    bucket.upload_parts("abandoned", [b"x"])
+    [directory] = bucket.path.glob(".s3-uploads.0/*")
+    os.utime(directory, (0, directory.stat().st_mtime - 8 * 86400))
+    active = bucket.upload_parts("active", [b"x"])
+    start_gateway()
+    wait_until(lambda: not directory.exists())
+    bucket.complete_multipart_upload(**active)
+
+
+def test_abort_and_completion_never_both_succeed(bucket):
+    with ThreadPoolExecutor(2) as pool:
+        for number in range(20):
+            key = str(number)
+            completion = bucket.upload_parts(key, [b"x"])
+            completed = pool.submit(bucket.complete_multipart_upload, **completion)
+            aborted = pool.submit(bucket.abort_multipart_upload, Key=key, UploadId=completion["UploadId"])
+            is_completed, is_aborted = completed.exception() is None, aborted.exception() is None
+            assert is_completed != is_aborted and is_completed == (bucket.path / key).exists()
+
+
+def test_upload_survives_a_completion_above_the_quota(bucket):
+    dfsctl("quota", "set", bucket.path, "--bytes", "1M")
+    kept, aborted = (bucket.upload_parts(key, [bytes(8192)]) for key in "ab")
+    dfsctl("quota", "set", bucket.path, "--bytes", "4K")
+    for completion in [kept, aborted]:
+        with fails_with("QuotaExceeded"):
+            bucket.complete_multipart_upload(**completion)
+    bucket.abort_multipart_upload(Key="b", UploadId=aborted["UploadId"])
+    dfsctl("quota", "set", bucket.path, "--bytes", "1M")
+    bucket.complete_multipart_upload(**kept)
+    assert bucket.tree() == ["a"]

@@ -3,8 +3,8 @@
 # installs what it needs. A step that this machine cannot run (no FUSE, no Docker engine) fails if CI=true. Otherwise it
 # is skipped with a message.
 #
-#   scripts/test.sh               the gate: fmt clippy deny build test sim posix analytics console quickstart
-#   scripts/test.sh full          the gate, and then: doc slow write_behind dashboard containers bench scale install
+#   scripts/test.sh               the gate: fmt clippy deny build test sim posix analytics s3 console quickstart
+#   scripts/test.sh full          the gate, and then: doc slow write_behind s3_full reexport dashboard containers bench scale install
 #   scripts/test.sh quick         the edit-test loop, unoptimized: fmt clippy build unit smoke
 #   scripts/test.sh STEP...       only these steps
 if [ "$*" = quick ]; then
@@ -14,18 +14,18 @@ fi
 : "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib/common.sh"
 
-gate_steps=(fmt clippy deny build test_and_sim posix analytics console quickstart)
-full_steps=(doc slow write_behind dashboard containers bench scale install)
+gate_steps=(fmt clippy deny build test_and_sim posix analytics s3 console quickstart)
+full_steps=(doc slow write_behind s3_full reexport dashboard containers bench scale install)
 
 nextest() {
     need_cargo_tool cargo-nextest cargo-nextest
-    cargo nextest run --cargo-profile "$BUILD_PROFILE" --workspace --locked "$@"
+    cargo nextest run --cargo-profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --locked "$@"
 }
 
 step_fmt() { cargo fmt --all --check; }
 
 # The same profile everywhere, so that the dependencies are built only once.
-step_clippy() { cargo clippy --profile "$BUILD_PROFILE" --workspace --all-targets --locked -- -D warnings; }
+step_clippy() { cargo clippy --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --all-targets --locked -- -D warnings; }
 
 step_deny() {
     # Building cargo-deny takes minutes, so prefer the binary from conda-forge.
@@ -43,7 +43,7 @@ step_deny() {
     fi
 }
 
-step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --profile "$BUILD_PROFILE" --workspace --no-deps --locked --quiet; }
+step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --no-deps --locked --quiet; }
 
 step_build() { build --locked; }
 
@@ -79,7 +79,7 @@ step_test() {
     have mkfs.ext4 || need_pkg mkfs.ext4 e2fsprogs
     nextest
     # nextest does not run the examples in the API documentation.
-    cargo test --profile "$BUILD_PROFILE" --workspace --doc --locked
+    cargo test --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --doc --locked
 }
 
 # Builds the programs that the step posix needs.
@@ -118,6 +118,23 @@ step_write_behind() { DFS_WRITE_BEHIND=true step_posix; }
 step_analytics() {
     can_mount || return 0
     scripts/suites/analytics.sh
+}
+
+step_s3() {
+    can_mount || return 0
+    [ "$(id -u)" = 0 ] || missing "the S3 tests need root to change the owners of files" || return 0
+    scripts/suites/s3.sh
+}
+
+step_s3_full() {
+    can_mount || return 0
+    scripts/suites/s3.sh --full
+}
+
+step_reexport() {
+    can_mount || return 0
+    [ "$(id -u)" = 0 ] || missing "NFS-Ganesha and Samba need root" || return 0
+    scripts/suites/reexport.sh
 }
 
 step_console() {

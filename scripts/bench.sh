@@ -15,9 +15,10 @@
 #     --warm         lock the source replicas in the page cache
 #   directory      listing a very large directory; dfs-default only
 #     --entries N    its size (1000000)
+#   s3             objects with s5cmd, on dfs-remote, dfs-default, minio, garage and seaweedfs
 #
 # SYSTEM           dfs-remote, dfs-behind, dfs-default, dfs-three, moosefs, glusterfs, ceph or seaweedfs; for `tools` also ext4
-#   --runs N       repetitions of `compare`, `repair` and `directory` (3)
+#   --runs N       repetitions of all benchmarks but `tools` (3)
 #   --unsynced     run MooseFS with Debian's defaults, which acknowledge data that is only in the page cache
 #   --smoke        tiny sizes, to check the scripts
 # shellcheck disable=SC2034 # the benchmarks read the options
@@ -45,7 +46,7 @@ number() {
 
 while [ $# -gt 0 ]; do
     case $1 in
-    compare | tools | repair | directory) benchmark=$1 ;;
+    compare | tools | repair | directory | s3) benchmark=$1 ;;
     --runs) runs=$(number "$@") && shift ;;
     --copies) copies=$(number "$@") && shift ;;
     --files) files=$(number "$@") && shift ;;
@@ -56,7 +57,7 @@ while [ $# -gt 0 ]; do
     --warm) warm=1 ;;
     --unsynced) export BENCH_SYNC=no ;;
     --smoke) scale=smoke ;;
-    -h | --help) sed -n '2,22s/^# \{0,1\}//p' "$0" && exit ;;
+    -h | --help) sed -n '2,23s/^# \{0,1\}//p' "$0" && exit ;;
     -*) die "unknown option $1; see $0 --help" ;;
     *) systems+=("$1") ;;
     esac || exit
@@ -111,7 +112,7 @@ stop_system() {
 cleanup() {
     local mount
     [ -z "$helper" ] || kill "$helper" 2>/dev/null || true
-    for mount in "$base"/fs/*/mnt-*; do
+    for mount in "$base"/mnt-* "$base"/fs/*/mnt-*; do
         ! is_mounted "$mount" || umount --lazy --no-canonicalize "$mount" || true
     done
     [ -z "$running" ] || timeout -k 5 120 "$(driver "$running")" stop "$dir" || true
@@ -128,7 +129,7 @@ need_pkg mkfs.ext4 e2fsprogs
 for system in "${systems[@]}"; do
     [[ $system = dfs-* ]] || "$(driver "$system")" install
 done
-build
+if [ "$benchmark" = s3 ]; then build_programs; else build; fi
 
 base=$(mktemp -d -p /var/tmp --suffix=.dfs-bench)
 # The system that is running, and the id of a background process that must not outlive the script.

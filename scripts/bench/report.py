@@ -115,8 +115,8 @@ scripts/bench.sh                       # install the peers, measure all systems,
 scripts/bench.sh dfs-remote moosefs    # measure only these, and write the results to target/bench
 ```
 
-The same script measures re-replication (`scripts/bench.sh repair`), everyday tools on a large tree (`tools`) and very large
-directories (`directory`); `--help` lists the options. [Scaling](scaling.md) measures the metadata nodes.
+The same script measures re-replication (`scripts/bench.sh repair`), everyday tools on a large tree (`tools`), very large
+directories (`directory`) and the S3 gateway (`s3`); `--help` lists the options. [Scaling](scaling.md) measures the metadata nodes.
 """
 
 

@@ -10,6 +10,7 @@
 #
 #   BENCH_SERVERS=N   number of storage nodes (default 3)
 #   BENCH_REPAIR=1    declare a storage node dead after five seconds
+#   BENCH_S3=1        start an S3 gateway in place of the mount
 . "$(dirname "$0")/../../lib/common.sh"
 
 verb=${1:?expected version, start, remount or stop}
@@ -37,11 +38,12 @@ mount_client() {
 case $verb in
 start)
     mkdir -p "$dir/mnt"
-    timeouts=()
-    [ -z "${BENCH_REPAIR:-}" ] || timeouts=(--heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s)
+    extra=()
+    [ -z "${BENCH_S3:-}" ] || extra+=(--s3)
+    [ -z "${BENCH_REPAIR:-}" ] || extra+=(--heartbeat-interval 1s --suspect-timeout 2s --dead-timeout 5s)
     "$BIN/dfsctl" dev up --no-console -m $metas -s "${BENCH_SERVERS:-3}" --dir "$dir/cluster" --data-encryption $encryption \
-        "${timeouts[@]}" >/dev/null
-    mount_client $options
+        "${extra[@]}" >/dev/null
+    if [ -n "${BENCH_S3:-}" ]; then cp "$dir/cluster/env" "$dir/s3.env"; else mount_client $options; fi
     ;;
 remount)
     # A plain umount would not wait for logged changes.

@@ -6,7 +6,7 @@
 # addresses in 127.0.0.0/8.
 #
 # A peer script defines install_peer, print_version, start_servers and mount_client, and then calls run_verb. All state
-# is below DIR, and the mount point is DIR/mnt.
+# is below DIR, and the mount point is DIR/mnt. With BENCH_S3=1, serve_s3 takes the place of mount_client.
 . "$(dirname "${BASH_SOURCE[0]}")/../../lib/common.sh"
 
 verb=${1:-}
@@ -16,6 +16,9 @@ dir=$(realpath -m "${2:-.}")
 namespace=dfs-peer-$(cksum <<<"$dir" | cut -d ' ' -f 1)
 # The first address in the namespace.
 address=10.201.0.1
+# The S3 access key, in the format that Garage requires.
+access_key_id=GK000000000000000000000001
+secret_access_key=$(printf '%064d' 1)
 
 [ "$(id -u)" = 0 ] || die "network namespaces and mounts of a peer need root"
 
@@ -44,16 +47,14 @@ wait_for() {
 
 listens() { [ -n "$(inside ss -Hltn "sport = $1")" ]; }
 
-# install_servers PACKAGE...: installs Debian packages without starting their services.
-install_servers() (
-    local policy=/usr/sbin/policy-rc.d
-    if [ ! -e $policy ]; then
-        trap 'rm /usr/sbin/policy-rc.d' EXIT
-        printf '#!/bin/sh\nexit 101\n' >$policy
-        chmod +x $policy
-    fi
-    install_pkg "$@"
-)
+# publish_s3 PORT: writes DIR/s3.env, which tells scripts/bench/s3.sh how to reach the peer.
+publish_s3() {
+    cat >"$dir/s3.env" <<VARIABLES
+export AWS_ENDPOINT_URL=http://$address:$1 AWS_REGION=us-east-1
+export AWS_ACCESS_KEY_ID=$access_key_id AWS_SECRET_ACCESS_KEY=$secret_access_key
+client_prefix=(nsenter --net=/run/netns/$namespace)
+VARIABLES
+}
 
 # Whether no process in the namespace has the mount point as an argument.
 client_exited() {
@@ -90,7 +91,7 @@ run_verb() {
         inside ip link set lo up
         inside ip address add "$address/24" dev lo
         start_servers
-        mount_and_wait
+        if [ -n "${BENCH_S3:-}" ]; then serve_s3; else mount_and_wait; fi
         ;;
     remount)
         timeout -k 5 60 umount "$dir/mnt"

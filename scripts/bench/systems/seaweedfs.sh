@@ -7,17 +7,13 @@
 # Uses `weed` from PATH. Debian has no package, so otherwise conda-forge's is installed below target/ with micromamba.
 . "$(dirname "$0")/peer.sh"
 
-prefix=$TARGET/seaweedfs
-PATH=$PATH:$prefix/bin
+PATH=$PATH:$TARGET/seaweedfs/bin
 # Two more copies on other servers of the same rack.
 replication=002
 
 install_peer() {
     need_pkg curl curl
-    have weed && return
-    have micromamba || die "cannot install SeaweedFS: install micromamba, or put weed on PATH"
-    note "installing seaweedfs"
-    timeout 600 micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge seaweedfs
+    need_conda_package weed seaweedfs
 }
 
 print_version() { weed version 2>&1; }
@@ -44,6 +40,19 @@ create_volumes() { inside curl --fail --noproxy '*' "http://$address:9333/vol/gr
 mount_client() {
     spawn mount weed mount -filer="$address:8888" -dir="$dir/mnt" -replication=$replication \
         -cacheDir="$dir/cache" -cacheCapacityMB=0
+}
+
+# Writes over S3 wait for the disks of the volume servers. The filer's store has no such option.
+enable_fsync() {
+    inside weed shell -master="$address:9333" <<<"fs.configure -locationPrefix=/buckets/ -fsync -apply" | grep '"fsync": *true'
+}
+
+serve_s3() {
+    wait_for "the filer's configuration" enable_fsync
+    spawn s3 env AWS_ACCESS_KEY_ID=$access_key_id AWS_SECRET_ACCESS_KEY="$secret_access_key" \
+        weed s3 -ip.bind="$address" -filer="$address:8888"
+    wait_for "the gateway" listens 8333
+    publish_s3 8333
 }
 
 run_verb

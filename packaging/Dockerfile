@@ -19,5 +19,5 @@ RUN useradd --uid 4000 --user-group --home-dir /var/lib/dfs --shell /usr/sbin/no
     && install -d -o dfs -g dfs -m 750 /etc/dfs /var/lib/dfs
 USER 4000:4000
 VOLUME ["/etc/dfs", "/var/lib/dfs"]
-EXPOSE 4000 4001
+EXPOSE 4000 4001 4090
 CMD ["dfsctl", "--help"]

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Builds the Debian packages dfs-client, dfs-meta and dfs-storage, and a tarball of their files and dfs-csi, into target/debian.
+# Builds the Debian packages dfs-client, dfs-meta, dfs-storage and dfs-s3, and a tarball of their files and dfs-csi, into target/debian.
 #
 #   scripts/package.sh             build the programs (BUILD_PROFILE, default release) and package them
-#   scripts/package.sh --bin DIR   package dfsctl, mount-dfs, dfs-meta, dfs-storage and dfs-csi from DIR
+#   scripts/package.sh --bin DIR   package dfsctl, mount-dfs, dfs-meta, dfs-storage, dfs-s3 and dfs-csi from DIR
 #
 # The packages require the C library of this machine or a newer one, so build them on the oldest release that you deploy.
 # DEBFULLNAME and DEBEMAIL name the maintainer. packaging/Dockerfile builds an image from the tarball.
@@ -26,7 +26,7 @@ need_cargo_tool cargo-deb cargo-deb
 
 if [ -z "$bin" ]; then
     say "Building the programs"
-    build --locked -p dfs-csi
+    build_programs --locked
     bin=$BIN
 fi
 
@@ -69,6 +69,7 @@ mkdir -p "$stage" "$out"
 package dfs-client dfsctl dfsctl mount-dfs
 package dfs-meta dfs-meta dfs-meta
 package dfs-storage dfs-storage dfs-storage
+package dfs-s3 dfs-s3 dfs-s3
 
 say "Creating the tarball"
 for deb in "$out"/*.deb; do dpkg-deb --extract "$deb" "$work/root"; done

@@ -61,7 +61,7 @@ finish() {
 make_machine_image() {
     docker build --quiet --network host --tag "$project-machine" - >"$work/image.log" 2>&1 <<DOCKERFILE ||
 FROM $base
-RUN apt-get update && apt-get install -y --no-install-recommends systemd init-system-helpers \\
+RUN apt-get update && apt-get install -y --no-install-recommends systemd init-system-helpers curl \\
     && rm -rf /var/lib/apt/lists/* /usr/sbin/policy-rc.d && truncate -s 0 /etc/machine-id \\
     && systemctl mask getty.target systemd-binfmt.service systemd-modules-load.service systemd-sysctl.service
 DOCKERFILE
@@ -102,6 +102,7 @@ compgen -G "$packages/dfs-client_*.deb" >/dev/null || die "there are no packages
 [ -c /dev/fuse ] || die "/dev/fuse does not exist; run modprobe fuse"
 need_pkg docker docker.io
 need_pkg lintian lintian
+need_pkg jq jq
 timeout 20 docker info >/dev/null 2>&1 || die "the Docker engine does not respond; start dockerd, and let $(id -un) use it"
 rm -rf "$work"
 # The logs contain the tokens of the test cluster.
@@ -149,6 +150,22 @@ eventually "three metadata nodes are voters" meta1 \
 eventually "four storage nodes are alive" meta1 "dfsctl node list; [ $(count '"state": ?"alive"' 'node list') = 4 ]"
 eventually "health is OK" meta1 'dfsctl status'
 cat "$work/check.log"
+
+say "Checking the S3 gateway"
+gateway_token=$(on meta1 'dfsctl token create --role s3')
+check "the service starts" storage1 "
+    dpkg -i dfs-s3_*.deb
+    dfsctl join $gateway_token
+    sed s/s3.example.net/storage1/ /usr/share/doc/dfs-s3/examples/s3.toml >/etc/dfs/s3.toml
+    systemctl enable --now dfs-s3"
+on meta1 'dfsctl ca show --pem' >"$work/ca.pem"
+access_key=$(on meta1 'dfsctl s3 key create --json' | jq -r '.access_key_id + ":" + .secret_access_key')
+docker cp --quiet "$work/ca.pem" "$project-client:/root/ca.pem"
+eventually "it serves a file of the mount over HTTPS" client "
+    mkdir -p /mnt/dfs/bucket
+    cp /root/data /mnt/dfs/bucket/data
+    curl --fail --silent --noproxy '*' --cacert /root/ca.pem --aws-sigv4 aws:amz:us-east-1:s3 --user $access_key \\
+        --header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' https://storage1:4090/bucket/data | cmp - /root/data"
 
 say "Checking the units"
 for machine in meta1 storage1; do

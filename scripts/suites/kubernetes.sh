@@ -4,7 +4,7 @@
 #   scripts/suites/kubernetes.sh [--bin DIR] [--keep]
 #   scripts/suites/kubernetes.sh --down
 #
-#   --bin DIR   use dfsctl, mount-dfs, dfs-meta, dfs-storage and dfs-csi from DIR instead of building them
+#   --bin DIR   use dfsctl, mount-dfs, dfs-meta, dfs-storage, dfs-s3 and dfs-csi from DIR instead of building them
 #   --keep      leave Kubernetes running; `target/kubernetes/run/enter kubectl get pods` runs a command on its node
 #   --down      stop a Kubernetes that was kept
 #
@@ -50,7 +50,7 @@ make_images() {
     local next_version="FROM $image:1"$'\nUSER 0\nRUN echo >>/usr/sbin/mount.dfs\nUSER 4000:4000'
     find_base
     mkdir -p "$root"/{bin,sbin,share/doc}
-    for program in dfsctl mount-dfs dfs-meta dfs-storage dfs-csi; do
+    for program in dfsctl mount-dfs dfs-meta dfs-storage dfs-s3 dfs-csi; do
         strip -o "$root/bin/${program/mount-/mount.}" "$bin/$program"
     done
     ln "$root/bin/mount.dfs" "$root/sbin/"
@@ -355,7 +355,7 @@ check_installation() {
     kubectl create namespace apps >/dev/null
     create_disks >/dev/null
     # The DNS server of the test has no cache, so updates need no delay.
-    deploy --set "image.repository=$image,image.tag=1,minReadySeconds=0,console.enabled=true" \
+    deploy --set "image.repository=$image,image.tag=1,minReadySeconds=0,console.enabled=true,s3.enabled=true" \
         --set csi.provisioner.enabled=false,csi.resizer.enabled=false
     eventually 60 "3 metadata and 4 storage nodes have joined" has_nodes 3 4
     kubectl get pods
@@ -364,6 +364,10 @@ check_installation() {
     driver_key=$(key_checksum)
     expect "the console requires its login token" 401 \
         "$(kubectl exec deployment/dfs-console -- curl --silent --output /dev/null --write-out '%{http_code}' http://127.0.0.1:4080/)"
+    expect "the S3 gateway has a certificate for its Service, and requires an access key" 403 "$(
+        dfsctl ca show --pem | kubectl exec -i deployment/dfs-s3 -- curl --silent --output /dev/null \
+            --write-out '%{http_code}' --cacert /dev/stdin --connect-to ::127.0.0.1: https://dfs-s3.dfs.svc:4090/
+    )"
 }
 
 check_sharing() {
@@ -528,13 +532,13 @@ install_tools
 
 say "Linting the chart"
 "$tools/bin/helm" lint --strict --quiet $chart
-"$tools/bin/helm" lint --strict --quiet $chart --set console.enabled=true,csi.snapshotter.enabled=true,meta.antiAffinity=required
+"$tools/bin/helm" lint --strict --quiet $chart --set console.enabled=true,s3.enabled=true,s3.tlsSecret=tls,csi.snapshotter.enabled=true,meta.antiAffinity=required
 "$tools/bin/helm" lint --strict --quiet $chart --set 'external.metaAddresses={meta:4001},external.tokenSecret=tokens'
 
 if [ -z "$bin" ]; then
     say "Building the programs"
     need_toolchain
-    build -p dfs-csi
+    build_programs
     bin=$BIN
 fi
 

@@ -138,6 +138,25 @@ volumeSnapshotClass:
   # Delete or Retain.
   deletionPolicy: Delete
 
+# The S3 gateway, behind a Service on port 4090.
+s3:
+  enabled: false
+  replicas: 2
+  # Name of a Secret of the type kubernetes.io/tls. Default: the cluster's authority certifies the name of the Service.
+  tlsSecret: ""
+  # Further host names for that default certificate.
+  tlsNames: []
+  # Further options of dfs-s3.
+  extraArgs: []
+  antiAffinity: preferred
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+
 # The web console. It listens on the pod's loopback address, for `kubectl port-forward`.
 console:
   enabled: false

@@ -45,7 +45,7 @@ reconcile() {
     [ "$POD_NAME" = "$FIRST_POD_NAME" ] || return 0
     rm -f /var/lib/dfs/creating && sync /var/lib/dfs || return
     token_list=$(dfsctl token list) || return
-    for role in meta storage admin; do
+    for role in meta storage admin s3; do
         publish_token $role "$authority" "$token_list" --role $role || return
     done
     publish_token node "$authority" "$token_list" --role client --path "$CSI_ROOT/records" --ro

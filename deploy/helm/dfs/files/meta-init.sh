@@ -11,7 +11,7 @@ state=/var/lib/dfs
 
 cluster_exists() {
     local role token address
-    for role in meta storage admin node; do
+    for role in meta storage admin node s3; do
         token=$(secret_value $role token) || {
             echo "cannot read the Secret $SECRET_PREFIX-$role-token, which records whether the cluster exists" >&2
             exit 1

@@ -1,6 +1,6 @@
 {{- if not .Values.external.metaAddresses }}
 {{- $name := include "dfs.name" . }}
-{{- range list "meta" "storage" "admin" "node" }}
+{{- range list "meta" "storage" "admin" "node" "s3" }}
 # The first metadata pod fills in the token, so it is in neither the values nor the release history.
 apiVersion: v1
 kind: Secret
@@ -22,7 +22,7 @@ metadata: {{- include "dfs.metadata" (list . "meta") | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [{{ $name }}-meta-token, {{ $name }}-storage-token, {{ $name }}-admin-token, {{ $name }}-node-token]
+    resourceNames: [{{ $name }}-meta-token, {{ $name }}-storage-token, {{ $name }}-admin-token, {{ $name }}-node-token, {{ $name }}-s3-token]
     verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

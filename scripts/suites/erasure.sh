@@ -36,16 +36,22 @@ wait_encoded() { dfsctl wait encoded --timeout 30m --quiet; }
 # Prints the MiB/s for $1 MiB since the time $2 in nanoseconds.
 rate_since() { echo $(($1 * 1000000000 / ($(date +%s%N) - $2))); }
 
-# Reads a file three times, because a conversion comes in bursts.
+is_converting() { dfsctl erasure --json | jq -e .pending >/dev/null; }
+
+# read_rate DIR [CONDITION]: reads a file three times, because a conversion comes in bursts. Only the reads after which
+# CONDITION still holds count.
 read_rate() {
     sync
-    local start
+    local start reads rate=
     start=$(date +%s%N)
-    for _ in 1 2 3; do
+    for reads in 1 2 3; do
         echo 3 >/proc/sys/vm/drop_caches
         dd if="$mnt/$1/data" of=/dev/null bs=1M status=none
+        "${2:-true}" || break
+        rate=$(rate_since $((reads * mib)) "$start")
     done
-    rate_since $((3 * mib)) "$start"
+    [ -n "$rate" ] || die "the conversion has ended before the first read; lower ERASURE_RATE"
+    echo "$rate"
 }
 
 # Reads three lines with a baseline and a rate, and prints the pair with the median ratio.
@@ -82,8 +88,7 @@ for _ in 1 2 3; do
     set_erasure encoded 4+2
     # The first jobs start with the next heartbeats.
     sleep 3
-    rate=$(read_rate replicated)
-    dfsctl erasure --json | jq -e .pending >/dev/null || die "the conversion has ended too early; use more data"
+    rate=$(read_rate replicated is_converting)
     echo "$baseline $rate"
     set_erasure encoded off
     wait_encoded

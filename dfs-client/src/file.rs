@@ -29,7 +29,9 @@ use bytes::Bytes;
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
     acl::{ACCESS_ACL_XATTR, PosixAcl},
-    commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
+    commit::{
+        CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink, SupersededFiles,
+    },
     id::Pin,
     layout::FILE_SIZE_MAX,
 };
@@ -1318,11 +1320,11 @@ impl ClusterFile {
     /// Commits a file from [`Client::create_unnamed`](crate::Client::create_unnamed) as `name` in
     /// `parent`, with one request. Whatever has that name loses it atomically, as in a rename, provided
     /// that `condition` holds at that moment. The bits of `umask` are cleared from the mode, unless the
-    /// directory has a default ACL.
+    /// directory has a default ACL. The files in `supersedes` are unlinked in the same step.
     ///
     /// # Errors
-    /// After `NotFound`, if the directory no longer exists, and after `QuotaExceeded`, the file keeps
-    /// its content and can be published again. `PreconditionFailed`, `IsDirectory`, `NotPermitted` if
+    /// After `NotFound`, if the directory no longer exists, the file keeps its content and can be
+    /// published again. `PreconditionFailed`, `IsDirectory`, `NotPermitted` if
     /// the name belongs to a write-once file, `InvalidArgument` if this file has a name or was committed
     /// before, and those of [`ClusterFile::commit`].
     pub async fn publish(
@@ -1331,6 +1333,7 @@ impl ClusterFile {
         name: &[u8],
         umask: u32,
         condition: Option<PutCondition>,
+        supersedes: Option<SupersededFiles>,
     ) -> Result<CommitOutcome, Error> {
         check_name("create", parent, name)?;
         let guard = self.lock_if_uncreated().await?;
@@ -1338,7 +1341,7 @@ impl ClusterFile {
         let precondition = condition.map(|condition| condition.at(parent, name.to_vec()));
         let link = NewLink::Replacing { umask };
         self.checked_state()?
-            .prepare_publication(link, parent, name, precondition)?;
+            .prepare_publication(link, parent, name, precondition, supersedes)?;
         drop(guard);
         match self.commit(CommitMode::Foreground).await {
             // The name is reserved for a file that another client has not committed yet.

@@ -75,7 +75,7 @@ pub mod transfer;
 
 pub use cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};
 #[doc(no_inline)]
-pub use dfs_common::{Attr, ErrorCode, FileKind};
+pub use dfs_common::{Attr, ErrorCode, FileKind, commit::SupersededFiles};
 pub use dfs_rpc::security::{Credentials, CredentialsError};
 pub use error::{Error, LocalFileError, TransferError};
 #[doc(inline)]

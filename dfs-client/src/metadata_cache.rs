@@ -723,13 +723,19 @@ impl OwnChange<'_> {
                 for file in &commit.files {
                     self.inodes.push(InodeId(file.ino));
                     self.inodes.extend(file.move_from.map(InodeId));
-                    if let Some(new) = &file.create
-                        && matches!(
-                            new.link(),
-                            v1::new_inode::Link::Shared | v1::new_inode::Link::Exclusive
-                        )
-                    {
+                    let Some(new) = &file.create else {
+                        continue;
+                    };
+                    if !matches!(
+                        new.link(),
+                        v1::new_inode::Link::None | v1::new_inode::Link::Trash
+                    ) {
                         self.add_name(new.parent, &new.name);
+                    }
+                    if let Some(superseded) = &new.supersedes {
+                        for name in &superseded.names {
+                            self.add_name(superseded.parent, name);
+                        }
                     }
                 }
             }

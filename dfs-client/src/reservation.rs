@@ -255,6 +255,7 @@ impl Reservation {
             btime: self.meta.clock().now(),
             xattrs: self.name.inherited_xattrs(),
             keeps_parent_mtime: false,
+            supersedes: None,
         }
     }
 

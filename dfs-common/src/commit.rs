@@ -3,6 +3,8 @@
 //! A commit lists edits, not the resulting content. The state machine applies them to whatever the
 //! file contains at that point, so commits of different clients merge.
 
+use std::collections::BTreeSet;
+
 use crate::{
     ChunkRef, ChunkSlice, Extent, InodeId, SessionId, SetAttr, Timestamp, acl::ACCESS_ACL_XATTR,
 };
@@ -21,6 +23,9 @@ pub const LOGGED_METADATA_BYTES_MAX: u64 = 4096;
 
 /// Maximum number of names that a client has reserved without asking the leader.
 pub const LOCAL_RESERVATIONS_MAX: usize = 256;
+
+/// Maximum number of [`SupersededFiles`] of one commit.
+pub const SUPERSEDED_FILES_MAX: usize = 1 << 14;
 
 /// Holds while no other session has changed a directory, its names, or the files that have their
 /// only name in it. It fences what a client has decided under an exclusive lease that has lapsed.
@@ -131,6 +136,29 @@ pub struct NewInode {
     /// The modification time of the directory was set after the file was opened, and must not
     /// change.
     pub keeps_parent_mtime: bool,
+    /// Files that are unlinked when this one gets its name. Requires [`NewLink::Replacing`].
+    pub supersedes: Option<SupersededFiles>,
+}
+
+impl NewInode {
+    /// Returns the directory and the name of each superseded file.
+    pub fn superseded_entries(&self) -> impl Iterator<Item = (InodeId, &Vec<u8>)> {
+        self.supersedes
+            .iter()
+            .flat_map(|files| files.names.iter().map(|name| (files.parent, name)))
+    }
+}
+
+/// Files that a new file makes obsolete, such as the parts from which it was cloned.
+///
+/// They are unlinked in the same step that names the new file, so their share of the quota is
+/// available to it. The commit fails with `PreconditionFailed` unless all are regular files.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SupersededFiles {
+    /// Directory.
+    pub parent: InodeId,
+    /// At most [`SUPERSEDED_FILES_MAX`] names in the directory.
+    pub names: BTreeSet<Vec<u8>>,
 }
 
 /// How a new file enters the namespace.

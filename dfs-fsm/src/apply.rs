@@ -7,7 +7,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
     CredentialId, ErrorCode, InodeId, SessionId,
-    commit::{Edit, FileCommit},
+    commit::{Edit, FileCommit, NewInode},
     erasure::ErasureScheme,
 };
 
@@ -558,7 +558,7 @@ fn operation_cost(state: &CoreState, op: &FsOp) -> u64 {
             new_parent: parent,
             new_name: name,
             ..
-        } => 1 + dentry::get(state, *parent, name).map_or(0, |ino| extent::count(state, ino)),
+        } => unlink_cost(state, *parent, name),
         FsOp::Restore { id, .. } => 1 + extent::count(state, *id),
         // It looks for the subvolumes in the tree.
         FsOp::RemoveTree { .. } => state.subvolumes().len() as u64,
@@ -586,7 +586,17 @@ fn commit_cost(state: &CoreState, commit: &FileCommit) -> u64 {
         0
     };
     let moved = commit.move_from.map_or(0, |ino| extent::count(state, ino));
-    bounded_sum(edits.chain([1, replaced, moved, commit.chunks.len() as u64]))
+    let superseded = commit
+        .create
+        .iter()
+        .flat_map(NewInode::superseded_entries)
+        .map(|(parent, name)| unlink_cost(state, parent, name));
+    let others = [1, replaced, moved, commit.chunks.len() as u64];
+    bounded_sum(edits.chain(superseded).chain(others))
+}
+
+fn unlink_cost(state: &CoreState, parent: InodeId, name: &[u8]) -> u64 {
+    1 + dentry::get(state, parent, name).map_or(0, |ino| extent::count(state, ino))
 }
 
 pub(crate) fn release_cost(state: &CoreState, ino: InodeId) -> u64 {

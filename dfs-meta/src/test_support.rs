@@ -41,6 +41,7 @@ pub(crate) fn new_file(ino: InodeId, parent: InodeId, name: &[u8], link: NewLink
         btime: Timestamp::default(),
         xattrs: Vec::new(),
         keeps_parent_mtime: false,
+        supersedes: None,
     };
     FileCommit {
         create: Some(create),

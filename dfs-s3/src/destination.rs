@@ -7,7 +7,8 @@
 use std::ops::{Deref, Range};
 
 use dfs_client::{
-    Attr, Client, ClusterFile, ErrorCode, FileKind, FileVersion, NewFile, PutCondition, XattrMode,
+    Attr, Client, ClusterFile, ErrorCode, FileKind, FileVersion, NewFile, PutCondition,
+    SupersededFiles, XattrMode,
 };
 use dfs_common::acl::ACCESS_ACL_XATTR;
 use dfs_sys::failpoint::{self, Failpoint};
@@ -223,7 +224,8 @@ impl<'a> Destination<'a> {
     }
 
     async fn create_with_mode(&self, mode: u32) -> Result<PendingObject> {
-        let (client, dir) = (self.client, self.directory());
+        let client = self.client;
+        let dir = self.directory();
         let Some(replaced) = &self.replaced else {
             return PendingObject::create_as(client, dir, dir, mode).await;
         };
@@ -240,21 +242,22 @@ impl<'a> Destination<'a> {
         Ok(file)
     }
 
-    /// Commits `file` as the object, and returns its attributes. After `QuotaExceeded`, this can be
-    /// repeated.
-    pub(crate) async fn publish(&mut self, file: &PendingObject) -> Result<Attr> {
+    /// Commits `file` as the object, and unlinks the files in `supersedes` in the same step.
+    pub(crate) async fn publish(
+        &mut self,
+        file: &PendingObject,
+        supersedes: Option<&SupersededFiles>,
+    ) -> Result<Attr> {
         let parents = self.names.len() - 1;
         let umask = if self.replaced.is_some() { 0 } else { UMASK };
         for _ in 0..ATTEMPTS_MAX {
             let creates_directories = self.directories.len() < parents;
             let published = async {
                 self.create_directories(parents).await?;
-                let (parent, name) = (self.directory().ino, self.names[parents]);
-                Ok::<_, GatewayError>(
-                    file.publish(parent, name, umask, self.condition)
-                        .await?
-                        .attr,
-                )
+                let parent = self.directory().ino;
+                let name = self.names[parents];
+                let commit = file.publish(parent, name, umask, self.condition, supersedes.cloned());
+                Ok::<_, GatewayError>(commit.await?.attr)
             };
             match published.await {
                 Err(error) if error.is(ErrorCode::NotFound) => self.refresh().await?,

@@ -109,7 +109,7 @@ impl<'a> PendingPart<'a> {
         }
         match self
             .file
-            .publish(self.directory.ino, name, 0o077, None)
+            .publish(self.directory.ino, name, 0o077, None, None)
             .await
         {
             Ok(outcome) => Ok(outcome.attr),
@@ -209,24 +209,20 @@ pub(crate) async fn complete_multipart_upload(
     let input = request.input;
     let path = ObjectPath::new(&input.bucket, &input.key)?;
     let area = UploadArea::new(client, &input.bucket);
-    let upload = area.find(path, &input.upload_id).await?;
-    // A client repeats the request if the response is lost. The key may not allow this lookup.
-    let existing = match StoredObject::find(client, path).await {
-        Err(error) if error.is(ErrorCode::PermissionDenied) => None,
-        found => found?,
+    let id = &input.upload_id;
+    let assembled = match area.find(path, id).await? {
+        Some(upload) => assemble(client, &area, &upload, &input).await,
+        None => Err(no_such_upload()),
     };
-    let completed = existing
-        .filter(|object| object.content_xattr(UPLOAD_ID_XATTR) == Some(input.upload_id.as_bytes()));
-    let etag = match (completed, &upload) {
-        (Some(object), _) => object.etag(),
-        (None, Some(upload)) => assemble(client, &area, upload, &input).await?,
-        (None, None) => return Err(no_such_upload()),
+    let etag = match assembled {
+        Ok(etag) => etag,
+        // An abort or another completion may have ended the upload meanwhile.
+        Err(error) if area.find(path, id).await?.is_some() => return Err(error),
+        Err(_) => find_completed(client, path, id).await?,
     };
-    if let Some(upload) = upload {
-        failpoint::hit(Failpoint::S3UploadCompleted);
-        if let Err(error) = area.remove(&upload.id, upload.directory.ino).await {
-            tracing::warn!(%error, "cannot remove a completed upload; it will expire");
-        }
+    failpoint::hit(Failpoint::S3UploadCompleted);
+    if let Err(error) = area.remove(id).await {
+        tracing::warn!(%error, "cannot remove the directory of a completed upload; it will expire");
     }
     Ok(S3Response::new(CompleteMultipartUploadOutput {
         location: Some(format!(
@@ -241,6 +237,19 @@ pub(crate) async fn complete_multipart_upload(
     }))
 }
 
+/// Returns the entity tag of the object that the upload `id` has become. A client repeats the
+/// completion if the response is lost.
+async fn find_completed(client: &Client, path: ObjectPath<'_>, id: &str) -> Result<ETag> {
+    let existing = match StoredObject::find(client, path).await {
+        Err(error) if error.is(ErrorCode::PermissionDenied) => None,
+        found => found?,
+    };
+    existing
+        .filter(|object| object.content_xattr(UPLOAD_ID_XATTR) == Some(id.as_bytes()))
+        .map(|object| object.etag())
+        .ok_or_else(no_such_upload)
+}
+
 /// Commits the object of an upload, and returns its entity tag.
 async fn assemble(
     client: &Client,
@@ -253,7 +262,8 @@ async fn assemble(
         .as_ref()
         .and_then(|it| it.parts.as_deref());
     let (parts, etag) = select_parts(listed.unwrap_or_default(), area.parts(&upload.id).await?)?;
-    let sizes: Vec<u64> = parts.iter().map(|part| part.size).collect();
+    let superseded = upload.files(parts.keys().copied());
+    let sizes: Vec<u64> = parts.values().map(|part| part.size).collect();
     let size: u64 = sizes
         .iter()
         .fold(0, |total, size| total.saturating_add(*size));
@@ -275,7 +285,7 @@ async fn assemble(
     let mut destination = Destination::resolve(client, path, conditions).await?;
     let file = &destination.create().await?;
     let mut offset = 0_u64;
-    stream::iter(parts)
+    stream::iter(parts.into_values())
         .map(|part| {
             let start = offset;
             offset = offset.saturating_add(part.size);
@@ -289,25 +299,7 @@ async fn assemble(
     xattrs.insert(UPLOAD_ID_XATTR.into(), upload.id.clone().into());
     file.describe(Some(&etag), &xattrs).await?;
 
-    let shares_quota = destination.directory().subvolume == upload.directory.subvolume;
-    let publish = async {
-        match destination.publish(file).await {
-            // The quota need not have room for both the parts and the object, which share their data.
-            Err(error) if error.is(ErrorCode::QuotaExceeded) && shares_quota => {
-                let space = client.statfs(upload.directory.ino).await?;
-                let is_within = |limit: Option<u64>, used| limit.is_none_or(|limit| used <= limit);
-                if !is_within(space.quota.bytes, space.usage.bytes)
-                    || !is_within(space.quota.inodes, space.usage.inodes)
-                {
-                    return Err(error);
-                }
-                area.remove(&upload.id, upload.directory.ino).await?;
-                destination.publish(file).await
-            }
-            result => result,
-        }
-    };
-    area.claim_for(upload, publish).await?;
+    destination.publish(file, Some(&superseded)).await?;
     Ok(ETag::Strong(etag))
 }
 
@@ -315,7 +307,7 @@ async fn assemble(
 fn select_parts(
     listed: &[CompletedPart],
     mut stored: BTreeMap<u16, ListedFile>,
-) -> Result<(Vec<Attr>, String)> {
+) -> Result<(BTreeMap<u16, Attr>, String)> {
     if listed.is_empty() {
         return Err(reject(
             S3ErrorCode::MalformedXML,
@@ -328,14 +320,14 @@ fn select_parts(
             "the part numbers do not ascend",
         ));
     }
-    let mut parts = Vec::with_capacity(listed.len());
+    let mut parts = BTreeMap::new();
     let mut md5 = Md5::new();
     for (index, wanted) in listed.iter().enumerate() {
         let number = wanted.part_number.unwrap_or_default();
         let part = u16::try_from(number)
             .ok()
-            .and_then(|number| stored.remove(&number));
-        let part = part.ok_or_else(|| invalid_part(number))?;
+            .and_then(|number| stored.remove_entry(&number));
+        let (number_in_upload, part) = part.ok_or_else(|| invalid_part(number))?;
         let etag = object::etag_of(&part.attr, part.xattr.as_deref());
         if !wanted
             .e_tag
@@ -349,7 +341,7 @@ fn select_parts(
             return Err(reject(S3ErrorCode::EntityTooSmall, message));
         }
         md5.update(&hex::decode(etag.value()).unwrap_or_else(|_| etag.value().into()));
-        parts.push(part.attr);
+        parts.insert(number_in_upload, part.attr);
     }
     let etag = format!("{}-{}", hex::encode(md5.finalize()), parts.len());
     Ok((parts, etag))
@@ -435,26 +427,21 @@ pub(crate) async fn list_multipart_uploads(
     // The first entries by key and upload id, with their start times. A common prefix has no id.
     let mut first = BTreeMap::new();
     let area = UploadArea::new(client, &input.bucket);
-    area.for_each(
-        |MultipartUpload {
-             id,
-             directory,
-             record,
-         }| {
-            let (key, id) = match listing::common_prefix(&record.key, prefix, delimiter) {
-                Some(common) => (common, None),
-                None => (record.key.as_str(), Some(id)),
-            };
-            let follows_marker = key > key_marker
-                || (key == key_marker && id_marker.is_some() && id.as_deref() > id_marker);
-            if key.starts_with(prefix) && follows_marker {
-                first.insert((key.to_owned(), id), directory.btime);
-            }
-            if first.len() > size + 1 {
-                first.pop_last();
-            }
-        },
-    )
+    area.for_each(|upload| {
+        let key = upload.record.key.as_str();
+        let (key, id) = match listing::common_prefix(key, prefix, delimiter) {
+            Some(common) => (common, None),
+            None => (key, Some(upload.id)),
+        };
+        let follows_marker = key > key_marker
+            || (key == key_marker && id_marker.is_some() && id.as_deref() > id_marker);
+        if key.starts_with(prefix) && follows_marker {
+            first.insert((key.to_owned(), id), upload.directory.btime);
+        }
+        if first.len() > size + 1 {
+            first.pop_last();
+        }
+    })
     .await?;
     let is_truncated = first.len() > size && first.pop_last().is_some() && size > 0;
     let (next_key, next_id) = first.keys().next_back().cloned().unzip();

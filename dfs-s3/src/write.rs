@@ -72,7 +72,7 @@ async fn store(
     if body.length() > SMALL_UPLOAD_BYTES {
         destination.refresh().await?;
     }
-    destination.publish(&file).await?;
+    destination.publish(&file, None).await?;
     Ok(verified)
 }
 
@@ -136,7 +136,7 @@ pub(crate) async fn copy_object(
         file.clone_from(client, source.attr(), 0..source.size(), 0)
             .await?;
         file.describe(source.content_etag(), &xattrs).await?;
-        destination.publish(&file).await?
+        destination.publish(&file, None).await?
     } else if source.size() == 0 {
         destination.publish_directory(&xattrs).await?
     } else {

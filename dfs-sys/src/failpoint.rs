@@ -259,7 +259,7 @@ pub enum Failpoint {
     S3ObjectDeleted,
     /// S3 gateway: the directory of a multipart upload exists, but does not name its key.
     S3UploadCreated,
-    /// S3 gateway: the object of a multipart upload is committed, but its parts are not removed.
+    /// S3 gateway: the object of a multipart upload is committed, but its directory is not removed.
     S3UploadCompleted,
 }
 

@@ -13,7 +13,7 @@ use std::{ops::Range, sync::Arc};
 
 use dfs_common::{
     Attr, ChunkRef, ErrorCode, InodeId, Layout, SubvolumeId,
-    commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink},
+    commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink, SupersededFiles},
 };
 
 use super::{
@@ -363,6 +363,7 @@ impl<F: Clone> FileLayers<F> {
         parent: InodeId,
         name: &[u8],
         precondition: Option<CommitPrecondition>,
+        supersedes: Option<SupersededFiles>,
     ) -> Result<(), Error> {
         let Some(pending) = self
             .pending_inode
@@ -376,6 +377,7 @@ impl<F: Clone> FileLayers<F> {
             return Err(Error::rejected(ErrorCode::InvalidArgument, operation));
         };
         pending.set_link(link, parent, name);
+        pending.set_superseded(supersedes);
         self.precondition = precondition;
         Ok(())
     }
@@ -668,11 +670,12 @@ impl<F: Clone> FileLayers<F> {
                 }
                 if let Some(pending) = &mut self.pending_inode
                     && let NewLink::Replacing { .. } = pending.inode().link
-                    && matches!(error.code(), ErrorCode::NotFound | ErrorCode::QuotaExceeded)
+                    && error.code() == ErrorCode::NotFound
                     && self.dirty.is_none()
                 {
-                    // The caller can remove the cause, and publish the same chunks again.
+                    // The caller can create the directory, and publish the same chunks again.
                     pending.set_link(NewLink::None, pending.inode().parent, b"");
+                    pending.set_superseded(None);
                     self.dirty = Some(transaction);
                     return Err(error);
                 }

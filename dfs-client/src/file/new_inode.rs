@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dfs_common::{
     ErrorCode, InodeId, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
-    commit::{DirectoryClaim, NewInode, NewLink},
+    commit::{DirectoryClaim, NewInode, NewLink, SupersededFiles},
     xattr,
 };
 
@@ -87,6 +87,10 @@ impl PendingInode {
         self.inode.link = link;
         self.inode.parent = parent;
         self.inode.name = name.to_vec();
+    }
+
+    pub(super) fn set_superseded(&mut self, files: Option<SupersededFiles>) {
+        self.inode.supersedes = files;
     }
 
     pub(super) fn keep_parent_mtime(&mut self) {

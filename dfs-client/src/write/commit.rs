@@ -103,6 +103,7 @@ pub(crate) fn new_staging_inode(meta: &MetaClient, neighbor: InodeId) -> NewInod
         btime: meta.clock().now(),
         xattrs: Vec::new(),
         keeps_parent_mtime: false,
+        supersedes: None,
     }
 }
 

@@ -66,6 +66,7 @@ fn operations() -> Vec<FsOp> {
             btime: time(4),
             xattrs: vec![(name.clone(), other.clone())],
             keeps_parent_mtime: true,
+            supersedes: None,
         }),
         replace: true,
         chunks: vec![chunk_ref()],

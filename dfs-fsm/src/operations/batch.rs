@@ -129,7 +129,9 @@ fn changed_directories(state: &CoreState, op: &FsOp) -> Vec<InodeId> {
         FsOp::Commit { files } => {
             let created = files.iter().filter_map(|file| file.create.as_ref());
             (
-                created.map(|new| (new.parent, &new.name)).collect(),
+                created
+                    .flat_map(|new| new.superseded_entries().chain([(new.parent, &new.name)]))
+                    .collect(),
                 files.first().map(|file| file.ino),
             )
         }

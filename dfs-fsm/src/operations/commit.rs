@@ -135,6 +135,10 @@ fn commit_file(
         CommitTarget::Named(_) => LinkState::Linked,
         CommitTarget::Unnamed(retirement) => retirement.link_state(),
     };
+    let freed = match &target {
+        CommitTarget::Named(new) => check_superseded(state, ino, new, subvolume)?,
+        CommitTarget::Existing | CommitTarget::Unnamed(_) => Usage::default(),
+    };
     let staged = load_staged(state, context, commit, subvolume)?;
     let trash_entry = is_replaced
         .then(|| retirement::entry_for_replaced(state, context.now_ns, &inode))
@@ -162,11 +166,12 @@ fn commit_file(
         }
     };
     let edited = edited.and_then(|(content, mut changes)| {
-        subvolume::check_quota(
-            &before,
-            subvolume,
-            growth(commit, &target, link_state, &original, &content),
-        )?;
+        let added = growth(commit, &target, link_state, &original, &content);
+        let added = Usage {
+            bytes: added.bytes.saturating_sub(freed.bytes),
+            inodes: added.inodes.saturating_sub(freed.inodes),
+        };
+        subvolume::check_quota(&before, subvolume, added)?;
         // A new inode adds its whole record, and so does the copy in the trash.
         let mut added_bytes = if is_new || trash_entry.is_some() {
             inode.metadata_bytes()
@@ -408,6 +413,30 @@ fn check_replaceable(state: &CoreState, new: &NewInode) -> Result<Inode, ApplyEr
     }
 }
 
+/// Checks that the files which `new` supersedes exist, and returns what unlinking them frees in
+/// `subvolume`.
+fn check_superseded(
+    state: &CoreState,
+    ino: InodeId,
+    new: &NewInode,
+    subvolume: SubvolumeId,
+) -> Result<Usage, ApplyError> {
+    let mut freed = Usage::default();
+    for (parent, name) in new.superseded_entries() {
+        let file = dentry::get(state, parent, name)
+            .and_then(|file| inode::get(state, file))
+            .filter(|file| file.content().is_some())
+            .ok_or(ApplyError::PreconditionFailed { ino })?;
+        namespace::check_entry(state, parent, name)?;
+        if file.nlink == 1 && file.subvolume == subvolume {
+            let usage = file.usage();
+            freed.bytes = freed.bytes.saturating_add(usage.bytes);
+            freed.inodes += usage.inodes;
+        }
+    }
+    Ok(freed)
+}
+
 fn apply_edits(
     mut editor: ContentEditor<'_>,
     before: &CoreState,
@@ -481,14 +510,17 @@ fn growth(
 }
 
 fn link_new_file(state: &mut CoreState, now_ns: i64, inode: &mut InodeUpdate, new: &NewInode) {
-    let entry = DentryKey::new(new.parent, &new.name);
-    if let Some(replaced) = dentry::get(state, new.parent, &new.name)
-        && let Ok(replaced) = InodeUpdate::load(state, replaced)
-    {
-        retirement::drop_link(state, now_ns, replaced, &entry, |state, replaced| {
-            retirement::retire(state, now_ns, replaced, &entry, TrashReason::Replaced);
-        });
+    if let Some(superseded) = &new.supersedes {
+        for name in &superseded.names {
+            let entry = DentryKey::new(superseded.parent, name);
+            drop_entry(state, now_ns, &entry, TrashReason::Removed);
+        }
+        if !superseded.names.is_empty() {
+            link::entries_changed(state, now_ns, superseded.parent);
+        }
     }
+    let entry = DentryKey::new(new.parent, &new.name);
+    drop_entry(state, now_ns, &entry, TrashReason::Replaced);
     link::add_name(state, inode, entry);
     if !new.keeps_parent_mtime {
         link::entries_changed(state, now_ns, new.parent);
@@ -496,6 +528,17 @@ fn link_new_file(state: &mut CoreState, now_ns: i64, inode: &mut InodeUpdate, ne
         parent.ctime = Timestamp::from_ns(now_ns);
         parent.touch(state);
         parent.store(state);
+    }
+}
+
+/// Removes the entry of a file, if it exists.
+fn drop_entry(state: &mut CoreState, now_ns: i64, entry: &DentryKey, reason: TrashReason) {
+    if let Some(ino) = dentry::get(state, entry.parent, &entry.name)
+        && let Ok(inode) = InodeUpdate::load(state, ino)
+    {
+        retirement::drop_link(state, now_ns, inode, entry, |state, inode| {
+            retirement::retire(state, now_ns, inode, entry, reason);
+        });
     }
 }
 

@@ -695,6 +695,9 @@ impl<'a> AccessChecker<'a> {
         if let NewLink::Replacing { .. } = new.link {
             self.check_removal(new.parent, &new.name)?;
         }
+        for (parent, name) in new.superseded_entries() {
+            self.check_removal(parent, name)?;
+        }
         if new
             .xattrs
             .iter()

@@ -437,3 +437,21 @@ fn deleted_directories_keep_protecting_their_files() {
         }
     }
 }
+
+#[test]
+fn commit_supersedes_only_files_that_the_credential_may_unlink() {
+    let mut tenant = Tenant::new(FIXED);
+    let a = tenant.a;
+    let b = tenant.b;
+    tenant.file(b, "outside");
+    tenant.roots_file("sticky", 0o666);
+    tenant.set(a, 0, 0, 0o1777);
+    let file = tenant.new_file(a, "new", 0o644);
+    for (parent, name) in [(b, "outside"), (b, "missing"), (a, "sticky")] {
+        let expected = tenant.code(unlink(parent, name));
+        let op = commit(superseding(file.clone(), parent, &[name]));
+        assert_eq!(tenant.code(op), expected, "{name}");
+    }
+    assert_eq!(tenant.fixture.names(a), ["sticky"]);
+    assert_eq!(tenant.fixture.names(b), ["outside"]);
+}

@@ -6,15 +6,15 @@ use std::sync::{Arc, atomic::Ordering};
 use dfs_common::commit::CommitPrecondition;
 use dfs_common::{
     CredentialId, ErrorCode, InodeId, SessionId, SubvolumeId,
-    commit::{Edit, FileCommit, NewLink},
+    commit::{Edit, FileCommit, NewLink, SUPERSEDED_FILES_MAX},
     credential::{AccessScope, Credential},
 };
 use proptest::prelude::*;
 
 use super::{commits::CountingStore, fixture::*};
 use crate::{
-    ApplyError, ApplyResult, ChunkUsage, Command, CommandBatch, CommandReply, FileExtent, FsOp,
-    MetaState, SubvolumeChange,
+    ApplyError, ApplyResult, COMMIT_FILES_MAX, ChunkUsage, Command, CommandBatch, CommandReply,
+    FileExtent, FsOp, MetaState, SubvolumeChange,
 };
 
 /// The work budget in these tests.
@@ -458,4 +458,26 @@ fn aborted_command_affects_only_its_own_credential() {
     assert!(session.has_outcome(1000) && !session.has_outcome(1001));
     assert_eq!(state.extent_count(ino), 400);
     assert_eq!(cluster.fixture.names(ROOT), ["after", "before", "v"]);
+}
+
+#[test]
+fn largest_number_of_superseded_files_fits_into_the_budget() {
+    let mut this = BudgetFixture::unlimited();
+    let session = this.session;
+    let area = this.fixture.mkdir(session, this.dir, "area");
+    let dir = this.fixture.mkdir(session, area, "parts");
+    let names: Vec<_> = (0..SUPERSEDED_FILES_MAX).map(|n| n.to_string()).collect();
+    for names in names.chunks(COMMIT_FILES_MAX) {
+        let first = this.fixture.lease(session, names.len() as u32);
+        let files = (first.0..)
+            .zip(names)
+            .map(|(ino, name)| creating(InodeId(ino), dir, name))
+            .collect();
+        this.fixture.ok(session, FsOp::Commit { files });
+    }
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    let whole = this.open("whole");
+    this.fixture
+        .ok(session, commit(superseding(whole, dir, &names)));
+    assert!(this.fixture.names(dir).is_empty());
 }

@@ -3,7 +3,7 @@
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, CredentialId, ErrorCode, Extent, InodeId,
     NodeId, SessionId, Timestamp, Uuid,
-    commit::{Edit, FileCommit, NewInode, NewLink},
+    commit::{Edit, FileCommit, NewInode, NewLink, SupersededFiles},
     credential::Capability,
     credential::{AccessScope, Credential},
     layout::Replicas,
@@ -120,11 +120,23 @@ pub(super) fn creating(ino: InodeId, parent: InodeId, name: &str) -> FileCommit 
         btime: BTIME,
         xattrs: Vec::new(),
         keeps_parent_mtime: false,
+        supersedes: None,
     });
     FileCommit {
         create,
         ..FileCommit::new(ino)
     }
+}
+
+/// Makes the first commit of a file unlink `names` in `parent`.
+pub(super) fn superseding(mut file: FileCommit, parent: InodeId, names: &[&str]) -> FileCommit {
+    let new = file.create.as_mut().expect("creates a file");
+    new.link = NewLink::Replacing { umask: 0 };
+    new.supersedes = Some(SupersededFiles {
+        parent,
+        names: names.iter().map(|name| name.as_bytes().to_vec()).collect(),
+    });
+    file
 }
 
 /// Adds whole chunks to the end of a commit.

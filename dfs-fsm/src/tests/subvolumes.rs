@@ -288,6 +288,51 @@ fn conversion_waits_for_a_link_outside() {
 }
 
 #[test]
+fn new_file_gets_the_quota_of_the_files_that_it_supersedes() {
+    let mut data = SubvolumeFixture::new();
+    let id = data.id;
+    let root = data.root;
+    let first = data.publish("1", &[1]);
+    let second = data.publish("2", &[2]);
+    data.fixture.publish(data.session, ROOT, "outside", &[3, 4]);
+    let usage = data.usage();
+    let quota = Quota {
+        bytes: Some(usage.bytes),
+        inodes: Some(usage.inodes),
+    };
+    change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
+    let whole = FileCommit {
+        edits: vec![copy(first, 0, 0, 100), copy(second, 0, 100, 100)],
+        ..data.fixture.new_file(data.session, root, "whole")
+    };
+    let complete = |parent, names: &[&str]| commit(superseding(whole.clone(), parent, names));
+
+    for (op, code) in [
+        (complete(root, &["1"]), ErrorCode::QuotaExceeded),
+        (complete(ROOT, &["outside"]), ErrorCode::QuotaExceeded),
+        (
+            complete(root, &["1", "2", "3"]),
+            ErrorCode::PreconditionFailed,
+        ),
+    ] {
+        assert_eq!(data.code(op), code);
+    }
+    // A file with another name frees nothing.
+    data.ok(link(second, root, "3"));
+    assert_eq!(
+        data.code(complete(root, &["1", "2"])),
+        ErrorCode::QuotaExceeded
+    );
+    data.ok(unlink(root, "3"));
+    assert_eq!(data.fixture.names(root), ["1", "2"]);
+
+    data.ok(complete(root, &["1", "2"]));
+    assert_eq!(data.fixture.names(root), ["whole"]);
+    assert_eq!(data.fixture.content(whole.ino), [1, 2]);
+    assert_eq!(data.usage().bytes, usage.bytes);
+}
+
+#[test]
 fn quota_rejects_only_growth() {
     let mut data = SubvolumeFixture::new();
     let id = data.id;

@@ -228,7 +228,9 @@ fn add_file_targets(targets: &mut ChangeTargets, files: &[FileCommit]) {
                 targets.names.push(DentryName::new(new.parent, &new.name))
             }
             NewLink::Replacing { .. } => {
-                targets.names.push(DentryName::new(new.parent, &new.name));
+                let entries = new.superseded_entries().chain([(new.parent, &new.name)]);
+                let names = entries.map(|(parent, name)| DentryName::new(parent, name));
+                targets.names.extend(names);
                 targets.moves_inodes = true;
             }
             // A file that has had a name ends the claim on its directory.

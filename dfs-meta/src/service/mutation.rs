@@ -471,7 +471,10 @@ fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
             .iter()
             .filter_map(|file| file.create.as_ref())
             .filter(|new| new.link.adds_name())
-            .map(|new| new.parent)
+            .flat_map(|new| {
+                let superseded = new.supersedes.iter().map(|files| files.parent);
+                superseded.chain([new.parent])
+            })
             .collect(),
         FsOp::Batch(_)
         | FsOp::LeaseInodes { .. }

@@ -5,6 +5,7 @@ use dfs_common::{
     ChunkRef, InodeId, SessionId,
     commit::{
         CommitPrecondition, DirectoryClaim, Edit, FileCommit, NameReservation, NewInode, NewLink,
+        SUPERSEDED_FILES_MAX, SupersededFiles,
     },
 };
 
@@ -141,6 +142,10 @@ impl From<&NewInode> for v1::NewInode {
             btime: Some(new.btime.into()),
             xattrs: xattrs.collect(),
             keeps_parent_mtime: new.keeps_parent_mtime,
+            supersedes: new.supersedes.as_ref().map(|files| v1::SupersededFiles {
+                parent: files.parent.0,
+                names: files.names.iter().cloned().map(Bytes::from).collect(),
+            }),
         }
     }
 }
@@ -156,6 +161,12 @@ impl TryFrom<v1::NewInode> for NewInode {
             Link::Trash => NewLink::Trash,
             Link::Replacing => NewLink::Replacing { umask: wire.umask },
         };
+        if let Some(files) = &wire.supersedes
+            && (files.names.len() > SUPERSEDED_FILES_MAX
+                || !matches!(link, NewLink::Replacing { .. }))
+        {
+            return Err(malformed("list of superseded files"));
+        }
         let xattrs = wire
             .xattrs
             .into_iter()
@@ -170,6 +181,10 @@ impl TryFrom<v1::NewInode> for NewInode {
             btime: timestamp(wire.btime)?,
             xattrs: xattrs.collect(),
             keeps_parent_mtime: wire.keeps_parent_mtime,
+            supersedes: wire.supersedes.map(|files| SupersededFiles {
+                parent: InodeId(files.parent),
+                names: files.names.into_iter().map(Vec::from).collect(),
+            }),
         })
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! ROOT/.s3-uploads.UID/               mode 0700; exists while it has uploads
-//! ROOT/.s3-uploads.UID/UPLOAD/        its attribute names the key, and has the object's attributes
-//! ROOT/.s3-uploads.UID/UPLOAD/00001   a part
+//! ROOT/.s3-uploads.UID/ID/upload      its attribute names the key, and has the object's attributes
+//! ROOT/.s3-uploads.UID/ID/00001       a part
 //! ```
 //!
 //! ROOT is the bucket or, if that is deeper, the subtree of the access key. Parts thus count against
@@ -12,36 +12,32 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use dfs_client::{
-    Attr, Client, Dfs, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile, XattrMode,
-    fs::SymlinkPolicy,
+    Attr, Client, Dfs, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile, SupersededFiles,
+    XattrMode, fs::SymlinkPolicy,
 };
-use dfs_common::InodeId;
 use dfs_sys::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use s3s::S3ErrorCode;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    destination::ignore,
+    destination::{PendingObject, ignore},
     error::{GatewayError, Result, contended, reject},
     object::{OBJECT_XATTR, Xattrs},
     path::{self, ObjectPath, UPLOADS_PREFIX},
 };
 
-/// Holds the [`UploadRecord`].
-const UPLOAD_XATTR: &[u8] = b"user.s3.upload";
-/// Decides a race between an abort and a completion: [`ABORTED`], or the time at which a completion
-/// started, in decimal nanoseconds since the Unix epoch.
-const CLAIM_XATTR: &[u8] = b"user.s3.claim";
-const ABORTED: &[u8] = b"aborted";
-/// A completion that is older has lost its gateway. It needs only a few operations, which have deadlines.
-const CLAIM_LIFETIME_NS: i64 = 900 * 1_000_000_000;
+/// An upload is in progress while its directory has this file. Both a completion and an abort unlink
+/// it, so only one of them succeeds.
+const RECORD_FILE: &[u8] = b"upload";
+/// The attribute of the [`RECORD_FILE`] that holds the [`UploadRecord`].
+const RECORD_XATTR: &[u8] = b"user.s3.upload";
 /// Number of hexadecimal digits of an upload id.
 const ID_DIGITS: usize = 48;
 /// Maximum attempts to create an upload while others remove the empty area.
 const ATTEMPTS_MAX: usize = 32;
-/// Maximum number of parts that are removed at a time.
-const REMOVALS_IN_FLIGHT_MAX: usize = 32;
+/// Maximum number of parts that are removed, or of uploads that are looked up, at a time.
+const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 
 /// What `CreateMultipartUpload` has specified.
 #[derive(Serialize, Deserialize)]
@@ -56,6 +52,17 @@ pub(super) struct MultipartUpload {
     pub(super) id: String,
     pub(super) directory: Attr,
     pub(super) record: UploadRecord,
+}
+
+impl MultipartUpload {
+    /// Returns the files that a completion with these parts unlinks.
+    pub(super) fn files(&self, parts: impl Iterator<Item = u16>) -> SupersededFiles {
+        let parts = parts.map(|number| part_name(number).into_bytes());
+        SupersededFiles {
+            parent: self.directory.ino,
+            names: parts.chain([RECORD_FILE.to_vec()]).collect(),
+        }
+    }
 }
 
 /// The uploads of one access key in one bucket. Keys with the same root and user share it.
@@ -113,15 +120,16 @@ impl<'a> UploadArea<'a> {
 
     /// Creates an upload, and returns its id. Ids sort by the time of their creation.
     pub(super) async fn create(&self, record: &UploadRecord) -> Result<String> {
-        let now_ns = self.now_ns();
+        let now_ns = self.client.options().credentials.cluster_time_ns();
         let id = format!("{now_ns:016x}{:032x}", rand::random::<u128>());
         let value = postcard::to_stdvec(record).expect("strings can be serialized");
         for _ in 0..ATTEMPTS_MAX {
             match self.create_directory(&id).await {
                 Ok(dir) => {
                     failpoint::hit(Failpoint::S3UploadCreated);
-                    self.client
-                        .setxattr(dir.ino, UPLOAD_XATTR, &value, XattrMode::Any)
+                    let file = PendingObject::create(self.client, &dir).await?;
+                    file.setxattr(RECORD_XATTR, &value, XattrMode::Any).await?;
+                    file.publish(dir.ino, RECORD_FILE, 0o077, None, None)
                         .await?;
                     return Ok(id);
                 }
@@ -164,15 +172,35 @@ impl<'a> UploadArea<'a> {
         path: ObjectPath<'_>,
         id: &str,
     ) -> Result<Option<MultipartUpload>> {
+        let upload = self.load(id).await?;
+        Ok(upload.filter(|upload| upload.record.key == path.key()))
+    }
+
+    async fn load(&self, id: &str) -> Result<Option<MultipartUpload>> {
+        let Some((directory, Some(record))) = self.look_up(id).await? else {
+            return Ok(None);
+        };
+        Ok(Some(MultipartUpload {
+            id: id.to_owned(),
+            directory,
+            record,
+        }))
+    }
+
+    /// Returns the directory of the upload `id`, and its record unless the upload has ended.
+    async fn look_up(&self, id: &str) -> Result<Option<(Attr, Option<UploadRecord>)>> {
         if id.len() != ID_DIGITS || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Ok(None);
         }
-        let names = [self.names(), vec![id.as_bytes()]].concat();
-        let mut lookup = path::look_up(self.client, &names, Some(UPLOAD_XATTR)).await?;
+        let names = [self.names(), vec![id.as_bytes(), RECORD_FILE]].concat();
+        let lookup = path::look_up(self.client, &names, Some(RECORD_XATTR)).await?;
         self.directory(&lookup.attrs)?;
-        let upload = lookup.attrs.pop().zip(lookup.xattrs.get(UPLOAD_XATTR));
-        let upload = upload.and_then(|(directory, record)| parse(id, directory, record));
-        Ok(upload.filter(|upload| upload.record.key == path.key()))
+        let record = lookup
+            .xattrs
+            .get(RECORD_XATTR)
+            .and_then(|record| postcard::from_bytes(record).ok());
+        let directory = lookup.attrs.into_iter().nth(self.names.len());
+        Ok(directory.map(|directory| (directory, record)))
     }
 
     /// Like [`Self::find`], but fails with `NoSuchUpload`.
@@ -182,20 +210,23 @@ impl<'a> UploadArea<'a> {
 
     /// Calls `visit` for each upload.
     pub(super) async fn for_each(&self, mut visit: impl FnMut(MultipartUpload)) -> Result<()> {
-        self.for_each_entry(&self.path(), UPLOAD_XATTR, |id, entry| {
-            let upload = entry
-                .xattr
-                .and_then(|record| parse(id, entry.attr, &record));
+        let mut ids = Vec::new();
+        self.for_each_entry(&self.path(), None, |id, _| ids.push(id.to_owned()))
+            .await?;
+        let mut uploads = stream::iter(ids)
+            .map(|id| async move { self.load(&id).await })
+            .buffer_unordered(REQUESTS_IN_FLIGHT_MAX);
+        while let Some(upload) = uploads.try_next().await? {
             upload.into_iter().for_each(&mut visit);
-        })
-        .await
+        }
+        Ok(())
     }
 
     /// Returns the parts of an upload by number, each with its [`OBJECT_XATTR`].
     pub(super) async fn parts(&self, id: &str) -> Result<BTreeMap<u16, ListedFile>> {
         let mut parts = BTreeMap::new();
         let path = format!("{}{id}/", self.path());
-        self.for_each_entry(&path, OBJECT_XATTR.as_bytes(), |name, entry| {
+        self.for_each_entry(&path, Some(OBJECT_XATTR.as_bytes()), |name, entry| {
             if entry.attr.kind == FileKind::File {
                 parts.extend(name.parse().ok().map(|number| (number, entry)));
             }
@@ -208,7 +239,7 @@ impl<'a> UploadArea<'a> {
     async fn for_each_entry(
         &self,
         path: &str,
-        xattr: &[u8],
+        xattr: Option<&[u8]>,
         mut visit: impl FnMut(&str, ListedFile),
     ) -> Result<()> {
         let mut after = Vec::new();
@@ -218,7 +249,7 @@ impl<'a> UploadArea<'a> {
                 after: &after,
                 limit: 0,
                 depth: ListDepth::Directory,
-                xattr: Some(xattr),
+                xattr,
             };
             let page = self.client.list_files(query).await?;
             for entry in page.files {
@@ -232,107 +263,28 @@ impl<'a> UploadArea<'a> {
         }
     }
 
-    /// Runs `complete`, unless the upload has been aborted. An abort fails meanwhile.
-    pub(super) async fn claim_for<T>(
-        &self,
-        upload: &MultipartUpload,
-        complete: impl Future<Output = Result<T>>,
-    ) -> Result<T> {
-        let now = self.now_ns().to_string();
-        let earlier = self.claim(upload, now.as_bytes()).await?;
-        match earlier.as_deref() {
-            Some(ABORTED) => return Err(no_such_upload()),
-            Some(_) => {
-                self.set_claim(upload, now.as_bytes(), XattrMode::Any)
-                    .await?
-            }
-            None => {}
-        }
-        let result = complete.await;
-        // After any other error, the commit may still take effect.
-        let is_refused = match &result {
-            Ok(_) => false,
-            Err(GatewayError::S3(_)) => true,
-            Err(GatewayError::Cluster(error)) => matches!(
-                error.code(),
-                ErrorCode::NotPermitted
-                    | ErrorCode::PermissionDenied
-                    | ErrorCode::PreconditionFailed
-                    | ErrorCode::QuotaExceeded
-            ),
-        };
-        // An earlier completion may still be running.
-        if is_refused
-            && earlier.is_none()
-            && let Err(error) = self
-                .client
-                .removexattr(upload.directory.ino, CLAIM_XATTR)
-                .await
-        {
-            tracing::debug!(%error, "the claim of a failed completion remains until it expires");
-        }
-        result
-    }
-
-    /// Removes an upload, unless it is being completed.
+    /// Ends an upload and removes its parts. Fails with `NoSuchUpload` if it has ended meanwhile.
     pub(super) async fn abort(&self, upload: &MultipartUpload) -> Result<()> {
-        let earlier = self.claim(upload, ABORTED).await?;
-        let started_ns = earlier.and_then(|claim| String::from_utf8(claim).ok()?.parse().ok());
-        if let Some(started_ns) = started_ns {
-            if self.now_ns().saturating_sub(started_ns) < CLAIM_LIFETIME_NS {
-                let message =
-                    "cannot abort the upload while it is being completed; try again later";
-                return Err(reject(S3ErrorCode::OperationAborted, message));
-            }
-            self.set_claim(upload, ABORTED, XattrMode::Any).await?;
-        }
-        self.remove(&upload.id, upload.directory.ino).await
-    }
-
-    /// Sets the claim if there is none, and otherwise returns it.
-    async fn claim(&self, upload: &MultipartUpload, value: &[u8]) -> Result<Option<Vec<u8>>> {
-        match self.set_claim(upload, value, XattrMode::Create).await {
-            Err(error) if error.is(ErrorCode::AlreadyExists) => {}
-            result => return result.map(|()| None),
-        }
-        match self
-            .client
-            .getxattr(upload.directory.ino, CLAIM_XATTR)
-            .await
-        {
+        match self.client.unlink(upload.directory.ino, RECORD_FILE).await {
+            Ok(_) => self.remove(&upload.id).await,
             Err(error) if error.code() == ErrorCode::NotFound => Err(no_such_upload()),
-            Err(error) if error.code() == ErrorCode::NoAttribute => Err(contended("the upload")),
-            claim => Ok(Some(claim?)),
+            Err(error) => Err(error.into()),
         }
     }
 
-    async fn set_claim(
-        &self,
-        upload: &MultipartUpload,
-        value: &[u8],
-        mode: XattrMode,
-    ) -> Result<()> {
-        match self
-            .client
-            .setxattr(upload.directory.ino, CLAIM_XATTR, value, mode)
-            .await
-        {
-            Err(error) if error.code() == ErrorCode::NotFound => Err(no_such_upload()),
-            result => Ok(result.map(drop)?),
-        }
-    }
-
-    fn now_ns(&self) -> i64 {
-        self.client.options().credentials.cluster_time_ns()
-    }
-
-    /// Removes an upload with its parts, and the area if that was the last.
-    pub(super) async fn remove(&self, id: &str, directory: InodeId) -> Result<()> {
+    /// Removes the directory of an upload with its files, and the area if that was the last.
+    pub(super) async fn remove(&self, id: &str) -> Result<()> {
         let client = self.client;
+        let Some((directory, record)) = self.look_up(id).await? else {
+            return Ok(());
+        };
+        let directory = directory.ino;
         // This ends the upload. If a later step fails, the rest expires.
-        let ended = client.removexattr(directory, UPLOAD_XATTR).await;
-        if !matches!(&ended, Err(error) if error.code() == ErrorCode::NotFound) {
-            ignore(ended, ErrorCode::NoAttribute)?;
+        if record.is_some() {
+            ignore(
+                client.unlink(directory, RECORD_FILE).await,
+                ErrorCode::NotFound,
+            )?;
         }
         // One by one, because a whole tree would count against the quota while it is in the trash.
         stream::iter(self.parts(id).await?.into_keys())
@@ -340,7 +292,7 @@ impl<'a> UploadArea<'a> {
                 let removed = client.unlink(directory, part_name(number).as_bytes()).await;
                 ignore(removed, ErrorCode::NotFound)
             })
-            .buffer_unordered(REMOVALS_IN_FLIGHT_MAX)
+            .buffer_unordered(REQUESTS_IN_FLIGHT_MAX)
             .try_collect::<()>()
             .await?;
         let dfs = Dfs::from(client.clone()).with_symlink_policy(SymlinkPolicy::NoFollow);
@@ -363,16 +315,16 @@ impl<'a> UploadArea<'a> {
     pub(crate) async fn remove_expired(&self, now_ns: i64, expiry: Duration) -> Result<()> {
         let cutoff_ns = now_ns.saturating_sub(expiry.as_nanos().try_into().unwrap_or(i64::MAX));
         let mut expired = Vec::new();
-        self.for_each_entry(&self.path(), UPLOAD_XATTR, |id, entry| {
+        self.for_each_entry(&self.path(), None, |id, entry| {
             if entry.attr.kind == FileKind::Directory
                 && entry.attr.mtime.saturating_ns() < cutoff_ns
             {
-                expired.push((id.to_owned(), entry.attr.ino));
+                expired.push(id.to_owned());
             }
         })
         .await?;
-        for (id, directory) in expired {
-            self.remove(&id, directory).await?;
+        for id in expired {
+            self.remove(&id).await?;
             tracing::info!(
                 path = self.path(),
                 id,
@@ -386,14 +338,6 @@ impl<'a> UploadArea<'a> {
 /// Returns the file name of a part.
 pub(super) fn part_name(number: u16) -> String {
     format!("{number:05}")
-}
-
-fn parse(id: &str, directory: Attr, record: &[u8]) -> Option<MultipartUpload> {
-    Some(MultipartUpload {
-        id: id.to_owned(),
-        directory,
-        record: postcard::from_bytes(record).ok()?,
-    })
 }
 
 pub(super) fn no_such_upload() -> GatewayError {

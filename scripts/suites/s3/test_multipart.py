@@ -118,14 +118,32 @@ def test_abort_and_completion_never_both_succeed(bucket):
             assert is_completed != is_aborted and is_completed == (bucket.path / key).exists()
 
 
+def test_upload_survives_a_failed_completion(bucket):
+    dfsctl("quota", "set", bucket.path, "--bytes", "12K")
+    completion = bucket.upload_parts("a", [bytes(8192)])
+    bucket.put("a", b"old")
+    with fails_with("PreconditionFailed"):
+        bucket.complete_multipart_upload(**completion, IfNoneMatch="*")
+    bucket.complete_multipart_upload(**completion)
+    assert bucket.get("a") == bytes(8192) and bucket.tree() == ["a"]
+
+
 def test_upload_survives_a_completion_above_the_quota(bucket):
-    dfsctl("quota", "set", bucket.path, "--bytes", "1M")
-    kept, aborted = (bucket.upload_parts(key, [bytes(8192)]) for key in "ab")
-    dfsctl("quota", "set", bucket.path, "--bytes", "4K")
+    (bucket.path / "small").mkdir()
+    dfsctl("quota", "set", bucket.path / "small", "--bytes", "4K")
+    kept, aborted = (bucket.upload_parts(f"small/{name}", [bytes(8192)]) for name in "ab")
     for completion in [kept, aborted]:
         with fails_with("QuotaExceeded"):
             bucket.complete_multipart_upload(**completion)
-    bucket.abort_multipart_upload(Key="b", UploadId=aborted["UploadId"])
-    dfsctl("quota", "set", bucket.path, "--bytes", "1M")
+    bucket.abort_multipart_upload(Key="small/b", UploadId=aborted["UploadId"])
+    dfsctl("quota", "set", bucket.path / "small", "--bytes", "1M")
     bucket.complete_multipart_upload(**kept)
-    assert bucket.tree() == ["a"]
+    assert bucket.keys() == ["small/a"]
+
+
+def test_concurrent_completions_of_one_upload_all_succeed(bucket):
+    with ThreadPoolExecutor(4) as pool:
+        for key in "abcde":
+            completion = bucket.upload_parts(key, [b"x"])
+            results = pool.map(lambda _: bucket.complete_multipart_upload(**completion), range(4))
+            assert len({result["ETag"] for result in results}) == 1 and bucket.get(key) == b"x"

@@ -746,7 +746,7 @@ impl WorkloadClient {
             (Call::Put { name, ino }, None)
         };
         let operation_index = self.begin(object, call);
-        let result = file.publish(dir, &[b'a' + name], 0, condition).await;
+        let result = file.publish(dir, &[b'a' + name], 0, condition, None).await;
         file.discard();
         let outcome = match &result {
             Ok(_) => Outcome::Done,

@@ -145,6 +145,7 @@ fn new_file(ino: u64, parent: u64, name: String) -> v1::FileCommit {
         btime: Timestamp::default(),
         xattrs: Vec::new(),
         keeps_parent_mtime: false,
+        supersedes: None,
     };
     let commit = FileCommit {
         create: Some(create),

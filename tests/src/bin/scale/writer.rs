@@ -87,6 +87,7 @@ impl FileWriter {
             btime: Timestamp::from_ns(now_ns),
             xattrs: Vec::new(),
             keeps_parent_mtime: false,
+            supersedes: None,
         };
         let content = ChunkSlice {
             chunk: 0,

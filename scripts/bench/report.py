@@ -108,6 +108,15 @@ Workloads that repeat one operation stop after {seconds} s, except for the seque
 | `tar x`, `grep -r`, `rm -r` | A tree of {tree_files:,} files of 256 bytes to 64 KiB |
 | Overwrite | Random offsets in a file of {overwritten_mib} MiB, with `fdatasync` after each write |
 
+## S3
+
+Measured in a separate run by `scripts/bench.sh s3`, with s5cmd and 32 workers over plain HTTP: four objects of 128 MiB, which s5cmd transfers in
+parts, and 2,000 of 4 KiB. The page cache is dropped before each workload. dfs, Garage and SeaweedFS store three replicas; MinIO is one process that
+stores two data and two parity shards. All sync the data before they respond, but SeaweedFS does not sync its metadata.
+dfs-default encrypts the data between its servers, and dfs-remote does not. In both, the gateway reads the replicas on its machine directly.
+
+{s3_results}
+
 ## Run it
 
 ```sh
@@ -115,8 +124,8 @@ scripts/bench.sh                       # install the peers, measure all systems,
 scripts/bench.sh dfs-remote moosefs    # measure only these, and write the results to target/bench
 ```
 
-The same script measures re-replication (`scripts/bench.sh repair`), everyday tools on a large tree (`tools`), very large
-directories (`directory`) and the S3 gateway (`s3`); `--help` lists the options. [Scaling](scaling.md) measures the metadata nodes.
+The same script measures re-replication (`scripts/bench.sh repair`), everyday tools on a large tree (`tools`) and very large
+directories (`directory`); `--help` lists the options. [Scaling](scaling.md) measures the metadata nodes.
 """
 
 
@@ -128,6 +137,12 @@ def number(value):
 
 def table(header, alignment, rows):
     return "\n".join("| " + " | ".join(cells) + " |" for cells in [header, alignment, *rows])
+
+
+def published_s3_results():
+    """Returns the table that s3.sh has written into the current page, with its markers."""
+    page = Path(__file__).parents[2] / "docs" / "benchmarks.md"
+    return re.search(r"<!-- s3 -->.*<!-- /s3 -->", page.read_text(encoding="utf-8"), re.DOTALL)[0]
 
 
 class Report:
@@ -216,6 +231,7 @@ class Report:
             run_count=self.run_count,
             round_trips=self.round_trips_table(),
             systems=self.systems_table(),
+            s3_results=published_s3_results(),
             duckdb=self.first_run["duckdb"],
             parquet_mb=self.first_run["parquet_bytes"] / 1e6,
             **self.first_run["scale"],

@@ -6,8 +6,8 @@ default_systems=("${supported_systems[@]}")
 export BENCH_S3=1
 
 large_objects=4
-large_mib=256
-small_objects=5000
+large_mib=128
+small_objects=2000
 listings=10
 workloads=("Large PUT, MiB/s" "Large GET, MiB/s" "4 KiB PUT, objects/s" "4 KiB GET, objects/s" "Listing, objects/s")
 
@@ -47,18 +47,30 @@ measure_system() (
 
 median() { sort -n "$1" | sed -n "$(((runs + 1) / 2))p"; }
 
+# Prints the medians, and those of the first system divided by the best of the peers.
 print_table() {
-    local system workload header='| workload |' alignment='|---|'
+    local system workload rate best header='| workload |' alignment='|---|'
     for system in "${systems[@]}"; do
-        header+=" $system $("$(driver "$system")" version) |"
+        header+=" $system |"
         alignment+='--:|'
     done
-    printf '%s\n' "$header" "$alignment"
+    printf '%s\n' "$header ratio |" "$alignment--:|"
     for workload in "${!workloads[@]}"; do
         printf '| %s |' "${workloads[workload]}"
-        for system in "${systems[@]}"; do printf ' %s |' "$(median "$base/rates/$system.$workload")"; done
-        echo
+        best=0
+        for system in "${systems[@]}"; do
+            rate=$(median "$base/rates/$system.$workload")
+            printf ' %s |' "$rate"
+            [[ $system = dfs-* ]] || best=$((rate > best ? rate : best))
+        done
+        rate=$(median "$base/rates/${systems[0]}.$workload")
+        awk "BEGIN { if ($best) printf \" %.2f\", $rate / $best; print \" |\" }"
     done
+    printf '\n*Ratio* is %s divided by the best peer. Medians of %s runs on %s. Versions:' "${systems[0]}" "$runs" "$(date -u +%F)"
+    for system in "${systems[@]}"; do
+        [[ $system = dfs-* ]] || printf ' %s %s,' "$system" "$("$(driver "$system")" version)"
+    done
+    echo " dfs $("$(driver dfs)" version)."
 }
 
 run_benchmark() {
@@ -80,5 +92,9 @@ run_benchmark() {
             stop_system
         done
     done
-    print_table
+    print_table | tee "$base/table"
+    if [ "$scale" = full ] && [ "${systems[*]}" = "${supported_systems[*]}" ]; then
+        sed -i -e '/<!-- s3 -->/,/<!-- \/s3 -->/{//!d}' -e "/<!-- s3 -->/r $base/table" docs/benchmarks.md
+        note "updated docs/benchmarks.md"
+    fi
 }

@@ -4,6 +4,7 @@ import hashlib
 import os
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from harness import PART, dfsctl, fails_with, wait_until
 
 
@@ -147,3 +148,22 @@ def test_concurrent_completions_of_one_upload_all_succeed(bucket):
             completion = bucket.upload_parts(key, [b"x"])
             results = pool.map(lambda _: bucket.complete_multipart_upload(**completion), range(4))
             assert len({result["ETag"] for result in results}) == 1 and bucket.get(key) == b"x"
+
+
+@pytest.mark.full
+def test_upload_of_10000_parts_completes_at_a_full_quota(bucket):
+    count = 10_000
+    data = os.urandom(PART)
+    bucket.put("source", data)
+    dfsctl("quota", "set", bucket.path, "--bytes", str((count + 2) * PART))
+    upload = {"Key": "f", "UploadId": bucket.create_multipart_upload(Key="f")["UploadId"]}
+
+    def copy_part(number):
+        copied = bucket.upload_part_copy(**upload, PartNumber=number, CopySource=f"{bucket.name}/source")
+        return {"PartNumber": number, "ETag": copied["CopyPartResult"]["ETag"]}
+
+    with ThreadPoolExecutor(8) as pool:
+        parts = list(pool.map(copy_part, range(1, count + 1)))
+    bucket.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    assert bucket.tree() == ["f", "source"]
+    assert bucket.get_object(Key="f", PartNumber=count)["Body"].read() == data

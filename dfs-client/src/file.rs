@@ -1324,9 +1324,9 @@ impl ClusterFile {
     ///
     /// # Errors
     /// After `NotFound`, if the directory no longer exists, the file keeps its content and can be
-    /// published again. `PreconditionFailed`, `IsDirectory`, `NotPermitted` if
-    /// the name belongs to a write-once file, `InvalidArgument` if this file has a name or was committed
-    /// before, and those of [`ClusterFile::commit`].
+    /// published again. `PreconditionFailed`, `IsDirectory`, `NotPermitted` if the name belongs to a
+    /// write-once file, `InvalidArgument` if this file has a name or was committed before, and those
+    /// of [`ClusterFile::commit`].
     pub async fn publish(
         &self,
         parent: InodeId,

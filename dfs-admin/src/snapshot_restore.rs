@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::{
     connection::Connection,
     error::{CliError, PathContext as _},
+    exit::ExitStatus,
     format::{bytes, escape, pluralize},
     path::{components, from_root, join_path},
     snapshot::{SnapshotSizes, SnapshotView, create_with_time, find},
@@ -33,37 +34,90 @@ pub struct RestorePlan {
 }
 
 impl RestorePlan {
-    /// Plans to restore the cluster path `path` from the snapshot `name` of its subvolume.
+    /// Plans to restore the cluster path `path` from the snapshot `name` of the innermost subvolume
+    /// that contains the path and has such a snapshot.
     ///
     /// # Errors
     /// The path is not in the snapshot, its parent directory no longer exists, or the result
-    /// would exceed the quota.
+    /// would exceed a quota or lack a subvolume.
     pub async fn new(dfs: &Connection, path: &[u8], name: &str) -> Result<Self, CliError> {
         let shown = escape(&from_root(path));
         // The path may have been deleted, so it is matched by name, not by inode.
-        let mut subvolumes = subvolume::list(dfs).await?.into_iter();
-        let containing = subvolumes
-            .rfind(|other| components(path).starts_with(&components(other.path.as_bytes())));
-        let Some(subvolume) = containing else {
-            let message = format!("cannot restore {shown}: it is not in a subvolume");
-            return Err(CliError::not_found(message)
-                .hint("`dfsctl subvolume list` shows the directories that can have snapshots"));
-        };
-        let plan = Self {
-            snapshot: find(dfs, &subvolume, name, SnapshotSizes::Total).await?,
-            subvolume,
-            path: path.to_vec(),
-        };
-        plan.check_quota(dfs, &plan.resolve(dfs).await?).await?;
-        Ok(plan)
+        let subvolumes = subvolume::list(dfs).await?;
+        let mut first_error = None;
+        for subvolume in subvolumes.iter().rev() {
+            if !contains(subvolume.path.as_bytes(), path) {
+                continue;
+            }
+            match find(dfs, subvolume, name, SnapshotSizes::Total).await {
+                Ok(snapshot) => {
+                    let plan = Self {
+                        subvolume: subvolume.clone(),
+                        snapshot,
+                        path: path.to_vec(),
+                    };
+                    plan.validate(dfs).await?;
+                    return Ok(plan);
+                }
+                Err(error) if error.exit == ExitStatus::NotFound => {
+                    first_error.get_or_insert(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| {
+            CliError::not_found(format!("cannot restore {shown}: it is not in a subvolume"))
+                .hint("`dfsctl subvolume list` shows the directories that can have snapshots")
+        }))
     }
 
-    /// Fails unless the restored tree fits into the quota, because a restore removes files before it
-    /// creates any.
-    async fn check_quota(&self, dfs: &Connection, entry: &RestoreEntry) -> Result<(), CliError> {
-        let Some(subvolume) = subvolume::containing(dfs, self.subvolume.root).await? else {
-            return Ok(());
-        };
+    /// Resolves the path, and checks all subvolumes above and below it. A restore removes files before
+    /// it creates any, so it must not start if it cannot finish.
+    async fn validate(&self, dfs: &Connection) -> Result<RestoreEntry, CliError> {
+        let entry = self.resolve(dfs).await?;
+        for subvolume in subvolume::list(dfs).await? {
+            let root = subvolume.path.as_bytes();
+            if contains(&self.path, root) {
+                let nested = self.resolve_subvolume(dfs, &subvolume).await?;
+                self.check_quota(dfs, &subvolume, &nested).await?;
+            } else if contains(root, &self.path) {
+                self.check_quota(dfs, &subvolume, &entry).await?;
+            }
+        }
+        Ok(entry)
+    }
+
+    /// Looks up the root of a subvolume, which the snapshot must have, because it cannot be removed.
+    async fn resolve_subvolume(
+        &self,
+        dfs: &Connection,
+        subvolume: &SubvolumeView,
+    ) -> Result<RestoreEntry, CliError> {
+        let is_directory = |attr: &Attr| attr.kind == FileKind::Directory;
+        match self.resolve_path(dfs, subvolume.path.as_bytes()).await {
+            Ok(entry) if entry.source.as_ref().is_some_and(is_directory) => return Ok(entry),
+            Err(error) if error.exit != ExitStatus::NotFound => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+        let root = &subvolume.path;
+        let message = format!(
+            "cannot restore {}: it would remove the subvolume {root}, which snapshot {} lacks",
+            escape(&from_root(&self.path)),
+            escape(&self.snapshot.name)
+        );
+        Err(CliError::from_code(ErrorCode::NotPermitted, message).hint(format!(
+            "nothing was changed; run `dfsctl subvolume remove {root}` first, or restore the other \
+             directories one by one"
+        )))
+    }
+
+    /// Fails unless `subvolume` stays within its quota when `entry` is restored.
+    async fn check_quota(
+        &self,
+        dfs: &Connection,
+        subvolume: &SubvolumeView,
+        entry: &RestoreEntry,
+    ) -> Result<(), CliError> {
         // Far below the quota, no traversal is needed.
         if !subvolume.is_over_quota(add(subvolume.usage, self.snapshot.usage)) {
             return Ok(());
@@ -95,7 +149,7 @@ impl RestorePlan {
         ))
     }
 
-    /// The subvolume that contains the path.
+    /// The subvolume of the snapshot.
     pub fn subvolume(&self) -> &SubvolumeView {
         &self.subvolume
     }
@@ -110,15 +164,15 @@ impl RestorePlan {
         &self.path
     }
 
-    fn names_below_root(&self) -> Vec<&[u8]> {
-        components(&self.path).split_off(components(self.subvolume.path.as_bytes()).len())
-    }
-
     /// Looks up the path in the snapshot and in the live tree.
     ///
     /// # Errors
     /// The path is not in the snapshot, or its parent directory no longer exists.
     pub async fn resolve(&self, dfs: &Connection) -> Result<RestoreEntry, CliError> {
+        self.resolve_path(dfs, &self.path).await
+    }
+
+    async fn resolve_path(&self, dfs: &Connection, path: &[u8]) -> Result<RestoreEntry, CliError> {
         let client = dfs.client();
         let root = self.subvolume.root;
         // The root exists in both trees, so its name is never created or removed.
@@ -129,7 +183,8 @@ impl RestorePlan {
             source: Some(client.getattr(self.snapshot.root).await?),
             live: Some(client.getattr(root).await?),
         };
-        for name in self.names_below_root() {
+        let root_depth = components(self.subvolume.path.as_bytes()).len();
+        for name in components(path).split_off(root_depth) {
             let path = join_path(&entry.path[1..], name);
             let Some(source) = look_up(dfs, entry.source.as_ref(), name, &path).await? else {
                 let message = format!(
@@ -173,8 +228,7 @@ impl RestorePlan {
         mut on_progress: impl FnMut(&RestoreView),
     ) -> Result<RestoreView, CliError> {
         // Resolved again, because the tree may have changed while the user was confirming.
-        let entry = self.resolve(dfs).await?;
-        self.check_quota(dfs, &entry).await?;
+        let entry = self.validate(dfs).await?;
         let id = SubvolumeId(self.subvolume.id);
         let mut view = RestoreView {
             safety_snapshot: create_with_time(dfs, id, "before-restore-").await?.name,
@@ -200,6 +254,11 @@ impl RestorePlan {
         })?;
         Ok(view)
     }
+}
+
+/// Whether `path` is `directory` or below it.
+fn contains(directory: &[u8], path: &[u8]) -> bool {
+    components(path).starts_with(&components(directory))
 }
 
 fn add(a: Usage, b: Usage) -> Usage {

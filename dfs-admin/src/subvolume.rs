@@ -61,22 +61,25 @@ pub struct SubvolumeView {
     pub metadata_bytes: u64,
     /// The limit on `metadata_bytes`, which follows from the byte quota.
     pub metadata_limit_bytes: Option<u64>,
-    /// Settings that override those of the cluster.
+    /// Settings that override those of the enclosing subvolumes and of the cluster.
     pub policy: PolicyView,
+    /// Whether its own policy or that of an enclosing subvolume makes files write-once.
+    #[serde(skip)]
+    pub effective_write_once: bool,
     /// Number of periodic snapshots that are kept.
     pub schedule: v1::SnapshotSchedule,
-    /// The replication factor of the policy, or else of the cluster.
+    /// The replication factor in effect.
     #[serde(skip)]
     pub effective_replicas: u32,
-    /// The trash retention of the policy, or else of the cluster.
+    /// The trash retention in effect.
     #[serde(skip)]
     pub effective_trash_retention: Duration,
-    /// The erasure coding settings of the policy, or else of the cluster.
+    /// The erasure coding settings in effect.
     #[serde(skip)]
     pub effective_erasure: ErasureSettings,
 }
 
-/// The policy of a subvolume. A setting that is `None` is taken from the cluster.
+/// The policy of a subvolume. A setting that is `None` is inherited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct PolicyView {
     /// Replication factor.
@@ -136,6 +139,7 @@ impl From<v1::SubvolumeInfo> for SubvolumeView {
                 erasure_after_s: erasure.after_s,
             },
             schedule: info.schedule.unwrap_or_default(),
+            effective_write_once: info.combined_policy.is_some_and(|policy| policy.write_once),
             effective_replicas: info.effective_replicas,
             effective_erasure: info.effective_erasure.into(),
             effective_trash_retention: Duration::from_nanos(retention_ns),
@@ -161,7 +165,7 @@ pub async fn list(dfs: &Connection) -> Result<Vec<SubvolumeView>, CliError> {
     Ok(subvolumes.into_iter().map(Into::into).collect())
 }
 
-/// Returns the subvolume that contains `ino`, if there is one.
+/// Returns the innermost subvolume that contains `ino`, if there is one.
 ///
 /// # Errors
 /// The deadline expired.
@@ -169,32 +173,34 @@ pub async fn containing(dfs: &Connection, ino: InodeId) -> Result<Option<Subvolu
     Ok(dfs.admin().subvolume_of(ino).await?.map(Into::into))
 }
 
+/// Returns the subvolume from which the directory `dir` inherits its settings, if there is one.
+///
+/// # Errors
+/// The directory does not exist, or the deadline expired.
+pub async fn enclosing(dfs: &Connection, dir: InodeId) -> Result<Option<SubvolumeView>, CliError> {
+    if dir == InodeId::ROOT {
+        return Ok(None);
+    }
+    containing(dfs, dfs.client().lookup(dir, b"..").await?.ino).await
+}
+
 /// Returns the directory at `path`, and the subvolume whose root it is.
 ///
 /// # Errors
-/// There is no such directory, or it is inside a subvolume.
+/// There is no such directory.
 pub async fn look_up(
     dfs: &Connection,
     path: &[u8],
 ) -> Result<(InodeId, Option<SubvolumeView>), CliError> {
     let attr = stat_path(dfs, path, "cannot find").await?;
-    let info = dfs.admin().subvolume_of(attr.ino).await;
-    match info.context("cannot find", path)? {
-        Some(info) if info.root != attr.ino.0 => {
-            let root = escape(&info.path);
-            let message = format!(
-                "cannot use /{}: it is inside the subvolume {root}, and subvolumes cannot be \
-                 nested",
-                escape(path)
-            );
-            Err(CliError::usage(message).hint(format!("use {root} instead")))
-        }
-        None if attr.kind != FileKind::Directory => {
-            let message = format!("cannot use /{}: it is not a directory", escape(path));
-            Err(CliError::from_code(ErrorCode::NotDirectory, message))
-        }
-        info => Ok((attr.ino, info.map(Into::into))),
+    if attr.kind != FileKind::Directory {
+        let message = format!("cannot use /{}: it is not a directory", escape(path));
+        return Err(CliError::from_code(ErrorCode::NotDirectory, message));
     }
+    let info = dfs.admin().subvolume_of(attr.ino).await;
+    let info = info.context("cannot find", path)?;
+    let own = info.filter(|info| info.root == attr.ino.0);
+    Ok((attr.ino, own.map(Into::into)))
 }
 
 /// Returns the subvolume whose root is the directory at `path`.
@@ -205,7 +211,7 @@ pub async fn find(dfs: &Connection, path: &[u8]) -> Result<SubvolumeView, CliErr
     let (_, info) = look_up(dfs, path).await?;
     info.ok_or_else(|| {
         CliError::not_found(format!(
-            "/{} is not a subvolume, so it has no snapshots, quota or policy",
+            "/{} is not a subvolume, so it has no snapshots, quota or policy of its own",
             escape(path)
         ))
         .hint("`dfsctl subvolume list` shows the subvolumes")
@@ -224,7 +230,7 @@ pub enum ConversionProgress<'a> {
 /// Like [`find`], but makes an ordinary directory a subvolume, and waits for the conversion.
 ///
 /// # Errors
-/// Subvolumes would be nested, or the conversion is blocked.
+/// The conversion is blocked, or a subvolume directly above or below is being converted.
 pub async fn find_or_create(
     dfs: &Connection,
     path: &[u8],

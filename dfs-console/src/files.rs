@@ -16,7 +16,7 @@ use dfs_admin::{
     path::{cluster_path, components, from_root, join_path},
     subvolume::{self, SubvolumeView},
 };
-use dfs_common::{Attr, FileKind, InodeId, SubvolumeId};
+use dfs_common::{Attr, FileKind, InodeId};
 use dfs_proto::v1::{FileUsersRequest, Usage};
 use tokio::time::timeout;
 
@@ -241,8 +241,7 @@ impl EntryRow {
                 _ => "file",
             },
             is_subvolume: attr.kind == FileKind::Directory
-                && directory.subvolume.is_none()
-                && attr.subvolume != SubvolumeId::NONE,
+                && attr.subvolume != directory.attr.subvolume,
             size: match attr.kind {
                 FileKind::File => bytes(attr.size),
                 _ => String::new(),

@@ -9,7 +9,7 @@ use dfs_admin::{
     error::CliError,
     exit::ExitStatus,
     format::{self, describe_usage, escape, shell_quote},
-    path::{components, join_path},
+    path::join_path,
     snapshot::{self, SnapshotSizes, SnapshotView, parse_name},
     snapshot_restore::RestorePlan,
     subvolume::{self, ConversionState},
@@ -133,7 +133,7 @@ async fn preview_create(State(console): State<Arc<Console>>, url: PageUrl) -> Pa
         None => preview.fact("Name", "The time of creation, in UTC"),
     }
     match &info {
-        None => preview_conversion(dfs, &path, root, &mut preview).await?,
+        None => preview_conversion(dfs, root, &mut preview).await?,
         Some(info) if info.state != ConversionState::Ready => preview.warning(
             "The directory is still being converted to a subvolume. The snapshot is taken afterwards.",
         ),
@@ -152,26 +152,12 @@ async fn preview_create(State(console): State<Arc<Console>>, url: PageUrl) -> Pa
     preview.page(&console, "Create snapshot", &url, &snapshots_url(&path))
 }
 
-/// Adds the consequences of making the ordinary directory `root` at `path` a subvolume.
+/// Adds the consequences of making the ordinary directory `root` a subvolume.
 async fn preview_conversion(
     dfs: &Connection,
-    path: &[u8],
     root: InodeId,
     preview: &mut Preview,
 ) -> Result<(), CliError> {
-    let names = components(path);
-    let subvolumes = subvolume::list(dfs).await?;
-    let nested = subvolumes
-        .iter()
-        .find(|info| components(info.path.as_bytes()).starts_with(&names));
-    if let Some(nested) = nested {
-        preview.fact("Contains the subvolume", nested.path.to_string());
-        preview.blocker(
-            "Only a subvolume can have snapshots, and subvolumes cannot be nested. Choose a \
-             directory that contains no subvolume.",
-        );
-        return Ok(());
-    }
     match dfs.client().lookup(root, SNAPSHOT_DIRECTORY).await {
         Ok(_) => preview.blocker("The directory has an entry named `.snapshot`. Rename it first."),
         Err(error) if error.code() == ErrorCode::NotFound => preview.warning(

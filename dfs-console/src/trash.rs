@@ -184,7 +184,9 @@ impl TrashRestore {
         let target = subvolume::containing(dfs, directory).await?;
         let changes_subvolume =
             origin.as_ref().map(|info| info.id) != target.as_ref().map(|info| info.id);
-        if changes_subvolume && let Some(origin) = &origin {
+        if let Some(origin) = &origin
+            && !names.starts_with(&components(origin.path.as_bytes()))
+        {
             preview.fact("Subvolume", origin.path.to_string());
             preview.blocker("The entry can only be restored inside its subvolume.");
         } else if changes_subvolume && self.entry.tree {

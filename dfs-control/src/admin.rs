@@ -186,8 +186,8 @@ impl AdminClient {
     /// continues in the background, until [`v1::SubvolumeInfo::converting`] is false.
     ///
     /// # Errors
-    /// `NotPermitted` if subvolumes would be nested, `AlreadyExists` if the directory has an entry
-    /// named `.snapshot`, or the deadline expired.
+    /// `NotPermitted` at a limit or while a subvolume directly above or below is being converted,
+    /// `AlreadyExists` if the directory has an entry named `.snapshot`, or the deadline expired.
     pub async fn create_subvolume(&self, root: InodeId) -> Result<v1::SubvolumeInfo, Error> {
         let request = v1::CreateSubvolumeRequest { root: root.0 };
         required_subvolume(self.send(request).await?.subvolume)

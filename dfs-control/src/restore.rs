@@ -14,7 +14,7 @@ mod walk;
 use std::{collections::HashMap, ffi::OsStr, fmt, os::unix::ffi::OsStrExt as _};
 
 use dfs_client::{Client, Error, transfer};
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_common::{Attr, ErrorCode, FileKind, InodeId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
@@ -225,9 +225,16 @@ impl SnapshotRestore<'_> {
             self.stats.lock().updated += u64::from(changes > 0);
             return Ok(None);
         }
-        if let Some(ino) = hard_links.as_ref().and_then(|links| links.get(&source.ino)) {
-            self.client.link(*ino, entry.parent, &entry.name).await?;
-        } else {
+        let linked = hard_links.as_ref().and_then(|links| links.get(&source.ino));
+        let is_linked = match linked {
+            Some(ino) => match self.client.link(*ino, entry.parent, &entry.name).await {
+                // A subvolume has come between the names since the snapshot.
+                Err(error) if error.code() == ErrorCode::CrossDevice => false,
+                result => result.map(|_| true)?,
+            },
+            None => false,
+        };
+        if !is_linked {
             transfer::clone_tree(self.client, source, entry.parent, &entry.name, |_| {}).await?;
             let clone = self.client.lookup(entry.parent, &entry.name).await?;
             // A set-group-id directory overrides the group of the clone.

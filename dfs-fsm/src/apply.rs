@@ -533,6 +533,7 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
         | Command::Subvolume(
             SubvolumeChange::Create { .. }
             | SubvolumeChange::Convert { .. }
+            | SubvolumeChange::Remove { .. }
             | SubvolumeChange::Reclaim,
         ) => u64::MAX,
         Command::ReleaseInodes { inodes } | Command::DropTrash { ids: inodes } => {

@@ -340,7 +340,7 @@ pub enum SubvolumeChange {
     /// Makes a directory the root of a subvolume, unless it is one, and runs the first step of the
     /// conversion. Returns [`CommandReply::Subvolume`].
     Create {
-        /// The directory. It must not be inside a subvolume or contain one.
+        /// The directory. The subvolumes directly above and below it must not be converting.
         root: InodeId,
     },
     /// Assigns a bounded number of inodes to a new subvolume. The leader proposes it while
@@ -350,7 +350,7 @@ pub enum SubvolumeChange {
         /// The subvolume.
         id: SubvolumeId,
     },
-    /// Turns a subvolume without snapshots into an ordinary directory.
+    /// Turns a subvolume without snapshots of its own into an ordinary directory.
     Remove {
         /// The subvolume.
         id: SubvolumeId,

@@ -185,7 +185,8 @@ impl CoreState {
 
     /// The attributes of an inode, with those that it inherits from its subvolume.
     pub(crate) fn attr_of(&self, ino: InodeId, inode: &Inode) -> Attr {
-        inode.attr(ino, self.subvolumes.get(inode.subvolume))
+        let subvolume = self.subvolumes.resolve(inode.subvolume);
+        inode.attr(ino, subvolume, self.subvolumes.policy_of(subvolume))
     }
 
     /// Reports that a name was added or removed.

@@ -252,10 +252,10 @@ pub enum ApplyError {
     #[error("subvolume {id} does not exist")]
     UnknownSubvolume { id: SubvolumeId },
     #[error(
-        "cannot make {path} a subvolume: subvolumes cannot be nested, and {other} is one; use \
-         {other}, or run `dfsctl subvolume remove {other}` first"
+        "cannot make {path} a subvolume: at most {limit} can be nested; remove one above or below \
+         it with `dfsctl subvolume remove`"
     )]
-    NestedSubvolume { path: String, other: String },
+    SubvolumesTooDeep { path: String, limit: u64 },
     #[error("cannot make {path} a subvolume: it has an entry named .snapshot; rename that first")]
     SnapshotNameInUse { path: String },
     #[error(
@@ -354,7 +354,7 @@ impl ApplyError {
                 ErrorCode::CrossDevice
             }
             Self::WriteOnce { .. }
-            | Self::NestedSubvolume { .. }
+            | Self::SubvolumesTooDeep { .. }
             | Self::SubvolumeConverting { .. }
             | Self::SubvolumeHasSnapshots { .. }
             | Self::TreeContainsSubvolume { .. }

@@ -41,7 +41,7 @@ pub(crate) use self::{
     },
     snapshot::SNAPSHOTS,
     stripe::{CROWDED_STRIPES, STRIPES},
-    subvolume::{CONVERSION_QUEUE, SUBVOLUMES},
+    subvolume::{CONVERSION_QUEUE, REMOVED_SUBVOLUMES, SUBVOLUMES},
     time::observed_or_now,
     trash::{TRASH, TRASH_BY_AGE, TRASH_BY_PATH},
 };

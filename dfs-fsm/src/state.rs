@@ -15,7 +15,7 @@ use dfs_common::{
     erasure::{ErasurePolicy, ErasureScheme, Stripe},
     layout::Replicas,
     redundancy::ChunkRedundancy,
-    subvolume::Usage,
+    subvolume::{Quota, SubvolumePolicy, Usage},
 };
 use dfs_proto::v1;
 
@@ -448,7 +448,7 @@ impl MetaState {
     pub fn evictable_trash(&self) -> impl Iterator<Item = (SubvolumeId, i64)> {
         trash::queues(self.core.tables())
             .into_iter()
-            .filter(|(id, _)| !self.subvolume(*id).is_some_and(Subvolume::protects_trash))
+            .filter(|(id, _)| !self.policy_of(*id).protects_trash())
             .filter_map(|(id, mut queue)| Some((id, queue.next()?.0)))
     }
 
@@ -471,7 +471,7 @@ impl MetaState {
                 *usage == ChunkUsage::Trash
                     && self
                         .subvolume_of_group(*group)
-                        .is_some_and(Subvolume::protects_trash)
+                        .is_some_and(|subvolume| self.policy_of(subvolume.id).protects_trash())
             })
             .map(|(group, _, totals)| totals.times(group.replicas.into()).bytes)
             .fold(0, u64::saturating_add)
@@ -591,7 +591,32 @@ impl MetaState {
         self.core.subvolumes().get(id)
     }
 
-    /// The subvolume that contains an inode.
+    /// The subvolume `id` and those that enclose it, innermost first. The id of a removed subvolume
+    /// stands for the one that enclosed it.
+    pub fn lineage(&self, id: SubvolumeId) -> impl Iterator<Item = &Subvolume> {
+        self.core.subvolumes().lineage(id)
+    }
+
+    /// Whether `outer` is in the [lineage](Self::lineage) of `id`, or is [`SubvolumeId::NONE`].
+    #[must_use]
+    pub fn is_within_subvolume(&self, id: SubvolumeId, outer: SubvolumeId) -> bool {
+        self.core.subvolumes().is_within(id, outer)
+    }
+
+    /// The settings of a subvolume together with those that it inherits from enclosing ones.
+    #[must_use]
+    pub fn policy_of(&self, id: SubvolumeId) -> SubvolumePolicy {
+        self.core.subvolumes().policy_of(id)
+    }
+
+    /// The usage that `subvolume` can reach under its own quota and those of enclosing subvolumes,
+    /// while everything outside of it stays as it is.
+    #[must_use]
+    pub fn effective_quota(&self, subvolume: &Subvolume) -> Quota {
+        subvolume::effective_quota(&self.core, subvolume)
+    }
+
+    /// The innermost subvolume that contains an inode.
     #[must_use]
     pub fn subvolume_of(&self, ino: InodeId) -> Option<&Subvolume> {
         self.subvolume(subvolume::containing(
@@ -611,6 +636,12 @@ impl MetaState {
     #[must_use]
     pub fn replication_of(&self, id: SubvolumeId) -> u32 {
         replication::factor_of(&self.core, id)
+    }
+
+    /// Like [`MetaState::replication_of`], if the factor of the cluster were `cluster`.
+    #[must_use]
+    pub fn replication_with(&self, id: SubvolumeId, cluster: u32) -> u32 {
+        replication::factor_with(&self.core, id, cluster)
     }
 
     /// The scheme with which the cold chunks of a subvolume are encoded; `None` if they stay
@@ -638,7 +669,8 @@ impl MetaState {
         replication::write_quorum_in(&self.core, id)
     }
 
-    /// Checks that a subvolume may grow by `additional`. A value of 0 always passes.
+    /// Checks that a subvolume and all that enclose it may grow by `additional`. A value of 0 always
+    /// passes.
     ///
     /// # Errors
     /// `QuotaExceeded`.

@@ -147,8 +147,8 @@ pub enum Command {
     /// Manage the directories with snapshots, a quota or a policy
     ///
     /// Snapshots, quotas and policies belong to a subvolume, and their commands create it when
-    /// needed. Subvolumes cannot be nested. Renames and hard links into or out of one fail with
-    /// EXDEV, so mv(1) copies instead.
+    /// needed. They also cover the subvolumes nested in it. Renames and hard links across a
+    /// boundary fail with EXDEV, so mv(1) copies instead.
     #[command(after_help = examples!["dfsctl subvolume list"])]
     Subvolume(subvolume::SubvolumeArgs),
     /// Show cluster health and what is at risk

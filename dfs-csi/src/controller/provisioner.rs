@@ -340,11 +340,7 @@ impl Provisioner {
     async fn create_subvolume(&self, root: InodeId) -> Result<v1::SubvolumeInfo, CsiError> {
         match self.admin.create_subvolume(root).await {
             Err(error) if error.code() == ErrorCode::NotPermitted => {
-                // Nesting has the same code as the limit, but is an error in the configuration.
-                Err(match self.admin.subvolume_of(root).await? {
-                    Some(_) => CsiError::Cluster(error),
-                    None => CsiError::LimitReached(error),
-                })
+                Err(CsiError::LimitReached(error))
             }
             result => Ok(result?),
         }

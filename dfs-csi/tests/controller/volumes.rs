@@ -327,12 +327,14 @@ async fn check_hostile_names_and_pagination(fixture: &Fixture) {
 }
 
 #[tokio::test]
-async fn failed_creation_is_rolled_back_without_touching_an_enclosing_subvolume() {
+async fn volume_is_created_and_deleted_within_an_enclosing_subvolume() {
     let fixture = Fixture::start().await;
     fixture.dfs.create_dir_all("/csi").await.unwrap();
     let root = fixture.dfs.metadata("/csi").await.unwrap().attr().ino;
     let enclosing = fixture.admin.create_subvolume(root).await.unwrap();
-    assert_code(fixture.create(&empty_volume("a")).await, Code::Internal);
+    let volume = fixture.create(&empty_volume("a")).await.unwrap();
+    assert_eq!(fixture.admin.list_subvolumes().await.unwrap().len(), 2);
+    fixture.delete(&volume.volume_id).await.unwrap();
     let subvolume = fixture.admin.subvolume_of(root).await.unwrap().unwrap();
     assert_eq!(subvolume.id, enclosing.id);
     fixture

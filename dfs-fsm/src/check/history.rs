@@ -39,7 +39,7 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
     let index: BTreeMap<_, _> = index
         .map(|(change, since)| (change, SnapshotId(since)))
         .collect();
-    check_retirements(state, &index, retired, violations);
+    check_retirements(state, &index, &retired, violations);
     check_additions(state, tree, &index, violations);
 }
 
@@ -67,19 +67,22 @@ fn read_versions<K: Key, V: TableValue>(
     }
 }
 
-/// The index lists every version in the history once. A snapshot needs each version, or a pending
-/// reclaim will visit it.
+/// The index lists every version in the history as often as its count says. A snapshot needs each
+/// entry, or a pending reclaim will visit it.
 fn check_retirements(
     state: &CoreState,
     index: &BTreeMap<ChangeKey, SnapshotId>,
-    mut retired: RetiredVersions,
+    retired: &RetiredVersions,
     violations: &mut Violations,
 ) {
+    let mut references: BTreeMap<_, u32> = retired.keys().map(|key| (key.clone(), 0)).collect();
     for (change, since) in index {
         if change.event != ChangeEvent::Retired {
             continue;
         }
-        let found = retired.remove(&(change.table, change.key.clone(), change.epoch));
+        let version = (change.table, change.key.clone(), change.epoch);
+        let found = retired.get(&version).copied();
+        references.entry(version).and_modify(|count| *count += 1);
         violations.require_eq(
             format_args!("first epoch of {change:?}"),
             Some(*since),
@@ -90,9 +93,15 @@ fn check_retirements(
             format!("{change:?} has leaked: no snapshot needs it, and no reclaim will visit it")
         });
     }
-    violations.require(retired.is_empty(), || {
-        format!("the change index lacks the versions {retired:?}")
-    });
+    let tables = state.tables();
+    for ((table, key, until), found) in references {
+        let value = tables.get_raw(TableId::History, &history::history_key(table, &key, until));
+        violations.require_eq(
+            format_args!("index entries of {} {key:02x?} until {until}", table.name()),
+            value.map(|value| history::references_of(tables, &value)),
+            Some(found),
+        );
+    }
 }
 
 /// The index lists the addition of every version of a directory entry that is newer than a snapshot.
@@ -120,7 +129,9 @@ fn check_additions(
             && let Some(dir) = tree.inodes.get(&entry.parent)
             && let Some(since) = history::written_in(state.tables(), DENTRIES, entry)
         {
-            note_version(dir.subvolume, since, &encode_key(entry));
+            for subvolume in state.subvolumes().lineage(dir.subvolume) {
+                note_version(subvolume.id, since, &encode_key(entry));
+            }
         }
     }
     for (change, since) in index {

@@ -54,28 +54,31 @@ fn add_usage(total: &mut Usage, inode: &Inode) {
 }
 
 fn check_usage(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
-    let mut usage: BTreeMap<SubvolumeId, Usage> = BTreeMap::new();
-    for inode in tree.inodes.values() {
-        add_usage(usage.entry(inode.subvolume).or_default(), inode);
-    }
     for subvolume in state.subvolumes().iter() {
         let id = subvolume.id;
-        let found = usage.remove(&id).unwrap_or_default();
+        let members = || {
+            let inodes = tree.inodes.values();
+            inodes.filter(|inode| state.subvolumes().is_within(inode.subvolume, id))
+        };
+        let mut found = Usage::default();
+        for inode in members() {
+            add_usage(&mut found, inode);
+        }
         violations.require_eq(
             format_args!("usage of subvolume {id}"),
             subvolume.usage,
             found,
         );
-        let members = tree.inodes.values().filter(|inode| inode.subvolume == id);
         violations.require_eq(
             format_args!("metadata of subvolume {id}"),
             subvolume.metadata_bytes,
-            members.map(Inode::metadata_bytes).sum(),
+            members().map(Inode::metadata_bytes).sum(),
         );
     }
 }
 
-/// The root of a subvolume is a directory of the current tree, and is not below another one.
+/// The root of a subvolume is a directory of the current tree, and its parent is the nearest
+/// subvolume above that.
 fn check_root(
     state: &CoreState,
     tree: &CurrentTree,
@@ -89,13 +92,12 @@ fn check_root(
     violations.require(is_valid, || {
         format!("subvolume {id}: its root {root} is not an attached directory with this id")
     });
-    let mut ancestors = tree
-        .ancestry(root)
-        .skip(1)
-        .filter_map(|dir| tree.inodes.get(&dir));
-    violations.require(
-        ancestors.all(|dir| assigned(state, dir) == SubvolumeId::NONE),
-        || format!("subvolume {id} is nested in another one"),
+    let mut ancestors = tree.ancestry(root).skip(1);
+    let nearest = ancestors.find_map(|dir| inode::rooted_at(state, dir));
+    violations.require_eq(
+        format_args!("parent of subvolume {id}"),
+        subvolume.parent,
+        nearest.map_or(SubvolumeId::NONE, |nearest| nearest.id),
     );
     let reserved = DentryKey::new(root, SNAPSHOT_DIRECTORY);
     violations.require(
@@ -119,31 +121,37 @@ fn check_assignment(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
             format!("directory {dir} is queued for subvolume {id}, which is not converting it")
         });
     }
-    violations.require_eq(
-        format_args!("whether a subvolume is converting"),
-        state.subvolumes().has_conversions(),
-        state.subvolumes().iter().any(Subvolume::is_converting),
-    );
+    let subvolumes = state.subvolumes();
+    for id in subvolumes.iter().map(|subvolume| subvolume.id).chain([SubvolumeId::NONE]) {
+        violations.require_eq(
+            format_args!("whether a subvolume in {id} is converting"),
+            subvolumes.has_conversions_in(id),
+            subvolumes.children(id).any(Subvolume::is_converting),
+        );
+    }
+    for (id, heir) in subvolumes.removed() {
+        let is_valid = subvolumes.get(id).is_none() && subvolumes.get(heir).is_some();
+        violations.require(is_valid, || {
+            format!("the removed subvolume {id} exists, or its heir {heir} does not")
+        });
+    }
     for (entry, ino) in &tree.dentries {
         let Some((dir, inode)) = tree.inodes.get(&entry.parent).zip(tree.inodes.get(ino)) else {
             continue;
         };
         let id = assigned(state, dir);
-        if id == assigned(state, inode) {
+        let own = assigned(state, inode);
+        if id == own || subvolumes.get(own).is_some_and(|own| own.root == *ino) {
             continue;
         }
-        let is_valid = if id != SubvolumeId::NONE {
+        let is_valid = if subvolumes.get(id).is_some_and(|outer| outer.parent == own) {
             let visited = queue.get(&(id, entry.parent));
             visited.is_some_and(|visited| entry.name > *visited)
         } else {
-            state
-                .subvolumes()
-                .get(inode.subvolume)
-                .is_some_and(|subvolume| {
-                    let mut ancestry = tree.ancestry(entry.parent);
-                    subvolume.root == *ino
-                        || subvolume.is_converting() && ancestry.any(|dir| dir == subvolume.root)
-                })
+            subvolumes.get(own).is_some_and(|own| {
+                let mut ancestry = tree.ancestry(entry.parent);
+                own.parent == id && own.is_converting() && ancestry.any(|dir| dir == own.root)
+            })
         };
         violations.require(is_valid, || {
             let other = inode.subvolume;

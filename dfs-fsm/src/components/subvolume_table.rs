@@ -1,6 +1,6 @@
 //! The subvolumes and snapshots of the cluster, which are kept in memory.
 
-use std::{ops::Range, sync::Arc};
+use std::{iter, ops::Range, sync::Arc};
 
 use dfs_common::{
     InodeId, SnapshotId, SubvolumeId,
@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::{
     kv::{TableId, TableSchema, Tables, protobuf_record},
-    records::{RECLAIM_QUEUE, ReclaimTask, SNAPSHOTS, SUBVOLUMES, SnapshotRecord, Subvolume},
+    records::{RECLAIM_QUEUE, REMOVED_SUBVOLUMES, ReclaimTask, SNAPSHOTS, SUBVOLUMES, SnapshotRecord, Subvolume},
 };
 
 /// All subvolumes, snapshots and pending reclaims. It checks no rules; the operations do.
@@ -19,8 +19,9 @@ use crate::{
 pub(crate) struct SubvolumeTable {
     header: StoredSubvolumeHeader,
     subvolumes: OrdMap<SubvolumeId, Subvolume>,
-    /// Index of `subvolumes`.
-    converting: OrdSet<SubvolumeId>,
+    /// Index of `subvolumes`: the parent and the id of those that are being converted.
+    converting: OrdSet<(SubvolumeId, SubvolumeId)>,
+    removed: OrdMap<SubvolumeId, u32>,
     snapshots: OrdMap<(SubvolumeId, SnapshotId), Arc<SnapshotRecord>>,
     /// Index of `snapshots`.
     by_slot: OrdMap<u16, Arc<SnapshotRecord>>,
@@ -55,9 +56,10 @@ impl SubvolumeTable {
             converting: subvolumes
                 .values()
                 .filter(|subvolume| subvolume.is_converting())
-                .map(|subvolume| subvolume.id)
+                .map(|subvolume| (subvolume.parent, subvolume.id))
                 .collect(),
             subvolumes,
+            removed: tables.load_map(REMOVED_SUBVOLUMES),
             by_slot: snapshots
                 .values()
                 .map(|snapshot| (snapshot.id.slot(), Arc::clone(snapshot)))
@@ -70,6 +72,7 @@ impl SubvolumeTable {
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
         tables.put(SUBVOLUME_HEADER, &(), &self.header);
         tables.save_map(SUBVOLUMES, &saved.subvolumes, &self.subvolumes);
+        tables.save_map(REMOVED_SUBVOLUMES, &saved.removed, &self.removed);
         tables.save_map(SNAPSHOTS, &saved.snapshots, &self.snapshots);
         tables.save_map(RECLAIM_QUEUE, &saved.reclaims, &self.reclaims);
     }
@@ -88,6 +91,45 @@ impl SubvolumeTable {
         self.subvolumes.get(&id)
     }
 
+    /// The existing subvolume that the id in an inode or a chunk stands for, or
+    /// [`SubvolumeId::NONE`].
+    pub(crate) fn resolve(&self, id: SubvolumeId) -> SubvolumeId {
+        let subvolume = self.lineage(id).next();
+        subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
+    }
+
+    /// The subvolume that `id` stands for and those that enclose it, innermost first.
+    pub(crate) fn lineage(&self, id: SubvolumeId) -> impl Iterator<Item = &Subvolume> {
+        let innermost = self
+            .get(id)
+            .or_else(|| self.get(SubvolumeId(*self.removed.get(&id)?)));
+        iter::successors(innermost, |subvolume| self.get(subvolume.parent))
+    }
+
+    /// Whether `id` stands for `outer` or for a subvolume in it. [`SubvolumeId::NONE`] encloses all.
+    pub(crate) fn is_within(&self, id: SubvolumeId, outer: SubvolumeId) -> bool {
+        outer == SubvolumeId::NONE || self.lineage(id).any(|subvolume| subvolume.id == outer)
+    }
+
+    /// The subvolumes directly in `parent`. It costs O(subvolumes).
+    pub(crate) fn children(&self, parent: SubvolumeId) -> impl Iterator<Item = &Subvolume> {
+        self.iter()
+            .filter(move |subvolume| subvolume.parent == parent)
+    }
+
+    /// The settings of a subvolume together with those that it inherits.
+    pub(crate) fn policy_of(&self, id: SubvolumeId) -> SubvolumePolicy {
+        self.lineage(id)
+            .map(|subvolume| subvolume.policy)
+            .fold(SubvolumePolicy::default(), SubvolumePolicy::inheriting)
+    }
+
+    /// The former id and the present one of every subvolume that was removed from another.
+    pub(crate) fn removed(&self) -> impl Iterator<Item = (SubvolumeId, SubvolumeId)> {
+        let removed = self.removed.iter();
+        removed.map(|(id, heir)| (*id, SubvolumeId(*heir)))
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Subvolume> {
         self.subvolumes.values()
     }
@@ -96,21 +138,30 @@ impl SubvolumeTable {
         self.subvolumes.len()
     }
 
-    pub(crate) fn has_conversions(&self) -> bool {
-        !self.converting.is_empty()
+    /// Whether a subvolume directly in `parent` is being converted.
+    pub(crate) fn has_conversions_in(&self, parent: SubvolumeId) -> bool {
+        let next = self.converting.get_next(&(parent, SubvolumeId::NONE));
+        next.is_some_and(|(other, _)| *other == parent)
     }
 
     pub(crate) fn policy_generation(&self) -> u64 {
         self.header.policy_generation
     }
 
-    /// Adds a subvolume that is being converted.
-    pub(crate) fn create(&mut self, now_ns: i64, root: InodeId) -> SubvolumeId {
+    /// Adds a subvolume that is being converted, between `parent` and some of its `children`.
+    pub(crate) fn create(
+        &mut self,
+        now_ns: i64,
+        root: InodeId,
+        parent: SubvolumeId,
+        children: &[SubvolumeId],
+    ) -> SubvolumeId {
         self.header.last_subvolume += 1;
         let id = SubvolumeId(self.header.last_subvolume);
-        let subvolume = Subvolume {
+        let mut subvolume = Subvolume {
             id,
             root,
+            parent,
             usage: Usage::default(),
             metadata_bytes: 0,
             quota: Quota::default(),
@@ -120,22 +171,54 @@ impl SubvolumeTable {
             snapshots_generation: 0,
             snapshots_changed_ns: 0,
         };
+        for child in children {
+            self.set_parent(*child, id);
+            if let Some(child) = self.get(*child) {
+                add_usage(&mut subvolume, child.usage, child.metadata_bytes);
+            }
+        }
         self.subvolumes.insert(id, subvolume);
-        self.converting.insert(id);
+        self.converting.insert((parent, id));
         self.touch_snapshot_directory(now_ns, id);
         id
     }
 
     pub(crate) fn finish_conversion(&mut self, id: SubvolumeId) {
-        self.update(id, |subvolume| subvolume.is_converting = false);
-        self.converting.remove(&id);
+        if let Some(subvolume) = self.subvolumes.get_mut(&id) {
+            subvolume.is_converting = false;
+            self.converting.remove(&(subvolume.parent, id));
+        }
         self.header.policy_generation += 1;
     }
 
+    /// Removes a subvolume. Its parent takes over its children, and everything that carries its id.
     pub(crate) fn remove(&mut self, id: SubvolumeId) {
-        self.subvolumes.remove(&id);
-        self.converting.remove(&id);
+        let Some(Subvolume { parent, .. }) = self.subvolumes.remove(&id) else {
+            return;
+        };
+        self.converting.remove(&(parent, id));
+        let children: Vec<_> = self.children(id).map(|child| child.id).collect();
+        for child in children {
+            self.set_parent(child, parent);
+        }
+        let former_ids = self.removed().filter(|(_, heir)| *heir == id);
+        let former_ids: Vec<_> = former_ids.map(|(former, _)| former).chain([id]).collect();
+        for former in former_ids {
+            match parent {
+                SubvolumeId::NONE => self.removed.remove(&former),
+                _ => self.removed.insert(former, parent.0),
+            };
+        }
         self.header.policy_generation += 1;
+    }
+
+    fn set_parent(&mut self, id: SubvolumeId, parent: SubvolumeId) {
+        if let Some(subvolume) = self.subvolumes.get_mut(&id) {
+            if self.converting.remove(&(subvolume.parent, id)).is_some() {
+                self.converting.insert((parent, id));
+            }
+            subvolume.parent = parent;
+        }
     }
 
     pub(crate) fn set_quota(&mut self, id: SubvolumeId, quota: Quota) {
@@ -152,24 +235,29 @@ impl SubvolumeTable {
         self.update(id, |subvolume| subvolume.schedule = schedule);
     }
 
-    /// Adds to the usage of a subvolume, if it exists.
+    /// Adds to the usage of the [lineage](Self::lineage) of `id`.
     pub(crate) fn charge(&mut self, id: SubvolumeId, added: Usage, metadata_bytes: u64) {
-        self.update(id, |subvolume| {
-            let usage = &mut subvolume.usage;
-            usage.bytes = usage.bytes.saturating_add(added.bytes);
-            usage.inodes = usage.inodes.saturating_add(added.inodes);
-            subvolume.metadata_bytes = subvolume.metadata_bytes.saturating_add(metadata_bytes);
-        });
+        self.update_lineage(id, |subvolume| add_usage(subvolume, added, metadata_bytes));
     }
 
-    /// Subtracts from the usage of a subvolume, if it exists.
+    /// Subtracts from the usage of the [lineage](Self::lineage) of `id`.
     pub(crate) fn credit(&mut self, id: SubvolumeId, freed: Usage, metadata_bytes: u64) {
-        self.update(id, |subvolume| {
+        self.update_lineage(id, |subvolume| {
             let usage = &mut subvolume.usage;
             usage.bytes = usage.bytes.saturating_sub(freed.bytes);
             usage.inodes = usage.inodes.saturating_sub(freed.inodes);
             subvolume.metadata_bytes = subvolume.metadata_bytes.saturating_sub(metadata_bytes);
         });
+    }
+
+    fn update_lineage(&mut self, id: SubvolumeId, change: impl Fn(&mut Subvolume)) {
+        let mut id = self.resolve(id);
+        while id != SubvolumeId::NONE
+            && let Some(subvolume) = self.subvolumes.get_mut(&id)
+        {
+            change(subvolume);
+            id = subvolume.parent;
+        }
     }
 
     fn update(&mut self, id: SubvolumeId, change: impl FnOnce(&mut Subvolume)) {
@@ -199,6 +287,12 @@ impl SubvolumeTable {
 
     pub(crate) fn has_snapshots(&self, id: SubvolumeId) -> bool {
         self.snapshots(id).next().is_some()
+    }
+
+    /// The subvolumes in the [lineage](Self::lineage) of `id` that have snapshots.
+    pub(crate) fn with_snapshots_of(&self, id: SubvolumeId) -> Vec<SubvolumeId> {
+        let lineage = self.lineage(id).map(|subvolume| subvolume.id);
+        lineage.filter(|id| self.has_snapshots(*id)).collect()
     }
 
     pub(crate) fn snapshots(
@@ -312,4 +406,11 @@ impl SubvolumeTable {
             None => self.reclaims.remove(&id),
         };
     }
+}
+
+fn add_usage(subvolume: &mut Subvolume, added: Usage, metadata_bytes: u64) {
+    let usage = &mut subvolume.usage;
+    usage.bytes = usage.bytes.saturating_add(added.bytes);
+    usage.inodes = usage.inodes.saturating_add(added.inodes);
+    subvolume.metadata_bytes = subvolume.metadata_bytes.saturating_add(metadata_bytes);
 }

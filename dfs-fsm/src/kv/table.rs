@@ -42,6 +42,7 @@ pub enum TableId {
     History = 34,
     ChangeIndex = 35,
     ReclaimQueue = 36,
+    RemovedSubvolumes = 37,
 
     ChunkHeader = 40,
     ChunkNodeTotals = 41,
@@ -107,8 +108,8 @@ impl<K, V> Clone for TableSchema<K, V> {
 
 impl<K, V> Copy for TableSchema<K, V> {}
 
-/// A stored value: a protobuf message, so that fields can be added. Field 15 is reserved for the
-/// epoch of versioned records.
+/// A stored value: a protobuf message, so that fields can be added. Fields 15 and 31 are reserved
+/// for the history of versioned records.
 pub(crate) trait TableValue: Sized {
     fn encode(&self) -> Vec<u8>;
     /// Returns `None` if the bytes are not a valid record.

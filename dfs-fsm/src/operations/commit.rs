@@ -316,8 +316,8 @@ fn check_write_once(
     inode: &InodeUpdate,
     content: &FileContent,
 ) -> Result<(), ApplyError> {
-    match state.subvolumes().get(inode.subvolume) {
-        Some(subvolume) if subvolume.policy.write_once && !content.is_written_by(session) => {
+    match subvolume::write_once_origin(state, inode.subvolume) {
+        Some(subvolume) if !content.is_written_by(session) => {
             Err(ApplyError::WriteOnce {
                 ino: inode.ino(),
                 path: path::display(state, subvolume.root),
@@ -343,17 +343,17 @@ fn prepare_new_file<'a>(
         NewLink::Exclusive => Some(namespace::check_free(state, new.parent, &new.name)?),
         NewLink::Replacing { .. } => Some(check_replaceable(state, new)?),
     };
-    let subvolume = parent
-        .as_ref()
-        .and_then(|parent| state.subvolumes().get(subvolume::containing(state, parent)));
-    let is_write_once = subvolume.is_some_and(|subvolume| subvolume.policy.write_once);
+    let subvolume = parent.as_ref().map_or(SubvolumeId::NONE, |parent| {
+        subvolume::containing(state, parent)
+    });
+    let is_write_once = subvolume::write_once_origin(state, subvolume).is_some();
     let kind = InodeKind::File(FileContent {
         writer: is_write_once.then_some(context.session.0),
         ..FileContent::new(context.now_ns)
     });
     let mut inode = Inode {
         xattrs: initial_xattrs(&kind, &new.xattrs).map_err(|code| ApplyError::inode(code, ino))?,
-        subvolume: subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id),
+        subvolume,
         ..Inode::new(kind, new.mode, new.uid, new.gid, new.btime)
     };
     if let (NewLink::Replacing { umask }, Some(parent)) = (new.link, &parent) {
@@ -404,12 +404,12 @@ fn check_replaceable(state: &CoreState, new: &NewInode) -> Result<Inode, ApplyEr
         ));
     }
     // Unlike a rename, this is how a client overwrites a file.
-    match state.subvolumes().get(replaced.subvolume) {
-        Some(subvolume) if subvolume.policy.write_once => Err(ApplyError::WriteOnce {
+    match subvolume::write_once_origin(state, replaced.subvolume) {
+        Some(subvolume) => Err(ApplyError::WriteOnce {
             ino,
             path: path::display(state, subvolume.root),
         }),
-        Some(_) | None => Ok(dir),
+        None => Ok(dir),
     }
 }
 
@@ -428,7 +428,7 @@ fn check_superseded(
             .filter(|file| file.content().is_some())
             .ok_or(ApplyError::PreconditionFailed { ino })?;
         namespace::check_entry(state, parent, name)?;
-        if file.nlink == 1 && file.subvolume == subvolume {
+        if file.nlink == 1 && subvolume::assigned(state, &file) == subvolume {
             let usage = file.usage();
             freed.bytes = freed.bytes.saturating_add(usage.bytes);
             freed.inodes += usage.inodes;

@@ -2,7 +2,8 @@
 //!
 //! A version that a snapshot contains, and that its successor does not, was retired between the two.
 //! Deleting a snapshot therefore queues a scan of that part of the change index. The scan drops every
-//! version that no remaining snapshot contains, so the order of the deletions does not matter.
+//! entry that no remaining snapshot of the subvolume needs, so the order of the deletions does not
+//! matter. A version goes with its last entry.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::{
     records::{CHANGE_INDEX, ChangeEvent, ChangeKey, EXTENTS, FileExtent, LinkState, change_index},
     update::{
         refcount::{self, RefcountChanges},
-        versioned,
+        versioned::{self, OldVersion},
     },
 };
 
@@ -66,13 +67,15 @@ fn drop_if_unneeded(
     {
         return;
     }
-    if let Some(extent) = retired_extent(state, change) {
-        references.remove(extent, LinkState::Snapshot);
-    }
+    let extent = retired_extent(state, change);
     let tables = state.tables_mut();
     tables.delete(CHANGE_INDEX, change);
     if change.event == ChangeEvent::Retired {
-        versioned::forget(tables, change);
+        if versioned::release(tables, change) == OldVersion::Dropped
+            && let Some(extent) = extent
+        {
+            references.remove(extent, LinkState::Snapshot);
+        }
         change_index::forget_addition(tables, subvolume, written_in, change.table, &change.key);
     }
 }
@@ -97,14 +100,15 @@ pub(crate) fn exclusive_bytes(state: &CoreState, id: SnapshotId) -> u64 {
     let end = state.subvolumes().end_of(subvolume, id);
     let mut seen: BTreeMap<ChunkId, u64> = BTreeMap::new();
     let mut bytes = 0;
-    for (change, written_in) in
-        change_index::scan(state.tables(), &ChangeKey::after(subvolume, id), end)
+    let tables = state.tables();
+    for (change, written_in) in change_index::scan(tables, &ChangeKey::after(subvolume, id), end)
     {
         let oldest = state
             .subvolumes()
             .first_snapshot_in(subvolume, written_in..change.epoch);
         if oldest == Some(id)
             && let Some(extent) = retired_extent(state, &change)
+            && history::references_of(tables, &history::retired_value(tables, &change)) == 1
             && let Some(chunk) = state.chunk(extent.chunk)
             && chunk.refs() == u64::from(chunk.refs_from(LinkState::Snapshot))
         {

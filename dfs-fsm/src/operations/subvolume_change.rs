@@ -12,14 +12,16 @@ use crate::{
     error::ApplyError,
     query::{
         dentry, path, replication,
-        subvolume::{check_converted, containing, first_within},
+        subvolume::{check_converted, containing, nested_below},
     },
     records::{ClusterSettings, EventKind, Subvolume},
     update::{adoption, inode_update::InodeUpdate},
 };
 
-/// Maximum number of subvolumes. Some operations on the directories outside visit all of them.
+/// Maximum number of subvolumes. Creating or removing one, and removing a tree, visit all of them.
 const SUBVOLUMES_MAX: usize = 16_384;
+/// Maximum number of subvolumes that contain one inode. Every change of the inode visits them all.
+const SUBVOLUME_DEPTH_MAX: usize = 8;
 /// Maximum number of snapshots in the cluster. At least half of the slots stay free, so that the
 /// inode numbers of a deleted snapshot are not reused soon.
 const SNAPSHOTS_MAX: usize = SnapshotId::SLOTS as usize / 2;
@@ -94,21 +96,26 @@ fn create(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<Subvolume
         return Err(ApplyError::inode(ErrorCode::NotFound, root));
     }
     let path = path::display(state, root);
-    let enclosing = state.subvolumes().get(containing(state, &dir));
-    match enclosing.or_else(|| first_within(state, root)) {
-        Some(subvolume) if subvolume.root == root => return Ok(subvolume.id),
-        Some(subvolume) => {
-            let other = path::display(state, subvolume.root);
-            return Err(ApplyError::NestedSubvolume { path, other });
-        }
+    let parent = containing(state, &dir);
+    // Each conversion takes its inodes from the level above, so adjacent levels take turns.
+    match state.subvolumes().get(parent) {
+        Some(subvolume) if subvolume.root == root => return Ok(parent),
+        Some(subvolume) => check_converted(state, subvolume)?,
         None => {}
+    }
+    let children = nested_below(state, root, parent)
+        .map(|child| check_converted(state, child).map(|()| child.id))
+        .collect::<Result<Vec<_>, _>>()?;
+    if depth_between(state, parent, &children) > SUBVOLUME_DEPTH_MAX {
+        let limit = SUBVOLUME_DEPTH_MAX as u64;
+        return Err(ApplyError::SubvolumesTooDeep { path, limit });
     }
     if dentry::get(state, root, SNAPSHOT_DIRECTORY).is_some() {
         return Err(ApplyError::SnapshotNameInUse { path });
     }
     check_limit("subvolume", state.subvolumes().len(), SUBVOLUMES_MAX)?;
 
-    let id = state.subvolumes_mut().create(now_ns, root);
+    let id = state.subvolumes_mut().create(now_ns, root, parent, &children);
     adoption::adopt(state, &mut dir, id);
     dir.touch(state);
     dir.store(state);
@@ -116,6 +123,20 @@ fn create(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<Subvolume
     // A conflict leaves the subvolume converting, and the next step reports it.
     conversion::advance(state, id);
     Ok(id)
+}
+
+/// The greatest depth that results from a new subvolume between `parent` and `children`, which are
+/// sorted.
+fn depth_between(state: &CoreState, parent: SubvolumeId, children: &[SubvolumeId]) -> usize {
+    let subvolumes = state.subvolumes();
+    let enclosed = subvolumes.iter().map(|subvolume| subvolume.id).filter(|id| {
+        let mut lineage = subvolumes.lineage(*id);
+        lineage.any(|outer| children.binary_search(&outer.id).is_ok())
+    });
+    let depths = enclosed
+        .chain([parent])
+        .map(|id| subvolumes.lineage(id).count() + 1);
+    depths.fold(0, usize::max)
 }
 
 fn check_limit(kind: &str, count: usize, limit: usize) -> Result<(), ApplyError> {
@@ -129,7 +150,7 @@ fn check_limit(kind: &str, count: usize, limit: usize) -> Result<(), ApplyError>
 }
 
 /// Removes a subvolume without snapshots, if it exists. Its inodes and chunks keep the id, which
-/// from now on means that they are in no subvolume.
+/// from now on stands for the enclosing subvolume, or for none.
 fn remove(state: &mut CoreState, id: SubvolumeId) {
     let Some(root) = state.subvolumes().get(id).map(|subvolume| subvolume.root) else {
         return;

@@ -1,6 +1,6 @@
 //! Restores and drops trash entries. `update::retirement` describes their life cycle.
 
-use dfs_common::{InodeId, SubvolumeId, Timestamp, subvolume::Usage};
+use dfs_common::{InodeId, Timestamp, subvolume::Usage};
 
 use crate::{
     command::{ApplyResult, CommandReply},
@@ -50,10 +50,11 @@ pub(crate) fn restore(
     let entry = trash::get(state.tables(), id).ok_or(ApplyError::NotInTrash { id })?;
     let mut inode = InodeUpdate::load(state, id)?;
     let subvolume = subvolume::containing(state, &namespace::check_free(state, parent, name)?);
-    // Snapshots may need the inode to stay in its subvolume, and a tree cannot be assigned to
-    // another one in a single step.
+    // Snapshots may need the inode to stay within its subvolume, and a tree cannot be assigned to
+    // a nested one in a single step.
     let origin = subvolume::containing(state, &inode);
-    if origin != subvolume && (origin != SubvolumeId::NONE || inode.is_directory()) {
+    let can_join = !inode.is_directory() && state.subvolumes().is_within(subvolume, origin);
+    if origin != subvolume && !can_join {
         return Err(ApplyError::CrossSubvolume { ino: id, parent });
     }
     let bytes = inode.content().map_or(0, |file| file.allocated_bytes);

@@ -37,6 +37,15 @@ pub(crate) struct EpochField {
     pub(crate) written_in: u32,
 }
 
+/// The field that is appended to a version in the history, again with each change. The last one
+/// counts.
+#[derive(Message)]
+pub(crate) struct ReferencesField {
+    /// The number of entries that the version has in the change index, if that is not 1.
+    #[prost(uint32, optional, tag = "31")]
+    pub(crate) references: Option<u32>,
+}
+
 /// A record in the history.
 pub(crate) struct HistoricRecord<K, V> {
     pub(crate) key: K,
@@ -74,17 +83,30 @@ pub(crate) fn retired<K: Key, V: TableValue>(
     table: TableSchema<K, V>,
     change: &ChangeKey,
 ) -> (K, V) {
-    let key = history_key(table.id(), &change.key, change.epoch);
-    let Some(value) = tables.get_raw(TableId::History, &key) else {
-        tables.invalid(
-            TableId::ChangeIndex,
-            "a retired record is not in the history",
-        )
-    };
+    let value = retired_value(tables, change);
     (
         tables.decode_key(table.id(), &change.key),
         tables.decode_value(table.id(), &value),
     )
+}
+
+/// The stored bytes of the version that was retired by `change`.
+pub(crate) fn retired_value(tables: &Tables, change: &ChangeKey) -> RawBytes {
+    let key = history_key(change.table, &change.key, change.epoch);
+    tables.get_raw(TableId::History, &key).unwrap_or_else(|| {
+        tables.invalid(
+            TableId::ChangeIndex,
+            "a retired record is not in the history",
+        )
+    })
+}
+
+/// The number of subvolumes that keep a version in the history, given its stored bytes.
+pub(crate) fn references_of(tables: &Tables, value: &[u8]) -> u32 {
+    match ReferencesField::decode(value) {
+        Ok(field) => field.references.unwrap_or(1),
+        Err(_) => tables.invalid(TableId::History, "a reference count cannot be decoded"),
+    }
 }
 
 /// The version of a record at the end of `epoch`, and the epoch in which it was written. The result

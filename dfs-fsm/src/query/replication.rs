@@ -52,45 +52,68 @@ pub(crate) fn supporting_nodes(state: &CoreState, chunk: &ChunkRecord) -> Replic
 }
 
 /// Set in the subvolume id of a chunk that files in several subvolumes may reference. Its
-/// redundancy is at least the cluster's, so that a policy cannot endanger the files outside.
+/// redundancy is at least that of the cluster and of every enclosing subvolume, so that a policy
+/// cannot endanger the files outside.
 const SHARED_FLAG: u32 = 1 << 31;
 
 /// The subvolume whose policy the chunks with this id follow.
 pub(crate) fn governing(state: &CoreState, id: SubvolumeId) -> Option<&Subvolume> {
-    state.subvolumes().get(SubvolumeId(id.0 & !SHARED_FLAG))
+    state.subvolumes().lineage(without_flag(id)).next()
+}
+
+fn without_flag(id: SubvolumeId) -> SubvolumeId {
+    SubvolumeId(id.0 & !SHARED_FLAG)
+}
+
+/// The id that a chunk with `id` in `subvolume` would have in the enclosing subvolume.
+fn in_parent(subvolume: &Subvolume, id: SubvolumeId) -> SubvolumeId {
+    SubvolumeId(subvolume.parent.0 | id.0 & SHARED_FLAG)
 }
 
 /// The replication factor for the id of a subvolume, or for the one in a chunk record.
 pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
     let cluster = state.cluster().header().settings.replication;
-    match governing(state, id).and_then(|subvolume| subvolume.policy.replicas) {
-        Some(replicas) if id.0 & SHARED_FLAG == 0 => replicas,
-        Some(replicas) => replicas.max(cluster),
-        None => cluster,
+    factor_with(state, id, cluster)
+}
+
+/// Like [`factor_of`], if the factor of the cluster were `cluster`.
+pub(crate) fn factor_with(state: &CoreState, id: SubvolumeId, cluster: u32) -> u32 {
+    let lineage = state.subvolumes().lineage(without_flag(id));
+    let mut factors = lineage.filter_map(|subvolume| subvolume.policy.replicas);
+    if id.0 & SHARED_FLAG == 0 {
+        factors.next().unwrap_or(cluster)
+    } else {
+        factors.fold(cluster, u32::max)
     }
 }
 
 /// The scheme of cold chunks, for the same ids as [`factor_of`]; `None` if they stay replicated.
 pub(crate) fn scheme_of(state: &CoreState, id: SubvolumeId) -> Option<ErasureScheme> {
-    let header = state.cluster().header();
-    let cluster = header.erasure.mode.and_then(ErasureMode::scheme);
-    let own = governing(state, id).and_then(|subvolume| subvolume.policy.erasure.mode);
-    let cluster_replicas = assured_replicas(header.settings.replication, cluster);
-    match own {
+    let Some(subvolume) = governing(state, id) else {
+        let cluster = state.cluster().header().erasure;
+        return cluster.mode.and_then(ErasureMode::scheme);
+    };
+    let parent = in_parent(subvolume, id);
+    let inherited = scheme_of(state, parent);
+    match subvolume.policy.erasure.mode {
         Some(ErasureMode::On(scheme))
-            if id.0 & SHARED_FLAG != 0 && scheme.equivalent_replicas() < cluster_replicas =>
+            if id.0 & SHARED_FLAG != 0
+                && scheme.equivalent_replicas()
+                    < assured_replicas(factor_of(state, parent), inherited) =>
         {
-            cluster
+            inherited
         }
         Some(mode) => mode.scheme(),
-        None => cluster,
+        None => inherited,
     }
 }
 
 /// The age in seconds at which a chunk is cold, for the same ids as [`factor_of`].
 pub(crate) fn erasure_after_s(state: &CoreState, id: SubvolumeId) -> u32 {
-    governing(state, id)
-        .and_then(|subvolume| subvolume.policy.erasure.after_s)
+    let policy = state.subvolumes().policy_of(without_flag(id));
+    policy
+        .erasure
+        .after_s
         .or(state.cluster().header().erasure.after_s)
         .unwrap_or(ERASURE_AFTER_DEFAULT_S)
 }
@@ -101,16 +124,17 @@ fn assured_replicas(factor: u32, scheme: Option<ErasureScheme>) -> u32 {
 }
 
 /// The id for a chunk of `current` that a file in `joining` also references. The chunk follows the
-/// policy that tolerates more failures.
+/// policy that tolerates more failures, which is that of a nested subvolume if it is shared.
 pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeId) -> SubvolumeId {
+    let subvolumes = state.subvolumes();
+    let is_nested = subvolumes.is_within(joining, subvolumes.resolve(without_flag(current)));
     let current = SubvolumeId(current.0 | SHARED_FLAG);
     let joining = SubvolumeId(joining.0 | SHARED_FLAG);
-    let has_subvolume = governing(state, current).is_some();
     let strength = |id| {
         let factor = factor_of(state, id);
         (assured_replicas(factor, scheme_of(state, id)), factor)
     };
-    if has_subvolume && strength(current) >= strength(joining) {
+    if !is_nested && strength(current) >= strength(joining) {
         current
     } else {
         joining

@@ -1,13 +1,15 @@
 //! Subvolumes: directory trees with their own snapshots, quota and policy.
 //!
-//! Subvolumes are not nested. Every inode carries the id of its subvolume, and names cannot be moved
-//! or linked across a boundary, so an operation finds the rules that apply to it without walking up
-//! the tree, and the usage is a sum that each change of an inode updates. All names of an inode
-//! are in its subvolume.
+//! Every inode carries the id of its innermost subvolume, and names cannot be moved or linked across
+//! a boundary. An operation therefore finds the rules that apply to it by following a few parent ids
+//! in memory, without walking up the tree, and the usage is a sum that each change of an inode
+//! updates. All names of an inode are in its subvolume, except that of a subvolume's root.
+//!
+//! An inode that a conversion has yet to reach belongs to the parent of the converting subvolume.
 
 use std::collections::BTreeSet;
 
-use dfs_common::{InodeId, SubvolumeId, subvolume::Usage};
+use dfs_common::{InodeId, SubvolumeId, subvolume::{Quota, Usage}};
 
 use super::{dentry, inode, path};
 use crate::{
@@ -16,74 +18,98 @@ use crate::{
     records::{DentryKey, Inode, Subvolume},
 };
 
-/// The existing subvolume whose id an inode carries, or [`SubvolumeId::NONE`].
+/// The existing subvolume that the id in an inode stands for, or [`SubvolumeId::NONE`].
 pub(crate) fn assigned(state: &CoreState, inode: &Inode) -> SubvolumeId {
-    let subvolume = state.subvolumes().get(inode.subvolume);
-    subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
+    state.subvolumes().resolve(inode.subvolume)
 }
 
 /// Like [`assigned`], but also finds the subvolume of an inode that a conversion has yet to reach.
 pub(crate) fn containing(state: &CoreState, inode: &Inode) -> SubvolumeId {
     let id = assigned(state, inode);
     match inode.parent() {
-        Some(parent) if id == SubvolumeId::NONE && state.subvolumes().has_conversions() => {
-            path::ancestry(state, parent)
-                .map(|(_, dir)| assigned(state, &dir))
-                .find(|id| *id != SubvolumeId::NONE)
-                .unwrap_or(SubvolumeId::NONE)
-        }
+        Some(parent) if state.subvolumes().has_conversions_in(id) => path::ancestry(state, parent)
+            .map(|(_, dir)| assigned(state, &dir))
+            .find(|other| *other != id)
+            .filter(|other| state.subvolumes().is_within(*other, id))
+            .unwrap_or(id),
         Some(_) | None => id,
     }
 }
 
-/// A subvolume whose root is `dir` or below it. It costs a walk for each subvolume.
-pub(crate) fn first_within(state: &CoreState, dir: InodeId) -> Option<&Subvolume> {
-    let mut subvolumes = state.subvolumes().iter();
-    subvolumes.find(|subvolume| path::is_within(state, subvolume.root, dir))
+/// The outermost subvolumes below `dir`, which is in `subvolume`. It costs a walk for each child of
+/// `subvolume`.
+pub(crate) fn nested_below(
+    state: &CoreState,
+    dir: InodeId,
+    subvolume: SubvolumeId,
+) -> impl Iterator<Item = &Subvolume> {
+    let children = state.subvolumes().children(subvolume);
+    children.filter(move |child| path::is_within(state, child.root, dir))
 }
 
+/// Checks that a subvolume and all that enclose it may grow by `additional`. 0 always passes.
 pub(crate) fn check_quota(
     state: &CoreState,
     id: SubvolumeId,
     additional: Usage,
 ) -> Result<(), ApplyError> {
-    let Some(Subvolume {
-        root, usage, quota, ..
-    }) = state.subvolumes().get(id)
-    else {
-        return Ok(());
-    };
-    for (unit, limit, used, added) in [
-        ("bytes", quota.bytes, usage.bytes, additional.bytes),
-        ("inodes", quota.inodes, usage.inodes, additional.inodes),
-    ] {
-        if let Some(limit) = limit
-            && added > limit.saturating_sub(used)
-        {
-            return Err(ApplyError::QuotaExceeded {
-                path: path::display(state, *root),
-                limit,
-                unit: unit.to_owned(),
-            });
+    for subvolume in state.subvolumes().lineage(id) {
+        let Subvolume { usage, quota, .. } = subvolume;
+        for (unit, limit, used, added) in [
+            ("bytes", quota.bytes, usage.bytes, additional.bytes),
+            ("inodes", quota.inodes, usage.inodes, additional.inodes),
+        ] {
+            if let Some(limit) = limit
+                && added > limit.saturating_sub(used)
+            {
+                return Err(ApplyError::QuotaExceeded {
+                    path: path::display(state, subvolume.root),
+                    limit,
+                    unit: unit.to_owned(),
+                });
+            }
         }
     }
     Ok(())
 }
 
-/// Checks that the metadata of a subvolume may grow by `additional_bytes`. 0 always passes.
+/// Like [`check_quota`], for the limits on metadata.
 pub(crate) fn check_metadata_limit(
     state: &CoreState,
     id: SubvolumeId,
     additional_bytes: u64,
 ) -> Result<(), ApplyError> {
-    if let Some(subvolume) = state.subvolumes().get(id)
-        && let Some(limit) = subvolume.metadata_limit()
-        && additional_bytes > limit.saturating_sub(subvolume.metadata_bytes)
-    {
-        let path = path::display(state, subvolume.root);
-        return Err(ApplyError::MetadataLimitExceeded { path, limit });
+    for subvolume in state.subvolumes().lineage(id) {
+        if let Some(limit) = subvolume.metadata_limit()
+            && additional_bytes > limit.saturating_sub(subvolume.metadata_bytes)
+        {
+            let path = path::display(state, subvolume.root);
+            return Err(ApplyError::MetadataLimitExceeded { path, limit });
+        }
     }
     Ok(())
+}
+
+/// The usage that `subvolume` can reach while everything outside of it stays as it is.
+pub(crate) fn effective_quota(state: &CoreState, subvolume: &Subvolume) -> Quota {
+    let least = |limit_of: fn(Quota) -> Option<u64>, used_of: fn(Usage) -> u64| {
+        let lineage = state.subvolumes().lineage(subvolume.id);
+        let limits = lineage.filter_map(|outer| {
+            let others = used_of(outer.usage).saturating_sub(used_of(subvolume.usage));
+            Some(limit_of(outer.quota)?.saturating_sub(others))
+        });
+        limits.min()
+    };
+    Quota {
+        bytes: least(|quota| quota.bytes, |usage| usage.bytes),
+        inodes: least(|quota| quota.inodes, |usage| usage.inodes),
+    }
+}
+
+/// The innermost subvolume that makes the files in `id` write-once.
+pub(crate) fn write_once_origin(state: &CoreState, id: SubvolumeId) -> Option<&Subvolume> {
+    let mut lineage = state.subvolumes().lineage(id);
+    lineage.find(|subvolume| subvolume.policy.write_once)
 }
 
 /// Checks that detaching the directory `ino` leaves all subvolumes intact.
@@ -92,10 +118,14 @@ pub(crate) fn check_tree_removal(
     ino: InodeId,
     dir: &Inode,
 ) -> Result<(), ApplyError> {
-    let contained = match state.subvolumes().get(containing(state, dir)) {
+    let id = containing(state, dir);
+    let contained = match state.subvolumes().get(id) {
         Some(subvolume) if subvolume.root == ino => Some(subvolume),
-        Some(subvolume) => return check_converted(state, subvolume),
-        None => first_within(state, ino),
+        Some(subvolume) => {
+            check_converted(state, subvolume)?;
+            nested_below(state, ino, id).next()
+        }
+        None => nested_below(state, ino, id).next(),
     };
     match contained {
         Some(subvolume) => Err(ApplyError::TreeContainsSubvolume {
@@ -115,10 +145,9 @@ pub(crate) fn check_converted(state: &CoreState, subvolume: &Subvolume) -> Resul
 
 /// How long the content of a subvolume stays in the trash, in nanoseconds.
 pub(crate) fn trash_retention_of(state: &CoreState, id: SubvolumeId) -> i64 {
-    state
-        .subvolumes()
-        .get(id)
-        .and_then(|subvolume| subvolume.policy.trash_retention_ns)
+    let policy = state.subvolumes().policy_of(id);
+    policy
+        .trash_retention_ns
         .unwrap_or(state.trash().retention_ns())
 }
 

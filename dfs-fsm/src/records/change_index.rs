@@ -1,8 +1,10 @@
 //! The changes of each subvolume by epoch, so that comparing and deleting snapshots costs
 //! O(changes).
 //!
-//! The index has an entry for every record in the history. It also has one for every directory entry
-//! that was added after a snapshot, for as long as the entry and an older snapshot exist.
+//! A subvolume has an entry for every record in the history that its snapshots contain. It also has
+//! one for every directory entry that was added after a snapshot, for as long as the entry and an
+//! older snapshot exist. The changes in nested subvolumes are included, so one change can have an
+//! entry at each level, and a scan never depends on the number of subvolumes.
 
 use std::ops::Bound;
 

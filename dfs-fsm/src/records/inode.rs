@@ -7,14 +7,13 @@ use dfs_common::{
     XattrPresence,
     acl::{DEFAULT_ACL_XATTR, PosixAcl},
     commit::DirectoryClaim,
-    subvolume::Usage,
+    subvolume::{SubvolumePolicy, Usage},
 };
 use prost::Message;
 
 use super::{
     dentry::DentryKey,
     extent::ExtentMapId,
-    subvolume::Subvolume,
     time::{observed_ctime, seconds},
 };
 use crate::{
@@ -144,7 +143,7 @@ pub(crate) struct Inode {
     pub(crate) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Its first name. Further ones are in the table of links.
     pub(crate) name: Option<DentryKey>,
-    /// The id of a subvolume that no longer exists means [`SubvolumeId::NONE`].
+    /// The innermost subvolume. The id of one that was removed stands for the one that enclosed it.
     pub(crate) subvolume: SubvolumeId,
     /// The first epoch in which the inode was unreachable. Snapshots from then on do not need its
     /// records.
@@ -288,7 +287,12 @@ impl Inode {
         }
     }
 
-    pub(crate) fn attr(&self, ino: InodeId, subvolume: Option<&Subvolume>) -> Attr {
+    pub(crate) fn attr(
+        &self,
+        ino: InodeId,
+        subvolume: SubvolumeId,
+        policy: SubvolumePolicy,
+    ) -> Attr {
         let mut attr = Attr {
             ino,
             kind: self.file_kind(),
@@ -307,8 +311,8 @@ impl Inode {
             allocated_bytes: 0,
             allocated_blocks: 0,
             xattrs: XattrPresence::from_fn(|name| self.xattrs.contains_key(name)),
-            subvolume: subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id),
-            write_once: subvolume.is_some_and(|subvolume| subvolume.policy.write_once),
+            subvolume,
+            write_once: policy.write_once,
         };
         match &self.kind {
             InodeKind::File(content) => {
@@ -518,6 +522,7 @@ fn decode_times(numbers: &[i64]) -> Option<[Timestamp; 4]> {
 /// The snapshots that may need the records of an inode.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HistoryScope {
+    /// Those of this subvolume and of all that enclose it.
     pub(crate) subvolume: SubvolumeId,
     /// Snapshots from this epoch on do not need them.
     pub(crate) until: Option<SnapshotId>,

@@ -14,7 +14,7 @@ use crate::kv::{TableId, TableSchema, TableValue};
 pub(crate) const SNAPSHOTS: TableSchema<(SubvolumeId, SnapshotId), Arc<SnapshotRecord>> =
     TableSchema::new(TableId::Snapshots);
 
-/// A read-only view of a subvolume at one instant.
+/// A read-only view of a subvolume, and of those nested in it, at one instant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotRecord {
     /// Its id.

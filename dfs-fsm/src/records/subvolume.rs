@@ -19,6 +19,11 @@ pub(crate) const CONVERSION_QUEUE: TableSchema<(SubvolumeId, InodeId), Vec<u8>> 
 pub(crate) const SUBVOLUMES: TableSchema<SubvolumeId, Subvolume> =
     TableSchema::new(TableId::Subvolumes);
 
+/// Removed subvolume -> the id of the existing one that has taken over its inodes and chunks. A
+/// subvolume that was not nested has no record.
+pub(crate) const REMOVED_SUBVOLUMES: TableSchema<SubvolumeId, u32> =
+    TableSchema::new(TableId::RemovedSubvolumes);
+
 /// A directory tree with its own snapshots, quota and policy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subvolume {
@@ -26,13 +31,16 @@ pub struct Subvolume {
     pub id: SubvolumeId,
     /// Its top directory.
     pub root: InodeId,
-    /// The sum over its named inodes. Incomplete during the conversion.
+    /// The innermost subvolume that encloses it, or [`SubvolumeId::NONE`].
+    pub parent: SubvolumeId,
+    /// The sum over its named inodes and those of nested subvolumes. Incomplete during the
+    /// conversion.
     pub usage: Usage,
-    /// The estimated size of the records of its inodes, including the trash and garbage.
+    /// The estimated size of the records of the same inodes, and of the trash and garbage.
     pub metadata_bytes: u64,
     /// The limits on `usage`.
     pub quota: Quota,
-    /// Its settings.
+    /// Its own settings. See [`MetaState::policy_of`](crate::MetaState::policy_of).
     pub policy: SubvolumePolicy,
     /// The snapshots that the leader takes by itself.
     pub schedule: SnapshotSchedule,
@@ -44,12 +52,6 @@ pub struct Subvolume {
 }
 
 impl Subvolume {
-    /// Whether a policy sets the retention of its trash, which is then never evicted early.
-    #[must_use]
-    pub fn protects_trash(&self) -> bool {
-        self.policy.trash_retention_ns.is_some()
-    }
-
     /// The limit on `metadata_bytes`, which follows from the byte quota.
     #[must_use]
     pub fn metadata_limit(&self) -> Option<u64> {
@@ -93,6 +95,8 @@ struct StoredSubvolume {
     snapshots_generation: u64,
     #[prost(int64, tag = "9")]
     snapshots_changed_ns: i64,
+    #[prost(uint32, tag = "10")]
+    parent: u32,
     #[prost(uint64, tag = "12")]
     metadata_bytes: u64,
 }
@@ -102,6 +106,7 @@ impl TableValue for Subvolume {
         let stored = StoredSubvolume {
             id: self.id.0,
             root: self.root.0,
+            parent: self.parent.0,
             usage: Some(self.usage.into()),
             metadata_bytes: self.metadata_bytes,
             quota: Some(self.quota.into()),
@@ -119,6 +124,7 @@ impl TableValue for Subvolume {
         Some(Self {
             id: SubvolumeId(stored.id),
             root: InodeId(stored.root),
+            parent: SubvolumeId(stored.parent),
             usage: stored.usage?.into(),
             metadata_bytes: stored.metadata_bytes,
             quota: stored.quota?.into(),

@@ -599,6 +599,12 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         bytes: Some(750),
         inodes: Some(20),
     };
+    let nested = fixture.mkdir(session, root, "nested");
+    let created = fixture.must(Command::Subvolume(SubvolumeChange::Create { root: nested }));
+    let CommandReply::Subvolume { id: nested } = created else {
+        panic!("{created:?}")
+    };
+    fixture.must(Command::Subvolume(SubvolumeChange::Remove { id: nested }));
     let policy = SubvolumePolicy {
         replicas: Some(2),
         write_once: true,

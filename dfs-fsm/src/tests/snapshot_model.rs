@@ -39,6 +39,15 @@ fn original(ino: InodeId) -> InodeId {
     ino.snapshot_parts().map_or(ino, |(_, original)| original)
 }
 
+/// The attributes without what differs between a snapshot and the tree at its time.
+fn comparable(attr: Attr) -> Attr {
+    Attr {
+        ino: original(attr.ino),
+        subvolume: SubvolumeId::NONE,
+        ..attr
+    }
+}
+
 fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
     match dir {
         [] => name.to_vec(),
@@ -77,7 +86,7 @@ fn copy_tree(state: &MetaState, root: InodeId) -> TreeCopy {
         assert!(state.extents(ino, 130).eq(tail));
         let ino = original(ino);
         let copy = tree.entry(ino).or_insert(InodeCopy {
-            attr: Attr { ino, ..attr },
+            attr: comparable(attr),
             extents,
             entries,
             paths: BTreeSet::new(),
@@ -110,8 +119,8 @@ struct SnapshotHistory {
     fixture: Fixture,
     store: MemoryStore,
     session: SessionId,
-    /// The directories that become subvolumes.
-    roots: [InodeId; 2],
+    /// The directories that become subvolumes, on four levels.
+    roots: [InodeId; 5],
     snapshots: BTreeMap<SnapshotId, (InodeId, TreeCopy)>,
     last_chunk: u8,
 }
@@ -121,13 +130,14 @@ impl SnapshotHistory {
         let mut fixture = Fixture::new();
         let session = fixture.session(1);
         fixture.must(Command::SetTrashRetention { retention_ns: 1 });
-        let roots = ["x", "y"].map(|name| fixture.mkdir(session, ROOT, name));
-        // The second subvolume is created later, from a tree that takes several steps to convert.
-        for outer in NAMES {
-            let dir = fixture.mkdir(session, roots[1], outer);
-            fixture.mkdir(session, dir, "a");
+        let [x, y] = ["x", "y"].map(|name| fixture.mkdir(session, ROOT, name));
+        // The other subvolumes are created later, from trees that take several steps to convert.
+        let [(nested, innermost), ..] = NAMES.map(|outer| {
+            let dir = fixture.mkdir(session, y, outer);
             fixture.publish(session, dir, "b", &[1]);
-        }
+            (dir, fixture.mkdir(session, dir, "a"))
+        });
+        let roots = [x, y, nested, innermost, ROOT];
         fixture.must(Command::Subvolume(SubvolumeChange::Create {
             root: roots[0],
         }));
@@ -151,14 +161,15 @@ impl SnapshotHistory {
     }
 
     fn subvolume_change(&self, raw: &RawStep) -> SubvolumeChange {
-        let root = self.roots[usize::from(raw[2] % 2)];
-        let Some(subvolume) = self.state().subvolume_of(root) else {
+        let root = self.roots[usize::from(raw[2]) % self.roots.len()];
+        let subvolume = self.state().subvolume_of(root);
+        let Some(subvolume) = subvolume.filter(|subvolume| subvolume.root == root) else {
             return SubvolumeChange::Create { root };
         };
         let id = subvolume.id;
         let snapshots: Vec<_> = self.snapshots.keys().copied().collect();
         match (raw[1] % 16, pick(&snapshots, raw[3])) {
-            (0, _) => SubvolumeChange::Remove { id },
+            (0 | 8, _) => SubvolumeChange::Remove { id },
             _ if subvolume.is_converting() => SubvolumeChange::Convert { id },
             (1, _) => SubvolumeChange::SetQuota {
                 id,
@@ -196,8 +207,8 @@ impl SnapshotHistory {
         let trashed = pick(&trash, raw[3]).unwrap_or(ROOT);
         let offset = u64::from(raw[2]);
 
-        let op = match raw[0] % 32 {
-            0..7 => return self.change_subvolume(self.subvolume_change(raw)),
+        let op = match raw[0] % 40 {
+            0..7 | 32..40 => return self.change_subvolume(self.subvolume_change(raw)),
             7 => return drop(self.fixture.must(Command::DropTrash { ids: vec![trashed] })),
             8 | 9 => return self.fixture.release(),
             10 => return self.compact(file),
@@ -342,7 +353,7 @@ impl SnapshotHistory {
             } else {
                 new
             };
-            assert_eq!(Attr { ino, ..change.attr }, tree[&ino].attr);
+            assert_eq!(comparable(change.attr), tree[&ino].attr);
             assert!(tree[&ino].paths.contains(&change.path));
             let path = (change.kind != ChangeKind::Modified).then_some(change.path);
             assert!(
@@ -396,14 +407,13 @@ impl SnapshotHistory {
             .map(|extent| extent.chunk)
             .collect();
         assert!(state.chunks(None).map(|(id, _)| id).eq(used));
-        let mut usage = BTreeMap::<SubvolumeId, Usage>::new();
-        for InodeCopy { attr, .. } in tree.values() {
-            let usage = usage.entry(attr.subvolume).or_default();
-            usage.bytes += attr.allocated_bytes;
-            usage.inodes += 1;
-        }
         for subvolume in state.subvolumes() {
-            assert_eq!(subvolume.usage, usage[&subvolume.id]);
+            let tree = copy_tree(state, subvolume.root);
+            let usage = Usage {
+                bytes: tree.values().map(|copy| copy.attr.allocated_bytes).sum(),
+                inodes: tree.len() as u64,
+            };
+            assert!(subvolume.is_converting() || subvolume.usage == usage);
         }
     }
 }
@@ -412,7 +422,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 10, max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn snapshots_equal_copies_of_the_tree(steps in prop::collection::vec(any::<RawStep>(), 1..120)) {
+    fn snapshots_equal_copies_of_the_tree(steps in prop::collection::vec(any::<RawStep>(), 1..160)) {
         let mut history = SnapshotHistory::new();
         for raw in &steps {
             history.step(raw);

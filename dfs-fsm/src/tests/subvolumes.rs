@@ -1,4 +1,4 @@
-//! The rules of subvolumes: boundaries, conversion, snapshots, quotas, policies and removed trees.
+//! The rules of subvolumes: boundaries, conversion, nesting, snapshots, quotas, policies and removed trees.
 
 use dfs_common::{
     CredentialId, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
@@ -70,6 +70,12 @@ impl SubvolumeFixture {
     fn set_policy(&mut self, policy: SubvolumePolicy) {
         let id = self.id;
         change(&mut self.fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+    }
+
+    /// Creates an empty subvolume in `/data`.
+    fn nest(&mut self, name: &str) -> (InodeId, SubvolumeId) {
+        let root = self.fixture.mkdir(self.session, self.root, name);
+        (root, mark(&mut self.fixture, root))
     }
 
     fn publish(&mut self, name: &str, chunks: &[u8]) -> InodeId {
@@ -220,10 +226,145 @@ fn names_do_not_cross_boundaries() {
         assert_eq!(data.code(op), ErrorCode::CrossDevice);
     }
     data.ok(rename((ROOT, "data"), (ROOT, "renamed")));
-    let nested = data.fixture.mkdir(data.session, data.root, "d");
-    for root in [ROOT, nested] {
+}
+
+#[test]
+fn snapshot_covers_nested_subvolumes_even_after_their_removal() {
+    let mut data = SubvolumeFixture::new();
+    let (home, inner) = data.nest("home");
+    let file = data.fixture.publish(data.session, home, "f", &[1]).ino;
+    let outer_snapshot = data.snapshot("s");
+    assert_eq!(data.fixture.state.snapshots(inner).count(), 0);
+    let Ok(CommandReply::Snapshot { id: inner_snapshot }) =
+        change(&mut data.fixture, create_snapshot(inner, "s", 1))
+    else {
+        panic!("the name is free in the nested subvolume")
+    };
+    data.ok(commit(replacing(file, &[stored(2, &[1, 2, 3])])));
+    let exclusive = |data: &SubvolumeFixture| data.fixture.state.exclusive_bytes(outer_snapshot);
+    assert_eq!(exclusive(&data), 0);
+
+    let snapshot = inner_snapshot;
+    change(&mut data.fixture, SubvolumeChange::DeleteSnapshot { snapshot }).unwrap();
+    data.fixture.reclaim();
+    change(&mut data.fixture, SubvolumeChange::Remove { id: inner }).unwrap();
+    assert_eq!(data.fixture.content(file.in_snapshot(outer_snapshot)), [1]);
+    assert_eq!(exclusive(&data), 100);
+    data.ok(rename((home, "f"), (data.root, "f")));
+}
+
+#[test]
+fn snapshot_of_a_nested_subvolume_does_not_expose_the_enclosing_one() {
+    let mut data = SubvolumeFixture::new();
+    let secret = data.publish("secret", &[1]);
+    let (_, inner) = data.nest("home");
+    let Ok(CommandReply::Snapshot { id }) = change(&mut data.fixture, create_snapshot(inner, "s", 1))
+    else {
+        panic!("the subvolume is converted")
+    };
+    let attr = data.fixture.state.getattr(secret.in_snapshot(id));
+    assert_eq!(attr, Err(ErrorCode::NotFound));
+}
+
+#[test]
+fn quota_bounds_all_nested_subvolumes_together() {
+    let mut data = SubvolumeFixture::new();
+    let (one, one_id) = data.nest("one");
+    let (two, two_id) = data.nest("two");
+    for (id, bytes) in [(data.id, 300), (one_id, 200), (two_id, 200)] {
+        let quota = Quota {
+            bytes: Some(bytes),
+            inodes: None,
+        };
+        change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
+    }
+    let first = data.fixture.publish(data.session, one, "f", &[1, 2]).ino;
+    let second = data.fixture.publish(data.session, two, "f", &[3]).ino;
+    assert_eq!(data.usage().bytes, 300);
+    for (file, full) in [(first, "/data/one"), (second, "/data")] {
+        let append = appending(FileCommit::new(file), &[stored(4, &[1, 2, 3])]);
+        let error = data.fixture.run(data.session, commit(append)).unwrap_err();
+        assert!(matches!(error, ApplyError::QuotaExceeded { path, .. } if path == full));
+    }
+    let state = &data.fixture.state;
+    let quota = state.effective_quota(state.subvolume(two_id).unwrap());
+    assert_eq!(quota.bytes, Some(100));
+}
+
+#[test]
+fn nested_subvolume_inherits_the_settings_that_it_lacks() {
+    let mut data = SubvolumeFixture::new();
+    let (home, id) = data.nest("home");
+    let file = data.fixture.publish(data.session, home, "f", &[1, 2]).ino;
+    let mut clone = data.fixture.new_file(data.session, data.root, "clone");
+    clone.edits.push(copy(file, 0, 0, 100));
+    data.ok(commit(clone));
+    data.set_policy(SubvolumePolicy {
+        replicas: Some(5),
+        write_once: true,
+        trash_retention_ns: Some(7),
+        ..SubvolumePolicy::default()
+    });
+    let wanted = |data: &SubvolumeFixture| {
+        let state = &data.fixture.state;
+        [1, 2].map(|n| state.redundancy_of(&state.chunk(chunk_id(n)).unwrap()).wanted)
+    };
+    assert_eq!(wanted(&data), [5, 5]);
+
+    let policy = SubvolumePolicy {
+        replicas: Some(1),
+        ..SubvolumePolicy::default()
+    };
+    change(&mut data.fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+    assert_eq!(wanted(&data), [5, 1]);
+    assert_eq!(data.fixture.state.trash_retention_of(id), 7);
+    assert_eq!(data.code(commit(replacing(file, &[]))), ErrorCode::NotPermitted);
+
+    change(&mut data.fixture, SubvolumeChange::Remove { id }).unwrap();
+    assert_eq!(wanted(&data), [5, 5]);
+    assert_eq!(data.code(commit(replacing(file, &[]))), ErrorCode::NotPermitted);
+}
+
+#[test]
+fn trashed_file_is_restored_into_a_nested_subvolume_but_not_out_of_it() {
+    let mut data = SubvolumeFixture::new();
+    data.fixture
+        .must(Command::SetTrashRetention { retention_ns: 1 });
+    let file = data.publish("f", &[1]);
+    data.ok(unlink(data.root, "f"));
+    let (home, _) = data.nest("home");
+    let restore = |parent| FsOp::Restore {
+        id: file,
+        parent,
+        name: "f".into(),
+    };
+    data.ok(restore(home));
+    data.ok(unlink(home, "f"));
+    assert_eq!(data.code(restore(data.root)), ErrorCode::CrossDevice);
+}
+
+#[test]
+fn tree_with_a_nested_subvolume_cannot_be_removed() {
+    let mut data = SubvolumeFixture::new();
+    let top = data.fixture.mkdir(data.session, data.root, "top");
+    let home = data.fixture.mkdir(data.session, top, "home");
+    mark(&mut data.fixture, home);
+    let code = data.code(remove_tree(data.root, "top"));
+    assert_eq!(code, ErrorCode::NotPermitted);
+}
+
+#[test]
+fn depth_of_subvolumes_is_limited() {
+    let mut data = SubvolumeFixture::new();
+    let mut dir = data.root;
+    for _ in 1..8 {
+        dir = data.fixture.mkdir(data.session, dir, "d");
+        mark(&mut data.fixture, dir);
+    }
+    let deepest = data.fixture.mkdir(data.session, dir, "d");
+    for root in [ROOT, deepest] {
         let result = change(&mut data.fixture, SubvolumeChange::Create { root });
-        assert!(matches!(result, Err(ApplyError::NestedSubvolume { .. })));
+        assert!(matches!(result, Err(ApplyError::SubvolumesTooDeep { .. })));
     }
 }
 

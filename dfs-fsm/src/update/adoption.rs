@@ -7,7 +7,7 @@ use dfs_common::{ChunkId, SubvolumeId};
 use super::{chunk_store, inode_update::InodeUpdate};
 use crate::{
     core_state::CoreState,
-    query::{extent, replication, subvolume::assigned},
+    query::{extent, replication},
     records::{ADOPTIONS, Adoption, CONVERSION_QUEUE, ExtentMapId},
 };
 
@@ -22,9 +22,10 @@ fn adopt_chunk(state: &mut CoreState, id: ChunkId, references: u64, subvolume: S
     });
 }
 
-/// Assigns an inode and its chunks to `subvolume`, unless it is already assigned to one.
+/// Assigns an inode and its chunks to `subvolume`, unless it already belongs to that or to one nested
+/// in it. Otherwise it must belong to one that encloses `subvolume`, or to none.
 pub(crate) fn adopt(state: &mut CoreState, inode: &mut InodeUpdate, subvolume: SubvolumeId) {
-    if subvolume == SubvolumeId::NONE || assigned(state, inode) != SubvolumeId::NONE {
+    if state.subvolumes().is_within(inode.subvolume, subvolume) {
         return;
     }
     inode.subvolume = subvolume;

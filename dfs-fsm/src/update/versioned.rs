@@ -5,12 +5,12 @@ use prost::Message;
 
 use crate::{
     core_state::CoreState,
-    kv::{Key, TableId, TableSchema, TableValue, Tables, encode_key},
-    query::history::{self, EpochField},
+    kv::{Key, RawBytes, TableId, TableSchema, TableValue, Tables, encode_key},
+    query::history::{self, EpochField, ReferencesField},
     records::{ChangeEvent, ChangeKey, HistoryScope, change_index},
 };
 
-/// Whether a change has copied the previous version of a record to the history.
+/// Whether the history has the previous version of a record after a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OldVersion {
     Dropped,
@@ -45,10 +45,10 @@ pub(super) fn note_added<K: Key, V: TableValue>(
     scope: HistoryScope,
     key: &K,
 ) {
-    if state.subvolumes().has_snapshots(scope.subvolume) {
-        let epoch = state.subvolumes().epoch();
+    let epoch = state.subvolumes().epoch();
+    for subvolume in state.subvolumes().with_snapshots_of(scope.subvolume) {
         let change = ChangeKey::new(
-            scope.subvolume,
+            subvolume,
             epoch,
             ChangeEvent::Added,
             table.id(),
@@ -73,8 +73,8 @@ pub(super) fn delete<K: Key, V: TableValue>(
 
 /// Copies the current version of a record to the history if a snapshot contains it.
 fn preserve(state: &mut CoreState, scope: HistoryScope, table: TableId, key: &[u8]) -> OldVersion {
-    let subvolume = scope.subvolume;
-    if !state.subvolumes().has_snapshots(subvolume) {
+    let subvolumes = state.subvolumes().with_snapshots_of(scope.subvolume);
+    if subvolumes.is_empty() {
         return OldVersion::Dropped;
     }
     let Some(value) = state.tables().get_raw(table, key) else {
@@ -82,27 +82,49 @@ fn preserve(state: &mut CoreState, scope: HistoryScope, table: TableId, key: &[u
     };
     let since = history::epoch_of(state.tables(), table, &value);
     let until = scope.until.unwrap_or(state.subvolumes().epoch());
-    if state
-        .subvolumes()
-        .first_snapshot_in(subvolume, since..until)
-        .is_none()
-    {
-        change_index::forget_addition(state.tables_mut(), subvolume, since, table, key);
-        return OldVersion::Dropped;
+    let mut references = 0;
+    for subvolume in subvolumes {
+        let snapshot = state
+            .subvolumes()
+            .first_snapshot_in(subvolume, since..until);
+        if snapshot.is_some() {
+            let change = ChangeKey::new(subvolume, until, ChangeEvent::Retired, table, key);
+            change_index::insert(state.tables_mut(), &change, since);
+            references += 1;
+        } else {
+            change_index::forget_addition(state.tables_mut(), subvolume, since, table, key);
+        }
     }
-    let tables = state.tables_mut();
-    tables.set_raw(
-        TableId::History,
-        &history::history_key(table, key, until),
-        Some(value),
-    );
-    let change = ChangeKey::new(subvolume, until, ChangeEvent::Retired, table, key);
-    change_index::insert(tables, &change, since);
+    let value = match references {
+        0 => return OldVersion::Dropped,
+        1 => value,
+        _ => with_references(&value, references),
+    };
+    let key = history::history_key(table, key, until);
+    state
+        .tables_mut()
+        .set_raw(TableId::History, &key, Some(value));
     OldVersion::Preserved
 }
 
-/// Deletes the version that was retired by `change`.
-pub(crate) fn forget(tables: &mut Tables, change: &ChangeKey) {
+/// Drops the reference of one subvolume to the version that was retired by `change`, and deletes the
+/// version with the last one.
+pub(crate) fn release(tables: &mut Tables, change: &ChangeKey) -> OldVersion {
+    let value = history::retired_value(tables, change);
     let key = history::history_key(change.table, &change.key, change.epoch);
-    tables.set_raw(TableId::History, &key, None);
+    let references = history::references_of(tables, &value);
+    if references <= 1 {
+        tables.set_raw(TableId::History, &key, None);
+        return OldVersion::Dropped;
+    }
+    let value = with_references(&value, references - 1);
+    tables.set_raw(TableId::History, &key, Some(value));
+    OldVersion::Preserved
+}
+
+fn with_references(value: &[u8], references: u32) -> RawBytes {
+    let field = ReferencesField {
+        references: Some(references),
+    };
+    [value, &field.encode_to_vec()].concat().into()
 }

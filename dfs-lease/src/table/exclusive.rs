@@ -279,13 +279,16 @@ impl ExclusiveTracker {
             .map(|(id, mode)| (*id, *mode))
     }
 
-    /// Whether `session` may have logged changes in `subvolume`.
-    pub(super) fn writes_behind_in(&self, session: SessionId, subvolume: SubvolumeId) -> bool {
-        let granted = self
-            .tenures
-            .get(&session)
-            .and_then(|tenure| tenure.subvolumes.get(&subvolume));
-        granted.or(self.inherited.get(&session)) == Some(&ExclusiveMode::WriteBehind)
+    /// Whether `session` may have logged changes in a subvolume that `includes` accepts.
+    pub(super) fn writes_behind_in(
+        &self,
+        session: SessionId,
+        includes: impl Fn(SubvolumeId) -> bool,
+    ) -> bool {
+        self.inherited.get(&session) == Some(&ExclusiveMode::WriteBehind)
+            || self
+                .subvolumes(session)
+                .any(|(id, mode)| mode == ExclusiveMode::WriteBehind && includes(id))
     }
 
     pub(super) fn directory_count(&self, session: SessionId) -> usize {

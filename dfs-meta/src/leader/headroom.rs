@@ -2,7 +2,8 @@
 //!
 //! A change that a client has logged must not fail for lack of space. Instead of counting
 //! reservations, the leader grants exclusive leases only while the quota and the cluster have room for
-//! the full logs of all holders, and recalls them before that room is used up.
+//! the full logs of all holders, and recalls them before that room is used up. A quota keeps room for
+//! the holders in all subvolumes that it encloses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use dfs_common::{
     commit::{
         LOCAL_RESERVATIONS_MAX, LOGGED_BYTES_MAX, LOGGED_CHANGES_MAX, LOGGED_METADATA_BYTES_MAX,
     },
-    subvolume::Usage,
+    subvolume::{Quota, Usage},
 };
 use dfs_fsm::MetaState;
 use dfs_lease::ExclusiveMode;
@@ -73,12 +74,8 @@ pub(crate) fn grantable_mode(
 ) -> Option<ExclusiveMode> {
     let metadata = &leader.term.snapshot();
     let writes_behind = metadata.session(session)?.writes_behind;
-    if writes_behind {
-        let mut holders = leader.leases.writing_behind_in(subvolume);
-        holders.retain(|holder| *holder != session);
-        if fits_logs(leader, metadata, subvolume, holders.len() + 1) {
-            return Some(ExclusiveMode::WriteBehind);
-        }
+    if writes_behind && fits_logs(leader, metadata, subvolume, Some(session)) {
+        return Some(ExclusiveMode::WriteBehind);
     }
     fits_names(metadata, subvolume).then_some(ExclusiveMode::Names)
 }
@@ -93,6 +90,9 @@ pub(crate) async fn make_room(
         bytes: growth.bytes.min(GROWTH_MAX),
         inodes: growth.inodes.min(GROWTH_MAX),
     };
+    let metadata = leader.term.snapshot();
+    let lineages = subvolumes.into_iter().flat_map(|id| metadata.lineage(id));
+    let subvolumes = lineages.map(|subvolume| subvolume.id).collect();
     let pending = &leader.pending_growth;
     pending.update(&subvolumes, growth, u64::wrapping_add);
     let guard = GrowthGuard {
@@ -102,11 +102,9 @@ pub(crate) async fn make_room(
     };
     let mut displaced = Vec::new();
     for subvolume in &guard.subvolumes {
-        let holders = leader.leases.writing_behind_in(*subvolume);
-        if !holders.is_empty() && !fits_quota(leader, *subvolume, holders.len()) {
-            displaced.extend(holders);
-        }
+        displaced.extend(holders_without_room(leader, &metadata, *subvolume, None));
     }
+    drop(metadata);
     let wait = leader.leases.recall_exclusive(displaced);
     leader.leases.wait_exclusive(wait).await;
     guard
@@ -118,7 +116,7 @@ pub(super) fn review(leader: &Leader) {
     for ((subvolume, mode), holders) in leader.leases.exclusive_users() {
         let fits = match mode {
             ExclusiveMode::Names => fits_names(&metadata, subvolume),
-            ExclusiveMode::WriteBehind => fits_logs(leader, &metadata, subvolume, holders.len()),
+            ExclusiveMode::WriteBehind => fits_logs(leader, &metadata, subvolume, None),
         };
         if !fits {
             leader.leases.recall_exclusive(holders);
@@ -139,18 +137,52 @@ fn fits_names(metadata: &MetaState, subvolume: SubvolumeId) -> bool {
         && metadata.check_quota(subvolume, names).is_ok()
 }
 
+/// Whether there is room for the logs of all holders in `subvolume`, and for that of `applicant`.
 fn fits_logs(
     leader: &Leader,
     metadata: &MetaState,
     subvolume: SubvolumeId,
-    holders: usize,
+    applicant: Option<SessionId>,
 ) -> bool {
-    let bytes = holders as u64 * LOGS_PER_HOLDER * LOGGED_BYTES_MAX;
+    let holders = holders_in(leader, |id| id == subvolume, applicant);
+    let bytes = holders.len() as u64 * LOGS_PER_HOLDER * LOGGED_BYTES_MAX;
     fits_names(metadata, subvolume)
-        && fits_quota(leader, subvolume, holders)
+        && metadata
+            .lineage(subvolume)
+            .all(|outer| holders_without_room(leader, metadata, outer.id, applicant).is_empty())
         && leader.unlinked_excess().check(subvolume).is_ok()
         && leader.term.raft().member_admin().disk_shortage().is_none()
         && leader.placement.has_space(metadata, subvolume, bytes)
+}
+
+fn holders_in(
+    leader: &Leader,
+    includes: impl Fn(SubvolumeId) -> bool,
+    applicant: Option<SessionId>,
+) -> Vec<SessionId> {
+    let mut holders = leader.leases.writing_behind_in(includes);
+    holders.extend(applicant.filter(|session| !holders.contains(session)));
+    holders
+}
+
+/// Returns `applicant` and the holders within the subvolume `id`, unless its quota has room for
+/// their logs.
+fn holders_without_room(
+    leader: &Leader,
+    metadata: &MetaState,
+    id: SubvolumeId,
+    applicant: Option<SessionId>,
+) -> Vec<SessionId> {
+    let subvolume = metadata.subvolume(id);
+    if subvolume.is_none_or(|subvolume| subvolume.quota == Quota::default()) {
+        return Vec::new();
+    }
+    let is_within = |other| metadata.is_within_subvolume(other, id);
+    let holders = holders_in(leader, is_within, applicant);
+    if holders.is_empty() || fits_quota(leader, id, holders.len()) {
+        return Vec::new();
+    }
+    holders
 }
 
 fn fits_quota(leader: &Leader, id: SubvolumeId, holders: usize) -> bool {

@@ -356,9 +356,12 @@ impl LeaseManager {
         self.with_table(|table, _| table.writing_behind().clone())
     }
 
-    /// Returns the sessions that may have logged changes in `subvolume`.
-    pub(crate) fn writing_behind_in(&self, subvolume: SubvolumeId) -> Vec<SessionId> {
-        self.with_table(|table, _| table.writing_behind_in(subvolume).collect())
+    /// Returns the sessions that may have logged changes in a subvolume that `includes` accepts.
+    pub(crate) fn writing_behind_in(
+        &self,
+        includes: impl Fn(SubvolumeId) -> bool,
+    ) -> Vec<SessionId> {
+        self.with_table(|table, _| table.writing_behind_in(includes).collect())
     }
 
     /// Returns the sessions with exclusive leases, by their subvolume and mode.

@@ -92,7 +92,8 @@ impl ChunkAllocator {
             return Err(LeaderError::SessionExpired { session }.into());
         }
         let quota_remaining_bytes = metadata.subvolume(subvolume).and_then(|subvolume| {
-            Some(subvolume.quota.bytes?.saturating_sub(subvolume.usage.bytes))
+            let limit = metadata.effective_quota(subvolume).bytes?;
+            Some(limit.saturating_sub(subvolume.usage.bytes))
         });
         if quota_remaining_bytes.is_some_and(|remaining| additional_bytes > remaining) {
             let additional = Usage {

@@ -49,11 +49,7 @@ pub(crate) async fn change(
                 write_quorum,
             },
         ))?;
-    let wanted = |id: SubvolumeId| {
-        let subvolume = metadata.subvolume(id);
-        let policy = subvolume.and_then(|subvolume| subvolume.policy.replicas);
-        policy.unwrap_or(replication)
-    };
+    let wanted = |id: SubvolumeId| metadata.replication_with(id, replication);
     let report = leader.redundancy.report(&metadata).await?;
     let demand = ReplicaDemand {
         bytes_by_factor: metadata

@@ -97,11 +97,14 @@ pub(super) fn upload_limit(state: &MetaState, caller: &Caller) -> Option<v1::Upl
             bytes: TRANSIENT_BYTES_MIN,
         });
     };
-    let subvolume = state.subvolume_of(root)?;
-    Some(v1::UploadLimit {
-        subvolume: subvolume.id.0,
-        bytes: subvolume.transient_limit()?,
-    })
+    let lineage = state.lineage(state.subvolume_of(root)?.id);
+    let limits = lineage.filter_map(|subvolume| {
+        Some(v1::UploadLimit {
+            subvolume: subvolume.id.0,
+            bytes: subvolume.transient_limit()?,
+        })
+    });
+    limits.min_by_key(|limit| limit.bytes)
 }
 
 /// Fails if the caller's credential is read-only.

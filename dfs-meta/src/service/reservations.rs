@@ -67,7 +67,7 @@ pub(super) async fn handle_reserve_name(
         state
             .subvolume_of(reservation.parent)
             .map_or((SubvolumeId::NONE, false), |subvolume| {
-                (subvolume.id, subvolume.policy.write_once)
+                (subvolume.id, state.policy_of(subvolume.id).write_once)
             })
     });
     Ok(v1::ReserveNameResponse {

@@ -272,6 +272,7 @@ fn subvolume_to_wire(
         metadata_bytes: subvolume.metadata_bytes,
         metadata_limit_bytes: subvolume.metadata_limit(),
         policy: Some(subvolume.policy.into()),
+        combined_policy: Some(state.policy_of(id).into()),
         effective_replicas: state.replication_of(id),
         effective_write_quorum: state.write_quorum_in(id),
         effective_trash_retention_ns: state.trash_retention_of(id),

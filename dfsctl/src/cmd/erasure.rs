@@ -94,7 +94,7 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
     let mut subject = "the cluster".to_owned();
     // A subvolume with its own number of replicas may lose more than the cluster.
     for subvolume in dfs.admin().list_subvolumes().await? {
-        let own = policy_of(subvolume.policy.unwrap_or_default().erasure);
+        let own = policy_of(subvolume.combined_policy.unwrap_or_default().erasure);
         let [now, then] = [before, after].map(|settings| {
             let settings = settings.overridden_by(own);
             settings.tolerated_failures(subvolume.effective_replicas)

@@ -8,6 +8,7 @@ use std::{ffi::OsString, slice, time::Duration};
 use clap::{ArgGroup, Args, Subcommand};
 use dfs_admin::{
     connection::Connection,
+    erasure::ErasureSettings,
     error::CliError,
     format::{escape, pluralize},
     path::cluster_path,
@@ -15,6 +16,7 @@ use dfs_admin::{
     subvolume::{self, PolicyView, SubvolumeView},
 };
 use dfs_common::{
+    InodeId,
     erasure::{ErasureMode, ErasurePolicy},
     units::HumanDuration,
 };
@@ -53,7 +55,7 @@ pub enum PolicyCommand {
     /// List all policies
     #[command(after_help = examples!["dfsctl policy list"])]
     List,
-    /// Return to the settings of the cluster
+    /// Return to the settings of the enclosing subvolume or of the cluster
     #[command(after_help = examples![
         "dfsctl policy clear /scratch",
         "dfsctl policy clear /archive --write-once",
@@ -85,7 +87,7 @@ pub struct SetArgs {
     /// Store cold data in stripes of K data chunks and M parity chunks, such as 4+2; or off
     #[arg(long, value_name = "K+M", group = "settings")]
     pub erasure: Option<ErasureMode>,
-    /// Age at which data is encoded [default: as in the cluster, initially 1h]
+    /// Age at which data is encoded [default: inherited, initially 1h]
     #[arg(long, value_name = "TIME", group = "settings")]
     pub erasure_after: Option<HumanDuration>,
     /// Show the effect of --erasure on the space without changing anything
@@ -146,14 +148,14 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
     let mut erasure = None;
     // Checked first, so that a refusal does not leave a new subvolume behind.
     if args.erasure.is_some() || args.erasure_after.is_some() {
-        let (_, info) = subvolume::look_up(dfs, &path).await?;
+        let (dir, info) = subvolume::look_up(dfs, &path).await?;
         let current = info.as_ref().map(|info| info.policy).unwrap_or_default();
         let after_s = args.erasure_after.map(seconds).transpose()?;
         let policy = ErasurePolicy {
             mode: args.erasure.or(current.erasure),
             after_s: after_s.or(current.erasure_after_s),
         };
-        let preview = preview_erasure(dfs, &path, info.as_ref(), &request, policy).await?;
+        let preview = preview_erasure(dfs, &path, dir, info.as_ref(), &request, policy).await?;
         if args.dry_run {
             return preview.print_dry_run(out);
         }
@@ -207,30 +209,30 @@ pub(super) async fn preview_cleared_erasure(
         return Ok(None);
     }
     let path = info.path.as_bytes();
-    let preview = preview_erasure(dfs, path, Some(info), request, cleared).await?;
+    let preview = preview_erasure(dfs, path, info.root, Some(info), request, cleared).await?;
     Ok(Some(preview))
 }
 
-/// Returns the effect of `policy` and `request` on the directory `path`. `info` is its subvolume, if
-/// it is one already.
+/// Returns the effect of `policy` and `request` on the directory `dir` at `path`. `info` is its
+/// subvolume, if it is one already.
 async fn preview_erasure(
     dfs: &Connection,
     path: &[u8],
+    dir: InodeId,
     info: Option<&SubvolumeView>,
     request: &SetPolicyRequest,
     policy: ErasurePolicy,
 ) -> Result<ErasurePreview, CliError> {
-    let cluster = ErasureStatus::fetch(dfs, 0).await?.settings;
-    let cluster_replicas = ClusterStatus::fetch(dfs).await?.settings.replication;
-    let before = info.map_or((cluster, cluster_replicas), |info| {
+    let inherited = InheritedSettings::fetch(dfs, dir).await?;
+    let before = info.map_or((inherited.erasure, inherited.replicas), |info| {
         (info.effective_erasure, info.effective_replicas)
     });
     let replicas = match request.replicas.map(|update| update.value) {
         None => before.1,
-        Some(None) => cluster_replicas,
+        Some(None) => inherited.replicas,
         Some(Some(replicas)) => replicas as u32,
     };
-    let after = (cluster.overridden_by(policy), replicas);
+    let after = (inherited.erasure.overridden_by(policy), replicas);
     if let Some(info) = info {
         let subvolume = info.id;
         return ErasureRequest { subvolume, policy }
@@ -239,6 +241,7 @@ async fn preview_erasure(
     }
     // The leader checks the scheme as if it were the cluster's, and the files give the space. Turning
     // it off needs no check until the subvolume exists.
+    let cluster = ErasureStatus::fetch(dfs, 0).await?.settings;
     let checked = ErasureRequest {
         subvolume: 0,
         policy: ErasurePolicy {
@@ -248,8 +251,33 @@ async fn preview_erasure(
     };
     let preview = checked.preview(dfs, before, after).await?;
     preview
-        .measure(dfs, path, (cluster.mode, cluster_replicas))
+        .measure(dfs, path, (inherited.erasure.mode, inherited.replicas))
         .await
+}
+
+/// What applies to a directory without a policy of its own.
+struct InheritedSettings {
+    replicas: u32,
+    erasure: ErasureSettings,
+    trash_retention: Duration,
+}
+
+impl InheritedSettings {
+    async fn fetch(dfs: &Connection, dir: InodeId) -> Result<Self, CliError> {
+        if let Some(enclosing) = subvolume::enclosing(dfs, dir).await? {
+            return Ok(Self {
+                replicas: enclosing.effective_replicas,
+                erasure: enclosing.effective_erasure,
+                trash_retention: enclosing.effective_trash_retention,
+            });
+        }
+        let trash = dfs.admin().send(TrashRetentionRequest::default()).await?;
+        Ok(Self {
+            replicas: ClusterStatus::fetch(dfs).await?.settings.replication,
+            erasure: ErasureStatus::fetch(dfs, 0).await?.settings,
+            trash_retention: Duration::from_millis(trash.retention_ms),
+        })
+    }
 }
 
 /// The request that clears the whole policy of a subvolume.
@@ -303,12 +331,10 @@ pub(super) async fn confirm_change(
     info: &SubvolumeView,
     request: &SetPolicyRequest,
 ) -> Result<(), CliError> {
+    let inherited = InheritedSettings::fetch(dfs, info.root).await?;
     let mut losses = Vec::new();
     if let Some(update) = request.replicas {
-        let replicas = match update.value {
-            Some(replicas) => replicas,
-            None => ClusterStatus::fetch(dfs).await?.settings.replication.into(),
-        };
+        let replicas = update.value.unwrap_or(inherited.replicas.into());
         let excess = u64::from(info.effective_replicas).saturating_sub(replicas);
         if excess > 0 && (info.usage.bytes > 0 || info.snapshots > 0) {
             let replicas = pluralize(excess, "replica");
@@ -316,13 +342,9 @@ pub(super) async fn confirm_change(
         }
     }
     if let Some(update) = request.trash_retention_ns {
-        let retention = match update.value {
-            Some(ns) => Duration::from_nanos(ns),
-            None => {
-                let trash = dfs.admin().send(TrashRetentionRequest::default()).await?;
-                Duration::from_millis(trash.retention_ms)
-            }
-        };
+        let retention = update
+            .value
+            .map_or(inherited.trash_retention, Duration::from_nanos);
         let expiring = trash::count_expiring(dfs, info.path.as_bytes(), retention).await?;
         if !expiring.is_empty() {
             losses.push(format!("{expiring} in the trash"));
@@ -349,7 +371,11 @@ fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
             format!("{}{origin}", info.effective_erasure.describe())
         })
         .left("WRITE-ONCE", |info| {
-            if info.policy.write_once { "yes" } else { "no" }
+            match (info.policy.write_once, info.effective_write_once) {
+                (true, _) => "yes",
+                (false, true) => "yes (inherited)",
+                (false, false) => "no",
+            }
         })
         .left("TRASH RETENTION", |info| {
             let origin = origin(info.policy.trash_retention_ms);
@@ -363,7 +389,7 @@ fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
 
 /// Marks a value that the policy does not set.
 fn origin<T>(setting: Option<T>) -> &'static str {
-    setting.map_or(" (cluster)", |_| "")
+    setting.map_or(" (inherited)", |_| "")
 }
 
 #[cfg(test)]
@@ -373,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_marks_settings_of_the_cluster() {
+    fn table_marks_inherited_settings() {
         let archive = SubvolumeInfo {
             path: "/archive".into(),
             policy: Some(SubvolumePolicy {
@@ -403,9 +429,9 @@ mod tests {
         assert_eq!(
             table_lines(&[archive.into(), scratch.into()]),
             [
-                "PATH      REPLICAS     ERASURE        WRITE-ONCE  TRASH RETENTION",
-                "/archive  3 (cluster)  off (cluster)  yes         1d (cluster)",
-                "/scratch  2            4+2 after 1h   no          0",
+                "PATH      REPLICAS       ERASURE          WRITE-ONCE  TRASH RETENTION",
+                "/archive  3 (inherited)  off (inherited)  yes         1d (inherited)",
+                "/scratch  2              4+2 after 1h     no          0",
             ]
         );
     }

@@ -36,7 +36,7 @@ pub enum SubvolumeCommand {
     /// interrupted, the conversion continues in the background.
     #[command(after_help = examples!["dfsctl subvolume create /teams/vision"])]
     Create {
-        /// A directory that neither contains a subvolume nor is inside one
+        /// A directory, which may be inside a subvolume or contain others
         #[arg(value_name = "PATH")]
         path: OsString,
     },

@@ -204,8 +204,6 @@ fn snapshot_is_a_hidden_read_only_copy() -> Result<()> {
     })?;
 
     ensure_rejected(&cluster, 4, "snapshot create /data first", "another name")?;
-    ensure_rejected(&cluster, 2, "snapshot create /data/sub", "use /data")?;
-    ensure_rejected(&cluster, 1, "snapshot create /", "nested")?;
     ensure_rejected(&cluster, 3, "snapshot list /other", "not a subvolume")?;
     ensure_rejected(&cluster, 3, "snapshot delete /data x", "snapshot list")?;
     ensure_rejected(&cluster, 1, "subvolume remove /data", "has snapshots")?;
@@ -225,6 +223,59 @@ fn snapshot_is_a_hidden_read_only_copy() -> Result<()> {
         let periods = column(&cluster, "snapshot list /other", "period");
         periods.is_ok_and(|periods| periods[0] == "weekly")
     })?;
+    cluster.finish([mount])
+}
+
+#[test]
+fn snapshots_and_quotas_cover_nested_subvolumes() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    let home = mount.join("home");
+    run(
+        mount.path(),
+        "mkdir -p home/one home/two; echo 1 > home/one/f; echo 2 > home/two/f",
+    )?;
+    dfsctl(&cluster, 0, "quota set /home/one --bytes 3M")?;
+    dfsctl(&cluster, 0, "snapshot create / all")?;
+    dfsctl(&cluster, 0, "quota set /home/two --bytes 3M")?;
+    dfsctl(&cluster, 0, "quota set /home --bytes 4M")?;
+    let before = describe_tree(&home)?;
+
+    let write = |size, path| format!("dd if=/dev/zero of={path} bs=1k count={size} conv=fsync");
+    ensure_fails(&home, &write(3500, "one/big"), "Disk quota exceeded")?;
+    run(&home, &write(2500, "one/big"))?;
+    ensure_fails(&home, &write(2500, "two/big"), "Disk quota exceeded")?;
+    run(&home, "rm -f two/big; echo changed > two/f; mv one/f two/moved")?;
+    ensure_tree(&mount.join(".snapshot/all/home"), &before)?;
+    ensure!(column(&cluster, "snapshot list /", "name")? == json!(["all"]));
+    let diff = dfsctl(&cluster, 0, "snapshot diff / all")?.stdout;
+    ensure!(diff.contains("+ /home/two/moved\n"), "{diff}");
+
+    run(&home, "mkdir three; echo 3 > three/f")?;
+    dfsctl(&cluster, 0, "subvolume create /home/three")?;
+    let restore = "snapshot restore /home all --yes";
+    ensure_rejected(&cluster, 1, restore, "subvolume remove /home/three")?;
+    ensure!(home.join("three/f").exists());
+    dfsctl(&cluster, 0, "subvolume remove /home/three")?;
+    dfsctl(&cluster, 0, restore)?;
+    ensure_tree(&home, &before)?;
+    cluster.finish([mount])
+}
+
+#[test]
+fn mount_of_a_snapshot_reports_the_original_inode_numbers() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    run(mount.path(), "mkdir d; echo 1 > d/f; ln d/f g; ln -s g s")?;
+    dfsctl(&cluster, 0, "snapshot create / first")?;
+    let list = "find . -printf '%i %C@ %p\\n' | sort; ls -i d; cat s";
+    let expected = run(mount.path(), list)?;
+    run(mount.path(), "echo 2 > d/f")?;
+    let scope = AccessScope::default();
+    let mut mounted = mount_scoped(&cluster, "first", "/.snapshot/first", scope)?;
+    let listed = run(mounted.path(), list)?;
+    ensure!(listed == expected, "{listed} instead of {expected}");
+    mounted.stop()?;
     cluster.finish([mount])
 }
 

@@ -9,44 +9,74 @@ use dfs_fsm::{MetaState, Subvolume};
 /// Maximum number of garbage inodes whose metadata counts as already freed.
 const GARBAGE_SCAN_MAX: usize = 1 << 16;
 
-/// Whether a subvolume has used 7/8 of its limit, and has no retention policy that forbids eviction.
+/// Whether a subvolume has used 7/8 of its limit.
 pub(super) fn is_under_pressure(subvolume: &Subvolume) -> bool {
-    !subvolume.protects_trash()
-        && subvolume
-            .metadata_limit()
-            .is_some_and(|limit| subvolume.metadata_bytes > limit / 8 * 7)
+    subvolume
+        .metadata_limit()
+        .is_some_and(|limit| subvolume.metadata_bytes > limit / 8 * 7)
 }
 
-/// Returns up to `count` of the oldest trash entries of the subvolumes under pressure: as many as
-/// bring each down to 3/4 of its limit once its garbage is released.
-pub(super) fn oldest_trash(metadata: &MetaState, count: usize) -> Vec<InodeId> {
-    let mut excess: BTreeMap<SubvolumeId, u64> = metadata
-        .subvolumes()
-        .filter(|subvolume| is_under_pressure(subvolume))
-        .filter(|subvolume| metadata.trash_in(subvolume.id).next().is_some())
-        .filter_map(|subvolume| {
-            let target = subvolume.metadata_limit()? / 4 * 3;
-            Some((subvolume.id, subvolume.metadata_bytes - target))
-        })
-        .collect();
-    if excess.is_empty() {
-        return Vec::new();
+/// The bytes of metadata that each subvolume under pressure has yet to lose.
+struct MetadataExcess<'a> {
+    metadata: &'a MetaState,
+    bytes: BTreeMap<SubvolumeId, u64>,
+}
+
+impl<'a> MetadataExcess<'a> {
+    /// Measures the distance to 3/4 of each limit.
+    fn new(metadata: &'a MetaState) -> Self {
+        let bytes = metadata
+            .subvolumes()
+            .filter(|subvolume| is_under_pressure(subvolume))
+            .filter_map(|subvolume| {
+                let target = subvolume.metadata_limit()? / 4 * 3;
+                Some((subvolume.id, subvolume.metadata_bytes - target))
+            })
+            .collect();
+        Self { metadata, bytes }
     }
-    for (_, ino) in metadata.garbage().take(GARBAGE_SCAN_MAX) {
-        if let Some((subvolume, bytes)) = metadata.metadata_bytes_of(ino)
-            && let Some(excess) = excess.get_mut(&subvolume)
-        {
-            *excess = excess.saturating_sub(bytes);
+
+    /// Whether the subvolume `id`, or one that encloses it, has an excess.
+    fn concerns(&self, id: SubvolumeId) -> bool {
+        let mut lineage = self.metadata.lineage(id);
+        lineage.any(|subvolume| self.bytes.get(&subvolume.id) > Some(&0))
+    }
+
+    fn subtract(&mut self, ino: InodeId) {
+        let Some((id, bytes)) = self.metadata.metadata_bytes_of(ino) else {
+            return;
+        };
+        for subvolume in self.metadata.lineage(id) {
+            if let Some(excess) = self.bytes.get_mut(&subvolume.id) {
+                *excess = excess.saturating_sub(bytes);
+            }
         }
     }
+}
+
+/// Returns up to `count` of the oldest trash entries within the subvolumes under pressure: as many
+/// as bring each down to 3/4 of its limit once its garbage is released. Trash that a policy retains
+/// is left out.
+pub(super) fn oldest_trash(metadata: &MetaState, count: usize) -> Vec<InodeId> {
+    let mut excess = MetadataExcess::new(metadata);
+    let mut queues: Vec<_> = metadata
+        .evictable_trash()
+        .filter(|(id, _)| excess.concerns(*id))
+        .collect();
+    if queues.is_empty() {
+        return Vec::new();
+    }
+    queues.sort_by_key(|(_, oldest_ns)| *oldest_ns);
+    for (_, ino) in metadata.garbage().take(GARBAGE_SCAN_MAX) {
+        excess.subtract(ino);
+    }
     let mut ids = Vec::new();
-    for (subvolume, mut excess) in excess {
+    for (subvolume, _) in queues {
         for id in metadata.trash_in(subvolume) {
-            if excess == 0 || ids.len() == count {
+            if !excess.concerns(subvolume) || ids.len() == count {
                 break;
             }
-            let bytes = metadata.metadata_bytes_of(id).map_or(0, |(_, bytes)| bytes);
-            excess = excess.saturating_sub(bytes);
+            excess.subtract(id);
             ids.push(id);
         }
     }

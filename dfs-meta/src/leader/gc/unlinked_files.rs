@@ -1,8 +1,8 @@
 //! Measures the unlinked open files of subvolumes with a byte quota. Reads from disk.
 //!
 //! They are not part of the usage, and only the leader knows which files are open. An open file is
-//! never released, so a subvolume above its [limit](dfs_fsm::Subvolume::transient_limit) gets no new
-//! data until files are closed or the sessions that have them open end.
+//! never released, so a subvolume above its [limit](dfs_fsm::Subvolume::transient_limit), with those
+//! nested in it, gets no new data until files are closed or the sessions that have them open end.
 
 use std::collections::HashMap;
 
@@ -17,7 +17,7 @@ pub(crate) struct UnlinkedExcess {
     subvolumes: HashMap<SubvolumeId, SubvolumeExcess>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct SubvolumeExcess {
     path: String,
     bytes: u64,
@@ -35,10 +35,12 @@ impl UnlinkedExcess {
         let mut unlinked: HashMap<SubvolumeId, Vec<(u64, InodeId)>> = HashMap::new();
         let attrs = open.filter_map(|ino| metadata.getattr(ino).ok());
         for attr in attrs.filter(|attr| attr.nlink == 0) {
-            let files = unlinked.entry(attr.subvolume).or_default();
-            files.push((attr.allocated_bytes, attr.ino));
+            for subvolume in metadata.lineage(attr.subvolume) {
+                let files = unlinked.entry(subvolume.id).or_default();
+                files.push((attr.allocated_bytes, attr.ino));
+            }
         }
-        let subvolumes = unlinked.into_iter().filter_map(|(id, files)| {
+        let exceeded = unlinked.into_iter().filter_map(|(id, files)| {
             let subvolume = metadata.subvolume(id)?;
             let limit_bytes = subvolume.transient_limit()?;
             let bytes = files.iter().map(|file| file.0).fold(0, u64::saturating_add);
@@ -54,6 +56,12 @@ impl UnlinkedExcess {
                 session: user_of(largest),
             };
             Some((id, excess))
+        });
+        let exceeded: HashMap<_, _> = exceeded.collect();
+        let subvolumes = metadata.subvolumes().filter_map(|subvolume| {
+            let mut lineage = metadata.lineage(subvolume.id);
+            let excess = lineage.find_map(|outer| exceeded.get(&outer.id))?;
+            Some((subvolume.id, excess.clone()))
         });
         Self {
             subvolumes: subvolumes.collect(),

@@ -24,7 +24,7 @@ pub(crate) async fn preview(
 ) -> Result<v1::SetErasureResponse, RpcError> {
     let metadata = leader.term.read_linearizable(MetaState::clone).await?;
     let inherited = match metadata.subvolume(subvolume) {
-        Some(_) => metadata.erasure_scheme_of(SubvolumeId::NONE),
+        Some(own) => metadata.erasure_scheme_of(own.parent),
         None if subvolume == SubvolumeId::NONE => None,
         None => {
             let error = ApplyError::UnknownSubvolume { id: subvolume };
@@ -92,11 +92,11 @@ fn estimate_space(
         ..v1::SetErasureResponse::default()
     };
     for (group, _, totals) in metadata.chunk_groups() {
-        let is_affected = match metadata.subvolume_of_group(group) {
-            Some(own) if subvolume == SubvolumeId::NONE => own.policy.erasure.mode.is_none(),
-            Some(own) => own.id == subvolume,
-            None => subvolume == SubvolumeId::NONE,
-        };
+        let governing = metadata.subvolume_of_group(group);
+        let deciding = metadata
+            .lineage(governing.map_or(SubvolumeId::NONE, |own| own.id))
+            .find(|outer| outer.id == subvolume || outer.policy.erasure.mode.is_some());
+        let is_affected = deciding.map_or(SubvolumeId::NONE, |outer| outer.id) == subvolume;
         let replicas = metadata.replication_of(group.subvolume);
         match group.role {
             _ if !is_affected => continue,

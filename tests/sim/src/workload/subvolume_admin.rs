@@ -1,6 +1,6 @@
 //! The administrator of the subvolumes. During the faults, it sets the quota, makes the workload's
 //! directory a subvolume, takes, reads and deletes snapshots, changes the schedule, the replicas and
-//! the erasure coding, and removes and restores trees. Afterwards it reads the remaining snapshots
+//! the erasure coding, nests subvolumes, and removes and restores trees. Afterwards it reads the remaining snapshots
 //! once more, and deletes all snapshots.
 //!
 //! A request with an unknown outcome is either repeated, or its object is abandoned until the final
@@ -92,6 +92,8 @@ struct SnapshotImage {
 struct AdminProgress {
     /// The id of the workload's subvolume, once its creation is acknowledged.
     subvolume: Option<u32>,
+    /// A directory in that subvolume whose files no client renames or links to the outside.
+    nested_dir: Option<InodeId>,
     requested_snapshots: u64,
     pending: Option<SnapshotRequest>,
     retained: Vec<RetainedSnapshot>,
@@ -212,7 +214,7 @@ impl SubvolumeAdministrator {
         };
         if self.progress.lock().pending.is_none() {
             pause(rng, 500, 3500).await;
-            match rng.below(8) {
+            match rng.below(10) {
                 0 => return set_hourly_snapshots(leader, subvolume, rng.below(3) as u32).await,
                 // With fewer than two replicas, the loss of a disk would lose data.
                 1 => return set_replicas(leader, subvolume, rng.range(2, 4)).await,
@@ -221,6 +223,7 @@ impl SubvolumeAdministrator {
                     let mode = *rng.pick(&modes);
                     return set_erasure(leader, subvolume, mode).await;
                 }
+                3 | 4 => return self.nest_subvolumes(leader, rng).await,
                 _ => self.begin_snapshot(),
             }
         }
@@ -241,6 +244,36 @@ impl SubvolumeAdministrator {
         .await?;
         trace("the quota is set");
         self.shared.lock().quota_dir = Some(dir);
+        Ok(())
+    }
+
+    /// Makes the root a subvolume with a snapshot, which shares the history of the workload's
+    /// snapshots. Or nests a subvolume in the workload's, and may remove it again.
+    async fn nest_subvolumes(&self, leader: &LeaderClient, rng: &mut Rng) -> anyhow::Result<()> {
+        let root = match self.progress.lock().nested_dir {
+            Some(dir) if rng.once_in(2) => dir,
+            Some(_) | None => InodeId::ROOT,
+        };
+        trace(&format!("a subvolume at inode {root} is requested"));
+        let subvolume = create_subvolume(leader, root).await?;
+        pause(rng, 5, 1000).await;
+        if root == InodeId::ROOT {
+            let request = v1::CreateSnapshotRequest {
+                subvolume,
+                name: "enclosing".to_owned(),
+                token: 1,
+            };
+            call(leader, request, |mut service, request| async move {
+                service.create_snapshot(request).await
+            })
+            .await?;
+        } else if rng.once_in(2) {
+            let request = v1::RemoveSubvolumeRequest { subvolume };
+            call(leader, request, |mut service, request| async move {
+                service.remove_subvolume(request).await
+            })
+            .await?;
+        }
         Ok(())
     }
 
@@ -442,6 +475,7 @@ impl SubvolumeAdministrator {
             self.shared
                 .record_violation(format!("the file in the restored {name} has changed"));
         }
+        self.progress.lock().nested_dir = Some(top);
         Ok(())
     }
 }

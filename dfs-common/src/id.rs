@@ -196,6 +196,12 @@ impl InodeId {
         Self(self.snapshot_directory().0 | (snapshot.slot() as u64) << Self::SLOT_SHIFT)
     }
 
+    /// The number under which this inode appears in the snapshot that contains `other`.
+    #[must_use]
+    pub const fn in_snapshot_of(self, other: Self) -> Self {
+        Self(self.0 & Self::ORIGINAL_MASK | other.0 & !Self::ORIGINAL_MASK)
+    }
+
     /// The number of the `.snapshot` directory in this directory.
     #[must_use]
     pub const fn snapshot_directory(self) -> Self {

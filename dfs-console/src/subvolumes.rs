@@ -113,7 +113,10 @@ impl<'a> SubvolumeSummary<'a> {
         };
         let erasure = self.info.effective_erasure;
         let encoded = erasure.mode.scheme().map(|_| erasure.describe());
-        let write_once = self.info.effective_write_once.then(|| "write-once".to_owned());
+        let write_once = self
+            .info
+            .effective_write_once
+            .then(|| "write-once".to_owned());
         let settings: Vec<String> = encoded
             .into_iter()
             .chain(write_once)

@@ -186,11 +186,12 @@ impl FuseAdapter {
         let cleanup = move |(_, opened): (EntryReply, OpenReply)| async move {
             fs.release_orphan_handle(opened.handle).await;
         };
+        let numbering = self.fs.numbering();
         let send = move |outcome: Result<(EntryReply, OpenReply), Errno>| match outcome {
             Ok((created, opened)) => reply.created_with_ttls(
                 &created.attr_ttl,
                 &created.entry_ttl,
-                &convert::attr(&created.attr),
+                &convert::attr(numbering, &created.attr),
                 Generation(0),
                 FileHandle(opened.handle),
                 convert::fopen_flags(opened),
@@ -263,7 +264,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
-                Ok(found) => replies::send_entry(&found, reply),
+                Ok(found) => replies::send_entry(fs.numbering(), &found, reply),
                 // On any error other than ENOMEM, the kernel drops the dentry and detaches its
                 // submounts.
                 Err(errno) if errno.code() == libc::EIO && fs.has_submounts() => {
@@ -279,7 +280,7 @@ impl Filesystem for FuseAdapter {
         self.dispatcher.run(
             self.begin(Operation::Getattr, ino, req),
             work,
-            replies::attr(reply),
+            replies::attr(self.fs.numbering(), reply),
         );
     }
 
@@ -293,11 +294,12 @@ impl Filesystem for FuseAdapter {
         reply: ReplyStatx,
     ) {
         let fs = Arc::clone(&self.fs);
+        let numbering = fs.numbering();
         self.dispatcher.run(
             self.begin(Operation::Statx, ino, req),
             async move { fs.getattr(fs.inode(ino.0)).await },
-            |outcome| match outcome {
-                Ok(found) => reply.statx(&found.ttl, &convert::statx_attr(&found.attr)),
+            move |outcome| match outcome {
+                Ok(found) => reply.statx(&found.ttl, &convert::statx_attr(numbering, &found.attr)),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
@@ -338,7 +340,7 @@ impl Filesystem for FuseAdapter {
                 fs.setattr(fs.inode(ino.0), handle, size, change, caller)
                     .await
             },
-            replies::attr(reply),
+            replies::attr(self.fs.numbering(), reply),
         );
     }
 
@@ -385,7 +387,8 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
-        self.dispatcher.run(request, work, replies::entry(reply));
+        self.dispatcher
+            .run(request, work, replies::entry(self.fs.numbering(), reply));
     }
 
     fn mkdir(
@@ -405,7 +408,7 @@ impl Filesystem for FuseAdapter {
         self.dispatcher.run(
             request,
             async move { fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await },
-            replies::entry(reply),
+            replies::entry(self.fs.numbering(), reply),
         );
     }
 
@@ -450,7 +453,7 @@ impl Filesystem for FuseAdapter {
         self.dispatcher.run(
             request,
             async move { fs.symlink(fs.inode(parent.0), &link, &target, caller).await },
-            replies::entry(reply),
+            replies::entry(self.fs.numbering(), reply),
         );
     }
 
@@ -516,9 +519,10 @@ impl Filesystem for FuseAdapter {
             fs.link(fs.inode(ino.0), fs.inode(newparent.0), &entry)
                 .await
         };
+        let numbering = self.fs.numbering();
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
-                Ok(linked) => replies::send_entry(&linked, reply),
+                Ok(linked) => replies::send_entry(numbering, &linked, reply),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             });
     }
@@ -864,7 +868,7 @@ impl Filesystem for FuseAdapter {
                 .readdir(fh.0, offset, false, |entry| {
                     let name = OsStr::from_bytes(entry.name);
                     reply.add(
-                        INodeNo(entry.ino.0),
+                        INodeNo(fs.numbering().number(entry.ino)),
                         entry.next,
                         convert::kind(entry.kind),
                         name,
@@ -906,9 +910,9 @@ impl Filesystem for FuseAdapter {
                     if name != "." && name != ".." {
                         load.record_parent(entry.ino, dir);
                     }
-                    let attr = convert::attr(&found.attr);
+                    let attr = convert::attr(fs.numbering(), &found.attr);
                     reply.add(
-                        INodeNo(entry.ino.0),
+                        INodeNo(fs.numbering().number(entry.ino)),
                         entry.next,
                         name,
                         &found.attr_ttl.min(found.entry_ttl),

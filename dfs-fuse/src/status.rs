@@ -240,7 +240,9 @@ impl StatusService {
             }
             WARMUP_REQUEST => {
                 caller.set_nonblocking(true)?;
-                self.runtime.spawn(warmup::serve(caller, dfs.clone()));
+                let numbering = self.dispatcher.fs().numbering();
+                self.runtime
+                    .spawn(warmup::serve(caller, dfs.clone(), numbering));
                 return Ok(());
             }
             TRACE_REQUEST => {

@@ -4,8 +4,9 @@
 use std::{io, os::unix::net::UnixStream as StdUnixStream, pin::pin, time::Duration};
 
 use dfs_client::{CacheWarmup, Client, DiskCacheError, Error};
-use dfs_common::{ErrorCode, InodeId};
+use dfs_common::ErrorCode;
 use dfs_control::mount_control::{WARMUP_BATCH_MAX, WarmupResponse, WarmupState};
+use dfs_vfs::InodeNumbering;
 use futures::{StreamExt as _, stream};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -21,13 +22,17 @@ const CONCURRENT_FILES: usize = 32;
 const LINE_BYTES_MAX: u64 = 32 * WARMUP_BATCH_MAX as u64;
 
 /// Serves a warmup on a non-blocking connection, until it fails or the client disconnects.
-pub(crate) async fn serve(stream: StdUnixStream, dfs: Client) {
-    if let Err(error) = try_serve(stream, &dfs).await {
+pub(crate) async fn serve(stream: StdUnixStream, dfs: Client, numbering: InodeNumbering) {
+    if let Err(error) = try_serve(stream, &dfs, numbering).await {
         tracing::debug!(%error, "lost the connection of a warmup");
     }
 }
 
-async fn try_serve(stream: StdUnixStream, dfs: &Client) -> io::Result<()> {
+async fn try_serve(
+    stream: StdUnixStream,
+    dfs: &Client,
+    numbering: InodeNumbering,
+) -> io::Result<()> {
     let mut connection = WarmupConnection {
         stream: BufReader::new(UnixStream::from_std(stream)?),
         response: WarmupResponse::default(),
@@ -41,7 +46,7 @@ async fn try_serve(stream: StdUnixStream, dfs: &Client) -> io::Result<()> {
         let Some(batch) = connection.receive_batch().await? else {
             return Ok(());
         };
-        let load = load_batch(&warmup, batch);
+        let load = load_batch(&warmup, numbering, batch);
         match connection.wait(Some(&warmup), load).await? {
             Ok(skipped_files) => connection.response.skipped_files += skipped_files,
             Err(failed) => return connection.send(Some(&warmup), failed).await,
@@ -50,9 +55,13 @@ async fn try_serve(stream: StdUnixStream, dfs: &Client) -> io::Result<()> {
 }
 
 /// Returns the number of files that the cluster does not have.
-async fn load_batch(warmup: &CacheWarmup, batch: Vec<u64>) -> Result<u64, WarmupState> {
+async fn load_batch(
+    warmup: &CacheWarmup,
+    numbering: InodeNumbering,
+    batch: Vec<u64>,
+) -> Result<u64, WarmupState> {
     let mut loads = stream::iter(batch)
-        .map(|ino| async move { (ino, warmup.load(InodeId(ino)).await) })
+        .map(|ino| async move { (ino, warmup.load(numbering.inode(ino)).await) })
         .buffer_unordered(CONCURRENT_FILES);
     let mut skipped_files = 0;
     while let Some((ino, outcome)) = loads.next().await {

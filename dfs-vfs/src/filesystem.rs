@@ -43,6 +43,7 @@ use crate::{
     handles::HandleTable,
     kernel::KernelCache,
     locks::{self, LockTable, LockWait},
+    numbering::InodeNumbering,
     open_inode::{ContentChange, OpenInode, OpenInodes, StalledCommit},
     permissions, procfs, recalls,
     rename_race::RenameRaceDetector,
@@ -184,14 +185,14 @@ impl FileSystem {
         self.inodes.commit_stats()
     }
 
-    /// Maps a kernel inode number to a cluster inode. The kernel's inode 1 is the root of the
-    /// mount, which may be a subdirectory.
+    /// The inode numbers of this mount.
+    pub fn numbering(&self) -> InodeNumbering {
+        InodeNumbering::new(self.mount.options().root)
+    }
+
+    /// Maps a kernel inode number to a cluster inode.
     pub fn inode(&self, number: u64) -> InodeId {
-        if number == InodeId::ROOT.0 {
-            self.mount.options().root
-        } else {
-            InodeId(number)
-        }
+        self.numbering().inode(number)
     }
 
     /// Returns the directory and name of a file that this mount has created and not committed yet.

@@ -49,6 +49,7 @@ mod handles;
 mod holes;
 mod kernel;
 mod locks;
+mod numbering;
 mod open_inode;
 mod page_cache;
 mod permissions;
@@ -69,6 +70,7 @@ pub use crate::{
     filesystem::FileSystem,
     kernel::KernelCache,
     locks::LockWait,
+    numbering::InodeNumbering,
     takeover::{CheckpointEntry, CheckpointLog},
     types::{
         AttrReply, CacheMode, Caller, CommitStats, EntryReply, FallocateMode, FileSystemSpace,

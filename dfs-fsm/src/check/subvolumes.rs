@@ -122,7 +122,11 @@ fn check_assignment(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
         });
     }
     let subvolumes = state.subvolumes();
-    for id in subvolumes.iter().map(|subvolume| subvolume.id).chain([SubvolumeId::NONE]) {
+    for id in subvolumes
+        .iter()
+        .map(|subvolume| subvolume.id)
+        .chain([SubvolumeId::NONE])
+    {
         violations.require_eq(
             format_args!("whether a subvolume in {id} is converting"),
             subvolumes.has_conversions_in(id),

@@ -11,7 +11,10 @@ use prost::Message;
 
 use crate::{
     kv::{TableId, TableSchema, Tables, protobuf_record},
-    records::{RECLAIM_QUEUE, REMOVED_SUBVOLUMES, ReclaimTask, SNAPSHOTS, SUBVOLUMES, SnapshotRecord, Subvolume},
+    records::{
+        RECLAIM_QUEUE, REMOVED_SUBVOLUMES, ReclaimTask, SNAPSHOTS, SUBVOLUMES, SnapshotRecord,
+        Subvolume,
+    },
 };
 
 /// All subvolumes, snapshots and pending reclaims. It checks no rules; the operations do.

@@ -317,12 +317,10 @@ fn check_write_once(
     content: &FileContent,
 ) -> Result<(), ApplyError> {
     match subvolume::write_once_origin(state, inode.subvolume) {
-        Some(subvolume) if !content.is_written_by(session) => {
-            Err(ApplyError::WriteOnce {
-                ino: inode.ino(),
-                path: path::display(state, subvolume.root),
-            })
-        }
+        Some(subvolume) if !content.is_written_by(session) => Err(ApplyError::WriteOnce {
+            ino: inode.ino(),
+            path: path::display(state, subvolume.root),
+        }),
         Some(_) | None => Ok(()),
     }
 }

@@ -101,8 +101,7 @@ pub(crate) fn exclusive_bytes(state: &CoreState, id: SnapshotId) -> u64 {
     let mut seen: BTreeMap<ChunkId, u64> = BTreeMap::new();
     let mut bytes = 0;
     let tables = state.tables();
-    for (change, written_in) in change_index::scan(tables, &ChangeKey::after(subvolume, id), end)
-    {
+    for (change, written_in) in change_index::scan(tables, &ChangeKey::after(subvolume, id), end) {
         let oldest = state
             .subvolumes()
             .first_snapshot_in(subvolume, written_in..change.epoch);

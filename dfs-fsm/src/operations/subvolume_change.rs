@@ -115,7 +115,9 @@ fn create(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<Subvolume
     }
     check_limit("subvolume", state.subvolumes().len(), SUBVOLUMES_MAX)?;
 
-    let id = state.subvolumes_mut().create(now_ns, root, parent, &children);
+    let id = state
+        .subvolumes_mut()
+        .create(now_ns, root, parent, &children);
     adoption::adopt(state, &mut dir, id);
     dir.touch(state);
     dir.store(state);
@@ -129,10 +131,13 @@ fn create(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<Subvolume
 /// sorted.
 fn depth_between(state: &CoreState, parent: SubvolumeId, children: &[SubvolumeId]) -> usize {
     let subvolumes = state.subvolumes();
-    let enclosed = subvolumes.iter().map(|subvolume| subvolume.id).filter(|id| {
-        let mut lineage = subvolumes.lineage(*id);
-        lineage.any(|outer| children.binary_search(&outer.id).is_ok())
-    });
+    let enclosed = subvolumes
+        .iter()
+        .map(|subvolume| subvolume.id)
+        .filter(|id| {
+            let mut lineage = subvolumes.lineage(*id);
+            lineage.any(|outer| children.binary_search(&outer.id).is_ok())
+        });
     let depths = enclosed
         .chain([parent])
         .map(|id| subvolumes.lineage(id).count() + 1);

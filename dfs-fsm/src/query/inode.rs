@@ -81,7 +81,9 @@ fn inode_in_snapshot(
 ) -> Option<Inode> {
     let mut inode = history::get_at(state.tables(), INODES, snapshot.id, &original)?;
     // Epochs are shared by all subvolumes, and clients can guess numbers.
-    let is_covered = state.subvolumes().is_within(inode.subvolume, snapshot.subvolume);
+    let is_covered = state
+        .subvolumes()
+        .is_within(inode.subvolume, snapshot.subvolume);
     if !is_covered || inode.nlink == 0 {
         return None;
     }

@@ -9,7 +9,10 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{InodeId, SubvolumeId, subvolume::{Quota, Usage}};
+use dfs_common::{
+    InodeId, SubvolumeId,
+    subvolume::{Quota, Usage},
+};
 
 use super::{dentry, inode, path};
 use crate::{

@@ -245,7 +245,11 @@ fn snapshot_covers_nested_subvolumes_even_after_their_removal() {
     assert_eq!(exclusive(&data), 0);
 
     let snapshot = inner_snapshot;
-    change(&mut data.fixture, SubvolumeChange::DeleteSnapshot { snapshot }).unwrap();
+    change(
+        &mut data.fixture,
+        SubvolumeChange::DeleteSnapshot { snapshot },
+    )
+    .unwrap();
     data.fixture.reclaim();
     change(&mut data.fixture, SubvolumeChange::Remove { id: inner }).unwrap();
     assert_eq!(data.fixture.content(file.in_snapshot(outer_snapshot)), [1]);
@@ -258,7 +262,8 @@ fn snapshot_of_a_nested_subvolume_does_not_expose_the_enclosing_one() {
     let mut data = SubvolumeFixture::new();
     let secret = data.publish("secret", &[1]);
     let (_, inner) = data.nest("home");
-    let Ok(CommandReply::Snapshot { id }) = change(&mut data.fixture, create_snapshot(inner, "s", 1))
+    let Ok(CommandReply::Snapshot { id }) =
+        change(&mut data.fixture, create_snapshot(inner, "s", 1))
     else {
         panic!("the subvolume is converted")
     };
@@ -307,7 +312,11 @@ fn nested_subvolume_inherits_the_settings_that_it_lacks() {
     });
     let wanted = |data: &SubvolumeFixture| {
         let state = &data.fixture.state;
-        [1, 2].map(|n| state.redundancy_of(&state.chunk(chunk_id(n)).unwrap()).wanted)
+        [1, 2].map(|n| {
+            state
+                .redundancy_of(&state.chunk(chunk_id(n)).unwrap())
+                .wanted
+        })
     };
     assert_eq!(wanted(&data), [5, 5]);
 
@@ -318,11 +327,17 @@ fn nested_subvolume_inherits_the_settings_that_it_lacks() {
     change(&mut data.fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
     assert_eq!(wanted(&data), [5, 1]);
     assert_eq!(data.fixture.state.trash_retention_of(id), 7);
-    assert_eq!(data.code(commit(replacing(file, &[]))), ErrorCode::NotPermitted);
+    assert_eq!(
+        data.code(commit(replacing(file, &[]))),
+        ErrorCode::NotPermitted
+    );
 
     change(&mut data.fixture, SubvolumeChange::Remove { id }).unwrap();
     assert_eq!(wanted(&data), [5, 5]);
-    assert_eq!(data.code(commit(replacing(file, &[]))), ErrorCode::NotPermitted);
+    assert_eq!(
+        data.code(commit(replacing(file, &[]))),
+        ErrorCode::NotPermitted
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_common::{Attr, FileKind, SetTime, Timestamp, layout::FILE_BLOCK_BYTES, lock::LockMode};
-use dfs_vfs::{CacheMode, Caller, FileSystemSpace, OpenReply};
+use dfs_vfs::{CacheMode, Caller, FileSystemSpace, InodeNumbering, OpenReply};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, StatxAttr, TimeOrNow};
 
 /// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
@@ -104,16 +104,16 @@ pub(super) fn set_time(time: TimeOrNow) -> SetTime {
 }
 
 /// Attributes for statx(2), which also reports the birth time.
-pub(super) fn statx_attr(inode: &Attr) -> StatxAttr {
+pub(super) fn statx_attr(numbering: InodeNumbering, inode: &Attr) -> StatxAttr {
     StatxAttr {
         btime: Some(system_time(inode.btime)),
-        ..attr(inode).into()
+        ..attr(numbering, inode).into()
     }
 }
 
-pub(super) fn attr(attr: &Attr) -> FileAttr {
+pub(super) fn attr(numbering: InodeNumbering, attr: &Attr) -> FileAttr {
     FileAttr {
-        ino: INodeNo(attr.ino.0),
+        ino: INodeNo(numbering.number(attr.ino)),
         size: attr.size,
         blocks: attr.allocated_blocks * (FILE_BLOCK_BYTES / 512),
         atime: system_time(attr.atime),

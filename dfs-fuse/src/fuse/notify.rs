@@ -15,14 +15,13 @@ use std::{
 
 use dfs_common::InodeId;
 use dfs_daemon::mount_table::{self, Mount};
-use dfs_vfs::KernelCache;
+use dfs_vfs::{InodeNumbering, KernelCache};
 use fuser::{INodeNo, Notifier};
 use parking_lot::Mutex;
 
 /// Sends notifications over the FUSE device.
 pub(crate) struct KernelNotifier {
-    /// The inode that the kernel knows as inode 1.
-    root: InodeId,
+    numbering: InodeNumbering,
     notifier: Notifier,
     submounts: SubmountProbe,
 }
@@ -126,19 +125,19 @@ fn has_changed(table: &File) -> bool {
 }
 
 impl KernelNotifier {
-    pub(crate) fn new(root: InodeId, notifier: Notifier, mountpoint: PathBuf) -> Self {
+    pub(crate) fn new(numbering: InodeNumbering, notifier: Notifier, mountpoint: PathBuf) -> Self {
         Self {
-            root,
+            numbering,
             notifier,
             submounts: SubmountProbe::new(mountpoint),
         }
     }
 
     fn kernel_ino(&self, ino: InodeId) -> INodeNo {
-        if ino == self.root {
+        if ino == self.numbering.root() {
             INodeNo::ROOT
         } else {
-            INodeNo(ino.0)
+            INodeNo(self.numbering.number(ino))
         }
     }
 }

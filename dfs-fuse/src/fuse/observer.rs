@@ -5,8 +5,10 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc, time::Duration};
 use bytes::Bytes;
 use dfs_client::Client;
 use dfs_common::{InodeId, load::OperationLoad, lock::Lock};
-use dfs_vfs::{AttrReply, EntryReply, Error, FileSystem, FileSystemSpace, OpenReply};
-use fuser::{INodeNo, ReplyDirectory, ReplyDirectoryPlus};
+use dfs_vfs::{
+    AttrReply, EntryReply, Error, FileSystem, FileSystemSpace, InodeNumbering, OpenReply,
+};
+use fuser::{ReplyDirectory, ReplyDirectoryPlus};
 use tokio::task::JoinHandle;
 
 use super::{inflight::RequestContext, stats::RequestStats};
@@ -167,7 +169,7 @@ impl ObservedRequest {
 
 /// Observes the requests of one mount, and owns the task that reports their load.
 pub(crate) struct RequestObserver {
-    root: InodeId,
+    numbering: InodeNumbering,
     stats: RequestStats,
     load: Arc<LoadRecorder>,
     traces: Arc<TraceHub>,
@@ -177,10 +179,10 @@ pub(crate) struct RequestObserver {
 impl RequestObserver {
     /// Starts the reporting task on the current runtime.
     pub(super) fn new(fs: &FileSystem, dfs: Client) -> Self {
-        let root = fs.inode(INodeNo::ROOT.0);
-        let load = Arc::new(LoadRecorder::new(root));
+        let numbering = fs.numbering();
+        let load = Arc::new(LoadRecorder::new(numbering.root()));
         Self {
-            root,
+            numbering,
             stats: RequestStats::default(),
             reporter: tokio::spawn(load::report_while_active(Arc::clone(&load), dfs)),
             load,
@@ -203,10 +205,7 @@ impl RequestObserver {
     /// Starts to observe a request that has just been received.
     pub(super) fn begin(&self, context: RequestContext) -> ObservedRequest {
         self.stats.count_request();
-        let ino = match context.ino {
-            INodeNo::ROOT => self.root,
-            INodeNo(number) => InodeId(number),
-        };
+        let ino = self.numbering.inode(context.ino.0);
         let trace = self.traces.is_active().then(|| {
             Box::new(TraceEvent::begin(
                 context.operation.name(),

@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 
 use bytes::Bytes;
-use dfs_vfs::{AttrReply, EntryReply, Error};
+use dfs_vfs::{AttrReply, EntryReply, Error, InodeNumbering};
 use fuser::{
     Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr,
 };
@@ -41,24 +41,30 @@ pub(super) fn empty_for_inode(
 }
 
 /// Replies with a directory entry.
-pub(super) fn entry(reply: ReplyEntry) -> impl FnOnce(Result<EntryReply, Errno>) + Send + 'static {
+pub(super) fn entry(
+    numbering: InodeNumbering,
+    reply: ReplyEntry,
+) -> impl FnOnce(Result<EntryReply, Errno>) + Send + 'static {
     move |outcome| match outcome {
-        Ok(entry) => send_entry(&entry, reply),
+        Ok(entry) => send_entry(numbering, &entry, reply),
         Err(errno) => reply.error(errno),
     }
 }
 
 /// Sends a directory entry.
-pub(super) fn send_entry(entry: &EntryReply, reply: ReplyEntry) {
-    let attr = convert::attr(&entry.attr);
+pub(super) fn send_entry(numbering: InodeNumbering, entry: &EntryReply, reply: ReplyEntry) {
+    let attr = convert::attr(numbering, &entry.attr);
     // Inode numbers are never reused, so file handles need no generation.
     reply.entry_with_ttls(&entry.attr_ttl, &entry.entry_ttl, &attr, Generation(0));
 }
 
 /// Replies with attributes.
-pub(super) fn attr(reply: ReplyAttr) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
+pub(super) fn attr(
+    numbering: InodeNumbering,
+    reply: ReplyAttr,
+) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
     move |outcome| match outcome {
-        Ok(attr_reply) => reply.attr(&attr_reply.ttl, &convert::attr(&attr_reply.attr)),
+        Ok(attr_reply) => reply.attr(&attr_reply.ttl, &convert::attr(numbering, &attr_reply.attr)),
         Err(errno) => reply.error(stale_if_missing(errno)),
     }
 }

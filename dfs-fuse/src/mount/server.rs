@@ -363,8 +363,11 @@ impl<'a> MountStarter<'a> {
         fs: &Arc<FileSystem>,
         session: fuser::Session<FuseAdapter>,
     ) -> anyhow::Result<SessionResult> {
-        let root = fs.inode(InodeId::ROOT.0);
-        let notifier = KernelNotifier::new(root, session.notifier(), self.mountpoint.to_owned());
+        let notifier = KernelNotifier::new(
+            fs.numbering(),
+            session.notifier(),
+            self.mountpoint.to_owned(),
+        );
         fs.connect(Box::new(notifier));
         fs.start();
         let (sender, ended) = oneshot::channel();

@@ -317,7 +317,8 @@ pub(super) async fn handle_stat_fs(
                 .subvolume_of(ino)
                 .filter(|_| checker.check_reachable(ino).is_ok());
             let id = subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
-            let limits = subvolume.map(|subvolume| (state.effective_quota(subvolume), subvolume.usage));
+            let limits =
+                subvolume.map(|subvolume| (state.effective_quota(subvolume), subvolume.usage));
             (
                 nodes,
                 state.counters(),

@@ -46,10 +46,13 @@ impl RefusedFiles {
             if file.chunks.is_empty() {
                 continue;
             }
-            let error = [own, subvolume_of(&state, file)].into_iter().flatten().find_map(|id| {
-                let error = excess.check(id).err()?;
-                (access::subvolume_in_scope(&state, caller, id) == id).then_some(error)
-            });
+            let error = [own, subvolume_of(&state, file)]
+                .into_iter()
+                .flatten()
+                .find_map(|id| {
+                    let error = excess.check(id).err()?;
+                    (access::subvolume_in_scope(&state, caller, id) == id).then_some(error)
+                });
             if let Some(error) = error {
                 refused.0.insert(index, error.to_string());
                 *file = failing_commit();

@@ -245,7 +245,10 @@ fn snapshots_and_quotas_cover_nested_subvolumes() -> Result<()> {
     ensure_fails(&home, &write(3500, "one/big"), "Disk quota exceeded")?;
     run(&home, &write(2500, "one/big"))?;
     ensure_fails(&home, &write(2500, "two/big"), "Disk quota exceeded")?;
-    run(&home, "rm -f two/big; echo changed > two/f; mv one/f two/moved")?;
+    run(
+        &home,
+        "rm -f two/big; echo changed > two/f; mv one/f two/moved",
+    )?;
     ensure_tree(&mount.join(".snapshot/all/home"), &before)?;
     ensure!(column(&cluster, "snapshot list /", "name")? == json!(["all"]));
     let diff = dfsctl(&cluster, 0, "snapshot diff / all")?.stdout;

@@ -49,13 +49,14 @@ const SECRET: &[&str] = &[
     ".dfs.v1.AccessKeyRecord",
     ".dfs.v1.CreateAccessKeyRequest",
     ".dfs.v1.GetAccessKeyResponse",
+    ".dfs.v1.MirrorCredentials",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("../proto");
     println!("cargo:rerun-if-changed=../proto");
     let files = [
-        "common", "metadata", "storage", "raft", "admin", "security", "log",
+        "common", "stream", "mirror", "metadata", "storage", "raft", "admin", "security", "log",
     ]
     .map(|name| root.join(format!("dfs/v1/{name}.proto")));
     let descriptors = protox::compile(files, [root])?;

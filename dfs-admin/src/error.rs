@@ -3,6 +3,7 @@
 use std::{fmt, io};
 
 use dfs_common::ErrorCode;
+use dfs_control::mirror::SiteError;
 use serde_json::json;
 
 use crate::{
@@ -122,6 +123,16 @@ impl CliError {
     #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
         json!({ "error": { "code": self.code, "message": self.message, "hint": self.hint } })
+    }
+}
+
+impl From<SiteError> for CliError {
+    fn from(error: SiteError) -> Self {
+        match error {
+            SiteError::Source(error) => error.into(),
+            // The usual hints would refer to the wrong cluster.
+            SiteError::Target(_) => Self::from_code(error.code(), error),
+        }
     }
 }
 

@@ -19,6 +19,7 @@ use serde::Serialize;
 use crate::format::{
     bytes, describe_restored_state, format_duration_ms, format_utc, pluralize, pluralize_with_verb,
 };
+use crate::mirror::{MirrorState, MirrorView};
 
 /// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
 /// after the loss of another node.
@@ -141,6 +142,8 @@ pub enum CheckCode {
     ScrubPaused,
     /// Metadata backups have stopped, and the hold of the last one is ending.
     BackupOverdue,
+    /// The last complete snapshot of a mirror is much older than its interval.
+    MirrorOverdue,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
     /// The certificate of a node or of a client with a session is not being renewed.
@@ -193,6 +196,7 @@ impl CheckCode {
             | Self::DiskSlow
             | Self::ScrubPaused
             | Self::BackupOverdue
+            | Self::MirrorOverdue
             | Self::RestoreUnfinished
             | Self::CertificateExpiring
             | Self::AuthorityExpiring => HealthLevel::Warn,
@@ -207,7 +211,7 @@ pub struct HealthCheck {
     pub code: CheckCode,
     /// `WARN` or `ERR`, as determined by `code`.
     pub level: HealthLevel,
-    /// `cluster`, the name of a node or credential, or `NODE:PATH` for a disk of a storage node.
+    /// `cluster`, the name of a node or credential, the path of a mirror, or `NODE:PATH` for a disk of a storage node.
     pub object: String,
     /// Human-readable description, which names the object.
     pub message: String,
@@ -269,6 +273,7 @@ pub fn evaluate(
             check_garbage_collection(&mut checks, status);
             check_certificates(&mut checks, status);
             check_backups(&mut checks, status);
+            check_mirrors(&mut checks, status);
             for node in &status.nodes {
                 check_storage_node(&mut checks, status, node);
                 check_admin_state(&mut checks, status, node);
@@ -723,6 +728,27 @@ fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
             "check `systemctl status dfs-meta-backup`, or run `dfsctl meta backup FILE`; to do \
              without backups, run `dfsctl meta release-backups`",
         );
+    }
+}
+
+fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let mirrors = status.overdue_mirrors.iter().flat_map(MirrorView::all_of);
+    for mirror in mirrors.filter(|mirror| mirror.overdue) {
+        let path = mirror.path.to_string();
+        let next_step = match mirror.state {
+            _ if mirror.destination.is_none() => {
+                "run `dfsctl mirror status` on the source; if that site is lost, run `dfsctl mirror promote`"
+            }
+            MirrorState::Paused => "run `dfsctl mirror resume`",
+            MirrorState::Idle => "start `dfsctl worker`, or check its log",
+            _ => "see `dfsctl mirror status`",
+        };
+        let direction = mirror.destination.as_ref().map_or("to", |_| "from");
+        let message = format!(
+            "the mirror {direction} {path} was last up to date: {}",
+            mirror.describe_age()
+        );
+        checks.add(CheckCode::MirrorOverdue, &path, message, next_step);
     }
 }
 

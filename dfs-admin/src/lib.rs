@@ -18,6 +18,7 @@ pub mod files;
 pub mod format;
 pub mod health;
 pub mod json;
+pub mod mirror;
 pub mod node_change;
 pub mod path;
 pub mod snapshot;

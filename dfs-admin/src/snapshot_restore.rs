@@ -77,6 +77,16 @@ impl RestorePlan {
         let entry = self.resolve(dfs).await?;
         for subvolume in subvolume::list(dfs).await? {
             let root = subvolume.path.as_bytes();
+            let is_affected = contains(&self.path, root) || contains(root, &self.path);
+            if is_affected && subvolume.mirror_target().is_some() {
+                let message = format!(
+                    "cannot restore {}: {} is the target of a mirror, which is read-only",
+                    escape(&entry.path),
+                    subvolume.path
+                );
+                return Err(CliError::from_code(ErrorCode::ReadOnly, message)
+                    .hint("copy the files out of the snapshot, or see `dfsctl mirror promote`"));
+            }
             if contains(&self.path, root) {
                 let nested = self.resolve_subvolume(dfs, &subvolume).await?;
                 self.check_quota(dfs, &subvolume, &nested).await?;

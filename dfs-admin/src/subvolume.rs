@@ -17,6 +17,7 @@ use crate::{
     files::stat_path,
     format::escape,
     json::NameField,
+    mirror::MirrorView,
 };
 
 /// Interval between requests for the progress of a conversion.
@@ -66,6 +67,8 @@ pub struct SubvolumeView {
     /// Whether its own policy or that of an enclosing subvolume makes files write-once.
     #[serde(skip)]
     pub effective_write_once: bool,
+    /// The mirror to it and the one from it.
+    pub mirrors: Vec<MirrorView>,
     /// Number of periodic snapshots that are kept.
     pub schedule: v1::SnapshotSchedule,
     /// The replication factor in effect.
@@ -112,6 +115,7 @@ fn serialize_mode<S: Serializer>(mode: &Option<ErasureMode>, out: S) -> Result<S
 
 impl From<v1::SubvolumeInfo> for SubvolumeView {
     fn from(info: v1::SubvolumeInfo) -> Self {
+        let mirrors = MirrorView::all_of(&info);
         let policy = info.policy.unwrap_or_default();
         let erasure = policy_of(policy.erasure);
         let blocked = Some(info.conversion_blocked).filter(|reason| !reason.is_empty());
@@ -126,6 +130,7 @@ impl From<v1::SubvolumeInfo> for SubvolumeView {
                 (true, Some(_)) => ConversionState::Blocked,
             },
             blocked,
+            mirrors,
             usage: info.usage.unwrap_or_default(),
             snapshots: info.snapshots,
             quota: info.quota.unwrap_or_default(),
@@ -148,6 +153,14 @@ impl From<v1::SubvolumeInfo> for SubvolumeView {
 }
 
 impl SubvolumeView {
+    /// The mirror to the subvolume, if it is a target.
+    #[must_use]
+    pub fn mirror_target(&self) -> Option<&MirrorView> {
+        self.mirrors
+            .iter()
+            .find(|mirror| mirror.destination.is_none())
+    }
+
     /// Whether `usage` is above one of the limits of the quota.
     pub fn is_over_quota(&self, usage: v1::Usage) -> bool {
         self.quota.bytes.is_some_and(|limit| usage.bytes > limit)

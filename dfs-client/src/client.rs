@@ -213,6 +213,14 @@ impl Client {
         self.inner.files.locator()
     }
 
+    pub(crate) fn reader(&self) -> &ChunkReader {
+        self.inner.files.reader()
+    }
+
+    pub(crate) fn storage(&self) -> &StoragePool {
+        &self.inner.storage
+    }
+
     pub(crate) fn writer(&self) -> &ChunkWriter {
         self.inner.files.writer()
     }

@@ -69,8 +69,10 @@ mod write_behind;
 // 6. The inode-level API (`Client`), which creates and connects the components of layers 1 to 5.
 mod client;
 
-// 7. The path-based API (`Dfs`) and transfers.
+// 7. The path-based API (`Dfs`), transfers, and the data path of mirrors.
 pub mod fs;
+#[doc(hidden)]
+pub mod snapshot_stream;
 pub mod transfer;
 
 pub use cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};

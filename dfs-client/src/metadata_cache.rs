@@ -697,7 +697,7 @@ impl OwnChange<'_> {
 
     fn add_targets(&mut self, op: &Op) {
         match op {
-            Op::LeaseInodes(_) | Op::Seal(_) | Op::Batch(_) => {}
+            Op::LeaseInodes(_) | Op::Seal(_) | Op::Batch(_) | Op::Receive(_) => {}
             Op::Mkdir(op) => self.add_name(op.parent, &op.name),
             Op::Symlink(op) => self.add_name(op.parent, &op.name),
             Op::Mknod(op) => self.add_name(op.parent, &op.name),

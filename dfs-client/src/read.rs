@@ -18,7 +18,7 @@ mod stats;
 mod window;
 
 pub(crate) use blocks::ChunkReader;
-pub(crate) use fetch::ChunkFetcher;
+pub(crate) use fetch::{ChunkFetcher, ChunkRange};
 pub(crate) use locations::ChunkLocator;
 pub(crate) use read_ahead::{ReadAhead, ReadAheadPool};
 pub(crate) use span::{Span, SpanData, SpanSource};

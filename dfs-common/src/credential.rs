@@ -40,11 +40,20 @@ pub enum Role {
     Admin,
     /// An S3 gateway. It reaches files only with the credentials of the access keys.
     S3,
+    /// The source of a mirror in another cluster. It can read the directory of its [`AccessScope`],
+    /// and send snapshots to it while that is a target.
+    Mirror,
 }
 
 impl Role {
     /// Every role.
     pub const ALL: &'static [Self] = <Self as strum::VariantArray>::VARIANTS;
+
+    /// Whether the role is given to parties that the cluster does not trust, and has a scope.
+    #[must_use]
+    pub fn is_tenant(self) -> bool {
+        matches!(self, Self::Client | Self::Mirror)
+    }
 }
 
 /// How the leader treats the uids and gids that a client claims.

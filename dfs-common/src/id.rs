@@ -202,6 +202,12 @@ impl InodeId {
         Self(self.0 & Self::ORIGINAL_MASK | other.0 & !Self::ORIGINAL_MASK)
     }
 
+    /// The number that this inode has outside of snapshots.
+    #[must_use]
+    pub const fn original(self) -> Self {
+        Self(self.0 & Self::ORIGINAL_MASK)
+    }
+
     /// The number of the `.snapshot` directory in this directory.
     #[must_use]
     pub const fn snapshot_directory(self) -> Self {

@@ -207,11 +207,47 @@ impl AdminClient {
     /// # Errors
     /// The deadline expired.
     pub async fn list_subvolumes(&self) -> Result<Vec<v1::SubvolumeInfo>, Error> {
+        self.list_matching(v1::ListSubvolumesRequest::default())
+            .await
+    }
+
+    /// Lists the sources and targets of mirrors, sorted by id.
+    ///
+    /// # Errors
+    /// The deadline expired.
+    pub async fn list_mirrors(&self) -> Result<Vec<v1::SubvolumeInfo>, Error> {
+        let request = v1::ListSubvolumesRequest {
+            only_mirrors: true,
+            ..v1::ListSubvolumesRequest::default()
+        };
+        self.list_matching(request).await
+    }
+
+    /// Changes the mirror from or to a subvolume. Returns whether a promotion continues.
+    ///
+    /// # Errors
+    /// The change does not apply to the subvolume, or the deadline expired.
+    pub async fn change_mirror(
+        &self,
+        subvolume: SubvolumeId,
+        change: v1::change_mirror_request::Change,
+    ) -> Result<bool, Error> {
+        let request = v1::ChangeMirrorRequest {
+            subvolume: subvolume.0,
+            change: Some(change),
+        };
+        Ok(self.send(request).await?.is_busy)
+    }
+
+    async fn list_matching(
+        &self,
+        filter: v1::ListSubvolumesRequest,
+    ) -> Result<Vec<v1::SubvolumeInfo>, Error> {
         let mut subvolumes: Vec<v1::SubvolumeInfo> = Vec::new();
         loop {
             let request = v1::ListSubvolumesRequest {
-                containing: 0,
                 after: subvolumes.last().map_or(0, |last| last.id),
+                ..filter
             };
             let page = self.send(request).await?;
             subvolumes.extend(page.subvolumes);
@@ -228,7 +264,7 @@ impl AdminClient {
     pub async fn subvolume_of(&self, ino: InodeId) -> Result<Option<v1::SubvolumeInfo>, Error> {
         let request = v1::ListSubvolumesRequest {
             containing: ino.0,
-            after: 0,
+            ..v1::ListSubvolumesRequest::default()
         };
         let mut page = self.send(request).await?;
         Ok(page.subvolumes.pop())

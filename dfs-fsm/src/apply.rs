@@ -10,6 +10,7 @@ use dfs_common::{
     commit::{Edit, FileCommit, NewInode},
     erasure::ErasureScheme,
 };
+use dfs_proto::v1::change_mirror_request::Change as MirrorChange;
 
 use crate::{
     command::{
@@ -25,7 +26,7 @@ use crate::{
         attr::{self, XattrMode},
         backup, batch, chunks, cluster, commit, compact,
         entries::{self, NewEntry},
-        erasure, garbage, node, references,
+        erasure, garbage, mirror, mirror_target, node, references,
         rename::{self, EntryRef, RenameMode},
         safe_mode, subvolume_change, trash,
     },
@@ -176,6 +177,10 @@ fn work_budget(state: &CoreState, command: &Command) -> u64 {
         | Command::Backup(BackupChange::Expire)
         | Command::ReplicasLost { .. }
         | Command::ForgetReplicas { .. }
+        | Command::Mirror {
+            change: MirrorChange::Advance(_),
+            ..
+        }
         | Command::Subvolume(SubvolumeChange::Convert { .. } | SubvolumeChange::Reclaim) => {
             u64::MAX
         }
@@ -293,6 +298,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::Backup(change) => backup::apply(state, now_ns, *change),
         Command::Subvolume(change) => subvolume_change::apply(state, now_ns, change),
         Command::Erasure(change) => erasure::apply(state, change),
+        Command::Mirror { subvolume, change } => mirror::apply(state, now_ns, *subvolume, change),
     }
 }
 
@@ -378,6 +384,7 @@ fn run_authorized(state: &mut CoreState, now_ns: i64, actor: Actor, op: &FsOp) -
         FsOp::LeaseInodes { count } => commit::lease_inodes(state, now_ns, session, *count),
         FsOp::Commit { files } => commit::commit_files(state, now_ns, session, files),
         FsOp::Seal { inodes } => commit::seal(state, session, inodes),
+        FsOp::Receive(page) => mirror_target::receive(state, now_ns, session, page),
         FsOp::Batch(changes) => batch::apply(
             state,
             now_ns,
@@ -530,6 +537,10 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
         Command::ForgetReplicas { .. }
         | Command::Backup(BackupChange::Expire)
         | Command::UpdateReferences
+        | Command::Mirror {
+            change: MirrorChange::Advance(_),
+            ..
+        }
         | Command::Subvolume(
             SubvolumeChange::Create { .. }
             | SubvolumeChange::Convert { .. }
@@ -564,6 +575,7 @@ fn operation_cost(state: &CoreState, op: &FsOp) -> u64 {
         // It looks for the subvolumes in the tree.
         FsOp::RemoveTree { .. } => state.subvolumes().len() as u64,
         FsOp::Seal { inodes } => inodes.len() as u64,
+        FsOp::Receive(_) => u64::MAX,
         FsOp::Batch(batch) => {
             let commits = batch.files.iter().map(|file| commit_cost(state, file));
             bounded_sum(commits.chain(batch.operations().map(|op| operation_cost(state, op))))

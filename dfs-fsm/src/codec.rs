@@ -235,6 +235,10 @@ impl From<&Command> for v1::LogCommand {
                 write_quorum: *write_quorum,
             }),
             Command::Security(change) => change.into(),
+            Command::Mirror { subvolume, change } => Kind::Mirror(v1::ChangeMirrorRequest {
+                subvolume: subvolume.0,
+                change: Some(change.clone()),
+            }),
             Command::Erasure(change) => match change {
                 ErasureChange::SetPolicy(policy) => Kind::SetErasurePolicy((*policy).into()),
                 ErasureChange::CreateStripe { stripe, replaces } => {
@@ -388,6 +392,12 @@ impl TryFrom<v1::LogCommand> for Command {
             },
             Kind::ForgetReplicas(node) => Self::ForgetReplicas { node: NodeId(node) },
             Kind::UpdateReferences(_) => Self::UpdateReferences,
+            Kind::Mirror(request) => Self::Mirror {
+                subvolume: SubvolumeId(request.subvolume),
+                change: request
+                    .change
+                    .ok_or_else(|| invalid("unknown mirror change"))?,
+            },
             Kind::Subvolume(change) => Self::Subvolume(change.try_into()?),
             Kind::BeginBackupHoldS(hold_s) => Self::Backup(BackupChange::Begin { hold_s }),
             Kind::FinishBackupHoldS(hold_s) => Self::Backup(BackupChange::Finish { hold_s }),

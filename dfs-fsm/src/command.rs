@@ -27,7 +27,7 @@ use dfs_common::{
     node::NodeLiveness,
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
-use dfs_proto::v1::{CapabilityKey, CertificateAuthority};
+use dfs_proto::v1::{self, CapabilityKey, CertificateAuthority};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -263,6 +263,13 @@ pub enum Command {
     SafeMode(SafeModeChange),
     /// Changes the stripes, or the cluster's settings for them.
     Erasure(ErasureChange),
+    /// Changes the source or the target of a mirror, as `mirror.proto` describes.
+    Mirror {
+        /// The source or the target.
+        subvolume: SubvolumeId,
+        /// The leader proposes `Advance` while the target [is busy](v1::MirrorTarget::is_busy).
+        change: v1::change_mirror_request::Change,
+    },
 }
 
 /// A change to erasure coding.
@@ -552,6 +559,44 @@ pub enum FsOp {
     /// Applies changes in order until one fails, and marks the session as one that writes behind.
     /// Returns [`CommandReply::BatchApplied`].
     Batch(ChangeBatch),
+    /// Begins a transfer to the target of a mirror, or applies its next page. It is the only
+    /// operation of the role `mirror`, and no other role has it.
+    Receive(Box<ReceivedPage>),
+}
+
+/// A request of a mirror's source.
+#[derive(Clone, PartialEq, Debug)]
+pub struct ReceivedPage {
+    /// Without the chunks of the page.
+    request: v1::Receive,
+    /// Lists the chunks under the top directory of the target, so that the leader checks them like
+    /// those of any commit.
+    uploads: FileCommit,
+}
+
+// The messages contain no floating-point numbers.
+impl Eq for ReceivedPage {}
+
+impl ReceivedPage {
+    /// Combines a request, whose page lists no chunks, with the chunks that its ranges refer to.
+    #[must_use]
+    pub fn new(request: v1::Receive, chunks: Vec<ChunkRef>) -> Self {
+        let uploads = FileCommit {
+            chunks,
+            ..FileCommit::new(InodeId(request.root))
+        };
+        Self { request, uploads }
+    }
+
+    /// The request without its chunks.
+    #[must_use]
+    pub fn request(&self) -> &v1::Receive {
+        &self.request
+    }
+
+    pub(crate) fn chunks(&self) -> &[ChunkRef] {
+        &self.uploads.chunks
+    }
 }
 
 impl FsOp {
@@ -560,6 +605,7 @@ impl FsOp {
     pub fn files(&self) -> &[FileCommit] {
         match self {
             Self::Commit { files } | Self::Batch(ChangeBatch { files, .. }) => files,
+            Self::Receive(page) => std::slice::from_ref(&page.uploads),
             _ => &[],
         }
     }
@@ -568,6 +614,7 @@ impl FsOp {
     pub fn files_mut(&mut self) -> &mut [FileCommit] {
         match self {
             Self::Commit { files } | Self::Batch(ChangeBatch { files, .. }) => files,
+            Self::Receive(page) => std::slice::from_mut(&mut page.uploads),
             _ => &mut [],
         }
     }

@@ -9,6 +9,7 @@ mod chunk_summary;
 mod cluster;
 mod event_log;
 mod inode_pool;
+mod mirror_table;
 mod namespace;
 mod node_table;
 mod security;
@@ -17,8 +18,13 @@ mod subvolume_table;
 mod trash_state;
 
 pub(crate) use self::{
-    backup_holds::BackupHolds, chunk_summary::ChunkSummary, cluster::ClusterState,
-    namespace::NamespaceState, node_table::NodeTable, subvolume_table::SubvolumeTable,
+    backup_holds::BackupHolds,
+    chunk_summary::ChunkSummary,
+    cluster::ClusterState,
+    mirror_table::{MirrorTable, optional_snapshot},
+    namespace::NamespaceState,
+    node_table::NodeTable,
+    subvolume_table::SubvolumeTable,
     trash_state::TrashState,
 };
 pub use self::{

@@ -9,7 +9,8 @@ use dfs_common::{Attr, ChunkId, InodeId, StripeId};
 
 use crate::{
     components::{
-        BackupHolds, ChunkSummary, ClusterState, NamespaceState, SubvolumeTable, TrashState,
+        BackupHolds, ChunkSummary, ClusterState, MirrorTable, NamespaceState, SubvolumeTable,
+        TrashState,
     },
     invalidation::Invalidation,
     kv::Tables,
@@ -25,6 +26,7 @@ pub(crate) struct CoreState {
     namespace: NamespaceState,
     trash: TrashState,
     subvolumes: SubvolumeTable,
+    mirrors: MirrorTable,
     chunks: ChunkSummary,
     backups: BackupHolds,
     cluster: ClusterState,
@@ -38,6 +40,7 @@ pub(crate) struct CoreState {
 struct SavedComponents {
     namespace: NamespaceState,
     subvolumes: SubvolumeTable,
+    mirrors: MirrorTable,
     chunks: ChunkSummary,
     backups: BackupHolds,
     cluster: ClusterState,
@@ -48,6 +51,7 @@ impl CoreState {
         let saved = SavedComponents {
             namespace: NamespaceState::load(&tables),
             subvolumes: SubvolumeTable::load(&tables),
+            mirrors: MirrorTable::load(&tables),
             chunks: ChunkSummary::load(&tables),
             backups: BackupHolds::load(&tables),
             cluster: ClusterState::load(&tables),
@@ -57,6 +61,7 @@ impl CoreState {
             namespace: saved.namespace.clone(),
             trash: TrashState::load(&tables),
             subvolumes: saved.subvolumes.clone(),
+            mirrors: saved.mirrors.clone(),
             chunks: saved.chunks.clone(),
             backups: saved.backups.clone(),
             cluster: saved.cluster.clone(),
@@ -72,12 +77,14 @@ impl CoreState {
         self.namespace.save(&self.saved.namespace, tables);
         self.trash.save(tables);
         self.subvolumes.save(&self.saved.subvolumes, tables);
+        self.mirrors.save(&self.saved.mirrors, tables);
         self.chunks.save(&self.saved.chunks, tables);
         self.backups.save(&self.saved.backups, tables);
         self.cluster.save(&self.saved.cluster, tables);
         self.saved = Arc::new(SavedComponents {
             namespace: self.namespace.clone(),
             subvolumes: self.subvolumes.clone(),
+            mirrors: self.mirrors.clone(),
             chunks: self.chunks.clone(),
             backups: self.backups.clone(),
             cluster: self.cluster.clone(),
@@ -102,6 +109,15 @@ impl CoreState {
     pub(crate) fn roll_back(&mut self, savepoint: &Self) {
         self.tables = savepoint.tables.clone();
         self.namespace = savepoint.namespace.clone();
+    }
+
+    /// Runs `operation`, and undoes all its changes if it fails.
+    pub(crate) fn atomically<T, E>(
+        &mut self,
+        operation: impl FnOnce(&mut Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let before = self.clone();
+        operation(self).inspect_err(|_| *self = before)
     }
 
     /// The number of extents that the current command may still spend on work that can wait.
@@ -151,6 +167,14 @@ impl CoreState {
         &mut self.subvolumes
     }
 
+    pub(crate) fn mirrors(&self) -> &MirrorTable {
+        &self.mirrors
+    }
+
+    pub(crate) fn mirrors_mut(&mut self) -> &mut MirrorTable {
+        &mut self.mirrors
+    }
+
     pub(crate) fn chunks(&self) -> &ChunkSummary {
         &self.chunks
     }
@@ -194,6 +218,11 @@ impl CoreState {
         let name = name.into();
         self.invalidations
             .push(Invalidation::Entry { parent, name });
+    }
+
+    /// Reports that any entry of a directory may have changed.
+    pub(crate) fn invalidate_directory(&mut self, dir: InodeId) {
+        self.invalidations.push(Invalidation::Directory { dir });
     }
 
     /// Reports that the attributes or the content of an inode have changed. `parent` was its sole

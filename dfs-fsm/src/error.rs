@@ -293,6 +293,67 @@ pub enum ApplyError {
         stripe: StripeId,
         source: InvalidStripe,
     },
+
+    #[error("cannot modify {path}: it is the target of a mirror; see `dfsctl mirror promote`")]
+    ReadOnlyMirror { path: String },
+    #[error("mirror {path}: {source}")]
+    Mirror { path: String, source: MirrorError },
+    #[error("cannot use the snapshot stream: {reason}")]
+    InvalidStream { reason: String },
+}
+
+/// Why a change was rejected because of a mirror.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum MirrorError {
+    #[error("the directory is not the source of a mirror; see `dfsctl mirror list`")]
+    NotSource,
+    #[error(
+        "the directory is not a target, or was promoted; to fail back, run `dfsctl mirror reverse` \
+         on the former source"
+    )]
+    NotTarget,
+    #[error("another process is running the transfer, or its settings have changed")]
+    Claimed,
+    #[error("the target has moved on, because another process has sent to it")]
+    Moved,
+    #[error("the credentials, the interval or the token of a snapshot are missing")]
+    InvalidSettings,
+    #[error("a target retains between 1 and {limit} snapshots")]
+    InvalidRetention { limit: u32 },
+    #[error(
+        "a new target must be empty; `dfsctl mirror reverse` replaces the content of a directory"
+    )]
+    NotEmpty,
+    #[error("a target cannot contain a subvolume; run `dfsctl subvolume remove {nested}` first")]
+    NestedSubvolume { nested: String },
+    #[error(
+        "the source lacks the last snapshot of the target, so it is older or unrelated; to replace \
+         the target anyway, run `dfsctl mirror promote` and `dfsctl mirror reverse` there"
+    )]
+    NoCommonSnapshot,
+    #[error("a snapshot of the target would be incomplete during a transfer; try again after it")]
+    Receiving,
+    #[error("snapshot {name:?} is needed for the next transfer or is published")]
+    SnapshotHeld { name: String },
+    #[error("run `dfsctl mirror remove` or `dfsctl mirror promote` first")]
+    InUse,
+}
+
+impl MirrorError {
+    fn code(&self) -> ErrorCode {
+        match self {
+            Self::NotSource | Self::NotTarget => ErrorCode::NotFound,
+            Self::Claimed | Self::Moved => ErrorCode::PreconditionFailed,
+            Self::InvalidSettings | Self::InvalidRetention { .. } => ErrorCode::InvalidArgument,
+            Self::NotEmpty => ErrorCode::NotEmpty,
+            Self::NestedSubvolume { .. }
+            | Self::NoCommonSnapshot
+            | Self::Receiving
+            | Self::SnapshotHeld { .. }
+            | Self::InUse => ErrorCode::NotPermitted,
+        }
+    }
 }
 
 /// Why a new stripe was rejected. Most causes are changes that have happened during its job.
@@ -325,6 +386,11 @@ impl ApplyError {
         }
     }
 
+    pub(crate) fn stream(reason: &str) -> Self {
+        let reason = reason.to_owned();
+        Self::InvalidStream { reason }
+    }
+
     /// Returns whether the scope of a credential has caused the error.
     #[must_use]
     pub fn is_denial(&self) -> bool {
@@ -345,7 +411,9 @@ impl ApplyError {
             | Self::Entry { code, .. }
             | Self::DeniedToIdentity { code, .. } => *code,
             Self::HiddenInode { .. } | Self::UnknownSubvolume { .. } => ErrorCode::NotFound,
-            Self::ReadOnlySnapshot { .. } => ErrorCode::ReadOnly,
+            Self::ReadOnlySnapshot { .. } | Self::ReadOnlyMirror { .. } => ErrorCode::ReadOnly,
+            Self::Mirror { source, .. } => source.code(),
+            Self::InvalidStream { .. } => ErrorCode::InvalidArgument,
             Self::InodeNumbersExhausted => ErrorCode::NoSpace,
             Self::QuotaExceeded { .. } | Self::MetadataLimitExceeded { .. } => {
                 ErrorCode::QuotaExceeded

@@ -15,6 +15,11 @@ pub enum Invalidation {
         /// The name in it.
         name: Arc<[u8]>,
     },
+    /// Any entry of a directory may have changed.
+    Directory {
+        /// Its number.
+        dir: InodeId,
+    },
     /// The attributes or the content of an inode changed, or it was deleted with its last name.
     /// Releasing an unlinked file is not reported, because no client has it open.
     Inode {

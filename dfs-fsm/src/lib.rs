@@ -73,14 +73,15 @@ mod update;
 
 pub use command::{
     AdminAction, ApplyResult, BackupChange, ChangeBatch, Command, CommandBatch, CommandReply,
-    ErasureChange, FEATURE_VERSION_MAX, FsOp, LoggedChange, RemovalCheck, SafeModeChange,
-    SecurityChange, SubvolumeChange, decode_exact,
+    ErasureChange, FEATURE_VERSION_MAX, FsOp, LoggedChange, ReceivedPage, RemovalCheck,
+    SafeModeChange, SecurityChange, SubvolumeChange, decode_exact,
 };
 pub use components::{
     ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState, SessionRecord,
 };
 pub use error::{
-    ApplyError, InvalidChunk, InvalidEdit, InvalidStripe, RefcountUnderflow, SecurityError,
+    ApplyError, InvalidChunk, InvalidEdit, InvalidStripe, MirrorError, RefcountUnderflow,
+    SecurityError,
 };
 pub use invalidation::Invalidation;
 pub use limits::{
@@ -92,6 +93,7 @@ pub use query::{
     diff::{ChangeKind, SnapshotChange},
     layout::{LAYOUT_EXTENTS_MAX, LayoutWithAttr},
     namespace::{DirEntry, DirPage, READDIR_MAX},
+    stream::{StreamLimits, StreamPage},
 };
 pub use records::{
     AccessKeyRecord, AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterKeys,

@@ -11,4 +11,5 @@ pub(crate) mod namespace;
 pub(crate) mod path;
 pub(crate) mod replicas;
 pub(crate) mod replication;
+pub(crate) mod stream;
 pub(crate) mod subvolume;

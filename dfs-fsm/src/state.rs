@@ -34,7 +34,7 @@ use crate::{
         catch_overrun,
     },
     limits::{CLOCK_JUMP_MIN_NS, INODE_METADATA_BYTES},
-    operations::{cluster, reclaim, references, restore},
+    operations::{cluster, mirror, mirror_target, reclaim, references, restore},
     query::{
         access::{AccessChecker, ReachCache},
         dentry,
@@ -42,7 +42,9 @@ use crate::{
         extent, inode,
         layout::{self, LayoutWithAttr},
         namespace::{self, DirPage},
-        path, replicas, replication, subvolume,
+        path, replicas, replication,
+        stream::{StreamLimits, StreamPage, StreamReader},
+        subvolume,
     },
     records::{
         CROWDED_STRIPES, ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Dentry, Event,
@@ -691,9 +693,10 @@ impl MetaState {
         trash::queue(self.core.tables(), id, None).map(|(_, id)| id)
     }
 
-    /// The snapshots of a subvolume, oldest first.
+    /// The snapshots of a subvolume that users can see, oldest first.
     pub fn snapshots(&self, id: SubvolumeId) -> impl DoubleEndedIterator<Item = &SnapshotRecord> {
-        self.core.subvolumes().snapshots(id)
+        let snapshots = self.core.subvolumes().snapshots(id);
+        snapshots.filter(|snapshot| snapshot.is_listed())
     }
 
     /// A snapshot.
@@ -738,6 +741,86 @@ impl MetaState {
     #[must_use]
     pub fn is_reclaiming(&self) -> bool {
         self.core.subvolumes().is_reclaiming()
+    }
+}
+
+/// Snapshot streams and mirrors.
+impl MetaState {
+    /// Reads the page at `cursor` of the stream from `base` to `snapshot`. Without a base, the stream
+    /// contains the whole snapshot. A whole stream costs O(changes), plus the extents of the changed
+    /// files.
+    ///
+    /// # Errors
+    /// The snapshots do not exist or are of different subvolumes, or the cursor is invalid.
+    pub fn read_stream(
+        &self,
+        base: Option<SnapshotId>,
+        snapshot: SnapshotId,
+        cursor: &[u8],
+        limits: StreamLimits,
+    ) -> Result<StreamPage, ApplyError> {
+        let subvolume_of = |id| self.subvolume(self.snapshot(id)?.subvolume);
+        let subvolume = subvolume_of(snapshot)
+            .filter(|subvolume| base.is_none_or(|base| subvolume_of(base) == Some(subvolume)))
+            .ok_or_else(|| ApplyError::stream("one of its snapshots was deleted"))?;
+        StreamReader::new(&self.core, subvolume, base, Some(snapshot), limits).read(cursor)
+    }
+
+    /// The subvolumes that are the source or the target of a mirror, sorted by id.
+    pub fn mirrored_subvolumes(&self) -> impl Iterator<Item = &Subvolume> {
+        let mirrors = self.core.mirrors();
+        let has_mirrors = mirrors.roots().next().is_some();
+        let subvolumes = has_mirrors.then(|| self.subvolumes()).into_iter().flatten();
+        subvolumes.filter(|subvolume| {
+            mirrors.source(subvolume.root).is_some() || mirrors.target(subvolume.root).is_some()
+        })
+    }
+
+    /// The roles of a subvolume in mirrors at the cluster time `now_ns`; `None` if it has none.
+    #[must_use]
+    pub fn mirror_status(&self, subvolume: &Subvolume, now_ns: i64) -> Option<v1::MirrorStatus> {
+        let source = self.core.mirrors().source(subvolume.root);
+        let source = source.map(|source| v1::MirrorSource {
+            owner: mirror::owner_of(&self.core, source).map_or(0, |session| session.0),
+            ..source.clone()
+        });
+        let target = self.mirror_target(subvolume).cloned();
+        (source.is_some() || target.is_some()).then_some(v1::MirrorStatus {
+            source,
+            target,
+            now_ns,
+        })
+    }
+
+    /// The record of the mirror to a subvolume.
+    #[must_use]
+    pub fn mirror_target(&self, subvolume: &Subvolume) -> Option<&v1::MirrorTarget> {
+        self.core.mirrors().target(subvolume.root)
+    }
+
+    /// The credentials with which the mirror from a subvolume reaches its target.
+    #[must_use]
+    pub fn mirror_credentials(&self, subvolume: &Subvolume) -> Option<&v1::MirrorCredentials> {
+        self.core.mirrors().credentials(subvolume.root)
+    }
+
+    /// What a source needs to know about the target at `root`; `None` if there is none.
+    #[must_use]
+    pub fn describe_mirror_target(&self, root: InodeId) -> Option<v1::GetMirrorTargetResponse> {
+        let subvolume = inode::rooted_at(&self.core, root)?;
+        let target = self.mirror_target(subvolume)?;
+        let published = self.snapshot(SnapshotId(target.published));
+        let base = self.snapshot(SnapshotId(target.base));
+        let start_points = mirror_target::start_points(&self.core, subvolume, target);
+        Some(v1::GetMirrorTargetResponse {
+            root: root.0,
+            subvolume: subvolume.id.0,
+            target: Some(target.clone()),
+            base_token: base.map_or(0, |snapshot| snapshot.token),
+            published_token: published.map_or(0, |snapshot| snapshot.token),
+            published_root: published.map_or(0, |snapshot| root.in_snapshot(snapshot.id).0),
+            tokens: start_points.map(|snapshot| snapshot.token).collect(),
+        })
     }
 }
 

@@ -1,5 +1,5 @@
-//! Tests of the state machine. Most files test individual rules; `properties`, `content_model` and
-//! `snapshot_model` compare random histories with reference models.
+//! Tests of the state machine. Most files test individual rules; `properties`, `content_model`,
+//! `snapshot_model` and `mirror_model` compare random histories with reference models.
 
 mod access;
 mod acls;
@@ -17,6 +17,7 @@ mod deletion;
 mod events;
 mod fixture;
 mod layers;
+mod mirror_model;
 mod model;
 mod namespace;
 mod nodes;

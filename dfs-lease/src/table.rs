@@ -994,6 +994,16 @@ impl LeaseTable {
         self.add_unannounced(session, wait);
     }
 
+    /// Records that an administrative command has changed names in `dir` that it cannot enumerate.
+    pub fn applied_to_directory(&mut self, dir: InodeId, now: Duration) {
+        self.changes.record_change_of_all();
+        let key = LeaseKey::Directory(dir);
+        let holders = self.affected_holders(key, None, now);
+        let mut wait = RecallWait::new(None, now);
+        self.send_recall(key, &Recall::Unlisted(dir), &holders, &mut wait, now);
+        self.add_unannounced(None, wait);
+    }
+
     /// Records that an administrative command has changed inodes that it cannot enumerate.
     pub fn applied_to_all(&mut self, now: Duration) {
         self.changes.record_change_of_all();

@@ -339,6 +339,10 @@ impl Leader {
         &self.clocks
     }
 
+    pub(crate) fn now_ns(&self) -> i64 {
+        self.term.now_ns()
+    }
+
     pub(crate) fn subvolumes(&self) -> &SubvolumeManager {
         &self.subvolumes
     }

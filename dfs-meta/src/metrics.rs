@@ -45,12 +45,48 @@ pub(crate) fn register(
         collect_storage_nodes(collector, &leader, &nodes);
         collect_repair(collector, &leader, report.stats());
         collect_compaction(collector, &leader);
+        collect_mirrors(collector, &raft);
         collect_erasure(
             collector,
             &leader,
             &raft.read_local(leader::stripes::totals),
         );
     });
+}
+
+/// The label is the id of the subvolume, because its path would have to be read from disk.
+fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
+    let now_ns = raft.now_ns();
+    let mut sides = Vec::new();
+    raft.read_local(|state| {
+        for subvolume in state.mirrored_subvolumes() {
+            let status = state.mirror_status(subvolume, now_ns).unwrap_or_default();
+            for (side, progress) in [
+                ("source", status.source_progress()),
+                ("target", status.target_progress()),
+            ] {
+                let labels = [
+                    ("subvolume", subvolume.id.to_string()),
+                    ("side", side.to_owned()),
+                ];
+                sides.extend(progress.map(|progress| (labels, progress)));
+            }
+        }
+    });
+    collector.gauges(
+        "dfs_mirror_age_seconds",
+        "Age of the last complete snapshot of a mirror, or of the mirror if it has none",
+        sides
+            .iter()
+            .map(|(labels, progress)| (labels.clone(), progress.age_ns(now_ns) as f64 / 1e9)),
+    );
+    collector.gauges(
+        "dfs_mirror_overdue",
+        "1 if the next snapshot of a mirror is overdue",
+        sides
+            .iter()
+            .map(|(labels, progress)| (labels.clone(), u64::from(progress.is_overdue(now_ns)))),
+    );
 }
 
 /// Collects the metrics that every metadata node exports.

@@ -28,6 +28,7 @@ mod load;
 mod locks;
 mod logged_changes;
 mod members;
+mod mirrors;
 mod mutation;
 mod namespace;
 mod nodes;

@@ -45,7 +45,13 @@ impl MessageShape {
             weight: 8,
             nested: &[(1, FILE_COMMIT)],
         };
-        const MUTATE: MessageShape = MessageShape::with(&[(4, COMMIT)]);
+        const STREAM_RECORD: MessageShape = MessageShape::with(&[(3, MessageShape::FLAT)]);
+        const STREAM_PAGE: MessageShape = MessageShape {
+            weight: 8,
+            nested: &[(2, STREAM_RECORD)],
+        };
+        const RECEIVE: MessageShape = MessageShape::with(&[(4, STREAM_PAGE)]);
+        const MUTATE: MessageShape = MessageShape::with(&[(4, COMMIT), (20, RECEIVE)]);
         const SESSION: MessageShape =
             MessageShape::with(&[(3, MessageShape::FLAT), (4, MessageShape::FLAT)]);
         const HEARTBEAT: MessageShape = MessageShape::with(&[(12, MessageShape::FLAT)]);

@@ -23,6 +23,7 @@ pub mod disk;
 pub mod erasure;
 pub mod lease;
 pub mod load;
+mod mirror;
 pub mod security;
 pub mod subvolume;
 mod upload;

@@ -131,6 +131,17 @@ pub enum Failpoint {
     /// Metadata leader: a scheduled snapshot was taken or deleted, but the next change of the schedule
     /// is not proposed.
     ScheduleAdvanced,
+    /// Metadata leader: a step of a mirror's rewind, publication or promotion is committed, but the
+    /// next is not proposed.
+    MirrorAdvanced,
+    /// Mirror worker: the next snapshot is taken, but the target does not know of it.
+    MirrorSnapshotTaken,
+    /// Mirror worker: the chunks of a page are stored, but the page is not sent.
+    MirrorPageStored,
+    /// Mirror worker: a page is applied, but the next is not sent.
+    MirrorPageApplied,
+    /// Mirror worker: the target has published the snapshot, but the source has not recorded that.
+    MirrorPublished,
     /// Metadata leader: orphan chunks are scheduled for deletion, but no node has a delete command.
     OrphanDeleteScheduled,
     /// Metadata leader: a lease of inode numbers is committed, but the client has no response.

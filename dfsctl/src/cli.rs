@@ -10,7 +10,7 @@ use dfs_daemon::manual::Shell;
 use crate::{
     cmd::{
         bench, ca, clients, clone, console, credential, dev, doctor, erasure, events, explain, fs,
-        fsck, meta, mount, namespace, node,
+        fsck, meta, mirror, mount, namespace, node,
         policy::{self, PolicyCommand},
         quota::{self, QuotaCommand},
         rebalance,
@@ -151,6 +151,18 @@ pub enum Command {
     /// boundary fail with EXDEV, so mv(1) copies instead.
     #[command(after_help = examples!["dfsctl subvolume list"])]
     Subvolume(subvolume::SubvolumeArgs),
+    /// Keep a read-only copy of a directory in another cluster
+    #[command(after_help = examples![
+        "dfsctl mirror token /data",
+        "dfsctl mirror create /data --to dfs1-...",
+    ])]
+    Mirror(mirror::MirrorArgs),
+    /// Run the scheduled transfers of all mirrors
+    ///
+    /// Runs until it is stopped, and needs the role admin. Its state is in the cluster, so several
+    /// workers can run, and take over from each other.
+    #[command(after_help = examples!["dfsctl worker --log info"])]
+    Worker,
     /// Show cluster health and what is at risk
     ///
     /// Health is OK if no check fails, WARN if the cluster serves all requests but needs attention,
@@ -422,6 +434,7 @@ impl Command {
                 SubvolumeCommand::Remove(args) => vec![&mut args.path],
                 SubvolumeCommand::List => vec![],
             },
+            Self::Mirror(args) => args.command.path_mut().into_iter().collect(),
             Self::Du(args) => vec![&mut args.path],
             Self::Fsck(args) => vec![&mut args.path],
             Self::Explain(args) => unless_id::<ChunkId>(&mut args.path).into_iter().collect(),
@@ -451,6 +464,7 @@ impl Command {
             | Self::Bench(_)
             | Self::Console(_)
             | Self::Df
+            | Self::Worker
             | Self::Events(_)
             | Self::Wait(_)
             | Self::Meta(_)

@@ -15,6 +15,7 @@ pub mod explain;
 pub mod fs;
 pub mod fsck;
 pub mod meta;
+pub mod mirror;
 pub mod mount;
 pub mod namespace;
 pub mod node;
@@ -74,6 +75,8 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Quota(args) => quota::run(&context, &args),
         Command::Policy(args) => policy::run(&context, &args),
         Command::Subvolume(args) => subvolume::run(&context, &args),
+        Command::Mirror(args) => mirror::run(&context, &args),
+        Command::Worker => mirror::run_worker(&context),
         Command::Status => cluster::status(&context),
         Command::Top(args) => top::run(&context, &args),
         Command::Console(args) => console::run(&context, &args),

@@ -28,7 +28,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &["ls, stat, cat", "mkdir, rm, mv", "clone", "trash"],
     ),
     ("Transfer", &["upload, download", "list, delete"]),
-    ("Directories", &["snapshot", "quota, policy", "subvolume"]),
+    (
+        "Directories",
+        &["snapshot, subvolume", "quota, policy", "mirror, worker"],
+    ),
     (
         "Monitoring",
         &[
@@ -63,6 +66,14 @@ const GROUPS: [(&str, &[&str]); 7] = [
 
 /// Summaries of the commands that share a row, so that the top-level help fits on one screen.
 const SHARED_SUMMARIES: &[(&str, &str)] = &[
+    (
+        "snapshot, subvolume",
+        "Take and restore snapshots, manage their directories",
+    ),
+    (
+        "mirror, worker",
+        "Copy directories to another cluster, run the transfers",
+    ),
     ("status, top", "Show cluster health, or the live load"),
     (
         "events, wait",

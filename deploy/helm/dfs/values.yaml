@@ -157,6 +157,18 @@ s3:
   priorityClassName: ""
   podAnnotations: {}
 
+# Runs the scheduled transfers of mirrors. Enable it in a cluster that is a source. One replica takes over from another.
+worker:
+  enabled: false
+  replicas: 1
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+
 # The web console. It listens on the pod's loopback address, for `kubectl port-forward`.
 console:
   enabled: false

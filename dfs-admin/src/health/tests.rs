@@ -237,6 +237,18 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 hold_s: 30,
             });
         }),
+        (Code::MirrorOverdue, "/data", |r| {
+            let target = v1::MirrorTarget::default();
+            r.status.overdue_mirrors = vec![v1::SubvolumeInfo {
+                path: "/data".into(),
+                mirror: Some(v1::MirrorStatus {
+                    source: None,
+                    target: Some(target),
+                    now_ns: 301_000_000_000,
+                }),
+                ..v1::SubvolumeInfo::default()
+            }];
+        }),
         (Code::RestoreUnfinished, CLUSTER, |r| {
             r.status.restored = Some(v1::RestoreInfo::default())
         }),

@@ -5,7 +5,7 @@ use std::{num::NonZeroUsize, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use dfs_common::{ChunkId, ChunkRef, checksum::BLOCK_BYTES};
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -23,6 +23,8 @@ use crate::{
 const CACHED_RANGE_BLOCKS_MAX: usize = 16;
 /// Maximum number of concurrent disk cache reads of one prefetch.
 const PREFETCH_DISK_READS_MAX: usize = 32;
+/// Maximum number of ranges that [`ChunkReader::read_all`] reads one by one at a time.
+const READS_MAX: usize = 16;
 
 /// LRU cache of blocks, shared by all files.
 #[derive(Debug)]
@@ -223,6 +225,41 @@ impl ChunkReader {
         }
     }
 
+    /// Returns the verified bytes of each range, which need not be aligned. Small ranges share
+    /// requests.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub(crate) async fn read_all(&self, ranges: &[ChunkRange]) -> Result<Vec<Bytes>, Error> {
+        let is_small = |range: &&ChunkRange| range.len <= CACHED_RANGE_BLOCKS_MAX * BLOCK_BYTES;
+        let small: Vec<ChunkRange> = ranges.iter().filter(is_small).map(aligned).collect();
+        let mut fetched = self.fetcher.fetch_many(&small).await.into_iter();
+        let reads: Vec<_> = ranges
+            .iter()
+            .map(|range| {
+                let blocks = is_small(&range).then(|| fetched.next().flatten()).flatten();
+                self.read_unless_fetched(range, blocks)
+            })
+            .collect();
+        stream::iter(reads).buffered(READS_MAX).try_collect().await
+    }
+
+    async fn read_unless_fetched(
+        &self,
+        range: &ChunkRange,
+        blocks: Option<BufferChain>,
+    ) -> Result<Bytes, Error> {
+        let mut pieces = Vec::new();
+        match blocks {
+            Some(blocks) => blocks.slice(range.offset % BLOCK_BYTES, range.len, &mut pieces),
+            None => pieces = Box::pin(self.read(&range.chunk, range.offset, range.len)).await?,
+        }
+        Ok(match <[Bytes; 1]>::try_from(pieces) {
+            Ok([whole]) => whole,
+            Err(pieces) => pieces.concat().into(),
+        })
+    }
+
     /// Copies what the disk cache has of `range` to the block cache. Returns the part that must be
     /// fetched.
     async fn prefetch_locally(&self, range: &ChunkRange) -> Option<ChunkRange> {
@@ -244,6 +281,17 @@ impl ChunkReader {
     }
 }
 
+/// Returns the blocks that hold `range`.
+fn aligned(range: &ChunkRange) -> ChunkRange {
+    let offset = range.offset - range.offset % BLOCK_BYTES;
+    let end = (range.offset + range.len).next_multiple_of(BLOCK_BYTES);
+    ChunkRange {
+        chunk: Arc::clone(&range.chunk),
+        offset,
+        len: end.min(range.chunk.length as usize) - offset,
+    }
+}
+
 /// Returns the blocks that hold the data of those `files` that are small enough to be prefetched.
 fn small_file_ranges(files: &[FileLayout]) -> Vec<ChunkRange> {
     let mut ranges = Vec::new();
@@ -253,17 +301,14 @@ fn small_file_ranges(files: &[FileLayout]) -> Vec<ChunkRange> {
         }
         for extent in &file.layout().extents {
             let chunk = &file.layout().chunks[extent.data.chunk as usize];
-            let start = extent.data.offset as usize;
-            let end = (start + extent.data.length as usize)
-                .next_multiple_of(BLOCK_BYTES)
-                .min(chunk.length as usize);
-            let offset = start - start % BLOCK_BYTES;
-            ranges.push(ChunkRange {
+            let mut range = aligned(&ChunkRange {
                 chunk: Arc::new(chunk.clone()),
-                offset,
-                // Alignment can add a block to an extent of the maximum size.
-                len: (end - offset).min(FileLayout::PREFETCH_BYTES_MAX as usize),
+                offset: extent.data.offset as usize,
+                len: extent.data.length as usize,
             });
+            // Alignment can add a block to an extent of the maximum size.
+            range.len = range.len.min(FileLayout::PREFETCH_BYTES_MAX as usize);
+            ranges.push(range);
         }
     }
     ranges

@@ -50,7 +50,8 @@ const ROUND_DELAY_MAX: Duration = Duration::from_secs(1);
 /// over a member that hangs.
 const DECODER_HEDGE_DELAY: Duration = Duration::from_secs(1);
 
-/// A range of a chunk that starts at a block boundary, and ends at one or at the end of the chunk.
+/// A range of a chunk. One that is fetched starts at a block boundary, and ends at one or at the end
+/// of the chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct ChunkRange {
     pub(crate) chunk: Arc<ChunkRef>,

@@ -99,6 +99,9 @@ unary_requests! {
     CreateSnapshotRequest, "create the snapshot";
     DeleteSnapshotRequest, "delete the snapshot";
     ListSnapshotsRequest, "list the snapshots";
+    ChangeMirrorRequest, "change the mirror";
+    GetMirrorCredentialsRequest, "get the credentials of the mirror";
+    GetMirrorTargetRequest, "get the state of the mirror";
     CreateTokenRequest, "create a token";
     ListTokensRequest, "list the tokens";
     RevokeTokenRequest, "revoke the token";

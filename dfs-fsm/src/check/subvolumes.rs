@@ -21,6 +21,7 @@ use crate::{
 pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     check_usage(state, tree, violations);
     check_assignment(state, tree, violations);
+    check_mirrors(state, violations);
     let mut snapshot_count = 0;
     for subvolume in state.subvolumes().iter() {
         check_root(state, tree, subvolume, violations);
@@ -46,6 +47,32 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
         state.subvolumes().snapshot_count(),
         snapshot_count,
     );
+}
+
+/// A mirror is that of a subvolume, which has the snapshots that it needs. A snapshot without a name is
+/// the base of a target.
+fn check_mirrors(state: &CoreState, violations: &mut Violations) {
+    let subvolumes = state.subvolumes();
+    for root in state.mirrors().roots() {
+        let owner = inode::rooted_at(state, root).map(|subvolume| subvolume.id);
+        let mut held = state.mirrors().held_snapshots(root).into_iter();
+        let is_valid = owner.is_some()
+            && held.all(|id| subvolumes.snapshot(id).map(|snapshot| snapshot.subvolume) == owner);
+        violations.require(is_valid, || {
+            format!("mirror {root}: its subvolume or one of its snapshots does not exist")
+        });
+    }
+    for subvolume in subvolumes.iter() {
+        let base = state
+            .mirrors()
+            .target(subvolume.root)
+            .map(|target| target.base);
+        for snapshot in subvolumes.snapshots(subvolume.id) {
+            violations.require(snapshot.is_listed() || base == Some(snapshot.id.0), || {
+                format!("snapshot {} has no name and no use", snapshot.id)
+            });
+        }
+    }
 }
 
 fn add_usage(total: &mut Usage, inode: &Inode) {

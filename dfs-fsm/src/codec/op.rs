@@ -11,7 +11,7 @@ use dfs_proto::{
 };
 use prost::bytes::Bytes;
 
-use crate::command::{ChangeBatch, FsOp, LoggedChange};
+use crate::command::{ChangeBatch, FsOp, LoggedChange, ReceivedPage};
 
 /// Maximum number of directories on which a logged change depends: those of a rename.
 const CLAIMS_PER_CHANGE_MAX: usize = 4;
@@ -137,6 +137,13 @@ impl From<&FsOp> for Op {
                 name: Bytes::copy_from_slice(name),
             }),
             FsOp::Batch(batch) => Self::Batch(batch.into()),
+            FsOp::Receive(received) => {
+                let mut request = received.request().clone();
+                if let Some(page) = &mut request.page {
+                    page.chunks = received.chunks().iter().map(Into::into).collect();
+                }
+                Self::Receive(request)
+            }
             FsOp::LeaseInodes { count } => Self::LeaseInodes(v1::LeaseInodes { count: *count }),
         }
     }
@@ -230,6 +237,12 @@ impl TryFrom<Op> for FsOp {
                 name: op.name.into(),
             },
             Op::Batch(op) => Self::Batch(op.try_into()?),
+            Op::Receive(mut request) => {
+                let pages = request.page.iter_mut();
+                let chunks = pages.flat_map(|page| std::mem::take(&mut page.chunks));
+                let chunks = chunks.map(TryInto::try_into).collect::<Result<_, _>>()?;
+                Self::Receive(Box::new(ReceivedPage::new(request, chunks)))
+            }
             Op::LeaseInodes(op) => Self::LeaseInodes { count: op.count },
         })
     }

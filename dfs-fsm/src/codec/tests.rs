@@ -11,7 +11,7 @@ use dfs_common::{
 use strum::VariantNames as _;
 
 use super::*;
-use crate::{ChangeBatch, ClusterSettings, FsOp, LoggedChange, RepairLimits};
+use crate::{ChangeBatch, ClusterSettings, FsOp, LoggedChange, ReceivedPage, RepairLimits};
 
 const NODE: NodeId = NodeId(7);
 const PARENT: InodeId = InodeId(11);
@@ -168,6 +168,15 @@ fn operations() -> Vec<FsOp> {
         FsOp::Seal {
             inodes: vec![INO, PARENT],
         },
+        FsOp::Receive(Box::new(ReceivedPage::new(
+            v1::Receive {
+                root: PARENT.0,
+                base_token: u64::MAX,
+                page: Some(v1::StreamPage::default()),
+                ..v1::Receive::default()
+            },
+            vec![chunk_ref()],
+        ))),
         FsOp::Batch(ChangeBatch {
             id: 7,
             writer: SessionId(3),
@@ -405,6 +414,10 @@ fn commands() -> Vec<Command> {
         },
     ];
     commands.extend(erasure_changes.map(Command::Erasure));
+    commands.push(Command::Mirror {
+        subvolume: SubvolumeId(4),
+        change: v1::change_mirror_request::Change::Claim(3),
+    });
     commands.extend(subvolume_changes().into_iter().map(Command::Subvolume));
     commands.extend(actions.map(|action| Command::Administer { node: NODE, action }));
     commands.extend(operations().into_iter().map(|op| Command::Mutate {

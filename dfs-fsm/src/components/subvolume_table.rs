@@ -4,7 +4,7 @@ use std::{iter, ops::Range, sync::Arc};
 
 use dfs_common::{
     InodeId, SnapshotId, SubvolumeId,
-    subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy, Usage},
+    subvolume::{Quota, SnapshotSchedule, SubvolumePolicy, Usage},
 };
 use imbl::{OrdMap, OrdSet};
 use prost::Message;
@@ -12,8 +12,8 @@ use prost::Message;
 use crate::{
     kv::{TableId, TableSchema, Tables, protobuf_record},
     records::{
-        RECLAIM_QUEUE, REMOVED_SUBVOLUMES, ReclaimTask, SNAPSHOTS, SUBVOLUMES, SnapshotRecord,
-        Subvolume,
+        NewSnapshot, RECLAIM_QUEUE, REMOVED_SUBVOLUMES, ReclaimTask, SNAPSHOTS, SUBVOLUMES,
+        SnapshotRecord, Subvolume,
     },
 };
 
@@ -335,9 +335,7 @@ impl SubvolumeTable {
         &mut self,
         now_ns: i64,
         subvolume: SubvolumeId,
-        name: &str,
-        period: Option<SnapshotPeriod>,
-        token: u64,
+        new: &NewSnapshot<'_>,
     ) -> SnapshotId {
         while self.epoch().slot() == 0 || self.by_slot.contains_key(&self.epoch().slot()) {
             self.header.epoch += 1;
@@ -347,14 +345,15 @@ impl SubvolumeTable {
         let snapshot = Arc::new(SnapshotRecord {
             id,
             subvolume,
-            name: name.to_owned(),
-            created_ns: now_ns,
-            period,
+            name: new.name.to_owned(),
+            created_ns: new.created_ns,
+            period: new.period,
             usage: self
                 .get(subvolume)
                 .map(|found| found.usage)
                 .unwrap_or_default(),
-            token,
+            token: new.token,
+            origin: new.origin,
         });
         self.by_slot.insert(id.slot(), Arc::clone(&snapshot));
         self.snapshots.insert((subvolume, id), snapshot);

@@ -54,6 +54,10 @@ pub enum TableId {
     Stripes = 47,
     CrowdedStripes = 48,
 
+    MirrorSources = 50,
+    MirrorCredentials = 51,
+    MirrorTargets = 52,
+
     BackupHolds = 55,
     HeldChunks = 56,
 

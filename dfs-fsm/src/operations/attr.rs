@@ -33,6 +33,7 @@ pub(crate) fn set_attr(
     attrs: &SetAttr,
 ) -> ApplyResult {
     let mut inode = InodeUpdate::load(state, ino)?;
+    subvolume::check_writable(state, &inode)?;
     inode.set_attrs(Timestamp::from_ns(now_ns), attrs);
     if attrs.changes_owner() && !inode.is_directory() {
         inode.xattrs.remove(CAPABILITY_XATTR);
@@ -50,6 +51,7 @@ pub(crate) fn set_xattr(
     mode: XattrMode,
 ) -> ApplyResult {
     let mut inode = InodeUpdate::load(state, ino)?;
+    subvolume::check_writable(state, &inode)?;
     let acl = check_set_xattr(&inode, name, value, mode)
         .and_then(|()| decode_acl(&inode.kind, name, value))
         .map_err(|code| ApplyError::inode(code, ino))?;
@@ -77,6 +79,7 @@ pub(crate) fn remove_xattr(
     name: &[u8],
 ) -> ApplyResult {
     let mut inode = InodeUpdate::load(state, ino)?;
+    subvolume::check_writable(state, &inode)?;
     // As on Linux, removing an ACL that does not exist is not an error.
     let is_acl = matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR);
     if inode.xattrs.remove(name).is_none() && !is_acl {

@@ -114,6 +114,7 @@ fn commit_file(
         (Err(_), Some(new)) if !ino.is_snapshot() => prepare_new_file(state, context, ino, new)?,
         (Err(error), _) => return Err(error),
     };
+    subvolume::check_writable(state, &inode)?;
     let original = inode.file().map_err(|code| ApplyError::inode(code, ino))?;
     let is_new = !matches!(target, CommitTarget::Existing);
     let is_replaced = commit.replace && !is_new;
@@ -463,20 +464,12 @@ fn apply_edits(
                 offset,
                 length,
             } => {
-                let content = if source == ino {
-                    original
+                let source = if source == ino {
+                    CopySource::of_content(before, ino, original)
                 } else {
-                    let file = inode::require(before, source)?.file();
-                    file.map_err(|code| ApplyError::inode(code, source))?
+                    CopySource::load(before, source)?
                 };
-                let source = CopySource {
-                    state: before,
-                    ino: source,
-                    content,
-                    start: source_offset,
-                    end: source_offset.saturating_add(length).min(content.size),
-                };
-                editor.copy(&source, offset)
+                editor.copy(&source, source_offset, length, offset)
             }
         };
         result.map_err(|source| ApplyError::InvalidEdit { ino, index, source })?;
@@ -559,7 +552,7 @@ pub(crate) fn seal(state: &mut CoreState, session: SessionId, inodes: &[InodeId]
 }
 
 /// Places a slice of one of the commit's `chunks` at a file offset.
-fn resolve_slice(
+pub(super) fn resolve_slice(
     chunks: &[ChunkRef],
     offset: u64,
     slice: ChunkSlice,

@@ -6,7 +6,6 @@
 use dfs_common::{
     ErrorCode, FileKind, InodeId, SessionId, Timestamp,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions},
-    name,
     subvolume::Usage,
 };
 
@@ -16,12 +15,12 @@ use crate::{
     error::ApplyError,
     limits::LINK_METADATA_BYTES,
     query::{dentry, inode, namespace, path, subvolume},
-    records::{DentryKey, DirectoryWriter, FileContent, Inode, InodeKind, S_ISGID, TrashReason},
+    records::{DentryKey, DirectoryWriter, Inode, InodeKind, S_ISGID, TrashReason},
     update::{adoption, inode_update::InodeUpdate, link, retirement},
 };
 
 /// Maximum number of names of one inode, as on ext4.
-const LINK_MAX: u32 = 65_000;
+pub(super) const LINK_MAX: u32 = 65_000;
 
 /// The name, mode and owner of a new inode.
 pub(crate) struct NewEntry<'a> {
@@ -126,20 +125,9 @@ pub(crate) fn symlink(
     new: &NewEntry<'_>,
     target: &[u8],
 ) -> ApplyResult {
-    if target.len() >= name::PATH_MAX {
-        return Err(new.error(ErrorCode::NameTooLong));
-    }
-    if target.is_empty() || target.contains(&0) {
-        return Err(new.error(ErrorCode::InvalidArgument));
-    }
-    let target = target.into();
-    create(
-        state,
-        now_ns,
-        new,
-        InodeKind::Symlink { target },
-        DirectoryWriter::default(),
-    )
+    let kind =
+        InodeKind::new(now_ns, FileKind::Symlink, 0, target).map_err(|code| new.error(code))?;
+    create(state, now_ns, new, kind, DirectoryWriter::default())
 }
 
 pub(crate) fn mknod(
@@ -149,17 +137,10 @@ pub(crate) fn mknod(
     kind: FileKind,
     rdev: u32,
 ) -> ApplyResult {
-    let kind = match kind {
-        FileKind::Fifo | FileKind::Socket => InodeKind::Special { kind, rdev: 0 },
-        FileKind::CharDevice | FileKind::BlockDevice => InodeKind::Special { kind, rdev },
-        FileKind::File => InodeKind::File(FileContent {
-            data_version: 1,
-            ..FileContent::new(now_ns)
-        }),
-        FileKind::Directory | FileKind::Symlink => {
-            return Err(new.error(ErrorCode::InvalidArgument));
-        }
-    };
+    if matches!(kind, FileKind::Directory | FileKind::Symlink) {
+        return Err(new.error(ErrorCode::InvalidArgument));
+    }
+    let kind = InodeKind::new(now_ns, kind, rdev, b"").map_err(|code| new.error(code))?;
     create(state, now_ns, new, kind, DirectoryWriter::default())
 }
 

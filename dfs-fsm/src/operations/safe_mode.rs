@@ -61,6 +61,7 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
         | Command::DeleteOrphans { .. }
         | Command::DropTrash { .. }
         | Command::Backup(BackupChange::Expire)
+        | Command::Mirror { .. }
         | Command::Subvolume(_) => check_off(state),
         // A session checks its operation only after it has looked for the result of a retry.
         _ => Ok(()),

@@ -9,12 +9,12 @@ use super::{conversion, reclaim};
 use crate::{
     command::{ApplyResult, CommandReply, SubvolumeChange},
     core_state::CoreState,
-    error::ApplyError,
+    error::{ApplyError, MirrorError},
     query::{
         dentry, path, replication,
-        subvolume::{check_converted, containing, nested_below},
+        subvolume::{check_converted, check_writable, containing, nested_below},
     },
-    records::{ClusterSettings, EventKind, Subvolume},
+    records::{ClusterSettings, EventKind, NewSnapshot, SnapshotOrigin, Subvolume},
     update::{adoption, inode_update::InodeUpdate},
 };
 
@@ -44,6 +44,14 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SubvolumeChange
                 let path = path::display(state, subvolume.root);
                 return Err(ApplyError::SubvolumeHasSnapshots { path });
             }
+            if let Some(Subvolume { root, .. }) = state.subvolumes().get(id)
+                && (state.mirrors().source(*root).is_some()
+                    || state.mirrors().target(*root).is_some())
+            {
+                let path = path::display(state, *root);
+                let source = MirrorError::InUse;
+                return Err(ApplyError::Mirror { path, source });
+            }
             remove(state, id);
         }
         SubvolumeChange::SetQuota { id, quota } => {
@@ -65,7 +73,14 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SubvolumeChange
             period,
             token,
         } => {
-            let id = create_snapshot(state, now_ns, id, name, period, token)?;
+            let new = NewSnapshot {
+                name,
+                created_ns: now_ns,
+                period,
+                token,
+                origin: SnapshotOrigin::Local,
+            };
+            let id = create_snapshot(state, now_ns, id, &new)?;
             return Ok(CommandReply::Snapshot { id });
         }
         SubvolumeChange::DeleteSnapshot { snapshot } => delete_snapshot(state, now_ns, snapshot)?,
@@ -81,7 +96,7 @@ fn existing(state: &CoreState, id: SubvolumeId) -> Result<&Subvolume, ApplyError
         .ok_or(ApplyError::UnknownSubvolume { id })
 }
 
-fn converted(state: &CoreState, id: SubvolumeId) -> Result<&Subvolume, ApplyError> {
+pub(super) fn converted(state: &CoreState, id: SubvolumeId) -> Result<&Subvolume, ApplyError> {
     let subvolume = existing(state, id)?;
     check_converted(state, subvolume)?;
     Ok(subvolume)
@@ -110,6 +125,7 @@ fn create(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<Subvolume
         let limit = SUBVOLUME_DEPTH_MAX as u64;
         return Err(ApplyError::SubvolumesTooDeep { path, limit });
     }
+    check_writable(state, &dir)?;
     if dentry::get(state, root, SNAPSHOT_DIRECTORY).is_some() {
         return Err(ApplyError::SnapshotNameInUse { path });
     }
@@ -197,52 +213,78 @@ fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: SubvolumePolicy) {
     }
 }
 
-fn create_snapshot(
+/// Takes a snapshot that users can see, unless a repetition of the request finds it.
+pub(super) fn create_snapshot(
     state: &mut CoreState,
     now_ns: i64,
     id: SubvolumeId,
-    name: &str,
-    period: Option<SnapshotPeriod>,
-    token: u64,
+    new: &NewSnapshot<'_>,
 ) -> Result<SnapshotId, ApplyError> {
     let root = converted(state, id)?.root;
-    if name::check(name.as_bytes()).is_err() {
-        let name = name.chars().take(name::NAME_MAX + 1).collect();
+    if name::check(new.name.as_bytes()).is_err() {
+        let name = new.name.chars().take(name::NAME_MAX + 1).collect();
         return Err(ApplyError::InvalidSnapshotName { name });
     }
     let path = path::display(state, root);
-    let name = name.to_owned();
+    let name = new.name.to_owned();
     match state.subvolumes().snapshot_named(id, name.as_bytes()) {
-        Some(snapshot) if snapshot.token == token => return Ok(snapshot.id),
+        Some(snapshot) if snapshot.token == new.token => return Ok(snapshot.id),
         Some(_) => return Err(ApplyError::SnapshotExists { path, name }),
         None => {}
     }
-    check_limit(
-        "snapshot",
-        state.subvolumes().snapshot_count(),
-        SNAPSHOTS_MAX,
-    )?;
-    let subvolumes = state.subvolumes_mut();
-    let snapshot = subvolumes.create_snapshot(now_ns, id, &name, period, token);
-    invalidate_snapshot(state, root, &name);
-    // Scheduled snapshots would displace all other events.
-    if period.is_none() {
+    let target = state.mirrors().target(root);
+    if target.is_some_and(|target| target.transfer.is_some()) {
+        let source = MirrorError::Receiving;
+        return Err(ApplyError::Mirror { path, source });
+    }
+    let snapshot = add_snapshot(state, now_ns, id, new)?;
+    if is_manual(new.period, new.origin) {
         let event = EventKind::SnapshotCreated { path, name };
         state.cluster_mut().record_event(now_ns, event);
     }
     Ok(snapshot)
 }
 
-fn delete_snapshot(state: &mut CoreState, now_ns: i64, id: SnapshotId) -> Result<(), ApplyError> {
+/// Takes a snapshot whose name is free.
+pub(super) fn add_snapshot(
+    state: &mut CoreState,
+    now_ns: i64,
+    id: SubvolumeId,
+    new: &NewSnapshot<'_>,
+) -> Result<SnapshotId, ApplyError> {
+    let root = existing(state, id)?.root;
+    check_limit(
+        "snapshot",
+        state.subvolumes().snapshot_count(),
+        SNAPSHOTS_MAX,
+    )?;
+    let snapshot = state.subvolumes_mut().create_snapshot(now_ns, id, new);
+    invalidate_snapshot(state, root, new.name);
+    Ok(snapshot)
+}
+
+pub(super) fn delete_snapshot(
+    state: &mut CoreState,
+    now_ns: i64,
+    id: SnapshotId,
+) -> Result<(), ApplyError> {
     let Some(snapshot) = state.subvolumes().snapshot(id).cloned() else {
         return Ok(());
     };
     let root = existing(state, snapshot.subvolume)?.root;
+    if state.mirrors().held_snapshots(root).contains(&id) {
+        return Err(ApplyError::Mirror {
+            path: path::display(state, root),
+            source: MirrorError::SnapshotHeld {
+                name: snapshot.name,
+            },
+        });
+    }
     state
         .subvolumes_mut()
         .delete_snapshot(now_ns, snapshot.subvolume, id);
     invalidate_snapshot(state, root, &snapshot.name);
-    if snapshot.period.is_none() {
+    if is_manual(snapshot.period, snapshot.origin) {
         let event = EventKind::SnapshotDeleted {
             path: path::display(state, root),
             name: snapshot.name,
@@ -252,8 +294,15 @@ fn delete_snapshot(state: &mut CoreState, now_ns: i64, id: SnapshotId) -> Result
     Ok(())
 }
 
+/// Only these snapshots are events. The periodic ones would displace all others.
+fn is_manual(period: Option<SnapshotPeriod>, origin: SnapshotOrigin) -> bool {
+    period.is_none() && origin == SnapshotOrigin::Local
+}
+
 fn invalidate_snapshot(state: &mut CoreState, root: InodeId, name: &str) {
     let dir = root.snapshot_directory();
-    state.invalidate_entry(dir, name.as_bytes());
+    if !name.is_empty() {
+        state.invalidate_entry(dir, name.as_bytes());
+    }
     state.invalidate_inode(dir, None);
 }

@@ -114,6 +114,16 @@ impl<'a> AccessChecker<'a> {
         self.cache.into_inner()
     }
 
+    /// The top directory of the credential's subtree, if that exists.
+    #[must_use]
+    pub fn subtree_root(&self) -> Option<InodeId> {
+        if self.is_restricted {
+            self.cache.borrow().root
+        } else {
+            Some(InodeId::ROOT)
+        }
+    }
+
     fn identity(&self) -> IdentityMapping {
         self.credential.scope.identity
     }
@@ -506,8 +516,11 @@ impl<'a> AccessChecker<'a> {
         }
         let mut op = op.clone();
         match &mut op {
-            FsOp::LeaseInodes { .. } | FsOp::Commit { .. } | FsOp::Seal { .. } | FsOp::Batch(_) => {
-            }
+            FsOp::LeaseInodes { .. }
+            | FsOp::Commit { .. }
+            | FsOp::Seal { .. }
+            | FsOp::Batch(_)
+            | FsOp::Receive(_) => {}
             FsOp::Mkdir {
                 parent, uid, gid, ..
             }

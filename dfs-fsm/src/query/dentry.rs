@@ -1,4 +1,6 @@
 //! Reads directory entries and the names of inodes, also in snapshots.
+//!
+//! The top directory of a mirror's target has the entries of its published snapshot.
 
 use std::ops::Bound;
 
@@ -9,6 +11,7 @@ use super::{
     inode::{self, InodeOrigin},
 };
 use crate::{
+    components::optional_snapshot,
     core_state::CoreState,
     records::{DENTRIES, Dentry, DentryKey, Inode, LINKS},
 };
@@ -22,6 +25,10 @@ pub(crate) fn get(state: &CoreState, parent: InodeId, name: &[u8]) -> Option<Ino
             Some(parent.snapshot_directory())
         }
         InodeOrigin::Live => {
+            if let Some(target) = state.mirrors().target(parent) {
+                let published = optional_snapshot(target.published)?;
+                return get(state, parent.in_snapshot(published), name);
+            }
             let key = DentryKey::new(parent, name);
             Some(state.tables().get(DENTRIES, &key)?.ino)
         }
@@ -47,6 +54,12 @@ pub(crate) fn list(
     match InodeOrigin::of(state, dir) {
         None => Box::new(std::iter::empty()),
         Some(InodeOrigin::Live) => {
+            if let Some(target) = state.mirrors().target(dir) {
+                return match optional_snapshot(target.published) {
+                    Some(published) => list(state, dir.in_snapshot(published), after),
+                    None => Box::new(std::iter::empty()),
+                };
+            }
             let start = DentryKey::new(dir, after);
             let entries = state.tables().scan(DENTRIES, &dir, Bound::Excluded(&start));
             Box::new(entries.map(|(key, dentry)| (key.name, dentry)))

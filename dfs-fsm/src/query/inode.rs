@@ -9,6 +9,7 @@ use dfs_common::{ErrorCode, InodeId, Timestamp, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::history;
 use crate::{
+    components::optional_snapshot,
     core_state::CoreState,
     error::ApplyError,
     records::{DentryKey, INODES, Inode, InodeKind, SnapshotRecord, Subvolume},
@@ -41,6 +42,30 @@ impl<'a> InodeOrigin<'a> {
     }
 }
 
+/// The top directory of a mirror's target has the attributes of its published snapshot. Before the
+/// first one, it is empty.
+fn published_root(state: &CoreState, ino: InodeId, working: Inode, published: u32) -> Inode {
+    let Some(shown) = optional_snapshot(published).and_then(|id| get(state, ino.in_snapshot(id)))
+    else {
+        return Inode {
+            kind: InodeKind::EMPTY_DIRECTORY,
+            ..working
+        };
+    };
+    Inode {
+        kind: shown.kind,
+        mode: shown.mode,
+        uid: shown.uid,
+        gid: shown.gid,
+        atime: shown.atime,
+        mtime: shown.mtime,
+        ctime: shown.ctime,
+        btime: shown.btime,
+        xattrs: shown.xattrs,
+        ..working
+    }
+}
+
 /// Checks that a client may create an inode with the number `ino`.
 pub(crate) fn check_unused(state: &CoreState, ino: InodeId) -> Result<(), ApplyError> {
     // A snapshot may still contain a deleted inode with this number.
@@ -59,8 +84,9 @@ pub(crate) fn check_unused(state: &CoreState, ino: InodeId) -> Result<(), ApplyE
 /// each snapshot control the access.
 fn snapshot_directory(state: &CoreState, subvolume: &Subvolume) -> Option<Inode> {
     let root = state.tables().get(INODES, &subvolume.root)?;
+    let snapshots = state.subvolumes().snapshots(subvolume.id);
     let kind = InodeKind::Directory {
-        subdirs: state.subvolumes().snapshots(subvolume.id).count() as u32,
+        subdirs: snapshots.filter(|snapshot| snapshot.is_listed()).count() as u32,
     };
     let changed = Timestamp::from_ns(subvolume.snapshots_changed_ns);
     Some(Inode {
@@ -99,7 +125,13 @@ fn inode_in_snapshot(
 /// Returns an inode, which may be in a snapshot.
 pub(crate) fn get(state: &CoreState, ino: InodeId) -> Option<Inode> {
     match InodeOrigin::of(state, ino)? {
-        InodeOrigin::Live => state.tables().get(INODES, &ino),
+        InodeOrigin::Live => {
+            let inode = state.tables().get(INODES, &ino)?;
+            Some(match state.mirrors().target(ino) {
+                Some(target) => published_root(state, ino, inode, target.published),
+                None => inode,
+            })
+        }
         InodeOrigin::SnapshotDirectory(subvolume) => snapshot_directory(state, subvolume),
         InodeOrigin::Snapshot { snapshot, original } => {
             inode_in_snapshot(state, snapshot, original)

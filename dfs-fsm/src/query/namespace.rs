@@ -6,7 +6,7 @@ use dfs_common::{
     name,
 };
 
-use super::{dentry, inode, path};
+use super::{dentry, inode, path, subvolume};
 use crate::{
     core_state::CoreState,
     error::ApplyError,
@@ -126,6 +126,7 @@ pub(crate) fn check_entry(
     if parent.is_snapshot() {
         return Err(ApplyError::ReadOnlySnapshot { ino: parent });
     }
+    subvolume::check_writable(state, &dir)?;
     if path::is_in_removed_tree(state, parent) {
         return Err(ApplyError::entry(ErrorCode::NotFound, parent, name));
     }

@@ -115,6 +115,18 @@ pub(crate) fn write_once_origin(state: &CoreState, id: SubvolumeId) -> Option<&S
     lineage.find(|subvolume| subvolume.policy.write_once)
 }
 
+/// Checks that an inode is not in the target of a mirror.
+pub(crate) fn check_writable(state: &CoreState, inode: &Inode) -> Result<(), ApplyError> {
+    if state.mirrors().has_targets()
+        && let Some(subvolume) = state.subvolumes().lineage(inode.subvolume).next()
+        && state.mirrors().target(subvolume.root).is_some()
+    {
+        let path = path::display(state, subvolume.root);
+        return Err(ApplyError::ReadOnlyMirror { path });
+    }
+    Ok(())
+}
+
 /// Checks that detaching the directory `ino` leaves all subvolumes intact.
 pub(crate) fn check_tree_removal(
     state: &CoreState,

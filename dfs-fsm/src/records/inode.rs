@@ -7,6 +7,7 @@ use dfs_common::{
     XattrPresence,
     acl::{DEFAULT_ACL_XATTR, PosixAcl},
     commit::DirectoryClaim,
+    name,
     subvolume::{SubvolumePolicy, Usage},
 };
 use prost::Message;
@@ -56,6 +57,36 @@ pub(crate) enum InodeKind {
 
 impl InodeKind {
     pub(crate) const EMPTY_DIRECTORY: Self = Self::Directory { subdirs: 0 };
+
+    /// An empty inode of `kind`. Only a device has `rdev`, and only a symbolic link a `target`.
+    ///
+    /// # Errors
+    /// The target is invalid.
+    pub(crate) fn new(
+        now_ns: i64,
+        kind: FileKind,
+        rdev: u32,
+        target: &[u8],
+    ) -> Result<Self, ErrorCode> {
+        Ok(match kind {
+            FileKind::File => Self::File(FileContent {
+                data_version: 1,
+                ..FileContent::new(now_ns)
+            }),
+            FileKind::Directory => Self::EMPTY_DIRECTORY,
+            FileKind::Symlink if target.len() >= name::PATH_MAX => {
+                return Err(ErrorCode::NameTooLong);
+            }
+            FileKind::Symlink if target.is_empty() || target.contains(&0) => {
+                return Err(ErrorCode::InvalidArgument);
+            }
+            FileKind::Symlink => Self::Symlink {
+                target: target.to_vec(),
+            },
+            FileKind::Fifo | FileKind::Socket => Self::Special { kind, rdev: 0 },
+            FileKind::CharDevice | FileKind::BlockDevice => Self::Special { kind, rdev },
+        })
+    }
 }
 
 /// The summary of a regular file's content. The extents have their own table.
@@ -85,6 +116,10 @@ pub(crate) struct FileContent {
     /// See [`FileContent::map`].
     #[prost(uint64, tag = "8")]
     pub(crate) map_id: u64,
+    /// The other file from which content was last cloned, or 0. A snapshot stream looks there for
+    /// data that its receiver has already.
+    #[prost(uint64, tag = "9")]
+    pub(crate) clone_source: u64,
 }
 
 impl FileContent {

@@ -21,7 +21,7 @@ pub struct SnapshotRecord {
     pub id: SnapshotId,
     /// Its subvolume.
     pub subvolume: SubvolumeId,
-    /// Its name in the `.snapshot` directory.
+    /// Its name in the `.snapshot` directory. It is empty for a snapshot that only a mirror uses.
     pub name: String,
     /// When it was taken, in nanoseconds of cluster time.
     pub created_ns: i64,
@@ -29,8 +29,38 @@ pub struct SnapshotRecord {
     pub period: Option<SnapshotPeriod>,
     /// The usage of the subvolume at that time.
     pub usage: Usage,
-    /// Identifies the request that has created it.
+    /// Identifies the request that has created it. Its copies on mirrors have the same token.
+    pub token: u64,
+    pub(crate) origin: SnapshotOrigin,
+}
+
+impl SnapshotRecord {
+    /// Whether users can see it.
+    #[must_use]
+    pub fn is_listed(&self) -> bool {
+        !self.name.is_empty()
+    }
+}
+
+/// Who has created a snapshot, and so may delete it. The numbers are part of the stored format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::FromRepr)]
+#[repr(u32)]
+pub(crate) enum SnapshotOrigin {
+    /// An administrator or a schedule.
+    Local = 0,
+    /// The source of a mirror.
+    Sent = 1,
+    /// The target of a mirror.
+    Received = 2,
+}
+
+/// The fields of a [`SnapshotRecord`] that its creator chooses.
+pub(crate) struct NewSnapshot<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) created_ns: i64,
+    pub(crate) period: Option<SnapshotPeriod>,
     pub(crate) token: u64,
+    pub(crate) origin: SnapshotOrigin,
 }
 
 /// The position of a period is its stored number.
@@ -57,6 +87,8 @@ struct StoredSnapshot {
     usage: Option<v1::Usage>,
     #[prost(fixed64, tag = "7")]
     token: u64,
+    #[prost(uint32, tag = "8")]
+    origin: u32,
 }
 
 impl TableValue for SnapshotRecord {
@@ -72,6 +104,7 @@ impl TableValue for SnapshotRecord {
             period: period.expect("all periods are listed") as u32,
             usage: Some(self.usage.into()),
             token: self.token,
+            origin: self.origin as u32,
         };
         stored.encode_to_vec()
     }
@@ -86,6 +119,7 @@ impl TableValue for SnapshotRecord {
             period: *STORED_PERIODS.get(stored.period as usize)?,
             usage: stored.usage?.into(),
             token: stored.token,
+            origin: SnapshotOrigin::from_repr(stored.origin)?,
         })
     }
 }

@@ -21,9 +21,13 @@ use dfs_common::{
     CredentialId, ErrorCode, FileKind, NodeId, SessionId, SetAttr, SetTime, Timestamp,
     checksum::crc32c,
     commit::{Edit, FileCommit, NewLink},
-    credential::{AccessScope, Credential, IdentityMapping},
+    credential::{AccessScope, Credential, IdentityMapping, Role},
     node::NodeLiveness,
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
+};
+use dfs_proto::v1::{
+    self,
+    change_mirror_request::{Change, Complete, Empty, Release, SetSource, SetTarget, TakeSnapshot},
 };
 use strum::VariantNames as _;
 
@@ -31,7 +35,8 @@ use super::{fixture::*, nodes::register, security::every_change};
 use crate::{
     AdminAction, BackupChange, CLOCK_JUMP_MIN_NS, ChangeBatch, Command, CommandBatch, CommandReply,
     ErasureChange, EventKind, FEATURE_VERSION_MAX, FsOp, LoggedChange, MetaState, RebalanceChange,
-    RemovalCheck, RepairLimits, RestoreInfo, SecurityChange, SubvolumeChange,
+    ReceivedPage, RemovalCheck, RepairLimits, RestoreInfo, SecurityChange, StreamLimits,
+    SubvolumeChange,
     codec::{decode_batch, encode_batch},
     kv::TableId,
     records::EVENTS_MAX,
@@ -496,6 +501,7 @@ fn script() -> Vec<CommandBatch> {
         fixture.must(Command::Security(change));
     }
     script_subvolume(&mut fixture, d);
+    script_mirror(&mut fixture, d);
     script_large_file(&mut fixture, d);
     script_backup(&mut fixture, d);
     let evidence = "entry 7".into();
@@ -682,4 +688,131 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         fixture.reclaim();
     }
     fixture.must(Command::Subvolume(SubvolumeChange::Remove { id }));
+}
+
+/// The life of a mirror between two directories: a full transfer, a difference, and a promotion.
+fn script_mirror(fixture: &mut Fixture, session: SessionId) {
+    let [(source_root, source), (target_root, target)] = ["source", "target"].map(|name| {
+        let root = fixture.mkdir(session, ROOT, name);
+        match fixture.must(Command::Subvolume(SubvolumeChange::Create { root })) {
+            CommandReply::Subvolume { id } => (root, id),
+            other => panic!("{other:?}"),
+        }
+    });
+    let scope = AccessScope {
+        path: "/target".parse().expect("a path"),
+        ..AccessScope::default()
+    };
+    let credential = Credential {
+        role: Role::Mirror,
+        ..Credential::client(CredentialId([0x71; 16]), scope)
+    };
+    let sender = fixture.session_of(&credential, 0x71);
+    let change = |fixture: &mut Fixture, subvolume, change| {
+        fixture.must(Command::Mirror { subvolume, change });
+    };
+    let settle = |fixture: &mut Fixture| {
+        while let Some(described) = fixture.state.describe_mirror_target(target_root)
+            && described.target.is_some_and(|target| target.is_busy())
+        {
+            change(fixture, target, Change::Advance(Empty {}));
+        }
+    };
+    let settings = SetTarget {
+        keep: 1,
+        ..SetTarget::default()
+    };
+    change(fixture, target, Change::SetTarget(settings));
+    let settings = SetSource {
+        credentials: Some(v1::MirrorCredentials { text: "key".into() }),
+        destination: "host:/target".into(),
+        interval_s: 60,
+        rate_limit: 1000,
+    };
+    change(fixture, source, Change::SetSource(settings));
+    change(fixture, source, Change::SetPaused(true));
+    change(fixture, source, Change::Claim(session.0));
+
+    let dir = fixture.mkdir(session, source_root, "dir");
+    let file = fixture
+        .publish_chunks(session, dir, "file", &[stored(70, &[1, 2])])
+        .ino;
+    fixture.ok(session, link(file, source_root, "link"));
+    let mut base = None;
+    for token in 1..=3 {
+        let name = format!("mirror-{token}");
+        let request = TakeSnapshot {
+            session: session.0,
+            name: name.clone(),
+            token,
+        };
+        change(fixture, source, Change::TakeSnapshot(request));
+        let snapshot = fixture
+            .state
+            .snapshots(source)
+            .next_back()
+            .expect("just taken")
+            .id;
+        let limits = StreamLimits {
+            records: 100,
+            data_bytes: u64::MAX,
+        };
+        let page = fixture
+            .state
+            .read_stream(base, snapshot, b"", limits)
+            .expect("both exist");
+        // The last transfer remains incomplete, so that the promotion rewinds it.
+        let message = v1::StreamPage {
+            is_last: token < 3,
+            ..page.message
+        };
+        for (message, chunks) in [(None, Vec::new()), (Some(message), page.chunks)] {
+            let request = v1::Receive {
+                root: target_root.0,
+                base_token: token - 1,
+                snapshot: Some(v1::IncomingSnapshot {
+                    token,
+                    name: name.clone(),
+                    taken_ns: 5,
+                    interval_s: 60,
+                }),
+                page: message,
+                ..v1::Receive::default()
+            };
+            fixture.ok(
+                sender,
+                FsOp::Receive(Box::new(ReceivedPage::new(request, chunks))),
+            );
+        }
+        settle(fixture);
+        let request = Complete {
+            session: session.0,
+            snapshot: snapshot.0,
+            sent_bytes: 100,
+        };
+        change(fixture, source, Change::Complete(request));
+        base = Some(snapshot);
+        let old_name = if token == 1 {
+            "dir".to_owned()
+        } else {
+            format!("mirror-{}", token - 1)
+        };
+        fixture.ok(
+            session,
+            rename((source_root, &old_name), (source_root, &name)),
+        );
+        fixture.ok(
+            session,
+            commit(editing(file, &[], &[Edit::Truncate { size: 50 / token }])),
+        );
+    }
+    let request = Release {
+        session: session.0,
+        error: "failed".into(),
+        credentials: None,
+    };
+    change(fixture, source, Change::Release(request));
+    change(fixture, source, Change::RemoveSource(Empty {}));
+    change(fixture, target, Change::Promote(Empty {}));
+    settle(fixture);
 }

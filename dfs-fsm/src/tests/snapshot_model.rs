@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// A step, whose meaning depends on what exists when it is taken.
-type RawStep = [u8; 6];
+pub(super) type RawStep = [u8; 6];
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -48,7 +48,7 @@ fn comparable(attr: Attr) -> Attr {
     }
 }
 
-fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
+pub(super) fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
     match dir {
         [] => name.to_vec(),
         _ => [dir, b"/", name].concat(),
@@ -111,11 +111,17 @@ fn missing_entries(tree: &TreeCopy, other: &TreeCopy) -> Vec<(Vec<u8>, InodeId, 
     missing
 }
 
+/// The byte at `offset` of a chunk. In this model, the digest describes the content: it starts with
+/// the number of the upload, and with a counter that increases with each byte.
+pub(super) fn model_byte(sha256: &[u8; 32], offset: u32) -> [u8; 2] {
+    [sha256[0], sha256[1].wrapping_add(offset as u8)]
+}
+
 fn pick<T: Clone>(from: &[T], n: u8) -> Option<T> {
     from.get(usize::from(n) % from.len().max(1)).cloned()
 }
 
-struct SnapshotHistory {
+pub(super) struct SnapshotHistory {
     fixture: Fixture,
     store: MemoryStore,
     session: SessionId,
@@ -126,7 +132,7 @@ struct SnapshotHistory {
 }
 
 impl SnapshotHistory {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let mut fixture = Fixture::new();
         let session = fixture.session(1);
         fixture.must(Command::SetTrashRetention { retention_ns: 1 });
@@ -151,8 +157,12 @@ impl SnapshotHistory {
         }
     }
 
-    fn state(&self) -> &MetaState {
+    pub(super) fn state(&self) -> &MetaState {
         &self.fixture.state
+    }
+
+    pub(super) fn fixture_mut(&mut self) -> &mut Fixture {
+        &mut self.fixture
     }
 
     fn new_chunk(&mut self) -> dfs_common::ChunkRef {
@@ -189,7 +199,7 @@ impl SnapshotHistory {
         }
     }
 
-    fn step(&mut self, raw: &RawStep) {
+    pub(super) fn step(&mut self, raw: &RawStep) {
         let state = self.state();
         let tree = copy_tree(state, ROOT);
         let dirs = tree
@@ -279,6 +289,8 @@ impl SnapshotHistory {
         if let [source] = sources[..] {
             let mut chunk = self.new_chunk();
             chunk.length = source.length;
+            chunk.sha256 = self.state().chunk(source.chunk).expect("referenced").sha256;
+            chunk.sha256[1] = model_byte(&chunk.sha256, source.chunk_offset)[1];
             self.fixture.must(Command::Compact {
                 ino,
                 chunk,
@@ -380,8 +392,7 @@ impl SnapshotHistory {
         assert_eq!(listed, BTreeSet::new(), "{from} to {to:?}");
     }
 
-    /// Deletes all snapshots, empties the trash, and checks that only the current tree remains.
-    fn check_cleanup(&mut self) {
+    pub(super) fn delete_snapshots(&mut self) {
         for snapshot in std::mem::take(&mut self.snapshots).into_keys() {
             self.fixture
                 .must(Command::Subvolume(SubvolumeChange::DeleteSnapshot {
@@ -389,6 +400,11 @@ impl SnapshotHistory {
                 }));
         }
         self.fixture.reclaim();
+    }
+
+    /// Deletes all snapshots, empties the trash, and checks that only the current tree remains.
+    fn check_cleanup(&mut self) {
+        self.delete_snapshots();
         let ids = self.state().trash_by_age().map(|(_, id)| id).collect();
         self.fixture.must(Command::DropTrash { ids });
         while self.state().garbage().next().is_some() {

@@ -41,7 +41,9 @@ pub(crate) fn track<R>(
     // A change that repeats the last invalidation adds none, and has no effect on claims either.
     for invalidation in &state.invalidations()[earlier..] {
         match invalidation {
-            Invalidation::Entry { parent, .. } => claimed.insert(*parent),
+            Invalidation::Entry { parent, .. } | Invalidation::Directory { dir: parent } => {
+                claimed.insert(*parent)
+            }
             Invalidation::Inode { ino, parent } => touched.insert(parent.unwrap_or(*ino)),
         };
     }

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     core_state::CoreState,
-    error::InvalidEdit,
-    query::extent,
+    error::{ApplyError, InvalidEdit},
+    query::{extent, inode},
     records::{
         EXTENTS, ExtentMapId, FileContent, FileExtent, HistoryScope, LinkState, ReferenceStates,
     },
@@ -121,14 +121,21 @@ impl<'a> ContentEditor<'a> {
         self.content.allocated_blocks -= self.count_empty(&blocks);
     }
 
-    /// Replaces the range at `offset` by a range of a file, which must be within its size.
-    pub(crate) fn copy(&mut self, source: &CopySource<'_>, offset: u64) -> Result<(), InvalidEdit> {
-        let CopySource { start, end, .. } = *source;
+    /// Replaces the range at `offset` by up to `length` bytes of a file, from `start` to its end.
+    pub(crate) fn copy(
+        &mut self,
+        source: &CopySource<'_>,
+        start: u64,
+        length: u64,
+        offset: u64,
+    ) -> Result<(), InvalidEdit> {
+        let end = start.saturating_add(length).min(source.content.size);
         if start >= end {
             return Ok(());
         }
         let target_end = offset.saturating_add(end - start);
         check_size(target_end)?;
+        self.content.clone_source = source.origin;
         self.punch_hole(offset, target_end);
         let extents = extent::overlapping(source.state, source.ino, &source.content, start, end);
         for extent in extents.filter_map(|extent| extent.clip(start, end)) {
@@ -242,13 +249,38 @@ impl BlockSpan {
     }
 }
 
-/// The range `start..end` of a file, in the state before the commit.
+/// A file to clone from, in the state before the edits.
 pub(crate) struct CopySource<'a> {
-    pub(crate) state: &'a CoreState,
-    pub(crate) ino: InodeId,
-    pub(crate) content: FileContent,
-    pub(crate) start: u64,
-    pub(crate) end: u64,
+    state: &'a CoreState,
+    ino: InodeId,
+    content: FileContent,
+    /// The value for [`FileContent::clone_source`].
+    origin: u64,
+}
+
+impl<'a> CopySource<'a> {
+    /// # Errors
+    /// The inode does not exist or is not a regular file.
+    pub(crate) fn load(state: &'a CoreState, ino: InodeId) -> Result<Self, ApplyError> {
+        let inode = inode::require(state, ino)?;
+        let content = inode.file().map_err(|code| ApplyError::inode(code, ino))?;
+        let mut source = Self::of_content(state, ino, content);
+        // An inode without a name only passes content on.
+        if inode.nlink > 0 {
+            source.origin = ino.original().0;
+        }
+        Ok(source)
+    }
+
+    /// The file that is being edited, which need not be stored yet.
+    pub(crate) fn of_content(state: &'a CoreState, ino: InodeId, content: FileContent) -> Self {
+        Self {
+            state,
+            ino,
+            content,
+            origin: content.clone_source,
+        }
+    }
 }
 
 fn check_size(size: u64) -> Result<(), InvalidEdit> {

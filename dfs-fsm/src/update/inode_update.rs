@@ -35,10 +35,11 @@ impl InodeUpdate {
     /// # Errors
     /// The inode does not exist or is in a snapshot.
     pub(crate) fn load(state: &CoreState, ino: InodeId) -> Result<Self, ApplyError> {
-        let inode = inode::require(state, ino)?;
-        if ino.is_snapshot() {
+        // Not the inode that readers see, which differs for the top directory of a mirror's target.
+        let Some(inode) = state.tables().get(INODES, &ino) else {
+            inode::require(state, ino)?;
             return Err(ApplyError::ReadOnlySnapshot { ino });
-        }
+        };
         let stored = Some(StoredVersion {
             scope: inode.history_scope(),
             usage: inode.usage(),

@@ -193,6 +193,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
     tasks.periodic("conversion", |leader| Box::pin(leader.subvolumes.convert()));
     tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));
+    tasks.periodic("mirrors", |leader| {
+        Box::pin(leader.subvolumes.advance_mirrors())
+    });
     tasks.periodic("snapshot_schedules", |leader| {
         Box::pin(leader.subvolumes.run_schedules())
     });

@@ -131,9 +131,9 @@ fn fits_names(metadata: &MetaState, subvolume: SubvolumeId) -> bool {
         inodes: LOCAL_RESERVATIONS_MAX as u64,
     };
     metadata.safe_mode().is_none()
-        && !metadata
-            .subvolume(subvolume)
-            .is_some_and(|subvolume| subvolume.is_converting())
+        && !metadata.subvolume(subvolume).is_some_and(|subvolume| {
+            subvolume.is_converting() || metadata.mirror_target(subvolume).is_some()
+        })
         && metadata.check_quota(subvolume, names).is_ok()
 }
 

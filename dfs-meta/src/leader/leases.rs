@@ -480,6 +480,10 @@ impl ChangeObserver for LeaseManager {
                         (Target::Name(DentryName { dir, name }), None)
                     }
                     Invalidation::Inode { ino, parent } => (Target::Inode(ino), parent),
+                    Invalidation::Directory { dir } => {
+                        table.applied_to_directory(dir, now);
+                        continue;
+                    }
                 };
                 table.applied(session, &target, parent, now);
             }

@@ -1,5 +1,5 @@
-//! Background work for subvolumes: converts directories, frees the space of deleted snapshots, and
-//! runs snapshot schedules.
+//! Background work for subvolumes: converts directories, frees the space of deleted snapshots, runs
+//! snapshot schedules, and finishes the transfers to mirrors.
 //!
 //! All progress is in the replicated state, so a new leader continues where the previous one has
 //! stopped. Conversion and reclamation proceed in bounded steps. Each step is followed by a pause of
@@ -11,7 +11,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dfs_common::{ErrorCode, SubvolumeId, subvolume::SnapshotSchedule};
 use dfs_fsm::{ApplyError, Command, MetaState, Subvolume, SubvolumeChange};
-use dfs_proto::status::RpcError;
+use dfs_proto::{
+    status::RpcError,
+    v1::{
+        self,
+        change_mirror_request::{self, Change},
+    },
+};
 use dfs_sys::failpoint::{self, Failpoint};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -23,6 +29,9 @@ use super::{LeaderError, term::LeaderTerm};
 const RETRY_TICKS: u32 = 10;
 /// The token of all scheduled snapshots, which makes their creation idempotent across leaders.
 pub(crate) const SCHEDULE_TOKEN: u64 = 0;
+
+/// The time after which a request that waits for a mirror's target gets a response in any case.
+const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// A conversion that cannot proceed until a user resolves a conflict.
 struct BlockedConversion {
@@ -36,6 +45,8 @@ pub(crate) struct SubvolumeManager {
     blocked: Mutex<BTreeMap<SubvolumeId, BlockedConversion>>,
     /// Held from reading a subvolume's settings until their replacement is applied.
     update_lock: tokio::sync::Mutex<()>,
+    /// Held during a step of a mirror's target, until the recalls that it causes are queued.
+    mirror_lock: tokio::sync::Mutex<()>,
 }
 
 impl SubvolumeManager {
@@ -44,6 +55,7 @@ impl SubvolumeManager {
             term: Arc::clone(term),
             blocked: Mutex::default(),
             update_lock: tokio::sync::Mutex::default(),
+            mirror_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -153,6 +165,53 @@ impl SubvolumeManager {
         result
     }
 
+    /// Works on all busy targets of mirrors in turn. Tries all of them even if one fails, and returns
+    /// the first error.
+    pub(super) async fn advance_mirrors(&self) -> Result<(), RpcError> {
+        loop {
+            let busy: Vec<SubvolumeId> = self.term.read_local(|state| {
+                let ids = state.mirrored_subvolumes().map(|subvolume| subvolume.id);
+                ids.filter(|id| state.safe_mode().is_none() && is_busy(state, *id))
+                    .collect()
+            });
+            if busy.is_empty() {
+                return Ok(());
+            }
+            let mut result = Ok(());
+            for id in busy {
+                result = result.and(self.advance_mirror(id).await.map(drop));
+            }
+            if result.is_err() {
+                sleep(self.retry_delay()).await;
+                return result;
+            }
+        }
+    }
+
+    /// Works on the target `id` for a short time, so that a waiting request need not wait for a tick.
+    /// Returns the state afterwards, whose recalls are queued.
+    pub(crate) async fn settle_mirror(&self, id: SubvolumeId) -> Result<MetaState, RpcError> {
+        let deadline = Instant::now() + SETTLE_TIME_MAX;
+        while self.advance_mirror(id).await? && Instant::now() < deadline {}
+        let _guard = self.mirror_lock.lock().await;
+        self.term.read_linearizable(MetaState::clone).await
+    }
+
+    /// Runs one step, and returns whether the target was busy.
+    async fn advance_mirror(&self, id: SubvolumeId) -> Result<bool, RpcError> {
+        let _guard = self.mirror_lock.lock().await;
+        if !self.term.read_local(|state| is_busy(state, id)) {
+            return Ok(false);
+        }
+        let command = Command::Mirror {
+            subvolume: id,
+            change: Change::Advance(change_mirror_request::Empty {}),
+        };
+        self.term.apply_paced(command).await?;
+        failpoint::hit(Failpoint::MirrorAdvanced);
+        Ok(true)
+    }
+
     async fn apply_paced(&self, change: SubvolumeChange) -> Result<(), RpcError> {
         self.term.apply_paced(Command::Subvolume(change)).await
     }
@@ -160,6 +219,14 @@ impl SubvolumeManager {
     fn retry_delay(&self) -> Duration {
         self.term.settings().tick * RETRY_TICKS
     }
+}
+
+/// Whether the subvolume `id` is the target of a mirror, and needs the leader's work.
+pub(crate) fn is_busy(state: &MetaState, id: SubvolumeId) -> bool {
+    let target = state
+        .subvolume(id)
+        .and_then(|subvolume| state.mirror_target(subvolume));
+    target.is_some_and(v1::MirrorTarget::is_busy)
 }
 
 /// Returns the changes that the schedules of all subvolumes require at `now_ns`.
@@ -170,6 +237,13 @@ fn due_changes(state: &MetaState, now_ns: i64) -> Vec<SubvolumeChange> {
     }
     for subvolume in state.subvolumes() {
         if subvolume.schedule == SnapshotSchedule::default() || subvolume.is_converting() {
+            continue;
+        }
+        // The snapshots are taken as soon as the transfer has ended.
+        if state
+            .mirror_target(subvolume)
+            .is_some_and(|target| target.transfer.is_some())
+        {
             continue;
         }
         let snapshots: Vec<_> = state

@@ -46,6 +46,7 @@ impl Priority {
             | Command::UpdateReferences
             | Command::Compact { .. }
             | Command::Erasure(_)
+            | Command::Mirror { .. }
             | Command::DeleteOrphans { .. }
             | Command::DropTrash { .. }
             | Command::ForgetReplicas { .. }

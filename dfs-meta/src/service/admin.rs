@@ -37,6 +37,9 @@ use crate::{
 /// Maximum number of sessions listed for one file.
 const USERS_MAX: usize = 1000;
 
+/// Maximum number of overdue mirrors in the status.
+const OVERDUE_MIRRORS_MAX: usize = 100;
+
 /// Approximate overhead of a replica on disk, without its block checksums.
 const FOOTER_BYTES: u64 = 512;
 
@@ -99,8 +102,18 @@ pub(super) async fn handle_cluster_status(
     let repair = repair_progress(&leader, redundancy);
     let repair_active = repair.active_replicas;
     let out_of_space = leader.placement().out_of_space().unwrap_or_default();
+    let overdue_mirrors = state
+        .mirrored_subvolumes()
+        .filter(|subvolume| {
+            let status = state.mirror_status(subvolume, leader.now_ns());
+            status.is_some_and(|status| status.is_overdue())
+        })
+        .take(OVERDUE_MIRRORS_MAX)
+        .map(|subvolume| super::subvolumes::subvolume_to_wire(&leader, &state, subvolume))
+        .collect();
     Ok(v1::ClusterStatusResponse {
         out_of_space,
+        overdue_mirrors,
         metadata_out_of_space: service
             .raft
             .member_admin()

@@ -45,7 +45,8 @@ fn adds_metadata(op: &FsOp) -> bool {
         | FsOp::Symlink { .. }
         | FsOp::Mknod { .. }
         | FsOp::Link { .. }
-        | FsOp::SetXattr { .. } => true,
+        | FsOp::SetXattr { .. }
+        | FsOp::Receive(_) => true,
         FsOp::Commit { files } => files.iter().any(adds_inode_or_extents),
         FsOp::Batch(batch) => !batch.changes.is_empty(),
         FsOp::LeaseInodes { .. }

@@ -22,9 +22,9 @@ use tonic::{
 
 use super::{
     MetaService, ResponseStream, access_keys, admin, backup, credentials, disk_usage, drain,
-    erasure, events, files, follower, leases, listing, load, locks, members, mutation, namespace,
-    nodes, repair, replication, reservations, response, safe_mode, scrub, security, session,
-    snapshots, subvolumes, trash,
+    erasure, events, files, follower, leases, listing, load, locks, members, mirrors, mutation,
+    namespace, nodes, repair, replication, reservations, response, safe_mode, scrub, security,
+    session, snapshots, subvolumes, trash,
 };
 use crate::{leader, raft};
 
@@ -138,6 +138,10 @@ impl AdminService for MetaService {
         create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse => snapshots::handle_create_snapshot;
         delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse => snapshots::handle_delete_snapshot;
         list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse => snapshots::handle_list_snapshots;
+        read_stream(ReadStreamRequest) -> ReadStreamResponse => mirrors::handle_read_stream;
+        change_mirror(ChangeMirrorRequest) -> ChangeMirrorResponse => mirrors::handle_change_mirror;
+        get_mirror_credentials(GetMirrorCredentialsRequest) -> GetMirrorCredentialsResponse => mirrors::handle_get_mirror_credentials;
+        get_mirror_target(GetMirrorTargetRequest) -> GetMirrorTargetResponse => mirrors::handle_get_mirror_target;
     }
 
     type AddMetaNodeStream = ResponseStream<v1::MembershipProgress>;

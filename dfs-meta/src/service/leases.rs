@@ -179,6 +179,8 @@ pub(super) fn targets_of(op: &FsOp, checker: &AccessChecker<'_>) -> ChangeTarget
 fn add_targets(targets: &mut ChangeTargets, op: &FsOp) {
     match op {
         FsOp::LeaseInodes { .. } | FsOp::Seal { .. } | FsOp::Batch(_) => {}
+        // Readers do not see the tree that it changes.
+        FsOp::Receive(_) => {}
         FsOp::Mkdir { parent, name, .. }
         | FsOp::Symlink { parent, name, .. }
         | FsOp::Mknod { parent, name, .. } => targets.names.push(DentryName::new(*parent, name)),

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
     commit::{Edit, FileCommit, LOGGED_BYTES_MAX},
+    credential::Role,
     redundancy::ChunkRedundancy,
     subvolume::Usage,
 };
@@ -56,7 +57,13 @@ pub(super) async fn handle_mutate(
     let wire = request.op.ok_or_else(|| {
         invalid("the mutation has no operation, or one that this release does not support")
     })?;
+    let role = caller.credential().role;
+    if (role == Role::Mirror) != matches!(wire, mutate_request::Op::Receive(_)) {
+        let message = format!("cannot make this change with the role {role}");
+        return Err(RpcError::new(ErrorCode::PermissionDenied, message));
+    }
     match &wire {
+        mutate_request::Op::Receive(request) => check_page_size(request)?,
         mutate_request::Op::Commit(commit) => check_commit_size(&commit.files)?,
         mutate_request::Op::Batch(batch) => check_commit_size(&batch.files)?,
         mutate_request::Op::Seal(seal) if seal.inodes.len() > COMMIT_FILES_MAX => {
@@ -201,7 +208,9 @@ async fn make_way<'a>(
             return BTreeSet::new();
         }
         let dirs = targets.names.iter().map(|name| name.dir);
-        let members = dirs.chain(targets.inodes.iter().copied());
+        let files = mutation.op.files().iter().map(|file| file.ino);
+        let received = files.filter(|_| matches!(mutation.op, FsOp::Receive(_)));
+        let members = dirs.chain(targets.inodes.iter().copied()).chain(received);
         members
             .filter_map(|ino| Some(state.subvolume_of(ino)?.id))
             .collect()
@@ -214,6 +223,17 @@ async fn make_way<'a>(
 
 /// Returns an upper bound of the usage that `op` adds.
 fn growth_max(op: &FsOp) -> Usage {
+    if let FsOp::Receive(received) = op {
+        let records = received
+            .request()
+            .page
+            .iter()
+            .flat_map(|page| &page.records);
+        return Usage {
+            bytes: records.clone().map(v1::StreamRecord::added_bytes_max).sum(),
+            inodes: records.count() as u64,
+        };
+    }
     let files = op.files();
     if matches!(op, FsOp::Restore { .. }) || files.iter().any(|file| file.move_from.is_some()) {
         return Usage {
@@ -272,7 +292,7 @@ async fn apply(
     };
     let reservations = leader.reservations();
     let is_audited = !caller.credential().scope.is_unrestricted()
-        && !matches!(op, FsOp::Commit { .. } | FsOp::Batch(_));
+        && !matches!(op, FsOp::Commit { .. } | FsOp::Batch(_) | FsOp::Receive(_));
     let audited_op = is_audited.then(|| op.clone());
     let credential = caller.credential().id;
     let proposal = reservations.mutate(id, acked, op, caller_uid);
@@ -353,7 +373,11 @@ async fn apply(
                 response.batch_error = Some(detail);
             }
         }
-        CommandReply::Done => {}
+        CommandReply::Done if incomplete_chunks.is_empty() => {}
+        CommandReply::Done => {
+            let committed = incomplete_chunks.into_iter().map(|(_, chunk)| chunk);
+            leader.replicas().notify_committed(committed.collect());
+        }
         CommandReply::Cluster { .. }
         | CommandReply::Subvolume { .. }
         | CommandReply::Snapshot { .. }
@@ -453,6 +477,17 @@ fn check_commit_size(commits: &[v1::FileCommit]) -> Result<(), RpcError> {
     Ok(())
 }
 
+fn check_page_size(request: &v1::Receive) -> Result<(), RpcError> {
+    let replicas_max = ClusterSettings::REPLICATION_MAX as usize;
+    let mut chunks = request.page.iter().flat_map(|page| &page.chunks);
+    if chunks.any(|chunk| chunk.replicas.len() > replicas_max) {
+        return Err(invalid(format!(
+            "cannot apply the page: a chunk lists more than {replicas_max} replicas"
+        )));
+    }
+    Ok(())
+}
+
 /// Returns the directories whose entries `op` changes, without duplicates.
 fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
     let mut dirs = match op {
@@ -479,6 +514,7 @@ fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
         FsOp::Batch(_)
         | FsOp::LeaseInodes { .. }
         | FsOp::Seal { .. }
+        | FsOp::Receive(_)
         | FsOp::SetAttr { .. }
         | FsOp::SetXattr { .. }
         | FsOp::RemoveXattr { .. } => Vec::new(),

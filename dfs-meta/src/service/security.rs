@@ -44,7 +44,7 @@ pub(super) async fn handle_create_token(
     let secret_sha256 = sha256(&request.secret_sha256)?;
     let role = role(request.role)?;
     let scope = scope(request.scope)?;
-    if role != Role::Client && !scope.is_unrestricted() {
+    if !role.is_tenant() && !scope.is_unrestricted() {
         return Err(invalid(format!(
             "cannot restrict a token with the role {role}; use --role client"
         )));

@@ -125,6 +125,11 @@ pub(super) async fn handle_diff_snapshots(
     let to = request.to.map(SnapshotId);
     let mut changes = service
         .scan_state(move |state| {
+            // The live tree of a mirror's target is its published snapshot.
+            let to = to.or_else(|| {
+                let (subvolume, _) = find_snapshot(state, from).ok()?;
+                Some(SnapshotId(state.mirror_target(subvolume)?.published).max(from))
+            });
             check_comparable(state, from, to).map(|()| state.snapshot_diff(from, to))
         })
         .await??;
@@ -188,6 +193,7 @@ fn snapshot_to_wire(subvolume: &Subvolume, snapshot: &SnapshotRecord) -> v1::Sna
         period: snapshot_period_to_wire(snapshot.period).into(),
         usage: Some(snapshot.usage.into()),
         exclusive_bytes: None,
+        token: snapshot.token,
     }
 }
 

@@ -95,7 +95,9 @@ fn list_subvolumes(
     state: &MetaState,
     request: v1::ListSubvolumesRequest,
 ) -> Result<v1::ListSubvolumesResponse, RpcError> {
-    let mut selected: Vec<&Subvolume> = if request.containing == 0 {
+    let mut selected: Vec<&Subvolume> = if request.only_mirrors {
+        state.mirrored_subvolumes().collect()
+    } else if request.containing == 0 {
         state.subvolumes().collect()
     } else {
         let ino = InodeId(request.containing);
@@ -256,7 +258,7 @@ fn display_or(value: Option<impl ToString>, absent: &str) -> String {
     value.map_or_else(|| absent.to_owned(), |value| value.to_string())
 }
 
-fn subvolume_to_wire(
+pub(super) fn subvolume_to_wire(
     leader: &Leader,
     state: &MetaState,
     subvolume: &Subvolume,
@@ -279,6 +281,7 @@ fn subvolume_to_wire(
         effective_erasure: Some(super::erasure::effective_policy(state, id)),
         schedule: Some(subvolume.schedule.into()),
         snapshots: state.snapshots(id).count() as u64,
+        mirror: state.mirror_status(subvolume, leader.now_ns()),
         converting: subvolume.is_converting(),
         conversion_blocked: blocker
             .filter(|_| subvolume.is_converting())

@@ -30,6 +30,7 @@ pub fn role_to_wire(role: Role) -> i32 {
         Role::Client => v1::Role::Client,
         Role::Admin => v1::Role::Admin,
         Role::S3 => v1::Role::S3,
+        Role::Mirror => v1::Role::Mirror,
     };
     wire.into()
 }
@@ -45,6 +46,7 @@ pub fn role(wire: i32) -> Result<Role, RpcError> {
         Ok(v1::Role::Client) => Ok(Role::Client),
         Ok(v1::Role::Admin) => Ok(Role::Admin),
         Ok(v1::Role::S3) => Ok(Role::S3),
+        Ok(v1::Role::Mirror) => Ok(Role::Mirror),
         Ok(v1::Role::Unspecified) | Err(_) => Err(malformed("role")),
     }
 }
@@ -145,5 +147,6 @@ opaque_debug!(
     JoinRequest,
     AccessKeyRecord,
     CreateAccessKeyRequest,
-    GetAccessKeyResponse
+    GetAccessKeyResponse,
+    MirrorCredentials
 );

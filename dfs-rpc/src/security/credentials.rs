@@ -152,6 +152,22 @@ impl Credentials {
         self.current().file.write(path)
     }
 
+    /// Returns the text of a credentials file, including the private key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn export(&self) -> String {
+        self.current().file.to_text()
+    }
+
+    /// Parses the result of [`Credentials::export`].
+    ///
+    /// # Errors
+    /// The text is damaged.
+    #[doc(hidden)]
+    pub fn import(text: &str) -> Result<Self, CredentialsError> {
+        Self::in_memory(CredentialsFile::parse(text).map_err(CredentialsError::Inconsistent)?)
+    }
+
     /// Returns the file that the credentials were loaded from.
     #[must_use]
     pub fn path(&self) -> Option<&Path> {

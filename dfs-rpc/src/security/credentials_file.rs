@@ -103,7 +103,7 @@ impl CredentialsFile {
         })
     }
 
-    fn parse(text: &str) -> Result<Self, &'static str> {
+    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
         let blocks = pem::parse_many(text).map_err(|_| "it is not in PEM format")?;
         let contents = |label: &'static str| {
             let matching = blocks.iter().filter(move |block| block.tag() == label);
@@ -129,7 +129,7 @@ impl CredentialsFile {
         })
     }
 
-    fn to_text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let mut blocks = vec![Pem::new(KEY_LABEL, &self.private_key[..])];
         for certificate in &self.certificates {
             blocks.push(Pem::new(CERTIFICATE_LABEL, &certificate[..]));

@@ -3,7 +3,7 @@
 //! The table is the first of two checks. The handlers then apply the caller's
 //! [`AccessScope`](dfs_common::credential::AccessScope) and capabilities.
 
-use dfs_common::credential::Role::{self, Admin, Client, Meta, S3, Storage};
+use dfs_common::credential::Role::{self, Admin, Client, Meta, Mirror, S3, Storage};
 
 /// The callers that an RPC accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,6 +15,8 @@ pub enum Access {
 }
 
 const FILE_USERS: Access = Access::Roles(&[Client, Admin]);
+/// The source of a mirror reads its target, and stores chunks there.
+const CHUNK_USERS: Access = Access::Roles(&[Client, Admin, Mirror]);
 const ADMINS: Access = Access::Roles(&[Admin]);
 const META_NODES: Access = Access::Roles(&[Meta]);
 const STORAGE_NODES: Access = Access::Roles(&[Storage]);
@@ -33,13 +35,18 @@ pub fn access(path: &str) -> Option<Access> {
         (
             "MetadataService",
             "OpenSession" | "RenewSession" | "CloseSession" | "Lookup" | "GetAttr" | "ReadDir"
-            | "ReadLink" | "GetXattr" | "ListXattr" | "StatFs" | "RenewLeases" | "Mutate" | "Lock"
-            | "ReserveName" | "Abandon" | "GetLayout" | "GetLayouts" | "AllocateChunks"
-            | "ListFiles" | "LookupPath" | "GetNames" | "ReportLoad",
+            | "ReadLink" | "GetXattr" | "ListXattr" | "Mutate" | "Abandon" | "GetLayout"
+            | "GetLayouts" | "AllocateChunks",
+        ) => CHUNK_USERS,
+        (
+            "MetadataService",
+            "StatFs" | "RenewLeases" | "Lock" | "ReserveName" | "ListFiles" | "LookupPath"
+            | "GetNames" | "ReportLoad",
         )
         | ("AdminService", "ListTrash") => FILE_USERS,
+        ("AdminService", "GetMirrorTarget") => Access::Roles(&[Mirror]),
         ("MetadataService", "GetChunkLocations" | "ReportCorruption") => {
-            Access::Roles(&[Client, Admin, Storage])
+            Access::Roles(&[Client, Admin, Mirror, Storage])
         }
         (
             "MetadataService",
@@ -69,6 +76,9 @@ pub fn access(path: &str) -> Option<Access> {
             | "DeleteSnapshot"
             | "ListSnapshots"
             | "DiffSnapshots"
+            | "ReadStream"
+            | "ChangeMirror"
+            | "GetMirrorCredentials"
             | "DiskUsage"
             | "GetLoad",
         )
@@ -88,8 +98,8 @@ pub fn access(path: &str) -> Option<Access> {
         (
             "StorageService",
             "PutChunk" | "PutBatch" | "ReadBlocks" | "DecodeChunk" | "StatChunks",
-        ) => FILE_USERS,
-        ("StorageService", "GetChunk") => Access::Roles(&[Client, Admin, Storage]),
+        ) => CHUNK_USERS,
+        ("StorageService", "GetChunk") => Access::Roles(&[Client, Admin, Mirror, Storage]),
         ("StorageService", "OpenChunk") => FILE_USERS,
         ("StorageService", "VerifyChunk") => Access::Roles(&[Admin, Storage]),
         ("StorageService", "DeleteChunk" | "NodeStatus") => ADMINS,

@@ -235,7 +235,7 @@ impl Dialer {
         config.enable_sni = false;
         let weakest = match self.server_role {
             Role::Storage => DataEncryption::Off,
-            Role::Meta | Role::Client | Role::Admin | Role::S3 => DataEncryption::On,
+            Role::Meta | Role::Client | Role::Admin | Role::S3 | Role::Mirror => DataEncryption::On,
         };
         config.alpn_protocols = protocol.names(weakest).collect();
         let name = ServerName::try_from("dfs").expect("a valid DNS name");

@@ -145,7 +145,7 @@ impl ConnectionSlot {
             Protocol::Framed | Protocol::Grpc => self.table.limits,
         };
         let mut state = self.table.state.lock();
-        let is_client = credential.role == Role::Client;
+        let is_client = credential.role.is_tenant();
         let usage = state.credentials.get(&credential.id);
         if usage.is_some_and(|usage| usage.connections >= limits.per_credential) {
             let message = format!(
@@ -183,7 +183,7 @@ impl Drop for ConnectionSlot {
             }
             SlotKind::Authenticated(id, role) => {
                 state.authenticated -= 1;
-                state.clients -= usize::from(role == Role::Client);
+                state.clients -= usize::from(role.is_tenant());
                 if let Some(usage) = state.credentials.get_mut(&id) {
                     usage.connections -= 1;
                     if usage.connections == 0 {

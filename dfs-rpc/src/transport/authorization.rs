@@ -198,7 +198,7 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
         audit::denial(caller, &method_name(path), &error);
         return Err(error);
     }
-    let is_metered = role == Role::Client && path != PUT_CHUNK;
+    let is_metered = role.is_tenant() && path != PUT_CHUNK;
     let extensions = request.extensions_mut();
     if access == Some(Access::Anonymous) {
         extensions.insert(SourceAddress(caller.address()));

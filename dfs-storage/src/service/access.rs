@@ -26,7 +26,7 @@ impl From<Caller> for Requester {
     fn from(caller: Caller) -> Self {
         match caller.credential().role {
             Role::Storage => Self::StorageNode,
-            Role::Meta | Role::Client | Role::Admin | Role::S3 => Self::User(caller),
+            Role::Meta | Role::Client | Role::Admin | Role::S3 | Role::Mirror => Self::User(caller),
         }
     }
 }

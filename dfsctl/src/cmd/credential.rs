@@ -132,7 +132,7 @@ impl GrantArgs {
             read_only: self.ro,
             identity,
         };
-        if self.role != Role::Client && !scope.is_unrestricted() {
+        if !self.role.is_tenant() && !scope.is_unrestricted() {
             return Err(CliError::usage(format!(
                 "cannot restrict the role {}: --path, --ro, --root-squash and --uid are for \
                  --role client",
@@ -265,7 +265,7 @@ impl CredentialInfo {
 pub(super) fn describe_scope(role: Role, scope: &AccessScope) -> String {
     match role {
         Role::Meta | Role::Storage | Role::S3 => "-".to_owned(),
-        Role::Client | Role::Admin => scope.to_string(),
+        Role::Client | Role::Admin | Role::Mirror => scope.to_string(),
     }
 }
 

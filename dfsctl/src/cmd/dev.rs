@@ -109,7 +109,7 @@ pub struct ProcessArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterDirArgs,
-    /// meta-N, storage-N, mount, console or s3
+    /// meta-N, storage-N, mount, worker, console or s3
     #[arg(value_name = "NAME")]
     pub name: ProcessName,
 }

@@ -29,7 +29,7 @@ use dfs_common::units::HumanDuration;
 
 pub(super) use self::{
     init::run as init,
-    join::run as join,
+    join::{read_token, run as join},
     machine::{check_replaceable, default_name},
 };
 use super::ca::{AuthorityArgs, parse_certificate_lifetime};

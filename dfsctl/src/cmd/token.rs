@@ -5,6 +5,8 @@
 //! `create` prints one such element with the additional field `token`; `revoke` prints `{revoked:
 //! ID}`.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use dfs_admin::{
     connection::Connection,
@@ -14,7 +16,7 @@ use dfs_admin::{
 };
 use dfs_common::{
     ErrorCode,
-    credential::{Role, SubtreePath},
+    credential::{AccessScope, Role, SubtreePath},
     units::HumanDuration,
 };
 use dfs_proto::{convert::security, v1};
@@ -117,14 +119,29 @@ fn create(context: &Context, args: &CreateArgs) -> Result<(), CliError> {
     if args.ttl.0.as_secs() == 0 {
         return Err(CliError::usage("cannot use --ttl: it must be at least 1s"));
     }
-    let secret = TokenSecret::random();
-    let response = context.with_client(async |dfs| {
+    let (token, record) = context.with_client(async |dfs| {
         warn_unless_directory(context.out, dfs, &scope.path).await?;
-        let admin = dfs.admin();
-        Ok(admin
-            .create_token(&secret, role, &scope, args.ttl.0)
-            .await?)
+        issue(dfs, role, &scope, args.ttl.0).await
     })?;
+    if !context.out.json {
+        return context.out.line(token.reveal());
+    }
+    let created_ns = record.created_ns;
+    context.out.print_json(&TokenInfo {
+        token: Some(token.reveal()),
+        ..TokenInfo::new(record, created_ns)?
+    })
+}
+
+/// Creates a token, and returns it with the cluster's record of it.
+pub(super) async fn issue(
+    dfs: &Connection,
+    role: Role,
+    scope: &AccessScope,
+    ttl: Duration,
+) -> Result<(JoinToken, v1::TokenRecord), CliError> {
+    let secret = TokenSecret::random();
+    let response = dfs.admin().create_token(&secret, role, scope, ttl).await?;
     let missing = |field| dfs_client::Error::MissingField { field };
     let token = JoinToken {
         authority: response.authority_fingerprint[..]
@@ -134,15 +151,7 @@ fn create(context: &Context, args: &CreateArgs) -> Result<(), CliError> {
         secret,
         role,
     };
-    if !context.out.json {
-        return context.out.line(token.reveal());
-    }
-    let record = response.token.ok_or_else(|| missing("token"))?;
-    let created_ns = record.created_ns;
-    context.out.print_json(&TokenInfo {
-        token: Some(token.reveal()),
-        ..TokenInfo::new(record, created_ns)?
-    })
+    Ok((token, response.token.ok_or_else(|| missing("token"))?))
 }
 
 pub(super) async fn warn_unless_directory(

@@ -42,6 +42,7 @@ mod mapped;
 mod members;
 mod memory;
 mod metrics;
+mod mirrors;
 mod mistakes;
 mod model;
 mod mounts;

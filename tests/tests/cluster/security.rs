@@ -142,6 +142,10 @@ fn is_privileged(role: Role, path: &str) -> bool {
                     .any(|name| path.ends_with(name));
             !is_allowed
         }
+        Role::Mirror => {
+            let is_allowed = path.ends_with("/GetMirrorTarget");
+            !is_allowed && (is_privileged(Role::Client, path) || path.ends_with("/ListTrash"))
+        }
         Role::Admin => is_raft || is_node_rpc,
         Role::Meta => false,
     }

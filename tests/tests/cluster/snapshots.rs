@@ -25,45 +25,45 @@ use dfs_tests::{
 use serde_json::{Value, json};
 
 /// Runs `dfsctl` with the words of `line`, and checks its exit code.
-fn dfsctl(cluster: &Cluster, code: i32, line: &str) -> Result<Output> {
+pub(crate) fn dfsctl(cluster: &Cluster, code: i32, line: &str) -> Result<Output> {
     let output = cluster.dfsctl(&line.split(' ').collect::<Vec<_>>())?;
     ensure!(output.code == code, "{line}: want code {code}: {output:?}");
     Ok(output)
 }
 
-fn dfsctl_json(cluster: &Cluster, line: &str) -> Result<Value> {
+pub(crate) fn dfsctl_json(cluster: &Cluster, line: &str) -> Result<Value> {
     let output = dfsctl(cluster, 0, &format!("{line} --json"))?;
     serde_json::from_str(&output.stdout).with_context(|| format!("{line}: {output:?}"))
 }
 
 /// Checks that `dfsctl` fails with `code`, and that its error contains `text`.
-fn ensure_rejected(cluster: &Cluster, code: i32, line: &str, text: &str) -> Result<()> {
+pub(crate) fn ensure_rejected(cluster: &Cluster, code: i32, line: &str, text: &str) -> Result<()> {
     let output = dfsctl(cluster, code, line)?;
     ensure!(output.stderr.contains(text), "{line}: {output:?}");
     Ok(())
 }
 
 /// The values of `key` in the array that `dfsctl` prints.
-fn column(cluster: &Cluster, line: &str, key: &str) -> Result<Value> {
+pub(crate) fn column(cluster: &Cluster, line: &str, key: &str) -> Result<Value> {
     let rows = dfsctl_json(cluster, line)?;
     let rows = rows.as_array().context("an array")?;
     Ok(rows.iter().map(|row| row[key].clone()).collect())
 }
 
 /// Runs a shell script in `dir` until its first error.
-fn run(dir: &Path, script: &str) -> Result<String> {
+pub(crate) fn run(dir: &Path, script: &str) -> Result<String> {
     files::sh(&format!("set -e; umask 022; cd \"$1\"; {script}"), &[dir])
 }
 
 /// Checks that a shell command fails in `dir`, and prints `message`.
-fn ensure_fails(dir: &Path, command: &str, message: &str) -> Result<()> {
+pub(crate) fn ensure_fails(dir: &Path, command: &str, message: &str) -> Result<()> {
     let output = run(dir, &format!("export LC_ALL=C; ! ({command}) 2>&1"))?;
     ensure!(output.contains(message), "{command}: {output:?}");
     Ok(())
 }
 
 /// Everything that a snapshot preserves of each inode below `root`, by relative path.
-fn describe_tree(root: &Path) -> Result<BTreeMap<PathBuf, String>> {
+pub(crate) fn describe_tree(root: &Path) -> Result<BTreeMap<PathBuf, String>> {
     let mut tree = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
     while let Some(path) = pending.pop() {
@@ -106,7 +106,7 @@ fn xattrs(path: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     Ok(xattrs)
 }
 
-fn ensure_tree(root: &Path, expected: &BTreeMap<PathBuf, String>) -> Result<()> {
+pub(crate) fn ensure_tree(root: &Path, expected: &BTreeMap<PathBuf, String>) -> Result<()> {
     let found = describe_tree(root)?;
     let paths: BTreeSet<_> = found.keys().chain(expected.keys()).collect();
     for path in paths {
@@ -121,7 +121,7 @@ fn ensure_tree(root: &Path, expected: &BTreeMap<PathBuf, String>) -> Result<()> 
     Ok(())
 }
 
-fn set_xattr(path: &Path, name: &str, value: &[u8]) -> Result<()> {
+pub(crate) fn set_xattr(path: &Path, name: &str, value: &[u8]) -> Result<()> {
     let flags = rustix::fs::XattrFlags::empty();
     Ok(rustix::fs::setxattr(path, name, value, flags)?)
 }

@@ -895,6 +895,7 @@ impl NameEffects {
             }
             FsOp::LeaseInodes { .. }
             | FsOp::Seal { .. }
+            | FsOp::Receive(_)
             | FsOp::Unlink { .. }
             | FsOp::SetAttr { .. }
             | FsOp::SetXattr { .. }
@@ -943,6 +944,7 @@ pub fn affects_names(op: &FsOp) -> bool {
         FsOp::Commit { files } => files.iter().any(|file| file.create.is_some()),
         FsOp::LeaseInodes { .. }
         | FsOp::Seal { .. }
+        | FsOp::Receive(_)
         | FsOp::Unlink { .. }
         | FsOp::SetAttr { .. }
         | FsOp::SetXattr { .. }

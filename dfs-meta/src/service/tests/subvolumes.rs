@@ -212,6 +212,7 @@ impl Fixture {
 
     async fn subvolume_of(&self, containing: u64) -> Option<v1::SubvolumeInfo> {
         let request = v1::ListSubvolumesRequest {
+            only_mirrors: false,
             containing,
             after: 0,
         };

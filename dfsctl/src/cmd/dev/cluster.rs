@@ -296,7 +296,8 @@ impl DevCluster {
     ) -> Result<Vec<ReservedPort>, CliError> {
         let mut reserved = Vec::new();
         for &name in names {
-            if name == ProcessName::Mount || self.find(name).is_some() {
+            if matches!(name, ProcessName::Mount | ProcessName::Worker) || self.find(name).is_some()
+            {
                 continue;
             }
             let old_port = self.spec.ports.get(&name.to_string()).copied();
@@ -342,7 +343,7 @@ impl DevCluster {
                 "--token-file".to_owned(),
                 format!("{dir}/{CONSOLE_TOKEN_FILE}"),
             ],
-            ProcessName::S3 => [
+            ProcessName::Worker | ProcessName::S3 => [
                 "--credentials".to_owned(),
                 self.credentials_file(&name.to_string())
                     .display()
@@ -360,7 +361,7 @@ impl DevCluster {
         let mut mount_options = spec.mount_options.iter().flat_map(|list| list.split(','));
         let has_own_credentials = name == ProcessName::Mount
             && mount_options.any(|option| option.starts_with("credentials="));
-        if !has_own_credentials && name != ProcessName::S3 {
+        if !has_own_credentials && !matches!(name, ProcessName::Worker | ProcessName::S3) {
             let file = self.credentials_file(&name.to_string());
             words.extend(["--credentials".to_owned(), file.display().to_string()]);
         }
@@ -394,6 +395,13 @@ impl DevCluster {
                     words.extend(["-o".to_owned(), spec.mount_options.join(",")]);
                 }
                 words.extend(["-f".to_owned(), "--supervise".to_owned()]);
+            }
+            ProcessName::Worker => {
+                words.extend([
+                    "worker".to_owned(),
+                    format!("--meta={metas}"),
+                    "--log=info".to_owned(),
+                ]);
             }
             ProcessName::Console | ProcessName::S3 => {
                 words.extend([format!("--listen={address}"), format!("--meta={metas}")]);

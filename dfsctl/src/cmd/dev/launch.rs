@@ -120,7 +120,7 @@ impl Launcher<'_> {
             ProcessName::Meta(_) => Role::Meta,
             ProcessName::Storage(_) => Role::Storage,
             ProcessName::Mount => Role::Client,
-            ProcessName::Console => Role::Admin,
+            ProcessName::Worker | ProcessName::Console => Role::Admin,
             ProcessName::S3 => Role::S3,
         };
         credentials::ensure(cluster, &name.to_string(), role)?;
@@ -208,6 +208,8 @@ impl Launcher<'_> {
                 let point = Path::new(&address);
                 mounts::is_mounted(point)? && mounts::responds(point)
             }
+            // It serves no requests.
+            ProcessName::Worker => true,
             ProcessName::Console | ProcessName::S3 => address
                 .parse()
                 .is_ok_and(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()),
@@ -271,7 +273,7 @@ fn program(name: ProcessName) -> Result<PathBuf, CliError> {
                 )
             });
         }
-        ProcessName::Console => {
+        ProcessName::Worker | ProcessName::Console => {
             return std::env::current_exe()
                 .map_err(|error| CliError::io("cannot find the program dfsctl", &error));
         }

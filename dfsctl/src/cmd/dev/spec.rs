@@ -27,6 +27,8 @@ pub enum ProcessName {
     Storage(u32),
     /// The process that serves the mount.
     Mount,
+    /// The worker that runs the mirrors.
+    Worker,
     /// The web console.
     Console,
     /// The S3 gateway.
@@ -36,7 +38,7 @@ pub enum ProcessName {
 /// The text does not name a process.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "{0:?} is not a process of a local cluster: expected meta-N, storage-N, mount, console or s3"
+    "{0:?} is not a process of a local cluster: expected meta-N, storage-N, mount, worker, console or s3"
 )]
 pub struct ParseNameError(String);
 
@@ -53,6 +55,7 @@ impl fmt::Display for ProcessName {
             Self::Meta(n) => write!(f, "meta-{n}"),
             Self::Storage(n) => write!(f, "storage-{n}"),
             Self::Mount => f.write_str("mount"),
+            Self::Worker => f.write_str("worker"),
             Self::Console => f.write_str("console"),
             Self::S3 => f.write_str("s3"),
         }
@@ -76,6 +79,7 @@ impl FromStr for ProcessName {
             Some(("meta", n)) => number(n).map(Self::Meta),
             Some(("storage", n)) => number(n).map(Self::Storage),
             None if text == "mount" => Ok(Self::Mount),
+            None if text == "worker" => Ok(Self::Worker),
             None if text == "console" => Ok(Self::Console),
             None if text == "s3" => Ok(Self::S3),
             _ => Err(error()),
@@ -283,6 +287,7 @@ impl ClusterSpec {
         self.metas()
             .chain((1..=self.storage_nodes).map(ProcessName::Storage))
             .chain(self.mount.is_some().then_some(ProcessName::Mount))
+            .chain([ProcessName::Worker])
             .chain(self.console.then_some(ProcessName::Console))
             .chain(self.s3.then_some(ProcessName::S3))
             .collect()

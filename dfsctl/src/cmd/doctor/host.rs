@@ -220,7 +220,7 @@ fn check_open_files(process: &LocalProcess) -> Check {
     };
     let minimum = match process.role {
         Role::Meta | Role::Storage | Role::S3 => SERVER_OPEN_FILES_MIN,
-        Role::Client | Role::Admin => CLIENT_OPEN_FILES_MIN,
+        Role::Client | Role::Admin | Role::Mirror => CLIENT_OPEN_FILES_MIN,
     };
     let message = format!("{open} of {limit} file descriptors in use");
     if limit < minimum || open * 100 > limit.saturating_mul(OPEN_FILES_HIGH_PERCENT) {

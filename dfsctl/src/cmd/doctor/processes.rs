@@ -35,7 +35,7 @@ impl LocalProcess {
     pub(super) fn label(&self) -> String {
         match self.role {
             Role::Meta | Role::Storage | Role::S3 => format!("dfs-{}[{}]", self.role, self.pid),
-            Role::Client | Role::Admin => format!("mount.dfs[{}]", self.pid),
+            Role::Client | Role::Admin | Role::Mirror => format!("mount.dfs[{}]", self.pid),
         }
     }
 }

@@ -36,6 +36,10 @@ const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliError> {
     let mut token = read_token(&args.token)?;
+    if token.role == Role::Mirror {
+        let error = CliError::usage("cannot join with the token: it is for a mirror");
+        return Err(error.hint("run `dfsctl mirror create PATH --to TOKEN` on the source cluster"));
+    }
     // The token lists the voters at the time of its creation. Other addresses are safe to use,
     // because the token also names the authority that must have certified them.
     for address in &context.global.client.meta {
@@ -174,7 +178,8 @@ fn join_server(
     context.out.lines(&lines)
 }
 
-fn read_token(argument: &SecretArg) -> Result<JoinToken, CliError> {
+/// Parses a token, which `-` reads from standard input.
+pub(in crate::cmd) fn read_token(argument: &SecretArg) -> Result<JoinToken, CliError> {
     if argument.reveal() != "-" {
         return argument.reveal().parse().map_err(CliError::usage);
     }

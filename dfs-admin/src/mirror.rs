@@ -1,0 +1,128 @@
+//! Mirrors, as commands and the console show them.
+
+use dfs_proto::v1;
+use serde::Serialize;
+
+use crate::{format::format_age, json::NameField};
+
+/// What one side of a mirror is doing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum MirrorState {
+    /// It waits for the next transfer.
+    Idle,
+    /// A process is sending from the source, or comparing it.
+    Running,
+    /// The source starts no scheduled transfers.
+    Paused,
+    /// The last run of the source has failed, and will be repeated.
+    Failed,
+    /// The target has part of a snapshot. The transfer may have been interrupted.
+    Receiving,
+    /// The target is discarding changes.
+    Rewinding,
+    /// The target is about to become writable.
+    Promoting,
+}
+
+/// One side of a mirror, as `dfsctl mirror list --json` prints it.
+#[derive(Clone, Debug, Serialize)]
+pub struct MirrorView {
+    /// Absolute path of the directory.
+    #[serde(flatten)]
+    pub path: NameField,
+    /// Where the source sends to; `None` for a target.
+    pub destination: Option<String>,
+    /// What it is doing.
+    pub state: MirrorState,
+    /// Seconds between transfers; 0 for a target that has not been contacted.
+    pub interval_s: u32,
+    /// When the last complete snapshot was taken, in nanoseconds since the Unix epoch.
+    pub complete_ns: Option<i64>,
+    /// Whether the next snapshot is much later than the interval allows.
+    pub overdue: bool,
+    /// Of a source: the limit in bytes per second.
+    pub rate_limit: Option<u64>,
+    /// Of a source: the bytes that the last complete transfer has sent.
+    pub sent_bytes: Option<u64>,
+    /// Of a source: why the last run has failed.
+    pub error: Option<String>,
+    /// Of a target: the number of snapshots that it retains.
+    pub keep: Option<u32>,
+    #[serde(skip)]
+    now_ns: i64,
+}
+
+impl MirrorView {
+    /// Returns the mirror to a subvolume and the one from it, as far as they exist.
+    #[must_use]
+    pub fn all_of(info: &v1::SubvolumeInfo) -> Vec<Self> {
+        let Some(status) = &info.mirror else {
+            return Vec::new();
+        };
+        let side = |progress: Option<v1::MirrorProgress>, state| {
+            let progress = progress.unwrap_or_default();
+            Self {
+                path: NameField::path(&info.path),
+                destination: None,
+                state,
+                interval_s: progress.interval_s,
+                complete_ns: (progress.complete_ns != 0).then_some(progress.complete_ns),
+                overdue: progress.is_overdue(status.now_ns),
+                rate_limit: None,
+                sent_bytes: None,
+                error: None,
+                keep: None,
+                now_ns: status.now_ns,
+            }
+        };
+        let target = status.target.as_ref().map(|target| Self {
+            keep: Some(target.keep),
+            ..side(target.progress, target_state(target))
+        });
+        let source = status.source.as_ref().map(|source| Self {
+            destination: Some(source.destination.clone()),
+            rate_limit: (source.rate_limit != 0).then_some(source.rate_limit),
+            sent_bytes: (source.sent_bytes != 0).then_some(source.sent_bytes),
+            error: Some(source.error.clone()).filter(|error| !error.is_empty()),
+            ..side(source.progress, source_state(source))
+        });
+        target.into_iter().chain(source).collect()
+    }
+
+    /// Returns `source` or `target`.
+    #[must_use]
+    pub fn side(&self) -> &'static str {
+        self.destination.as_ref().map_or("target", |_| "source")
+    }
+
+    /// Describes the last complete snapshot, such as `12 s ago` or `never (overdue)`.
+    #[must_use]
+    pub fn describe_age(&self) -> String {
+        let age = self.complete_ns.map(|at_ns| format_age(self.now_ns, at_ns));
+        let warning = if self.overdue { " (overdue)" } else { "" };
+        format!("{}{warning}", age.as_deref().unwrap_or("never"))
+    }
+}
+
+fn source_state(source: &v1::MirrorSource) -> MirrorState {
+    if source.owner != 0 {
+        MirrorState::Running
+    } else if source.is_paused {
+        MirrorState::Paused
+    } else if source.error.is_empty() {
+        MirrorState::Idle
+    } else {
+        MirrorState::Failed
+    }
+}
+
+fn target_state(target: &v1::MirrorTarget) -> MirrorState {
+    match &target.transfer {
+        _ if target.is_promoting => MirrorState::Promoting,
+        None => MirrorState::Idle,
+        Some(transfer) if transfer.incoming().is_some() => MirrorState::Receiving,
+        Some(_) => MirrorState::Rewinding,
+    }
+}

@@ -1,0 +1,104 @@
+//! Sends data that several files share only once in a transfer.
+//!
+//! The sender of the stream finds clones of files in the base. It keeps no state between pages, so the
+//! clones among new files are found here. A chunk that is forgotten is sent again.
+
+use std::{collections::HashMap, num::NonZeroUsize, sync::Arc};
+
+use dfs_common::ChunkId;
+use dfs_proto::v1::{self, stream_range::Content, stream_record::Kind};
+use lru::LruCache;
+
+/// The number of shared chunks that are remembered: 1 TiB of full ones.
+const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not zero");
+/// Files in deeper directories are not remembered, which bounds the memory.
+const DEPTH_MAX: usize = 64;
+
+/// The names from the top directory to a file, each with [`v1::InodeLocator::in_base`].
+type StreamPath = Arc<[(Box<[u8]>, bool)]>;
+
+/// A slice of a chunk that the stream has written to a file.
+struct SentSlice {
+    file: StreamPath,
+    offset: u64,
+    slice: v1::ChunkSlice,
+}
+
+/// Remembers where the shared chunks of a stream have been written.
+pub(super) struct CloneDetector {
+    sent: LruCache<ChunkId, SentSlice>,
+}
+
+impl CloneDetector {
+    pub(super) fn new() -> Self {
+        Self {
+            sent: LruCache::sparse(CHUNKS_MAX),
+        }
+    }
+
+    /// Turns the data that an earlier range has sent into clones. Pages must come in order.
+    pub(super) fn replace_repeated_data(&mut self, page: &mut v1::StreamPage) {
+        let mut paths: HashMap<u32, Option<StreamPath>> = HashMap::new();
+        let mut indexes: HashMap<StreamPath, u32> = HashMap::new();
+        for record in &mut page.records {
+            let Some(Kind::Range(range)) = &mut record.kind else {
+                continue;
+            };
+            let (Some(Content::Data(slice)), true) = (range.content, range.is_shared) else {
+                continue;
+            };
+            let chunk = page.chunks.get(slice.chunk as usize);
+            let Some(id) = chunk.and_then(|chunk| ChunkId::from_slice(&chunk.chunk_id)) else {
+                continue;
+            };
+            if let Some(sent) = self.sent.get(&id)
+                && let Some(skipped) = slice.offset.checked_sub(sent.slice.offset)
+                && u64::from(skipped) + u64::from(slice.length) <= u64::from(sent.slice.length)
+            {
+                let inode = indexes.entry(Arc::clone(&sent.file));
+                range.content = Some(Content::Clone(v1::StreamClone {
+                    inode: *inode.or_insert_with(|| list(&mut page.inodes, &sent.file)),
+                    in_base: false,
+                    offset: sent.offset + u64::from(skipped),
+                    length: slice.length,
+                }));
+                range.previous = None;
+            } else if let Some(file) = paths
+                .entry(range.inode)
+                .or_insert_with(|| path_of(&page.inodes, range.inode))
+            {
+                let sent = SentSlice {
+                    file: Arc::clone(file),
+                    offset: range.offset,
+                    slice,
+                };
+                self.sent.put(id, sent);
+            }
+        }
+    }
+}
+
+fn path_of(inodes: &[v1::InodeLocator], mut index: u32) -> Option<StreamPath> {
+    let mut names = Vec::new();
+    while index != 0 {
+        let locator = inodes
+            .get(index as usize - 1)
+            .filter(|_| names.len() < DEPTH_MAX)?;
+        // A copy, because the name refers to the buffer of the whole page.
+        names.push((locator.name[..].into(), locator.in_base));
+        index = locator.directory;
+    }
+    Some(names.into_iter().rev().collect())
+}
+
+/// Appends the inodes of `path`, and returns the index of the last.
+fn list(inodes: &mut Vec<v1::InodeLocator>, path: &StreamPath) -> u32 {
+    path.iter().fold(0, |directory, (name, in_base)| {
+        inodes.push(v1::InodeLocator {
+            directory,
+            name: name.to_vec().into(),
+            in_base: *in_base,
+        });
+        inodes.len() as u32
+    })
+}

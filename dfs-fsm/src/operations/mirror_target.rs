@@ -1,0 +1,436 @@
+//! The target of a mirror: a read-only subvolume whose readers see its last complete snapshot.
+//!
+//! ```text
+//!            begin             last page               names dropped
+//!   idle ───────────► receiving ────────► unparking ──────────────────► idle, with a new snapshot
+//!    ▲ │ other base       │ other snapshot, promotion
+//!    │ ▼                  │
+//!   rewinding ◄───────────┘
+//! ```
+//!
+//! A stream changes the *working tree*, which is the subvolume's live tree. Each page is applied
+//! together with its cursor, so a transfer resumes exactly where it has stopped, and two senders
+//! cannot interleave.
+//!
+//! A *rewind* discards a partial transfer or divergent writes. It takes a snapshot of the working tree,
+//! and applies the stream from that back to an older snapshot, which costs O(changes). The leader
+//! drives rewinds and unparking in bounded steps.
+
+use dfs_common::{InodeId, SessionId, SnapshotId, credential::Role, name, subvolume::Usage};
+use dfs_proto::v1::{self, change_mirror_request::SetTarget, mirror_transfer::Goal};
+
+use super::{stream_writer::StreamWriter, subvolume_change};
+use crate::{
+    command::{ApplyResult, CommandReply, ReceivedPage},
+    components::optional_snapshot,
+    core_state::CoreState,
+    error::{ApplyError, MirrorError},
+    query::{
+        access::{AccessChecker, ReachCache},
+        dentry, inode, path,
+        stream::{StreamLimits, StreamReader},
+        subvolume,
+    },
+    records::{NewSnapshot, SnapshotOrigin, SnapshotRecord, Subvolume},
+    update::inode_update::InodeUpdate,
+};
+
+/// Maximum number of received snapshots that a target retains.
+const KEEP_MAX: u32 = 4096;
+/// Maximum length of a cursor in bytes. It contains at most two names.
+const CURSOR_BYTES_MAX: usize = 2048;
+/// Maximum length of the name of a received snapshot, which leaves room for a suffix.
+const NAME_BYTES_MAX: usize = 200;
+
+/// Makes a subvolume a target, or changes its retention.
+pub(super) fn create(
+    state: &mut CoreState,
+    now_ns: i64,
+    subvolume: &Subvolume,
+    settings: &SetTarget,
+) -> Result<(), ApplyError> {
+    let root = subvolume.root;
+    let refuse = |state: &CoreState, source| Err(mirror_error(state, root, source));
+    if !(1..=KEEP_MAX).contains(&settings.keep) {
+        return refuse(state, MirrorError::InvalidRetention { limit: KEEP_MAX });
+    }
+    if let Some(mut target) = state.mirrors_mut().take_target(root) {
+        target.keep = settings.keep;
+        state.mirrors_mut().put_target(root, target);
+        return Ok(());
+    }
+    if let Some(nested) = state.subvolumes().children(subvolume.id).next() {
+        let nested = path::display(state, nested.root);
+        return refuse(state, MirrorError::NestedSubvolume { nested });
+    }
+    let mut published = 0;
+    if !settings.divergent_name.is_empty() {
+        if settings.divergent_token == 0 {
+            return refuse(state, MirrorError::InvalidSettings);
+        }
+        let new = NewSnapshot {
+            name: &settings.divergent_name,
+            created_ns: now_ns,
+            period: None,
+            token: settings.divergent_token,
+            origin: SnapshotOrigin::Local,
+        };
+        published = subvolume_change::create_snapshot(state, now_ns, subvolume.id, &new)?.0;
+        state.mirrors_mut().remove_source(root);
+    } else if dentry::has_entries(state, root) {
+        return refuse(state, MirrorError::NotEmpty);
+    }
+    let target = v1::MirrorTarget {
+        progress: Some(v1::MirrorProgress {
+            created_ns: now_ns,
+            ..v1::MirrorProgress::default()
+        }),
+        keep: settings.keep,
+        published,
+        base: published,
+        ..v1::MirrorTarget::default()
+    };
+    state.mirrors_mut().put_target(root, target);
+    invalidate_view(state, root)
+}
+
+/// Applies [`FsOp::Receive`](crate::FsOp::Receive).
+pub(crate) fn receive(
+    state: &mut CoreState,
+    now_ns: i64,
+    session: SessionId,
+    received: &ReceivedPage,
+) -> ApplyResult {
+    let request = received.request();
+    let root = InodeId(request.root);
+    let record = state.cluster().sessions().get(session);
+    let credential = &record
+        .ok_or(ApplyError::SessionExpired { session })?
+        .credential;
+    let checker = AccessChecker::with_cache(state, credential, ReachCache::default());
+    if credential.role != Role::Mirror || checker.subtree_root() != Some(root) {
+        return Err(ApplyError::HiddenInode { ino: root });
+    }
+    let snapshot = request.snapshot.as_ref();
+    let snapshot = snapshot.ok_or_else(|| ApplyError::stream("it names no snapshot"))?;
+    TargetUpdate::run(state, now_ns, root, |update| {
+        if update.target.is_promoting {
+            return Err(update.error(MirrorError::NotTarget));
+        }
+        if update.target.is_busy() {
+            return Err(update.error(MirrorError::Moved));
+        }
+        let is_current = update.token_of(update.target.base) == request.base_token
+            && update
+                .incoming()
+                .is_some_and(|incoming| incoming.token == snapshot.token);
+        match &request.page {
+            None if is_current => Ok(()),
+            None => update.begin(request.base_token, snapshot),
+            Some(page) if is_current => update.write_received(page, received),
+            Some(_) => Err(update.error(MirrorError::Moved)),
+        }
+    })?;
+    Ok(CommandReply::Done)
+}
+
+/// Begins a promotion, unless the subvolume is not a target.
+pub(super) fn promote(state: &mut CoreState, root: InodeId) {
+    if let Some(mut target) = state.mirrors_mut().take_target(root) {
+        target.is_promoting = true;
+        state.mirrors_mut().put_target(root, target);
+    }
+}
+
+/// Runs one step of the leader's work, if there is any.
+pub(super) fn advance(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<(), ApplyError> {
+    let Some(target) = state
+        .mirrors()
+        .target(root)
+        .filter(|target| target.is_busy())
+    else {
+        return Ok(());
+    };
+    let is_restored = target.transfer.is_none()
+        && token_of(state, target.base) == token_of(state, target.published);
+    if is_restored {
+        let base = target.base;
+        state.mirrors_mut().take_target(root);
+        drop_unlisted(state, now_ns, base)?;
+        return invalidate_view(state, root);
+    }
+    TargetUpdate::run(state, now_ns, root, |update| {
+        match update.target.transfer.take() {
+            Some(transfer) if transfer.is_complete => update.finish(transfer),
+            Some(transfer) if transfer.incoming().is_none() => update.continue_rewind(transfer),
+            Some(_) | None => update.begin_rewind(update.target.published),
+        }
+    })
+}
+
+/// A change of one target. Its record is out of the state meanwhile, so that the ordinary operations
+/// reach the working tree.
+struct TargetUpdate<'a> {
+    state: &'a mut CoreState,
+    now_ns: i64,
+    /// As it was before the change.
+    subvolume: Subvolume,
+    target: v1::MirrorTarget,
+}
+
+impl TargetUpdate<'_> {
+    /// Runs `change`, and undoes everything if it fails.
+    fn run(
+        state: &mut CoreState,
+        now_ns: i64,
+        root: InodeId,
+        change: impl FnOnce(&mut TargetUpdate<'_>) -> Result<(), ApplyError>,
+    ) -> Result<(), ApplyError> {
+        state.atomically(|state| {
+            let subvolume = inode::rooted_at(state, root).cloned();
+            let Some((subvolume, target)) = subvolume.zip(state.mirrors_mut().take_target(root))
+            else {
+                return Err(mirror_error(state, root, MirrorError::NotTarget));
+            };
+            let mut update = TargetUpdate {
+                state,
+                now_ns,
+                subvolume,
+                target,
+            };
+            change(&mut update)?;
+            update.state.mirrors_mut().put_target(root, update.target);
+            Ok(())
+        })
+    }
+
+    fn error(&self, source: MirrorError) -> ApplyError {
+        mirror_error(self.state, self.subvolume.root, source)
+    }
+
+    fn token_of(&self, snapshot: u32) -> u64 {
+        token_of(self.state, snapshot)
+    }
+
+    fn incoming(&self) -> Option<&v1::IncomingSnapshot> {
+        self.target.transfer.as_ref()?.incoming()
+    }
+
+    fn writer<'w>(&'w mut self, transfer: &'w mut v1::MirrorTransfer) -> StreamWriter<'w> {
+        let base = optional_snapshot(self.target.base);
+        StreamWriter::new(self.state, self.now_ns, &self.subvolume, base, transfer)
+    }
+
+    fn begin_transfer(&mut self, goal: Goal) {
+        self.target.transfer = Some(v1::MirrorTransfer {
+            goal: Some(goal),
+            started_ns: self.now_ns,
+            ..v1::MirrorTransfer::default()
+        });
+    }
+
+    /// Begins to receive `snapshot`, or else to rewind to its base.
+    fn begin(
+        &mut self,
+        base_token: u64,
+        snapshot: &v1::IncomingSnapshot,
+    ) -> Result<(), ApplyError> {
+        let name = snapshot.name.as_bytes();
+        if snapshot.token == 0 || name.len() > NAME_BYTES_MAX || name::check(name).is_err() {
+            return Err(ApplyError::stream(
+                "its snapshot has an invalid name or token",
+            ));
+        }
+        if self.token_of(self.target.published) == snapshot.token {
+            return Err(self.error(MirrorError::Moved));
+        }
+        if self.target.transfer.is_none() && self.token_of(self.target.base) == base_token {
+            self.target.progress.get_or_insert_default().interval_s = snapshot.interval_s;
+            self.begin_transfer(Goal::Receive(snapshot.clone()));
+            return Ok(());
+        }
+        let base = start_points(self.state, &self.subvolume, &self.target)
+            .find(|start| start.token == base_token);
+        match base {
+            Some(base) => self.begin_rewind(base.id.0),
+            None if base_token == 0 && last_received(self.state, &self.target).is_none() => {
+                self.begin_rewind(0)
+            }
+            None => Err(self.error(MirrorError::NoCommonSnapshot)),
+        }
+    }
+
+    fn write_received(
+        &mut self,
+        page: &v1::StreamPage,
+        received: &ReceivedPage,
+    ) -> Result<(), ApplyError> {
+        let transfer = self.target.transfer.take();
+        let mut transfer = transfer
+            .filter(|transfer| transfer.cursor == received.request().previous_cursor)
+            .ok_or_else(|| self.error(MirrorError::Moved))?;
+        if page.cursor.len() > CURSOR_BYTES_MAX {
+            return Err(ApplyError::stream("its cursor is too long"));
+        }
+        let before = self.state.savepoint();
+        self.writer(&mut transfer).write(page, received.chunks())?;
+        self.target.transfer = Some(transfer);
+
+        let old = &self.subvolume;
+        let new = self.state.subvolumes().get(old.id).unwrap_or(old);
+        let growth = Usage {
+            bytes: new.usage.bytes.saturating_sub(old.usage.bytes),
+            inodes: new.usage.inodes.saturating_sub(old.usage.inodes),
+        };
+        subvolume::check_quota(&before, old.id, growth)?;
+        let metadata_bytes = new.metadata_bytes.saturating_sub(old.metadata_bytes);
+        subvolume::check_metadata_limit(&before, old.id, metadata_bytes)
+    }
+
+    fn begin_rewind(&mut self, snapshot: u32) -> Result<(), ApplyError> {
+        self.replace_base(0)?;
+        self.begin_transfer(Goal::RewindTo(snapshot));
+        Ok(())
+    }
+
+    fn continue_rewind(&mut self, mut transfer: v1::MirrorTransfer) -> Result<(), ApplyError> {
+        let base = optional_snapshot(self.target.base);
+        let goal = match transfer.goal {
+            Some(Goal::RewindTo(snapshot)) => optional_snapshot(snapshot),
+            Some(Goal::Receive(_)) | None => None,
+        };
+        let limits = StreamLimits {
+            records: self.state.limits().step,
+            data_bytes: u64::MAX,
+        };
+        let reader = StreamReader::new(self.state, &self.subvolume, base, goal, limits);
+        let page = reader.read(&transfer.cursor)?;
+        self.writer(&mut transfer)
+            .write(&page.message, &page.chunks)?;
+        self.target.transfer = Some(transfer);
+        Ok(())
+    }
+
+    /// Drops parked names, and ends the transfer after the last one.
+    fn finish(&mut self, mut transfer: v1::MirrorTransfer) -> Result<(), ApplyError> {
+        if !self.writer(&mut transfer).unpark()? {
+            self.target.transfer = Some(transfer);
+            return Ok(());
+        }
+        match transfer.goal {
+            Some(Goal::Receive(snapshot)) => self.publish(snapshot),
+            // The working tree may have other inodes than the snapshot, so it needs its own copy.
+            Some(Goal::RewindTo(snapshot @ 1..)) => self.replace_base(self.token_of(snapshot)),
+            Some(Goal::RewindTo(0)) | None => {
+                let base = std::mem::take(&mut self.target.base);
+                drop_unlisted(self.state, self.now_ns, base)
+            }
+        }
+    }
+
+    /// Makes a snapshot of the working tree the base, without showing it to users.
+    fn replace_base(&mut self, token: u64) -> Result<(), ApplyError> {
+        drop_unlisted(self.state, self.now_ns, self.target.base)?;
+        self.target.base = self.take_snapshot("", self.now_ns, token)?;
+        Ok(())
+    }
+
+    fn take_snapshot(
+        &mut self,
+        name: &str,
+        created_ns: i64,
+        token: u64,
+    ) -> Result<u32, ApplyError> {
+        let new = NewSnapshot {
+            name,
+            created_ns,
+            period: None,
+            token,
+            origin: SnapshotOrigin::Received,
+        };
+        Ok(subvolume_change::add_snapshot(self.state, self.now_ns, self.subvolume.id, &new)?.0)
+    }
+
+    fn publish(&mut self, snapshot: v1::IncomingSnapshot) -> Result<(), ApplyError> {
+        drop_unlisted(self.state, self.now_ns, self.target.base)?;
+        self.expire_snapshots()?;
+        let subvolumes = self.state.subvolumes();
+        let mut name = snapshot.name;
+        if subvolumes
+            .snapshot_named(self.subvolume.id, name.as_bytes())
+            .is_some()
+        {
+            name = format!("{name}-{:x}", self.now_ns);
+        }
+        let taken_ns = snapshot.taken_ns.clamp(1, self.now_ns.max(1));
+        self.target.published = self.take_snapshot(&name, taken_ns, snapshot.token)?;
+        self.target.base = self.target.published;
+        self.target.progress.get_or_insert_default().complete_ns = taken_ns;
+        invalidate_view(self.state, self.subvolume.root)
+    }
+
+    /// Deletes the oldest snapshots of mirrors, to make room for one more.
+    fn expire_snapshots(&mut self) -> Result<(), ApplyError> {
+        let held = self.state.mirrors().held_snapshots(self.subvolume.root);
+        let snapshots = self.state.subvolumes().snapshots(self.subvolume.id).rev();
+        let expired: Vec<SnapshotId> = snapshots
+            .filter(|snapshot| {
+                snapshot.origin != SnapshotOrigin::Local && !held.contains(&snapshot.id)
+            })
+            .skip(self.target.keep as usize - 1)
+            .map(|snapshot| snapshot.id)
+            .collect();
+        for id in expired {
+            subvolume_change::delete_snapshot(self.state, self.now_ns, id)?;
+        }
+        Ok(())
+    }
+}
+
+/// The snapshots from which a stream to `target` may start, oldest first. Once it has received one, it
+/// is only that: an older or unrelated source must not replace the data by mistake.
+pub(crate) fn start_points<'a>(
+    state: &'a CoreState,
+    subvolume: &Subvolume,
+    target: &v1::MirrorTarget,
+) -> impl Iterator<Item = &'a SnapshotRecord> + use<'a> {
+    let last = last_received(state, target);
+    let snapshots = state.subvolumes().snapshots(subvolume.id);
+    snapshots.filter(move |snapshot| {
+        snapshot.is_listed() && snapshot.token != 0 && last.is_none_or(|id| id == snapshot.id)
+    })
+}
+
+fn last_received(state: &CoreState, target: &v1::MirrorTarget) -> Option<SnapshotId> {
+    let published = state.subvolumes().snapshot(SnapshotId(target.published))?;
+    (published.origin == SnapshotOrigin::Received).then_some(published.id)
+}
+
+fn token_of(state: &CoreState, snapshot: u32) -> u64 {
+    let snapshot = state.subvolumes().snapshot(SnapshotId(snapshot));
+    snapshot.map_or(0, |snapshot| snapshot.token)
+}
+
+/// Deletes a former base, unless users can see it.
+fn drop_unlisted(state: &mut CoreState, now_ns: i64, snapshot: u32) -> Result<(), ApplyError> {
+    match state.subvolumes().snapshot(SnapshotId(snapshot)) {
+        Some(snapshot) if !snapshot.is_listed() => {
+            subvolume_change::delete_snapshot(state, now_ns, snapshot.id)
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Reports that the entries of the top directory are those of another tree now.
+fn invalidate_view(state: &mut CoreState, root: InodeId) -> Result<(), ApplyError> {
+    let mut dir = InodeUpdate::load(state, root)?;
+    dir.touch(state);
+    dir.store(state);
+    state.invalidate_directory(root);
+    Ok(())
+}
+
+pub(super) fn mirror_error(state: &CoreState, root: InodeId, source: MirrorError) -> ApplyError {
+    let path = path::display(state, root);
+    ApplyError::Mirror { path, source }
+}

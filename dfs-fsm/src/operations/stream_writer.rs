@@ -1,0 +1,326 @@
+//! Applies pages of the snapshot stream to the working tree of a mirror.
+//!
+//! The stream is untrusted. Every record keeps the invariants of the tree or fails, and the inodes of
+//! a page are found only by walking down from the top directory. After a failure, the caller rolls
+//! back.
+//!
+//! No record changes the times of an inode unless it sets them, and nothing goes to the trash,
+//! because the snapshots have the old versions.
+
+use dfs_common::{ChunkRef, ChunkSlice, CredentialId, InodeId, SnapshotId, SubvolumeId, Timestamp};
+use dfs_proto::{
+    convert,
+    v1::{self, stream_addition, stream_range::Content, stream_record::Kind},
+};
+
+use super::{attr::initial_xattrs, commit::resolve_slice, entries};
+use crate::{
+    core_state::CoreState,
+    error::{ApplyError, InvalidEdit},
+    query::{dentry, namespace, path, replicas, replication},
+    records::{DentryKey, GarbageOrigin, Inode, InodeKind, LinkState, Subvolume},
+    update::{
+        editor::{ContentEditor, CopySource},
+        inode_update::InodeUpdate,
+        link, refcount,
+        retirement::{self, Retirement},
+    },
+};
+
+/// Maximum number of names of one inode during a transfer, in which each may also be parked.
+const NAMES_MAX: u32 = 2 * entries::LINK_MAX + 1;
+
+/// Changes the working tree on behalf of one transfer.
+pub(super) struct StreamWriter<'a> {
+    state: &'a mut CoreState,
+    now_ns: i64,
+    subvolume: SubvolumeId,
+    root: InodeId,
+    base: Option<SnapshotId>,
+    transfer: &'a mut v1::MirrorTransfer,
+    locators: &'a [v1::InodeLocator],
+    /// The inode for each index of the page, once it has been used.
+    located: Vec<Option<InodeId>>,
+}
+
+impl<'a> StreamWriter<'a> {
+    /// The record of the target must have been taken out of `state`.
+    pub(super) fn new(
+        state: &'a mut CoreState,
+        now_ns: i64,
+        subvolume: &Subvolume,
+        base: Option<SnapshotId>,
+        transfer: &'a mut v1::MirrorTransfer,
+    ) -> Self {
+        Self {
+            state,
+            now_ns,
+            subvolume: subvolume.id,
+            root: subvolume.root,
+            base,
+            transfer,
+            locators: &[],
+            located: Vec::new(),
+        }
+    }
+
+    /// Applies a page, and advances the transfer to its end.
+    pub(super) fn write(
+        mut self,
+        page: &'a v1::StreamPage,
+        chunks: &[ChunkRef],
+    ) -> Result<(), ApplyError> {
+        self.locators = &page.inodes;
+        self.located = vec![None; page.inodes.len() + 1];
+        self.located[0] = Some(self.root);
+        for record in &page.records {
+            match record.kind.as_ref().ok_or_else(unsupported)? {
+                Kind::Removal(removal) => self.remove(removal)?,
+                Kind::Addition(addition) => self.add(addition)?,
+                Kind::Attributes(attributes) => self.set_attributes(attributes)?,
+                Kind::Range(range) => self.write_range(range, chunks)?,
+                Kind::Size(size) => self.edit(size.inode, None, |file| file.truncate(size.size))?,
+            }
+        }
+        // A copy, because the page refers to the buffer of a whole request.
+        self.transfer.cursor = page.cursor.to_vec().into();
+        self.transfer.is_complete = page.is_last;
+        Ok(())
+    }
+
+    /// Drops one step of parked names. Returns whether none is left.
+    pub(super) fn unpark(mut self) -> Result<bool, ApplyError> {
+        let prefix = self.parked_name("");
+        let mut names = dentry::list(self.state, self.root, &prefix.name)
+            .take_while(|(name, _)| name.starts_with(&prefix.name));
+        for (name, dentry) in names.by_ref().take(self.state.limits().step) {
+            let inode = InodeUpdate::load(self.state, dentry.ino)?;
+            self.drop_name(inode, &DentryKey::new(self.root, &name));
+        }
+        Ok(names.next().is_none())
+    }
+
+    fn parked_name(&self, suffix: &str) -> DentryKey {
+        let name = format!(".dfs-parked-{:x}-{suffix}", self.transfer.started_ns);
+        DentryKey::new(self.root, name.as_bytes())
+    }
+
+    /// Returns the inode with an index of the page.
+    fn locate(&mut self, mut index: u32) -> Result<InodeId, ApplyError> {
+        let mut unresolved = Vec::new();
+        let mut ino = loop {
+            let located = self.located.get(index as usize);
+            if let Some(ino) = located.ok_or_else(|| ApplyError::stream("it lacks an inode"))? {
+                break *ino;
+            }
+            let locator = &self.locators[index as usize - 1];
+            if locator.directory >= index {
+                return Err(ApplyError::stream("an inode precedes its directory"));
+            }
+            unresolved.push((index, locator));
+            index = locator.directory;
+        };
+        for (index, locator) in unresolved.into_iter().rev() {
+            let dir = self.version_of(ino, locator.in_base)?;
+            let found = dentry::get(self.state, dir, &locator.name)
+                .filter(|found| found.is_snapshot() == locator.in_base)
+                .ok_or_else(|| ApplyError::stream("it names a file that the target lacks"))?;
+            ino = found.original();
+            self.located[index as usize] = Some(ino);
+        }
+        Ok(ino)
+    }
+
+    fn version_of(&self, ino: InodeId, in_base: bool) -> Result<InodeId, ApplyError> {
+        match (in_base, self.base) {
+            (false, _) => Ok(ino),
+            (true, Some(base)) => Ok(ino.in_snapshot(base)),
+            (true, None) => Err(ApplyError::stream("it refers to a base, but has none")),
+        }
+    }
+
+    fn load(&mut self, index: u32) -> Result<InodeUpdate, ApplyError> {
+        let ino = self.locate(index)?;
+        let inode = InodeUpdate::load(self.state, ino)?;
+        if inode.nlink == 0 {
+            return Err(ApplyError::stream("it uses a file that it has removed"));
+        }
+        Ok(inode)
+    }
+
+    fn store(&mut self, mut inode: InodeUpdate) {
+        inode.touch(self.state);
+        inode.store(self.state);
+    }
+
+    // Names
+
+    fn remove(&mut self, removal: &v1::StreamRemoval) -> Result<(), ApplyError> {
+        let entry = DentryKey::new(self.locate(removal.directory)?, &removal.name);
+        let mut inode = entries::resolve(self.state, entry.parent, &entry.name)?;
+        if !removal.is_kept && !inode.is_directory() {
+            self.drop_name(inode, &entry);
+            return Ok(());
+        }
+        self.transfer.parked += 1;
+        link::remove_name(self.state, &mut inode, &entry);
+        self.add_name(
+            &mut inode,
+            self.parked_name(&self.transfer.parked.to_string()),
+        )?;
+        self.store(inode);
+        Ok(())
+    }
+
+    fn drop_name(&mut self, mut inode: InodeUpdate, entry: &DentryKey) {
+        if inode.nlink > 1 {
+            link::remove_name(self.state, &mut inode, entry);
+            return self.store(inode);
+        }
+        // No credential has this id.
+        let origin = GarbageOrigin::CreatedBy(CredentialId([0; 16]));
+        let garbage = Retirement::garbage(self.now_ns, origin);
+        retirement::drop_link(self.state, self.now_ns, inode, entry, |state, inode| {
+            garbage.apply(state, inode);
+        });
+    }
+
+    fn add_name(&mut self, inode: &mut InodeUpdate, entry: DentryKey) -> Result<(), ApplyError> {
+        namespace::check_free(self.state, entry.parent, &entry.name)?;
+        if inode.nlink >= NAMES_MAX || (inode.is_directory() && inode.nlink > 0) {
+            return Err(ApplyError::stream("it gives an inode too many names"));
+        }
+        link::add_name(self.state, inode, entry);
+        Ok(())
+    }
+
+    fn add(&mut self, addition: &v1::StreamAddition) -> Result<(), ApplyError> {
+        let entry = DentryKey::new(self.locate(addition.directory)?, &addition.name);
+        let mut inode = match addition.inode.as_ref().ok_or_else(unsupported)? {
+            stream_addition::Inode::Existing(index) => self.load(*index)?,
+            stream_addition::Inode::Created(created) => self.create(created)?,
+        };
+        if inode.is_directory() {
+            if path::is_within(self.state, entry.parent, inode.ino()) {
+                return Err(ApplyError::stream("it moves a directory into itself"));
+            }
+            if let Some(parked) = inode.name.clone() {
+                link::remove_name(self.state, &mut inode, &parked);
+            }
+        }
+        self.add_name(&mut inode, entry)?;
+        self.store(inode);
+        Ok(())
+    }
+
+    /// Creates an inode, unless an earlier addition with its key has. The key is a parked name.
+    fn create(&mut self, created: &v1::StreamInode) -> Result<InodeUpdate, ApplyError> {
+        let parked = (created.link_key != 0)
+            .then(|| self.parked_name(&format!("link-{}", created.link_key)));
+        if let Some(parked) = &parked
+            && let Some(ino) = dentry::get(self.state, parked.parent, &parked.name)
+        {
+            return InodeUpdate::load(self.state, ino);
+        }
+        let kind = convert::kind(created.kind).map_err(|_| unsupported())?;
+        let kind = InodeKind::new(self.now_ns, kind, created.rdev, &created.target)
+            .map_err(|_| ApplyError::stream("a symbolic link is invalid"))?;
+        let inode = Inode {
+            subvolume: self.subvolume,
+            ..Inode::new(kind, 0, 0, 0, Timestamp::from_ns(self.now_ns))
+        };
+        let mut inode = InodeUpdate::create(self.state.namespace_mut().allocate(1)?, inode);
+        if let Some(parked) = parked {
+            self.add_name(&mut inode, parked)?;
+        }
+        Ok(inode)
+    }
+
+    // Attributes and content
+
+    fn set_attributes(&mut self, attributes: &v1::StreamAttributes) -> Result<(), ApplyError> {
+        let mut inode = self.load(attributes.inode)?;
+        let xattrs = attributes.xattrs.iter();
+        let xattrs: Vec<_> = xattrs
+            .map(|xattr| (xattr.name.to_vec(), xattr.value.to_vec()))
+            .collect();
+        let time =
+            |wire| convert::timestamp(wire).map_err(|_| ApplyError::stream("a time is invalid"));
+        inode.xattrs = initial_xattrs(&inode.kind, &xattrs)
+            .map_err(|_| ApplyError::stream("an extended attribute is invalid"))?;
+        inode.mode = attributes.mode & 0o7777;
+        inode.uid = attributes.uid;
+        inode.gid = attributes.gid;
+        inode.atime = time(attributes.atime)?;
+        inode.mtime = time(attributes.mtime)?;
+        inode.ctime = time(attributes.ctime)?;
+        inode.btime = time(attributes.btime)?;
+        self.store(inode);
+        Ok(())
+    }
+
+    fn write_range(
+        &mut self,
+        range: &v1::StreamRange,
+        chunks: &[ChunkRef],
+    ) -> Result<(), ApplyError> {
+        let offset = range.offset;
+        match range.content.as_ref().ok_or_else(unsupported)? {
+            Content::HoleBytes(length) => self.edit(range.inode, None, |file| {
+                file.punch_hole(offset, offset.saturating_add((*length).into()));
+                Ok(())
+            }),
+            Content::Data(data) => {
+                let slice = ChunkSlice {
+                    chunk: data.chunk,
+                    offset: data.offset,
+                    length: data.length,
+                };
+                self.edit(range.inode, chunks.get(slice.chunk as usize), |file| {
+                    file.write(resolve_slice(chunks, offset, slice)?)
+                })
+            }
+            Content::Clone(clone) => {
+                let source = self.locate(clone.inode)?;
+                let source = self.version_of(source, clone.in_base)?;
+                let before = self.state.savepoint();
+                let source = CopySource::load(&before, source)?;
+                self.edit(range.inode, None, |file| {
+                    file.copy(&source, clone.offset, clone.length.into(), offset)
+                })
+            }
+        }
+    }
+
+    /// Changes the content of a file. The chunk that `change` refers to is validated now, because an
+    /// earlier record may have released it.
+    fn edit(
+        &mut self,
+        index: u32,
+        chunk: Option<&ChunkRef>,
+        change: impl FnOnce(&mut ContentEditor<'_>) -> Result<(), InvalidEdit>,
+    ) -> Result<(), ApplyError> {
+        let mut inode = self.load(index)?;
+        let ino = inode.ino();
+        let content = inode.file().map_err(|code| ApplyError::inode(code, ino))?;
+        if let Some(chunk) = chunk {
+            let write_quorum = replication::write_quorum_in(self.state, self.subvolume);
+            replicas::validate_chunks(self.state, std::slice::from_ref(chunk), write_quorum)?;
+        }
+        let mut editor = ContentEditor::new(self.state, &inode, content, LinkState::Linked);
+        change(&mut editor).map_err(|source| ApplyError::stream(&source.to_string()))?;
+        let (mut content, mut changes) = editor.finish();
+        if let Some(chunk) = chunk {
+            changes.upload(chunk, self.now_ns);
+        }
+        refcount::apply(self.state, changes, self.subvolume);
+        content.data_version += 1;
+        inode.kind = InodeKind::File(content);
+        self.store(inode);
+        Ok(())
+    }
+}
+
+fn unsupported() -> ApplyError {
+    ApplyError::stream("it has a record that this release does not support")
+}

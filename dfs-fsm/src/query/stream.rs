@@ -1,0 +1,579 @@
+//! Reads the snapshot stream, whose format `stream.proto` describes.
+//!
+//! The change index names the entries and inodes that may differ between two snapshots, in either
+//! order. Each part of the stream scans it once. A directory that the base lacks is traversed
+//! instead, because a tree can return from the trash with a single change.
+//!
+//! A snapshot also has the records of trees that were in the trash. The stream ignores them: an inode
+//! is *present* only if it has a path from the top directory.
+//!
+//! Pages depend only on the two snapshots and the cursor, so any metadata node can continue a stream.
+//! The cursor has passed through the receiver, and is validated.
+
+use std::collections::BTreeMap;
+
+use dfs_common::{ChunkId, ChunkRef, FileKind, InodeId, SnapshotId, SubvolumeId};
+use dfs_proto::{
+    convert::kind_to_wire,
+    v1::{
+        self, stream_addition,
+        stream_cursor::{self, Part},
+        stream_range::Content,
+        stream_record::Kind,
+    },
+};
+use prost::{Message as _, bytes::Bytes};
+
+use super::{dentry, extent, history, inode};
+use crate::{
+    core_state::CoreState,
+    error::ApplyError,
+    kv::{Key as _, TableId, encode_key},
+    records::{
+        ChangeEvent, ChangeKey, DENTRIES, DentryKey, FileExtent, Inode, InodeKind, Subvolume,
+        change_index,
+    },
+};
+
+/// A page ends once its records and inodes take this many bytes.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// A page ends once it has examined this many changes and extents for each record that it may have.
+const VISITS_PER_RECORD: usize = 32;
+
+/// The size at which a page of the snapshot stream ends. It can exceed each limit by one entry.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamLimits {
+    /// Number of records, at least 1.
+    pub records: usize,
+    /// Bytes of file data that the records refer to, at least 1.
+    pub data_bytes: u64,
+}
+
+/// A page of the snapshot stream.
+#[derive(Clone, Debug, Default)]
+pub struct StreamPage {
+    /// The page without its chunks.
+    pub message: v1::StreamPage,
+    /// The chunks that its ranges refer to.
+    pub chunks: Vec<ChunkRef>,
+}
+
+/// Produces one page. `None` stands for an empty tree on either side.
+pub(crate) struct StreamReader<'a> {
+    state: &'a CoreState,
+    subvolume: SubvolumeId,
+    root: InodeId,
+    base: Option<SnapshotId>,
+    goal: Option<SnapshotId>,
+    limits: StreamLimits,
+    cursor: v1::StreamCursor,
+    page: StreamPage,
+    inode_indexes: BTreeMap<InodeId, u32>,
+    chunk_indexes: BTreeMap<ChunkId, u32>,
+    /// Whether a directory is present in a snapshot.
+    present: BTreeMap<(SnapshotId, InodeId), bool>,
+    message_bytes: usize,
+    data_bytes: u64,
+    visits: usize,
+}
+
+impl<'a> StreamReader<'a> {
+    /// Both snapshots must be of `subvolume`.
+    pub(crate) fn new(
+        state: &'a CoreState,
+        subvolume: &Subvolume,
+        base: Option<SnapshotId>,
+        goal: Option<SnapshotId>,
+        limits: StreamLimits,
+    ) -> Self {
+        Self {
+            state,
+            subvolume: subvolume.id,
+            root: subvolume.root,
+            base,
+            goal,
+            limits,
+            cursor: v1::StreamCursor::default(),
+            page: StreamPage::default(),
+            inode_indexes: BTreeMap::new(),
+            chunk_indexes: BTreeMap::new(),
+            present: BTreeMap::new(),
+            message_bytes: 0,
+            data_bytes: 0,
+            visits: 0,
+        }
+    }
+
+    /// # Errors
+    /// The cursor is not one of this stream.
+    pub(crate) fn read(mut self, cursor: &[u8]) -> Result<StreamPage, ApplyError> {
+        self.cursor = v1::StreamCursor::decode(cursor).map_err(|_| invalid_cursor())?;
+        while !self.is_full() {
+            if let Some(file) = self.cursor.file.take() {
+                self.send_content(InodeId(file.ino).original(), file.offset)?;
+            } else if let Some(directory) = self.cursor.directory.take() {
+                let dir = InodeId(directory.ino).original();
+                match self.goal {
+                    Some(goal) => self.traverse(goal, dir, &directory.after)?,
+                    None => self.empty_root(&directory.after),
+                }
+            } else if self.cursor.part() == Part::End {
+                self.page.message.is_last = true;
+                break;
+            } else if let (Some(base), Some(goal)) = (self.base, self.goal) {
+                self.scan_changes(base, goal)?;
+            } else {
+                self.send_attributes(self.root)?;
+                self.continue_in(self.root, b"");
+                self.cursor.set_part(Part::End);
+            }
+        }
+        self.page.message.cursor = self.cursor.encode_to_vec().into();
+        Ok(self.page)
+    }
+
+    fn is_full(&self) -> bool {
+        self.page.message.records.len() >= self.limits.records
+            || self.visits >= self.limits.records * VISITS_PER_RECORD
+            || self.data_bytes >= self.limits.data_bytes
+            || self.message_bytes >= MESSAGE_BYTES_MAX
+    }
+
+    fn continue_in(&mut self, dir: InodeId, after: &[u8]) {
+        self.cursor.directory = Some(stream_cursor::Directory {
+            ino: dir.0,
+            after: Bytes::copy_from_slice(after),
+        });
+    }
+
+    // Finding the differences
+
+    /// Continues the scan of the current part, and begins the next part at its end.
+    fn scan_changes(&mut self, base: SnapshotId, goal: SnapshotId) -> Result<(), ApplyError> {
+        let older = base.min(goal);
+        let newer = base.max(goal);
+        let mut position = ChangeKey::after(self.subvolume, older);
+        if !self.cursor.change.is_empty() {
+            position = ChangeKey::decode(&mut &self.cursor.change[..])
+                .filter(|key| *key >= position && *key < ChangeKey::after(self.subvolume, newer))
+                .ok_or_else(invalid_cursor)?;
+        }
+        let part = self.cursor.part();
+        let tables = self.state.tables();
+        for (change, written_in) in change_index::scan(tables, &position, newer) {
+            self.visits += 1;
+            // A record may have changed several times. One change accounts for each side's version.
+            let side = match change.event {
+                ChangeEvent::Added => Some(newer),
+                ChangeEvent::Retired => (written_in <= older).then_some(older),
+            };
+            match (part, change.table, side) {
+                (Part::Removals, TableId::Dentries, Some(side)) if side == base => {
+                    if let Some((entry, ino)) = self.only_in(base, goal, &change, written_in) {
+                        self.send_removal(&entry, ino)?;
+                    }
+                }
+                (Part::Additions, TableId::Dentries, Some(side)) if side == goal => {
+                    if let Some((entry, ino)) = self.only_in(goal, base, &change, written_in)
+                        && self.is_present(self.base, entry.parent)
+                    {
+                        self.send_addition(&entry, ino)?;
+                    }
+                }
+                (Part::Modifications, TableId::Inodes, Some(_)) => {
+                    self.send_modification(tables.decode_key(TableId::ChangeIndex, &change.key))?;
+                }
+                _ => {}
+            }
+            if self.is_full() || self.cursor.directory.is_some() {
+                self.cursor.change = Bytes::copy_from_slice(&encode_key(&change));
+                return Ok(());
+            }
+        }
+        self.cursor.change.clear();
+        self.cursor.set_part(match part {
+            Part::Removals => Part::Additions,
+            Part::Additions => Part::Modifications,
+            Part::Modifications | Part::End => Part::End,
+        });
+        Ok(())
+    }
+
+    /// Returns the entry of `change` and its inode, if that version is in a present directory of
+    /// `side` and `other` has no such entry.
+    fn only_in(
+        &mut self,
+        side: SnapshotId,
+        other: SnapshotId,
+        change: &ChangeKey,
+        written_in: SnapshotId,
+    ) -> Option<(DentryKey, InodeId)> {
+        let tables = self.state.tables();
+        let entry: DentryKey = tables.decode_key(TableId::ChangeIndex, &change.key);
+        let (dentry, since) = history::version_at(tables, DENTRIES, side, &entry)?;
+        let is_different = since == written_in
+            && history::get_at(tables, DENTRIES, other, &entry) != Some(dentry)
+            && self.is_present(Some(side), entry.parent);
+        is_different.then_some((entry, dentry.ino))
+    }
+
+    /// Continues the depth-first traversal of a tree that the base lacks.
+    fn traverse(&mut self, goal: SnapshotId, dir: InodeId, after: &[u8]) -> Result<(), ApplyError> {
+        if !self.is_present(self.goal, dir) {
+            return Err(invalid_cursor());
+        }
+        for (name, dentry) in dentry::list(self.state, dir.in_snapshot(goal), after) {
+            let entry = DentryKey { parent: dir, name };
+            self.send_addition(&entry, dentry.ino.original())?;
+            if self.cursor.directory.is_some() {
+                return Ok(());
+            }
+            if self.is_full() {
+                self.continue_in(dir, &entry.name);
+                return Ok(());
+            }
+        }
+        if dir != self.root
+            && let Some(entry) = self.name_in(self.goal, dir)
+            && !self.is_present(self.base, entry.parent)
+        {
+            self.continue_in(entry.parent, &entry.name);
+        }
+        Ok(())
+    }
+
+    fn empty_root(&mut self, after: &[u8]) {
+        let Some(base) = self.base else { return };
+        for (name, _) in dentry::list(self.state, self.root.in_snapshot(base), after) {
+            self.push(Kind::Removal(v1::StreamRemoval {
+                directory: 0,
+                name: Bytes::copy_from_slice(&name),
+                is_kept: false,
+            }));
+            if self.is_full() {
+                return self.continue_in(self.root, &name);
+            }
+        }
+    }
+
+    // The two trees
+
+    fn inode_in(&self, snapshot: Option<SnapshotId>, ino: InodeId) -> Option<Inode> {
+        inode::get(self.state, ino.in_snapshot(snapshot?))
+    }
+
+    fn is_present(&mut self, snapshot: Option<SnapshotId>, ino: InodeId) -> bool {
+        let Some(snapshot) = snapshot else {
+            return false;
+        };
+        if ino == self.root {
+            return true;
+        }
+        match self.present.get(&(snapshot, ino)) {
+            Some(is_present) => *is_present,
+            None => self.name_in(Some(snapshot), ino).is_some(),
+        }
+    }
+
+    fn is_directory_present(&mut self, snapshot: SnapshotId, mut dir: InodeId) -> bool {
+        let mut descendants = Vec::new();
+        let is_present = loop {
+            if dir == self.root {
+                break true;
+            }
+            if let Some(is_present) = self.present.get(&(snapshot, dir)) {
+                break *is_present;
+            }
+            descendants.push((snapshot, dir));
+            let inode = self.inode_in(Some(snapshot), dir);
+            match inode.and_then(|inode| inode.parent()) {
+                Some(parent) => dir = parent.original(),
+                None => break false,
+            }
+        };
+        self.visits += descendants.len();
+        let found = descendants.into_iter().map(|key| (key, is_present));
+        self.present.extend(found);
+        is_present
+    }
+
+    /// The first name of an inode that is in a present directory.
+    fn name_in(&mut self, snapshot: Option<SnapshotId>, ino: InodeId) -> Option<DentryKey> {
+        let inode = self.inode_in(snapshot, ino)?;
+        let snapshot = snapshot?;
+        let state = self.state;
+        // A file can have very many names, and the first is almost always present.
+        let others =
+            std::iter::once_with(|| dentry::names_of(state, ino.in_snapshot(snapshot), &inode));
+        let names = inode.name.iter().cloned().chain(others.flatten());
+        names
+            .map(|entry| DentryKey {
+                parent: entry.parent.original(),
+                ..entry
+            })
+            .find(|entry| self.is_directory_present(snapshot, entry.parent))
+    }
+
+    // Records
+
+    fn push(&mut self, kind: Kind) {
+        self.message_bytes += kind.encoded_len();
+        let record = v1::StreamRecord { kind: Some(kind) };
+        self.page.message.records.push(record);
+    }
+
+    /// Returns the index of an inode in the page, and lists it and its ancestors if necessary.
+    fn locate(&mut self, mut ino: InodeId) -> Result<u32, ApplyError> {
+        let mut unlisted = Vec::new();
+        let mut index = loop {
+            if ino == self.root {
+                break 0;
+            }
+            if let Some(index) = self.inode_indexes.get(&ino) {
+                break *index;
+            }
+            let base_name = self.name_in(self.base, ino);
+            let in_base = base_name.is_some();
+            let entry = base_name.or_else(|| self.name_in(self.goal, ino));
+            let entry = entry.ok_or_else(invalid_cursor)?;
+            unlisted.push((ino, entry.name, in_base));
+            ino = entry.parent;
+        };
+        for (ino, name, in_base) in unlisted.into_iter().rev() {
+            let locator = v1::InodeLocator {
+                directory: index,
+                name: name.into(),
+                in_base,
+            };
+            self.message_bytes += locator.encoded_len();
+            self.page.message.inodes.push(locator);
+            index = self.page.message.inodes.len() as u32;
+            self.inode_indexes.insert(ino, index);
+        }
+        Ok(index)
+    }
+
+    fn send_removal(&mut self, entry: &DentryKey, ino: InodeId) -> Result<(), ApplyError> {
+        let removal = v1::StreamRemoval {
+            directory: self.locate(entry.parent)?,
+            name: Bytes::copy_from_slice(&entry.name),
+            is_kept: self.is_present(self.goal, ino),
+        };
+        self.push(Kind::Removal(removal));
+        Ok(())
+    }
+
+    /// Sends a new name, and its inode unless the base has that. The stream continues in a new
+    /// directory.
+    fn send_addition(&mut self, entry: &DentryKey, ino: InodeId) -> Result<(), ApplyError> {
+        let mut addition = v1::StreamAddition {
+            directory: self.locate(entry.parent)?,
+            name: Bytes::copy_from_slice(&entry.name),
+            inode: None,
+        };
+        if self.is_present(self.base, ino) {
+            addition.inode = Some(stream_addition::Inode::Existing(self.locate(ino)?));
+            self.push(Kind::Addition(addition));
+            return Ok(());
+        }
+        let inode = self.inode_in(self.goal, ino).ok_or_else(invalid_cursor)?;
+        let mut created = v1::StreamInode {
+            kind: kind_to_wire(inode.file_kind()).into(),
+            link_key: if inode.nlink > 1 { ino.0 } else { 0 },
+            ..v1::StreamInode::default()
+        };
+        match &inode.kind {
+            InodeKind::Symlink { target } => created.target = Bytes::copy_from_slice(target),
+            InodeKind::Special { rdev, .. } => created.rdev = *rdev,
+            InodeKind::File(_) | InodeKind::Directory { .. } => {}
+        }
+        addition.inode = Some(stream_addition::Inode::Created(created));
+        self.push(Kind::Addition(addition));
+        if inode.nlink > 1 && self.name_in(self.goal, ino).as_ref() != Some(entry) {
+            return Ok(());
+        }
+        self.send_attributes(ino)?;
+        match inode.file_kind() {
+            FileKind::File => self.send_content(ino, 0)?,
+            FileKind::Directory => self.continue_in(ino, b""),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn send_modification(&mut self, ino: InodeId) -> Result<(), ApplyError> {
+        let versions = self
+            .inode_in(self.base, ino)
+            .zip(self.inode_in(self.goal, ino));
+        let Some((old, new)) = versions else {
+            return Ok(());
+        };
+        if !self.is_present(self.base, ino) || !self.is_present(self.goal, ino) {
+            return Ok(());
+        }
+        if attributes_of(&old) != attributes_of(&new) {
+            self.send_attributes(ino)?;
+        }
+        // A compaction changes the extents, but not the version.
+        let version_of = |inode: &Inode| inode.content().map(|content| content.data_version);
+        if version_of(&old) != version_of(&new) {
+            self.send_content(ino, 0)?;
+        }
+        Ok(())
+    }
+
+    fn send_attributes(&mut self, ino: InodeId) -> Result<(), ApplyError> {
+        if let Some(inode) = self.inode_in(self.goal, ino) {
+            let attributes = v1::StreamAttributes {
+                inode: self.locate(ino)?,
+                ..attributes_of(&inode)
+            };
+            self.push(Kind::Attributes(attributes));
+        }
+        Ok(())
+    }
+
+    /// Sends the ranges from `offset` on whose extents differ, as far as they fit into the page, and
+    /// then the size. No range spans two extents of either side, which bounds the receiver's work.
+    fn send_content(&mut self, ino: InodeId, mut offset: u64) -> Result<(), ApplyError> {
+        let new = self
+            .inode_in(self.goal, ino)
+            .and_then(|inode| inode.file().ok());
+        let (goal, new) = self.goal.zip(new).ok_or_else(invalid_cursor)?;
+        let base = self.base.filter(|_| self.is_present(self.base, ino));
+        let state = self.state;
+        let extents_in = |snapshot| extent::extents_of(state, ino.in_snapshot(snapshot), offset);
+        let mut old_extents = base.map(extents_in).into_iter().flatten().peekable();
+        let mut new_extents = extents_in(goal).peekable();
+        let index = self.locate(ino)?;
+        let mut written_end = None;
+        loop {
+            while old_extents
+                .next_if(|extent| extent.end() <= offset)
+                .is_some()
+            {}
+            while new_extents
+                .next_if(|extent| extent.end() <= offset)
+                .is_some()
+            {}
+            let next = [old_extents.peek().copied(), new_extents.peek().copied()];
+            let Some(start) = next.iter().flatten().map(|extent| extent.offset).min() else {
+                break;
+            };
+            if self.is_full() {
+                self.cursor.file = Some(stream_cursor::File { ino: ino.0, offset });
+                return Ok(());
+            }
+            let start = start.max(offset);
+            let boundaries = next
+                .iter()
+                .flatten()
+                .flat_map(|extent| [extent.offset, extent.end()]);
+            offset = boundaries
+                .filter(|end| *end > start)
+                .fold(u64::MAX, u64::min);
+            self.visits += 1;
+            let range = match next.map(|extent| extent?.clip(start, offset)) {
+                [old_part, Some(new_part)] if old_part != Some(new_part) => {
+                    written_end = Some(offset);
+                    self.range_of(new_part, old_part, InodeId(new.clone_source))?
+                }
+                [Some(old_part), None] => v1::StreamRange {
+                    content: Some(Content::HoleBytes(old_part.length)),
+                    ..v1::StreamRange::default()
+                },
+                _ => continue,
+            };
+            self.push(Kind::Range(v1::StreamRange {
+                inode: index,
+                offset: start,
+                ..range
+            }));
+        }
+        // The data of a new file usually implies its size.
+        if base.is_some() || written_end.unwrap_or(0) != new.size {
+            let size = v1::StreamSize {
+                inode: index,
+                size: new.size,
+            };
+            self.push(Kind::Size(size));
+        }
+        Ok(())
+    }
+
+    /// Describes the content of `part`, as a clone if the base has it in a file from which it may have
+    /// come.
+    fn range_of(
+        &mut self,
+        part: FileExtent,
+        previous: Option<FileExtent>,
+        clone_source: InodeId,
+    ) -> Result<v1::StreamRange, ApplyError> {
+        let mut range = v1::StreamRange {
+            is_shared: self
+                .state
+                .chunk(part.chunk)
+                .is_some_and(|chunk| chunk.refs() > 1),
+            ..v1::StreamRange::default()
+        };
+        if let Some(base) = self.base.filter(|_| range.is_shared) {
+            for source in [clone_source, part.chunk.ino()] {
+                let mut extents =
+                    extent::extents_of(self.state, source.in_snapshot(base), part.offset);
+                let found = extents
+                    .next()
+                    .and_then(|found| found.clip(part.offset, part.end()));
+                if found == Some(part) && self.is_present(self.base, source) {
+                    range.content = Some(Content::Clone(v1::StreamClone {
+                        inode: self.locate(source)?,
+                        in_base: true,
+                        offset: part.offset,
+                        length: part.length,
+                    }));
+                    return Ok(range);
+                }
+            }
+        }
+        self.data_bytes += u64::from(part.length);
+        range.content = Some(Content::Data(self.slice_of(part)?));
+        range.previous = previous.map(|part| self.slice_of(part)).transpose()?;
+        Ok(range)
+    }
+
+    fn slice_of(&mut self, part: FileExtent) -> Result<v1::ChunkSlice, ApplyError> {
+        let next_index = self.page.chunks.len() as u32;
+        let index = *self.chunk_indexes.entry(part.chunk).or_insert(next_index);
+        if index == next_index {
+            let record = self.state.chunk(part.chunk);
+            let record = record.ok_or_else(|| ApplyError::stream("a chunk has no record"))?;
+            self.page.chunks.push(record.into_chunk_ref(part.chunk));
+        }
+        Ok(v1::ChunkSlice {
+            chunk: index,
+            offset: part.chunk_offset,
+            length: part.length,
+        })
+    }
+}
+
+fn invalid_cursor() -> ApplyError {
+    ApplyError::stream("its cursor belongs to other snapshots")
+}
+
+fn attributes_of(inode: &Inode) -> v1::StreamAttributes {
+    let xattrs = inode.xattrs.iter().map(|(name, value)| v1::Xattr {
+        name: Bytes::copy_from_slice(name),
+        value: Bytes::copy_from_slice(value),
+    });
+    v1::StreamAttributes {
+        inode: 0,
+        mode: inode.mode,
+        uid: inode.uid,
+        gid: inode.gid,
+        atime: Some(inode.atime.into()),
+        mtime: Some(inode.mtime.into()),
+        ctime: Some(inode.ctime.into()),
+        btime: Some(inode.btime.into()),
+        xattrs: xattrs.collect(),
+    }
+}

@@ -1,0 +1,160 @@
+//! Serves the snapshot stream, and both sides of mirrors. The pages arrive through `Mutate`.
+
+use dfs_common::{SnapshotId, SubvolumeId};
+use dfs_fsm::{AccessChecker, ApplyError, Command, MetaState, MirrorError, StreamLimits};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, change_mirror_request::Change},
+};
+use dfs_rpc::security::Caller;
+
+use super::{
+    MetaService, addresses, audit_trail,
+    capabilities::CallerCapabilities,
+    invalid, read_budget,
+    subvolumes::{display_path, find_subvolume},
+};
+use crate::leader::{LeaderError, subvolumes::is_busy};
+
+/// Maximum number of records in a page of the stream.
+const PAGE_RECORDS_MAX: u32 = 4096;
+/// A page ends once it refers to this many bytes of file data. An interrupted transfer repeats a few
+/// pages.
+const PAGE_DATA_BYTES_MAX: u64 = 8 << 20;
+
+pub(super) async fn handle_read_stream(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::ReadStreamRequest,
+) -> Result<v1::ReadStreamResponse, RpcError> {
+    let base = (request.base != 0).then_some(SnapshotId(request.base));
+    let limits = StreamLimits {
+        records: request.records_max.clamp(1, PAGE_RECORDS_MAX) as usize,
+        data_bytes: PAGE_DATA_BYTES_MAX,
+    };
+    let capabilities = CallerCapabilities::new(service, caller);
+    let read = move |state: &MetaState| {
+        let page = state.read_stream(base, SnapshotId(request.snapshot), &request.cursor, limits);
+        let mut page = page.map_err(LeaderError::Rejected)?;
+        for chunk in &mut page.chunks {
+            chunk.capability = capabilities.issue_read(chunk.id);
+        }
+        let holders = page
+            .chunks
+            .iter()
+            .flat_map(|chunk| chunk.replicas.iter().copied());
+        Ok(v1::ReadStreamResponse {
+            nodes: addresses(state, holders).iter().map(Into::into).collect(),
+            page: Some(v1::StreamPage {
+                chunks: page.chunks.iter().map(Into::into).collect(),
+                ..page.message
+            }),
+        })
+    };
+    service.scan_state(read).await?
+}
+
+pub(super) async fn handle_change_mirror(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::ChangeMirrorRequest,
+) -> Result<v1::ChangeMirrorResponse, RpcError> {
+    let id = SubvolumeId(request.subvolume);
+    let change = request
+        .change
+        .filter(|change| !matches!(change, Change::Advance(_)));
+    let change =
+        change.ok_or_else(|| invalid("cannot change the mirror: the change is unknown"))?;
+    let leader = service.controller.leader().await?;
+    let action = service
+        .raft
+        .read_local(|state| describe(state, id, &change));
+    let is_promotion = matches!(change, Change::Promote(_));
+    // A snapshot includes the changes that clients have logged.
+    let pause = match change {
+        Change::TakeSnapshot(_) | Change::SetTarget(_) => {
+            Some(leader.leases().pause_exclusive().await)
+        }
+        _ => None,
+    };
+    let command = Command::Mirror {
+        subvolume: id,
+        change,
+    };
+    service.controller.apply(command).await?;
+    drop(pause);
+    if let Some(action) = action {
+        audit_trail::record(service, caller, action).await;
+    }
+    let is_busy = is_promotion && is_busy(&leader.subvolumes().settle_mirror(id).await?, id);
+    leader.leases().recall_unannounced(None).await;
+    Ok(v1::ChangeMirrorResponse { is_busy })
+}
+
+/// Returns the text for the audit log, unless `change` is routine or a repetition.
+fn describe(state: &MetaState, id: SubvolumeId, change: &Change) -> Option<String> {
+    let subvolume = state.subvolume(id)?;
+    let path = display_path(state, subvolume);
+    Some(match change {
+        Change::SetSource(settings) => {
+            format!("mirrored {path} to {}", settings.destination.escape_debug())
+        }
+        Change::RemoveSource(_) => format!("removed the mirror from {path}"),
+        Change::SetPaused(true) => format!("paused the mirror from {path}"),
+        Change::SetPaused(false) => format!("resumed the mirror from {path}"),
+        Change::SetTarget(_) => format!("made {path} the target of a mirror"),
+        Change::Promote(_) if !state.mirror_target(subvolume)?.is_promoting => {
+            format!("promoted the mirror {path}")
+        }
+        Change::Promote(_)
+        | Change::Claim(_)
+        | Change::TakeSnapshot(_)
+        | Change::Complete(_)
+        | Change::Release(_)
+        | Change::Advance(_) => return None,
+    })
+}
+
+pub(super) async fn handle_get_mirror_credentials(
+    service: &MetaService,
+    _caller: &Caller,
+    request: v1::GetMirrorCredentialsRequest,
+) -> Result<v1::GetMirrorCredentialsResponse, RpcError> {
+    let state = service.raft.read_linearizable(MetaState::clone).await?;
+    let subvolume = find_subvolume(&state, SubvolumeId(request.subvolume))?;
+    match state.mirror_credentials(subvolume) {
+        Some(credentials) => Ok(v1::GetMirrorCredentialsResponse {
+            credentials: Some(credentials.clone()),
+        }),
+        None => Err(rejection(
+            display_path(&state, subvolume),
+            MirrorError::NotSource,
+        )),
+    }
+}
+
+/// Once the response shows a snapshot as published, every client of the cluster sees it.
+pub(super) async fn handle_get_mirror_target(
+    service: &MetaService,
+    caller: &Caller,
+    _: v1::GetMirrorTargetRequest,
+) -> Result<v1::GetMirrorTargetResponse, RpcError> {
+    let credential = caller.credential();
+    let not_target = || rejection(credential.scope.path.to_string(), MirrorError::NotTarget);
+    let found = read_budget::read(service, caller, |state| {
+        let root = AccessChecker::new(state, credential).subtree_root()?;
+        let subvolume = state
+            .subvolume_of(root)
+            .filter(|subvolume| subvolume.root == root)?;
+        Some((subvolume.id, root))
+    });
+    let (id, root) = found.await?.ok_or_else(not_target)?;
+    let leader = service.controller.leader().await?;
+    let state = leader.subvolumes().settle_mirror(id).await?;
+    leader.leases().recall_unannounced(None).await;
+    state.describe_mirror_target(root).ok_or_else(not_target)
+}
+
+fn rejection(path: String, source: MirrorError) -> RpcError {
+    LeaderError::Rejected(ApplyError::Mirror { path, source }).into()
+}

@@ -1,0 +1,614 @@
+//! Mirrors to and from other clusters, and the worker that runs them.
+//!
+//! JSON: `list` and `status` print an array of [`MirrorView`]s, as do `create`, `pause` and `resume`
+//! for their directory. `token` and `reverse` print `{token}`, `sync` prints `{names, bytes}`, and
+//! `verify` prints `{snapshot, names, bytes, mismatches}`.
+
+use std::{ffi::OsString, time::Duration};
+
+use clap::{Args, Subcommand};
+use dfs_admin::{
+    connection::Connection,
+    error::{CliError, PathContext as _},
+    format::{bytes, escape, format_utc, pluralize},
+    mirror::{MirrorState, MirrorView},
+    path::{cluster_path, from_root, join_path, to_path},
+    subvolume::{self, SubvolumeView},
+};
+use dfs_common::{
+    ErrorCode, SubvolumeId,
+    credential::{AccessScope, Role, SubtreePath},
+    units::{ByteSize, HumanDuration},
+};
+use dfs_control::{
+    AdminClient,
+    mirror::{self, Mismatch, SiteError, StreamStats, SyncMode, VerifyStats},
+};
+use dfs_proto::v1::{
+    self,
+    change_mirror_request::{Change, Empty, SetSource, SetTarget},
+};
+use indicatif::ProgressBar;
+use serde_json::json;
+
+use super::{conversion::find_or_create, setup::read_token, token};
+use crate::{
+    context::Context,
+    help::examples,
+    output::{Output, print_stderr},
+    secret::SecretArg,
+    table::{Table, detail_lines},
+};
+
+/// Interval between attempts to claim a mirror that another process is running.
+const CLAIM_INTERVAL: Duration = Duration::from_millis(200);
+/// The time for which the token of a target can be used.
+const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+/// The name of the credential that a source has on its target.
+const CREDENTIAL_NAME: &str = "mirror";
+
+/// `dfsctl mirror`.
+#[derive(Args, Debug)]
+pub struct MirrorArgs {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: MirrorCommand,
+}
+
+/// Subcommands of `dfsctl mirror`.
+#[derive(Subcommand, Debug)]
+pub enum MirrorCommand {
+    /// On the target: prepare an empty directory, and print a token for its source
+    ///
+    /// The directory becomes read-only. The token is valid for 24 hours, and gives access to nothing
+    /// else. For an existing target, the command prints a new token.
+    #[command(after_help = examples!["dfsctl mirror token /data"])]
+    Token(TargetArgs),
+    /// On the source: mirror a directory to the target of a token
+    ///
+    /// `dfsctl worker` runs the transfers. For an existing mirror, the command replaces the token and
+    /// the settings.
+    #[command(after_help = examples!["dfsctl mirror create /data --to dfs1-... --every 5m"])]
+    Create(CreateArgs),
+    /// List the sources and targets in this cluster
+    #[command(after_help = examples!["dfsctl mirror list"])]
+    List,
+    /// Show the settings and the last error of a mirror
+    #[command(after_help = examples!["dfsctl mirror status /data"])]
+    Status(PathArgs),
+    /// Bring the target up to date now, even if the mirror is paused
+    #[command(after_help = examples!["dfsctl mirror sync /data"])]
+    Sync(SyncArgs),
+    /// Stop the scheduled transfers
+    #[command(after_help = examples!["dfsctl mirror pause /data"])]
+    Pause(PathArgs),
+    /// Continue the scheduled transfers
+    #[command(after_help = examples!["dfsctl mirror resume /data"])]
+    Resume(PathArgs),
+    /// Compare the target with the source, by reading both
+    ///
+    /// Compares the last complete snapshot. Transfers wait until the comparison has ended.
+    #[command(after_help = examples!["dfsctl mirror verify /data"])]
+    Verify(PathArgs),
+    /// On the target: make it writable, with its last complete snapshot
+    ///
+    /// Needs no contact with the source, and discards a partial transfer. If the command is
+    /// interrupted, the promotion continues in the background.
+    #[command(after_help = examples!["dfsctl mirror promote /data"])]
+    Promote(PromoteArgs),
+    /// On the former source: make it a target, and print a token for the new source
+    ///
+    /// The present content is kept as the snapshot diverged-TIME. The first transfer replaces it,
+    /// and sends only what the new source has changed.
+    #[command(after_help = examples!["dfsctl mirror reverse /data"])]
+    Reverse(ReverseArgs),
+    /// On the source: end the mirror, and leave the target as it is
+    #[command(after_help = examples!["dfsctl mirror remove /data"])]
+    Remove(PathArgs),
+}
+
+impl MirrorCommand {
+    /// The argument that is a cluster path.
+    pub(crate) fn path_mut(&mut self) -> Option<&mut OsString> {
+        let directory = match self {
+            Self::List => return None,
+            Self::Token(args) | Self::Reverse(ReverseArgs { target: args, .. }) => {
+                &mut args.directory
+            }
+            Self::Create(args) => &mut args.directory,
+            Self::Sync(args) => &mut args.directory,
+            Self::Promote(args) => &mut args.directory,
+            Self::Status(args)
+            | Self::Pause(args)
+            | Self::Resume(args)
+            | Self::Verify(args)
+            | Self::Remove(args) => args,
+        };
+        Some(&mut directory.path)
+    }
+}
+
+/// The directory of a mirror.
+#[derive(Args, Debug)]
+pub struct PathArgs {
+    /// The directory in this cluster
+    #[arg(value_name = "PATH")]
+    pub path: OsString,
+}
+
+/// `dfsctl mirror token`.
+#[derive(Args, Debug)]
+pub struct TargetArgs {
+    /// The target.
+    #[command(flatten)]
+    pub directory: PathArgs,
+    /// Number of received snapshots to retain [default: unchanged, initially 60]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub keep: Option<u32>,
+}
+
+/// `dfsctl mirror reverse`.
+#[derive(Args, Debug)]
+pub struct ReverseArgs {
+    /// The new target.
+    #[command(flatten)]
+    pub target: TargetArgs,
+    /// Do not ask before making the directory read-only
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
+/// `dfsctl mirror create`.
+#[derive(Args, Debug)]
+pub struct CreateArgs {
+    /// The source.
+    #[command(flatten)]
+    pub directory: PathArgs,
+    /// From `dfsctl mirror token` on the other cluster; - reads it from standard input
+    #[arg(long, value_name = "TOKEN")]
+    pub to: SecretArg,
+    /// Time between transfers
+    #[arg(long, value_name = "TIME", default_value = "1m")]
+    pub every: HumanDuration,
+    /// Bytes to send per second, such as 50M
+    #[arg(long, value_name = "RATE")]
+    pub limit: Option<ByteSize>,
+}
+
+/// `dfsctl mirror sync`.
+#[derive(Args, Debug)]
+pub struct SyncArgs {
+    /// The source.
+    #[command(flatten)]
+    pub directory: PathArgs,
+    /// Give up an unfinished transfer instead of resuming it
+    #[arg(long)]
+    pub restart: bool,
+}
+
+/// `dfsctl mirror promote`.
+#[derive(Args, Debug)]
+pub struct PromoteArgs {
+    /// The target.
+    #[command(flatten)]
+    pub directory: PathArgs,
+    /// Do not ask before discarding a first transfer that is incomplete
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
+/// The number of snapshots that a new target retains: an hour at the default interval.
+const KEEP_DEFAULT: u32 = 60;
+
+pub(super) fn run(context: &Context, args: &MirrorArgs) -> Result<(), CliError> {
+    let out = context.out;
+    context.with_client(async |dfs| match &args.command {
+        MirrorCommand::Token(args) => prepare_target(out, dfs, args).await,
+        MirrorCommand::Create(args) => create(out, dfs, args).await,
+        MirrorCommand::List => {
+            let mut mirrors = dfs.admin().list_mirrors().await?;
+            mirrors.sort_by(|a, b| a.path.cmp(&b.path));
+            let views: Vec<_> = mirrors.iter().flat_map(MirrorView::all_of).collect();
+            out.print(&views, &table_lines(&views))
+        }
+        MirrorCommand::Status(args) => {
+            let views = find(dfs, args).await?.mirrors;
+            let sides: Vec<_> = views.iter().map(status_lines).collect();
+            out.print(&views, &sides.join(&String::new()))
+        }
+        MirrorCommand::Sync(args) => sync(out, dfs, args).await,
+        MirrorCommand::Pause(args) => change(out, dfs, args, Change::SetPaused(true)).await,
+        MirrorCommand::Resume(args) => change(out, dfs, args, Change::SetPaused(false)).await,
+        MirrorCommand::Verify(args) => verify(out, dfs, args).await,
+        MirrorCommand::Promote(args) => promote(out, dfs, args).await,
+        MirrorCommand::Reverse(args) => reverse(out, dfs, args).await,
+        MirrorCommand::Remove(args) => remove(out, dfs, args).await,
+    })
+}
+
+/// Runs `dfsctl worker` until it is interrupted.
+pub(super) fn run_worker(context: &Context) -> Result<(), CliError> {
+    let role = context.client_options()?.credentials.credential().role;
+    if role != Role::Admin {
+        let message =
+            format!("cannot run the worker with the role {role}: it needs the role admin");
+        return Err(CliError::from_code(ErrorCode::PermissionDenied, message));
+    }
+    let mut has_started = false;
+    let result = context.with_client(async |dfs| {
+        has_started = true;
+        match mirror::run_worker(dfs.client()).await {}
+    });
+    // Only a signal ends a worker that has started.
+    if has_started { Ok(()) } else { result }
+}
+
+/// Returns the subvolume at the path, which must be a side of a mirror.
+async fn find(dfs: &Connection, args: &PathArgs) -> Result<SubvolumeView, CliError> {
+    let path = cluster_path(&args.path)?;
+    let (_, info) = subvolume::look_up(dfs, &path).await?;
+    info.filter(|info| !info.mirrors.is_empty()).ok_or_else(|| {
+        CliError::not_found(format!("/{} has no mirror", escape(&path)))
+            .hint("`dfsctl mirror list` shows the mirrors")
+    })
+}
+
+async fn find_source(dfs: &Connection, args: &PathArgs) -> Result<SubvolumeView, CliError> {
+    let info = find(dfs, args).await?;
+    if info
+        .mirrors
+        .iter()
+        .all(|mirror| mirror.destination.is_none())
+    {
+        let message = format!("{} is the target of a mirror, not its source", info.path);
+        return Err(CliError::usage(message).hint(
+            "run the command on the other cluster; `dfsctl mirror promote` ends the mirror here",
+        ));
+    }
+    Ok(info)
+}
+
+async fn prepare_target(out: Output, dfs: &Connection, args: &TargetArgs) -> Result<(), CliError> {
+    let path = cluster_path(&args.directory.path)?;
+    let scope = target_scope(&path)?;
+    dfs.create_dir_all(to_path(&path))
+        .await
+        .context("cannot create", &path)?;
+    let (root, info) = subvolume::look_up(dfs, &path).await?;
+    // Checked first, so that a refusal does not leave a new subvolume behind.
+    if info
+        .as_ref()
+        .and_then(SubvolumeView::mirror_target)
+        .is_none()
+        && !dfs
+            .client()
+            .readdir(root, b"", 1, false)
+            .await?
+            .entries
+            .is_empty()
+    {
+        let message = format!("cannot make /{} a target: it is not empty", escape(&path));
+        return Err(CliError::from_code(ErrorCode::NotEmpty, message).hint(
+            "choose a new directory; to fail back to this one, use `dfsctl mirror reverse`",
+        ));
+    }
+    let info = subvolume::find_or_create(dfs, &path, |_| {}).await?;
+    set_target(dfs, &info, args, SetTarget::default()).await?;
+    print_token(out, dfs, &scope).await
+}
+
+async fn reverse(out: Output, dfs: &Connection, args: &ReverseArgs) -> Result<(), CliError> {
+    let path = cluster_path(&args.target.directory.path)?;
+    let scope = target_scope(&path)?;
+    if !args.yes {
+        let question = format!(
+            "make {} read-only, and let another cluster replace its content?",
+            scope.path
+        );
+        let consequence = format!("{} would become read-only", scope.path);
+        out.ask(&question, &consequence).await?;
+    }
+    let info = find_or_create(out, dfs, &path).await?;
+    let time = format_utc(dfs.before_now(Duration::ZERO).await?);
+    let token = rand::random_range(1..=u64::MAX);
+    let name = format!(
+        "diverged-{}-{:06x}",
+        time.replace(' ', "T").replace(':', ""),
+        token >> 40
+    );
+    let settings = SetTarget {
+        divergent_name: name.clone(),
+        divergent_token: token,
+        ..SetTarget::default()
+    };
+    set_target(dfs, &info, &args.target, settings).await?;
+    if info.mirror_target().is_none() {
+        out.note(format!(
+            "saved the present content of {} as snapshot {name}",
+            info.path
+        ));
+    }
+    print_token(out, dfs, &scope).await
+}
+
+fn target_scope(path: &[u8]) -> Result<AccessScope, CliError> {
+    let text = String::from_utf8(from_root(path)).map_err(|_| {
+        CliError::usage(format!(
+            "cannot make /{} a target: the path is not UTF-8",
+            escape(path)
+        ))
+    })?;
+    Ok(AccessScope {
+        path: text.parse::<SubtreePath>().map_err(CliError::usage)?,
+        ..AccessScope::default()
+    })
+}
+
+async fn set_target(
+    dfs: &Connection,
+    info: &SubvolumeView,
+    args: &TargetArgs,
+    settings: SetTarget,
+) -> Result<(), CliError> {
+    let current = info.mirror_target().and_then(|target| target.keep);
+    let settings = SetTarget {
+        keep: args.keep.or(current).unwrap_or(KEEP_DEFAULT),
+        ..settings
+    };
+    dfs.admin()
+        .change_mirror(SubvolumeId(info.id), Change::SetTarget(settings))
+        .await?;
+    Ok(())
+}
+
+async fn print_token(out: Output, dfs: &Connection, scope: &AccessScope) -> Result<(), CliError> {
+    let (token, _) = token::issue(dfs, Role::Mirror, scope, TOKEN_TTL).await?;
+    let token = token.reveal();
+    out.print(&json!({ "token": token }), &[token])
+}
+
+async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), CliError> {
+    let path = cluster_path(&args.directory.path)?;
+    let interval_s = u32::try_from(args.every.0.as_secs())
+        .ok()
+        .filter(|seconds| *seconds > 0);
+    let interval_s =
+        interval_s.ok_or_else(|| CliError::usage("cannot use --every: it must be at least 1s"))?;
+    if args.limit.is_some_and(|limit| limit.0 == 0) {
+        return Err(CliError::usage(
+            "cannot use --limit 0; `dfsctl mirror pause` stops the transfers",
+        ));
+    }
+    let token = read_token(&args.to)?;
+    if token.role != Role::Mirror {
+        let message = format!("cannot use the token: it has the role {}", token.role);
+        return Err(
+            CliError::usage(message).hint("run `dfsctl mirror token PATH` on the other cluster")
+        );
+    }
+    subvolume::look_up(dfs, &path).await?;
+
+    let joined = token.join(CREDENTIAL_NAME, dfs.options().deadline).await;
+    let credentials = joined.map_err(|error| {
+        CliError::from_code(error.code, format!("cannot join the target: {error}"))
+    })?;
+    let target = mirror::connect(dfs.client(), credentials.clone())
+        .await
+        .map_err(SiteError::Target)?;
+    let state = AdminClient::new(&target)
+        .send(v1::GetMirrorTargetRequest {})
+        .await;
+    state.map_err(SiteError::Target)?;
+    let target_path = credentials.credential().scope.path;
+    let own_authorities = dfs.options().credentials.trust_bundle().authorities;
+    let is_same_cluster = credentials
+        .trust_bundle()
+        .authorities
+        .iter()
+        .any(|authority| own_authorities.contains(authority));
+    if is_same_cluster
+        && target_scope(&path)
+            .is_ok_and(|source| source.path.contains(target_path.as_str().as_bytes()))
+    {
+        let message = format!(
+            "cannot mirror /{} into itself: the token is from this cluster",
+            escape(&path)
+        );
+        return Err(CliError::usage(message));
+    }
+
+    let info = find_or_create(out, dfs, &path).await?;
+    let settings = SetSource {
+        destination: format!("{}:{target_path}", token.meta_addresses.join(",")),
+        credentials: Some(v1::MirrorCredentials {
+            text: credentials.export(),
+        }),
+        interval_s,
+        rate_limit: args.limit.map_or(0, |limit| limit.0),
+    };
+    dfs.admin()
+        .change_mirror(SubvolumeId(info.id), Change::SetSource(settings))
+        .await?;
+    print_change(out, dfs, &args.directory).await?;
+    out.note("`dfsctl worker` runs the transfers; `dfsctl mirror sync` runs one now");
+    Ok(())
+}
+
+async fn change(
+    out: Output,
+    dfs: &Connection,
+    args: &PathArgs,
+    change: Change,
+) -> Result<(), CliError> {
+    let info = find_source(dfs, args).await?;
+    dfs.admin()
+        .change_mirror(SubvolumeId(info.id), change)
+        .await?;
+    print_change(out, dfs, args).await
+}
+
+async fn print_change(out: Output, dfs: &Connection, args: &PathArgs) -> Result<(), CliError> {
+    let views = find(dfs, args).await?.mirrors;
+    out.print_change(&views, &table_lines(&views))
+}
+
+async fn remove(out: Output, dfs: &Connection, args: &PathArgs) -> Result<(), CliError> {
+    let info = find_source(dfs, args).await?;
+    dfs.admin()
+        .change_mirror(SubvolumeId(info.id), Change::RemoveSource(Empty {}))
+        .await?;
+    out.note(format!(
+        "removed the mirror from {path}; its last snapshot remains, so that a new mirror can continue \
+         from it: see `dfsctl snapshot list {path}`",
+        path = info.path
+    ));
+    Ok(())
+}
+
+/// Repeats `attempt` while another process has claimed the mirror.
+async fn when_unclaimed<T>(
+    spinner: &ProgressBar,
+    mut attempt: impl AsyncFnMut() -> Result<Option<T>, SiteError>,
+) -> Result<T, CliError> {
+    loop {
+        if let Some(result) = attempt().await? {
+            return Ok(result);
+        }
+        spinner.set_message("waiting for the transfer that another process is running");
+        tokio::time::sleep(CLAIM_INTERVAL).await;
+    }
+}
+
+async fn sync(out: Output, dfs: &Connection, args: &SyncArgs) -> Result<(), CliError> {
+    let info = find_source(dfs, &args.directory).await?;
+    let mode = if args.restart {
+        SyncMode::Restart
+    } else {
+        SyncMode::Current
+    };
+    let describe = |stats: StreamStats| {
+        format!(
+            "{}, {} added or removed",
+            bytes(stats.bytes),
+            pluralize(stats.names, "name")
+        )
+    };
+    let spinner = out.spinner();
+    let progress = |stats| spinner.set_message(format!("sent {}", describe(stats)));
+    let attempt = async || mirror::sync(dfs.client(), info.root, mode, progress).await;
+    let stats = when_unclaimed(&spinner, attempt).await?;
+    spinner.finish_and_clear();
+    let line = format!(
+        "the mirror of {} is up to date: sent {}",
+        info.path,
+        describe(stats)
+    );
+    out.print_change(
+        &json!({ "names": stats.names, "bytes": stats.bytes }),
+        &[line],
+    )
+}
+
+async fn verify(out: Output, dfs: &Connection, args: &PathArgs) -> Result<(), CliError> {
+    let path = cluster_path(&args.path)?;
+    let info = find_source(dfs, args).await?;
+    let describe =
+        |stats: &VerifyStats| format!("{}, {}", pluralize(stats.names, "name"), bytes(stats.bytes));
+    let spinner = out.spinner();
+    let progress = |stats: &VerifyStats, mismatch: Option<Mismatch>| match mismatch {
+        Some(mismatch) => {
+            let shown = escape(&join_path(&path, &mismatch.path));
+            spinner.suspend(|| print_stderr(format!("/{shown}: {}", mismatch.reason)));
+        }
+        None => spinner.set_message(format!("compared {}", describe(stats))),
+    };
+    let attempt = async || mirror::verify(dfs.client(), info.root, progress).await;
+    let stats = when_unclaimed(&spinner, attempt).await?;
+    spinner.finish_and_clear();
+    let differences = pluralize(stats.mismatches, "difference");
+    let line = format!(
+        "compared snapshot {}: {}, {differences}",
+        escape(&stats.snapshot),
+        describe(&stats)
+    );
+    out.print(&stats, &[line])?;
+    if stats.mismatches > 0 {
+        return Err(
+            CliError::damaged(format!("the mirror of {} differs from it", info.path))
+                .hint("mirror the directory to a new target"),
+        );
+    }
+    Ok(())
+}
+
+async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<(), CliError> {
+    let info = find(dfs, &args.directory).await?;
+    let Some(target) = info.mirror_target() else {
+        let message = format!("{} is the source of a mirror, and is writable", info.path);
+        return Err(CliError::usage(message).hint("run the command on the other cluster"));
+    };
+    if !args.yes && target.complete_ns.is_none() && target.state == MirrorState::Receiving {
+        let what = format!("the incomplete first transfer to {}", info.path);
+        out.confirm(&what).await?;
+    }
+    let spinner = out.spinner();
+    spinner.set_message("discarding the partial transfer");
+    let id = SubvolumeId(info.id);
+    while dfs
+        .admin()
+        .change_mirror(id, Change::Promote(Empty {}))
+        .await?
+    {}
+    spinner.finish_and_clear();
+    let content = match target.complete_ns {
+        Some(at_ns) => format!("the source's content of {} UTC or later", format_utc(at_ns)),
+        None => "the content that it had before the mirror".to_owned(),
+    };
+    out.note(format!("{} is writable, with {content}", info.path));
+    Ok(())
+}
+
+fn describe_interval(view: &MirrorView) -> String {
+    match view.interval_s {
+        0 => "-".to_owned(),
+        seconds => HumanDuration(Duration::from_secs(seconds.into())).to_string(),
+    }
+}
+
+fn table_lines(views: &[MirrorView]) -> Vec<String> {
+    Table::new(views)
+        .left("PATH", |view| &view.path)
+        .left("SIDE", MirrorView::side)
+        .left("STATE", |view| view.state)
+        .left("EVERY", describe_interval)
+        .left("UP TO DATE", MirrorView::describe_age)
+        .left("TO", |view| {
+            escape(view.destination.as_deref().unwrap_or_default())
+        })
+        .lines()
+}
+
+fn status_lines(view: &MirrorView) -> Vec<String> {
+    let details = [
+        (view.side(), Some(view.path.to_string())),
+        ("to", view.destination.as_deref().map(escape)),
+        ("state", Some(view.state.to_string())),
+        ("every", Some(describe_interval(view))),
+        (
+            "limit",
+            view.rate_limit.map(|rate| format!("{}/s", bytes(rate))),
+        ),
+        (
+            "keeps",
+            view.keep.map(|keep| pluralize(keep.into(), "snapshot")),
+        ),
+        ("up to date", Some(view.describe_age())),
+        ("last sent", view.sent_bytes.map(bytes)),
+        ("error", view.error.as_deref().map(escape)),
+    ];
+    let details: Vec<_> = details
+        .into_iter()
+        .filter_map(|(label, value)| Some((label, value?)))
+        .collect();
+    detail_lines(&details)
+}

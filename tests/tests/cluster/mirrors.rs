@@ -1,0 +1,496 @@
+//! Mirrors between two real clusters.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    thread,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use dfs_common::credential::{AccessScope, Role};
+use dfs_tests::{
+    Builder, Cluster, Mount, bins, crash,
+    files::{self, CHUNK},
+    process::Process,
+    size::scaled,
+    wait,
+};
+
+use crate::snapshots::{
+    column, describe_tree, dfsctl, dfsctl_json, ensure_fails, ensure_rejected, ensure_tree, run,
+    set_xattr,
+};
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+
+/// A cluster with a mount. Its side of the mirror is `/data`.
+struct Site {
+    // Dropped first, while the cluster still responds.
+    mount: Mount,
+    cluster: Cluster,
+}
+
+impl Site {
+    fn start(builder: Builder) -> Result<Self> {
+        let mut cluster = builder.start()?;
+        let mount = cluster.mount()?;
+        Ok(Self { mount, cluster })
+    }
+
+    fn data(&self) -> PathBuf {
+        self.mount.join("data")
+    }
+
+    /// Mirrors this site to the one whose `command` prints a token.
+    fn mirror_to(&self, target: &Self, command: &str, options: &str) -> Result<()> {
+        fs::create_dir_all(self.data())?;
+        let token = dfsctl(&target.cluster, 0, command)?.stdout;
+        let line = format!("mirror create /data --to {}{options}", token.trim());
+        dfsctl(&self.cluster, 0, &line).map(drop)
+    }
+
+    /// Runs a transfer, and returns the bytes that it has sent.
+    fn sync(&self) -> Result<u64> {
+        let stats = dfsctl_json(&self.cluster, "mirror sync /data")?;
+        stats["bytes"].as_u64().context("a number")
+    }
+
+    /// Describes a `dfsctl` process that logs with the nodes.
+    fn process(&self, name: &str, line: &str) -> Result<Process> {
+        let mut args: Vec<_> = line.split(' ').map(str::to_owned).collect();
+        args.push(format!("--meta={}", self.cluster.meta_addresses()));
+        args.push(self.cluster.credentials_option("admin"));
+        let log = self.cluster.scratch()?.join(name);
+        Ok(Process::new(
+            name,
+            bins::path("dfsctl")?,
+            args,
+            Vec::new(),
+            log,
+        ))
+    }
+
+    fn crash_sync_at(&self, point: &str) -> Result<()> {
+        let mut process = self.process("sync", "mirror sync /data")?;
+        process.set_env(crash::VARIABLE, Some(point));
+        process.start()?;
+        process.await_crash(point)
+    }
+
+    /// Syncs, and checks that both mounts show the same. Returns the bytes that were sent.
+    fn sync_and_compare(&self, target: &Self) -> Result<u64> {
+        let sent_bytes = self.sync()?;
+        ensure_tree(&target.data(), &describe_tree(&self.data())?)?;
+        Ok(sent_bytes)
+    }
+
+    fn finish(self) -> Result<()> {
+        self.cluster.finish([self.mount])
+    }
+}
+
+/// Starts a source and a target.
+fn mirrored(builder: impl Fn() -> Builder) -> Result<[Site; 2]> {
+    let source = Site::start(builder())?;
+    let target = Site::start(builder())?;
+    source.mirror_to(&target, "mirror token /data --keep 3", "")?;
+    Ok([source, target])
+}
+
+/// A cluster in which the claim of a killed process ends soon.
+fn with_faults() -> Builder {
+    Cluster::builder()
+        .faults()
+        .meta_flag("--session-lease", "5s")
+}
+
+fn overwrite(path: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
+    let file = File::options().write(true).open(path)?;
+    file.write_all_at(bytes, offset)?;
+    Ok(files::close(file)?)
+}
+
+#[test]
+fn target_is_a_read_only_copy_with_all_attributes() -> Result<()> {
+    let [source, target] = mirrored(Cluster::builder)?;
+    let data = source.data();
+    run(
+        &data,
+        "mkdir -p a/b/c home; echo one > a/f; ln a/f a/b/hard; ln -s ../f a/b/link; mkfifo pipe
+         truncate -s 9M sparse; echo tail >> sparse; chmod 4751 a/f; touch -d 2001-02-03 a/b empty
+         chown 1234:5678 empty; setfacl -m u:77:rx,d:g:88:r a/b/c",
+    )?;
+    files::write(&data.join("big"), &files::noise(1, 2 * CHUNK + 7))?;
+    set_xattr(&data.join("big"), "user.origin", b"\0here")?;
+    dfsctl(&source.cluster, 0, "quota set /data/home --bytes 1G")?;
+    run(&data, "echo nested > home/f")?;
+    source.sync_and_compare(&target)?;
+    let first = describe_tree(&data)?;
+
+    for command in [
+        "echo x > new",
+        "echo x >> a/f",
+        "rm big",
+        "mv a z",
+        "mkdir a/d",
+        "chmod 700 .",
+    ] {
+        ensure_fails(&target.data(), command, "Read-only file system")?;
+    }
+    ensure_rejected(
+        &target.cluster,
+        2,
+        "mirror sync /data",
+        "is the target of a mirror",
+    )?;
+
+    // The directories trade places, which no sequence of renames to the final names achieves.
+    run(
+        &data,
+        "mv a/b b; mv a b/c/a; mv b a; ln a/hard again; rm a/c/a/f; rm pipe; mkdir pipe
+         truncate -s 5 big; truncate -s 5M big; echo more >> home/f; setfacl -b a/c",
+    )?;
+    ensure_tree(&target.data(), &first)?;
+    source.sync_and_compare(&target)?;
+    let names = column(&target.cluster, "snapshot list /data", "name")?;
+    let oldest = names[0].as_str().context("a name")?;
+    ensure_tree(&target.data().join(".snapshot").join(oldest), &first)?;
+    let verified = dfsctl_json(&source.cluster, "mirror verify /data")?;
+    ensure!(
+        verified["mismatches"] == 0 && verified["names"] == describe_tree(&data)?.len(),
+        "{verified}"
+    );
+
+    // The source keeps one snapshot, and the target as many as it was told.
+    for _ in 0..3 {
+        source.sync()?;
+    }
+    for (site, count) in [(&source, 1), (&target, 3)] {
+        let names = column(&site.cluster, "snapshot list /data", "name")?;
+        ensure!(names.as_array().map(Vec::len) == Some(count), "{names}");
+    }
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn transfer_sends_only_what_has_changed() -> Result<()> {
+    let file_count = scaled(2000, 100_000);
+    let large_bytes = scaled(32, 1024) * MIB;
+    let [source, target] = mirrored(Cluster::builder)?;
+    let data = source.data();
+    let local = source.cluster.scratch()?;
+    for n in 0..file_count {
+        let dir = local.join((n / 500).to_string());
+        fs::create_dir_all(&dir)?;
+        fs::write(dir.join(n.to_string()), files::noise(n, 100))?;
+    }
+    dfsctl(
+        &source.cluster,
+        0,
+        &format!("upload -r --file {} --name /data/tree", local.display()),
+    )?;
+    files::write_noise(&data.join("large"), 1, large_bytes)?;
+    run(&data, "cp --reflink=auto large clone")?;
+    let first_bytes = source.sync()?;
+    let tree_bytes = 400 * file_count;
+    ensure!(
+        (large_bytes..large_bytes + tree_bytes).contains(&first_bytes),
+        "{first_bytes}"
+    );
+
+    let ensure_sends = |what: &str, limit: u64| -> Result<()> {
+        let sent_bytes = source.sync()?;
+        println!("{what}: {sent_bytes} bytes");
+        ensure!(sent_bytes < limit, "{what} has sent {sent_bytes} bytes");
+        Ok(())
+    };
+    ensure_sends("no change", KIB)?;
+    run(&data, "mv tree renamed")?;
+    ensure_sends("a rename", KIB)?;
+    overwrite(
+        &data.join("large"),
+        large_bytes / 2 + 1,
+        &files::noise(2, 4096),
+    )?;
+    ensure_sends("an overwrite", 8 * KIB)?;
+    run(&data, "cp --reflink=auto large second-clone")?;
+    ensure_sends("a clone", 64 * KIB)?;
+    // So many extents make the source compact the file.
+    for n in 0..200 {
+        overwrite(&data.join("clone"), 16 * KIB * n, b"x")?;
+        if n == 100 {
+            source.sync()?;
+        }
+    }
+    source.sync()?;
+    ensure_sends("no further change", KIB)?;
+    let verified = dfsctl_json(&source.cluster, "mirror verify /data")?;
+    ensure!(verified["mismatches"] == 0, "{verified}");
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn transfer_resumes_after_each_crash_point() -> Result<()> {
+    let [source, target] = mirrored(with_faults)?;
+    let data = source.data();
+    // The data is in five pages. With each point: how many of them the next run must send.
+    for (seed, point, pages) in [
+        (1, "mirror-snapshot-taken", 5),
+        (2, "mirror-page-stored:3", 3),
+        (3, "mirror-page-applied:3", 2),
+        (4, "mirror-published", 0),
+    ] {
+        source.sync()?;
+        let before = describe_tree(&data)?;
+        files::write_noise(&data.join("file"), seed, 40 * MIB)?;
+        source.crash_sync_at(point)?;
+        if pages > 0 {
+            ensure_tree(&target.data(), &before).context(point)?;
+        }
+        let sent_bytes = source.sync_and_compare(&target).context(point)?;
+        ensure!(sent_bytes / (8 * MIB) == pages, "{point}: {sent_bytes}");
+    }
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn promotion_discards_a_partial_transfer_despite_a_crash() -> Result<()> {
+    let [source, mut target] = mirrored(with_faults)?;
+    let data = source.data();
+    run(
+        &data,
+        "mkdir dir; echo moved > dir/f; echo removed > g; echo old > file",
+    )?;
+    source.sync()?;
+    let complete = describe_tree(&data)?;
+    run(&data, "mv dir other; rm g")?;
+    files::write_noise(&data.join("file"), 1, 24 * MIB)?;
+    source.crash_sync_at("mirror-page-applied:2")?;
+
+    target.cluster.arm("meta-1", "mirror-advanced")?;
+    target.cluster.wait_alive(3)?;
+    target
+        .cluster
+        .dfsctl(&["--deadline", "5s", "mirror", "promote", "/data"])?;
+    target.cluster.await_crash("meta-1", "mirror-advanced")?;
+    target.cluster.wait_alive(3)?;
+    wait::until("the promotion has ended", || {
+        column(&target.cluster, "mirror list", "state").is_ok_and(|states| states[0].is_null())
+    })?;
+    ensure_tree(&target.data(), &complete)?;
+    run(&target.data(), "echo more >> file; rm dir/f")?;
+
+    let promoted = describe_tree(&target.data())?;
+    ensure_rejected(&source.cluster, 3, "mirror sync /data", "was promoted")?;
+    ensure_tree(&target.data(), &promoted)?;
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn full_target_or_broken_link_leaves_the_last_snapshot() -> Result<()> {
+    let [source, mut target] = mirrored(with_faults)?;
+    let data = source.data();
+    run(&data, "echo first > f")?;
+    source.sync()?;
+    let first = describe_tree(&data)?;
+
+    dfsctl(&target.cluster, 0, "quota set /data --bytes 10M")?;
+    files::write_noise(&data.join("f"), 1, 20 * MIB)?;
+    let failed = source.cluster.dfsctl(&["mirror", "sync", "/data"])?;
+    ensure!(
+        failed.code != 0 && failed.stderr.contains("quota"),
+        "{failed:?}"
+    );
+    ensure_tree(&target.data(), &first)?;
+    let status = dfsctl(&source.cluster, 0, "mirror status /data")?.stdout;
+    ensure!(
+        status.contains("failed") && status.contains("quota"),
+        "{status}"
+    );
+
+    target.cluster.stop("meta-1")?;
+    let failed = source
+        .cluster
+        .dfsctl(&["--deadline", "2s", "mirror", "sync", "/data"])?;
+    ensure!(
+        failed.code != 0 && failed.stderr.contains("on the target"),
+        "{failed:?}"
+    );
+    target.cluster.start("meta-1")?;
+    target.cluster.wait_alive(3)?;
+    ensure_tree(&target.data(), &first)?;
+
+    // The snapshot in transit will never fit.
+    run(&data, "echo small > f")?;
+    dfsctl(&source.cluster, 0, "mirror sync /data --restart")?;
+    ensure_tree(&target.data(), &describe_tree(&data)?)?;
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn token_is_confined_to_its_target() -> Result<()> {
+    let [source, target] = mirrored(with_faults)?;
+    run(
+        target.mount.path(),
+        "mkdir private; echo secret > private/f",
+    )?;
+    run(&source.data(), "echo mirrored > f")?;
+    source.sync()?;
+    let before = describe_tree(target.mount.path())?;
+    ensure_rejected(&target.cluster, 1, "mirror token /private", "not empty")?;
+
+    for path in ["/data", "/private"] {
+        let scope = AccessScope {
+            path: path.parse()?,
+            ..AccessScope::default()
+        };
+        let file = target.cluster.issue(&path[1..], Role::Mirror, scope)?;
+        let option = format!("--credentials={}", file.display());
+        let outside = if path == "/data" {
+            "/private/f"
+        } else {
+            "/data/f"
+        };
+        for command in [
+            &["cat", outside][..],
+            &["mkdir", &format!("{path}/new")],
+            &["rm", &format!("{path}/f")],
+            &["mirror", "promote", "/data"],
+            &["status"],
+        ] {
+            let output = target.cluster.dfsctl(&[command, &[&option]].concat())?;
+            ensure!(
+                output.code != 0 && output.code != 2 && output.stdout.is_empty(),
+                "{command:?}: {output:?}"
+            );
+        }
+    }
+
+    // Another directory cannot replace the content, even with a valid token.
+    run(source.mount.path(), "mkdir unrelated")?;
+    let token = dfsctl(&target.cluster, 0, "mirror token /data")?.stdout;
+    dfsctl(
+        &source.cluster,
+        0,
+        &format!("mirror create /unrelated --to {}", token.trim()),
+    )?;
+    let refused = source.cluster.dfsctl(&["mirror", "sync", "/unrelated"])?;
+    ensure!(refused.stderr.contains("older or unrelated"), "{refused:?}");
+    ensure_tree(target.mount.path(), &before)?;
+    source.finish()?;
+    target.finish()
+}
+
+/// The number of files that [`write_numbered`] has left in `dir`, which must have no gaps.
+fn count_numbered(dir: &Path) -> Result<u64> {
+    let mut numbers = Vec::new();
+    for name in files::names(dir)? {
+        numbers.extend(name.to_str().and_then(|name| name.parse::<u64>().ok()));
+    }
+    numbers.sort_unstable();
+    for (expected, number) in (0..).zip(&numbers) {
+        ensure!(*number == expected, "file {expected} is missing");
+        ensure!(fs::read(dir.join(number.to_string()))? == files::noise(expected, 5000));
+    }
+    Ok(numbers.len() as u64)
+}
+
+fn write_numbered(dir: &Path, number: u64) -> Result<()> {
+    files::write(&dir.join("partial"), &files::noise(number, 5000))?;
+    Ok(fs::rename(
+        dir.join("partial"),
+        dir.join(number.to_string()),
+    )?)
+}
+
+#[test]
+fn site_fails_over_and_back_under_a_writer() -> Result<()> {
+    const FILES_MAX: u64 = 2000;
+    let mut primary = Site::start(with_faults())?;
+    let secondary = Site::start(with_faults())?;
+    primary.mirror_to(&secondary, "mirror token /data", " --every 1s")?;
+    files::write_noise(&primary.data().join("bulk"), 1, 16 * MIB)?;
+    let mut workers = [
+        primary.process("first", "worker")?,
+        primary.process("second", "worker")?,
+    ];
+
+    // Either worker can die at any time, and the target only shows prefixes of the writes.
+    let is_stopped = AtomicBool::new(false);
+    let written = AtomicU64::new(0);
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| -> Result<()> {
+            for number in (0..FILES_MAX).take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
+                write_numbered(&primary.data(), number)?;
+                written.store(number + 1, Ordering::Relaxed);
+            }
+            Ok(())
+        });
+        let result = workers.iter_mut().try_for_each(|worker| {
+            worker.start()?;
+            let last = written.load(Ordering::Relaxed).min(FILES_MAX - 1);
+            wait::until("the worker has sent new files", || {
+                secondary.data().join(last.to_string()).exists()
+            })?;
+            worker.kill()
+        });
+        is_stopped.store(true, Ordering::Relaxed);
+        result.and(writer.join().expect("the writer does not panic"))
+    })?;
+    run(&primary.data(), "echo never sent > divergent")?;
+    let diverged = describe_tree(&primary.data())?;
+
+    // The source is lost.
+    primary.mount.kill()?;
+    primary.cluster.nodes().try_for_each(Process::kill)?;
+    dfsctl(&secondary.cluster, 0, "mirror promote /data")?;
+    let count = count_numbered(&secondary.data())?;
+    ensure!(count > 0);
+    write_numbered(&secondary.data(), count)?;
+    run(&secondary.data(), "echo during the outage > new")?;
+
+    // It returns, and receives only the difference.
+    primary.cluster.start_all()?;
+    primary.cluster.wait_alive(3)?;
+    primary.mount.start_again()?;
+    secondary.mirror_to(&primary, "mirror reverse /data --yes", "")?;
+    let sent_bytes = secondary.sync_and_compare(&primary)?;
+    ensure!(sent_bytes < 64 * KIB, "{sent_bytes}");
+    let snapshots = primary.data().join(".snapshot");
+    let names = files::names(&snapshots)?;
+    let kept = names
+        .iter()
+        .find(|name| name.to_string_lossy().starts_with("diverged-"));
+    ensure_tree(
+        &snapshots.join(kept.context("the divergent writes are kept")?),
+        &diverged,
+    )?;
+
+    // The sites return to their roles.
+    dfsctl(&primary.cluster, 0, "mirror promote /data")?;
+    primary.mirror_to(&secondary, "mirror reverse /data --yes", "")?;
+    run(&primary.data(), "echo back > new")?;
+    let sent_bytes = primary.sync_and_compare(&secondary)?;
+    ensure!(sent_bytes < 64 * KIB, "{sent_bytes}");
+
+    // A site that is destroyed for good is rebuilt from the other.
+    primary.finish()?;
+    dfsctl(&secondary.cluster, 0, "mirror promote /data")?;
+    run(&secondary.data(), "echo rebuilt >> new")?;
+    let rebuilt = Site::start(with_faults())?;
+    secondary.mirror_to(&rebuilt, "mirror token /data", "")?;
+    secondary.sync_and_compare(&rebuilt)?;
+    dfsctl(&rebuilt.cluster, 0, "mirror promote /data")?;
+    rebuilt.mirror_to(&secondary, "mirror reverse /data --yes", "")?;
+    ensure!(rebuilt.sync_and_compare(&secondary)? < 64 * KIB);
+    rebuilt.finish()?;
+    secondary.finish()
+}

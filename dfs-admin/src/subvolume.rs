@@ -67,7 +67,7 @@ pub struct SubvolumeView {
     /// Whether its own policy or that of an enclosing subvolume makes files write-once.
     #[serde(skip)]
     pub effective_write_once: bool,
-    /// The mirror to it and the one from it.
+    /// The mirror to it, the one from it, and its backups.
     pub mirrors: Vec<MirrorView>,
     /// Number of periodic snapshots that are kept.
     pub schedule: v1::SnapshotSchedule,
@@ -191,10 +191,14 @@ pub async fn containing(dfs: &Connection, ino: InodeId) -> Result<Option<Subvolu
 /// # Errors
 /// The directory does not exist, or the deadline expired.
 pub async fn enclosing(dfs: &Connection, dir: InodeId) -> Result<Option<SubvolumeView>, CliError> {
-    if dir == InodeId::ROOT {
-        return Ok(None);
+    let names = dfs.client().names(&[dir]).await?;
+    match names
+        .into_iter()
+        .find(|name| name.ino == dir && dir != InodeId::ROOT)
+    {
+        Some(name) => containing(dfs, name.parent).await,
+        None => Ok(None),
     }
-    containing(dfs, dfs.client().lookup(dir, b"..").await?.ino).await
 }
 
 /// Returns the directory at `path`, and the subvolume whose root it is.

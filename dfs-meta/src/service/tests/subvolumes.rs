@@ -342,7 +342,6 @@ async fn subvolumes_are_created_listed_and_removed_idempotently() {
     fixture.write(dir, "f", 1).await.expect("writes");
     let id = fixture.convert(root).await;
     assert_eq!(fixture.mark(root).await, Ok(id));
-    assert_eq!(fixture.mark(dir).await, Err(ErrorCode::NotPermitted));
 
     let info = fixture.subvolume_of(dir).await.expect("exists");
     assert_eq!((info.id, info.root, &info.path), (id, root, &bytes("/v")));

@@ -7,7 +7,10 @@
 //! No record changes the times of an inode unless it sets them, and nothing goes to the trash,
 //! because the snapshots have the old versions.
 
-use dfs_common::{ChunkRef, ChunkSlice, CredentialId, InodeId, SnapshotId, SubvolumeId, Timestamp};
+use dfs_common::{
+    ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId, Timestamp,
+    name,
+};
 use dfs_proto::{
     convert,
     v1::{self, stream_addition, stream_range::Content, stream_record::Kind},
@@ -17,7 +20,7 @@ use super::{attr::initial_xattrs, commit::resolve_slice, entries};
 use crate::{
     core_state::CoreState,
     error::{ApplyError, InvalidEdit},
-    query::{dentry, namespace, path, replicas, replication},
+    query::{dentry, inode, path, replicas, replication},
     records::{DentryKey, GarbageOrigin, Inode, InodeKind, LinkState, Subvolume},
     update::{
         editor::{ContentEditor, CopySource},
@@ -155,9 +158,21 @@ impl<'a> StreamWriter<'a> {
 
     // Names
 
+    /// Unlike the check of an ordinary operation, this does not depend on the depth: a directory that
+    /// was found from the top cannot be in a removed tree.
+    fn look_up(&self, entry: &DentryKey) -> Result<Option<InodeId>, ApplyError> {
+        name::check(&entry.name)
+            .and_then(|()| inode::directory(self.state, entry.parent))
+            .map_err(|code| ApplyError::entry(code, entry.parent, &entry.name))?;
+        Ok(dentry::get(self.state, entry.parent, &entry.name))
+    }
+
     fn remove(&mut self, removal: &v1::StreamRemoval) -> Result<(), ApplyError> {
         let entry = DentryKey::new(self.locate(removal.directory)?, &removal.name);
-        let mut inode = entries::resolve(self.state, entry.parent, &entry.name)?;
+        let ino = self.look_up(&entry)?;
+        let ino =
+            ino.ok_or_else(|| ApplyError::entry(ErrorCode::NotFound, entry.parent, &entry.name))?;
+        let mut inode = InodeUpdate::load(self.state, ino)?;
         if !removal.is_kept && !inode.is_directory() {
             self.drop_name(inode, &entry);
             return Ok(());
@@ -186,7 +201,13 @@ impl<'a> StreamWriter<'a> {
     }
 
     fn add_name(&mut self, inode: &mut InodeUpdate, entry: DentryKey) -> Result<(), ApplyError> {
-        namespace::check_free(self.state, entry.parent, &entry.name)?;
+        if self.look_up(&entry)?.is_some() {
+            return Err(ApplyError::entry(
+                ErrorCode::AlreadyExists,
+                entry.parent,
+                &entry.name,
+            ));
+        }
         if inode.nlink >= NAMES_MAX || (inode.is_directory() && inode.nlink > 0) {
             return Err(ApplyError::stream("it gives an inode too many names"));
         }
@@ -200,13 +221,14 @@ impl<'a> StreamWriter<'a> {
             stream_addition::Inode::Existing(index) => self.load(*index)?,
             stream_addition::Inode::Created(created) => self.create(created)?,
         };
-        if inode.is_directory() {
+        if inode.ino() == self.root {
+            return Err(ApplyError::stream("it moves the top directory"));
+        }
+        if let Some(parked) = inode.name.clone().filter(|_| inode.is_directory()) {
             if path::is_within(self.state, entry.parent, inode.ino()) {
                 return Err(ApplyError::stream("it moves a directory into itself"));
             }
-            if let Some(parked) = inode.name.clone() {
-                link::remove_name(self.state, &mut inode, &parked);
-            }
+            link::remove_name(self.state, &mut inode, &parked);
         }
         self.add_name(&mut inode, entry)?;
         self.store(inode);

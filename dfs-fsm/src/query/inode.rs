@@ -145,7 +145,7 @@ pub(crate) fn require(state: &CoreState, ino: InodeId) -> Result<Inode, ApplyErr
 }
 
 /// Returns an inode that must be a directory.
-pub(super) fn directory(state: &CoreState, ino: InodeId) -> Result<Inode, ErrorCode> {
+pub(crate) fn directory(state: &CoreState, ino: InodeId) -> Result<Inode, ErrorCode> {
     let inode = get(state, ino).ok_or(ErrorCode::NotFound)?;
     if inode.is_directory() {
         Ok(inode)

@@ -39,6 +39,8 @@ use crate::{
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// A page ends once it has examined this many changes and extents for each record that it may have.
 const VISITS_PER_RECORD: usize = 32;
+/// A page ends once it moves this many directories. For each, the receiver visits all its ancestors.
+const DIRECTORY_MOVES_MAX: usize = 32;
 
 /// The size at which a page of the snapshot stream ends. It can exceed each limit by one entry.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +77,7 @@ pub(crate) struct StreamReader<'a> {
     message_bytes: usize,
     data_bytes: u64,
     visits: usize,
+    directory_moves: usize,
 }
 
 impl<'a> StreamReader<'a> {
@@ -101,6 +104,7 @@ impl<'a> StreamReader<'a> {
             message_bytes: 0,
             data_bytes: 0,
             visits: 0,
+            directory_moves: 0,
         }
     }
 
@@ -135,6 +139,7 @@ impl<'a> StreamReader<'a> {
     fn is_full(&self) -> bool {
         self.page.message.records.len() >= self.limits.records
             || self.visits >= self.limits.records * VISITS_PER_RECORD
+            || self.directory_moves >= DIRECTORY_MOVES_MAX
             || self.data_bytes >= self.limits.data_bytes
             || self.message_bytes >= MESSAGE_BYTES_MAX
     }
@@ -372,6 +377,8 @@ impl<'a> StreamReader<'a> {
             inode: None,
         };
         if self.is_present(self.base, ino) {
+            let kind = self.inode_in(self.goal, ino).map(|inode| inode.file_kind());
+            self.directory_moves += usize::from(kind == Some(FileKind::Directory));
             addition.inode = Some(stream_addition::Inode::Existing(self.locate(ino)?));
             self.push(Kind::Addition(addition));
             return Ok(());

@@ -56,7 +56,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("../proto");
     println!("cargo:rerun-if-changed=../proto");
     let files = [
-        "common", "stream", "mirror", "metadata", "storage", "raft", "admin", "security", "log",
+        "common",
+        "stream",
+        "mirror",
+        "metadata",
+        "storage",
+        "raft",
+        "admin",
+        "security",
+        "log",
+        "repository",
     ]
     .map(|name| root.join(format!("dfs/v1/{name}.proto")));
     let descriptors = protox::compile(files, [root])?;
@@ -92,6 +101,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     builder
         .bytes(".")
+        // Most records of a catalog are much smaller than an inode.
+        .boxed(".dfs.v1.CatalogRecord.value.inode")
         // dfs-rpc makes all connections, so the clients need no `connect` functions.
         .build_transport(false)
         .codec_path("crate::codec::BoundedCodec")

@@ -10,8 +10,8 @@ ADD dfs-*-linux-*.tar.gz /unpacked/
 RUN mv /unpacked/dfs-* /dfs
 
 FROM $BASE
-# The Helm chart uses curl to store the join tokens in Kubernetes Secrets.
-RUN apt-get update && apt-get install -y --no-install-recommends curl && rm -rf /var/lib/apt/lists/*
+# The Helm chart uses curl to store the join tokens in Kubernetes Secrets. Backups to S3 need the certificates.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 COPY --from=unpacked /dfs/bin/ /usr/bin/
 COPY --from=unpacked /dfs/sbin/ /usr/sbin/
 COPY --from=unpacked /dfs/share/doc/ /usr/share/doc/

@@ -150,10 +150,14 @@ step_dashboard() {
 step_sim() { scripts/suites/sim.sh 20; }
 
 # The tests that .config/nextest.toml leaves out: the simulation's searches for injected bugs and its determinism,
-# the largest lease model, a minute of chaos, a large tree, a file with very many extents, and an attack on the leader.
+# the largest lease model, a minute of chaos, a large tree, a file with very many extents, an attack on the leader, and
+# a restore from MinIO.
 step_slow() {
     can_mount || return 0
     have ip || need_pkg ip iproute2
+    need_pkg curl curl
+    need_pkg setfacl acl
+    need_conda_package minio minio-server
     nextest --ignore-default-filter -E 'not default()'
 }
 

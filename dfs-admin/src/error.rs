@@ -3,7 +3,10 @@
 use std::{fmt, io};
 
 use dfs_common::ErrorCode;
-use dfs_control::mirror::SiteError;
+use dfs_transfer::{
+    TransferError,
+    repository::{RepositoryError, RepositoryProblem},
+};
 use serde_json::json;
 
 use crate::{
@@ -126,12 +129,32 @@ impl CliError {
     }
 }
 
-impl From<SiteError> for CliError {
-    fn from(error: SiteError) -> Self {
+impl From<TransferError> for CliError {
+    fn from(error: TransferError) -> Self {
         match error {
-            SiteError::Source(error) => error.into(),
-            // The usual hints would refer to the wrong cluster.
-            SiteError::Target(_) => Self::from_code(error.code(), error),
+            TransferError::Source(error) => error.into(),
+            // The hints of a client error would refer to the wrong cluster.
+            TransferError::Target(ref cause) if cause.code() == ErrorCode::Unauthenticated => {
+                // Not a denial, which would be explained with the credentials of this command.
+                Self::local("the target has revoked the credential of the mirror, or it has expired").hint(
+                    "if the target was promoted, `dfsctl mirror reverse` fails back; otherwise run `dfsctl mirror create` with a new token",
+                )
+            }
+            TransferError::Target(ref cause) => Self::from_code(cause.code(), &error),
+            TransferError::Repository(error) => error.into(),
+        }
+    }
+}
+
+impl From<RepositoryError> for CliError {
+    fn from(error: RepositoryError) -> Self {
+        match error.problem() {
+            _ if error.is_damage() => Self::damaged(error),
+            RepositoryProblem::InvalidUrl => Self::usage(error),
+            RepositoryProblem::Missing | RepositoryProblem::NotFound(_) => Self::not_found(error),
+            RepositoryProblem::WrongKey => Self::from_code(ErrorCode::PermissionDenied, error)
+                .hint("give its key file with --key"),
+            _ => Self::local(error),
         }
     }
 }

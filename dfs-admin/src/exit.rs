@@ -43,7 +43,7 @@ pub const HELP: &str = r#"Exit codes:
   5  Health is ERR (status), the state was not reached (wait, ca), or a file (fsck, explain)
      or a process (dev, mount) is not healthy, or a check failed (doctor).
   6  The cluster is unreachable or did not respond in time.
-  7  Some chunks have no good replica (fsck, explain).
+  7  Some chunks have no good replica (fsck, explain), or a backup or a mirror is damaged.
   8  Nothing wrong was found, but some storage nodes were unreachable (fsck, explain, scrub).
   9  Health is WARN (status), or a check has a warning (doctor).
   10 The credential or token is unknown, expired or revoked, or does not allow the operation.

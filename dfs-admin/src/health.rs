@@ -19,7 +19,7 @@ use serde::Serialize;
 use crate::format::{
     bytes, describe_restored_state, format_duration_ms, format_utc, pluralize, pluralize_with_verb,
 };
-use crate::mirror::{MirrorState, MirrorView};
+use crate::mirror::{MirrorSide, MirrorState, MirrorView};
 
 /// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
 /// after the loss of another node.
@@ -142,8 +142,8 @@ pub enum CheckCode {
     ScrubPaused,
     /// Metadata backups have stopped, and the hold of the last one is ending.
     BackupOverdue,
-    /// The last complete snapshot of a mirror is much older than its interval.
-    MirrorOverdue,
+    /// The last complete snapshot of a mirror or of a scheduled backup is much older than its interval.
+    TransferOverdue,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
     /// The certificate of a node or of a client with a session is not being renewed.
@@ -196,7 +196,7 @@ impl CheckCode {
             | Self::DiskSlow
             | Self::ScrubPaused
             | Self::BackupOverdue
-            | Self::MirrorOverdue
+            | Self::TransferOverdue
             | Self::RestoreUnfinished
             | Self::CertificateExpiring
             | Self::AuthorityExpiring => HealthLevel::Warn,
@@ -211,7 +211,8 @@ pub struct HealthCheck {
     pub code: CheckCode,
     /// `WARN` or `ERR`, as determined by `code`.
     pub level: HealthLevel,
-    /// `cluster`, the name of a node or credential, the path of a mirror, or `NODE:PATH` for a disk of a storage node.
+    /// `cluster`, the name of a node or credential, the path of a directory, or `NODE:PATH` for a disk
+    /// of a storage node.
     pub object: String,
     /// Human-readable description, which names the object.
     pub message: String,
@@ -736,19 +737,24 @@ fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
     for mirror in mirrors.filter(|mirror| mirror.overdue) {
         let path = mirror.path.to_string();
         let next_step = match mirror.state {
-            _ if mirror.destination.is_none() => {
+            _ if mirror.side == MirrorSide::Target => {
                 "run `dfsctl mirror status` on the source; if that site is lost, run `dfsctl mirror promote`"
             }
             MirrorState::Paused => "run `dfsctl mirror resume`",
             MirrorState::Idle => "start `dfsctl worker`, or check its log",
+            _ if mirror.side == MirrorSide::Backup => "see `dfsctl backup status`",
             _ => "see `dfsctl mirror status`",
         };
-        let direction = mirror.destination.as_ref().map_or("to", |_| "from");
+        let route = match &mirror.destination {
+            Some(destination) => format!("of {path} to {}", destination.escape_debug()),
+            None => format!("to {path}"),
+        };
         let message = format!(
-            "the mirror {direction} {path} was last up to date: {}",
+            "the {} {route} was last up to date: {}",
+            mirror.kind(),
             mirror.describe_age()
         );
-        checks.add(CheckCode::MirrorOverdue, &path, message, next_step);
+        checks.add(CheckCode::TransferOverdue, &path, message, next_step);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Mirrors, as commands and the console show them.
+//! Mirrors and backups, as commands and the console show them.
 
 use dfs_proto::v1;
 use serde::Serialize;
@@ -26,17 +26,33 @@ pub enum MirrorState {
     Promoting,
 }
 
-/// One side of a mirror, as `dfsctl mirror list --json` prints it.
+/// The part that a subvolume has in a transfer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum MirrorSide {
+    /// It sends to another cluster.
+    Source,
+    /// It receives from another cluster, or from a restore.
+    Target,
+    /// It sends to a repository.
+    Backup,
+}
+
+/// One side of a mirror, or a backup, as `dfsctl mirror list` and `dfsctl backup status` print it with
+/// `--json`.
 #[derive(Clone, Debug, Serialize)]
 pub struct MirrorView {
     /// Absolute path of the directory.
     #[serde(flatten)]
     pub path: NameField,
+    /// Its part.
+    pub side: MirrorSide,
     /// Where the source sends to; `None` for a target.
     pub destination: Option<String>,
     /// What it is doing.
     pub state: MirrorState,
-    /// Seconds between transfers; 0 for a target that has not been contacted.
+    /// Seconds between transfers; 0 if none is scheduled.
     pub interval_s: u32,
     /// When the last complete snapshot was taken, in nanoseconds since the Unix epoch.
     pub complete_ns: Option<i64>,
@@ -48,23 +64,24 @@ pub struct MirrorView {
     pub sent_bytes: Option<u64>,
     /// Of a source: why the last run has failed.
     pub error: Option<String>,
-    /// Of a target: the number of snapshots that it retains.
+    /// The number of snapshots that a target retains, or of backups that a schedule does.
     pub keep: Option<u32>,
     #[serde(skip)]
     now_ns: i64,
 }
 
 impl MirrorView {
-    /// Returns the mirror to a subvolume and the one from it, as far as they exist.
+    /// Returns the mirror to a subvolume and the one from it, as far as they exist, and its backups.
     #[must_use]
     pub fn all_of(info: &v1::SubvolumeInfo) -> Vec<Self> {
         let Some(status) = &info.mirror else {
             return Vec::new();
         };
-        let side = |progress: Option<v1::MirrorProgress>, state| {
+        let view = |side, progress: Option<v1::MirrorProgress>, state| {
             let progress = progress.unwrap_or_default();
             Self {
                 path: NameField::path(&info.path),
+                side,
                 destination: None,
                 state,
                 interval_s: progress.interval_s,
@@ -79,22 +96,33 @@ impl MirrorView {
         };
         let target = status.target.as_ref().map(|target| Self {
             keep: Some(target.keep),
-            ..side(target.progress, target_state(target))
+            ..view(MirrorSide::Target, target.progress, target_state(target))
         });
-        let source = status.source.as_ref().map(|source| Self {
+        let side_of = |repository: &str| {
+            if repository.is_empty() {
+                MirrorSide::Source
+            } else {
+                MirrorSide::Backup
+            }
+        };
+        let sources = status.sources().map(|(repository, source)| Self {
+            keep: (source.keep != 0).then_some(source.keep),
             destination: Some(source.destination.clone()),
             rate_limit: (source.rate_limit != 0).then_some(source.rate_limit),
             sent_bytes: (source.sent_bytes != 0).then_some(source.sent_bytes),
             error: Some(source.error.clone()).filter(|error| !error.is_empty()),
-            ..side(source.progress, source_state(source))
+            ..view(side_of(repository), source.progress, source_state(source))
         });
-        target.into_iter().chain(source).collect()
+        target.into_iter().chain(sources).collect()
     }
 
-    /// Returns `source` or `target`.
+    /// Returns `mirror` or `backup`.
     #[must_use]
-    pub fn side(&self) -> &'static str {
-        self.destination.as_ref().map_or("target", |_| "source")
+    pub fn kind(&self) -> &'static str {
+        match self.side {
+            MirrorSide::Source | MirrorSide::Target => "mirror",
+            MirrorSide::Backup => "backup",
+        }
     }
 
     /// Describes the last complete snapshot, such as `12 s ago` or `never (overdue)`.

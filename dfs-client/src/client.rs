@@ -213,10 +213,18 @@ impl Client {
         self.inner.files.locator()
     }
 
+    #[cfg_attr(
+        not(feature = "snapshot-stream"),
+        allow(dead_code, reason = "only that feature uses it")
+    )]
     pub(crate) fn reader(&self) -> &ChunkReader {
         self.inner.files.reader()
     }
 
+    #[cfg_attr(
+        not(feature = "snapshot-stream"),
+        allow(dead_code, reason = "only that feature uses it")
+    )]
     pub(crate) fn storage(&self) -> &StoragePool {
         &self.inner.storage
     }

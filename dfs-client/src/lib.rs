@@ -71,7 +71,7 @@ mod client;
 
 // 7. The path-based API (`Dfs`), transfers, and the data path of mirrors.
 pub mod fs;
-#[doc(hidden)]
+#[cfg(feature = "snapshot-stream")]
 pub mod snapshot_stream;
 pub mod transfer;
 

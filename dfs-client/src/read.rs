@@ -18,7 +18,9 @@ mod stats;
 mod window;
 
 pub(crate) use blocks::ChunkReader;
-pub(crate) use fetch::{ChunkFetcher, ChunkRange};
+pub(crate) use fetch::ChunkFetcher;
+#[cfg(feature = "snapshot-stream")]
+pub(crate) use fetch::ChunkRange;
 pub(crate) use locations::ChunkLocator;
 pub(crate) use read_ahead::{ReadAhead, ReadAheadPool};
 pub(crate) use span::{Span, SpanData, SpanSource};

@@ -1,15 +1,16 @@
-//! The data path of mirrors: carries the snapshot stream from one cluster to another.
+//! The data path of mirrors, backups and restores: reads the snapshot stream with its data, and writes
+//! it to a cluster.
 //!
-//! The metadata leaders exchange only records. For each page, this module reads the data from the
-//! source's storage nodes, stores it on the target's, and replaces the chunks in the page. Several pages
-//! are stored at a time, and applied in order.
+//! The metadata leaders exchange only records. For each page, [`read`] fetches the data from a
+//! [`StreamSource`] and packs it into new chunks. [`send`] stores these on the target's storage nodes,
+//! several pages at a time, and applies the pages in order.
 //!
-//! It is public for `dfs-control`, and not part of the SDK.
+//! It exists only with the Cargo feature `snapshot-stream`, and is not part of the SDK.
 
 mod clones;
 mod repack;
 
-use std::{num::NonZeroU64, sync::Arc, time::Duration};
+use std::{num::NonZeroU64, ops::AddAssign, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
@@ -17,7 +18,7 @@ use dfs_common::{
 };
 use dfs_proto::v1::{self, mutate_request::Op, stream_range::Content, stream_record::Kind};
 use dfs_sys::failpoint::{self, Failpoint};
-use futures::{TryStreamExt as _, future::try_join_all, stream};
+use futures::{Stream, TryStreamExt as _, future::try_join_all, stream};
 use parking_lot::Mutex;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -36,41 +37,213 @@ use crate::{
 };
 
 /// The number of records that a page may have, unless the target finds that too much work.
-const PAGE_RECORDS_MAX: u32 = 4096;
+pub const PAGE_RECORDS_MAX: u32 = 4096;
+/// The number of pages after which a reduced page size is raised again.
+const SMALL_PAGES_MAX: u64 = 256;
+/// The number of pages whose data is being read.
+const PAGES_READ_MAX: usize = 2;
 /// The number of pages whose data is being stored. With the one that waits and the one that is being
-/// applied, this bounds the memory, and the data that an interrupted transfer repeats.
+/// applied, this bounds the data that an interrupted transfer repeats.
 const PAGES_STORED_MAX: usize = 3;
 /// The number of extents that are read at a time for a digest.
 const DIGEST_EXTENTS: usize = 2;
 
-/// An error of one of the two clusters.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum SiteError {
-    /// Of the source.
-    #[error(transparent)]
-    Source(Error),
-    /// Of the target.
-    #[error("on the target: {0}")]
+/// An error of one end of a stream.
+#[derive(Debug)]
+pub enum SendError<E> {
+    /// Of the [`StreamSource`].
+    Source(E),
+    /// Of the cluster that receives.
     Target(Error),
 }
 
-impl SiteError {
-    /// The code of the error, on whichever side.
+/// Where the pages of one stream and their data come from.
+pub trait StreamSource {
+    /// Why it cannot be read.
+    type Error;
+
+    /// The pages from `cursor` to the end, with about `records_max` records at most.
+    fn pages(
+        &self,
+        cursor: Bytes,
+        records_max: u32,
+    ) -> impl Stream<Item = Result<v1::StreamPage, Self::Error>>;
+
+    /// Returns the bytes of each of `slices`, which refer to the `chunks` of one page.
+    fn read_data(
+        &self,
+        chunks: Vec<v1::ChunkRef>,
+        slices: &[v1::ChunkSlice],
+    ) -> impl Future<Output = Result<Vec<Bytes>, Self::Error>>;
+}
+
+/// The stream between two snapshots of a cluster.
+pub struct SnapshotReader<'a> {
+    client: &'a Client,
+    base: Option<SnapshotId>,
+    snapshot: SnapshotId,
+}
+
+impl<'a> SnapshotReader<'a> {
+    /// Without a base, the stream contains the whole snapshot.
     #[must_use]
-    pub fn code(&self) -> ErrorCode {
-        match self {
-            Self::Source(error) | Self::Target(error) => error.code(),
+    pub fn new(client: &'a Client, base: Option<SnapshotId>, snapshot: SnapshotId) -> Self {
+        Self {
+            client,
+            base,
+            snapshot,
         }
     }
 }
 
-/// The transfer of one snapshot.
+impl StreamSource for SnapshotReader<'_> {
+    type Error = Error;
+
+    fn pages(
+        &self,
+        cursor: Bytes,
+        records_max: u32,
+    ) -> impl Stream<Item = Result<v1::StreamPage, Error>> {
+        stream::try_unfold(Some(cursor), move |cursor| async move {
+            let Some(cursor) = cursor else {
+                return Ok(None);
+            };
+            let request = || v1::ReadStreamRequest {
+                base: self.base.map_or(0, |base| base.0),
+                snapshot: self.snapshot.0,
+                cursor: cursor.clone(),
+                records_max,
+            };
+            let meta = self.client.meta();
+            let operation = "read the snapshot stream";
+            let response = meta
+                .call(Route::Leader, Retry::UntilDeadline, operation, request)
+                .await?;
+            self.client.storage().update_from_wire(response.nodes)?;
+            let page = response.page.ok_or(Error::MissingField { field: "page" })?;
+            let next = (!page.is_last).then(|| page.cursor.clone());
+            Ok(Some((page, next)))
+        })
+    }
+
+    async fn read_data(
+        &self,
+        chunks: Vec<v1::ChunkRef>,
+        slices: &[v1::ChunkSlice],
+    ) -> Result<Vec<Bytes>, Error> {
+        let chunks = chunks
+            .into_iter()
+            .map(|chunk| ChunkRef::try_from(chunk).map(Arc::new));
+        let chunks = chunks.collect::<Result<Vec<_>, _>>()?;
+        let mut ranges = Vec::new();
+        for slice in slices {
+            let chunk = chunks.get(slice.chunk as usize);
+            ranges.push(ChunkRange {
+                chunk: Arc::clone(chunk.ok_or(Error::MissingField { field: "chunks" })?),
+                offset: slice.offset as usize,
+                len: slice.length as usize,
+            });
+        }
+        self.client.reader().read_all(&ranges).await
+    }
+}
+
+/// A page with its data.
+#[derive(Debug)]
+pub struct PackedPage {
+    /// It lists no chunks.
+    pub page: v1::StreamPage,
+    /// The chunks that its ranges refer to. Each has data of one file.
+    pub chunks: Vec<Bytes>,
+}
+
+/// Reads the stream from `cursor` on. The pages omit the data that the base or an earlier page has.
+pub fn read<S: StreamSource>(
+    source: &S,
+    cursor: Bytes,
+    records_max: u32,
+    chunk_bytes_max: usize,
+) -> impl Stream<Item = Result<PackedPage, S::Error>> {
+    let mut clones = CloneDetector::new();
+    let pack = move |mut page| {
+        clones.replace_repeated_data(&mut page);
+        pack_page(source, page, chunk_bytes_max)
+    };
+    source
+        .pages(cursor, records_max)
+        .map_ok(pack)
+        .try_buffered(PAGES_READ_MAX)
+}
+
+async fn pack_page<S: StreamSource>(
+    source: &S,
+    mut page: v1::StreamPage,
+    chunk_bytes_max: usize,
+) -> Result<PackedPage, S::Error> {
+    let mut slices = Vec::new();
+    for record in &page.records {
+        if let Some(Kind::Range(range)) = &record.kind
+            && let Some(Content::Data(data)) = range.content
+        {
+            slices.extend([data].into_iter().chain(range.previous));
+        }
+    }
+    let mut data = source
+        .read_data(std::mem::take(&mut page.chunks), &slices)
+        .await?
+        .into_iter();
+    let mut next_data = || data.next().expect("one for each slice");
+    let mut packer = PagePacker::new(chunk_bytes_max);
+    for record in std::mem::take(&mut page.records) {
+        match &record.kind {
+            Some(Kind::Range(range)) if matches!(range.content, Some(Content::Data(_))) => {
+                let data = next_data();
+                let previous = range.previous.map(|_| next_data());
+                packer.add_data(range.inode, range.offset, &data, previous.as_deref());
+            }
+            _ => packer.add_record(record),
+        }
+    }
+    let chunks;
+    (page.records, chunks) = packer.finish();
+    Ok(PackedPage { page, chunks })
+}
+
+/// Spaces out the sends of one transfer.
+pub struct RateLimiter {
+    bytes_per_second: Option<NonZeroU64>,
+    /// When the next bytes may be sent.
+    free_at: Mutex<Instant>,
+}
+
+impl RateLimiter {
+    /// `None` means unlimited.
+    #[must_use]
+    pub fn new(bytes_per_second: Option<NonZeroU64>) -> Self {
+        Self {
+            bytes_per_second,
+            free_at: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Waits until `bytes` may be sent.
+    pub async fn wait(&self, bytes: usize) {
+        let Some(rate) = self.bytes_per_second else {
+            return;
+        };
+        let start = {
+            let mut free_at = self.free_at.lock();
+            let start = Instant::now().max(*free_at);
+            *free_at = start + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
+            start
+        };
+        sleep_until(start).await;
+    }
+}
+
+/// The transfer of one snapshot to a cluster.
 #[derive(Clone, Debug)]
 pub struct StreamPlan {
-    /// The snapshot of the source that the target has.
-    pub base: Option<SnapshotId>,
-    /// The snapshot to send.
-    pub snapshot: SnapshotId,
     /// The subvolume of the target.
     pub target_subvolume: SubvolumeId,
     /// The request that begins the transfer.
@@ -86,6 +259,13 @@ pub struct StreamStats {
     pub names: u64,
     /// Bytes of file data and of records.
     pub bytes: u64,
+}
+
+impl AddAssign for StreamStats {
+    fn add_assign(&mut self, other: Self) {
+        self.names += other.names;
+        self.bytes += other.bytes;
+    }
 }
 
 /// Returns the id of the client's session, which it opens if necessary.
@@ -114,43 +294,49 @@ pub async fn begin(target: &Client, plan: &StreamPlan) -> Result<(), Error> {
 ///
 /// # Errors
 /// Data cannot be read or stored, or the target rejects a page.
-pub async fn send(
-    source: &Client,
+pub async fn send<S: StreamSource>(
+    source: &S,
     target: &Client,
     plan: &StreamPlan,
     mut cursor: Bytes,
     mut on_page: impl FnMut(StreamStats),
-) -> Result<(), SiteError> {
+) -> Result<(), SendError<S::Error>> {
     let mut sender = StreamSender {
-        source,
         target,
         plan,
-        session: target.meta().session().await.map_err(SiteError::Target)?,
+        session: target.meta().session().await.map_err(SendError::Target)?,
         records_max: PAGE_RECORDS_MAX,
-        link_free_at: Mutex::new(Instant::now()),
+        limiter: RateLimiter::new(plan.rate_limit),
     };
     loop {
-        match sender.send_from(&mut cursor, &mut on_page).await {
+        match sender.send_from(source, &mut cursor, &mut on_page).await {
             // The work of a record depends on how fragmented the target's file is.
-            Err(SiteError::Target(error))
+            Err(SendError::Target(error))
                 if error.code() == ErrorCode::TooLarge && sender.records_max > 1 =>
             {
                 sender.records_max = sender.records_max.div_ceil(8);
             }
-            result => return result,
+            Ok(StreamProgress::Partial) => {
+                sender.records_max = PAGE_RECORDS_MAX.min(8 * sender.records_max)
+            }
+            result => return result.map(drop),
         }
     }
 }
 
+/// Whether the last page has been applied.
+enum StreamProgress {
+    Partial,
+    Complete,
+}
+
 struct StreamSender<'a> {
-    source: &'a Client,
     target: &'a Client,
     plan: &'a StreamPlan,
     /// The session on the target, which pins the stored chunks.
     session: Arc<Session>,
     records_max: u32,
-    /// When the rate limit allows the next bytes.
-    link_free_at: Mutex<Instant>,
+    limiter: RateLimiter,
 }
 
 /// A page whose chunks are on the target.
@@ -161,19 +347,18 @@ struct StoredPage {
 }
 
 impl StreamSender<'_> {
-    /// Advances `cursor` with every page that is applied.
-    async fn send_from(
+    /// Advances `cursor` with every page that is applied. With a reduced page size, it stops after
+    /// [`SMALL_PAGES_MAX`] pages, so that a larger one can be tried again.
+    async fn send_from<S: StreamSource>(
         &self,
+        source: &S,
         cursor: &mut Bytes,
         on_page: &mut impl FnMut(StreamStats),
-    ) -> Result<(), SiteError> {
-        let mut clones = CloneDetector::new();
-        let pages = stream::try_unfold(Some(cursor.clone()), |cursor| self.read_page(cursor));
-        let pages = pages
-            .map_ok(|mut page| {
-                clones.replace_repeated_data(&mut page);
-                self.store_page(page)
-            })
+    ) -> Result<StreamProgress, SendError<S::Error>> {
+        let chunk_bytes_max = self.target.settings().chunk_size as usize;
+        let pages = read(source, cursor.clone(), self.records_max, chunk_bytes_max)
+            .map_err(SendError::Source)
+            .map_ok(|packed| async { self.store_page(packed).await.map_err(SendError::Target) })
             .try_buffered(PAGES_STORED_MAX);
         let (sender, mut receiver) = mpsc::channel(1);
         let store = async move {
@@ -183,55 +368,32 @@ impl StreamSender<'_> {
             {}
             Ok(())
         };
-        let apply = async {
+        let apply = async move {
+            let mut count = 0;
             while let Some(page) = receiver.recv().await {
+                if count == SMALL_PAGES_MAX && self.records_max < PAGE_RECORDS_MAX {
+                    return Ok(StreamProgress::Partial);
+                }
+                count += 1;
                 on_page(
                     self.apply_page(page, cursor)
                         .await
-                        .map_err(SiteError::Target)?,
+                        .map_err(SendError::Target)?,
                 );
             }
-            Ok(())
+            Ok(StreamProgress::Complete)
         };
-        tokio::try_join!(store, apply).map(drop)
+        tokio::try_join!(store, apply).map(|((), progress)| progress)
     }
 
-    /// Returns the page at `cursor` with the cursor of the next one; `None` after the last.
-    async fn read_page(
-        &self,
-        cursor: Option<Bytes>,
-    ) -> Result<Option<(v1::StreamPage, Option<Bytes>)>, SiteError> {
-        let Some(cursor) = cursor else {
-            return Ok(None);
-        };
-        let request = || v1::ReadStreamRequest {
-            base: self.plan.base.map_or(0, |base| base.0),
-            snapshot: self.plan.snapshot.0,
-            cursor: cursor.clone(),
-            records_max: self.records_max,
-        };
-        let read = async {
-            let meta = self.source.meta();
-            let operation = "read the snapshot stream";
-            let response = meta
-                .call(Route::Leader, Retry::UntilDeadline, operation, request)
-                .await?;
-            self.source.storage().update_from_wire(response.nodes)?;
-            response.page.ok_or(Error::MissingField { field: "page" })
-        };
-        let page = read.await.map_err(SiteError::Source)?;
-        let next = (!page.is_last).then(|| page.cursor.clone());
-        Ok(Some((page, next)))
-    }
-
-    async fn store_page(&self, mut page: v1::StreamPage) -> Result<StoredPage, SiteError> {
-        let chunks = self.repack(&mut page).await.map_err(SiteError::Source)?;
+    async fn store_page(&self, packed: PackedPage) -> Result<StoredPage, Error> {
+        let PackedPage { mut page, chunks } = packed;
         let upload_id = UploadId::generate(InodeId(self.plan.request.root));
         let pin = self.target.meta().sessions().pin(Pin::Upload(upload_id));
         let uploads = (0..)
             .zip(&chunks)
             .map(|(index, data)| self.store_chunk(upload_id, index, data));
-        let stored = try_join_all(uploads).await.map_err(SiteError::Target)?;
+        let stored = try_join_all(uploads).await?;
         page.chunks = stored.iter().map(Into::into).collect();
         Ok(StoredPage {
             page,
@@ -240,51 +402,13 @@ impl StreamSender<'_> {
         })
     }
 
-    /// Reads the data of a page, and returns the chunks to which its ranges refer afterwards.
-    async fn repack(&self, page: &mut v1::StreamPage) -> Result<Vec<Bytes>, Error> {
-        let chunks = std::mem::take(&mut page.chunks).into_iter();
-        let chunks = chunks.map(|chunk| ChunkRef::try_from(chunk).map(Arc::new));
-        let chunks = chunks.collect::<Result<Vec<_>, _>>()?;
-        let mut ranges = Vec::new();
-        for record in &page.records {
-            if let Some(Kind::Range(range)) = &record.kind
-                && let Some(Content::Data(data)) = range.content
-            {
-                for slice in [data].into_iter().chain(range.previous) {
-                    let chunk = chunks.get(slice.chunk as usize);
-                    ranges.push(ChunkRange {
-                        chunk: Arc::clone(chunk.ok_or(Error::MissingField { field: "chunks" })?),
-                        offset: slice.offset as usize,
-                        len: slice.length as usize,
-                    });
-                }
-            }
-        }
-        let mut data = self.source.reader().read_all(&ranges).await?.into_iter();
-        let mut next_data = || data.next().expect("one for each slice");
-        let mut packer = PagePacker::new(self.target.settings().chunk_size as usize);
-        for record in std::mem::take(&mut page.records) {
-            match &record.kind {
-                Some(Kind::Range(range)) if matches!(range.content, Some(Content::Data(_))) => {
-                    let data = next_data();
-                    let previous = range.previous.map(|_| next_data());
-                    packer.add_data(range.inode, range.offset, &data, previous.as_deref());
-                }
-                _ => packer.add_record(record),
-            }
-        }
-        let (records, chunks) = packer.finish();
-        page.records = records;
-        Ok(chunks)
-    }
-
     async fn store_chunk(
         &self,
         upload_id: UploadId,
         index: u64,
         data: &Bytes,
     ) -> Result<ChunkRef, Error> {
-        self.pace(data.len()).await;
+        self.limiter.wait(data.len()).await;
         // Only the target knows which ranges replace data, so it checks the quota with the page.
         let request = PlacementRequest {
             subvolume: self.plan.target_subvolume,
@@ -302,10 +426,7 @@ impl StreamSender<'_> {
         cursor: &mut Bytes,
     ) -> Result<StreamStats, Error> {
         failpoint::hit(Failpoint::MirrorPageStored);
-        let records = stored.page.records.iter();
-        let names = records
-            .filter(|record| matches!(record.kind, Some(Kind::Addition(_) | Kind::Removal(_))));
-        let names = names.count() as u64;
+        let names = stored.page.changed_names();
         let next_cursor = stored.page.cursor.clone();
         let request = v1::Receive {
             page: Some(stored.page),
@@ -313,7 +434,7 @@ impl StreamSender<'_> {
             ..self.plan.request.clone()
         };
         let request_bytes = request.encoded_len();
-        self.pace(request_bytes).await;
+        self.limiter.wait(request_bytes).await;
         let meta = self.target.meta();
         let op = Op::Receive(request);
         meta.mutate_in_session(&self.session, Retry::UntilDeadline, "apply the changes", op)
@@ -324,20 +445,6 @@ impl StreamSender<'_> {
             names,
             bytes: stored.data_bytes + request_bytes as u64,
         })
-    }
-
-    /// Waits until `bytes` may be sent.
-    async fn pace(&self, bytes: usize) {
-        let Some(rate) = self.plan.rate_limit else {
-            return;
-        };
-        let start = {
-            let mut free_at = self.link_free_at.lock();
-            let start = Instant::now().max(*free_at);
-            *free_at = start + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
-            start
-        };
-        sleep_until(start).await;
     }
 }
 

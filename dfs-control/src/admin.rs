@@ -211,7 +211,7 @@ impl AdminClient {
             .await
     }
 
-    /// Lists the sources and targets of mirrors, sorted by id.
+    /// Lists the sources of mirrors and backups, and the targets, sorted by id.
     ///
     /// # Errors
     /// The deadline expired.
@@ -223,17 +223,20 @@ impl AdminClient {
         self.list_matching(request).await
     }
 
-    /// Changes the mirror from or to a subvolume. Returns whether a promotion continues.
+    /// Changes the mirror from or to a subvolume, or its backup to `repository` unless that is empty.
+    /// Returns whether a promotion continues.
     ///
     /// # Errors
     /// The change does not apply to the subvolume, or the deadline expired.
     pub async fn change_mirror(
         &self,
         subvolume: SubvolumeId,
+        repository: &str,
         change: v1::change_mirror_request::Change,
     ) -> Result<bool, Error> {
         let request = v1::ChangeMirrorRequest {
             subvolume: subvolume.0,
+            repository: repository.to_owned(),
             change: Some(change),
         };
         Ok(self.send(request).await?.is_busy)

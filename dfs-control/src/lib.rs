@@ -7,7 +7,6 @@
 
 pub mod config;
 pub mod fsck;
-pub mod mirror;
 pub mod mount_control;
 pub mod mount_socket;
 pub mod restore;

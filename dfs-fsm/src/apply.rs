@@ -298,7 +298,11 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::Backup(change) => backup::apply(state, now_ns, *change),
         Command::Subvolume(change) => subvolume_change::apply(state, now_ns, change),
         Command::Erasure(change) => erasure::apply(state, change),
-        Command::Mirror { subvolume, change } => mirror::apply(state, now_ns, *subvolume, change),
+        Command::Mirror {
+            subvolume,
+            repository,
+            change,
+        } => mirror::apply(state, now_ns, *subvolume, repository, change),
     }
 }
 

@@ -235,7 +235,12 @@ impl From<&Command> for v1::LogCommand {
                 write_quorum: *write_quorum,
             }),
             Command::Security(change) => change.into(),
-            Command::Mirror { subvolume, change } => Kind::Mirror(v1::ChangeMirrorRequest {
+            Command::Mirror {
+                subvolume,
+                repository,
+                change,
+            } => Kind::Mirror(v1::ChangeMirrorRequest {
+                repository: repository.clone(),
                 subvolume: subvolume.0,
                 change: Some(change.clone()),
             }),
@@ -394,6 +399,7 @@ impl TryFrom<v1::LogCommand> for Command {
             Kind::UpdateReferences(_) => Self::UpdateReferences,
             Kind::Mirror(request) => Self::Mirror {
                 subvolume: SubvolumeId(request.subvolume),
+                repository: request.repository,
                 change: request
                     .change
                     .ok_or_else(|| invalid("unknown mirror change"))?,

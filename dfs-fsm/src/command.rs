@@ -267,6 +267,8 @@ pub enum Command {
     Mirror {
         /// The source or the target.
         subvolume: SubvolumeId,
+        /// Selects a backup instead of the mirror from the subvolume, unless it is empty.
+        repository: String,
         /// The leader proposes `Advance` while the target [is busy](v1::MirrorTarget::is_busy).
         change: v1::change_mirror_request::Change,
     },
@@ -560,7 +562,7 @@ pub enum FsOp {
     /// Returns [`CommandReply::BatchApplied`].
     Batch(ChangeBatch),
     /// Begins a transfer to the target of a mirror, or applies its next page. It is the only
-    /// operation of the role `mirror`, and no other role has it.
+    /// operation of the role `mirror`, and otherwise only for administrators.
     Receive(Box<ReceivedPage>),
 }
 

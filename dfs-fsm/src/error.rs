@@ -296,7 +296,7 @@ pub enum ApplyError {
 
     #[error("cannot modify {path}: it is the target of a mirror; see `dfsctl mirror promote`")]
     ReadOnlyMirror { path: String },
-    #[error("mirror {path}: {source}")]
+    #[error("{path}: {source}")]
     Mirror { path: String, source: MirrorError },
     #[error("cannot use the snapshot stream: {reason}")]
     InvalidStream { reason: String },
@@ -306,11 +306,10 @@ pub enum ApplyError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum MirrorError {
-    #[error("the directory is not the source of a mirror; see `dfsctl mirror list`")]
+    #[error("it has no such mirror or backup; see `dfsctl mirror list` and `dfsctl backup status`")]
     NotSource,
     #[error(
-        "the directory is not a target, or was promoted; to fail back, run `dfsctl mirror reverse` \
-         on the former source"
+        "there is no target at this path; if it was renamed, give the source a token for the new path"
     )]
     NotTarget,
     #[error("another process is running the transfer, or its settings have changed")]
@@ -336,7 +335,11 @@ pub enum MirrorError {
     Receiving,
     #[error("snapshot {name:?} is needed for the next transfer or is published")]
     SnapshotHeld { name: String },
-    #[error("run `dfsctl mirror remove` or `dfsctl mirror promote` first")]
+    #[error("a directory can be backed up to {limit} repositories; see `dfsctl backup remove`")]
+    TooManyBackups { limit: usize },
+    #[error("the URL of a repository can have at most {limit} bytes")]
+    InvalidUrl { limit: usize },
+    #[error("run `dfsctl mirror remove`, `dfsctl mirror promote` or `dfsctl backup remove` first")]
     InUse,
 }
 
@@ -345,7 +348,10 @@ impl MirrorError {
         match self {
             Self::NotSource | Self::NotTarget => ErrorCode::NotFound,
             Self::Claimed | Self::Moved => ErrorCode::PreconditionFailed,
-            Self::InvalidSettings | Self::InvalidRetention { .. } => ErrorCode::InvalidArgument,
+            Self::InvalidSettings
+            | Self::InvalidRetention { .. }
+            | Self::TooManyBackups { .. }
+            | Self::InvalidUrl { .. } => ErrorCode::InvalidArgument,
             Self::NotEmpty => ErrorCode::NotEmpty,
             Self::NestedSubvolume { .. }
             | Self::NoCommonSnapshot

@@ -766,30 +766,34 @@ impl MetaState {
         StreamReader::new(&self.core, subvolume, base, Some(snapshot), limits).read(cursor)
     }
 
-    /// The subvolumes that are the source or the target of a mirror, sorted by id.
+    /// The subvolumes that are the source of a mirror or a backup, or a target, sorted by id.
     pub fn mirrored_subvolumes(&self) -> impl Iterator<Item = &Subvolume> {
         let mirrors = self.core.mirrors();
         let has_mirrors = mirrors.roots().next().is_some();
         let subvolumes = has_mirrors.then(|| self.subvolumes()).into_iter().flatten();
-        subvolumes.filter(|subvolume| {
-            mirrors.source(subvolume.root).is_some() || mirrors.target(subvolume.root).is_some()
-        })
+        subvolumes.filter(|subvolume| mirrors.contains(subvolume.root))
     }
 
     /// The roles of a subvolume in mirrors at the cluster time `now_ns`; `None` if it has none.
     #[must_use]
     pub fn mirror_status(&self, subvolume: &Subvolume, now_ns: i64) -> Option<v1::MirrorStatus> {
-        let source = self.core.mirrors().source(subvolume.root);
-        let source = source.map(|source| v1::MirrorSource {
-            owner: mirror::owner_of(&self.core, source).map_or(0, |session| session.0),
-            ..source.clone()
-        });
-        let target = self.mirror_target(subvolume).cloned();
-        (source.is_some() || target.is_some()).then_some(v1::MirrorStatus {
-            source,
-            target,
+        let mirrors = self.core.mirrors();
+        let mut status = v1::MirrorStatus {
+            target: self.mirror_target(subvolume).cloned(),
             now_ns,
-        })
+            ..v1::MirrorStatus::default()
+        };
+        for (repository, source) in mirrors.sources(subvolume.root) {
+            let source = v1::MirrorSource {
+                owner: mirror::owner_of(&self.core, source).map_or(0, |session| session.0),
+                ..source.clone()
+            };
+            match repository {
+                [] => status.source = Some(source),
+                _ => status.backups.push(source),
+            }
+        }
+        mirrors.contains(subvolume.root).then_some(status)
     }
 
     /// The record of the mirror to a subvolume.
@@ -798,10 +802,15 @@ impl MetaState {
         self.core.mirrors().target(subvolume.root)
     }
 
-    /// The credentials with which the mirror from a subvolume reaches its target.
+    /// The credentials with which the mirror from a subvolume reaches its target, or a backup its
+    /// `repository`.
     #[must_use]
-    pub fn mirror_credentials(&self, subvolume: &Subvolume) -> Option<&v1::MirrorCredentials> {
-        self.core.mirrors().credentials(subvolume.root)
+    pub fn mirror_credentials(
+        &self,
+        subvolume: &Subvolume,
+        repository: &str,
+    ) -> Option<&v1::MirrorCredentials> {
+        self.core.mirrors().credentials(subvolume.root, repository)
     }
 
     /// What a source needs to know about the target at `root`; `None` if there is none.

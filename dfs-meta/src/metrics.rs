@@ -61,13 +61,21 @@ fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     raft.read_local(|state| {
         for subvolume in state.mirrored_subvolumes() {
             let status = state.mirror_status(subvolume, now_ns).unwrap_or_default();
-            for (side, progress) in [
-                ("source", status.source_progress()),
-                ("target", status.target_progress()),
-            ] {
+            let sources = status.sources().map(|(repository, source)| {
+                let side = if repository.is_empty() {
+                    "source"
+                } else {
+                    "backup"
+                };
+                (side, repository, source.progress)
+            });
+            for (side, repository, progress) in
+                sources.chain([("target", "", status.target_progress())])
+            {
                 let labels = [
                     ("subvolume", subvolume.id.to_string()),
                     ("side", side.to_owned()),
+                    ("repository", repository.replace(['"', '\\', '\n'], "_")),
                 ];
                 sides.extend(progress.map(|progress| (labels, progress)));
             }
@@ -75,14 +83,14 @@ fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     });
     collector.gauges(
         "dfs_mirror_age_seconds",
-        "Age of the last complete snapshot of a mirror, or of the mirror if it has none",
+        "Age of the last complete snapshot of a mirror or backup, or of its record if it has none",
         sides
             .iter()
             .map(|(labels, progress)| (labels.clone(), progress.age_ns(now_ns) as f64 / 1e9)),
     );
     collector.gauges(
         "dfs_mirror_overdue",
-        "1 if the next snapshot of a mirror is overdue",
+        "1 if the next snapshot of a mirror or backup is overdue",
         sides
             .iter()
             .map(|(labels, progress)| (labels.clone(), u64::from(progress.is_overdue(now_ns)))),

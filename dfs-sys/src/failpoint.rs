@@ -142,6 +142,14 @@ pub enum Failpoint {
     MirrorPageApplied,
     /// Mirror worker: the target has published the snapshot, but the source has not recorded that.
     MirrorPublished,
+    /// Backup: the packs of a checkpoint are stored, but the index does not refer to them.
+    BackupPacksStored,
+    /// Backup: the index has a checkpoint, but the next page is not written, or the run has not ended.
+    BackupCheckpointed,
+    /// Prune: the index has changed or packs were rewritten, but the unused packs are not deleted.
+    PruneAdvanced,
+    /// Restore of a part of a backup: it is complete in its temporary directory, but has not been moved.
+    RestoreStaged,
     /// Metadata leader: orphan chunks are scheduled for deletion, but no node has a delete command.
     OrphanDeleteScheduled,
     /// Metadata leader: a lease of inode numbers is committed, but the client has no response.

@@ -9,8 +9,8 @@ use dfs_daemon::manual::Shell;
 
 use crate::{
     cmd::{
-        bench, ca, clients, clone, console, credential, dev, doctor, erasure, events, explain, fs,
-        fsck, meta, mirror, mount, namespace, node,
+        backup, bench, ca, clients, clone, console, credential, dev, doctor, erasure, events,
+        explain, fs, fsck, meta, mirror, mount, namespace, node,
         policy::{self, PolicyCommand},
         quota::{self, QuotaCommand},
         rebalance,
@@ -157,7 +157,16 @@ pub enum Command {
         "dfsctl mirror create /data --to dfs1-...",
     ])]
     Mirror(mirror::MirrorArgs),
-    /// Run the scheduled transfers of all mirrors
+    /// Keep encrypted backups of a directory on a disk or in an S3 bucket
+    ///
+    /// A repository and its key suffice to restore. For s3://, the variables AWS_ACCESS_KEY_ID,
+    /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL select the server.
+    #[command(after_help = examples![
+        "dfsctl backup create /data --to s3://backups/data --key data.key",
+        "dfsctl backup restore s3://backups/data --key data.key --to /data",
+    ])]
+    Backup(backup::BackupArgs),
+    /// Run the scheduled transfers of all mirrors and backups
     ///
     /// Runs until it is stopped, and needs the role admin. Its state is in the cluster, so several
     /// workers can run, and take over from each other.
@@ -435,6 +444,7 @@ impl Command {
                 SubvolumeCommand::List => vec![],
             },
             Self::Mirror(args) => args.command.path_mut().into_iter().collect(),
+            Self::Backup(args) => args.command.path_mut().into_iter().collect(),
             Self::Du(args) => vec![&mut args.path],
             Self::Fsck(args) => vec![&mut args.path],
             Self::Explain(args) => unless_id::<ChunkId>(&mut args.path).into_iter().collect(),

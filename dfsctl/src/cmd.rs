@@ -1,5 +1,6 @@
 //! The commands, one module for each group.
 
+pub mod backup;
 pub mod bench;
 pub mod ca;
 pub mod clients;
@@ -76,6 +77,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Policy(args) => policy::run(&context, &args),
         Command::Subvolume(args) => subvolume::run(&context, &args),
         Command::Mirror(args) => mirror::run(&context, &args),
+        Command::Backup(args) => backup::run(&context, &args),
         Command::Worker => mirror::run_worker(&context),
         Command::Status => cluster::status(&context),
         Command::Top(args) => top::run(&context, &args),

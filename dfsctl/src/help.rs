@@ -30,7 +30,11 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Transfer", &["upload, download", "list, delete"]),
     (
         "Directories",
-        &["snapshot, subvolume", "quota, policy", "mirror, worker"],
+        &[
+            "snapshot, subvolume",
+            "quota, policy",
+            "mirror, backup, worker",
+        ],
     ),
     (
         "Monitoring",
@@ -71,8 +75,8 @@ const SHARED_SUMMARIES: &[(&str, &str)] = &[
         "Take and restore snapshots, manage their directories",
     ),
     (
-        "mirror, worker",
-        "Copy directories to another cluster, run the transfers",
+        "mirror, backup, worker",
+        "Copy directories to another cluster or a bucket",
     ),
     ("status, top", "Show cluster health, or the live load"),
     (

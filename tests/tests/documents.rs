@@ -437,6 +437,7 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
         "dfs-meta/src",
         "dfs-s3/src",
         "dfs-storage/src",
+        "dfs-transfer/src",
         "dfsctl/src",
     ])?;
     let tests = read(&[

@@ -157,7 +157,7 @@ s3:
   priorityClassName: ""
   podAnnotations: {}
 
-# Runs the scheduled transfers of mirrors. Enable it in a cluster that is a source. One replica takes over from another.
+# Runs the scheduled mirrors and backups. Enable it in a cluster that has any. One replica takes over from another.
 worker:
   enabled: false
   replicas: 1

@@ -237,14 +237,15 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 hold_s: 30,
             });
         }),
-        (Code::MirrorOverdue, "/data", |r| {
-            let target = v1::MirrorTarget::default();
+        (Code::TransferOverdue, "/data", |r| {
+            let mut target = v1::MirrorTarget::default();
+            target.progress.get_or_insert_default().interval_s = 60;
             r.status.overdue_mirrors = vec![v1::SubvolumeInfo {
                 path: "/data".into(),
                 mirror: Some(v1::MirrorStatus {
-                    source: None,
                     target: Some(target),
-                    now_ns: 301_000_000_000,
+                    now_ns: 361_000_000_000,
+                    ..v1::MirrorStatus::default()
                 }),
                 ..v1::SubvolumeInfo::default()
             }];

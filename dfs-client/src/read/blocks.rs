@@ -230,6 +230,10 @@ impl ChunkReader {
     ///
     /// # Errors
     /// As [`Self::read`].
+    #[cfg_attr(
+        not(feature = "snapshot-stream"),
+        allow(dead_code, reason = "only that feature uses it")
+    )]
     pub(crate) async fn read_all(&self, ranges: &[ChunkRange]) -> Result<Vec<Bytes>, Error> {
         let is_small = |range: &&ChunkRange| range.len <= CACHED_RANGE_BLOCKS_MAX * BLOCK_BYTES;
         let small: Vec<ChunkRange> = ranges.iter().filter(is_small).map(aligned).collect();

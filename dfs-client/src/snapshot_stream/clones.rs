@@ -5,7 +5,6 @@
 
 use std::{collections::HashMap, num::NonZeroUsize, sync::Arc};
 
-use dfs_common::ChunkId;
 use dfs_proto::v1::{self, stream_range::Content, stream_record::Kind};
 use lru::LruCache;
 
@@ -26,7 +25,8 @@ struct SentSlice {
 
 /// Remembers where the shared chunks of a stream have been written.
 pub(super) struct CloneDetector {
-    sent: LruCache<ChunkId, SentSlice>,
+    /// By the id of the chunk.
+    sent: LruCache<Box<[u8]>, SentSlice>,
 }
 
 impl CloneDetector {
@@ -48,10 +48,10 @@ impl CloneDetector {
                 continue;
             };
             let chunk = page.chunks.get(slice.chunk as usize);
-            let Some(id) = chunk.and_then(|chunk| ChunkId::from_slice(&chunk.chunk_id)) else {
+            let Some(id) = chunk.map(|chunk| &chunk.chunk_id[..]) else {
                 continue;
             };
-            if let Some(sent) = self.sent.get(&id)
+            if let Some(sent) = self.sent.get(id)
                 && let Some(skipped) = slice.offset.checked_sub(sent.slice.offset)
                 && u64::from(skipped) + u64::from(slice.length) <= u64::from(sent.slice.length)
             {
@@ -72,7 +72,7 @@ impl CloneDetector {
                     offset: range.offset,
                     slice,
                 };
-                self.sent.put(id, sent);
+                self.sent.put(id.into(), sent);
             }
         }
     }

@@ -55,7 +55,7 @@ fn check_directory(dir: &Path) {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             check_directory(&path);
-        } else {
+        } else if !path.ends_with("snapshot_stream.rs") {
             let found = violations(&fs::read_to_string(&path).expect("a source file"));
             assert!(found.is_empty(), "{}: {found:#?}", path.display());
         }
@@ -74,6 +74,9 @@ fn public_api_has_no_wire_or_command_line_types() {
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     check_directory(&root.join("src"));
+    // The SDK does not have the one module that is exempt.
+    let modules = fs::read_to_string(root.join("src/lib.rs")).expect("a source file");
+    assert!(modules.contains("#[cfg(feature = \"snapshot-stream\")]\npub mod snapshot_stream;"));
     let manifest = fs::read_to_string(root.join("Cargo.toml")).expect("the manifest");
     assert!(!manifest.contains("clap"));
 }

@@ -416,6 +416,7 @@ fn commands() -> Vec<Command> {
     commands.extend(erasure_changes.map(Command::Erasure));
     commands.push(Command::Mirror {
         subvolume: SubvolumeId(4),
+        repository: "s3://bucket".into(),
         change: v1::change_mirror_request::Change::Claim(3),
     });
     commands.extend(subvolume_changes().into_iter().map(Command::Subvolume));

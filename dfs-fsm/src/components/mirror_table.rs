@@ -10,17 +10,20 @@ use crate::kv::{TableId, TableSchema, Tables, protobuf_record};
 
 protobuf_record!(MirrorSource, MirrorCredentials, MirrorTarget);
 
-const SOURCES: TableSchema<InodeId, Arc<MirrorSource>> = TableSchema::new(TableId::MirrorSources);
-const CREDENTIALS: TableSchema<InodeId, Arc<MirrorCredentials>> =
+/// The root of a subvolume, and the URL of a backup or nothing for its mirror.
+type SourceKey = (InodeId, Vec<u8>);
+
+const SOURCES: TableSchema<SourceKey, Arc<MirrorSource>> = TableSchema::new(TableId::MirrorSources);
+const CREDENTIALS: TableSchema<SourceKey, Arc<MirrorCredentials>> =
     TableSchema::new(TableId::MirrorCredentials);
 const TARGETS: TableSchema<InodeId, Arc<MirrorTarget>> = TableSchema::new(TableId::MirrorTargets);
 
-/// All mirrors, by the root of their subvolume. It checks no rules; the operations do.
+/// All mirrors and backups, by the root of their subvolume. It checks no rules; the operations do.
 #[derive(Clone, Debug)]
 pub(crate) struct MirrorTable {
-    sources: OrdMap<InodeId, Arc<MirrorSource>>,
+    sources: OrdMap<SourceKey, Arc<MirrorSource>>,
     /// Has the same keys as `sources`.
-    credentials: OrdMap<InodeId, Arc<MirrorCredentials>>,
+    credentials: OrdMap<SourceKey, Arc<MirrorCredentials>>,
     targets: OrdMap<InodeId, Arc<MirrorTarget>>,
 }
 
@@ -44,15 +47,16 @@ impl MirrorTable {
         tables.save_map(TARGETS, &saved.targets, &self.targets);
     }
 
-    /// The roots of all sources and targets. One that is both is listed twice.
+    /// The roots of all sources and targets. A root is listed once for each record.
     pub(crate) fn roots(&self) -> impl Iterator<Item = InodeId> {
-        self.sources.keys().chain(self.targets.keys()).copied()
+        let sources = self.sources.keys().map(|(root, _)| root);
+        sources.chain(self.targets.keys()).copied()
     }
 
     /// The snapshots that the mirrors of a subvolume need.
     pub(crate) fn held_snapshots(&self, root: InodeId) -> Vec<SnapshotId> {
         let mut ids = Vec::new();
-        if let Some(source) = self.source(root) {
+        for (_, source) in self.sources(root) {
             ids.extend([source.base, source.pending]);
         }
         if let Some(target) = self.target(root) {
@@ -65,25 +69,53 @@ impl MirrorTable {
         ids.into_iter().filter_map(optional_snapshot).collect()
     }
 
-    pub(crate) fn source(&self, root: InodeId) -> Option<&MirrorSource> {
-        self.sources.get(&root).map(AsRef::as_ref)
+    /// Whether a subvolume has any record.
+    pub(crate) fn contains(&self, root: InodeId) -> bool {
+        self.sources(root).next().is_some() || self.targets.contains_key(&root)
     }
 
-    pub(crate) fn credentials(&self, root: InodeId) -> Option<&MirrorCredentials> {
-        self.credentials.get(&root).map(AsRef::as_ref)
+    /// The mirror from a subvolume with an empty key, and then its backups with their URLs.
+    pub(crate) fn sources(&self, root: InodeId) -> impl Iterator<Item = (&[u8], &MirrorSource)> {
+        let sources = self.sources.range((root, Vec::new())..);
+        let own = sources.take_while(move |((other, _), _)| *other == root);
+        own.map(|((_, repository), source)| (&repository[..], source.as_ref()))
     }
 
-    pub(crate) fn put_source(&mut self, root: InodeId, source: MirrorSource) {
-        self.sources.insert(root, Arc::new(source));
+    pub(crate) fn source(&self, root: InodeId, repository: &str) -> Option<&MirrorSource> {
+        self.sources
+            .get(&(root, repository.into()))
+            .map(AsRef::as_ref)
     }
 
-    pub(crate) fn put_credentials(&mut self, root: InodeId, credentials: MirrorCredentials) {
-        self.credentials.insert(root, Arc::new(credentials));
+    pub(crate) fn credentials(
+        &self,
+        root: InodeId,
+        repository: &str,
+    ) -> Option<&MirrorCredentials> {
+        self.credentials
+            .get(&(root, repository.into()))
+            .map(AsRef::as_ref)
     }
 
-    pub(crate) fn remove_source(&mut self, root: InodeId) {
-        self.sources.remove(&root);
-        self.credentials.remove(&root);
+    pub(crate) fn put_source(&mut self, root: InodeId, repository: &str, source: MirrorSource) {
+        self.sources
+            .insert((root, repository.into()), Arc::new(source));
+    }
+
+    pub(crate) fn put_credentials(
+        &mut self,
+        root: InodeId,
+        repository: &str,
+        credentials: MirrorCredentials,
+    ) {
+        self.credentials
+            .insert((root, repository.into()), Arc::new(credentials));
+    }
+
+    pub(crate) fn remove_source(&mut self, root: InodeId, repository: &str) {
+        let key = (root, repository.into());
+        self.sources.remove(&key);
+        self.credentials.remove(&key);
     }
 
     pub(crate) fn has_targets(&self) -> bool {

@@ -1,9 +1,9 @@
-//! Applies [`Command::Mirror`](crate::Command::Mirror), and keeps the record of a mirror's source.
+//! Applies [`Command::Mirror`](crate::Command::Mirror), and keeps the records of sources.
 //!
 //! A worker claims a source with its session, takes a snapshot, sends it, and records its arrival. The
 //! claim only prevents duplicate work: the target accepts each page once, whoever sends it.
 
-use dfs_common::{SessionId, SnapshotId, SubvolumeId};
+use dfs_common::{InodeId, SessionId, SnapshotId, SubvolumeId};
 use dfs_proto::v1::{
     self,
     change_mirror_request::{Change, Complete, Release, SetSource, TakeSnapshot},
@@ -17,7 +17,7 @@ use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
     error::{ApplyError, MirrorError},
-    records::{NewSnapshot, SnapshotOrigin, Subvolume},
+    records::{NewSnapshot, SnapshotOrigin},
 };
 
 const SECOND_NS: i64 = 1_000_000_000;
@@ -27,30 +27,38 @@ const RETRY_DELAY_NS: i64 = 30 * SECOND_NS;
 const PAUSE_MIN_NS: i64 = SECOND_NS;
 /// A recorded error is truncated to this many characters.
 const ERROR_CHARS_MAX: usize = 1024;
+/// Maximum number of repositories of one subvolume.
+const BACKUPS_MAX: usize = 8;
+/// Maximum length of the URL of a repository in bytes.
+const URL_BYTES_MAX: usize = 512;
 
 pub(crate) fn apply(
     state: &mut CoreState,
     now_ns: i64,
     id: SubvolumeId,
+    repository: &str,
     change: &Change,
 ) -> ApplyResult {
     let subvolume = subvolume_change::converted(state, id)?.clone();
     let root = subvolume.root;
+    let mut source = SourceUpdate {
+        state,
+        now_ns,
+        subvolume: id,
+        root,
+        repository,
+    };
     match change {
         Change::SetTarget(settings) => mirror_target::create(state, now_ns, &subvolume, settings)?,
         Change::Promote(_) => mirror_target::promote(state, root),
         Change::Advance(_) => mirror_target::advance(state, now_ns, root)?,
-        Change::SetSource(settings) => set_source(state, now_ns, &subvolume, settings)?,
-        Change::RemoveSource(_) => state.mirrors_mut().remove_source(root),
-        Change::SetPaused(is_paused) => {
-            let mut source = source_of(state, &subvolume)?;
-            source.is_paused = *is_paused;
-            state.mirrors_mut().put_source(root, source);
-        }
-        Change::Claim(session) => claim(state, &subvolume, *session)?,
-        Change::TakeSnapshot(request) => take_snapshot(state, now_ns, &subvolume, request)?,
-        Change::Complete(request) => complete(state, now_ns, &subvolume, request)?,
-        Change::Release(request) => release(state, now_ns, &subvolume, request),
+        Change::SetSource(settings) => source.configure(settings)?,
+        Change::RemoveSource(_) => source.remove()?,
+        Change::SetPaused(is_paused) => source.set_paused(*is_paused)?,
+        Change::Claim(session) => source.claim(*session)?,
+        Change::TakeSnapshot(request) => source.take_snapshot(request)?,
+        Change::Complete(request) => source.complete(request)?,
+        Change::Release(request) => source.release(request),
     }
     Ok(CommandReply::Done)
 }
@@ -61,154 +69,223 @@ pub(crate) fn owner_of(state: &CoreState, source: &v1::MirrorSource) -> Option<S
     state.cluster().sessions().get(session).map(|_| session)
 }
 
-fn source_of(state: &CoreState, subvolume: &Subvolume) -> Result<v1::MirrorSource, ApplyError> {
-    let source = state.mirrors().source(subvolume.root).cloned();
-    source.ok_or_else(|| mirror_error(state, subvolume.root, MirrorError::NotSource))
-}
-
-fn claimed_source(
-    state: &CoreState,
-    subvolume: &Subvolume,
-    session: u64,
-) -> Result<v1::MirrorSource, ApplyError> {
-    let source = source_of(state, subvolume)?;
-    if source.owner != session {
-        return Err(mirror_error(state, subvolume.root, MirrorError::Claimed));
-    }
-    Ok(source)
-}
-
-fn set_source(
-    state: &mut CoreState,
+/// A change of the record of one mirror or backup.
+struct SourceUpdate<'a> {
+    state: &'a mut CoreState,
     now_ns: i64,
-    subvolume: &Subvolume,
-    settings: &SetSource,
-) -> Result<(), ApplyError> {
-    let root = subvolume.root;
-    let Some(credentials) = settings
-        .credentials
-        .clone()
-        .filter(|_| settings.interval_s > 0)
-    else {
-        return Err(mirror_error(state, root, MirrorError::InvalidSettings));
-    };
-    let mut source = state.mirrors().source(root).cloned().unwrap_or_else(|| {
-        // After a promotion or an earlier mirror, the target probably has this snapshot.
-        let mut snapshots = state.subvolumes().snapshots(subvolume.id).rev();
-        let base = snapshots
-            .find(|snapshot| snapshot.origin != SnapshotOrigin::Local && snapshot.is_listed());
-        v1::MirrorSource {
-            base: base.map_or(0, |snapshot| snapshot.id.0),
-            ..v1::MirrorSource::default()
+    subvolume: SubvolumeId,
+    root: InodeId,
+    /// Empty for the mirror.
+    repository: &'a str,
+}
+
+impl SourceUpdate<'_> {
+    fn is_backup(&self) -> bool {
+        !self.repository.is_empty()
+    }
+
+    fn error(&self, source: MirrorError) -> ApplyError {
+        mirror_error(self.state, self.root, source)
+    }
+
+    fn load(&self) -> Result<v1::MirrorSource, ApplyError> {
+        let source = self
+            .state
+            .mirrors()
+            .source(self.root, self.repository)
+            .cloned();
+        source.ok_or_else(|| self.error(MirrorError::NotSource))
+    }
+
+    fn load_claimed(&self, session: u64) -> Result<v1::MirrorSource, ApplyError> {
+        let source = self.load()?;
+        if source.owner != session {
+            return Err(self.error(MirrorError::Claimed));
         }
-    });
-    if source.destination != settings.destination {
-        source.destination.clone_from(&settings.destination);
-        source.progress = Some(v1::MirrorProgress {
-            created_ns: now_ns,
-            ..v1::MirrorProgress::default()
-        });
+        Ok(source)
     }
-    source.progress.get_or_insert_default().interval_s = settings.interval_s;
-    source.rate_limit = settings.rate_limit;
-    source.next_run_ns = now_ns;
-    // A running transfer has the old settings, and must not write back the old credentials.
-    source.owner = 0;
-    state.mirrors_mut().put_source(root, source);
-    state.mirrors_mut().put_credentials(root, credentials);
-    Ok(())
-}
 
-fn claim(state: &mut CoreState, subvolume: &Subvolume, session: u64) -> Result<(), ApplyError> {
-    let mut source = source_of(state, subvolume)?;
-    if owner_of(state, &source).is_some_and(|owner| owner.0 != session) {
-        return Err(mirror_error(state, subvolume.root, MirrorError::Claimed));
-    }
-    source.owner = session;
-    state.mirrors_mut().put_source(subvolume.root, source);
-    Ok(())
-}
-
-fn take_snapshot(
-    state: &mut CoreState,
-    now_ns: i64,
-    subvolume: &Subvolume,
-    request: &TakeSnapshot,
-) -> Result<(), ApplyError> {
-    let mut source = claimed_source(state, subvolume, request.session)?;
-    let new = NewSnapshot {
-        name: &request.name,
-        created_ns: now_ns,
-        period: None,
-        token: request.token,
-        origin: SnapshotOrigin::Sent,
-    };
-    let snapshot = subvolume_change::create_snapshot(state, now_ns, subvolume.id, &new)?.0;
-    // A delayed duplicate may find its snapshot replaced or complete.
-    if snapshot <= source.pending.max(source.base) {
-        return Ok(());
-    }
-    let abandoned = std::mem::replace(&mut source.pending, snapshot);
-    state.mirrors_mut().put_source(subvolume.root, source);
-    delete_sent(state, now_ns, subvolume, abandoned)
-}
-
-fn complete(
-    state: &mut CoreState,
-    now_ns: i64,
-    subvolume: &Subvolume,
-    request: &Complete,
-) -> Result<(), ApplyError> {
-    let mut source = claimed_source(state, subvolume, request.session)?;
-    let pending = state.subvolumes().snapshot(SnapshotId(source.pending));
-    let Some(pending) = pending.filter(|pending| pending.id.0 == request.snapshot) else {
-        return Ok(());
-    };
-    source.progress.get_or_insert_default().complete_ns = pending.created_ns;
-    source.sent_bytes = request.sent_bytes;
-    let previous = std::mem::replace(&mut source.base, std::mem::take(&mut source.pending));
-    state.mirrors_mut().put_source(subvolume.root, source);
-    delete_sent(state, now_ns, subvolume, previous)
-}
-
-/// Deletes a snapshot if a source has taken it, and no mirror needs it.
-fn delete_sent(
-    state: &mut CoreState,
-    now_ns: i64,
-    subvolume: &Subvolume,
-    snapshot: u32,
-) -> Result<(), ApplyError> {
-    let id = SnapshotId(snapshot);
-    let origin = state
-        .subvolumes()
-        .snapshot(id)
-        .map(|snapshot| snapshot.origin);
-    if origin == Some(SnapshotOrigin::Sent)
-        && !state.mirrors().held_snapshots(subvolume.root).contains(&id)
-    {
-        subvolume_change::delete_snapshot(state, now_ns, id)?;
-    }
-    Ok(())
-}
-
-fn release(state: &mut CoreState, now_ns: i64, subvolume: &Subvolume, request: &Release) {
-    let Ok(mut source) = claimed_source(state, subvolume, request.session) else {
-        return;
-    };
-    source.owner = 0;
-    source.error = request.error.chars().take(ERROR_CHARS_MAX).collect();
-    let progress = source.progress.unwrap_or_default();
-    let interval_ns = i64::from(progress.interval_s) * SECOND_NS;
-    source.next_run_ns = if source.error.is_empty() && source.pending == 0 {
-        let due_ns = progress.complete_ns.saturating_add(interval_ns);
-        due_ns.max(now_ns.saturating_add(PAUSE_MIN_NS))
-    } else {
-        now_ns.saturating_add(interval_ns.min(RETRY_DELAY_NS))
-    };
-    state.mirrors_mut().put_source(subvolume.root, source);
-    if let Some(credentials) = request.credentials.clone() {
-        state
+    fn store(&mut self, source: v1::MirrorSource) {
+        self.state
             .mirrors_mut()
-            .put_credentials(subvolume.root, credentials);
+            .put_source(self.root, self.repository, source);
+    }
+
+    fn store_credentials(&mut self, credentials: v1::MirrorCredentials) {
+        self.state
+            .mirrors_mut()
+            .put_credentials(self.root, self.repository, credentials);
+    }
+
+    fn create(&self) -> Result<v1::MirrorSource, ApplyError> {
+        if !self.is_backup() {
+            // After a promotion or an earlier mirror, the target probably has this snapshot.
+            let mut snapshots = self.state.subvolumes().snapshots(self.subvolume).rev();
+            let base = snapshots
+                .find(|snapshot| snapshot.origin != SnapshotOrigin::Local && snapshot.is_listed());
+            return Ok(v1::MirrorSource {
+                base: base.map_or(0, |snapshot| snapshot.id.0),
+                ..v1::MirrorSource::default()
+            });
+        }
+        let sources = self.state.mirrors().sources(self.root);
+        if sources.filter(|(url, _)| !url.is_empty()).count() >= BACKUPS_MAX {
+            return Err(self.error(MirrorError::TooManyBackups { limit: BACKUPS_MAX }));
+        }
+        if self.repository.len() > URL_BYTES_MAX || self.repository.contains('\0') {
+            return Err(self.error(MirrorError::InvalidUrl {
+                limit: URL_BYTES_MAX,
+            }));
+        }
+        Ok(v1::MirrorSource::default())
+    }
+
+    fn configure(&mut self, settings: &SetSource) -> Result<(), ApplyError> {
+        let is_valid = if self.is_backup() {
+            settings.destination == self.repository
+        } else {
+            settings.interval_s > 0
+        };
+        let Some(credentials) = settings.credentials.clone().filter(|_| is_valid) else {
+            return Err(self.error(MirrorError::InvalidSettings));
+        };
+        let mut source = self.load().or_else(|_| self.create())?;
+        if source.destination != settings.destination {
+            source.destination.clone_from(&settings.destination);
+            source.progress = Some(v1::MirrorProgress {
+                created_ns: self.now_ns,
+                ..v1::MirrorProgress::default()
+            });
+        }
+        source.progress.get_or_insert_default().interval_s = settings.interval_s;
+        source.rate_limit = settings.rate_limit;
+        source.keep = settings.keep;
+        source.next_run_ns = self.now_ns;
+        // A running transfer has the old settings, and must not write back the old credentials.
+        source.owner = 0;
+        self.store(source);
+        self.store_credentials(credentials);
+        Ok(())
+    }
+
+    fn remove(&mut self) -> Result<(), ApplyError> {
+        let Ok(source) = self.load() else {
+            return Ok(());
+        };
+        self.state
+            .mirrors_mut()
+            .remove_source(self.root, self.repository);
+        if self.is_backup() {
+            self.delete_sent(source.base)?;
+            self.delete_sent(source.pending)?;
+        }
+        Ok(())
+    }
+
+    fn set_paused(&mut self, is_paused: bool) -> Result<(), ApplyError> {
+        let source = self.load()?;
+        self.store(v1::MirrorSource {
+            is_paused,
+            ..source
+        });
+        Ok(())
+    }
+
+    fn claim(&mut self, session: u64) -> Result<(), ApplyError> {
+        let mut source = self.load()?;
+        if owner_of(self.state, &source).is_some_and(|owner| owner.0 != session) {
+            return Err(self.error(MirrorError::Claimed));
+        }
+        source.owner = session;
+        self.store(source);
+        Ok(())
+    }
+
+    fn take_snapshot(&mut self, request: &TakeSnapshot) -> Result<(), ApplyError> {
+        let mut source = self.load_claimed(request.session)?;
+        let new = NewSnapshot {
+            name: &request.name,
+            created_ns: self.now_ns,
+            period: None,
+            token: request.token,
+            origin: SnapshotOrigin::Sent,
+        };
+        let target = self.state.mirrors().target(self.root);
+        let snapshot =
+            match target.filter(|target| target.transfer.is_some() && target.published != 0) {
+                // The working tree is incomplete, possibly for long.
+                Some(target) => target.published,
+                None => {
+                    let snapshot = subvolume_change::create_snapshot(
+                        self.state,
+                        self.now_ns,
+                        self.subvolume,
+                        &new,
+                    )?
+                    .0;
+                    // A delayed duplicate may find its snapshot replaced or complete.
+                    if snapshot <= source.pending.max(source.base) {
+                        return Ok(());
+                    }
+                    snapshot
+                }
+            };
+        let abandoned = std::mem::replace(&mut source.pending, snapshot);
+        self.store(source);
+        self.delete_sent(abandoned)
+    }
+
+    fn complete(&mut self, request: &Complete) -> Result<(), ApplyError> {
+        let mut source = self.load_claimed(request.session)?;
+        let pending = self.state.subvolumes().snapshot(SnapshotId(source.pending));
+        let Some(pending) = pending.filter(|pending| pending.id.0 == request.snapshot) else {
+            return Ok(());
+        };
+        source.progress.get_or_insert_default().complete_ns = pending.created_ns;
+        source.sent_bytes = request.sent_bytes;
+        let previous = std::mem::replace(&mut source.base, std::mem::take(&mut source.pending));
+        self.store(source);
+        self.delete_sent(previous)
+    }
+
+    /// Deletes a snapshot if a source has taken it, and no record needs it.
+    fn delete_sent(&mut self, snapshot: u32) -> Result<(), ApplyError> {
+        let id = SnapshotId(snapshot);
+        let origin = self
+            .state
+            .subvolumes()
+            .snapshot(id)
+            .map(|snapshot| snapshot.origin);
+        if origin == Some(SnapshotOrigin::Sent)
+            && !self.state.mirrors().held_snapshots(self.root).contains(&id)
+        {
+            subvolume_change::delete_snapshot(self.state, self.now_ns, id)?;
+        }
+        Ok(())
+    }
+
+    fn release(&mut self, request: &Release) {
+        let Ok(mut source) = self.load_claimed(request.session) else {
+            return;
+        };
+        source.owner = 0;
+        source.error = request.error.chars().take(ERROR_CHARS_MAX).collect();
+        let progress = source.progress.unwrap_or_default();
+        let interval_ns = i64::from(progress.interval_s) * SECOND_NS;
+        source.next_run_ns = if source.error.is_empty() && source.pending == 0 {
+            let due_ns = progress.complete_ns.saturating_add(interval_ns);
+            // A target whose own transfer is stuck has no newer snapshot to send.
+            let pause_ns = match self.state.mirrors().target(self.root) {
+                Some(_) => interval_ns.min(RETRY_DELAY_NS),
+                None => PAUSE_MIN_NS,
+            };
+            due_ns.max(self.now_ns.saturating_add(pause_ns))
+        } else {
+            self.now_ns.saturating_add(interval_ns.min(RETRY_DELAY_NS))
+        };
+        self.store(source);
+        if let Some(credentials) = request.credentials.clone() {
+            self.store_credentials(credentials);
+        }
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn create(
             origin: SnapshotOrigin::Local,
         };
         published = subvolume_change::create_snapshot(state, now_ns, subvolume.id, &new)?.0;
-        state.mirrors_mut().remove_source(root);
+        state.mirrors_mut().remove_source(root, "");
     } else if dentry::has_entries(state, root) {
         return refuse(state, MirrorError::NotEmpty);
     }
@@ -108,7 +108,8 @@ pub(crate) fn receive(
         .ok_or(ApplyError::SessionExpired { session })?
         .credential;
     let checker = AccessChecker::with_cache(state, credential, ReachCache::default());
-    if credential.role != Role::Mirror || checker.subtree_root() != Some(root) {
+    let is_sender = credential.role == Role::Mirror && checker.subtree_root() == Some(root);
+    if !is_sender && credential.role != Role::Admin {
         return Err(ApplyError::HiddenInode { ino: root });
     }
     let snapshot = request.snapshot.as_ref();

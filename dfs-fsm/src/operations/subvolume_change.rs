@@ -45,8 +45,7 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SubvolumeChange
                 return Err(ApplyError::SubvolumeHasSnapshots { path });
             }
             if let Some(Subvolume { root, .. }) = state.subvolumes().get(id)
-                && (state.mirrors().source(*root).is_some()
-                    || state.mirrors().target(*root).is_some())
+                && state.mirrors().contains(*root)
             {
                 let path = path::display(state, *root);
                 let source = MirrorError::InUse;

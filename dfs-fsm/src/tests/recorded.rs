@@ -709,7 +709,11 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
     };
     let sender = fixture.session_of(&credential, 0x71);
     let change = |fixture: &mut Fixture, subvolume, change| {
-        fixture.must(Command::Mirror { subvolume, change });
+        fixture.must(Command::Mirror {
+            subvolume,
+            repository: String::new(),
+            change,
+        });
     };
     let settle = |fixture: &mut Fixture| {
         while let Some(described) = fixture.state.describe_mirror_target(target_root)
@@ -728,6 +732,7 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
         destination: "host:/target".into(),
         interval_s: 60,
         rate_limit: 1000,
+        keep: 0,
     };
     change(fixture, source, Change::SetSource(settings));
     change(fixture, source, Change::SetPaused(true));

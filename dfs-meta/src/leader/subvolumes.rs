@@ -205,6 +205,7 @@ impl SubvolumeManager {
         }
         let command = Command::Mirror {
             subvolume: id,
+            repository: String::new(),
             change: Change::Advance(change_mirror_request::Empty {}),
         };
         self.term.apply_paced(command).await?;

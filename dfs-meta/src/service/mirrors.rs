@@ -1,6 +1,6 @@
 //! Serves the snapshot stream, and both sides of mirrors. The pages arrive through `Mutate`.
 
-use dfs_common::{SnapshotId, SubvolumeId};
+use dfs_common::{SnapshotId, SubvolumeId, credential::Role};
 use dfs_fsm::{AccessChecker, ApplyError, Command, MetaState, MirrorError, StreamLimits};
 use dfs_proto::{
     status::RpcError,
@@ -68,7 +68,7 @@ pub(super) async fn handle_change_mirror(
     let leader = service.controller.leader().await?;
     let action = service
         .raft
-        .read_local(|state| describe(state, id, &change));
+        .read_local(|state| describe(state, id, &request.repository, &change));
     let is_promotion = matches!(change, Change::Promote(_));
     // A snapshot includes the changes that clients have logged.
     let pause = match change {
@@ -79,6 +79,7 @@ pub(super) async fn handle_change_mirror(
     };
     let command = Command::Mirror {
         subvolume: id,
+        repository: request.repository,
         change,
     };
     service.controller.apply(command).await?;
@@ -92,10 +93,22 @@ pub(super) async fn handle_change_mirror(
 }
 
 /// Returns the text for the audit log, unless `change` is routine or a repetition.
-fn describe(state: &MetaState, id: SubvolumeId, change: &Change) -> Option<String> {
+fn describe(
+    state: &MetaState,
+    id: SubvolumeId,
+    repository: &str,
+    change: &Change,
+) -> Option<String> {
     let subvolume = state.subvolume(id)?;
     let path = display_path(state, subvolume);
+    let url = repository.escape_debug();
     Some(match change {
+        Change::SetSource(_) if !repository.is_empty() => {
+            format!("set up the backups of {path} to {url}")
+        }
+        Change::RemoveSource(_) if !repository.is_empty() => {
+            format!("ended the backups of {path} to {url}")
+        }
         Change::SetSource(settings) => {
             format!("mirrored {path} to {}", settings.destination.escape_debug())
         }
@@ -122,7 +135,7 @@ pub(super) async fn handle_get_mirror_credentials(
 ) -> Result<v1::GetMirrorCredentialsResponse, RpcError> {
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let subvolume = find_subvolume(&state, SubvolumeId(request.subvolume))?;
-    match state.mirror_credentials(subvolume) {
+    match state.mirror_credentials(subvolume, &request.repository) {
         Some(credentials) => Ok(v1::GetMirrorCredentialsResponse {
             credentials: Some(credentials.clone()),
         }),
@@ -137,12 +150,15 @@ pub(super) async fn handle_get_mirror_credentials(
 pub(super) async fn handle_get_mirror_target(
     service: &MetaService,
     caller: &Caller,
-    _: v1::GetMirrorTargetRequest,
+    request: v1::GetMirrorTargetRequest,
 ) -> Result<v1::GetMirrorTargetResponse, RpcError> {
     let credential = caller.credential();
     let not_target = || rejection(credential.scope.path.to_string(), MirrorError::NotTarget);
     let found = read_budget::read(service, caller, |state| {
-        let root = AccessChecker::new(state, credential).subtree_root()?;
+        let root = match credential.role {
+            Role::Admin => state.subvolume(SubvolumeId(request.subvolume))?.root,
+            _ => AccessChecker::new(state, credential).subtree_root()?,
+        };
         let subvolume = state
             .subvolume_of(root)
             .filter(|subvolume| subvolume.root == root)?;

@@ -58,7 +58,9 @@ pub(super) async fn handle_mutate(
         invalid("the mutation has no operation, or one that this release does not support")
     })?;
     let role = caller.credential().role;
-    if (role == Role::Mirror) != matches!(wire, mutate_request::Op::Receive(_)) {
+    if role != Role::Admin
+        && (role == Role::Mirror) != matches!(wire, mutate_request::Op::Receive(_))
+    {
         let message = format!("cannot make this change with the role {role}");
         return Err(RpcError::new(ErrorCode::PermissionDenied, message));
     }

@@ -1,4 +1,4 @@
-//! What follows from the records of a mirror.
+//! What follows from the records of mirrors and backups.
 
 use crate::v1;
 
@@ -17,20 +17,30 @@ impl v1::MirrorProgress {
         now_ns.saturating_sub(since_ns).max(0)
     }
 
-    /// Whether the next snapshot is late by two intervals, and by at least five minutes.
+    /// Whether the next snapshot is scheduled, and is late by one interval and by five minutes.
     #[must_use]
     pub fn is_overdue(self, now_ns: i64) -> bool {
         let interval_s = i64::from(self.interval_s);
-        let limit_s = interval_s + GRACE_MIN_S.max(2 * interval_s);
-        self.age_ns(now_ns) > limit_s.saturating_mul(SECOND_NS)
+        let limit_s = interval_s + GRACE_MIN_S.max(interval_s);
+        interval_s > 0 && self.age_ns(now_ns) > limit_s.saturating_mul(SECOND_NS)
     }
 }
 
 impl v1::MirrorStatus {
-    /// The progress of the mirror from the subvolume, if there is one.
+    /// The mirror from the subvolume with an empty string, and its backups with their URLs.
+    pub fn sources(&self) -> impl Iterator<Item = (&str, &v1::MirrorSource)> {
+        let backups = self
+            .backups
+            .iter()
+            .map(|backup| (backup.destination.as_str(), backup));
+        self.source.iter().map(|source| ("", source)).chain(backups)
+    }
+
+    /// One of [`Self::sources`].
     #[must_use]
-    pub fn source_progress(&self) -> Option<v1::MirrorProgress> {
-        self.source.as_ref()?.progress
+    pub fn source_for(&self, repository: &str) -> Option<&v1::MirrorSource> {
+        self.sources()
+            .find_map(|(url, source)| (url == repository).then_some(source))
     }
 
     /// The progress of the mirror to the subvolume, if there is one.
@@ -39,12 +49,13 @@ impl v1::MirrorStatus {
         self.target.as_ref()?.progress
     }
 
-    /// Whether either of them is overdue.
+    /// Whether any transfer from or to the subvolume is overdue.
     #[must_use]
     pub fn is_overdue(&self) -> bool {
-        let sides = [self.source_progress(), self.target_progress()];
-        let mut sides = sides.into_iter().flatten();
-        sides.any(|progress| progress.is_overdue(self.now_ns))
+        let sources = self.sources().filter_map(|(_, source)| source.progress);
+        sources
+            .chain(self.target_progress())
+            .any(|progress| progress.is_overdue(self.now_ns))
     }
 }
 
@@ -83,5 +94,39 @@ impl v1::StreamRecord {
             Some(v1::stream_range::Content::Clone(clone)) => clone.length.into(),
             Some(v1::stream_range::Content::HoleBytes(_)) | None => 0,
         }
+    }
+}
+
+impl v1::StreamPage {
+    /// The number of names that the page adds or removes.
+    #[must_use]
+    pub fn changed_names(&self) -> u64 {
+        use v1::stream_record::Kind;
+        let kinds = self
+            .records
+            .iter()
+            .filter_map(|record| record.kind.as_ref());
+        kinds
+            .filter(|kind| matches!(kind, Kind::Addition(_) | Kind::Removal(_)))
+            .count() as u64
+    }
+}
+
+impl v1::RepositoryRun {
+    /// The backup that the run writes, as of its last checkpoint.
+    #[must_use]
+    pub fn backup(&self) -> Option<&v1::StoredBackup> {
+        self.checkpoint.as_ref()?.backup.as_ref()
+    }
+}
+
+impl v1::CatalogInode {
+    /// The type of the inode.
+    #[must_use]
+    pub fn kind(&self) -> v1::FileKind {
+        self.identity
+            .as_ref()
+            .map(v1::StreamInode::kind)
+            .unwrap_or_default()
     }
 }

@@ -44,7 +44,7 @@ pub fn access(path: &str) -> Option<Access> {
             | "GetNames" | "ReportLoad",
         )
         | ("AdminService", "ListTrash") => FILE_USERS,
-        ("AdminService", "GetMirrorTarget") => Access::Roles(&[Mirror]),
+        ("AdminService", "GetMirrorTarget") => Access::Roles(&[Admin, Mirror]),
         ("MetadataService", "GetChunkLocations" | "ReportCorruption") => {
             Access::Roles(&[Client, Admin, Mirror, Storage])
         }

@@ -11,7 +11,7 @@ use dfs_admin::{
     connection::Connection,
     error::{CliError, PathContext as _},
     format::{bytes, escape, format_utc, pluralize},
-    mirror::{MirrorState, MirrorView},
+    mirror::{MirrorSide, MirrorState, MirrorView},
     path::{cluster_path, from_root, join_path, to_path},
     subvolume::{self, SubvolumeView},
 };
@@ -20,13 +20,15 @@ use dfs_common::{
     credential::{AccessScope, Role, SubtreePath},
     units::{ByteSize, HumanDuration},
 };
-use dfs_control::{
-    AdminClient,
-    mirror::{self, Mismatch, SiteError, StreamStats, SyncMode, VerifyStats},
-};
+use dfs_control::AdminClient;
 use dfs_proto::v1::{
     self,
     change_mirror_request::{Change, Empty, SetSource, SetTarget},
+};
+use dfs_transfer::{
+    StreamStats, SyncMode, TransferError,
+    mirror::{self, Mismatch, VerifyStats},
+    snapshot_name,
 };
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -92,8 +94,8 @@ pub enum MirrorCommand {
     Verify(PathArgs),
     /// On the target: make it writable, with its last complete snapshot
     ///
-    /// Needs no contact with the source, and discards a partial transfer. If the command is
-    /// interrupted, the promotion continues in the background.
+    /// Needs no contact with the source, revokes its credential, and discards a partial transfer.
+    /// If the command is interrupted, the promotion continues in the background.
     #[command(after_help = examples!["dfsctl mirror promote /data"])]
     Promote(PromoteArgs),
     /// On the former source: make it a target, and print a token for the new source
@@ -206,9 +208,8 @@ pub(super) fn run(context: &Context, args: &MirrorArgs) -> Result<(), CliError> 
         MirrorCommand::Token(args) => prepare_target(out, dfs, args).await,
         MirrorCommand::Create(args) => create(out, dfs, args).await,
         MirrorCommand::List => {
-            let mut mirrors = dfs.admin().list_mirrors().await?;
-            mirrors.sort_by(|a, b| a.path.cmp(&b.path));
-            let views: Vec<_> = mirrors.iter().flat_map(MirrorView::all_of).collect();
+            let mut views = list(dfs).await?;
+            views.retain(|view| view.side != MirrorSide::Backup);
             out.print(&views, &table_lines(&views))
         }
         MirrorCommand::Status(args) => {
@@ -237,16 +238,26 @@ pub(super) fn run_worker(context: &Context) -> Result<(), CliError> {
     let mut has_started = false;
     let result = context.with_client(async |dfs| {
         has_started = true;
-        match mirror::run_worker(dfs.client()).await {}
+        match dfs_transfer::run_worker(dfs.client()).await {}
     });
     // Only a signal ends a worker that has started.
     if has_started { Ok(()) } else { result }
 }
 
-/// Returns the subvolume at the path, which must be a side of a mirror.
+/// Returns all mirrors and backups, sorted by path.
+pub(super) async fn list(dfs: &Connection) -> Result<Vec<MirrorView>, CliError> {
+    let mut subvolumes = dfs.admin().list_mirrors().await?;
+    subvolumes.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(subvolumes.iter().flat_map(MirrorView::all_of).collect())
+}
+
+/// Returns the subvolume at the path without its backups. It must be a side of a mirror.
 async fn find(dfs: &Connection, args: &PathArgs) -> Result<SubvolumeView, CliError> {
     let path = cluster_path(&args.path)?;
-    let (_, info) = subvolume::look_up(dfs, &path).await?;
+    let (_, mut info) = subvolume::look_up(dfs, &path).await?;
+    if let Some(info) = &mut info {
+        info.mirrors.retain(|view| view.side != MirrorSide::Backup);
+    }
     info.filter(|info| !info.mirrors.is_empty()).ok_or_else(|| {
         CliError::not_found(format!("/{} has no mirror", escape(&path)))
             .hint("`dfsctl mirror list` shows the mirrors")
@@ -309,13 +320,8 @@ async fn reverse(out: Output, dfs: &Connection, args: &ReverseArgs) -> Result<()
         out.ask(&question, &consequence).await?;
     }
     let info = find_or_create(out, dfs, &path).await?;
-    let time = format_utc(dfs.before_now(Duration::ZERO).await?);
     let token = rand::random_range(1..=u64::MAX);
-    let name = format!(
-        "diverged-{}-{:06x}",
-        time.replace(' ', "T").replace(':', ""),
-        token >> 40
-    );
+    let name = snapshot_name("diverged", dfs.before_now(Duration::ZERO).await?, token);
     let settings = SetTarget {
         divergent_name: name.clone(),
         divergent_token: token,
@@ -350,14 +356,50 @@ async fn set_target(
     args: &TargetArgs,
     settings: SetTarget,
 ) -> Result<(), CliError> {
+    if info.mirror_target().is_none() {
+        revoke_senders(dfs, info).await?;
+    }
     let current = info.mirror_target().and_then(|target| target.keep);
     let settings = SetTarget {
         keep: args.keep.or(current).unwrap_or(KEEP_DEFAULT),
         ..settings
     };
     dfs.admin()
-        .change_mirror(SubvolumeId(info.id), Change::SetTarget(settings))
+        .change_mirror(SubvolumeId(info.id), "", Change::SetTarget(settings))
         .await?;
+    Ok(())
+}
+
+/// Revokes the tokens and credentials of mirrors to the directory. They are bound to its path, so a former
+/// source could otherwise send to the next target there.
+pub(super) async fn revoke_senders(dfs: &Connection, info: &SubvolumeView) -> Result<(), CliError> {
+    let admin = dfs.admin();
+    let is_sender = |role, scope: &Option<v1::AccessScope>| {
+        role == v1::Role::Mirror
+            && scope
+                .as_ref()
+                .is_some_and(|scope| scope.path.as_bytes() == info.path.as_bytes())
+    };
+    for token in admin.send(v1::ListTokensRequest {}).await?.tokens {
+        if !token.revoked && is_sender(token.role(), &token.scope) {
+            admin.revoke_token(token.secret_sha256).await?;
+        }
+    }
+    let statuses = admin
+        .send(v1::ListCredentialsRequest {})
+        .await?
+        .credentials
+        .into_iter();
+    for credential in statuses
+        .filter(|status| !status.revoked)
+        .filter_map(|status| status.credential)
+    {
+        if is_sender(credential.role(), &credential.scope) {
+            admin
+                .send(v1::RevokeCredentialRequest { id: credential.id })
+                .await?;
+        }
+    }
     Ok(())
 }
 
@@ -367,18 +409,28 @@ async fn print_token(out: Output, dfs: &Connection, scope: &AccessScope) -> Resu
     out.print(&json!({ "token": token }), &[token])
 }
 
-async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), CliError> {
-    let path = cluster_path(&args.directory.path)?;
-    let interval_s = u32::try_from(args.every.0.as_secs())
+/// Converts `--every`.
+pub(super) fn interval_seconds(every: HumanDuration) -> Result<u32, CliError> {
+    let seconds = u32::try_from(every.0.as_secs())
         .ok()
         .filter(|seconds| *seconds > 0);
-    let interval_s =
-        interval_s.ok_or_else(|| CliError::usage("cannot use --every: it must be at least 1s"))?;
-    if args.limit.is_some_and(|limit| limit.0 == 0) {
-        return Err(CliError::usage(
-            "cannot use --limit 0; `dfsctl mirror pause` stops the transfers",
-        ));
+    seconds.ok_or_else(|| CliError::usage("cannot use --every: it must be at least 1s"))
+}
+
+/// Converts `--limit` to bytes per second, or 0 for none.
+pub(super) fn rate_limit(limit: Option<ByteSize>) -> Result<u64, CliError> {
+    match limit {
+        Some(ByteSize(0)) => Err(CliError::usage(
+            "cannot use --limit 0; omit the option for no limit",
+        )),
+        limit => Ok(limit.map_or(0, |limit| limit.0)),
     }
+}
+
+async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), CliError> {
+    let path = cluster_path(&args.directory.path)?;
+    let interval_s = interval_seconds(args.every)?;
+    let rate_limit = rate_limit(args.limit)?;
     let token = read_token(&args.to)?;
     if token.role != Role::Mirror {
         let message = format!("cannot use the token: it has the role {}", token.role);
@@ -392,13 +444,11 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
     let credentials = joined.map_err(|error| {
         CliError::from_code(error.code, format!("cannot join the target: {error}"))
     })?;
-    let target = mirror::connect(dfs.client(), credentials.clone())
-        .await
-        .map_err(SiteError::Target)?;
+    let target = mirror::connect(dfs.client(), credentials.clone()).await?;
     let state = AdminClient::new(&target)
-        .send(v1::GetMirrorTargetRequest {})
+        .send(v1::GetMirrorTargetRequest::default())
         .await;
-    state.map_err(SiteError::Target)?;
+    state.map_err(TransferError::Target)?;
     let target_path = credentials.credential().scope.path;
     let own_authorities = dfs.options().credentials.trust_bundle().authorities;
     let is_same_cluster = credentials
@@ -424,10 +474,11 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
             text: credentials.export(),
         }),
         interval_s,
-        rate_limit: args.limit.map_or(0, |limit| limit.0),
+        rate_limit,
+        keep: 0,
     };
     dfs.admin()
-        .change_mirror(SubvolumeId(info.id), Change::SetSource(settings))
+        .change_mirror(SubvolumeId(info.id), "", Change::SetSource(settings))
         .await?;
     print_change(out, dfs, &args.directory).await?;
     out.note("`dfsctl worker` runs the transfers; `dfsctl mirror sync` runs one now");
@@ -442,7 +493,7 @@ async fn change(
 ) -> Result<(), CliError> {
     let info = find_source(dfs, args).await?;
     dfs.admin()
-        .change_mirror(SubvolumeId(info.id), change)
+        .change_mirror(SubvolumeId(info.id), "", change)
         .await?;
     print_change(out, dfs, args).await
 }
@@ -455,7 +506,7 @@ async fn print_change(out: Output, dfs: &Connection, args: &PathArgs) -> Result<
 async fn remove(out: Output, dfs: &Connection, args: &PathArgs) -> Result<(), CliError> {
     let info = find_source(dfs, args).await?;
     dfs.admin()
-        .change_mirror(SubvolumeId(info.id), Change::RemoveSource(Empty {}))
+        .change_mirror(SubvolumeId(info.id), "", Change::RemoveSource(Empty {}))
         .await?;
     out.note(format!(
         "removed the mirror from {path}; its last snapshot remains, so that a new mirror can continue \
@@ -465,10 +516,10 @@ async fn remove(out: Output, dfs: &Connection, args: &PathArgs) -> Result<(), Cl
     Ok(())
 }
 
-/// Repeats `attempt` while another process has claimed the mirror.
-async fn when_unclaimed<T>(
+/// Repeats `attempt` while another process has claimed the mirror or the backup.
+pub(super) async fn when_unclaimed<T>(
     spinner: &ProgressBar,
-    mut attempt: impl AsyncFnMut() -> Result<Option<T>, SiteError>,
+    mut attempt: impl AsyncFnMut() -> Result<Option<T>, TransferError>,
 ) -> Result<T, CliError> {
     loop {
         if let Some(result) = attempt().await? {
@@ -479,6 +530,14 @@ async fn when_unclaimed<T>(
     }
 }
 
+pub(super) fn describe_sent(stats: StreamStats) -> String {
+    format!(
+        "{}, {} added or removed",
+        bytes(stats.bytes),
+        pluralize(stats.names, "name")
+    )
+}
+
 async fn sync(out: Output, dfs: &Connection, args: &SyncArgs) -> Result<(), CliError> {
     let info = find_source(dfs, &args.directory).await?;
     let mode = if args.restart {
@@ -486,22 +545,15 @@ async fn sync(out: Output, dfs: &Connection, args: &SyncArgs) -> Result<(), CliE
     } else {
         SyncMode::Current
     };
-    let describe = |stats: StreamStats| {
-        format!(
-            "{}, {} added or removed",
-            bytes(stats.bytes),
-            pluralize(stats.names, "name")
-        )
-    };
     let spinner = out.spinner();
-    let progress = |stats| spinner.set_message(format!("sent {}", describe(stats)));
+    let progress = |stats| spinner.set_message(format!("sent {}", describe_sent(stats)));
     let attempt = async || mirror::sync(dfs.client(), info.root, mode, progress).await;
     let stats = when_unclaimed(&spinner, attempt).await?;
     spinner.finish_and_clear();
     let line = format!(
         "the mirror of {} is up to date: sent {}",
         info.path,
-        describe(stats)
+        describe_sent(stats)
     );
     out.print_change(
         &json!({ "names": stats.names, "bytes": stats.bytes }),
@@ -553,18 +605,25 @@ async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<()
     }
     let spinner = out.spinner();
     spinner.set_message("discarding the partial transfer");
-    let id = SubvolumeId(info.id);
-    while dfs
-        .admin()
-        .change_mirror(id, Change::Promote(Empty {}))
-        .await?
-    {}
+    revoke_senders(dfs, &info).await?;
+    finish_promotion(dfs, SubvolumeId(info.id)).await?;
     spinner.finish_and_clear();
     let content = match target.complete_ns {
         Some(at_ns) => format!("the source's content of {} UTC or later", format_utc(at_ns)),
         None => "the content that it had before the mirror".to_owned(),
     };
     out.note(format!("{} is writable, with {content}", info.path));
+    Ok(())
+}
+
+/// Returns once the subvolume is writable.
+pub(super) async fn finish_promotion(dfs: &Connection, id: SubvolumeId) -> Result<(), CliError> {
+    // The leader delays each response while it works.
+    while dfs
+        .admin()
+        .change_mirror(id, "", Change::Promote(Empty {}))
+        .await?
+    {}
     Ok(())
 }
 
@@ -578,7 +637,7 @@ fn describe_interval(view: &MirrorView) -> String {
 fn table_lines(views: &[MirrorView]) -> Vec<String> {
     Table::new(views)
         .left("PATH", |view| &view.path)
-        .left("SIDE", MirrorView::side)
+        .left("SIDE", |view| view.side)
         .left("STATE", |view| view.state)
         .left("EVERY", describe_interval)
         .left("UP TO DATE", MirrorView::describe_age)
@@ -588,9 +647,15 @@ fn table_lines(views: &[MirrorView]) -> Vec<String> {
         .lines()
 }
 
-fn status_lines(view: &MirrorView) -> Vec<String> {
+pub(super) fn status_lines(view: &MirrorView) -> Vec<String> {
+    let side = view.side.to_string();
+    let kept = if view.side == MirrorSide::Backup {
+        "backup"
+    } else {
+        "snapshot"
+    };
     let details = [
-        (view.side(), Some(view.path.to_string())),
+        (side.as_str(), Some(view.path.to_string())),
         ("to", view.destination.as_deref().map(escape)),
         ("state", Some(view.state.to_string())),
         ("every", Some(describe_interval(view))),
@@ -598,10 +663,7 @@ fn status_lines(view: &MirrorView) -> Vec<String> {
             "limit",
             view.rate_limit.map(|rate| format!("{}/s", bytes(rate))),
         ),
-        (
-            "keeps",
-            view.keep.map(|keep| pluralize(keep.into(), "snapshot")),
-        ),
+        ("keeps", view.keep.map(|keep| pluralize(keep.into(), kept))),
         ("up to date", Some(view.describe_age())),
         ("last sent", view.sent_bytes.map(bytes)),
         ("error", view.error.as_deref().map(escape)),

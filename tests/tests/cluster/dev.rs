@@ -208,7 +208,7 @@ fn up_use_down_up() -> Result<()> {
         output_text.contains(&dev.mount().display().to_string()),
         "prints what to do next: {output_text}"
     );
-    ensure!(dev.pids().len() == 9, "{:?}", dev.pids());
+    ensure!(dev.pids().len() == 10, "{:?}", dev.pids());
     let bytes = files::noise(1, 5_000_000);
     files::write(&dev.mount().join("f"), &bytes)?;
     ensure!(

@@ -6,6 +6,7 @@
 
 mod acls;
 mod attributes;
+mod backups;
 mod basic_io;
 mod bench;
 mod big_directory;

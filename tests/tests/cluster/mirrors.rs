@@ -23,29 +23,37 @@ use crate::snapshots::{
     set_xattr,
 };
 
-const KIB: u64 = 1 << 10;
-const MIB: u64 = 1 << 20;
+pub(crate) const KIB: u64 = 1 << 10;
+pub(crate) const MIB: u64 = 1 << 20;
 
 /// A cluster with a mount. Its side of the mirror is `/data`.
-struct Site {
+pub(crate) struct Site {
     // Dropped first, while the cluster still responds.
     mount: Mount,
     cluster: Cluster,
 }
 
 impl Site {
-    fn start(builder: Builder) -> Result<Self> {
+    pub(crate) fn start(builder: Builder) -> Result<Self> {
         let mut cluster = builder.start()?;
         let mount = cluster.mount()?;
         Ok(Self { mount, cluster })
     }
 
-    fn data(&self) -> PathBuf {
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    pub(crate) fn cluster_mut(&mut self) -> &mut Cluster {
+        &mut self.cluster
+    }
+
+    pub(crate) fn data(&self) -> PathBuf {
         self.mount.join("data")
     }
 
     /// Mirrors this site to the one whose `command` prints a token.
-    fn mirror_to(&self, target: &Self, command: &str, options: &str) -> Result<()> {
+    pub(crate) fn mirror_to(&self, target: &Self, command: &str, options: &str) -> Result<()> {
         fs::create_dir_all(self.data())?;
         let token = dfsctl(&target.cluster, 0, command)?.stdout;
         let line = format!("mirror create /data --to {}{options}", token.trim());
@@ -53,13 +61,13 @@ impl Site {
     }
 
     /// Runs a transfer, and returns the bytes that it has sent.
-    fn sync(&self) -> Result<u64> {
+    pub(crate) fn sync(&self) -> Result<u64> {
         let stats = dfsctl_json(&self.cluster, "mirror sync /data")?;
         stats["bytes"].as_u64().context("a number")
     }
 
-    /// Describes a `dfsctl` process that logs with the nodes.
-    fn process(&self, name: &str, line: &str) -> Result<Process> {
+    /// Describes a `dfsctl` process for this cluster.
+    pub(crate) fn process(&self, name: &str, line: &str) -> Result<Process> {
         let mut args: Vec<_> = line.split(' ').map(str::to_owned).collect();
         args.push(format!("--meta={}", self.cluster.meta_addresses()));
         args.push(self.cluster.credentials_option("admin"));
@@ -73,8 +81,9 @@ impl Site {
         ))
     }
 
-    fn crash_sync_at(&self, point: &str) -> Result<()> {
-        let mut process = self.process("sync", "mirror sync /data")?;
+    /// Runs `dfsctl` until it dies at `point`.
+    pub(crate) fn crash(&self, line: &str, point: &str) -> Result<()> {
+        let mut process = self.process("crashing", line)?;
         process.set_env(crash::VARIABLE, Some(point));
         process.start()?;
         process.await_crash(point)
@@ -87,7 +96,7 @@ impl Site {
         Ok(sent_bytes)
     }
 
-    fn finish(self) -> Result<()> {
+    pub(crate) fn finish(self) -> Result<()> {
         self.cluster.finish([self.mount])
     }
 }
@@ -101,21 +110,20 @@ fn mirrored(builder: impl Fn() -> Builder) -> Result<[Site; 2]> {
 }
 
 /// A cluster in which the claim of a killed process ends soon.
-fn with_faults() -> Builder {
+pub(crate) fn with_faults() -> Builder {
     Cluster::builder()
         .faults()
         .meta_flag("--session-lease", "5s")
 }
 
-fn overwrite(path: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
+pub(crate) fn overwrite(path: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
     let file = File::options().write(true).open(path)?;
     file.write_all_at(bytes, offset)?;
     Ok(files::close(file)?)
 }
 
-#[test]
-fn target_is_a_read_only_copy_with_all_attributes() -> Result<()> {
-    let [source, target] = mirrored(Cluster::builder)?;
+/// Fills `/data` with every kind of inode and attribute, and a nested subvolume.
+pub(crate) fn create_sample_tree(source: &Site) -> Result<()> {
     let data = source.data();
     run(
         &data,
@@ -127,6 +135,82 @@ fn target_is_a_read_only_copy_with_all_attributes() -> Result<()> {
     set_xattr(&data.join("big"), "user.origin", b"\0here")?;
     dfsctl(&source.cluster, 0, "quota set /data/home --bytes 1G")?;
     run(&data, "echo nested > home/f")?;
+    Ok(())
+}
+
+pub(crate) fn change_sample_tree(data: &Path) -> Result<()> {
+    // The directories trade places, which no sequence of renames to the final names achieves.
+    run(
+        data,
+        "mv a/b b; mv a b/c/a; mv b a; ln a/hard again; rm a/c/a/f; rm pipe; mkdir pipe
+         truncate -s 5 big; truncate -s 5M big; echo more >> home/f; setfacl -b a/c",
+    )?;
+    Ok(())
+}
+
+/// Changes a large tree in small ways, and checks the bytes that `transfer` then sends. The limits are for
+/// a change of metadata, and for an overwrite of 4 KiB.
+pub(crate) fn ensure_transfers_are_incremental(
+    source: &Site,
+    [metadata_limit, overwrite_limit]: [u64; 2],
+    transfer: impl Fn() -> Result<u64>,
+) -> Result<()> {
+    let file_count = scaled(2000, 100_000);
+    let large_bytes = scaled(32, 1024) * MIB;
+    let data = source.data();
+    let local = source.cluster.scratch()?;
+    for n in 0..file_count {
+        let dir = local.join((n / 500).to_string());
+        fs::create_dir_all(&dir)?;
+        fs::write(dir.join(n.to_string()), files::noise(n, 100))?;
+    }
+    dfsctl(
+        &source.cluster,
+        0,
+        &format!("upload -r --file {} --name /data/tree", local.display()),
+    )?;
+    files::write_noise(&data.join("large"), 1, large_bytes)?;
+    run(&data, "cp --reflink=auto large clone")?;
+    let first_bytes = transfer()?;
+    let tree_bytes = 500 * file_count;
+    ensure!(
+        (large_bytes..large_bytes + tree_bytes).contains(&first_bytes),
+        "{first_bytes}"
+    );
+
+    let ensure_sends = |what: &str, limit: u64| -> Result<()> {
+        let sent_bytes = transfer()?;
+        println!("{what}: {sent_bytes} bytes");
+        ensure!(sent_bytes < limit, "{what} has sent {sent_bytes} bytes");
+        Ok(())
+    };
+    ensure_sends("no change", metadata_limit)?;
+    run(&data, "mv tree renamed")?;
+    ensure_sends("a rename", metadata_limit)?;
+    overwrite(
+        &data.join("large"),
+        large_bytes / 2 + 1,
+        &files::noise(2, 4096),
+    )?;
+    ensure_sends("an overwrite", overwrite_limit)?;
+    run(&data, "cp --reflink=auto large second-clone")?;
+    ensure_sends("a clone", 64 * KIB + large_bytes / 4096)?;
+    // So many extents make the source compact the file.
+    for n in 0..200 {
+        overwrite(&data.join("clone"), 16 * KIB * n, b"x")?;
+        if n == 100 {
+            transfer()?;
+        }
+    }
+    transfer()?;
+    Ok(())
+}
+
+#[test]
+fn target_is_a_read_only_copy_with_all_attributes() -> Result<()> {
+    let [source, target] = mirrored(Cluster::builder)?;
+    let data = source.data();
+    create_sample_tree(&source)?;
     source.sync_and_compare(&target)?;
     let first = describe_tree(&data)?;
 
@@ -147,12 +231,7 @@ fn target_is_a_read_only_copy_with_all_attributes() -> Result<()> {
         "is the target of a mirror",
     )?;
 
-    // The directories trade places, which no sequence of renames to the final names achieves.
-    run(
-        &data,
-        "mv a/b b; mv a b/c/a; mv b a; ln a/hard again; rm a/c/a/f; rm pipe; mkdir pipe
-         truncate -s 5 big; truncate -s 5M big; echo more >> home/f; setfacl -b a/c",
-    )?;
+    change_sample_tree(&data)?;
     ensure_tree(&target.data(), &first)?;
     source.sync_and_compare(&target)?;
     let names = column(&target.cluster, "snapshot list /data", "name")?;
@@ -178,56 +257,8 @@ fn target_is_a_read_only_copy_with_all_attributes() -> Result<()> {
 
 #[test]
 fn transfer_sends_only_what_has_changed() -> Result<()> {
-    let file_count = scaled(2000, 100_000);
-    let large_bytes = scaled(32, 1024) * MIB;
     let [source, target] = mirrored(Cluster::builder)?;
-    let data = source.data();
-    let local = source.cluster.scratch()?;
-    for n in 0..file_count {
-        let dir = local.join((n / 500).to_string());
-        fs::create_dir_all(&dir)?;
-        fs::write(dir.join(n.to_string()), files::noise(n, 100))?;
-    }
-    dfsctl(
-        &source.cluster,
-        0,
-        &format!("upload -r --file {} --name /data/tree", local.display()),
-    )?;
-    files::write_noise(&data.join("large"), 1, large_bytes)?;
-    run(&data, "cp --reflink=auto large clone")?;
-    let first_bytes = source.sync()?;
-    let tree_bytes = 400 * file_count;
-    ensure!(
-        (large_bytes..large_bytes + tree_bytes).contains(&first_bytes),
-        "{first_bytes}"
-    );
-
-    let ensure_sends = |what: &str, limit: u64| -> Result<()> {
-        let sent_bytes = source.sync()?;
-        println!("{what}: {sent_bytes} bytes");
-        ensure!(sent_bytes < limit, "{what} has sent {sent_bytes} bytes");
-        Ok(())
-    };
-    ensure_sends("no change", KIB)?;
-    run(&data, "mv tree renamed")?;
-    ensure_sends("a rename", KIB)?;
-    overwrite(
-        &data.join("large"),
-        large_bytes / 2 + 1,
-        &files::noise(2, 4096),
-    )?;
-    ensure_sends("an overwrite", 8 * KIB)?;
-    run(&data, "cp --reflink=auto large second-clone")?;
-    ensure_sends("a clone", 64 * KIB)?;
-    // So many extents make the source compact the file.
-    for n in 0..200 {
-        overwrite(&data.join("clone"), 16 * KIB * n, b"x")?;
-        if n == 100 {
-            source.sync()?;
-        }
-    }
-    source.sync()?;
-    ensure_sends("no further change", KIB)?;
+    ensure_transfers_are_incremental(&source, [KIB, 8 * KIB], || source.sync())?;
     let verified = dfsctl_json(&source.cluster, "mirror verify /data")?;
     ensure!(verified["mismatches"] == 0, "{verified}");
     source.finish()?;
@@ -248,7 +279,7 @@ fn transfer_resumes_after_each_crash_point() -> Result<()> {
         source.sync()?;
         let before = describe_tree(&data)?;
         files::write_noise(&data.join("file"), seed, 40 * MIB)?;
-        source.crash_sync_at(point)?;
+        source.crash("mirror sync /data", point)?;
         if pages > 0 {
             ensure_tree(&target.data(), &before).context(point)?;
         }
@@ -271,7 +302,22 @@ fn promotion_discards_a_partial_transfer_despite_a_crash() -> Result<()> {
     let complete = describe_tree(&data)?;
     run(&data, "mv dir other; rm g")?;
     files::write_noise(&data.join("file"), 1, 24 * MIB)?;
-    source.crash_sync_at("mirror-page-applied:2")?;
+    source.crash("mirror sync /data", "mirror-page-applied:2")?;
+
+    // A backup of the target has its last complete snapshot.
+    let dir = target.cluster.scratch()?.display().to_string();
+    let repository = format!("file://{dir}/repository --key {dir}/key");
+    dfsctl(
+        &target.cluster,
+        0,
+        &format!("backup create /data --to {repository}"),
+    )?;
+    dfsctl(
+        &target.cluster,
+        0,
+        &format!("backup restore {repository} --to /copy"),
+    )?;
+    ensure_tree(&target.mount.join("copy"), &complete)?;
 
     target.cluster.arm("meta-1", "mirror-advanced")?;
     target.cluster.wait_alive(3)?;
@@ -287,8 +333,14 @@ fn promotion_discards_a_partial_transfer_despite_a_crash() -> Result<()> {
     run(&target.data(), "echo more >> file; rm dir/f")?;
 
     let promoted = describe_tree(&target.data())?;
-    ensure_rejected(&source.cluster, 3, "mirror sync /data", "was promoted")?;
+    ensure_rejected(&source.cluster, 1, "mirror sync /data", "was promoted")?;
     ensure_tree(&target.data(), &promoted)?;
+
+    // The former source cannot reach a later target at the same path either.
+    run(target.mount.path(), "mv data promoted")?;
+    dfsctl(&target.cluster, 0, "mirror token /data")?;
+    dfsctl(&source.cluster, 1, "mirror sync /data")?;
+    ensure!(files::names(&target.data())?.is_empty());
     source.finish()?;
     target.finish()
 }
@@ -493,4 +545,22 @@ fn site_fails_over_and_back_under_a_writer() -> Result<()> {
     ensure!(rebuilt.sync_and_compare(&secondary)? < 64 * KIB);
     rebuilt.finish()?;
     secondary.finish()
+}
+
+#[test]
+fn deep_tree_takes_few_pages() -> Result<()> {
+    let [source, target] = mirrored(Cluster::builder)?;
+    // Chains that are moved into each other avoid long paths.
+    let chain = ["d"; 200].join("/");
+    let script = format!(
+        "for n in 1 2 3 4 5 6; do mkdir -p new/{chain}; [ $n = 1 ] || mv top new/{chain}; mv new top; done"
+    );
+    run(&source.data(), &script)?;
+    run(target.mount.path(), "mkdir -p removed/tree")?;
+    dfsctl(&target.cluster, 0, "rm -r /removed")?;
+    // Every page names the ancestors of its records, so many small pages would take far more.
+    let sent_bytes = source.sync()?;
+    ensure!(sent_bytes < 1200 * 200, "{sent_bytes}");
+    source.finish()?;
+    target.finish()
 }

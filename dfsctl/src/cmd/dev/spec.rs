@@ -27,7 +27,7 @@ pub enum ProcessName {
     Storage(u32),
     /// The process that serves the mount.
     Mount,
-    /// The worker that runs the mirrors.
+    /// The worker that runs the mirrors and backups.
     Worker,
     /// The web console.
     Console,

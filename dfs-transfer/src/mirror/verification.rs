@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use dfs_client::{Client, DirPage, Error, snapshot_stream};
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, Timestamp};
-use dfs_proto::v1;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{SiteError, SourceSite, failure, with_claim};
-use crate::AdminClient;
+use super::with_claim;
+use crate::{TransferError, error::failure, source::ClaimedSource, target::TargetSite};
 
 /// Number of entries that are requested at a time.
 const PAGE_ENTRIES: u32 = 1024;
@@ -51,36 +50,29 @@ pub async fn verify(
     client: &Client,
     root: InodeId,
     on_progress: impl FnMut(&VerifyStats, Option<Mismatch>),
-) -> Result<Option<VerifyStats>, SiteError> {
-    with_claim(client, root, async |run| {
-        verify_with(run.source, run.target, on_progress).await
+) -> Result<Option<VerifyStats>, TransferError> {
+    with_claim(client, root, async |source, target| {
+        verify_with(source, target, on_progress).await
     })
     .await
 }
 
 async fn verify_with(
-    source: &SourceSite<'_>,
-    target: &Client,
+    source: &ClaimedSource<'_>,
+    target: &TargetSite<'_>,
     on_progress: impl FnMut(&VerifyStats, Option<Mismatch>),
-) -> Result<VerifyStats, SiteError> {
-    let state = AdminClient::new(target)
-        .send(v1::GetMirrorTargetRequest {})
-        .await;
-    let state = state.map_err(SiteError::Target)?;
-    let mut snapshots = source
-        .snapshots()
-        .await
-        .map_err(SiteError::Source)?
-        .into_iter();
-    let Some(snapshot) =
-        snapshots.find(|found| found.token != 0 && found.token == state.published_token)
+) -> Result<VerifyStats, TransferError> {
+    let state = target.state().await?;
+    let Some(snapshot) = source
+        .newest_snapshot(|token| token == state.published_token)
+        .await?
     else {
         let reason = "the target has no snapshot of this source yet; run `dfsctl mirror sync`";
-        return Err(SiteError::Source(failure(ErrorCode::NotFound, reason)));
+        return Err(failure(ErrorCode::NotFound, reason).into());
     };
     let sites = Sites {
-        source: source.client,
-        target,
+        source: source.client(),
+        target: target.client(),
     };
     let roots = [InodeId(snapshot.root), InodeId(state.published_root)];
     let [source_root, target_root] = sites.on_both(roots, Client::getattr).await?;
@@ -115,17 +107,17 @@ impl<'a> Sites<'a> {
         self,
         [on_source, on_target]: [A; 2],
         read: impl Fn(&'a Client, A) -> F,
-    ) -> Result<[T; 2], SiteError> {
+    ) -> Result<[T; 2], TransferError> {
         let (source, target) =
             tokio::join!(read(self.source, on_source), read(self.target, on_target));
         Ok([
-            source.map_err(SiteError::Source)?,
-            target.map_err(SiteError::Target)?,
+            source.map_err(TransferError::Source)?,
+            target.map_err(TransferError::Target)?,
         ])
     }
 
     /// Returns what differs between two inodes, apart from their entries and links.
-    async fn difference(self, attrs: &[Attr; 2]) -> Result<Option<&'static str>, SiteError> {
+    async fn difference(self, attrs: &[Attr; 2]) -> Result<Option<&'static str>, TransferError> {
         let [source, target] = attrs.each_ref().map(comparable);
         if source != target {
             return Ok(Some("the type, size, mode, owner or times differ"));
@@ -187,7 +179,11 @@ impl<P: FnMut(&VerifyStats, Option<Mismatch>)> TreeComparison<'_, P> {
         (self.on_progress)(&self.stats, Some(Mismatch { path, reason }));
     }
 
-    async fn compare_entries(&mut self, path: &[u8], dirs: [InodeId; 2]) -> Result<(), SiteError> {
+    async fn compare_entries(
+        &mut self,
+        path: &[u8],
+        dirs: [InodeId; 2],
+    ) -> Result<(), TransferError> {
         let mut after = Vec::new();
         loop {
             let read = |client, dir| Client::readdir(client, dir, &after, PAGE_ENTRIES, true);
@@ -226,12 +222,15 @@ impl<P: FnMut(&VerifyStats, Option<Mismatch>)> TreeComparison<'_, P> {
         }
     }
 
-    async fn compare_inodes(&mut self, pairs: Vec<(Vec<u8>, [Attr; 2])>) -> Result<(), SiteError> {
+    async fn compare_inodes(
+        &mut self,
+        pairs: Vec<(Vec<u8>, [Attr; 2])>,
+    ) -> Result<(), TransferError> {
         let sites = self.sites;
         let mut compared = stream::iter(pairs)
             .map(|(path, attrs)| async move {
                 let difference = sites.difference(&attrs).await?;
-                Ok::<_, SiteError>((path, attrs, difference))
+                Ok::<_, TransferError>((path, attrs, difference))
             })
             .buffer_unordered(INODES_PARALLEL);
         while let Some((path, attrs, difference)) = compared.try_next().await? {

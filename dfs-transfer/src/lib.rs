@@ -1,0 +1,30 @@
+//! Sends snapshots out of a cluster, and brings them back: mirrors, backups and restores.
+//!
+//! All of them carry the snapshot stream of `stream.proto`:
+//!
+//! | Operation   | From           | To             |
+//! |-------------|----------------|----------------|
+//! | [`mirror`]  | a cluster      | a cluster      |
+//! | [`backup`]  | a cluster      | a [`repository`] |
+//! | [`restore`] | a repository   | a cluster, or a local directory |
+//!
+//! A transfer keeps no state of its own. It asks the receiver what it has, and the source what is in
+//! transit, and takes the step that follows from both. Any process can therefore continue after any
+//! other. [`run_worker`] runs the scheduled transfers.
+
+pub mod backup;
+mod error;
+pub mod mirror;
+pub mod repository;
+pub mod restore;
+mod source;
+mod target;
+mod worker;
+
+pub use dfs_client::snapshot_stream::StreamStats;
+
+pub use self::{
+    error::TransferError,
+    source::{SyncMode, snapshot_name},
+    worker::run_worker,
+};

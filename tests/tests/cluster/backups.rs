@@ -1,0 +1,667 @@
+//! Backups of real clusters, and their restores. The random histories also run through a mirror.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use dfs_tests::{Cluster, bins, files, process::Process, program, rng::Rng, size::scaled, wait};
+use serde_json::Value;
+
+use crate::{
+    mirrors::{
+        KIB, MIB, Site, change_sample_tree, create_sample_tree, ensure_transfers_are_incremental,
+        overwrite, with_faults,
+    },
+    snapshots::{column, describe_tree, dfsctl, dfsctl_json, ensure_rejected, ensure_tree, run},
+};
+
+/// A repository in a directory that outlives the clusters, with its key.
+struct TestRepository {
+    dir: tempfile::TempDir,
+}
+
+impl TestRepository {
+    fn new() -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        Ok(Self { dir })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// The URL and the option `--key`.
+    fn arguments(&self) -> String {
+        format!(
+            "file://{} --key {}",
+            self.path("repository").display(),
+            self.path("key").display()
+        )
+    }
+
+    fn create_line(&self) -> String {
+        format!("backup create /data --to {}", self.arguments())
+    }
+
+    /// Backs up `/data`, and returns the bytes that were uploaded.
+    fn create(&self, site: &Site) -> Result<u64> {
+        dfsctl_json(site.cluster(), &self.create_line())?["bytes"]
+            .as_u64()
+            .context("a number")
+    }
+
+    /// Runs a subcommand without any cluster, and checks its exit code.
+    fn offline(&self, code: i32, subcommand: &str, options: &str) -> Result<program::Output> {
+        let line = format!("backup {subcommand} {} {options}", self.arguments());
+        let output = program::dfsctl(&line.split_whitespace().collect::<Vec<_>>())?;
+        ensure!(output.code == code, "{line}: want code {code}: {output:?}");
+        Ok(output)
+    }
+
+    fn ids(&self) -> Result<Vec<String>> {
+        let backups: Vec<Value> = serde_json::from_str(&self.offline(0, "list", "--json")?.stdout)?;
+        Ok(backups
+            .iter()
+            .filter_map(|backup| Some(backup["id"].as_str()?.to_owned()))
+            .collect())
+    }
+
+    fn restore_locally(&self, options: &str) -> Result<PathBuf> {
+        let path = tempfile::tempdir_in(self.dir.path())?
+            .keep()
+            .join("restored");
+        self.offline(
+            0,
+            "restore",
+            &format!("--to-local {} {options}", path.display()),
+        )?;
+        Ok(path)
+    }
+
+    fn restore_line(&self, options: &str) -> String {
+        format!("backup restore {} {options}", self.arguments())
+    }
+
+    /// The objects in a directory of the repository, sorted by name.
+    fn objects(&self, directory: &str) -> Result<Vec<PathBuf>> {
+        let directory = self.path("repository").join(directory);
+        Ok(files::names(&directory)?
+            .iter()
+            .map(|name| directory.join(name))
+            .collect())
+    }
+
+    fn stored_bytes(&self) -> Result<u64> {
+        self.objects("packs")?
+            .iter()
+            .map(|path| Ok(fs::metadata(path)?.len()))
+            .sum()
+    }
+}
+
+/// Compares everything but the number of blocks, which depends on the file system.
+fn ensure_local_copy(copy: &Path, original: &Path) -> Result<()> {
+    let describe = |root: &Path| -> Result<Vec<(PathBuf, String)>> {
+        let tree = describe_tree(root)?.into_iter();
+        let without_blocks = |text: &str| text.split(" in ").next().unwrap_or_default().to_owned();
+        Ok(tree
+            .map(|(path, text)| (path, without_blocks(&text)))
+            .collect())
+    };
+    let found = describe(copy)?;
+    let expected = describe(original)?;
+    let difference = found
+        .iter()
+        .zip(&expected)
+        .find(|(found, expected)| found != expected);
+    ensure!(found == expected, "{difference:?}");
+    Ok(())
+}
+
+fn start_with_data(builder: dfs_tests::Builder) -> Result<Site> {
+    let site = Site::start(builder)?;
+    fs::create_dir(site.data())?;
+    Ok(site)
+}
+
+#[test]
+fn repository_and_key_restore_everything_or_a_part() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    create_sample_tree(&site)?;
+    repository.create(&site)?;
+    ensure!(fs::metadata(repository.path("key"))?.permissions().mode() & 0o077 == 0);
+    let first = describe_tree(&site.data())?;
+    change_sample_tree(&site.data())?;
+    repository.create(&site)?;
+    let second = describe_tree(&site.data())?;
+    let subtree = describe_tree(&site.data().join("home"))?;
+    let file = describe_tree(&site.data().join("big"))?;
+    ensure_local_copy(&repository.restore_locally("")?, &site.data())?;
+    ensure_local_copy(
+        &repository.restore_locally("--only big")?,
+        &site.data().join("big"),
+    )?;
+    ensure!(
+        run(
+            repository.dir.path(),
+            "grep -rl -e nested -e user.origin repository || true"
+        )?
+        .is_empty()
+    );
+    site.finish()?;
+
+    let rebuilt = Site::start(Cluster::builder())?;
+    let cluster = rebuilt.cluster();
+    let ids = repository.ids()?;
+    for (options, expected) in [
+        ("--to /data".to_owned(), &second),
+        (format!("--id {} --to /first", &ids[0][..8]), &first),
+        ("--only home --to /parts/tree".to_owned(), &subtree),
+        ("--only /big --to /parts/file".to_owned(), &file),
+    ] {
+        dfsctl(cluster, 0, &repository.restore_line(&options))?;
+        let path = options.rsplit(' ').next().unwrap_or_default();
+        ensure_tree(&rebuilt.data().join(format!("..{path}")), expected)?;
+    }
+    ensure!(files::names(&rebuilt.data().join("../parts"))? == ["file", "tree"]);
+    ensure!(column(cluster, "subvolume list", "path")? == serde_json::json!(["/data", "/first"]));
+    ensure_rejected(
+        cluster,
+        1,
+        &repository.restore_line("--to /data"),
+        "not empty",
+    )?;
+    ensure_rejected(
+        cluster,
+        4,
+        &repository.restore_line("--only big --to /parts/file"),
+        "exists",
+    )?;
+    ensure_rejected(
+        cluster,
+        3,
+        &repository.restore_line("--only none --to /none"),
+        "has no none",
+    )?;
+
+    // The new cluster continues the backups of the lost one.
+    run(&rebuilt.data(), "echo later > later")?;
+    ensure!(repository.create(&rebuilt)? < 64 * KIB);
+    let ids = repository.ids()?;
+    ensure_local_copy(
+        &repository.restore_locally(&format!("--id {}", ids[2]))?,
+        &rebuilt.data(),
+    )?;
+    rebuilt.finish()
+}
+
+#[test]
+fn backup_uploads_only_what_has_changed() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    ensure_transfers_are_incremental(&site, [64 * KIB, 256 * KIB], || repository.create(&site))?;
+    let object_count = repository.objects("packs")?.len() + repository.objects("index")?.len();
+    println!("{object_count} objects");
+    ensure!(object_count < scaled(50, 1000), "{object_count}");
+    repository.offline(0, "verify", "")?;
+
+    // The restore keeps the clones.
+    let restored = dfsctl_json(site.cluster(), &repository.restore_line("--to /copy"))?;
+    let large_bytes = fs::metadata(site.data().join("large"))?.len();
+    ensure!(
+        restored["bytes"].as_u64() < Some(2 * large_bytes),
+        "{restored}"
+    );
+    for name in ["large", "clone", "second-clone"] {
+        ensure!(
+            files::sha256(&site.data().join(name))?
+                == files::sha256(&site.data().join("../copy").join(name))?
+        );
+    }
+    site.finish()
+}
+
+#[test]
+fn backup_prune_and_restore_resume_after_each_crash_point() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(with_faults())?;
+    let data = site.data();
+    run(&data, "echo small > small")?;
+    repository.create(&site)?;
+    // A checkpoint follows the page that completes the first 48 MiB.
+    for (seed, point, repeated_mib) in [
+        (1, "backup-packs-stored", 56..57),
+        (2, "backup-checkpointed", 1..9),
+    ] {
+        let before = repository.ids()?;
+        files::write_noise(&data.join("file"), seed, 56 * MIB)?;
+        site.crash(&repository.create_line(), point)?;
+        ensure!(repository.ids()? == before, "{point}");
+        repository.offline(0, "prune", "")?;
+        let uploaded_bytes = repository.create(&site)?;
+        ensure!(
+            repeated_mib.contains(&(uploaded_bytes / MIB)),
+            "{point}: {uploaded_bytes}"
+        );
+        ensure_local_copy(&repository.restore_locally("")?, &data)?;
+    }
+
+    // Most of each pack becomes unused, so that the prune rewrites them.
+    run(
+        &data,
+        "for n in 0 16 32; do fallocate -p -o ${n}M -l 14M file; done; truncate -s 48M file",
+    )?;
+    repository.create(&site)?;
+    let prune = format!("backup prune {} --keep 1 --yes", repository.arguments());
+    for point in ["prune-advanced", "prune-advanced:2", "prune-advanced:3"] {
+        site.crash(&prune, point)?;
+        repository.offline(0, "verify", "")?;
+    }
+    ensure!(repository.ids()?.len() == 1);
+    ensure_local_copy(&repository.restore_locally("")?, &data)?;
+
+    files::write_noise(&data.join("file"), 3, 24 * MIB)?;
+    repository.create(&site)?;
+    let restore = repository.restore_line("--only file --to /copy");
+    site.crash(&restore, "mirror-page-applied:2")?;
+    site.crash(&restore, "restore-staged")?;
+    dfsctl(site.cluster(), 0, &restore)?;
+    ensure_tree(&data.join("../copy"), &describe_tree(&data.join("file"))?)?;
+    ensure!(files::names(&data.join(".."))? == ["copy", "data"]);
+    site.finish()
+}
+
+#[test]
+fn damage_and_a_wrong_key_are_reported() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    let data = site.data();
+    run(&data, "echo intact > first")?;
+    repository.create(&site)?;
+    let intact = repository.objects("packs")?;
+    files::write_noise(&data.join("damaged"), 1, 3 * MIB)?;
+    repository.create(&site)?;
+    let ids = repository.ids()?;
+
+    let key = fs::read(repository.path("key"))?;
+    fs::write(
+        repository.path("key"),
+        format!("dfs-backup-key-1:{}", "0".repeat(64)),
+    )?;
+    ensure!(
+        repository
+            .offline(10, "list", "")?
+            .stderr
+            .contains("another key")
+    );
+    ensure_rejected(site.cluster(), 10, &repository.create_line(), "another key")?;
+    fs::remove_file(repository.path("key"))?;
+    ensure_rejected(
+        site.cluster(),
+        2,
+        &repository.create_line(),
+        "cannot use the key file",
+    )?;
+    fs::write(repository.path("key"), key)?;
+
+    let is_new_data = |path: &&PathBuf| {
+        !intact.contains(path) && fs::metadata(path).is_ok_and(|found| found.len() > MIB)
+    };
+    overwrite(
+        repository
+            .objects("packs")?
+            .iter()
+            .find(is_new_data)
+            .context("a pack")?,
+        2 * MIB + 100,
+        b"damage",
+    )?;
+    let verified = repository.offline(7, "verify", "")?;
+    ensure!(
+        verified
+            .stderr
+            .contains(&format!("backup {}: /data/damaged", ids[1])),
+        "{verified:?}"
+    );
+    repository.offline(0, "verify", &format!("--id {}", ids[0]))?;
+    let partial = repository.path("partial");
+    repository.offline(1, "restore", &format!("--to-local {}", partial.display()))?;
+    ensure!(files::names(&partial)? == ["first"]);
+    ensure_rejected(
+        site.cluster(),
+        7,
+        &repository.restore_line("--to /copy"),
+        "damaged",
+    )?;
+    ensure!(files::names(&data.join("../copy"))?.is_empty());
+    dfsctl(
+        site.cluster(),
+        0,
+        &format!("{} --full", repository.create_line()),
+    )?;
+    repository.offline(0, "prune", "--keep 1 --yes")?;
+    repository.offline(0, "verify", "")?;
+    ensure!(repository.stored_bytes()? < 4 * MIB);
+
+    // With a damaged index, the last backup can be read, and nothing can be deleted.
+    repository.create(&site)?;
+    let ids = repository.ids()?;
+    let index = repository.objects("index")?.pop().context("an index")?;
+    overwrite(&index, 60, b"damage")?;
+    ensure!(repository.ids()? == ids);
+    ensure_local_copy(&repository.restore_locally("")?, &data)?;
+    ensure!(
+        repository
+            .offline(7, "prune", "")?
+            .stderr
+            .contains("delete the object")
+    );
+    fs::remove_file(index)?;
+    repository.offline(0, "verify", "")?;
+    site.finish()
+}
+
+#[test]
+fn full_disk_is_freed_by_a_prune_or_a_restart() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let disk = dfs_tests::disk::Disk::new(&repository.path("repository"), 48 * MIB)?;
+    let site = start_with_data(Cluster::builder())?;
+    let file = site.data().join("file");
+    for seed in 0..2 {
+        files::write_noise(&file, seed, 4 * MIB)?;
+        repository.create(&site)?;
+    }
+    disk.fill()?;
+    repository.offline(0, "prune", "--keep 1 --yes")?;
+    ensure!(repository.stored_bytes()? < 5 * MIB);
+    disk.free()?;
+
+    let ids = repository.ids()?;
+    files::write_noise(&file, 2, 44 * MIB)?;
+    ensure_rejected(
+        site.cluster(),
+        1,
+        &repository.create_line(),
+        "No space left",
+    )?;
+    ensure!(repository.ids()? == ids);
+    files::write_noise(&file, 3, 20 * MIB)?;
+    dfsctl(
+        site.cluster(),
+        0,
+        &format!("{} --restart", repository.create_line()),
+    )?;
+    ensure_local_copy(&repository.restore_locally("")?, &site.data())?;
+
+    drop(disk);
+    ensure_rejected(
+        site.cluster(),
+        3,
+        &repository.create_line(),
+        "its disk is mounted",
+    )?;
+    site.finish()
+}
+
+#[test]
+fn worker_runs_and_prunes_scheduled_backups() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    let cluster = site.cluster();
+    run(&site.data(), "echo scheduled > f")?;
+    dfsctl(
+        cluster,
+        0,
+        &format!(
+            "backup schedule /data --to {} --every 1s --keep 2",
+            repository.arguments()
+        ),
+    )?;
+    let mut worker = site.process("worker", "worker")?;
+    worker.start()?;
+    let mut seen = std::collections::BTreeSet::new();
+    wait::until("the oldest backup was pruned", || {
+        let ids = repository.ids().unwrap_or_default();
+        seen.extend(ids.iter().cloned());
+        ids.len() == 2 && seen.len() > 2
+    })?;
+    worker.stop()?;
+    ensure_local_copy(&repository.restore_locally("")?, &site.data())?;
+    let status = dfsctl_json(cluster, "backup status")?;
+    ensure!(
+        status[0]["complete_ns"].is_i64() && status[0]["keep"] == 2,
+        "{status}"
+    );
+    ensure!(dfsctl_json(cluster, "mirror list")?[0].is_null());
+
+    dfsctl(
+        cluster,
+        0,
+        &format!(
+            "backup remove /data --to file://{}/",
+            repository.path("repository").display()
+        ),
+    )?;
+    dfsctl(cluster, 0, "subvolume remove /data")?;
+    site.finish()
+}
+
+/// Returns a command that may fail, on paths of up to three of the same few names.
+fn random_command(rng: &mut Rng) -> String {
+    let mut path = || {
+        let depth = 1 + rng.below(3);
+        let names: Vec<_> = (0..depth)
+            .map(|_| ["a", "b", "c"][rng.below(3) as usize])
+            .collect();
+        names.join("/")
+    };
+    let [one, other] = [path(), path()];
+    let size = [1, 5000, 70_000, 1_500_000][rng.below(4) as usize];
+    let offset = rng.below(2 * size);
+    match rng.below(14) {
+        0 | 1 => format!("mkdir -p {one}"),
+        2 | 3 => format!(
+            "head -c {size} /dev/urandom | dd of={one} bs=1M conv=notrunc oflag=seek_bytes seek={offset}"
+        ),
+        4 => format!(
+            "truncate -s {} {one} && truncate -s {size} {one}",
+            offset / 4
+        ),
+        5 | 6 => format!("mv -T {one} {other}"),
+        7 => format!("mv -T {one} cycle && mv -T {other} {one}; mv -T cycle {other}"),
+        8 => format!("ln -T {one} {other}"),
+        9 => format!("cp -T --reflink=auto {one} {other}"),
+        10 => format!("rm -r {one}"),
+        11 => format!("fallocate -p -o {offset} -l {size} {one}"),
+        12 => format!("setfacl -m u:{offset}:r {one}"),
+        _ => format!("touch -d @{offset} {one} && chown {size} {one}"),
+    }
+}
+
+/// Each round changes the tree, kills the sender or a leader at a random point, and transfers again.
+#[test]
+fn mirror_and_backup_equal_the_source_after_random_histories() -> Result<()> {
+    let seed = u64::from(std::process::id());
+    println!("seed {seed}");
+    let mut rng = Rng::new(seed, 0);
+    let repository = TestRepository::new()?;
+    let mut sites = [start_with_data(with_faults())?, Site::start(with_faults())?];
+    sites[0].mirror_to(&sites[1], "mirror token /data --keep 2", "")?;
+    repository.create(&sites[0])?;
+    for round in 0..scaled(5, 40) {
+        let commands: Vec<_> = (0..40)
+            .map(|_| format!("({}) 2>/dev/null || true", random_command(&mut rng)))
+            .collect();
+        run(&sites[0].data(), &commands.join("\n"))?;
+
+        let lines = ["mirror sync /data".to_owned(), repository.create_line()];
+        let senders = lines.iter().map(|line| sites[0].process("sender", line));
+        let mut senders = senders.collect::<Result<Vec<_>>>()?;
+        senders.iter_mut().try_for_each(Process::start)?;
+        std::thread::sleep(std::time::Duration::from_millis(rng.below(300)));
+        match sites.get_mut(rng.below(3) as usize) {
+            Some(site) => {
+                site.cluster_mut().kill("meta-1")?;
+                site.cluster_mut().start("meta-1")?;
+                site.cluster_mut().wait_alive(3)?;
+            }
+            None => senders.iter_mut().try_for_each(Process::kill)?,
+        }
+        for sender in senders.iter_mut().filter(|sender| sender.pid().is_some()) {
+            sender.wait_exit()?;
+        }
+
+        let [source, target] = &sites;
+        let expected = describe_tree(&source.data())?;
+        source.sync()?;
+        ensure_tree(&target.data(), &expected).context("the mirror")?;
+        repository.create(source)?;
+        repository.offline(0, "prune", "--keep 2 --yes")?;
+        ensure_local_copy(&repository.restore_locally("")?, &source.data())
+            .context("the local restore")?;
+        dfsctl(
+            target.cluster(),
+            0,
+            &repository.restore_line(&format!("--to /round-{round}")),
+        )?;
+        ensure_tree(&target.data().join(format!("../round-{round}")), &expected)
+            .context("the restore")?;
+    }
+    sites.into_iter().try_for_each(Site::finish)
+}
+
+#[test]
+fn destroyed_cluster_is_restored_from_minio() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let address = format!("{}:9000", dfs_tests::network::unique_loopback_address());
+    let drive = dir.path().join("drive");
+    // A directory of the drive is a bucket.
+    fs::create_dir_all(drive.join("backups"))?;
+    let variables = |pairs: &[(&str, &str)]| {
+        pairs
+            .iter()
+            .map(|&(name, value)| (name.to_owned(), value.to_owned()))
+            .collect()
+    };
+    let mut minio = Process::new(
+        "minio",
+        "minio".into(),
+        [
+            "server",
+            "--address",
+            &address,
+            &drive.display().to_string(),
+        ]
+        .map(str::to_owned)
+        .into(),
+        variables(&[
+            ("HOME", &dir.path().display().to_string()),
+            ("MINIO_CI_CD", "1"),
+            ("MINIO_BROWSER", "off"),
+            ("MINIO_UPDATE", "off"),
+            ("MINIO_ROOT_USER", "tester"),
+            ("MINIO_ROOT_PASSWORD", "tester-secret"),
+        ]),
+        dir.path().join("minio.log"),
+    );
+    minio.start()?;
+    let health = format!("http://{address}/minio/health/cluster");
+    wait::until("MinIO serves", || {
+        files::run("curl", &["--fail", "--noproxy", "*", &health]).is_ok()
+    })?;
+    let endpoint = format!("http://{address}");
+    let environment: Vec<(String, String)> = variables(&[
+        ("AWS_ENDPOINT_URL", &endpoint),
+        ("AWS_ACCESS_KEY_ID", "tester"),
+        ("AWS_SECRET_ACCESS_KEY", "tester-secret"),
+        (
+            "DFS_BACKUP_KEY_FILE",
+            &dir.path().join("key").display().to_string(),
+        ),
+    ]);
+    let backup = |site: &Site, line: &str| -> Result<()> {
+        let mut command = site.cluster().admin_command(&bins::path("dfsctl")?)?;
+        command.envs(environment.clone()).args([
+            "--meta",
+            &site.cluster().meta_addresses(),
+            "backup",
+        ]);
+        let output = program::output(command.args(line.split(' ')))?;
+        ensure!(output.code == 0, "{line}: {output:?}");
+        Ok(())
+    };
+
+    let site = start_with_data(Cluster::builder())?;
+    create_sample_tree(&site)?;
+    backup(&site, "create /data --to s3://backups/site")?;
+    change_sample_tree(&site.data())?;
+    // The worker has none of the variables.
+    backup(&site, "schedule /data --to s3://backups/site --keep 1")?;
+    let first = column(site.cluster(), "backup status", "complete_ns")?;
+    let mut worker = site.process("worker", "worker")?;
+    worker.start()?;
+    wait::until("the worker has made a backup", || {
+        dfsctl_json(site.cluster(), "backup status").is_ok_and(|status| {
+            status[0]["complete_ns"] != first[0] && status[0]["state"] == "idle"
+        })
+    })?;
+    worker.stop()?;
+    let expected = describe_tree(&site.data())?;
+    site.finish()?;
+
+    let rebuilt = Site::start(Cluster::builder())?;
+    backup(&rebuilt, "verify s3://backups/site")?;
+    backup(&rebuilt, "restore s3://backups/site --to /data")?;
+    ensure_tree(&rebuilt.data(), &expected)?;
+    minio.kill()?;
+    rebuilt.finish()
+}
+
+#[test]
+fn commands_of_the_disaster_recovery_page_work() -> Result<()> {
+    let page = fs::read_to_string(bins::repository().join("docs/operations/disaster-recovery.md"))?;
+    let dir = tempfile::tempdir()?;
+    let page = page.replace("s3://", &format!("file://{}/", dir.path().display()));
+    let [first, second] = [
+        start_with_data(Cluster::builder())?,
+        Site::start(Cluster::builder())?,
+    ];
+    run(
+        &first.data(),
+        "mkdir -p reports/2026; echo balance > reports/2026/december",
+    )?;
+    let expected = describe_tree(&first.data())?;
+    for block in page.split("```sh\n").skip(1) {
+        let (script, _) = block.split_once("```").context("the end of the block")?;
+        let options = |site: &Site| {
+            format!(
+                "--meta {} {}",
+                site.cluster().meta_addresses(),
+                site.cluster().credentials_option("admin")
+            )
+        };
+        let options = match script.lines().next() {
+            Some("# On site A") => options(&first),
+            Some("# On site B") => options(&second),
+            _ => String::new(),
+        };
+        let program = bins::path("dfsctl")?;
+        run(
+            dir.path(),
+            &format!(
+                "dfsctl() {{ {} {options} \"$@\"; }}\n{script}",
+                program.display()
+            ),
+        )?;
+    }
+    ensure_tree(&second.data(), &expected)?;
+    ensure_tree(&second.data().join("../restored"), &expected)?;
+    ensure_local_copy(&dir.path().join("data"), &first.data())?;
+    ensure!(fs::read(second.data().join("../tmp/2026/december"))? == b"balance\n");
+    first.finish()?;
+    second.finish()
+}

@@ -122,3 +122,9 @@ groups:
           severity: ticket
         annotations:
           summary: "File commits have failed on the mount at {{ $labels.instance }}"
+      - alert: DfsTransferOverdue
+        expr: dfs_mirror_overdue == 1
+        labels:
+          severity: ticket
+        annotations:
+          summary: "A mirror or backup of subvolume {{ $labels.subvolume }} is overdue; see dfsctl status"

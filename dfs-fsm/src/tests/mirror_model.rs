@@ -244,7 +244,15 @@ impl MirrorHistory {
     }
 
     fn take_snapshot(&mut self) {
-        // The worker records an arrival before it abandons a snapshot.
+        // The worker waits for the target, and records an arrival, before it abandons a snapshot.
+        while self
+            .target
+            .target()
+            .target
+            .is_some_and(|target| target.is_busy())
+        {
+            self.target.change(Change::Advance(Empty {}));
+        }
         self.record_arrival();
         self.source.finish_conversions();
         let token = self.next_number();
@@ -414,7 +422,7 @@ fn corrupt(page: &v1::StreamPage, changes: &[(usize, u8)]) -> Option<v1::StreamP
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 3, max_shrink_iters: 500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 3, max_shrink_iters: 50, ..ProptestConfig::default() })]
 
     #[test]
     fn target_shows_a_snapshot_of_the_source(steps in prop::collection::vec(any::<(u8, [RawStep; 3])>(), 1..80)) {

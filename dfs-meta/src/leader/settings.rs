@@ -41,6 +41,8 @@ pub struct LeaderSettings {
     pub delete_page: usize,
     /// Maximum number of files released by one command.
     pub release_batch: usize,
+    /// Maximum number of records in a page of the snapshot stream, at least 1.
+    pub stream_page_records: u32,
     /// Fraction of capacity, in thousandths, that must stay free on as many nodes as the
     /// replication factor. Below that, the oldest trash is evicted early.
     pub trash_headroom_per_mille: u64,
@@ -135,6 +137,7 @@ impl Default for LeaderSettings {
             full_report_page: 1000,
             delete_page: 1000,
             release_batch: 1024,
+            stream_page_records: 4096,
             trash_headroom_per_mille: 50,
             placement_ttl: Duration::from_secs(10),
             reserve_bytes: 0,

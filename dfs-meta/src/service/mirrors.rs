@@ -16,8 +16,6 @@ use super::{
 };
 use crate::leader::{LeaderError, subvolumes::is_busy};
 
-/// Maximum number of records in a page of the stream.
-const PAGE_RECORDS_MAX: u32 = 4096;
 /// A page ends once it refers to this many bytes of file data. An interrupted transfer repeats a few
 /// pages.
 const PAGE_DATA_BYTES_MAX: u64 = 8 << 20;
@@ -28,8 +26,9 @@ pub(super) async fn handle_read_stream(
     request: v1::ReadStreamRequest,
 ) -> Result<v1::ReadStreamResponse, RpcError> {
     let base = (request.base != 0).then_some(SnapshotId(request.base));
+    let records_max = service.controller.settings().stream_page_records;
     let limits = StreamLimits {
-        records: request.records_max.clamp(1, PAGE_RECORDS_MAX) as usize,
+        records: request.records_max.clamp(1, records_max) as usize,
         data_bytes: PAGE_DATA_BYTES_MAX,
     };
     let capabilities = CallerCapabilities::new(service, caller);

@@ -36,6 +36,7 @@ use crate::{
     run::Defect,
     workload::{
         self, CellCopy, WorkloadState,
+        mirror_admin::{self, MirrorAdministrator},
         subvolume_admin::{MarkingTime, SubvolumeAdministrator},
     },
     world::{NodeIndex, RealIoGuard, World},
@@ -82,13 +83,18 @@ pub(crate) enum Role {
     Client,
     Admin,
     SubvolumeAdmin,
+    MirrorAdmin,
+    Worker,
 }
 
-/// When an [`Administrator`] rotates the certificate authority.
+/// What some runs do besides the workload. No run does both, because a rotation would wait for the
+/// credential of a mirror that has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Rotation {
-    Never,
-    DuringFaults,
+pub(crate) enum ExtraActivity {
+    /// An [`Administrator`] rotates the certificate authority.
+    Rotation,
+    /// A [`MirrorAdministrator`] and a worker mirror the workload's directory.
+    Mirror,
 }
 
 /// State of a process that the run can inspect.
@@ -132,6 +138,7 @@ pub(crate) struct SimCluster {
     pub(crate) false_reports: FalseReports,
     pub(crate) admin: Option<Arc<Administrator>>,
     pub(crate) subvolume_admin: Option<Arc<SubvolumeAdministrator>>,
+    pub(crate) mirror_admin: Option<Arc<MirrorAdministrator>>,
 }
 
 fn addresses(role: Role, count: u32) -> Vec<String> {
@@ -147,6 +154,8 @@ fn address(role: Role, number: u32) -> SocketAddr {
         Role::Client => (3, 1),
         Role::Admin => (4, 1),
         Role::SubvolumeAdmin => (5, 1),
+        Role::MirrorAdmin => (6, 1),
+        Role::Worker => (7, 1),
     };
     SocketAddr::from(([10, 0, net, number as u8], port))
 }
@@ -158,7 +167,7 @@ impl SimCluster {
         root: &Path,
         counts: [u32; 3],
         defect: Option<Defect>,
-        rotation: Rotation,
+        extra: Option<ExtraActivity>,
     ) -> Self {
         let mut rng = Rng::new(seed, 10);
         let mut processes = Vec::new();
@@ -173,7 +182,8 @@ impl SimCluster {
         };
         let issuer =
             CertificateIssuer::generate(first_lifetime).expect("the world provides random numbers");
-        let has_admin = rotation == Rotation::DuringFaults;
+        let has_admin = extra == Some(ExtraActivity::Rotation);
+        let has_mirror = extra == Some(ExtraActivity::Mirror);
         let marking_time = marking_time(seed).filter(|_| defect.is_none());
         let subvolume_admins = marking_time.is_some().into();
         for (role, credential_role, count) in [
@@ -186,10 +196,18 @@ impl SimCluster {
                 credential::Role::Admin,
                 subvolume_admins,
             ),
+            (
+                Role::MirrorAdmin,
+                credential::Role::Admin,
+                has_mirror.into(),
+            ),
+            (Role::Worker, credential::Role::Admin, has_mirror.into()),
         ] {
             for number in 1..=count {
                 let name = match role {
                     Role::SubvolumeAdmin => format!("subvolume-admin-{number}"),
+                    Role::MirrorAdmin => format!("mirror-admin-{number}"),
+                    Role::Worker => format!("worker-{number}"),
                     _ => format!("{credential_role}-{number}"),
                 };
                 let scope = AccessScope::default();
@@ -229,6 +247,21 @@ impl SimCluster {
                 Arc::clone(&shared),
             ))
         });
+        let mirror_admin = has_mirror.then(|| {
+            let path = format!("/{}", mirror_admin::TARGET_NAME);
+            let scope = AccessScope {
+                path: path.parse().expect("the path is valid"),
+                ..AccessScope::default()
+            };
+            let role = credential::Role::Mirror;
+            let sender = issuer.issue("mirror", role, scope, meta_addresses.clone());
+            let sender = sender.expect("the name is valid");
+            Arc::new(MirrorAdministrator::new(
+                &sender,
+                defect,
+                Arc::clone(&shared),
+            ))
+        });
         let layout = ClusterLayout {
             metas: meta_addresses,
             storages: addresses(Role::Storage, storages),
@@ -245,6 +278,7 @@ impl SimCluster {
             false_reports: FalseReports::new(seed, defect),
             admin: has_admin.then(|| Arc::new(Administrator::new(layout))),
             subvolume_admin,
+            mirror_admin,
         }
     }
 
@@ -333,19 +367,23 @@ impl SimCluster {
             .collect()
     }
 
-    /// Returns the content of `chunk`, if any disk has an intact replica.
-    pub(crate) fn read_chunk(&self, chunk: &ChunkRef) -> Option<Vec<u8>> {
-        let storages = self.with_role(Role::Storage).into_iter();
-        let replicas = storages.flat_map(|index| self.replicas(index));
-        replicas
-            .filter(|replica| replica.id == chunk.id)
-            .find_map(|replica| {
-                let _bypass = RealIoGuard::new();
-                let mut data = vec![0; chunk.length as usize];
-                let file = std::fs::File::open(&replica.path).ok()?;
-                file.read_exact_at(&mut data, replica.offset).ok()?;
-                (dfs_common::checksum::sha256(&data) == chunk.sha256).then_some(data)
-            })
+    /// Returns the content of each of `chunks`, if any disk has an intact replica.
+    pub(crate) fn read_chunks(&self, chunks: &[ChunkRef]) -> Vec<Option<Vec<u8>>> {
+        let mut contents = vec![None; chunks.len()];
+        for index in self.with_role(Role::Storage) {
+            if contents.iter().all(Option::is_some) {
+                break;
+            }
+            let replicas = self.replicas(index);
+            for (chunk, content) in chunks.iter().zip(&mut contents) {
+                if content.is_none() {
+                    *content = replicas
+                        .iter()
+                        .find_map(|replica| read_intact(replica, chunk));
+                }
+            }
+        }
+        contents
     }
 
     /// Whether a replica on the disk of a storage node is a record that the node has deleted. The
@@ -424,6 +462,12 @@ impl SimCluster {
                 let admin = admin.expect("the seed has subvolumes");
                 world.boot(process.node, admin.run(credentials, seed));
             }
+            Role::MirrorAdmin => {
+                let seed = seed ^ (process.starts << 40);
+                let admin = self.mirror_admin.clone().expect("the seed has a mirror");
+                world.boot(process.node, admin.run(credentials, seed));
+            }
+            Role::Worker => world.boot(process.node, mirror_admin::run_worker(credentials)),
         }
     }
 
@@ -442,6 +486,18 @@ impl SimCluster {
     pub(crate) fn leader(&self) -> Option<raft::RaftHandle> {
         self.processes[self.leader_index()?].probe().raft.clone()
     }
+}
+
+/// Returns the content of `replica`, if it is an intact one of `chunk`.
+fn read_intact(replica: &ReplicaLocation, chunk: &ChunkRef) -> Option<Vec<u8>> {
+    if replica.id != chunk.id {
+        return None;
+    }
+    let _bypass = RealIoGuard::new();
+    let mut data = vec![0; chunk.length as usize];
+    let file = std::fs::File::open(&replica.path).ok()?;
+    file.read_exact_at(&mut data, replica.offset).ok()?;
+    (dfs_common::checksum::sha256(&data) == chunk.sha256).then_some(data)
 }
 
 /// Whether the metadata nodes use the default Raft timeouts, to which the failover guarantee
@@ -463,6 +519,12 @@ fn marking_time(seed: u64) -> Option<MarkingTime> {
         2 | 5 | 8 | 11 | 15 => Some(MarkingTime::DuringFaults),
         _ => Some(MarkingTime::BeforeFaults),
     }
+}
+
+/// Whether a seed with random faults and no rotation has a mirror. A mirror would make the workload's
+/// directory a subvolume before its time.
+pub(crate) fn is_mirror_seed(seed: u64) -> bool {
+    marking_time(seed) == Some(MarkingTime::BeforeFaults) && seed % 29 < 12
 }
 
 /// Whether certificates are renewed during the faults.
@@ -618,6 +680,8 @@ fn tunables(settings: leader::LeaderSettings, defect: Option<Defect>) -> leader:
         full_report_interval: seconds(30),
         full_report_delay: seconds(5),
         placement_ttl: seconds(3),
+        // A transfer has several pages, so that it can be interrupted.
+        stream_page_records: 32,
         repair: leader::RepairSettings {
             job_timeout: timeout_unless_defect(Defect::JobsNotLeased, 6),
             grace: seconds(1),

@@ -108,6 +108,7 @@ impl SeedRunner<'_> {
         totals.subvolumes.snapshot_checks += count(" snapshot checks");
         totals.subvolumes.removed_trees += count(" removed trees");
         totals.subvolumes.quota_rejections += count(" quota rejections");
+        totals.subvolumes.mirror_checks += count(" mirror checks");
         totals.faults += count(" faults");
         let passed = output.status.success();
         if !passed {

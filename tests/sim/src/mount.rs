@@ -25,6 +25,24 @@ pub(crate) struct FileContent {
     pub(crate) version: Option<u64>,
 }
 
+/// Options for the cluster in `credentials`, with timeouts that suit the simulation.
+pub(crate) fn client_options(credentials: &Credentials, name: &str) -> Options {
+    Options {
+        description: name.to_owned(),
+        deadline: Duration::from_secs(8),
+        rpc_timeout: Duration::from_secs(2),
+        connect_timeout: Duration::from_secs(1),
+        retry: BackoffPolicy {
+            initial: Duration::from_millis(100),
+            max: Duration::from_secs(1),
+        },
+        memory_bytes: 16 << 20,
+        // Unix sockets are not simulated.
+        short_circuit: false,
+        ..Options::new(credentials.meta_addresses(), credentials.clone())
+    }
+}
+
 /// A file system and its connection to the cluster.
 #[derive(Clone)]
 pub(crate) struct Mount {
@@ -33,7 +51,7 @@ pub(crate) struct Mount {
 }
 
 impl Mount {
-    /// Connects to the cluster in `credentials`, with timeouts that suit the simulation.
+    /// Connects to the cluster in `credentials`.
     pub(crate) async fn connect(credentials: &Credentials, name: &str) -> Result<Self, Error> {
         Self::connect_with(credentials, name, None).await
     }
@@ -68,18 +86,7 @@ impl Mount {
     ) -> Result<Self, Error> {
         let options = Options {
             max_staleness,
-            description: name.to_owned(),
-            deadline: Duration::from_secs(8),
-            rpc_timeout: Duration::from_secs(2),
-            connect_timeout: Duration::from_secs(1),
-            retry: BackoffPolicy {
-                initial: Duration::from_millis(100),
-                max: Duration::from_secs(1),
-            },
-            memory_bytes: 16 << 20,
-            // Unix sockets are not simulated.
-            short_circuit: false,
-            ..Options::new(credentials.meta_addresses(), credentials.clone())
+            ..client_options(credentials, name)
         };
         let client = Client::connect(options).await?;
         let mut options = MountOptions {

@@ -5,6 +5,7 @@
 
 pub(crate) mod claims;
 pub(crate) mod logs;
+pub(crate) mod mirror;
 pub(crate) mod parity;
 pub(crate) mod quota;
 pub(crate) mod ranges;

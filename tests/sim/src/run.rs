@@ -10,7 +10,9 @@ use std::{
     sync::{Arc, Once, atomic::Ordering},
 };
 
-use dfs_common::{ChunkId, InodeId, StripeId, checksum::sha256, erasure::Stripe, node::NodeState};
+use dfs_common::{
+    ChunkId, ChunkRef, InodeId, StripeId, checksum::sha256, erasure::Stripe, node::NodeState,
+};
 use dfs_fsm::{
     ChunkRole, FileExtent, MetaState, StorageNode,
     check::check,
@@ -20,9 +22,11 @@ use parking_lot::Mutex;
 
 use crate::{
     admin::leader_client,
-    cluster::{Role, Rotation, SimCluster, SimulatedMachine, has_default_elections},
+    cluster::{
+        ExtraActivity, Role, SimCluster, SimulatedMachine, has_default_elections, is_mirror_seed,
+    },
     faults::{FaultInjector, FaultMix},
-    oracle::{claims::Reservations, parity::parity_chunk},
+    oracle::{claims::Reservations, mirror::MirrorOracle, parity::parity_chunk},
     shim, workload,
     world::{MS, NodeIndex, Ns, SECOND, World},
 };
@@ -71,6 +75,8 @@ pub enum Defect {
     NoWaitAfterFailover,
     /// A mount commits what was written under a lock that it has lost.
     LockNotFenced,
+    /// The source of a mirror starts a stream from a later snapshot than the target has.
+    MirrorBaseMistaken,
 }
 
 /// Settings of a run.
@@ -97,14 +103,20 @@ pub struct SubvolumeCounts {
     pub removed_trees: u64,
     /// Files that were rejected with `EDQUOT`.
     pub quota_rejections: u64,
+    /// Complete comparisons of a mirror's target with a snapshot of its source.
+    pub mirror_checks: u64,
 }
 
 impl fmt::Display for SubvolumeCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} snapshots, {} snapshot checks, {} removed trees, {} quota rejections",
-            self.snapshots, self.snapshot_checks, self.removed_trees, self.quota_rejections
+            "{} snapshots, {} snapshot checks, {} removed trees, {} quota rejections, {} mirror checks",
+            self.snapshots,
+            self.snapshot_checks,
+            self.removed_trees,
+            self.quota_rejections,
+            self.mirror_checks
         )
     }
 }
@@ -130,7 +142,7 @@ pub struct RunReport {
     pub compactions: u64,
     /// Number of stripes that were observed; a lower bound.
     pub stripes: usize,
-    /// Snapshots, tree removals and quota rejections.
+    /// Snapshots, tree removals, quota rejections and checks of the mirror.
     pub subvolumes: SubvolumeCounts,
     /// Virtual seconds from the last fault until the cluster had recovered, and of the whole run.
     pub seconds: (f64, f64),
@@ -267,6 +279,7 @@ struct Run {
     layouts: BTreeMap<InodeId, (u64, Vec<FileExtent>)>,
     compactions: u64,
     stripes: BTreeSet<StripeId>,
+    mirror: MirrorOracle,
 }
 
 fn run_on_this_thread(settings: &RunSettings) -> RunReport {
@@ -298,12 +311,16 @@ impl Run {
         let mistake = Mistake::of_seed(seed).filter(|_| is_random);
         // A defect must be detected by the workload, and a rotation would lock out the operator.
         let may_rotate = is_random && mistake.is_none();
-        let rotation = if may_rotate && seed % 13 < 4 {
-            Rotation::DuringFaults
+        let extra = if may_rotate && seed % 13 < 4 {
+            Some(ExtraActivity::Rotation)
+        } else if is_random && is_mirror_seed(seed)
+            || settings.defect == Some(Defect::MirrorBaseMistaken)
+        {
+            Some(ExtraActivity::Mirror)
         } else {
-            Rotation::Never
+            None
         };
-        let cluster = SimCluster::new(world, seed, root, counts, settings.defect, rotation);
+        let cluster = SimCluster::new(world, seed, root, counts, settings.defect, extra);
         let erasure = match settings.scenario {
             Some(Scenario::WrongParity) => Some("2+2"),
             _ if !is_random || seed % 23 >= 15 => None,
@@ -339,6 +356,7 @@ impl Run {
             layouts: BTreeMap::new(),
             compactions: 0,
             stripes: BTreeSet::new(),
+            mirror: MirrorOracle::default(),
         };
         run.inject_defect(world);
         run
@@ -387,6 +405,7 @@ impl Run {
                 self.count_compactions();
                 self.check_stripes();
                 self.check_quotas();
+                self.check_mirror();
                 self.check_safe_mode();
             });
             match observed {
@@ -414,6 +433,16 @@ impl Run {
             ))
         });
         self.record_once(exceeded);
+    }
+
+    /// Checks what the target of the mirror shows in the leader's state.
+    fn check_mirror(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
+            return;
+        };
+        let read_chunks = |chunks: &[ChunkRef]| self.cluster.read_chunks(chunks);
+        let checked = leader.read_local(|state| self.mirror.check(state, read_chunks));
+        self.record_once(checked.err());
     }
 
     /// Checks that the leader is not in safe mode without cause.
@@ -475,10 +504,7 @@ impl Run {
                 .collect()
         });
         for stripe in new_stripes {
-            let data = stripe
-                .data()
-                .iter()
-                .map(|chunk| self.cluster.read_chunk(chunk));
+            let data = self.cluster.read_chunks(stripe.data()).into_iter();
             let Some(data) = data.collect::<Option<Vec<_>>>() else {
                 continue;
             };
@@ -549,7 +575,13 @@ impl Run {
             workload::prepare(&credentials, &shared, &names).await
         });
         prepared.map_err(|error| format!("cannot create the initial files: {error}"))?;
-        let admins = [Role::Admin, Role::SubvolumeAdmin].map(|role| self.cluster.with_role(role));
+        let admins = [
+            Role::Admin,
+            Role::SubvolumeAdmin,
+            Role::MirrorAdmin,
+            Role::Worker,
+        ]
+        .map(|role| self.cluster.with_role(role));
         for at in [clients, admins.concat()].concat() {
             self.cluster.start(world, at);
         }
@@ -717,6 +749,7 @@ impl Run {
         });
         reason
             .or_else(|| self.find_unfinished_administration())
+            .or_else(|| leader.read_local(|state| self.find_unfinished_mirror(state)))
             .or_else(|| leader.read_local(|state| self.find_snapshot_remnant(state)))
             .or_else(|| leader.read_local(|state| self.find_disk_mismatch(state)))
     }
@@ -729,6 +762,15 @@ impl Run {
             processes
                 .find(|process| !admin.has_completed_rotation(&process.credentials))
                 .map(|process| format!("{} still trusts the old authority", process.name))
+        })
+    }
+
+    /// Checks that the mirror has converged, and has then ended.
+    fn find_unfinished_mirror(&self, state: &MetaState) -> Option<String> {
+        let admin = self.cluster.mirror_admin.as_ref()?;
+        admin.unfinished_reason().or_else(|| {
+            let status = state.mirror_status(state.mirrored_subvolumes().next()?, 0)?;
+            Some(format!("the mirror has not ended: {status:?}"))
         })
     }
 
@@ -854,7 +896,7 @@ impl Run {
         let shared = self.cluster.shared.lock();
         let operations = shared.operation_counts();
         let reads = shared.reads;
-        let subvolumes = shared.subvolume_counts();
+        let subvolumes = shared.subvolume_counts(self.mirror.comparisons());
         let failures = shared.failures.clone();
         drop(shared);
         let total = seconds(world.now());

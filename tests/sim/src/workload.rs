@@ -2,6 +2,7 @@
 
 mod journals;
 mod locks;
+pub(crate) mod mirror_admin;
 mod quota;
 pub(crate) mod subvolume_admin;
 
@@ -192,12 +193,13 @@ impl WorkloadRecords {
         )
     }
 
-    pub(crate) fn subvolume_counts(&self) -> SubvolumeCounts {
+    pub(crate) fn subvolume_counts(&self, mirror_checks: u64) -> SubvolumeCounts {
         SubvolumeCounts {
             snapshots: self.snapshots.len() as u64,
             snapshot_checks: self.snapshot_reads,
             removed_trees: self.removed_trees,
             quota_rejections: self.quota_history.rejections(),
+            mirror_checks,
         }
     }
 

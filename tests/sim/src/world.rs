@@ -373,14 +373,14 @@ impl World {
     }
 
     /// Starts a process on a machine.
-    pub(crate) fn boot(&self, node: NodeIndex, main: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn boot(&self, node: NodeIndex, main: impl Future<Output = ()> + 'static) {
         assert!(!self.is_up(node), "a machine runs only one process");
         self.current.set(Some(node));
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
             .expect("the runtime starts");
-        drop(runtime.spawn(main));
+        drop(runtime.spawn(MainTask(Box::pin(main))));
         self.current.set(None);
         let mut machine = self.machine(node);
         machine.runtime = Some(runtime);
@@ -557,6 +557,22 @@ impl World {
     pub(crate) fn into_trace(self) -> (u64, Vec<String>) {
         let trace = self.trace.into_inner();
         (trace.hash, trace.lines.unwrap_or_default())
+    }
+}
+
+/// The main task of a process. Like the future that a program passes to `block_on`, it need not be
+/// `Send`.
+struct MainTask(Pin<Box<dyn Future<Output = ()>>>);
+
+// SAFETY: the task belongs to a current-thread runtime, which the world creates, runs and drops on its
+// own thread.
+unsafe impl Send for MainTask {}
+
+impl Future for MainTask {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        self.0.as_mut().poll(cx)
     }
 }
 

@@ -17,7 +17,13 @@ fn text(output: &Output) -> String {
 #[test]
 fn same_seed_produces_same_trace() {
     // This seed has both administrators, renews certificates, and has two volumes per node.
-    let seed = "3";
+    assert_repeatable("3");
+    let with_mirror = assert_repeatable("4");
+    assert!(!with_mirror.contains(" 0 mirror checks"), "{with_mirror}");
+}
+
+/// Returns the summary of the seed.
+fn assert_repeatable(seed: &str) -> String {
     let first = text(&sim(&["--reproduce", seed]));
     let second = text(&sim(&["--reproduce", seed]));
     for (at, (a, b)) in first.lines().zip(second.lines()).enumerate() {
@@ -31,6 +37,7 @@ fn same_seed_produces_same_trace() {
     // The result must not depend on whether the trace is kept as text.
     let quiet = text(&sim(&["--only", seed]));
     assert_eq!(summary(&first), summary(&quiet));
+    summary(&quiet).to_owned()
 }
 
 /// The summary of a seed, without the checksum of its trace.
@@ -222,6 +229,11 @@ mod mutants {
     #[test]
     fn detects_missing_fencing() {
         assert_detected_by("lock-not-fenced", 1, "locked counter");
+    }
+
+    #[test]
+    fn detects_incomplete_mirror() {
+        assert_detected_by("mirror-base-mistaken", 1, "the mirror differs from");
     }
 
     #[test]

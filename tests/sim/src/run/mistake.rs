@@ -410,9 +410,14 @@ fn servers(run: &Run) -> Vec<usize> {
 }
 
 fn workload_processes(run: &Run) -> Vec<usize> {
-    [Role::Client, Role::SubvolumeAdmin]
-        .map(|role| run.cluster.with_role(role))
-        .concat()
+    [
+        Role::Client,
+        Role::SubvolumeAdmin,
+        Role::MirrorAdmin,
+        Role::Worker,
+    ]
+    .map(|role| run.cluster.with_role(role))
+    .concat()
 }
 
 fn shuffled(mut indexes: Vec<usize>, rng: &mut Rng) -> Vec<usize> {

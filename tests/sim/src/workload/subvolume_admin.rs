@@ -655,11 +655,13 @@ async fn delete_all_snapshots(leader: &LeaderClient) -> anyhow::Result<()> {
         service.list_subvolumes(request).await
     })
     .await?;
+    let mut result = Ok(());
     for subvolume in listed.subvolumes {
         if subvolume.schedule.unwrap_or_default().hourly > 0 {
             set_hourly_snapshots(leader, subvolume.id, 0).await?;
         }
-        if subvolume.snapshots == 0 {
+        // A mirror needs its snapshots until its administrator has ended it.
+        if subvolume.snapshots == 0 || subvolume.mirror.is_some() {
             continue;
         }
         let request = v1::ListSnapshotsRequest {
@@ -671,8 +673,9 @@ async fn delete_all_snapshots(leader: &LeaderClient) -> anyhow::Result<()> {
         })
         .await?;
         for snapshot in listed.snapshots {
-            request_deletion(leader, snapshot.id).await?;
+            // The snapshot of a former target remains as long as an enclosing one shows it.
+            result = result.and(request_deletion(leader, snapshot.id).await);
         }
     }
-    Ok(())
+    result
 }

@@ -81,6 +81,20 @@ fn ip(namespace: Option<&str>, script: &str) -> Result<()> {
     Ok(())
 }
 
+fn tc(namespace: &str, rule: &str) -> Result<()> {
+    let output = Command::new("tc")
+        .args(["-n", namespace])
+        .args(rule.split(' '))
+        .output()
+        .context("cannot run tc")?;
+    ensure!(
+        output.status.success(),
+        "tc {rule}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(())
+}
+
 impl Network {
     /// Creates a machine for each name, and the hub.
     ///
@@ -225,19 +239,36 @@ impl Network {
             let rule = format!(
                 "qdisc replace dev {device} root tbf rate {megabits}mbit burst 64k latency 300ms"
             );
-            let mut command = Command::new("tc");
-            let output = command
-                .args(["-n", &namespace_name])
-                .args(rule.split(' '))
-                .output()
-                .context("cannot run tc")?;
-            ensure!(
-                output.status.success(),
-                "tc {rule}: {}",
-                String::from_utf8_lossy(&output.stderr)
-            );
+            tc(&namespace_name, &rule)?;
         }
         Ok(())
+    }
+
+    /// Moves the calling thread to the hub, with the processes that it starts from now on.
+    ///
+    /// # Errors
+    /// The process is not root.
+    pub fn enter_hub(&self) -> Result<()> {
+        Ok(set_namespace(&File::open(self.namespace(HUB))?)?)
+    }
+
+    /// Lets the hub send `bytes` more to the machines, including packet headers. Its later packets
+    /// are lost until [`Network::reconnect_hub`].
+    ///
+    /// # Errors
+    /// `tc` is missing.
+    pub fn cut_hub_after(&self, bytes: u64) -> Result<()> {
+        // A full token bucket, which gains only one byte per second.
+        let rule = format!("qdisc replace dev bridge root tbf rate 8bit burst {bytes} limit 1m");
+        tc(&self.namespace_name(HUB), &rule)
+    }
+
+    /// Undoes [`Network::cut_hub_after`].
+    ///
+    /// # Errors
+    /// That was not called.
+    pub fn reconnect_hub(&self) -> Result<()> {
+        tc(&self.namespace_name(HUB), "qdisc delete dev bridge root")
     }
 
     /// Restores all connections.
@@ -349,17 +380,18 @@ impl Site {
 /// There is no such machine.
 pub fn enter(command: &mut Command, namespace: &Path) -> Result<()> {
     let file = File::open(namespace).with_context(|| namespace.display().to_string())?;
-    let enter_namespace = move || {
-        // SAFETY: a system call on a file descriptor that this closure keeps open. It is allowed
-        // between fork and exec.
-        match unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET) } {
-            0 => Ok(()),
-            _ => Err(std::io::Error::last_os_error()),
-        }
-    };
     // SAFETY: the closure makes one system call and takes no lock.
-    unsafe { command.pre_exec(enter_namespace) };
+    unsafe { command.pre_exec(move || set_namespace(&file)) };
     Ok(())
+}
+
+/// Moves the calling thread to a network namespace. It is allowed between fork and exec.
+fn set_namespace(namespace: &File) -> std::io::Result<()> {
+    // SAFETY: a system call on an open file descriptor, which accesses no memory.
+    match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) } {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
 }
 
 /// Removes machines left behind by processes that have ended.

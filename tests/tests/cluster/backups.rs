@@ -482,14 +482,65 @@ fn random_command(rng: &mut Rng) -> String {
     }
 }
 
-/// Each round changes the tree, kills the sender or a leader at a random point, and transfers again.
+/// Kills the senders at a random time, or else the leader of the site `victim`.
+fn kill_during_transfers(
+    sites: &mut [Site; 2],
+    victim: Option<usize>,
+    repository: &TestRepository,
+    rng: &mut Rng,
+) -> Result<()> {
+    let lines = ["mirror sync /data".to_owned(), repository.create_line()];
+    let senders = lines.iter().map(|line| sites[0].process("sender", line));
+    let mut senders = senders.collect::<Result<Vec<_>>>()?;
+    senders.iter_mut().try_for_each(Process::start)?;
+    std::thread::sleep(std::time::Duration::from_millis(rng.below(300)));
+    match victim.map(|index| sites[index].cluster_mut()) {
+        Some(cluster) => {
+            cluster.kill("meta-1")?;
+            cluster.start("meta-1")?;
+            cluster.wait_alive(3)?;
+        }
+        None => senders.iter_mut().try_for_each(Process::kill)?,
+    }
+    for sender in senders.iter_mut().filter(|sender| sender.pid().is_some()) {
+        sender.wait_exit()?;
+    }
+    Ok(())
+}
+
+/// Cuts the link to the target at a random byte of a transfer, until the sender has given up.
+fn cut_link_during_transfer([source, target]: &[Site; 2], rng: &mut Rng) -> Result<()> {
+    let before = describe_tree(&target.data())?;
+    // More than the pages that are stored at a time, so that the cut follows a complete one.
+    let bulk = source.data().join("bulk");
+    files::write_noise(&bulk, 1, 40 * MIB)?;
+    let network = target.cluster().network()?;
+    network.cut_hub_after(32 * MIB + rng.below(8 * MIB))?;
+    let failed = source
+        .cluster()
+        .dfsctl(&["--deadline", "2s", "mirror", "sync", "/data"])?;
+    ensure!(
+        failed.code != 0 && failed.stderr.contains("on the target"),
+        "{failed:?}"
+    );
+    ensure_tree(&target.data(), &before)?;
+    network.reconnect_hub()?;
+    ensure!(column(target.cluster(), "mirror list", "state")?[0] == "receiving");
+    source.sync_and_compare(target)?;
+    Ok(fs::remove_file(bulk)?)
+}
+
+/// Each round changes the tree, interrupts the transfers at a random point, and transfers again.
 #[test]
 fn mirror_and_backup_equal_the_source_after_random_histories() -> Result<()> {
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
     let mut rng = Rng::new(seed, 0);
     let repository = TestRepository::new()?;
-    let mut sites = [start_with_data(with_faults())?, Site::start(with_faults())?];
+    // The source runs on the hub of the target's network, whose link can be cut.
+    let target = Site::start(with_faults().network_namespaces_for_mounts(1))?;
+    target.cluster().network()?.enter_hub()?;
+    let mut sites = [start_with_data(with_faults())?, target];
     sites[0].mirror_to(&sites[1], "mirror token /data --keep 2", "")?;
     repository.create(&sites[0])?;
     for round in 0..scaled(5, 40) {
@@ -498,21 +549,11 @@ fn mirror_and_backup_equal_the_source_after_random_histories() -> Result<()> {
             .collect();
         run(&sites[0].data(), &commands.join("\n"))?;
 
-        let lines = ["mirror sync /data".to_owned(), repository.create_line()];
-        let senders = lines.iter().map(|line| sites[0].process("sender", line));
-        let mut senders = senders.collect::<Result<Vec<_>>>()?;
-        senders.iter_mut().try_for_each(Process::start)?;
-        std::thread::sleep(std::time::Duration::from_millis(rng.below(300)));
-        match sites.get_mut(rng.below(3) as usize) {
-            Some(site) => {
-                site.cluster_mut().kill("meta-1")?;
-                site.cluster_mut().start("meta-1")?;
-                site.cluster_mut().wait_alive(3)?;
-            }
-            None => senders.iter_mut().try_for_each(Process::kill)?,
-        }
-        for sender in senders.iter_mut().filter(|sender| sender.pid().is_some()) {
-            sender.wait_exit()?;
+        match round % 4 {
+            0 => kill_during_transfers(&mut sites, None, &repository, &mut rng)?,
+            1 => kill_during_transfers(&mut sites, Some(0), &repository, &mut rng)?,
+            2 => kill_during_transfers(&mut sites, Some(1), &repository, &mut rng)?,
+            _ => cut_link_during_transfer(&sites, &mut rng).context("the cut link")?,
         }
 
         let [source, target] = &sites;

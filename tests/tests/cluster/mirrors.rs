@@ -9,7 +9,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use dfs_client::{Client, Credentials, Options};
 use dfs_common::credential::{AccessScope, Role};
+use dfs_control::AdminClient;
+use dfs_proto::v1;
 use dfs_tests::{
     Builder, Cluster, Mount, bins, crash,
     files::{self, CHUNK},
@@ -90,7 +93,7 @@ impl Site {
     }
 
     /// Syncs, and checks that both mounts show the same. Returns the bytes that were sent.
-    fn sync_and_compare(&self, target: &Self) -> Result<u64> {
+    pub(crate) fn sync_and_compare(&self, target: &Self) -> Result<u64> {
         let sent_bytes = self.sync()?;
         ensure_tree(&target.data(), &describe_tree(&self.data())?)?;
         Ok(sent_bytes)
@@ -255,6 +258,64 @@ fn target_is_a_read_only_copy_with_all_attributes() -> Result<()> {
     target.finish()
 }
 
+/// Takes a snapshot of the source with the token of its only one. No command does that, and the
+/// target then has a wrong copy of the new snapshot.
+async fn forge_snapshot(source: &Cluster) -> Result<()> {
+    let credentials = Credentials::load(&source.credentials_file("admin"))?;
+    let options = Options::new(vec![source.meta_addresses()], credentials);
+    let admin = AdminClient::new(&Client::connect_lazy(options).await?);
+    let subvolume = admin.list_mirrors().await?.pop().context("a mirror")?.id;
+    let request = v1::ListSnapshotsRequest {
+        subvolume,
+        ..v1::ListSnapshotsRequest::default()
+    };
+    let sent = admin.list_snapshots(request).await?.pop();
+    let request = v1::CreateSnapshotRequest {
+        subvolume,
+        name: "forged".to_owned(),
+        token: sent.context("a snapshot")?.token,
+    };
+    admin.send(request).await?;
+    Ok(())
+}
+
+#[test]
+fn verification_names_each_difference() -> Result<()> {
+    let [source, target] = mirrored(Cluster::builder)?;
+    let data = source.data();
+    run(
+        &data,
+        "mkdir d; for f in bytes link mode removed same xattr; do echo old > d/$f; done
+         ln d/link link; truncate -s 1M d/hole",
+    )?;
+    source.sync()?;
+    run(
+        &data,
+        "overwrite() { touch -r $1 ../times; dd of=$1 conv=notrunc status=none; touch -r ../times $1; }
+         echo new | overwrite d/bytes; head -c 4096 /dev/zero | overwrite d/hole
+         chmod 600 d/mode; rm d/removed; touch d/added; cp -p link copy; mv copy link",
+    )?;
+    set_xattr(&data.join("d/xattr"), "user.new", b"value")?;
+    tokio::runtime::Runtime::new()?.block_on(forge_snapshot(&source.cluster))?;
+
+    let output = dfsctl(&source.cluster, 7, "mirror verify /data")?;
+    for line in [
+        "added: the target lacks it",
+        "bytes: the content differs",
+        "hole: the content differs",
+        "link: the hard links differ",
+        "mode: the type, size, mode, owner or times differ",
+        "removed: the source lacks it",
+        "xattr: the extended attributes differ",
+    ] {
+        let line = format!("/data/d/{line}\n");
+        ensure!(output.stderr.contains(&line), "{line}: {output:?}");
+    }
+    ensure!(!output.stderr.contains("/data/d/same"), "{output:?}");
+    source.finish()?;
+    target.finish()
+}
+
 #[test]
 fn transfer_sends_only_what_has_changed() -> Result<()> {
     let [source, target] = mirrored(Cluster::builder)?;
@@ -321,14 +382,11 @@ fn promotion_discards_a_partial_transfer_despite_a_crash() -> Result<()> {
 
     target.cluster.arm("meta-1", "mirror-advanced")?;
     target.cluster.wait_alive(3)?;
-    target
-        .cluster
-        .dfsctl(&["--deadline", "5s", "mirror", "promote", "/data"])?;
+    let mut promotion = target.process("promotion", "mirror promote /data")?;
+    promotion.start()?;
     target.cluster.await_crash("meta-1", "mirror-advanced")?;
-    target.cluster.wait_alive(3)?;
-    wait::until("the promotion has ended", || {
-        column(&target.cluster, "mirror list", "state").is_ok_and(|states| states[0].is_null())
-    })?;
+    ensure!(promotion.wait_exit()?.success());
+    ensure!(column(&target.cluster, "mirror list", "state")?[0].is_null());
     ensure_tree(&target.data(), &complete)?;
     run(&target.data(), "echo more >> file; rm dir/f")?;
 

@@ -16,6 +16,9 @@
 #   directory      listing a very large directory; dfs-default only
 #     --entries N    its size (1000000)
 #   s3             objects with s5cmd, on dfs-remote, dfs-default, minio, garage and seaweedfs
+#   mirror         `dfsctl mirror sync` and rsync between two clusters; dfs-default only; updates docs/benchmarks.md
+#     --small N      files of 4 KiB (100000)
+#     --ram          use a RAM disk
 #
 # SYSTEM           dfs-remote, dfs-behind, dfs-default, dfs-three, moosefs, glusterfs, ceph or seaweedfs; for `tools` also ext4
 #   --runs N       repetitions of all benchmarks but `tools` (3)
@@ -46,7 +49,7 @@ number() {
 
 while [ $# -gt 0 ]; do
     case $1 in
-    compare | tools | repair | directory | s3) benchmark=$1 ;;
+    compare | tools | repair | directory | s3 | mirror) benchmark=$1 ;;
     --runs) runs=$(number "$@") && shift ;;
     --copies) copies=$(number "$@") && shift ;;
     --files) files=$(number "$@") && shift ;;
@@ -57,7 +60,7 @@ while [ $# -gt 0 ]; do
     --warm) warm=1 ;;
     --unsynced) export BENCH_SYNC=no ;;
     --smoke) scale=smoke ;;
-    -h | --help) sed -n '2,23s/^# \{0,1\}//p' "$0" && exit ;;
+    -h | --help) sed -n '2,26s/^# \{0,1\}//p' "$0" && exit ;;
     -*) die "unknown option $1; see $0 --help" ;;
     *) systems+=("$1") ;;
     esac || exit
@@ -85,9 +88,14 @@ with_timeout() {
     helper=
 }
 
+# prepare_disk GIB ram|disk: mounts a new disk at $base/fs. A smoke run only gets a directory.
+prepare_disk() {
+    if [ $scale = smoke ]; then mkdir -p "$base/fs"; else fresh_disk "$base/fs" "$1" "$2"; fi
+}
+
 # start_system SYSTEM GIB ram|disk: starts a system on a new disk, and sets `dir`. Its mount is at $dir/mnt.
 start_system() {
-    if [ $scale = smoke ]; then mkdir -p "$base/fs"; else fresh_disk "$base/fs" "$2" "$3"; fi
+    prepare_disk "$2" "$3"
     running=$1
     dir=$base/fs/$1
     with_timeout 180 "$(driver "$running")" start "$dir"
@@ -107,6 +115,15 @@ remount_system() {
 stop_system() {
     with_timeout 120 "$(driver "$running")" stop "$dir"
     running=
+}
+
+# median FILE: the file has one number for each run.
+median() { sort -n "$1" | sed -n "$(((runs + 1) / 2))p"; }
+
+# publish_table NAME: puts $base/table between the markers of that name in docs/benchmarks.md.
+publish_table() {
+    sed -i -e "/<!-- $1 -->/,/<!-- \/$1 -->/{//!d}" -e "/<!-- $1 -->/r $base/table" docs/benchmarks.md
+    note "updated docs/benchmarks.md"
 }
 
 cleanup() {

@@ -28,7 +28,7 @@ run_benchmark() {
         need_pkg git git
         for option in rw write_behind; do
             say "round trips with -o $option"
-            with_timeout 600 unshare --net "$PYTHON" scripts/bench/round_trips.py "$(driver dfs)" \
+            with_timeout 600 unshare --net "$PYTHON" -B scripts/bench/round_trips.py "$(driver dfs)" \
                 "$base/$option/dfs-three" "$results/round-trips-$option.json" $option
         done
     fi

@@ -117,6 +117,15 @@ dfs-default encrypts the data between its servers, and dfs-remote does not. In b
 
 {s3_results}
 
+## Mirrors
+
+Measured in a separate run by `scripts/bench.sh mirror`: files of 4 KiB are copied between two clusters with the defaults, by
+[`dfsctl mirror sync`](operations/disaster-recovery.md#mirrors) and by `rsync -a` from one mount to the other. The update appends 4 KiB to
+each changed file, and rsync runs it with warm caches. The delay applies only between the sender and the target. That link has packets of
+64 KiB, so TCP reaches its full rate sooner than on a real one.
+
+{mirror_results}
+
 ## Run it
 
 ```sh
@@ -139,10 +148,10 @@ def table(header, alignment, rows):
     return "\n".join("| " + " | ".join(cells) + " |" for cells in [header, alignment, *rows])
 
 
-def published_s3_results():
-    """Returns the table that s3.sh has written into the current page, with its markers."""
+def published_table(name):
+    """Returns the table that the benchmark `name` has written into the current page, with its markers."""
     page = Path(__file__).parents[2] / "docs" / "benchmarks.md"
-    return re.search(r"<!-- s3 -->.*<!-- /s3 -->", page.read_text(encoding="utf-8"), re.DOTALL)[0]
+    return re.search(f"<!-- {name} -->.*<!-- /{name} -->", page.read_text(encoding="utf-8"), re.DOTALL)[0]
 
 
 class Report:
@@ -231,7 +240,8 @@ class Report:
             run_count=self.run_count,
             round_trips=self.round_trips_table(),
             systems=self.systems_table(),
-            s3_results=published_s3_results(),
+            s3_results=published_table("s3"),
+            mirror_results=published_table("mirror"),
             duckdb=self.first_run["duckdb"],
             parquet_mb=self.first_run["parquet_bytes"] / 1e6,
             **self.first_run["scale"],

@@ -6,59 +6,24 @@ Each workload runs twice, the second time with a delay on every link. The extra 
 round trips. Unlike a rate, it hardly depends on the machine.
 """
 
-import asyncio
-import fcntl
 import json
-import multiprocessing
 import os
 import random
-import struct
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
+import slow_link
+
 ROUND_TRIP_SECONDS = 0.02
 FILES = 80
 CONTENT = os.urandom(4096)
 
-DEVICE = "slow"
-# From linux/if_tun.h.
-TUNSETIFF = 0x400454CA
-TUN_WITHOUT_HEADER = 0x1001
-
 
 def run(*command):
     subprocess.run([str(part) for part in command], check=True, stdout=subprocess.DEVNULL, timeout=300)
-
-
-def divert_loopback():
-    """Routes outgoing TCP packets through a TUN device, and returns that. Many kernels lack netem."""
-    if subprocess.check_output(["ip", "-oneline", "link", "show", "up"]):
-        sys.exit("error: cannot add a delay to a network that is in use; run this program with unshare --net")
-    device = os.open("/dev/net/tun", os.O_RDWR)
-    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH", DEVICE.encode(), TUN_WITHOUT_HEADER))
-    for scope in ("all", DEVICE):
-        settings = Path("/proc/sys/net/ipv4/conf", scope)
-        (settings / "accept_local").write_text("1")
-        (settings / "route_localnet").write_text("1")
-        (settings / "rp_filter").write_text("0")
-    run("ip", "link", "set", "lo", "up")
-    run("ip", "link", "set", DEVICE, "up", "mtu", 65535, "txqueuelen", 10000)
-    run("ip", "route", "add", "127.0.0.0/8", "dev", DEVICE, "src", "127.0.0.1", "table", 1)
-    # The table of local addresses normally comes first.
-    run("ip", "rule", "add", "priority", 1, "iif", "lo", "ipproto", "tcp", "table", 1)
-    run("ip", "rule", "add", "priority", 2, "table", "local")
-    run("ip", "rule", "delete", "priority", 0)
-    return device
-
-
-def reflect(device, round_trip):
-    """Returns each packet to the kernel after half of `round_trip`."""
-    loop = asyncio.new_event_loop()
-    loop.add_reader(device, lambda: loop.call_later(round_trip.value / 2, os.write, device, os.read(device, 1 << 17)))
-    loop.run_forever()
 
 
 def make_repository(top):
@@ -117,9 +82,8 @@ def main():
         sys.exit(__doc__)
     driver, directory, output = map(Path, sys.argv[1:4])
     options = ",".join(["short_circuit=off", *sys.argv[4:]])
-    context = multiprocessing.get_context("fork")
-    round_trip = context.Value("d", 0.0, lock=False)
-    context.Process(target=reflect, args=(divert_loopback(), round_trip), daemon=True).start()
+    round_trip = slow_link.start("127.0.0.1")
+    slow_link.divert()
     with tempfile.TemporaryDirectory() as repository:
         make_repository(Path(repository))
         try:

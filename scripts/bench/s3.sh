@@ -45,8 +45,6 @@ measure_system() (
     rm -r "$memory/out"
 )
 
-median() { sort -n "$1" | sed -n "$(((runs + 1) / 2))p"; }
-
 # Prints the medians, and those of the first system divided by the best of the peers.
 print_table() {
     local system workload rate best header='| workload |' alignment='|---|'
@@ -94,7 +92,6 @@ run_benchmark() {
     done
     print_table | tee "$base/table"
     if [ "$scale" = full ] && [ "${systems[*]}" = "${supported_systems[*]}" ]; then
-        sed -i -e '/<!-- s3 -->/,/<!-- \/s3 -->/{//!d}' -e "/<!-- s3 -->/r $base/table" docs/benchmarks.md
-        note "updated docs/benchmarks.md"
+        publish_table s3
     fi
 }

@@ -35,9 +35,11 @@ pub trait UnaryRequest: prost::Message {
 
 include!(concat!(env!("OUT_DIR"), "/unary_requests.rs"));
 
-/// Version of the protocol between dfs processes. Processes whose versions differ by at most one
-/// are compatible, so an incompatible change adds two.
-pub const WIRE_VERSION: u32 = 11;
+/// Version of Raft requests and of the registration of storage nodes. The receiver refuses any other.
+///
+/// Additions do not change it. After an incompatible change, a release must still accept this
+/// version, and send it until the cluster's feature version includes the change.
+pub const WIRE_VERSION: u32 = 1;
 
 /// The gRPC metadata key in which a client sends the decimal id of its lease holder.
 pub const HOLDER_HEADER: &str = "dfs-holder";

@@ -117,7 +117,7 @@ impl RaftRpcService {
     /// Checks that a request is meant for this node, and that the node can handle it.
     fn check_envelope(&self, request: &RaftRequest) -> Result<&Raft, RpcError> {
         let me = self.local.me();
-        if request.wire_version.abs_diff(WIRE_VERSION) > 1 {
+        if request.wire_version != WIRE_VERSION {
             let message = format!(
                 "{} uses wire version {WIRE_VERSION}, but the request has version {}",
                 me.name, request.wire_version

@@ -62,12 +62,12 @@ pub(super) async fn handle_register_node(
             ),
         ));
     }
-    if request.wire_version.abs_diff(WIRE_VERSION) > 1 {
+    if request.wire_version != WIRE_VERSION {
         return Err(RpcError::new(
             ErrorCode::Incompatible,
             format!(
                 "the storage node has wire version {}, but the metadata leader has \
-                 {WIRE_VERSION}",
+                 {WIRE_VERSION}; upgrade the metadata nodes first",
                 request.wire_version
             ),
         ));

@@ -121,7 +121,7 @@ async fn invalid_envelopes_are_rejected() {
     type Corruption = fn(&mut RaftRequest);
     let corruptions: [(Corruption, ErrorCode); 6] = [
         (|request| request.target = 9, ErrorCode::WrongNode),
-        (|request| request.wire_version += 2, ErrorCode::Incompatible),
+        (|request| request.wire_version += 1, ErrorCode::Incompatible),
         (|request| request.cluster_id.clear(), ErrorCode::Unavailable),
         (
             |request| request.cluster_id = vec![7; 16].into(),

@@ -550,7 +550,7 @@ async fn unknown_incarnation_reregisters_and_foreign_node_is_rejected() {
         code(node.meta.register_node(request.clone()).await),
         ErrorCode::WrongCluster
     );
-    request.wire_version = WIRE_VERSION + 2;
+    request.wire_version = WIRE_VERSION + 1;
     request.cluster_id = Bytes::new();
     assert_eq!(
         code(node.meta.register_node(request).await),

@@ -164,7 +164,6 @@ pub(super) struct ClusterSpec {
     /// Mount point, absolute.
     pub(super) mount: Option<String>,
     pub(super) console: bool,
-    #[serde(default)]
     pub(super) s3: bool,
     /// Port by process name, from the first start of the process. The port of a metadata node is part
     /// of the Raft membership and therefore never changes.

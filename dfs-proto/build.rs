@@ -52,6 +52,9 @@ const SECRET: &[&str] = &[
     ".dfs.v1.MirrorCredentials",
 ];
 
+/// Services whose requests are refused if they have unknown fields.
+const STRICT_SERVICES: &[&str] = &["AdminService", "SecurityService"];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("../proto");
     println!("cargo:rerun-if-changed=../proto");
@@ -71,14 +74,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(files, [root])?;
     let mut methods = String::from("&[");
     let mut unary_requests = String::new();
+    let mut strict_requests = String::from("[TypeId::of::<v1::MutateRequest>(),");
     for service in descriptors.file.iter().flat_map(|file| &file.service) {
         for method in &service.method {
             let path = format!("/dfs.v1.{}/{}", service.name(), method.name());
             write!(methods, "{path:?},")?;
+            let request = method.input_type().replace(".dfs.v1.", "v1::");
+            if STRICT_SERVICES.contains(&service.name()) {
+                write!(strict_requests, "TypeId::of::<{request}>(),")?;
+            }
             // The methods of the Raft service share one request type.
             let is_unary = !method.client_streaming() && !method.server_streaming();
             if is_unary && service.name() != "RaftService" {
-                let request = method.input_type().replace(".dfs.v1.", "v1::");
                 let response = method.output_type().replace(".dfs.v1.", "v1::");
                 writeln!(
                     unary_requests,
@@ -91,6 +98,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out_dir.join("methods.rs"), methods + "]")?;
     std::fs::write(out_dir.join("unary_requests.rs"), unary_requests)?;
+    std::fs::write(out_dir.join("strict_requests.rs"), strict_requests + "]")?;
     let mut builder = tonic_prost_build::configure().skip_debug(SECRET);
     for (message, omitted) in SERIALIZED {
         let path = format!(".dfs.v1.{message}");

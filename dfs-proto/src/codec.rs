@@ -2,6 +2,9 @@
 //!
 //! An empty element of a repeated field takes two bytes on the wire and up to 300 in memory, so a
 //! limit on the encoded size is not enough. The fields of a large message are counted first.
+//!
+//! Protobuf ignores unknown fields. Mutations and administrative requests that have any are refused
+//! instead, because the field may be a condition or a restriction that a later release has added.
 
 use std::{any::TypeId, marker::PhantomData};
 
@@ -133,8 +136,30 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         // The buffer is contiguous.
         check_weight::<U>(buffer.chunk())?;
-        self.0.decode(buffer)
+        let length = buffer.remaining();
+        let message = self.0.decode(buffer)?;
+        if let Some(message) = &message {
+            check_known_fields(message, length)?;
+        }
+        Ok(message)
     }
+}
+
+/// Returns whether decoding has dropped any of the `length` bytes from which `message` came. For
+/// the output of an encoder, that means a field which this release does not know, at any depth.
+#[must_use]
+pub fn had_unknown_fields(message: &impl Message, length: usize) -> bool {
+    message.encoded_len() < length
+}
+
+fn check_known_fields<M: Message + 'static>(message: &M, length: usize) -> Result<(), RpcError> {
+    let strict_requests = include!(concat!(env!("OUT_DIR"), "/strict_requests.rs"));
+    if strict_requests.contains(&TypeId::of::<M>()) && had_unknown_fields(message, length) {
+        let message = "cannot execute the request: it uses a feature of a later release; upgrade \
+                       the metadata nodes";
+        return Err(RpcError::new(ErrorCode::Incompatible, message));
+    }
+    Ok(())
 }
 
 /// Decodes a whole message, with the memory bound of [`BoundedCodec`].
@@ -208,5 +233,26 @@ mod tests {
             uploads: vec![bytes::Bytes::new(); count + 1],
             ..Default::default()
         }));
+    }
+
+    /// Decodes `bytes` as a server does.
+    fn receive<M: Message + Default + 'static>(bytes: &[u8]) -> Result<(), ErrorCode> {
+        let message = M::decode(bytes).expect("well-formed");
+        check_known_fields(&message, bytes.len()).map_err(|error| error.code)
+    }
+
+    #[test]
+    fn only_mutations_and_admin_requests_refuse_unknown_fields() {
+        // Field 1000 with the value 1.
+        let unknown = [0xc0, 0x3e, 1];
+        let refused = Err(ErrorCode::Incompatible);
+        assert_eq!(receive::<v1::CreateTokenRequest>(&unknown), refused);
+        assert_eq!(receive::<v1::ChangeNodeRequest>(&unknown), refused);
+        assert_eq!(receive::<v1::HeartbeatRequest>(&unknown), Ok(()));
+        assert_eq!(receive::<v1::MutateResponse>(&unknown), Ok(()));
+        // A `Rename` with `parent`, and one with the unknown field.
+        assert_eq!(receive::<v1::MutateRequest>(&[0x5a, 2, 8, 1]), Ok(()));
+        let rename = [&[0x5a, 3], &unknown[..]].concat();
+        assert_eq!(receive::<v1::MutateRequest>(&rename), refused);
     }
 }

@@ -402,10 +402,14 @@ pub struct NodeAddress {
 impl TryFrom<v1::NodeAddress> for NodeAddress {
     type Error = RpcError;
 
+    /// A node in a state of a later release counts as suspect, so it is tried last.
     fn try_from(wire: v1::NodeAddress) -> Result<Self, RpcError> {
         Ok(Self {
             id: NodeId(wire.node_id),
-            state: state(wire.state)?,
+            state: match v1::NodeState::try_from(wire.state) {
+                Ok(_) => state(wire.state)?,
+                Err(_) => NodeState::Suspect,
+            },
             address: wire.address,
             name: wire.name,
         })
@@ -545,5 +549,20 @@ fn explicit_time(time: SetTime) -> Option<v1::Timestamp> {
     match time {
         SetTime::At(at) | SetTime::Observed { at, .. } => Some(at.into()),
         SetTime::Now => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_in_unknown_state_is_suspect() {
+        let wire = v1::NodeAddress {
+            state: 1000,
+            ..v1::NodeAddress::default()
+        };
+        let state = NodeAddress::try_from(wire).map(|node| node.state);
+        assert_eq!(state, Ok(NodeState::Suspect));
     }
 }

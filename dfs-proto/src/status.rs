@@ -1,6 +1,7 @@
 //! Conversion between `ErrorCode` and `tonic::Status`.
 //!
-//! The error code is sent in the status details. The gRPC code is only for generic gRPC tools.
+//! The error code is sent in the status details. The gRPC code is for generic gRPC tools, and for
+//! releases that do not know the error code.
 
 use bytes::Bytes;
 use dfs_common::ErrorCode;
@@ -74,9 +75,15 @@ impl From<Status> for RpcError {
     fn from(status: Status) -> Self {
         if !status.details().is_empty()
             && let Ok(detail) = ErrorDetail::decode(status.details())
-            && ErrorCode::from_wire(detail.code).is_some()
+            && detail.code != 0
         {
-            return detail.into();
+            // For a code of a later release, the gRPC code tells whether a retry can help.
+            let is_unknown = ErrorCode::from_wire(detail.code).is_none();
+            let mut error = Self::from(detail);
+            if is_unknown && matches!(status.code(), Code::Unavailable | Code::Unknown) {
+                error.code = ErrorCode::Indeterminate;
+            }
+            return error;
         }
         let mut message = status.message().to_owned();
         let mut source = std::error::Error::source(&status);
@@ -177,5 +184,21 @@ mod tests {
         let error = RpcError::from(Status::unavailable("tcp connect error"));
         assert_eq!(error.code, ErrorCode::Indeterminate);
         assert!(error.code.is_retryable());
+    }
+
+    #[test]
+    fn unknown_code_is_retried_only_if_the_grpc_code_says_so() {
+        let detail = ErrorDetail {
+            code: 1000,
+            message: "m".into(),
+            leader: String::new(),
+        };
+        for (grpc, code) in [
+            (Code::FailedPrecondition, ErrorCode::Internal),
+            (Code::Unavailable, ErrorCode::Indeterminate),
+        ] {
+            let status = Status::with_details(grpc, "m", detail.encode_to_vec().into());
+            assert_eq!(RpcError::from(status), RpcError::new(code, "m"));
+        }
     }
 }

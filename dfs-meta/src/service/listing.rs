@@ -44,7 +44,10 @@ pub(super) async fn handle_list_files(
     let prefix = limit_to_subtree(prefix, &caller.credential().scope.path)?;
     let query = ListQuery {
         prefix: &prefix,
-        depth: request.depth(),
+        depth: request
+            .depth
+            .try_into()
+            .map_err(|_| dfs_proto::convert::malformed("listing depth"))?,
         xattr_name: &request.xattr_name,
         limit: match request.limit as usize {
             0 => LIST_MAX,

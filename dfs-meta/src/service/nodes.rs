@@ -398,6 +398,8 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         disk_events: request
             .disk_events
             .into_iter()
+            // An event of a later release would be resent with every heartbeat.
+            .filter(|event| event.kind.is_some())
             .map(TryInto::try_into)
             .collect::<Result<_, _>>()?,
         disks: disks_from_wire(request.disks)?,

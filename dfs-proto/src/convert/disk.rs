@@ -163,17 +163,17 @@ fn scrub_state_to_wire(state: ScrubState) -> v1::ScrubState {
     }
 }
 
-/// Parses the enum from its wire number.
+/// Parses the enum from its wire number. A state of a later release counts as waiting.
 ///
 /// # Errors
-/// Fails if the value is unspecified or unknown.
+/// Fails if the value is unspecified.
 pub fn scrub_state(wire: i32) -> Result<ScrubState, RpcError> {
     match v1::ScrubState::try_from(wire) {
         Ok(v1::ScrubState::Off) => Ok(ScrubState::Off),
-        Ok(v1::ScrubState::Waiting) => Ok(ScrubState::Waiting),
+        Ok(v1::ScrubState::Waiting) | Err(_) => Ok(ScrubState::Waiting),
         Ok(v1::ScrubState::Running) => Ok(ScrubState::Running),
         Ok(v1::ScrubState::Paused) => Ok(ScrubState::Paused),
-        Ok(v1::ScrubState::Unspecified) | Err(_) => Err(malformed("scrub state")),
+        Ok(v1::ScrubState::Unspecified) => Err(malformed("scrub state")),
     }
 }
 

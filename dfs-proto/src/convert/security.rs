@@ -47,7 +47,11 @@ pub fn role(wire: i32) -> Result<Role, RpcError> {
         Ok(v1::Role::Admin) => Ok(Role::Admin),
         Ok(v1::Role::S3) => Ok(Role::S3),
         Ok(v1::Role::Mirror) => Ok(Role::Mirror),
-        Ok(v1::Role::Unspecified) | Err(_) => Err(malformed("role")),
+        Ok(v1::Role::Unspecified) => Err(malformed("role")),
+        Err(_) => {
+            let message = format!("role {wire} belongs to a later release; upgrade this program");
+            Err(RpcError::new(ErrorCode::InvalidArgument, message))
+        }
     }
 }
 

@@ -560,6 +560,35 @@ async fn unknown_incarnation_reregisters_and_foreign_node_is_rejected() {
 }
 
 #[tokio::test]
+async fn heartbeat_of_a_later_release_is_accepted() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 1).await;
+    let node = &mut nodes.0[0];
+    let disk_id = Bytes::from(vec![1; 16]);
+    let request = v1::HeartbeatRequest {
+        node_id: node.id,
+        incarnation: node.incarnation,
+        capacity_bytes: CAPACITY,
+        disk_events: vec![v1::DiskEvent {
+            disk_id: disk_id.clone(),
+            ..Default::default()
+        }],
+        disks: vec![v1::DiskReport {
+            disk_id,
+            scrub: Some(v1::ScrubReport {
+                state: 1000,
+                ..Default::default()
+            }),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let response = node.meta.heartbeat(request).await.expect("accepted");
+    assert!(!response.into_inner().register_again);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn replica_lost_before_recheck_is_not_recorded() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;

@@ -78,7 +78,7 @@ pub enum DataDirError {
     /// The directory was written by another version of dfs.
     #[error(
         "data directory {path} has format {found}, but this program supports format {supported}: \
-         it was written by another version of dfs; use that version, or an empty directory"
+         it was written by another version of dfs. Nothing was changed: install that version"
     )]
     Format {
         /// The data directory.

@@ -47,10 +47,10 @@ use crate::{
         subvolume,
     },
     records::{
-        CROWDED_STRIPES, ChunkGroup, ChunkRecord, ChunkUsage, ClusterSettings, Dentry, Event,
-        FileExtent, LinkState, RebalanceState, RepairLimits, ReplicaClass, RestoreInfo,
-        SnapshotRecord, StorageNode, StripeRecord, Subvolume, TrashCursor, TrashEntry, chunk,
-        chunk_index, event_text, garbage, trash,
+        CROWDED_STRIPES, ChunkGroup, ChunkRecord, ChunkUsage, ClusterHeader, ClusterSettings,
+        Dentry, Event, FileExtent, LinkState, RebalanceState, RepairLimits, ReplicaClass,
+        RestoreInfo, SnapshotRecord, StorageNode, StripeRecord, Subvolume, TrashCursor, TrashEntry,
+        chunk, chunk_index, event_text, garbage, trash,
     },
 };
 
@@ -86,6 +86,14 @@ impl MetaState {
     /// The store cannot be read.
     pub fn open(store: Arc<dyn StoreView>) -> Result<Self, StoreFault> {
         catch_fault(|| Self::load(Tables::new(store)))
+    }
+
+    /// Returns the feature version of a store, whose records this release may be unable to decode.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn stored_feature_version(store: Arc<dyn StoreView>) -> Result<u32, StoreFault> {
+        catch_fault(|| ClusterHeader::load_feature_version(&Tables::new(store)))
     }
 
     fn load(tables: Tables) -> Self {

@@ -56,6 +56,12 @@ impl ClusterHeader {
         tables.get(CLUSTER_HEADER, &()).unwrap_or_default()
     }
 
+    /// Decodes only the feature version, which is field 1 in every release.
+    pub(crate) fn load_feature_version(tables: &Tables) -> u32 {
+        let version = tables.get(TableSchema::<(), u32>::new(TableId::ClusterHeader), &());
+        version.unwrap_or_else(|| Self::default().feature_version)
+    }
+
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
         if self == saved {
             return;

@@ -185,8 +185,8 @@ impl StoreDir {
     fn open_current(&self) -> Result<OpenedStore, StoreError> {
         let path = self.path.join(CURRENT);
         let checkpoint = Checkpoint::of(MetaDatabase::open(&path, self.cache_bytes)?, &path)?;
+        check_feature_version(&checkpoint.database, self.feature_version_max)?;
         let state = checkpoint.load()?;
-        check_feature_version(state.state(), self.feature_version_max)?;
         Ok(OpenedStore { checkpoint, state })
     }
 
@@ -281,8 +281,9 @@ impl StoreDir {
     }
 }
 
-fn check_feature_version(state: &MetaState, known: u32) -> Result<(), StoreError> {
-    let found = state.feature_version();
+/// Must precede the loading of the state, to which the records of a later release look damaged.
+fn check_feature_version(database: &MetaDatabase, known: u32) -> Result<(), StoreError> {
+    let found = MetaState::stored_feature_version(database.view())?;
     if found > known {
         return Err(StoreError::FeatureVersion { found, known });
     }
@@ -336,8 +337,8 @@ impl IncomingStore {
             return Err(RecordStreamError::Corrupt("it ends before its final block").into());
         }
         let database = self.loader.finish(&header.encode())?;
+        check_feature_version(&database, self.feature_version_max)?;
         let state = MetaState::open(database.view())?;
-        check_feature_version(&state, self.feature_version_max)?;
         Ok(StagedStore {
             state,
             database,

@@ -4,7 +4,8 @@ use std::{fs, os::unix::fs::FileExt as _, path::Path, time::Duration};
 
 use dfs_common::{ChunkId, ClusterId, InodeId, SessionId, UploadId, Uuid, commit::NewLink};
 use dfs_fsm::{
-    ClusterSettings, Command, CommandBatch, FEATURE_VERSION_MAX, FsOp, MetaState, kv::catch_fault,
+    ClusterSettings, Command, CommandBatch, FEATURE_VERSION_MAX, FsOp, MetaState,
+    kv::{TableId, catch_fault},
 };
 use dfs_proto::v1;
 use futures::FutureExt as _;
@@ -16,7 +17,7 @@ use crate::{
     raft_types::{Entry, SharedBatch},
     store::{
         BlockEncoder, RecordStreamError, StateMachine, StoreDir, StoreError, StoreSettings,
-        record_stream::decode_block,
+        database::DatabaseLoader, record_stream::decode_block,
     },
     test_support::{append_chunks, new_file},
 };
@@ -193,6 +194,21 @@ async fn store_with_unsupported_feature_version_is_preserved() {
     assert!(matches!(
         older.open_store(),
         Err(StoreError::FeatureVersion { .. })
+    ));
+    assert_eq!(files(tmp.path()), ["state.redb"]);
+}
+
+#[test]
+fn undecodable_store_of_a_later_release_is_not_reported_as_damage() {
+    let tmp = tempfile::tempdir().unwrap();
+    let dir = open_dir(tmp.path());
+    let mut loader = DatabaseLoader::create(&dir.path().join("state.redb"), 1 << 20).unwrap();
+    // Feature version 100, without the fields that this release requires.
+    loader.push(TableId::ClusterHeader, &[], &[8, 100]).unwrap();
+    drop(loader.finish(&[]).unwrap());
+    assert!(matches!(
+        dir.open_store(),
+        Err(StoreError::FeatureVersion { found: 100, .. })
     ));
     assert_eq!(files(tmp.path()), ["state.redb"]);
 }

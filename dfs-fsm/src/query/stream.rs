@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use dfs_common::{ChunkId, ChunkRef, FileKind, InodeId, SnapshotId, SubvolumeId};
 use dfs_proto::{
+    codec::had_unknown_fields,
     convert::kind_to_wire,
     v1::{
         self, stream_addition,
@@ -111,7 +112,7 @@ impl<'a> StreamReader<'a> {
     /// # Errors
     /// The cursor is not one of this stream.
     pub(crate) fn read(mut self, cursor: &[u8]) -> Result<StreamPage, ApplyError> {
-        self.cursor = v1::StreamCursor::decode(cursor).map_err(|_| invalid_cursor())?;
+        self.cursor = decode_cursor(cursor)?;
         while !self.is_full() {
             if let Some(file) = self.cursor.file.take() {
                 self.send_content(InodeId(file.ino).original(), file.offset)?;
@@ -563,6 +564,15 @@ impl<'a> StreamReader<'a> {
     }
 }
 
+/// Cursors are stored outside the cluster. Ignoring a part of one could skip or repeat records.
+fn decode_cursor(bytes: &[u8]) -> Result<v1::StreamCursor, ApplyError> {
+    let cursor = v1::StreamCursor::decode(bytes).map_err(|_| invalid_cursor())?;
+    if had_unknown_fields(&cursor, bytes.len()) || Part::try_from(cursor.part).is_err() {
+        return Err(ApplyError::stream("its cursor comes from a later release"));
+    }
+    Ok(cursor)
+}
+
 fn invalid_cursor() -> ApplyError {
     ApplyError::stream("its cursor belongs to other snapshots")
 }
@@ -582,5 +592,22 @@ fn attributes_of(inode: &Inode) -> v1::StreamAttributes {
         ctime: Some(inode.ctime.into()),
         btime: Some(inode.btime.into()),
         xattrs: xattrs.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursor_of_a_later_release_is_refused() {
+        assert_eq!(
+            decode_cursor(&[8, 3]).map(|cursor| cursor.part()),
+            Ok(Part::End)
+        );
+        let unknown_part = [8, 100];
+        assert!(decode_cursor(&unknown_part).is_err());
+        let unknown_field = [0xc0, 0x3e, 1];
+        assert!(decode_cursor(&unknown_field).is_err());
     }
 }

@@ -8,6 +8,9 @@
 //! - `index/N` lists the backups, and the *runs*: the processes that use the repository. Only the
 //!   highest number counts. A change creates the next number with a conditional write, so changes are
 //!   serialized without locks, and their safety does not depend on time.
+//!
+//! An index or a node with an unknown field is refused, because the field may refer to blobs that a
+//! prune must keep, or to attributes that a restore must set.
 
 mod access;
 mod catalog;
@@ -28,12 +31,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_proto::v1;
+use dfs_proto::{codec::had_unknown_fields, v1};
 use futures::TryStreamExt as _;
 use lru::LruCache;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, path::Path};
 use parking_lot::Mutex;
-use prost::Message as _;
+use prost::Message;
 use tokio::{sync::OnceCell, task::JoinSet};
 
 use self::pack::PackId;
@@ -361,7 +364,7 @@ impl Repository {
         let (key_id, sealed) = rest.split_first_chunk().ok_or_else(damaged)?;
         // The header is not authenticated, and only explains a failure.
         match self.key.for_object(&path).open(0, sealed) {
-            Some(plain) => v1::RepositoryIndex::decode(plain).map_err(|_| damaged()),
+            Some(plain) => self.decode(plain, damaged),
             None if magic != INDEX_MAGIC && magic.starts_with(b"dfs-backup-") => {
                 Err(self.error(RepositoryProblem::NewerFormat))
             }
@@ -549,10 +552,24 @@ impl Repository {
         if let Some(node) = self.nodes.lock().get(&blob) {
             return Ok(Arc::clone(node));
         }
-        let node = v1::CatalogNode::decode(Box::pin(self.read_blob(blob)).await?);
-        let node = Arc::new(node.map_err(|_| self.damaged_pack(PackId::of(blob)))?);
+        let plain = Box::pin(self.read_blob(blob)).await?;
+        let node = Arc::new(self.decode(plain, || self.damaged_pack(PackId::of(blob)))?);
         self.nodes.lock().put(blob, Arc::clone(&node));
         Ok(node)
+    }
+
+    /// Decodes an index or a node that has been authenticated.
+    fn decode<M: Message + Default>(
+        &self,
+        plain: Bytes,
+        damaged: impl FnOnce() -> RepositoryError,
+    ) -> Result<M, RepositoryError> {
+        let length = plain.len();
+        let message = M::decode(plain).map_err(|_| damaged())?;
+        if had_unknown_fields(&message, length) {
+            return Err(self.error(RepositoryProblem::NewerFormat));
+        }
+        Ok(message)
     }
 
     fn key(&self) -> &RepositoryKey {

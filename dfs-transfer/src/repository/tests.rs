@@ -9,7 +9,12 @@ use dfs_proto::v1::{
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use super::{pack::PackWriter, tree::CatalogTree, writer::BackupState, *};
+use super::{
+    pack::{BlobKind, PackWriter},
+    tree::CatalogTree,
+    writer::BackupState,
+    *,
+};
 
 async fn new_repository() -> (TempDir, Repository) {
     let dir = TempDir::new().expect("a temporary directory");
@@ -136,6 +141,56 @@ async fn next_writer_resumes_and_fences_a_frozen_one() -> Result<(), RepositoryE
     assert!(prune(&repository, &[]).await?.freed_bytes > 0);
     assert_eq!(checked_inodes(&repository).await, [4]);
     Ok(())
+}
+
+/// A message that has only field 1000.
+const UNKNOWN_FIELD: [u8; 3] = [0xc0, 0x3e, 1];
+
+async fn assert_prune_is_refused(repository: &Repository) -> Result<(), RepositoryError> {
+    let packs = repository.list("packs").await?.len();
+    assert!(packs > 0);
+    let error = prune(repository, &[]).await.expect_err("it is refused");
+    assert!(
+        matches!(error.problem(), RepositoryProblem::NewerFormat),
+        "{error}"
+    );
+    assert_eq!(repository.list("packs").await?.len(), packs);
+    Ok(())
+}
+
+#[tokio::test]
+async fn index_of_a_later_release_is_not_pruned() -> Result<(), RepositoryError> {
+    let (_dir, repository) = new_repository().await;
+    // Only the unknown field refers to this blob.
+    let mut packs = PackWriter::new(&repository, 1);
+    packs.add(BlobKind::Data, b"data").await?;
+    packs.flush().await?;
+    let path = index_path(2);
+    let mut bytes = [&INDEX_MAGIC[..], &repository.key.id()].concat();
+    let key = repository.key.for_object(&path);
+    key.seal(0, &UNKNOWN_FIELD, &mut bytes);
+    assert!(repository.put_new(&path, bytes.into()).await?);
+    assert_prune_is_refused(&repository).await
+}
+
+#[tokio::test]
+async fn catalog_of_a_later_release_is_not_pruned() -> Result<(), RepositoryError> {
+    let (_dir, repository) = new_repository().await;
+    let mut packs = PackWriter::new(&repository, 1);
+    let catalog = v1::CatalogRoot {
+        tree: Some(packs.add(BlobKind::Data, &UNKNOWN_FIELD).await?),
+        ..v1::CatalogRoot::default()
+    };
+    packs.flush().await?;
+    let index = v1::RepositoryIndex {
+        backups: vec![v1::StoredBackup {
+            catalog: Some(catalog),
+            ..v1::StoredBackup::default()
+        }],
+        ..v1::RepositoryIndex::default()
+    };
+    repository.write_index(2, &index).await?;
+    assert_prune_is_refused(&repository).await
 }
 
 #[test]

@@ -21,6 +21,8 @@ const MESSAGE_MAX: usize = 16 << 10;
 const DESCRIPTORS_MAX: usize = 8;
 
 /// Version of the takeover format: [`MountInfo`], the messages and the checkpoint records.
+///
+/// An upgrade does not replace the supervisor, so later releases must accept this version too.
 pub(crate) const FORMAT: u32 = 3;
 
 /// Everything that a new server needs to take over the mount, except the descriptors.
@@ -167,6 +169,17 @@ impl SupervisorChannel {
             descriptors,
         )))
     }
+
+    /// Like [`Self::receive`], but skips the events that a server of a later release has added.
+    pub(crate) fn receive_event(&self) -> io::Result<Option<(ServerEvent, Vec<OwnedFd>)>> {
+        while let Some((message, descriptors)) = self.receive::<serde_json::Value>()? {
+            match serde_json::from_value(message) {
+                Ok(event) => return Ok(Some((event, descriptors))),
+                Err(error) => tracing::debug!(%error, "ignoring an event of the FUSE server"),
+            }
+        }
+        Ok(None)
+    }
 }
 
 /// Receives one message into `buffer`. Returns its length, which is 0 at the end of the stream, and
@@ -309,5 +322,14 @@ mod tests {
         let (one, _other) = seqpacket_pair().expect("sockets");
         assert!(TakeoverState::from_parts(info(), vec![]).is_err());
         assert!(TakeoverState::from_parts(info(), vec![one]).is_err());
+    }
+
+    #[test]
+    fn unknown_event_is_skipped() {
+        let (ours, theirs) = SupervisorChannel::pair().expect("sockets");
+        theirs.send(&"Later", &[]).expect("sent");
+        theirs.send(&ServerEvent::Ready, &[]).expect("sent");
+        let received = ours.receive_event().expect("received");
+        assert!(matches!(received, Some((ServerEvent::Ready, _))));
     }
 }

@@ -23,6 +23,10 @@ use parking_lot::{Mutex, MutexGuard};
 /// Size of a record in bytes.
 pub const RECORD_BYTES: usize = 64;
 
+/// Record types from this one on are for later releases, whose successor must understand them. A
+/// successor may drop an unknown record of a lower type.
+const REQUIRED_TYPE_MIN: u8 = 128;
+
 /// A record. Its first byte is the record type and must not be zero.
 pub type Record = [u8; RECORD_BYTES];
 
@@ -78,7 +82,8 @@ impl RecordFile {
     /// attempt.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or its length is not a multiple of the record size.
+    /// Fails if the file cannot be read, its length is not a multiple of the record size, or it
+    /// has a required record of a later release.
     pub fn open(file: File) -> io::Result<(Arc<Self>, InheritedRecords)> {
         let length = file.metadata()?.len();
         if length % RECORD_BYTES as u64 != 0 {
@@ -99,6 +104,10 @@ impl RecordFile {
             let slot = slot as u64;
             match record[0] {
                 0 => records.slots().free.push(slot),
+                kind @ REQUIRED_TYPE_MIN.. => {
+                    let message = format!("record type {kind} needs the release that wrote it");
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+                }
                 _ => inherited.push((
                     RecordGuard {
                         records: Arc::clone(&records),
@@ -252,5 +261,13 @@ mod tests {
                 .expect("descriptor is duplicated"),
         );
         assert!(RecordFile::open(file).is_err_and(|error| error.to_string().contains("10 bytes")));
+    }
+
+    #[test]
+    fn required_record_of_a_later_release_is_rejected() {
+        let records = RecordFile::new().expect("memory");
+        let _required = records.put(&record(REQUIRED_TYPE_MIN, 1)).expect("memory");
+        let file = records.file.try_clone().expect("descriptor is duplicated");
+        assert!(RecordFile::open(file).is_err_and(|error| error.to_string().contains("type 128")));
     }
 }

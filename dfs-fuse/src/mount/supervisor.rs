@@ -384,7 +384,7 @@ impl Supervisor {
         let event_channel = Arc::clone(&channel);
         spawn_blocking(move || {
             // Ends when the server exits.
-            while let Ok(Some(event)) = event_channel.receive::<ServerEvent>() {
+            while let Ok(Some(event)) = event_channel.receive_event() {
                 if sender.send(event).is_err() {
                     return;
                 }

@@ -61,6 +61,9 @@ pub enum CsiError {
         /// The first problem.
         reason: String,
     },
+    /// The record at this path has a format that this release does not know.
+    #[error("{0} was written by a later release; upgrade the driver")]
+    NewerFormat(String),
     /// The cluster has its maximum number of subvolumes or snapshots.
     #[error(transparent)]
     LimitReached(dfs_client::Error),
@@ -79,7 +82,9 @@ impl CsiError {
             Self::NameConflict(_) => Code::AlreadyExists,
             Self::CapacityOutOfRange { .. } => Code::OutOfRange,
             Self::OperationPending | Self::InvalidPageToken => Code::Aborted,
-            Self::Overloaded | Self::Interrupted | Self::KeyMismatch => Code::Unavailable,
+            Self::Overloaded | Self::Interrupted | Self::KeyMismatch | Self::NewerFormat(_) => {
+                Code::Unavailable
+            }
             Self::SnapshotInUse => Code::FailedPrecondition,
             Self::LimitReached(_) => Code::ResourceExhausted,
             Self::Damaged { .. } => Code::Internal,

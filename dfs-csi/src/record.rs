@@ -2,6 +2,9 @@
 //!
 //! A record is written before the object that it describes and removed after it, so a retry always
 //! finds the remains of an interrupted call. Records contain no secrets.
+//!
+//! Unknown keys are ignored, and lost when a record is rewritten. A later release prevents both with
+//! the key `format`.
 
 use std::num::NonZeroU64;
 
@@ -16,6 +19,9 @@ use crate::{
     key::DriverKey,
     layout::{Layout, ObjectId},
 };
+
+/// The version of the records, which is also that of a record without the key `format`.
+const FORMAT: u32 = 1;
 
 /// The record of a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -210,11 +216,24 @@ pub(crate) async fn read_versioned<T: DeserializeOwned>(
     let Some((bytes, version)) = optional(dfs.read_versioned(path).await)? else {
         return Ok(None);
     };
-    let record = serde_json::from_slice(&bytes).map_err(|error| CsiError::Damaged {
+    Ok(Some((decode(path, &bytes)?, version)))
+}
+
+fn decode<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T, CsiError> {
+    #[derive(Deserialize)]
+    struct Header {
+        format: Option<u32>,
+    }
+
+    let damaged = |error: serde_json::Error| CsiError::Damaged {
         path: path.to_owned(),
         reason: error.to_string(),
-    })?;
-    Ok(Some((record, version)))
+    };
+    let header: Header = serde_json::from_slice(bytes).map_err(damaged)?;
+    if header.format.is_some_and(|format| format > FORMAT) {
+        return Err(CsiError::NewerFormat(path.to_owned()));
+    }
+    serde_json::from_slice(bytes).map_err(damaged)
 }
 
 /// Writes a record if `condition` holds, which fences off a second controller.
@@ -233,5 +252,18 @@ pub(crate) fn optional<T>(result: Result<T, dfs_client::Error>) -> Result<Option
     match result {
         Err(error) if error.code() == ErrorCode::NotFound => Ok(None),
         result => Ok(Some(result?)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_keys_are_ignored_unless_the_format_is_newer() {
+        let extended = decode::<VolumeParameters>("r", br#"{"write_once": true, "later": 1}"#);
+        assert!(extended.is_ok_and(|parameters| parameters.write_once));
+        let newer = decode::<VolumeParameters>("r", br#"{"write_once": true, "format": 2}"#);
+        assert!(matches!(newer, Err(CsiError::NewerFormat(_))));
     }
 }

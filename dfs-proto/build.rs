@@ -5,6 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use prost_types::{
+    DescriptorProto, EnumDescriptorProto, FileDescriptorSet, field_descriptor_proto::Label,
+};
+
 /// Messages that implement `serde::Serialize`, because `dfsctl --json` prints them as they are.
 /// The listed fields are omitted: they hold bytes or codes, which dfsctl converts to text.
 const SERIALIZED: &[(&str, &[&str])] = &[
@@ -55,6 +59,74 @@ const SECRET: &[&str] = &[
 /// Services whose requests are refused if they have unknown fields.
 const STRICT_SERVICES: &[&str] = &["AdminService", "SecurityService"];
 
+/// Appends a line for each value of an enum in `scope`, which is empty or ends with a dot.
+fn describe_enum(scope: &str, descriptor: &EnumDescriptorProto, lines: &mut Vec<String>) {
+    for value in &descriptor.value {
+        let name = format!("{scope}{}.{}", descriptor.name(), value.name());
+        lines.push(format!("enum {name} = {}", value.number()));
+    }
+}
+
+/// Appends a line for each field of a message, and describes the types that it contains.
+fn describe_message(scope: &str, message: &DescriptorProto, lines: &mut Vec<String>) {
+    let scope = format!("{scope}{}.", message.name());
+    for field in &message.field {
+        let label = match field.oneof_index {
+            _ if field.proto3_optional() => "optional ".to_owned(),
+            Some(index) => format!("oneof {} ", message.oneof_decl[index as usize].name()),
+            None if field.label() == Label::Repeated => "repeated ".to_owned(),
+            None => String::new(),
+        };
+        let type_name = match &field.type_name {
+            Some(name) => name.clone(),
+            None => field
+                .r#type()
+                .as_str_name()
+                .replace("TYPE_", "")
+                .to_lowercase(),
+        };
+        let name = field.name();
+        lines.push(format!(
+            "field {scope}{name} = {}: {label}{type_name}",
+            field.number()
+        ));
+    }
+    for nested in &message.nested_type {
+        describe_message(&scope, nested, lines);
+    }
+    for nested in &message.enum_type {
+        describe_enum(&scope, nested, lines);
+    }
+}
+
+/// Lists every field, enum value and RPC, for the test `frozen_schema`.
+fn describe_schema(descriptors: &FileDescriptorSet) -> String {
+    let mut lines = Vec::new();
+    for file in &descriptors.file {
+        for message in &file.message_type {
+            describe_message("", message, &mut lines);
+        }
+        for descriptor in &file.enum_type {
+            describe_enum("", descriptor, &mut lines);
+        }
+        for service in &file.service {
+            for method in &service.method {
+                let stream = |is_stream| if is_stream { "stream " } else { "" };
+                lines.push(format!(
+                    "rpc {}.{}({}{}) returns ({}{})",
+                    service.name(),
+                    method.name(),
+                    stream(method.client_streaming()),
+                    method.input_type(),
+                    stream(method.server_streaming()),
+                    method.output_type(),
+                ));
+            }
+        }
+    }
+    lines.join("\n").replace(".dfs.v1.", "")
+}
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("../proto");
     println!("cargo:rerun-if-changed=../proto");
@@ -99,6 +171,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out_dir.join("methods.rs"), methods + "]")?;
     std::fs::write(out_dir.join("unary_requests.rs"), unary_requests)?;
     std::fs::write(out_dir.join("strict_requests.rs"), strict_requests + "]")?;
+    std::fs::write(out_dir.join("schema.txt"), describe_schema(&descriptors))?;
     let mut builder = tonic_prost_build::configure().skip_debug(SECRET);
     for (message, omitted) in SERIALIZED {
         let path = format!(".dfs.v1.{message}");

@@ -669,6 +669,7 @@ pub type ApplyResult = Result<CommandReply, ApplyError>;
 
 /// The result of a successful command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub enum CommandReply {
     /// The command took effect and has no result.
     Done,

@@ -18,6 +18,7 @@ use crate::{
 
 /// Why a command was rejected. A rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ApplyError {
     /// A POSIX error of an operation on an inode.
@@ -304,6 +305,7 @@ pub enum ApplyError {
 
 /// Why a change was rejected because of a mirror.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum MirrorError {
     #[error("it has no such mirror or backup; see `dfsctl mirror list` and `dfsctl backup status`")]
@@ -364,6 +366,7 @@ impl MirrorError {
 
 /// Why a new stripe was rejected. Most causes are changes that have happened during its job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidStripe {
     #[error("it exists already, or its members do not fit its scheme or share a node")]
@@ -493,6 +496,7 @@ impl ApplyError {
 
 /// Why one edit of a commit is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum InvalidEdit {
     #[error("the slice is empty or does not lie within a chunk of the commit")]
@@ -503,6 +507,7 @@ pub enum InvalidEdit {
 
 /// Why one chunk of a commit is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum InvalidChunk {
     #[error("the id is zero")]
@@ -542,6 +547,7 @@ mod code_number {
 
 /// The counter that was decremented below zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub enum RefcountUnderflow {
     /// The references from extents to a chunk.
     #[error("the reference count of chunk {0} underflowed")]
@@ -553,6 +559,7 @@ pub enum RefcountUnderflow {
 
 /// Why a [`SecurityChange`](crate::SecurityChange) was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum SecurityError {
     #[error("the cluster has no certificate authority yet")]

@@ -16,6 +16,7 @@ mod content_model;
 mod deletion;
 mod events;
 mod fixture;
+mod frozen_schema;
 mod layers;
 mod mirror_model;
 mod model;

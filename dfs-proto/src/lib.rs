@@ -3,6 +3,8 @@
 
 pub mod codec;
 pub mod convert;
+#[cfg(test)]
+mod frozen_schema;
 pub mod status;
 
 /// Generated from `proto/dfs/v1/*.proto`.

@@ -3,6 +3,7 @@
 mod corrupt_store;
 mod damaged_log;
 mod feature_version;
+mod frozen_schema;
 mod group;
 mod validation;
 

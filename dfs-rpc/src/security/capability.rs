@@ -199,4 +199,29 @@ mod tests {
         assert_eq!(verify(&keys[..2]), Ok(()));
         assert_eq!(verify(&keys[2..]), Err(CapabilityError::Expired));
     }
+
+    /// Nodes of two releases verify each other's capabilities during a rolling upgrade.
+    #[test]
+    fn capabilities_keep_their_encoding() {
+        let keys = CapabilityKeys::new(&[v1::CapabilityKey {
+            id: 7,
+            secret: vec![3; 32].into(),
+            created_ns: 0,
+        }]);
+        let write = Grant::Write {
+            node: NodeId(4),
+            address: "h:1",
+            limit: Some(v1::UploadLimit {
+                subvolume: 5,
+                bytes: 6,
+            }),
+        };
+        for (grant, expected) in [
+            (GRANT, "000000070000000acfd0bf54f6a4c64d524d71245cd13a28"),
+            (write, "000000070000000a48c06b639c047b9fbed051e7fb36a519"),
+        ] {
+            let capability = keys.issue(HOLDER, grant, seconds_to_ns(10));
+            assert_eq!(hex::encode(capability.0), expected);
+        }
+    }
 }

@@ -416,6 +416,29 @@ impl Client {
         may_log.then(|| LogSender::new(self.inner.log.clone(), self.inner.files.clone(), observer))
     }
 
+    /// Makes this client save the uncommitted data of a [failed](ClusterFile#failure) file, in the
+    /// background and through an outage of any length. It becomes the trash entry
+    /// `NAME.uncommitted-ID`, with each written range at its offset and holes elsewhere.
+    ///
+    /// Nothing is saved if the file has no name, if the cluster is full, or if a write has returned
+    /// [`Error::QuotaFull`]. Clones are left out.
+    pub fn enable_salvage(&self) {
+        self.inner.files.enable_salvage();
+    }
+
+    /// Waits until the data of all failed files is in the trash, or cannot be saved.
+    ///
+    /// # Errors
+    /// The deadline expired. The data is still being saved.
+    pub async fn wait_for_salvage(&self) -> Result<(), Error> {
+        let files = &self.inner.files;
+        let saved = files.writer().within_deadline(files.wait_for_salvage());
+        saved.await.ok_or_else(|| {
+            self.meta()
+                .stalled("save uncommitted data to the trash".to_owned())
+        })
+    }
+
     /// Waits until all changes that are logged now are durable or lost; see [`Self::check_log`].
     ///
     /// # Errors

@@ -2,8 +2,8 @@
 //!
 //! [`ClusterFile`] does the I/O and the waiting. `layers` holds the committed and uncommitted layers
 //! of a file, `transaction` and `changes` one uncommitted layer, and `layout_cache` the committed
-//! one. `resubmit` carries a commit over the expiry of its session, and `logged` is a commit that the
-//! log of write-behind sends.
+//! one. `resubmit` carries a commit over the expiry of its session, `logged` is a commit that the
+//! log of write-behind sends, and `salvage` saves the data of a failed file.
 //!
 //! Locks, in the order in which they are taken:
 //!
@@ -21,6 +21,7 @@ mod logged;
 mod new_inode;
 mod registry;
 mod resubmit;
+mod salvage;
 mod transaction;
 
 use std::{collections::BTreeMap, fmt, ops::Range, sync::Arc, time::Duration};
@@ -160,7 +161,8 @@ enum FileOrigin {
 /// Uploads and commits are retried through an outage of any length. A caller that is waiting for
 /// them gets [`Error::Stalled`] at its deadline, and the changes are kept. If instead the cluster
 /// or the quota is full, or the cluster rejects a commit, the file *fails*: its changes are dropped,
-/// and reads, writes and commits return the error until [`ClusterFile::discard`] is called.
+/// and reads, writes and commits return the error until [`ClusterFile::discard`] is called. After
+/// [`Client::enable_salvage`](crate::Client::enable_salvage), the dropped data goes to the trash.
 ///
 /// Changes survive the expiry of the session. They fail with [`Error::WritesLost`] if another client
 /// has changed the file or taken its name, if they include a clone, or if the session held an
@@ -460,6 +462,13 @@ impl ClusterFile {
         state.notice_losses(self.meta().sessions().lost_locks());
         state.discard();
         drop(state);
+        self.inner.changed.notify_waiters();
+    }
+
+    /// Like [`ClusterFile::discard`], but treats the data like that of a failed file; see
+    /// [`Client::enable_salvage`](crate::Client::enable_salvage).
+    pub fn salvage(&self) {
+        self.state().salvage();
         self.inner.changed.notify_waiters();
     }
 

@@ -688,6 +688,31 @@ impl MetaClient {
         Ok(response)
     }
 
+    /// Returns the highest directory that the credential can reach, or if that is gone, the root.
+    pub(crate) async fn subtree_root(&self) -> InodeId {
+        let scope = self.options.credentials.credential().scope;
+        let mut dir = InodeId::ROOT;
+        for name in scope.path.components() {
+            let request = || v1::LookupRequest {
+                parent: dir.0,
+                name: name.to_vec().into(),
+            };
+            let response = self
+                .call(
+                    Route::Holder,
+                    Retry::Forever,
+                    "look up the subtree",
+                    request,
+                )
+                .await;
+            match response.ok().and_then(|response| response.attr) {
+                Some(attr) => dir = InodeId(attr.ino),
+                None => return InodeId::ROOT,
+            }
+        }
+        dir
+    }
+
     /// Returns the current session and an unused inode number.
     pub(crate) async fn allocate_inode(&self) -> Result<(Arc<Session>, InodeId), Error> {
         let mut session = self.session().await?;

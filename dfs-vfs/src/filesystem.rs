@@ -113,6 +113,7 @@ impl FileSystem {
     /// Creates a file system on `client`. Open handles are recorded in `log`, so that another
     /// process can take over with [`Self::inherit`].
     pub fn new(client: Client, options: MountOptions, log: CheckpointLog) -> Arc<Self> {
+        client.enable_salvage();
         let locks = LockTable::new(client.locks().clone(), log.clone());
         let mount = Arc::new(MountContext::new(client, options));
         let inodes = Arc::new(OpenInodes::new(mount.clone(), log.clone()));
@@ -994,11 +995,16 @@ impl FileSystem {
     /// they return.
     ///
     /// Only a sync of the mount's root acknowledges a loss. Otherwise any program that syncs its own files
-    /// would take the error from the one that it concerns.
+    /// would take the error from the one that it concerns. It also waits until the data of failed files
+    /// is in the trash.
     pub async fn fsyncdir(&self, dir: InodeId) -> Result<(), Error> {
         self.client().drain_log().await?;
+        let is_root = dir == self.mount.options().root;
+        if is_root {
+            self.client().wait_for_salvage().await?;
+        }
         let stalled = self.inodes.deferred().take_error();
-        if dir == self.mount.options().root {
+        if is_root {
             self.client().acknowledge_log_failure()?;
         } else {
             self.client().check_log()?;
@@ -1731,6 +1737,7 @@ impl FileSystem {
         }
         self.client().drain_log().await?;
         self.commit_open_files(FileEvent::Sync).await?;
+        self.client().wait_for_salvage().await?;
         self.inodes.deferred().peek_error()
     }
 

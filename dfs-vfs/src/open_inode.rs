@@ -605,14 +605,14 @@ impl OpenInode {
         }
     }
 
-    /// Discards the dirty data and gives every handle a sticky error, unless the file has failed
-    /// since `failures` was read.
+    /// Moves the dirty data to the trash and gives every handle a sticky error, unless the file has
+    /// failed since `failures` was read.
     fn fail(self: &Arc<Self>, failures: u64, error: &Error) {
         let mut inner = self.inner.lock();
         if inner.failures != failures {
             return;
         }
-        tracing::warn!(ino = self.ino.0, %error, "cannot commit a file; discarding its dirty data");
+        tracing::warn!(ino = self.ino.0, %error, "cannot commit a file");
         self.table
             .commit_stats
             .failed
@@ -623,6 +623,12 @@ impl OpenInode {
         for (handle, (descriptor, entry)) in &mut inner.descriptors {
             descriptor.fail(error);
             entry.set(self.handle_record(*handle, descriptor));
+        }
+        // The client still has the data if this mount has given up waiting for its commit.
+        if let Some(file) = self.file.get()
+            && error.errno() != libc::ENOSPC
+        {
+            file.salvage();
         }
         self.discard_locked(inner);
     }

@@ -53,7 +53,8 @@ enum Source {
     Staged(InodeId),
 }
 
-enum DirtyChunk {
+#[derive(Clone)]
+pub(super) enum DirtyChunk {
     Uploading(Bytes),
     Uploaded(Arc<ChunkRef>),
 }
@@ -403,6 +404,39 @@ impl Changes {
         self.uploads_in_flight -= 1;
     }
 
+    /// Applies the changes to `ranges`, which map the data of the layers below to indexes of chunks.
+    /// Removes and returns the chunks of this layer, which get the indexes from `first_index` on.
+    /// Clones are left out. Afterwards the changes can no longer be read or committed.
+    pub(super) fn take_data(
+        &mut self,
+        base_size: u64,
+        first_index: usize,
+        ranges: &mut RangeMap<usize>,
+    ) -> Vec<DirtyChunk> {
+        self.seal();
+        ranges.remove(self.kept_bytes(base_size)..u64::MAX);
+        for (start, hole) in self.holes.iter() {
+            ranges.remove(start..start + hole.length);
+        }
+        let append_start = self.size_before_appends(base_size);
+        for (position, range) in self.sealed.iter() {
+            let appended = position.checked_sub(APPEND_BASE);
+            let start = appended.map_or(position, |offset| append_start + offset);
+            match range.source {
+                Source::Chunk(index) => {
+                    let mapping = Mapping {
+                        source: first_index + index as usize,
+                        offset: range.offset,
+                        length: range.length,
+                    };
+                    ranges.insert(start, mapping);
+                }
+                Source::Staged(_) => ranges.remove(start..start + range.length),
+            }
+        }
+        std::mem::take(&mut self.chunks)
+    }
+
     /// Returns whether a commit would be too large even with staging, which needs one edit per run
     /// of adjacent writes, or a single edit if the content is replaced.
     pub(super) fn is_oversized(&mut self) -> bool {
@@ -696,6 +730,31 @@ mod tests {
         file.changes.truncate(103);
         file.seal();
         assert_eq!(file.chunks, [b"abcdef"]);
+    }
+
+    #[test]
+    fn taken_data_of_two_layers_is_what_a_reader_sees() {
+        let mut lower = Fixture::new(CHUNK_SIZE);
+        lower.write(2, b"abcdef");
+        lower.changes.append(b"ghij");
+        let mut upper = Fixture::new(CHUNK_SIZE);
+        upper.changes.truncate(12);
+        upper.changes.punch_hole(3..4);
+        upper.write(5, b"XY");
+        upper.changes.append(b"Z");
+
+        let mut ranges = RangeMap::default();
+        let mut chunks = lower.changes.take_data(10, 0, &mut ranges);
+        chunks.extend(upper.changes.take_data(14, chunks.len(), &mut ranges));
+        let mut content = Vec::new();
+        for (start, range) in ranges.iter() {
+            let DirtyChunk::Uploading(data) = &chunks[range.source] else {
+                panic!("nothing was uploaded");
+            };
+            let bytes = &data[range.offset as usize..][..range.length as usize];
+            overwrite(&mut content, start as usize, bytes);
+        }
+        assert_eq!(content, b"\0\0a\0cXYf\0\0ghZ");
     }
 
     #[test]

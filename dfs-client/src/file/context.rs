@@ -1,6 +1,8 @@
 //! What the open files of one client share.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+
+use tokio_util::task::TaskTracker;
 
 use super::registry::FileRegistry;
 use crate::{
@@ -39,6 +41,8 @@ pub(crate) struct FileContext {
     readers: Arc<ReadAheadPool>,
     writer: ChunkWriter,
     quotas: QuotaCache,
+    /// The tasks that save the data of failed files. Empty if the client drops such data.
+    salvages: OnceLock<TaskTracker>,
 }
 
 impl FileContext {
@@ -57,6 +61,7 @@ impl FileContext {
             shared,
             locator,
             writer,
+            salvages: OnceLock::new(),
         })
     }
 
@@ -86,6 +91,29 @@ impl FileContext {
 
     pub(super) fn quotas(&self) -> &QuotaCache {
         &self.quotas
+    }
+
+    pub(crate) fn enable_salvage(&self) {
+        // Only a closed tracker can be waited for. It still accepts tasks.
+        self.salvages.get_or_init(TaskTracker::new).close();
+    }
+
+    pub(super) fn is_salvage_enabled(&self) -> bool {
+        self.salvages.get().is_some()
+    }
+
+    pub(super) fn spawn_salvage(&self, salvage: impl Future<Output = ()> + Send + 'static) {
+        if let Some(salvages) = self.salvages.get() {
+            let task = Box::pin(salvages.track_future(salvage));
+            self.meta.tasks().spawn_until_stopped(task);
+        }
+    }
+
+    /// Waits until no data of a failed file is being saved.
+    pub(crate) async fn wait_for_salvage(&self) {
+        if let Some(salvages) = self.salvages.get() {
+            salvages.wait().await;
+        }
     }
 
     pub(super) fn registry(&self) -> &FileRegistry {

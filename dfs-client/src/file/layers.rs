@@ -15,12 +15,14 @@ use dfs_common::{
     Attr, ChunkRef, ErrorCode, InodeId, Layout, SubvolumeId,
     commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink, SupersededFiles},
 };
+use dfs_lease::DentryName;
 
 use super::{
     changes::{Location, SealedChunk},
     context::FileContext,
     layout_cache::LayoutCache,
     new_inode::PendingInode,
+    salvage::Salvage,
     transaction::{Cleanup, Transaction, UploadGroup},
 };
 use crate::{
@@ -215,9 +217,34 @@ impl<F: Clone> FileLayers<F> {
     }
 
     fn fail(&mut self, error: Error) {
+        // A full cluster has no room for the data, and `QuotaFull` is the result of a write.
+        let is_salvaged =
+            error.code() != ErrorCode::NoSpace && !matches!(error, Error::QuotaFull { .. });
         let first = self.failure.take().unwrap_or(error);
-        self.discard();
+        if is_salvaged {
+            self.salvage();
+        } else {
+            self.discard();
+        }
         self.failure = Some(first);
+    }
+
+    /// Like [`Self::discard`], but saves the data to the trash if the client does that and the file
+    /// has a name.
+    pub(super) fn salvage(&mut self) {
+        let attr = self.attr();
+        let is_enabled = self
+            .transactions()
+            .any(|transaction| transaction.uploads().context().is_salvage_enabled());
+        if is_enabled && attr.nlink > 0 {
+            let pending = self.pending_inode.as_ref().map(PendingInode::inode);
+            let name = pending.map(|inode| DentryName::new(inode.parent, &inode.name));
+            let base_size = self.attr.size;
+            if let Some(salvage) = Salvage::take(self.transactions_mut(), base_size, attr, name) {
+                salvage.start();
+            }
+        }
+        self.discard();
     }
 
     pub(super) fn discard(&mut self) {
@@ -679,7 +706,7 @@ impl<F: Clone> FileLayers<F> {
                     self.dirty = Some(transaction);
                     return Err(error);
                 }
-                self.content_epoch += 1;
+                self.committing = Some((transaction, CommitPhase::Sent));
                 self.fail(error.clone());
                 return Err(error);
             }

@@ -87,7 +87,7 @@ pub(super) async fn store_again(
     Ok(uploads)
 }
 
-async fn read_chunk(context: &FileContext, chunk: &ChunkRef) -> Result<Bytes, Error> {
+pub(super) async fn read_chunk(context: &FileContext, chunk: &ChunkRef) -> Result<Bytes, Error> {
     let pieces = context
         .reader()
         .read(chunk, 0, chunk.length as usize)

@@ -188,6 +188,15 @@ impl UploadGroup {
         &self.session
     }
 
+    pub(super) fn context(&self) -> &Arc<FileContext> {
+        &self.context
+    }
+
+    /// Returns whether `session` has pinned the chunks, and no commit of theirs can still be applied.
+    pub(super) fn may_commit_in(&self, session: &Arc<Session>) -> bool {
+        Arc::ptr_eq(&self.session, session) && *self.cleanup.lock() == Cleanup::Abandon
+    }
+
     pub(super) fn set_cleanup(&self, cleanup: Cleanup) {
         *self.cleanup.lock() = cleanup;
     }

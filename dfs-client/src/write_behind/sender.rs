@@ -22,7 +22,7 @@ use super::{ChangeLog, LogEntry, LogObserver};
 use crate::{
     Error,
     file::{FileContext, LoggedCommit},
-    meta_client::{MetaClient, Retry, Route},
+    meta_client::{MetaClient, Retry},
     session::LockLoss,
 };
 
@@ -180,32 +180,6 @@ impl LogSender {
         Ok(batch)
     }
 
-    /// Returns the highest directory that the credential can reach, or if that is gone, the root.
-    async fn subtree_root(&self) -> InodeId {
-        let scope = self.meta().options().credentials.credential().scope;
-        let mut dir = InodeId::ROOT;
-        for name in scope.path.components() {
-            let request = || v1::LookupRequest {
-                parent: dir.0,
-                name: name.to_vec().into(),
-            };
-            let response = self
-                .meta()
-                .call(
-                    Route::Holder,
-                    Retry::Forever,
-                    "look up the subtree",
-                    request,
-                )
-                .await;
-            match response.ok().and_then(|response| response.attr) {
-                Some(attr) => dir = InodeId(attr.ino),
-                None => return InodeId::ROOT,
-            }
-        }
-        dir
-    }
-
     /// Drops `entries` and the rest of the log, and saves their files.
     async fn fail(&self, mut entries: VecDeque<UploadedEntry>, cause: Error) {
         entries.extend(upload(self.log.take_all()).await);
@@ -214,7 +188,7 @@ impl LogSender {
         let mut dropped = Vec::new();
         let mut saves = Vec::new();
         let mut names = DroppedNames::of(&entries);
-        let root = self.subtree_root().await;
+        let root = self.meta().subtree_root().await;
         for UploadedEntry { entry, commit } in entries {
             dropped.push(entry.targets);
             if let (Some(file), Some(commit)) = (entry.file, commit) {

@@ -480,6 +480,9 @@ fn apply_edits(
 /// The remaining quota that a commit requires. A file without a name is not part of the usage,
 /// so all of it must fit if it grows by new data. Clones in it take no space, and must be possible at
 /// a full quota, because a large truncation is staged that way.
+///
+/// A file that is written to the trash needs none, because that is where a client saves what the quota
+/// has rejected. Rewriting a file adds to the trash at a full quota too.
 fn growth(
     commit: &FileCommit,
     target: &CommitTarget<'_>,
@@ -487,6 +490,10 @@ fn growth(
     before: &FileContent,
     after: &FileContent,
 ) -> Usage {
+    let link = commit.create.as_ref().map(|new| new.link);
+    if link == Some(NewLink::Trash) && link_state == LinkState::Trashed {
+        return Usage::default();
+    }
     let added = after.allocated_bytes.saturating_sub(before.allocated_bytes);
     Usage {
         bytes: if added == 0 || link_state == LinkState::Linked {

@@ -526,6 +526,32 @@ fn quota_rejects_only_growth() {
 }
 
 #[test]
+fn file_is_written_to_the_trash_at_a_full_quota() {
+    let mut data = SubvolumeFixture::new();
+    let id = data.id;
+    let quota = Quota {
+        bytes: Some(100),
+        inodes: None,
+    };
+    change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
+    data.fixture
+        .must(Command::SetTrashRetention { retention_ns: 1 });
+    let file = data.publish("f", &[1]);
+    let mut saved = data.fixture.new_file(data.session, data.root, "g");
+    saved.create.as_mut().unwrap().link = NewLink::Trash;
+    for chunk in [2, 3] {
+        data.ok(commit(appending(saved.clone(), &[stored(chunk, &[1, 2])])));
+    }
+    assert_eq!(data.fixture.content(saved.ino), [2, 3]);
+    assert_eq!(data.usage().bytes, 100);
+
+    // The link of a commit does not exempt a file that has a name.
+    saved.ino = file;
+    let op = commit(appending(saved, &[stored(4, &[1, 2])]));
+    assert_eq!(data.code(op), ErrorCode::QuotaExceeded);
+}
+
+#[test]
 fn byte_quota_bounds_the_metadata_of_named_and_removed_files() {
     let mut data = SubvolumeFixture::new();
     let id = data.id;

@@ -6,6 +6,7 @@ mod harness;
 mod names;
 mod page_cache;
 mod rules;
+mod salvage;
 mod scans;
 mod subvolumes;
 mod takeover;

@@ -16,14 +16,14 @@ use crate::harness::{File, Mount, ROOT, ROOT_USER, errno, options};
 
 const CREATE: i32 = libc::O_CREAT | libc::O_WRONLY;
 
-async fn propose(cluster: &LocalCluster, change: SubvolumeChange) -> CommandReply {
+pub(crate) async fn propose(cluster: &LocalCluster, change: SubvolumeChange) -> CommandReply {
     let raft = cluster.raft(cluster.leader().unwrap());
     let result = raft.propose(Command::Subvolume(change)).await;
     result.unwrap().unwrap()
 }
 
 /// Creates the subvolume `/v`.
-async fn subvolume(cluster: &LocalCluster, mount: &Mount) -> (InodeId, SubvolumeId) {
+pub(crate) async fn subvolume(cluster: &LocalCluster, mount: &Mount) -> (InodeId, SubvolumeId) {
     let created = mount.mkdir(ROOT, b"v", 0o777, ROOT_USER).await;
     let root = created.unwrap().attr.ino;
     match propose(cluster, SubvolumeChange::Create { root }).await {
@@ -32,7 +32,11 @@ async fn subvolume(cluster: &LocalCluster, mount: &Mount) -> (InodeId, Subvolume
     }
 }
 
-async fn create<'a>(mount: &'a Mount, dir: InodeId, name: &str) -> Result<File<'a>, Error> {
+pub(crate) async fn create<'a>(
+    mount: &'a Mount,
+    dir: InodeId,
+    name: &str,
+) -> Result<File<'a>, Error> {
     mount.create_as(dir, name, 0o644, CREATE, ROOT_USER).await
 }
 

@@ -129,6 +129,30 @@ fn write_fails_when_the_quota_is_full() -> Result<()> {
 }
 
 #[test]
+fn data_that_close_cannot_commit_is_in_the_trash() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    cluster.dfsctl_ok(&["mkdir", "/v"])?;
+    limit_bytes(&cluster, 2 * CHUNK)?;
+    let mut mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    let data = files::noise(1, CHUNK + 7);
+    let mut late = File::create(mount.join("v/late"))?;
+    late.write_all(&data)?;
+    files::write(&other.join("v/first"), &files::noise(2, 2 * CHUNK))?;
+    ensure!(files::errno(files::close(late)) == libc::EDQUOT);
+    mount.stop()?;
+
+    let listed = cluster.dfsctl(&["trash", "list", "--json"])?;
+    let entries: serde_json::Value = serde_json::from_str(&listed.stdout)?;
+    let path = entries[0]["path"].as_str().unwrap_or_default();
+    ensure!(path.starts_with("/v/late.uncommitted-"), "{entries}");
+    fs::remove_file(other.join("v/first"))?;
+    cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/v/late"])?;
+    ensure!(fs::read(other.join("v/late"))? == data);
+    cluster.finish([other])
+}
+
+#[test]
 fn inode_quota_fails_creation() -> Result<()> {
     let mut cluster = start()?;
     // The root of the subvolume counts.

@@ -1,0 +1,268 @@
+//! Saves the uncommitted data of a failed file to the trash, because shells and many other programs
+//! ignore the error of close(2).
+//!
+//! The data becomes a new inode, so it conflicts with nothing and needs no lock. Every range keeps its
+//! offset, and the rest of the inode is a hole. The commits that write it are idempotent, and are
+//! repeated through outages and in later sessions.
+
+use std::sync::Arc;
+
+use dfs_common::{
+    Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, InodeId,
+    commit::{Edit, FileCommit, NewInode, NewLink},
+    name::NAME_MAX,
+};
+use dfs_lease::DentryName;
+use dfs_proto::v1;
+
+use super::{
+    changes::{DirtyChunk, SealedChunk},
+    context::FileContext,
+    resubmit::{read_chunk, retry_forever},
+    transaction::{Cleanup, Transaction, UploadGroup},
+};
+use crate::{
+    Error,
+    meta_client::{Retry, Route},
+    range_map::RangeMap,
+    write::{PlacementRequest, new_staging_inode, send_commits},
+};
+
+/// Maximum number of extents of one commit. A much larger one would be staged, which needs free quota.
+const COMMIT_EXTENTS_MAX: usize = 2048;
+
+/// A chunk of a dropped transaction.
+struct SalvagedChunk {
+    data: DirtyChunk,
+    /// Keeps the chunk pinned.
+    uploads: Arc<UploadGroup>,
+    /// The ranges of the file that are in this chunk. Their chunk indexes have no meaning.
+    extents: Vec<Extent>,
+}
+
+/// The data that a failed file has not committed.
+pub(super) struct Salvage {
+    context: Arc<FileContext>,
+    /// The attributes of the file, including its changes.
+    attr: Attr,
+    /// The name of the file, if the cluster does not know it.
+    pending_name: Option<DentryName>,
+    chunks: Vec<SalvagedChunk>,
+}
+
+impl Salvage {
+    /// Takes the data out of `transactions`, lowest first, which lie on `base_size` committed bytes.
+    /// Returns `None` if there is none.
+    pub(super) fn take<'a, F: 'a>(
+        transactions: impl Iterator<Item = &'a mut Transaction<F>>,
+        mut base_size: u64,
+        attr: Attr,
+        pending_name: Option<DentryName>,
+    ) -> Option<Self> {
+        let mut ranges = RangeMap::default();
+        let mut chunks = Vec::new();
+        for transaction in transactions {
+            let changes = &mut transaction.changes;
+            let taken = changes.take_data(base_size, chunks.len(), &mut ranges);
+            base_size = changes.size(base_size);
+            chunks.extend(taken.into_iter().map(|data| SalvagedChunk {
+                data,
+                uploads: transaction.uploads().clone(),
+                extents: Vec::new(),
+            }));
+        }
+        for (offset, range) in ranges.iter() {
+            let data = ChunkSlice {
+                chunk: 0,
+                offset: range.offset as u32,
+                length: range.length as u32,
+            };
+            chunks[range.source].extents.push(Extent { offset, data });
+        }
+        chunks.retain(|chunk| !chunk.extents.is_empty());
+        Some(Self {
+            context: chunks.first()?.uploads.context().clone(),
+            attr,
+            pending_name,
+            chunks,
+        })
+    }
+
+    /// Saves the data in the background.
+    pub(super) fn start(self) {
+        let context = self.context.clone();
+        context.spawn_salvage(async move {
+            let ino = self.attr.ino.0;
+            if let Err(error) = self.run().await {
+                tracing::warn!(ino, %error, "cannot save the uncommitted data of a file to the trash");
+            }
+        });
+    }
+
+    async fn run(mut self) -> Result<(), Error> {
+        let meta = self.context.meta().clone();
+        let (_, id) = retry_forever(&self.context, || meta.allocate_inode()).await?;
+        let mut inode = self.trash_inode(id).await?;
+        let mut lost_bytes = 0;
+        while !self.chunks.is_empty() {
+            let part = self.next_part();
+            lost_bytes += match self.commit(id, &inode, &part).await {
+                // The directory may be gone, or no longer writable.
+                Err(error) if error.code() != ErrorCode::QuotaExceeded => {
+                    let root = meta.subtree_root().await;
+                    if std::mem::replace(&mut inode.parent, root) == root {
+                        return Err(error);
+                    }
+                    self.commit(id, &inode, &part).await?
+                }
+                result => result?,
+            };
+        }
+        let ino = self.attr.ino.0;
+        let name = inode.name.escape_ascii();
+        if lost_bytes == 0 {
+            tracing::info!(ino, %name, "saved the uncommitted data of a file to the trash");
+        } else {
+            tracing::warn!(ino, %name, lost_bytes, "saved only part of a file to the trash");
+        }
+        Ok(())
+    }
+
+    /// Removes and returns the chunks for one commit.
+    fn next_part(&mut self) -> Vec<SalvagedChunk> {
+        let mut room = COMMIT_EXTENTS_MAX;
+        let mut part = Vec::new();
+        while room > 0
+            && let Some(mut chunk) = self.chunks.pop()
+        {
+            if chunk.extents.len() > room {
+                self.chunks.push(SalvagedChunk {
+                    data: chunk.data.clone(),
+                    uploads: chunk.uploads.clone(),
+                    extents: chunk.extents.split_off(room),
+                });
+            }
+            room -= chunk.extents.len();
+            part.push(chunk);
+        }
+        part
+    }
+
+    /// Describes the trash entry `id`. Its name differs from that of the file, so that a restore by
+    /// path never takes it for an earlier version, and no limit on the entries of a path drops it.
+    async fn trash_inode(&self, id: InodeId) -> Result<NewInode, Error> {
+        let dentry = match &self.pending_name {
+            Some(dentry) => dentry.clone(),
+            None => self.committed_name().await?,
+        };
+        let suffix = format!(".uncommitted-{}", id.0);
+        let kept = dentry.name.len().min(NAME_MAX - suffix.len());
+        // Only the owner has access, because the entry has no ACL and may be in another directory.
+        Ok(NewInode {
+            link: NewLink::Trash,
+            name: [&dentry.name[..kept], suffix.as_bytes()].concat(),
+            mode: 0o600,
+            uid: self.attr.uid,
+            gid: self.attr.gid,
+            ..new_staging_inode(self.context.meta(), dentry.dir)
+        })
+    }
+
+    /// Returns the first name of the file, or its number in the highest directory if it has none.
+    async fn committed_name(&self) -> Result<DentryName, Error> {
+        let meta = self.context.meta();
+        let ino = self.attr.ino.0;
+        let request = || v1::GetNamesRequest { inodes: vec![ino] };
+        let call = meta.call(Route::Leader, Retry::Forever, "get a name", request);
+        let mut names = call.await?.names.into_iter();
+        Ok(match names.find(|entry| entry.ino == ino) {
+            Some(entry) => DentryName::new(InodeId(entry.parent), &entry.name),
+            None => DentryName::new(meta.subtree_root().await, ino.to_string().as_bytes()),
+        })
+    }
+
+    /// Adds `part` to the trash entry `id`, which is created if necessary. Returns the number of bytes
+    /// whose chunks have been deleted.
+    async fn commit(
+        &self,
+        id: InodeId,
+        inode: &NewInode,
+        part: &[SalvagedChunk],
+    ) -> Result<u64, Error> {
+        let context = &self.context;
+        let meta = context.meta();
+        loop {
+            let session = retry_forever(context, || meta.session()).await?;
+            let copies = UploadGroup::new(context, session.clone(), id);
+            let mut commit = FileCommit::new(id);
+            commit.create = Some(inode.clone());
+            let mut groups = Vec::new();
+            let mut lost_bytes = 0;
+            for chunk in part {
+                let index = commit.chunks.len() as u32;
+                let Some((stored, uploads)) = self.store(chunk, &copies, index).await? else {
+                    let extents = chunk.extents.iter();
+                    lost_bytes += extents.map(|e| u64::from(e.data.length)).sum::<u64>();
+                    continue;
+                };
+                commit.chunks.push(stored);
+                groups.push(uploads);
+                for mut extent in chunk.extents.iter().copied() {
+                    extent.data.chunk = index;
+                    commit.edits.push(Edit::Write(extent));
+                }
+            }
+            let size = self.attr.size;
+            commit.edits.push(Edit::Extend { size });
+
+            // Chunks must not be abandoned while their commit is unresolved.
+            for uploads in &groups {
+                uploads.set_cleanup(Cleanup::None);
+            }
+            let result = send_commits(meta, &session, vec![commit], Retry::Forever)
+                .await
+                .remove(0);
+            if !result.as_ref().is_err_and(Error::is_ambiguous) {
+                for uploads in &groups {
+                    uploads.set_cleanup(Cleanup::Abandon);
+                }
+            }
+            match result {
+                Err(_) if session.is_lost() && meta.keeps_retrying(Retry::Forever) => {}
+                result => return result.map(|_| lost_bytes),
+            }
+        }
+    }
+
+    /// Returns a chunk with the data of `chunk` that the session of `copies` may commit, and the group
+    /// that pins it. Returns `None` if the data has been deleted.
+    async fn store<'a>(
+        &self,
+        chunk: &'a SalvagedChunk,
+        copies: &'a Arc<UploadGroup>,
+        index: u32,
+    ) -> Result<Option<(ChunkRef, &'a Arc<UploadGroup>)>, Error> {
+        let context = &self.context;
+        let data = match &chunk.data {
+            DirtyChunk::Uploading(data) => data.clone(),
+            DirtyChunk::Uploaded(stored) if chunk.uploads.may_commit_in(copies.session()) => {
+                return Ok(Some((ChunkRef::clone(stored), &chunk.uploads)));
+            }
+            DirtyChunk::Uploaded(stored) => {
+                match retry_forever(context, || read_chunk(context, stored)).await {
+                    Err(Error::ChunkLost { .. } | Error::CapabilityRejected { .. }) => {
+                        return Ok(None);
+                    }
+                    result => result?,
+                }
+            }
+        };
+        let request = PlacementRequest {
+            subvolume: self.attr.subvolume,
+            additional_bytes: 0,
+        };
+        let stored = copies.upload(SealedChunk { index, data }, request).await;
+        let stored = stored.ok_or(Error::ChangesDiscarded { ino: self.attr.ino })??;
+        Ok(Some((stored, copies)))
+    }
+}

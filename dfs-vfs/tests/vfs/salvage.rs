@@ -1,0 +1,191 @@
+//! The data of a failed file goes to the trash (F6).
+
+use std::{collections::BTreeMap, time::Duration};
+
+use dfs_common::{lock::LockClass, subvolume::Quota};
+use dfs_fsm::{Command, SubvolumeChange};
+use dfs_local_cluster::LocalCluster;
+use dfs_vfs::WriteOffset;
+use libc::{EDQUOT, EIO, O_APPEND, O_CREAT, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY};
+
+use crate::{
+    harness::{Mount, ROOT, ROOT_USER, connect, errno, eventually, options},
+    subvolumes::{create, propose, subvolume},
+};
+
+/// Syncs `mount`, and returns the content of what it has saved by the path of the failed file.
+async fn salvaged(cluster: &LocalCluster, mount: &Mount) -> BTreeMap<String, Vec<u8>> {
+    mount.fsyncdir(ROOT).await.unwrap();
+    let entries: Vec<_> = cluster.raft(0).read_local(|state| {
+        let ids = state.trash_by_age();
+        ids.map(|(_, id)| state.trashed(id).unwrap()).collect()
+    });
+    let client = connect(cluster, Duration::from_secs(30)).await;
+    let mut contents = BTreeMap::new();
+    for (entry, attr) in entries {
+        let path = String::from_utf8(entry.path.to_vec()).unwrap();
+        let Some(path) = path.strip_suffix(&format!(".uncommitted-{}", attr.ino.0)) else {
+            continue;
+        };
+        assert_eq!(attr.mode, 0o600);
+        let reader = client.open_file(attr.ino).await.unwrap().reader();
+        let pieces = reader.read_at(0, attr.size as usize).await.unwrap();
+        assert!(contents.insert(path.to_owned(), pieces.concat()).is_none());
+    }
+    contents
+}
+
+fn expected(files: &[(&str, &str)]) -> BTreeMap<String, Vec<u8>> {
+    let files = files.iter();
+    files
+        .map(|(path, content)| ((*path).to_owned(), content.as_bytes().to_vec()))
+        .collect()
+}
+
+/// Returns more than one chunk of text.
+fn large_text() -> String {
+    "0123456789a".repeat(400_000)
+}
+
+#[tokio::test]
+async fn data_over_the_quota_is_saved() {
+    let cluster = LocalCluster::start().await;
+    let mount = Mount::new(&cluster).await;
+    let (root, id) = subvolume(&cluster, &mount).await;
+    let text = large_text();
+    let quota = Quota {
+        bytes: Some(text.len() as u64 + 100),
+        inodes: None,
+    };
+    propose(&cluster, SubvolumeChange::SetQuota { id, quota }).await;
+    // A file whose write has failed is not saved.
+    let rejected = create(&mount, root, "rejected").await.unwrap();
+    rejected.pwrite(0, "first").await.unwrap();
+    assert_eq!(errno(rejected.pwrite(5, &text.repeat(2)).await), EDQUOT);
+    let winner = create(&mount, root, "winner").await.unwrap();
+    let large = create(&mount, root, "large").await.unwrap();
+    let log = create(&mount, root, "log").await.unwrap();
+    log.pwrite(0, "old").await.unwrap();
+    log.fsync().await.unwrap();
+    log.append("new").await.unwrap();
+    // Each extent is an edit, so this file is saved in several commits.
+    let scattered = create(&mount, root, "scattered").await.unwrap();
+    for index in 0..9000 {
+        scattered.pwrite(2 * index + 1, "x").await.unwrap();
+    }
+    large.pwrite(0, &text).await.unwrap();
+    winner
+        .pwrite(0, &"w".repeat(text.len() + 97))
+        .await
+        .unwrap();
+    winner.close().await.unwrap();
+
+    for file in [large, log, scattered] {
+        assert_eq!(errno(file.close().await), EDQUOT);
+    }
+    let files = [
+        ("/v/large", text.as_str()),
+        ("/v/log", "\0\0\0new"),
+        ("/v/scattered", &"\0x".repeat(9000)),
+    ];
+    let saved = salvaged(&cluster, &mount).await;
+    assert!(saved == expected(&files), "{:?}", saved.keys());
+    assert_eq!(mount.list(root).await, ["log", "winner"]);
+}
+
+async fn expire_sessions(cluster: &LocalCluster) {
+    let raft = cluster.raft(0);
+    let sessions = raft.read_local(|state| state.sessions().map(|session| session.id).collect());
+    let expired = raft.propose(Command::ExpireSessions { sessions }).await;
+    expired.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn data_that_conflicts_after_session_expiry_is_saved() {
+    let cluster = LocalCluster::start().await;
+    let mount = Mount::new(&cluster).await;
+    let text = large_text();
+    mount.put("patched", "old").await;
+    mount.put("rewritten", "old").await;
+    let dir = mount.mkdir(ROOT, b"d", 0o755, ROOT_USER).await.unwrap();
+    let patched = mount.file("patched", O_WRONLY).await;
+    let rewritten = mount.file("rewritten", O_WRONLY | O_TRUNC).await;
+    let new = mount.file("new", O_CREAT | O_WRONLY).await;
+    let exclusive = mount.file("lock", O_CREAT | O_EXCL | O_WRONLY).await;
+    let homeless = create(&mount, dir.attr.ino, "homeless").await.unwrap();
+    new.pwrite(0, &text).await.unwrap();
+    patched.pwrite(1, "L").await.unwrap();
+    for file in [&rewritten, &exclusive, &homeless] {
+        file.pwrite(0, "mine").await.unwrap();
+    }
+    expire_sessions(&cluster).await;
+
+    let other = Mount::new(&cluster).await;
+    for name in ["patched", "rewritten", "new"] {
+        other.put(name, "two").await;
+    }
+    other.rmdir(ROOT, b"d", ROOT_USER).await.unwrap();
+    for file in [patched, rewritten, new, exclusive, homeless] {
+        assert_ne!(errno(file.close().await), 0);
+    }
+    let files = [
+        ("/homeless", "mine"),
+        ("/lock", "mine"),
+        ("/new", &text),
+        ("/patched", "\0L\0"),
+        ("/rewritten", "mine"),
+    ];
+    let saved = salvaged(&cluster, &mount).await;
+    assert!(saved == expected(&files), "{:?}", saved.keys());
+    for name in ["patched", "rewritten", "new"] {
+        assert_eq!(other.cat(name).await.unwrap(), "two");
+    }
+}
+
+#[tokio::test]
+async fn data_under_a_lost_lock_is_saved_and_not_committed() {
+    let cluster = LocalCluster::start().await;
+    let mount = Mount::new(&cluster).await;
+    mount.put("database", "old").await;
+    mount.put("journal", "old").await;
+    let database = mount.file("database", O_RDWR).await;
+    let journal = mount.file("journal", O_WRONLY | O_APPEND).await;
+    database.lock(LockClass::Flock).await.unwrap();
+    database.pwrite(0, "new").await.unwrap();
+    let end = WriteOffset::End { expected: 3 };
+    mount.write(journal.handle, end, b"new").await.unwrap();
+    expire_sessions(&cluster).await;
+
+    for file in [journal, database] {
+        assert_eq!(errno(file.close().await), EIO);
+    }
+    let files = [("/database", "new"), ("/journal", "\0\0\0new")];
+    assert_eq!(salvaged(&cluster, &mount).await, expected(&files));
+    let other = Mount::new(&cluster).await;
+    for name in ["database", "journal"] {
+        assert_eq!(other.cat(name).await.unwrap(), "old");
+    }
+}
+
+#[tokio::test]
+async fn data_of_a_close_that_times_out_is_saved_after_the_outage() {
+    let mut cluster = LocalCluster::start().await;
+    let mount = Mount::impatient(&cluster, options()).await;
+    let file = mount.file("f", O_CREAT | O_WRONLY).await;
+    cluster.stop_storage(0).await;
+    cluster.stop_storage(1).await;
+    file.pwrite(0, "data").await.unwrap();
+    assert_eq!(errno(file.close().await), EIO);
+    cluster.start_storage(0).await;
+    cluster.start_storage(1).await;
+    // The nodes may take longer than the short deadline to return.
+    eventually("the data is saved", async || {
+        mount.fsyncdir(ROOT).await.is_ok()
+    })
+    .await;
+    assert_eq!(
+        salvaged(&cluster, &mount).await,
+        expected(&[("/f", "data")])
+    );
+    assert!(mount.list(ROOT).await.is_empty());
+}

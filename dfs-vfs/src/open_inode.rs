@@ -1163,6 +1163,7 @@ impl OpenInode {
             ShortReadVerdict::Correct => {
                 if is_too_large {
                     self.set_kernel_size_max(&mut self.inner.lock(), end);
+                    self.invalidate_padding(end);
                 }
                 self.finish_size_correction();
                 Ok(())
@@ -1173,6 +1174,16 @@ impl OpenInode {
                 Err(Error::ShortReadRejected)
             }
         }
+    }
+
+    /// Drops the pages from byte `end` on, which a correcting reply pads with zeros. If the kernel
+    /// processes that reply late and ignores its size, the zeros would otherwise stay in the file. The
+    /// invalidation waits for the lock on those pages, so it follows the reply however late that is.
+    fn invalidate_padding(self: &Arc<Self>, end: u64) {
+        let inode = Arc::clone(self);
+        self.mount.spawn(async move {
+            inode.mount.kernel().invalidate_data(inode.ino, end).await;
+        });
     }
 
     /// Makes up for the invalidations that a correction of the size holds, when it has ended.

@@ -10,6 +10,9 @@
 //! process the reply. A request is known to be younger if its handle was opened later, or if it
 //! repeats a request that was rejected later. Any other short READ is rejected. Applications do not
 //! notice that, because the kernel repeats a failed read-ahead page by page.
+//!
+//! FUSE does not tell when a reply has been processed, so a reader that stalls for longer can still see
+//! the zeros. Later readers do not, because the padded pages are dropped after every correction.
 
 use std::{
     collections::BTreeMap,

@@ -5,7 +5,7 @@ use dfs_local_cluster::{LocalCluster, wait_until};
 use dfs_vfs::{CacheMode, WriteOffset};
 use libc::{O_APPEND, O_RDONLY, O_RDWR, O_WRONLY};
 
-use crate::harness::{Mount, PageNotification, eventually};
+use crate::harness::{Mount, PageNotification, ROOT_USER, eventually};
 
 async fn caching_of_next_open(mount: &Mount, name: &str) -> CacheMode {
     let file = mount.file(name, O_RDONLY).await;
@@ -86,6 +86,24 @@ async fn open_extends_a_cached_size_that_is_too_small() {
             .notifications()
             .contains(&PageNotification::Extend(ino, 6, b'r'))
     );
+}
+
+#[tokio::test]
+async fn pages_that_a_short_read_has_padded_are_invalidated() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::unnotified(&cluster).await;
+    let ino = a.put("f", "longer").await;
+    b.stat("f").await.unwrap();
+    a.put("f", "one").await;
+    let file = b.open_inode(ino, O_RDONLY).await.unwrap();
+    assert_eq!(b.kernel.notifications(), []);
+    let pieces = b.read_pages(file.handle, 0, 4096, ROOT_USER).await;
+    assert_eq!(pieces.unwrap().concat(), b"one");
+    wait_until("they are invalidated", || {
+        b.kernel.notifications() == [PageNotification::Invalidate(ino)]
+    })
+    .await;
 }
 
 #[tokio::test]

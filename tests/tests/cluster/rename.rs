@@ -152,6 +152,40 @@ fn two_mounts_that_claim_a_file_by_rename_have_one_winner() -> Result<()> {
     cluster.finish([])
 }
 
+#[test]
+fn claims_without_replacement_or_to_different_names_have_one_winner() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let options = "attr_timeout=0";
+    let mounts = [cluster.mount_with(options)?, cluster.mount_with(options)?];
+    for round in 0..40 {
+        let job = format!("job{round}");
+        files::write(&mounts[0].join(&job), b"")?;
+        // The mount does not detect a race for a file with several links.
+        fs::hard_link(mounts[0].join(&job), mounts[0].join(format!("link{round}")))?;
+        let start = std::sync::Barrier::new(2);
+        let claim = |number: usize| {
+            let mount = &mounts[number];
+            let (name, flags) = match round % 2 {
+                0 => (format!("claimed{round}"), libc::RENAME_NOREPLACE),
+                _ => (format!("worker{number}"), 0),
+            };
+            start.wait();
+            renameat2(&mount.join(&job), &mount.join(name), flags)
+        };
+        let results = std::thread::scope(|scope| {
+            let other = scope.spawn(|| claim(1));
+            [claim(0), other.join().expect("does not panic")]
+        });
+        let mut errors = results.map(|result| result.err().map(|error| error.raw_os_error()));
+        errors.sort_unstable();
+        ensure!(
+            matches!(errors, [None, Some(Some(libc::ENOENT | libc::EEXIST))]),
+            "round {round}: {errors:?}"
+        );
+    }
+    cluster.finish(mounts)
+}
+
 /// Renames files of one directory through two mounts at once, which have both seen the files.
 fn race_for_files(dirs: &[std::path::PathBuf; 2], rounds: usize) -> Result<()> {
     for round in 0..rounds {

@@ -15,7 +15,10 @@ use dfs_proto::{
         storage_service_client::StorageServiceClient,
     },
 };
-use dfs_rpc::stream::{self, StreamItem};
+use dfs_rpc::{
+    security::{AcknowledgementKey, UploadDigest},
+    stream::{self, StreamItem},
+};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::{
@@ -44,11 +47,19 @@ impl ChunkIdParts {
     }
 }
 
+/// One node of a [`Placement`].
+#[derive(Clone, Debug)]
+pub(crate) struct PlacementTarget {
+    /// The node and its write capability.
+    pub(crate) node: v1::ForwardTo,
+    pub(crate) acknowledgement_key: AcknowledgementKey,
+}
+
 /// Where a new chunk is stored.
 #[derive(Debug)]
 pub(crate) struct Placement {
-    /// Target nodes with their write capabilities, the preferred primary first. Not empty.
-    pub(crate) targets: Vec<v1::ForwardTo>,
+    /// The preferred primary comes first. Not empty.
+    pub(crate) targets: Vec<PlacementTarget>,
     /// Number of these nodes on which the chunk must be durable.
     pub(crate) write_quorum: u32,
     /// The limit for which the capabilities are valid.
@@ -59,15 +70,42 @@ pub(crate) struct Placement {
 
 impl Placement {
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.targets.iter().map(|target| NodeId(target.node_id))
+        self.targets
+            .iter()
+            .map(|target| NodeId(target.node.node_id))
     }
 
     /// Returns the target for `primary`, and the other targets.
     fn split(&self, primary: NodeId) -> (v1::ForwardTo, Vec<v1::ForwardTo>) {
-        let mut forward = self.targets.clone();
+        let mut forward: Vec<_> = self.targets.iter().map(|to| to.node.clone()).collect();
         let position = forward.iter().position(|to| to.node_id == primary.0);
         let target = forward.remove(position.expect("the primary is part of the placement"));
         (target, forward)
+    }
+
+    /// Returns the targets that have proved in `response` that they have stored `puts`. The word of
+    /// the primary counts only for itself.
+    fn acknowledged_nodes(
+        &self,
+        primary: NodeId,
+        puts: &[&PutRequest],
+        response: &v1::PutChunkResponse,
+    ) -> Vec<NodeId> {
+        let chunks: Vec<_> = puts.iter().map(|put| put.to_wire()).collect();
+        let direct = UploadDigest::new(&chunks);
+        let forwarded = direct.with_content(puts.iter().map(|put| put.checksums.content));
+        let mut nodes = Vec::new();
+        for (id, acknowledgement) in response.stored.iter().zip(&response.acknowledgements) {
+            let node = NodeId(*id);
+            let digest = if node == primary { direct } else { forwarded };
+            let target = self.targets.iter().find(|to| to.node.node_id == *id);
+            if !nodes.contains(&node)
+                && target.is_some_and(|to| to.acknowledgement_key.verify(digest, acknowledgement))
+            {
+                nodes.push(node);
+            }
+        }
+        nodes
     }
 }
 
@@ -79,10 +117,24 @@ pub(crate) struct PutRequest {
     pub(crate) checksums: ChunkChecksums,
 }
 
+impl PutRequest {
+    fn to_wire(&self) -> v1::NewChunk {
+        v1::NewChunk {
+            chunk_id: convert::id_bytes(self.id.chunk_id().as_bytes()),
+            upload_id: convert::id_bytes(self.id.upload_id.as_bytes()),
+            length: u32::try_from(self.data.len()).expect("chunks are shorter than 4 GiB"),
+            sha256: convert::id_bytes(&self.checksums.sha256),
+            block_crc32c: self.checksums.block_crcs.clone(),
+            index: self.id.index,
+            attempt: self.id.attempt,
+        }
+    }
+}
+
 /// Per-replica outcome of the upload of a chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct PutOutcome {
-    /// Nodes that stored the chunk durably.
+    /// Nodes that have proved that they stored the chunk durably.
     pub(crate) nodes: Vec<NodeId>,
     /// Nodes that failed to store the chunk.
     pub(crate) failed: Vec<(NodeId, RpcError)>,
@@ -124,7 +176,7 @@ pub(crate) async fn put(
         upload_id: convert::id_bytes(put.id.upload_id.as_bytes()),
         length,
         sha256: convert::id_bytes(&put.checksums.sha256),
-        block_crc32c: put.checksums.block_crcs,
+        block_crc32c: put.checksums.block_crcs.clone(),
         forward,
         write_quorum: placement.write_quorum,
         capability: target.capability,
@@ -136,7 +188,7 @@ pub(crate) async fn put(
         may_use_reserve: false,
     };
     let in_flight = primary.start_request();
-    let body = stream::buffered_body(&header, put.data, &connection.traffic);
+    let body = stream::buffered_body(&header, put.data.clone(), &connection.traffic);
     let request = stream::request("/dfs.v1.StorageService/PutChunk", body);
     let mut channel = connection.channel.clone();
     let call = async {
@@ -151,7 +203,7 @@ pub(crate) async fn put(
     let response: v1::PutChunkResponse = nodes
         .call_with_timeout(timeout, primary, &connection, call)
         .await?;
-    Ok(put_outcomes(nodes, in_flight, placement, response, 1)?.remove(0))
+    Ok(put_outcomes(nodes, in_flight, placement, primary, &[&put], response)?.remove(0))
 }
 
 /// Sends small chunks that fit into one frame to `primary`, which forwards them to the other nodes
@@ -169,15 +221,6 @@ pub(crate) async fn put_batch(
     puts: &[&PutRequest],
 ) -> Result<Option<Vec<PutOutcome>>, RpcError> {
     let (target, forward) = placement.split(primary.id);
-    let chunks = puts.iter().map(|put| v1::NewChunk {
-        chunk_id: convert::id_bytes(put.id.chunk_id().as_bytes()),
-        upload_id: convert::id_bytes(put.id.upload_id.as_bytes()),
-        length: u32::try_from(put.data.len()).expect("chunks are shorter than 4 GiB"),
-        sha256: convert::id_bytes(&put.checksums.sha256),
-        block_crc32c: put.checksums.block_crcs.clone(),
-        index: put.id.index,
-        attempt: put.id.attempt,
-    });
     let method = Method::PutBatch(v1::PutBatchRequest {
         cluster_id: convert::id_bytes(cluster_id.as_bytes()),
         node_id: target.node_id,
@@ -186,7 +229,7 @@ pub(crate) async fn put_batch(
         forward,
         write_quorum: placement.write_quorum,
         upload_limit: placement.upload_limit,
-        chunks: chunks.collect(),
+        chunks: puts.iter().map(|put| put.to_wire()).collect(),
     });
     let data = puts.iter().map(|put| put.data.clone()).collect();
     let in_flight = primary.start_request();
@@ -197,21 +240,33 @@ pub(crate) async fn put_batch(
     };
     match reply {
         Reply::PutBatch(response) => {
-            put_outcomes(nodes, in_flight, placement, response, puts.len()).map(Some)
+            put_outcomes(nodes, in_flight, placement, primary, puts, response).map(Some)
         }
         Reply::Error(error) => Err(error.into()),
         _ => Err(mismatch()),
     }
 }
 
-/// Returns the outcome of each of the `chunks` chunks of an upload, and records its duration.
+/// Returns the outcome of each chunk of an upload, and records its duration.
 fn put_outcomes(
     nodes: &StoragePool,
     in_flight: InflightGuard,
     placement: &Placement,
+    primary: &StorageNode,
+    puts: &[&PutRequest],
     response: v1::PutChunkResponse,
-    chunks: usize,
 ) -> Result<Vec<PutOutcome>, RpcError> {
+    let chunks = puts.len();
+    let quorum = placement.write_quorum as usize;
+    let stored = placement.acknowledged_nodes(primary.id, puts, &response);
+    if stored.len() < quorum && response.stored.len() >= quorum {
+        let message = format!(
+            "the primary reports {} replicas, but only {} have a valid acknowledgement",
+            response.stored.len(),
+            stored.len()
+        );
+        return Err(RpcError::new(ErrorCode::Corrupt, message));
+    }
     let failed = response.failed.into_iter().map(|failure| {
         let code = ErrorCode::from_wire(failure.code).unwrap_or(ErrorCode::Internal);
         (
@@ -220,12 +275,12 @@ fn put_outcomes(
         )
     });
     let outcome = PutOutcome {
-        nodes: response.stored.into_iter().map(NodeId).collect(),
+        nodes: stored,
         failed: failed.collect(),
         receipt: Capability::NONE,
     };
     // The duration of a failed attempt reflects the failed replicas, not the primary.
-    if outcome.nodes.len() < placement.write_quorum as usize {
+    if outcome.nodes.len() < quorum {
         return Ok(vec![outcome; chunks]);
     }
     if response.capabilities.len() != chunks {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_common::checksum::{self, Sha256};
+use dfs_rpc::security::ContentHash;
 use tokio::sync::Semaphore;
 
 /// Inputs up to this size are hashed on the calling thread: SHA-256 takes 17 us for them, about as
@@ -18,6 +19,8 @@ const INLINE_BYTES: usize = 32 << 10;
 pub(crate) struct ChunkChecksums {
     pub(crate) sha256: [u8; 32],
     pub(crate) block_crcs: Vec<u32>,
+    /// What the secondaries must acknowledge.
+    pub(crate) content: ContentHash,
 }
 
 /// Limits the number of chunks that are hashed at the same time. Clones share the limit.
@@ -34,11 +37,12 @@ impl HashPool {
         }
     }
 
-    /// Computes the SHA-256 and the block CRCs of a new chunk.
+    /// Computes the checksums of a new chunk.
     pub(crate) async fn checksums(&self, data: &Bytes) -> ChunkChecksums {
         let work = |data: &[u8]| ChunkChecksums {
             sha256: checksum::sha256(data),
             block_crcs: checksum::block_crcs(data),
+            content: ContentHash::of(data),
         };
         if data.len() <= INLINE_BYTES {
             return work(data);

@@ -13,6 +13,7 @@
 //! depends on the order in which the others learn of the rotation.
 
 mod access_key;
+mod acknowledgement;
 pub mod audit;
 mod authority;
 mod capability;
@@ -26,6 +27,7 @@ pub(crate) mod tls;
 mod trust;
 
 pub use access_key::{AccessKeyId, MalformedAccessKeyId, PrivateKey};
+pub use acknowledgement::{AcknowledgementKey, ContentHash, ContentHasher, UploadDigest};
 pub(crate) use authority::generate_key;
 pub use authority::{
     AuthorityError, AuthorityInfo, CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, bundle_for,

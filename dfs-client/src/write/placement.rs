@@ -16,14 +16,14 @@ use std::{
 
 use dfs_common::{ErrorCode, NodeId, SubvolumeId};
 use dfs_proto::{convert, v1};
-
+use dfs_rpc::security::AcknowledgementKey;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::{
     Error,
-    chunk::Placement,
+    chunk::{Placement, PlacementTarget},
     meta_client::{MetaClient, Retry, Route},
     storage_pool::StoragePool,
 };
@@ -222,17 +222,21 @@ impl SubvolumePlacements {
         if attempts.into_inner() > 1 {
             self.nodes.clear_failures();
         }
-        let targets: HashMap<u32, v1::ForwardTo> = response
+        let targets: HashMap<u32, PlacementTarget> = response
             .nodes
             .iter()
             .zip(response.capabilities)
-            .map(|(node, capability)| {
-                let target = v1::ForwardTo {
-                    node_id: node.node_id,
-                    address: node.address.clone(),
-                    capability,
+            .zip(response.acknowledgement_keys)
+            .filter_map(|((node, capability), key)| {
+                let target = PlacementTarget {
+                    node: v1::ForwardTo {
+                        node_id: node.node_id,
+                        address: node.address.clone(),
+                        capability,
+                    },
+                    acknowledgement_key: AcknowledgementKey::from_wire(&key)?,
                 };
-                (node.node_id, target)
+                Some((node.node_id, target))
             })
             .collect();
         self.nodes.update_from_wire(response.nodes)?;
@@ -260,9 +264,12 @@ mod tests {
     use super::*;
 
     fn ready(nodes: &[u32], valid: Duration) -> CachedPlacement {
-        let targets = nodes.iter().map(|node| v1::ForwardTo {
-            node_id: *node,
-            ..v1::ForwardTo::default()
+        let targets = nodes.iter().map(|node| PlacementTarget {
+            node: v1::ForwardTo {
+                node_id: *node,
+                ..v1::ForwardTo::default()
+            },
+            acknowledgement_key: AcknowledgementKey::from_wire(&[0; 32]).expect("a key"),
         });
         CachedPlacement {
             placement: Placement {

@@ -36,6 +36,9 @@ use tower::ServiceExt as _;
 /// Matches every method of the metadata and storage services.
 pub(crate) const ANY_METHOD: &str = "*";
 
+/// Requests between storage nodes, which [`ANY_METHOD`] does not match.
+pub(crate) const REPLICATE_BATCH: &str = "ReplicateBatch";
+
 /// Timeout for connecting to a node and for sending a frame.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,6 +69,10 @@ pub(crate) enum Fault {
     CorruptResponse,
     /// Replaces the capabilities in a layout with genuine ones that have expired.
     ExpireCapabilities,
+    /// Acts as a primary that forwards nothing, and claims that every node has stored the batch.
+    InventReplicas,
+    /// Changes the data of a `ReplicateBatch` without changing its CRCs.
+    AlterReplicas,
 }
 
 struct Rule {
@@ -176,9 +183,10 @@ impl Proxy {
 
     fn take_fault(&self, method: &str) -> Option<Fault> {
         let mut rules = self.rules.lock();
-        let rule = rules
-            .iter_mut()
-            .find(|rule| rule.remaining > 0 && [method, ANY_METHOD].contains(&rule.method))?;
+        let rule = rules.iter_mut().find(|rule| {
+            let is_wildcard = rule.method == ANY_METHOD && method != REPLICATE_BATCH;
+            rule.remaining > 0 && (rule.method == method || is_wildcard)
+        })?;
         rule.remaining -= 1;
         Some(rule.fault)
     }
@@ -244,7 +252,7 @@ impl Proxy {
         let mut node = node.await.ok()?;
         loop {
             let request = client.receive::<v1::FramedRequest>(FRAMED_DATA_BYTES_MAX);
-            let request = request.await.ok()?;
+            let mut request = request.await.ok()?;
             let mut healed = self.healed.subscribe();
             let fault = match request.message.method.as_ref()? {
                 Method::ReadBlocks(read) => {
@@ -255,7 +263,7 @@ impl Proxy {
                     self.record_chunks(batch);
                     self.take_fault("PutChunk")
                 }
-                Method::ReplicateBatch(_) => None,
+                Method::ReplicateBatch(_) => self.take_fault(REPLICATE_BATCH),
             };
             let reply = match fault {
                 Some(Fault::Reject(code)) => Some(Reply::Error(RpcError::from(code).into())),
@@ -272,9 +280,18 @@ impl Proxy {
             if let Some(Fault::HoldRequest) = fault {
                 healed.changed().await.expect("the proxy exists");
             }
+            let mut invented = Vec::new();
+            match (fault, &mut request.message.method) {
+                (Some(Fault::InventReplicas), Some(Method::PutBatch(batch))) => {
+                    invented = std::mem::take(&mut batch.forward);
+                    batch.write_quorum = 1;
+                }
+                (Some(Fault::AlterReplicas), _) => request.data = alter(&request.data),
+                _ => {}
+            }
             let data = [request.data];
             node.send(&request.message, &data, TIMEOUT).await.ok()?;
-            let response = loop {
+            let mut response = loop {
                 let response = node.receive::<v1::FramedResponse>(FRAMED_DATA_BYTES_MAX);
                 let response = response.await.ok()?;
                 if !matches!(response.message.reply, Some(Reply::InProgress(_))) {
@@ -282,6 +299,14 @@ impl Proxy {
                 }
                 client.send(&response.message, &[], TIMEOUT).await.ok()?;
             };
+            if let Some(Reply::PutBatch(put)) = &mut response.message.reply
+                && !invented.is_empty()
+            {
+                // The primary also counts itself twice.
+                put.stored.push(put.stored[0]);
+                put.stored.extend(invented.iter().map(|to| to.node_id));
+                put.acknowledgements = vec![put.acknowledgements[0].clone(); put.stored.len()];
+            }
             let mut data = response.data.to_vec();
             match (fault, data.last_mut()) {
                 (Some(Fault::LoseResponse), _) => return None,
@@ -359,6 +384,15 @@ impl Proxy {
         let response = self.channel(caller).oneshot(request).await;
         response.map_err(|error| Status::unavailable(error.to_string()))
     }
+}
+
+/// Adds the polynomial of CRC32C to the start of `data`.
+fn alter(data: &[u8]) -> Bytes {
+    let mut altered = data.to_vec();
+    for (byte, term) in altered.iter_mut().zip([0xf1, 0x76, 0xec, 0x05, 0x01]) {
+        *byte ^= term;
+    }
+    altered.into()
 }
 
 async fn collect(mut body: Body) -> Result<(Vec<u8>, Option<http::HeaderMap>), Status> {

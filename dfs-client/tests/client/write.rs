@@ -11,7 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     ALWAYS, CHUNK, Cluster, ROOT, SHORT_DEADLINE, commit, content, create, eventually, pattern,
-    proxy::Fault, put, read_all,
+    proxy::{Fault, REPLICATE_BATCH},
+    put, read_all,
 };
 
 #[tokio::test]
@@ -35,6 +36,28 @@ async fn small_file_costs_three_requests() {
     assert_eq!((calls("Abandon"), calls("GetLayout")), (0, 0));
     assert!(calls("AllocateChunks") <= 5);
     assert_eq!(dfs.memory_usage().1, 4096);
+}
+
+/// Checks that no commit succeeds while `fault` hits every request of `method`.
+async fn assert_no_commit_with(method: &'static str, fault: Fault) {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect_impatient().await;
+    let file = create(&dfs, "f").await;
+    file.write_at(0, &pattern(4096, 1)).await.expect("written");
+    cluster.inject_storage(method, fault);
+    let committed = file.commit(CommitMode::Foreground).await;
+    let error = format!("{:?}", committed.expect_err("only one replica is genuine"));
+    assert!(error.contains("valid acknowledgement"), "{error}");
+}
+
+#[tokio::test]
+async fn primary_cannot_invent_replicas() {
+    assert_no_commit_with("PutChunk", Fault::InventReplicas).await;
+}
+
+#[tokio::test]
+async fn primary_cannot_alter_replicas() {
+    assert_no_commit_with(REPLICATE_BATCH, Fault::AlterReplicas).await;
 }
 
 #[tokio::test]

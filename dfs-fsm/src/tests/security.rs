@@ -28,6 +28,7 @@ fn capability_key(id: u32) -> CapabilityKey {
         id,
         secret: vec![SECRET_BYTE; 32].into(),
         created_ns: 5,
+        ..CapabilityKey::default()
     }
 }
 

@@ -87,7 +87,7 @@ pub(super) async fn handle_get_access_key(
         private_key: record.private_key.clone(),
         certified: Some(v1::JoinResponse {
             certificates: issuer.sign(&record.credential, key.public_key(), now_ns)?,
-            bundle: Some(bundle_for(Role::Client, issuer.bundle())),
+            bundle: Some(bundle_for(&record.credential, issuer.bundle())),
             meta_addresses: service.raft.voter_addresses(),
         }),
     })

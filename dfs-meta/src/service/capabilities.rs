@@ -11,7 +11,7 @@ use dfs_common::{
     credential::{Capability, Role},
 };
 use dfs_proto::{convert::NodeAddress, status::RpcError, v1};
-use dfs_rpc::security::{Caller, CapabilityKeys, Grant};
+use dfs_rpc::security::{AcknowledgementKey, Caller, CapabilityKeys, Grant};
 
 use super::MetaService;
 use crate::leader::reservations::table::MutationId;
@@ -61,6 +61,15 @@ impl CallerCapabilities {
             limit,
         };
         self.issue(grant, WRITE_LIFETIME)
+    }
+
+    /// Returns the key with which `node` acknowledges uploads under the write `capability`.
+    pub(super) fn acknowledgement_key(
+        &self,
+        node: &NodeAddress,
+        capability: Capability,
+    ) -> Option<AcknowledgementKey> {
+        self.keys.acknowledgement_key_of(&node.name, capability)
     }
 
     fn issue(&self, grant: Grant<'_>, lifetime: Duration) -> Capability {

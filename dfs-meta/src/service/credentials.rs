@@ -81,7 +81,7 @@ async fn join(
     }
     Ok(v1::JoinResponse {
         certificates,
-        bundle: Some(bundle_for(credential.role, issuer.bundle())),
+        bundle: Some(bundle_for(&credential, issuer.bundle())),
         meta_addresses: service.raft.voter_addresses(),
     })
 }
@@ -170,7 +170,7 @@ pub(super) async fn handle_refresh(
             && leader.admission().is_confirmed());
     Ok(v1::RefreshResponse {
         certificates,
-        bundle: is_bundle_stale.then(|| bundle_for(credential.role, issuer.bundle())),
+        bundle: is_bundle_stale.then(|| bundle_for(credential, issuer.bundle())),
         meta_addresses: leader.admission().meta_addresses(),
         now_ns: match service.raft.credentials().synchronized_time_ns() {
             Some(_) => service.raft.median_clock_ns()?,

@@ -225,7 +225,16 @@ pub(super) async fn handle_allocate_chunks(
     let nodes = service
         .raft
         .read_local(|state| addresses(state, placements.iter().flatten().copied()));
-    let capabilities = CallerCapabilities::new(service, caller);
+    let issuer = CallerCapabilities::new(service, caller);
+    let (capabilities, acknowledgement_keys) = nodes
+        .iter()
+        .map(|node| {
+            let capability = issuer.issue_write(node, upload_limit);
+            let key = issuer.acknowledgement_key(node, capability);
+            let key = key.map(|key| key.to_wire()).unwrap_or_default();
+            (capability_to_wire(capability), key)
+        })
+        .unzip();
     Ok(v1::AllocateChunksResponse {
         placements: placements
             .iter()
@@ -238,10 +247,8 @@ pub(super) async fn handle_allocate_chunks(
         write_quorum,
         quota_remaining_bytes,
         upload_limit,
-        capabilities: nodes
-            .iter()
-            .map(|node| capability_to_wire(capabilities.issue_write(node, upload_limit)))
-            .collect(),
+        capabilities,
+        acknowledgement_keys,
     })
 }
 

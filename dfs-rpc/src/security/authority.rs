@@ -18,6 +18,7 @@ use x509_parser::parse_x509_certificate;
 
 use super::{
     Credentials, CredentialsError,
+    acknowledgement::node_secret,
     certificate::{Fingerprint, fingerprint, format_uri},
     credentials_file::CredentialsFile,
     generate_capability_key, seconds_to_ns,
@@ -150,9 +151,10 @@ pub fn import_authority(
     Ok(authority)
 }
 
-/// Returns the part of a complete trust bundle that `role` may know.
+/// Returns the part of a complete trust bundle that the holder of `credential` may know.
 #[must_use]
-pub fn bundle_for(role: Role, bundle: &v1::TrustBundle) -> v1::TrustBundle {
+pub fn bundle_for(credential: &Credential, bundle: &v1::TrustBundle) -> v1::TrustBundle {
+    let role = credential.role;
     let mut bundle = bundle.clone();
     if role != Role::Meta {
         bundle.initial_tokens.clear();
@@ -162,6 +164,12 @@ pub fn bundle_for(role: Role, bundle: &v1::TrustBundle) -> v1::TrustBundle {
     }
     if !matches!(role, Role::Meta | Role::Storage) {
         bundle.capability_keys.clear();
+    }
+    if role == Role::Storage {
+        for key in &mut bundle.capability_keys {
+            let secret = node_secret(&key.acknowledgement_secret, &credential.name);
+            key.acknowledgement_secret = Bytes::copy_from_slice(&secret);
+        }
     }
     bundle
 }
@@ -380,7 +388,7 @@ impl CertificateIssuer {
         Ok(CredentialsFile {
             private_key: key.serialize_der(),
             certificates: self.sign(&credential, &public_key, now_ns)?,
-            bundle: bundle_for(role, &self.bundle),
+            bundle: bundle_for(&credential, &self.bundle),
             meta_addresses,
         })
     }
@@ -431,7 +439,8 @@ mod tests {
     fn only_metadata_nodes_get_the_authority_key() {
         let issuer = CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT).expect("generated");
         for &role in Role::ALL {
-            let bundle = bundle_for(role, issuer.bundle());
+            let issued = issuer.issue("node", role, AccessScope::default(), Vec::new());
+            let bundle = issued.expect("issued").trust_bundle();
             let is_server = matches!(role, Role::Meta | Role::Storage);
             assert_eq!(!bundle.capability_keys.is_empty(), is_server, "{role}");
             let can_issue = CertificateIssuer::from_bundle(bundle).is_ok();

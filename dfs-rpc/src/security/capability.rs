@@ -12,7 +12,10 @@ use dfs_common::{ChunkId, CredentialId, ErrorCode, NodeId, credential::Capabilit
 use dfs_proto::{status::RpcError, v1};
 use ring::hmac;
 
-use super::seconds_to_ns;
+use super::{
+    acknowledgement::{AcknowledgementKey, node_secret},
+    seconds_to_ns,
+};
 
 const TAG_BYTES: usize = 16;
 
@@ -62,6 +65,7 @@ pub fn generate_capability_key(now_ns: i64) -> v1::CapabilityKey {
         id: rand::random_range(1..=u32::MAX),
         secret: Bytes::copy_from_slice(&rand::random::<[u8; 32]>()),
         created_ns: now_ns,
+        acknowledgement_secret: Bytes::copy_from_slice(&rand::random::<[u8; 32]>()),
     }
 }
 
@@ -69,7 +73,7 @@ pub fn generate_capability_key(now_ns: i64) -> v1::CapabilityKey {
 #[derive(Debug)]
 pub struct CapabilityKeys {
     /// Oldest first.
-    keys: Vec<(u32, hmac::Key)>,
+    keys: Vec<(v1::CapabilityKey, hmac::Key)>,
 }
 
 impl CapabilityKeys {
@@ -78,7 +82,7 @@ impl CapabilityKeys {
     pub fn new(keys: &[v1::CapabilityKey]) -> Self {
         let keys = keys
             .iter()
-            .map(|key| (key.id, hmac::Key::new(hmac::HMAC_SHA256, &key.secret)));
+            .map(|key| (key.clone(), hmac::Key::new(hmac::HMAC_SHA256, &key.secret)));
         Self {
             keys: keys.collect(),
         }
@@ -91,12 +95,12 @@ impl CapabilityKeys {
     /// receive it.
     #[must_use]
     pub fn issue(&self, holder: CredentialId, grant: Grant<'_>, expires_ns: i64) -> Capability {
-        let Some((id, key)) = self.keys.get(self.keys.len().saturating_sub(2)) else {
+        let Some((source, key)) = self.keys.get(self.keys.len().saturating_sub(2)) else {
             return Capability::NONE;
         };
         let expires_s = u32::try_from(expires_ns.max(0) / seconds_to_ns(1)).unwrap_or(u32::MAX);
         let mut bytes = [0; 24];
-        bytes[..4].copy_from_slice(&id.to_be_bytes());
+        bytes[..4].copy_from_slice(&source.id.to_be_bytes());
         bytes[4..8].copy_from_slice(&expires_s.to_be_bytes());
         bytes[8..].copy_from_slice(&tag(key, holder, grant, expires_s));
         Capability(bytes)
@@ -116,10 +120,9 @@ impl CapabilityKeys {
         if capability == Capability::NONE {
             return Err(CapabilityError::Invalid);
         }
-        let [i0, i1, i2, i3, e0, e1, e2, e3, presented @ ..] = capability.0;
-        let key_id = u32::from_be_bytes([i0, i1, i2, i3]);
+        let [_, _, _, _, e0, e1, e2, e3, presented @ ..] = capability.0;
         let expires_s = u32::from_be_bytes([e0, e1, e2, e3]);
-        let Some((_, key)) = self.keys.iter().find(|(id, _)| *id == key_id) else {
+        let Some((_, key)) = self.key_of(capability) else {
             return Err(CapabilityError::Expired);
         };
         // An integer comparison, unlike one of slices, does not stop at the first difference.
@@ -131,6 +134,32 @@ impl CapabilityKeys {
             return Err(CapabilityError::Expired);
         }
         Ok(())
+    }
+
+    /// On a metadata node, returns the key with which the storage node `name` acknowledges uploads
+    /// under `capability`. Returns `None` if the capability is absent or its key is unknown.
+    #[must_use]
+    pub fn acknowledgement_key_of(
+        &self,
+        name: &str,
+        capability: Capability,
+    ) -> Option<AcknowledgementKey> {
+        let (source, _) = self.key_of(capability)?;
+        let secret = node_secret(&source.acknowledgement_secret, name);
+        Some(AcknowledgementKey::new(&secret, capability))
+    }
+
+    /// On a storage node, returns its own result of [`Self::acknowledgement_key_of`].
+    #[must_use]
+    pub fn own_acknowledgement_key(&self, capability: Capability) -> Option<AcknowledgementKey> {
+        let (source, _) = self.key_of(capability)?;
+        let secret = &source.acknowledgement_secret;
+        Some(AcknowledgementKey::new(secret, capability))
+    }
+
+    fn key_of(&self, capability: Capability) -> Option<&(v1::CapabilityKey, hmac::Key)> {
+        let id = u32::from_be_bytes(*capability.0.first_chunk()?);
+        self.keys.iter().find(|(source, _)| source.id == id)
     }
 }
 
@@ -206,7 +235,7 @@ mod tests {
         let keys = CapabilityKeys::new(&[v1::CapabilityKey {
             id: 7,
             secret: vec![3; 32].into(),
-            created_ns: 0,
+            ..v1::CapabilityKey::default()
         }]);
         let write = Grant::Write {
             node: NodeId(4),

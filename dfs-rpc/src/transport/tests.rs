@@ -109,7 +109,7 @@ async fn rejection(client: &mut CredentialServiceClient<Channel>) -> String {
 fn update(credentials: &Credentials, issuer: &CertificateIssuer, certificates: Vec<bytes::Bytes>) {
     let response = v1::RefreshResponse {
         certificates,
-        bundle: Some(bundle_for(credentials.credential().role, issuer.bundle())),
+        bundle: Some(bundle_for(&credentials.credential(), issuer.bundle())),
         meta_addresses: Vec::new(),
         now_ns: wall_clock_ns(),
     };

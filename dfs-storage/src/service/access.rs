@@ -4,13 +4,19 @@
 //! [capabilities](dfs_rpc::security::CapabilityKeys), which this node verifies without asking the
 //! leader.
 
+use std::borrow::Borrow;
+
+use bytes::Bytes;
 use dfs_common::{
     ChunkId, ErrorCode, NodeId,
     credential::{Capability, Role},
 };
 use dfs_proto::{status::RpcError, v1::PutBatchRequest};
-use dfs_rpc::security::{Caller, CapabilityError, Grant, audit};
+use dfs_rpc::security::{
+    AcknowledgementKey, Caller, CapabilityError, ContentHash, Grant, UploadDigest, audit,
+};
 
+use super::inflight_writes::WriteGuard;
 use crate::{engine::ChunkInfo, node::StorageNode, request_limit::RequestSlot};
 
 /// The sender of a chunk request.
@@ -112,6 +118,42 @@ impl Requester {
         };
         let keys = node.credentials().capability_keys();
         keys.issue(caller.credential().id, Grant::Chunk(chunk), i64::MAX)
+    }
+}
+
+/// The acknowledgement that this node owes the writer of an upload.
+pub(super) struct PendingAcknowledgement {
+    key: AcknowledgementKey,
+    digest: UploadDigest,
+}
+
+impl PendingAcknowledgement {
+    /// Returns `None` unless `upload` has a capability under a known key. Repairs and other jobs have
+    /// none.
+    pub(super) fn of(node: &StorageNode, upload: &PutBatchRequest) -> Option<Self> {
+        let keys = node.credentials().capability_keys();
+        Some(Self {
+            key: keys.own_acknowledgement_key(Capability::from_wire(&upload.capability))?,
+            digest: UploadDigest::new(&upload.chunks),
+        })
+    }
+
+    /// Adds the hash of each chunk as a secondary has received it.
+    pub(super) fn with_content(self, content: impl IntoIterator<Item = ContentHash>) -> Self {
+        Self {
+            digest: self.digest.with_content(content),
+            ..self
+        }
+    }
+
+    /// Returns the acknowledgement, after the writes of `guards` are durable. It is empty if another
+    /// request has written one of the chunks too.
+    pub(super) fn issue(self, guards: &[impl Borrow<WriteGuard>]) -> Bytes {
+        if guards.iter().all(|guard| guard.borrow().is_sole_creator()) {
+            self.key.acknowledge(self.digest)
+        } else {
+            Bytes::new()
+        }
     }
 }
 

@@ -24,6 +24,8 @@ use crate::{
 #[derive(Debug, Default)]
 struct InflightChunk {
     guards: usize,
+    /// Whether there has been more than one guard.
+    shared: bool,
     created: bool,
     acknowledged: bool,
     removing: bool,
@@ -69,6 +71,7 @@ impl InflightWrites {
             let message = format!("a failed write of chunk {id} is being cleaned up");
             return Err(RpcError::new(ErrorCode::Unavailable, message));
         }
+        entry.shared |= entry.guards > 0;
         entry.guards += 1;
         Ok(WriteGuard {
             writes: self.clone(),
@@ -101,6 +104,13 @@ impl WriteGuard {
         let node = &self.writes.node;
         node.stats().record_write(chunk.length.into());
         node.changes().record_added(chunk);
+    }
+
+    /// Returns whether the local replica has the data of this write. That of an earlier or concurrent
+    /// write may differ even though its CRCs are the same.
+    pub(super) fn is_sole_creator(&self) -> bool {
+        let entry = &self.writes.entries.lock()[&self.id];
+        entry.created && !entry.shared
     }
 
     /// Records that the replica is being acknowledged, so it must be kept.

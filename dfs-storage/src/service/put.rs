@@ -5,8 +5,8 @@
 //! 2. Collect: wait until a write quorum is durable, then briefly for the remaining replicas. If
 //!    the quorum becomes unreachable or times out, the local replica is deleted and the response
 //!    lists every failed node.
-//! 3. Respond, with a capability for the chunk as the receipt. A replica that becomes durable later
-//!    is reported in its own node's heartbeat.
+//! 3. Respond, with the acknowledgement of each node and a capability for the chunk as the receipt.
+//!    A replica that becomes durable later is reported in its own node's heartbeat.
 //!
 //! The consumers of a stream (the local write and each replica) are separate tasks, so a client that
 //! disconnects after its last byte does not cancel them.
@@ -46,7 +46,7 @@ use tokio::{
 use tonic::body::Body;
 
 use super::{
-    access::Requester,
+    access::{PendingAcknowledgement, Requester},
     group_commit::CommitQueue,
     inflight_writes::WriteGuard,
     ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
@@ -114,7 +114,7 @@ async fn handle(
         .await?;
     let limiter = SlowSenderLimiter::new(node, node.budgets().uploads(), permit.downgrade());
     let receiver = ChunkReceiver::new(&mut reader, traffic, length, node.transfers().stall);
-    let mut upload = PrimaryUpload::new(writes, checked.chunks, checked.quorum)?;
+    let mut upload = PrimaryUpload::new(writes, checked)?;
     let queues = upload.start_stream(header, channels, Arc::new(permit))?;
     upload.receive(receiver, queues, limiter).await?;
     upload.finish(requester).await
@@ -140,7 +140,8 @@ pub(crate) async fn put_own_chunk(
 struct CheckedUpload {
     chunks: Vec<ChunkInfo>,
     quorum: usize,
-    _charges: Vec<ChargeGuard>,
+    acknowledgement: Option<PendingAcknowledgement>,
+    charges: Vec<ChargeGuard>,
 }
 
 impl CheckedUpload {
@@ -155,7 +156,8 @@ impl CheckedUpload {
         let quorum = validate::forwards(node.member()?.node, request)?;
         requester.check_write(node, method, request, &chunks)?;
         Ok(Self {
-            _charges: writes.charge(request.upload_limit, &chunks)?,
+            charges: writes.charge(request.upload_limit, &chunks)?,
+            acknowledgement: PendingAcknowledgement::of(node, request),
             chunks,
             quorum,
         })
@@ -199,7 +201,7 @@ impl<'a> BatchUpload<'a> {
     pub(super) async fn store(self, data: Bytes) -> Result<PutChunkResponse, RpcError> {
         let writes = self.writes;
         let chunks = ingest::split_batch(writes.node(), &self.checked.chunks, data.clone())?;
-        let mut upload = PrimaryUpload::new(writes, self.checked.chunks, self.checked.quorum)?;
+        let mut upload = PrimaryUpload::new(writes, self.checked)?;
         upload.start_batch(writes.commits(), chunks, self.request, data, self.memory)?;
         upload.finish(self.requester).await
     }
@@ -208,7 +210,8 @@ impl<'a> BatchUpload<'a> {
 /// Result of storing the chunks of an upload on one node.
 struct ReplicaOutcome {
     node: NodeId,
-    result: Result<(), RpcError>,
+    /// The acknowledgement for the writer.
+    result: Result<Bytes, RpcError>,
 }
 
 struct PrimaryUpload {
@@ -219,22 +222,27 @@ struct PrimaryUpload {
     started_at: Instant,
     outcomes: FuturesUnordered<BoxFuture<'static, ReplicaOutcome>>,
     pending: BTreeSet<NodeId>,
-    stored: Vec<NodeId>,
+    stored: Vec<(NodeId, Bytes)>,
     failed: Vec<(NodeId, RpcError)>,
     /// One for each chunk, shared with the local write. If the write is never acknowledged, the
     /// replica is deleted when the upload and that write have both dropped the guard.
     guards: Vec<Arc<WriteGuard>>,
     /// Held until the last consumer finishes.
     stream: Arc<StreamGuard>,
+    /// Taken by the local write.
+    acknowledgement: Option<PendingAcknowledgement>,
+    charges: Vec<ChargeGuard>,
 }
 
 impl PrimaryUpload {
-    fn new(writes: &WritePath, chunks: Vec<ChunkInfo>, quorum: usize) -> Result<Self, RpcError> {
+    fn new(writes: &WritePath, checked: CheckedUpload) -> Result<Self, RpcError> {
         Ok(Self {
             node: writes.node().clone(),
-            guards: writes.begin(&chunks)?,
-            chunks,
-            quorum,
+            guards: writes.begin(&checked.chunks)?,
+            chunks: checked.chunks,
+            quorum: checked.quorum,
+            acknowledgement: checked.acknowledgement,
+            charges: checked.charges,
             started_at: Instant::now(),
             outcomes: FuturesUnordered::new(),
             pending: BTreeSet::new(),
@@ -255,15 +263,19 @@ impl PrimaryUpload {
     ) -> Result<(), RpcError> {
         let member = self.node.member()?;
         let write = commits.store(chunks, &self.guards, &memory);
-        self.add_replica(member.node, store_locally(write));
+        let write = store_locally(write, self.acknowledgement.take(), self.guards.clone());
+        self.add_replica(member.node, write);
         for to in request.forward {
             let target = NodeId(to.node_id);
             let limit = request.upload_limit;
-            let request = replicate_batch::request(member.cluster, target, limit, &self.chunks);
+            let request = PutBatchRequest {
+                // The original would keep the buffer of the request alive.
+                capability: Bytes::copy_from_slice(&to.capability),
+                ..replicate_batch::request(member.cluster, target, limit, &self.chunks)
+            };
             let node = self.node.clone();
             let data = data.clone();
             let memory = memory.clone();
-            // The capability would keep the buffer of the request alive.
             let address = to.address;
             self.add_replica(target, async move {
                 let policy = receiver_timeouts(&node);
@@ -294,7 +306,8 @@ impl PrimaryUpload {
         let write = async move {
             ingest::write_local(&node, info, SpaceClass::Regular, queue, &guard, permit).await
         };
-        self.spawn_replica(self.node.member()?.node, store_locally(write));
+        let write = store_locally(write, self.acknowledgement.take(), self.guards.clone());
+        self.spawn_replica(self.node.member()?.node, write);
         for (to, channel) in std::mem::take(&mut header.forward)
             .into_iter()
             .zip(channels)
@@ -303,7 +316,7 @@ impl PrimaryUpload {
             let header = PutChunkHeader {
                 write_quorum: 1,
                 node_id: to.node_id,
-                capability: Bytes::new(),
+                capability: to.capability.clone(),
                 may_use_reserve: false,
                 ..header.clone()
             };
@@ -320,7 +333,7 @@ impl PrimaryUpload {
     fn add_replica(
         &mut self,
         node: NodeId,
-        store: impl Future<Output = Result<(), RpcError>> + Send + 'static,
+        store: impl Future<Output = Result<Bytes, RpcError>> + Send + 'static,
     ) {
         self.pending.insert(node);
         let outcome = store.map(move |result| ReplicaOutcome { node, result });
@@ -331,7 +344,7 @@ impl PrimaryUpload {
     fn spawn_replica(
         &mut self,
         node: NodeId,
-        store: impl Future<Output = Result<(), RpcError>> + Send + 'static,
+        store: impl Future<Output = Result<Bytes, RpcError>> + Send + 'static,
     ) {
         let (sender, result) = oneshot::channel();
         let stream = self.stream.clone();
@@ -361,6 +374,7 @@ impl PrimaryUpload {
             response.capabilities.push(capability_to_wire(receipt));
         }
         if !self.pending.is_empty() {
+            self.charges.clear();
             let node = self.node.clone();
             node.tasks()
                 .spawn(request_id::propagate(self.finish_late()));
@@ -428,7 +442,7 @@ impl PrimaryUpload {
     fn record(&mut self, outcome: ReplicaOutcome) {
         self.pending.remove(&outcome.node);
         match outcome.result {
-            Ok(()) => self.stored.push(outcome.node),
+            Ok(acknowledgement) => self.stored.push((outcome.node, acknowledgement)),
             Err(error) => self.failed.push((outcome.node, error)),
         }
     }
@@ -463,7 +477,8 @@ impl PrimaryUpload {
 
     fn response(&self) -> PutChunkResponse {
         PutChunkResponse {
-            stored: self.stored.iter().map(|node| node.0).collect(),
+            stored: self.stored.iter().map(|(node, _)| node.0).collect(),
+            acknowledgements: self.stored.iter().map(|(_, proof)| proof.clone()).collect(),
             failed: self
                 .failed
                 .iter()
@@ -482,7 +497,7 @@ impl PrimaryUpload {
     async fn finish_late(mut self) {
         while let Some(ReplicaOutcome { node, result }) = self.outcomes.next().await {
             match result {
-                Ok(()) => failpoint::hit(Failpoint::LateReplicaStored),
+                Ok(_) => failpoint::hit(Failpoint::LateReplicaStored),
                 Err(error) => {
                     tracing::info!(chunk = %self.chunks[0].id, %node, %error, "a late replica failed; repair will replace it");
                 }
@@ -507,10 +522,15 @@ async fn fan_out(
     Ok(())
 }
 
-async fn store_locally(write: impl Future<Output = Result<(), RpcError>>) -> Result<(), RpcError> {
+async fn store_locally(
+    write: impl Future<Output = Result<(), RpcError>>,
+    acknowledgement: Option<PendingAcknowledgement>,
+    guards: Vec<Arc<WriteGuard>>,
+) -> Result<Bytes, RpcError> {
     write.await?;
     failpoint::hit(Failpoint::PrimaryStored);
-    Ok(())
+    let issued = acknowledgement.map(|pending| pending.issue(&guards));
+    Ok(issued.unwrap_or_default())
 }
 
 /// Streams a replica to another node. Releases the memory when that node has acknowledged all data.
@@ -521,7 +541,7 @@ async fn forward_stream(
     header: PutChunkHeader,
     queue: mpsc::Receiver<Batch>,
     memory: Arc<MemoryPermit>,
-) -> Result<(), RpcError> {
+) -> Result<Bytes, RpcError> {
     let length = header.length;
     let memory = Mutex::new(Some(memory));
     let on_progress = |received| {

@@ -17,6 +17,7 @@ use dfs_proto::{
 use dfs_rpc::{
     memory_budget::MemoryPermit,
     request_id,
+    security::{ContentHash, ContentHasher},
     stall_timeout::TrafficCounter,
     stream::{self, BodySender, ChunkStreamReader},
 };
@@ -29,6 +30,7 @@ use tokio::{
 use tonic::body::Body;
 
 use super::{
+    access::PendingAcknowledgement,
     ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes},
     validate,
     write_path::WritePath,
@@ -94,6 +96,11 @@ async fn handle(
     let charge = writes.charge(upload.upload_limit, &chunks)?;
     let info = chunks.remove(0);
     let length = info.length;
+    let replica = StreamedReplica {
+        info,
+        class,
+        acknowledgement: PendingAcknowledgement::of(node, &upload),
+    };
     let permit = node
         .budgets()
         .replicas()
@@ -103,16 +110,8 @@ async fn handle(
     let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
     let writes = writes.clone();
     node.tasks().spawn(request_id::propagate(async move {
-        let result = receive_stream(
-            &writes,
-            reader,
-            &traffic,
-            info,
-            class,
-            permit,
-            &mut responses,
-        )
-        .await;
+        let result =
+            receive_stream(&writes, reader, &traffic, replica, permit, &mut responses).await;
         send_result(responses, length, result).await;
         drop((stream_guard, charge));
     }));
@@ -141,11 +140,11 @@ pub(crate) async fn store_local(
 }
 
 /// Ends a streamed response.
-async fn send_result(mut responses: BodySender, length: u32, result: Result<(), RpcError>) {
+async fn send_result(mut responses: BodySender, length: u32, result: Result<Bytes, RpcError>) {
     // Sending fails only if the sender has disconnected. The next heartbeat reports the replica.
     match result {
-        Ok(()) => {
-            let _ = responses.send_message(&done(length)).await;
+        Ok(acknowledgement) => {
+            let _ = responses.send_message(&done(length, acknowledgement)).await;
             let _ = responses.finish().await;
         }
         Err(error) => {
@@ -159,25 +158,40 @@ fn progress(received: u32) -> ReplicateChunkResponse {
     ReplicateChunkResponse {
         received,
         done: false,
+        acknowledgement: Bytes::new(),
     }
 }
 
-fn done(length: u32) -> ReplicateChunkResponse {
+fn done(length: u32, acknowledgement: Bytes) -> ReplicateChunkResponse {
     ReplicateChunkResponse {
         received: length,
         done: true,
+        acknowledgement,
     }
 }
 
+/// What the header of a stream asks for.
+struct StreamedReplica {
+    info: ChunkInfo,
+    class: SpaceClass,
+    acknowledgement: Option<PendingAcknowledgement>,
+}
+
+/// Stores the replica, and returns the acknowledgement for its writer.
 async fn receive_stream(
     writes: &WritePath,
     mut reader: ChunkStreamReader<PutChunkHeader>,
     traffic: &TrafficCounter,
-    info: ChunkInfo,
-    class: SpaceClass,
+    replica: StreamedReplica,
     permit: MemoryPermit,
     responses: &mut BodySender,
-) -> Result<(), RpcError> {
+) -> Result<Bytes, RpcError> {
+    let StreamedReplica {
+        info,
+        class,
+        acknowledgement,
+    } = replica;
+    let mut hasher = acknowledgement.is_some().then(ContentHasher::default);
     let node = writes.node();
     let stall = sender_stall(node);
     let length = info.length;
@@ -193,7 +207,8 @@ async fn receive_stream(
     };
     let receiver = async {
         let receiver = ChunkReceiver::new(&mut reader, traffic, length, stall);
-        receive_data(receiver, length as usize, queue, limiter, responses).await?;
+        let hasher = hasher.as_mut();
+        receive_data(receiver, length as usize, queue, limiter, hasher, responses).await?;
         // The disk is slow. Tell the sender that all data has arrived.
         if timeout(ACK_TIME, write_finished.notified()).await.is_err() {
             let _ = responses.send_message(&progress(length)).await;
@@ -211,7 +226,9 @@ async fn receive_stream(
     }
     failpoint::hit(Failpoint::ReplicaStored);
     guard.mark_acknowledged();
-    Ok(())
+    let content = hasher.map(|hasher| hasher.finish());
+    let issued = acknowledgement.map(|pending| pending.with_content(content).issue(&[guard]));
+    Ok(issued.unwrap_or_default())
 }
 
 /// Queues batches for the disk and acknowledges progress until the stream or the write ends.
@@ -220,6 +237,7 @@ async fn receive_data(
     length: usize,
     queue: mpsc::Sender<Batch>,
     mut limiter: SlowSenderLimiter<'_>,
+    mut hasher: Option<&mut ContentHasher>,
     responses: &mut BodySender,
 ) -> Result<(), RpcError> {
     let mut received = 0;
@@ -227,6 +245,9 @@ async fn receive_data(
     let mut last_ack_at = Instant::now();
     while let Some(batch) = limiter.next(&mut receiver, slice::from_ref(&queue)).await? {
         received += batch_bytes(&batch);
+        if let Some(hasher) = &mut hasher {
+            batch.iter().for_each(|piece| hasher.update(piece));
+        }
         if queue.send(batch).await.is_err() {
             return Ok(());
         }
@@ -284,12 +305,18 @@ impl<'a> IncomingReplicas<'a> {
         let mut response = ReplicateBatchResponse::default();
         for write in started {
             let result = async { write?.await }.await;
-            match &result {
-                Ok(()) => failpoint::hit(Failpoint::ReplicaStored),
-                Err(error) => tracing::debug!(%error, "cannot receive a replica"),
+            let mut replica = ReplicaResult::default();
+            match result {
+                Ok(acknowledgement) => {
+                    failpoint::hit(Failpoint::ReplicaStored);
+                    replica.acknowledgement = acknowledgement;
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot receive a replica");
+                    replica.error = Some(error.into());
+                }
             }
-            let error = result.err().map(Into::into);
-            response.results.push(ReplicaResult { error });
+            response.results.push(replica);
         }
         response
     }
@@ -298,7 +325,7 @@ impl<'a> IncomingReplicas<'a> {
         &self,
         upload: &PutBatchRequest,
         data: Bytes,
-    ) -> Result<impl Future<Output = Result<(), RpcError>> + use<>, RpcError> {
+    ) -> Result<impl Future<Output = Result<Bytes, RpcError>> + use<>, RpcError> {
         let node = self.writes.node();
         let chunks = validate::chunks(node, upload)?;
         let _charges = self.writes.charge(upload.upload_limit, &chunks)?;
@@ -307,6 +334,14 @@ impl<'a> IncomingReplicas<'a> {
         // Keep the replicas even if the sender disconnects during the write. They may be the only
         // ones left.
         guards.iter().for_each(|guard| guard.mark_acknowledged());
-        Ok(self.writes.commits().store(verified, &guards, &self.memory))
+        let content = verified.iter().map(|chunk| ContentHash::of(chunk.data()));
+        let acknowledgement =
+            PendingAcknowledgement::of(node, upload).map(|pending| pending.with_content(content));
+        let write = self.writes.commits().store(verified, &guards, &self.memory);
+        Ok(async move {
+            write.await?;
+            let issued = acknowledgement.map(|pending| pending.issue(&guards));
+            Ok(issued.unwrap_or_default())
+        })
     }
 }

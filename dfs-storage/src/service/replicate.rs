@@ -111,8 +111,8 @@ impl ReplicaProgress {
     }
 }
 
-/// Sends the chunk described by `header`, whose data arrives in `queue`, and returns when the
-/// receiver has stored it durably.
+/// Sends the chunk described by `header`, whose data arrives in `queue`, and returns the
+/// receiver's acknowledgement for the writer once the chunk is durable there.
 ///
 /// `on_progress` is called with the total bytes received each time the receiver reports them. A
 /// chunk that arrives in one batch produces no progress reports.
@@ -127,7 +127,7 @@ pub async fn send(
     queue: mpsc::Receiver<Vec<Bytes>>,
     policy: ReceiverTimeouts<'_>,
     on_progress: impl Fn(u32),
-) -> Result<(), RpcError> {
+) -> Result<Bytes, RpcError> {
     let progress = ReplicaProgress::new();
     let length = header.length;
     let (sender, body) = stream::body(FRAMES);
@@ -177,11 +177,11 @@ pub(crate) fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> Put
 /// Awaits `exchange`, which sends data that is complete in memory, with the timeouts of [`send`].
 /// `on_received` is called if `received` resolves first, which means that the receiver has all data.
 pub(super) async fn await_receiver(
-    exchange: impl Future<Output = Result<(), RpcError>>,
+    exchange: impl Future<Output = Result<Bytes, RpcError>>,
     received: oneshot::Receiver<()>,
     policy: ReceiverTimeouts<'_>,
     on_received: impl FnOnce(),
-) -> Result<(), RpcError> {
+) -> Result<Bytes, RpcError> {
     let progress = ReplicaProgress::new();
     progress.set_awaiting_receiver(true);
     let record_ack = async {
@@ -236,14 +236,14 @@ async fn receive(
     length: u32,
     progress: &ReplicaProgress,
     on_progress: impl Fn(u32),
-) -> Result<(), RpcError> {
+) -> Result<Bytes, RpcError> {
     let mut responses = MessageReader::new(responses);
     while let Some(response) =
         stream::read_message::<ReplicateChunkResponse>(&mut responses).await?
     {
         progress.touch();
         if response.done {
-            return Ok(());
+            return Ok(response.acknowledgement);
         }
         progress
             .all_data_acked

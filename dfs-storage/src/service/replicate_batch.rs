@@ -88,8 +88,9 @@ impl BatchReplicator {
         }
     }
 
-    /// Sends the chunks of `request`, concatenated in `data`, and returns when the node at `address`
-    /// has stored them durably. If that is slow, `on_received` is called once the node has all data.
+    /// Sends the chunks of `request`, concatenated in `data`, and returns the acknowledgement for
+    /// their writer once they are durable on the node at `address`. If that is slow, `on_received` is
+    /// called once the node has all data.
     ///
     /// # Errors
     /// The receiver's error; [`ErrorCode::Indeterminate`] if the connection failed;
@@ -101,7 +102,7 @@ impl BatchReplicator {
         data: Bytes,
         policy: ReceiverTimeouts<'_>,
         on_received: impl FnOnce(),
-    ) -> Result<(), RpcError> {
+    ) -> Result<Bytes, RpcError> {
         let peer = self.peer(address);
         let size = BatchSize {
             chunks: request.chunks.len(),
@@ -158,7 +159,7 @@ struct ReplicationPeer {
     dialer: Dialer,
     connect_timeout: Duration,
     connections: FramedPool,
-    batcher: WriteBatcher<(), QueuedUpload, Result<(), RpcError>>,
+    batcher: WriteBatcher<(), QueuedUpload, Result<Bytes, RpcError>>,
 }
 
 impl ReplicationPeer {
@@ -166,7 +167,7 @@ impl ReplicationPeer {
     async fn send_batch(
         self: Arc<Self>,
         uploads: BatchWrites<QueuedUpload>,
-    ) -> Vec<Result<(), RpcError>> {
+    ) -> Vec<Result<Bytes, RpcError>> {
         let slot = self.connections.reserve().await;
         let mut request = ReplicateBatchRequest::default();
         let mut data = Vec::new();
@@ -187,9 +188,12 @@ impl ReplicationPeer {
         let response = slot.call(call, || self.connect(), on_progress).await;
         let error = match response.map(|frame| frame.message) {
             Ok(Reply::ReplicateBatch(response)) if response.results.len() == count => {
-                let errors = response.results.into_iter().map(|result| result.error);
-                return errors
-                    .map(|error| error.map_or(Ok(()), |error| Err(error.into())))
+                let results = response.results.into_iter();
+                return results
+                    .map(|result| match result.error {
+                        None => Ok(result.acknowledgement),
+                        Some(error) => Err(error.into()),
+                    })
                     .collect();
             }
             Ok(Reply::Error(error)) => error.into(),

@@ -395,7 +395,9 @@ impl RepairRunner {
                     complete.notify_one();
                 }
             };
-            return replicate::send(channel, header, batches, policy, on_progress).await;
+            return replicate::send(channel, header, batches, policy, on_progress)
+                .await
+                .map(drop);
         }
         let mut data = Vec::with_capacity(info.length as usize);
         while data.len() < info.length as usize {
@@ -410,6 +412,7 @@ impl RepairRunner {
             .replicator()
             .send(&job.address, request, data.into(), policy, on_received)
             .await
+            .map(drop)
     }
 
     /// Reads the chunk and verifies every block, so that corruption is never propagated and is

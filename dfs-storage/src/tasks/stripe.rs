@@ -317,7 +317,7 @@ impl StripeTask<'_> {
             let request = replicate_batch::request(membership.cluster, target, None, chunks);
             let replicator = node.replicator();
             let sent = replicator.send(address, request, data.clone(), timeouts, || ());
-            return sent.await;
+            return sent.await.map(drop);
         }
         if target == membership.node {
             return replica::store_local(self.writes, info.clone(), class, data.clone()).await;
@@ -334,6 +334,8 @@ impl StripeTask<'_> {
             .try_send(pieces.collect())
             .expect("the queue is empty");
         let channel = node.peers().get(address)?;
-        replicate::send(channel, header, batches, timeouts, |_| ()).await
+        replicate::send(channel, header, batches, timeouts, |_| ())
+            .await
+            .map(drop)
     }
 }

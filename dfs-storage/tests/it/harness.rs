@@ -82,10 +82,14 @@ pub(crate) fn node_credentials() -> Credentials {
     issue(Role::Storage)
 }
 
+/// Returns the keys of the metadata leader.
+pub(crate) fn issuer_keys() -> CapabilityKeys {
+    CapabilityKeys::new(&ISSUER.bundle().capability_keys)
+}
+
 /// Issues a capability, as the metadata leader does.
 pub(crate) fn capability_of(holder: &Credentials, grant: Grant<'_>, expires_ns: i64) -> Bytes {
-    let keys = CapabilityKeys::new(&ISSUER.bundle().capability_keys);
-    capability_to_wire(keys.issue(holder.credential().id, grant, expires_ns))
+    capability_to_wire(issuer_keys().issue(holder.credential().id, grant, expires_ns))
 }
 
 /// Returns the default caller's capability for a chunk.

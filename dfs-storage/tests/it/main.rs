@@ -1,6 +1,7 @@
 //! Integration tests with real sockets and disks, in one binary to save link time.
 
 mod access;
+mod acknowledgement;
 mod compact;
 mod engine;
 mod fake_meta;

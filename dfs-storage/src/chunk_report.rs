@@ -18,6 +18,7 @@ use std::{
 };
 
 use dfs_common::{ChunkId, NodeId, Uuid, disk_report::DiskEvent};
+use dfs_proto::v1::VerifiedReplica;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -121,7 +122,7 @@ struct TrackerState {
     recent: RecentChunks,
     unreachable: BTreeSet<NodeId>,
     /// Replicas that were verified at the leader's request.
-    confirmed: Vec<ChunkId>,
+    confirmed: Vec<VerifiedReplica>,
     overflowed: bool,
     events: Vec<DiskEvent>,
     /// Whether the next heartbeat asks the leader to start a full chunk report.
@@ -272,14 +273,14 @@ impl ReportTracker {
     }
 
     /// Records replicas verified at the leader's request, and triggers a heartbeat.
-    pub fn record_confirmed(&self, ids: Vec<ChunkId>) {
-        self.state.lock().confirmed.extend(ids);
+    pub fn record_confirmed(&self, replicas: Vec<VerifiedReplica>) {
+        self.state.lock().confirmed.extend(replicas);
         self.wake.notify_one();
     }
 
     /// Returns the replicas confirmed since the last call.
     #[must_use]
-    pub fn take_confirmed(&self) -> Vec<ChunkId> {
+    pub fn take_confirmed(&self) -> Vec<VerifiedReplica> {
         mem::take(&mut self.state.lock().confirmed)
     }
 

@@ -62,8 +62,8 @@ pub(crate) struct Heartbeat {
     pub(crate) seq: u64,
     /// A page of the full chunk report.
     pub(crate) page: Option<PageResponse>,
-    /// Replicas that the node was asked to verify and found intact.
-    pub(crate) verified: Vec<ChunkId>,
+    /// Replicas that the node was asked to verify and found intact, with their SHA-256.
+    pub(crate) verified: Vec<(ChunkId, [u8; 32])>,
     /// Corrupt replicas that the node has quarantined.
     pub(crate) quarantined: Vec<QuarantinedReplica>,
     /// Volume failures, recoveries and completed scrub passes.
@@ -169,11 +169,8 @@ pub(crate) async fn handle(
         tracing::debug!(%node, chunks = uncommitted, "replicas of unreferenced chunks are missing");
     }
     if !heartbeat.verified.is_empty() {
-        replicas.record_verified(node, &heartbeat.verified);
-        leader
-            .trimmer
-            .record_verified(node, &heartbeat.verified)
-            .await?;
+        let genuine = replicas.record_verified(node, &heartbeat.verified);
+        leader.trimmer.record_verified(node, &genuine).await?;
     }
     if let Some(page) = heartbeat.page {
         apply_report_page(leader, node, page).await?;

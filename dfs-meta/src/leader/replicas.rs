@@ -347,10 +347,35 @@ impl ReplicaTracker {
         Ok(())
     }
 
-    /// Records that `node` has read its replicas of `chunks` and found them intact.
-    pub(super) fn record_verified(&self, node: NodeId, chunks: &[ChunkId]) {
+    /// Records that `node` has read `replicas` and found that they have these SHA-256 hashes. Returns
+    /// the chunks for which that is the content in the metadata.
+    ///
+    /// Any storage node can send another a replica with other data and matching checksums. Such a
+    /// replica must not justify a trim, and becomes the preferred victim of the next one.
+    pub(super) fn record_verified(
+        &self,
+        node: NodeId,
+        replicas: &[(ChunkId, [u8; 32])],
+    ) -> Vec<ChunkId> {
+        let mut chunks = Vec::new();
+        let mut forged = Vec::new();
+        self.term.read_records(|metadata| {
+            for (chunk, sha256) in replicas {
+                match metadata.chunk(*chunk) {
+                    Some(record) if record.sha256 != *sha256 => forged.push(*chunk),
+                    Some(_) | None => chunks.push(*chunk),
+                }
+            }
+        });
+        for chunk in forged {
+            if self.surplus.lock().put(chunk, node) != Some(node) {
+                tracing::warn!(%node, %chunk, "a replica has another SHA-256 than its chunk");
+            }
+            self.jobs.table().cancel_trim(chunk);
+            self.verify_queue.complete(node, chunk);
+        }
         self.forget_losses(chunks.iter().map(|chunk| (*chunk, node)));
-        for chunk in chunks {
+        for chunk in &chunks {
             if let Some(reason) = self.verify_queue.complete(node, *chunk) {
                 tracing::info!(
                     %chunk,
@@ -360,6 +385,7 @@ impl ReplicaTracker {
                 );
             }
         }
+        chunks
     }
 
     /// Applies the replicas that `node` has lost (`removed`) or deleted on command (`deleted`).

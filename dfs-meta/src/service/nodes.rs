@@ -389,7 +389,16 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         unreachable: request.unreachable.into_iter().map(NodeId).collect(),
         seq: request.report_seq,
         page,
-        verified: chunk_ids(&request.verified)?,
+        verified: request
+            .verified
+            .iter()
+            .map(|replica| {
+                Ok((
+                    convert::chunk_id(&replica.chunk_id)?,
+                    convert::sha256(&replica.sha256)?,
+                ))
+            })
+            .collect::<Result<_, RpcError>>()?,
         quarantined: request
             .quarantined
             .into_iter()

@@ -362,7 +362,7 @@ impl HeartbeatTask {
         let full_report_due = self.node.changes().take_full_report_due();
         let mut request =
             message::heartbeat(&self.node, self.usage, &unreachable, self.page.as_ref())?;
-        request.verified = message::wire_ids(&confirmed);
+        request.verified = confirmed;
         request.disks = self.disks.iter().map(Into::into).collect();
         let (applied, saved) = &mut self.scrub_seq;
         // The leader repeats a command until the node reports that it is persisted.

@@ -151,6 +151,6 @@ fn wire_entries(chunks: &[ChunkEntry]) -> Vec<v1::ChunkEntry> {
         .collect()
 }
 
-pub(super) fn wire_ids(ids: &[ChunkId]) -> Vec<Bytes> {
+fn wire_ids(ids: &[ChunkId]) -> Vec<Bytes> {
     ids.iter().map(|id| id_bytes(id.as_bytes())).collect()
 }

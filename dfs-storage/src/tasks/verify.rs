@@ -2,7 +2,7 @@
 //!
 //! | result of reading the replica in full | action |
 //! |---|---|
-//! | intact | confirmed to the leader |
+//! | intact | confirmed to the leader, with its SHA-256 |
 //! | missing | reported |
 //! | corrupt | quarantined and reported |
 //! | unreadable | retried for half a minute, then quarantined |
@@ -18,6 +18,7 @@
 use std::{sync::Arc, time::Duration};
 
 use dfs_common::ChunkId;
+use dfs_proto::{convert::id_bytes, v1::VerifiedReplica};
 use tokio::time::Instant;
 
 use crate::{
@@ -52,17 +53,20 @@ async fn run(node: Arc<StorageNode>) {
             Some(next) => next,
             None => node.verify_queue().next().await,
         };
-        if verify(&node, id, task).await {
+        if let Some(sha256) = verify(&node, id, task).await {
             if intact.is_empty() {
                 batch_started_at = Instant::now();
             }
-            intact.push(id);
+            intact.push(VerifiedReplica {
+                chunk_id: id_bytes(id.as_bytes()),
+                sha256: id_bytes(&sha256),
+            });
         }
     }
 }
 
-/// Verifies one replica and returns whether it is intact.
-async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> bool {
+/// Verifies one replica and returns its SHA-256 if it is intact.
+async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> Option<[u8; 32]> {
     let queue = node.verify_queue();
     let on_unreadable = if task.is_last_attempt() {
         OnUnreadable::Quarantine
@@ -76,7 +80,7 @@ async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> bool {
             if queue.finish(id) {
                 node.changes().record_added(info.entry());
             }
-            return true;
+            return Some(info.sha256);
         }
         Ok((Some(volume), VerifyOutcome::Quarantined { reason })) => {
             queue.finish(id);
@@ -108,7 +112,7 @@ async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> bool {
             queue.retry(id, &error);
         }
     }
-    false
+    None
 }
 
 fn report_lost(node: &StorageNode, id: ChunkId) {
@@ -155,7 +159,7 @@ mod tests {
         queue.submit([info.id]);
         let (id, task) = queue.try_next().expect("due");
         queue.suspect(id);
-        assert!(verify(&node, id, task).await);
+        assert_eq!(verify(&node, id, task).await, Some(info.sha256));
         assert_eq!(
             node.changes().next_report().added.len(),
             1,

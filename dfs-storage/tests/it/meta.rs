@@ -571,7 +571,12 @@ async fn only_intact_replicas_are_confirmed() {
         state
             .heartbeats
             .iter()
-            .filter(|heartbeat| heartbeat.verified.contains(id))
+            .filter(|heartbeat| {
+                heartbeat
+                    .verified
+                    .iter()
+                    .any(|replica| replica.chunk_id == *id)
+            })
             .count()
     };
     eventually("confirmed", || {

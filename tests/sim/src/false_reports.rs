@@ -4,10 +4,15 @@
 //! without reading anything, compacts slices in the wrong order, computes parity from data in the wrong
 //! order, and invents timeline positions.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
-use dfs_proto::v1::{ChunkEntry, HeartbeatRequest, HeartbeatResponse, StripeAction};
+use dfs_proto::v1::{
+    ChunkEntry, HeartbeatRequest, HeartbeatResponse, StripeAction, VerifiedReplica,
+};
 use dfs_storage::report::heartbeat::HeartbeatInterceptor;
 use dfs_test_model::rng::Rng;
 use parking_lot::Mutex;
@@ -27,6 +32,8 @@ struct LiarState {
     new_replicas: Vec<ChunkEntry>,
     /// Chunks that the liar was asked to verify.
     unverified: Vec<Bytes>,
+    /// What any node has verified, by chunk id. The liar repeats it.
+    verified: BTreeMap<Bytes, VerifiedReplica>,
     /// Upload ids of the compactions and stripes that the liar has falsified.
     forged_uploads: BTreeSet<Bytes>,
 }
@@ -39,6 +46,7 @@ impl FalseReports {
             liar: None,
             new_replicas: Vec::new(),
             unverified: Vec::new(),
+            verified: BTreeMap::new(),
             forged_uploads: BTreeSet::new(),
         })))
     }
@@ -64,6 +72,11 @@ impl HeartbeatInterceptor for LyingInterceptor {
     fn on_request(&self, request: &mut HeartbeatRequest) {
         let state = &mut *self.reports.0.lock();
         state.new_replicas.extend_from_slice(&request.added);
+        for replica in &request.verified {
+            state
+                .verified
+                .insert(replica.chunk_id.clone(), replica.clone());
+        }
         if state.liar != Some(self.process) {
             return;
         }
@@ -74,7 +87,11 @@ impl HeartbeatInterceptor for LyingInterceptor {
                 _ => {}
             }
         }
-        request.verified.append(&mut state.unverified);
+        state.unverified.retain(|chunk| {
+            let overheard = state.verified.get(chunk);
+            request.verified.extend(overheard.cloned());
+            overheard.is_none()
+        });
         if let Some(seen) = &mut request.seen {
             match state.rng.below(12) {
                 0 => seen.epoch += 1,

@@ -40,11 +40,13 @@ struct FakeStorageNode {
     deleted: Vec<Bytes>,
     page: Option<v1::ChunkReportPage>,
     /// Replicas verified as intact, to report in the next heartbeat.
-    verified: Vec<Bytes>,
+    verified: Vec<v1::VerifiedReplica>,
     /// Number of verify commands received.
     verify_commands: usize,
     /// Replicas that fail verification.
     corrupt: BTreeSet<ChunkId>,
+    /// Replicas that match their own checksums, but not those in the metadata.
+    forged: BTreeSet<ChunkId>,
     /// Quarantined replicas, to report in the next heartbeat.
     quarantined: Vec<v1::QuarantinedReplica>,
     /// Missing replicas, to report in the next heartbeat. Verification adds to them if
@@ -81,6 +83,7 @@ impl FakeStorageNode {
             verified: vec![],
             verify_commands: 0,
             corrupt: BTreeSet::new(),
+            forged: BTreeSet::new(),
             quarantined: vec![],
             removed: vec![],
             reports_missing: false,
@@ -164,7 +167,15 @@ impl FakeStorageNode {
                 ..Default::default()
             });
         } else {
-            self.verified.push(id.clone());
+            let byte = if self.forged.contains(&chunk) {
+                0xff
+            } else {
+                1
+            };
+            self.verified.push(v1::VerifiedReplica {
+                chunk_id: id.clone(),
+                sha256: vec![byte; 32].into(),
+            });
         }
     }
 
@@ -1165,6 +1176,27 @@ async fn excess_replica_is_kept_until_others_are_verified() {
     );
     let status = cluster.status().await.repair.expect("present");
     assert_eq!((status.over_replicated, status.trimming), (1, 1));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn forged_replicas_displace_no_other() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 5).await;
+    let (_, chunk) = nodes.store(&mut client, "f", 3).await;
+    // Placement alone would trim this replica.
+    nodes.0[0].used_bytes = CAPACITY / 50;
+    nodes.heartbeat_round(&[]).await;
+    for node in &mut nodes.0[3..] {
+        node.stored.insert(chunk);
+        node.forged.insert(chunk);
+        node.added.push(FakeStorageNode::chunk_entry(&chunk));
+    }
+    while nodes.0[3..].iter().any(|node| node.stored.contains(&chunk)) {
+        nodes.heartbeat_round(&[]).await;
+        assert!(nodes.0[..3].iter().all(|node| node.stored.contains(&chunk)));
+    }
     cluster.stop().await;
 }
 

@@ -105,7 +105,7 @@ use dfs_proto::status::RpcError;
 use tokio::sync::{Notify, watch};
 
 use self::{
-    admission::{AdmissionMonitor, HistoryTrust},
+    admission::AdmissionMonitor,
     chunk_reports::ChunkReportScheduler,
     clocks::ClockTracker,
     compaction::Compactor,
@@ -168,7 +168,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    fn new(term: LeaderTerm, trust: HistoryTrust) -> Self {
+    fn new(term: LeaderTerm) -> Self {
         let term = Arc::new(term);
         // Several components wake `repair`, and `placement` reads the status of `gc`. They use
         // channels, because the lock order forbids calling a component that is created later.
@@ -231,7 +231,7 @@ impl Leader {
             stripes: StripeManager::new(&term, &events, &redundancy, &placement, &jobs, &replicas),
             leases: LeaseManager::new(&term),
             pending_growth: headroom::PendingGrowth::default(),
-            admission: AdmissionMonitor::new(&term, trust),
+            admission: AdmissionMonitor::new(&term),
             disk_history: DiskHistory::default(),
             security: SecurityManager::new(&term),
             clocks: ClockTracker::new(&term),

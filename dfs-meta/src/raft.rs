@@ -16,7 +16,7 @@
 //!
 //! | component | owns |
 //! |---|---|
-//! | `LocalNode` | settings, data directory, cluster id, and whether this node may vote |
+//! | `LocalNode` | settings, data directory, cluster id, whether this node may vote, and the trust in its history |
 //! | `Consensus` | the openraft instance and the published [`Leadership`] |
 //! | `Peers` | addresses of the other nodes, and connections to them |
 //! | `ReadLease` | quorum rounds, and the lease that they grant |
@@ -32,6 +32,7 @@ mod disk_space;
 mod error;
 mod feature_version;
 mod handle;
+mod history;
 mod identity;
 mod latency;
 mod leader_transfer;
@@ -61,6 +62,7 @@ pub use consensus::Leadership;
 pub use data_dir::DataDirError;
 pub use error::RaftNodeError;
 pub use handle::{RaftHandle, RaftStatus};
+pub(crate) use history::{has_witnesses, is_disputed};
 pub use members::MemberStatus;
 pub(crate) use members::{ProgressSender, report_step};
 pub use node::RaftNode;

@@ -12,14 +12,12 @@
 //! A node is identified by the name of its credential, so one machine is one witness.
 //!
 //! A process that leads right after its start cannot know whether its data is current. It
-//! acknowledges no mutation until too few witnesses remain unheard to cause safe mode.
+//! acknowledges no mutation until too few witnesses remain unheard to cause safe mode. Its followers
+//! discard no log entries until then either; see the module `raft::history`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -32,24 +30,13 @@ use dfs_proto::{
 use parking_lot::Mutex;
 
 use super::{LeaderError, term::LeaderTerm};
-use crate::timeline::TimelineEntry;
+use crate::{
+    raft::{has_witnesses, is_disputed},
+    timeline::TimelineEntry,
+};
 
 /// How long a refusal is reported. A refused node retries several times in this period.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
-
-/// Whether this process knows that its metadata is current. It outlives leadership terms.
-#[derive(Clone, Default)]
-pub(super) struct HistoryTrust(Arc<AtomicBool>);
-
-impl HistoryTrust {
-    pub(super) fn establish(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    fn is_established(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// The relation between the leader's history and what a storage node has seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,18 +61,16 @@ struct AdmissionState {
 /// The objections between the leader and storage nodes.
 pub(crate) struct AdmissionMonitor {
     term: Arc<LeaderTerm>,
-    trust: HistoryTrust,
     state: Mutex<AdmissionState>,
 }
 
 impl AdmissionMonitor {
-    pub(super) fn new(term: &Arc<LeaderTerm>, trust: HistoryTrust) -> Self {
+    pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
         if !term.read_local(has_witnesses) {
-            trust.establish();
+            term.raft().history().establish();
         }
         Self {
             term: Arc::clone(term),
-            trust,
             state: Mutex::default(),
         }
     }
@@ -158,10 +143,7 @@ impl AdmissionMonitor {
     /// Returns the evidence for safe mode, unless there is too little or it is recorded already.
     fn sufficient_evidence(&self) -> Option<String> {
         let metadata = self.term.snapshot();
-        if metadata
-            .safe_mode()
-            .is_some_and(|state| state.timeline_conflict)
-        {
+        if is_disputed(&metadata) {
             return None;
         }
         let conflicts = self.conflicts();
@@ -180,10 +162,12 @@ impl AdmissionMonitor {
 
     /// Records that the member `name` has reported a position without a conflict.
     pub(super) fn record_confirmation(&self, name: &str) {
-        let confirmations = &mut self.state.lock().confirmations;
-        if !confirmations.contains(name) {
-            confirmations.insert(name.to_owned());
+        let mut state = self.state.lock();
+        if !state.confirmations.contains(name) {
+            state.confirmations.insert(name.to_owned());
         }
+        drop(state);
+        self.update_trust();
     }
 
     /// Returns whether a storage node has confirmed this leader. Until then it may be an old disk
@@ -191,9 +175,7 @@ impl AdmissionMonitor {
     pub(crate) fn is_confirmed(&self) -> bool {
         let has_confirmation = !self.state.lock().confirmations.is_empty();
         self.term.read_local(|metadata| {
-            let safe_mode = metadata.safe_mode();
-            !safe_mode.is_some_and(|state| state.timeline_conflict)
-                && (has_confirmation || !has_witnesses(metadata))
+            !is_disputed(metadata) && (has_confirmation || !has_witnesses(metadata))
         })
     }
 
@@ -210,18 +192,22 @@ impl AdmissionMonitor {
     /// Fails with a retryable error while a mutation might be lost because this leader runs from old
     /// data. In safe mode, the state machine rejects the mutation instead.
     pub(crate) fn check_history(&self) -> Result<(), RpcError> {
-        if self.trust.is_established() {
+        if self.update_trust() || self.term.read_local(|state| state.safe_mode().is_some()) {
             return Ok(());
         }
-        let metadata = self.term.snapshot();
-        if metadata.safe_mode().is_some() {
-            return Ok(());
+        Err(LeaderError::HistoryUnconfirmed.into())
+    }
+
+    /// Establishes the trust in this history if the reports allow it. Returns whether it is trusted.
+    fn update_trust(&self) -> bool {
+        let trust = self.term.raft().history();
+        if !trust.is_established() {
+            let metadata = self.term.snapshot();
+            if !is_disputed(&metadata) && self.has_enough_confirmations(&metadata) {
+                trust.establish();
+            }
         }
-        if !self.has_enough_confirmations(&metadata) {
-            return Err(LeaderError::HistoryUnconfirmed.into());
-        }
-        self.trust.establish();
-        Ok(())
+        trust.is_established()
     }
 
     fn has_enough_confirmations(&self, metadata: &MetaState) -> bool {
@@ -250,10 +236,7 @@ impl AdmissionMonitor {
 
     /// Returns whether the cluster is in safe mode because of a conflict, or a node has one.
     pub(crate) fn has_conflict(&self) -> bool {
-        let is_recorded = self.term.read_local(|metadata| {
-            let safe_mode = metadata.safe_mode();
-            safe_mode.is_some_and(|state| state.timeline_conflict)
-        });
+        let is_recorded = self.term.read_local(is_disputed);
         is_recorded || !self.state.lock().conflicts.is_empty()
     }
 
@@ -308,8 +291,4 @@ impl AdmissionMonitor {
             })
             .collect()
     }
-}
-
-fn has_witnesses(metadata: &MetaState) -> bool {
-    metadata.nodes().any(|node| node.is_member())
 }

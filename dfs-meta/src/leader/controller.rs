@@ -10,9 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Leader, LeaderSettings,
-    admission::HistoryTrust,
-    disk_history, handover, node_admin,
+    Leader, LeaderSettings, disk_history, handover, node_admin,
     tasks::{TaskSet, infallible},
     term::{self, LeaderTerm},
 };
@@ -28,7 +26,6 @@ struct ControllerInner {
     raft: RaftHandle,
     leadership: watch::Receiver<Leadership>,
     settings: LeaderSettings,
-    trust: HistoryTrust,
     /// Locked only to clone or replace the pointer.
     current: Mutex<Option<Arc<Leader>>>,
 }
@@ -42,7 +39,6 @@ impl Controller {
             leadership: raft.leadership(),
             raft,
             settings,
-            trust: HistoryTrust::default(),
             current: Mutex::new(None),
         };
         Self {
@@ -80,7 +76,7 @@ impl Controller {
             return Err(inner.raft.not_leader());
         }
         let term = LeaderTerm::new(inner.raft.clone(), inner.settings.clone(), term);
-        let leader = Leader::new(term, inner.trust.clone());
+        let leader = Leader::new(term);
         Ok(Arc::clone(current.insert(Arc::new(leader))))
     }
 
@@ -143,9 +139,9 @@ pub async fn run(controller: Controller, cancel: CancellationToken) {
                 let leader = leadership.borrow().leader.clone();
                 let is_follower = leader.is_some_and(|leader| leader.raft_id != me);
                 cancel.run_until_cancelled(leadership.changed()).await;
-                // The storage nodes have checked that leader, so a failover need not wait for them.
+                // If the storage nodes have checked that leader, a failover need not wait for them.
                 if is_follower && since.elapsed() >= controller.settings().suspect {
-                    controller.inner.trust.establish();
+                    controller.inner.raft.history().inherit();
                 }
             }
         }

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::{
     consensus::{Consensus, Leadership, unavailable},
+    history::HistoryTrust,
     local_node::LocalNode,
     members::{MemberAdmin, MemberStatus},
     proposer::Proposer,
@@ -93,6 +94,11 @@ impl RaftHandle {
             log,
             state_machine,
         }
+    }
+
+    /// Returns what this process knows about its metadata history.
+    pub(crate) fn history(&self) -> &HistoryTrust {
+        self.local.history()
     }
 
     /// Replicates and applies `command`, and returns its outcome.

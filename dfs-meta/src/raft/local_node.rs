@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::{
     data_dir::{DataDir, DataDirError},
     error::RaftNodeError,
+    history::HistoryTrust,
     settings::{Member, RaftSettings},
     storage_contacts::StorageContacts,
 };
@@ -51,6 +52,7 @@ pub(super) struct LocalNode {
     incarnation: u64,
     dir: Arc<DataDir>,
     cluster: Arc<ClusterIdentity>,
+    history: Arc<HistoryTrust>,
     is_full_member: AtomicBool,
     votes_from: Instant,
 }
@@ -60,6 +62,7 @@ impl LocalNode {
         settings: RaftSettings,
         credentials: Credentials,
         dir: DataDir,
+        history: HistoryTrust,
         votes_from: Instant,
     ) -> Self {
         let cluster = ClusterIdentity {
@@ -73,6 +76,7 @@ impl LocalNode {
             incarnation: rand::random(),
             dir: Arc::new(dir),
             cluster: Arc::new(cluster),
+            history: Arc::new(history),
             is_full_member: AtomicBool::new(false),
             votes_from,
         }
@@ -109,6 +113,10 @@ impl LocalNode {
 
     pub(super) fn cluster(&self) -> &Arc<ClusterIdentity> {
         &self.cluster
+    }
+
+    pub(super) fn history(&self) -> &Arc<HistoryTrust> {
+        &self.history
     }
 
     /// Whether this node has every vote and entry that it may ever have acknowledged. Until then it

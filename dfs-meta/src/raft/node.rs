@@ -14,6 +14,7 @@ use super::{
     data_dir::DataDir,
     error::RaftNodeError,
     handle::RaftHandle,
+    history::HistoryTrust,
     lease::ReadLease,
     local_node::LocalNode,
     members::MemberAdmin,
@@ -75,6 +76,11 @@ impl RaftNode {
             settings.clone(),
             credentials,
             dir,
+            HistoryTrust::new(
+                log.clone(),
+                state_machine.clone(),
+                settings.election_timeout_max,
+            ),
             votes_from,
         ));
         let consensus = Arc::new(Consensus::new(local.id()));

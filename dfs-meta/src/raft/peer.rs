@@ -29,6 +29,7 @@ use tokio_stream::Stream;
 use tonic::{Response, Status, Streaming};
 
 use super::{
+    history::{HistoryTrust, KEEPS_ENTRIES},
     latency::{Latency, LatencyMonitor},
     local_node::{ClusterIdentity, LocalNode},
     settings::Member,
@@ -63,6 +64,7 @@ enum Reachability {
 pub(super) struct Peer {
     member: Member,
     cluster: Arc<ClusterIdentity>,
+    history: Arc<HistoryTrust>,
     state_machine: StateMachine,
     /// `None` if the address is malformed.
     client: Option<RaftServiceClient<Channel>>,
@@ -132,6 +134,7 @@ impl Peer {
         Self {
             member,
             cluster: local.cluster().clone(),
+            history: local.history().clone(),
             state_machine,
             client,
             round_trip_limit: local.settings().round_trip_limit(),
@@ -181,6 +184,7 @@ impl Peer {
             payload,
             epoch: self.cluster.epoch(),
             timeline: encode_timeline(&self.state_machine.published().timeline().recent()),
+            history: self.history.status().into(),
         }
     }
 
@@ -266,6 +270,7 @@ impl Peer {
                 snapshots.is_rejected = false;
                 snapshots.ended = Some(Instant::now());
             }
+            Err(error) if error.code == KEEPS_ENTRIES => {}
             // Snapshots to a peer that is down or rejects them are retried indefinitely, and must
             // not block log purging.
             Err(error) if error.code.is_retryable() => {
@@ -326,6 +331,12 @@ impl Peer {
 
     /// Records the outcome of a call, logs when the peer goes up or down, and returns the outcome.
     pub(super) fn track<T>(&self, result: Result<T, RpcError>) -> Result<T, RpcError> {
+        if result
+            .as_ref()
+            .is_err_and(|error| error.code == KEEPS_ENTRIES)
+        {
+            return result;
+        }
         let mut state = self.state.lock();
         let before = state.reachability;
         if result.is_ok() {

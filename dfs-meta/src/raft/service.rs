@@ -175,6 +175,16 @@ impl RaftRpcService {
         check_leader_vote(raft, &append.vote)?;
         check_entries(&append)?;
         self.check_keeps_applied(raft, &append)?;
+        // openraft discards nothing for a deposed leader.
+        if append.vote.leader_id.term >= current_term(raft) {
+            let history = self.local.history();
+            history.record_leader(request.history());
+            let entries = append.entries.iter().map(|entry| entry.log_id);
+            let mut ids = append.prev_log_id.into_iter().chain(entries);
+            if ids.any(|id| self.log.id_at(id.index).is_some_and(|ours| ours != id)) {
+                history.check_discard(request.history())?;
+            }
+        }
         Ok((raft, append))
     }
 
@@ -543,6 +553,10 @@ impl RaftService for RaftRpcService {
         check_leader_vote(raft, &vote)?;
         check_log_id(meta.last_log_id, &vote)?;
         check_membership(meta.last_membership.membership())?;
+        // A snapshot does not show which of the entries that it replaces are part of it.
+        if self.log.committed_index() < self.log.last_index() {
+            self.local.history().check_discard(envelope.history())?;
+        }
         let received = self.receiver.receive(checkpoint, parts).await?;
         let snapshot = Snapshot {
             meta,

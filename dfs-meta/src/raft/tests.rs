@@ -5,6 +5,7 @@ mod damaged_log;
 mod feature_version;
 mod frozen_schema;
 mod group;
+mod history;
 mod validation;
 
 use std::{

@@ -170,6 +170,16 @@ impl LogStore {
         self.view().last.map(|id| id.index)
     }
 
+    /// Index of the last entry that is known to be committed.
+    pub(crate) fn committed_index(&self) -> Option<u64> {
+        self.view().committed.map(|id| id.index)
+    }
+
+    /// Id of the entry at `index`, unless there is none or it was purged.
+    pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
+        self.view().entries.get(&index).map(|span| span.id)
+    }
+
     /// Index up to which the log was purged.
     pub(crate) fn purged_index(&self) -> Option<u64> {
         self.view().purged.map(|id| id.index)
@@ -224,8 +234,8 @@ impl LogStore {
     }
 
     /// Writes the committed log id shortly after it has changed, until the log fails or is closed.
-    /// After a crash, only entries that are known to be committed are protected from a leader that
-    /// runs from old disk images.
+    /// After a crash, only entries that are known to be committed are protected from a leader
+    /// whose old disk images no storage node notices.
     pub(crate) async fn write_committed(self) {
         loop {
             if let Err(error) = self.write_next_committed(COMMITTED_DELAY).await {
@@ -670,6 +680,30 @@ mod tests {
 
         let mut reopened = LogStore::open(dir.path()).unwrap();
         assert_eq!(reopened.read_committed().await.unwrap(), Some(id));
+    }
+
+    #[tokio::test]
+    async fn every_append_carries_the_committed_id() {
+        use openraft::storage::RaftLogStorageExt as _;
+
+        let dir = tempfile::tempdir().unwrap();
+        let leader = LeaderId {
+            term: 1,
+            node_id: 1,
+        };
+        let mut log = LogStore::open(dir.path()).unwrap();
+        for index in 0..4_u64 {
+            let previous = index.checked_sub(1).map(|index| LogId::new(leader, index));
+            log.save_committed(previous).await.unwrap();
+            let entry = Entry::new_blank(LogId::new(leader, index));
+            log.blocking_append([entry]).await.unwrap();
+        }
+        // Otherwise `close` would write the id.
+        assert!(!log.view().committed_dirty);
+        log.close().await.unwrap();
+
+        let reopened = LogStore::open(dir.path()).unwrap();
+        assert_eq!(reopened.committed_index(), Some(2));
     }
 
     proptest! {

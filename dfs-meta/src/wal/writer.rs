@@ -36,16 +36,13 @@ const QUEUE_MAX: usize = 1024;
 /// Number of pending requests at which the leader stops proposing. A follower's requests are
 /// bounded by the replication window.
 const BACKPRESSURE_REQUESTS: usize = 256;
-/// How often the committed log id is written. It only speeds up a restart, and the extra record
-/// would add half to the size of each small append.
-const COMMITTED_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the size on disk is recomputed.
 const SIZE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A change of the log.
 pub(crate) enum WriteRequest {
-    /// Appends encoded entries, keyed by index. The committed log id is piggybacked, because it
-    /// need not be written promptly.
+    /// Appends encoded entries, keyed by index. The committed log id is piggybacked, so that it
+    /// needs no sync of its own.
     Append {
         records: Vec<(u64, Vec<u8>)>,
         committed: Option<LogId>,
@@ -183,7 +180,6 @@ impl WalWriter {
             watermark_file,
             watermark,
             progress: progress.clone(),
-            committed_at: None,
             failure: None,
         };
         if sim_hooks::installed().is_some() {
@@ -259,8 +255,6 @@ struct WriterThread {
     /// The extent of the log, including buffered records.
     watermark: DurableWatermark,
     progress: Arc<WriterProgress>,
-    /// When the committed log id was last written with an append.
-    committed_at: Option<Instant>,
     /// Set after a failure. From then on, all requests fail, because the state on disk is unknown.
     failure: Option<String>,
 }
@@ -332,13 +326,6 @@ impl WriterThread {
             } => {
                 let next = records.last().map_or(0, |(index, _)| index + 1);
                 self.watermark.next = self.watermark.next.max(next);
-                let due = self
-                    .committed_at
-                    .is_none_or(|at| at.elapsed() >= COMMITTED_INTERVAL);
-                let committed = committed.filter(|_| due);
-                if committed.is_some() {
-                    self.committed_at = Some(Instant::now());
-                }
                 self.put_committed(committed);
                 (
                     self.wal.put_entries(&records),

@@ -1,0 +1,155 @@
+//! Whether this node's metadata is known to be current, and whether a leader may replace its entries.
+//!
+//! A node cannot tell whether the last entries in its log were committed. If a leader lacks them,
+//! either they were not, or that leader was elected from old disk images and this node has the only
+//! copy. Only the storage nodes can tell the two apart, so every message says what they have reported:
+//!
+//! | the leader's [`HistoryStatus`] | a follower with entries that the leader lacks |
+//! |---|---|
+//! | `Confirmed` | discards them |
+//! | `Unconfirmed` | keeps them, and waits |
+//! | `Stalled` | discards them, because storage nodes cannot report to a leader without a quorum |
+//! | `Disputed` | keeps them, until an administrator rescues this node or accepts the loss |
+//!
+//! A waiting follower still acknowledges heartbeats. The leader therefore keeps its lease, and
+//! becomes `Stalled` if it needs that follower, so an ordinary crash never needs an administrator.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use dfs_common::ErrorCode;
+use dfs_fsm::{MetaState, StorageNode};
+use dfs_proto::{status::RpcError, v1::HistoryStatus};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{raft_types::Vote, store::StateMachine, wal::LogStore};
+
+/// The code of a refusal to discard entries. It says nothing about the reachability of the node.
+pub(super) const KEEPS_ENTRIES: ErrorCode = ErrorCode::PreconditionFailed;
+
+/// What this process knows about its history. It outlives leadership terms.
+pub(crate) struct HistoryTrust {
+    log: LogStore,
+    state_machine: StateMachine,
+    /// How long an entry may stay uncommitted before the leader is stalled.
+    stall_limit: Duration,
+    is_established: AtomicBool,
+    has_followed_confirmed_leader: AtomicBool,
+    has_logged_dispute: AtomicBool,
+    awaited: Mutex<Option<AwaitedCommit>>,
+}
+
+/// The end of the log at some time.
+#[derive(Clone, Copy)]
+struct AwaitedCommit {
+    vote: Option<Vote>,
+    index: Option<u64>,
+    since: Instant,
+}
+
+impl HistoryTrust {
+    pub(super) fn new(log: LogStore, state_machine: StateMachine, stall_limit: Duration) -> Self {
+        Self {
+            log,
+            state_machine,
+            stall_limit,
+            is_established: AtomicBool::new(false),
+            has_followed_confirmed_leader: AtomicBool::new(false),
+            has_logged_dispute: AtomicBool::new(false),
+            awaited: Mutex::default(),
+        }
+    }
+
+    /// Records that the metadata of this process is current.
+    pub(crate) fn establish(&self) {
+        self.is_established.store(true, Ordering::Relaxed);
+    }
+
+    /// Establishes the trust of a node that has had time to catch up with a leader, if the storage
+    /// nodes had confirmed that leader.
+    pub(crate) fn inherit(&self) {
+        if self.has_followed_confirmed_leader.load(Ordering::Relaxed) {
+            self.establish();
+        }
+    }
+
+    pub(crate) fn is_established(&self) -> bool {
+        self.is_established.load(Ordering::Relaxed)
+    }
+
+    /// Returns the status for a message to another node.
+    pub(super) fn status(&self) -> HistoryStatus {
+        let applied = self.state_machine.published();
+        if is_disputed(applied.state()) {
+            HistoryStatus::Disputed
+        } else if self.is_established() || !has_witnesses(applied.state()) {
+            HistoryStatus::Confirmed
+        } else if self.is_stalled() {
+            HistoryStatus::Stalled
+        } else {
+            HistoryStatus::Unconfirmed
+        }
+    }
+
+    /// Measures from call to call, which a leader makes with every heartbeat.
+    fn is_stalled(&self) -> bool {
+        let vote = self.log.vote();
+        let mut awaited = self.awaited.lock();
+        if let Some(awaited) = *awaited
+            && awaited.vote == vote
+            && self.log.committed_index() < awaited.index
+        {
+            return awaited.since.elapsed() >= self.stall_limit;
+        }
+        *awaited = Some(AwaitedCommit {
+            vote,
+            index: self.log.last_index(),
+            since: Instant::now(),
+        });
+        false
+    }
+
+    /// Records the status in a message of the current leader.
+    pub(super) fn record_leader(&self, leader: HistoryStatus) {
+        if leader == HistoryStatus::Confirmed {
+            self.has_followed_confirmed_leader
+                .store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Checks that a leader with this status may make this node discard entries.
+    pub(super) fn check_discard(&self, leader: HistoryStatus) -> Result<(), RpcError> {
+        let cause = match leader {
+            HistoryStatus::Confirmed | HistoryStatus::Stalled => return Ok(()),
+            // This node is on the disputed history itself, so it has nothing that the leader has lost.
+            _ if self.state_machine.read_local(is_disputed) => return Ok(()),
+            HistoryStatus::Unconfirmed => "the storage nodes have not confirmed the leader yet",
+            HistoryStatus::Disputed => {
+                if !self.has_logged_dispute.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(
+                        last_index = self.log.last_index(),
+                        "keeping log entries that the leader lacks, because it runs from old data; \
+                         see `dfsctl safe-mode status`"
+                    );
+                }
+                "the storage nodes have seen metadata that the leader lacks"
+            }
+        };
+        let message = format!("cannot discard log entries that may be committed: {cause}");
+        Err(RpcError::new(KEEPS_ENTRIES, message))
+    }
+}
+
+/// Returns whether the cluster is in safe mode because storage nodes have seen another history.
+pub(crate) fn is_disputed(metadata: &MetaState) -> bool {
+    let safe_mode = metadata.safe_mode();
+    safe_mode.is_some_and(|state| state.timeline_conflict)
+}
+
+/// Returns whether any storage node could confirm or dispute the history.
+pub(crate) fn has_witnesses(metadata: &MetaState) -> bool {
+    metadata.nodes().any(StorageNode::is_member)
+}

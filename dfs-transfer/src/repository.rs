@@ -23,7 +23,9 @@ mod walk;
 mod writer;
 
 use std::{
+    io,
     num::NonZeroUsize,
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -152,6 +154,8 @@ type SharedWindow = Arc<OnceCell<Bytes>>;
 pub struct Repository {
     url: String,
     store: Arc<dyn ObjectStore>,
+    /// For a repository in a directory.
+    directory: Option<PathBuf>,
     key: RepositoryKey,
     windows: Mutex<LruCache<(PackId, u32), SharedWindow>>,
     nodes: Mutex<LruCache<v1::BlobRef, Arc<v1::CatalogNode>>>,
@@ -199,6 +203,7 @@ impl Repository {
         Ok(Self {
             url: access.url().to_owned(),
             store: access.connect()?,
+            directory: access.directory().map(PathBuf::from),
             key: access.key().clone(),
             windows: Mutex::new(LruCache::new(CACHED_WINDOWS)),
             nodes: Mutex::new(LruCache::new(CACHED_NODES)),
@@ -299,6 +304,38 @@ impl Repository {
         match self.store.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.store_error(error)),
+        }
+    }
+
+    /// Lists the temporary files that a local store writes packs to, and omits from its listings. A
+    /// process that ends during an upload leaves one behind.
+    async fn list_partial_packs(&self) -> Result<Vec<(PackId, PathBuf)>, RepositoryError> {
+        let mut found = Vec::new();
+        let Some(directory) = &self.directory else {
+            return Ok(found);
+        };
+        let listed = async {
+            let mut entries = tokio::fs::read_dir(directory.join("packs")).await?;
+            while let Some(entry) = entries.next_entry().await? {
+                if let Some((name, _)) = entry.file_name().to_string_lossy().split_once('#')
+                    && let Some(pack) = PackId::parse(&format!("packs/{name}").into())
+                {
+                    found.push((pack, entry.path()));
+                }
+            }
+            Ok(())
+        };
+        self.unless_absent(listed.await)?;
+        Ok(found)
+    }
+
+    /// Converts the result of an operation on a local file that need not exist.
+    fn unless_absent(&self, result: io::Result<()>) -> Result<(), RepositoryError> {
+        match result {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(self.store_error(access::file_system_error(error)))
+            }
+            _ => Ok(()),
         }
     }
 

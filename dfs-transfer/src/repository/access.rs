@@ -200,7 +200,7 @@ impl RepositoryAccess {
         &self.key
     }
 
-    fn directory(&self) -> Option<&std::path::Path> {
+    pub(super) fn directory(&self) -> Option<&std::path::Path> {
         let path = std::path::Path::new(self.url.strip_prefix("file://")?);
         path.is_absolute().then_some(path)
     }
@@ -216,12 +216,7 @@ impl RepositoryAccess {
         };
         fs::create_dir_all(directory)
             .and_then(|()| sync_parents(directory))
-            .map_err(|error| {
-                self.store_error(object_store::Error::Generic {
-                    store: "file system",
-                    source: error.into(),
-                })
-            })
+            .map_err(|error| self.store_error(file_system_error(error)))
     }
 
     pub(super) fn connect(&self) -> Result<Arc<dyn ObjectStore>, RepositoryError> {
@@ -264,6 +259,13 @@ impl RepositoryAccess {
             .build()
             .map_err(|error| self.store_error(error))?;
         Ok(Arc::new(PrefixStore::new(store, prefix)))
+    }
+}
+
+pub(super) fn file_system_error(error: io::Error) -> object_store::Error {
+    object_store::Error::Generic {
+        store: "file system",
+        source: error.into(),
     }
 }
 

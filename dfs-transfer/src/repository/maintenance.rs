@@ -182,6 +182,7 @@ struct SweepResult {
 
 async fn sweep(repository: &Repository) -> Result<SweepResult, RepositoryError> {
     let objects = repository.list("packs").await?;
+    let partial_packs = repository.list_partial_packs().await?;
     // Unlike a read, this never falls back to an earlier version.
     let index = repository.update(|index| Ok(index.clone())).await?;
     let checkpoints = index.runs.iter().filter_map(v1::RepositoryRun::backup);
@@ -191,26 +192,31 @@ async fn sweep(repository: &Repository) -> Result<SweepResult, RepositoryError> 
     for root in backups.chain(held) {
         reachable.add_tree(repository, root, Err).await?;
     }
+    let is_active = |pack: PackId| index.runs.iter().any(|run| run.id == pack.run());
+    for (pack, path) in partial_packs {
+        if !is_active(pack) {
+            repository.unless_absent(tokio::fs::remove_file(path).await)?;
+        }
+    }
     let mut result = SweepResult::default();
     let mut unused = Vec::new();
     for object in objects {
         let Some(pack) = PackId::parse(&object.location) else {
             continue;
         };
-        let is_active = index.runs.iter().any(|run| run.id == pack.run());
         let lengths = reachable
             .packs
             .get(&pack)
             .into_iter()
             .flat_map(BTreeMap::values);
         let used_bytes: u64 = lengths.copied().map(u64::from).sum();
-        if used_bytes == 0 && !is_active {
+        if used_bytes == 0 && !is_active(pack) {
             result.stats.freed_bytes += object.size;
             unused.push(object.location);
             continue;
         }
         result.stats.stored_bytes += object.size;
-        if used_bytes * 2 < object.size && !is_active {
+        if used_bytes * 2 < object.size && !is_active(pack) {
             result.sparse.insert(pack);
             result.sparse_gain_bytes += object.size - used_bytes;
         }

@@ -389,12 +389,16 @@ fn full_disk_is_freed_by_a_prune_or_a_restart() -> Result<()> {
         "No space left",
     )?;
     ensure!(repository.ids()? == ids);
+    // What an upload leaves behind when its process ends.
+    let partial_pack = repository.path("repository/packs/0000000000000001-000001#1");
+    fs::write(&partial_pack, "")?;
     files::write_noise(&file, 3, 20 * MIB)?;
     dfsctl(
         site.cluster(),
         0,
         &format!("{} --restart", repository.create_line()),
     )?;
+    ensure!(!partial_pack.exists());
     ensure_local_copy(&repository.restore_locally("")?, &site.data())?;
 
     drop(disk);

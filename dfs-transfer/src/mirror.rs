@@ -101,6 +101,10 @@ impl Destination for TargetSite<'_> {
         let base = source
             .newest_snapshot(|token| tokens.contains(&token))
             .await?;
+        if base.as_ref().is_some_and(|base| base.id > snapshot.id) {
+            let reason = "another process has taken over, and has sent a newer snapshot";
+            return Err(failure(ErrorCode::PreconditionFailed, reason).into());
+        }
         let incoming = v1::IncomingSnapshot {
             token: snapshot.token,
             name: snapshot.name.clone(),

@@ -58,6 +58,7 @@ impl MirrorTable {
         let mut ids = Vec::new();
         for (_, source) in self.sources(root) {
             ids.extend([source.base, source.pending]);
+            ids.extend(&source.abandoned);
         }
         if let Some(target) = self.target(root) {
             ids.extend([target.published, target.base]);

@@ -231,6 +231,10 @@ impl SourceUpdate<'_> {
                 }
             };
         let abandoned = std::mem::replace(&mut source.pending, snapshot);
+        // A repository accepts a backup from any base that it has.
+        if abandoned != 0 && !self.is_backup() && !source.abandoned.contains(&abandoned) {
+            source.abandoned.push(abandoned);
+        }
         self.store(source);
         self.delete_sent(abandoned)
     }
@@ -244,8 +248,12 @@ impl SourceUpdate<'_> {
         source.progress.get_or_insert_default().complete_ns = pending.created_ns;
         source.sent_bytes = request.sent_bytes;
         let previous = std::mem::replace(&mut source.base, std::mem::take(&mut source.pending));
+        let abandoned = std::mem::take(&mut source.abandoned);
         self.store(source);
-        self.delete_sent(previous)
+        abandoned
+            .into_iter()
+            .chain([previous])
+            .try_for_each(|snapshot| self.delete_sent(snapshot))
     }
 
     /// Deletes a snapshot if a source has taken it, and no record needs it.

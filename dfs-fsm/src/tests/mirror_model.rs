@@ -244,15 +244,6 @@ impl MirrorHistory {
     }
 
     fn take_snapshot(&mut self) {
-        // The worker waits for the target, and records an arrival, before it abandons a snapshot.
-        while self
-            .target
-            .target()
-            .target
-            .is_some_and(|target| target.is_busy())
-        {
-            self.target.change(Change::Advance(Empty {}));
-        }
         self.record_arrival();
         self.source.finish_conversions();
         let token = self.next_number();
@@ -409,6 +400,33 @@ impl MirrorHistory {
             &copy_paths(self.source.state(), self.source.root)
         );
     }
+}
+
+#[test]
+fn target_may_publish_a_snapshot_that_the_source_has_abandoned() {
+    let mut history = MirrorHistory::new();
+    history.sync(100);
+    history.take_snapshot();
+    history.advance(100);
+    let limits = StreamLimits {
+        records: 100,
+        data_bytes: u64::MAX,
+    };
+    let (delayed, chunks) = history.next_request(limits).expect("a transfer has begun");
+    assert!(delayed.page.as_ref().is_some_and(|page| page.is_last));
+
+    history.take_snapshot();
+    history
+        .target
+        .receive(delayed, chunks)
+        .expect("the transfer is still current");
+    while history.advance(100) {}
+    assert_eq!(history.source.source().pending, 0);
+    let snapshots = history
+        .source
+        .state()
+        .snapshots(history.source.subvolume().id);
+    assert_eq!(snapshots.count(), 1);
 }
 
 /// Changes some bytes of a page. Returns `None` if the result cannot be decoded.

@@ -335,7 +335,10 @@ pub enum MirrorError {
     NoCommonSnapshot,
     #[error("a snapshot of the target would be incomplete during a transfer; try again after it")]
     Receiving,
-    #[error("snapshot {name:?} is needed for the next transfer or is published")]
+    #[error(
+        "snapshot {name:?} is published, needed for the next transfer, or part of a snapshot of a \
+         directory above"
+    )]
     SnapshotHeld { name: String },
     #[error("a directory can be backed up to {limit} repositories; see `dfsctl backup remove`")]
     TooManyBackups { limit: usize },

@@ -39,7 +39,7 @@ pub(crate) use self::{
         ACCESS_KEYS, AUTHORITIES_MAX, CAPABILITY_KEYS_MAX, CLUSTER_KEYS, CREDENTIALS,
         REVOKED_CREDENTIALS, TOKENS,
     },
-    snapshot::{NewSnapshot, SNAPSHOTS, SnapshotOrigin},
+    snapshot::{NestedTarget, NewSnapshot, SNAPSHOTS, SnapshotOrigin},
     stripe::{CROWDED_STRIPES, STRIPES},
     subvolume::{CONVERSION_QUEUE, REMOVED_SUBVOLUMES, SUBVOLUMES},
     time::observed_or_now,

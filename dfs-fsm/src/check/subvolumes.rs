@@ -202,6 +202,12 @@ fn check_snapshot(
     violations: &mut Violations,
 ) {
     let id = snapshot.id;
+    for target in &snapshot.nested_targets {
+        let is_missing = |published| state.subvolumes().snapshot(published).is_none();
+        violations.require(!target.published.is_some_and(is_missing), || {
+            format!("snapshot {id}: the snapshot of {target:?} does not exist")
+        });
+    }
     let top = DentryKey::new(root.snapshot_directory(), snapshot.name.as_bytes());
     let mut pending = vec![(top, root.in_snapshot(id))];
     let mut visited = BTreeSet::new();

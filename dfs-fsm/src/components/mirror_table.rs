@@ -123,6 +123,13 @@ impl MirrorTable {
         !self.targets.is_empty()
     }
 
+    /// All targets, with their roots.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = (InodeId, &MirrorTarget)> {
+        self.targets
+            .iter()
+            .map(|(root, target)| (*root, target.as_ref()))
+    }
+
     pub(crate) fn target(&self, root: InodeId) -> Option<&MirrorTarget> {
         self.targets.get(&root).map(AsRef::as_ref)
     }

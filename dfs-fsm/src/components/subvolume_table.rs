@@ -12,8 +12,8 @@ use prost::Message;
 use crate::{
     kv::{TableId, TableSchema, Tables, protobuf_record},
     records::{
-        NewSnapshot, RECLAIM_QUEUE, REMOVED_SUBVOLUMES, ReclaimTask, SNAPSHOTS, SUBVOLUMES,
-        SnapshotRecord, Subvolume,
+        NestedTarget, NewSnapshot, RECLAIM_QUEUE, REMOVED_SUBVOLUMES, ReclaimTask, SNAPSHOTS,
+        SUBVOLUMES, SnapshotRecord, Subvolume,
     },
 };
 
@@ -336,6 +336,7 @@ impl SubvolumeTable {
         now_ns: i64,
         subvolume: SubvolumeId,
         new: &NewSnapshot<'_>,
+        nested_targets: Vec<NestedTarget>,
     ) -> SnapshotId {
         while self.epoch().slot() == 0 || self.by_slot.contains_key(&self.epoch().slot()) {
             self.header.epoch += 1;
@@ -348,17 +349,47 @@ impl SubvolumeTable {
             name: new.name.to_owned(),
             created_ns: new.created_ns,
             period: new.period,
-            usage: self
-                .get(subvolume)
-                .map(|found| found.usage)
-                .unwrap_or_default(),
+            usage: self.visible_usage(subvolume, &nested_targets),
             token: new.token,
             origin: new.origin,
+            nested_targets,
         });
         self.by_slot.insert(id.slot(), Arc::clone(&snapshot));
         self.snapshots.insert((subvolume, id), snapshot);
         self.touch_snapshot_directory(now_ns, subvolume);
         id
+    }
+
+    /// The usage of a subvolume, with what its targets have published in place of their working trees.
+    fn visible_usage(&self, id: SubvolumeId, nested_targets: &[NestedTarget]) -> Usage {
+        let usage_of = |id| self.get(id).map(|found| found.usage).unwrap_or_default();
+        let empty_directory = Usage {
+            bytes: 0,
+            inodes: 1,
+        };
+        nested_targets.iter().fold(usage_of(id), |total, target| {
+            let working = usage_of(target.subvolume);
+            let published = target.published.and_then(|id| self.snapshot(id));
+            let published = published.map_or(empty_directory, |snapshot| snapshot.usage);
+            Usage {
+                bytes: total
+                    .bytes
+                    .saturating_sub(working.bytes)
+                    .saturating_add(published.bytes),
+                inodes: total
+                    .inodes
+                    .saturating_sub(working.inodes)
+                    .saturating_add(published.inodes),
+            }
+        })
+    }
+
+    /// The snapshots of a subvolume that those of enclosing subvolumes show.
+    pub(crate) fn shown_snapshots(&self, id: SubvolumeId) -> impl Iterator<Item = SnapshotId> {
+        let enclosing = self.lineage(id).skip(1);
+        enclosing
+            .flat_map(|outer| self.snapshots(outer.id))
+            .filter_map(move |snapshot| snapshot.nested_target(id)?.published)
     }
 
     /// Deletes an existing snapshot, and queues the reclaim of the records that only it needed.

@@ -372,7 +372,8 @@ impl TargetUpdate<'_> {
 
     /// Deletes the oldest snapshots of mirrors, to make room for one more.
     fn expire_snapshots(&mut self) -> Result<(), ApplyError> {
-        let held = self.state.mirrors().held_snapshots(self.subvolume.root);
+        let held =
+            subvolume_change::held_snapshots(self.state, self.subvolume.id, self.subvolume.root);
         let snapshots = self.state.subvolumes().snapshots(self.subvolume.id).rev();
         let expired: Vec<SnapshotId> = snapshots
             .filter(|snapshot| {

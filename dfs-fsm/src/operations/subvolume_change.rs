@@ -8,13 +8,14 @@ use dfs_common::{
 use super::{conversion, reclaim};
 use crate::{
     command::{ApplyResult, CommandReply, SubvolumeChange},
+    components::optional_snapshot,
     core_state::CoreState,
     error::{ApplyError, MirrorError},
     query::{
-        dentry, path, replication,
+        dentry, inode, path, replication,
         subvolume::{check_converted, check_writable, containing, nested_below},
     },
-    records::{ClusterSettings, EventKind, NewSnapshot, SnapshotOrigin, Subvolume},
+    records::{ClusterSettings, EventKind, NestedTarget, NewSnapshot, SnapshotOrigin, Subvolume},
     update::{adoption, inode_update::InodeUpdate},
 };
 
@@ -257,9 +258,34 @@ pub(super) fn add_snapshot(
         state.subvolumes().snapshot_count(),
         SNAPSHOTS_MAX,
     )?;
-    let snapshot = state.subvolumes_mut().create_snapshot(now_ns, id, new);
+    let targets = nested_targets(state, id);
+    let snapshot = state
+        .subvolumes_mut()
+        .create_snapshot(now_ns, id, new, targets);
     invalidate_snapshot(state, root, new.name);
     Ok(snapshot)
+}
+
+fn nested_targets(state: &CoreState, outer: SubvolumeId) -> Vec<NestedTarget> {
+    let targets = state.mirrors().targets().filter_map(|(root, target)| {
+        let subvolume = inode::rooted_at(state, root)?.id;
+        let is_nested = subvolume != outer && state.subvolumes().is_within(subvolume, outer);
+        is_nested.then(|| NestedTarget {
+            subvolume,
+            root,
+            published: optional_snapshot(target.published),
+        })
+    });
+    let mut targets: Vec<_> = targets.collect();
+    targets.sort_unstable_by_key(|target| target.subvolume);
+    targets
+}
+
+/// The snapshots of a subvolume that cannot be deleted.
+pub(super) fn held_snapshots(state: &CoreState, id: SubvolumeId, root: InodeId) -> Vec<SnapshotId> {
+    let mut held = state.mirrors().held_snapshots(root);
+    held.extend(state.subvolumes().shown_snapshots(id));
+    held
 }
 
 pub(super) fn delete_snapshot(
@@ -271,7 +297,7 @@ pub(super) fn delete_snapshot(
         return Ok(());
     };
     let root = existing(state, snapshot.subvolume)?.root;
-    if state.mirrors().held_snapshots(root).contains(&id) {
+    if held_snapshots(state, snapshot.subvolume, root).contains(&id) {
         return Err(ApplyError::Mirror {
             path: path::display(state, root),
             source: MirrorError::SnapshotHeld {

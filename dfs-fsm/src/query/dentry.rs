@@ -39,7 +39,8 @@ pub(crate) fn get(state: &CoreState, parent: InodeId, name: &[u8]) -> Option<Ino
         InodeOrigin::Snapshot { snapshot, original } => {
             inode::get(state, parent)?;
             let key = DentryKey::new(original, name);
-            let dentry = history::get_at(state.tables(), DENTRIES, snapshot.id, &key)?;
+            let epoch = inode::epoch_in(state, snapshot, original)?;
+            let dentry = history::get_at(state.tables(), DENTRIES, epoch, &key)?;
             Some(dentry.ino.in_snapshot(snapshot.id))
         }
     }
@@ -82,9 +83,12 @@ pub(crate) fn list(
             Box::new(entries.into_iter())
         }
         Some(InodeOrigin::Snapshot { snapshot, original }) => {
+            let Some(epoch) = inode::epoch_in(state, snapshot, original) else {
+                return Box::new(std::iter::empty());
+            };
             let id = snapshot.id;
             let start = DentryKey::new(original, after);
-            let entries = history::scan_at(state.tables(), DENTRIES, id, &original, &start)
+            let entries = history::scan_at(state.tables(), DENTRIES, epoch, &original, &start)
                 .filter(move |(key, _)| *key != start);
             Box::new(entries.map(move |(key, dentry)| (key.name, in_snapshot(dentry, id))))
         }
@@ -110,7 +114,9 @@ pub(crate) fn names_of(state: &CoreState, ino: InodeId, inode: &Inode) -> Vec<De
     }
     if let Some(InodeOrigin::Snapshot { snapshot, original }) = InodeOrigin::of(state, ino) {
         let start = (original, DentryKey::new(InodeId(0), b""));
-        let links = history::scan_at(state.tables(), LINKS, snapshot.id, &original, &start);
+        let links = inode::epoch_in(state, snapshot, original)
+            .into_iter()
+            .flat_map(|epoch| history::scan_at(state.tables(), LINKS, epoch, &original, &start));
         names.extend(links.map(|((_, entry), ())| DentryKey {
             parent: entry.parent.in_snapshot(snapshot.id),
             ..entry

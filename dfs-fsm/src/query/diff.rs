@@ -1,4 +1,8 @@
 //! Compares two versions of a subvolume by scanning the changes between them.
+//!
+//! The content of a mirror's target in that subvolume is left out. Its own snapshots can be compared.
+
+use std::collections::BTreeSet;
 
 use dfs_common::{Attr, InodeId, SnapshotId};
 
@@ -51,34 +55,6 @@ impl TreeVersion {
     fn has_entry(self, state: &CoreState, entry: &DentryKey, ino: InodeId) -> bool {
         dentry::get(state, self.ino(entry.parent), &entry.name) == Some(self.ino(ino))
     }
-
-    /// The relative path of a name in a directory of this version; `None` if the directory is not
-    /// below the root.
-    fn path(self, state: &CoreState, dir: InodeId, name: &[u8]) -> Option<Vec<u8>> {
-        let mut parts = vec![name.to_vec()];
-        for (ino, ancestor) in path::ancestry(state, dir) {
-            if ino == self.ino(self.root) {
-                parts.reverse();
-                return Some(parts.join(&b'/'));
-            }
-            parts.push(ancestor.name?.name);
-        }
-        None
-    }
-
-    fn entry_change(
-        self,
-        state: &CoreState,
-        kind: ChangeKind,
-        entry: &DentryKey,
-        ino: InodeId,
-    ) -> Option<SnapshotChange> {
-        Some(SnapshotChange {
-            kind,
-            path: self.path(state, self.ino(entry.parent), &entry.name)?,
-            attr: namespace::getattr(state, self.ino(ino)).ok()?,
-        })
-    }
 }
 
 struct SnapshotComparison {
@@ -87,6 +63,8 @@ struct SnapshotComparison {
     new: TreeVersion,
     old_epoch: SnapshotId,
     new_epoch: SnapshotId,
+    /// The top directories of the targets of mirrors in either version.
+    targets: BTreeSet<InodeId>,
 }
 
 impl SnapshotComparison {
@@ -98,7 +76,19 @@ impl SnapshotComparison {
             return None;
         }
         let root = state.subvolumes().get(subvolume)?.root;
+        let snapshots = [Some(from), to]
+            .into_iter()
+            .flatten()
+            .filter_map(|id| state.subvolumes().snapshot(id));
+        let mut targets: BTreeSet<_> = snapshots
+            .flat_map(|snapshot| &snapshot.nested_targets)
+            .map(|target| target.root)
+            .collect();
+        if to.is_none() {
+            targets.extend(state.mirrors().targets().map(|(root, _)| root));
+        }
         Some(Self {
+            targets,
             state: state.clone(),
             old: TreeVersion {
                 root,
@@ -107,6 +97,37 @@ impl SnapshotComparison {
             new: TreeVersion { root, snapshot: to },
             old_epoch: from,
             new_epoch: to.unwrap_or(state.subvolumes().epoch()),
+        })
+    }
+
+    /// The relative path of a name in a directory of `version`; `None` if the directory is not below
+    /// the root, or is in a target.
+    fn path(&self, version: TreeVersion, dir: InodeId, name: &[u8]) -> Option<Vec<u8>> {
+        let mut parts = vec![name.to_vec()];
+        for (ino, ancestor) in path::ancestry(&self.state, dir) {
+            if ino == version.ino(version.root) {
+                parts.reverse();
+                return Some(parts.join(&b'/'));
+            }
+            if self.targets.contains(&ino.original()) {
+                return None;
+            }
+            parts.push(ancestor.name?.name);
+        }
+        None
+    }
+
+    fn entry_change(
+        &self,
+        version: TreeVersion,
+        kind: ChangeKind,
+        entry: &DentryKey,
+        ino: InodeId,
+    ) -> Option<SnapshotChange> {
+        Some(SnapshotChange {
+            kind,
+            path: self.path(version, version.ino(entry.parent), &entry.name)?,
+            attr: namespace::getattr(&self.state, version.ino(ino)).ok()?,
         })
     }
 
@@ -130,8 +151,7 @@ impl SnapshotComparison {
         if written_in != change.epoch || self.old.has_entry(&self.state, &entry, ino) {
             return None;
         }
-        self.new
-            .entry_change(&self.state, ChangeKind::Added, &entry, ino)
+        self.entry_change(self.new, ChangeKind::Added, &entry, ino)
     }
 
     fn removal(&self, change: &ChangeKey) -> Option<SnapshotChange> {
@@ -139,8 +159,7 @@ impl SnapshotComparison {
         if self.new.has_entry(&self.state, &entry, ino) {
             return None;
         }
-        self.old
-            .entry_change(&self.state, ChangeKind::Removed, &entry, ino)
+        self.entry_change(self.old, ChangeKind::Removed, &entry, ino)
     }
 
     fn modification(&self, change: &ChangeKey) -> Option<SnapshotChange> {
@@ -154,7 +173,7 @@ impl SnapshotComparison {
             let names = dentry::names_of(state, ino, &new);
             names
                 .iter()
-                .find_map(|entry| self.new.path(state, entry.parent, &entry.name))?
+                .find_map(|entry| self.path(self.new, entry.parent, &entry.name))?
         };
         Some(SnapshotChange {
             kind: ChangeKind::Modified,

@@ -94,8 +94,11 @@ pub(crate) fn overlapping(
     // No extent is longer than a chunk.
     let earliest = start.saturating_sub(state.cluster().header().settings.chunk_size.into());
     let tables = state.tables();
-    if let Some(InodeOrigin::Snapshot { snapshot, .. }) = InodeOrigin::of(state, ino) {
-        let extents = history::scan_at(tables, EXTENTS, snapshot.id, &map, &(map, earliest))
+    if let Some(InodeOrigin::Snapshot { snapshot, original }) = InodeOrigin::of(state, ino) {
+        let Some(epoch) = inode::epoch_in(state, snapshot, original) else {
+            return Box::new(std::iter::empty());
+        };
+        let extents = history::scan_at(tables, EXTENTS, epoch, &map, &(map, earliest))
             .map(|((_, offset), data)| data.at(offset))
             .skip_while(move |extent| extent.end() <= start)
             .take_while(move |extent| extent.offset < end);

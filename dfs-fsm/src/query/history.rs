@@ -141,6 +141,22 @@ pub(super) fn get_at<K: Key, V: TableValue>(
     version_at(tables, table, snapshot, key).map(|(value, _)| value)
 }
 
+/// The version of a record that a snapshot contains, or else the last one before it that is kept.
+pub(super) fn last_until<K: Key, V: TableValue>(
+    tables: &Tables,
+    table: TableSchema<K, V>,
+    snapshot: SnapshotId,
+    key: &K,
+) -> Option<V> {
+    get_at(tables, table, snapshot, key).or_else(|| {
+        let versions = scan(tables, table, &encode_key(key), Bound::Unbounded);
+        let last = versions
+            .take_while(|old| old.epochs.start <= snapshot)
+            .last();
+        last.map(|old| old.value)
+    })
+}
+
 /// The records of a snapshot whose keys start with `prefix`, from `start` (inclusive) on. It also
 /// visits the other versions in that range.
 pub(super) fn scan_at<K: Key + Ord + Send, V: TableValue + Send, P: Key>(

@@ -3,16 +3,16 @@
 //! The number of an inode in a snapshot combines the slot of the snapshot with the number of the
 //! original, so nothing is stored for it.
 
-use std::ops::Bound;
+use std::{iter, ops::Bound};
 
-use dfs_common::{ErrorCode, InodeId, Timestamp, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_common::{ErrorCode, InodeId, SnapshotId, Timestamp, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::history;
 use crate::{
     components::optional_snapshot,
     core_state::CoreState,
     error::ApplyError,
-    records::{DentryKey, INODES, Inode, InodeKind, SnapshotRecord, Subvolume},
+    records::{DentryKey, INODES, Inode, InodeKind, NestedTarget, SnapshotRecord, Subvolume},
 };
 
 /// The tree that an inode number refers to.
@@ -42,11 +42,43 @@ impl<'a> InodeOrigin<'a> {
     }
 }
 
+/// The target of a mirror that contains an inode of `snapshot`, or has it as its top directory.
+pub(super) fn nested_target_of(
+    state: &CoreState,
+    snapshot: &SnapshotRecord,
+    original: InodeId,
+) -> Option<NestedTarget> {
+    if snapshot.nested_targets.is_empty() {
+        return None;
+    }
+    // A transfer may have deleted the inode from the working tree.
+    let id = history::last_until(state.tables(), INODES, snapshot.id, &original)?.subvolume;
+    let lineage = state.subvolumes().lineage(id).map(|subvolume| subvolume.id);
+    // The id itself is not in the lineage if the subvolume has been removed since.
+    iter::once(id)
+        .chain(lineage)
+        .find_map(|id| snapshot.nested_target(id))
+}
+
+/// The epoch at whose end `snapshot` shows the entries, names and extents of an inode; `None` if it
+/// has none.
+pub(super) fn epoch_in(
+    state: &CoreState,
+    snapshot: &SnapshotRecord,
+    original: InodeId,
+) -> Option<SnapshotId> {
+    nested_target_of(state, snapshot, original).map_or(Some(snapshot.id), |target| target.published)
+}
+
 /// The top directory of a mirror's target has the attributes of its published snapshot. Before the
 /// first one, it is empty.
-fn published_root(state: &CoreState, ino: InodeId, working: Inode, published: u32) -> Inode {
-    let Some(shown) = optional_snapshot(published).and_then(|id| get(state, ino.in_snapshot(id)))
-    else {
+fn published_root(
+    state: &CoreState,
+    ino: InodeId,
+    working: Inode,
+    published: Option<SnapshotId>,
+) -> Inode {
+    let Some(shown) = published.and_then(|id| get(state, ino.in_snapshot(id))) else {
         return Inode {
             kind: InodeKind::EMPTY_DIRECTORY,
             ..working
@@ -105,7 +137,14 @@ fn inode_in_snapshot(
     snapshot: &SnapshotRecord,
     original: InodeId,
 ) -> Option<Inode> {
-    let mut inode = history::get_at(state.tables(), INODES, snapshot.id, &original)?;
+    let version_at = |epoch| history::get_at(state.tables(), INODES, epoch, &original);
+    let mut inode = match nested_target_of(state, snapshot, original) {
+        None => version_at(snapshot.id)?,
+        Some(target) if target.root == original => {
+            published_root(state, original, version_at(snapshot.id)?, target.published)
+        }
+        Some(target) => version_at(target.published?)?,
+    };
     // Epochs are shared by all subvolumes, and clients can guess numbers.
     let is_covered = state
         .subvolumes()
@@ -128,7 +167,9 @@ pub(crate) fn get(state: &CoreState, ino: InodeId) -> Option<Inode> {
         InodeOrigin::Live => {
             let inode = state.tables().get(INODES, &ino)?;
             Some(match state.mirrors().target(ino) {
-                Some(target) => published_root(state, ino, inode, target.published),
+                Some(target) => {
+                    published_root(state, ino, inode, optional_snapshot(target.published))
+                }
                 None => inode,
             })
         }

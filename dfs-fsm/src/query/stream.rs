@@ -7,10 +7,14 @@
 //! A snapshot also has the records of trees that were in the trash. The stream ignores them: an inode
 //! is *present* only if it has a path from the top directory.
 //!
+//! A nested target of a mirror appears as the snapshot that it had published, so its differences are in
+//! its own change index. If only one side has such a snapshot, as after a promotion, nothing lists
+//! them, and the stream *replaces* the content: it empties the directory, and traverses it.
+//!
 //! Pages depend only on the two snapshots and the cursor, so any metadata node can continue a stream.
 //! The cursor has passed through the receiver, and is validated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_common::{ChunkId, ChunkRef, FileKind, InodeId, SnapshotId, SubvolumeId};
 use dfs_proto::{
@@ -31,8 +35,8 @@ use crate::{
     error::ApplyError,
     kv::{Key as _, TableId, encode_key},
     records::{
-        ChangeEvent, ChangeKey, DENTRIES, DentryKey, FileExtent, Inode, InodeKind, Subvolume,
-        change_index,
+        ChangeEvent, ChangeKey, DENTRIES, DentryKey, FileExtent, Inode, InodeKind, NestedTarget,
+        Subvolume, change_index,
     },
 };
 
@@ -61,13 +65,24 @@ pub struct StreamPage {
     pub chunks: Vec<ChunkRef>,
 }
 
+/// The part of a change index between two snapshots of its subvolume.
+#[derive(Clone, Copy)]
+struct ChangeRange {
+    subvolume: SubvolumeId,
+    base: SnapshotId,
+    goal: SnapshotId,
+}
+
 /// Produces one page. `None` stands for an empty tree on either side.
 pub(crate) struct StreamReader<'a> {
     state: &'a CoreState,
-    subvolume: SubvolumeId,
     root: InodeId,
     base: Option<SnapshotId>,
     goal: Option<SnapshotId>,
+    /// One for the subvolume, and one for each nested target that has changed.
+    ranges: Vec<ChangeRange>,
+    /// The top directories of the targets whose content is replaced.
+    replaced: BTreeSet<InodeId>,
     limits: StreamLimits,
     cursor: v1::StreamCursor,
     page: StreamPage,
@@ -90,12 +105,35 @@ impl<'a> StreamReader<'a> {
         goal: Option<SnapshotId>,
         limits: StreamLimits,
     ) -> Self {
+        let mut ranges = Vec::new();
+        let mut replaced = BTreeSet::new();
+        if let Some((base, goal)) = base.zip(goal) {
+            ranges.push(ChangeRange {
+                subvolume: subvolume.id,
+                base,
+                goal,
+            });
+            for (root, sides) in nested_targets(state, [base, goal]) {
+                match sides.map(|side| side.map(|target| (target.subvolume, target.published))) {
+                    [Some((_, Some(base))), Some((_, Some(goal)))] if base == goal => {}
+                    [Some((subvolume, Some(base))), Some((_, Some(goal)))] => {
+                        ranges.push(ChangeRange {
+                            subvolume,
+                            base,
+                            goal,
+                        });
+                    }
+                    _ => _ = replaced.insert(root),
+                }
+            }
+        }
         Self {
             state,
-            subvolume: subvolume.id,
             root: subvolume.root,
             base,
             goal,
+            ranges,
+            replaced,
             limits,
             cursor: v1::StreamCursor::default(),
             page: StreamPage::default(),
@@ -119,14 +157,16 @@ impl<'a> StreamReader<'a> {
             } else if let Some(directory) = self.cursor.directory.take() {
                 let dir = InodeId(directory.ino).original();
                 match self.goal {
-                    Some(goal) => self.traverse(goal, dir, &directory.after)?,
-                    None => self.empty_root(&directory.after),
+                    Some(goal) if self.cursor.part() != Part::Removals => {
+                        self.traverse(goal, dir, &directory.after)?;
+                    }
+                    Some(_) | None => self.empty(dir, &directory.after)?,
                 }
             } else if self.cursor.part() == Part::End {
                 self.page.message.is_last = true;
                 break;
-            } else if let (Some(base), Some(goal)) = (self.base, self.goal) {
-                self.scan_changes(base, goal)?;
+            } else if self.base.is_some() && self.goal.is_some() {
+                self.continue_part()?;
             } else {
                 self.send_attributes(self.root)?;
                 self.continue_in(self.root, b"");
@@ -154,14 +194,41 @@ impl<'a> StreamReader<'a> {
 
     // Finding the differences
 
-    /// Continues the scan of the current part, and begins the next part at its end.
-    fn scan_changes(&mut self, base: SnapshotId, goal: SnapshotId) -> Result<(), ApplyError> {
-        let older = base.min(goal);
-        let newer = base.max(goal);
-        let mut position = ChangeKey::after(self.subvolume, older);
+    /// Continues the current part in its current scope, and begins the next part after the last scope.
+    fn continue_part(&mut self) -> Result<(), ApplyError> {
+        let scope = self.cursor.scope as usize;
+        let part = self.cursor.part();
+        self.visits += 1;
+        if let Some(range) = self.ranges.get(scope) {
+            return self.scan_changes(*range);
+        }
+        let Some(&dir) = self.replaced.iter().nth(scope - self.ranges.len()) else {
+            self.cursor.scope = 0;
+            self.cursor.set_part(match part {
+                Part::Removals => Part::Additions,
+                Part::Additions => Part::Modifications,
+                Part::Modifications | Part::End => Part::End,
+            });
+            return Ok(());
+        };
+        self.cursor.scope += 1;
+        if self.is_present(self.base, dir) && self.is_present(self.goal, dir) {
+            match part {
+                Part::Removals | Part::Additions => self.continue_in(dir, b""),
+                Part::Modifications | Part::End => self.send_attributes(dir)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Continues the scan of `range`, and moves to the next scope at its end.
+    fn scan_changes(&mut self, range: ChangeRange) -> Result<(), ApplyError> {
+        let older = range.base.min(range.goal);
+        let newer = range.base.max(range.goal);
+        let mut position = ChangeKey::after(range.subvolume, older);
         if !self.cursor.change.is_empty() {
             position = ChangeKey::decode(&mut &self.cursor.change[..])
-                .filter(|key| *key >= position && *key < ChangeKey::after(self.subvolume, newer))
+                .filter(|key| *key >= position && *key < ChangeKey::after(range.subvolume, newer))
                 .ok_or_else(invalid_cursor)?;
         }
         let part = self.cursor.part();
@@ -174,20 +241,23 @@ impl<'a> StreamReader<'a> {
                 ChangeEvent::Retired => (written_in <= older).then_some(older),
             };
             match (part, change.table, side) {
-                (Part::Removals, TableId::Dentries, Some(side)) if side == base => {
-                    if let Some((entry, ino)) = self.only_in(base, goal, &change, written_in) {
+                (Part::Removals, TableId::Dentries, Some(side)) if side == range.base => {
+                    if let Some((entry, ino)) = self.only_in(side, range, &change, written_in) {
                         self.send_removal(&entry, ino)?;
                     }
                 }
-                (Part::Additions, TableId::Dentries, Some(side)) if side == goal => {
-                    if let Some((entry, ino)) = self.only_in(goal, base, &change, written_in)
-                        && self.is_present(self.base, entry.parent)
+                (Part::Additions, TableId::Dentries, Some(side)) if side == range.goal => {
+                    if let Some((entry, ino)) = self.only_in(side, range, &change, written_in)
+                        && self.is_present(self.goal, entry.parent)
                     {
                         self.send_addition(&entry, ino)?;
                     }
                 }
                 (Part::Modifications, TableId::Inodes, Some(_)) => {
-                    self.send_modification(tables.decode_key(TableId::ChangeIndex, &change.key))?;
+                    let ino = tables.decode_key(TableId::ChangeIndex, &change.key);
+                    if self.is_covered(range, ino) {
+                        self.send_modification(ino)?;
+                    }
                 }
                 _ => {}
             }
@@ -197,29 +267,44 @@ impl<'a> StreamReader<'a> {
             }
         }
         self.cursor.change.clear();
-        self.cursor.set_part(match part {
-            Part::Removals => Part::Additions,
-            Part::Additions => Part::Modifications,
-            Part::Modifications | Part::End => Part::End,
-        });
+        self.cursor.scope += 1;
         Ok(())
     }
 
-    /// Returns the entry of `change` and its inode, if that version is in a present directory of
-    /// `side` and `other` has no such entry.
+    /// Whether `range` lists the differences of an inode. That of the subvolume also has the changes
+    /// of working trees.
+    fn is_covered(&self, range: ChangeRange, ino: InodeId) -> bool {
+        let epoch_in = |snapshot: Option<SnapshotId>| {
+            inode::epoch_in(
+                self.state,
+                self.state.subvolumes().snapshot(snapshot?)?,
+                ino,
+            )
+        };
+        epoch_in(self.base) == Some(range.base) && epoch_in(self.goal) == Some(range.goal)
+    }
+
+    /// Returns the entry of `change` and its inode, if `side` of `range` has that version, the other
+    /// side has no such entry, and the directory is present in the base.
     fn only_in(
         &mut self,
         side: SnapshotId,
-        other: SnapshotId,
+        range: ChangeRange,
         change: &ChangeKey,
         written_in: SnapshotId,
     ) -> Option<(DentryKey, InodeId)> {
+        let other = if side == range.base {
+            range.goal
+        } else {
+            range.base
+        };
         let tables = self.state.tables();
         let entry: DentryKey = tables.decode_key(TableId::ChangeIndex, &change.key);
         let (dentry, since) = history::version_at(tables, DENTRIES, side, &entry)?;
         let is_different = since == written_in
             && history::get_at(tables, DENTRIES, other, &entry) != Some(dentry)
-            && self.is_present(Some(side), entry.parent);
+            && self.is_covered(range, entry.parent)
+            && self.is_present(self.base, entry.parent);
         is_different.then_some((entry, dentry.ino))
     }
 
@@ -240,26 +325,26 @@ impl<'a> StreamReader<'a> {
             }
         }
         if dir != self.root
+            && !self.is_present(self.base, dir)
             && let Some(entry) = self.name_in(self.goal, dir)
-            && !self.is_present(self.base, entry.parent)
+            && (self.replaced.contains(&entry.parent) || !self.is_present(self.base, entry.parent))
         {
             self.continue_in(entry.parent, &entry.name);
         }
         Ok(())
     }
 
-    fn empty_root(&mut self, after: &[u8]) {
-        let Some(base) = self.base else { return };
-        for (name, _) in dentry::list(self.state, self.root.in_snapshot(base), after) {
-            self.push(Kind::Removal(v1::StreamRemoval {
-                directory: 0,
-                name: Bytes::copy_from_slice(&name),
-                is_kept: false,
-            }));
+    fn empty(&mut self, dir: InodeId, after: &[u8]) -> Result<(), ApplyError> {
+        let Some(base) = self.base else { return Ok(()) };
+        for (name, dentry) in dentry::list(self.state, dir.in_snapshot(base), after) {
+            let entry = DentryKey { parent: dir, name };
+            self.send_removal(&entry, dentry.ino.original())?;
             if self.is_full() {
-                return self.continue_in(self.root, &name);
+                self.continue_in(dir, &entry.name);
+                break;
             }
         }
+        Ok(())
     }
 
     // The two trees
@@ -293,8 +378,10 @@ impl<'a> StreamReader<'a> {
             descendants.push((snapshot, dir));
             let inode = self.inode_in(Some(snapshot), dir);
             match inode.and_then(|inode| inode.parent()) {
-                Some(parent) => dir = parent.original(),
-                None => break false,
+                Some(parent) if !self.is_replaced(snapshot, dir, parent.original()) => {
+                    dir = parent.original();
+                }
+                Some(_) | None => break false,
             }
         };
         self.visits += descendants.len();
@@ -317,7 +404,25 @@ impl<'a> StreamReader<'a> {
                 parent: entry.parent.original(),
                 ..entry
             })
-            .find(|entry| self.is_directory_present(snapshot, entry.parent))
+            .find(|entry| {
+                !self.is_replaced(snapshot, ino, entry.parent)
+                    && self.is_directory_present(snapshot, entry.parent)
+            })
+    }
+
+    /// Whether `snapshot` is the base, and counts as lacking `ino` in `dir`, because one side has the
+    /// inode in a target whose content is replaced.
+    fn is_replaced(&self, snapshot: SnapshotId, ino: InodeId, dir: InodeId) -> bool {
+        if Some(snapshot) != self.base || self.replaced.is_empty() {
+            return false;
+        }
+        let goal = self
+            .goal
+            .and_then(|id| self.state.subvolumes().snapshot(id));
+        let target = goal.and_then(|goal| inode::nested_target_of(self.state, goal, ino));
+        self.replaced.contains(&dir)
+            || target
+                .is_some_and(|target| target.root != ino && self.replaced.contains(&target.root))
     }
 
     // Records
@@ -363,7 +468,7 @@ impl<'a> StreamReader<'a> {
         let removal = v1::StreamRemoval {
             directory: self.locate(entry.parent)?,
             name: Bytes::copy_from_slice(&entry.name),
-            is_kept: self.is_present(self.goal, ino),
+            is_kept: self.is_present(self.goal, ino) && self.is_present(self.base, ino),
         };
         self.push(Kind::Removal(removal));
         Ok(())
@@ -571,6 +676,21 @@ fn decode_cursor(bytes: &[u8]) -> Result<v1::StreamCursor, ApplyError> {
         return Err(ApplyError::stream("its cursor comes from a later release"));
     }
     Ok(cursor)
+}
+
+/// The nested targets of two snapshots, by their top directories.
+fn nested_targets(
+    state: &CoreState,
+    snapshots: [SnapshotId; 2],
+) -> BTreeMap<InodeId, [Option<NestedTarget>; 2]> {
+    let mut targets = BTreeMap::<_, [_; 2]>::new();
+    for (side, id) in snapshots.into_iter().enumerate() {
+        let snapshot = state.subvolumes().snapshot(id);
+        for target in snapshot.into_iter().flat_map(|found| &found.nested_targets) {
+            targets.entry(target.root).or_default()[side] = Some(*target);
+        }
+    }
+    targets
 }
 
 fn invalid_cursor() -> ApplyError {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_common::{
-    SnapshotId, SubvolumeId,
+    InodeId, SnapshotId, SubvolumeId,
     subvolume::{SnapshotPeriod, Usage},
 };
 use dfs_proto::v1;
@@ -32,6 +32,8 @@ pub struct SnapshotRecord {
     /// Identifies the request that has created it. Its copies on mirrors have the same token.
     pub token: u64,
     pub(crate) origin: SnapshotOrigin,
+    /// Sorted by subvolume.
+    pub(crate) nested_targets: Vec<NestedTarget>,
 }
 
 impl SnapshotRecord {
@@ -40,6 +42,22 @@ impl SnapshotRecord {
     pub fn is_listed(&self) -> bool {
         !self.name.is_empty()
     }
+
+    pub(crate) fn nested_target(&self, subvolume: SubvolumeId) -> Option<NestedTarget> {
+        let targets = &self.nested_targets;
+        let index = targets.binary_search_by_key(&subvolume, |target| target.subvolume);
+        index.ok().map(|index| targets[index])
+    }
+}
+
+/// The target of a mirror within a snapshot of an enclosing subvolume. The snapshot shows what readers
+/// of the target saw, because the working tree may have been in the middle of a transfer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct NestedTarget {
+    pub(crate) subvolume: SubvolumeId,
+    pub(crate) root: InodeId,
+    /// It cannot be deleted before the enclosing snapshot. Without one, the target was empty.
+    pub(crate) published: Option<SnapshotId>,
 }
 
 /// Who has created a snapshot, and so may delete it. The numbers are part of the stored format.
@@ -89,6 +107,18 @@ struct StoredSnapshot {
     token: u64,
     #[prost(uint32, tag = "8")]
     origin: u32,
+    #[prost(message, repeated, tag = "9")]
+    nested_targets: Vec<StoredNestedTarget>,
+}
+
+#[derive(Message)]
+struct StoredNestedTarget {
+    #[prost(uint32, tag = "1")]
+    subvolume: u32,
+    #[prost(uint64, tag = "2")]
+    root: u64,
+    #[prost(uint32, optional, tag = "3")]
+    published: Option<u32>,
 }
 
 impl TableValue for SnapshotRecord {
@@ -96,6 +126,11 @@ impl TableValue for SnapshotRecord {
         let period = STORED_PERIODS
             .iter()
             .position(|stored| *stored == self.period);
+        let nested_targets = self.nested_targets.iter().map(|target| StoredNestedTarget {
+            subvolume: target.subvolume.0,
+            root: target.root.0,
+            published: target.published.map(|id| id.0),
+        });
         let stored = StoredSnapshot {
             id: self.id.0,
             subvolume: self.subvolume.0,
@@ -105,12 +140,18 @@ impl TableValue for SnapshotRecord {
             usage: Some(self.usage.into()),
             token: self.token,
             origin: self.origin as u32,
+            nested_targets: nested_targets.collect(),
         };
         stored.encode_to_vec()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let stored = StoredSnapshot::decode(bytes).ok()?;
+        let nested_targets = stored.nested_targets.iter().map(|target| NestedTarget {
+            subvolume: SubvolumeId(target.subvolume),
+            root: InodeId(target.root),
+            published: target.published.map(SnapshotId),
+        });
         Some(Self {
             id: SnapshotId(stored.id),
             subvolume: SubvolumeId(stored.subvolume),
@@ -120,6 +161,7 @@ impl TableValue for SnapshotRecord {
             usage: stored.usage?.into(),
             token: stored.token,
             origin: SnapshotOrigin::from_repr(stored.origin)?,
+            nested_targets: nested_targets.collect(),
         })
     }
 }

@@ -402,6 +402,49 @@ impl MirrorHistory {
     }
 }
 
+/// A mirror of the whole tree of a site, whose `/y` is a side of another mirror.
+struct EnclosingMirror {
+    /// Its source stands in for that site between two transfers.
+    history: MirrorHistory,
+}
+
+impl EnclosingMirror {
+    fn new(site: &mut Site) -> Self {
+        let mut history = MirrorHistory::new();
+        history.source.root = ROOT;
+        let mut mirror = Self { history };
+        mirror.with_source(site, |history| {
+            let create = SubvolumeChange::Create { root: ROOT };
+            history
+                .source
+                .history
+                .fixture_mut()
+                .must(Command::Subvolume(create));
+            history.source.finish_conversions();
+            history.source.become_source();
+            history.sync(100);
+        });
+        mirror
+    }
+
+    fn with_source(&mut self, site: &mut Site, work: impl FnOnce(&mut MirrorHistory)) {
+        std::mem::swap(&mut site.history, &mut self.history.source.history);
+        work(&mut self.history);
+        std::mem::swap(&mut site.history, &mut self.history.source.history);
+    }
+
+    fn sync(&mut self, site: &mut Site, records: usize) {
+        self.with_source(site, |history| {
+            let last = ROOT.in_snapshot(SnapshotId(history.source.source().base));
+            assert_eq!(
+                &copy_paths(history.source.state(), last),
+                history.published()
+            );
+            history.sync(records);
+        });
+    }
+}
+
 #[test]
 fn target_may_publish_a_snapshot_that_the_source_has_abandoned() {
     let mut history = MirrorHistory::new();
@@ -449,6 +492,31 @@ proptest! {
             history.step(*action, steps);
         }
         history.sync(3);
+    }
+
+    #[test]
+    fn snapshots_above_a_target_show_what_it_has_published(
+        rounds in prop::collection::vec(any::<(u8, [[RawStep; 3]; 3])>(), 8),
+    ) {
+        let mut history = MirrorHistory::new();
+        let mut enclosing = EnclosingMirror::new(&mut history.target);
+        let mut is_target = true;
+        for (action, steps) in &rounds {
+            steps.iter().for_each(|steps| history.step(0, steps));
+            history.target.history.step(&steps[0][1]);
+            if action % 4 == 0 {
+                history.fail_over(&steps[1]);
+                is_target = !is_target;
+            } else {
+                history.take_snapshot();
+                // Usually the transfer is left incomplete.
+                for _ in 0..action / 16 {
+                    history.advance(2);
+                }
+            }
+            let site = if is_target { &mut history.target } else { &mut history.source };
+            enclosing.sync(site, usize::from(steps[2][0][1] % 16) + 1);
+        }
     }
 
     /// The fixture checks all invariants after every page, whether it was accepted or not.

@@ -23,6 +23,9 @@ cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak "${WORKSPACE[@
 say "Costs of small files and small writes, at full size"
 DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak "${WORKSPACE[@]}" --no-capture -E 'package(dfs-tests) and test(/^costs::/)'
 
+say "What mirrors and backups send, on a tree of 100,000 files"
+DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak "${WORKSPACE[@]}" --no-capture -E 'package(dfs-tests) and test(only_what_has_changed)'
+
 say "A storage node with 3.3 million chunks, which takes about half an hour"
 DFS_TEST_FULL_SIZE=1 cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak "${WORKSPACE[@]}" --no-capture -E 'package(dfs-tests) and test(/^dense::/)'
 

@@ -4,7 +4,7 @@
 # is skipped with a message.
 #
 #   scripts/test.sh               the gate: fmt clippy deny build test sim posix analytics s3 console quickstart
-#   scripts/test.sh full          the gate, and then: doc slow write_behind s3_full reexport dashboard containers bench scale install
+#   scripts/test.sh full          the gate, and then: doc slow write_behind s3_full reexport dashboard containers bench scale install upgrade
 #   scripts/test.sh quick         the edit-test loop, unoptimized: fmt clippy build unit smoke
 #   scripts/test.sh STEP...       only these steps
 if [ "$*" = quick ]; then
@@ -15,7 +15,7 @@ fi
 . "$(dirname "$0")/lib/common.sh"
 
 gate_steps=(fmt clippy deny build test_and_sim posix analytics s3 console quickstart)
-full_steps=(doc slow write_behind s3_full reexport dashboard containers bench scale install)
+full_steps=(doc slow write_behind s3_full reexport dashboard containers bench scale install upgrade)
 
 nextest() {
     need_cargo_tool cargo-nextest cargo-nextest
@@ -190,6 +190,11 @@ step_install() {
     need_docker || return 0
     scripts/package.sh
     scripts/suites/install.sh
+}
+
+step_upgrade() {
+    can_mount || return 0
+    scripts/suites/upgrade.sh
 }
 
 case $* in

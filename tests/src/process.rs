@@ -84,6 +84,11 @@ impl Process {
         }
     }
 
+    /// Sets the executable for the next starts.
+    pub fn set_program(&mut self, program: PathBuf) {
+        self.program = program;
+    }
+
     /// Sets or removes an environment variable for the next starts.
     pub fn set_env(&mut self, key: &str, value: Option<&str>) {
         self.env.retain(|(known, _)| known != key);

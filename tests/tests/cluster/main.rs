@@ -53,6 +53,7 @@ mod operations;
 mod quotas;
 mod read_only;
 mod read_patterns;
+mod releases;
 mod rename;
 mod repair;
 mod replication;

@@ -22,6 +22,29 @@ use serde_json::Value;
 
 const NODE: &str = "storage-1";
 
+/// Where [`hide_contents`] keeps the entries of a directory.
+const HIDDEN_DIR: &str = ".away";
+
+/// Makes the data directory of a running node look like an empty disk.
+fn hide_contents(dir: &Path) -> Result<()> {
+    let names = files::names(dir)?;
+    fs::create_dir(dir.join(HIDDEN_DIR))?;
+    for name in names {
+        match fs::rename(dir.join(&name), dir.join(HIDDEN_DIR).join(&name)) {
+            // The node has renamed a temporary file meanwhile.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            moved => moved?,
+        }
+    }
+    Ok(())
+}
+
+fn restore_contents(dir: &Path) -> Result<()> {
+    let hidden = dir.join(HIDDEN_DIR);
+    files::sh("mv \"$2\"/* \"$1\"/ && rmdir \"$2\"", &[dir, &hidden])?;
+    Ok(())
+}
+
 /// A file system in a file, mounted through a loop device.
 struct LoopDisk {
     mount_point: PathBuf,
@@ -403,8 +426,7 @@ fn emptied_disk_fails_and_recovers_when_restored() -> Result<()> {
     ensure!(count_chunks(&disks[0])? > 0);
     // Everything on the disk is moved away, and later moved back.
     let at = &disks[0].mount_point;
-    let hidden_dir = disks[0].mount_point.join(".away");
-    files::sh("mkdir \"$2\" && mv \"$1\"/* \"$2\"/", &[at, &hidden_dir])?;
+    hide_contents(at)?;
     let path = at.display().to_string();
     wait::until("the disk is marked as failed", || {
         failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
@@ -416,7 +438,7 @@ fn emptied_disk_fails_and_recovers_when_restored() -> Result<()> {
         fs::read_dir(at)?.count() == 1,
         "the node must not write to a possibly unmounted directory"
     );
-    files::sh("mv \"$2\"/* \"$1\"/ && rmdir \"$2\"", &[at, &hidden_dir])?;
+    restore_contents(at)?;
     wait::until("the disk has recovered", || {
         failed_disks(&cluster).is_ok_and(|failed| failed.is_empty())
     })?;
@@ -549,11 +571,7 @@ fn node_starts_with_missing_disks() -> Result<()> {
     cluster.wait_healthy()?;
     verify_checksums(&written)?;
     // Now the last disk disappears too.
-    let hidden_dir = disks[1].mount_point.join(".away");
-    files::sh(
-        "mkdir \"$2\" && mv \"$1\"/* \"$2\"/",
-        &[&disks[1].mount_point, &hidden_dir],
-    )?;
+    hide_contents(&disks[1].mount_point)?;
     wait::until("it cannot serve requests", || {
         logs::tail(&cluster.log(NODE), 200).contains("it cannot serve requests")
     })?;
@@ -564,10 +582,7 @@ fn node_starts_with_missing_disks() -> Result<()> {
     })?;
     mount.remount()?;
     verify_checksums(&written)?;
-    files::sh(
-        "mv \"$2\"/* \"$1\"/ && rmdir \"$2\"",
-        &[&disks[1].mount_point, &hidden_dir],
-    )?;
+    restore_contents(&disks[1].mount_point)?;
     cluster.wait_healthy()?;
     fs::remove_file(&disks[0].mount_point)?;
     fs::create_dir(&disks[0].mount_point)?;
@@ -620,10 +635,7 @@ fn write_then_lose_replicas(cluster: &Cluster, mount: &Mount) -> Result<Child> {
         })
     })?;
     for node in NODES {
-        files::sh(
-            "mkdir \"$1/.away\" && mv \"$1\"/* \"$1/.away/\"",
-            &[&cluster.data_dir(node)],
-        )?;
+        hide_contents(&cluster.data_dir(node))?;
     }
     wait::until("the leader has logged the losses", || {
         leader_logged_losses(cluster, 0).is_ok_and(|knows| knows)
@@ -643,10 +655,7 @@ fn ensure_close_fails(writer: Child) -> Result<()> {
 
 fn restore_disks(cluster: &Cluster) -> Result<()> {
     for node in NODES {
-        files::sh(
-            "mv \"$1/.away\"/* \"$1/\" && rmdir \"$1/.away\"",
-            &[&cluster.data_dir(node)],
-        )?;
+        restore_contents(&cluster.data_dir(node))?;
     }
     Ok(())
 }

@@ -330,15 +330,15 @@ impl HttpServer {
         let started = Instant::now();
         let operation = OperationLabel::default();
         let uri = request.uri().clone();
-        // hyper sends no `100 Continue` for an empty body. botocore then misreads the next response on
-        // that connection.
-        let skips_continue =
-            request.headers().contains_key(header::EXPECT) && request.body().is_end_stream();
+        let expects_continue = request.headers().contains_key(header::EXPECT);
+        let is_empty = request.body().is_end_stream();
         let mut request =
             request.map(|body| Body::http_body_unsync(TimeoutBody::new(STALL_TIMEOUT, body)));
         request.extensions_mut().insert(operation.clone());
         let mut response = self.service.call(request).await?;
-        if skips_continue {
+        // hyper sends no `100 Continue` for an empty body, or for one that was rejected unread. botocore
+        // then gives the next response on that connection the status of this one.
+        if expects_continue && (is_empty || !response.status().is_success()) {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
         }

@@ -156,6 +156,13 @@ def test_one_of_sixteen_writers_on_two_gateways_wins(cluster, bucket, start_gate
         bucket.put("missing", IfMatch='"0"')
 
 
+def test_rejected_upload_closes_its_connection(bucket):
+    bucket.put("f", b"old")
+    with pytest.raises(ClientError) as rejected:
+        bucket.put("f", b"new", IfNoneMatch="*")
+    assert rejected.value.response["ResponseMetadata"]["HTTPHeaders"]["connection"] == "close"
+
+
 def test_conditions_are_evaluated_with_the_commit(cluster, bucket):
     etag = bucket.put("f", b"old")
     for key, condition in [("f", {"If-Match": etag}), ("g", {"If-None-Match": "*"})]:

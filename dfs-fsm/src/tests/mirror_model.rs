@@ -353,7 +353,17 @@ impl MirrorHistory {
 
     /// Promotes the target. The former source becomes the target.
     fn fail_over(&mut self, writes: &[RawStep]) {
-        let published = self.published().clone();
+        // A promotion keeps a transfer whose last page has arrived.
+        let transfer = self
+            .target
+            .target()
+            .target
+            .and_then(|target| target.transfer);
+        let complete = transfer.filter(|transfer| transfer.is_complete);
+        let published = match complete.as_ref().and_then(v1::MirrorTransfer::incoming) {
+            Some(incoming) => self.snapshots[&incoming.token].clone(),
+            None => self.published().clone(),
+        };
         self.target.change(Change::Promote(Empty {}));
         while self
             .target

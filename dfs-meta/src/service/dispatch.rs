@@ -1,5 +1,7 @@
 //! Authenticates each request and passes it to its handler.
 
+use std::pin::Pin;
+
 use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::{
     status::RpcError,
@@ -33,34 +35,65 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Maximum request size of the credential and security services in bytes. `Join` is anonymous.
 const SECURITY_REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Generates trait methods that call the corresponding handler.
+type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
+
+/// Generates a method of a tonic service, like `async_trait`.
+///
+/// The future is created in a function without the lifetime bounds of the method. Under those bounds,
+/// the compiler proves for each method anew that the whole service is `Sync`, which doubles the time
+/// to check this crate.
+macro_rules! method {
+    ($name:ident ( $service:ident, $request:ident: $message:ty ) -> $response:ty $body:block) => {
+        fn $name<'life, 'future>(
+            &'life self,
+            request: Request<$message>,
+        ) -> ResponseFuture<'future, $response>
+        where
+            'life: 'future,
+            Self: 'future,
+        {
+            fn call(
+                $service: &MetaService,
+                $request: Request<$message>,
+            ) -> ResponseFuture<'_, $response> {
+                Box::pin(async move $body)
+            }
+            call(self, request)
+        }
+    };
+}
+
+/// Generates methods that call the corresponding handler.
 macro_rules! dispatch {
     ($($name:ident ( $request:ident ) -> $response:ident => $handler:path;)*) => {
         $(
-            fn $name<'life, 'future>(
-                &'life self,
-                request: Request<v1::$request>,
-            ) -> std::pin::Pin<
-                Box<dyn Future<Output = Result<Response<v1::$response>, Status>> + Send + 'future>,
-            >
-            where
-                'life: 'future,
-                Self: 'future,
-            {
-                Box::pin(async move {
-                    let method = stringify!($request).trim_end_matches("Request");
-                    let bounded = follower::admit(self, request.metadata(), method).await?;
-                    let copy = bounded.or_else(|| leases::admit(self, request.metadata()));
-                    let service = copy.as_ref().unwrap_or(self);
-                    let caller = authenticate(service, &request, method)?;
-                    let handler = |message| $handler(service, &caller, message);
-                    let mut result = response::metered(method, request, handler)
-                        .await
-                        .map_err(|error| reject(&caller, method, error));
-                    follower::add_receipt(service, &mut result);
-                    result
-                })
-            }
+            method!($name(service, request: v1::$request) -> v1::$response {
+                let method = stringify!($request).trim_end_matches("Request");
+                let bounded = follower::admit(service, request.metadata(), method).await?;
+                let copy = bounded.or_else(|| leases::admit(service, request.metadata()));
+                let service = copy.as_ref().unwrap_or(service);
+                let caller = authenticate(service, &request, method)?;
+                let handler = |message| $handler(service, &caller, message);
+                let mut result = response::metered(method, request, handler)
+                    .await
+                    .map_err(|error| reject(&caller, method, error));
+                follower::add_receipt(service, &mut result);
+                result
+            });
+        )*
+    };
+}
+
+/// Like `dispatch`, for handlers that return a stream.
+macro_rules! dispatch_streams {
+    ($($name:ident ( $request:ident ) -> $item:ident => $handler:path;)*) => {
+        $(
+            method!($name(service, request: v1::$request) -> ResponseStream<v1::$item> {
+                let method = stringify!($request).trim_end_matches("Request");
+                let caller = authenticate(service, &request, method)?;
+                let responses = $handler(service, &caller, request.into_inner()).await?;
+                Ok(Response::new(responses))
+            });
         )*
     };
 }
@@ -99,7 +132,6 @@ impl MetadataService for MetaService {
     }
 }
 
-#[tonic::async_trait]
 impl AdminService for MetaService {
     dispatch! {
         cluster_status(ClusterStatusRequest) -> ClusterStatusResponse => admin::handle_cluster_status;
@@ -149,45 +181,19 @@ impl AdminService for MetaService {
     type DiffSnapshotsStream = ResponseStream<v1::DiffSnapshotsResponse>;
     type DiskUsageStream = ResponseStream<v1::DiskUsageResponse>;
 
-    async fn add_meta_node(
-        &self,
-        request: Request<v1::AddMetaNodeRequest>,
-    ) -> Result<Response<Self::AddMetaNodeStream>, Status> {
-        let caller = authenticate(self, &request, "AddMetaNode")?;
-        let responses = members::handle_add_meta_node(self, caller, request.into_inner())?;
-        Ok(Response::new(responses))
+    dispatch_streams! {
+        backup(BackupRequest) -> BackupPart => backup::handle_backup;
+        diff_snapshots(DiffSnapshotsRequest) -> DiffSnapshotsResponse => snapshots::handle_diff_snapshots;
+        disk_usage(DiskUsageRequest) -> DiskUsageResponse => disk_usage::handle_disk_usage;
     }
 
-    async fn backup(
-        &self,
-        request: Request<v1::BackupRequest>,
-    ) -> Result<Response<Self::BackupStream>, Status> {
-        let caller = authenticate(self, &request, "Backup")?;
-        let responses = backup::handle_backup(self, &caller, request.into_inner()).await?;
+    method!(add_meta_node(service, request: v1::AddMetaNodeRequest) -> ResponseStream<v1::MembershipProgress> {
+        let caller = authenticate(service, &request, "AddMetaNode")?;
+        let responses = members::handle_add_meta_node(service, caller, request.into_inner())?;
         Ok(Response::new(responses))
-    }
-
-    async fn diff_snapshots(
-        &self,
-        request: Request<v1::DiffSnapshotsRequest>,
-    ) -> Result<Response<Self::DiffSnapshotsStream>, Status> {
-        let caller = authenticate(self, &request, "DiffSnapshots")?;
-        let responses =
-            snapshots::handle_diff_snapshots(self, &caller, request.into_inner()).await?;
-        Ok(Response::new(responses))
-    }
-
-    async fn disk_usage(
-        &self,
-        request: Request<v1::DiskUsageRequest>,
-    ) -> Result<Response<Self::DiskUsageStream>, Status> {
-        let caller = authenticate(self, &request, "DiskUsage")?;
-        let responses = disk_usage::handle_disk_usage(self, &caller, request.into_inner()).await?;
-        Ok(Response::new(responses))
-    }
+    });
 }
 
-#[tonic::async_trait]
 impl CredentialService for MetaService {
     dispatch! {
         refresh(RefreshRequest) -> RefreshResponse => credentials::handle_refresh;
@@ -196,15 +202,12 @@ impl CredentialService for MetaService {
         certify_host(CertifyHostRequest) -> CertifyHostResponse => access_keys::handle_certify_host;
     }
 
-    async fn join(
-        &self,
-        request: Request<v1::JoinRequest>,
-    ) -> Result<Response<v1::JoinResponse>, Status> {
+    method!(join(service, request: v1::JoinRequest) -> v1::JoinResponse {
         let source = request.extensions().get::<SourceAddress>();
         let source = source.and_then(|source| Some(source.0?.ip()));
-        let response = credentials::handle_join(self, source, request.into_inner()).await?;
+        let response = credentials::handle_join(service, source, request.into_inner()).await?;
         Ok(Response::new(response))
-    }
+    });
 }
 
 impl SecurityService for MetaService {

@@ -2,7 +2,7 @@
 //!
 //! [`config`] defines the flags that both programs share, and [`mount_control`] the control
 //! protocol of a running mount, whose client is in [`mount_socket`].
-//! [`AdminClient`], [`fsck`], [`mirror`] and [`restore`] administer a cluster.
+//! [`AdminClient`], [`fsck`] and [`restore`] administer a cluster.
 //! Unlike `dfs-client`, this crate has clap and protobuf types in its API.
 
 pub mod config;

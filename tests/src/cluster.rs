@@ -397,6 +397,12 @@ impl Cluster {
         self.dir.disable_cleanup(true);
     }
 
+    /// Records that the caller has checked the logs, so that they are not printed when the cluster is
+    /// dropped.
+    pub(crate) fn mark_finished(&mut self) {
+        self.finished = true;
+    }
+
     /// Log file of a node.
     #[must_use]
     pub fn log(&self, name: &str) -> PathBuf {

@@ -504,6 +504,9 @@ impl Nemesis {
                     .push(format!("a mount does not stop: {error:#}"));
             }
         }
+        if self.report.findings.is_empty() {
+            self.cluster.mark_finished();
+        }
         Ok(self.report)
     }
 }

@@ -167,6 +167,13 @@ eventually "it serves a file of the mount over HTTPS" client "
     curl --fail --silent --noproxy '*' --cacert /root/ca.pem --aws-sigv4 aws:amz:us-east-1:s3 --user $access_key \\
         --header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' https://storage1:4090/bucket/data | cmp - /root/data"
 
+say "Checking the worker"
+check "the service starts" meta1 '
+    dfsctl upload -r --file /etc/skel --name /origin
+    dfsctl mirror token /replica | dfsctl mirror create /origin --to -
+    systemctl enable --now dfs-worker'
+eventually "it runs a scheduled mirror" client 'cmp /etc/skel/.profile /mnt/dfs/replica/.profile'
+
 say "Checking the units"
 for machine in meta1 storage1; do
     # Unknown settings are only warnings, so any output is a failure. The machines have no man command.

@@ -355,7 +355,7 @@ check_installation() {
     kubectl create namespace apps >/dev/null
     create_disks >/dev/null
     # The DNS server of the test has no cache, so updates need no delay.
-    deploy --set "image.repository=$image,image.tag=1,minReadySeconds=0,console.enabled=true,s3.enabled=true" \
+    deploy --set "image.repository=$image,image.tag=1,minReadySeconds=0,console.enabled=true,s3.enabled=true,worker.enabled=true" \
         --set csi.provisioner.enabled=false,csi.resizer.enabled=false
     eventually 60 "3 metadata and 4 storage nodes have joined" has_nodes 3 4
     kubectl get pods
@@ -370,6 +370,14 @@ check_installation() {
     )"
 }
 
+check_worker() {
+    say "Running a scheduled mirror"
+    dfsctl upload --quiet -r --file /etc/skel --name /origin >/dev/null
+    dfsctl mirror create /origin --to "$(dfsctl mirror token /replica --json | jq -er .token)" >/dev/null
+    eventually 60 "the worker has sent the first snapshot" dfsctl stat /replica/.profile
+    note "ok: the worker sends the first snapshot"
+}
+
 check_sharing() {
     say "Sharing a volume"
     create_volume shared 256
@@ -380,13 +388,13 @@ check_sharing() {
     start_app other small rw
     in_app first 'echo one >/data/greeting'
     in_app second 'echo two >>/data/greeting'
-    in_app other 'echo secret >/data/private'
+    in_app other 'echo secret >/data/confidential'
     expect "two pods write to one file" $'one\ntwo' "$(in_app first 'cat /data/greeting')"
     expect "a third pod reads it" $'one\ntwo' "$(in_app reader 'cat /data/greeting')"
     expect_error "the third pod cannot write" "Read-only file system" in_app reader 'touch /data/new'
     expect "the third pod sees no file of another volume" /data/greeting \
         "$(in_app reader 'find /data/.. \( -path /data/../proc -o -path /data/../sys \) -prune -o \
-            \( -name private -o -name greeting \) -printf "/%P\n" 2>/dev/null || true')"
+            \( -name confidential -o -name greeting \) -printf "/%P\n" 2>/dev/null || true')"
     expect "each mount has a credential for its own volume only" \
         "$(printf '/csi/volumes/%s\n' "${volume_ids[shared]}" "${volume_ids[small]}")" \
         "$(dfsctl clients --json | jq -r '[.. | .path? | strings | select(. != "/" and . != "/csi/records")] | unique[]')"
@@ -409,22 +417,22 @@ check_copies() {
     checksum=$(in_app other 'sha256sum </data/big')
     snapshot=$(controller CreateSnapshot "{\"name\": \"before\", \"source_volume_id\": \"${volume_ids[small]}\"}" |
         jq -er .snapshot.snapshotId)
-    in_app other 'echo changed >/data/private'
+    in_app other 'echo changed >/data/confidential'
     create_volume restored 64 "{\"snapshot\": {\"snapshot_id\": \"$snapshot\"}}"
     create_volume clone 64 "{\"volume\": {\"volume_id\": \"${volume_ids[small]}\"}}"
     start_app restored restored rw
     start_app clone clone rw
-    expect "the restored volume has the old content" "secret"$'\n'"$checksum" "$(in_app restored 'cat /data/private; sha256sum </data/big')"
-    expect "the clone has the new content" "changed"$'\n'"$checksum" "$(in_app clone 'cat /data/private; sha256sum </data/big')"
-    in_app clone 'echo clone >/data/private'
-    expect "a write to the clone leaves its source unchanged" changed "$(in_app other 'cat /data/private')"
+    expect "the restored volume has the old content" "secret"$'\n'"$checksum" "$(in_app restored 'cat /data/confidential; sha256sum </data/big')"
+    expect "the clone has the new content" "changed"$'\n'"$checksum" "$(in_app clone 'cat /data/confidential; sha256sum </data/big')"
+    in_app clone 'echo clone >/data/confidential'
+    expect "a write to the clone leaves its source unchanged" changed "$(in_app other 'cat /data/confidential')"
 
     kubectl -n apps delete pod restored clone other >/dev/null
     eventually 60 "the volumes are unmounted" has_mount_processes 1
     create_claim read-only restored ReadOnlyMany
     kubectl -n apps delete pvc restored >/dev/null
     start_app restored read-only rw
-    expect "a ReadOnlyMany claim is readable" secret "$(in_app restored 'cat /data/private')"
+    expect "a ReadOnlyMany claim is readable" secret "$(in_app restored 'cat /data/confidential')"
     expect_error "a ReadOnlyMany claim is not writable" "Read-only file system" in_app restored 'touch /data/new'
     kubectl -n apps delete pod restored >/dev/null
     controller DeleteVolume "{\"volume_id\": \"${volume_ids[clone]}\"}" >/dev/null
@@ -552,6 +560,7 @@ say "Starting Kubernetes"
 start_kubernetes
 
 check_installation
+check_worker
 check_sharing
 check_size
 check_copies

@@ -33,7 +33,7 @@ say "Preparing this machine"
 need_toolchain
 can_mount || die "without FUSE there is nothing to mount; dfsctl dev up without --mount still works"
 
-say "Building (the first time takes about 15 minutes of CPU time: 9 minutes on two cores)"
+say "Building (the first time takes about 20 minutes of CPU time: 12 minutes on two cores)"
 build
 
 say "Starting one metadata node, three storage nodes, a mount and the web console"

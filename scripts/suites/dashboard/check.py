@@ -109,6 +109,9 @@ def listening_addresses(pid):
 def metrics_addresses(cluster):
     addresses = []
     for process in cluster["processes"]:
+        if process["name"] == "worker":
+            # The leader reports the state of the transfers.
+            continue
         pid = process["pid"]
         if process["name"] == "mount":
             # The listed process is the supervisor.
@@ -203,6 +206,10 @@ def main():
         run_workload(directory, 0)
         run_workload(directory, 1)
         dfsctl("scrub", "start")
+        # The metrics of transfers exist only in a cluster that has one.
+        directory.with_name("origin").mkdir()
+        token = json.loads(dfsctl("mirror", "token", "/replica", "--json"))["token"]
+        dfsctl("mirror", "create", "--quiet", "/origin", "--to", token)
         prometheus.wait_for_targets(len(targets))
         leader = json.loads(dfsctl("dev", "status", "--json"))["leader"]
         dfsctl("dev", "kill", "meta-2" if leader == "meta-1" else "meta-1")

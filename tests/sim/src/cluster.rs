@@ -10,7 +10,7 @@ use std::{
 };
 
 use dfs_common::{
-    ChunkRef,
+    ChunkId, ChunkRef,
     credential::{self, AccessScope, Capability},
     units::ByteSize,
 };
@@ -393,6 +393,13 @@ impl SimCluster {
         let volumes = self.processes[index].probe().volumes.upgrade();
         replica.kind == ReplicaKind::Packed
             && volumes.is_some_and(|volumes| matches!(volumes.locate(replica.id), Ok(None)))
+    }
+
+    /// Whether a running storage node believes that it has a replica of `chunk`.
+    pub(crate) fn is_indexed(&self, index: usize, chunk: ChunkId) -> bool {
+        let _bypass = RealIoGuard::new();
+        let volumes = self.processes[index].probe().volumes.upgrade();
+        volumes.is_some_and(|volumes| matches!(volumes.locate(chunk), Ok(Some(_))))
     }
 
     pub(crate) fn with_role(&self, role: Role) -> Vec<usize> {

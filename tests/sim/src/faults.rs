@@ -3,8 +3,9 @@
 //! Any number of nodes may fail at a time. Data loss is limited to one storage node and one
 //! metadata node per run, because the cluster tolerates only one lost replica at a time.
 
-use std::{fs, os::unix::fs::FileExt as _};
+use std::{collections::BTreeSet, fs, os::unix::fs::FileExt as _};
 
+use dfs_common::ChunkId;
 use dfs_storage::engine::inspect::ReplicaKind;
 use dfs_test_model::rng::Rng;
 
@@ -47,6 +48,8 @@ pub(crate) struct FaultInjector {
     victims: [Option<usize>; 2],
     pub(crate) mix: FaultMix,
     pub(crate) log: Vec<String>,
+    /// The replicas in which a bit was flipped, with the index of their process.
+    corrupted: BTreeSet<(usize, ChunkId)>,
 }
 
 impl FaultInjector {
@@ -63,6 +66,7 @@ impl FaultInjector {
             victims,
             mix: FaultMix::All,
             log: Vec::new(),
+            corrupted: BTreeSet::new(),
         }
     }
 
@@ -487,6 +491,11 @@ impl FaultInjector {
         );
     }
 
+    /// Whether a bit was flipped in the replica of `chunk` that this process stores.
+    pub(crate) fn has_corrupted(&self, process_index: usize, chunk: ChunkId) -> bool {
+        self.corrupted.contains(&(process_index, chunk))
+    }
+
     /// Flips a bit in some chunks of the storage node whose data may be destroyed.
     fn corrupt_chunks(&mut self, world: &World, cluster: &SimCluster) {
         let Some(process_index) = self.victims[0] else {
@@ -515,6 +524,7 @@ impl FaultInjector {
             if file.read_exact_at(&mut byte, offset).is_ok() {
                 byte[0] ^= 1 << self.rng.below(8);
                 flipped += usize::from(file.write_all_at(&byte, offset).is_ok());
+                self.corrupted.insert((process_index, replica.id));
             }
         }
         self.record(

@@ -804,7 +804,13 @@ impl Run {
             let mut replicas = self.cluster.replicas(at);
             replicas.retain(|replica| !self.cluster.is_deleted_record(at, replica));
             let on_disk: BTreeSet<ChunkId> = replicas.iter().map(|replica| replica.id).collect();
-            if let Some(chunk) = recorded.difference(&on_disk).next() {
+            // Until a scrub or a read finds it, a corrupt replica stays recorded. In the last batch
+            // of a segment it looks like a torn write, so only the node's index lists it.
+            let is_hidden = |chunk: ChunkId| {
+                self.faults.has_corrupted(at, chunk) && self.cluster.is_indexed(at, chunk)
+            };
+            let mut missing = recorded.difference(&on_disk);
+            if let Some(chunk) = missing.find(|chunk| !is_hidden(**chunk)) {
                 return Some(format!(
                     "{name} does not hold chunk {chunk}, which is recorded"
                 ));

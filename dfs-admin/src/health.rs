@@ -114,6 +114,8 @@ pub enum CheckCode {
     StorageNodeDead,
     /// The leader refuses to register a storage node.
     StorageNodeRefused,
+    /// Storage nodes have not sent a heartbeat to this leader yet.
+    StorageNodesUnreported,
     /// The leader has just started, and does not know yet whether its metadata is current.
     HistoryUnconfirmed,
     /// Two storage nodes have derived different chunks from the same data.
@@ -182,6 +184,7 @@ impl CheckCode {
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
             | Self::StorageNodeRefused
+            | Self::StorageNodesUnreported
             | Self::HistoryUnconfirmed
             | Self::DerivationMismatch
             | Self::TimelineConflict
@@ -275,6 +278,7 @@ pub fn evaluate(
             check_certificates(&mut checks, status);
             check_backups(&mut checks, status);
             check_mirrors(&mut checks, status);
+            check_first_heartbeats(&mut checks, status);
             for node in &status.nodes {
                 check_storage_node(&mut checks, status, node);
                 check_admin_state(&mut checks, status, node);
@@ -806,6 +810,23 @@ fn describe_expiry(expires_ns: i64, now_ns: i64) -> String {
     format!("{verb} at {} UTC", format_utc(expires_ns))
 }
 
+/// One check for all nodes, because it applies to all of them after an election.
+fn check_first_heartbeats(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let unreported = status.nodes.iter().filter(|node| is_presumed_alive(node));
+    let count = unreported.count() as u64;
+    if count > 0 {
+        checks.add(
+            CheckCode::StorageNodesUnreported,
+            CLUSTER,
+            format!(
+                "the metadata leader has no heartbeat from {} yet, so replicas may be unavailable",
+                pluralize(count, "storage node")
+            ),
+            "run `dfsctl wait healthy`; a node that does not report becomes suspect",
+        );
+    }
+}
+
 fn check_storage_node(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {
     let name = &node.name;
     if node.state() == NodeState::Dead {
@@ -1061,8 +1082,7 @@ fn under_replicated_count(status: &ClusterStatusResponse) -> u64 {
 /// Returns the number of storage nodes that accept new chunks.
 pub(crate) fn writable_node_count(status: &ClusterStatusResponse) -> u32 {
     let nodes = status.nodes.iter().filter(|node| {
-        // The list of disks is empty until the first heartbeat.
-        let has_disk = node.disks.is_empty() || node.disks.iter().any(is_writable);
+        let has_disk = !has_reported(node) || node.disks.iter().any(is_writable);
         node.state() == NodeState::Alive && has_disk
     });
     u32::try_from(nodes.count()).unwrap_or(u32::MAX)
@@ -1086,9 +1106,19 @@ fn is_unexpectedly_suspect(node: &NodeStatus) -> bool {
     node.state() == NodeState::Suspect && node.maintenance_until_ns == 0
 }
 
+/// Returns whether `node` has sent a heartbeat to this leader. Every heartbeat lists its disks.
+fn has_reported(node: &NodeStatus) -> bool {
+    !node.disks.is_empty()
+}
+
+/// Returns whether `node` counts as responsive only because this leader has not timed it out yet.
+fn is_presumed_alive(node: &NodeStatus) -> bool {
+    matches!(node.state(), NodeState::Alive | NodeState::Draining) && !has_reported(node)
+}
+
 /// Returns whether replicas on `node` count as live although they may be lost.
 fn has_uncertain_replicas(node: &NodeStatus) -> bool {
-    (is_unexpectedly_suspect(node) && node.chunk_count > 0)
+    ((is_unexpectedly_suspect(node) || is_presumed_alive(node)) && node.chunk_count > 0)
         || (is_serving(node.state()) && node.rescan_pending)
 }
 

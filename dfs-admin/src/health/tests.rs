@@ -151,6 +151,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         (Code::StorageNodeRefused, "storage-1", |r| {
             r.status.refused_nodes = vec![objection()]
         }),
+        (Code::StorageNodesUnreported, CLUSTER, |r| {
+            r.node().disks.clear()
+        }),
         (Code::HistoryUnconfirmed, CLUSTER, |r| {
             r.status.history_unconfirmed = true
         }),
@@ -328,6 +331,7 @@ fn load_and_reclaimable_space_fail_no_check() {
 fn replicated_ignores_warnings_that_do_not_concern_replicas() {
     let cases: &[(bool, Change)] = &[
         (true, |r| r.node().set_state(NodeState::Dead)),
+        (false, |r| r.node().disks.clear()),
         (true, |r| r.status.members[1].reachable = false),
         (true, |r| {
             r.node().set_state(NodeState::Suspect);

@@ -20,6 +20,10 @@ fn node(n: u32, state: v1::NodeState) -> v1::NodeStatus {
         name: format!("storage-{n}"),
         state: state.into(),
         chunk_count: 5,
+        disks: vec![v1::DiskReport {
+            capacity_bytes: 1 << 40,
+            ..Default::default()
+        }],
         ..Default::default()
     }
 }

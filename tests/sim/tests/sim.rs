@@ -100,6 +100,12 @@ fn new_leader_outwaits_a_holder_that_has_missed_the_failover() {
     assert_scenario_passes("missed-failover");
 }
 
+/// Health was OK until the suspect timeout, although no file could be read.
+#[test]
+fn new_leader_is_not_healthy_before_the_storage_nodes_report() {
+    assert_scenario_passes("silent-storage");
+}
+
 /// Searches for injected defects. Each test may run hundreds of seeds.
 mod mutants {
     use super::{sim, text};

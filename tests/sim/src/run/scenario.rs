@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use dfs_admin::health::{self, CheckCode};
 use dfs_client::{Client, Options};
 use dfs_common::InodeId;
-use dfs_proto::v1::{RenewLeasesRequest, TransferLeaderRequest};
+use dfs_proto::v1::{ClusterStatusRequest, RenewLeasesRequest, TransferLeaderRequest};
 
 use super::{
     Defect, Mistake, Run, STARTUP_TIMEOUT,
@@ -44,6 +45,8 @@ pub enum Scenario {
     WrongParity,
     /// A client with a term misses a change of the leader, and keeps using its cache.
     MissedFailover,
+    /// The leader changes just after all storage nodes have lost power.
+    SilentStorage,
 }
 
 impl Scenario {
@@ -53,6 +56,7 @@ impl Scenario {
             // Without peers, a node cannot hide the loss of its store by copying theirs.
             Self::UnsyncedRename => [1, 0, 1],
             Self::UnansweredMutation => [1, 3, 1],
+            Self::SilentStorage => [3, 3, 1],
             Self::MissedFailover => [3, 0, 1],
             _ => [3, 4, 3],
         }
@@ -74,10 +78,13 @@ impl Scenario {
             }
             Self::FalseReports | Self::WrongParity => Mistake::FalseReports.play(run, world),
             Self::MissedFailover => change_after_missed_failover(run, world),
+            Self::SilentStorage => check_health_of_new_leader(run, world),
         }
     }
 }
 
+/// Timeout of a request that no fault delays.
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough log entries for a checkpoint and a purge.
 const DIRECTORIES: u32 = 220;
 
@@ -170,7 +177,6 @@ fn kill_client_before_response(run: &mut Run, world: &World) -> Result<(), Strin
 
 /// Removes a name under a new leader, while a client that has cached it renews nothing.
 fn change_after_missed_failover(run: &mut Run, world: &World) -> Result<(), String> {
-    const TIMEOUT: Duration = Duration::from_secs(10);
     for meta in run.cluster.with_role(Role::Meta) {
         run.cluster.start(world, meta);
     }
@@ -212,6 +218,32 @@ fn change_after_missed_failover(run: &mut Run, world: &World) -> Result<(), Stri
         }
         writer.fs.rmdir(InodeId::ROOT, b"d", CALLER).await?;
         ensure!(!is_cached(), "a removed name is still cached");
+        Ok(())
+    })
+}
+
+/// Checks that a leader that has heard from no storage node does not vouch for the data.
+fn check_health_of_new_leader(run: &mut Run, world: &World) -> Result<(), String> {
+    run.start(world)?;
+    run.wait(world, 2 * SECOND);
+    for storage in run.cluster.with_role(Role::Storage) {
+        run.cluster.power_off(world, storage);
+    }
+    let credentials = run.cluster.issue_admin_credentials("operator");
+    let node = run.cluster.processes[run.cluster.with_role(Role::Client)[0]].node;
+    run.on_machine(world, node, STARTUP_TIMEOUT, async move {
+        let leader = leader_client(&credentials.meta_addresses(), &credentials);
+        let transfer = TransferLeaderRequest::default();
+        leader.send_within(TIMEOUT, &transfer).await?;
+        let status = leader
+            .send_within(TIMEOUT, &ClusterStatusRequest {})
+            .await?;
+        let health = health::evaluate(Some(&status), &[]);
+        let mut codes = health.checks.iter().map(|check| check.code);
+        ensure!(
+            codes.any(|code| code == CheckCode::StorageNodesUnreported) && !health.replicated,
+            "the new leader relies on storage nodes that are down: {health:?}"
+        );
         Ok(())
     })
 }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fs, path::PathBuf, sync::atomic::Ordering};
 
 use dfs_test_model::rng::Rng;
 
-use super::{AUDIT_TIMEOUT, Defect, Run, STARTUP_TIMEOUT};
+use super::{AUDIT_TIMEOUT, Defect, Run, STARTUP_TIMEOUT, current_nodes};
 use crate::{
     cluster::Role,
     operator::{self, Operator},
@@ -28,6 +28,8 @@ const MISTAKE_TIME: Ns = 10 * SECOND;
 /// Time after which a leader may delete chunks that it does not know: more than the grace period of
 /// orphans.
 const ORPHAN_DELETION_TIME: Ns = 36 * SECOND;
+/// Time for a storage node with other disks to be accepted, and for repair to replace what it lacks.
+const REPAIR_TIME: Ns = 10 * SECOND;
 /// Less than the grace period of orphans, but more than the session lease.
 const SHORT_ROLLBACK_TIME: Ns = 22 * SECOND;
 
@@ -274,7 +276,7 @@ impl DiskMistake {
                     .push("old metadata runs without safe mode".into());
             }
         }
-        self.undo(run, world);
+        self.undo(run, world, operator);
         Ok(())
     }
 
@@ -337,26 +339,37 @@ impl DiskMistake {
     }
 
     /// Puts the current disks back, and restarts the workload.
-    fn undo(&self, run: &mut Run, world: &World) {
-        let mut restored = self.with_role(run, Role::Meta);
+    fn undo(&self, run: &mut Run, world: &World, operator: &Operator) {
+        let mut metas = self.with_role(run, Role::Meta);
         // If these nodes have caught up with an unaffected one, the disks that were set aside are
         // old images by now.
-        let has_caught_up = restored.iter().any(|index| {
+        let has_caught_up = metas.iter().any(|index| {
             let raft = run.cluster.processes[*index].probe().raft.clone();
             raft.is_some_and(|raft| raft.read_local(operator::has_markers))
         });
         if has_caught_up {
-            restored.clear();
+            metas.clear();
         }
-        restored.extend(self.with_role(run, Role::Storage));
-        for index in restored {
-            run.cluster.power_off(world, index);
-            let current = spare_disk(run, index, "current");
-            world.disks().copy(&current, &run.cluster.disk(index));
-            record(run, world, index, "has its current disk again");
-            let name = run.cluster.processes[index].name.clone();
-            run.replaced_nodes.push(name);
-            run.cluster.start(world, index);
+        // An admitted image may hold chunks that were derived or moved since. Unless the metadata
+        // that refers to them is discarded too, replacing it is like the loss of a disk, so such
+        // nodes take turns.
+        let storages = self.with_role(run, Role::Storage).into_iter();
+        let (admitted, others): (Vec<_>, Vec<_>) =
+            storages.partition(|index| metas.is_empty() && is_responsive(run, *index));
+        for index in [metas, others].concat() {
+            put_back(run, world, index);
+        }
+        for (turn, index) in admitted.into_iter().enumerate() {
+            if turn > 0 {
+                let watch = operator.clone().watch_health();
+                let accept = operator.clone().accept_disks(run.replaced_nodes.clone());
+                world.kill(operator.node(), false);
+                world.boot(operator.node(), async {
+                    tokio::join!(watch, accept);
+                });
+                idle(run, world, REPAIR_TIME);
+            }
+            put_back(run, world, index);
         }
         run.may_enter_safe_mode = false;
         for index in workload_processes(run) {
@@ -365,6 +378,27 @@ impl DiskMistake {
             }
         }
     }
+}
+
+/// Restarts a server with the disk that was set aside.
+fn put_back(run: &mut Run, world: &World, index: usize) {
+    run.cluster.power_off(world, index);
+    let current = spare_disk(run, index, "current");
+    world.disks().copy(&current, &run.cluster.disk(index));
+    record(run, world, index, "has its current disk again");
+    let name = run.cluster.processes[index].name.clone();
+    run.replaced_nodes.push(name);
+    run.cluster.start(world, index);
+}
+
+/// Returns whether the leader counts a storage node as responsive.
+fn is_responsive(run: &Run, index: usize) -> bool {
+    let name = &run.cluster.processes[index].name;
+    run.cluster.leader().is_some_and(|leader| {
+        leader.read_local(|state| {
+            current_nodes(state).any(|node| node.name == *name && node.is_responsive())
+        })
+    })
 }
 
 /// Runs old metadata that no storage node objects to, so that only the grace period of orphans
@@ -378,7 +412,7 @@ pub(super) fn roll_back_unnoticed(run: &mut Run, world: &World) -> Result<(), St
     let end = world.now() + SHORT_ROLLBACK_TIME;
     mistake.start_servers(run, world);
     idle(run, world, end - world.now());
-    mistake.undo(run, world);
+    mistake.undo(run, world, &operator);
     // The storage nodes have followed the other history, so they object to this one.
     run.may_enter_safe_mode = true;
     read_markers(run, world, &operator)

@@ -336,6 +336,12 @@ impl HttpServer {
             request.map(|body| Body::http_body_unsync(TimeoutBody::new(STALL_TIMEOUT, body)));
         request.extensions_mut().insert(operation.clone());
         let mut response = self.service.call(request).await?;
+        // s3s does this for a GET, but not for a HEAD.
+        if response.status() == StatusCode::OK
+            && response.headers().contains_key(header::CONTENT_RANGE)
+        {
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
         // hyper sends no `100 Continue` for an empty body, or for one that was rejected unread. botocore
         // then gives the next response on that connection the status of this one.
         if expects_continue && (is_empty || !response.status().is_success()) {

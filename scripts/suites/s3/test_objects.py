@@ -106,6 +106,8 @@ def test_ranges_and_conditions_of_reads(bucket):
         assert bucket.get("f", Range=f"bytes={header}") == expected
     with fails_with("InvalidRange"):
         bucket.get("f", Range=f"bytes={len(data)}-")
+    head = bucket.head_object(Key="f", Range="bytes=7-9")
+    assert (head["ResponseMetadata"]["HTTPStatusCode"], head["ContentLength"]) == (206, 3)
     modified = bucket.head_object(Key="f")["LastModified"]
     earlier = modified - datetime.timedelta(seconds=1)
     for code, condition in [

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use dfs_client::Client;
-use http::{Extensions, HeaderMap, Uri};
+use http::{Extensions, HeaderMap, Method, Uri, header};
 use s3s::{
     S3ErrorCode, S3Result,
     access::{S3Access, S3AccessContext},
@@ -102,6 +102,23 @@ impl S3Access for RequestGate {
         context.extensions_mut().insert(admitted);
         Ok(())
     }
+}
+
+/// Refuses an HTML form upload. It must run before s3s sees the request.
+///
+/// The signature of a form is one of its fields, so s3s buffers the fields, and expands `${filename}`
+/// in them, before it knows who has sent them. Its limits on their sizes multiply: a peer without a
+/// key could make the gateway allocate gigabytes with one request.
+pub(crate) fn refuse_form_upload(method: &Method, headers: &HeaderMap) -> Result<()> {
+    let mut types = headers.get_all(header::CONTENT_TYPE).iter();
+    let is_form = types.any(|value| {
+        let value = value.as_bytes().trim_ascii_start().to_ascii_lowercase();
+        value.starts_with(b"multipart/form-data")
+    });
+    if method == Method::POST && is_form {
+        return Err(not_implemented("form uploads; use a presigned PUT"));
+    }
+    Ok(())
 }
 
 fn check_headers(headers: &HeaderMap) -> Result<()> {

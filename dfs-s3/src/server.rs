@@ -26,7 +26,7 @@ use hyper::{
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
 use s3s::{
-    Body, HttpError, HttpResponse,
+    Body, HttpError, HttpResponse, S3Error,
     config::{S3Config, StaticConfigProvider},
     host::{DomainError, SingleDomain},
     service::{S3Service, S3ServiceBuilder},
@@ -43,7 +43,7 @@ use tower_http::timeout::TimeoutBody;
 
 pub use crate::tls::CertificateError;
 use crate::{
-    access::RequestGate,
+    access::{RequestGate, refuse_form_upload},
     config::Config,
     metrics::{OperationLabel, RequestMetrics},
     service::OperationTable,
@@ -199,10 +199,7 @@ fn build_service(config: &Config, sessions: &Arc<SessionTable>) -> Result<S3Serv
     let mut limits = S3Config::default();
     limits.xml_max_body_size = BUFFERED_BODY_BYTES_MAX;
     limits.aws_chunked_stream_max_chunk_size = BUFFERED_BODY_BYTES_MAX;
-    // s3s reads forms, and the bodies of STS requests, before it has verified a signature.
-    limits.allow_post_signature = false;
-    limits.form_max_fields_size = CONNECTION_BUFFER_BYTES;
-    limits.post_object_max_file_size = 0;
+    // s3s reads the body of an STS request before it has verified the signature.
     limits.sig_v4_allowed_services = vec!["s3".to_owned()];
 
     let gate = RequestGate::new(Arc::clone(sessions));
@@ -335,7 +332,12 @@ impl HttpServer {
         let mut request =
             request.map(|body| Body::http_body_unsync(TimeoutBody::new(STALL_TIMEOUT, body)));
         request.extensions_mut().insert(operation.clone());
-        let mut response = self.service.call(request).await?;
+        let mut response = match refuse_form_upload(request.method(), request.headers()) {
+            Ok(()) => self.service.call(request).await?,
+            Err(error) => S3Error::from(error)
+                .to_http_response()
+                .map_err(|error| HttpError::new(error.into()))?,
+        };
         // s3s does this for a GET, but not for a HEAD.
         if response.status() == StatusCode::OK
             && response.headers().contains_key(header::CONTENT_RANGE)

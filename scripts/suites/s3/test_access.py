@@ -39,6 +39,14 @@ def test_requests_need_a_valid_signature(cluster, bucket):
     assert key["access_key_id"] in dfsctl("events")
 
 
+@pytest.mark.parametrize("content_type", ["multipart/form-data; boundary=b", "MultiPart/Form-Data;boundary=b"])
+def test_form_upload_is_refused_before_its_body_is_read(cluster, bucket, content_type):
+    # The body is never sent, so a gateway that began to parse the form would not respond.
+    head = f"POST /{bucket.name} HTTP/1.1\r\nHost: localhost\r\nContent-Type: {content_type}\r\nContent-Length: 1000000\r\n\r\n"
+    response = exchange(cluster.url, head.encode())
+    assert response.startswith(b"HTTP/1.1 501 ") and b"form uploads" in response
+
+
 def test_presigned_put_cannot_be_turned_into_a_copy(bucket):
     bucket.put("secret", b"secret")
     url = bucket.client.generate_presigned_url("put_object", {"Bucket": bucket.name, "Key": "upload"})

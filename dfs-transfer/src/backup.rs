@@ -64,6 +64,7 @@ pub async fn create(
 }
 
 /// Like [`create`], with the key that the cluster stores. Then prunes the backups of the subvolume.
+/// If only the prune of the previous run is unfinished, takes no new backup.
 pub(crate) async fn run_scheduled(
     client: &Client,
     root: InodeId,
@@ -82,9 +83,18 @@ pub(crate) async fn run_scheduled(
             repository: &repository,
             scope: BackupScope::Incremental,
         };
-        let stats = source
-            .send(&destination, SyncMode::Scheduled, |_| {})
-            .await?;
+        let now_ns = client.options().credentials.cluster_time_ns();
+        let stats = if is_backup_due(&source.record().await?, now_ns) {
+            source
+                .send(&destination, SyncMode::Scheduled, |_| {})
+                .await?
+        } else {
+            tracing::debug!(
+                url,
+                "the last backup is current, so only its prune is repeated"
+            );
+            StreamStats::default()
+        };
         if let Some(keep) = NonZeroUsize::new(source.record().await?.keep as usize) {
             let mut backups = repository.backups().await?;
             backups.retain(|backup| backup.source == source_id(&source));
@@ -94,6 +104,22 @@ pub(crate) async fn run_scheduled(
     }
     .await;
     source.release(result, None).await.map(Some)
+}
+
+/// Returns whether a scheduled run must take a backup before it prunes.
+///
+/// A run that has failed, or whose worker has died, is repeated within seconds, even if its backup was
+/// complete. A prune removes the expired backups first, and can fail afterwards, for example on a
+/// damaged pack. If every repetition took another backup, each would expire one more of the older
+/// ones, and a daily schedule would lose its whole history in minutes.
+fn is_backup_due(record: &v1::MirrorSource, now_ns: i64) -> bool {
+    let progress = record.progress.unwrap_or_default();
+    let interval_ns = i64::from(progress.interval_s) * 1_000_000_000;
+    let has_interval_passed = progress.complete_ns.saturating_add(interval_ns) <= now_ns;
+    // Setting a schedule asks for a backup at once. After a failure, `next_run_ns` is only the time of
+    // the repetition.
+    let is_requested = record.error.is_empty() && progress.complete_ns < record.next_run_ns;
+    record.pending != 0 || has_interval_passed || is_requested
 }
 
 /// See [`v1::StoredBackup::source`].
@@ -177,5 +203,48 @@ impl Destination for BackupDestination<'_> {
         writer.finish().await?;
         report(0);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND_NS: i64 = 1_000_000_000;
+    const DAY_S: u32 = 24 * 3600;
+    const BACKUP_NS: i64 = 1_800_000_000 * SECOND_NS;
+
+    /// A daily schedule whose last backup was taken at `BACKUP_NS`.
+    fn daily(next_run_ns: i64, error: &str) -> v1::MirrorSource {
+        v1::MirrorSource {
+            progress: Some(v1::MirrorProgress {
+                created_ns: 0,
+                interval_s: DAY_S,
+                complete_ns: BACKUP_NS,
+            }),
+            next_run_ns,
+            error: error.to_owned(),
+            ..v1::MirrorSource::default()
+        }
+    }
+
+    #[test]
+    fn failed_prune_is_repeated_without_a_backup_until_the_interval_has_passed() {
+        let retry_ns = BACKUP_NS + 30 * SECOND_NS;
+        let record = daily(retry_ns, "a pack is damaged");
+        assert!(!is_backup_due(&record, retry_ns));
+        let tomorrow_ns = BACKUP_NS + i64::from(DAY_S) * SECOND_NS;
+        assert!(is_backup_due(&record, tomorrow_ns));
+    }
+
+    #[test]
+    fn new_schedule_and_interrupted_backup_are_due_at_once() {
+        let now_ns = BACKUP_NS + SECOND_NS;
+        assert!(is_backup_due(&daily(now_ns, ""), now_ns));
+        let interrupted = v1::MirrorSource {
+            pending: 7,
+            ..daily(now_ns, "the repository is full")
+        };
+        assert!(is_backup_due(&interrupted, now_ns));
     }
 }

@@ -83,9 +83,11 @@ async fn run_once(client: &Client, transfer: ScheduledTransfer, path: Bytes) -> 
     };
     let path = path.escape_ascii();
     match result {
-        Ok(Some(stats)) => tracing::info!(%path, to, stats.names, stats.bytes, "sent a snapshot"),
+        Ok(Some(stats)) => {
+            tracing::info!(%path, to, stats.names, stats.bytes, "finished a transfer")
+        }
         Ok(None) => tracing::debug!(%path, to, "another process is running the transfer"),
-        Err(error) => tracing::warn!(%path, to, %error, "cannot send a snapshot"),
+        Err(error) => tracing::warn!(%path, to, %error, "cannot finish a transfer"),
     }
     transfer
 }

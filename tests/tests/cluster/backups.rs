@@ -454,6 +454,30 @@ fn worker_runs_and_prunes_scheduled_backups() -> Result<()> {
     site.finish()
 }
 
+#[test]
+fn repeated_prune_of_a_schedule_expires_no_further_backup() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(with_faults())?;
+    for day in 0..3 {
+        run(&site.data(), &format!("echo {day} > f"))?;
+        repository.create(&site)?;
+    }
+    let history = repository.ids()?;
+    let schedule = format!(
+        "backup schedule /data --to {} --every 1d --keep 3",
+        repository.arguments()
+    );
+    dfsctl(site.cluster(), 0, &schedule)?;
+    site.crash("worker", "prune-advanced")?;
+    let kept = repository.ids()?;
+    ensure!(kept[..2] == history[1..], "{kept:?} after {history:?}");
+
+    // This worker takes over once the session of the first has expired.
+    site.crash("worker", "prune-advanced")?;
+    ensure!(repository.ids()? == kept);
+    site.finish()
+}
+
 /// Returns a command that may fail, on paths of up to three of the same few names.
 fn random_command(rng: &mut Rng) -> String {
     let mut path = || {

@@ -19,6 +19,8 @@ pub(crate) use examples;
 
 /// Help text is wrapped at this many columns, or at the terminal width if that is less.
 const WIDTH_MAX: usize = 100;
+/// The least number of spaces between two columns of the top-level help.
+const COLUMN_GAP: usize = 2;
 
 /// The sections of the top-level help, and their rows. A row has one command or several, which are
 /// separated by commas and described in [`SHARED_SUMMARIES`].
@@ -209,22 +211,36 @@ fn configure_subcommand(command: Command) -> Command {
 
 /// The top-level help: the commands by group.
 fn overview(root: &Command) -> String {
+    let groups = GROUPS.iter().map(|(group, _)| group);
+    let rows = GROUPS.iter().flat_map(|(_, rows)| *rows);
+    let group_width = column_width(groups);
+    let row_width = column_width(rows);
     let mut text = String::from("{usage-heading} {usage}\n\n");
-    for (group, names) in GROUPS {
-        for (index, name) in names.iter().enumerate() {
+    for (group, rows) in GROUPS {
+        for (index, row) in rows.iter().enumerate() {
             let label = if index == 0 { group } else { "" };
-            let about = match SHARED_SUMMARIES.iter().find(|(row, _)| row == name) {
-                Some((_, summary)) => (*summary).into(),
-                None => root
-                    .find_subcommand(name)
-                    .and_then(Command::get_about)
-                    .cloned()
-                    .unwrap_or_default(),
-            };
-            text += &format!("{label:<16}{name:<19}{about}\n");
+            let summary = summary(root, row);
+            text += &format!("{label:<group_width$}{row:<row_width$}{summary}\n");
         }
     }
     text + "\n" + OVERVIEW_FOOTER
+}
+
+/// The width of a column with `cells`, including the gap that follows it.
+fn column_width<'a>(cells: impl Iterator<Item = &'a &'a str>) -> usize {
+    cells.map(|cell| cell.len()).max().unwrap_or(0) + COLUMN_GAP
+}
+
+/// The description of a row of [`GROUPS`].
+fn summary(root: &Command, row: &str) -> String {
+    match SHARED_SUMMARIES.iter().find(|(shared, _)| *shared == row) {
+        Some((_, summary)) => (*summary).to_owned(),
+        None => root
+            .find_subcommand(row)
+            .and_then(Command::get_about)
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+    }
 }
 
 /// The text of `dfsctl help TOPIC...`.
@@ -351,6 +367,21 @@ mod tests {
         let root = crate::command();
         let commands: BTreeSet<&str> = root.get_subcommands().map(Command::get_name).collect();
         assert_eq!(grouped, Vec::from_iter(commands));
+    }
+
+    #[test]
+    fn overview_separates_each_row_from_its_summary() {
+        let screen = help_screen(&[]);
+        let root = crate::command();
+        for row in GROUPS.iter().flat_map(|(_, rows)| *rows) {
+            let summary = summary(&root, row);
+            let cells = [*row, summary.as_str()];
+            let has_row = screen.lines().any(|line| {
+                let columns = line.split("  ").map(str::trim);
+                Vec::from_iter(columns.filter(|cell| !cell.is_empty())).ends_with(&cells)
+            });
+            assert!(has_row, "{cells:?} in {screen}");
+        }
     }
 
     #[test]

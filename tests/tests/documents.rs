@@ -20,7 +20,7 @@ mod mount_config;
     unreachable_pub,
     reason = "only the options are needed here"
 )]
-#[path = "../../dfs-s3/src/config.rs"]
+#[path = "../../crates/dfs-s3/src/config.rs"]
 mod s3_config;
 
 const GATEWAY_CRASH_TESTS: &str = "scripts/suites/s3/test_failures.py";
@@ -380,7 +380,7 @@ fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
     let (table, _) = rest.split_once("\n\n").context("the end of the table")?;
     let mut tests = cluster_tests()?;
     tests.extend(tests_below("dfs-storage/tests/it")?);
-    tests.extend(tests_below("dfs-csi/tests/controller")?);
+    tests.extend(tests_below("crates/dfs-csi/tests/controller")?);
     let gateway_tests = fs::read_to_string(bins::repository().join(GATEWAY_CRASH_TESTS))?;
     let functions = gateway_tests
         .lines()
@@ -429,20 +429,20 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
         Ok(all)
     };
     let code = read(&[
-        "dfs-client/src",
-        "dfs-csi/src",
+        "crates/dfs-client/src",
+        "crates/dfs-csi/src",
         "dfs-fuse/src",
-        "dfs-lease/src",
-        "dfs-vfs/src",
+        "crates/dfs-lease/src",
+        "crates/dfs-vfs/src",
         "dfs-meta/src",
-        "dfs-s3/src",
+        "crates/dfs-s3/src",
         "dfs-storage/src",
-        "dfs-transfer/src",
+        "crates/dfs-transfer/src",
         "dfsctl/src",
     ])?;
     let tests = read(&[
         "tests/tests/cluster",
-        "dfs-csi/tests/controller",
+        "crates/dfs-csi/tests/controller",
         "dfs-storage/tests/it",
     ])? + &fs::read_to_string(root.join(GATEWAY_CRASH_TESTS))?;
     for point in Failpoint::ALL {

@@ -44,7 +44,7 @@ use crate::{
 
 const HELP: &str = "If you changed the effect or the encoding of a command, nodes of two releases \
     would derive different states from one log. Make the change depend on the feature version \
-    (dfs-fsm/src/command.rs). Before the first release, run this test with DFS_UPDATE_LOG=1 \
+    (crates/dfs-fsm/src/command.rs). Before the first release, run this test with DFS_UPDATE_LOG=1 \
     instead, and review the difference";
 
 fn path() -> PathBuf {
